@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_placement::{NodeInfo, PodInfo, check_daemon_eligibility};
+use api_scheduling::{NodeInfo, PodInfo, check_daemon_eligibility};
 use async_trait::async_trait;
 use base_clock::SharedClock;
 use base_net::tasks::TaskGroup;

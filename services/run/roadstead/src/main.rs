@@ -21,7 +21,7 @@ use crate::client::output::print_stderr;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Runtime threads in addition to one per CPU. The fair CPU scheduler (`base-turns`) lets clusters occupy at
+/// Runtime threads in addition to one per CPU. The fair CPU scheduler (`base-fair-cpu`) lets clusters occupy at
 /// most one thread per CPU, so these stay free for accepting connections, handshakes and network I/O.
 const SPARE_THREADS: usize = 2;
 

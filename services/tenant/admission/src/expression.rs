@@ -318,7 +318,7 @@ impl CelInput {
         if self.inline_budget.swap(u64::MAX, Ordering::Relaxed) > 0 {
             return done;
         }
-        base_turns::offload(work).await
+        base_fair_cpu::offload(work).await
     }
 
     fn remaining_budget(&self) -> u64 {

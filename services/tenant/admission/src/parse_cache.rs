@@ -57,7 +57,7 @@ impl<T> ParseCache<T> {
                 })
             };
             let is_short = object.body().len() <= MAX_INLINE_BYTES;
-            all.push(if is_short { make() } else { base_turns::offload(make).await });
+            all.push(if is_short { make() } else { base_fair_cpu::offload(make).await });
             yield_timer.yield_if_due().await;
         }
         let mut cache = self.0.lock();

@@ -5,9 +5,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_fair_cpu::TenantShare;
 use base_ids::TenantId;
 use base_net::drain::DrainOnDrop;
-use base_turns::TenantShare;
 use futures::FutureExt;
 use hyper::body::Incoming;
 use hyper::service::service_fn;

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use api_kinds::ResourceInfo;
 use api_machinery::Status;
 use api_schema::{AggregatedSpec, CustomResourceSchema, OpenApiDocument};
-use base_turns::offload;
+use base_fair_cpu::offload;
 use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, LOCATION, VARY};
 use http::{HeaderValue, StatusCode};
 use serde_json::Value;

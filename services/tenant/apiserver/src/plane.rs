@@ -5,10 +5,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use base_clock::SharedClock;
+use base_fair_cpu::{ScheduledFuture, TenantShare};
 use base_ids::TenantId;
 use base_net::tasks::TaskGroup;
 use base_net::tls::{self, ClientAuth, TlsError};
-use base_turns::{ScheduledFuture, TenantShare};
 use store_mvcc::Term;
 use store_raft::RaftGroup;
 use tenant_auth::{Authenticator, ClusterAuthorizer, ClusterPki, RbacEscalationCheck, UserRevocation};

@@ -12,7 +12,7 @@ use std::time::Duration;
 use api_machinery::{Gvk, Gvr, Object};
 use api_reconcile::{Backoff, WorkQueue};
 use base_clock::SharedClock;
-use base_turns::offload;
+use base_fair_cpu::offload;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, SelectAll, StreamExt};
 use futures::{FutureExt, Stream};

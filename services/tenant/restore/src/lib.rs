@@ -4,7 +4,7 @@
 //! deletes. Revisions therefore keep increasing, and watchers see a restore as normal changes. A partly
 //! applied plan is completed by planning again. Start with `rules`, which defines how each kind is treated.
 //!
-//! Not here: I/O. `store/archive` reads the past state, and `fleet/cell` applies a plan.
+//! Not here: I/O. `store/backup` reads the past state, and `fleet/cell` applies a plan.
 
 mod rules;
 #[cfg(test)]

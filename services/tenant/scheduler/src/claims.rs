@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use api_machinery::{Gvk, Gvr, Status};
-use api_placement::{ClaimReservation, PodInfo};
+use api_scheduling::{ClaimReservation, PodInfo};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, ResourceClaim, ResourceClaimConsumerReference, ResourceClaimStatus,
 };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use api_machinery::Object;
-use api_placement::SchedulerConfiguration;
+use api_scheduling::SchedulerConfiguration;
 use api_wire::yaml;
 
 /// Maximum configuration size, because its lists are scanned for every node. A configuration that spells out

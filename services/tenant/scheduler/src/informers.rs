@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{FieldSelector, Gvr, Object, Status};
-use api_placement::{DeviceKind, StorageKind};
 use api_reconcile::Backoff;
+use api_scheduling::{DeviceKind, StorageKind};
 use futures::stream::{BoxStream, SelectAll, StreamExt};
 use tenant_client::{ListOptions, SharedApi, WatchEvent, WatchOptions, WatchStream};
 

@@ -1,7 +1,7 @@
 //! The pod scheduler: binds pods to nodes.
 //!
 //! [`Scheduler::run`] is one task per cluster. It applies every watch event to a
-//! [`SchedulerCache`](api_placement::SchedulerCache), calls `api_placement::schedule_pod` for one pod at a
+//! [`SchedulerCache`](api_scheduling::SchedulerCache), calls `api_scheduling::schedule_pod` for one pod at a
 //! time, and binds through the API. A pod is assumed to be on its node as soon as the decision is made, so
 //! decisions do not wait for the watch.
 //!
@@ -12,7 +12,7 @@
 //! single entry is a KubeSchedulerConfiguration, which replaces the configuration file of a self-hosted
 //! scheduler.
 //!
-//! Not here: the filter and score logic (`api-placement`).
+//! Not here: the filter and score logic (`api-scheduling`).
 
 mod claims;
 mod configuration;

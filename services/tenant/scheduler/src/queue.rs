@@ -13,8 +13,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_placement::{ClusterEvent, PluginSet, PodInfo, SchedulerConfiguration};
 use api_reconcile::Backoff;
+use api_scheduling::{ClusterEvent, PluginSet, PodInfo, SchedulerConfiguration};
 
 pub(crate) type ObjectKey = (Arc<str>, Arc<str>);
 
@@ -320,7 +320,7 @@ fn is_same(a: &PodInfo, b: &PodInfo) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api_placement::SchedulerPlugin;
+    use api_scheduling::SchedulerPlugin;
     use serde_json::json;
 
     fn key(name: &str) -> ObjectKey {

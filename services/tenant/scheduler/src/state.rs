@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use api_machinery::{Gvk, Object};
-use api_placement::{
+use api_scheduling::{
     DeviceKind, NodeProperties, NodeUpdate, PodInfo, ScheduleResult, SchedulerCache, StorageKind,
 };
 use k8s_openapi::api::core::v1::{Node, Pod};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Document, Gvr, Status};
-use api_placement::{ClaimReservation, PodInfo, ScheduleResult, VolumeWrite};
 use api_reconcile::Backoff;
+use api_scheduling::{ClaimReservation, PodInfo, ScheduleResult, VolumeWrite};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use serde_json::{Value, json};
 use tenant_client::{CreateOptions, DeleteOptions, PatchRequest, SharedApi};

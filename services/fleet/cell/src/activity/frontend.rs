@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use api_machinery::Status;
+use base_fair_cpu::TenantShare;
 use base_ids::TenantId;
-use base_turns::TenantShare;
 use tenant_apiserver::{PeerCertificates, Request, Response, error_response, hold_while_streaming};
 use tenant_auth::RequestCredentials;
 use tokio::io::{AsyncRead, AsyncWrite};

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use base_fair_cpu::TenantShare;
 use base_ids::{CellId, TenantId};
-use base_turns::TenantShare;
 use bytes::Bytes;
 use fleet_rpc::ClusterReport;
 use parking_lot::{Mutex, RwLock};

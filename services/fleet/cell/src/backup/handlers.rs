@@ -10,7 +10,7 @@ use fleet_rpc::{
     ArchivePoint, ArchiveWindow, ArchivedState, ListRestorePointsResponse, RestoreClusterRequest,
     RestoreClusterResponse,
 };
-use store_archive::{RestorePoint, RestoreWindow, TimedRevision};
+use store_backup::{RestorePoint, RestoreWindow, TimedRevision};
 use store_mvcc::{KeySpaceLimits, Revision, StoreKey};
 use tonic::{Code, Status};
 

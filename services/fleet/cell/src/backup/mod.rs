@@ -4,7 +4,7 @@
 //! comparison, and a hibernated cluster costs nothing. `restore` writes a past state into a cluster, `view`
 //! serves a past state read-only, and `handlers` implements the manager's requests.
 //!
-//! Not here: the backup format (`store-archive`) and the restore rules for each kind (`tenant-restore`).
+//! Not here: the backup format (`store-backup`) and the restore rules for each kind (`tenant-restore`).
 
 pub(crate) mod handlers;
 mod restore;
@@ -19,7 +19,7 @@ use base_clock::SharedClock;
 use base_ids::TenantId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use store_archive::{
+use store_backup::{
     BackupBacklog, BackupError, BackupStore, DirectoryStore, RestorePoint, RestoredState, RetentionPolicy,
 };
 use store_raft::{KeyFile, WriteError};

@@ -12,7 +12,7 @@ use std::time::Duration;
 use base_clock::Timestamp;
 use base_ids::TenantId;
 use serde::{Deserialize, Serialize};
-use store_archive::{BackupBacklog, RestorePoint, RestoredState};
+use store_backup::{BackupBacklog, RestorePoint, RestoredState};
 use store_mvcc::{
     ApplyError, EntryMap, KeyPrecondition, KeySpace, KeySpaceLimits, Revision, StorageQuota, StoreKey,
     StoredValue, Term, WriteCommand, WriteOp,
@@ -470,7 +470,7 @@ fn stored(space: &KeySpace, key: &StoreKey) -> Option<RestoreJob> {
 
 #[cfg(test)]
 mod tests {
-    use store_archive::TimedRevision;
+    use store_backup::TimedRevision;
 
     use super::*;
 

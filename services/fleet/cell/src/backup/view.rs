@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use base_ids::TenantId;
 use base_net::tasks::TaskGroup;
 use parking_lot::Mutex;
-use store_archive::RestorePoint;
+use store_backup::RestorePoint;
 use store_mvcc::{KeySpace, KeySpaceLimits, Revision};
 use store_raft::RaftGroup;
 use tenant_apiserver::{

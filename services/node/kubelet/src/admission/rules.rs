@@ -1,6 +1,6 @@
 //! Admission rules that do not depend on the node's other pods. The reasons match upstream.
 
-use api_placement::{NodeInfo, PodInfo, check_daemon_eligibility};
+use api_scheduling::{NodeInfo, PodInfo, check_daemon_eligibility};
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
 use node_runtime::RuntimeFeatures;
 

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_placement::{
+use api_reconcile::{EventText, InvolvedObject};
+use api_scheduling::{
     ClusterEvent, DeviceKind, FitError, PodInfo, PreemptionCandidate, ScheduleResult, SchedulerPlugin,
     SchedulerProfile, StorageKind, is_gated, preempt, schedule_pod,
 };
-use api_reconcile::{EventText, InvolvedObject};
 use base_clock::rfc3339;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -43,7 +43,7 @@ impl Scheduler {
             self.schedule_one(key, &pod, now);
         } else {
             // A search for devices or volumes can take a second and cannot yield, so offload it.
-            base_turns::offload(|| self.schedule_one(key, &pod, now)).await;
+            base_fair_cpu::offload(|| self.schedule_one(key, &pod, now)).await;
         }
         true
     }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Gvk, Object};
-use api_placement::{
+use api_reconcile::{Backoff, EventText, InvolvedObject};
+use api_scheduling::{
     ClusterEvent, DeviceKind, DisruptionBudget, Labels, NodeUpdate, OwnerSelectors, SchedulerConfiguration,
     StorageKind,
 };
-use api_reconcile::{Backoff, EventText, InvolvedObject};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use tenant_client::WatchEvent;

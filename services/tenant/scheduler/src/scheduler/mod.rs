@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_placement::{PodInfo, SchedulerConfiguration};
 use api_reconcile::{Backoff, EventText, InvolvedObject};
+use api_scheduling::{PodInfo, SchedulerConfiguration};
 use base_clock::SharedClock;
 use futures::FutureExt;
 use futures::future::BoxFuture;

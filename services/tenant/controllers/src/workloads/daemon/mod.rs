@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Document, Object};
-use api_placement::{NodeInfo, PodInfo, check_daemon_eligibility};
 use api_reconcile::{Backoff, EventText, ReconcileAction, ReconcilePlan};
+use api_scheduling::{NodeInfo, PodInfo, check_daemon_eligibility};
 use serde_json::{Value, json};
 
 use crate::cache::InformerCache;

@@ -1,11 +1,11 @@
 //! Benchmark: scheduling decisions per second on 5,000 nodes, without an API server.
 //!
-//! `cargo run --release -p api-placement --example throughput`
+//! `cargo run --release -p api-scheduling --example throughput`
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use api_placement::{
+use api_scheduling::{
     NodeProperties, OwnerSelectors, PodInfo, SchedulerCache, SchedulerProfile, preempt, schedule_pod,
 };
 use serde_json::{Value, json};

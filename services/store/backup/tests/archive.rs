@@ -9,7 +9,7 @@ use std::{fs, io};
 use base_ids::TenantId;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use store_archive::{
+use store_backup::{
     BackupBacklog, BackupError, BackupStore, DirectoryStore, ObjectStore, PutCondition, RestorePoint,
     RetentionPolicy,
 };
