@@ -16,8 +16,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-use crate::clients::CONFIG_MAPS;
-use crate::eventually;
+use crate::faults::clients::CONFIG_MAPS;
+use crate::faults::eventually;
 
 pub const ALL: [usize; 3] = [0, 1, 2];
 const FIRST_GID: u32 = 61_000;
@@ -29,13 +29,12 @@ pub struct TestCells {
     pub cluster: String,
 }
 
-/// Runs `test`, whose full name is `name`, once all cells are serving. Requires root.
-pub fn with_cells(name: &str, test: impl AsyncFnOnce(&mut TestCells) -> Result<()>) -> Result<()> {
+/// Runs `test` once all cells are serving. Requires root.
+pub fn with_cells(test: impl AsyncFnOnce(&mut TestCells) -> Result<()>) -> Result<()> {
     // The shell must remain PID 1, because a cell whose parent is PID 1 assumes that its real parent has
     // died.
     let setup_script = r#"ip link set lo up && "$0" --exact "$1" --nocapture; exit; "#;
-    ensure!(std::thread::current().name().is_none_or(|own| own == name || own == "main"), "no test {name}");
-    if let Some(status) = rerun_in_namespaces(name, &["--net"], setup_script)? {
+    if let Some(status) = rerun_in_namespaces(&["--net"], setup_script)? {
         ensure!(status.success(), "{status}");
         return Ok(());
     }

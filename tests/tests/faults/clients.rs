@@ -16,8 +16,8 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::cells::{ALL, TestCells};
-use crate::eventually;
+use crate::faults::cells::{ALL, TestCells};
+use crate::faults::eventually;
 
 pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const KEYS: HistoryKey = 4;

@@ -4,13 +4,13 @@
 
 use anyhow::{Context, Result};
 
-use crate::cells::{others, with_cells};
-use crate::clients::ClientLoad;
-use crate::eventually;
+use crate::faults::cells::{others, with_cells};
+use crate::faults::clients::ClientLoad;
+use crate::faults::eventually;
 
 #[test]
 fn a_failed_fsync_ends_the_cell_and_loses_nothing() -> Result<()> {
-    with_cells("fsync::a_failed_fsync_ends_the_cell_and_loses_nothing", async |cells| {
+    with_cells(async |cells| {
         let mut load = ClientLoad::start(cells, 0).await?;
         let leader = cells.leader().await?;
         let mut strace = cells.fail_syncs(leader)?;

@@ -10,9 +10,9 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::cells::{ALL, others, with_cells};
-use crate::clients::{ClientLoad, revision};
-use crate::eventually;
+use crate::faults::cells::{ALL, others, with_cells};
+use crate::faults::clients::{ClientLoad, revision};
+use crate::faults::eventually;
 
 const PAUSE: Duration = Duration::from_secs(30);
 const REPLICA_SETS: &str = "/apis/apps/v1/namespaces/default/replicasets";
@@ -23,7 +23,7 @@ const DESIRED_PODS: usize = 2_000;
 
 #[test]
 fn a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns() -> Result<()> {
-    with_cells("pause::a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns", async |cells| {
+    with_cells(async |cells| {
         let mut load = ClientLoad::start(cells, 0).await?;
         let old = cells.leader().await?;
         let api = cells.api(others(old)[0])?;

@@ -14,27 +14,24 @@ use reqwest::Method;
 use serde_json::Value;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
-use crate::cells::{ALL, TestCells, others, with_cells};
-use crate::clients::{CONFIG_MAPS, ClientLoad};
-use crate::eventually;
+use crate::faults::cells::{ALL, TestCells, others, with_cells};
+use crate::faults::clients::{CONFIG_MAPS, ClientLoad};
+use crate::faults::eventually;
 
 #[test]
 fn altered_frames_foreign_certificates_and_unknown_formats_are_refused() -> Result<()> {
-    with_cells(
-        "refusals::altered_frames_foreign_certificates_and_unknown_formats_are_refused",
-        async |cells| {
-            let mut load = ClientLoad::start(cells, 0).await?;
-            let leader = cells.leader().await?;
-            let victim = others(leader)[0];
-            altered_frames(cells, leader, victim).await.context("altered frames")?;
-            load.wait_for_progress(&ALL).await?;
-            foreign_certificates(cells, victim).await.context("foreign certificates")?;
-            unknown_format(cells, victim).await.context("an unknown format")?;
-            load.wait_for_progress(&others(victim)).await?;
-            cells.start(victim)?;
-            load.check(cells).await.map(drop)
-        },
-    )
+    with_cells(async |cells| {
+        let mut load = ClientLoad::start(cells, 0).await?;
+        let leader = cells.leader().await?;
+        let victim = others(leader)[0];
+        altered_frames(cells, leader, victim).await.context("altered frames")?;
+        load.wait_for_progress(&ALL).await?;
+        foreign_certificates(cells, victim).await.context("foreign certificates")?;
+        unknown_format(cells, victim).await.context("an unknown format")?;
+        load.wait_for_progress(&others(victim)).await?;
+        cells.start(victim)?;
+        load.check(cells).await.map(drop)
+    })
 }
 
 #[test]
@@ -42,7 +39,7 @@ fn a_replayed_join_is_refused() -> Result<()> {
     // The join message that the first rebuilt cell sends. Bytes: format, no sender, any recipient, join,
     // membership version 0.
     const JOIN: &[u8] = &[3, 0, 0, 9, 0];
-    with_cells("refusals::a_replayed_join_is_refused", async |cells| {
+    with_cells(async |cells| {
         let load = ClientLoad::start(cells, 0).await?;
         let wiped = others(cells.leader().await?)[0];
         cells.kill(wiped)?;

@@ -14,9 +14,9 @@ use nix::sys::signal::Signal;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::cells::{ALL, TestCells, others, with_cells};
-use crate::clients::{CONFIG_MAPS, ClientLoad, check_against_replicas};
-use crate::eventually;
+use crate::faults::cells::{ALL, TestCells, others, with_cells};
+use crate::faults::clients::{CONFIG_MAPS, ClientLoad, check_against_replicas};
+use crate::faults::eventually;
 
 #[derive(Clone, Copy, Debug)]
 enum FaultKind {
@@ -52,7 +52,7 @@ const SKEW_SECONDS: i64 = 90;
 #[test]
 fn histories_are_linearizable_and_nothing_acknowledged_is_lost() -> Result<()> {
     let rounds = std::env::var("ROADSTEAD_FAULT_ROUNDS").map_or(Ok(FAULTS.len()), |rounds| rounds.parse())?;
-    with_cells("rounds::histories_are_linearizable_and_nothing_acknowledged_is_lost", async |cells| {
+    with_cells(async |cells| {
         let mut histories = Vec::new();
         for (round, fault) in FAULTS.into_iter().cycle().take(rounds).enumerate() {
             let (began, mut load) = (Instant::now(), ClientLoad::start(cells, round).await?);

@@ -15,7 +15,7 @@ use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
 use fleet_model::CreateCluster;
 use serde_json::json;
 
-use crate::{LONG_TIMEOUT, eventually};
+use crate::faults::{LONG_TIMEOUT, eventually};
 
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 

@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use crate::{AgentProcess, JoinCommand, SOON};
+use crate::join::{AgentProcess, JoinCommand, SOON};
 
 /// Delay between the pods of a round, so that one kill hits each pod in a different phase.
 const STAGGER: Duration = Duration::from_millis(120);

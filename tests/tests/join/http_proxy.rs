@@ -8,7 +8,7 @@ use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::JoinCommand;
+use crate::join::JoinCommand;
 
 pub const PASSWORD: &str = "open-sesame";
 

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use dev_testkit::{TestFleet, TestMachine};
 
-use crate::{AgentProcess, JoinCommand, SOON};
+use crate::join::{AgentProcess, JoinCommand, SOON};
 
 /// One pod that must be evicted but is protected by a disruption budget, and one DaemonSet pod with a host
 /// port that stays until the end.
@@ -78,7 +78,7 @@ pub fn drains_and_cleans(fleet: &TestFleet, machine: &TestMachine, agent: AgentP
 /// The machine can join again, and can also leave after its agent was stopped with Ctrl-C.
 pub fn leaves_without_an_agent(fleet: &TestFleet, machine: &TestMachine, join: &JoinCommand) -> Result<()> {
     let kubectl = fleet.kubectl();
-    crate::tolerate_full_disk(&machine.dir_path("data"))?;
+    crate::join::tolerate_full_disk(&machine.dir_path("data"))?;
     let command = join.command_on(machine, fleet.binary(), &machine.dir_path("data"), &[]);
     let agent = AgentProcess::start(command, &machine.dir_path("log-3"))?;
     kubectl.wait_for_output(WEB_IS_READY, "1", SOON)?;

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use dev_testkit::{Kubectl, TestFleet, TestMachine};
 use serde_json::{Value, json};
 
-use crate::{AgentProcess, JoinCommand, SOON};
+use crate::join::{AgentProcess, JoinCommand, SOON};
 
 pub fn kubeadm_config_is_published(fleet: &TestFleet, machine: &TestMachine) -> Result<()> {
     let printed = fleet.roadstead(&["cluster", "join-command", "demo", "--kubeadm"])?;

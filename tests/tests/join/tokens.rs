@@ -6,7 +6,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use crate::JoinCommand;
+use crate::join::JoinCommand;
 
 #[test]
 fn token_is_verified_scoped_and_revocable() -> Result<()> {

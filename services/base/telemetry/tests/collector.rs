@@ -1,9 +1,7 @@
 //! Tests span export against a real OTLP receiver.
 
-mod support;
-
+use crate::support::{TestCollector, attribute_text};
 use base_telemetry::{CallerTrust, TelemetryOptions, continue_trace, record_response};
-use support::{TestCollector, attribute_text};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const SPAN: &str = "00f067aa0ba902b7";

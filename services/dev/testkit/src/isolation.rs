@@ -12,14 +12,10 @@ const INSIDE: &str = "ROADSTEAD_TEST_ALONE";
 
 /// Runs the calling test again in new PID and mount namespaces. Requires root.
 ///
-/// `name` is the test's full name, `unshare_args` are extra arguments for `unshare`, and `setup_script` holds
+/// `unshare_args` are extra arguments for `unshare`, and `setup_script` holds
 /// shell commands that run before the test. Returns the exit status in the outer process, and `None` in the
 /// inner process, which must then run the test body.
-pub fn rerun_in_namespaces(
-    name: &str,
-    unshare_args: &[&str],
-    setup_script: &str,
-) -> io::Result<Option<ExitStatus>> {
+pub fn rerun_in_namespaces(unshare_args: &[&str], setup_script: &str) -> io::Result<Option<ExitStatus>> {
     if std::env::var_os(INSIDE).is_some() {
         return Ok(None);
     }
@@ -29,7 +25,17 @@ pub fn rerun_in_namespaces(
         .args(unshare_args)
         .args(["--", "sh", "-c", &format!("{setup_script}exec \"$0\" --exact \"$1\" --nocapture")])
         .arg(std::env::current_exe()?)
-        .arg(name)
+        .arg(current_test_name()?)
         .env(INSIDE, "1");
     crate::spawn_child(command)?.wait().map(Some)
+}
+
+/// Returns the full name of the running test, which the test harness gives to the test's thread.
+///
+/// A name written by hand goes stale when the test moves. `--exact` then runs no test and reports success.
+fn current_test_name() -> io::Result<String> {
+    match std::thread::current().name() {
+        Some(name) if name != "main" && !name.starts_with("tokio-") => Ok(name.to_owned()),
+        _ => Err(io::Error::other("rerun_in_namespaces must be called on the test's own thread")),
+    }
 }

@@ -17,7 +17,7 @@ async fn a_node_hides_nothing_from_the_machine_and_the_machine_nothing_it_needs(
         return;
     }
     let cache = tempfile::tempdir().unwrap();
-    let name = "a_node_hides_nothing_from_the_machine_and_the_machine_nothing_it_needs";
+    let name = "isolate::a_node_hides_nothing_from_the_machine_and_the_machine_nothing_it_needs";
     let output = Command::new("unshare")
         .args(["--mount", "--uts", "--net", "--propagation", "private", "--"])
         .arg(std::env::current_exe().unwrap())

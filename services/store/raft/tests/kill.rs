@@ -59,7 +59,7 @@ fn acknowledged_writes_survive_kill_nine() {
 
 fn kill_after_some(directory: &Path, round: usize, acknowledged: &mut BTreeSet<(usize, String)>) {
     let mut child = Process::new(std::env::current_exe().expect("this binary"))
-        .args(["acknowledged_writes_survive_kill_nine", "--exact", "--nocapture"])
+        .args(["kill::acknowledged_writes_survive_kill_nine", "--exact", "--nocapture"])
         .env(DIRECTORY, directory)
         .env(ROUND, round.to_string())
         .stdout(Stdio::piped())

@@ -1,16 +1,15 @@
 //! Tests the life cycle of an aggregated API server, from registration to removal.
 
-mod support;
 #[path = "support/wardle.rs"]
 mod wardle;
 
 use std::time::Duration;
 
+use crate::support::{TestCluster, TestResponse, cluster_with_pki};
 use base_clock::SystemClock;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use store_mvcc::Term;
-use support::{TestCluster, TestResponse, cluster_with_pki};
 use tenant_auth::ClusterPki;
 use tenant_client::{DeleteOptions, ListOptions, PatchRequest, UserInfo, WatchEvent, WatchOptions};
 use tenant_outbound::testing::FakeNodeDialer;

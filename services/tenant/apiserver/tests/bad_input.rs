@@ -1,9 +1,7 @@
 //! Checks that invalid requests get the same `Status` code, reason and message as in upstream.
 
-mod support;
-
+use crate::support::cluster;
 use serde_json::json;
-use support::cluster;
 
 const JSON: &str = "application/json";
 const PODS: &str = "/api/v1/namespaces/default/pods";

@@ -1,10 +1,8 @@
 //! Tests custom resources over HTTP: response formats, discovery, OpenAPI and errors.
 
-mod support;
-
+use crate::support::{TestCluster, cluster};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use support::{TestCluster, cluster};
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "/apis/example.com/v1/namespaces/default/widgets";

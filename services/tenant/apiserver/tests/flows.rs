@@ -1,10 +1,8 @@
 //! Tests common client workflows over HTTP: writes, reads in every format, watches and discovery.
 
-mod support;
-
+use crate::support::{TestCluster, cluster};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use support::{TestCluster, cluster};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";

@@ -1,18 +1,16 @@
 //! Security tests over real TLS and HTTP. Each case is an attempt by a hostile tenant, pod or node to bypass
 //! a check.
 
-mod support;
-
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::support::{TestCluster, TestResponse, cluster, cluster_with_dialer, cluster_with_egress};
 use async_trait::async_trait;
 use base_clock::SystemClock;
 use base_net::pki::CertificateAndKey;
 use serde_json::{Value, json};
 use store_mvcc::Term;
-use support::{TestCluster, TestResponse, cluster, cluster_with_dialer, cluster_with_egress};
 use tenant_auth::ClusterPki;
 use tenant_client::{NodeDialer, NodeStream};
 use tenant_outbound::EgressConfig;

@@ -1,12 +1,12 @@
 //! Tests large, streamed lists: all formats return the same data, and unread responses use bounded memory.
 
-mod support;
+use crate::support;
 
 use std::io::Read;
 
+use crate::support::{TestCluster, cluster};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use support::{TestCluster, cluster};
 
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";

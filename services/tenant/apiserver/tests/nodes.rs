@@ -1,10 +1,11 @@
 //! Tests logs, exec and proxy requests against a fake kubelet behind a `NodeDialer`.
 
-mod support;
+use crate::support;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use crate::support::cluster_with_pki;
 use async_trait::async_trait;
 use base_clock::SystemClock;
 use base_net::pki::CertificateProfile;
@@ -15,7 +16,6 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
-use support::cluster_with_pki;
 use tenant_auth::ClusterPki;
 use tenant_client::{NodeDialer, NodeStream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

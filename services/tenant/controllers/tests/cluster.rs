@@ -1,9 +1,7 @@
 //! Tests namespaces, their default objects, and endpoints against an in-memory cluster.
 
-mod support;
-
+use crate::support::*;
 use serde_json::{Value, json};
-use support::*;
 use tenant_client::fake::wait_until;
 use tenant_client::{ApiClient, DeleteOptions};
 

@@ -1,11 +1,9 @@
 //! Measures the memory use of an idle tenant's controllers. The asserted limit is far above the expected
 //! value.
 
-mod support;
-
 use std::time::Duration;
 
-use support::*;
+use crate::support::*;
 
 /// Returns the private memory of this process in bytes, or `None` if the system does not report it.
 fn resident() -> Option<u64> {

@@ -1,11 +1,9 @@
 //! Tests Jobs, DaemonSets and StatefulSets against an in-memory cluster.
 
-mod support;
-
 use std::time::Duration;
 
+use crate::support::*;
 use serde_json::{Value, json};
-use support::*;
 use tenant_client::ApiClient;
 use tenant_client::DeleteOptions;
 use tenant_client::fake::wait_until;

@@ -1,14 +1,12 @@
 //! Tests nodes, their certificates and bootstrap tokens against an in-memory cluster.
 
-mod support;
-
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::support::*;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
-use support::*;
 use tenant_client::fake::wait_until;
 use tenant_client::{ApiClient, PatchRequest};
 use tenant_controllers::{CertificateSigner, SignError, SignProfile};

@@ -1,11 +1,9 @@
 //! Tests disruption budgets, quotas, role aggregation, CronJobs and Job TTLs against an in-memory cluster.
 
-mod support;
-
 use std::time::Duration;
 
+use crate::support::*;
 use serde_json::{Value, json};
-use support::*;
 use tenant_client::fake::wait_until;
 
 #[tokio::test(start_paused = true)]

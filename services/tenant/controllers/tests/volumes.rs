@@ -1,10 +1,8 @@
 //! Tests storage protection, ownership cycles and Endpoints mirroring against an in-memory cluster.
 
-mod support;
-
+use crate::support::*;
 use api_machinery::Gvr;
 use serde_json::{Value, json};
-use support::*;
 use tenant_client::fake::wait_until;
 use tenant_client::{ApiClient, DeleteOptions, PropagationPolicy};
 

@@ -1,12 +1,10 @@
 //! Tests Deployments and ReplicaSets against an in-memory cluster.
 
-mod support;
-
 use std::time::Duration;
 
+use crate::support::*;
 use api_machinery::{Status, StatusReason};
 use serde_json::{Value, json};
-use support::*;
 use tenant_client::fake::wait_until;
 use tenant_client::{ApiClient, DeleteOptions, PropagationPolicy};
 

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::workloads::QUOTA;
 use super::{APPS, BATCH, CORE, SoakClient, is_deleting, name, number};
-use crate::clients::revision;
+use crate::faults::clients::revision;
 
 const PINNED_TO: &str = "/spec/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution";
 

@@ -18,8 +18,8 @@ use rand::prelude::*;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::cells::{ALL, TestCells, others, with_cells};
-use crate::eventually;
+use crate::faults::cells::{ALL, TestCells, others, with_cells};
+use crate::faults::eventually;
 use history::PodHistory;
 
 const CORE: &str = "/api/v1/namespaces/default";
@@ -30,7 +30,7 @@ const EDITS_PER_FAULT: usize = 20;
 
 #[test]
 fn workloads_converge_through_restarts_and_leader_changes() -> Result<()> {
-    with_cells("soak::workloads_converge_through_restarts_and_leader_changes", async |cells| {
+    with_cells(async |cells| {
         let seconds = std::env::var("ROADSTEAD_SOAK_SECONDS").map_or(Ok(12), |text| text.parse())?;
         let replicas = ALL.iter().map(|cell| cells.api(*cell)).collect::<Result<_>>()?;
         let (api, history) = (SoakClient { replicas, current: Cell::new(0) }, PodHistory::default());
@@ -91,7 +91,7 @@ impl SoakClient {
         &self.replicas[self.current.get()]
     }
     async fn revision(&self) -> Result<u64> {
-        crate::clients::revision(&self.client().get(&format!("{CORE}/pods")).await?)
+        crate::faults::clients::revision(&self.client().get(&format!("{CORE}/pods")).await?)
     }
     async fn list(&self, path: &str) -> Result<Vec<Value>> {
         Ok(serde_json::from_value(self.client().get(path).await?["items"].take())?)

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::{CORE, SoakClient, is_deleting, name};
-use crate::eventually;
+use crate::faults::eventually;
 
 pub const NODES: usize = 3;
 
@@ -50,7 +50,7 @@ async fn sync_pod(api: &SoakClient, pod: &Value) -> Result<()> {
     }
     let status = match pod["status"]["phase"].as_str() {
         Some("Pending") => {
-            let [.., high, low] = crate::clients::revision(pod)?.to_be_bytes();
+            let [.., high, low] = crate::faults::clients::revision(pod)?.to_be_bytes();
             json!({"phase": "Running", "podIP": format!("10.1.{high}.{low}"), "conditions": [{"type": "Ready", "status": "True"}]})
         }
         Some("Running") if pod["spec"]["restartPolicy"] == "Never" => {

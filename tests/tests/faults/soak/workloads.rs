@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::nodes::NODES;
 use super::{APPS, BATCH, CORE, SoakClient, is_deleting, name, number};
-use crate::eventually;
+use crate::faults::eventually;
 
 /// The pod quota of the workload `greedy`, which always requests more.
 pub const QUOTA: usize = 2;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::driver::{FakeCsiDriver, NAME, SOCKET};
-use crate::rig::{DEFAULT, NODE, NodeRig, VOLUMES, pod};
-use crate::server::{API_SERVER, get};
+use crate::machine::driver::{FakeCsiDriver, NAME, SOCKET};
+use crate::machine::rig::{DEFAULT, NODE, NodeRig, VOLUMES, pod};
+use crate::machine::server::{API_SERVER, get};
 
 const CSI_NODE: &str = "/apis/storage.k8s.io/v1/csinodes/n1";
 const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";

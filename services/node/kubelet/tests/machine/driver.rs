@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::net::UnixListener;
 use tonic::{Request, Response, Status};
 
-use crate::rig::unmount;
+use crate::machine::rig::unmount;
 
 pub const NAME: &str = "disk.example.com";
 pub const SOCKET: &str = "plugins_registry/example/disk.sock";

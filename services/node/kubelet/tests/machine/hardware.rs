@@ -7,8 +7,8 @@ use http::Method;
 use node_pinning::IdSet;
 use serde_json::{Value, json};
 
-use crate::rig::{DEFAULT, NODE, NodeRig, condition, pod};
-use crate::vendor::{DRIVER, FakeDeviceVendor, RESOURCE};
+use crate::machine::rig::{DEFAULT, NODE, NodeRig, condition, pod};
+use crate::machine::vendor::{DRIVER, FakeDeviceVendor, RESOURCE};
 
 pub async fn guaranteed_container_gets_exclusive_cpu(rig: &mut NodeRig) {
     rig.create_pod("sharing", json!({}), limits(json!({ "memory": "32Mi" }))).await;

@@ -4,7 +4,7 @@
 
 use serde_json::{Value, json};
 
-use crate::rig::{NodeRig, condition, pod};
+use crate::machine::rig::{NodeRig, condition, pod};
 
 pub async fn a_pod_over_its_storage_limit_is_evicted(rig: &NodeRig) {
     let limited = json!({ "limits": { "ephemeral-storage": "1Mi" } });

@@ -4,7 +4,7 @@ use base_net::pki::{CertificateProfile, YEAR};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::rig::{DEFAULT, NODE, NodeRig, pod};
+use crate::machine::rig::{DEFAULT, NODE, NodeRig, pod};
 
 pub const API_SERVER: TestCaller<'static> = TestCaller::Certificate("kube-apiserver-kubelet-client", "none");
 

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::rig::{DEFAULT, NodeRig, VOLUMES, claim_spec, mount_tmpfs};
+use crate::machine::rig::{DEFAULT, NodeRig, VOLUMES, claim_spec, mount_tmpfs};
 
 pub async fn claim_data_is_kept_until_the_claim_is_deleted(rig: &NodeRig) {
     let claims = format!("{DEFAULT}/persistentvolumeclaims");

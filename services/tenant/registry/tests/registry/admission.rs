@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::support::{TestCluster, cluster_with};
+use crate::registry::support::{TestCluster, cluster_with};
 use api_machinery::Document;
 use serde_json::{Value, json};
 use tenant_client::{DeleteOptions, UserInfo};
@@ -20,7 +20,7 @@ async fn cluster() -> TestCluster {
 }
 
 fn pod(name: &str, change: impl FnOnce(&mut Document)) -> Value {
-    let mut pod = crate::support::doc(json!({"metadata": {"name": name},
+    let mut pod = crate::registry::support::doc(json!({"metadata": {"name": name},
         "spec": {"containers": [{"name": "c", "image": "web"}]}}));
     change(&mut pod);
     pod.into_value()
@@ -262,9 +262,10 @@ async fn binding_copies_zone_label_to_pod() {
         json!({"metadata": {"name": "n1", "labels": {"topology.kubernetes.io/zone": "a", "other": "x"}}});
     cluster.create("nodes", node).await.unwrap();
     cluster.create("pods", pod("p", |_| {})).await.unwrap();
-    let binding =
-        crate::support::doc(json!({"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n1"}}));
-    let pods = crate::support::gvr("pods");
+    let binding = crate::registry::support::doc(
+        json!({"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n1"}}),
+    );
+    let pods = crate::registry::support::gvr("pods");
     let bound =
         cluster.registry.create_subresource(&cluster.ctx, &pods, Some("default"), "p", "binding", binding);
     bound.await.unwrap();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::support::{cluster_with, doc};
+use crate::registry::support::{cluster_with, doc};
 use api_machinery::{Document, Status};
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -103,7 +103,7 @@ async fn admission_inputs_match_upstream() {
     ]);
 
     // A collection is deleted without a name.
-    let resource = crate::support::gvr("configmaps");
+    let resource = crate::registry::support::gvr("configmaps");
     let (list, options) = (ListOptions::default(), DeleteOptions::default());
     cluster
         .registry
@@ -186,7 +186,7 @@ async fn mutating_admission_runs_before_validation() {
         ("pods", "ephemeralcontainers", capital, 422, "a lowercase RFC 1123 label"),
     ] {
         recorder.0.lock().clear();
-        let (resource_gvr, ctx) = (crate::support::gvr(resource), &cluster.ctx);
+        let (resource_gvr, ctx) = (crate::registry::support::gvr(resource), &cluster.ctx);
         let refused = if subresource.is_empty() {
             cluster.registry.update(ctx, &resource_gvr, Some("default"), "a", object).await.map(drop)
         } else {

@@ -1,6 +1,6 @@
 //! Tests the create, get, update, patch and delete behavior that all kinds share.
 
-use crate::support::{TestCluster, cluster, doc};
+use crate::registry::support::{TestCluster, cluster, doc};
 use api_machinery::Document;
 use serde_json::{Value, json};
 use tenant_client::{DeleteOptions, PatchRequest, PropagationPolicy};
@@ -67,7 +67,7 @@ async fn create_errors_match_upstream() {
     let status = cluster.get("configmaps", "default/none").await.unwrap_err();
     assert_eq!((status.code, status.message.as_str()), (404, "configmaps \"none\" not found"));
     let elsewhere = doc(json!({"metadata": {"name": "c", "namespace": "y"}}));
-    let resource = crate::support::gvr("configmaps");
+    let resource = crate::registry::support::gvr("configmaps");
     let status = cluster.registry.create(&cluster.ctx, &resource, Some("x"), elsewhere).await.unwrap_err();
     assert_eq!(
         status.message,
@@ -222,7 +222,7 @@ async fn patches_of_every_type() {
     assert_eq!(cluster.patch("configmaps", "default/a", stale).await.unwrap_err().code, 409);
     let strict = RequestContext { field_validation: FieldValidation::Strict, ..cluster.ctx.clone() };
     let unknown = PatchRequest::Merge(json!({"dta": {}}));
-    let resource = crate::support::gvr("configmaps");
+    let resource = crate::registry::support::gvr("configmaps");
     let patching = cluster.registry.patch(&strict, &resource, Some("default"), "a", &unknown);
     let status = patching.await.unwrap_err();
     assert!(status.message.contains("strict decoding error: unknown field \"dta\""), "{status}");
@@ -295,7 +295,7 @@ async fn scheduled_pods_are_deleted_gracefully() {
 
     cluster.create("pods", pod("p")).await.unwrap();
     let binding = doc(json!({"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n1"}}));
-    let pods = crate::support::gvr("pods");
+    let pods = crate::registry::support::gvr("pods");
     let bind = |body| {
         cluster.registry.create_subresource(&cluster.ctx, &pods, Some("default"), "p", "binding", body)
     };
@@ -352,7 +352,7 @@ async fn evictions_respect_the_budget() {
     cluster.status("pods", running).await.unwrap();
     let budget = json!({"metadata": {"name": "b"}, "spec": {"minAvailable": 1, "selector": {"matchLabels": {"app": "web"}}}});
     let budget = cluster.create("policy/v1/poddisruptionbudgets", budget).await.unwrap();
-    let pods = crate::support::gvr("pods");
+    let pods = crate::registry::support::gvr("pods");
     let evict = || {
         let body = doc(json!({"metadata": {"name": "p"}}));
         cluster.registry.create_subresource(&cluster.ctx, &pods, Some("default"), "p", "eviction", body)
@@ -424,7 +424,7 @@ async fn concurrent_patches_are_all_applied() {
             let patch = PatchRequest::Merge(json!({"data": {format!("k{at}"): "v"}}));
             cluster.patch("configmaps", "default/a", patch).await.unwrap();
             let scale = PatchRequest::Merge(json!({"spec": {"replicas": at}}));
-            let resource = crate::support::gvr("apps/v1/deployments");
+            let resource = crate::registry::support::gvr("apps/v1/deployments");
             let scaled = cluster.registry.patch_subresource(
                 &cluster.ctx,
                 &resource,
@@ -513,7 +513,7 @@ async fn device_requests_are_defaulted_and_immutable() {
 async fn labels_and_annotations_change_along_with_some_subresources() {
     let cluster = cluster().await;
     let request = json!({"metadata": {"name": "a"},
-        "spec": {"request": crate::messages::REQUEST, "signerName": "example.com/s", "usages": ["client auth"]}});
+        "spec": {"request": crate::registry::messages::REQUEST, "signerName": "example.com/s", "usages": ["client auth"]}});
     cluster.create("certificates.k8s.io/v1/certificatesigningrequests", request).await.unwrap();
     cluster.create("namespaces", json!({"metadata": {"name": "a"}})).await.unwrap();
     let conditions = json!([{"type": "Approved", "status": "True", "reason": "r"}]);

@@ -6,7 +6,7 @@ use tenant_client::{DeleteOptions, PatchRequest};
 use tenant_outbound::{CallLimits, Destination, Outbound, OutboundConnection, OutboundError};
 use tenant_registry::{FieldValidation, ListOptions, RequestContext, WatchItem, WatchOptions};
 
-use crate::support::*;
+use crate::registry::support::*;
 
 const DEFINITIONS: &str = "apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "example.com/v1/widgets";

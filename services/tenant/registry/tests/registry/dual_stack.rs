@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tenant_client::{DeleteOptions, PatchRequest};
 use tenant_registry::ListOptions;
 
-use crate::support::{TestCluster, cluster, dual_stack_cluster};
+use crate::registry::support::{TestCluster, cluster, dual_stack_cluster};
 
 const CIDRS: &str = "networking.k8s.io/v1/servicecidrs";
 

@@ -1,6 +1,6 @@
 //! Tests the validation of webhook configurations and admission policies.
 
-use crate::support::{TestCluster, cluster};
+use crate::registry::support::{TestCluster, cluster};
 use serde_json::{Value, json};
 
 const VALIDATING: &str = "admissionregistration.k8s.io/v1/validatingwebhookconfigurations";

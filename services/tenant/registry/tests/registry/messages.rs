@@ -4,7 +4,7 @@
 use api_machinery::Document;
 use serde_json::{Value, json};
 
-use crate::support::{TestCluster, cluster, doc};
+use crate::registry::support::{TestCluster, cluster, doc};
 
 const ROLES: &str = "rbac.authorization.k8s.io/v1/roles";
 const CLUSTER_ROLES: &str = "rbac.authorization.k8s.io/v1/clusterroles";

@@ -1,6 +1,6 @@
 //! Tests the defaults, validation and update rules of pods.
 
-use crate::support::{cluster, doc};
+use crate::registry::support::{cluster, doc};
 use api_machinery::Document;
 use serde_json::{Value, json};
 

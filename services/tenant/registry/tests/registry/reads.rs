@@ -1,6 +1,6 @@
 //! Lists and watches: selectors, pages, revisions.
 
-use crate::support::{TestCluster, cluster, gvr};
+use crate::registry::support::{TestCluster, cluster, gvr};
 use api_machinery::{FieldSelector, LabelSelector};
 use serde_json::json;
 use tenant_client::DeleteOptions;
@@ -194,7 +194,7 @@ async fn events_are_served_in_both_api_groups() {
 async fn compacted_revisions_return_410() {
     // The ring buffer keeps only one event.
     let limits = store_mvcc::KeySpaceLimits { ring_bytes: 1, ..store_mvcc::KeySpaceLimits::default() };
-    let cluster = crate::support::cluster_with_limits(
+    let cluster = crate::registry::support::cluster_with_limits(
         std::sync::Arc::new(tenant_admission::AdmissionChain::default()),
         limits,
     )

@@ -22,7 +22,7 @@ use std::fmt::Write as _;
 use api_machinery::{Document, Status};
 use serde_json::{Value, json};
 
-use crate::support::{TestCluster, cluster, doc};
+use crate::registry::support::{TestCluster, cluster, doc};
 
 /// Fields whose values the server chooses if the client sets none.
 const GENERATED_FIELDS: [&str; 5] =

@@ -1,6 +1,6 @@
 //! Table tests for the less common kinds: creation rules, immutable fields and warnings.
 
-use crate::support::{cluster, doc};
+use crate::registry::support::{cluster, doc};
 use serde_json::{Value, json};
 
 const CSI_DRIVERS: &str = "storage.k8s.io/v1/csidrivers";

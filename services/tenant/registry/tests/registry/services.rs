@@ -1,6 +1,6 @@
 //! Tests the allocation and release of Service addresses and node ports.
 
-use crate::support::cluster;
+use crate::registry::support::cluster;
 use serde_json::{Value, json};
 use tenant_client::{DeleteOptions, PatchRequest};
 use tenant_registry::ListOptions;

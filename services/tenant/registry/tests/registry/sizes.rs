@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::support::cluster;
+use crate::registry::support::cluster;
 
 const MANY: usize = 15_000;
 

@@ -1,7 +1,6 @@
 //! Tests checkpoints and data keys on a disk that fills up, loses files and loses power.
 
-#[path = "../cells/mod.rs"]
-mod cells;
+use crate::cells;
 mod limited_disk;
 
 use std::sync::Arc;
@@ -14,7 +13,7 @@ use store_log::memory::CrashMode;
 use store_mvcc::{KeyPrecondition, StoreKey, StoredValue, WriteCommand, WriteOp};
 use store_raft::{HostConfig, HostError, RaftGroup, RaftHost, WriteError};
 
-use crate::limited_disk::{LimitedDisk, bytes_in};
+use crate::disk::limited_disk::{LimitedDisk, bytes_in};
 
 const TENANT: u128 = 7;
 /// Just below the size at which commands are compressed.

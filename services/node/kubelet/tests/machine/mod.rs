@@ -18,16 +18,14 @@ use std::panic::AssertUnwindSafe;
 use dev_testkit::{FleetOptions, TestFleet, is_root, rerun_in_namespaces};
 use futures::FutureExt;
 
-use crate::rig::NodeRig;
+use crate::machine::rig::NodeRig;
 
 #[test]
 fn a_node_looks_after_its_volumes_and_its_machine() {
     assert!(is_root(), "namespaces and containerd need root");
     let first = "ip link set lo up && mount --make-rshared / && mount -t tmpfs tmpfs /run && \
                  mount -t tmpfs tmpfs /var/log && ";
-    if let Some(status) =
-        rerun_in_namespaces("a_node_looks_after_its_volumes_and_its_machine", &["--net"], first).unwrap()
-    {
+    if let Some(status) = rerun_in_namespaces(&["--net"], first).unwrap() {
         return assert!(status.success());
     }
     let fleet = TestFleet::start(FleetOptions::default()).unwrap();

@@ -33,9 +33,7 @@ fn a_pod_lives_and_dies() {
         return;
     }
     let first = "ip link set lo up && mount -t tmpfs tmpfs /run && ";
-    match rerun_in_namespaces("a_pod_lives_and_dies", &["--net"], first)
-        .expect("setpriv and unshare are part of util-linux")
-    {
+    match rerun_in_namespaces(&["--net"], first).expect("setpriv and unshare are part of util-linux") {
         Some(status) => assert!(status.success()),
         None => {
             let runtime =

@@ -1,14 +1,13 @@
 //! Tests three replicas under network and machine faults. No acknowledged write is lost or applied twice, all
 //! replicas converge, and clients get an error within two seconds when there is no quorum.
 
-mod cells;
 mod membership;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use cells::{TestCells, create, put};
+use crate::cells::{TestCells, create, put};
 use parking_lot::Mutex;
 use store_log::memory::CrashMode;
 use store_mvcc::{KeyPrecondition, Revision, StoreKey, WriteCommand, WriteOp};

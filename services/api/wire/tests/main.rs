@@ -1,7 +1,7 @@
 //! Golden tests of the API surface that clients see: the served resources, their OpenAPI description and the
 //! columns of `kubectl get`. The lines in the golden files also hold for upstream.
 //!
-//! `UPDATE_GOLDEN=1 cargo nextest run -p api-wire --test golden` rewrites the files. Their diff shows the
+//! `UPDATE_GOLDEN=1 cargo nextest run -p api-wire --test main` rewrites the files. Their diff shows the
 //! change that clients will see.
 
 use std::path::Path;

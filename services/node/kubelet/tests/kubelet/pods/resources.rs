@@ -111,7 +111,7 @@ async fn resized(node: &TestNode, name: &str) -> Value {
     let is_done = |pod: &Value| {
         ["PodResizePending", "PodResizeInProgress"].iter().all(|kind| condition(pod, kind).is_null())
     };
-    node.wait_for(name, "resized", |pod| is_done(pod) && crate::is_ready(pod)).await
+    node.wait_for(name, "resized", |pod| is_done(pod) && crate::kubelet::is_ready(pod)).await
 }
 
 /// Returns a cgroup's limits in millicores and MiB.

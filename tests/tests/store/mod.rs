@@ -16,7 +16,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use crate::plugin::{FakeKms, KmsPlugin};
+use crate::store::plugin::{FakeKms, KmsPlugin};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 

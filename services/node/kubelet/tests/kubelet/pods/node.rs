@@ -16,7 +16,7 @@ use node_runtime::{Containerd, CriClient, clean_up_runtime, images};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::api::{FakeApi, merge};
+use crate::kubelet::api::{FakeApi, merge};
 
 pub const DEMO: &str = "roadstead.local/demo:1";
 
@@ -50,22 +50,22 @@ impl Clock for OffsetClock {
     }
 }
 
-/// Re-executes the test `name` in its own namespaces, and runs `story` there on a new node.
-pub fn on_a_node(name: &str, story: impl AsyncFnOnce(&TestNode)) {
+/// Re-executes the calling test in its own namespaces, and runs `story` there on a new node.
+pub fn on_a_node(story: impl AsyncFnOnce(&TestNode)) {
     if !nix::unistd::geteuid().is_root() {
         return println!("skipped: namespaces and containerd need root");
     }
     // All files are in this `/run`, which keeps containerd's database off the disk and is removed with the
     // test.
     let first = "ip link set lo up && mount -t tmpfs -o size=4g tmpfs /run && ";
-    if let Some(status) = dev_testkit::rerun_in_namespaces(name, &["--net"], first).unwrap() {
+    if let Some(status) = dev_testkit::rerun_in_namespaces(&["--net"], first).unwrap() {
         return assert!(status.success());
     }
     tracing_subscriber::fmt().with_ansi(false).init();
     let threads = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     threads.block_on(async {
         let node = TestNode::new().await;
-        let mut runtime = crate::runtime(&node.dir);
+        let mut runtime = crate::kubelet::runtime(&node.dir);
         runtime.search_path += ":/run/node/bin";
         let containerd = Containerd::start(runtime, &TaskGroup::new()).await.unwrap();
         node.start_kubelet().await;
@@ -85,8 +85,8 @@ impl TestNode {
     async fn new() -> TestNode {
         let (dir, api) = (PathBuf::from("/run/node"), FakeApi::new());
         images::demo_from_host_busybox(1).await.unwrap().write_to(&dir.join("images")).unwrap();
-        crate::network(&dir.join("cni"));
-        let mut config = crate::config(&dir, &api, &Ca::generate("test-ca").unwrap());
+        crate::kubelet::network(&dir.join("cni"));
+        let mut config = crate::kubelet::config(&dir, &api, &Ca::generate("test-ca").unwrap());
         let clock = Arc::new(OffsetClock { real: config.clock, ahead: Mutex::default() });
         config.clock = clock.clone();
         config.cgroup_root = format!("/roadstead-test-{:08x}", rand::random::<u32>());
@@ -185,7 +185,7 @@ impl TestNode {
     }
 
     pub async fn ready(&self, name: &str) -> Value {
-        self.wait_for(name, "ready", crate::is_ready).await
+        self.wait_for(name, "ready", crate::kubelet::is_ready).await
     }
 
     /// Waits until the pod's status has `value` at `pointer`, and returns the pod.

@@ -17,7 +17,7 @@ use futures::future::join_all;
 
 #[test]
 fn pods_get_what_they_ask_for() {
-    node::on_a_node("pods::pods_get_what_they_ask_for", async |node| {
+    node::on_a_node(async |node| {
         join_all([
             lifecycle::containers_start_and_stop_in_order(node).boxed_local(),
             lifecycle::a_crash_loop_backs_off(node).boxed_local(),
@@ -52,10 +52,10 @@ fn pods_get_what_they_ask_for() {
 
 #[test]
 fn a_node_survives() {
-    node::on_a_node("pods::a_node_survives", survival::survives_a_sequence_of_faults);
+    node::on_a_node(survival::survives_a_sequence_of_faults);
 }
 
 #[test]
 fn a_full_node_starts_at_once() {
-    node::on_a_node("pods::a_full_node_starts_at_once", survival::the_node_is_filled_at_once);
+    node::on_a_node(survival::the_node_is_filled_at_once);
 }

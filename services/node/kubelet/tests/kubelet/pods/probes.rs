@@ -28,7 +28,7 @@ pub async fn every_probe_kind_can_succeed_and_fail(node: &TestNode) {
         ("exec", json!({ "exec": { "command": command("test ! -e $(FLAG) || exec sleep 1000") } })),
     ];
     let containers = probes.map(|(name, mut probe)| {
-        crate::api::merge(
+        crate::kubelet::api::merge(
             &mut probe,
             &json!({ "periodSeconds": 1, "failureThreshold": 1, "timeoutSeconds": 2 }),
         );

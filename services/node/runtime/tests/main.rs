@@ -79,8 +79,7 @@ fn a_container_lives_and_dies_on_a_real_containerd() {
         println!("skipped: containerd needs root");
         return;
     }
-    let name = "a_container_lives_and_dies_on_a_real_containerd";
-    match rerun_in_namespaces(name, &[], "").expect("setpriv and unshare are part of util-linux") {
+    match rerun_in_namespaces(&[], "").expect("setpriv and unshare are part of util-linux") {
         Some(status) => assert!(status.success()),
         None => {
             let runtime =

@@ -231,7 +231,9 @@ pub async fn the_node_is_filled_at_once(node: &TestNode) {
     let mut refused = Vec::new();
     for name in &names {
         let pod = node
-            .wait_for(name, "settled", |pod| crate::is_ready(pod) || pod["status"]["phase"] == "Failed")
+            .wait_for(name, "settled", |pod| {
+                crate::kubelet::is_ready(pod) || pod["status"]["phase"] == "Failed"
+            })
             .await;
         refused.extend(pod["status"].get("reason").cloned());
     }

@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use reqwest::Method;
 
-use crate::{
+use crate::replicas::{
     CONFIG_MAPS, LoadState, config_map, config_path, create, direct_client, kubeconfig, names, pid_of, watch,
 };
 

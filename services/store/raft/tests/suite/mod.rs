@@ -1,7 +1,7 @@
 //! One behavior suite that runs against every kind of group: in memory, on disk, on disk with reopening, on
 //! three cells with requests to any of them, and on three cells of which one is partitioned or paused.
 
-mod cells;
+use crate::cells;
 mod tenancy;
 
 use std::future::Future;

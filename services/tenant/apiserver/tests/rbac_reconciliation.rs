@@ -1,13 +1,13 @@
 //! Checks that the leader reconciles the default RBAC objects and APIServices of a cluster created by an
 //! earlier version.
 
-mod support;
+use crate::support;
 
 use std::collections::BTreeMap;
 
+use crate::support::TestCluster;
 use serde_json::{Value, json};
 use store_mvcc::Term;
-use support::TestCluster;
 
 const GROUP: &str = "/apis/rbac.authorization.k8s.io/v1";
 

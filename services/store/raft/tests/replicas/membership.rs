@@ -8,7 +8,7 @@ use store_log::memory::{CrashMode, MemoryFiles};
 use store_raft::{AssignedCells, HostError, MembershipError, RaftGroup};
 
 use crate::cells::{TestCells, create};
-use crate::{contents, default_config, key, wait_for_revision};
+use crate::replicas::{contents, default_config, key, wait_for_revision};
 
 /// Retries `attempt` until it succeeds.
 async fn eventually<T, E: std::fmt::Debug>(description: &str, attempt: impl AsyncFn() -> Result<T, E>) -> T {

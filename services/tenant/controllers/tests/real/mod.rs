@@ -3,7 +3,7 @@
 //!
 //! The store is in memory and the kubelet is simulated. Everything else is production code.
 
-#[path = "../../apiserver/tests/support/wardle.rs"]
+#[path = "../../../apiserver/tests/support/wardle.rs"]
 mod wardle;
 
 use std::sync::Arc;
@@ -234,14 +234,10 @@ macro_rules! until {
 }
 
 // These modules are declared after the macro because they use it.
-#[path = "real/autoscaling.rs"]
 mod autoscaling;
-#[path = "real/devices.rs"]
 mod devices;
-#[path = "real/storage.rs"]
+mod maintenance;
 mod storage;
-#[path = "real/upkeep.rs"]
-mod upkeep;
 
 fn template(app: &str, image: &str) -> Value {
     json!({"metadata": {"labels": {"app": app}}, "spec": {"containers": [{"name": "c", "image": image,

@@ -1,0 +1,11 @@
+//! Integration tests of `tenant-apiserver`. They share one binary, because each binary is linked separately.
+
+mod aggregated;
+mod bad_input;
+mod custom;
+mod flows;
+mod hostile;
+mod lists;
+mod nodes;
+mod rbac_reconciliation;
+mod support;
