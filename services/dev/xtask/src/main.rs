@@ -1,7 +1,8 @@
-//! `cargo xtask`: installs what is missing, builds, checks, tests, runs.
+//! `cargo xtask`: installs missing tools, then builds, checks, tests or runs Roadstead.
 //!
-//! Not here: anything that ships.
+//! Not here: any code that ships.
 
+mod audit;
 mod command;
 mod console;
 mod kubectl;
@@ -13,6 +14,7 @@ mod terraform;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Instant;
 
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
@@ -20,36 +22,42 @@ use clap::{Parser, Subcommand};
 use crate::command::{cargo, replace_self, run};
 
 #[derive(Debug, Parser)]
-#[command(name = "cargo xtask", about = "Builds, tests and runs Roadstead from its sources")]
-struct Xtask {
+#[command(name = "cargo xtask", about = "Build, test and run Roadstead from source")]
+struct XtaskArgs {
     #[command(subcommand)]
-    task: Task,
+    task: XtaskCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Task {
-    /// Install missing packages, build for release, run `roadstead up` with these arguments
+enum XtaskCommand {
+    /// Install missing packages, make a release build, and run `roadstead up` with the given arguments
     Up {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Everything that proves the product
+    /// Run all checks and tests, as CI does
     Test {
-        /// Without what needs root, packages or other machines' worth of time
+        /// Skip the end-to-end tests and the installation of their tools
         #[arg(long)]
         fast: bool,
     },
-    /// Check who may use whom among the planes
+    /// Check that dependencies between planes go in the allowed direction
     Layers,
-    /// Check that every dependency's licence is one we accept
+    /// Check that every dependency has an accepted license
     Licenses,
-    /// Install the packages that nodes and tests need
+    /// Check the dependencies against the RustSec advisory database. Needs access to github.com
+    Audit {
+        /// Extra arguments for `cargo deny check`, such as --disable-fetch
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
+    /// Install the packages and tools that nodes and tests need
     Packages,
-    /// Build the web console, which the next build of `roadstead` embeds
+    /// Build the web console. The next build of `roadstead` embeds it
     Console,
-    /// Build the Terraform provider and put it where `terraform init` finds it; `up` does so too
+    /// Build the Terraform provider and install it where `terraform init` finds it
     Terraform,
-    /// Build for release and print measured figures as a table
+    /// Make a release build, run the benchmarks and print the results as a table
     Bench {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
@@ -57,7 +65,7 @@ enum Task {
 }
 
 fn main() -> ExitCode {
-    match work(Xtask::parse().task) {
+    match execute(XtaskArgs::parse().task) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("xtask: {error:#}");
@@ -66,32 +74,40 @@ fn main() -> ExitCode {
     }
 }
 
-fn work(task: Task) -> Result<()> {
+fn execute(task: XtaskCommand) -> Result<()> {
     match task {
-        Task::Up { arguments } => {
+        XtaskCommand::Up { arguments } => {
             packages::install_for_nodes()?;
             if let Err(error) = build_console() {
-                eprintln!("xtask: going on without the console: {error:#}");
-            }
-            run(cargo().args(["build", "--release", "--package", "roadstead"]))?;
-            if terraform::on_path().is_some() {
-                terraform::install(&root()?, &target_dir()?)?;
+                eprintln!("xtask: continuing without the console: {error:#}");
             }
             let binary = target_dir()?.join("release/roadstead");
+            if !binary.exists() {
+                eprintln!(
+                    "xtask: the first build takes about 20 minutes on two cores; later starts take seconds"
+                );
+            }
+            let has_terraform = terraform::on_path().is_some();
+            build_release(has_terraform)?;
+            if has_terraform {
+                terraform::install(&root()?, &target_dir()?)?;
+            }
             Err(replace_self(std::process::Command::new(binary).arg("up").args(arguments)))
         }
-        Task::Test { fast } => test(fast),
-        Task::Layers => layers::check(),
-        Task::Licenses => licenses::check(),
-        Task::Packages => {
-            packages::install_for_tests()?;
-            python::kubernetes(&target_dir()?)?;
-            kubectl::install(&target_dir()?)?;
+        XtaskCommand::Test { fast } => test(fast),
+        XtaskCommand::Layers => layers::check(),
+        XtaskCommand::Licenses => licenses::check(),
+        XtaskCommand::Audit { arguments } => audit::check(&target_dir()?, &arguments),
+        XtaskCommand::Packages => {
+            install_test_tools()?;
             browser_tests().map(drop)
         }
-        Task::Console => build_console().map(drop),
-        Task::Terraform => terraform::install(&root()?, &target_dir()?),
-        Task::Bench { arguments } => {
+        XtaskCommand::Console => build_console().map(drop),
+        XtaskCommand::Terraform => {
+            build_release(true)?;
+            terraform::install(&root()?, &target_dir()?)
+        }
+        XtaskCommand::Bench { arguments } => {
             packages::install_for_tests()?;
             let node = browser_tests();
             run(cargo().args(["build", "--release", "--package", "roadstead", "--package", "dev-bench"]))?;
@@ -101,7 +117,7 @@ fn work(task: Task) -> Result<()> {
             match node {
                 Ok(node) => bench.arg("--sources").arg(root()?).env("PATH", node.path()),
                 Err(error) => {
-                    eprintln!("xtask: no figures of the console: {error:#}");
+                    eprintln!("xtask: skipping the console benchmark: {error:#}");
                     &mut bench
                 }
             };
@@ -110,45 +126,80 @@ fn work(task: Task) -> Result<()> {
     }
 }
 
-/// Cheap checks first: what fails should fail early.
-fn test(fast: bool) -> Result<()> {
-    layers::check()?;
-    licenses::check()?;
-    run(cargo().args(["fmt", "--all", "--", "--check"]))?;
-    if !fast {
-        packages::install_for_tests()?;
-        python::moto(&target_dir()?)?;
-        python::schemathesis(&target_dir()?)?;
-        python::kubernetes(&target_dir()?)?;
-        kubectl::install(&target_dir()?)?;
+/// Builds the `roadstead` binary and, if requested, the Terraform provider.
+///
+/// Both are built in one call. Separate calls would compile their common dependencies with two feature sets.
+fn build_release(with_terraform_provider: bool) -> Result<()> {
+    let mut build = cargo();
+    build.args(["build", "--release", "--package", "roadstead"]);
+    if with_terraform_provider {
+        build.args(["--package", "terraform-provider-roadstead"]);
     }
-    let node = build_console()?;
-    console::test(&root()?, &node)?;
-    if !fast {
-        console::install_tests(&root()?, &node)?;
-    }
-    run(cargo().args(["clippy", "--workspace", "--all-targets", "--", "--deny", "warnings"]))?;
-    // The end-to-end tests drive the binaries. Built together with the tests: Cargo unites the features of what it
-    // builds at once, and a second set of them would be a second build of nearly every dependency.
-    let left_out: &[&str] = if fast { &["--exclude", "end-to-end"] } else { &[] };
-    run(cargo().args(["build", "--workspace", "--bins", "--tests"]).args(left_out))?;
-    let mut tests = cargo();
-    tests.args(["nextest", "run", "--workspace", "--no-fail-fast"]);
-    tests.args(left_out);
-    if fast {
-        // Its tests need moto.
-        tests.args(["--filterset", "not (package(cloud-aws) and kind(test))"]);
-    }
-    // The console's test runs a script of its own on this Node.
+    run(&mut build)
+}
+
+fn install_test_tools() -> Result<()> {
     let target = target_dir()?;
-    run(tests
+    packages::install_for_tests()?;
+    python::moto(&target)?;
+    python::schemathesis(&target)?;
+    python::kubernetes(&target)?;
+    kubectl::install(&target).map(drop)
+}
+
+/// Runs all checks and tests. The cheap ones come first, so that a failure is reported early.
+///
+/// Every Cargo call selects the whole workspace. Cargo unifies the features of the packages that it builds
+/// together, so any other selection would compile most dependencies a second time.
+fn test(fast: bool) -> Result<()> {
+    let node = timed("static checks, tools and console", || {
+        layers::check()?;
+        licenses::check()?;
+        run(cargo().args(["fmt", "--all", "--", "--check"]))?;
+        let node = build_console()?;
+        console::test(&root()?, &node)?;
+        if !fast {
+            install_test_tools()?;
+            console::install_tests(&root()?, &node)?;
+        }
+        Ok(node)
+    })?;
+    timed("clippy", || {
+        run(cargo().args(["clippy", "--workspace", "--all-targets", "--", "--deny", "warnings"]))
+    })?;
+    timed("documentation", || {
+        run(cargo().args(["doc", "--workspace", "--lib", "--no-deps"]).env("RUSTDOCFLAGS", "--deny warnings"))
+    })?;
+    // The end-to-end tests run the binaries. Examples are checked by clippy and not linked.
+    let targets = ["--workspace", "--bins", "--tests"];
+    timed("build", || run(cargo().arg("build").args(targets)))?;
+    timed("doc tests", || run(cargo().args(["test", "--workspace", "--doc", "--quiet"])))?;
+
+    let target = target_dir()?;
+    let mut tests = cargo();
+    tests.args(["nextest", "run", "--no-fail-fast"]).args(targets);
+    if fast {
+        // The integration tests of `cloud-aws` need moto.
+        tests.args(["--filterset", "not package(end-to-end) and not (package(cloud-aws) and kind(test))"]);
+    }
+    tests
         .env("ROADSTEAD_BINARY", target.join("debug/roadstead"))
         .env("ROADSTEAD_TERRAFORM", terraform::find(&target)?)
         .env("ROADSTEAD_TERRAFORM_PROVIDER", target.join("debug/terraform-provider-roadstead"))
-        .env("PATH", node.path()))
+        // The browser tests and the JavaScript client run on this Node.
+        .env("PATH", node.path());
+    timed("tests", || run(&mut tests))
 }
 
-/// What tests of the built console need beside a browser.
+/// Runs one stage of [`test`] and prints its duration.
+fn timed<T>(stage: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    let started = Instant::now();
+    let result = work();
+    eprintln!("xtask: {stage} took {} s", started.elapsed().as_secs());
+    result
+}
+
+/// Builds the console and installs the npm packages of the browser tests.
 fn browser_tests() -> Result<console::Node> {
     let node = build_console()?;
     console::install_tests(&root()?, &node)?;

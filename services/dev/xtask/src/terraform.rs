@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use crate::command::{cargo, run};
 use crate::python;
 
 /// The provider's source address in Terraform configurations.
@@ -49,9 +48,9 @@ pub fn find(target: &Path) -> Result<PathBuf> {
     Ok(program)
 }
 
-/// Builds the provider and installs it in the user's plug-in directory, where `terraform init` looks first.
+/// Copies the release build of the provider into the user's plug-in directory, where `terraform init` looks
+/// first.
 pub fn install(root: &Path, target: &Path) -> Result<()> {
-    run(cargo().args(["build", "--release", "--package", "terraform-provider-roadstead"]))?;
     let env_dir = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let data = env_dir("XDG_DATA_HOME")
         .or_else(|| env_dir("HOME").map(|home| home.join(".local/share")))
