@@ -24,3 +24,4 @@ mod telemetry;
 mod terraform;
 mod transcripts;
 mod up;
+mod upgrade;

@@ -35,6 +35,8 @@ pub struct FleetOptions {
     pub database: Option<String>,
     /// Extra arguments for `up`.
     pub extra_args: Vec<String>,
+    /// A `.tar.gz` of a data directory to start from. `None` starts a new fleet.
+    pub initial_data: Option<PathBuf>,
     /// Extra environment variables for `up` and its children.
     pub env: Vec<(&'static str, String)>,
 }
@@ -48,6 +50,7 @@ impl Default for FleetOptions {
             user: None,
             database: None,
             extra_args: Vec::new(),
+            initial_data: None,
             env: Vec::new(),
         }
     }
@@ -84,6 +87,10 @@ impl TestFleet {
 
     pub fn start_binary(binary: &Path, options: FleetOptions) -> Result<TestFleet> {
         let dir = tempfile::Builder::new().prefix("roadstead-test-").tempdir()?;
+        if let Some(tarball) = &options.initial_data {
+            let status = Command::new("tar").arg("-xzf").arg(tarball).arg("-C").arg(dir.path()).status()?;
+            anyhow::ensure!(status.success(), "failed to unpack {}", tarball.display());
+        }
         let binary = match options.user {
             None => binary.to_owned(),
             Some(user) => {
