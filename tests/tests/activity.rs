@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use base_ids::Slug;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
 use fleet_client::ManagerClient;
-use fleet_model::Temperature::{self, Active, Hibernated, Idle};
+use fleet_model::ActivityState::{self, Active, Hibernated, Idle};
 use fleet_model::{CreateCluster, UpdateCluster};
 use reqwest::{Method, Response};
 use serde_json::{Value, json};
@@ -23,7 +23,7 @@ const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/le
 #[test]
 fn unused_clusters_idle_and_hibernate_transparently() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let extra_args = ["--doze-after", "1s", "--hibernate-after", "2s"].map(str::to_owned).into();
+    let extra_args = ["--idle-after", "1s", "--hibernate-after", "2s"].map(str::to_owned).into();
     let env = vec![("ROADSTEAD_LOG", "info,openraft=error,fleet_cell=debug".to_owned())];
     let mut fleet =
         TestFleet::start(FleetOptions { cells: 3, demo: false, extra_args, env, ..FleetOptions::default() })?;
@@ -165,7 +165,7 @@ async fn no_request_fails_during_hibernation_and_wake(fleet: &TestFleet) -> Resu
 }
 
 async fn idles_with_a_node_and_detects_its_failure(fleet: &TestFleet) -> Result<()> {
-    let cluster = Cluster::create(fleet, "dozing", 3).await?;
+    let cluster = Cluster::create(fleet, "idle", 3).await?;
     let api = &cluster.api;
     let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
     api.create("/api/v1/nodes", &json!({"metadata": {"name": "n"}, "status": status})).await?;
@@ -264,7 +264,7 @@ impl Cluster {
         Ok(Cluster { api: ApiClient::new(&config)?, manager, org, name, id, config })
     }
 
-    async fn activity(&self) -> Result<Temperature> {
+    async fn activity(&self) -> Result<ActivityState> {
         Ok(self.manager.cluster(&self.org, &self.name).await?.activity)
     }
 

@@ -166,10 +166,7 @@ async fn corrupt_backup_is_harmless_and_valid_backup_survives_cell_loss() -> Res
 
     cli(&fleet, "delete other")?;
     let receipts = json(&fleet, "receipts")?;
-    ensure!(
-        !other_backup.exists() && receipts["items"][0]["resources"][1]["kind"] == "archive",
-        "{receipts}"
-    );
+    ensure!(!other_backup.exists() && receipts["items"][0]["resources"][1]["kind"] == "backup", "{receipts}");
 
     let (last, written) = (demo.create("very-last").await?, Instant::now());
     wait_until("the automatic backup", async || Ok(backed_up_revision(&fleet, "demo")? >= last)).await?;

@@ -151,7 +151,7 @@ fn signing_in(fleet: &TestFleet) -> Result<()> {
         "the login file is readable by other users"
     );
     let me = operator.run("whoami -o json")?.json()?;
-    ensure!(me["user"]["email"] == "admin@roadstead.local" && me["provider"] == true, "{me}");
+    ensure!(me["user"]["email"] == "admin@roadstead.local" && me["operator"] == true, "{me}");
 
     operator.run("org create acme")?.ok()?;
     operator.run("org create acme")?.fails(5, "acme")?;

@@ -41,7 +41,7 @@ fn an_old_data_directory_is_served() -> Result<()> {
     for (command, expected) in [
         ("member list --org acme", "ann@example.com"),
         ("nodepool list --cluster demo --org demo", "workers"),
-        ("store status single --org acme", "209715200"),
+        ("cluster storage single --org acme", "209715200"),
     ] {
         let output = cli(&fleet, command)?;
         ensure!(output.contains(expected), "{command}: {output}");

@@ -4,7 +4,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = "../../../proto";
     let files = [
         "fleet/v1/fleet.proto",
-        "fleet/v1/archive.proto",
+        "fleet/v1/backup.proto",
         "fleet/v1/cells.proto",
         "fleet/v1/membership.proto",
     ];

@@ -33,15 +33,15 @@ fn keys_migrate_to_a_kms_rotate_under_load_and_survive_an_outage() -> Result<()>
     fleet.add_args(&["--kms-plugin", &format!("unix://{}", socket.display())]);
     fleet.restart()?;
     let written = under_load(&fleet, || {
-        check_contains(run(&fleet, "store rewrap")?, "0 rewrapped, 1 up to date")?;
+        check_contains(run(&fleet, "fleet rewrap-keys")?, "0 rewrapped, 1 up to date")?;
         fs::remove_file(cell(&fleet).join("provider.key"))?;
-        run(&fleet, "store rotate-key demo")?;
+        run(&fleet, "cluster rotate-key demo")?;
         set_keys(&["second", "first"]);
-        check_contains(run(&fleet, "store rewrap")?, "1 rewrapped")?;
+        check_contains(run(&fleet, "fleet rewrap-keys")?, "1 rewrapped")?;
         set_keys(&["second"]);
         drop(plugin);
-        check_fails(run(&fleet, "store rotate-key demo"), "the KMS plug-in at")?;
-        check_fails(run(&fleet, "store rewrap"), "keep the old key-encryption key")?;
+        check_fails(run(&fleet, "cluster rotate-key demo"), "the KMS plug-in at")?;
+        check_fails(run(&fleet, "fleet rewrap-keys"), "keep the old key-encryption key")?;
         create(&fleet, "during-the-outage").map(drop)
     })?;
     fleet.stop()?;
@@ -60,7 +60,7 @@ fn key_file_rotates_under_load_and_a_missing_key_is_reported() -> Result<()> {
     let (old, new) = (fs::read_to_string(&kek_file)?, format!("{}\n", "5a".repeat(32)));
     let written = under_load(&fleet, || {
         fs::write(&kek_file, format!("{new}{old}"))?;
-        check_contains(run(&fleet, "store rewrap")?, "1 rewrapped")
+        check_contains(run(&fleet, "fleet rewrap-keys")?, "1 rewrapped")
     })?;
 
     fleet.stop()?;
@@ -84,7 +84,7 @@ fn cell_without_clusters_picks_up_a_new_backup_key() -> Result<()> {
     run(&fleet, "cluster delete demo --wait")?;
     let (key, new) = (fleet.data().join("archive.key"), format!("{}\n", "5a".repeat(32)));
     fs::write(&key, format!("{new}{}", fs::read_to_string(&key)?))?;
-    run(&fleet, "store rewrap")?;
+    run(&fleet, "fleet rewrap-keys")?;
     fs::write(&key, new)?;
     run(&fleet, "cluster create demo")?;
     run(&fleet, "cluster view demo --at latest")?;
@@ -102,7 +102,7 @@ fn history_stays_readable_after_backup_key_rotation() -> Result<()> {
     run(&fleet, &view)?;
     let (key, new) = (fleet.data().join("archive.key"), format!("{}\n", "5a".repeat(32)));
     fs::write(&key, format!("{new}{}", fs::read_to_string(&key)?))?;
-    run(&fleet, "store rewrap")?;
+    run(&fleet, "fleet rewrap-keys")?;
     fleet.stop()?;
     fs::write(&key, new)?;
     fleet.restart()?;
@@ -115,7 +115,7 @@ fn all_replicas_get_new_data_keys_under_load() -> Result<()> {
     let id = demo_id(&fleet)?;
     let key = |cell| fs::read(fleet.data().join(format!("cells/cell-{cell}/store/checkpoints/{id}.key")));
     let before = [key(1)?, key(2)?, key(3)?];
-    let written = under_load(&fleet, || run(&fleet, "store rotate-key demo").map(drop))?;
+    let written = under_load(&fleet, || run(&fleet, "cluster rotate-key demo").map(drop))?;
     for (cell, before) in (1..).zip(before) {
         let after = key(cell)?;
         ensure!(after != before && after.len() == before.len(), "cell {cell} still has its old key");
@@ -127,11 +127,11 @@ fn all_replicas_get_new_data_keys_under_load() -> Result<()> {
 fn over_its_quota_a_cluster_raises_an_alarm_and_still_reads_and_deletes() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     create(&fleet, "before")?;
-    check_contains(run(&fleet, "store status demo")?, "none")?;
-    run(&fleet, "store quota demo --keys 100")?;
+    check_contains(run(&fleet, "cluster storage demo")?, "none")?;
+    run(&fleet, "cluster set-quota demo --keys 100")?;
     fleet.stop()?;
     fleet.restart()?;
-    let status: Value = serde_json::from_str(&run(&fleet, "store status demo -o json")?)?;
+    let status: Value = serde_json::from_str(&run(&fleet, "cluster storage demo -o json")?)?;
     ensure!(status["keys"]["alarm"] == true && status["bytes"]["alarm"] == false, "{status}");
     check_fails(create(&fleet, "refused"), "its quota is 100; deleting still works")?;
     let api = ApiClient::new(&fleet.kubeconfig()?)?;
@@ -141,12 +141,12 @@ fn over_its_quota_a_cluster_raises_an_alarm_and_still_reads_and_deletes() -> Res
     for method in [Method::GET, Method::DELETE] {
         ensure!(RUNTIME.block_on(api.call(method, &format!("{MAPS}/before"), None))?.0 == 200);
     }
-    check_fails(run(&fleet, "store quota demo --keys 0"), "between 1 and")?;
-    check_contains(run(&fleet, "store quota demo --keys 10000 --mib 1")?, "none")?;
+    check_fails(run(&fleet, "cluster set-quota demo --keys 0"), "between 1 and")?;
+    check_contains(run(&fleet, "cluster set-quota demo --keys 10000 --mib 1")?, "none")?;
     create(&fleet, "after")?;
     let large = json!({"metadata": {"name": "large"}, "data": {"x": "x".repeat(1_000_000)}});
     check_fails(RUNTIME.block_on(api.create(MAPS, &large)), "its quota is 1048576")?;
-    run(&fleet, "store quota demo --keys 100")?;
+    run(&fleet, "cluster set-quota demo --keys 100")?;
     run(&fleet, "cluster delete demo --wait --timeout 60s").map(drop)
 }
 
@@ -172,7 +172,7 @@ fn a_namespace_with_a_job_is_deleted_under_a_lowered_quota() -> Result<()> {
     let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "x"}]});
     make(JOBS, json!({"metadata": {"name": "j"}, "spec": {"template": {"spec": pod}}}))?;
     wait_until(&format!("{JOBS}/j"), |job| job["status"]["active"] == 1)?;
-    run(&fleet, "store quota demo --mib 1")?;
+    run(&fleet, "cluster set-quota demo --mib 1")?;
     let grown = json!({"metadata": {"name": "large"}, "data": {"x": "x".repeat(1_040_100)}});
     ensure!(RUNTIME.block_on(api.call(Method::PUT, &format!("{MAPS}/large"), Some(&grown)))?.0 == 403);
     RUNTIME.block_on(api.call(Method::DELETE, "/api/v1/namespaces/going", None))?;
@@ -188,7 +188,7 @@ fn inspecting_a_stopped_cell_changes_nothing() -> Result<()> {
     let deleted = create(&fleet, "gone")?;
     let then = deleted["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
     // Rotation writes a checkpoint, so the inspection reads both a checkpoint and the log.
-    run(&fleet, "store rotate-key demo")?;
+    run(&fleet, "cluster rotate-key demo")?;
     create(&fleet, "kept")?;
     RUNTIME.block_on(ApiClient::new(&fleet.kubeconfig()?)?.call(
         Method::DELETE,
@@ -248,7 +248,7 @@ fn check_waiting_for_key(fleet: &TestFleet, expected: &[&str]) -> Result<()> {
     let output = fleet.startup_output.join("\n");
     expected.iter().try_for_each(|word| check_contains(output.clone(), word))?;
     ensure!(!output.contains("damage") && !output.contains("from a backup"), "{output}");
-    check_fails(run(fleet, "store status demo"), "encryption key is not available")
+    check_fails(run(fleet, "cluster storage demo"), "encryption key is not available")
 }
 
 fn check_all_writes_present(fleet: &TestFleet, written: usize) -> Result<()> {

@@ -22,7 +22,7 @@ const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 pub struct BackupBench {
     /// Number of ConfigMaps in the cluster that is backed up and forked
     #[arg(long, default_value_t = 10_000, value_parser = at_least_one)]
-    archived: usize,
+    backup_objects: usize,
     /// Number of forks to create, and of writes whose backup lag is measured
     #[arg(long, default_value_t = 8, value_parser = at_least_one)]
     forks: usize,
@@ -59,7 +59,8 @@ impl BackupBench {
             }
             Ok(lags)
         };
-        let fill = stream::iter(0..self.archived).map(|number| create(&api, format!("filler-{number}")));
+        let fill =
+            stream::iter(0..self.backup_objects).map(|number| create(&api, format!("filler-{number}")));
         let (lags, _) = tokio::try_join!(follow, fill.buffer_unordered(IN_FLIGHT).try_collect::<Vec<_>>())?;
 
         let mut forks = Histogram::<u64>::new(3)?;
@@ -73,7 +74,9 @@ impl BackupBench {
             };
             manager.fork(&demo, &request).await?;
             let config = Kubeconfig::parse(&manager.kubeconfig(&demo, &name).await?.kubeconfig)?;
-            ApiClient::new(&config)?.get(&format!("{CONFIG_MAPS}/filler-{}", self.archived - 1)).await?;
+            ApiClient::new(&config)?
+                .get(&format!("{CONFIG_MAPS}/filler-{}", self.backup_objects - 1))
+                .await?;
             forks.record(micros(started.elapsed()))?;
         }
 
@@ -83,8 +86,10 @@ impl BackupBench {
         let written = manager.restore(&demo, &demo, &to(full)).await?.written;
         let restored = micros(started.elapsed());
 
-        let fork =
-            format!("fork of {} ConfigMaps of 1 KiB to its first read, {} times", self.archived, self.forks);
+        let fork = format!(
+            "fork of {} ConfigMaps of 1 KiB to its first read, {} times",
+            self.backup_objects, self.forks
+        );
         Ok(vec![
             ResultRow::new(
                 format!("acknowledged write to backup, {} times, slowest", self.forks),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use base_ids::Slug;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
-use fleet_model::{CreateCluster, CreateToken, Role, Temperature};
+use fleet_model::{ActivityState, CreateCluster, CreateToken, Role};
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use hdrhistogram::Histogram;
@@ -72,7 +72,7 @@ impl DensityBench {
         let mut bench = DensityFleet::start(binary, 1, "1s", "1s").await?;
         bench.create(count).await?;
         let sample = bench.kubeconfigs((0..count).step_by(count.div_ceil(300))).await?;
-        bench.wait_for_all(Some(Temperature::Hibernated)).await?;
+        bench.wait_for_all(Some(ActivityState::Hibernated)).await?;
         tokio::time::sleep(SETTLE_TIME).await;
         let (resident, cpu) =
             (cell::resident_bytes(&bench.fleet)?, bench.cpu_ms_per_second(LEASE_RENEW_INTERVAL / 2).await?);
@@ -82,7 +82,7 @@ impl DensityBench {
             api.get("/api/v1/namespaces").await?;
             wakes.record(micros(started.elapsed()))?;
         }
-        bench.wait_for_all(Some(Temperature::Hibernated)).await?;
+        bench.wait_for_all(Some(ActivityState::Hibernated)).await?;
         bench.fleet.kill()?;
         let started = Instant::now();
         bench.fleet.restart()?;
@@ -105,7 +105,7 @@ impl DensityBench {
     pub async fn idle(&self, binary: &Path) -> Result<Vec<ResultRow>> {
         let bench = DensityFleet::start(binary, 1, "0", "0").await?;
         bench.create(self.idle).await?;
-        bench.wait_for_all(Some(Temperature::Active)).await?;
+        bench.wait_for_all(Some(ActivityState::Active)).await?;
         tokio::time::sleep(SETTLE_TIME).await;
         let cpu = bench.cpu_ms_per_second(2 * LEASE_RENEW_INTERVAL).await? / self.idle as f64;
         let label = format!("{} idle clusters with scheduler and controllers running, CPU each", self.idle);
@@ -113,13 +113,13 @@ impl DensityBench {
     }
 
     pub async fn heartbeats(&self, binary: &Path) -> Result<Vec<ResultRow>> {
-        let mut rows = self.with_nodes(binary, Temperature::Active).await?;
-        rows.extend(self.with_nodes(binary, Temperature::Idle).await?);
+        let mut rows = self.with_nodes(binary, ActivityState::Active).await?;
+        rows.extend(self.with_nodes(binary, ActivityState::Idle).await?);
         Ok(rows)
     }
 
-    async fn with_nodes(&self, binary: &Path, activity: Temperature) -> Result<Vec<ResultRow>> {
-        let (count, is_active) = (self.heartbeating, activity == Temperature::Active);
+    async fn with_nodes(&self, binary: &Path, activity: ActivityState) -> Result<Vec<ResultRow>> {
+        let (count, is_active) = (self.heartbeating, activity == ActivityState::Active);
         let bench =
             DensityFleet::start(binary, self.heartbeating_replicas, if is_active { "0" } else { "2s" }, "0")
                 .await?;
@@ -207,7 +207,7 @@ impl DensityFleet {
         hibernate_after: &str,
     ) -> Result<DensityFleet> {
         let args =
-            ["--doze-after", idle_after, "--hibernate-after", hibernate_after].map(str::to_owned).into();
+            ["--idle-after", idle_after, "--hibernate-after", hibernate_after].map(str::to_owned).into();
         let fleet = TestFleet::start_binary(
             binary,
             FleetOptions { cells: replicas, demo: false, extra_args: args, ..FleetOptions::default() },
@@ -257,7 +257,7 @@ impl DensityFleet {
     }
 
     /// Waits until all clusters are in the given activity state, or, for `None`, until all are deleted.
-    async fn wait_for_all(&self, activity: Option<Temperature>) -> Result<()> {
+    async fn wait_for_all(&self, activity: Option<ActivityState>) -> Result<()> {
         let (manager, started) = (self.fleet.client()?, Instant::now());
         loop {
             // The manager's view lags by one second.

@@ -44,7 +44,7 @@ const SECTIONS: &[&str] = &[
     "puts",
     "groups",
     "restart",
-    "archive",
+    "backup",
     "services",
     "node",
     "deployment",
@@ -69,7 +69,7 @@ struct BenchArgs {
     #[command(flatten)]
     store: store::StoreBench,
     #[command(flatten)]
-    archive: backup::BackupBench,
+    backup: backup::BackupBench,
     #[command(flatten)]
     services: services::ServiceProxyBench,
     #[command(flatten)]
@@ -192,8 +192,8 @@ fn main() -> Result<()> {
     if arguments.is_selected("churn") {
         measured.record("churn", runtime.block_on(arguments.density.churn(&arguments.binary)));
     }
-    if arguments.is_selected("archive") {
-        measured.record("archive", runtime.block_on(arguments.archive.run(&arguments.binary)));
+    if arguments.is_selected("backup") {
+        measured.record("backup", runtime.block_on(arguments.backup.run(&arguments.binary)));
     }
     if arguments.is_selected("scheduling") {
         measured.record("scheduling", runtime.block_on(arguments.scheduling.run(&arguments.binary)));

@@ -18,7 +18,8 @@ use crate::{CellError, ReplicaError, keys};
 /// The location of the key-encryption key. It can be deserialized from a cell's configuration.
 #[derive(Debug, Default, Deserialize)]
 pub struct KeySource {
-    pub provider_key: Option<PathBuf>,
+    #[serde(rename = "provider_key")]
+    pub key_encryption_key: Option<PathBuf>,
     pub kms_plugin: Option<PathBuf>,
 }
 
@@ -82,9 +83,9 @@ impl CellInspector {
     /// # Errors
     /// Fails if the cell is running, or if the key or the store cannot be read.
     pub fn open(directory: &Path, source: &KeySource) -> Result<CellInspector, CellError> {
-        let file = source.provider_key.clone().unwrap_or_else(|| directory.join(keys::KEY_FILE));
+        let file = source.key_encryption_key.clone().unwrap_or_else(|| directory.join(keys::KEY_FILE));
         let mut config = HostConfig::new(CellId::generate());
-        if source.provider_key.is_some() || source.kms_plugin.is_some() || file.exists() {
+        if source.key_encryption_key.is_some() || source.kms_plugin.is_some() || file.exists() {
             config.key_provider = Some(keys::load_key_provider(&file, source.kms_plugin.as_deref())?);
         }
         let path = directory.join("store");

@@ -36,7 +36,7 @@ pub(crate) fn load_or_create_key_provider(
     config: &CellConfig,
     store: &Path,
 ) -> Result<Arc<dyn KeyProvider>, CellError> {
-    let file = config.provider_key.clone().unwrap_or_else(|| config.data_dir.join(KEY_FILE));
+    let file = config.key_encryption_key.clone().unwrap_or_else(|| config.data_dir.join(KEY_FILE));
     if config.kms_plugin.is_none() && !file.exists() && !RaftHost::is_encrypted(store) {
         KeyFile::create(&file)
             .map_err(|source| CellError::KeyEncryptionKey { path: file.clone(), source })?;

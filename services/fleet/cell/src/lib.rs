@@ -106,8 +106,8 @@ pub struct CellConfig {
     /// File with the key-encryption key, which wraps the clusters' data keys. Default: `provider.key` in the
     /// data directory, created at the first start. If the file is stored elsewhere, a copy of the data disk
     /// alone cannot be decrypted.
-    #[serde(default)]
-    pub provider_key: Option<PathBuf>,
+    #[serde(default, rename = "provider_key")]
+    pub key_encryption_key: Option<PathBuf>,
     /// Unix socket of a KMS v2 plug-in. If set, the plug-in holds the key-encryption key, and the key file is
     /// only used to unwrap keys that it wrapped earlier.
     #[serde(default)]

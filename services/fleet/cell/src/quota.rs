@@ -1,7 +1,7 @@
 //! Reads and sets a cluster's storage quota for the manager. The quota is stored in the cluster's own key
 //! space ([`store_mvcc::StorageQuota`]), so any replica can handle the request.
 
-use fleet_rpc::{QuotaUse, StoreRequest, StoreResponse};
+use fleet_rpc::{QuotaUsage, StoreRequest, StoreResponse};
 use store_mvcc::{StorageQuota, WriteCommand};
 use store_raft::{RaftGroup, WriteError};
 use tonic::Status;
@@ -33,7 +33,7 @@ pub(crate) async fn handle(
     let alarms = quota.alarms(usage);
     Ok(StoreResponse {
         revision: space.revision().0,
-        bytes: Some(QuotaUse { used: usage.bytes, quota: quota.bytes, alarm: alarms.bytes }),
-        keys: Some(QuotaUse { used: usage.keys, quota: quota.keys, alarm: alarms.keys }),
+        bytes: Some(QuotaUsage { used: usage.bytes, quota: quota.bytes, alarm: alarms.bytes }),
+        keys: Some(QuotaUsage { used: usage.keys, quota: quota.keys, alarm: alarms.keys }),
     })
 }

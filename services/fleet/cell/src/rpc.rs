@@ -10,9 +10,9 @@ use cloud_controllers::NodePoolSpec;
 use fleet_rpc::cell_server::{Cell, CellServer};
 use fleet_rpc::membership_server::MembershipServer;
 use fleet_rpc::{
-    ArchivedState, AssignClusterRequest, AssignClusterResponse, ClusterReport, CreateJoinTokenRequest,
-    CreateJoinTokenResponse, DeleteJoinTokenRequest, DeleteJoinTokenResponse, DestroyArchiveRequest,
-    DestroyArchiveResponse, DrainClusterRequest, DrainClusterResponse, HealthRequest, HealthResponse,
+    AssignClusterRequest, AssignClusterResponse, BackupPoint, ClusterReport, CreateJoinTokenRequest,
+    CreateJoinTokenResponse, DeleteJoinTokenRequest, DeleteJoinTokenResponse, DestroyBackupRequest,
+    DestroyBackupResponse, DrainClusterRequest, DrainClusterResponse, HealthRequest, HealthResponse,
     IssueCredentialRequest, IssueCredentialResponse, IssueTokenRequest, IssueTokenResponse, LedCluster,
     ListJoinTokensRequest, ListJoinTokensResponse, ListRestorePointsRequest, ListRestorePointsResponse,
     RemoveClusterRequest, RemoveClusterResponse, ReportRequest, ReportResponse, RestoreClusterRequest,
@@ -245,7 +245,7 @@ impl Cell for CellService {
     async fn verify_restore_point(
         &self,
         request: Request<VerifyRestorePointRequest>,
-    ) -> Result<Response<ArchivedState>, Status> {
+    ) -> Result<Response<BackupPoint>, Status> {
         let request = request.into_inner();
         backup::handlers::verify(&self.0, cluster_id(&request.cluster_id)?, request.point, request.for_fork)
             .await
@@ -261,13 +261,13 @@ impl Cell for CellService {
         backup::handlers::restore(&self.0, hosted, request).await.map(Response::new)
     }
 
-    async fn destroy_archive(
+    async fn destroy_backup(
         &self,
-        request: Request<DestroyArchiveRequest>,
-    ) -> Result<Response<DestroyArchiveResponse>, Status> {
+        request: Request<DestroyBackupRequest>,
+    ) -> Result<Response<DestroyBackupResponse>, Status> {
         let destroyed =
             backup::handlers::destroy(&self.0, cluster_id(&request.into_inner().cluster_id)?).await?;
-        Ok(Response::new(DestroyArchiveResponse { destroyed }))
+        Ok(Response::new(DestroyBackupResponse { destroyed }))
     }
 
     async fn health(&self, _: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
@@ -286,7 +286,7 @@ impl Cell for CellService {
         });
         Ok(Response::new(HealthResponse {
             leads: leads.collect(),
-            dozing: idle,
+            idle,
             hibernated,
             damaged,
             awaiting_key,

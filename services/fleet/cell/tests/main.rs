@@ -36,7 +36,7 @@ async fn start_cell() -> TestCell {
         api_listen: any,
         any_port_if_taken: true,
         egress: Default::default(),
-        provider_key: None,
+        key_encryption_key: None,
         kms_plugin: None,
         backup: None,
         activity: Default::default(),

@@ -3,7 +3,7 @@
 use base_ids::Slug;
 use fleet_model::ClusterRef;
 use fleet_model::backup::{
-    CreateFork, Fork, RestoreCluster, RestorePoint, RestorePoints, RestoreTarget, Restored, Undelete,
+    CreateFork, Fork, RestoreCluster, RestorePoint, RestorePoints, RestoreResult, RestoreTarget, Undelete,
 };
 
 use crate::lifecycle::cluster_path;
@@ -36,7 +36,7 @@ impl ManagerClient {
         org: &Slug,
         cluster: impl Into<ClusterRef>,
         request: &RestoreCluster,
-    ) -> Result<Restored> {
+    ) -> Result<RestoreResult> {
         self.post(&format!("{}/restore", cluster_path(org, cluster)), Some(request)).await
     }
     /// Restores a deleted object. The change is complete and durable when this returns.
@@ -45,7 +45,7 @@ impl ManagerClient {
         org: &Slug,
         cluster: impl Into<ClusterRef>,
         request: &Undelete,
-    ) -> Result<Restored> {
+    ) -> Result<RestoreResult> {
         self.post(&format!("{}/undelete", cluster_path(org, cluster)), Some(request)).await
     }
     /// Creates a new cluster from a backup. Like any new cluster, a large fork may still be `creating` when

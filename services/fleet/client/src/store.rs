@@ -2,7 +2,7 @@
 
 use base_ids::Slug;
 use fleet_model::ClusterRef;
-use fleet_model::store::{KeysRewrapped, KeysRotated, RewrapKeys, StoreStatus, UpdateStore};
+use fleet_model::store::{RewrapKeys, RewrapKeysResult, RotateKeyResult, StorageStatus, UpdateStorage};
 
 use crate::lifecycle::cluster_path;
 use crate::{ClientError, ManagerClient};
@@ -11,8 +11,8 @@ type Result<T> = std::result::Result<T, ClientError>;
 
 impl ManagerClient {
     /// Returns the cluster's storage usage, quota and alarms.
-    pub async fn store(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<StoreStatus> {
-        self.get(&format!("{}/store", cluster_path(org, cluster))).await
+    pub async fn store(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<StorageStatus> {
+        self.get(&format!("{}/storage", cluster_path(org, cluster))).await
     }
 
     /// Sets the storage quota. Operator only.
@@ -20,22 +20,26 @@ impl ManagerClient {
         &self,
         org: &Slug,
         cluster: impl Into<ClusterRef>,
-        change: &UpdateStore,
-    ) -> Result<StoreStatus> {
-        self.patch(&format!("{}/store", cluster_path(org, cluster)), change).await
+        change: &UpdateStorage,
+    ) -> Result<StorageStatus> {
+        self.patch(&format!("{}/storage", cluster_path(org, cluster)), change).await
     }
 
     /// Gives every replica a new data key. Operator only.
-    pub async fn rotate_data_keys(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<KeysRotated> {
-        self.post(&format!("{}/store/rotate-key", cluster_path(org, cluster)), None::<&()>).await
+    pub async fn rotate_data_keys(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+    ) -> Result<RotateKeyResult> {
+        self.post(&format!("{}/storage/rotate-key", cluster_path(org, cluster)), None::<&()>).await
     }
 
     /// Rewraps all data keys on a cell with the newest key-encryption key, using as many requests as
     /// necessary.
-    pub async fn rewrap_keys(&self, cell: &Slug) -> Result<KeysRewrapped> {
-        let (mut all, mut request) = (KeysRewrapped::default(), RewrapKeys::default());
+    pub async fn rewrap_keys(&self, cell: &Slug) -> Result<RewrapKeysResult> {
+        let (mut all, mut request) = (RewrapKeysResult::default(), RewrapKeys::default());
         loop {
-            let step: KeysRewrapped =
+            let step: RewrapKeysResult =
                 self.post(&format!("/api/v1/cells/{cell}/rewrap"), Some(&request)).await?;
             all.rewrapped += step.rewrapped;
             all.current += step.current;

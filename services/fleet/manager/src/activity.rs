@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use base_ids::CellId;
-use fleet_model::{Cluster, Temperature};
+use fleet_model::{ActivityState, Cluster};
 use fleet_rpc::HealthResponse;
 use parking_lot::RwLock;
 
@@ -26,7 +26,7 @@ impl ActivityTracker {
         let ids = |packed: &[u8]| packed.as_chunks().0.to_vec();
         self.0
             .write()
-            .insert(cell, ActivityReport { idle: ids(&health.dozing), hibernated: ids(&health.hibernated) });
+            .insert(cell, ActivityReport { idle: ids(&health.idle), hibernated: ids(&health.hibernated) });
     }
 
     /// Drops the report of an unreachable cell.
@@ -40,14 +40,14 @@ impl ActivityTracker {
             let (cells, id) = (self.0.read(), *cluster.id.as_uuid().as_bytes());
             let replicas = cluster.cells.iter().filter_map(|cell| cells.get(cell)).map(|report| {
                 match (report.hibernated.binary_search(&id), report.idle.binary_search(&id)) {
-                    (Ok(_), _) => Temperature::Hibernated,
-                    (_, Ok(_)) => Temperature::Idle,
-                    _ => Temperature::Active,
+                    (Ok(_), _) => ActivityState::Hibernated,
+                    (_, Ok(_)) => ActivityState::Idle,
+                    _ => ActivityState::Active,
                 }
             });
             // Only a leader becomes idle, and replicas hibernate one at a time. Mixed states therefore count
             // as idle.
-            let together = |one, other| if one == other { one } else { Temperature::Idle };
+            let together = |one, other| if one == other { one } else { ActivityState::Idle };
             cluster.activity = replicas.reduce(together).unwrap_or_default();
         }
         cluster

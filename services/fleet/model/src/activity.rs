@@ -7,24 +7,25 @@ use utoipa::ToSchema;
 /// again on use, transparently to its clients.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Temperature {
+pub enum ActivityState {
     #[default]
     Active,
-    /// Idle: only heartbeats are being written. The cluster serves requests, and its controllers restart on
+    /// Only heartbeats are being written. The cluster serves requests, and its controllers restart on
     /// the next other write.
-    #[serde(rename = "dozing")]
+    // The alias reads responses that an older manager stored for an idempotency key.
+    #[serde(alias = "dozing")]
     Idle,
     /// The cluster is unloaded from memory. The next authenticated request wakes it, unless it was hibernated
     /// manually.
     Hibernated,
 }
 
-impl Temperature {
+impl ActivityState {
     pub fn as_str(self) -> &'static str {
         match self {
-            Temperature::Active => "active",
-            Temperature::Idle => "dozing",
-            Temperature::Hibernated => "hibernated",
+            ActivityState::Active => "active",
+            ActivityState::Idle => "idle",
+            ActivityState::Hibernated => "hibernated",
         }
     }
 }

@@ -79,7 +79,7 @@ pub struct Undelete {
 
 /// The result of a restore or an undelete.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Restored {
+pub struct RestoreResult {
     pub point: RestorePoint,
     /// The cluster's revision before the change. Restore to it to undo the change.
     pub previous_revision: u64,

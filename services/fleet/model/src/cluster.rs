@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::activity::{Hibernation, Temperature};
+use crate::activity::{ActivityState, Hibernation};
 use crate::labels::{Labels, LabelsPatch, present};
 
 /// The lifecycle state of a cluster.
@@ -48,9 +48,9 @@ pub struct Cluster {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unavailable: Option<String>,
     /// The cluster's activity state. May be about a second old.
-    #[serde(default)]
-    #[serde(rename = "temperature")]
-    pub activity: Temperature,
+    // The alias reads responses that an older manager stored for an idempotency key.
+    #[serde(default, alias = "temperature")]
+    pub activity: ActivityState,
     /// Present while the cluster is hibernated manually.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hibernation: Option<Hibernation>,
@@ -234,7 +234,7 @@ pub struct Receipt {
 /// A deleted resource in a receipt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReceiptResource {
-    /// The type of resource, such as `machine`, `load-balancer` or `replica`.
+    /// The type of resource, such as `machine`, `load-balancer`, `replica` or `backup`.
     pub kind: String,
     pub id: String,
     /// The resource's name in the cluster: a machine's name, or `namespace/name` of a load balancer's

@@ -147,7 +147,7 @@ pub struct Identity {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<ApiToken>,
     /// True if the caller is the operator, who has full access.
-    pub provider: bool,
+    pub operator: bool,
     pub memberships: Vec<Membership>,
 }
 

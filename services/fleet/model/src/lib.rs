@@ -18,7 +18,7 @@ mod problem;
 mod reference;
 pub mod store;
 
-pub use activity::{Hibernation, Temperature};
+pub use activity::{ActivityState, Hibernation};
 pub use cluster::{
     Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateKubeconfig, JoinToken, JoinTokenInfo,
     Kubeconfig, Receipt, ReceiptResource, UpdateCluster, Version,
@@ -77,21 +77,23 @@ pub enum Role {
     Developer,
     /// Full access to one organization.
     Admin,
-    /// Full access to all organizations and to the fleet itself. This is the operator's role.
-    Provider,
+    /// Full access to all organizations and to the fleet itself.
+    // The alias reads responses that an older manager stored for an idempotency key.
+    #[serde(alias = "provider")]
+    Operator,
 }
 
 impl Role {
     pub fn as_str(self) -> &'static str {
         match self {
-            Role::Provider => "provider",
+            Role::Operator => "operator",
             Role::Admin => "admin",
             Role::Developer => "developer",
             Role::Viewer => "viewer",
         }
     }
     pub fn parse(text: &str) -> Option<Role> {
-        [Role::Viewer, Role::Developer, Role::Admin, Role::Provider]
+        [Role::Viewer, Role::Developer, Role::Admin, Role::Operator]
             .into_iter()
             .find(|role| role.as_str() == text)
     }

@@ -6,16 +6,16 @@ use utoipa::ToSchema;
 
 /// A cluster's storage usage and quota.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct StoreStatus {
+pub struct StorageStatus {
     pub revision: u64,
-    pub bytes: QuotaUse,
+    pub bytes: QuotaUsage,
     /// Number of keys: one for each object, plus a few internal ones.
-    pub keys: QuotaUse,
+    pub keys: QuotaUsage,
 }
 
 /// Usage of one quota. When the quota is reached, creating objects fails, but reads and deletes still work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct QuotaUse {
+pub struct QuotaUsage {
     pub used: u64,
     pub quota: u64,
     /// True while at least 90% of the quota is used.
@@ -26,7 +26,7 @@ pub struct QuotaUse {
 /// usage deletes nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct UpdateStore {
+pub struct UpdateStorage {
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
     #[schema(minimum = 1, maximum = 1_073_741_824)]
     pub quota_bytes: Option<u32>,
@@ -35,14 +35,14 @@ pub struct UpdateStore {
     pub quota_keys: Option<u32>,
 }
 
-impl UpdateStore {
+impl UpdateStorage {
     /// The maximum quota. A snapshot, including its history, must fit into the 2 GiB that a replica accepts.
     pub const MAX_QUOTA: u32 = 1 << 30;
 }
 
 /// The result of a key rotation. Every replica has a new data key, and the old keys are destroyed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct KeysRotated {
+pub struct RotateKeyResult {
     pub replicas: usize,
 }
 
@@ -58,7 +58,7 @@ pub struct RewrapKeys {
 
 /// The result of rewrapping one batch of data keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct KeysRewrapped {
+pub struct RewrapKeysResult {
     pub rewrapped: u32,
     /// Number of data keys that were already wrapped with the newest key.
     pub current: u32,

@@ -140,12 +140,12 @@ async fn find_valid_token(client: &ManagerClient, id: &str) -> Result<Option<Api
     Ok(tokens.into_iter().find(|token| token.id == id && token.expires_at.is_none_or(|at| at > now)))
 }
 
-/// Rejects the operator's role (`provider`), because a token with unlimited access must not be stored in a
+/// Rejects the operator role, because a token with unlimited access must not be stored in a
 /// state file.
 fn check_role(value: &TerraformValue) -> Result<(), String> {
     let TerraformValue::Text(text) = value else { return Ok(()) };
     match Role::parse(text) {
-        Some(role) if role != Role::Provider => Ok(()),
+        Some(role) if role != Role::Operator => Ok(()),
         _ => Err(format!("{text:?} is not a valid role. Use admin, developer or viewer.")),
     }
 }
@@ -195,7 +195,7 @@ mod tests {
                     r#"{"description":"ci","role":"viewer","organization":"acme","cluster":"web","expires_in_seconds":60}"#,
                 ),
             ),
-            (config("provider"), Err("role")),
+            (config("operator"), Err("role")),
             (config("root"), Err("role")),
         ] {
             let planned = plan(&ApiTokenResource.schema(), None, &config).state;

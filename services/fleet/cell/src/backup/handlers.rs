@@ -4,11 +4,11 @@ use std::error::Error;
 use std::sync::Arc;
 
 use base_ids::TenantId;
-use fleet_rpc::archive_point::Which;
 use fleet_rpc::restore_cluster_request::Action;
+use fleet_rpc::restore_point_selector::Which;
 use fleet_rpc::{
-    ArchivePoint, ArchiveWindow, ArchivedState, ListRestorePointsResponse, RestoreClusterRequest,
-    RestoreClusterResponse,
+    BackupPoint, BackupWindow, ListRestorePointsResponse, RestoreClusterRequest, RestoreClusterResponse,
+    RestorePointSelector,
 };
 use store_backup::{RestorePoint, RestoreWindow, TimedRevision};
 use store_mvcc::{KeySpaceLimits, Revision, StoreKey};
@@ -23,8 +23,8 @@ use crate::hosted::HostedCluster;
 /// see how far the backup lags.
 pub(crate) async fn list(cell: &CellState, id: TenantId) -> Result<ListRestorePointsResponse, Status> {
     let backups = &cell.backups;
-    let windows = backups.run_blocking(&backups.flushes, move |archive| archive.windows(id)).await?;
-    let window = |range: RestoreWindow| ArchiveWindow {
+    let windows = backups.run_blocking(&backups.flushes, move |store| store.windows(id)).await?;
+    let window = |range: RestoreWindow| BackupWindow {
         first: Some(state(0, range.first)),
         last: Some(state(0, range.last)),
     };
@@ -42,9 +42,9 @@ pub(crate) async fn list(cell: &CellState, id: TenantId) -> Result<ListRestorePo
 pub(crate) async fn verify(
     cell: &Arc<CellState>,
     id: TenantId,
-    requested: Option<ArchivePoint>,
+    requested: Option<RestorePointSelector>,
     for_fork: bool,
-) -> Result<ArchivedState, Status> {
+) -> Result<BackupPoint, Status> {
     // If the cluster cannot be opened, only its backup is available.
     let hosted = cell.get_or_wake(id).await.ok().flatten();
     let _awake = hosted.as_ref().map(|hosted| hosted.keep_awake());
@@ -81,7 +81,7 @@ pub(crate) async fn restore(
     });
     let job = job.await.map_err(|_| RestoreError::Interrupted)??;
     Ok(RestoreClusterResponse {
-        state: Some(ArchivedState { generation: job.generation, revision: job.revision, unix_ms: job.at_ms }),
+        state: Some(BackupPoint { generation: job.generation, revision: job.revision, unix_ms: job.at_ms }),
         previous_revision: job.previous_revision,
         written: job.written,
         deleted: job.deleted,
@@ -91,14 +91,14 @@ pub(crate) async fn restore(
 
 /// Deletes the cluster's backup. Returns false if backups are disabled.
 pub(crate) async fn destroy(cell: &CellState, id: TenantId) -> Result<bool, Status> {
-    match cell.backups.run_blocking(&cell.backups.flushes, move |archive| archive.destroy(id)).await {
+    match cell.backups.run_blocking(&cell.backups.flushes, move |store| store.destroy(id)).await {
         Ok(()) => Ok(true),
         Err(RestoreError::Disabled) => Ok(false),
         Err(error) => Err(error.into()),
     }
 }
 
-fn point(requested: Option<ArchivePoint>) -> RestorePoint {
+fn point(requested: Option<RestorePointSelector>) -> RestorePoint {
     match requested.and_then(|requested| requested.which) {
         None => RestorePoint::Latest,
         Some(Which::Revision(revision)) => RestorePoint::Revision(Revision(revision)),
@@ -109,8 +109,8 @@ fn point(requested: Option<ArchivePoint>) -> RestorePoint {
     }
 }
 
-fn state(generation: u64, at: TimedRevision) -> ArchivedState {
-    ArchivedState { generation, revision: at.revision.0, unix_ms: at.at_ms }
+fn state(generation: u64, at: TimedRevision) -> BackupPoint {
+    BackupPoint { generation, revision: at.revision.0, unix_ms: at.at_ms }
 }
 
 impl From<RestoreError> for Status {

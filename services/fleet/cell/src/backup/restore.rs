@@ -299,8 +299,8 @@ async fn before_deletion(
     root: StoreKey,
 ) -> Result<RestoredState, RestoreError> {
     let key = root.clone();
-    let found = backups.run_blocking(&backups.reads, move |archive| {
-        archive.last_point_with_entry(id, &key, tenant_restore::is_live)
+    let found = backups.run_blocking(&backups.reads, move |store| {
+        store.last_point_with_entry(id, &key, tenant_restore::is_live)
     });
     let point = found.await?.ok_or(UndeleteError::NotInBackup(root))?;
     backups.read(id, None, point).await

@@ -83,7 +83,7 @@ impl ViewCache {
 /// Serves `/history/` on a cluster's port and delegates all other paths to the next mount.
 pub(crate) struct HistoryMount<M> {
     next: M,
-    archiver: Arc<BackupService>,
+    backups: Arc<BackupService>,
     egress: Arc<EgressDialer>,
     hosted: Arc<OnceLock<Weak<HostedCluster>>>,
     /// Allows one backup read per cluster at a time. A client sends its first requests concurrently, and
@@ -99,7 +99,7 @@ impl<M> HistoryMount<M> {
         next: M,
     ) -> HistoryMount<M> {
         let (backups, egress) = (cell.backups.clone(), cell.egress.clone());
-        HistoryMount { next, archiver: backups, egress, hosted, loading: tokio::sync::Mutex::default() }
+        HistoryMount { next, backups, egress, hosted, loading: tokio::sync::Mutex::default() }
     }
 
     /// Returns the view of `revision` and stores its slot in `held`. The caller must keep the slot for as
@@ -111,7 +111,7 @@ impl<M> HistoryMount<M> {
         held: &OnceLock<ViewSlot>,
     ) -> Result<Arc<ControlPlane>, Status> {
         let _loading = self.loading.lock().await;
-        let permit = self.archiver.views.acquire((hosted.id(), revision)).ok_or_else(|| {
+        let permit = self.backups.views.acquire((hosted.id(), revision)).ok_or_else(|| {
             Status::too_many_requests("too many past revisions are being read at once", RETRY_AFTER_SECONDS)
         })?;
         let permit = held.get_or_init(|| permit);
@@ -127,7 +127,7 @@ impl<M> HistoryMount<M> {
             true => Status::unavailable(error.to_string()),
             false => Status::gone(error.to_string()),
         };
-        let backups = &self.archiver;
+        let backups = &self.backups;
         let mut past = backups
             .read(hosted.id(), Some(hosted), RestorePoint::Revision(revision))
             .await

@@ -312,7 +312,7 @@ mod tests {
             any_port_if_taken: false,
             providers: Vec::new(),
             egress: Default::default(),
-            provider_key: None,
+            key_encryption_key: None,
             backup: None,
             kms_plugin: None,
             activity: Default::default(),

@@ -63,7 +63,7 @@ impl Caller {
     /// caller.
     pub(crate) fn role_in(&self, organization: &Slug) -> Option<Role> {
         if self.operator {
-            return Some(Role::Provider);
+            return Some(Role::Operator);
         }
         self.membership(organization).map(|(_, role)| *role)
     }
@@ -146,7 +146,7 @@ impl Caller {
             CallerPrincipal::Token { token, .. } => (None, Some((**token).clone())),
         };
         let memberships = self.organizations.iter().map(membership).collect();
-        Identity { user, token, provider: self.operator, memberships }
+        Identity { user, token, operator: self.operator, memberships }
     }
 }
 
@@ -215,12 +215,12 @@ async fn find_token(
     let Some(role) = row.effective_role() else { return Ok(None) };
     let TokenRow { token, organization, created_by: made_by, .. } = row;
     let organizations = match (role, organization) {
-        (Role::Provider, _) => Vec::new(),
+        (Role::Operator, _) => Vec::new(),
         (_, Some(organization)) => vec![(organization, role)],
         (_, None) => return Ok(None),
     };
     Ok(Some(Caller {
-        operator: role == Role::Provider,
+        operator: role == Role::Operator,
         organizations,
         only_cluster: token.cluster,
         principal: CallerPrincipal::Token { token: Box::new(token), made_by },

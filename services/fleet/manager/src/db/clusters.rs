@@ -3,8 +3,8 @@
 use base_clock::Timestamp;
 use base_ids::{CellId, OrgId, TenantId};
 use fleet_model::{
-    Cluster, ClusterRef, ClusterState, Hibernation, Operation, OperationKind, OperationState, Receipt,
-    ReceiptResource, Temperature, server_name,
+    ActivityState, Cluster, ClusterRef, ClusterState, Hibernation, Operation, OperationKind, OperationState,
+    Receipt, ReceiptResource, server_name,
 };
 
 use super::operations::{OperationRow, insert_operation};
@@ -37,7 +37,7 @@ impl FromDbRow for Cluster {
         let hibernation = row.maybe_text("hibernated")?.map(|reason| Hibernation { reason });
         Ok(Cluster {
             id,
-            activity: if hibernation.is_some() { Temperature::Hibernated } else { Temperature::Active },
+            activity: if hibernation.is_some() { ActivityState::Hibernated } else { ActivityState::Active },
             hibernation,
             unavailable: None,
             organization: row.parsed("organization")?,

@@ -1,7 +1,7 @@
 //! Queries for the source of each fork.
 
 use base_ids::TenantId;
-use fleet_rpc::ArchivedState;
+use fleet_rpc::BackupPoint;
 
 use super::statement::DbTransaction;
 use super::{DbError, DbRow, FromDbRow, ManagerDb, sql};
@@ -10,14 +10,14 @@ use super::{DbError, DbRow, FromDbRow, ManagerDb, sql};
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ForkOrigin {
     pub(crate) source: TenantId,
-    pub(crate) state: ArchivedState,
+    pub(crate) state: BackupPoint,
     /// True if the operator requested the fork. Only then may it get more than the default quota.
     pub(crate) by_operator: bool,
 }
 
 impl FromDbRow for ForkOrigin {
     fn read(row: &DbRow) -> Result<ForkOrigin, sqlx::Error> {
-        let state = ArchivedState {
+        let state = BackupPoint {
             generation: row.number("generation")?.cast_unsigned(),
             revision: row.number("revision")?.cast_unsigned(),
             unix_ms: row.number("changed_ms")?,

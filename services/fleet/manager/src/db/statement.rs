@@ -178,6 +178,10 @@ impl DbRow {
     }
     pub(crate) fn maybe_role(&self, column: &str) -> Result<Option<Role>, sqlx::Error> {
         let text = self.maybe_text(column)?;
+        // Older versions stored the operator role under this name.
+        if text.as_deref() == Some("provider") {
+            return Ok(Some(Role::Operator));
+        }
         text.map(|text| Role::parse(&text).ok_or_else(|| undecodable(column, text))).transpose()
     }
     /// Parses a text column as JSON.

@@ -61,7 +61,7 @@ macro_rules! select_tokens {
         sql(concat!(
             "SELECT t.id, t.description, t.role, t.secret_hash, t.created_ms, t.expires_ms, t.cluster_id,
                  t.created_by, o.id AS organization_id, o.name AS organization, o.created_ms AS organization_ms,
-                 u.email AS maker_email, u.provider AS maker_provider, m.role AS maker_role
+                 u.email AS creator_email, u.provider AS creator_is_operator, m.role AS creator_role
              FROM api_tokens t
              LEFT JOIN organizations o ON o.id = t.organization_id
              LEFT JOIN users u ON u.id = t.created_by
@@ -82,9 +82,9 @@ impl FromDbRow for TokenRow {
             }),
             None => None,
         };
-        let creator_role = match row.maybe_number("maker_provider")? {
-            Some(1) => Some(Role::Provider),
-            _ => row.maybe_role("maker_role")?,
+        let creator_role = match row.maybe_number("creator_is_operator")? {
+            Some(1) => Some(Role::Operator),
+            _ => row.maybe_role("creator_role")?,
         };
         Ok(TokenRow {
             token: ApiToken {
@@ -93,7 +93,7 @@ impl FromDbRow for TokenRow {
                 role: row.maybe_role("role")?.ok_or_else(|| undecodable("role", "is NULL"))?,
                 organization: organization.as_ref().map(|organization| organization.name.clone()),
                 cluster: row.maybe_parsed("cluster_id")?,
-                created_by: row.maybe_parsed("maker_email")?,
+                created_by: row.maybe_parsed("creator_email")?,
                 created_at: row.time("created_ms")?,
                 expires_at: row.maybe_time("expires_ms")?,
             },

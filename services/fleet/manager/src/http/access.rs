@@ -207,7 +207,7 @@ fn require_role(role: Role, min_role: Role) -> ApiResult<()> {
         return Ok(());
     }
     Err(ApiError::Forbidden(match min_role {
-        Role::Provider => "this action requires the operator role",
+        Role::Operator => "this action requires the operator role",
         Role::Admin => "this action requires the admin role in the organization",
         Role::Developer | Role::Viewer => "this role has read-only access",
     }))

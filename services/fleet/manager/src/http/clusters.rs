@@ -141,7 +141,7 @@ async fn insert(
         organization: organization.name.clone(),
         name: request.name,
         state: ClusterState::Creating,
-        activity: fleet_model::Temperature::Active,
+        activity: fleet_model::ActivityState::Active,
         hibernation: None,
         unavailable: None,
         kubernetes_version: request.kubernetes_version.unwrap_or_else(|| DEFAULT_VERSION.to_owned()),

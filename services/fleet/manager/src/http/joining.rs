@@ -95,7 +95,7 @@ pub(super) async fn kubeconfig(
 fn certificate_group(role: Role) -> &'static str {
     match role {
         Role::Viewer => "roadstead:viewers",
-        Role::Developer | Role::Admin | Role::Provider => "kubeadm:cluster-admins",
+        Role::Developer | Role::Admin | Role::Operator => "kubeadm:cluster-admins",
     }
 }
 

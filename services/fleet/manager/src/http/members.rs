@@ -110,8 +110,8 @@ pub(super) async fn delete(
 fn check_member_role(role: Role) -> ApiResult<()> {
     match role {
         Role::Viewer | Role::Developer | Role::Admin => Ok(()),
-        Role::Provider => {
-            Err(ApiError::field("/role", "a member's role must be admin, developer or viewer, not provider"))
+        Role::Operator => {
+            Err(ApiError::field("/role", "a member's role must be admin, developer or viewer, not operator"))
         }
     }
 }

@@ -88,7 +88,7 @@ pub(super) async fn reverse(
     at: &ClusterContext,
     found: &OperationRow,
 ) -> ApiResult<()> {
-    if found.operation.kind == OperationKind::ClusterMove && at.role != Role::Provider {
+    if found.operation.kind == OperationKind::ClusterMove && at.role != Role::Operator {
         return Err(ApiError::Conflict("only the operator can cancel a move".to_owned()));
     }
     let placement =

@@ -7,7 +7,7 @@
 //! Not here: the console's files (`fleet-console`), which are served for every path that is not a route.
 
 mod access;
-mod archive;
+mod backup;
 mod body;
 pub(crate) mod clusters;
 mod events;

@@ -18,7 +18,7 @@ use utoipa::{Modify, OpenApi as Derive};
 use super::access::COOKIE;
 use super::routes::{self, RequiredAccess, RouteSpec};
 use super::{
-    archive, clusters, events, fleet, hibernation, joining, members, membership, operations, organizations,
+    backup, clusters, events, fleet, hibernation, joining, members, membership, operations, organizations,
     pools, proxy, session, store, tokens,
 };
 
@@ -68,11 +68,11 @@ use super::{
         pools::get,
         pools::update,
         pools::delete,
-        archive::points,
-        archive::point,
-        archive::restore,
-        archive::undelete,
-        archive::fork,
+        backup::points,
+        backup::point,
+        backup::restore,
+        backup::undelete,
+        backup::fork,
         proxy::forward,
         operations::list,
         operations::get,

@@ -19,7 +19,7 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 use fleet_model::Role;
 
 use super::{
-    archive, clusters, events, fleet, hibernation, joining, members, membership, operations, organizations,
+    backup, clusters, events, fleet, hibernation, joining, members, membership, operations, organizations,
     pools, proxy, session, store, tokens,
 };
 use crate::ManagerState;
@@ -73,8 +73,8 @@ pub(crate) fn all() -> Vec<RouteSpec> {
     const RESIZE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/resize";
     const MOVE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/move";
     const KUBECONFIG: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/kubeconfig";
-    const STORE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/store";
-    const ROTATE_KEY: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/store/rotate-key";
+    const STORAGE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/storage";
+    const ROTATE_KEY: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/storage/rotate-key";
     const JOIN_TOKENS: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/join-tokens";
     const JOIN_TOKEN: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/join-tokens/{token}";
     const NODE_POOLS: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools";
@@ -105,7 +105,7 @@ pub(crate) fn all() -> Vec<RouteSpec> {
         route(GET, "/api/v1/organizations", SignedIn, organizations::list),
         route(POST, "/api/v1/organizations", Operator, organizations::create),
         route(GET, ORG, Filtered(Viewer), organizations::get),
-        route(DELETE, ORG, Organization(Role::Provider), organizations::delete),
+        route(DELETE, ORG, Organization(Role::Operator), organizations::delete),
         route(GET, MEMBERS, Organization(Admin), members::list),
         route(POST, MEMBERS, Organization(Admin), members::create),
         route(PATCH, MEMBER, Organization(Admin), members::update),
@@ -118,11 +118,11 @@ pub(crate) fn all() -> Vec<RouteSpec> {
         route(POST, HIBERNATE, Cluster(Developer), hibernation::hibernate),
         route(POST, WAKE, Cluster(Developer), hibernation::wake),
         route(POST, RESIZE, Cluster(Developer), membership::resize),
-        route(POST, MOVE, Cluster(Role::Provider), membership::move_replica),
+        route(POST, MOVE, Cluster(Role::Operator), membership::move_replica),
         route(POST, KUBECONFIG, Cluster(Viewer), joining::kubeconfig),
-        route(GET, STORE, Cluster(Viewer), store::get),
-        route(PATCH, STORE, Cluster(Role::Provider), store::update),
-        route(POST, ROTATE_KEY, Cluster(Role::Provider), store::rotate_key),
+        route(GET, STORAGE, Cluster(Viewer), store::get),
+        route(PATCH, STORAGE, Cluster(Role::Operator), store::update),
+        route(POST, ROTATE_KEY, Cluster(Role::Operator), store::rotate_key),
         route(GET, JOIN_TOKENS, Cluster(Developer), joining::list),
         route(POST, JOIN_TOKENS, Cluster(Developer), joining::create),
         route(DELETE, JOIN_TOKEN, Cluster(Developer), joining::delete),
@@ -131,11 +131,11 @@ pub(crate) fn all() -> Vec<RouteSpec> {
         route(GET, NODE_POOL, Cluster(Viewer), pools::get),
         route(PATCH, NODE_POOL, Cluster(Developer), pools::update),
         route(DELETE, NODE_POOL, Cluster(Developer), pools::delete),
-        route(GET, POINTS, Cluster(Viewer), archive::points),
-        route(GET, POINT, Cluster(Developer), archive::point),
-        route(POST, RESTORE, Cluster(Developer), archive::restore),
-        route(POST, UNDELETE, Cluster(Developer), archive::undelete),
-        route(POST, FORKS, Organization(Developer), archive::fork),
+        route(GET, POINTS, Cluster(Viewer), backup::points),
+        route(GET, POINT, Cluster(Developer), backup::point),
+        route(POST, RESTORE, Cluster(Developer), backup::restore),
+        route(POST, UNDELETE, Cluster(Developer), backup::undelete),
+        route(POST, FORKS, Organization(Developer), backup::fork),
         route_any(PROXY, Cluster(Viewer), proxy::forward),
         route(GET, OPERATIONS, Filtered(Viewer), operations::list),
         route(GET, OPERATION, Filtered(Viewer), operations::get),

@@ -3,7 +3,9 @@
 
 use axum::Json;
 use axum::extract::Path;
-use fleet_model::store::{KeysRewrapped, KeysRotated, QuotaUse, RewrapKeys, StoreStatus, UpdateStore};
+use fleet_model::store::{
+    QuotaUsage, RewrapKeys, RewrapKeysResult, RotateKeyResult, StorageStatus, UpdateStorage,
+};
 use fleet_model::{Cluster, Problem};
 use fleet_rpc::{RewrapKeysRequest, RotateDataKeyRequest, StoreRequest};
 use futures::future::join_all;
@@ -17,38 +19,38 @@ use crate::lifecycle::driver::DriveError;
 use crate::problem::{ApiError, FieldErrors};
 use crate::{ManagerState, replicas};
 
-#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/store", operation_id = "get_store",
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/storage", operation_id = "get_storage",
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, description = "The cluster's storage usage, quota and alarms.", body = StoreStatus), (status = 503, body = Problem)))]
-pub(super) async fn get(state: AppState, at: ClusterContext) -> ApiResult<Json<StoreStatus>> {
-    call_store(&state, &at.cluster, UpdateStore::default()).await
+    responses((status = 200, description = "The cluster's storage usage, quota and alarms.", body = StorageStatus), (status = 503, body = Problem)))]
+pub(super) async fn get(state: AppState, at: ClusterContext) -> ApiResult<Json<StorageStatus>> {
+    call_store(&state, &at.cluster, UpdateStorage::default()).await
 }
 
-#[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}/store", operation_id = "update_store",
-    params(("organization" = String, Path), ("cluster" = String, Path)), request_body = UpdateStore,
-    responses((status = 200, description = "The new quota is in effect.", body = StoreStatus), (status = 503, body = Problem)))]
+#[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}/storage", operation_id = "update_storage",
+    params(("organization" = String, Path), ("cluster" = String, Path)), request_body = UpdateStorage,
+    responses((status = 200, description = "The new quota is in effect.", body = StorageStatus), (status = 503, body = Problem)))]
 pub(super) async fn update(
     state: AppState,
     at: ClusterContext,
-    JsonBody(change): JsonBody<UpdateStore>,
-) -> ApiResult<Json<StoreStatus>> {
+    JsonBody(change): JsonBody<UpdateStorage>,
+) -> ApiResult<Json<StorageStatus>> {
     let mut errors = FieldErrors::default();
     for (field, given) in [("/quota_bytes", change.quota_bytes), ("/quota_keys", change.quota_keys)] {
-        let is_valid = given.is_none_or(|quota| (1..=UpdateStore::MAX_QUOTA).contains(&quota));
+        let is_valid = given.is_none_or(|quota| (1..=UpdateStorage::MAX_QUOTA).contains(&quota));
         errors.check(
             field,
-            is_valid.then_some(()).ok_or(format!("must be between 1 and {}", UpdateStore::MAX_QUOTA)),
+            is_valid.then_some(()).ok_or(format!("must be between 1 and {}", UpdateStorage::MAX_QUOTA)),
         );
     }
     errors.into_result()?;
     call_store(&state, &at.cluster, change).await
 }
 
-#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/store/rotate-key", operation_id = "rotate_data_key",
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/storage/rotate-key", operation_id = "rotate_data_key",
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, description = "Every replica is encrypted with a new data key.", body = KeysRotated),
+    responses((status = 200, description = "Every replica is encrypted with a new data key.", body = RotateKeyResult),
         (status = 503, description = "A replica did not finish the rotation. No data is lost, and it is safe to retry.", body = Problem)))]
-pub(super) async fn rotate_key(state: AppState, at: ClusterContext) -> ApiResult<Json<KeysRotated>> {
+pub(super) async fn rotate_key(state: AppState, at: ClusterContext) -> ApiResult<Json<RotateKeyResult>> {
     let cells = replicas::cells(&state, &at.cluster).await?;
     let mut rotations = Vec::new();
     for cell in &cells {
@@ -65,18 +67,18 @@ pub(super) async fn rotate_key(state: AppState, at: ClusterContext) -> ApiResult
             _ => cell_error(cell, &status),
         })?;
     }
-    Ok(Json(KeysRotated { replicas: cells.len() }))
+    Ok(Json(RotateKeyResult { replicas: cells.len() }))
 }
 
 #[utoipa::path(post, path = "/api/v1/cells/{cell}/rewrap", operation_id = "rewrap_keys",
     params(("cell" = String, Path)), request_body = Option<RewrapKeys>,
-    responses((status = 200, description = "The result of rewrapping data keys with the newest key-encryption key.", body = KeysRewrapped),
+    responses((status = 200, description = "The result of rewrapping data keys with the newest key-encryption key.", body = RewrapKeysResult),
         (status = 404, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn rewrap(
     state: AppState,
     Path(name): Path<String>,
     JsonBodyOrDefault(request): JsonBodyOrDefault<RewrapKeys>,
-) -> ApiResult<Json<KeysRewrapped>> {
+) -> ApiResult<Json<RewrapKeysResult>> {
     let is_requested = |cell: &CellRow| cell.name.as_str() == name;
     let cell = state.db.cells().await?.into_iter().find(is_requested).ok_or(ApiError::NotFound("cell"))?;
     let mut client = state.cells.client(&cell).map_err(DriveError::from)?;
@@ -84,7 +86,7 @@ pub(super) async fn rewrap(
         client.rewrap_keys(RewrapKeysRequest { after: request.after.map(|id| id.to_string()) }).await;
     let done = response.map_err(|status| cell_error(&cell, &status))?.into_inner();
     let next: Result<_, base_ids::ParseIdError> = done.continue_after.map(|id| id.parse()).transpose();
-    Ok(Json(KeysRewrapped {
+    Ok(Json(RewrapKeysResult {
         rewrapped: done.rewrapped,
         current: done.current,
         problems: done.problems,
@@ -95,8 +97,8 @@ pub(super) async fn rewrap(
 async fn call_store(
     state: &ManagerState,
     cluster: &Cluster,
-    change: UpdateStore,
-) -> ApiResult<Json<StoreStatus>> {
+    change: UpdateStorage,
+) -> ApiResult<Json<StorageStatus>> {
     let call = replicas::call_one(state, cluster, |mut cell| {
         let request = StoreRequest {
             cluster_id: cluster.id.to_string(),
@@ -107,10 +109,10 @@ async fn call_store(
     });
     let response = call.await?;
     let [bytes, keys] = [response.bytes, response.keys].map(|given| {
-        let fleet_rpc::QuotaUse { used, quota, alarm } = given.unwrap_or_default();
-        QuotaUse { used, quota, alarm }
+        let fleet_rpc::QuotaUsage { used, quota, alarm } = given.unwrap_or_default();
+        QuotaUsage { used, quota, alarm }
     });
-    Ok(Json(StoreStatus { revision: response.revision, bytes, keys }))
+    Ok(Json(StorageStatus { revision: response.revision, bytes, keys }))
 }
 
 /// Passes on a cell's error message. Use it only for operator routes, because the message can name files and

@@ -57,16 +57,16 @@ pub(super) async fn create(
     }
     errors.into_result()?;
     let organization = match (&request.role, &request.organization) {
-        (Role::Provider, None) => {
+        (Role::Operator, None) => {
             if !caller.is_operator() {
                 return Err(ApiError::Forbidden(
-                    "only the operator can create a token with the provider role",
+                    "only the operator can create a token with the operator role",
                 ));
             }
             None
         }
-        (Role::Provider, Some(_)) => {
-            let reason = "a token with the provider role cannot belong to an organization";
+        (Role::Operator, Some(_)) => {
+            let reason = "a token with the operator role cannot belong to an organization";
             return Err(ApiError::Contradiction { field: "/organization", reason });
         }
         (_, None) => {
@@ -78,7 +78,7 @@ pub(super) async fn create(
     let cluster = match (&request.cluster, organization) {
         (None, _) => None,
         (Some(_), None) => {
-            let reason = "a token with the provider role cannot be limited to a cluster";
+            let reason = "a token with the operator role cannot be limited to a cluster";
             return Err(ApiError::Contradiction { field: "/cluster", reason });
         }
         (Some(_), Some(_)) if request.role == Role::Admin => {

@@ -2,10 +2,10 @@
 //! deleting a cluster deletes its backup.
 
 use fleet_model::Cluster;
-use fleet_rpc::archive_point::Which;
 use fleet_rpc::cell_client::CellClient;
 use fleet_rpc::restore_cluster_request::Action;
-use fleet_rpc::{ArchivePoint, DestroyArchiveRequest, RestoreClusterRequest, RestoreClusterResponse};
+use fleet_rpc::restore_point_selector::Which;
+use fleet_rpc::{DestroyBackupRequest, RestoreClusterRequest, RestoreClusterResponse, RestorePointSelector};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
@@ -18,7 +18,7 @@ pub(super) async fn fill(state: &ManagerState, cluster: &Cluster) -> Result<(), 
     let request = RestoreClusterRequest {
         cluster_id: cluster.id.to_string(),
         request_id: cluster.id.to_string(),
-        point: Some(ArchivePoint { which: Some(Which::Exact(origin.state)) }),
+        point: Some(RestorePointSelector { which: Some(Which::Exact(origin.state)) }),
         action: Some(Action::ForkOf(origin.source.to_string())),
         may_raise_quota: origin.by_operator,
     };
@@ -29,7 +29,7 @@ pub(super) async fn fill(state: &ManagerState, cluster: &Cluster) -> Result<(), 
 /// if backups are disabled.
 pub(super) async fn destroy(state: &ManagerState, cluster: &Cluster) -> Result<bool, DriveError> {
     let response = call_any_cell(state, cluster, |mut cell| async move {
-        cell.destroy_archive(DestroyArchiveRequest { cluster_id: cluster.id.to_string() }).await
+        cell.destroy_backup(DestroyBackupRequest { cluster_id: cluster.id.to_string() }).await
     });
     Ok(response.await?.destroyed)
 }
@@ -70,7 +70,7 @@ where
     response.map(Response::into_inner).map_err(|status| classify_error(DriveError::Cell(status)))
 }
 
-/// Converts the status codes whose messages are meant for the tenant (`archive.proto`).
+/// Converts the status codes whose messages are meant for the tenant (`backup.proto`).
 fn classify_error(error: DriveError) -> DriveError {
     match error {
         DriveError::Cell(status) if matches!(status.code(), Code::OutOfRange | Code::Aborted) => {

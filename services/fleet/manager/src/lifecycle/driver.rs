@@ -262,7 +262,7 @@ async fn remove(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveErr
         });
     }
     resources.extend(had_backup.then(|| ReceiptResource {
-        kind: "archive".to_owned(),
+        kind: "backup".to_owned(),
         id: cluster.id.to_string(),
         name: String::new(),
         provider: String::new(),

@@ -218,7 +218,7 @@ mod tests {
                 cells: Vec::new(),
                 provider: String::new(),
                 labels: Default::default(),
-                activity: fleet_model::Temperature::Active,
+                activity: fleet_model::ActivityState::Active,
                 hibernation: None,
                 unavailable: None,
                 server_name: fleet_model::server_name(&id),

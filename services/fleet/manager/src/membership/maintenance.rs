@@ -8,7 +8,7 @@ use base_ids::{CellId, TenantId};
 use fleet_model::Cluster;
 use fleet_model::membership::{CellState, ClusterReplicas, LeaderTransfer, balance};
 use fleet_rpc::{
-    DestroyArchiveRequest, ListRecoveredRequest, RemoveReplicaRequest, TransferLeadershipRequest,
+    DestroyBackupRequest, ListRecoveredRequest, RemoveReplicaRequest, TransferLeadershipRequest,
 };
 use futures::stream::{self, StreamExt};
 
@@ -84,8 +84,8 @@ async fn remove_one(state: &ManagerState, cells: &[CellRow], stale: StaleReplica
     // A replica that outlived its cluster's deletion may have started a new backup when its cell returned.
     if state.db.cluster_row(stale.cluster).await?.is_none() {
         let cell = cells.iter().find(|cell| cell.id == stale.cell).ok_or(DriveError::NoCell)?;
-        let request = DestroyArchiveRequest { cluster_id: stale.cluster.to_string() };
-        state.cells.client(cell)?.destroy_archive(request).await.map_err(DriveError::Cell)?;
+        let request = DestroyBackupRequest { cluster_id: stale.cluster.to_string() };
+        state.cells.client(cell)?.destroy_backup(request).await.map_err(DriveError::Cell)?;
     }
     Ok(state.db.delete_stale_replica(stale).await?)
 }

@@ -44,7 +44,7 @@ impl ClusterUser {
 fn group(role: Role) -> &'static str {
     match role {
         Role::Viewer => "roadstead:viewers",
-        Role::Developer | Role::Admin | Role::Provider => "system:masters",
+        Role::Developer | Role::Admin | Role::Operator => "system:masters",
     }
 }
 

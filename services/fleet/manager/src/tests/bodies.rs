@@ -13,7 +13,7 @@ pub(super) async fn every_refused_field_is_named(harness: &Harness) {
     let red = harness.organization("red").await;
     harness.cluster(red.id, "mine").await;
     harness.create_operator().await;
-    let provider = harness.operator_token().await;
+    let operator = harness.operator_token().await;
     let pool = |more: Value| {
         let mut body = json!({"name": "w", "size": 1});
         body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
@@ -70,11 +70,11 @@ pub(super) async fn every_refused_field_is_named(harness: &Harness) {
             vec!["/name", "/labels/a"],
         ),
         ("POST", MEMBERS, json!({"email": "x", "role": "viewer"}), 400, vec!["/email"]),
-        ("POST", MEMBERS, json!({"email": "x@red.example", "role": "provider"}), 400, vec!["/role"]),
+        ("POST", MEMBERS, json!({"email": "x@red.example", "role": "operator"}), 400, vec!["/role"]),
         (
             "POST",
             TOKENS,
-            json!({"description": long, "role": "provider", "expires_in_seconds": 0}),
+            json!({"description": long, "role": "operator", "expires_in_seconds": 0}),
             400,
             vec!["/description", "/expires_in_seconds"],
         ),
@@ -91,7 +91,7 @@ pub(super) async fn every_refused_field_is_named(harness: &Harness) {
         ("GET", "/api/v1/organizations?limit=0", Value::Null, 400, vec![]),
     ] {
         let body = (!body.is_null()).then_some(body);
-        let response = harness.send(&provider, method, path, body.clone()).await.expect_status(status);
+        let response = harness.send(&operator, method, path, body.clone()).await.expect_status(status);
         let errors = response.body["errors"].as_array().cloned().unwrap_or_default();
         let named: Vec<&str> = errors.iter().map(|one| one["field"].as_str().unwrap()).collect();
         assert_eq!(named, fields, "{path} {body:?}: {:?}", response.body);
@@ -102,13 +102,13 @@ pub(super) async fn every_refused_field_is_named(harness: &Harness) {
         }
     }
     let list = harness
-        .send(&provider, "POST", "/api/v1/organizations", Some(json!(["acme"])))
+        .send(&operator, "POST", "/api/v1/organizations", Some(json!(["acme"])))
         .await
         .expect_status(400);
     assert_eq!(list.body["errors"], json!([{"field": "", "detail": "the body must be a JSON object"}]));
     // The errors of an invitation name the fields of the sign-up form.
     let invited = json!({"email": "ann@red.example", "role": "viewer"});
-    let invited = harness.send(&provider, "POST", MEMBERS, Some(invited)).await.expect_status(201);
+    let invited = harness.send(&operator, "POST", MEMBERS, Some(invited)).await.expect_status(201);
     for (name, password, field) in
         [("Ann", "short", "/password"), ("A\u{7}n", "correct horse battery", "/name")]
     {

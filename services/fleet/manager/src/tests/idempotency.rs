@@ -23,12 +23,12 @@ async fn keyed(
 }
 
 pub(super) async fn replays_first_response(harness: &Harness) {
-    let provider = harness.operator_token().await;
+    let operator = harness.operator_token().await;
     let other = harness.operator_token().await;
-    let token = json!({"description": "ci", "role": "provider"});
-    let first = keyed(harness, &provider, "/api/v1/tokens", "k", &token).await.expect_status(201);
+    let token = json!({"description": "ci", "role": "operator"});
+    let first = keyed(harness, &operator, "/api/v1/tokens", "k", &token).await.expect_status(201);
     assert_eq!(first.header("idempotency-replayed"), None);
-    let second = keyed(harness, &provider, "/api/v1/tokens", "k", &token).await.expect_status(201);
+    let second = keyed(harness, &operator, "/api/v1/tokens", "k", &token).await.expect_status(201);
     assert_eq!(second.header("idempotency-replayed"), Some("true"));
     assert_eq!(first.body, second.body, "with its secret");
     assert_eq!(first.header("content-type"), second.header("content-type"));
@@ -37,28 +37,28 @@ pub(super) async fn replays_first_response(harness: &Harness) {
     assert_ne!(first.body, others.body);
     // A day later it is a new request.
     harness.advance(24 * 3600);
-    let later = keyed(harness, &provider, "/api/v1/tokens", "k", &token).await.expect_status(201);
+    let later = keyed(harness, &operator, "/api/v1/tokens", "k", &token).await.expect_status(201);
     assert_ne!(first.body, later.body);
     for key in ["", &"x".repeat(129), "ta\tb", "ü"] {
-        let refused = keyed(harness, &provider, "/api/v1/tokens", key, &token).await;
+        let refused = keyed(harness, &operator, "/api/v1/tokens", key, &token).await;
         assert_eq!(refused.status, 400, "{key:?}");
     }
 }
 
 pub(super) async fn rejects_key_reuse_with_different_request(harness: &Harness) {
-    let provider = harness.operator_token().await;
-    keyed(harness, &provider, ORGANIZATIONS, "k", &json!({"name": "acme"})).await.expect_status(201);
-    keyed(harness, &provider, ORGANIZATIONS, "k", &json!({"name": "other"})).await.expect_status(422);
-    keyed(harness, &provider, "/api/v1/tokens", "k", &json!({"name": "acme"})).await.expect_status(422);
-    harness.send(&provider, "GET", "/api/v1/organizations/other", None).await.expect_status(404);
+    let operator = harness.operator_token().await;
+    keyed(harness, &operator, ORGANIZATIONS, "k", &json!({"name": "acme"})).await.expect_status(201);
+    keyed(harness, &operator, ORGANIZATIONS, "k", &json!({"name": "other"})).await.expect_status(422);
+    keyed(harness, &operator, "/api/v1/tokens", "k", &json!({"name": "acme"})).await.expect_status(422);
+    harness.send(&operator, "GET", "/api/v1/organizations/other", None).await.expect_status(404);
 }
 
 pub(super) async fn does_not_store_rejections(harness: &Harness) {
-    let provider = harness.operator_token().await;
+    let operator = harness.operator_token().await;
     harness.organization("acme").await;
-    keyed(harness, &provider, ORGANIZATIONS, "k", &json!({"name": "acme"})).await.expect_status(409);
-    harness.send(&provider, "DELETE", "/api/v1/organizations/acme", None).await.expect_status(204);
-    keyed(harness, &provider, ORGANIZATIONS, "k", &json!({"name": "acme"})).await.expect_status(201);
+    keyed(harness, &operator, ORGANIZATIONS, "k", &json!({"name": "acme"})).await.expect_status(409);
+    harness.send(&operator, "DELETE", "/api/v1/organizations/acme", None).await.expect_status(204);
+    keyed(harness, &operator, ORGANIZATIONS, "k", &json!({"name": "acme"})).await.expect_status(201);
 }
 
 /// Simulates a crash between the handler and its record: the key has no response, but the resource exists
@@ -81,24 +81,24 @@ fn key_of(credentials: &TestCredentials, key: &str) -> IdempotencyRowKey {
 }
 
 pub(super) async fn retry_after_crash_finds_created_resource(harness: &Harness) {
-    let provider = harness.operator_token().await;
+    let operator = harness.operator_token().await;
     let db = &harness.manager.state.db;
     let organization = json!({"name": "acme"});
-    let first = keyed(harness, &provider, ORGANIZATIONS, "org", &organization).await.expect_status(201);
-    let id = crash(db, &key_of(&provider, "org")).await;
+    let first = keyed(harness, &operator, ORGANIZATIONS, "org", &organization).await.expect_status(201);
+    let id = crash(db, &key_of(&operator, "org")).await;
     assert_eq!(first.text("id"), id);
     // The lease blocks retries only briefly.
-    keyed(harness, &provider, ORGANIZATIONS, "org", &organization).await.expect_status(409);
+    keyed(harness, &operator, ORGANIZATIONS, "org", &organization).await.expect_status(409);
     harness.advance(10);
-    let second = keyed(harness, &provider, ORGANIZATIONS, "org", &organization).await.expect_status(201);
+    let second = keyed(harness, &operator, ORGANIZATIONS, "org", &organization).await.expect_status(201);
     assert_eq!(first.body, second.body);
 
     // The caller never received the secret, so the same token gets a new one.
     let token = json!({"description": "ci", "role": "viewer", "organization": "acme"});
-    let first = keyed(harness, &provider, "/api/v1/tokens", "token", &token).await.expect_status(201);
-    crash(db, &key_of(&provider, "token")).await;
+    let first = keyed(harness, &operator, "/api/v1/tokens", "token", &token).await.expect_status(201);
+    crash(db, &key_of(&operator, "token")).await;
     harness.advance(10);
-    let second = keyed(harness, &provider, "/api/v1/tokens", "token", &token).await.expect_status(201);
+    let second = keyed(harness, &operator, "/api/v1/tokens", "token", &token).await.expect_status(201);
     assert_eq!(first.text("id"), second.text("id"));
     harness
         .send(&TestCredentials::Bearer(first.text("secret")), "GET", "/api/v1/session", None)
@@ -112,30 +112,30 @@ pub(super) async fn retry_after_crash_finds_created_resource(harness: &Harness) 
 
 /// A limit or state that the first attempt reached must not cause the retry to fail.
 pub(super) async fn retry_is_not_rejected_by_its_own_effects(harness: &Harness) {
-    let provider = harness.operator_token().await;
+    let operator = harness.operator_token().await;
     let db = &harness.manager.state.db;
     let red = harness.organization("red").await;
     let id = harness.cluster(red.id, "demo").await;
     let pools = "/api/v1/organizations/red/clusters/demo/nodepools";
     for number in 1..MAX_POOLS {
         let body = json!({"name": format!("p{number}"), "size": 0});
-        harness.send(&provider, "POST", pools, Some(body)).await.expect_status(201);
+        harness.send(&operator, "POST", pools, Some(body)).await.expect_status(201);
     }
     let last = json!({"name": "last", "size": 1});
-    let first = keyed(harness, &provider, pools, "pool", &last).await.expect_status(201);
-    harness.send(&provider, "POST", pools, Some(json!({"name": "more", "size": 0}))).await.expect_status(409);
-    crash(db, &key_of(&provider, "pool")).await;
+    let first = keyed(harness, &operator, pools, "pool", &last).await.expect_status(201);
+    harness.send(&operator, "POST", pools, Some(json!({"name": "more", "size": 0}))).await.expect_status(409);
+    crash(db, &key_of(&operator, "pool")).await;
     harness.advance(10);
-    let second = keyed(harness, &provider, pools, "pool", &last).await.expect_status(201);
+    let second = keyed(harness, &operator, pools, "pool", &last).await.expect_status(201);
     assert_eq!(first.text("id"), second.text("id"));
     assert_eq!(first.header("roadstead-operation"), second.header("roadstead-operation"));
 
     let cancel = format!("/api/v1/organizations/red/operations/{}/cancel", first.text("operation"));
-    let first = keyed(harness, &provider, &cancel, "cancel", &Value::Null).await.expect_status(200);
+    let first = keyed(harness, &operator, &cancel, "cancel", &Value::Null).await.expect_status(200);
     assert_eq!(first.text("state"), "cancelled");
-    crash(db, &key_of(&provider, "cancel")).await;
+    crash(db, &key_of(&operator, "cancel")).await;
     harness.advance(10);
-    let second = keyed(harness, &provider, &cancel, "cancel", &Value::Null).await.expect_status(200);
+    let second = keyed(harness, &operator, &cancel, "cancel", &Value::Null).await.expect_status(200);
     assert_eq!(first.body, second.body);
 
     // The cluster itself took the fleet's last slot.
@@ -145,7 +145,7 @@ pub(super) async fn retry_is_not_rejected_by_its_own_effects(harness: &Harness) 
     db.upsert_cell(cell.id, &cell.name, rpc, api, 2).await.unwrap();
     // Simulate a creation that succeeded before the cell was found unreachable.
     let body = json!({"name": "second"});
-    let at = key_of(&provider, "cluster");
+    let at = key_of(&operator, "cluster");
     let made = TenantId::generate();
     let now = harness.now();
     let past = now - Duration::from_secs(1);
@@ -155,8 +155,8 @@ pub(super) async fn retry_is_not_rejected_by_its_own_effects(harness: &Harness) 
             .unwrap()
     );
     harness.cluster_as(made, red.id, "second").await;
-    harness.send(&provider, "POST", clusters, Some(json!({"name": "third"}))).await.expect_status(503);
-    let response = keyed(harness, &provider, clusters, "cluster", &body).await.expect_status(201);
+    harness.send(&operator, "POST", clusters, Some(json!({"name": "third"}))).await.expect_status(503);
+    let response = keyed(harness, &operator, clusters, "cluster", &body).await.expect_status(201);
     assert_eq!(response.text("id"), made.to_string());
     assert_ne!(made, id);
 }
@@ -169,13 +169,13 @@ fn hash(method: &str, path: &str, body: &Value) -> String {
 }
 
 pub(super) async fn a_running_request_is_not_started_twice(harness: &Harness) {
-    let provider = harness.operator_token().await;
+    let operator = harness.operator_token().await;
     let db = &harness.manager.state.db;
     let body = json!({"name": "acme"});
-    let at = key_of(&provider, "k");
-    keyed(harness, &provider, ORGANIZATIONS, "k", &body).await.expect_status(201);
+    let at = key_of(&operator, "k");
+    keyed(harness, &operator, ORGANIZATIONS, "k", &body).await.expect_status(201);
     crash(db, &at).await;
-    let refused = keyed(harness, &provider, ORGANIZATIONS, "k", &body).await.expect_status(409);
+    let refused = keyed(harness, &operator, ORGANIZATIONS, "k", &body).await.expect_status(409);
     assert!(refused.header("retry-after").is_some());
     // A live request renews its lease, so a retry never takes over.
     for _ in 0..5 {
@@ -184,7 +184,7 @@ pub(super) async fn a_running_request_is_not_started_twice(harness: &Harness) {
         let longer = harness.now() + base_clock::SignedDuration::from_secs(9);
         assert!(db.take_lease(&at, row.lease, longer).await.unwrap());
         assert!(!db.take_lease(&at, row.lease, longer).await.unwrap(), "only one of two renewals succeeds");
-        keyed(harness, &provider, ORGANIZATIONS, "k", &body).await.expect_status(409);
+        keyed(harness, &operator, ORGANIZATIONS, "k", &body).await.expect_status(409);
     }
 }
 
@@ -198,9 +198,9 @@ impl FromDbRow for ResponseColumn {
 
 pub(super) async fn stored_responses_are_encrypted(harness: &Harness) {
     use base64::Engine;
-    let provider = harness.operator_token().await;
-    let token = json!({"description": "ci", "role": "provider"});
-    let made = keyed(harness, &provider, "/api/v1/tokens", "k", &token).await.expect_status(201);
+    let operator = harness.operator_token().await;
+    let token = json!({"description": "ci", "role": "operator"});
+    let made = keyed(harness, &operator, "/api/v1/tokens", "k", &token).await.expect_status(201);
     let db = &harness.manager.state.db;
     let stored: Option<ResponseColumn> = db.one(sql("SELECT answer FROM idempotency")).await.unwrap();
     let stored = base64::engine::general_purpose::STANDARD.decode(stored.unwrap().0).unwrap();

@@ -30,7 +30,7 @@ pub(super) async fn people_sign_in_and_out(harness: &Harness) {
     assert_eq!(session.text("expires_at"), "2026-12-01T12:00:00Z");
     let credential = TestCredentials::Bearer(session.text("secret"));
     let identity = harness.send(&credential, "GET", SESSION, None).await.expect_status(200).body;
-    assert_eq!((&identity["provider"], &identity["memberships"]), (&json!(true), &json!([])), "{identity}");
+    assert_eq!((&identity["operator"], &identity["memberships"]), (&json!(true), &json!([])), "{identity}");
     let out = harness.send(&credential, "DELETE", SESSION, None).await.expect_status(204);
     assert!(out.header("set-cookie").unwrap().contains("Max-Age=0"));
     harness.send(&credential, "GET", SESSION, None).await.expect_status(401);
@@ -44,7 +44,7 @@ pub(super) async fn people_sign_in_and_out(harness: &Harness) {
     let viewer = harness.member("red", "vera@red.example", "viewer").await;
     let identity = harness.send(&viewer, "GET", SESSION, None).await.expect_status(200).body;
     assert_eq!(identity["memberships"], json!([{"organization": "red", "role": "viewer"}]));
-    assert_eq!(identity["provider"], json!(false));
+    assert_eq!(identity["operator"], json!(false));
     let token = harness.operator_token().await;
     harness.send(&token, "DELETE", SESSION, None).await.expect_status(409);
 }
@@ -264,7 +264,7 @@ pub(super) async fn last_admin_cannot_be_removed_or_demoted(harness: &Harness) {
     let carl = harness.member("red", "carl@red.example", "admin").await;
     harness.send(&carl, "PATCH", &at(&ann_id), Some(json!({"role": "viewer"}))).await.expect_status(200);
     harness.send(&ann, "GET", MEMBERS, None).await.expect_status(403);
-    harness.send(&carl, "PATCH", &at(&ann_id), Some(json!({"role": "provider"}))).await.expect_status(400);
+    harness.send(&carl, "PATCH", &at(&ann_id), Some(json!({"role": "operator"}))).await.expect_status(400);
     harness.send(&carl, "DELETE", &at(&ann_id), None).await.expect_status(204);
     harness.send(&ann, "GET", "/api/v1/organizations/red", None).await.expect_status(404);
 }
@@ -281,14 +281,14 @@ pub(super) async fn token_cannot_exceed_its_creator(harness: &Harness) {
     for (credential, body, expected) in [
         (&admin, request("admin", Some("red")), 201),
         (&admin, request("viewer", Some("red")), 201),
-        (&admin, request("provider", None), 403),
-        (&admin, request("provider", Some("red")), 422),
+        (&admin, request("operator", None), 403),
+        (&admin, request("operator", Some("red")), 422),
         (&admin, request("admin", Some("blue")), 404),
         (&admin, request("admin", None), 422),
         (&developer, request("viewer", Some("red")), 403),
-        (&short, request("provider", None), 403),
+        (&short, request("operator", None), 403),
         (&short, request("viewer", Some("blue")), 404),
-        (&operator, request("provider", None), 201),
+        (&operator, request("operator", None), 201),
         (&operator, request("admin", Some("blue")), 201),
     ] {
         let response = harness.send(credential, "POST", "/api/v1/tokens", Some(body.clone())).await;
@@ -398,12 +398,12 @@ pub(super) async fn hostile_values_get_descriptive_errors(harness: &Harness) {
         post(MEMBERS, r#"{"email":"x","role":"viewer"}"#),
         post(MEMBERS, r#"{"email":"x\u0000@red.example","role":"viewer"}"#),
         post(MEMBERS, r#"{"email":"x@red.example","role":"root"}"#),
-        post(MEMBERS, r#"{"email":"x@red.example","role":"provider"}"#),
-        post("/api/v1/tokens", &format!(r#"{{"description":"{long}","role":"provider"}}"#)),
-        post("/api/v1/tokens", r#"{"description":"a\u0000b","role":"provider"}"#),
-        post("/api/v1/tokens", r#"{"description":"","role":"provider","expires_in_seconds":0}"#),
-        post("/api/v1/tokens", r#"{"description":"","role":"provider","expires_in_seconds":-1}"#),
-        post("/api/v1/tokens", r#"{"description":"","role":"provider","expires_in_seconds":1e99}"#),
+        post(MEMBERS, r#"{"email":"x@red.example","role":"operator"}"#),
+        post("/api/v1/tokens", &format!(r#"{{"description":"{long}","role":"operator"}}"#)),
+        post("/api/v1/tokens", r#"{"description":"a\u0000b","role":"operator"}"#),
+        post("/api/v1/tokens", r#"{"description":"","role":"operator","expires_in_seconds":0}"#),
+        post("/api/v1/tokens", r#"{"description":"","role":"operator","expires_in_seconds":-1}"#),
+        post("/api/v1/tokens", r#"{"description":"","role":"operator","expires_in_seconds":1e99}"#),
         post("/api/v1/organizations/red/clusters", r#"{"name":"x","replicas":-1}"#),
         post("/api/v1/organizations/red/clusters", r#"{"name":"x","labels":{"a b":"c"}}"#),
         post("/api/v1/organizations/red/clusters/mine/nodepools", r#"{"name":"w","size":-1}"#),

@@ -233,7 +233,7 @@ impl Harness {
     pub(super) async fn operator_token(&self) -> TestCredentials {
         let request = CreateToken {
             description: "test".to_owned(),
-            role: Role::Provider,
+            role: Role::Operator,
             organization: None,
             cluster: None,
             expires_in_seconds: None,
@@ -250,10 +250,10 @@ impl Harness {
 
     /// Creates a member with `PASSWORD` and returns their session.
     pub(super) async fn member(&self, organization: &str, email: &str, role: &str) -> TestCredentials {
-        let provider = self.operator_token().await;
+        let operator = self.operator_token().await;
         let path = format!("/api/v1/organizations/{organization}/members");
         let made = self
-            .send(&provider, "POST", &path, Some(json!({"email": email, "role": role})))
+            .send(&operator, "POST", &path, Some(json!({"email": email, "role": role})))
             .await
             .expect_status(201);
         let accept = json!({"invitation": made.text("invitation"), "name": email, "password": PASSWORD});

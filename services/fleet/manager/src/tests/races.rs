@@ -25,7 +25,7 @@ pub(super) async fn concurrent_creates_with_same_name_succeed_once(harness: &Har
 pub(super) async fn concurrent_requests_with_same_key_run_once(harness: &Harness) {
     let operator = harness.operator_token().await;
     let attempts = (0..16).map(|_| async {
-        let body = Some(json!({"description": "ci", "role": "provider"}).to_string());
+        let body = Some(json!({"description": "ci", "role": "operator"}).to_string());
         let headers = [("idempotency-key", "k")];
         harness.send_with(&operator, "POST", "/api/v1/tokens", body, &headers).await
     });

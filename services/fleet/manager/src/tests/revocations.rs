@@ -103,7 +103,7 @@ pub(super) async fn deleting_operator_token_revokes_in_all_organizations(harness
     let blue = harness.organization("blue").await;
     harness.cluster(red.id, "demo").await;
     harness.cluster(blue.id, "demo").await;
-    let created = harness.token(None, Role::Provider, None, None).await;
+    let created = harness.token(None, Role::Operator, None, None).await;
     for org in ["red", "blue"] {
         let path = format!("/api/v1/organizations/{org}/clusters/demo/kubeconfig");
         harness.send(&created, "POST", &path, None).await.expect_status(503);

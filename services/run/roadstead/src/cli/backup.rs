@@ -88,17 +88,17 @@ pub enum BackupCommand {
 pub struct BackupArgs {
     /// Existing directory for cluster backups, preferably on another disk. Backups stop when less than 512
     /// MiB is free. Saved for later starts. Default: inside --data
-    #[arg(long, env = "ROADSTEAD_ARCHIVE", value_name = "DIR")]
-    pub archive: Option<PathBuf>,
+    #[arg(long, env = "ROADSTEAD_BACKUP_DIR", value_name = "DIR")]
+    pub backup_dir: Option<PathBuf>,
     /// File with the backup key, which is required to read backups. Created if missing, and replaced by a KMS
     /// plug-in if there is one. Saved for later starts. Default: next to the key-encryption key
-    #[arg(long, env = "ROADSTEAD_ARCHIVE_KEY", value_name = "FILE")]
-    pub archive_key: Option<PathBuf>,
+    #[arg(long, env = "ROADSTEAD_BACKUP_KEY", value_name = "FILE")]
+    pub backup_key: Option<PathBuf>,
     /// Retention period of backups, such as 12h or 30d. Saved for later starts. Default: 7d
     #[arg(long, value_parser = parse_duration, value_name = "TIME")]
-    pub archive_retention: Option<Duration>,
+    pub backup_retention: Option<Duration>,
     /// Disable backups, and with them restore, fork and undelete. Existing backups are neither pruned nor
     /// deleted
-    #[arg(long, conflicts_with_all = ["archive", "archive_key", "archive_retention"])]
-    pub no_archive: bool,
+    #[arg(long, conflicts_with_all = ["backup_dir", "backup_key", "backup_retention"])]
+    pub no_backup: bool,
 }

@@ -9,7 +9,7 @@ mod verbs;
 
 pub use backup::{BackupArgs, BackupCommand};
 pub use cell::{CellArgs, CellCommand};
-pub use store::{InspectArgs, StoreCommand};
+pub use store::{FleetCommand, InspectArgs, StorageCommand};
 pub use verbs::{
     ClusterCommand, LabelChange, LoginArgs, MemberCommand, NodePoolCommand, OperationCommand, OrgArgs,
     OrgCommand, OutputArgs, OutputFormat, TokenCommand, WaitArgs,
@@ -112,8 +112,8 @@ pub enum CliCommand {
     /// Create, list, resize and delete node pools
     #[command(name = "nodepool")]
     NodePool(ClientArgs<NodePoolCommand>),
-    /// Manage clusters' storage quotas and encryption keys
-    Store(ClientArgs<StoreCommand>),
+    /// Run maintenance tasks on the whole fleet (operator only)
+    Fleet(ClientArgs<FleetCommand>),
     /// List, wait for and cancel operations
     Operation(ClientArgs<OperationCommand>),
     /// Create, list and delete organizations
@@ -159,20 +159,20 @@ pub struct UpArgs {
     pub adopt_database: bool,
     /// File with the key-encryption key, which is required to read cluster data on disk. Created if missing.
     /// Default: inside --data, where it does not protect copies of that directory
-    #[arg(long, env = "ROADSTEAD_PROVIDER_KEY", value_name = "FILE")]
-    pub provider_key: Option<PathBuf>,
+    #[arg(long, env = "ROADSTEAD_KEY_ENCRYPTION_KEY", value_name = "FILE")]
+    pub key_encryption_key: Option<PathBuf>,
     /// Unix socket of a Kubernetes KMS v2 plug-in that holds the key-encryption key from now on
     #[arg(long, env = "ROADSTEAD_KMS_PLUGIN", value_name = "SOCKET")]
     pub kms_plugin: Option<PathBuf>,
     /// Time without writes (other than heartbeats) after which a cluster becomes idle and its controllers
     /// stop. 0 disables this
     #[arg(long, default_value = "5m", value_parser = verbs::parse_duration, value_name = "TIME")]
-    pub doze_after: std::time::Duration,
+    pub idle_after: std::time::Duration,
     /// Time without use after which an idle cluster hibernates and is unloaded from memory. 0 disables this
     #[arg(long, default_value = "15m", value_parser = verbs::parse_duration, value_name = "TIME")]
     pub hibernate_after: std::time::Duration,
     #[command(flatten)]
-    pub archive: BackupArgs,
+    pub backup: BackupArgs,
     /// Private CIDR (such as 192.0.2.0/24) or IP:PORT that webhooks and aggregated APIs may connect to. May
     /// be repeated
     #[arg(long, env = "ROADSTEAD_EGRESS_ALLOW", value_delimiter = ',', value_name = "NETWORK")]

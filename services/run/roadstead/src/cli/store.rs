@@ -1,4 +1,5 @@
-//! `roadstead store …` and `roadstead cell inspect`: commands for clusters' stored data.
+//! Command-line definitions for stored data: the storage subcommands of `roadstead cluster`,
+//! `roadstead fleet rewrap-keys` and `roadstead cell inspect`.
 
 use std::path::PathBuf;
 
@@ -9,9 +10,9 @@ use fleet_model::ClusterRef;
 use super::{OrgArgs, OutputArgs};
 
 #[derive(Debug, Subcommand)]
-pub enum StoreCommand {
+pub enum StorageCommand {
     /// Show a cluster's storage usage, quota and alarms
-    Status {
+    Storage {
         /// Cluster name or ID
         cluster: ClusterRef,
         #[command(flatten)]
@@ -20,7 +21,7 @@ pub enum StoreCommand {
         shown: OutputArgs,
     },
     /// Set a cluster's storage quota. Reads and deletes still work when it is exceeded
-    Quota {
+    SetQuota {
         /// Cluster name or ID
         cluster: ClusterRef,
         /// Maximum size in MiB, up to 1024
@@ -41,10 +42,14 @@ pub enum StoreCommand {
         #[command(flatten)]
         of: OrgArgs,
     },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum FleetCommand {
     /// Rewrap all data keys with the newest key-encryption key, so that older keys can be retired
     ///
     /// First rotate the key in the KMS, or add a new key at the top of the key file.
-    Rewrap,
+    RewrapKeys,
 }
 
 #[derive(Debug, Args)]
@@ -66,7 +71,7 @@ pub struct InspectArgs {
     pub revision: Option<u64>,
     /// File with the key-encryption key. Default: as set in the directory's config.json
     #[arg(long, value_name = "FILE")]
-    pub provider_key: Option<PathBuf>,
+    pub key_encryption_key: Option<PathBuf>,
     /// Socket of the KMS v2 plug-in. Default: as set in the directory's config.json
     #[arg(long, value_name = "SOCKET")]
     pub kms_plugin: Option<PathBuf>,

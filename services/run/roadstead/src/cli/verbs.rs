@@ -194,7 +194,9 @@ pub enum ClusterCommand {
         of: OrgArgs,
     },
     #[command(flatten)]
-    History(super::BackupCommand),
+    Backup(super::BackupCommand),
+    #[command(flatten)]
+    Storage(super::StorageCommand),
     /// Print the command that joins a machine to a cluster
     JoinCommand {
         /// Cluster name or ID
@@ -455,7 +457,7 @@ pub enum TokenCommand {
     Create {
         /// Purpose of the token
         description: String,
-        /// Role: admin, developer, viewer, or provider for an operator token
+        /// Role: operator, admin, developer or viewer
         #[arg(long, value_parser = parse_role)]
         role: Role,
         /// Organization of the token. Omit it for an operator token
@@ -490,7 +492,7 @@ pub enum TokenCommand {
 }
 
 fn parse_role(text: &str) -> Result<Role, String> {
-    Role::parse(text).ok_or_else(|| "must be one of provider, admin, developer, viewer".to_owned())
+    Role::parse(text).ok_or_else(|| "must be one of operator, admin, developer, viewer".to_owned())
 }
 
 fn parse_state(text: &str) -> Result<OperationState, String> {

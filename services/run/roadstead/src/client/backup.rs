@@ -1,7 +1,7 @@
 //! `roadstead cluster restore-points|restore|fork|undelete|view`.
 
 use anyhow::{Context, Result};
-use fleet_model::backup::{CreateFork, Fork, RestoreCluster, RestoreWindow, Restored, Undelete};
+use fleet_model::backup::{CreateFork, Fork, RestoreCluster, RestoreResult, RestoreWindow, Undelete};
 
 use super::output::{TableColumns, print_list, print_one, print_raw, print_stderr};
 use super::{FleetSession, wait};
@@ -19,7 +19,7 @@ const WINDOWS: TableColumns<RestoreWindow> = TableColumns {
     },
 };
 
-const RESTORED: TableColumns<Restored> = TableColumns {
+const RESTORED: TableColumns<RestoreResult> = TableColumns {
     names: &["AS-OF", "REVISION", "WRITTEN", "DELETED", "PREVIOUS-REVISION"],
     row: |done| {
         let numbers = [done.point.revision, done.written, done.deleted, done.previous_revision];

@@ -17,7 +17,7 @@ use super::{connect, wait};
 use crate::cli::{ClusterCommand, ConnectionArgs, LabelChange, OperationCommand, WaitArgs};
 
 const CLUSTERS: TableColumns<fleet_model::Cluster> = TableColumns {
-    names: &["NAME", "STATE", "TEMPERATURE", "VERSION", "REPLICAS", "ID", "AGE"],
+    names: &["NAME", "STATE", "ACTIVITY", "VERSION", "REPLICAS", "ID", "AGE"],
     row: |cluster| {
         let (state, activity) = match cluster.unavailable {
             Some(_) => ("unavailable", "-"),
@@ -37,7 +37,7 @@ const CLUSTERS: TableColumns<fleet_model::Cluster> = TableColumns {
 
 /// The cluster columns plus the cloud provider, for fleets that have several.
 const CLUSTERS_WITH_PROVIDER: TableColumns<fleet_model::Cluster> = TableColumns {
-    names: &["NAME", "STATE", "TEMPERATURE", "VERSION", "REPLICAS", "PROVIDER", "ID", "AGE"],
+    names: &["NAME", "STATE", "ACTIVITY", "VERSION", "REPLICAS", "PROVIDER", "ID", "AGE"],
     row: |cluster| {
         let mut row = (CLUSTERS.row)(cluster);
         row.insert(5, if cluster.provider.is_empty() { "-".to_owned() } else { cluster.provider.clone() });
@@ -193,7 +193,8 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             client.delete_join_token(&fleet.org(&of)?, &cluster, &id).await?;
             Ok(print_line(&format!("join token {id} deleted"))?)
         }
-        ClusterCommand::History(command) => super::backup::run_backup_command(&fleet, command).await,
+        ClusterCommand::Storage(command) => super::store::run_storage_command(&fleet, command).await,
+        ClusterCommand::Backup(command) => super::backup::run_backup_command(&fleet, command).await,
         ClusterCommand::Versions { shown } => print_list(shown.output, &client.versions().await?, &VERSIONS),
         ClusterCommand::Receipts { id: None, of, shown } => {
             print_list(shown.output, &client.receipts(&fleet.org(&of)?).await?, &RECEIPTS)

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use base_files::{ensure_private_dir, write_private};
 use base_ids::Slug;
 use fleet_client::{ClientError, ManagerClient};
-use fleet_model::{AcceptInvitation, Identity, Role, SecretString};
+use fleet_model::{AcceptInvitation, Identity, SecretString};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -133,11 +133,11 @@ pub async fn whoami(connection: &ConnectionArgs, shown: &OutputArgs) -> Result<(
         OutputFormat::Yaml => print_raw(&serde_yaml::to_string(&identity)?)?,
         OutputFormat::Table => {
             print_line(&format!("{} at {}", name(&identity), fleet.client.server()))?;
-            if identity.provider {
+            if identity.operator {
                 print_line("operator: full access to every organization")?;
             } else {
                 let columns = TableColumns {
-                    names: &["ORGANISATION", "ROLE"],
+                    names: &["ORGANIZATION", "ROLE"],
                     row: |one: &fleet_model::Membership| {
                         vec![one.organization.to_string(), one.role.as_str().to_owned()]
                     },
@@ -153,8 +153,7 @@ fn name(identity: &Identity) -> String {
     match (&identity.user, &identity.token) {
         (Some(user), _) => user.email.to_string(),
         (None, Some(token)) => {
-            let role = if token.role == Role::Provider { "provider" } else { token.role.as_str() };
-            format!("API token {} ({role})", token.id)
+            format!("API token {} ({})", token.id, token.role.as_str())
         }
         (None, None) => "unknown user".to_owned(),
     }

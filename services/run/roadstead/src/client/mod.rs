@@ -26,7 +26,7 @@ pub use cells::cell;
 pub use clusters::{cluster, operation};
 pub use people::{member, org, token};
 pub use pools::node_pool;
-pub use store::store;
+pub use store::fleet;
 
 use crate::cli::{ConnectionArgs, OrgArgs};
 use crate::up::layout::DataDirLayout;

@@ -1,18 +1,18 @@
-//! `roadstead store …`, and `roadstead cell inspect`, which reads a data directory without contacting the
-//! manager.
+//! The storage subcommands of `roadstead cluster`, `roadstead fleet rewrap-keys`, and `roadstead cell inspect`,
+//! which reads a data directory without contacting the manager.
 
 use anyhow::{Result, ensure};
 use fleet_cell::inspect::{CellInspector, KeyInfo, KeySource, ReplicaInfo};
 use fleet_client::ManagerClient;
 use fleet_model::membership::CellState;
-use fleet_model::store::{StoreStatus, UpdateStore};
+use fleet_model::store::{StorageStatus, UpdateStorage};
 
-use super::connect;
 use super::output::{TableColumns, print_line, print_list, print_one, print_stderr};
-use crate::cli::{ConnectionArgs, InspectArgs, StoreCommand};
+use super::{FleetSession, connect};
+use crate::cli::{ConnectionArgs, FleetCommand, InspectArgs, StorageCommand};
 use crate::service;
 
-const STATUS: TableColumns<StoreStatus> = TableColumns {
+const STATUS: TableColumns<StorageStatus> = TableColumns {
     names: &["REVISION", "BYTES", "KEYS", "ALARM"],
     row: |status| {
         let [bytes, keys] = [status.bytes, status.keys].map(|one| format!("{}/{}", one.used, one.quota));
@@ -52,22 +52,26 @@ const KEYS: TableColumns<KeyInfo> = TableColumns {
     },
 };
 
-pub async fn store(connection: &ConnectionArgs, verb: StoreCommand) -> Result<()> {
-    let fleet = connect(connection)?;
+pub(super) async fn run_storage_command(fleet: &FleetSession, verb: StorageCommand) -> Result<()> {
     let client = &fleet.client;
     match verb {
-        StoreCommand::Status { cluster, of, shown } => {
+        StorageCommand::Storage { cluster, of, shown } => {
             print_one(shown.output, &client.store(&fleet.org(&of)?, &cluster).await?, &STATUS)
         }
-        StoreCommand::Quota { cluster, mib, keys, of, shown } => {
-            let change = UpdateStore { quota_bytes: mib.map(|mib| mib << 20), quota_keys: keys };
+        StorageCommand::SetQuota { cluster, mib, keys, of, shown } => {
+            let change = UpdateStorage { quota_bytes: mib.map(|mib| mib << 20), quota_keys: keys };
             print_one(shown.output, &client.update_store(&fleet.org(&of)?, &cluster, &change).await?, &STATUS)
         }
-        StoreCommand::RotateKey { cluster, of } => {
+        StorageCommand::RotateKey { cluster, of } => {
             client.rotate_data_keys(&fleet.org(&of)?, &cluster).await?;
             Ok(print_line(&format!("every replica of cluster {cluster} has a new data key"))?)
         }
-        StoreCommand::Rewrap => rewrap(client).await,
+    }
+}
+
+pub async fn fleet(connection: &ConnectionArgs, verb: FleetCommand) -> Result<()> {
+    match verb {
+        FleetCommand::RewrapKeys => rewrap(&connect(connection)?.client).await,
     }
 }
 
@@ -95,7 +99,7 @@ pub(super) fn inspect(args: InspectArgs) -> Result<()> {
     let config = args.folder.join("config.json");
     let known = if config.exists() { service::read_config(&config)? } else { KeySource::default() };
     let source = KeySource {
-        provider_key: args.provider_key.or(known.provider_key),
+        key_encryption_key: args.key_encryption_key.or(known.key_encryption_key),
         kms_plugin: args.kms_plugin.or(known.kms_plugin),
     };
     let inspector = CellInspector::open(&args.folder, &source)?;

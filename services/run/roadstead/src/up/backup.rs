@@ -18,10 +18,10 @@ const DEFAULT_RETENTION_SECONDS: u64 = 7 * 24 * 3600;
 pub(super) fn resolve_config(
     options: &BackupArgs,
     layout: &DataDirLayout,
-    provider_key: Option<&Path>,
+    key_encryption_key: Option<&Path>,
     has_kms: bool,
 ) -> Result<Option<BackupConfig>> {
-    if options.no_archive {
+    if options.no_backup {
         return Ok(None);
     }
     let (file, own_directory) = (layout.root().join("archive.json"), layout.root().join("archive"));
@@ -33,14 +33,15 @@ pub(super) fn resolve_config(
         None => BackupConfig {
             directory: "archive".into(),
             // If the key-encryption key is stored apart from the data, store the backup key there too.
-            key: provider_key.map_or_else(|| "archive.key".into(), |key| key.with_added_extension("archive")),
+            key: key_encryption_key
+                .map_or_else(|| "archive.key".into(), |key| key.with_added_extension("archive")),
             retention_seconds: DEFAULT_RETENTION_SECONDS,
         },
     };
-    config.directory = options.archive.as_ref().map_or(Ok(config.directory), absolute)?;
-    config.key = options.archive_key.as_ref().map_or(Ok(config.key), absolute)?;
+    config.directory = options.backup_dir.as_ref().map_or(Ok(config.directory), absolute)?;
+    config.key = options.backup_key.as_ref().map_or(Ok(config.key), absolute)?;
     config.retention_seconds =
-        options.archive_retention.map_or(config.retention_seconds, |time| time.as_secs());
+        options.backup_retention.map_or(config.retention_seconds, |time| time.as_secs());
     let remembered = serde_json::to_vec_pretty(&config)?;
     config.directory = layout.root().join(config.directory);
     config.key = layout.root().join(config.key);
@@ -59,16 +60,16 @@ pub(super) fn resolve_config(
         ));
     }
     let is_with_data = |key: &Path| key.starts_with(layout.root());
-    if !has_kms && is_with_data(&config.key) && provider_key.is_some_and(|key| !is_with_data(key)) {
+    if !has_kms && is_with_data(&config.key) && key_encryption_key.is_some_and(|key| !is_with_data(key)) {
         print_stderr(&format!(
-            "{} can decrypt all backups; move it out of the data directory too, and pass --archive-key",
+            "{} can decrypt all backups; move it out of the data directory too, and pass --backup-key",
             config.key.display()
         ));
     }
     let usable = if has_kms { Ok(()) } else { config.ensure_key() };
     usable.with_context(|| {
         format!(
-            "failed to load the backup key from {}; restore it, or pass --no-archive",
+            "failed to load the backup key from {}; restore it, or pass --no-backup",
             config.key.display()
         )
     })?;

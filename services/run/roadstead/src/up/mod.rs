@@ -254,9 +254,9 @@ async fn start_cell(
         .map(|known| CertificateAndKey { cert_pem: known.cert_pem.clone(), key_pem: known.key_pem.clone() });
     let certificate = reuse_or_issue(ca, &cert_profile, existing)?;
     let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
-    let provider_key = match &options.provider_key {
+    let key_encryption_key = match &options.key_encryption_key {
         Some(path) => Some(std::path::absolute(path)?),
-        None => known.as_ref().and_then(|config| config.provider_key.clone()),
+        None => known.as_ref().and_then(|config| config.key_encryption_key.clone()),
     };
     let kms_plugin = match &options.kms_plugin {
         // Also accept the `unix:` form that an EncryptionConfiguration uses.
@@ -280,16 +280,16 @@ async fn start_cell(
         },
         providers: providers.to_vec(),
         activity: fleet_cell::ActivityConfig {
-            idle_after_seconds: options.doze_after.as_secs(),
+            idle_after_seconds: options.idle_after.as_secs(),
             hibernate_after_seconds: options.hibernate_after.as_secs(),
         },
         backup: backup::resolve_config(
-            &options.archive,
+            &options.backup,
             layout,
-            provider_key.as_deref(),
+            key_encryption_key.as_deref(),
             kms_plugin.is_some(),
         )?,
-        provider_key,
+        key_encryption_key,
         kms_plugin,
         ca_pem: ca.cert_pem().to_owned(),
         cert_pem: certificate.cert_pem,
@@ -377,7 +377,7 @@ async fn admin_client(layout: &DataDirLayout, ca: &Ca, manager: &Manager) -> Res
         _ => {
             let request = CreateToken {
                 description: "created by `roadstead up`".to_owned(),
-                role: Role::Provider,
+                role: Role::Operator,
                 organization: None,
                 cluster: None,
                 expires_in_seconds: None,

@@ -8,15 +8,15 @@ use axum::http::{HeaderMap, StatusCode};
 use base_clock::Timestamp;
 use base_ids::TenantId;
 use fleet_model::backup::{
-    CreateFork, Fork, RestoreCluster, RestorePoint, RestorePoints, RestoreTarget, RestoreWindow, Restored,
-    Undelete,
+    CreateFork, Fork, RestoreCluster, RestorePoint, RestorePoints, RestoreResult, RestoreTarget,
+    RestoreWindow, Undelete,
 };
 use fleet_model::{Cluster, CreateCluster, Problem};
-use fleet_rpc::archive_point::Which;
 use fleet_rpc::restore_cluster_request::Action;
+use fleet_rpc::restore_point_selector::Which;
 use fleet_rpc::{
-    ArchivePoint, ArchiveWindow, ArchivedState, DeletedObject, ListRestorePointsRequest,
-    RestoreClusterRequest, RestoreInPlace, VerifyRestorePointRequest,
+    BackupPoint, BackupWindow, DeletedObject, ListRestorePointsRequest, RestoreClusterRequest,
+    RestoreInPlace, RestorePointSelector, VerifyRestorePointRequest,
 };
 use tonic::Code;
 
@@ -41,7 +41,7 @@ pub(super) async fn points(state: AppState, at: ClusterContext) -> ApiResult<Jso
         cell.list_restore_points(ListRestorePointsRequest { cluster_id: id.to_string() }).await
     })
     .await?;
-    let window = |one: ArchiveWindow| {
+    let window = |one: BackupWindow| {
         Some(RestoreWindow { first: to_restore_point(one.first?), last: to_restore_point(one.last?) })
     };
     let windows = found.windows.into_iter().filter_map(window).collect();
@@ -71,28 +71,28 @@ pub(super) async fn point(
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore", operation_id = "restore_cluster",
     request_body = RestoreCluster, params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, body = Restored),
+    responses((status = 200, body = RestoreResult),
         (status = 409, description = "The backup does not contain this point, or cannot be read.", body = Problem)))]
 pub(super) async fn restore(
     state: AppState,
     at: ClusterContext,
     new: NewId,
     JsonBody(request): JsonBody<RestoreCluster>,
-) -> ApiResult<Json<Restored>> {
+) -> ApiResult<Json<RestoreResult>> {
     let action = Action::InPlace(RestoreInPlace { with_rbac: request.with_rbac });
     run_restore(&state, &at, new, request.point, action).await
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/undelete", operation_id = "undelete",
     request_body = Undelete, params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, body = Restored),
+    responses((status = 200, body = RestoreResult),
         (status = 409, description = "The backup contains no such deleted object, or it cannot be restored.", body = Problem)))]
 pub(super) async fn undelete(
     state: AppState,
     at: ClusterContext,
     new: NewId,
     JsonBody(request): JsonBody<Undelete>,
-) -> ApiResult<Json<Restored>> {
+) -> ApiResult<Json<RestoreResult>> {
     let Undelete { resource, namespace, name } = request;
     let action = Action::Undelete(DeletedObject { resource, namespace, name });
     run_restore(&state, &at, new, RestoreTarget::Latest, action).await
@@ -140,7 +140,7 @@ async fn verify(
     cluster: &Cluster,
     point: RestoreTarget,
     must_fit: bool,
-) -> ApiResult<ArchivedState> {
+) -> ApiResult<BackupPoint> {
     require_ready(cluster)?;
     let found = backup::call_any_cell(state, cluster, |mut cell| async move {
         let request = VerifyRestorePointRequest {
@@ -159,7 +159,7 @@ async fn run_restore(
     new: NewId,
     point: RestoreTarget,
     action: Action,
-) -> ApiResult<Json<Restored>> {
+) -> ApiResult<Json<RestoreResult>> {
     require_ready(&at.cluster)?;
     tracing::info!(tenant = %at.cluster.id, by = at.caller.name(), %point, ?action, "restore requested");
     let request = RestoreClusterRequest {
@@ -182,7 +182,7 @@ async fn run_restore(
         }
         other => other.into(),
     })?;
-    Ok(Json(Restored {
+    Ok(Json(RestoreResult {
         point: to_restore_point(done.state.unwrap_or_default()),
         previous_revision: done.previous_revision,
         written: done.written,
@@ -191,16 +191,16 @@ async fn run_restore(
     }))
 }
 
-fn to_rpc_point(point: RestoreTarget) -> ArchivePoint {
+fn to_rpc_point(point: RestoreTarget) -> RestorePointSelector {
     let which = match point {
         RestoreTarget::Latest => None,
         RestoreTarget::Revision(revision) => Some(Which::Revision(revision)),
         RestoreTarget::Time(time) => Some(Which::UnixMs(time.as_millisecond())),
     };
-    ArchivePoint { which }
+    RestorePointSelector { which }
 }
 
-fn to_restore_point(state: ArchivedState) -> RestorePoint {
+fn to_restore_point(state: BackupPoint) -> RestorePoint {
     RestorePoint {
         revision: state.revision,
         time: Timestamp::from_millisecond(state.unix_ms).unwrap_or_default(),
