@@ -8,6 +8,7 @@ use std::future::Future;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use base_backoff::ExponentialBackoff;
 use base_ids::Slug;
 use fleet_client::{ClientError, ManagerClient};
 use jiff::Timestamp;
@@ -184,7 +185,8 @@ impl RequestContext {
         &self,
         mut poll: impl FnMut() -> F,
     ) -> Result<T, WaitError> {
-        let mut delay = Duration::from_millis(100);
+        let mut delays =
+            ExponentialBackoff { initial: Duration::from_millis(100), max: Duration::from_secs(2) }.delays();
         loop {
             let last = match poll().await {
                 Ok(PollResult::Done(value)) => return Ok(value),
@@ -193,6 +195,7 @@ impl RequestContext {
                 Err(error) if is_transient(&error) => error.to_string(),
                 Err(error) => return Err(WaitError::Client(error)),
             };
+            let delay = delays.next_delay();
             if Instant::now() + delay > self.deadline {
                 return Err(WaitError::TimedOut(last));
             }
@@ -200,7 +203,6 @@ impl RequestContext {
                 () = self.provider.stop.cancelled() => return Err(WaitError::Interrupted(last)),
                 () = tokio::time::sleep(delay) => {}
             }
-            delay = (delay * 2).min(Duration::from_secs(2));
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A reconciler receives a key, reads the observed state and returns a [`ReconcilePlan`]: the writes to make,
 //! and when to reconcile again without a new event. This crate defines those types and three pure state
-//! machines that every control loop needs: the [`WorkQueue`] of keys, its [`Backoff`], and the
+//! machines that every control loop needs: the [`WorkQueue`] of keys, its backoff, and the
 //! [`EventCorrelator`] that rate-limits Events. Time is always passed in as a value. Start reading at `plan`.
 //!
 //! Not here: caches, tasks and API calls (`tenant-controllers` and `tenant-scheduler` execute the plans).
@@ -12,7 +12,7 @@ mod events;
 mod plan;
 mod queue;
 
-pub use backoff::Backoff;
+pub use backoff::{CONTROLLER_BACKOFF, SCHEDULER_BACKOFF};
 pub use events::{CorrelatedEvent, EventCorrelator, EventText, InvolvedObject};
 pub use plan::{
     ActionWithEvents, DeleteRequest, PatchKind, ReconcileAction, ReconcilePlan, ReviewSubject, SlowStartBatch,

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::hash::Hash;
 use std::time::Duration;
 
-use crate::Backoff;
+use base_backoff::ExponentialBackoff;
 
 /// A deduplicating FIFO queue of keys, with delays and per-key backoff.
 ///
@@ -26,11 +26,11 @@ pub struct WorkQueue<K> {
     delayed: BTreeSet<(Duration, K)>,
     due_times: BTreeMap<K, Duration>,
     failures: HashMap<K, u32>,
-    backoff: Backoff,
+    backoff: ExponentialBackoff,
 }
 
 impl<K: Clone + Ord + Hash> WorkQueue<K> {
-    pub fn new(backoff: Backoff) -> WorkQueue<K> {
+    pub fn new(backoff: ExponentialBackoff) -> WorkQueue<K> {
         WorkQueue {
             ready: VecDeque::new(),
             dirty: HashSet::new(),
@@ -142,6 +142,7 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::CONTROLLER_BACKOFF;
 
     const fn ms(value: u64) -> Duration {
         Duration::from_millis(value)
@@ -149,7 +150,7 @@ mod tests {
 
     #[test]
     fn keys_are_deduplicated_and_not_processed_concurrently() {
-        let mut queue = WorkQueue::new(Backoff::CONTROLLER);
+        let mut queue = WorkQueue::new(CONTROLLER_BACKOFF);
         queue.add("a");
         queue.add("b");
         queue.add("a");
@@ -167,7 +168,7 @@ mod tests {
 
     #[test]
     fn delayed_key_keeps_earliest_due_time() {
-        let mut queue = WorkQueue::new(Backoff::CONTROLLER);
+        let mut queue = WorkQueue::new(CONTROLLER_BACKOFF);
         queue.add_at("a", ms(50));
         queue.add_at("a", ms(20));
         queue.add_at("a", ms(90));
@@ -180,7 +181,7 @@ mod tests {
 
     #[test]
     fn failures_back_off_until_forgotten() {
-        let mut queue = WorkQueue::new(Backoff::CONTROLLER);
+        let mut queue = WorkQueue::new(CONTROLLER_BACKOFF);
         assert_eq!(queue.retry(&"a", ms(0)), ms(5));
         assert_eq!(queue.pop(ms(5)), Some("a"));
         assert_eq!(queue.retry(&"a", ms(5)), ms(10));

@@ -12,6 +12,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use base_backoff::ExponentialBackoff;
 use base_net::tasks::TaskGroup;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -30,9 +31,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of bytes at the end of a child's log that are searched for its last line. Logs can grow for years.
 const LOG_TAIL_BYTES: u64 = 64 << 10;
 
-/// Initial backoff before a child is restarted. It doubles on each failure, up to `MAX_RESTART_DELAY`.
-const RESTART_DELAY: Duration = Duration::from_millis(200);
-const MAX_RESTART_DELAY: Duration = Duration::from_secs(10);
+/// Backoff before a child is restarted. A successful start resets it.
+const RESTART_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_millis(200), max: Duration::from_secs(10) };
 
 /// Describes how to start a child process. Its standard error is appended to the file `log`.
 #[derive(Debug, Clone)]
@@ -99,7 +100,7 @@ impl ChildSpec {
         let (sender, ready) = mpsc::channel(8);
         let stop = tasks.stopping();
         tasks.spawn_graceful(async move {
-            let mut delay = RESTART_DELAY;
+            let mut delays = RESTART_BACKOFF.delays();
             loop {
                 let status = tokio::select! {
                     status = child.wait() => status,
@@ -111,10 +112,9 @@ impl ChildSpec {
                 tracing::error!(child = %self.name, status = %describe(status), log = %self.log.display(), "child process exited; restarting it");
                 loop {
                     tokio::select! {
-                        () = tokio::time::sleep(delay) => {}
+                        () = tokio::time::sleep(delays.next_delay()) => {}
                         () = stop.cancelled() => return,
                     }
-                    delay = (delay * 2).min(MAX_RESTART_DELAY);
                     // On shutdown the start future is dropped, which kills the child.
                     let started = tokio::select! {
                         started = self.start(READY_TIMEOUT) => started,
@@ -123,7 +123,7 @@ impl ChildSpec {
                     match started {
                         Ok((again, message)) => {
                             child = again;
-                            delay = RESTART_DELAY;
+                            delays.reset();
                             // The caller may have dropped the receiver.
                             let _ = sender.try_send(message);
                             break;
@@ -142,7 +142,7 @@ impl ChildSpec {
         let (sender, health) = watch::channel(ChildHealth::Starting);
         let stop = tasks.stopping();
         tasks.spawn_graceful(async move {
-            let mut delay = RESTART_DELAY;
+            let mut delays = RESTART_BACKOFF.delays();
             loop {
                 sender.send_replace(ChildHealth::Starting);
                 let started = tokio::select! {
@@ -151,7 +151,7 @@ impl ChildSpec {
                 };
                 let reason = match started {
                     Ok((mut child, _)) => {
-                        delay = RESTART_DELAY;
+                        delays.reset();
                         sender.send_replace(ChildHealth::Ready);
                         tokio::select! {
                             status = child.wait() => format!("{}: {}", describe(status), self.last_log_line()),
@@ -160,13 +160,13 @@ impl ChildSpec {
                     }
                     Err(error) => format!("{error:#}"),
                 };
+                let delay = delays.next_delay();
                 tracing::warn!(child = %self.name, %reason, wait_ms = delay.as_millis() as u64, "child process is down; restarting it");
                 sender.send_replace(ChildHealth::Down { reason });
                 tokio::select! {
                     () = tokio::time::sleep(delay) => {}
                     () = stop.cancelled() => return,
                 }
-                delay = (delay * 2).min(MAX_RESTART_DELAY);
             }
         });
         health

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use base_backoff::ExponentialBackoff;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -37,10 +38,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// still open.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// Initial reconnect backoff. It doubles up to `BACKOFF_MAX` and is always jittered, so that nodes do not all
+/// Backoff between connection attempts. It is always jittered, so that nodes do not all
 /// reconnect to a restarted server at once.
-const BACKOFF_MIN: Duration = Duration::from_millis(200);
-const BACKOFF_MAX: Duration = Duration::from_secs(20);
+const RECONNECT_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_millis(200), max: Duration::from_secs(20) };
 
 /// A connection that lasts this long resets the backoff.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
@@ -153,7 +154,7 @@ impl TunnelClient {
 
     /// Keeps the tunnel connected, reconnecting with backoff, until `stop` is canceled.
     pub async fn run(&self, stop: CancellationToken) {
-        let mut backoff = Backoff::new();
+        let mut backoff = RECONNECT_BACKOFF.delays();
         // Drained or superseded sessions that may still finish their streams.
         let mut lingering = JoinSet::new();
         loop {
@@ -183,18 +184,21 @@ impl TunnelClient {
                 Err(error) => SessionEnd::Broken(error.to_string()),
             };
             let (reason, wait) = match ended {
-                SessionEnd::Drained => ("the server requested a reconnect".to_owned(), backoff.next_delay()),
-                SessionEnd::Superseded { by_us: true } => {
-                    ("superseded by a newer connection from this process".to_owned(), backoff.next_delay())
+                SessionEnd::Drained => {
+                    ("the server requested a reconnect".to_owned(), jitter(backoff.next_delay()))
                 }
+                SessionEnd::Superseded { by_us: true } => (
+                    "superseded by a newer connection from this process".to_owned(),
+                    jitter(backoff.next_delay()),
+                ),
                 SessionEnd::Superseded { by_us: false } => {
                     let reason = "another machine connected under this node's name";
                     warn!(
                         "{reason}: two machines with the same node name keep replacing each other's tunnel"
                     );
-                    (reason.to_owned(), BACKOFF_MAX)
+                    (reason.to_owned(), RECONNECT_BACKOFF.max)
                 }
-                SessionEnd::Broken(reason) => (reason, backoff.next_delay()),
+                SessionEnd::Broken(reason) => (reason, jitter(backoff.next_delay())),
             };
             warn!(%reason, retry_in_ms = wait.as_millis() as u64, "tunnel is down");
             self.shared.current.send_replace(None);
@@ -460,21 +464,7 @@ impl tower::Service<http::Request<tonic::body::Body>> for Http2Connection {
     }
 }
 
-struct Backoff {
-    ceiling: Duration,
-}
-
-impl Backoff {
-    fn new() -> Backoff {
-        Backoff { ceiling: BACKOFF_MIN }
-    }
-    fn reset(&mut self) {
-        self.ceiling = BACKOFF_MIN;
-    }
-    /// Returns a random delay between a tenth of the ceiling and the ceiling, then doubles the ceiling.
-    fn next_delay(&mut self) -> Duration {
-        let wait = self.ceiling.mul_f64(0.1 + 0.9 * rand::random::<f64>());
-        self.ceiling = (self.ceiling * 2).min(BACKOFF_MAX);
-        wait
-    }
+/// Returns a random delay between a tenth of `ceiling` and `ceiling`.
+fn jitter(ceiling: Duration) -> Duration {
+    ceiling.mul_f64(0.1 + 0.9 * rand::random::<f64>())
 }

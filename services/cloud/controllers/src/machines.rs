@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api_machinery::{Document, FieldSelector, Gvr, Object, Status};
-use api_reconcile::Backoff;
+use base_backoff::ExponentialBackoff;
 use base_ids::NodePoolId;
 use cloud_interface::{ClientToken, CloudError, JoinParameters, Machine, MachineSpec, SharedCloud};
 use rand::Rng;
@@ -18,7 +18,8 @@ use crate::runner::{CloudContext, JobOutcome, NODES, WorkKey};
 const PODS: Gvr = Gvr::core("pods");
 
 /// Backoff before a pool whose machines fail creates another one.
-const POOL_BACKOFF: Backoff = Backoff { initial: Duration::from_secs(5), max: Duration::from_secs(300) };
+const POOL_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_secs(5), max: Duration::from_secs(300) };
 
 /// Time for which retries reuse a join token. The token is valid for an hour.
 const JOIN_TOKEN_REUSE_PERIOD: Duration = Duration::from_secs(20 * 60);

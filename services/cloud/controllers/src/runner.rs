@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Gvr, Object};
-use api_reconcile::{Backoff, EventText, InvolvedObject, WorkQueue};
+use api_reconcile::{EventText, InvolvedObject, WorkQueue};
+use base_backoff::ExponentialBackoff;
 use base_clock::{SharedClock, Timestamp};
 use base_ids::{NodePoolId, TenantId};
 use cloud_interface::{
@@ -38,7 +39,8 @@ pub(crate) const NODES: Gvr = Gvr::core("nodes");
 const SERVICE_CONTROLLER: &str = "service-controller";
 
 /// Backoff for failed jobs. The maximum is short, so that a fix by the user takes effect soon.
-const BACKOFF: Backoff = Backoff { initial: Duration::from_millis(500), max: Duration::from_secs(60) };
+const BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_millis(500), max: Duration::from_secs(60) };
 
 /// Maximum concurrent jobs per cluster, so that a cluster with a thousand machines does not overload a
 /// provider.
@@ -49,7 +51,8 @@ const MAX_CONCURRENT_JOBS: usize = 8;
 const ACTIVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-const RELIST_BACKOFF: Backoff = Backoff { initial: Duration::from_millis(200), max: Duration::from_secs(30) };
+const RELIST_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_millis(200), max: Duration::from_secs(30) };
 
 /// The dependencies that a cell provides to one cluster's cloud controllers.
 pub struct CloudControllerConfig {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use base_backoff::ExponentialBackoff;
 use base_ids::{OperationId, Slug};
 use fleet_model::{Operation, OperationState};
 
@@ -9,8 +10,8 @@ use crate::{ClientError, ManagerClient};
 
 /// The poll interval starts short, because most changes take well under a second, and doubles up to a limit
 /// that suits a waiting user.
-const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_millis(50), max: Duration::from_secs(1) };
 
 impl ManagerClient {
     /// Waits until the operation succeeds and returns it. `on_progress` is called after every poll. Temporary
@@ -27,7 +28,7 @@ impl ManagerClient {
         mut on_progress: impl FnMut(&Operation),
     ) -> Result<Operation, ClientError> {
         let begun = Instant::now();
-        let mut pause = INITIAL_POLL_INTERVAL;
+        let mut delays = POLL_BACKOFF.delays();
         let mut last: Option<Operation> = None;
         loop {
             match self.operation(org, id).await {
@@ -49,8 +50,7 @@ impl ManagerClient {
             {
                 return Err(ClientError::StillRunning { operation, waited_ms: begun.elapsed().as_millis() });
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_POLL_INTERVAL);
+            tokio::time::sleep(delays.next_delay()).await;
         }
     }
 }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_backoff::ExponentialBackoff;
 use base_net::pki::{CertificateAndKey, CertificateProfile};
 use jiff::Timestamp;
 use tokio::sync::watch;
@@ -20,8 +21,8 @@ use crate::join::{self, CLIENT_SIGNER, NodeCredentials, SERVING_SIGNER};
 const RENEW_FROM: f64 = 0.7;
 const RENEW_UNTIL: f64 = 0.9;
 
-const MIN_BACKOFF: Duration = Duration::from_secs(2);
-const MAX_BACKOFF: Duration = Duration::from_secs(10 * 60);
+const RETRY_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_secs(2), max: Duration::from_secs(10 * 60) };
 
 /// Maximum single sleep, so that the deadline is rechecked after a suspend or a clock jump.
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -110,21 +111,21 @@ async fn request_with_retry(
     signer: &str,
     usage: &str,
 ) -> CertificateAndKey {
-    let mut backoff = MIN_BACKOFF;
+    let mut delays = RETRY_BACKOFF.delays();
     loop {
+        let delay = delays.next_delay();
         match join::request(client, profile, signer, usage).await {
             Ok(issued) => return issued,
             Err(error) => {
                 warn!(
                     signer,
-                    retry_in_s = backoff.as_secs(),
+                    retry_in_s = delay.as_secs(),
                     error = &error as &dyn std::error::Error,
                     "failed to get a certificate; retrying"
                 );
             }
         }
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+        tokio::time::sleep(delay).await;
     }
 }
 

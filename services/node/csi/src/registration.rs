@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use base_backoff::ExponentialBackoff;
 use node_volumes::host_path::translate_stock_path;
 use tokio::task::JoinSet;
 
@@ -79,7 +80,7 @@ impl CsiManager {
     }
 
     async fn register_with_retry(self: Arc<CsiManager>, socket: PathBuf, others: Arc<dyn PluginHandler>) {
-        let mut backoff = SCAN_INTERVAL;
+        let mut delays = ExponentialBackoff { initial: SCAN_INTERVAL, max: MAX_BACKOFF }.delays();
         loop {
             let error = match tokio::time::timeout(REGISTER_TIMEOUT, self.register(&socket, &*others)).await {
                 Ok(Ok(())) => return,
@@ -88,8 +89,7 @@ impl CsiManager {
             };
             tracing::warn!(socket = %socket.display(), error, "failed to register plug-in");
             self.deregister(&socket, &*others).await;
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            tokio::time::sleep(delays.next_delay()).await;
         }
     }
 

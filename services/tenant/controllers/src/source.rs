@@ -11,7 +11,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use api_machinery::{Gvr, Object, Status};
-use api_reconcile::Backoff;
+use base_backoff::ExponentialBackoff;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{Stream, StreamExt};
 use tenant_client::{ListOptions, SharedApi, WatchEvent, WatchOptions, WatchStream};
@@ -26,7 +26,8 @@ pub(crate) enum WatcherEvent {
 
 /// Backoff for a failed list or watch. A resource that the server does not serve is retried only after
 /// `NOT_SERVED_RETRY_INTERVAL`, because that changes only with a release.
-const RETRY_BACKOFF: Backoff = Backoff { initial: Duration::from_millis(100), max: Duration::from_secs(30) };
+const RETRY_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_millis(100), max: Duration::from_secs(30) };
 const NOT_SERVED_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A stream of list results and watch events. It ends only when it is stopped.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use api_machinery::{Gvk, Gvr, Object};
-use api_reconcile::{Backoff, WorkQueue};
+use api_reconcile::{CONTROLLER_BACKOFF, WorkQueue};
 use base_clock::SharedClock;
 use base_fair_cpu::offload;
 use futures::future::BoxFuture;
@@ -240,7 +240,7 @@ impl ControllerSupervisor {
             .into_iter()
             .map(|controller| ControllerSlot {
                 controller,
-                queue: WorkQueue::new(Backoff::CONTROLLER),
+                queue: WorkQueue::new(CONTROLLER_BACKOFF),
                 api: None,
                 cooldowns: HashMap::new(),
                 completed_reads: Vec::new(),

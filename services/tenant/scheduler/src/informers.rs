@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{FieldSelector, Gvr, Object, Status};
-use api_reconcile::Backoff;
 use api_scheduling::{DeviceKind, StorageKind};
+use base_backoff::ExponentialBackoff;
 use futures::stream::{BoxStream, SelectAll, StreamExt};
 use tenant_client::{ListOptions, SharedApi, WatchEvent, WatchOptions, WatchStream};
 
@@ -139,7 +139,8 @@ enum InformerState {
     Follow(WatchStream, u64),
 }
 
-const RETRY: Backoff = Backoff { initial: Duration::from_millis(100), max: Duration::from_secs(30) };
+const RETRY: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_millis(100), max: Duration::from_secs(30) };
 
 /// Lists and watches one resource forever, with retries.
 fn list_and_watch(

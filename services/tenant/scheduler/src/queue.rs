@@ -13,8 +13,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_reconcile::Backoff;
 use api_scheduling::{ClusterEvent, PluginSet, PodInfo, SchedulerConfiguration};
+use base_backoff::ExponentialBackoff;
 
 pub(crate) type ObjectKey = (Arc<str>, Arc<str>);
 
@@ -40,7 +40,7 @@ pub(crate) struct SchedulingQueue {
     /// Nominated pods, sorted by nominated node.
     nominees: BTreeSet<(String, ObjectKey)>,
     arrivals: u64,
-    pub backoff: Backoff,
+    pub backoff: ExponentialBackoff,
 }
 
 #[derive(Debug)]
@@ -75,7 +75,7 @@ pub(crate) enum ReportChange {
 }
 
 impl SchedulingQueue {
-    pub fn new(backoff: Backoff) -> SchedulingQueue {
+    pub fn new(backoff: ExponentialBackoff) -> SchedulingQueue {
         SchedulingQueue {
             pods: HashMap::new(),
             ready: BTreeSet::new(),
@@ -319,6 +319,8 @@ fn is_same(a: &PodInfo, b: &PodInfo) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use api_reconcile::SCHEDULER_BACKOFF;
+
     use super::*;
     use api_scheduling::SchedulerPlugin;
     use serde_json::json;
@@ -341,7 +343,7 @@ mod tests {
 
     #[test]
     fn orders_by_priority_then_age() {
-        let mut queue = SchedulingQueue::new(Backoff::SCHEDULER);
+        let mut queue = SchedulingQueue::new(SCHEDULER_BACKOFF);
         for (name, priority) in [("a", 0), ("b", 5), ("c", 0), ("d", 5)] {
             queue.add_or_update(key(name), pod(name, priority));
         }
@@ -352,7 +354,7 @@ mod tests {
 
     #[test]
     fn parked_pod_waits_for_relevant_event_and_backoff() {
-        let mut queue = SchedulingQueue::new(Backoff::SCHEDULER);
+        let mut queue = SchedulingQueue::new(SCHEDULER_BACKOFF);
         let (other, configuration) = (pod("other", 0), SchedulerConfiguration::default());
         let wake = |queue: &mut SchedulingQueue, change: &ClusterEvent<'_>| {
             queue.requeue_for(change, &configuration);
@@ -386,7 +388,7 @@ mod tests {
 
     #[test]
     fn nominated_pod_skips_backoff_when_victim_is_removed() {
-        let mut queue = SchedulingQueue::new(Backoff::SCHEDULER);
+        let mut queue = SchedulingQueue::new(SCHEDULER_BACKOFF);
         queue.add_or_update(key("a"), pod("a", 0));
         next(&mut queue, 10);
         park(&mut queue, 10);

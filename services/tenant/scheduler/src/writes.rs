@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Document, Gvr, Status};
-use api_reconcile::Backoff;
 use api_scheduling::{ClaimReservation, PodInfo, ScheduleResult, VolumeWrite};
+use base_backoff::ExponentialBackoff;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use serde_json::{Value, json};
 use tenant_client::{CreateOptions, DeleteOptions, PatchRequest, SharedApi};
@@ -146,8 +146,8 @@ async fn post_binding(api: &SharedApi, pod: &PodInfo, node: &str) -> Result<(), 
     response.map(drop).map_err(|error| format!("running Bind plugin \"DefaultBinder\": {}", error.message))
 }
 
-pub(crate) const POLL_BACKOFF: Backoff =
-    Backoff { initial: Duration::from_millis(50), max: Duration::from_secs(1) };
+pub(crate) const POLL_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_millis(50), max: Duration::from_secs(1) };
 
 /// Binds the claims to their volumes or requests provisioning, and waits until all claims are bound.
 async fn bind_volumes(api: &SharedApi, writes: &[VolumeWrite], timeout: Duration) -> Result<(), Status> {

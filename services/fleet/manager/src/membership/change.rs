@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_backoff::ExponentialBackoff;
 use base_ids::{CellId, TenantId};
 use fleet_model::OperationKind;
 use fleet_model::membership::{MembershipChange, plan};
@@ -22,8 +23,8 @@ use crate::lifecycle::plan::OperationProgress;
 use crate::{ManagerState, routing};
 
 /// Initial and maximum backoff between attempts of a step.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
+const RETRY_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_millis(50), max: Duration::from_secs(2) };
 /// A cell reports its leadership from memory. One that takes longer is hanging, so the next is tried.
 const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for gateways to apply new routes before a removed replica stops accepting clients.
@@ -31,12 +32,13 @@ const ROUTE_PROPAGATION_DELAY: Duration = Duration::from_millis(500);
 
 /// Runs until the change completes or the cluster is deleted.
 pub(super) async fn run(state: &Arc<ManagerState>, cluster: TenantId) {
-    let (mut pause, mut generation) = (INITIAL_BACKOFF, 0);
+    let (mut delays, mut generation) = (RETRY_BACKOFF.delays(), 0);
     loop {
         let outcome = match state.db.placement(cluster).await {
             Ok(Some(placement)) if placement.changing => {
                 if placement.generation != generation {
-                    (pause, generation) = (INITIAL_BACKOFF, placement.generation);
+                    generation = placement.generation;
+                    delays.reset();
                     // Do not wait: one of the cluster's cells may be dead.
                     drop(crate::http::clusters::drive_soon(state, cluster));
                 }
@@ -48,8 +50,7 @@ pub(super) async fn run(state: &Arc<ManagerState>, cluster: TenantId) {
         state.changes.notify();
         if let Err(error) = outcome {
             tracing::info!(tenant = %cluster, error = &error as &dyn std::error::Error, "failed to change replicas; will retry");
-            tokio::time::sleep(pause).await;
-            pause = MAX_BACKOFF.min(pause * 2);
+            tokio::time::sleep(delays.next_delay()).await;
         }
     }
 }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base_backoff::ExponentialBackoff;
 use base_net::pki::{self, CertificateAndKey, CertificateProfile};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -303,7 +304,8 @@ pub async fn request(
         .await
         .map_err(failed("sending a certificate request"))?;
     let started = tokio::time::Instant::now();
-    let mut pause = Duration::from_millis(50);
+    let mut delays =
+        ExponentialBackoff { initial: Duration::from_millis(50), max: Duration::from_secs(3) }.delays();
     let mut hinted = false;
     while started.elapsed() < APPROVAL_TIMEOUT {
         let now = requests.get(&name).await.map_err(failed("reading a certificate request"))?;
@@ -325,8 +327,7 @@ pub async fn request(
             hinted = true;
             info!(%name, signer, "waiting for the certificate request to be approved");
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(Duration::from_secs(3));
+        tokio::time::sleep(delays.next_delay()).await;
     }
     Err(AgentError::NotApproved { name, minutes: APPROVAL_TIMEOUT.as_secs() / 60 })
 }

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Gvk, Object};
-use api_reconcile::{Backoff, EventText, InvolvedObject};
+use api_reconcile::{EventText, InvolvedObject};
 use api_scheduling::{
     ClusterEvent, DeviceKind, DisruptionBudget, Labels, NodeUpdate, OwnerSelectors, SchedulerConfiguration,
     StorageKind,
 };
+use base_backoff::ExponentialBackoff;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use tenant_client::WatchEvent;
@@ -122,7 +123,8 @@ impl Scheduler {
             return;
         }
         let (initial, max) = configuration.backoff;
-        self.queue.backoff = Backoff { initial: Duration::from_secs(initial), max: Duration::from_secs(max) };
+        self.queue.backoff =
+            ExponentialBackoff { initial: Duration::from_secs(initial), max: Duration::from_secs(max) };
         self.configuration = configuration;
         self.state.cluster.clear_results();
         self.queue.release_all();

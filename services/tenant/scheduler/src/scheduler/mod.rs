@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_reconcile::{Backoff, EventText, InvolvedObject};
+use api_reconcile::{EventText, InvolvedObject, SCHEDULER_BACKOFF};
 use api_scheduling::{PodInfo, SchedulerConfiguration};
 use base_clock::SharedClock;
 use futures::FutureExt;
@@ -76,7 +76,7 @@ impl Scheduler {
             configuration: SchedulerConfiguration::default(),
             informers: InformerSet::default(),
             state: SchedulerState::default(),
-            queue: SchedulingQueue::new(Backoff::SCHEDULER),
+            queue: SchedulingQueue::new(SCHEDULER_BACKOFF),
             status_writes: HashMap::new(),
             writes: FuturesUnordered::new(),
             pre_binds: FuturesUnordered::new(),

@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Document, Object};
-use api_reconcile::{Backoff, EventText, ReconcileAction, ReconcilePlan};
+use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use api_scheduling::{NodeInfo, PodInfo, check_daemon_eligibility};
+use base_backoff::ExponentialBackoff;
 use serde_json::{Value, json};
 
 use crate::cache::InformerCache;
@@ -28,7 +29,8 @@ const REQUIRED_AFFINITY_PATH: &str =
     "spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution";
 /// Backoff between replacements of a terminated pod on one node, whose kubelet may reject every pod. Same
 /// values as upstream.
-const REPLACE_BACKOFF: Backoff = Backoff { initial: Duration::from_secs(1), max: Duration::from_secs(900) };
+const REPLACE_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_secs(1), max: Duration::from_secs(900) };
 
 #[derive(Default)]
 pub struct DaemonSetController {

@@ -4,7 +4,8 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use api_machinery::Document;
-use api_reconcile::{Backoff, ReconcilePlan};
+use api_reconcile::ReconcilePlan;
+use base_backoff::ExponentialBackoff;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -17,8 +18,8 @@ use super::{FINALIZER, JobSync, is_tracked};
 
 const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
 /// Exponential backoff between a pod's failure and its replacement. Same values as upstream.
-const POD_FAILURE_BACKOFF: Backoff =
-    Backoff { initial: Duration::from_secs(10), max: Duration::from_secs(600) };
+const POD_FAILURE_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_secs(10), max: Duration::from_secs(600) };
 
 /// Records when this leader observed pods finish, so that the backoff does not depend on node clocks.
 #[derive(Default)]
