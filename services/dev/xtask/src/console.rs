@@ -30,6 +30,12 @@ const NODE_PINS: &str = include_str!("../python/node.txt");
 /// The console's source directory, relative to the workspace.
 const WEB: &str = "services/fleet/console/web";
 
+/// The document from which the console's API types are generated, relative to the workspace.
+const OPENAPI: &str = "docs/reference/openapi.json";
+
+/// Directories in [`WEB`] that the build writes. They are not sources.
+const OUTPUTS: [&str; 3] = ["node_modules", "dist", "generated"];
+
 /// Test directories with their own npm packages, relative to the workspace: the browser driver and the
 /// JavaScript client.
 const TESTS: [&str; 2] = ["tests/console", "tests/clients/node"];
@@ -93,7 +99,7 @@ fn parse(version: &str) -> Option<(u32, u32)> {
 pub fn build(root: &Path, target: &Path) -> Result<Node> {
     let web = root.join(WEB);
     let node = Node::find(target)?;
-    let stamp = format!("{:016x} {}\n", digest(&web, &["node_modules", "dist"])?, node.version);
+    let stamp = format!("{:016x} {}\n", digest_sources(root)?, node.version);
     let stamp_file = web.join("dist/.stamp");
     if std::fs::read_to_string(&stamp_file).is_ok_and(|text| text == stamp) {
         eprintln!("xtask: console up to date");
@@ -137,11 +143,10 @@ fn install(node: &Node, dir: &Path) -> Result<()> {
     std::fs::write(&stamp_file, stamp).with_context(|| format!("failed to write {}", stamp_file.display()))
 }
 
-/// Returns a digest of the names and contents of all files under `dir`, skipping the directories in
-/// `without`.
-fn digest(dir: &Path, without: &[&str]) -> Result<u64> {
-    let mut files = Vec::new();
-    collect(dir, without, &mut files)?;
+/// Returns a digest of the names and contents of the console's sources, including the OpenAPI document.
+fn digest_sources(root: &Path) -> Result<u64> {
+    let mut files = vec![root.join(OPENAPI)];
+    collect(&root.join(WEB), &mut files)?;
     files.sort();
     let mut hasher = DefaultHasher::new();
     for file in files {
@@ -151,7 +156,7 @@ fn digest(dir: &Path, without: &[&str]) -> Result<u64> {
     Ok(hasher.finish())
 }
 
-fn collect(dir: &Path, without: &[&str], files: &mut Vec<PathBuf>) -> Result<()> {
+fn collect(dir: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
     if !dir.is_dir() {
         bail!("{} is missing from the sources", dir.display());
     }
@@ -159,9 +164,9 @@ fn collect(dir: &Path, without: &[&str], files: &mut Vec<PathBuf>) -> Result<()>
         let path = entry?.path();
         if path.is_file() {
             files.push(path);
-        } else if path.file_name().and_then(|name| name.to_str()).is_some_and(|name| !without.contains(&name))
+        } else if path.file_name().and_then(|name| name.to_str()).is_some_and(|name| !OUTPUTS.contains(&name))
         {
-            collect(&path, without, files)?;
+            collect(&path, files)?;
         }
     }
     Ok(())
@@ -170,6 +175,22 @@ fn collect(dir: &Path, without: &[&str], files: &mut Vec<PathBuf>) -> Result<()>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn digest_covers_the_openapi_document_but_not_build_outputs() {
+        let root = tempfile::tempdir().unwrap();
+        let digest_after_writing = |file: &str, text: &str| {
+            let path = root.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+            digest_sources(root.path()).ok()
+        };
+        digest_after_writing(OPENAPI, "old");
+        let before = digest_after_writing(&format!("{WEB}/src/api/types.ts"), "source");
+        assert!(before.is_some());
+        assert_eq!(digest_after_writing(&format!("{WEB}/src/api/generated/schemas.ts"), "output"), before);
+        assert_ne!(digest_after_writing(OPENAPI, "new"), before);
+    }
 
     #[test]
     fn accepts_only_node_versions_that_the_bundler_supports() {

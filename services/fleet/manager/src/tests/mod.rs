@@ -10,6 +10,7 @@ mod identity;
 mod lifecycle;
 mod membership;
 mod openapi;
+mod openapi_file;
 mod races;
 mod revocations;
 

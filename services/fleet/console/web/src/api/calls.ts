@@ -2,10 +2,15 @@
 
 import { request } from "./http";
 import type {
+  AcceptInvitation,
   ApiToken,
   CellInfo,
   Cluster,
+  CreateCluster,
   CreatedToken,
+  CreateFork,
+  CreateNodePool,
+  CreateToken,
   Fork,
   Identity,
   JoinToken,
@@ -18,10 +23,13 @@ import type {
   Organization,
   Page,
   Receipt,
-  Restored,
+  RestoreCluster,
   RestorePoints,
+  RestoreResult,
   Role,
   Session,
+  Undelete,
+  UpdateCluster,
   Version,
 } from "./types";
 
@@ -78,7 +86,7 @@ export const signIn = (email: string, password: string) =>
   trackSession(true, request<Session>("/sessions", { method: "POST", body: { email, password } }));
 export const signOut = () => trackSession(false, request<void>("/session", { method: "DELETE" }));
 export const identity = () => request<Identity>("/session");
-export const acceptInvitation = (body: { invitation: string; name: string; password: string }) =>
+export const acceptInvitation = (body: AcceptInvitation) =>
   trackSession(true, request<Session>("/invitations/accept", { method: "POST", body }));
 export const changePassword = (current: string, next: string) =>
   request<void>("/session/password", { method: "PUT", body: { current, new: next } });
@@ -98,14 +106,7 @@ export const removeMember = (o: string, user: string) =>
   request<void>(`${org(o)}/members/${seg(user)}`, { method: "DELETE" });
 
 export const tokens = () => all<ApiToken>("/tokens");
-export type NewToken = {
-  description: string;
-  role: Role;
-  organization?: string;
-  cluster?: string;
-  expires_in_seconds?: number;
-};
-export const createToken = (body: NewToken) => request<CreatedToken>("/tokens", { method: "POST", body });
+export const createToken = (body: CreateToken) => request<CreatedToken>("/tokens", { method: "POST", body });
 export const deleteToken = (id: string) => request<void>(`/tokens/${seg(id)}`, { method: "DELETE" });
 
 // ---- clusters ----
@@ -113,14 +114,10 @@ export const deleteToken = (id: string) => request<void>(`/tokens/${seg(id)}`, {
 export const eventsUrl = (o: string) => `/api/v1${org(o)}/events`;
 export const proxyUrl = (o: string, c: string) => `/api/v1${cluster(o, c)}/proxy`;
 
-export type NewCluster = { name: string; kubernetes_version?: string; replicas?: number; dual_stack?: boolean };
-export const createCluster = (o: string, body: NewCluster) =>
+export const createCluster = (o: string, body: CreateCluster) =>
   request<Cluster>(`${org(o)}/clusters`, { method: "POST", body });
-export const changeCluster = (
-  o: string,
-  c: string,
-  body: { name?: string; labels?: Record<string, string | null> },
-) => request<Cluster>(cluster(o, c), { method: "PATCH", body });
+export const changeCluster = (o: string, c: string, body: UpdateCluster) =>
+  request<Cluster>(cluster(o, c), { method: "PATCH", body });
 export const deleteCluster = (o: string, c: string) =>
   request<Operation>(cluster(o, c), { method: "DELETE" });
 export const kubeconfig = (o: string, c: string) =>
@@ -146,33 +143,27 @@ const RETRY_WINDOW_MS = 10 * 60_000;
  * idempotency key. This also applies after an error response, which may only mean that the first attempt is still
  * running. The manager discards the keys of requests that it rejects permanently.
  */
-async function requestRestore(at: string, how: "restore" | "undelete", body: unknown): Promise<Restored> {
+async function requestRestore(at: string, how: "restore" | "undelete", body: unknown): Promise<RestoreResult> {
   const requestKey = JSON.stringify([how, body]);
   const keys = pendingRestores.get(at) ?? new Map<string, RestoreAttempt>();
   const last = keys.get(requestKey);
   const idempotencyKey = last && Date.now() - last.at < RETRY_WINDOW_MS ? last.key : crypto.randomUUID();
   pendingRestores.set(at, keys.set(requestKey, { key: idempotencyKey, at: Date.now() }));
-  const restored = await request<Restored>(`${at}/${how}`, { method: "POST", body, idempotencyKey });
+  const restored = await request<RestoreResult>(`${at}/${how}`, { method: "POST", body, idempotencyKey });
   // The cluster has changed, so the stored responses to earlier requests are stale too.
   pendingRestores.delete(at);
   return restored;
 }
 
 export const restorePoints = (o: string, c: string) => request<RestorePoints>(`${cluster(o, c)}/restore-points`);
-export const restore = (o: string, c: string, body: { point: string; with_rbac: boolean }) =>
+export const restore = (o: string, c: string, body: RestoreCluster) =>
   requestRestore(cluster(o, c), "restore", body);
-export const undelete = (o: string, c: string, body: { resource: string; namespace?: string; name: string }) =>
+export const undelete = (o: string, c: string, body: Undelete) =>
   requestRestore(cluster(o, c), "undelete", body);
-export const fork = (o: string, body: { source: string; name: string; point: string }) =>
+export const fork = (o: string, body: CreateFork) =>
   request<Fork>(`${org(o)}/forks`, { method: "POST", body });
 
-export type NewNodePool = {
-  name: string;
-  size: number;
-  machine_type?: string;
-  labels?: Record<string, string>;
-};
-export const createNodePool = (o: string, c: string, body: NewNodePool) =>
+export const createNodePool = (o: string, c: string, body: CreateNodePool) =>
   request<NodePool>(`${cluster(o, c)}/nodepools`, { method: "POST", body });
 export const resizeNodePool = (o: string, c: string, pool: string, size: number) =>
   request<NodePool>(`${cluster(o, c)}/nodepools/${seg(pool)}`, { method: "PATCH", body: { size } });

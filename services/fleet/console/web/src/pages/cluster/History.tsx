@@ -5,7 +5,7 @@ import { useNavigate } from "@tanstack/react-router";
 import { useState } from "react";
 import * as calls from "../../api/calls";
 import { asApiError } from "../../api/http";
-import type { Restored, RestorePoint } from "../../api/types";
+import type { RestorePoint, RestoreResult } from "../../api/types";
 import { liveOf } from "../../live";
 import { usePermissions } from "../../session";
 import { Button, Card, Empty, Loading, Note, ProblemNote, SelectField, Table, TextField } from "../../ui/basics";
@@ -22,7 +22,7 @@ const text = (form: FormData, name: string) => String(form.get(name) ?? "").trim
 export function History() {
   const { org, cluster } = useCluster();
   const { developer } = usePermissions(org);
-  const [done, setDone] = useState<Restored>();
+  const [done, setDone] = useState<RestoreResult>();
   if (cluster.state !== "ready") return <Empty title="Backups are deleted together with the cluster" />;
   return (
     <>
@@ -85,7 +85,7 @@ function PointCell({ of }: { of: RestorePoint }) {
   );
 }
 
-function Outcome({ of }: { of: Restored }) {
+function Outcome({ of }: { of: RestoreResult }) {
   return (
     <Note>
       Restored from revision {of.point.revision}: {of.written} objects written, {of.deleted} deleted.{" "}
@@ -96,7 +96,7 @@ function Outcome({ of }: { of: Restored }) {
   );
 }
 
-type RestoreProps = { onDone: (restored: Restored) => void };
+type RestoreProps = { onDone: (restored: RestoreResult) => void };
 
 function Undelete({ onDone }: RestoreProps) {
   const { org, cluster } = useCluster();
