@@ -1,15 +1,12 @@
 //! Follows one request's trace from the client's header to the operator's collector, through the real
 //! processes.
 
-#[path = "../../services/base/telemetry/tests/support/mod.rs"]
-mod support;
-
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use dev_fakes::collector::{ReceivedSpan, TestCollector, attribute_text};
 use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use reqwest::Method;
-use support::{ReceivedSpan, TestCollector, attribute_text};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const SOON: Duration = Duration::from_secs(20);

@@ -1,7 +1,7 @@
 //! Tests span export against a real OTLP receiver.
 
-use crate::support::{TestCollector, attribute_text};
 use base_telemetry::{CallerTrust, TelemetryOptions, continue_trace, record_response};
+use dev_fakes::collector::{TestCollector, attribute_text};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const SPAN: &str = "00f067aa0ba902b7";

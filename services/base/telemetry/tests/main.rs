@@ -2,4 +2,3 @@
 
 mod collector;
 mod no_collector;
-mod support;

@@ -1,12 +1,10 @@
 //! Tests the life cycle of an aggregated API server, from registration to removal.
 
-#[path = "support/wardle.rs"]
-mod wardle;
-
 use std::time::Duration;
 
 use crate::support::{TestCluster, TestResponse, cluster_with_pki};
 use base_clock::SystemClock;
+use dev_fakes::wardle::{VERSION, WardleServer};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use store_mvcc::Term;
@@ -14,7 +12,6 @@ use tenant_auth::ClusterPki;
 use tenant_client::{DeleteOptions, ListOptions, PatchRequest, UserInfo, WatchEvent, WatchOptions};
 use tenant_outbound::testing::FakeNodeDialer;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use wardle::{VERSION, WardleServer};
 
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 const WARDLE_API_SERVICE: &str = "/apis/apiregistration.k8s.io/v1/apiservices/v1alpha1.wardle.example.com";

@@ -3,9 +3,6 @@
 //!
 //! The store is in memory and the kubelet is simulated. Everything else is production code.
 
-#[path = "../../../apiserver/tests/support/wardle.rs"]
-mod wardle;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +12,7 @@ use base_ids::TenantId;
 use base_net::tasks::TaskGroup;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use dev_fakes::wardle;
 use serde_json::{Value, json};
 use store_mvcc::{KeySpaceLimits, Term};
 use store_raft::RaftGroup;

@@ -1,8 +1,6 @@
 //! A small aggregated API server that stores flunders in memory and requires the front proxy's client
 //! certificate.
 
-#![allow(dead_code)] // Each test file uses its own part.
-
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
