@@ -12,6 +12,8 @@ mod diagnostic;
 mod handshake;
 mod journal;
 mod plan;
+#[cfg(test)]
+mod reference;
 mod resource;
 mod resources;
 mod schema;
@@ -43,13 +45,7 @@ async fn main() -> ExitCode {
     match serve::run(|name| std::env::var(name).ok()).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            let mut text = error.to_string();
-            let mut cause = std::error::Error::source(&error);
-            while let Some(inner) = cause {
-                text += &format!(": {inner}");
-                cause = inner.source();
-            }
-            eprintln!("terraform-provider-roadstead: {text}");
+            eprintln!("terraform-provider-roadstead: {}", base_error::chain(&error));
             ExitCode::FAILURE
         }
     }

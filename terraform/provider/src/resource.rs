@@ -283,15 +283,7 @@ fn request_diagnostic(
     error: &(dyn std::error::Error + 'static),
     status: Option<u16>,
 ) -> Diagnostic {
-    let mut reason = error.to_string();
-    let mut cause = error.source();
-    while let Some(inner) = cause {
-        let text = inner.to_string();
-        if !reason.contains(&text) {
-            reason += &format!(": {text}");
-        }
-        cause = inner.source();
-    }
+    let reason = base_error::chain(error);
     let hint = match status {
         Some(401) => {
             " The token is invalid or has expired. Set a valid token with `token_file` or ROADSTEAD_TOKEN_FILE."

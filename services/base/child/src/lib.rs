@@ -128,7 +128,11 @@ impl ChildSpec {
                             let _ = sender.try_send(message);
                             break;
                         }
-                        Err(error) => tracing::error!(child = %self.name, "failed to restart child process: {error:#}"),
+                        Err(error) => tracing::error!(
+                            child = %self.name,
+                            error = %base_error::chain(&*error),
+                            "failed to restart child process"
+                        ),
                     }
                 }
             }
@@ -244,7 +248,7 @@ async fn terminate(name: &str, mut child: Child) {
         let _ = kill(pid, Signal::SIGTERM);
     }
     if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
-        tracing::warn!(child = name, "did not stop within {STOP_TIMEOUT:?}; killing it");
+        tracing::warn!(child = name, "child process failed to stop within {STOP_TIMEOUT:?}; killing it");
         let _ = child.kill().await;
     }
 }

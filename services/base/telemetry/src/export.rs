@@ -67,7 +67,7 @@ impl HealthLoggingExporter {
         match (before, result) {
             (CollectorHealth::Unknown | CollectorHealth::Available, Err(error)) => tracing::warn!(
                 endpoint,
-                %error,
+                error = %base_error::chain(&error),
                 "failed to export spans to the OpenTelemetry collector; dropping spans until it recovers"
             ),
             (CollectorHealth::Unavailable, Ok(())) => {

@@ -75,7 +75,7 @@ impl Drop for TelemetryGuard {
         if let Some(provider) = &self.provider
             && let Err(error) = provider.shutdown_with_timeout(export::FLUSH_TIMEOUT)
         {
-            tracing::debug!(%error, "failed to flush the remaining spans");
+            tracing::debug!(error = %base_error::chain(&error), "failed to flush the remaining spans");
         }
     }
 }

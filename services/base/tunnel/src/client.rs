@@ -286,7 +286,7 @@ impl TunnelSession {
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             if let Err(error) = connection.await {
-                debug!(%error, "tunnel connection ended");
+                debug!(error = %base_error::chain(&error), "tunnel connection ended");
             }
         });
         let origin = http::Uri::builder()
@@ -370,11 +370,15 @@ async fn serve_stream(
             let remote = match opened {
                 Ok(remote) => remote,
                 Err(error) => {
-                    return debug!(id, %error, "failed to attach the stream to the server's request");
+                    return debug!(
+                        id,
+                        error = %base_error::chain(&error),
+                        "failed to attach the stream to the server's request"
+                    );
                 }
             };
             if let Err(error) = base_net::relay(local, remote).await {
-                debug!(id, %error, "tunnel stream was reset");
+                debug!(id, error = %base_error::chain(&error), "tunnel stream was reset");
             }
         }
     }

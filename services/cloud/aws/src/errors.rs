@@ -18,7 +18,7 @@ where
             // If there was no response, there is no error code, and the cause is in the source chain.
             let message = match error.message() {
                 Some(message) => message.to_owned(),
-                None => error_chain(&error),
+                None => base_error::chain(&error).to_string(),
             };
             classify(error.code(), &format!("{context}: {message}"))
         })
@@ -81,19 +81,6 @@ fn classify(code: Option<&str>, message: &str) -> CloudError {
         // Throttling, 5xx, remaining dependencies, and codes that AWS adds in the future.
         _ => CloudError::Unavailable(message),
     }
-}
-
-fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut lines = Vec::new();
-    let mut next = Some(error);
-    while let Some(error) = next {
-        let line = error.to_string();
-        if lines.last() != Some(&line) {
-            lines.push(line);
-        }
-        next = error.source();
-    }
-    lines.join(": ")
 }
 
 #[cfg(test)]

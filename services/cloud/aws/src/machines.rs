@@ -85,7 +85,12 @@ impl AwsProvider {
         for subnet in &self.config.subnet_ids {
             match self.run_instance(spec, kind, subnet, &tags, &script).await {
                 Err(error @ CloudError::Exhausted(_)) => {
-                    tracing::warn!(cluster = %spec.cluster, subnet, %error, "failed to create an instance in this subnet; trying the next one");
+                    tracing::warn!(
+                        cluster = %spec.cluster,
+                        subnet,
+                        error = %base_error::chain(&error),
+                        "failed to create an instance in this subnet; trying the next one"
+                    );
                     last_error = error;
                 }
                 done => return done,

@@ -380,7 +380,12 @@ async fn drain(api: &SharedApi, node: &str) -> Result<DrainStatus, Status> {
                 found.blocked.get_or_insert_with(|| format!("pod {namespace}/{name} stays: {reason}"));
             }
             Err(status) => {
-                tracing::debug!(node, pod = name, %status, "failed to evict pod; will retry");
+                tracing::debug!(
+                    node,
+                    pod = name,
+                    error = %base_error::chain(&status),
+                    "failed to evict pod; will retry"
+                );
             }
         }
     }

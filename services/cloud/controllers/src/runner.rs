@@ -338,7 +338,11 @@ async fn read_ledger(context: &CloudContext) {
             }
             Err(error) => {
                 failures += 1;
-                tracing::debug!(tenant = %context.cluster, %error, "failed to load the ledger; will retry");
+                tracing::debug!(
+                    tenant = %context.cluster,
+                    error = %base_error::chain(&error),
+                    "failed to load the ledger; will retry"
+                );
                 tokio::time::sleep(RELIST_BACKOFF.after(failures)).await;
             }
         }
@@ -730,7 +734,11 @@ fn list_and_watch(api: SharedApi, resource: Gvr) -> BoxStream<'static, WatchUpda
                                 return Some((WatchUpdate::Listed(list.items), next));
                             }
                             Err(status) => {
-                                tracing::debug!(resource = %resource, %status, "failed to list; will retry");
+                                tracing::debug!(
+                                    resource = %resource,
+                                    error = %base_error::chain(&status),
+                                    "failed to list; will retry"
+                                );
                                 tokio::time::sleep(RELIST_BACKOFF.after(failures + 1)).await;
                                 WatchState::List { failures: failures + 1 }
                             }
@@ -741,7 +749,11 @@ fn list_and_watch(api: SharedApi, resource: Gvr) -> BoxStream<'static, WatchUpda
                             Ok(stream) => WatchState::Stream { stream, after },
                             Err(status) if status.code == 410 => WatchState::List { failures },
                             Err(status) => {
-                                tracing::debug!(resource = %resource, %status, "failed to watch; will retry");
+                                tracing::debug!(
+                                    resource = %resource,
+                                    error = %base_error::chain(&status),
+                                    "failed to watch; will retry"
+                                );
                                 tokio::time::sleep(RELIST_BACKOFF.after(failures + 1)).await;
                                 WatchState::Watch { after, failures: failures + 1 }
                             }

@@ -57,14 +57,12 @@ impl From<CloudError> for Status {
 impl From<Status> for CloudError {
     fn from(status: Status) -> CloudError {
         // For a failed connection, tonic's message is only "transport error", and the cause is in `source`.
-        let causes = std::iter::successors(std::error::Error::source(&status), |error| error.source());
-        let mut message = status.message().to_owned();
-        for cause in causes {
-            let cause = cause.to_string();
-            if !message.contains(&cause) {
-                message = format!("{message}: {cause}");
-            }
-        }
+        let causes = std::error::Error::source(&status).map(|cause| base_error::chain(cause).to_string());
+        let message = match causes {
+            Some(causes) if causes.contains(status.message()) => causes,
+            Some(causes) => format!("{}: {causes}", status.message()),
+            None => status.message().to_owned(),
+        };
         match status.code() {
             Code::InvalidArgument => CloudError::Invalid(message),
             Code::AlreadyExists => CloudError::TokenUsed(message),

@@ -42,7 +42,7 @@ pub fn serve(
         let incoming = TcpListenerStream::new(listener);
         let until = async move { stop.cancelled().await };
         if let Err(error) = server.serve_with_incoming_shutdown(incoming, until).await {
-            tracing::error!(error = &error as &dyn std::error::Error, "the provider's gRPC server failed");
+            tracing::error!(error = %base_error::chain(&error), "failed to serve the provider's gRPC API");
         }
     });
     Ok(())

@@ -64,7 +64,11 @@ impl BalancerManager {
                 Ok(record) => record,
                 // The caller recreates the load balancer. The file is kept for debugging.
                 Err(error) => {
-                    tracing::error!(file = %path.display(), %error, "failed to parse a load balancer record; skipping it");
+                    tracing::error!(
+                        file = %path.display(),
+                        error = %base_error::chain(&error),
+                        "failed to parse a load balancer record; skipping it"
+                    );
                     continue;
                 }
             };

@@ -91,7 +91,10 @@ impl MachineManager {
                 // The provider was killed before it wrote the record, so nothing else of this machine exists.
                 Ok(None) => std::fs::remove_dir_all(&directory)
                     .with_context(|| format!("failed to remove {}", directory.display()))?,
-                Err(error) => tracing::error!("failed to read a machine record; skipping it: {error:#}"),
+                Err(error) => tracing::error!(
+                    error = %base_error::chain(&*error),
+                    "failed to read a machine record; skipping it"
+                ),
             }
         }
         let machines = Arc::new(MachineManager {
@@ -237,7 +240,11 @@ impl MachineManager {
             }
             own.stop(NODE_EXIT_TIMEOUT).await;
             while let Err(error) = self.tear_down(&id, delete.is_cancelled()).await {
-                tracing::warn!(machine = id, "failed to tear down machine; will retry: {error:#}");
+                tracing::warn!(
+                    machine = id,
+                    error = %base_error::chain(&*error),
+                    "failed to tear down machine; will retry"
+                );
                 self.set_status(&id, None, &format!("failed to delete the machine: {error:#}"));
                 if stop.is_cancelled() {
                     return;
@@ -264,7 +271,11 @@ impl MachineManager {
                 Err(error) => {
                     drop(slot);
                     self.set_status(id, None, &format!("failed to start the machine: {error:#}"));
-                    tracing::warn!(machine = id, "failed to start machine; will retry: {error:#}");
+                    tracing::warn!(
+                        machine = id,
+                        error = %base_error::chain(&*error),
+                        "failed to start machine; will retry"
+                    );
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }

@@ -21,7 +21,7 @@ use crate::{clients, journal, random};
 pub async fn reconcile_loop(cell: Rc<SimulatedCell>, cluster: usize) {
     while cell.is_alive() {
         if let Err(error) = reconcile(&cell, cluster).await {
-            tracing::debug!(cluster, "failed to reconcile: {error:#}");
+            tracing::debug!(cluster, error = %base_error::chain(&*error), "failed to reconcile");
         }
         tokio::time::sleep(random::millis(50..250)).await;
     }

@@ -48,14 +48,14 @@ pub(crate) async fn run(listener: TcpListener, handover: Option<HandoverListener
                         AcceptedConnection::HandedOver(offer) => serve_handed_over(offer, &serving).await,
                     };
                     if let Err(error) = served {
-                        tracing::debug!(%error, "connection ended");
+                        tracing::debug!(error = %base_error::chain(&error), "connection ended");
                     }
                     drop(slot);
                 });
             }
             Err(error) => {
                 // The process is probably out of file descriptors, so an immediate retry would not help.
-                tracing::warn!(%error, "failed to accept connection");
+                tracing::warn!(error = %base_error::chain(&error), "failed to accept connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }

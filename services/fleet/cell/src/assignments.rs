@@ -2,14 +2,14 @@
 //!
 //! Each cluster has one small file that is replaced by an atomic rename. A crash leaves either the old or the
 //! new version.
+//!
+//! Not here: the copy in memory (`replicas`).
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use base_ids::{CellId, Slug, TenantId};
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// The manager's desired state for one cluster on this cell.
@@ -88,20 +88,25 @@ pub enum AssignmentError {
     Io { path: PathBuf, source: std::io::Error },
 }
 
+/// The directory with the assignment files.
 #[derive(Debug)]
 pub(crate) struct AssignmentStore {
     dir: PathBuf,
-    known: Mutex<BTreeMap<TenantId, ClusterAssignment>>,
 }
 
 impl AssignmentStore {
     pub(crate) fn open(dir: &Path) -> Result<AssignmentStore, AssignmentError> {
+        fs::create_dir_all(dir).map_err(|source| AssignmentError::Io { path: dir.to_owned(), source })?;
+        Ok(AssignmentStore { dir: dir.to_owned() })
+    }
+
+    /// Reads all assignments. A file that cannot be parsed is logged and skipped.
+    pub(crate) fn load(&self) -> Result<Vec<ClusterAssignment>, AssignmentError> {
         let io = |path: &Path| {
             let path = path.to_owned();
             move |source| AssignmentError::Io { path, source }
         };
-        fs::create_dir_all(dir).map_err(io(dir))?;
-        let mut known = BTreeMap::new();
+        let (dir, mut assignments) = (self.dir.as_path(), Vec::new());
         for file in fs::read_dir(dir).map_err(io(dir))? {
             let path = file.map_err(io(dir))?.path();
             if path.extension().is_none_or(|extension| extension != "json") {
@@ -109,33 +114,22 @@ impl AssignmentStore {
             }
             let bytes = fs::read(&path).map_err(io(&path))?;
             match serde_json::from_slice::<ClusterAssignment>(&bytes) {
-                Ok(assignment) => drop(known.insert(assignment.cluster, assignment)),
+                Ok(assignment) => assignments.push(assignment),
                 // A damaged cluster must not affect the others (`docs/architecture.md`).
                 Err(error) => tracing::error!(
                     file = %path.display(),
-                    %error,
+                    error = %base_error::chain(&error),
                     "failed to parse assignment file; its cluster is not served until the file is \
                      restored from another copy"
                 ),
             }
         }
-        Ok(AssignmentStore { dir: dir.to_owned(), known: Mutex::new(known) })
-    }
-
-    pub(crate) fn all(&self) -> Vec<ClusterAssignment> {
-        self.known.lock().values().cloned().collect()
-    }
-
-    pub(crate) fn get(&self, id: TenantId) -> Option<ClusterAssignment> {
-        self.known.lock().get(&id).cloned()
+        Ok(assignments)
     }
 
     /// Stores the assignment durably. The caller holds the cluster lock, so other clusters do not wait for
     /// this fsync.
     pub(crate) async fn put(&self, assignment: &ClusterAssignment) -> Result<(), AssignmentError> {
-        if self.known.lock().get(&assignment.cluster) == Some(assignment) {
-            return Ok(());
-        }
         let written = assignment.clone();
         self.change(assignment.cluster, move |path| {
             let fresh = path.with_extension("new");
@@ -144,9 +138,7 @@ impl AssignmentStore {
             file.sync_all()?;
             fs::rename(&fresh, path)
         })
-        .await?;
-        self.known.lock().insert(assignment.cluster, assignment.clone());
-        Ok(())
+        .await
     }
 
     pub(crate) async fn remove(&self, id: TenantId) -> Result<(), AssignmentError> {
@@ -156,9 +148,7 @@ impl AssignmentStore {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
             removed => removed,
         })
-        .await?;
-        self.known.lock().remove(&id);
-        Ok(())
+        .await
     }
 
     /// Applies `change` to a cluster's file and syncs the directory, on a blocking thread.
@@ -178,10 +168,10 @@ impl AssignmentStore {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    fn assignment() -> ClusterAssignment {
+    pub(crate) fn assignment() -> ClusterAssignment {
         ClusterAssignment {
             cluster: TenantId::generate(),
             name: "demo".parse().unwrap(),
@@ -210,7 +200,7 @@ mod tests {
         first.remove(removed.cluster).await.unwrap();
         first.remove(removed.cluster).await.unwrap();
         fs::write(dir.path().join(format!("{}.new", TenantId::generate())), b"{").unwrap();
-        assert_eq!(AssignmentStore::open(dir.path()).unwrap().all(), vec![kept]);
+        assert_eq!(AssignmentStore::open(dir.path()).unwrap().load().unwrap(), vec![kept]);
     }
 
     #[tokio::test]
@@ -219,6 +209,6 @@ mod tests {
         let fine = assignment();
         AssignmentStore::open(dir.path()).unwrap().put(&fine).await.unwrap();
         fs::write(dir.path().join(format!("{}.json", TenantId::generate())), b"{").unwrap();
-        assert_eq!(AssignmentStore::open(dir.path()).unwrap().all(), vec![fine]);
+        assert_eq!(AssignmentStore::open(dir.path()).unwrap().load().unwrap(), vec![fine]);
     }
 }

@@ -389,14 +389,7 @@ fn encode(value: &impl Serialize) -> Result<Vec<u8>, LedgerError> {
 
 impl RaftLedger {
     async fn write(&self, ops: Vec<WriteOp>) -> Result<(), LedgerError> {
-        match self.commit(ops).await {
-            Ok(()) => Ok(()),
-            Err(error) => {
-                let causes =
-                    std::iter::successors(Some(&error as &dyn std::error::Error), |one| one.source());
-                Err(LedgerError(causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")))
-            }
-        }
+        self.commit(ops).await.map_err(|error| LedgerError(base_error::chain(&error).to_string()))
     }
 
     /// Commits `ops`, raising the quota if it would block a draining cluster from being deleted. The raise is

@@ -111,7 +111,7 @@ impl ReplicaError {
 
     /// Formats the error with its whole chain of causes.
     pub(crate) fn full_message(&self) -> String {
-        self.causes().map(ToString::to_string).collect::<Vec<_>>().join(": ")
+        base_error::chain(self).to_string()
     }
 
     fn causes(&self) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
@@ -280,7 +280,7 @@ impl HostedCluster {
         self.tunnels.close();
         self.backup.close(timeout).await;
         if !self.tasks.stop(timeout).await {
-            tracing::warn!(tenant = %self.id(), "tasks still running after {timeout:?}");
+            tracing::warn!(tenant = %self.id(), "failed to stop all tasks within {timeout:?}");
         }
     }
 

@@ -50,7 +50,11 @@ pub(crate) async fn publish(api: &SharedApi, assignment: &ClusterAssignment) {
         if let Err(status) = api.create(&maps, Document::from_value(map).unwrap_or_default(), options).await
             && !status.is_already_exists()
         {
-            tracing::warn!(name, why = %status.message, "failed to create a ConfigMap that kubeadm needs");
+            tracing::warn!(
+                name,
+                error = %base_error::chain(&status),
+                "failed to create a ConfigMap that kubeadm needs"
+            );
         }
     }
 }

@@ -4,7 +4,8 @@
 //! connections (routed by TLS server name) and serves the manager's gRPC requests. A cluster may have
 //! replicas on other cells (`peers`). The cell stores its assignments on its own disk, so it keeps serving
 //! while the manager is unavailable. `hosted` runs one cluster: its Raft group, its API server and, on the
-//! Raft leader, the controllers, the scheduler and the cloud controllers.
+//! Raft leader, the controllers, the scheduler and the cloud controllers. `replicas` holds the state of
+//! every assigned cluster and defines its transitions.
 //!
 //! Not here: Kubernetes semantics (`tenant/*`), storage (`store/*`), organizations and their permissions (the
 //! manager).
@@ -22,6 +23,7 @@ mod kubeadm;
 mod membership;
 mod peers;
 mod quota;
+mod replicas;
 mod rpc;
 mod signer;
 mod stagger;
@@ -39,9 +41,8 @@ use base_ids::{CellId, TenantId};
 use base_net::pki::CertificateAndKey;
 use base_net::tasks::TaskGroup;
 use futures::stream::{self, StreamExt};
-use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
-use store_raft::{HostConfig, RaftHost};
+use store_raft::{HostConfig, KeyProvider, RaftHost};
 use tenant_outbound::{EgressDialer, NetworkError};
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
@@ -60,6 +61,7 @@ use assignments::AssignmentStore;
 use cloud::CloudProviders;
 use hosted::HostedCluster;
 use peers::PeerNetwork;
+use replicas::{ReplicaEvent, ReplicaMap};
 use stagger::StartStagger;
 
 /// Maximum number of clusters opened concurrently at startup: enough to keep two cores and the disk busy.
@@ -170,18 +172,14 @@ pub(crate) struct CellState {
     pub(crate) peers: Arc<PeerNetwork>,
     pub(crate) backups: Arc<backup::BackupService>,
     pub(crate) clock: SharedClock,
-    pub(crate) assignments: AssignmentStore,
+    assignment_store: AssignmentStore,
+    pub(crate) replicas: ReplicaMap,
     pub(crate) clouds: Arc<CloudProviders>,
     pub(crate) egress: Arc<EgressDialer>,
     pub(crate) stagger: Arc<StartStagger>,
-    pub(crate) keys: keys::CellKeys,
+    pub(crate) key_provider: Arc<dyn KeyProvider>,
     pub(crate) activity: ActivityConfig,
-    pub(crate) hibernated: activity::HibernatedClusters,
-    /// The open clusters.
-    pub(crate) clusters: RwLock<HashMap<TenantId, Arc<HostedCluster>>>,
-    /// Assigned clusters that cannot be served, with the status reported to the manager. `DataLoss` is used
-    /// only if there is no readable copy. Held in memory and rebuilt at every start.
-    pub(crate) damaged: RwLock<HashMap<TenantId, Status>>,
+    pub(crate) wake_limits: activity::WakeLimits,
     /// Per-cluster locks that serialize operations on a cluster. [`CellState::prune_cluster_locks`] removes
     /// unused entries.
     cluster_locks: parking_lot::Mutex<HashMap<TenantId, Arc<Mutex<()>>>>,
@@ -201,7 +199,9 @@ impl Cell {
     pub async fn start(config: CellConfig, clock: SharedClock, tasks: &TaskGroup) -> Result<Cell, CellError> {
         ProviderConfig::check_all(&config.providers).map_err(CellError::Providers)?;
         let store_dir = config.data_dir.join("store");
-        let assignments = AssignmentStore::open(&config.data_dir.join("assignments"))?;
+        let assignment_store = AssignmentStore::open(&config.data_dir.join("assignments"))?;
+        let replicas = ReplicaMap::default();
+        assignment_store.load()?.into_iter().for_each(|assignment| replicas.set_assignment(assignment));
         let peers = PeerNetwork::new(&config, tasks);
         let mut host_config = HostConfig::new(config.id);
         host_config.transport = Some(peers.clone());
@@ -218,15 +218,14 @@ impl Cell {
             peers,
             backups: backup::BackupService::new(&config, clock.clone())?,
             clock,
-            assignments,
+            assignment_store,
+            replicas,
             clouds: clouds.clone(),
             egress: EgressDialer::new(&config.egress)?,
             stagger: Arc::default(),
             activity: config.activity,
-            hibernated: activity::HibernatedClusters::new(),
-            clusters: RwLock::default(),
-            damaged: RwLock::default(),
-            keys: keys::CellKeys::new(key_provider),
+            wake_limits: activity::WakeLimits::new(),
+            key_provider,
             cluster_locks: parking_lot::Mutex::default(),
             tasks: tasks.clone(),
         });
@@ -247,13 +246,18 @@ impl Cell {
         let rpc_address = address_of(&rpc, config.rpc_listen)?;
         let api_address = address_of(&api, config.api_listen)?;
         shared.peers.set_local_address(rpc_address);
-        shared.assignments.all().iter().for_each(|assignment| shared.resume_hibernation(assignment));
+        shared.replicas.assignments().iter().for_each(|assignment| shared.resume_hibernation(assignment));
         // Start the gRPC server first: the replicas of a cluster need each other in order to open.
         rpc::serve(rpc, &config, shared.clone(), tasks)?;
         shared.clone().open_all().await;
         // Without the handover socket, gateways connect over TCP, as they do from other machines.
         let handover = HandoverListener::bind(api_address)
-            .inspect_err(|error| tracing::warn!(%error, "failed to open the connection handover socket"))
+            .inspect_err(|error| {
+                tracing::warn!(
+                    error = %base_error::chain(&error),
+                    "failed to open the connection handover socket"
+                )
+            })
             .ok();
         tasks.spawn(accept::run(api, handover, shared.clone()));
         tasks.spawn(sweep_expired(shared.clone()));
@@ -282,8 +286,9 @@ impl Cell {
 
     /// Flushes pending backups, stops every cluster cleanly and closes the store.
     pub async fn stop(&self) {
-        self.shared.hibernated.ids().into_iter().for_each(|id| self.shared.hibernated.remove(id));
-        let clusters: Vec<_> = self.shared.clusters.write().drain().map(|(_, hosted)| hosted).collect();
+        let replicas = &self.shared.replicas;
+        let clusters: Vec<_> =
+            replicas.ids_where(|_| true).into_iter().filter_map(|id| replicas.close(id)).collect();
         let flushes = clusters.iter().map(|hosted| self.shared.backups.flush_before_closing(hosted));
         futures::future::join_all(flushes).await;
         stream::iter(clusters)
@@ -305,7 +310,7 @@ impl CellState {
 
     /// Returns the cluster if it is open. [`CellState::get_or_wake`] also handles hibernated clusters.
     pub(crate) fn cluster(&self, id: TenantId) -> Option<Arc<HostedCluster>> {
-        self.clusters.read().get(&id).cloned()
+        self.replicas.state(id).open().cloned()
     }
 
     /// Opens the assigned clusters that exist in the store. It never creates one: an empty cluster would
@@ -313,7 +318,7 @@ impl CellState {
     /// interrupted.
     async fn open_all(self: Arc<CellState>) {
         let held: HashSet<TenantId> = self.host.tenants().into_iter().collect();
-        stream::iter(self.assignments.all())
+        stream::iter(self.replicas.assignments())
             .filter(|assignment| std::future::ready(!self.is_hibernated(assignment.cluster)))
             .for_each_concurrent(MAX_CONCURRENT_OPENS, |assignment| {
                 let shared = self.clone();
@@ -322,13 +327,21 @@ impl CellState {
                     let id = assignment.cluster;
                     if !held {
                         let error = ReplicaError::NoData { store: shared.store.clone() };
-                        tracing::error!(tenant = %id, error = &error as &dyn std::error::Error, "failed to open cluster");
+                        tracing::error!(
+                            tenant = %id,
+                            error = %base_error::chain(&error),
+                            "failed to open cluster"
+                        );
                         shared.record_open_failure(id, &error);
                         return;
                     }
                     // A damaged cluster must not affect the others (`docs/architecture.md`).
                     if let Err(error) = shared.assign(assignment).await {
-                        tracing::error!(tenant = %id, error = &error as &dyn std::error::Error, "failed to open cluster");
+                        tracing::error!(
+                            tenant = %id,
+                            error = %base_error::chain(&error),
+                            "failed to open cluster"
+                        );
                     }
                 }
             })
@@ -357,7 +370,7 @@ impl CellState {
             }
             // Ignore a stale assignment that arrives after a newer one.
             if assignment.generation > hosted.assignment().generation {
-                self.assignments.put(&assignment).await?;
+                self.store_assignment(&assignment).await?;
                 let should_hibernate =
                     assignment.hibernated.is_some() && hosted.manual_hibernation_reason().is_none();
                 membership::register_replicas(self, &assignment);
@@ -369,22 +382,33 @@ impl CellState {
             return Ok(hosted);
         }
         // A replica that is still being created also ignores stale assignments.
-        let newer = self.assignments.get(id).filter(|known| known.generation > assignment.generation);
+        let newer = self.replicas.assignment(id).filter(|known| known.generation > assignment.generation);
         let assignment = newer.unwrap_or(assignment);
         // Persist the assignment first: a Raft group without an assignment would never be found again.
-        self.assignments.put(&assignment).await?;
+        self.store_assignment(&assignment).await?;
         self.open(assignment).await
     }
 
-    /// Opens a cluster that is not open yet. The caller holds the cluster lock.
+    /// Stores the assignment durably unless it is unchanged. The caller holds the cluster lock.
+    async fn store_assignment(&self, assignment: &ClusterAssignment) -> Result<(), AssignmentError> {
+        if self.replicas.assignment(assignment.cluster).as_ref() != Some(assignment) {
+            self.assignment_store.put(assignment).await?;
+            self.replicas.set_assignment(assignment.clone());
+        }
+        Ok(())
+    }
+
+    /// Opens an assigned cluster that is not open yet. The caller holds the cluster lock.
     async fn open(&self, assignment: ClusterAssignment) -> Result<Arc<HostedCluster>, ReplicaError> {
         let id = assignment.cluster;
         let opened = HostedCluster::open(self, assignment).await;
         let hosted = opened.inspect_err(|error| self.record_open_failure(id, error))?;
-        self.damaged.write().remove(&id);
-        self.clusters.write().insert(id, hosted.clone());
-        self.clear_hibernation(id);
-        self.keys.waiting.write().remove(&id);
+        let previous = self.replicas.apply(id, ReplicaEvent::Opened(hosted.clone()));
+        // After a failed wake, only the stub is left.
+        if previous.hibernated().is_some() || self.host.stub_summary(id).is_some() {
+            tracing::debug!(tenant = %id, "woken");
+            drop(self.host.remove_stub(id));
+        }
         Ok(hosted)
     }
 
@@ -397,9 +421,7 @@ impl CellState {
 
     /// Like `remove`, for a caller that holds the cluster lock.
     async fn remove_locked(&self, id: TenantId) -> Result<(), ReplicaError> {
-        self.hibernated.remove(id);
-        let hosted = self.clusters.write().remove(&id);
-        if let Some(hosted) = hosted {
+        if let Some(hosted) = self.replicas.close(id) {
             hosted.stop(STOP_TIMEOUT).await;
         }
         self.peers.forget_cluster(id);
@@ -407,34 +429,36 @@ impl CellState {
             Ok(()) | Err(store_raft::HostError::Unknown(_)) => {}
             Err(error) => return Err(error.into()),
         }
-        self.assignments.remove(id).await?;
-        self.keys.waiting.write().remove(&id);
-        self.damaged.write().remove(&id);
+        self.assignment_store.remove(id).await?;
+        self.replicas.remove(id);
         Ok(())
     }
 
     /// Records a failure to open a cluster if it needs repair by peers or the operator. Other errors are
     /// transient or are returned to the caller.
     fn record_open_failure(&self, id: TenantId, error: &ReplicaError) {
-        if let Some(reason) = keys::missing_key_message(error) {
-            self.keys.waiting.write().insert(id, reason);
+        let message = error.full_message();
+        let event = if let Some(reason) = keys::missing_key_message(error) {
+            ReplicaEvent::KeyMissing(reason)
         } else if error.is_damage() {
-            self.keys.waiting.write().remove(&id);
-            self.damaged.write().insert(
-                id,
-                Status::data_loss(format!("{}; {}", error.full_message(), ReplicaError::RECOVERY_ADVICE)),
-            );
+            ReplicaEvent::DataDamaged(Status::data_loss(format!(
+                "{message}; {}",
+                ReplicaError::RECOVERY_ADVICE
+            )))
         } else if matches!(error, ReplicaError::NotAdmitted(_)) {
-            self.damaged.write().insert(id, Status::data_loss(error.full_message()));
+            ReplicaEvent::RepairNeeded(Status::data_loss(message))
         } else if error.is_disk_full() && self.host.has_replica(id) && !self.is_hibernated(id) {
-            self.damaged.write().insert(id, Status::resource_exhausted(error.full_message()));
+            ReplicaEvent::RepairNeeded(Status::resource_exhausted(message))
         } else if matches!(error, ReplicaError::Joining(_))
             || (error.is_resource_exhausted() && !self.is_hibernated(id))
         {
             // Recorded so that `repair` retries. A hibernated cluster is retried when its next client
             // connects.
-            self.damaged.write().insert(id, Status::unavailable(error.full_message()));
-        }
+            ReplicaEvent::RepairNeeded(Status::unavailable(message))
+        } else {
+            return;
+        };
+        self.replicas.apply(id, event);
     }
 
     fn cluster_lock(&self, id: TenantId) -> Arc<Mutex<()>> {
@@ -458,11 +482,15 @@ fn is_free_space_below(directory: &std::path::Path, bytes: u64) -> bool {
 async fn sweep_expired(shared: Arc<CellState>) {
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
-        let clusters: Vec<_> = shared.clusters.read().values().cloned().collect();
+        let clusters = shared.replicas.open_clusters();
         let now_ms = shared.clock.now().as_millisecond();
         let sweep = |hosted: Arc<HostedCluster>| async move {
             if let Err(error) = hosted.group().delete_expired(now_ms).await {
-                tracing::debug!(tenant = %hosted.id(), error = &error as &dyn std::error::Error, "failed to delete expired entries; will retry");
+                tracing::debug!(
+                    tenant = %hosted.id(),
+                    error = %base_error::chain(&error),
+                    "failed to delete expired entries; will retry"
+                );
             }
         };
         stream::iter(clusters).for_each_concurrent(MAX_CONCURRENT_SWEEPS, sweep).await;
@@ -473,8 +501,12 @@ async fn sweep_expired(shared: Arc<CellState>) {
 async fn compress_history(shared: Arc<CellState>) {
     loop {
         tokio::time::sleep(HISTORY_COMPRESSION_INTERVAL).await;
-        let spaces: Vec<_> =
-            shared.clusters.read().values().map(|hosted| Arc::downgrade(hosted.group().space())).collect();
+        let spaces: Vec<_> = shared
+            .replicas
+            .open_clusters()
+            .iter()
+            .map(|hosted| Arc::downgrade(hosted.group().space()))
+            .collect();
         let now_ms = shared.clock.now().as_millisecond();
         let compress = move || {
             spaces.iter().filter_map(|space| Some(space.upgrade()?.compress_history(now_ms))).sum::<usize>()

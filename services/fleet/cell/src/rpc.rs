@@ -33,6 +33,7 @@ use crate::hosted::HostedCluster;
 use crate::join_tokens;
 use crate::membership::MembershipService;
 use crate::peers::{KEEP_ALIVE, PeerService};
+use crate::replicas::{LocalReplica, ReplicaState};
 use crate::{CellConfig, CellError, CellState, ClusterAssignment, ReplicaError, keys, quota};
 
 /// The common name that the fleet's CA issues only to managers.
@@ -70,7 +71,7 @@ pub(crate) fn serve(
     tasks.spawn(async move {
         let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
         if let Err(error) = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await {
-            tracing::error!(error = &error as &dyn std::error::Error, "failed to serve gRPC");
+            tracing::error!(error = %base_error::chain(&error), "failed to serve gRPC");
         }
     });
     Ok(())
@@ -96,12 +97,10 @@ struct CellService(Arc<CellState>);
 impl CellService {
     async fn hosted(&self, id: &str) -> Result<Arc<HostedCluster>, Status> {
         let id = cluster_id(id)?;
-        self.0.get_or_wake(id).await.map_err(to_status)?.ok_or_else(|| match self.0.damaged.read().get(&id) {
-            Some(reason) => reason.clone(),
-            None => match self.0.keys.waiting.read().get(&id) {
-                Some(reason) => keys::unavailable(reason.clone()),
-                None => Status::not_found("this cell does not serve that cluster"),
-            },
+        self.0.get_or_wake(id).await.map_err(to_status)?.ok_or_else(|| match self.0.replicas.state(id) {
+            ReplicaState::Damaged { status, .. } => status,
+            ReplicaState::AwaitingKey { message, .. } => keys::unavailable(message),
+            _ => Status::not_found("this cell does not serve that cluster"),
         })
     }
 }
@@ -273,16 +272,16 @@ impl Cell for CellService {
     async fn health(&self, _: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
         let (idle, hibernated) = self.0.idle_and_hibernated();
         let full = crate::is_free_space_below(&self.0.store, MIN_FREE_BYTES);
-        let awaiting_key = self.0.keys.waiting.read().keys().map(ToString::to_string).collect();
-        let lost =
-            |(id, reason): (&TenantId, &Status)| (reason.code() == Code::DataLoss).then(|| id.to_string());
-        let damaged = self.0.damaged.read().iter().filter_map(lost).collect();
-        let clusters = self.0.clusters.read();
-        let leads = clusters.iter().filter_map(|(id, hosted)| {
+        let ids_where = |matches: fn(&ReplicaState) -> bool| -> Vec<String> {
+            self.0.replicas.ids_where(matches).iter().map(ToString::to_string).collect()
+        };
+        let awaiting_key = ids_where(|state| state.missing_key().is_some());
+        let damaged = ids_where(|state| state.damage().is_some_and(|status| status.code() == Code::DataLoss));
+        let leads = self.0.replicas.open_clusters().into_iter().filter_map(|hosted| {
             let term = hosted.group().leader_term()?;
             // Skip single-replica clusters: there is no other replica to prefer.
             (hosted.group().cells().len() > 1)
-                .then(|| LedCluster { cluster_id: id.to_string(), term: term.0 })
+                .then(|| LedCluster { cluster_id: hosted.id().to_string(), term: term.0 })
         });
         Ok(Response::new(HealthResponse {
             leads: leads.collect(),
@@ -324,37 +323,49 @@ impl Cell for CellService {
     }
 
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
-        let only: HashSet<String> = request.into_inner().cluster_ids.into_iter().collect();
-        let hibernated = self.0.hibernated_reports(&only);
-        let clusters = self.0.clusters.read();
-        let selected = clusters.iter().filter(|(id, _)| only.is_empty() || only.contains(&id.to_string()));
-        let reports = selected.map(|(id, hosted)| {
-            let usage = hosted.group().space().usage();
-            let leader = hosted.group().leader();
-            ClusterReport {
-                cluster_id: id.to_string(),
-                serving: hosted.group().leader_term().is_some(),
-                revision: hosted.group().space().revision().0,
-                store_bytes: usage.bytes,
-                store_keys: usage.keys,
-                generation: hosted.assignment().generation,
-                leader_cell_id: leader.map(|(cell, _)| cell.to_string()).unwrap_or_default(),
-                leader_term: leader.map(|(_, term)| term.0).unwrap_or_default(),
-                cloud: hosted.group().leader_term().map(|_| hosted.cloud_state().report()),
-                problem: String::new(),
-            }
-        });
-        let damaged = self.0.damaged.read();
-        let problems = damaged.iter().map(|(id, reason)| ClusterReport {
-            cluster_id: id.to_string(),
-            problem: reason.message().to_owned(),
-            ..ClusterReport::default()
-        });
-        let problems = problems.filter(|one| only.is_empty() || only.contains(&one.cluster_id));
+        let named = request.into_inner().cluster_ids;
+        let only: HashSet<TenantId> = named.iter().filter_map(|id| id.parse().ok()).collect();
+        let selected = self
+            .0
+            .replicas
+            .select(|id, replica| (named.is_empty() || only.contains(&id)).then(|| replica.clone()));
         Ok(Response::new(ReportResponse {
-            clusters: reports.chain(hibernated).chain(problems).chain(self.0.keys.reports(&only)).collect(),
+            clusters: selected.iter().flat_map(reports).collect(),
             providers: self.0.clouds.report(),
         }))
+    }
+}
+
+/// Returns a replica's reports: its figures if it is open or hibernated, and then one report per problem.
+fn reports(replica: &LocalReplica) -> impl Iterator<Item = ClusterReport> {
+    let LocalReplica { assignment, state } = replica;
+    let figures = match state {
+        ReplicaState::Open(hosted) => Some(open_report(hosted)),
+        ReplicaState::Damaged { .. } => None,
+        _ => state.hibernated().map(|cluster| cluster.report(assignment)),
+    };
+    let problems = state.damage().map(Status::message).into_iter().chain(state.missing_key());
+    figures.into_iter().chain(problems.map(|problem| ClusterReport {
+        cluster_id: assignment.cluster.to_string(),
+        problem: problem.to_owned(),
+        ..ClusterReport::default()
+    }))
+}
+
+fn open_report(hosted: &HostedCluster) -> ClusterReport {
+    let usage = hosted.group().space().usage();
+    let leader = hosted.group().leader();
+    ClusterReport {
+        cluster_id: hosted.id().to_string(),
+        serving: hosted.group().leader_term().is_some(),
+        revision: hosted.group().space().revision().0,
+        store_bytes: usage.bytes,
+        store_keys: usage.keys,
+        generation: hosted.assignment().generation,
+        leader_cell_id: leader.map(|(cell, _)| cell.to_string()).unwrap_or_default(),
+        leader_term: leader.map(|(_, term)| term.0).unwrap_or_default(),
+        cloud: hosted.group().leader_term().map(|_| hosted.cloud_state().report()),
+        problem: String::new(),
     }
 }
 
@@ -450,7 +461,7 @@ pub(crate) async fn run_to_completion<T: Send + 'static>(
 }
 
 fn to_status(error: ReplicaError) -> Status {
-    tracing::error!(error = &error as &dyn std::error::Error, "failed to handle manager request");
+    tracing::error!(error = %base_error::chain(&error), "failed to handle manager request");
     // Include the whole error chain: the operator reads this message on the manager, without the cell's log.
     if let Some(reason) = keys::missing_key_message(&error) {
         return keys::unavailable(reason);

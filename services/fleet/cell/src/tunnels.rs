@@ -177,7 +177,7 @@ impl DialHandler for ApiServerDialHandler {
         let node = node.to_owned();
         self.tasks.spawn(async move {
             if let Err(error) = plane.accept(stream).await {
-                tracing::debug!(%node, error = &error as &dyn std::error::Error, "connection through a node ended");
+                tracing::debug!(%node, error = %base_error::chain(&error), "connection through a node ended");
             }
         });
     }

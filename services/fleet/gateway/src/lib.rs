@@ -185,14 +185,18 @@ async fn accept_all(
                 let (routes, backends, limits) = (routes.clone(), backends.clone(), limits.clone());
                 tasks.spawn(async move {
                     if let Err(why) = route(stream, pending, &routes, &backends, &limits).await {
-                        tracing::debug!(%peer, %why, "failed to route connection");
+                        tracing::debug!(
+                            %peer,
+                            error = %base_error::chain(&why),
+                            "failed to route connection"
+                        );
                     }
                     drop(slot);
                 });
             }
             Err(error) => {
                 // The process is probably out of file descriptors, so an immediate retry would not help.
-                tracing::warn!(%error, "failed to accept connection");
+                tracing::warn!(error = %base_error::chain(&error), "failed to accept connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }

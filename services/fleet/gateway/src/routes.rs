@@ -45,7 +45,11 @@ impl RouteTable {
         let table = match std::fs::read(path) {
             Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| {
                 // Start anyway: the manager sends a new table once the gateway runs.
-                tracing::error!(file = %path.display(), %error, "failed to parse the saved routing table; waiting for the manager's table");
+                tracing::error!(
+                    file = %path.display(),
+                    error = %base_error::chain(&error),
+                    "failed to parse the saved routing table; waiting for the manager's table"
+                );
                 RouteMap::new()
             }),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => RouteMap::new(),
@@ -112,7 +116,11 @@ async fn keep_saved(path: &Path, routes: &RouteTable) {
     while table.changed().await.is_ok() {
         let (saving, to) = (routes.clone(), path.to_owned());
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || saving.save(&to)).await {
-            tracing::warn!(%error, file = %path.display(), "failed to save the routing table");
+            tracing::warn!(
+                error = %base_error::chain(&error),
+                file = %path.display(),
+                "failed to save the routing table"
+            );
         }
         routes.debounce().await;
     }
@@ -123,7 +131,10 @@ async fn keep_current(config: &GatewayConfig, routes: &RouteTable, synced: &Canc
         match stream(config, routes, synced).await {
             Ok(()) => tracing::info!("the manager closed the route stream"),
             Err(error) => {
-                tracing::debug!(%error, "failed to get routes from the manager; keeping the current table")
+                tracing::debug!(
+                    error = %base_error::chain(&*error),
+                    "failed to get routes from the manager; keeping the current table"
+                )
             }
         }
         synced.cancel();

@@ -94,7 +94,11 @@ async fn resend_assignments(state: &Arc<ManagerState>, lost: &[TenantId]) -> Res
     stream::iter(lost.iter().take(MAX_IMMEDIATE_RESENDS).copied())
         .for_each_concurrent(MAX_CONCURRENT_RESENDS, |id| async move {
             if let Err(error) = driver::drive(state, id).await {
-                tracing::warn!(tenant = %id, error = &error as &dyn std::error::Error, "failed to reconcile cluster; will retry");
+                tracing::warn!(
+                    tenant = %id,
+                    error = %base_error::chain(&error),
+                    "failed to reconcile cluster; will retry"
+                );
             }
         })
         .await;

@@ -4,25 +4,30 @@
 //! only the rows, so it also finishes any work that a crash interrupted. Start reading at [`Manager::start`].
 //! The routes are in `http/routes.rs` and the SQL statements in `db`.
 //!
+//! Imports go one way: `http`, then the use cases (`lifecycle`, `replication` and the other modules), then
+//! `db`. `tests/layers.rs` checks this.
+//!
 //! Not here: a cluster's keys and objects (the manager sees only certificates), and serving a cluster's
 //! clients.
 
 mod activity;
 mod auth;
+mod cell_calls;
 mod cell_resync;
 mod cells;
 mod db;
 mod fleet_id;
+mod fleet_id_check;
 mod http;
 mod lifecycle;
-mod membership;
 mod observe;
 mod problem;
 mod proxy;
-mod replicas;
+mod replication;
 mod routing;
 #[cfg(test)]
 mod tests;
+mod validation;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -40,6 +45,7 @@ pub use auth::password::PasswordError;
 pub use cell_resync::UnservedCluster;
 pub use db::{DatabaseUrl, DbError, ParseDatabaseUrlError};
 pub use fleet_id::{DatabaseOwner, claim_database, database_owner};
+pub use fleet_id_check::{FleetDirectory, verify_and_claim_database};
 
 /// Configuration of a manager: its listen addresses, database and certificates.
 #[derive(Debug, Clone)]
@@ -112,7 +118,7 @@ pub(crate) struct ManagerState {
     /// redundant but harmless.
     pub(crate) cluster_locks: lifecycle::keyed_semaphore::KeyedSemaphore<base_ids::TenantId>,
     pub(crate) deletions: lifecycle::keyed_semaphore::KeyedSemaphore<base_ids::OrgId>,
-    pub(crate) memberships: membership::MembershipState,
+    pub(crate) replication: replication::ReplicationState,
     pub(crate) providers: lifecycle::reports::ProviderCatalog,
     pub(crate) receipts: lifecycle::receipts::ReceiptSigner,
     pub(crate) links: proxy::ClusterConnections,
@@ -167,7 +173,7 @@ impl Manager {
             deletions: lifecycle::keyed_semaphore::KeyedSemaphore::new(
                 lifecycle::driver::MAX_CONCURRENT_DELETIONS,
             ),
-            memberships: membership::MembershipState::default(),
+            replication: replication::ReplicationState::default(),
             providers: lifecycle::reports::ProviderCatalog::default(),
             receipts,
             links: proxy::ClusterConnections::default(),
@@ -182,8 +188,8 @@ impl Manager {
         let rest_address = http::serve(state.clone(), tasks).await?;
         tasks.spawn(lifecycle::driver::run(state.clone()));
         tasks.spawn(lifecycle::reports::run(state.clone()));
-        tasks.spawn(membership::run(state.clone()));
-        tasks.spawn(membership::maintenance::run(state.clone()));
+        tasks.spawn(replication::run(state.clone()));
+        tasks.spawn(replication::maintenance::run(state.clone()));
         tasks.spawn(observe::run(state.clone()));
         tasks.spawn(delete_expired_rows(state.clone()));
         let (closing, stop) = (state.clone(), tasks.stopping());
@@ -214,7 +220,7 @@ impl Manager {
             }
         })?;
         self.state.cells.invalidate(id);
-        membership::maintenance::record_recoveries(&self.state, &self.state.db.cells().await?, id).await?;
+        replication::maintenance::record_recoveries(&self.state, &self.state.db.cells().await?, id).await?;
         routing::publish(&self.state).await?;
         let unserved = cell_resync::resync(&self.state, id, name).await?;
         self.state.wake_driver.notify_one();
@@ -277,11 +283,11 @@ async fn delete_expired_rows(state: Arc<ManagerState>) {
         let now = state.now();
         let operations = now.saturating_sub(OPERATION_RETENTION).unwrap_or(now);
         if let Err(error) = state.db.delete_old_operations(operations).await {
-            tracing::warn!(error = &error as &dyn std::error::Error, "failed to delete old operations");
+            tracing::warn!(error = %base_error::chain(&error), "failed to delete old operations");
         }
         let responses_before = now.saturating_sub(http::idempotency::KEY_RETENTION).unwrap_or(now);
         if let Err(error) = state.db.delete_expired(now, responses_before).await {
-            tracing::warn!(error = &error as &dyn std::error::Error, "failed to delete expired rows");
+            tracing::warn!(error = %base_error::chain(&error), "failed to delete expired rows");
         }
         tokio::time::sleep(SWEEP_INTERVAL).await;
     }

@@ -136,7 +136,7 @@ pub(crate) async fn refresh(state: &ManagerState) {
     let cells = match state.db.cells().await {
         Ok(cells) => cells,
         Err(error) => {
-            tracing::warn!(error = &error as &dyn std::error::Error, "failed to list cells");
+            tracing::warn!(error = %base_error::chain(&error), "failed to list cells");
             return;
         }
     };
@@ -170,7 +170,7 @@ pub(crate) async fn refresh(state: &ManagerState) {
     if state.observed.replace(fleet)
         && let Err(error) = routing::publish(state).await
     {
-        tracing::warn!(error = &error as &dyn std::error::Error, "failed to publish routes");
+        tracing::warn!(error = %base_error::chain(&error), "failed to publish routes");
     }
 }
 
@@ -184,7 +184,11 @@ async fn poll_health(state: &ManagerState, cell: &CellRow) -> Option<HealthRespo
             Some(response.into_inner())
         }
         Err(status) => {
-            tracing::debug!(cell = %cell.name, %status, "failed to get cell health");
+            tracing::debug!(
+                cell = %cell.name,
+                error = %base_error::chain(&status),
+                "failed to get cell health"
+            );
             None
         }
     }

@@ -57,6 +57,14 @@ impl ApiError {
     }
 }
 
+/// Maximum number of attempts to apply a patch when it conflicts with concurrent changes.
+pub(crate) const MAX_PATCH_ATTEMPTS: usize = 5;
+
+/// The error for a patch that kept conflicting with concurrent changes.
+pub(crate) fn concurrent_modification() -> ApiError {
+    ApiError::Unavailable("the resource was modified concurrently; try again".to_owned())
+}
+
 /// Collects validation errors per field, so that one response reports all of them.
 #[derive(Debug, Default)]
 pub(crate) struct FieldErrors(Vec<FieldProblem>);
@@ -85,11 +93,11 @@ impl From<DbError> for ApiError {
         match error {
             DbError::Nul => ApiError::Invalid("a text value contains a NUL character".to_owned()),
             DbError::Busy(_) => {
-                tracing::warn!(error = &error as &dyn std::error::Error, "failed to handle request");
+                tracing::warn!(error = %base_error::chain(&error), "failed to handle request");
                 ApiError::Unavailable("the manager's database is busy or unavailable".to_owned())
             }
             DbError::Full(_) => {
-                tracing::error!(error = &error as &dyn std::error::Error, "failed to handle request");
+                tracing::error!(error = %base_error::chain(&error), "failed to handle request");
                 ApiError::NoSpace
             }
             DbError::Constraint | DbError::Open { .. } | DbError::Migrate { .. } | DbError::Sql(_) => {
@@ -124,15 +132,12 @@ impl From<DriveError> for ApiError {
                 ApiError::Unavailable(DATA_LOST.to_owned())
             }
             DriveError::Cell(status) if status.code() == tonic::Code::ResourceExhausted => {
-                tracing::error!(why = status.message(), "a cell's disk is full");
+                tracing::error!(why = status.message(), "failed to handle request: a cell's disk is full");
                 ApiError::Unavailable("the disk of the cluster's cell is full; try again later".to_owned())
             }
             DriveError::Cell(_) => {
                 // The cell's message contains fleet addresses and is meant only for the operator.
-                tracing::warn!(
-                    error = &error as &dyn std::error::Error,
-                    "failed to reach any cell for a request"
-                );
+                tracing::warn!(error = %base_error::chain(&error), "failed to reach any cell for a request");
                 ApiError::Unavailable("the cluster's cell is not responding; try again".to_owned())
             }
             DriveError::Backup { message: reason, transient: true } => ApiError::Unavailable(reason),
@@ -212,7 +217,7 @@ impl ApiError {
                 "the disk of the manager's database is full; the operator must free up space",
             ),
             ApiError::Internal(error) => {
-                tracing::error!(error = &**error as &dyn std::error::Error, "request failed");
+                tracing::error!(error = %base_error::chain(&**error), "failed to handle request");
                 fixed(
                     StatusCode::INTERNAL_SERVER_ERROR,
                     "Internal error",

@@ -144,7 +144,7 @@ pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result
     let stop = tasks.stopping();
     tasks.spawn(async move {
         if let Err(error) = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await {
-            tracing::error!(error = &error as &dyn std::error::Error, "failed to serve gRPC for gateways");
+            tracing::error!(error = %base_error::chain(&error), "failed to serve gRPC for gateways");
         }
     });
     Ok(bound)

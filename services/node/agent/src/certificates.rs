@@ -42,12 +42,12 @@ pub async fn rotate_client_certificate(
         let next = NodeCredentials { ca_pem: current.ca_pem.clone(), client: issued };
         // Use it before storing it, so that this process keeps working even if the disk is full.
         if let Err(error) = identity.set(&next.client) {
-            warn!(%error, "failed to load the new client certificate");
+            warn!(error = %base_error::chain(&error), "failed to load the new client certificate");
             tokio::time::sleep(MAX_BACKOFF).await;
             continue;
         }
         if let Err(error) = next.store(&config) {
-            warn!(error = &error as &dyn std::error::Error, "failed to store the new client certificate");
+            warn!(error = %base_error::chain(&error), "failed to store the new client certificate");
         }
         info!("client certificate renewed");
         current = next;
@@ -78,7 +78,7 @@ pub async fn rotate_serving_certificate(
         };
         let issued = request_with_retry(&client, &profile, SERVING_SIGNER, "server auth").await;
         if let Err(error) = crate::config::write_private(&path, &join::join_pem(&issued)) {
-            warn!(%error, "failed to store the serving certificate");
+            warn!(error = %base_error::chain(&error), "failed to store the serving certificate");
         }
         info!("serving certificate issued");
         serving.send_replace(Some(issued.clone()));
@@ -120,7 +120,7 @@ async fn request_with_retry(
                 warn!(
                     signer,
                     retry_in_s = delay.as_secs(),
-                    error = &error as &dyn std::error::Error,
+                    error = %base_error::chain(&error),
                     "failed to get a certificate; retrying"
                 );
             }

@@ -136,7 +136,7 @@ async fn wait_for_kubelet_endpoint(client: &kube::Client, name: &str) -> (IpAddr
         match Api::<Node>::all(client.clone()).get_opt(name).await.map(|node| node.and_then(endpoint)) {
             Ok(Some(found)) => return found,
             Ok(None) => info!(node = name, "waiting for the kubelet to register with an InternalIP"),
-            Err(error) => warn!(error = &error as &dyn std::error::Error, "failed to get the Node"),
+            Err(error) => warn!(error = %base_error::chain(&error), "failed to get the Node"),
         }
         tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
     }
@@ -146,7 +146,10 @@ async fn reload_certificate(kubeconfig: PathBuf, identity: Arc<RotatingIdentity>
     loop {
         tokio::time::sleep(CERT_RELOAD_INTERVAL).await;
         if let Err(error) = KubeletCredentials::read(&kubeconfig).and_then(|now| identity.set(&now.client)) {
-            warn!(%error, "failed to reload the kubelet's certificate; keeping the previous one");
+            warn!(
+                error = %base_error::chain(&error),
+                "failed to reload the kubelet's certificate; keeping the previous one"
+            );
         }
     }
 }

@@ -90,7 +90,7 @@ pub async fn stop_signal(with_parent: bool) {
         match signal(kind) {
             Ok(mut signals) => drop(signals.recv().await),
             Err(error) => {
-                warn!(%error, "failed to install signal handler");
+                warn!(error = %base_error::chain(&error), "failed to install signal handler");
                 std::future::pending::<()>().await;
             }
         }
@@ -201,7 +201,7 @@ impl NodeAgent {
         let timeout = CONTAINER_GRACE + COMPONENT_STOP_TIMEOUT;
         match tokio::time::timeout(timeout, self.kubelet.stop_pods(CONTAINER_GRACE)).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => warn!(%error, "failed to stop some pods"),
+            Ok(Err(error)) => warn!(error = %base_error::chain(&error), "failed to stop some pods"),
             Err(_) => warn!("timed out waiting for pods to stop"),
         }
         self.containerd.stop().await;
@@ -209,7 +209,7 @@ impl NodeAgent {
         clean_up_previous_run(&self.config).await;
         cgroups::cleanup(&self.config.cgroup_root()).await;
         if let Err(error) = network::clean().await {
-            warn!(%error, "failed to remove some network rules");
+            warn!(error = %base_error::chain(&error), "failed to remove some network rules");
         }
     }
 }
@@ -269,10 +269,10 @@ pub(crate) async fn clean_up_previous_run(config: &NodeConfig) {
     match node_runtime::clean_up_runtime(&runtime.socket, &dirs).await {
         Ok(0) => {}
         Ok(killed) => info!(killed, "killed processes left by an earlier run"),
-        Err(error) => warn!(%error, "failed to clean up after an earlier run"),
+        Err(error) => warn!(error = %base_error::chain(&error), "failed to clean up after an earlier run"),
     }
     if let Err(error) = cni::clear_address_allocations(&config.data_dir.join("cni/state")) {
-        warn!(%error, "failed to release the addresses of removed pods");
+        warn!(error = %base_error::chain(&error), "failed to release the addresses of removed pods");
     }
 }
 
@@ -281,8 +281,11 @@ pub(crate) async fn clean_up_previous_run(config: &NodeConfig) {
 async fn warn_of_skew(client: &kube::Client, target: &ServerTarget) {
     match join::check_clock(client, target).await {
         Ok(()) => {}
-        Err(error @ AgentError::ClockSkew { .. }) => warn!("{error}"),
-        Err(error) => info!(%error, "the API server is not reachable yet"),
+        Err(error @ AgentError::ClockSkew { .. }) => warn!(
+            error = %base_error::chain(&error),
+            "clock check failed"
+        ),
+        Err(error) => info!(error = %base_error::chain(&error), "the API server is not reachable yet"),
     }
 }
 

@@ -100,7 +100,10 @@ async fn serve_api(listener: TcpListener, tunnel: TunnelClient) {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                warn!(%error, "failed to accept a connection to the Service kubernetes");
+                warn!(
+                    error = %base_error::chain(&error),
+                    "failed to accept a connection to the Service kubernetes"
+                );
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -122,10 +125,16 @@ async fn serve_api(listener: TcpListener, tunnel: TunnelClient) {
             match tunnel.dial(APISERVER).await {
                 Ok(remote) => {
                     if let Err(error) = base_net::relay(stream, remote).await {
-                        debug!(%error, "failed to relay a pod's connection to the API server");
+                        debug!(
+                            error = %base_error::chain(&error),
+                            "failed to relay a pod's connection to the API server"
+                        );
                     }
                 }
-                Err(error) => debug!(%error, "failed to connect a pod to the API server"),
+                Err(error) => debug!(
+                    error = %base_error::chain(&error),
+                    "failed to connect a pod to the API server"
+                ),
             }
         });
     }

@@ -63,7 +63,11 @@ impl CsiManager {
         publication.publish(context).await?;
         // The pod can run with the old size. `maintain` retries, and its errors are reported on the pod.
         if let Err(error) = publication.expand(source).await {
-            tracing::warn!(volume = publication.volume.name, %error, "failed to expand file system; will retry");
+            tracing::warn!(
+                volume = publication.volume.name,
+                error = %base_error::chain(&error),
+                "failed to expand file system; will retry"
+            );
         }
         Ok(PublishedVolume {
             path: publication.dir.join(MOUNT_DIR),

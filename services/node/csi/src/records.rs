@@ -63,7 +63,11 @@ impl PublicationRecords {
                 match fs::read(dir.join(RECORD_FILE)).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
                     Ok(record) => drop(by_dir.insert(dir, record)),
                     Err(error) => {
-                        tracing::warn!(folder = %dir.display(), %error, "failed to read the record of a CSI volume")
+                        tracing::warn!(
+                            folder = %dir.display(),
+                            error = %base_error::chain(&error),
+                            "failed to read the record of a CSI volume"
+                        )
                     }
                 }
             }

@@ -73,7 +73,10 @@ impl CsiManager {
                 });
             }
             if let Err(error) = self.sync_node_info().await {
-                tracing::debug!(%error, "failed to report CSI drivers and volumes; will retry");
+                tracing::debug!(
+                    error = %base_error::chain(&error),
+                    "failed to report CSI drivers and volumes; will retry"
+                );
             }
             tokio::time::sleep(SCAN_INTERVAL).await;
         }
@@ -84,7 +87,7 @@ impl CsiManager {
         loop {
             let error = match tokio::time::timeout(REGISTER_TIMEOUT, self.register(&socket, &*others)).await {
                 Ok(Ok(())) => return,
-                Ok(Err(error)) => error.to_string(),
+                Ok(Err(error)) => base_error::chain(&error).to_string(),
                 Err(late) => late.to_string(),
             };
             tracing::warn!(socket = %socket.display(), error, "failed to register plug-in");

@@ -213,7 +213,11 @@ impl DraManager {
                 return;
             }
             let Err(error) = slices.delete_collection(&DeleteParams::default(), &own).await else { return };
-            tracing::warn!(driver, %error, "failed to delete the ResourceSlices of an unregistered driver; will retry");
+            tracing::warn!(
+                driver,
+                error = %base_error::chain(&error),
+                "failed to delete the ResourceSlices of an unregistered driver; will retry"
+            );
         }
     }
 

@@ -176,9 +176,13 @@ fn read_spec(path: &Path) -> Option<CdiSpec> {
     path.extension().filter(|ending| *ending == "json" || *ending == "yaml")?;
     path.metadata().ok().filter(|file| file.is_file() && file.len() <= MAX_SPEC_BYTES)?;
     let spec = serde_yaml::from_slice(&fs::read(path).ok()?);
-    spec.inspect_err(
-        |error| tracing::warn!(path = %path.display(), %error, "failed to parse CDI specification"),
-    )
+    spec.inspect_err(|error| {
+        tracing::warn!(
+            path = %path.display(),
+            error = %base_error::chain(&error),
+            "failed to parse CDI specification"
+        )
+    })
     .ok()
 }
 

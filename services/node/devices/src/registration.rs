@@ -58,7 +58,10 @@ pub(crate) async fn serve(mut bind_result: io::Result<UnixListener>, plugins: Ar
         match bind_result {
             Ok(listener) => break listener,
             Err(error) => {
-                tracing::warn!(%error, "failed to listen for device plug-in registrations; will retry")
+                tracing::warn!(
+                    error = %base_error::chain(&error),
+                    "failed to listen for device plug-in registrations; will retry"
+                )
             }
         }
         tokio::time::sleep(LISTEN_RETRY_INTERVAL).await;

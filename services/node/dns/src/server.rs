@@ -145,7 +145,7 @@ impl DnsServer {
         let request = match Message::from_vec(bytes) {
             Ok(request) => request,
             Err(error) => {
-                debug!(%error, "failed to parse DNS message");
+                debug!(error = %base_error::chain(&error), "failed to parse DNS message");
                 let id = u16::from_be_bytes([*bytes.first()?, *bytes.get(1)?]);
                 // Responding to a response could start an endless exchange between two servers.
                 let is_query = bytes.get(2)? & 0x80 == 0;
@@ -279,7 +279,7 @@ async fn serve_udp(dns: &DnsServer, socket: &Arc<UdpSocket>, tasks: &TaskTracker
             Ok(received) => received,
             // An ICMP error from a client can surface here. The socket is still usable.
             Err(error) => {
-                debug!(%error, "failed to receive DNS query");
+                debug!(error = %base_error::chain(&error), "failed to receive DNS query");
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 continue;
             }
@@ -290,7 +290,7 @@ async fn serve_udp(dns: &DnsServer, socket: &Arc<UdpSocket>, tasks: &TaskTracker
             if let Some(response) = dns.respond(from.ip(), &question, false).await
                 && let Err(error) = socket.send_to(&response, from).await
             {
-                debug!(%error, %from, "failed to send DNS response");
+                debug!(error = %base_error::chain(&error), %from, "failed to send DNS response");
             }
             drop(slot);
         });
@@ -303,7 +303,7 @@ async fn serve_tcp(dns: &DnsServer, listener: &TcpListener, tasks: &TaskTracker,
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                warn!(%error, "failed to accept DNS connection");
+                warn!(error = %base_error::chain(&error), "failed to accept DNS connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }

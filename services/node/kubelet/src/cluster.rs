@@ -53,7 +53,10 @@ impl ClusterCache {
             let mut watch = std::pin::pin!(watch);
             while let Some(event) = watch.next().await {
                 if let Err(error) = event {
-                    tracing::debug!(error = %error, "failed to watch Services; restarting the watch");
+                    tracing::debug!(
+                        error = %base_error::chain(&error),
+                        "failed to watch Services; restarting the watch"
+                    );
                 }
             }
         });
@@ -80,7 +83,10 @@ impl ClusterCache {
         while let Some(version) = versions.next().await {
             match version {
                 Ok(node) => drop(self.node.send_replace(Some(Arc::new(node)))),
-                Err(error) => tracing::debug!(%error, "failed to watch the Node; restarting the watch"),
+                Err(error) => tracing::debug!(
+                    error = %base_error::chain(&error),
+                    "failed to watch the Node; restarting the watch"
+                ),
             }
         }
     }
@@ -121,7 +127,7 @@ impl ClusterCache {
             + serde::de::DeserializeOwned,
     {
         let found = Api::<K>::namespaced(self.client.clone(), namespace).get_opt(name).await;
-        Ok(found.map_err(|error| crate::translate::container::error_chain(&error))?.map(Arc::new))
+        Ok(found.map_err(|error| base_error::chain(&error).to_string())?.map(Arc::new))
     }
 }
 
@@ -201,9 +207,8 @@ impl ClusterCache {
         let accounts = Api::<ServiceAccount>::namespaced(self.client.clone(), &params.namespace);
         let response =
             accounts.create_token_request(&params.service_account, &PostParams::default(), &request).await;
-        let response = response.map_err(|error| {
-            format!("failed to fetch token: {}", crate::translate::container::error_chain(&error))
-        })?;
+        let response =
+            response.map_err(|error| format!("failed to fetch token: {}", base_error::chain(&error)))?;
         let status = response.status.ok_or("failed to fetch token: the response has no status")?;
         let token = status.token.filter(|token| !token.is_empty());
         let (Some(token), Some(expires)) = (token, status.expiration_timestamp) else {

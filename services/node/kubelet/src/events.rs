@@ -138,7 +138,11 @@ async fn write(client: Client, node: String, clock: SharedClock, mut waiting: mp
             }
             // Not retried: a terminating namespace rejects events, and losing one during an API server outage
             // is acceptable.
-            Err(error) => tracing::debug!(reason = key.reason, %error, "failed to create Event"),
+            Err(error) => tracing::debug!(
+                reason = key.reason,
+                error = %base_error::chain(&error),
+                "failed to create Event"
+            ),
         }
     }
 }

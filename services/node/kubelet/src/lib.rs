@@ -128,10 +128,17 @@ impl Kubelet {
         let cgroups = CgroupManager::detect(&config.cgroup_root).map_err(KubeletError::Cgroups)?;
         // This fails while pods of an earlier run use more than the limit. Eviction handles those.
         if let Err(error) = cgroups.limit_all_pods(&config.machine.for_pods(&config.capacity)) {
-            tracing::warn!(%error, "failed to limit the pods cgroup to the node's allocatable");
+            tracing::warn!(
+                error = %base_error::chain(&error),
+                "failed to limit the pods cgroup to the node's allocatable"
+            );
         }
         let resolv_conf = std::fs::read_to_string(&config.resolv_conf).unwrap_or_else(|cause| {
-            tracing::warn!(path = %config.resolv_conf.display(), %cause, "failed to read the resolver configuration for pods");
+            tracing::warn!(
+                path = %config.resolv_conf.display(),
+                error = %base_error::chain(&cause),
+                "failed to read the resolver configuration for pods"
+            );
             String::new()
         });
 
@@ -234,7 +241,7 @@ impl Kubelet {
         let containers = cri.list_containers(HashMap::new()).await?;
         futures::future::join_all(containers.iter().map(|one| async {
             if let Err(error) = cri.stop_container(&one.id, grace_s).await {
-                tracing::warn!(id = one.id, %error, "failed to stop container");
+                tracing::warn!(id = one.id, error = %base_error::chain(&error), "failed to stop container");
             }
         }))
         .await;
@@ -245,11 +252,11 @@ impl Kubelet {
         let uids = sandboxes.iter().filter_map(|one| one.labels.get(lifecycle::observed::label::POD_UID));
         for uid in uids {
             if let Err(error) = self.context.volumes.tear_down(uid) {
-                tracing::warn!(uid, %error, "failed to tear down volumes");
+                tracing::warn!(uid, error = %base_error::chain(&error), "failed to tear down volumes");
             }
         }
         if let Err(error) = self.context.cgroups.remove_all() {
-            tracing::warn!(%error, "failed to remove cgroups");
+            tracing::warn!(error = %base_error::chain(&error), "failed to remove cgroups");
         }
         stopped.into_iter().collect()
     }

@@ -37,7 +37,11 @@ pub fn link(root: &Path, pod: &Pod, container: &str, attempt: u32, id: &str) -> 
         // A truncated name may equal that of the previous container.
         let _ = fs::remove_file(&path);
         if let Err(error) = std::os::unix::fs::symlink(target, &path) {
-            tracing::warn!(path = %path.display(), %error, "failed to create log symlink");
+            tracing::warn!(
+                path = %path.display(),
+                error = %base_error::chain(&error),
+                "failed to create log symlink"
+            );
         }
     }
     path

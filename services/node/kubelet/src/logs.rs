@@ -219,7 +219,7 @@ pub async fn tail(path: &Path, lines: usize, limit: usize) -> String {
     let reading = read(path, &options, || false, &to);
     // The channel can hold all requested lines, so reading does not block.
     if let Err(error) = reading.await {
-        tracing::debug!(path = %path.display(), %error, "failed to read log");
+        tracing::debug!(path = %path.display(), error = %base_error::chain(&error), "failed to read log");
     }
     drop(to);
     let mut text = Vec::new();

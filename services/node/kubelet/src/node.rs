@@ -28,7 +28,6 @@ use crate::events::EventType;
 use crate::eviction::NodePressure;
 use crate::eviction::thresholds::{DISK_PRESSURE, MEMORY_PRESSURE, PID_PRESSURE};
 use crate::lifecycle::status::truncate_to_seconds;
-use crate::translate::container::error_chain;
 
 const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 const FAST_STATUS_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
@@ -56,7 +55,7 @@ pub async fn register(kubelet: &KubeletContext) -> String {
         match try_register(&nodes, &kubelet.config).await {
             Ok(uid) => return uid,
             Err(error) => {
-                tracing::warn!(error = error_chain(&error), "failed to register node; retrying");
+                tracing::warn!(error = %base_error::chain(&error), "failed to register node; retrying");
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
@@ -162,7 +161,7 @@ pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16,
                     reported = None;
                 }
                 Err(error) => {
-                    tracing::warn!(error = error_chain(&error), "failed to update node status; retrying")
+                    tracing::warn!(error = %base_error::chain(&error), "failed to update node status; retrying")
                 }
             }
         }
@@ -224,7 +223,7 @@ pub async fn run_lease_renewal(kubelet: Arc<KubeletContext>, node_uid: String) {
                 Duration::from_millis(100)
             }
             Err(error) => {
-                tracing::warn!(error = error_chain(&error), "failed to renew node lease; retrying");
+                tracing::warn!(error = %base_error::chain(&error), "failed to renew node lease; retrying");
                 LEASE_RETRY_DELAY
             }
         };

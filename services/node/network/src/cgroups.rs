@@ -86,7 +86,12 @@ fn delegate_controllers(parent: &Path) -> io::Result<()> {
     let available = std::fs::read_to_string(parent.join("cgroup.controllers"))?;
     for controller in available.split_whitespace() {
         if let Err(error) = std::fs::write(parent.join("cgroup.subtree_control"), format!("+{controller}")) {
-            warn!(controller, folder = %parent.display(), %error, "failed to enable cgroup controller for pods");
+            warn!(
+                controller,
+                folder = %parent.display(),
+                error = %base_error::chain(&error),
+                "failed to enable cgroup controller for pods"
+            );
         }
     }
     Ok(())
@@ -116,7 +121,11 @@ pub async fn cleanup(cgroup: &str) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         if let Err(error) = remove(&dir) {
-            warn!(folder = %dir.display(), %error, "failed to remove cgroup directory");
+            warn!(
+                folder = %dir.display(),
+                error = %base_error::chain(&error),
+                "failed to remove cgroup directory"
+            );
         }
     }
 }

@@ -162,7 +162,7 @@ impl HostNetwork {
         if let Err(error) =
             run("ip", &["-n", &netns, "addr", "add", &ipv6, "dev", "eth0", "nodad"], None).await
         {
-            debug!(%error, "failed to assign an IPv6 address to a local node");
+            debug!(error = %base_error::chain(&error), "failed to assign an IPv6 address to a local node");
         }
         Ok(NodeNetwork { netns, address, gateway: self.gateway, subnet: self.subnet })
     }
@@ -230,7 +230,7 @@ async fn remove_netns(netns: &str) -> Result<(), HostError> {
     }
     match run("ip", &["netns", "delete", netns], None).await {
         Err(error) if !error.message_contains("No such file") => {
-            warn!(%error, "failed to remove network namespace");
+            warn!(error = %base_error::chain(&error), "failed to remove network namespace");
             Err(error.into())
         }
         _ => Ok(()),

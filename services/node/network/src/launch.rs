@@ -106,7 +106,7 @@ impl LaunchedNode {
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
             let _ = kill(Pid::from_raw(pid), Signal::SIGTERM); // the process may have exited already
             if tokio::time::timeout(timeout, self.child.wait()).await.is_err() {
-                tracing::warn!(node = self.index, "node did not stop in time; killing it");
+                tracing::warn!(node = self.index, "node failed to stop in time; killing it");
                 let _ = self.child.kill().await;
             }
         }

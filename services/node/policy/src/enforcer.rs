@@ -77,7 +77,7 @@ impl PolicyEnforcer {
             let desired = compile(&self.cluster.lock());
             if let Some(desired) = desired {
                 if let Err(error) = nft::apply(&desired.transaction(current.as_ref())).await {
-                    warn!(%error, "failed to apply NetworkPolicy rules with nft");
+                    warn!(error = %base_error::chain(&error), "failed to apply NetworkPolicy rules with nft");
                     if current.take().is_none() {
                         tokio::time::sleep(RETRY_DELAY).await;
                     }

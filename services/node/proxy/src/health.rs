@@ -60,7 +60,11 @@ impl HealthServers {
                 }
                 Err(error) => {
                     if !already_logged.contains(&port) {
-                        warn!(port, %error, "failed to listen for load balancer health checks");
+                        warn!(
+                            port,
+                            error = %base_error::chain(&error),
+                            "failed to listen for load balancer health checks"
+                        );
                     }
                     self.failed_ports.push(port);
                 }
@@ -78,7 +82,7 @@ async fn serve(listener: TcpListener, mut health: watch::Receiver<HealthStatus>)
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => stream,
                 Err(error) => {
-                    debug!(%error, "failed to accept a health check connection");
+                    debug!(error = %base_error::chain(&error), "failed to accept a health check connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 }

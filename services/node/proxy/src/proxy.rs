@@ -272,7 +272,12 @@ impl ServiceProxy {
             None => nft::apply(&change.transaction(table)).await.map_err(std::io::Error::other),
         };
         applied
-            .inspect_err(|error| warn!(%error, "failed to apply a Service change; rebuilding all rules"))
+            .inspect_err(|error| {
+                warn!(
+                    error = %base_error::chain(&error),
+                    "failed to apply a Service change; rebuilding all rules"
+                )
+            })
             .is_ok()
     }
 
@@ -280,7 +285,7 @@ impl ServiceProxy {
         let built = nft::apply(&rules.full_script()).await;
         match &built {
             Ok(()) => self.queue_conntrack_cleanup(rules.udp_targets()),
-            Err(error) => warn!(%error, "failed to apply the Service rules"),
+            Err(error) => warn!(error = %base_error::chain(&error), "failed to apply the Service rules"),
         }
         built.is_ok()
     }
@@ -297,7 +302,10 @@ impl ServiceProxy {
             self.shared.wake_flows.notified().await;
             let targets = std::mem::take(&mut *self.shared.pending_udp_targets.lock());
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || flows::delete_stale(&targets)).await {
-                warn!(%error, "failed to delete UDP flows to removed endpoints (CONFIG_NF_CT_NETLINK)");
+                warn!(
+                    error = %base_error::chain(&error),
+                    "failed to delete UDP flows to removed endpoints (CONFIG_NF_CT_NETLINK)"
+                );
             }
             tokio::time::sleep(CONNTRACK_CLEANUP_INTERVAL).await;
         }

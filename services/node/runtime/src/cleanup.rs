@@ -78,7 +78,11 @@ pub(crate) async fn kill_daemons(socket: &Path) -> io::Result<usize> {
     let daemons = find_daemons(socket)?;
     for daemon in &daemons {
         if let Err(cause) = kill(*daemon, Signal::SIGKILL) {
-            tracing::debug!(pid = %daemon, %cause, "containerd has already exited");
+            tracing::debug!(
+                pid = %daemon,
+                error = %base_error::chain(&cause),
+                "containerd has already exited"
+            );
         }
     }
     let deadline = tokio::time::Instant::now() + EXIT_TIMEOUT;
@@ -93,7 +97,11 @@ pub(crate) fn unmount_below(dir: &Path) -> io::Result<()> {
     let table = std::fs::read_to_string("/proc/self/mountinfo")?;
     for point in mounts_below(&table, dir) {
         if let Err(cause) = nix::mount::umount2(point.as_str(), nix::mount::MntFlags::MNT_DETACH) {
-            tracing::warn!(mount = point, %cause, "failed to unmount leftover mount");
+            tracing::warn!(
+                mount = point,
+                error = %base_error::chain(&cause),
+                "failed to unmount leftover mount"
+            );
         }
     }
     Ok(())

@@ -130,7 +130,10 @@ impl Containerd {
             Ok(_) => {
                 tracing::info!(socket = %config.socket.display(), "killed containerd left by an earlier run")
             }
-            Err(cause) => tracing::warn!(%cause, "failed to look for a containerd left by an earlier run"),
+            Err(cause) => tracing::warn!(
+                error = %base_error::chain(&cause),
+                "failed to look for a containerd left by an earlier run"
+            ),
         }
         let mut child = spawn(&config)?;
         wait_ready(&config, &mut child).await?;
@@ -369,7 +372,10 @@ async fn supervise(mut child: Child, config: ContainerdConfig, stopping: Cancell
             }
             match spawn(&config) {
                 Ok(started) => break child = started,
-                Err(error) => tracing::warn!(%error, "failed to start containerd; retrying"),
+                Err(error) => tracing::warn!(
+                    error = %base_error::chain(&error),
+                    "failed to start containerd; retrying"
+                ),
             }
         }
     }
@@ -380,13 +386,13 @@ async fn terminate(child: &mut Child) {
     if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
         let pid = nix::unistd::Pid::from_raw(pid);
         if let Err(cause) = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM) {
-            tracing::debug!(%pid, %cause, "containerd has already exited");
+            tracing::debug!(%pid, error = %base_error::chain(&cause), "containerd has already exited");
         }
     }
     if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err()
         && let Err(cause) = child.kill().await
     {
-        tracing::warn!(%cause, "failed to kill containerd");
+        tracing::warn!(error = %base_error::chain(&cause), "failed to kill containerd");
     }
 }
 

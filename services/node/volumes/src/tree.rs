@@ -88,7 +88,11 @@ pub fn disk_usage(path: &Path) -> io::Result<DiskUsage> {
             WalkEntry::TooDeep(stat) => {
                 count(stat);
                 if let Err(error) = count_deep(parent, name, &mut count) {
-                    tracing::debug!(folder = %path.display(), %error, "failed to count all deeply nested directories");
+                    tracing::debug!(
+                        folder = %path.display(),
+                        error = %base_error::chain(&error),
+                        "failed to count all deeply nested directories"
+                    );
                 }
             }
             WalkEntry::Mount => {}
@@ -158,12 +162,21 @@ pub(crate) fn set_group_ownership(path: &Path, gid: u32, policy: FsGroupChangePo
         if let WalkEntry::Open(fd, stat) = entry
             && let Err(error) = give(fd, stat)
         {
-            tracing::debug!(volume = %path.display(), ?name, %error, "failed to change the group of a file");
+            tracing::debug!(
+                volume = %path.display(),
+                ?name,
+                error = %base_error::chain(&error),
+                "failed to change the group of a file"
+            );
         }
         Ok(())
     })?;
     if let Err(error) = give(root.as_fd(), &top) {
-        tracing::warn!(volume = %path.display(), %error, "failed to change the group of a volume");
+        tracing::warn!(
+            volume = %path.display(),
+            error = %base_error::chain(&error),
+            "failed to change the group of a volume"
+        );
     }
     Ok(())
 }

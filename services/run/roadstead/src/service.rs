@@ -192,7 +192,7 @@ pub async fn node(command: NodeCommand) -> Result<()> {
             false => report_ready(&NodeReady { name }),
         };
         if let Err(error) = reported {
-            tracing::warn!("failed to report readiness: {error:#}");
+            tracing::warn!(error = %base_error::chain(&*error), "failed to report readiness");
         }
     };
     Ok(node_agent::run(config, stop, ready).await?)
@@ -217,7 +217,7 @@ async fn companion(given: CompanionArgs) -> Result<()> {
     };
     let ready = |name: &str| {
         if let Err(error) = writeln!(std::io::stdout(), "the companion of node {name} is ready") {
-            tracing::warn!(%error, "failed to report readiness");
+            tracing::warn!(error = %base_error::chain(&error), "failed to report readiness");
         }
     };
     Ok(node_agent::companion(options, stop_on_signal(false), ready).await?)

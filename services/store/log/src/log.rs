@@ -140,7 +140,11 @@ impl LogInner {
         let mut state = LogState { index: recovered.index, ..LogState::default() };
         for (group, damage) in recovered.damaged {
             let marker = LogChange::Metadata { slot: damage::METADATA_SLOT, value: damage.encode() };
-            tracing::error!(%group, error = %damage.into_error(), "the log of one group is damaged");
+            tracing::error!(
+                %group,
+                error = %base_error::chain(&damage.into_error()),
+                "the log of one group is damaged"
+            );
             let frames = vec![index_change(&mut state.index, group, marker)];
             state.queue.push(group, WriteRequest { frames, done: None });
         }

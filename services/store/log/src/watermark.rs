@@ -55,8 +55,12 @@ pub(crate) struct WatermarkFile(Option<Arc<dyn StorageFile>>);
 impl WatermarkFile {
     pub(crate) fn open(files: &dyn FileSystem) -> WatermarkFile {
         let file = files.open(WATERMARK_FILE).or_else(|_| files.create(WATERMARK_FILE, ENCODED_BYTES as u64));
-        let file =
-            file.inspect_err(|error| tracing::warn!(%error, "failed to open the watermark file; damage to the end of the log will not be detected"));
+        let file = file.inspect_err(|error| {
+            tracing::warn!(
+                error = %base_error::chain(&error),
+                "failed to open the watermark file; damage to the end of the log will not be detected"
+            )
+        });
         WatermarkFile(file.ok())
     }
 

@@ -325,7 +325,10 @@ impl LogWriter {
         state.remaining_bytes = left + if self.spare.is_some() { size } else { 0 };
         match (std::mem::replace(&mut state.short_of_space, found.is_err()), found) {
             (false, Err(error)) => {
-                tracing::warn!(%error, "failed to allocate another log segment; rejecting writes that add data")
+                tracing::warn!(
+                    error = %base_error::chain(&error),
+                    "failed to allocate another log segment; rejecting writes that add data"
+                )
             }
             (true, Ok(())) => tracing::info!("disk space for the log is available again"),
             (false, Ok(())) | (true, Err(_)) => {}
@@ -376,7 +379,10 @@ impl LogWriter {
                 match self.copy(&oldest, live) {
                     Ok(copy) => copies.extend(copy),
                     Err(error) => {
-                        tracing::error!(%error, "failed to read a live record; old segments will no longer be freed");
+                        tracing::error!(
+                            error = %base_error::chain(&error),
+                            "failed to read a live record; old segments will no longer be freed"
+                        );
                         self.gc_enabled = false;
                     }
                 }
@@ -448,7 +454,11 @@ impl LogWriter {
             // it.
             self.gc_enabled = false;
             let path = self.files.path(&segment::name(number));
-            tracing::error!(%error, path = %path.display(), "failed to free a log segment; old segments will no longer be freed");
+            tracing::error!(
+                error = %base_error::chain(&error),
+                path = %path.display(),
+                "failed to free a log segment; old segments will no longer be freed"
+            );
         }
     }
 }
@@ -472,7 +482,9 @@ fn make_durable(files: &dyn FileSystem, tail: &LogTail) -> io::Result<()> {
 /// Marks the log as failed before any callback runs, so that all later calls see the same failure.
 pub(crate) fn fail(shared: &LogInner, path: PathBuf, offset: u32, source: io::Error) -> Arc<DiskFailure> {
     tracing::error!(
-        path = %path.display(), offset, error = %source,
+        path = %path.display(),
+        offset,
+        error = %base_error::chain(&source),
         "the log has failed; nothing of this batch was acknowledged and nothing more will be written"
     );
     let failure = Arc::new(DiskFailure { path, offset: u64::from(offset), source });

@@ -340,7 +340,11 @@ impl CheckpointStore {
         self.files.rename(&temp_name(tenant), &name(tenant))?;
         self.files.sync_directory()?;
         if let Err(error) = self.parts.retain(tenant, |number| manifest.parts.contains_key(number)) {
-            tracing::warn!(%tenant, %error, "failed to remove parts of an old checkpoint");
+            tracing::warn!(
+                %tenant,
+                error = %base_error::chain(&error),
+                "failed to remove parts of an old checkpoint"
+            );
         }
         Ok(bytes + manifest.parts_bytes())
     }

@@ -55,7 +55,11 @@ impl DataKeys {
         };
         if stale && let Err(error) = self.write(tenant, &key, plaintext_below) {
             // The disk may be full. The existing file is still readable, and the next open tries again.
-            tracing::warn!(%tenant, %error, "failed to rewrap a data key; it stays wrapped by an old key");
+            tracing::warn!(
+                %tenant,
+                error = %base_error::chain(&error),
+                "failed to rewrap a data key; it stays wrapped by an old key"
+            );
         }
         ReplicaCipher::new(tenant, key, plaintext_below)
             .map(Some)

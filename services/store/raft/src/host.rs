@@ -168,8 +168,14 @@ impl RaftHost {
         match swept.await {
             Ok(Ok(())) => {}
             // Leftover files only waste space.
-            Ok(Err(error)) => tracing::warn!(%error, "failed to remove leftover checkpoint files"),
-            Err(error) => tracing::warn!(%error, "failed to remove leftover checkpoint files"),
+            Ok(Err(error)) => tracing::warn!(
+                error = %base_error::chain(&error),
+                "failed to remove leftover checkpoint files"
+            ),
+            Err(error) => tracing::warn!(
+                error = %base_error::chain(&error),
+                "failed to remove leftover checkpoint files"
+            ),
         }
         tokio::spawn(maintenance::run(Arc::downgrade(&host)));
         tokio::spawn(suspend_unused_loop(Arc::downgrade(&host)));
@@ -477,7 +483,7 @@ impl RaftHost {
             .await;
         let log = self.log.clone();
         if crate::blocking::spawn(move || log.close()).await.is_err() {
-            tracing::error!("the log did not close cleanly");
+            tracing::error!("failed to close the log cleanly");
         }
     }
 

@@ -216,9 +216,13 @@ impl RaftMember {
         let (member, tenant) = (self.clone(), self.tenant());
         tokio::spawn(async move {
             if let Err(error) = storage::save(&member.replica).await {
-                tracing::warn!(%tenant, %error, "failed to write a checkpoint; the log keeps growing");
+                tracing::warn!(
+                    %tenant,
+                    error = %base_error::chain(&error),
+                    "failed to write a checkpoint; the log keeps growing"
+                );
             } else if let Err(error) = member.shorten_log().await {
-                tracing::warn!(%tenant, %error, "failed to shorten the log");
+                tracing::warn!(%tenant, error = %base_error::chain(&error), "failed to shorten the log");
             } else {
                 // A burst of writes may have ended meanwhile, leaving another checkpoint due.
                 member.checkpoint_if_due();
@@ -495,7 +499,11 @@ impl RaftMember {
         self.replica.next_generation();
         let replica = self.replica.clone();
         if let Err(error) = crate::blocking::spawn(move || replica.retire()).await {
-            tracing::error!(tenant = %self.tenant(), %error, "failed to wait for a running checkpoint");
+            tracing::error!(
+                tenant = %self.tenant(),
+                error = %base_error::chain(&error),
+                "failed to wait for a running checkpoint"
+            );
         }
         self.replica.space.close();
         self.leadership.send_replace(None);
@@ -505,7 +513,11 @@ impl RaftMember {
         let Some(open) = open else { return };
         self.active_groups.mark_closed(self.tenant());
         if let Err(error) = open.raft.shutdown().await {
-            tracing::error!(tenant = %self.tenant(), %error, "Raft did not stop cleanly");
+            tracing::error!(
+                tenant = %self.tenant(),
+                error = %base_error::chain(&error),
+                "failed to stop Raft cleanly"
+            );
         }
     }
 

@@ -111,7 +111,11 @@ impl RaftMember {
         let member = self.clone();
         tokio::spawn(async move {
             if let Err(error) = member.repair_membership().await {
-                tracing::debug!(tenant = %member.tenant(), %error, "failed to repair the membership; retrying");
+                tracing::debug!(
+                    tenant = %member.tenant(),
+                    error = %base_error::chain(&error),
+                    "failed to repair the membership; retrying"
+                );
             }
         });
     }

@@ -460,7 +460,11 @@ impl LocalReplica {
         };
         read().or_else(|error| {
             self.save_as(CheckpointMode::Rewrite)?;
-            tracing::warn!(tenant = %self.tenant, %error, "failed to read the checkpoint; rewrote it from memory");
+            tracing::warn!(
+                tenant = %self.tenant,
+                error = %base_error::chain(&error),
+                "failed to read the checkpoint; rewrote it from memory"
+            );
             read()
         })
     }

@@ -81,7 +81,7 @@ async fn main() -> Result<()> {
                 let plane = plane.clone();
                 tasks.spawn(async move {
                     if let Err(error) = plane.accept(stream).await {
-                        tracing::debug!(%error, "connection refused");
+                        tracing::debug!(error = %base_error::chain(&error), "connection refused");
                     }
                 });
             }

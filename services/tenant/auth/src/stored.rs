@@ -52,7 +52,11 @@ pub(crate) fn body<T: DeserializeOwned>(entry: &StoredEntry) -> Option<T> {
         Ok(parsed) => Some(parsed),
         Err(cause) => {
             // Stored objects were validated, so this indicates corruption or a bug in an older version.
-            tracing::warn!(key = %entry.key, %cause, "failed to parse stored object");
+            tracing::warn!(
+                key = %entry.key,
+                error = %base_error::chain(&cause),
+                "failed to parse stored object"
+            );
             None
         }
     }

@@ -18,7 +18,7 @@ const LEASES: Gvr = Gvr::new("coordination.k8s.io", "v1", "leases");
 /// and update instead of patch, because the components' roles allow only those.
 pub async fn renew(api: SharedApi, name: &'static str, holder: String, now: Timestamp, taking_over: bool) {
     if let Err(status) = write(&api, name, &holder, now, taking_over).await {
-        tracing::debug!(lease = name, %status, "failed to renew leader lease");
+        tracing::debug!(lease = name, error = %base_error::chain(&status), "failed to renew leader lease");
     }
 }
 

@@ -99,7 +99,11 @@ impl EventRecorder {
             self.writing.push(write.recorded.id);
             let write = async move {
                 if let Err(status) = write.send().await {
-                    tracing::debug!(reason = write.reason, %status, "failed to write event");
+                    tracing::debug!(
+                        reason = write.reason,
+                        error = %base_error::chain(&status),
+                        "failed to write event"
+                    );
                 }
                 write.recorded.id
             };

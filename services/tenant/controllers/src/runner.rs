@@ -457,7 +457,11 @@ impl PlanExecutor {
                 self.outcome.results.push(ActionResult::SignFailed { message })
             }
             Err(err @ SignError::Unavailable(_)) => {
-                tracing::warn!(request = object.name(), error = %err, "failed to sign certificate");
+                tracing::warn!(
+                    request = object.name(),
+                    error = %base_error::chain(&err),
+                    "failed to sign certificate"
+                );
                 return Err(Status::unavailable("the signer is not available"));
             }
         }

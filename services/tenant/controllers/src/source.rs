@@ -182,6 +182,12 @@ fn retry_delay(gvr: &Gvr, verb: &str, status: &Status, failures: u32) -> Duratio
         404 | 405 => NOT_SERVED_RETRY_INTERVAL,
         _ => RETRY_BACKOFF.after(failures),
     };
-    tracing::debug!(resource = %gvr, verb, %status, wait_ms = wait.as_millis() as u64, "failed to list or watch; will retry");
+    tracing::debug!(
+        resource = %gvr,
+        verb,
+        error = %base_error::chain(&status),
+        wait_ms = wait.as_millis() as u64,
+        "failed to list or watch; will retry"
+    );
     wait
 }

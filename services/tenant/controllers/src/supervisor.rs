@@ -634,9 +634,21 @@ impl ControllerSupervisor {
                 let key = format!("{}/{}", done.key.namespace, done.key.name);
                 let wait_ms = wait.as_millis() as u64;
                 if status.is_conflict() {
-                    tracing::debug!(controller = name, key, wait_ms, %status, "reconcile conflicted; will retry");
+                    tracing::debug!(
+                        controller = name,
+                        key,
+                        wait_ms,
+                        error = %base_error::chain(&status),
+                        "reconcile conflicted; will retry"
+                    );
                 } else {
-                    tracing::info!(controller = name, key, wait_ms, %status, "failed to reconcile; will retry");
+                    tracing::info!(
+                        controller = name,
+                        key,
+                        wait_ms,
+                        error = %base_error::chain(&status),
+                        "failed to reconcile; will retry"
+                    );
                 }
             }
         }

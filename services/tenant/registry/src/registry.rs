@@ -333,7 +333,11 @@ pub fn object_from_entry(entry: &StoredEntry) -> Result<Arc<Object>, Status> {
     let skip_cache =
         entry.shared && parsed.object.get().is_none() && !parsed.read_before.swap(true, Ordering::Relaxed);
     let report = |cause: &ObjectError| {
-        tracing::error!(key = %entry.key, error = %cause, "failed to parse a stored object");
+        tracing::error!(
+            key = %entry.key,
+            error = %base_error::chain(&cause),
+            "failed to parse a stored object"
+        );
         Status::internal(format!("object at {} cannot be read", entry.key))
     };
     if skip_cache {
@@ -365,7 +369,11 @@ pub(crate) fn served_memo(entry: &StoredEntry) -> &ServedCache {
 /// Parses an entry into a document in the storage version, with `apiVersion` and `kind` set.
 pub(crate) fn document_from_entry(resource: &ResourceInfo, entry: &StoredEntry) -> Result<Document, Status> {
     let mut document = object_from_entry(entry)?.to_document().map_err(|cause| {
-        tracing::error!(key = %entry.key, error = %cause, "failed to decode a stored object");
+        tracing::error!(
+            key = %entry.key,
+            error = %base_error::chain(&cause),
+            "failed to decode a stored object"
+        );
         Status::internal(format!("object at {} cannot be read", entry.key))
     })?;
     document.set("apiVersion", resource.storage.api_version());

@@ -209,7 +209,11 @@ fn list_and_watch(
                     },
                 };
                 failures = failures.saturating_add(1);
-                tracing::debug!(resource = %gvr, status = %failed.1, "failed to list or watch; retrying");
+                tracing::debug!(
+                    resource = %gvr,
+                    error = %base_error::chain(&failed.1),
+                    "failed to list or watch; retrying"
+                );
                 tokio::time::sleep(RETRY.after(failures)).await;
                 step = failed.0;
             }

@@ -78,7 +78,11 @@ pub(crate) async fn prepare_and_bind(
         Err(error) => {
             for one in &placement.claims {
                 if let Err(status) = release(&api, &pod, one).await {
-                    tracing::debug!(pod = %pod.name, %status, "failed to release resource claim; it stays reserved until the next attempt");
+                    tracing::debug!(
+                        pod = %pod.name,
+                        error = %base_error::chain(&status),
+                        "failed to release resource claim; it stays reserved until the next attempt"
+                    );
                 }
             }
             Err(error)
@@ -101,7 +105,11 @@ async fn pre_bind(
     if (!placement.volumes.is_empty() || placement.claims.iter().any(claims::has_conditions))
         && let Err(status) = patch_status(api, pod, json!({"nominatedNodeName": placement.node})).await
     {
-        tracing::debug!(pod = %pod.name, %status, "failed to set nominatedNodeName before pre-bind");
+        tracing::debug!(
+            pod = %pod.name,
+            error = %base_error::chain(&status),
+            "failed to set nominatedNodeName before pre-bind"
+        );
     }
     bind_volumes(api, &placement.volumes, options.volumes_timeout).await.map_err(by("VolumeBinding"))?;
     for one in &placement.claims {
@@ -263,7 +271,11 @@ pub(crate) async fn evict(
     // The condition only informs controllers that count disruptions, so delete the victim even if the patch
     // fails.
     if let Err(status) = patch_status(&api, &victim, condition).await {
-        tracing::debug!(pod = %victim.name, %status, "failed to set DisruptionTarget condition on victim");
+        tracing::debug!(
+            pod = %victim.name,
+            error = %base_error::chain(&status),
+            "failed to set DisruptionTarget condition on victim"
+        );
     }
     let options = DeleteOptions { uid: Some(victim.uid.clone()), ..DeleteOptions::default() };
     let result = match api.delete(&PODS, Some(&victim.namespace), &victim.name, options).await {

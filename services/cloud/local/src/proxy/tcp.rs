@@ -31,7 +31,10 @@ pub(super) async fn run(
             Ok(accepted) => accepted,
             Err(error) => {
                 // The process is probably out of file descriptors, so an immediate retry would not help.
-                tracing::warn!(%error, "failed to accept a load balancer connection");
+                tracing::warn!(
+                    error = %base_error::chain(&error),
+                    "failed to accept a load balancer connection"
+                );
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -45,7 +48,7 @@ pub(super) async fn run(
         tasks.spawn(async move {
             let _slot = slot;
             if let Err(error) = forward(stream, port, &shared).await {
-                tracing::debug!(%peer, %error, "failed to forward a connection");
+                tracing::debug!(%peer, error = %base_error::chain(&error), "failed to forward a connection");
             }
         });
     }

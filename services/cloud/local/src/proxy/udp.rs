@@ -42,7 +42,10 @@ pub(super) async fn run(
             // A client rejected an earlier response. The socket is still usable.
             Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => continue,
             Err(error) => {
-                tracing::warn!(%error, "failed to receive a load balancer datagram");
+                tracing::warn!(
+                    error = %base_error::chain(&error),
+                    "failed to receive a load balancer datagram"
+                );
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -65,7 +68,11 @@ pub(super) async fn run(
                 let to_target = match open(target).await {
                     Ok(opened) => Arc::new(opened),
                     Err(error) => {
-                        tracing::debug!(%target, %error, "failed to open a socket to the target");
+                        tracing::debug!(
+                            %target,
+                            error = %base_error::chain(&error),
+                            "failed to open a socket to the target"
+                        );
                         continue;
                     }
                 };

@@ -13,9 +13,10 @@ use futures::stream::{self, StreamExt};
 use store_mvcc::{KeyPrecondition, KeySpace, Revision, StoreKey, StoredValue, WriteCommand, WriteOp};
 
 use super::idle::IdleState;
-use super::wake::StubSummary;
+use super::wake::{HibernatedCluster, StubSummary};
 use super::{IDLE_COLLECTION, MIN_INACTIVE_MS};
 use crate::hosted::HostedCluster;
+use crate::replicas::ReplicaEvent;
 use crate::{CellState, STOP_TIMEOUT};
 
 /// Interval between checks of the open clusters.
@@ -89,7 +90,7 @@ pub(crate) async fn run(shared: Arc<CellState>) {
             let after = held.or(shared.activity.hibernate_after())?;
             hosted.activity.is_idle(after).then(|| (hosted.clone(), after))
         };
-        let idle: Vec<_> = shared.clusters.read().values().filter_map(idle).collect();
+        let idle: Vec<_> = shared.replicas.open_clusters().iter().filter_map(idle).collect();
         let check = |(hosted, after)| try_hibernate(shared.clone(), hosted, after);
         stream::iter(idle).for_each_concurrent(MAX_CONCURRENT_CLOSES, check).await;
         shared.prune_cluster_locks();
@@ -175,7 +176,11 @@ async fn announce(hosted: &HostedCluster, due_ms: i64, now_ms: i64) {
         .write(WriteCommand { ops: vec![op], fence: Some(term), at_ms: now_ms, ..WriteCommand::default() })
         .await
     {
-        tracing::debug!(tenant = %hosted.id(), error = &error as &dyn std::error::Error, "failed to announce hibernation; will retry");
+        tracing::debug!(
+            tenant = %hosted.id(),
+            error = %base_error::chain(&error),
+            "failed to announce hibernation; will retry"
+        );
         drop(hosted.keep_awake());
     }
 }
@@ -197,11 +202,16 @@ async fn close(shared: &CellState, hosted: &HostedCluster, stub: &[u8], due_ms: 
     match shared.host.hibernate(id, &serde_json::to_vec(&summary).unwrap_or_default(), stub).await {
         Ok(()) => tracing::debug!(tenant = %id, "hibernated"),
         Err(error) => {
-            tracing::warn!(tenant = %id, error = &error as &dyn std::error::Error, "failed to write the hibernation stub; hibernated without it");
+            tracing::warn!(
+                tenant = %id,
+                error = %base_error::chain(&error),
+                "failed to write the hibernation stub; hibernated without it"
+            );
         }
     }
-    shared.hibernated.insert(id, hosted.frontend.clone(), summary);
-    shared.clusters.write().remove(&id);
+    shared
+        .replicas
+        .apply(id, ReplicaEvent::Hibernated(HibernatedCluster::new(hosted.frontend.clone(), summary)));
 }
 
 #[cfg(test)]

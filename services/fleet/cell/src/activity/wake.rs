@@ -1,9 +1,7 @@
-//! Tracks the cell's hibernated clusters and wakes them for a client, a manager request, a peer or a timer.
+//! Wakes hibernated clusters for a client, a manager request, a peer or a timer.
 //!
-//! A cluster moves between open and hibernated under its cluster lock. It is inserted into one map before it
-//! is removed from the other.
+//! A cluster moves between open and hibernated in one step (`replicas`), under its cluster lock.
 
-use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -12,7 +10,7 @@ use base_fair_cpu::TenantShare;
 use base_ids::{CellId, TenantId};
 use bytes::Bytes;
 use fleet_rpc::ClusterReport;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tenant_apiserver::HibernationStub;
 use tokio::sync::Semaphore;
@@ -20,6 +18,7 @@ use tokio::time::Instant;
 
 use super::{ClusterFrontend, UsageGuard, WAKE_LEAD_MS};
 use crate::hosted::HostedCluster;
+use crate::replicas::ReplicaEvent;
 use crate::{CellState, ClusterAssignment, MAX_CONCURRENT_OPENS, ReplicaError};
 
 /// Interval between checks for due timers.
@@ -36,10 +35,8 @@ const STUB_CACHE_TTL: Duration = Duration::from_secs(60);
 /// and its sender retries.
 const PEER_WAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// All hibernated clusters of a cell.
-pub(crate) struct HibernatedClusters {
-    /// A `BTreeMap`, because it releases memory as it shrinks.
-    all: RwLock<BTreeMap<TenantId, Arc<HibernatedCluster>>>,
+/// Concurrency limits that all hibernated clusters of a cell share.
+pub(crate) struct WakeLimits {
     /// Limits concurrent wakes and serves them in arrival order.
     queue: Semaphore,
     /// Limits concurrent stub decryptions. It is separate from `queue` because unauthenticated clients can
@@ -49,15 +46,15 @@ pub(crate) struct HibernatedClusters {
 
 /// The in-memory state of a hibernated cluster.
 pub(crate) struct HibernatedCluster {
-    pub(super) frontend: ClusterFrontend,
+    pub(crate) frontend: ClusterFrontend,
     summary: StubSummary,
     wake_at_ms: AtomicI64,
     loaded: Mutex<Option<Arc<LoadedStub>>>,
 }
 
 /// The unencrypted part of a hibernation stub.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct StubSummary {
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct StubSummary {
     /// Time of the next timer, in milliseconds since the Unix epoch.
     pub(super) due_ms: i64,
     pub(super) revision: u64,
@@ -72,35 +69,31 @@ pub(super) struct LoadedStub {
     loaded_at: Instant,
 }
 
-pub(super) enum ClusterLookup {
-    Open(Arc<HostedCluster>),
-    Hibernated(Arc<HibernatedCluster>),
-}
-
-impl HibernatedClusters {
-    pub(crate) fn new() -> HibernatedClusters {
-        let (queue, decryptions) =
-            (Semaphore::new(MAX_CONCURRENT_OPENS), Semaphore::new(MAX_CONCURRENT_OPENS));
-        HibernatedClusters { all: RwLock::default(), queue, decryptions }
-    }
-
-    pub(super) fn insert(&self, id: TenantId, front: ClusterFrontend, summary: StubSummary) {
-        let wake_at_ms = AtomicI64::new(summary.due_ms.saturating_sub(WAKE_LEAD_MS));
-        self.all.write().insert(
-            id,
-            Arc::new(HibernatedCluster { frontend: front, summary, wake_at_ms, loaded: Mutex::default() }),
-        );
-    }
-
-    /// Removes a cluster that leaves this cell. Its connections close and it can no longer be woken.
-    pub(crate) fn remove(&self, id: TenantId) {
-        if let Some(hibernated_cluster) = self.all.write().remove(&id) {
-            hibernated_cluster.frontend.stop.cancel();
+impl WakeLimits {
+    pub(crate) fn new() -> WakeLimits {
+        WakeLimits {
+            queue: Semaphore::new(MAX_CONCURRENT_OPENS),
+            decryptions: Semaphore::new(MAX_CONCURRENT_OPENS),
         }
     }
+}
 
-    pub(crate) fn ids(&self) -> Vec<TenantId> {
-        self.all.read().keys().copied().collect()
+impl HibernatedCluster {
+    pub(crate) fn new(frontend: ClusterFrontend, summary: StubSummary) -> Arc<HibernatedCluster> {
+        let wake_at_ms = AtomicI64::new(summary.due_ms.saturating_sub(WAKE_LEAD_MS));
+        Arc::new(HibernatedCluster { frontend, summary, wake_at_ms, loaded: Mutex::default() })
+    }
+
+    /// Returns the report for the manager. The figures date from when the cluster was closed.
+    pub(crate) fn report(&self, assignment: &ClusterAssignment) -> ClusterReport {
+        ClusterReport {
+            cluster_id: assignment.cluster.to_string(),
+            revision: self.summary.revision,
+            store_bytes: self.summary.bytes,
+            store_keys: self.summary.keys,
+            generation: assignment.generation,
+            ..ClusterReport::default()
+        }
     }
 }
 
@@ -120,26 +113,24 @@ impl CellState {
         &self,
         id: TenantId,
     ) -> Result<Option<Arc<HostedCluster>>, ReplicaError> {
-        match (self.find(id), self.assignments.get(id)) {
-            (Some(ClusterLookup::Open(hosted)), _) => Ok(Some(hosted)),
-            (Some(ClusterLookup::Hibernated(_)), Some(assignment)) => {
-                let _permit = self.hibernated.queue.acquire().await;
-                let opened = self.open(ClusterAssignment { may_create: false, ..assignment }).await;
-                if let Err(error) = &opened {
-                    tracing::error!(tenant = %id, error = error as &dyn std::error::Error, "failed to wake cluster");
-                }
-                // From now on, treat it like a cluster that was found damaged at startup.
-                if self.damaged.read().contains_key(&id) {
-                    self.hibernated.remove(id);
-                }
-                opened.map(Some)
-            }
-            _ => Ok(None),
+        let Some(assignment) = self.replicas.assignment(id).filter(|_| self.is_hibernated(id)) else {
+            return Ok(self.cluster(id));
+        };
+        let _permit = self.wake_limits.queue.acquire().await;
+        let opened = self.open(ClusterAssignment { may_create: false, ..assignment }).await;
+        if let Err(error) = &opened {
+            tracing::error!(tenant = %id, error = %base_error::chain(error), "failed to wake cluster");
+            self.replicas.apply(id, ReplicaEvent::WakeFailed);
         }
+        opened.map(Some)
+    }
+
+    pub(super) fn hibernated_cluster(&self, id: TenantId) -> Option<Arc<HibernatedCluster>> {
+        self.replicas.state(id).hibernated().cloned()
     }
 
     pub(crate) fn is_hibernated(&self, id: TenantId) -> bool {
-        matches!(self.find(id), Some(ClusterLookup::Hibernated(_)))
+        self.hibernated_cluster(id).is_some()
     }
 
     /// Registers the cluster as hibernated if it has a stub. Called at startup.
@@ -148,24 +139,15 @@ impl CellState {
         let summary = self.host.stub_summary(id).and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let Some(summary) = summary else { return };
         assignment.replicas.iter().for_each(|replica| self.register_peer(replica));
-        self.hibernated.insert(id, self.frontend_for(id), summary);
+        self.replicas
+            .apply(id, ReplicaEvent::Hibernated(HibernatedCluster::new(self.frontend_for(id), summary)));
     }
 
     /// Returns the frontend for a cluster that is being opened: the one from its hibernation, or a new one.
     pub(crate) fn frontend_for(&self, id: TenantId) -> ClusterFrontend {
-        match self.hibernated.all.read().get(&id) {
+        match self.hibernated_cluster(id) {
             Some(hibernated_cluster) => hibernated_cluster.frontend.clone(),
             None => ClusterFrontend { share: TenantShare::new(), stop: self.tasks.stopping().child_token() },
-        }
-    }
-
-    /// Clears the hibernation state of a cluster that has been opened and added to `clusters`.
-    pub(crate) fn clear_hibernation(&self, id: TenantId) {
-        let was_hibernated = self.hibernated.all.write().remove(&id).is_some();
-        // After a failed wake, only the stub is left.
-        if was_hibernated || self.host.stub_summary(id).is_some() {
-            tracing::debug!(tenant = %id, "woken");
-            drop(self.host.remove_stub(id));
         }
     }
 
@@ -177,18 +159,18 @@ impl CellState {
         assignment: &ClusterAssignment,
     ) -> Result<Option<String>, ReplicaError> {
         let id = assignment.cluster;
-        let Some(ClusterLookup::Hibernated(hibernated_cluster)) = self.find(id) else { return Ok(None) };
+        let Some(hibernated_cluster) = self.hibernated_cluster(id) else { return Ok(None) };
         let Some(loaded) = self.load_stub(id, &hibernated_cluster).await else { return Ok(None) };
         let cluster_lock = self.cluster_lock(id);
         let _guard = cluster_lock.lock().await;
-        let Some(known) = self.assignments.get(id).filter(|_| self.is_hibernated(id)) else {
+        let Some(known) = self.replicas.assignment(id).filter(|_| self.is_hibernated(id)) else {
             return Ok(None);
         };
         if assignment.generation > known.generation {
             if needs_wake(known, assignment) {
                 return Ok(None);
             }
-            self.assignments.put(assignment).await?;
+            self.store_assignment(assignment).await?;
         }
         Ok(Some(loaded.stub.ca_pem().to_owned()))
     }
@@ -198,7 +180,7 @@ impl CellState {
         let is_peer =
             |assignment: ClusterAssignment| assignment.replicas.iter().any(|replica| replica.cell == from);
         let _in_use = match self.enter(id) {
-            None if self.assignments.get(id).is_some_and(is_peer) => {
+            None if self.replicas.assignment(id).is_some_and(is_peer) => {
                 let woken = tokio::time::timeout(PEER_WAKE_TIMEOUT, self.wake_and_enter(id)).await;
                 // If the wake fails, the store responds that the group is closed.
                 woken.ok().and_then(Result::ok).flatten()
@@ -208,40 +190,13 @@ impl CellState {
         self.host.receive(id, from, message).await
     }
 
-    /// Returns the IDs of the idle and the hibernated clusters as concatenated UUID bytes, the format of the
-    /// `Health` response.
+    /// Returns the IDs of the idle and the hibernated clusters as concatenated UUID bytes in ascending
+    /// order, the format of the `Health` response.
     pub(crate) fn idle_and_hibernated(&self) -> (Bytes, Bytes) {
         let id_if_idle = |hosted: &Arc<HostedCluster>| hosted.idle.lock().map(|_| hosted.id());
-        let mut idle: Vec<TenantId> = self.clusters.read().values().filter_map(id_if_idle).collect();
-        idle.sort_unstable();
+        let idle = self.replicas.open_clusters().iter().filter_map(id_if_idle).collect();
         let encode = |ids: Vec<TenantId>| ids.iter().flat_map(|id| *id.as_uuid().as_bytes()).collect();
-        (encode(idle), encode(self.hibernated.ids()))
-    }
-
-    /// Returns reports for the hibernated clusters in `only`, or for all of them if `only` is empty. The
-    /// figures date from when each cluster was closed.
-    pub(crate) fn hibernated_reports(&self, only: &HashSet<String>) -> Vec<ClusterReport> {
-        let report = |id| {
-            let ClusterLookup::Hibernated(hibernated_cluster) = self.find(id)? else { return None };
-            Some(ClusterReport {
-                cluster_id: id.to_string(),
-                revision: hibernated_cluster.summary.revision,
-                store_bytes: hibernated_cluster.summary.bytes,
-                store_keys: hibernated_cluster.summary.keys,
-                generation: self.assignments.get(id)?.generation,
-                ..ClusterReport::default()
-            })
-        };
-        let named = only.iter().filter_map(|id| id.parse().ok());
-        let selected = if only.is_empty() { self.hibernated.ids() } else { named.collect() };
-        selected.into_iter().filter(|id| !self.damaged.read().contains_key(id)).filter_map(report).collect()
-    }
-
-    pub(super) fn find(&self, id: TenantId) -> Option<ClusterLookup> {
-        let open = || self.cluster(id).map(ClusterLookup::Open);
-        let hibernated = || self.hibernated.all.read().get(&id).cloned().map(ClusterLookup::Hibernated);
-        // The cluster may have woken between the first two lookups.
-        open().or_else(hibernated).or_else(open)
+        (encode(idle), encode(self.replicas.ids_where(|state| state.hibernated().is_some())))
     }
 
     /// Returns the cluster if it is open, with a guard that keeps it open.
@@ -257,7 +212,7 @@ impl CellState {
     ) -> Result<Option<(Arc<HostedCluster>, UsageGuard)>, ReplicaError> {
         let entered = self.enter(id);
         // Do not wait for a cluster that is still being created: it holds its lock until its peers respond.
-        if entered.is_some() || self.find(id).is_none() {
+        if entered.is_some() || !self.replicas.state(id).accepts_requests() {
             return Ok(entered);
         }
         let shared = self.clone();
@@ -284,7 +239,7 @@ impl CellState {
         let cluster_lock = self.cluster_lock(id);
         let _guard = cluster_lock.lock().await;
         if cached().is_none() {
-            let _permit = self.hibernated.decryptions.acquire().await;
+            let _permit = self.wake_limits.decryptions.acquire().await;
             let header: HibernationStub = serde_json::from_slice(&self.host.stub_secret(id).await?).ok()?;
             let loaded =
                 LoadedStub { tls: header.tls_config().ok()?, stub: header, loaded_at: Instant::now() };
@@ -313,14 +268,19 @@ pub(crate) async fn run_timers(shared: Arc<CellState>) {
     loop {
         tokio::time::sleep(TIMER_CHECK_INTERVAL).await;
         let now_ms = shared.clock.now().as_millisecond();
-        let mut due = Vec::new();
-        for (id, hibernated_cluster) in shared.hibernated.all.read().iter() {
-            hibernated_cluster.loaded.lock().take_if(|loaded| loaded.loaded_at.elapsed() > STUB_CACHE_TTL);
-            if hibernated_cluster.wake_at_ms.load(Ordering::Relaxed) <= now_ms {
-                hibernated_cluster.wake_at_ms.store(now_ms + TIMER_RETRY_MS, Ordering::Relaxed);
-                due.push(*id);
+        // Expired stubs are collected, so that they are freed outside the map's lock.
+        let mut expired = Vec::new();
+        let due = shared.replicas.select(|id, replica| {
+            let cluster = replica.state.hibernated()?;
+            expired
+                .extend(cluster.loaded.lock().take_if(|loaded| loaded.loaded_at.elapsed() > STUB_CACHE_TTL));
+            if cluster.wake_at_ms.load(Ordering::Relaxed) > now_ms {
+                return None;
             }
-        }
+            cluster.wake_at_ms.store(now_ms + TIMER_RETRY_MS, Ordering::Relaxed);
+            Some(id)
+        });
+        drop(expired);
         for id in due {
             let (permit, cell) = (permits.clone().acquire_owned().await, shared.clone());
             shared.tasks.spawn(async move {

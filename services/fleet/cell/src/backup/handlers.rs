@@ -1,6 +1,5 @@
 //! Handlers for the manager's backup requests. Any cell can handle them for any cluster, except for restores.
 
-use std::error::Error;
 use std::sync::Arc;
 
 use base_ids::TenantId;
@@ -121,7 +120,7 @@ impl From<RestoreError> for Status {
             error if error.is_transient() => Code::Aborted,
             _ => Code::OutOfRange,
         };
-        tracing::warn!(error = &error as &dyn Error, "failed to handle backup request");
+        tracing::warn!(error = %base_error::chain(&error), "failed to handle backup request");
         Status::new(code, error.to_string())
     }
 }

@@ -10,7 +10,6 @@ pub(crate) mod handlers;
 mod restore;
 mod view;
 
-use std::error::Error;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -341,7 +340,7 @@ pub(crate) async fn run(shared: Arc<CellState>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let now = Instant::now();
-        let open: Vec<_> = shared.clusters.read().values().cloned().collect();
+        let open = shared.replicas.open_clusters();
         for hosted in open.into_iter().filter(|hosted| claim_if_due(hosted, now)) {
             shared.tasks.spawn(resume_and_flush(shared.backups.clone(), hosted));
         }
@@ -355,10 +354,14 @@ async fn abandon_leftover_restores(shared: &CellState) {
     loop {
         tokio::time::sleep(FLUSH_DELAY).await;
         let led: Vec<_> =
-            shared.clusters.read().values().filter(|hosted| is_leader(hosted)).cloned().collect();
+            shared.replicas.open_clusters().into_iter().filter(|hosted| is_leader(hosted)).collect();
         for hosted in led {
             if let Err(error) = restore::resume(&shared.backups, &hosted).await {
-                tracing::warn!(tenant = %hosted.id(), %error, "failed to finish restore");
+                tracing::warn!(
+                    tenant = %hosted.id(),
+                    error = %base_error::chain(&error),
+                    "failed to finish restore"
+                );
             }
         }
     }
@@ -397,7 +400,11 @@ async fn resume_and_flush(backups: Arc<BackupService>, hosted: Arc<HostedCluster
         Ok(()) | Err(RestoreError::Interrupted) => {}
         Err(_) if schedule.failing => hosted.backup.backlog.release(),
         Err(error) => {
-            tracing::error!(tenant = %hosted.id(), error = error as &dyn Error, "failed to back up cluster; retrying");
+            tracing::error!(
+                tenant = %hosted.id(),
+                error = %base_error::chain(error),
+                "failed to back up cluster; retrying"
+            );
         }
     }
     (schedule.busy, schedule.failing) = (false, outcome.is_err());
@@ -413,7 +420,7 @@ async fn prune(shared: Arc<CellState>) {
             if let Err(error) =
                 backups.run_blocking(&backups.flushes, move |store| store.prune(id, now_ms)).await
             {
-                tracing::warn!(tenant = %id, error = &error as &dyn Error, "failed to prune backup");
+                tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to prune backup");
             }
         }
     }

@@ -220,7 +220,11 @@ pub(super) async fn resume(backups: &BackupService, hosted: &HostedCluster) -> R
     {
         let (_, since) = stuck.get_or_insert((request, Instant::now()));
         if since.elapsed() >= GIVE_UP_AFTER {
-            tracing::error!(tenant = %hosted.id(), %error, "failed to finish restore; abandoning it with a partial state");
+            tracing::error!(
+                tenant = %hosted.id(),
+                error = %base_error::chain(&error),
+                "failed to finish restore; abandoning it with a partial state"
+            );
             give_up(hosted.group(), term, backups.clock.now()).await?;
         }
     }

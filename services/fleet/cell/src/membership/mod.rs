@@ -23,6 +23,7 @@ pub use recover::{RecoveredCluster, force_new_groups};
 pub(crate) use rpc::MembershipService;
 
 use crate::assignments::ReplicaRole;
+use crate::replicas::ReplicaEvent;
 use crate::{CellState, ClusterAssignment, MAX_CONCURRENT_OPENS, ReplicaError, STOP_TIMEOUT, hosted};
 
 /// Interval between attempts to rebuild damaged replicas.
@@ -97,7 +98,7 @@ async fn join(
         match cell.host.join_as_learner(assignment.cluster, &peers).await {
             Ok(group) if is_new => return Ok(group),
             Ok(group) => {
-                tracing::warn!(tenant = %assignment.cluster, damage = damage.full_message(), "rebuilding the replica from its peers");
+                tracing::warn!(tenant = %assignment.cluster, error = %base_error::chain(&damage), "rebuilding the replica from its peers");
                 return Ok(group);
             }
             Err(_) if is_new && Instant::now() < deadline => tokio::time::sleep(JOIN_RETRY_INTERVAL).await,
@@ -116,7 +117,8 @@ pub(crate) async fn repair(cell: Arc<CellState>) {
     let mut rounds: BTreeMap<TenantId, u64> = BTreeMap::new();
     loop {
         tokio::time::sleep(REPAIR_INTERVAL).await;
-        let mut due: BTreeSet<TenantId> = cell.damaged.read().keys().copied().collect();
+        let mut due: BTreeSet<TenantId> =
+            cell.replicas.ids_where(|state| state.damage().is_some()).into_iter().collect();
         due.extend(cell.host.removed_replicas().into_iter().map(|(id, _)| id));
         rounds = due.iter().map(|id| (*id, rounds.get(id).map_or(1, |round| round + 1))).collect();
         stream::iter(due)
@@ -129,13 +131,15 @@ pub(crate) async fn repair(cell: Arc<CellState>) {
 async fn repair_one(cell: &CellState, id: TenantId, round: u64) {
     let cluster_lock = cell.cluster_lock(id);
     let Ok(_guard) = cluster_lock.try_lock() else { return };
-    let Some(assignment) = cell.assignments.get(id) else { return };
+    let Some(assignment) = cell.replicas.assignment(id) else { return };
     if let Some(reason) = removal_reason(cell, id) {
-        let hosted = cell.clusters.write().remove(&id);
-        if let Some(hosted) = hosted {
+        // A hibernated cluster is not closed, so that its connections survive a successful rebuild.
+        if cell.cluster(id).is_some()
+            && let Some(hosted) = cell.replicas.close(id)
+        {
             hosted.stop(STOP_TIMEOUT).await;
         }
-        cell.damaged.write().insert(id, tonic::Status::unavailable(reason));
+        cell.replicas.apply(id, ReplicaEvent::RepairNeeded(tonic::Status::unavailable(reason)));
     }
     let has_backed_off = round.is_power_of_two() || round.is_multiple_of(MAX_BACKOFF_ROUNDS);
     let outcome = match role(cell, &assignment) {
@@ -148,7 +152,7 @@ async fn repair_one(cell: &CellState, id: TenantId, round: u64) {
         _ => Ok(()),
     };
     if let Err(error) = outcome {
-        tracing::debug!(tenant = %id, error = error.full_message(), "failed to rebuild replica; will retry");
+        tracing::debug!(tenant = %id, error = %base_error::chain(&error), "failed to rebuild replica; will retry");
     }
 }
 
@@ -157,7 +161,7 @@ async fn repair_one(cell: &CellState, id: TenantId, round: u64) {
 async fn remove_replica(cell: &CellState, id: TenantId, generation: i64) -> Result<(), ReplicaError> {
     let cluster_lock = cell.cluster_lock(id);
     let _guard = cluster_lock.lock().await;
-    if cell.assignments.get(id).is_some_and(|assignment| assignment.generation > generation) {
+    if cell.replicas.assignment(id).is_some_and(|assignment| assignment.generation > generation) {
         return Ok(());
     }
     if let Some(hosted) = cell.cluster(id) {

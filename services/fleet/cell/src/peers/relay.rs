@@ -143,7 +143,7 @@ async fn splice(
         }
     };
     if let Err(error) = tokio::try_join!(outwards, inwards) {
-        tracing::debug!(%error, "failed to relay stream");
+        tracing::debug!(error = %base_error::chain(&error), "failed to relay stream");
     }
 }
 

@@ -62,7 +62,7 @@ pub(super) async fn watch(state: AppState, at: OrganizationContext) -> ApiResult
             () = stop.cancelled() => {}
             () = sender.closed() => {}
             ended = run(&state, at, &sender) => if let Err(error) = ended {
-                tracing::warn!(error = &error as &dyn std::error::Error, "failed to stream events");
+                tracing::warn!(error = %base_error::chain(&error), "failed to stream events");
             },
         }
     });

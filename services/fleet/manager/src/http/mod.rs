@@ -9,20 +9,20 @@
 mod access;
 mod backup;
 mod body;
-pub(crate) mod clusters;
+mod clusters;
+mod credentials;
 mod events;
 mod extract;
 mod fleet;
 mod hibernation;
 pub(crate) mod idempotency;
-mod joining;
-mod members;
-mod membership;
 pub(crate) mod openapi;
 mod operations;
+mod organization_members;
 mod organizations;
 mod pools;
 mod proxy;
+mod replication;
 pub(crate) mod routes;
 mod session;
 mod store;
@@ -120,7 +120,7 @@ pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result
             let (stream, peer) = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "failed to accept connection");
+                    tracing::warn!(error = %base_error::chain(&error), "failed to accept connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 }
@@ -136,7 +136,7 @@ pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result
                 };
                 let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
                 if let Err(error) = serve_connection(is_http2, stream, TowerToHyperService::new(app)).await {
-                    tracing::debug!(error, "connection ended");
+                    tracing::debug!(error = %base_error::chain(&*error), "connection ended");
                 }
             });
         }

@@ -12,13 +12,13 @@ use fleet_rpc::IssueTokenRequest;
 use futures::StreamExt;
 
 use super::access::ClusterContext;
-use super::joining::require_ready;
+use super::credentials::require_ready;
 use super::{ApiResult, AppState};
 use crate::problem::ApiError;
 use crate::proxy::{
     ClusterToken, ClusterUser, LIFETIME_SECONDS, LinkError, ProxyTarget, request_headers, response_headers,
 };
-use crate::{ManagerState, auth, replicas};
+use crate::{ManagerState, auth, cell_calls};
 
 /// `Retry-After` value when the limit on proxied requests is reached.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -79,7 +79,7 @@ async fn grant(state: &ManagerState, cluster: &Cluster, person: ClusterUser) -> 
         groups: vec![person.group.to_owned()],
         lifetime_seconds: LIFETIME_SECONDS,
     };
-    let issued = replicas::call_one(state, cluster, |mut cell| {
+    let issued = cell_calls::call_one(state, cluster, |mut cell| {
         let request = request.clone();
         async move { cell.issue_token(request).await }
     })
@@ -114,7 +114,7 @@ async fn access_revoked(state: Arc<ManagerState>, at: ClusterContext) {
 }
 
 fn unreachable(error: LinkError) -> ApiError {
-    tracing::warn!(error = &error as &dyn std::error::Error, "failed to reach cluster");
+    tracing::warn!(error = %base_error::chain(&error), "failed to reach cluster");
     ApiError::Unavailable("the cluster is not responding; try again".to_owned())
 }
 

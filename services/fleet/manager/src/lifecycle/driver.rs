@@ -19,13 +19,13 @@ use futures::stream::{self, StreamExt};
 use tonic::Code;
 
 use super::backup;
-use super::plan::{self, ClusterRow, ClusterStep, OperationProgress};
+use super::operations::new_operation;
+use super::plan::{self, ClusterStep};
 use super::receipts;
-use crate::db::{DbError, RevocationRow};
-use crate::http::clusters::new_operation;
-use crate::membership::maintenance;
+use crate::db::{ClusterRow, DbError, OperationProgress, RevocationRow};
 use crate::observe::{self, ReplicaOutage};
-use crate::{ManagerState, replicas, routing};
+use crate::replication::maintenance;
+use crate::{ManagerState, cell_calls, routing};
 
 /// Interval between rounds when no operation is running and nothing wakes the loop.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
@@ -64,10 +64,7 @@ pub(crate) async fn run(state: Arc<ManagerState>) {
         let busy = match round(&state).await {
             Ok(busy) => busy,
             Err(error) => {
-                tracing::error!(
-                    error = &error as &dyn std::error::Error,
-                    "failed to list unfinished clusters"
-                );
+                tracing::error!(error = %base_error::chain(&error), "failed to list unfinished clusters");
                 false
             }
         };
@@ -84,7 +81,11 @@ async fn round(state: &Arc<ManagerState>) -> Result<bool, DbError> {
             let state = state.clone();
             async move {
                 if let Err(error) = drive(&state, id).await {
-                    tracing::warn!(tenant = %id, error = &error as &dyn std::error::Error, "failed to reconcile cluster; will retry");
+                    tracing::warn!(
+                        tenant = %id,
+                        error = %base_error::chain(&error),
+                        "failed to reconcile cluster; will retry"
+                    );
                 }
             }
         })
@@ -95,6 +96,22 @@ async fn round(state: &Arc<ManagerState>) -> Result<bool, DbError> {
 /// Takes steps until the cluster is reconciled or a step must wait. Idempotent.
 pub(crate) async fn drive(state: &ManagerState, id: TenantId) -> Result<(), DriveError> {
     state.cluster_locks.run(id, steps(state, id)).await
+}
+
+/// Reconciles a cluster now instead of in the driver's next round.
+pub(crate) fn drive_soon(state: &Arc<ManagerState>, id: TenantId) -> tokio::task::JoinHandle<()> {
+    let state = state.clone();
+    tokio::spawn(async move {
+        if let Err(error) = drive(&state, id).await {
+            tracing::warn!(
+                tenant = %id,
+                error = %base_error::chain(&error),
+                "failed to reconcile cluster; will retry"
+            );
+        }
+        // Wake the driver loop to handle any remaining work.
+        state.wake_driver.notify_one();
+    })
 }
 
 async fn steps(state: &ManagerState, id: TenantId) -> Result<(), DriveError> {
@@ -148,7 +165,7 @@ async fn assign(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveErr
         ..Assignment::default()
     };
     // Cells may create the cluster only until all of them have confirmed it once.
-    replicas::assign(state, cluster, assignment, row.assigned_generation == 0).await?;
+    cell_calls::assign(state, cluster, assignment, row.assigned_generation == 0).await?;
     if row.assigned_generation == 0 {
         backup::fill(state, cluster).await?;
     }
@@ -168,7 +185,7 @@ async fn drain(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveErro
         // The ledger was lost with the cells. The cluster cannot be drained, and the receipt records that.
         return remove(state, row).await;
     }
-    let response = replicas::call_one(state, &row.cluster, |mut cell| async move {
+    let response = cell_calls::call_one(state, &row.cluster, |mut cell| async move {
         cell.drain_cluster(DrainClusterRequest { cluster_id: id.to_string() }).await
     })
     .await;
@@ -245,7 +262,7 @@ async fn remove(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveErr
         return Ok(true);
     }
     if !cluster.cells.is_empty() {
-        replicas::remove(state, cluster).await?;
+        cell_calls::remove(state, cluster).await?;
     }
     let had_backup = backup::destroy(state, cluster).await?;
     let now = state.now();

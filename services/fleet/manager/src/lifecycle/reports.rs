@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::{CellId, NodePoolId, TenantId};
+use base_ids::{CellId, TenantId};
 use fleet_model::{FieldProblem, Machine, MachineState, MachineType};
 use fleet_rpc::{ClusterReport, NodePoolReport, ProviderReport, ReportRequest};
 use futures::future::join_all;
@@ -15,7 +15,7 @@ use parking_lot::RwLock;
 
 use super::plan;
 use crate::ManagerState;
-use crate::db::{CellRow, DbError};
+use crate::db::{CellRow, DbError, PoolPlanState};
 
 /// Maximum number of clusters in one report request.
 const CLUSTERS_PER_CALL: usize = 500;
@@ -132,7 +132,7 @@ pub(crate) async fn run(state: Arc<ManagerState>) {
         let busy = match collect(&state).await {
             Ok(busy) => busy,
             Err(error) => {
-                tracing::error!(error = &error as &dyn std::error::Error, "failed to collect reports");
+                tracing::error!(error = %base_error::chain(&error), "failed to collect reports");
                 false
             }
         };
@@ -180,14 +180,23 @@ async fn poll_cell(state: &ManagerState, cell: &CellRow, clusters: Vec<TenantId>
             Ok(Err(error)) if error.code() == tonic::Code::OutOfRange => {
                 match cluster_ids.len() {
                     1 => {
-                        tracing::warn!(cell = %cell.name, ?cluster_ids, %error, "failed to get report: response too large")
+                        tracing::warn!(
+                            cell = %cell.name,
+                            ?cluster_ids,
+                            error = %base_error::chain(&error),
+                            "failed to get report: response too large"
+                        )
                     }
                     many => calls.extend([cluster_ids.split_off(many / 2), cluster_ids]),
                 }
                 continue;
             }
             Ok(Err(error)) => {
-                tracing::debug!(cell = %cell.name, %error, "failed to get report");
+                tracing::debug!(
+                    cell = %cell.name,
+                    error = %base_error::chain(&error),
+                    "failed to get report"
+                );
                 return Ok(());
             }
             Err(_) => {
@@ -247,7 +256,7 @@ async fn apply_report(state: &ManagerState, report: ClusterReport) -> Result<(),
 async fn update_operations(state: &ManagerState) -> Result<(), DbError> {
     for (operation, cluster) in state.db.running_pool_operations().await? {
         let Some(id) = operation.node_pool else { continue };
-        let pool: Option<plan::PoolPlanState> = state.db.pool_row(cluster, id).await?.map(|row| row.pool);
+        let pool: Option<PoolPlanState> = state.db.pool_row(cluster, id).await?.map(|row| row.pool);
         let progress = plan::pool_progress(operation.kind, pool.as_ref());
         let same = progress.state == fleet_model::OperationState::Running
             && progress.percent == operation.progress
@@ -268,13 +277,6 @@ fn machine(reported: &fleet_rpc::MachineReport) -> Option<Machine> {
         address: some(&reported.address),
         message: some(&reported.message),
     })
-}
-
-/// A pool as it is stored.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct PoolRow {
-    pub(crate) id: NodePoolId,
-    pub(crate) pool: plan::PoolPlanState,
 }
 
 #[cfg(test)]

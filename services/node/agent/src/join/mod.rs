@@ -402,13 +402,7 @@ async fn read_cluster_info(
 }
 
 fn unreachable_or_untrusted(target: &ServerTarget, error: kube::Error) -> AgentError {
-    let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);
-    let mut text = String::new();
-    while let Some(one) = cause {
-        text += &one.to_string();
-        text += "; ";
-        cause = one.source();
-    }
+    let text = base_error::chain(&error).to_string();
     if text.contains("UnknownIssuer") || text.contains("BadSignature") {
         return AgentError::WrongCa { server: target.server() };
     }
@@ -526,7 +520,7 @@ async fn refuse_taken_name(
         }
         Err(error) => {
             // In some clusters tokens cannot read Nodes. The tunnel then detects the conflict later.
-            info!(%error, "failed to check whether the node's name is free");
+            info!(error = %base_error::chain(&error), "failed to check whether the node's name is free");
             return Ok(());
         }
     };

@@ -66,7 +66,11 @@ async fn is_dual_stack<F: Future<Output = Option<bool>>>(file: &Path, mut query:
     if remembered != Some(dual_stack)
         && let Err(error) = std::fs::write(file, if dual_stack { "" } else { SINGLE_STACK })
     {
-        warn!(%error, file = %file.display(), "failed to store the cluster's IP families");
+        warn!(
+            error = %base_error::chain(&error),
+            file = %file.display(),
+            "failed to store the cluster's IP families"
+        );
     }
     dual_stack
 }

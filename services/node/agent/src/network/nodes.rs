@@ -103,7 +103,7 @@ async fn reconcile_underlay(
             apply_at = Instant::now() + SYNC_INTERVAL;
             let applied = underlay.apply(&now.pod_cidrs, &now.peers).await;
             if let Err(error) = &applied {
-                warn!(%error, "failed to apply all routes to other nodes' pods");
+                warn!(error = %base_error::chain(&error), "failed to apply all routes to other nodes' pods");
             }
             // Without IPv6 no pod could get its addresses. Omitting the CNI file keeps the node NotReady, so
             // that no pods are scheduled to it.
@@ -115,7 +115,7 @@ async fn reconcile_underlay(
             match underlay.probe(&now.pod_cidrs, &now.peers, PING_TIMEOUT).await {
                 Ok(true) => apply_at = Instant::now(),
                 Ok(false) => {}
-                Err(error) => warn!(%error, "failed to ping other nodes"),
+                Err(error) => warn!(error = %base_error::chain(&error), "failed to ping other nodes"),
             }
             report(&network, &underlay, now.condition.as_ref()).await;
             probe_at =
@@ -141,7 +141,7 @@ fn write_cni(NetworkComponents { config, .. }: &NetworkComponents, pod_cidrs: &[
         mtu: config.mtu.map_or(mtu, |max| max.min(mtu)),
     };
     if let Err(error) = cni::write(&conf).and_then(|()| cni::check_conf_dir(&conf.conf_dir)) {
-        warn!(error = &error as &dyn std::error::Error, "failed to write a usable CNI configuration");
+        warn!(error = %base_error::chain(&error), "failed to write a usable CNI configuration");
     }
 }
 

@@ -88,7 +88,7 @@ pub async fn run_watch<K>(
                         on_event(ObjectEvent::Synced(&HashSet::new()));
                     }
                     Err(error) => {
-                        warn!(%resource, error = &error as &dyn std::error::Error, "failed to watch; retrying")
+                        warn!(%resource, error = %base_error::chain(&error), "failed to watch; retrying")
                     }
                 }
             }

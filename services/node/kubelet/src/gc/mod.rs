@@ -51,13 +51,19 @@ pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
                 );
             }
             Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "failed to garbage collect images"),
+            Err(error) => tracing::warn!(
+                error = %base_error::chain(&error),
+                "failed to garbage collect images"
+            ),
         }
         if let Err(error) = remove_orphans(&kubelet, &pods).await {
-            tracing::warn!(%error, "failed to remove directories of deleted pods");
+            tracing::warn!(
+                error = %base_error::chain(&error),
+                "failed to remove directories of deleted pods"
+            );
         }
         if let Err(error) = log_links::sync_links(&kubelet.config.root_dir, &pods) {
-            tracing::warn!(%error, "failed to remove dangling log symlinks");
+            tracing::warn!(error = %base_error::chain(&error), "failed to remove dangling log symlinks");
         }
         tokio::time::sleep(config.interval() * INTERVALS_PER_COLLECTION).await;
     }
@@ -67,7 +73,7 @@ pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
 pub async fn reclaim(kubelet: &KubeletContext, pods: &PodManager) {
     remove_dead_containers(kubelet, pods, true).await;
     if let Err(error) = remove_images(kubelet, pods, u64::MAX).await {
-        tracing::warn!(%error, "failed to garbage collect images");
+        tracing::warn!(error = %base_error::chain(&error), "failed to garbage collect images");
     }
 }
 
@@ -80,7 +86,11 @@ pub async fn rotate_logs(kubelet: Arc<KubeletContext>, pods: PodManager) {
                 let path =
                     log_dir(&kubelet.sandbox_settings.logs, &pod).join(log_path(&one.name, one.attempt));
                 if let Err(error) = rotate_log(&kubelet, &one.id, &path).await {
-                    tracing::warn!(path = %path.display(), %error, "failed to rotate log");
+                    tracing::warn!(
+                        path = %path.display(),
+                        error = %base_error::chain(&error),
+                        "failed to rotate log"
+                    );
                 }
             }
         }
@@ -108,7 +118,11 @@ async fn remove_dead_containers(kubelet: &KubeletContext, pods: &PodManager, urg
         let all = pod.is_terminal() && (urgent || was_evicted);
         for one in view.observed.containers.iter().filter(|one| all && !one.is_running()) {
             if let Err(error) = kubelet.cri.remove_container(&one.id).await {
-                tracing::warn!(pod = pod.name(), %error, "failed to remove dead container");
+                tracing::warn!(
+                    pod = pod.name(),
+                    error = %base_error::chain(&error),
+                    "failed to remove dead container"
+                );
             }
         }
         for dir in list_dir(&log_dir(&kubelet.sandbox_settings.logs, &pod)) {
@@ -120,7 +134,11 @@ async fn remove_dead_containers(kubelet: &KubeletContext, pods: &PodManager, urg
                 if (all || attempt.is_some_and(|attempt| attempt < kept_from))
                     && let Err(error) = fs::remove_file(&file)
                 {
-                    tracing::debug!(path = %file.display(), %error, "failed to remove old log");
+                    tracing::debug!(
+                        path = %file.display(),
+                        error = %base_error::chain(&error),
+                        "failed to remove old log"
+                    );
                 }
             }
         }
@@ -161,7 +179,11 @@ async fn remove_images(
     for image in chosen {
         match kubelet.cri.remove_image(&image.id).await {
             Ok(()) => freed_bytes += image.size,
-            Err(error) => tracing::warn!(image = image.id, %error, "failed to remove unused image"),
+            Err(error) => tracing::warn!(
+                image = image.id,
+                error = %base_error::chain(&error),
+                "failed to remove unused image"
+            ),
         }
     }
     Ok(freed_bytes)
@@ -179,7 +201,11 @@ async fn remove_orphans(kubelet: &KubeletContext, pods: &PodManager) -> io::Resu
             && let Err(error) =
                 kubelet.volumes.release(&uid).await.and_then(|()| kubelet.volumes.remove(&uid))
         {
-            tracing::warn!(uid, %error, "failed to remove the directory of a deleted pod");
+            tracing::warn!(
+                uid,
+                error = %base_error::chain(&error),
+                "failed to remove the directory of a deleted pod"
+            );
         }
     }
     // `<namespace>_<name>_<uid>`

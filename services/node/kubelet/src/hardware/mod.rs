@@ -175,7 +175,7 @@ pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
         loop {
             if let Err(error) = kubelet.hardware.release_terminated(&pods) {
                 tracing::warn!(
-                    error = format!("{error:#}"),
+                    error = %base_error::chain(&*error),
                     "failed to release CPUs and devices of terminated pods; will retry"
                 );
             }
@@ -190,7 +190,7 @@ pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
                 if let Err(error) = unprepare_if_no_sandbox(&kubelet, &uid).await {
                     tracing::warn!(
                         uid,
-                        error = format!("{error:#}"),
+                        error = %base_error::chain(&*error),
                         "failed to unprepare a pod's claims; will retry"
                     );
                 }
@@ -233,7 +233,11 @@ async fn apply_pool(kubelet: &KubeletContext) {
         // Unset fields are left unchanged.
         let resources = LinuxContainerResources { cpuset_cpus: pool.to_string(), ..Default::default() };
         if let Err(error) = kubelet.cri.update_container_resources(&one.id, resources).await {
-            tracing::warn!(id = one.id, %error, "failed to move a container to the shared CPU pool; will retry");
+            tracing::warn!(
+                id = one.id,
+                error = %base_error::chain(&error),
+                "failed to move a container to the shared CPU pool; will retry"
+            );
             all_moved = false;
         }
     }

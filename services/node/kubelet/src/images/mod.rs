@@ -81,7 +81,12 @@ pub async fn pull(kubelet: &KubeletContext, pod: &Pod, image: &str) -> Result<()
         match provider.credentials(&repository, kubelet.config.clock.monotonic()).await {
             Ok(found) => node_credentials.extend(found),
             Err(error) => {
-                tracing::warn!(provider = provider.name, image, "credential provider failed: {error:#}");
+                tracing::warn!(
+                    provider = provider.name,
+                    image,
+                    error = %base_error::chain(&*error),
+                    "failed to run credential provider"
+                );
                 remarks.push(format!("; credential provider {} failed, see the node's log", provider.name));
             }
         }

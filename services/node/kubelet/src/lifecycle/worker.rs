@@ -32,7 +32,6 @@ use crate::hardware::grant::may_resize;
 use crate::pod::PodExt;
 use crate::pods::PodManager;
 use crate::resources::resize::{ResizeInProgress, ResourceAllocation};
-use crate::translate::container::error_chain;
 
 /// Maximum time between syncs, so that a missed event is eventually handled.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
@@ -163,7 +162,7 @@ impl PodWorker {
             tracing::warn!(
                 pod = document.name(),
                 namespace = document.namespace(),
-                error = error_chain(error),
+                error = %base_error::chain(error),
                 "{message}"
             );
             SyncOutcome::Wait(RETRY_DELAY)
@@ -363,14 +362,22 @@ impl PodWorker {
     async fn clean_up(&mut self, pod: &Pod, observed: &ObservedPod) -> bool {
         for sandbox in &observed.sandboxes {
             if let Err(error) = self.kubelet.cri.remove_pod_sandbox(&sandbox.id).await {
-                tracing::warn!(pod = pod.name(), %error, "failed to remove sandbox; will retry");
+                tracing::warn!(
+                    pod = pod.name(),
+                    error = %base_error::chain(&error),
+                    "failed to remove sandbox; will retry"
+                );
                 return false;
             }
         }
         // Remove containers whose sandbox was removed earlier.
         for one in &observed.containers {
             if let Err(error) = self.kubelet.cri.remove_container(&one.id).await {
-                tracing::debug!(pod = pod.name(), %error, "failed to remove container; it may already be removed");
+                tracing::debug!(
+                    pod = pod.name(),
+                    error = %base_error::chain(&error),
+                    "failed to remove container; it may already be removed"
+                );
             }
         }
         self.kubelet.cluster.forget_pod(pod.uid());
@@ -386,11 +393,19 @@ impl PodWorker {
         match removed.await {
             Ok(Ok(())) => true,
             Ok(Err(error)) => {
-                tracing::warn!(pod = pod.name(), %error, "failed to remove the pod's directory; will retry");
+                tracing::warn!(
+                    pod = pod.name(),
+                    error = %base_error::chain(&error),
+                    "failed to remove the pod's directory; will retry"
+                );
                 false
             }
             Err(error) => {
-                tracing::warn!(pod = pod.name(), %error, "failed to join the task that removes the pod's directory");
+                tracing::warn!(
+                    pod = pod.name(),
+                    error = %base_error::chain(&error),
+                    "failed to join the task that removes the pod's directory"
+                );
                 false
             }
         }

@@ -9,7 +9,6 @@ use kube::{Api, Resource};
 use super::{MANIFEST_SCAN_INTERVAL, PodManager};
 use crate::lifecycle::execute::delete_now;
 use crate::pod::PodExt;
-use crate::translate::container::error_chain;
 
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
@@ -28,11 +27,17 @@ impl PodManager {
             let (surplus, unmirrored) = self.pair_mirrors();
             let mut errors = Vec::new();
             for mirror in surplus {
-                errors
-                    .extend(delete_now(&self.kubelet, &mirror).await.err().map(|error| error_chain(&error)));
+                errors.extend(
+                    delete_now(&self.kubelet, &mirror)
+                        .await
+                        .err()
+                        .map(|error| base_error::chain(&error).to_string()),
+                );
             }
             for pod in unmirrored {
-                errors.extend(self.create_mirror(&pod).await.err().map(|error| error_chain(&error)));
+                errors.extend(
+                    self.create_mirror(&pod).await.err().map(|error| base_error::chain(&error).to_string()),
+                );
             }
             for error in errors.iter().filter(|error| !reported.contains(*error)) {
                 tracing::warn!(error, "failed to sync mirror pod");

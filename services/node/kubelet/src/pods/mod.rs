@@ -20,7 +20,6 @@ use crate::context::KubeletContext;
 use crate::lifecycle::worker::{DesiredPod, PodSnapshot, PodWorker, WorkerHandle};
 use crate::lifecycle::worker_state::PodTermination;
 use crate::pod::PodExt;
-use crate::translate::container::error_chain;
 
 /// Interval between scans of the static pod directory.
 const MANIFEST_SCAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -144,7 +143,7 @@ impl PodManager {
                 Ok(watcher::Event::Apply(pod)) => self.apply(pod),
                 Ok(watcher::Event::Delete(pod)) => self.handle_deletion(pod),
                 Err(error) => {
-                    tracing::warn!(error = error_chain(&error), "failed to watch pods; restarting the watch");
+                    tracing::warn!(error = %base_error::chain(&error), "failed to watch pods; restarting the watch");
                     failures = MAX_BACKOFF_FACTOR.min(failures + 1);
                     tokio::time::sleep(
                         (WATCH_RETRY_BASE_DELAY * failures).mul_f32(0.5 + rand::random::<f32>() / 2.0),

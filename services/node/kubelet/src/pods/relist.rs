@@ -97,7 +97,11 @@ impl PodManager {
                 let (pods, uid) = (self.clone(), uid.clone());
                 self.kubelet.tasks.spawn(async move {
                     if let Err(error) = pods.remove_orphan(&uid).await {
-                        tracing::warn!(uid, %error, "failed to remove orphaned pod; will retry");
+                        tracing::warn!(
+                            uid,
+                            error = %base_error::chain(&error),
+                            "failed to remove orphaned pod; will retry"
+                        );
                     }
                     pods.table.lock().orphans.remove(&uid);
                 });
@@ -122,7 +126,11 @@ impl PodManager {
             cri.remove_pod_sandbox(&sandbox.id).await?;
         }
         if let Err(error) = self.kubelet.cgroups.remove_orphan(uid) {
-            tracing::warn!(uid, %error, "failed to remove the cgroup of an orphaned pod");
+            tracing::warn!(
+                uid,
+                error = %base_error::chain(&error),
+                "failed to remove the cgroup of an orphaned pod"
+            );
         }
         Ok(())
     }

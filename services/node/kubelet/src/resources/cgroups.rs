@@ -9,6 +9,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use api_helpers::QosClass;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::pod::PodExt;
@@ -47,9 +48,9 @@ impl CgroupManager {
     /// Returns the pod's cgroup path, which is passed to containerd.
     pub fn pod_path(&self, pod: &Pod) -> String {
         let class = match qos::qos_class(pod) {
-            "Guaranteed" => "kubepods",
-            "BestEffort" => "kubepods/besteffort",
-            _ => "kubepods/burstable",
+            QosClass::Guaranteed => "kubepods",
+            QosClass::BestEffort => "kubepods/besteffort",
+            QosClass::Burstable => "kubepods/burstable",
         };
         let path = format!("{}/{class}/pod{}", self.root, pod.uid());
         format!("/{}", path.trim_start_matches('/'))
@@ -295,7 +296,12 @@ fn create_v2(mount: &Path, path: &str) -> io::Result<PathBuf> {
         for controller in ["cpu", "cpuset", "memory", "pids", "io", "hugetlb"] {
             // Available controllers differ between kernels, so each is enabled separately.
             if let Err(cause) = write(&dir.join("cgroup.subtree_control"), &format!("+{controller}")) {
-                tracing::debug!(folder = %dir.display(), controller, %cause, "failed to enable cgroup controller");
+                tracing::debug!(
+                    folder = %dir.display(),
+                    controller,
+                    error = %base_error::chain(&cause),
+                    "failed to enable cgroup controller"
+                );
             }
         }
         dir.push(step);

@@ -48,7 +48,10 @@ pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router
             Ok(accepted) => accepted,
             Err(error) => {
                 // Most likely out of file descriptors. Wait for other connections to close.
-                tracing::warn!(%error, "failed to accept a connection on the kubelet's port");
+                tracing::warn!(
+                    error = %base_error::chain(&error),
+                    "failed to accept a connection on the kubelet's port"
+                );
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -85,7 +88,7 @@ pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router
             let served = builder
                 .serve_connection_with_upgrades(TokioIo::new(stream), TowerToHyperService::new(service));
             if let Err(error) = served.await {
-                tracing::debug!(%peer, %error, "failed to serve connection");
+                tracing::debug!(%peer, error = %base_error::chain(&*error), "failed to serve connection");
             }
         });
     }
@@ -128,7 +131,10 @@ impl ResolvesServerCert for RotatingCertResolver {
         match certified() {
             Ok(certified) => Some(Arc::new(certified)),
             Err(error) => {
-                tracing::warn!(%error, "failed to load the kubelet's serving certificate");
+                tracing::warn!(
+                    error = %base_error::chain(&*error),
+                    "failed to load the kubelet's serving certificate"
+                );
                 None
             }
         }

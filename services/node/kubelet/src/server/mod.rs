@@ -40,7 +40,7 @@ use crate::logs::{self, LogCursor};
 use crate::pod::PodExt;
 use crate::pods::PodManager;
 use crate::stats::{self, StatsSnapshot, prometheus};
-use crate::translate::container::{error_chain, log_path};
+use crate::translate::container::log_path;
 use crate::translate::sandbox::log_dir;
 
 /// Maximum number of log lines buffered for a slow client.
@@ -117,7 +117,9 @@ fn router(app: ServerState) -> Router {
 async fn healthz(State(app): State<ServerState>) -> Response {
     match app.kubelet.cri.version().await {
         Ok(_) => "ok".into_response(),
-        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error_chain(&error)).into_response(),
+        Err(error) => {
+            (StatusCode::INTERNAL_SERVER_ERROR, base_error::chain(&error).to_string()).into_response()
+        }
     }
 }
 
@@ -237,7 +239,11 @@ async fn container_logs(
                 read.push_front(LogCursor { path, offset: from });
             }
             (Ok(_), None) => {}
-            (Err(error), _) => tracing::debug!(path = %path.display(), %error, "failed to read log"),
+            (Err(error), _) => tracing::debug!(
+                path = %path.display(),
+                error = %base_error::chain(&error),
+                "failed to read log"
+            ),
         }
     });
     if let Ok(upgrade) = upgrade {
@@ -495,7 +501,7 @@ async fn relay_spdy(mut request: Request, url: &str) -> Response {
             base_net::relay(client, stream).await
         };
         if let Err(error) = relayed.await {
-            tracing::debug!(%error, "failed to relay SPDY connection");
+            tracing::debug!(error = %base_error::chain(&error), "failed to relay SPDY connection");
         }
     });
     let mut response = Response::builder()
@@ -509,7 +515,7 @@ async fn relay_spdy(mut request: Request, url: &str) -> Response {
 }
 
 fn internal_error(error: &dyn std::error::Error) -> Response {
-    (StatusCode::INTERNAL_SERVER_ERROR, error_chain(error)).into_response()
+    (StatusCode::INTERNAL_SERVER_ERROR, base_error::chain(error).to_string()).into_response()
 }
 
 #[cfg(test)]

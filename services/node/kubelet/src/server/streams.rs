@@ -182,7 +182,7 @@ pub async fn command(socket: WebSocket, url: &str, options: StreamOptions, repla
     };
     let result: io::Result<()> = result.await;
     if let Err(error) = result {
-        tracing::debug!(%error, "failed to relay command streams");
+        tracing::debug!(error = %base_error::chain(&error), "failed to relay command streams");
         let status = serde_json::json!({
             "metadata": {}, "status": "Failure", "message": error.to_string(), "reason": "InternalError", "code": 500,
         });
@@ -383,7 +383,7 @@ pub async fn ports(socket: WebSocket, url: &str, ports: &[u16]) {
     };
     let result: io::Result<()> = result.await;
     if let Err(error) = result {
-        tracing::debug!(%error, "failed to relay port-forward");
+        tracing::debug!(error = %base_error::chain(&error), "failed to relay port-forward");
     }
     close(client, messages).await;
 }
@@ -457,7 +457,7 @@ pub async fn tunnel(socket: WebSocket, url: &str) {
     };
     let result: io::Result<()> = result.await;
     if let Err(error) = result {
-        tracing::debug!(%error, "failed to relay tunneled port-forward");
+        tracing::debug!(error = %base_error::chain(&error), "failed to relay tunneled port-forward");
     }
     close(client, messages).await;
 }
@@ -535,7 +535,7 @@ async fn input(
 /// Discards input after the runtime has stopped accepting it. The session continues, because the command's
 /// last output and exit status may still be in flight.
 async fn drain(messages: &mut ClientStream, error: io::Error) {
-    tracing::debug!(%error, "failed to send input to the runtime");
+    tracing::debug!(error = %base_error::chain(&error), "failed to send input to the runtime");
     while next_binary(messages).await.is_some() {}
 }
 
@@ -547,7 +547,7 @@ async fn next_binary(messages: &mut ClientStream) -> Option<Bytes> {
             Ok(Message::Close(_)) => return None,
             Ok(Message::Text(_) | Message::Ping(_) | Message::Pong(_)) => {}
             Err(error) => {
-                tracing::debug!(%error, "failed to read from the client");
+                tracing::debug!(error = %base_error::chain(&error), "failed to read from the client");
                 return None;
             }
         }

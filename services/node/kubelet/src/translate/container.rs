@@ -105,14 +105,3 @@ pub fn config(start: &ContainerStart<'_>) -> Result<ContainerConfig, String> {
 pub fn log_path(container: &str, attempt: u32) -> String {
     format!("{container}/{attempt}.log")
 }
-
-/// Formats an error and its sources on one line.
-pub fn error_chain(error: &dyn std::error::Error) -> String {
-    let mut line = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        line += &format!(": {cause}");
-        source = cause.source();
-    }
-    line
-}

@@ -127,7 +127,10 @@ impl Underlay {
         let mtu = uplink(&links, address)?.mtu;
         match kernel::ensure_device(&links, (mode != UnderlayMode::Routes).then_some(address)).await {
             Err(error) if mode == UnderlayMode::Auto => {
-                warn!("{error}; pods reach other nodes by plain routes only");
+                warn!(
+                    error = %base_error::chain(&error),
+                    "failed to set up VXLAN; pods reach other nodes by plain routes only"
+                );
                 mode = UnderlayMode::Routes;
             }
             other => other?,

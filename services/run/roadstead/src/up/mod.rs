@@ -2,9 +2,7 @@
 //! cells and nodes are child processes.
 
 mod backup;
-mod ca;
 mod cloud;
-mod fleet_id;
 pub mod layout;
 mod nodes;
 
@@ -26,6 +24,7 @@ use fleet_cell::{EgressConfig, ProviderConfig};
 use fleet_client::{ClientError, ManagerClient};
 use fleet_manager::{DatabaseUrl, Manager, UnservedCluster};
 use fleet_model::{Cluster, ClusterState, CreateCluster, CreateToken, EmailAddress, Role, SecretString};
+use fleet_pki::{cell_profile, gateway_profile, manager_profile, reuse_or_issue};
 
 use crate::cli::UpArgs;
 use crate::client::output::print_stderr;
@@ -33,7 +32,6 @@ use crate::service::{CellReady, GatewayReady, StopSignals};
 use base_child::{ChildSpec, RunningChild};
 use base_files::{ensure_private_dir, lock_dir, read_text, write_private};
 
-use ca::{identity, profile, reuse_or_issue};
 use layout::DataDirLayout;
 
 /// Maximum number of clusters per cell. The design goal is ten thousand on a small machine
@@ -112,8 +110,15 @@ async fn bring_up(
     started: Instant,
 ) -> Result<()> {
     let database_url = options.database.clone().unwrap_or_else(|| DatabaseUrl::Sqlite(layout.database()));
-    fleet_id::verify_and_claim(layout, &database_url, options.adopt_database).await?;
-    let ca = ca::fleet_ca(layout)?;
+    fleet_manager::verify_and_claim_database(
+        &layout.fleet_directory(),
+        &database_url,
+        options.adopt_database,
+    )
+    .await?;
+    // The URL is written when the manager first serves. From then on, clients may have the CA certificate.
+    let ca_in_use = layout.manager_url().exists();
+    let ca = fleet_pki::load_or_create_ca(&layout.fleet_ca(), &layout.fleet_ca_key(), ca_in_use)?;
     let binary = std::env::current_exe().context("failed to find the path of this executable")?;
     let network = nodes::prepare(options, layout).await?.map(|network| fleet.network.get_or_init(|| network));
 
@@ -204,9 +209,9 @@ async fn start_manager(
         listen: options.manager,
         rpc_listen: last_rpc_address(layout),
         database,
-        https: identity(ca, "manager", Some(options.manager))?,
+        https: ca.issue(&manager_profile(Some(options.manager)))?,
         fleet_ca_pem: ca.cert_pem().to_owned(),
-        fleet: identity(ca, "manager", None)?,
+        fleet: ca.issue(&manager_profile(None))?,
         gateway_addresses: gateways.to_vec(),
     };
     let manager = Manager::start(config, SystemClock::shared(), tasks).await?;
@@ -248,7 +253,7 @@ async fn start_cell(
     // The ID must survive restarts, because clusters are assigned to it. Other cells identify this cell by
     // its certificate.
     let id = known.as_ref().map_or_else(CellId::generate, |config| config.id);
-    let cert_profile = profile("cell", vec![fleet_cell::certificate_name(id)], None);
+    let cert_profile = cell_profile(fleet_cell::certificate_name(id));
     let existing = known
         .as_ref()
         .map(|known| CertificateAndKey { cert_pem: known.cert_pem.clone(), key_pem: known.key_pem.clone() });
@@ -315,7 +320,11 @@ async fn start_cell(
             match manager.register_cell(id, &name, ready.rpc, ready.api, CELL_CAPACITY).await {
                 Ok(unserved) => report_unserved(&name, &unserved),
                 Err(error) => {
-                    tracing::error!(error = &error as &dyn std::error::Error, cell = %name, "failed to register cell");
+                    tracing::error!(
+                        error = %base_error::chain(&error),
+                        cell = %name,
+                        "failed to register cell"
+                    );
                 }
             }
         }
@@ -349,7 +358,7 @@ async fn start_gateway(
     let known: Option<fleet_gateway::GatewayConfig> =
         read_text(&config_file)?.and_then(|text| serde_json::from_str(&text).ok());
     let existing = known.map(|known| CertificateAndKey { cert_pem: known.cert_pem, key_pem: known.key_pem });
-    let certificate = reuse_or_issue(ca, &profile("gateway", Vec::new(), None), existing)?;
+    let certificate = reuse_or_issue(ca, &gateway_profile(), existing)?;
     let config = fleet_gateway::GatewayConfig {
         listen: listen.to_vec(),
         manager: manager.rpc_address,

@@ -59,7 +59,7 @@ impl NodeNetwork {
     pub async fn remove(&self) {
         if let Err(error) = self.host.remove().await {
             tracing::warn!(
-                error = &error as &dyn std::error::Error,
+                error = %base_error::chain(&error),
                 "failed to remove the node network; the next start cleans it up"
             );
         }

@@ -85,7 +85,7 @@ async fn reclaim_disk_space(host: &RaftHost, tried: &mut HashMap<TenantId, (Disk
         tried.insert(tenant, (current, Instant::now()));
         let Some(applied) = member.replica.applied() else { continue };
         if let Err(error) = member.trim_log(applied.index, mode, PURGE_TIMEOUT).await {
-            tracing::warn!(%tenant, %error, "failed to reclaim disk space");
+            tracing::warn!(%tenant, error = %base_error::chain(&error), "failed to reclaim disk space");
         }
     }
 }

@@ -41,7 +41,11 @@ impl RaftMember {
         match self.start(leads && end == self.replica.applied()).await {
             Ok(_) => self.active_groups.record_reopen(),
             Err(error) => {
-                tracing::warn!(tenant = %self.tenant(), %error, "failed to reopen Raft; retrying");
+                tracing::warn!(
+                    tenant = %self.tenant(),
+                    error = %base_error::chain(&error),
+                    "failed to reopen Raft; retrying"
+                );
                 self.resign();
                 // Retry here, because the tick loop does not visit a group without Raft.
                 let member = self.clone();

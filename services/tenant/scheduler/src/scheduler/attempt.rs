@@ -210,7 +210,11 @@ impl Scheduler {
             }
             WriteOutcome::Evicted { victim, by, result } => {
                 if let Err(status) = result {
-                    tracing::info!(pod = %victim.name, %status, "failed to delete preemption victim");
+                    tracing::info!(
+                        pod = %victim.name,
+                        error = %base_error::chain(&status),
+                        "failed to delete preemption victim"
+                    );
                     self.state.set_victim(&victim, false);
                     self.queue.start_over(&by, now);
                 }
@@ -218,7 +222,11 @@ impl Scheduler {
             WriteOutcome::StatusWritten { pod, result } => {
                 let key = key_of(&pod);
                 if let Err(status) = result {
-                    tracing::debug!(pod = %pod.name, %status, "failed to write pod scheduling status");
+                    tracing::debug!(
+                        pod = %pod.name,
+                        error = %base_error::chain(&status),
+                        "failed to write pod scheduling status"
+                    );
                     self.queue.start_over(&key, now);
                 }
                 let Some(mut status_writes) = self.status_writes.remove(&key) else { return };

@@ -115,7 +115,7 @@ pub fn stop(
         if let Err(error) =
             kubelet.cri.stop_container(&id, (grace_s - used_s).max(MIN_GRACE_PERIOD_S.min(grace_s))).await
         {
-            tracing::warn!(id, %error, "failed to stop container; retrying");
+            tracing::warn!(id, error = %base_error::chain(&error), "failed to stop container; retrying");
             tokio::time::sleep(STOP_RETRY_DELAY).await;
             worker_state.lock().stopping.remove(&id);
         }

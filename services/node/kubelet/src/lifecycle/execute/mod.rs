@@ -25,7 +25,6 @@ use crate::lifecycle::plan::PodSyncAction;
 use crate::lifecycle::worker::PodWorker;
 use crate::lifecycle::worker_state::{RetryableFailure, VolumesState};
 use crate::pod::{ContainerRole, PodExt};
-use crate::translate::container::error_chain;
 
 /// Interval between refreshes of volume content, in seconds. Similar to upstream's.
 const VOLUME_REFRESH_INTERVAL_S: i64 = 60;
@@ -117,7 +116,7 @@ fn log_on_error<E: std::error::Error>(pod: &Pod, message: &str, result: Result<(
         tracing::warn!(
             pod = pod.name(),
             namespace = pod.namespace(),
-            error = error_chain(error),
+            error = %base_error::chain(error),
             "{message}"
         );
     }

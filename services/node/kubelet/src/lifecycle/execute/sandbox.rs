@@ -12,7 +12,6 @@ use crate::images;
 use crate::lifecycle::observed::ObservedPod;
 use crate::lifecycle::worker::PodWorker;
 use crate::pod::PodExt;
-use crate::translate::container::error_chain;
 use crate::translate::{bandwidth, sandbox, user_namespaces};
 
 pub async fn create(worker: &mut PodWorker, pod: &Pod, observed: &ObservedPod, attempt: u32) -> bool {
@@ -117,6 +116,6 @@ async fn runtime_handler(kubelet: &KubeletContext, pod: &Pod) -> Result<String, 
     let class = Api::<RuntimeClass>::all(kubelet.config.client.clone())
         .get_opt(name)
         .await
-        .map_err(|error| error_chain(&error))?;
+        .map_err(|error| base_error::chain(&error).to_string())?;
     class.map(|class| class.handler).ok_or_else(|| format!("runtimeclass.node.k8s.io \"{name}\" not found"))
 }

@@ -22,7 +22,7 @@ use crate::lifecycle::observed::{ObservedPod, ObservedSandbox};
 use crate::lifecycle::restart;
 use crate::lifecycle::worker::PodWorker;
 use crate::pod::PodExt;
-use crate::translate::container::{self, error_chain};
+use crate::translate::container;
 use crate::translate::env::{self, EnvSources};
 use crate::translate::{env_file, sandbox};
 use crate::{hardware, log_links};
@@ -228,7 +228,7 @@ async fn environment(
     {
         let volume = mounted
             .path(MountRequest { volume: &file.volume_name, ..MountRequest::default() })
-            .map_err(|error| error_chain(&error))?;
+            .map_err(|error| base_error::chain(&error).to_string())?;
         let text = match env_file::read(&volume, &file.path) {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => String::new(),
             text => text.map_err(|cause| format!("couldn't read env file \"{}\": {cause}", file.path))?,

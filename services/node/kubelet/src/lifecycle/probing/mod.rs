@@ -248,7 +248,7 @@ async fn get(
     let tcp = dial(host, url.port_u16().unwrap_or(if https { 443 } else { 80 })).await?;
     let stream: Box<dyn ProbeStream> =
         if https { Box::new(connect_tls_unverified(tcp, host).await?) } else { Box::new(tcp) };
-    let text = |error: &dyn std::error::Error| crate::translate::container::error_chain(error);
+    let text = |error: &dyn std::error::Error| base_error::chain(error).to_string();
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| text(&error))?;
     let connection = tokio::spawn(connection);
@@ -294,7 +294,7 @@ async fn connect_tls_unverified(
         .with_no_client_auth();
     let name = rustls::pki_types::ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-    connector.connect(name, tcp).await.map_err(|error| crate::translate::container::error_chain(&error))
+    connector.connect(name, tcp).await.map_err(|error| base_error::chain(&error).to_string())
 }
 
 /// Accepts any certificate. Probes check that a server responds, not its identity, and no known CA signs a
@@ -349,7 +349,7 @@ const SERVING: i32 = 1;
 
 async fn run_grpc(target: &ProbeTarget, grpc: &GRPCAction, timeout: Duration) -> Result<(), String> {
     let host = bracketed(&target.ip);
-    let text = |error: &dyn std::error::Error| crate::translate::container::error_chain(error);
+    let text = |error: &dyn std::error::Error| base_error::chain(error).to_string();
     let endpoint = tonic::transport::Endpoint::try_from(format!("http://{host}:{}", grpc.port));
     let channel = endpoint.map_err(|error| text(&error))?.connect_timeout(timeout).connect().await;
     let channel = channel.map_err(|error| format!("timeout: failed to connect service: {}", text(&error)))?;

@@ -18,7 +18,6 @@ use tokio::task::AbortHandle;
 
 use super::conditions::is_kubelet_owned;
 use crate::pod::PodExt;
-use crate::translate::container::error_chain;
 
 /// Base delay between attempts. It is multiplied by the number of consecutive failures, up to
 /// [`MAX_BACKOFF_FACTOR`].
@@ -155,7 +154,7 @@ impl ServerStatus {
                     "dropping pod status that the API server rejected"
                 );
             }
-            Err(error) => return Err(error_chain(&error)),
+            Err(error) => return Err(base_error::chain(&error).to_string()),
         }
         self.sent = text;
         Ok(())
