@@ -38,8 +38,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// still open.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// Backoff between connection attempts. It is always jittered, so that nodes do not all
-/// reconnect to a restarted server at once.
+/// Backoff between connection attempts. It is always jittered, so that nodes do not all reconnect to a
+/// restarted server at once.
 const RECONNECT_BACKOFF: ExponentialBackoff =
     ExponentialBackoff { initial: Duration::from_millis(200), max: Duration::from_secs(20) };
 

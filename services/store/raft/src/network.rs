@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use base_backoff::ExponentialBackoff;
 use base_ids::{CellId, TenantId};
 use bytes::Bytes;
 use openraft::alias::{SnapshotOf, VoteOf};
@@ -37,9 +38,9 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Size of one snapshot part. It is small compared to a connection's window, so that other groups are not
 /// starved.
 const PART_BYTES: usize = 512 << 10;
-/// Initial backoff for a replica whose cell is up. It doubles up to `MAX_BACKOFF`.
-const MIN_BACKOFF: Duration = Duration::from_millis(20);
-const MAX_BACKOFF: Duration = Duration::from_millis(500);
+/// Backoff for a replica whose cell is up.
+const UP_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_millis(20), max: Duration::from_millis(500) };
 /// Backoff while the replica's cell is down. The cell's return ends the wait early (`tick`). It is long
 /// because every attempt reads entries from disk, and thousands of groups retry a dead cell.
 const DOWN_BACKOFF: Duration = Duration::from_secs(3);
@@ -185,16 +186,14 @@ impl RaftNetworkV2<RaftTypes> for PeerLink {
     type SnapshotData = SnapshotSource;
 
     fn backoff(&self) -> Option<Backoff> {
-        let (link, mut next) = (self.clone(), MIN_BACKOFF);
+        let (link, mut delays) = (self.clone(), UP_BACKOFF.delays());
         Some(Backoff::new(std::iter::repeat_with(move || {
             if link.transport.as_ref().is_some_and(|cells| cells.peer_status(link.cell) == PeerStatus::Down) {
                 link.failure_detector.absent.lock().insert(link.address.to, link.cell);
                 link.active_groups.mark_dirty(link.tenant);
                 return DOWN_BACKOFF;
             }
-            let wait = next;
-            next = MAX_BACKOFF.min(2 * wait);
-            wait
+            delays.next_delay()
         })))
     }
 
