@@ -19,8 +19,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, Parser)]
 #[command(name = "roadstead-cloud-aws", version)]
 struct CliArgs {
-    /// Path to the JSON configuration file. See the README for an example and `cloud_aws::AwsConfig` for all
-    /// fields
+    /// Path to the JSON configuration file. See `docs/operator-guide.md` for an example and
+    /// `cloud_aws::AwsConfig` for all fields
     #[arg(long)]
     config: PathBuf,
 }
