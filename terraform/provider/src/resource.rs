@@ -283,7 +283,7 @@ fn request_diagnostic(
     error: &(dyn std::error::Error + 'static),
     status: Option<u16>,
 ) -> Diagnostic {
-    let reason = base_error::chain(error);
+    let reason = base_error::chain(error).to_string();
     let hint = match status {
         Some(401) => {
             " The token is invalid or has expired. Set a valid token with `token_file` or ROADSTEAD_TOKEN_FILE."
