@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
 use fleet_model::CreateCluster;
-use fleet_model::membership::CellState;
+use fleet_model::replication::CellState;
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use serde_json::json;

@@ -10,7 +10,7 @@ mod backup;
 pub mod events;
 mod identity;
 mod lifecycle;
-mod membership;
+mod replication;
 mod store;
 mod wait;
 

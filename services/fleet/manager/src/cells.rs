@@ -1,6 +1,6 @@
 //! gRPC connections to the cells.
 //!
-//! Not here: choosing the cell and the request (`replicas`, `lifecycle`, `observe`).
+//! Not here: choosing the cell and the request (`cell_calls`, `lifecycle`, `observe`).
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -10,12 +10,12 @@ pub mod backup;
 mod cluster;
 pub mod identity;
 pub mod labels;
-pub mod membership;
 mod operation;
 pub mod placement;
 mod pool;
 mod problem;
 mod reference;
+pub mod replication;
 pub mod store;
 
 pub use activity::{ActivityState, Hibernation};
@@ -237,7 +237,7 @@ pub struct CellInfo {
     /// True if the cell responded to the latest health check.
     pub reachable: bool,
     #[serde(default)]
-    pub state: membership::CellState,
+    pub state: replication::CellState,
     /// Number of multi-replica clusters whose leader is on this cell.
     #[serde(default)]
     pub leaders: u32,

@@ -3,7 +3,7 @@
 //! [`place`] takes the last observed state of the fleet. It reads no clock and does no I/O, so a placement
 //! can be reproduced from a bug report.
 //!
-//! Not here: moving a running cluster (`membership`).
+//! Not here: moving a running cluster (`replication`).
 
 use base_ids::CellId;
 

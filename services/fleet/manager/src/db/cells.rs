@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use base_ids::{CellId, Slug, TenantId};
-use fleet_model::membership::CellState;
+use fleet_model::replication::CellState;
 
 use super::{DbError, DbRow, FromDbRow, ManagerDb, sql, undecodable};
 

@@ -7,10 +7,20 @@ use fleet_model::{
     Receipt, ReceiptResource, server_name,
 };
 
+use super::forks::{ForkOrigin, insert_origin};
 use super::operations::{OperationRow, insert_operation};
-use super::origins::{ForkOrigin, insert_origin};
 use super::{DbError, DbRow, FromDbRow, ManagerDb, json, sql, undecodable};
-use crate::lifecycle::plan::ClusterRow;
+
+/// A cluster as it is stored.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct ClusterRow {
+    pub(crate) cluster: Cluster,
+    pub(crate) organization_id: OrgId,
+    pub(crate) generation: i64,
+    pub(crate) assigned_generation: i64,
+    /// Set during deletion once all cloud resources are deleted. Lists every resource that the cluster had.
+    pub(crate) drained: Option<Vec<ReceiptResource>>,
+}
 
 /// Selects clusters with their organization's name and their running operation. `$rest` must be a literal.
 macro_rules! select_clusters {
@@ -45,8 +55,8 @@ impl FromDbRow for Cluster {
             state: ClusterState::parse(&state).ok_or_else(|| undecodable("state", state))?,
             kubernetes_version: row.text("kubernetes_version")?,
             dual_stack: row.flag("dual_stack")?,
-            replicas: super::membership::desired_replicas(row)?,
-            cells: super::membership::cells(row, "cells")?,
+            replicas: super::replication::desired_replicas(row)?,
+            cells: super::replication::cells(row, "cells")?,
             provider: row.text("provider")?,
             labels: row.json("labels")?,
             operation: row.maybe_parsed("operation")?,

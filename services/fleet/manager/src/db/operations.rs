@@ -6,7 +6,37 @@ use fleet_model::{Operation, OperationKind, OperationState};
 
 use super::statement::DbTransaction;
 use super::{DbError, DbRow, FromDbRow, ManagerDb, sql, undecodable};
-use crate::lifecycle::plan::{OperationProgress, RunningOperation};
+
+/// A running operation as it is stored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RunningOperation {
+    pub(crate) id: OperationId,
+    pub(crate) kind: OperationKind,
+    pub(crate) node_pool: Option<NodePoolId>,
+    pub(crate) progress: u8,
+    pub(crate) message: String,
+}
+
+/// The state and progress of an operation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct OperationProgress {
+    pub(crate) state: OperationState,
+    pub(crate) percent: u8,
+    pub(crate) message: String,
+}
+
+impl OperationProgress {
+    pub(crate) fn running(percent: u8, message: impl Into<String>) -> OperationProgress {
+        OperationProgress {
+            state: OperationState::Running,
+            percent: percent.min(99),
+            message: message.into(),
+        }
+    }
+    pub(crate) fn done(message: impl Into<String>) -> OperationProgress {
+        OperationProgress { state: OperationState::Succeeded, percent: 100, message: message.into() }
+    }
+}
 
 /// An operation with the columns that the API does not expose.
 #[derive(Debug, Clone)]

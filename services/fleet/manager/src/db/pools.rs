@@ -3,16 +3,76 @@
 use base_clock::Timestamp;
 use base_ids::{NodePoolId, OrgId, TenantId};
 use fleet_model::labels::Labels;
-use fleet_model::{NodePool, NodePoolRef, Operation, OperationKind, Taint};
+use fleet_model::{
+    Machine, MachineState, NodePool, NodePoolRef, NodePoolState, Operation, OperationKind, Taint,
+};
 
 use super::operations::{OperationRow, insert_operation};
 use super::statement::DbTransaction;
 use super::{DbError, DbRow, FromDbRow, ManagerDb, json, sql};
-use crate::lifecycle::plan;
-use crate::lifecycle::reports::PoolRow;
 
 /// Maximum number of node pools per cluster. A pool represents one kind of machine, and few kinds are needed.
 pub(crate) const MAX_POOLS: i64 = 64;
+
+/// A pool as it is stored.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct PoolRow {
+    pub(crate) id: NodePoolId,
+    pub(crate) pool: PoolPlanState,
+}
+
+/// The desired and reported state of a node pool.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct PoolPlanState {
+    pub(crate) size: u32,
+    pub(crate) deleting: bool,
+    /// True if the pool has reached its desired size at least once.
+    pub(crate) settled: bool,
+    pub(crate) machines: Vec<Machine>,
+    pub(crate) message: String,
+    pub(crate) refused: bool,
+}
+
+impl PoolPlanState {
+    pub(crate) fn ready(&self) -> u32 {
+        count(&self.machines, MachineState::Joined)
+    }
+
+    /// Returns true if the pool has exactly the desired number of machines and all are Ready nodes.
+    pub(crate) fn is_settled(&self) -> bool {
+        !self.deleting && self.ready() == self.size && self.machines.len() == self.size as usize
+    }
+
+    pub(crate) fn state(&self) -> NodePoolState {
+        if self.deleting {
+            return NodePoolState::Deleting;
+        }
+        if self.is_settled() {
+            return NodePoolState::Ready;
+        }
+        if self.refused || count(&self.machines, MachineState::Failed) > 0 {
+            return NodePoolState::Failed;
+        }
+        if self.settled { NodePoolState::Resizing } else { NodePoolState::Provisioning }
+    }
+
+    /// Returns the most specific reason why the pool is not in its desired state.
+    pub(crate) fn status_message(&self) -> Option<String> {
+        // Prefer the message of a failed machine to that of a slow one.
+        let priority = [MachineState::Failed, MachineState::Running, MachineState::Deleting];
+        let of_machine = priority.into_iter().find_map(|state| {
+            let machine = self.machines.iter().find(|one| one.state == state && one.message.is_some())?;
+            Some(format!("machine {}: {}", machine.name, machine.message.as_deref()?))
+        });
+        let own = (!self.message.is_empty()).then(|| self.message.clone());
+        own.or(of_machine)
+    }
+}
+
+fn count(machines: &[Machine], state: MachineState) -> u32 {
+    let found = machines.iter().filter(|machine| machine.state == state).count();
+    u32::try_from(found).unwrap_or(u32::MAX)
+}
 
 /// Selects node pools with their cluster's name and their running operation. `$rest` must be a literal.
 macro_rules! select_pools {
@@ -29,9 +89,9 @@ macro_rules! select_pools {
     };
 }
 
-impl FromDbRow for plan::PoolPlanState {
-    fn read(row: &DbRow) -> Result<plan::PoolPlanState, sqlx::Error> {
-        Ok(plan::PoolPlanState {
+impl FromDbRow for PoolPlanState {
+    fn read(row: &DbRow) -> Result<PoolPlanState, sqlx::Error> {
+        Ok(PoolPlanState {
             size: row.count("size")?,
             deleting: row.flag("deleting")?,
             settled: row.flag("settled")?,
@@ -44,13 +104,13 @@ impl FromDbRow for plan::PoolPlanState {
 
 impl FromDbRow for PoolRow {
     fn read(row: &DbRow) -> Result<PoolRow, sqlx::Error> {
-        Ok(PoolRow { id: row.parsed("id")?, pool: plan::PoolPlanState::read(row)? })
+        Ok(PoolRow { id: row.parsed("id")?, pool: PoolPlanState::read(row)? })
     }
 }
 
 impl FromDbRow for NodePool {
     fn read(row: &DbRow) -> Result<NodePool, sqlx::Error> {
-        let pool = plan::PoolPlanState::read(row)?;
+        let pool = PoolPlanState::read(row)?;
         Ok(NodePool {
             id: row.parsed("id")?,
             cluster: row.parsed("cluster")?,
@@ -306,11 +366,7 @@ impl ManagerDb {
 
     /// Stores the state reported by the cluster's leader. Returns false if the pool's desired state has
     /// changed since the report was evaluated.
-    pub(crate) async fn report_pool(
-        &self,
-        id: NodePoolId,
-        now: &plan::PoolPlanState,
-    ) -> Result<bool, DbError> {
+    pub(crate) async fn report_pool(&self, id: NodePoolId, now: &PoolPlanState) -> Result<bool, DbError> {
         let changed = self
             .run(
                 sql("UPDATE node_pools SET machines = $2, message = $3, refused = $4, settled = $5

@@ -7,7 +7,7 @@
 use base_clock::Timestamp;
 use base_ids::{OrgId, UserId};
 
-use super::members::lock;
+use super::organization_members::lock;
 use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, sql};
 
 /// Maximum number of revocations per organization, because cells hold them in memory. Beyond it, the older

@@ -4,7 +4,7 @@ use base_clock::Timestamp;
 use base_ids::{OrgId, Slug, TenantId, UserId};
 use fleet_model::{ApiToken, Organization, Role};
 
-use super::members::lock;
+use super::organization_members::lock;
 use super::revocations::revoke_token;
 use super::{CountRow, DbError, DbRow, FromDbRow, ManagerDb, sql, undecodable};
 

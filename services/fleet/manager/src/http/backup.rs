@@ -22,8 +22,8 @@ use tonic::Code;
 
 use super::access::{ClusterContext, OrganizationContext};
 use super::body::JsonBody;
+use super::credentials::require_ready;
 use super::extract::NewId;
-use super::joining::require_ready;
 use super::{ApiResult, AppState, clusters};
 use crate::ManagerState;
 use crate::db::ForkOrigin;

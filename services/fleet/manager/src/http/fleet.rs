@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use fleet_model::membership::CellState;
+use fleet_model::replication::CellState;
 use fleet_model::{CellInfo, Page, Problem};
 use utoipa::OpenApi;
 
@@ -34,7 +34,7 @@ pub(super) async fn cells(state: AppState, query: PageQuery) -> ApiResult<Json<P
 pub(super) async fn info(state: &ManagerState, cell: CellRow) -> ApiResult<CellInfo> {
     let is_emptied = cell.state != CellState::Active && cell.clusters > 0;
     Ok(CellInfo {
-        stuck: if is_emptied { crate::membership::stuck(state, cell.id).await? } else { Vec::new() },
+        stuck: if is_emptied { crate::replication::stuck(state, cell.id).await? } else { Vec::new() },
         full: state.observed.is_full(cell.id),
         reachable: state.observed.is_reachable(cell.id),
         leaders: state.observed.leaders_on(cell.id),

@@ -11,10 +11,10 @@ use fleet_model::{Cluster, Hibernation, Problem};
 
 use super::access::ClusterContext;
 use super::body::{JsonBodyOrDefault, check_description};
-use super::clusters::drive_soon;
 use super::{ApiResult, AppState};
 use crate::ManagerState;
 use crate::auth::Caller;
+use crate::lifecycle::driver::drive_soon;
 use crate::problem::{ApiError, FieldErrors};
 
 /// Time that a request waits for the cluster's cells. The driver keeps retrying afterwards.
@@ -51,7 +51,7 @@ pub(super) async fn wake(state: AppState, at: ClusterContext) -> ApiResult<(Stat
     if response.0 == StatusCode::OK {
         // A cluster that hibernated automatically has an unchanged assignment, so wake it explicitly.
         let request = fleet_rpc::WakeClusterRequest { cluster_id: at.cluster.id.to_string() };
-        crate::replicas::call_one(&state, &at.cluster, |mut cell| {
+        crate::cell_calls::call_one(&state, &at.cluster, |mut cell| {
             let request = request.clone();
             async move { cell.wake_cluster(request).await }
         })

@@ -18,8 +18,8 @@ use utoipa::{Modify, OpenApi as Derive};
 use super::access::COOKIE;
 use super::routes::{self, RequiredAccess, RouteSpec};
 use super::{
-    backup, clusters, events, fleet, hibernation, joining, members, membership, operations, organizations,
-    pools, proxy, session, store, tokens,
+    backup, clusters, credentials, events, fleet, hibernation, operations, organization_members,
+    organizations, pools, proxy, replication, session, store, tokens,
 };
 
 #[derive(Derive)]
@@ -44,10 +44,10 @@ use super::{
         organizations::create,
         organizations::get,
         organizations::delete,
-        members::list,
-        members::create,
-        members::update,
-        members::delete,
+        organization_members::list,
+        organization_members::create,
+        organization_members::update,
+        organization_members::delete,
         clusters::list,
         clusters::create,
         clusters::get,
@@ -55,10 +55,10 @@ use super::{
         clusters::update,
         hibernation::hibernate,
         hibernation::wake,
-        joining::kubeconfig,
-        joining::list,
-        joining::create,
-        joining::delete,
+        credentials::kubeconfig,
+        credentials::list,
+        credentials::create,
+        credentials::delete,
         store::get,
         store::update,
         store::rotate_key,
@@ -88,9 +88,9 @@ use super::{
         tokens::get,
         tokens::delete,
         fleet::cells,
-        membership::resize,
-        membership::move_replica,
-        membership::update_cell,
+        replication::resize,
+        replication::move_replica,
+        replication::update_cell,
     ),
     modifiers(&Common)
 )]

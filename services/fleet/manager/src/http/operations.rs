@@ -14,13 +14,13 @@ use fleet_model::{
 use serde::Deserialize;
 
 use super::access::{ClusterContext, OrganizationContext};
-use super::clusters::delete_cluster;
 use super::extract::{NewId, PageQuery, page};
 use super::pools::{delete_pool, new_pool_operation, try_update};
 use super::{ApiResult, AppState};
 use crate::ManagerState;
-use crate::db::OperationRow;
-use crate::lifecycle::plan::{CancelAction, OperationProgress, cancel as plan_cancel};
+use crate::db::{OperationProgress, OperationRow};
+use crate::lifecycle::clusters;
+use crate::lifecycle::plan::{CancelAction, cancel as plan_cancel};
 use crate::problem::ApiError;
 
 /// Filter for the list of operations.
@@ -123,8 +123,8 @@ async fn revert(
     };
     match action {
         CancelAction::Refuse(_) => {}
-        CancelAction::KeepReplicas => super::membership::reverse(state, at, found).await?,
-        CancelAction::DeleteCluster => drop(delete_cluster(state, at.organization.id, &at.cluster).await?),
+        CancelAction::KeepReplicas => super::replication::reverse(state, at, found).await?,
+        CancelAction::DeleteCluster => drop(clusters::delete(state, at.organization.id, &at.cluster).await?),
         CancelAction::DeletePool => {
             let pool = pool().await?;
             let new = new_pool_operation(state, at, OperationKind::NodePoolDelete, &pool, None);

@@ -15,15 +15,15 @@ use fleet_model::{
 
 use super::access::ClusterContext;
 use super::body::JsonBody;
-use super::clusters::{
-    MAX_PATCH_ATTEMPTS, accepted, check_name, concurrent_modification, drive_soon, new_operation,
-    operation_header,
-};
+use super::clusters::{accepted, operation_header};
 use super::extract::{NewId, PageQuery, page};
 use super::{ApiResult, AppState};
 use crate::ManagerState;
 use crate::db::{DbError, MAX_POOLS, OperationRow, PoolChange};
-use crate::problem::{ApiError, FieldErrors};
+use crate::lifecycle::driver::drive_soon;
+use crate::lifecycle::operations::new_operation;
+use crate::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
+use crate::validation::{check_identifier, check_name};
 
 /// Labels that the kubelet derives from the machine. Overriding them would mislead the scheduler.
 const RESERVED_LABELS: [&str; 3] = ["kubernetes.io/hostname", "kubernetes.io/os", "kubernetes.io/arch"];
@@ -297,19 +297,6 @@ fn check_pool_labels(labels: &Labels) -> Vec<FieldProblem> {
         found.push(FieldProblem::new(pointer_step(key), reason));
     }
     found
-}
-
-/// Validates the name of a cloud provider or machine type, allowing only characters that all providers
-/// accept.
-pub(super) fn check_identifier(text: &str) -> Result<(), &'static str> {
-    if (1..=63).contains(&text.len()) && text.bytes().all(is_identifier_byte) {
-        return Ok(());
-    }
-    Err("must be 1 to 63 characters from letters, digits, '-', '_' and '.'")
-}
-
-fn is_identifier_byte(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)
 }
 
 /// Returns the cluster's cloud provider, which is the default for its pools.

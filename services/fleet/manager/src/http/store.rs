@@ -17,7 +17,7 @@ use super::{ApiResult, AppState};
 use crate::db::CellRow;
 use crate::lifecycle::driver::DriveError;
 use crate::problem::{ApiError, FieldErrors};
-use crate::{ManagerState, replicas};
+use crate::{ManagerState, cell_calls};
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/storage", operation_id = "get_storage",
     params(("organization" = String, Path), ("cluster" = String, Path)),
@@ -51,7 +51,7 @@ pub(super) async fn update(
     responses((status = 200, description = "Every replica is encrypted with a new data key.", body = RotateKeyResult),
         (status = 503, description = "A replica did not finish the rotation. No data is lost, and it is safe to retry.", body = Problem)))]
 pub(super) async fn rotate_key(state: AppState, at: ClusterContext) -> ApiResult<Json<RotateKeyResult>> {
-    let cells = replicas::cells(&state, &at.cluster).await?;
+    let cells = cell_calls::cells(&state, &at.cluster).await?;
     let mut rotations = Vec::new();
     for cell in &cells {
         let mut client = state.cells.client(cell).map_err(DriveError::from)?;
@@ -99,7 +99,7 @@ async fn call_store(
     cluster: &Cluster,
     change: UpdateStorage,
 ) -> ApiResult<Json<StorageStatus>> {
-    let call = replicas::call_one(state, cluster, |mut cell| {
+    let call = cell_calls::call_one(state, cluster, |mut cell| {
         let request = StoreRequest {
             cluster_id: cluster.id.to_string(),
             quota_bytes: change.quota_bytes.map(u64::from),

@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::driver::DriveError;
-use crate::{ManagerState, replicas};
+use crate::{ManagerState, cell_calls};
 
 /// If the cluster is a fork, fills it from its source's backup. Idempotent.
 pub(super) async fn fill(state: &ManagerState, cluster: &Cluster) -> Result<(), DriveError> {
@@ -40,12 +40,9 @@ pub(crate) async fn restore(
     cluster: &Cluster,
     request: &RestoreClusterRequest,
 ) -> Result<RestoreClusterResponse, DriveError> {
-    let response =
-        replicas::call_one(
-            state,
-            cluster,
-            |mut cell| async move { cell.restore_cluster(request.clone()).await },
-        );
+    let response = cell_calls::call_one(state, cluster, |mut cell| async move {
+        cell.restore_cluster(request.clone()).await
+    });
     response.await.map_err(classify_error)
 }
 
@@ -59,7 +56,7 @@ pub(crate) async fn call_any_cell<T, F>(
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
-    let failure = match replicas::call_one(state, cluster, &call).await.map_err(classify_error) {
+    let failure = match cell_calls::call_one(state, cluster, &call).await.map_err(classify_error) {
         Err(failure @ (DriveError::Cell(_) | DriveError::NoCell)) => failure,
         response => return response,
     };

@@ -2,22 +2,9 @@
 //!
 //! Not here: executing the steps.
 
-use base_ids::{NodePoolId, OperationId, OrgId};
-use fleet_model::{
-    Cluster, ClusterState, Machine, MachineState, NodePoolState, OperationKind, OperationState,
-    ReceiptResource,
-};
+use fleet_model::{ClusterState, OperationKind, OperationState};
 
-/// A cluster as it is stored.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct ClusterRow {
-    pub(crate) cluster: Cluster,
-    pub(crate) organization_id: OrgId,
-    pub(crate) generation: i64,
-    pub(crate) assigned_generation: i64,
-    /// Set during deletion once all cloud resources are deleted. Lists every resource that the cluster had.
-    pub(crate) drained: Option<Vec<ReceiptResource>>,
-}
+use crate::db::{ClusterRow, OperationProgress, PoolPlanState};
 
 /// The next step for a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,90 +25,6 @@ pub(crate) fn next(row: &ClusterRow) -> ClusterStep {
         (ClusterState::Ready, _) => ClusterStep::Nothing,
         (ClusterState::Deleting, None) => ClusterStep::Drain,
         (ClusterState::Deleting, Some(_)) => ClusterStep::Remove,
-    }
-}
-
-/// The desired and reported state of a node pool.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct PoolPlanState {
-    pub(crate) size: u32,
-    pub(crate) deleting: bool,
-    /// True if the pool has reached its desired size at least once.
-    pub(crate) settled: bool,
-    pub(crate) machines: Vec<Machine>,
-    pub(crate) message: String,
-    pub(crate) refused: bool,
-}
-
-impl PoolPlanState {
-    pub(crate) fn ready(&self) -> u32 {
-        count(&self.machines, MachineState::Joined)
-    }
-
-    /// Returns true if the pool has exactly the desired number of machines and all are Ready nodes.
-    pub(crate) fn is_settled(&self) -> bool {
-        !self.deleting && self.ready() == self.size && self.machines.len() == self.size as usize
-    }
-
-    pub(crate) fn state(&self) -> NodePoolState {
-        if self.deleting {
-            return NodePoolState::Deleting;
-        }
-        if self.is_settled() {
-            return NodePoolState::Ready;
-        }
-        if self.refused || count(&self.machines, MachineState::Failed) > 0 {
-            return NodePoolState::Failed;
-        }
-        if self.settled { NodePoolState::Resizing } else { NodePoolState::Provisioning }
-    }
-
-    /// Returns the most specific reason why the pool is not in its desired state.
-    pub(crate) fn status_message(&self) -> Option<String> {
-        // Prefer the message of a failed machine to that of a slow one.
-        let priority = [MachineState::Failed, MachineState::Running, MachineState::Deleting];
-        let of_machine = priority.into_iter().find_map(|state| {
-            let machine = self.machines.iter().find(|one| one.state == state && one.message.is_some())?;
-            Some(format!("machine {}: {}", machine.name, machine.message.as_deref()?))
-        });
-        let own = (!self.message.is_empty()).then(|| self.message.clone());
-        own.or(of_machine)
-    }
-}
-
-fn count(machines: &[Machine], state: MachineState) -> u32 {
-    let found = machines.iter().filter(|machine| machine.state == state).count();
-    u32::try_from(found).unwrap_or(u32::MAX)
-}
-
-/// A running operation as it is stored.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RunningOperation {
-    pub(crate) id: OperationId,
-    pub(crate) kind: OperationKind,
-    pub(crate) node_pool: Option<NodePoolId>,
-    pub(crate) progress: u8,
-    pub(crate) message: String,
-}
-
-/// The state and progress of an operation.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct OperationProgress {
-    pub(crate) state: OperationState,
-    pub(crate) percent: u8,
-    pub(crate) message: String,
-}
-
-impl OperationProgress {
-    pub(crate) fn running(percent: u8, message: impl Into<String>) -> OperationProgress {
-        OperationProgress {
-            state: OperationState::Running,
-            percent: percent.min(99),
-            message: message.into(),
-        }
-    }
-    pub(crate) fn done(message: impl Into<String>) -> OperationProgress {
-        OperationProgress { state: OperationState::Succeeded, percent: 100, message: message.into() }
     }
 }
 
@@ -202,6 +105,9 @@ pub(crate) fn cancel(kind: OperationKind, state: OperationState) -> CancelAction
 
 #[cfg(test)]
 mod tests {
+    use base_ids::OrgId;
+    use fleet_model::{Cluster, Machine, MachineState, NodePoolState};
+
     use super::*;
 
     fn row(state: ClusterState, generation: i64, assigned: i64, drained: bool) -> ClusterRow {

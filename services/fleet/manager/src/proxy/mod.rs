@@ -10,10 +10,10 @@
 //! Not here: authorization ([`crate::http`]) and connection upgrades (exec, attach and port-forward use
 //! kubectl).
 
+mod connections;
 mod headers;
-mod link;
 mod tokens;
 
+pub(crate) use connections::{ClusterConnections, LinkError, ProxyTarget, addresses, dial};
 pub(crate) use headers::{request_headers, response_headers};
-pub(crate) use link::{ClusterConnections, LinkError, ProxyTarget, addresses, dial};
 pub(crate) use tokens::{ClusterToken, ClusterUser, LIFETIME_SECONDS, TokenCache};

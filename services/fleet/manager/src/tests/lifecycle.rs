@@ -5,8 +5,8 @@ use fleet_model::{Cluster, ClusterState, Machine, MachineState, OperationKind, O
 use serde_json::{Value, json};
 
 use super::{Harness, TestCredentials};
-use crate::http::clusters::new_operation;
-use crate::lifecycle::plan::OperationProgress;
+use crate::db::OperationProgress;
+use crate::lifecycle::operations::new_operation;
 
 const POOLS: &str = "/api/v1/organizations/red/clusters/demo/nodepools";
 const OPERATIONS: &str = "/api/v1/organizations/red/operations";

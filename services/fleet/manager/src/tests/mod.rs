@@ -7,11 +7,12 @@ mod authorization;
 mod bodies;
 mod idempotency;
 mod identity;
+mod layers;
 mod lifecycle;
-mod membership;
 mod openapi;
 mod openapi_file;
 mod races;
+mod replication;
 mod revocations;
 
 use std::net::SocketAddr;
@@ -88,8 +89,8 @@ suite!(
     lifecycle::pools_follow_requests_and_reports,
     lifecycle::a_cluster_is_changed_in_place_and_ends_in_a_receipt,
     lifecycle::failed_creation_records_reason_and_spares_ready_cluster,
-    membership::allows_one_change_until_it_ends_or_is_canceled,
-    membership::long_unreachable_cell_is_evacuated,
+    replication::allows_one_change_until_it_ends_or_is_canceled,
+    replication::long_unreachable_cell_is_evacuated,
 );
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -23,7 +23,7 @@ use super::{ApiResult, AppState};
 use crate::auth::{self, saturating_add};
 use crate::problem::{ApiError, FieldErrors};
 use crate::proxy::{ProxyTarget, dial};
-use crate::{ManagerState, replicas};
+use crate::{ManagerState, cell_calls};
 
 /// Minimum, default and maximum lifetime of a kubeconfig's client certificate. The default of four weeks lets
 /// a lost kubeconfig expire on its own, and renewing takes one request.
@@ -81,7 +81,7 @@ pub(super) async fn kubeconfig(
         lifetime_seconds: u64::try_from(expires_at.as_second() - issued_at.as_second()).unwrap_or(0).max(1),
         issued_unix_ms: issued_at.as_millisecond(),
     };
-    let issued = replicas::call_one(&state, &cluster, |mut cell| {
+    let issued = cell_calls::call_one(&state, &cluster, |mut cell| {
         let request = request.clone();
         async move { cell.issue_credential(request).await }
     })
@@ -111,7 +111,7 @@ pub(super) async fn list(
     let limit = query.limit()?;
     require_ready(&at.cluster)?;
     let request = ListJoinTokensRequest { cluster_id: at.cluster.id.to_string() };
-    let found = replicas::call_one(&state, &at.cluster, |mut cell| {
+    let found = cell_calls::call_one(&state, &at.cluster, |mut cell| {
         let request = request.clone();
         async move { cell.list_join_tokens(request).await }
     })
@@ -162,7 +162,7 @@ pub(super) async fn create(
         // A retry, on another cell or after a crash, produces the same token with a new secret.
         request_id: new.id.to_string(),
     };
-    let created = replicas::call_one(&state, &cluster, |mut cell| {
+    let created = cell_calls::call_one(&state, &cluster, |mut cell| {
         let request = request.clone();
         async move { cell.create_join_token(request).await }
     })
@@ -217,7 +217,7 @@ pub(super) async fn delete(
 
 async fn revoke(state: &ManagerState, cluster: &Cluster, id: String) -> ApiResult<()> {
     let request = DeleteJoinTokenRequest { cluster_id: cluster.id.to_string(), id };
-    let response = replicas::call_one(state, cluster, |mut cell| {
+    let response = cell_calls::call_one(state, cluster, |mut cell| {
         let request = request.clone();
         async move { cell.delete_join_token(request).await }
     })

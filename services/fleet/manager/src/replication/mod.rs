@@ -1,6 +1,6 @@
 //! Reconciles the replica placement of running clusters.
 //!
-//! `fleet_model::membership` plans changes. A request, or [`run`] for draining and dead cells, records a plan
+//! `fleet_model::replication` plans changes. A request, or [`run`] for draining and dead cells, records a plan
 //! as rows of joining and leaving cells. [`change`] then reconciles the Raft group with those rows.
 //! [`maintenance`] balances leaders, deletes stale replicas and records forced recoveries.
 //!
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use base_ids::{CellId, TenantId};
 use fleet_model::OperationKind;
-use fleet_model::membership::{
+use fleet_model::replication::{
     CellState, ClusterReplicas, MembershipChange, ObservedCell, ObservedCells, PlanError, plan,
 };
 use parking_lot::Mutex;
@@ -24,6 +24,7 @@ use tokio::time::Instant;
 
 use crate::ManagerState;
 use crate::db::{CellRow, DbError, ReplicaPlacement};
+use crate::lifecycle::operations::new_operation;
 use crate::observe::ReplicaOutage;
 
 /// Interval between rounds when nothing wakes the loop, and the minimum interval.
@@ -43,7 +44,7 @@ const MAX_STUCK_LISTED: usize = 20;
 
 /// This manager's state between rounds. Concurrent work by another manager on the same cluster is harmless.
 #[derive(Debug, Default)]
-pub(crate) struct MembershipState {
+pub(crate) struct ReplicationState {
     pub(crate) wake: Notify,
     /// The changes that have a running task, with their start times.
     running: Mutex<HashMap<TenantId, Instant>>,
@@ -54,10 +55,10 @@ pub(crate) struct MembershipState {
 pub(crate) async fn run(state: Arc<ManagerState>) {
     loop {
         if let Err(error) = round(&state).await {
-            tracing::warn!(error = &error as &dyn std::error::Error, "failed to check for replicas to move");
+            tracing::warn!(error = %base_error::chain(&error), "failed to check for replicas to move");
         }
         tokio::time::sleep(MIN_ROUND_INTERVAL).await;
-        let _ = tokio::time::timeout(ROUND_INTERVAL, state.memberships.wake.notified()).await;
+        let _ = tokio::time::timeout(ROUND_INTERVAL, state.replication.wake.notified()).await;
     }
 }
 
@@ -86,7 +87,7 @@ async fn begin(
     fleet: &mut ObservedCells,
 ) -> Result<bool, DbError> {
     let busy = state
-        .memberships
+        .replication
         .running
         .lock()
         .values()
@@ -97,12 +98,7 @@ async fn begin(
         return Ok(false);
     }
     let Some(row) = state.db.cluster_row(placement.cluster).await? else { return Ok(false) };
-    let operation = crate::http::clusters::new_operation(
-        state,
-        row.organization_id,
-        OperationKind::ClusterMove,
-        &row.cluster,
-    );
+    let operation = new_operation(state, row.organization_id, OperationKind::ClusterMove, &row.cluster);
     for cell in &change.join {
         fleet.entry(*cell).and_modify(|cell| cell.replicas += 1);
     }
@@ -111,7 +107,7 @@ async fn begin(
 
 /// Spawns the task for a cluster's change, unless it is already running.
 pub(crate) fn spawn_change(state: &Arc<ManagerState>, cluster: TenantId) {
-    let mut running = state.memberships.running.lock();
+    let mut running = state.replication.running.lock();
     if running.contains_key(&cluster) {
         return;
     }
@@ -119,8 +115,8 @@ pub(crate) fn spawn_change(state: &Arc<ManagerState>, cluster: TenantId) {
     let shared = state.clone();
     state.tasks.spawn(async move {
         change::run(&shared, cluster).await;
-        shared.memberships.running.lock().remove(&cluster);
-        shared.memberships.wake.notify_one();
+        shared.replication.running.lock().remove(&cluster);
+        shared.replication.wake.notify_one();
     });
 }
 
@@ -145,7 +141,7 @@ pub(crate) async fn stuck(state: &ManagerState, cell: CellId) -> Result<Vec<Stri
 
 /// Builds the planner's view of the cells.
 pub(crate) fn fleet(state: &ManagerState, cells: &[CellRow]) -> ObservedCells {
-    let (mut unreachable_since, now) = (state.memberships.unreachable_since.lock(), state.clock.monotonic());
+    let (mut unreachable_since, now) = (state.replication.unreachable_since.lock(), state.clock.monotonic());
     let to_planner_cell = |row: &CellRow| {
         let reachable = state.observed.is_reachable(row.id);
         if reachable {

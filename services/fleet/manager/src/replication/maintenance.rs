@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base_ids::{CellId, TenantId};
 use fleet_model::Cluster;
-use fleet_model::membership::{CellState, ClusterReplicas, LeaderTransfer, balance};
+use fleet_model::replication::{CellState, ClusterReplicas, LeaderTransfer, balance};
 use fleet_rpc::{
     DestroyBackupRequest, ListRecoveredRequest, RemoveReplicaRequest, TransferLeadershipRequest,
 };
@@ -28,7 +28,7 @@ pub(crate) async fn run(state: Arc<ManagerState>) {
     loop {
         tokio::time::sleep(ROUND_INTERVAL).await;
         if let Ok(Err(error)) = tokio::time::timeout(ROUND_TIMEOUT, round(&state)).await {
-            tracing::warn!(error = &error as &dyn std::error::Error, "failed to run replica maintenance");
+            tracing::warn!(error = %base_error::chain(&error), "failed to run replica maintenance");
         }
     }
 }
@@ -54,7 +54,11 @@ async fn balance_leaders(state: &ManagerState, cells: &[CellRow]) -> Result<(), 
         let Ok(mut leader) = client(state, cells, from) else { return };
         let request = TransferLeadershipRequest { cluster_id: cluster.to_string(), cell_id: to.to_string() };
         if let Err(status) = leader.transfer_leadership(request).await {
-            tracing::debug!(tenant = %cluster, %status, "failed to transfer leadership");
+            tracing::debug!(
+                tenant = %cluster,
+                error = %base_error::chain(&status),
+                "failed to transfer leadership"
+            );
         }
     };
     stream::iter(balance(&clusters, &super::fleet(state, cells)))
@@ -70,7 +74,12 @@ pub(super) async fn remove_stale(state: &ManagerState, only: Option<TenantId>) -
     let cells = &state.db.cells().await?;
     let remove = |one: StaleReplica| async move {
         if let Err(error) = remove_one(state, cells, one).await {
-            tracing::info!(tenant = %one.cluster, cell = %one.cell, %error, "failed to delete stale replica; will retry");
+            tracing::info!(
+                tenant = %one.cluster,
+                cell = %one.cell,
+                error = %base_error::chain(&error),
+                "failed to delete stale replica; will retry"
+            );
         }
     };
     stream::iter(stale).for_each_concurrent(CONCURRENCY, remove).await;
@@ -133,7 +142,7 @@ pub(crate) async fn record_recoveries(
         {
             tracing::warn!(tenant = %cluster, %cell, epoch, "cluster was recovered by force and continues from one replica");
             routing::publish_one(state, cluster).await?;
-            state.memberships.wake.notify_one();
+            state.replication.wake.notify_one();
         }
     }
     Ok(())

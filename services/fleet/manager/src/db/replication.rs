@@ -5,7 +5,7 @@
 
 use base_clock::Timestamp;
 use base_ids::{CellId, Slug, TenantId};
-use fleet_model::membership::{CellState, ClusterReplicas, MembershipChange};
+use fleet_model::replication::{CellState, ClusterReplicas, MembershipChange};
 
 use super::operations::{OperationRow, insert_operation};
 use super::{DbError, DbRow, FromDbRow, ManagerDb, SqlStatement, sql, undecodable};

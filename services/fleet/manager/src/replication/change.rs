@@ -11,18 +11,17 @@ use std::time::Duration;
 use base_backoff::ExponentialBackoff;
 use base_ids::{CellId, TenantId};
 use fleet_model::OperationKind;
-use fleet_model::membership::{MembershipChange, plan};
+use fleet_model::replication::{MembershipChange, plan};
 use fleet_rpc::membership_client::MembershipClient;
 use fleet_rpc::{ChangeMembershipRequest, GetMembershipRequest};
 use tonic::transport::Channel;
 
 use super::maintenance;
-use crate::db::{CellRow, DbError, ReplicaPlacement};
-use crate::lifecycle::driver::DriveError;
-use crate::lifecycle::plan::OperationProgress;
+use crate::db::{CellRow, DbError, OperationProgress, ReplicaPlacement};
+use crate::lifecycle::driver::{DriveError, drive_soon};
 use crate::{ManagerState, routing};
 
-/// Initial and maximum backoff between attempts of a step.
+/// Backoff between attempts of a step.
 const RETRY_BACKOFF: ExponentialBackoff =
     ExponentialBackoff { initial: Duration::from_millis(50), max: Duration::from_secs(2) };
 /// A cell reports its leadership from memory. One that takes longer is hanging, so the next is tried.
@@ -40,7 +39,7 @@ pub(super) async fn run(state: &Arc<ManagerState>, cluster: TenantId) {
                     generation = placement.generation;
                     delays.reset();
                     // Do not wait: one of the cluster's cells may be dead.
-                    drop(crate::http::clusters::drive_soon(state, cluster));
+                    drop(drive_soon(state, cluster));
                 }
                 step(state, &placement).await
             }
@@ -49,7 +48,11 @@ pub(super) async fn run(state: &Arc<ManagerState>, cluster: TenantId) {
         };
         state.changes.notify();
         if let Err(error) = outcome {
-            tracing::info!(tenant = %cluster, error = &error as &dyn std::error::Error, "failed to change replicas; will retry");
+            tracing::info!(
+                tenant = %cluster,
+                error = %base_error::chain(&error),
+                "failed to change replicas; will retry"
+            );
             tokio::time::sleep(delays.next_delay()).await;
         }
     }

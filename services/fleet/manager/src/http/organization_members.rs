@@ -10,12 +10,11 @@ use fleet_model::{CreateMember, Member, Page, Problem, Role, UpdateMember};
 
 use super::access::OrganizationContext;
 use super::body::JsonBody;
-use super::clusters::concurrent_modification;
 use super::extract::{PageQuery, page};
 use super::{ApiResult, AppState};
 use crate::auth::{saturating_add, secret};
 use crate::db::{DbError, InviteOutcome, MAX_MEMBERS, MemberChangeOutcome, NewInvitation};
-use crate::problem::ApiError;
+use crate::problem::{ApiError, concurrent_modification};
 
 /// Time after which an unaccepted invitation expires.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);

@@ -136,7 +136,7 @@ pub(crate) async fn dial(to: &ProxyTarget) -> Result<(SendRequest<Body>, SocketA
             .await?;
         tokio::spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(%error, "connection to a cluster ended");
+                tracing::debug!(error = %base_error::chain(&error), "connection to a cluster ended");
             }
         });
         return Ok((sender, address));

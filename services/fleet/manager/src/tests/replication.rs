@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 
 use base_ids::CellId;
 use fleet_model::OperationKind;
-use fleet_model::membership::MembershipChange;
+use fleet_model::replication::MembershipChange;
 use serde_json::json;
 
 use super::Harness;
-use crate::http::clusters::new_operation;
+use crate::lifecycle::operations::new_operation;
 
 const RESIZE: &str = "/api/v1/organizations/red/clusters/demo/resize";
 
@@ -58,7 +58,7 @@ pub(super) async fn long_unreachable_cell_is_evacuated(harness: &Harness) {
     let cells = state.db.cells().await.unwrap();
     for (seconds, evacuating) in [(0, false), (590, false), (20, true)] {
         harness.advance(seconds);
-        let fleet_view = crate::membership::fleet(state, &cells);
+        let fleet_view = crate::replication::fleet(state, &cells);
         assert_eq!(fleet_view[&cells[0].id].evacuating, evacuating, "{seconds} s later");
     }
 }

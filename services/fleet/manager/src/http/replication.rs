@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use base_ids::{OperationId, Slug};
-use fleet_model::membership::{
+use fleet_model::replication::{
     ClusterReplicas, MembershipChange, MoveReplica, ObservedCells, PlanError, ResizeCluster, UpdateCell,
     check_replicas, plan, plan_move,
 };
@@ -14,12 +14,13 @@ use fleet_model::{CellInfo, Operation, OperationKind, Problem, Role};
 
 use super::access::ClusterContext;
 use super::body::JsonBody;
-use super::clusters::{MAX_PATCH_ATTEMPTS, accepted, concurrent_modification, new_operation};
+use super::clusters::accepted;
 use super::extract::NewId;
 use super::{ApiResult, AppState};
 use crate::db::{CellRow, OperationRow};
-use crate::problem::{ApiError, FieldErrors};
-use crate::{ManagerState, membership, observe};
+use crate::lifecycle::operations::new_operation;
+use crate::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
+use crate::{ManagerState, observe, replication};
 
 type Accepted = (StatusCode, HeaderMap, Json<Operation>);
 
@@ -78,7 +79,7 @@ pub(super) async fn update_cell(
     let cells = state.db.cells().await?;
     let cell = cells.into_iter().find(|cell| cell.name.as_str() == name).ok_or(ApiError::NotFound("cell"))?;
     state.db.set_cell_state(&cell.name, request.state).await?;
-    state.memberships.wake.notify_one();
+    state.replication.wake.notify_one();
     Ok(Json(super::fleet::info(&state, CellRow { state: request.state, ..cell }).await?))
 }
 
@@ -129,10 +130,10 @@ async fn change(
         }
         row.size_before = Some(u32::from(placement.replicas.desired));
         placement.replicas.desired = desired.unwrap_or(placement.replicas.desired);
-        let fleet = membership::fleet(state, &state.db.cells().await?);
-        match decide(&membership::observed(state, &placement, &fleet), &fleet) {
+        let fleet = replication::fleet(state, &state.db.cells().await?);
+        match decide(&replication::observed(state, &placement, &fleet), &fleet) {
             Ok(change) if state.db.change_replicas(&placement, &change, Some(&row)).await? => {
-                membership::spawn_change(state, placement.cluster);
+                replication::spawn_change(state, placement.cluster);
                 return Ok(row.operation);
             }
             Ok(_) => {}

@@ -1,7 +1,7 @@
 //! Endpoints for the replicas of running clusters and the cells that host them.
 
 use base_ids::Slug;
-use fleet_model::membership::{CellState, MoveReplica, ResizeCluster, UpdateCell};
+use fleet_model::replication::{CellState, MoveReplica, ResizeCluster, UpdateCell};
 use fleet_model::{CellInfo, ClusterRef, Operation};
 
 use crate::lifecycle::cluster_path;

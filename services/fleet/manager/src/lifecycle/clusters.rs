@@ -1,0 +1,198 @@
+//! Creates, updates and deletes clusters. Each function changes the database first and then reconciles the
+//! cells.
+//!
+//! Not here: authorization and response formats (`http`), and the calls to the cells (`driver`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base_ids::{OperationId, OrgId, Slug, TenantId};
+use fleet_model::labels::check_labels;
+use fleet_model::replication::check_replicas;
+use fleet_model::{
+    Cluster, ClusterState, CreateCluster, DEFAULT_VERSION, Operation, OperationKind, OperationState,
+    Organization, UpdateCluster, server_name,
+};
+
+use super::driver::drive_soon;
+use super::operations::new_operation;
+use super::placement::place_cluster;
+use crate::db::{DbError, DeletionOutcome, ForkOrigin};
+use crate::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
+use crate::validation::{check_identifier, check_name};
+use crate::{ManagerState, observe, routing};
+
+/// Time that a create request waits for the cluster to become ready. Creation continues in the background
+/// afterwards.
+const CREATE_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Creates a cluster and waits up to [`CREATE_WAIT_TIMEOUT`] for it to become ready. If it has an `origin`, it
+/// is filled from that backup first. Returns the cluster and the operation that creates it.
+///
+/// `is_retry` means that an earlier attempt of the same request may already have inserted `id`.
+pub(crate) async fn create(
+    state: &Arc<ManagerState>,
+    organization: &Organization,
+    id: TenantId,
+    is_retry: bool,
+    request: CreateCluster,
+    origin: Option<ForkOrigin>,
+) -> Result<(Cluster, Option<OperationId>), ApiError> {
+    check(&request)?;
+    let began = if is_retry && state.db.cluster_row(id).await?.is_some() {
+        None
+    } else {
+        insert(state, organization, id, request, origin).await?
+    };
+    // This runs in a separate task, so it continues if the client disconnects.
+    let driven = drive_soon(state, id);
+    let _ = tokio::time::timeout(CREATE_WAIT_TIMEOUT, driven).await;
+    let row = state.db.cluster_row(id).await?;
+    if let Some(began) = began.filter(|_| origin.is_some())
+        && let Some(found) = state.db.operation(organization.id, began).await?
+        && found.operation.state == OperationState::Failed
+    {
+        return Err(ApiError::Conflict(found.operation.message));
+    }
+    let row = row.ok_or(ApiError::NotFound("cluster"))?;
+    let operation = row.cluster.operation.or(began);
+    Ok((row.cluster, operation))
+}
+
+/// Validates the constraints that the request's types do not express.
+fn check(request: &CreateCluster) -> Result<(), ApiError> {
+    let mut errors = FieldErrors::default();
+    errors.check("/name", check_name(&request.name));
+    errors.add_nested("/labels", check_labels(&request.labels));
+    if let Some(version) =
+        request.kubernetes_version.as_deref().filter(|version_name| *version_name != DEFAULT_VERSION)
+    {
+        let fault = format!("version {version:?} is not offered; the available version is {DEFAULT_VERSION}");
+        errors.check::<(), _>("/kubernetes_version", Err(fault));
+    }
+    errors.check("/replicas", request.replicas.map_or(Ok(()), check_replicas));
+    errors.check("/provider", request.provider.as_deref().map_or(Ok(()), check_identifier));
+    errors.into_result()
+}
+
+/// Inserts a new cluster and its creation operation, and returns the operation's ID. Returns `None` if an
+/// earlier attempt of the same request has already done so.
+async fn insert(
+    state: &Arc<ManagerState>,
+    organization: &Organization,
+    id: TenantId,
+    request: CreateCluster,
+    origin: Option<ForkOrigin>,
+) -> Result<Option<OperationId>, ApiError> {
+    let replicas = request.replicas.unwrap_or(1);
+    let cells = place_cluster(state, replicas).await?;
+    if let Some(name) = &request.provider {
+        let mut errors = FieldErrors::default();
+        // Any of the cells may become the leader, so all of them must have the cloud provider.
+        if let Some(fault) =
+            cells.iter().find_map(|cell| state.providers.check(*cell, Some(name), None).err())
+        {
+            errors.add_nested("", vec![fault]);
+        }
+        errors.into_result()?;
+    }
+    let first = || state.providers.default_of(*cells.first()?);
+    let provider = request.provider.or_else(first).unwrap_or_default();
+    let cluster = Cluster {
+        id,
+        organization: organization.name.clone(),
+        name: request.name,
+        state: ClusterState::Creating,
+        activity: fleet_model::ActivityState::Active,
+        hibernation: None,
+        unavailable: None,
+        kubernetes_version: request.kubernetes_version.unwrap_or_else(|| DEFAULT_VERSION.to_owned()),
+        dual_stack: request.dual_stack,
+        replicas,
+        cells,
+        provider,
+        labels: request.labels,
+        operation: None,
+        server_name: server_name(&id),
+        created_at: state.now(),
+    };
+    let operation = new_operation(state, organization.id, OperationKind::ClusterCreate, &cluster);
+    match state.db.insert_cluster(organization.id, &cluster, &operation, origin).await {
+        Ok(()) => {
+            state.changes.notify();
+            Ok(Some(operation.operation.id))
+        }
+        // An earlier attempt that lost the idempotency key's lease may have inserted it concurrently.
+        Err(DbError::Constraint) if state.db.cluster_row(id).await?.is_some() => Ok(None),
+        Err(DbError::Constraint) => Err(name_in_use(&cluster.organization, &cluster.name)),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Applies a patch to a cluster and returns the result.
+pub(crate) async fn update(
+    state: &Arc<ManagerState>,
+    cluster: Cluster,
+    change: &UpdateCluster,
+) -> Result<Cluster, ApiError> {
+    let mut before = observe::with_status(state, cluster);
+    // Apply the patch to the latest state, and retry if a concurrent request changed it.
+    for _ in 0..MAX_PATCH_ATTEMPTS {
+        let mut after = before.clone();
+        if let Some(name) = &change.name {
+            after.name = name.clone();
+        }
+        change.labels.apply(&mut after.labels);
+        let mut errors = FieldErrors::default();
+        errors.check("/name", check_name(&after.name));
+        errors.add_nested("/labels", check_labels(&after.labels));
+        errors.into_result()?;
+        if after == before {
+            return Ok(after);
+        }
+        match state.db.update_cluster(&before, &after).await {
+            Ok(true) => {
+                state.changes.notify();
+                // Do not wait for the cells. They use the name only in messages.
+                drop(drive_soon(state, after.id));
+                return Ok(after);
+            }
+            Ok(false) => {}
+            Err(DbError::Constraint) => return Err(name_in_use(&after.organization, &after.name)),
+            Err(error) => return Err(error.into()),
+        }
+        before = state.db.cluster_row(before.id).await?.ok_or(ApiError::NotFound("cluster"))?.cluster;
+        if before.state == ClusterState::Deleting {
+            return Err(ApiError::Conflict("the cluster is being deleted".to_owned()));
+        }
+    }
+    Err(concurrent_modification())
+}
+
+/// Starts deleting a cluster, or returns the deletion that is already running.
+pub(crate) async fn delete(
+    state: &Arc<ManagerState>,
+    organization: OrgId,
+    cluster: &Cluster,
+) -> Result<Operation, ApiError> {
+    let new = new_operation(state, organization, OperationKind::ClusterDelete, cluster);
+    match state.db.delete_cluster(cluster.id, &new, state.now()).await? {
+        DeletionOutcome::Started => {
+            state.changes.notify();
+            let (state, id) = (state.clone(), cluster.id);
+            tokio::spawn(async move {
+                // Remove the route immediately, before waiting for a deletion slot. If this fails, the driver
+                // retries it.
+                let _ = routing::publish_one(&state, id).await;
+                state.deletions.run(organization, async { drive_soon(&state, id).await }).await
+            });
+            Ok(new.operation)
+        }
+        DeletionOutcome::Running(operation) => Ok(*operation),
+        DeletionOutcome::NotFound => Err(ApiError::NotFound("cluster")),
+    }
+}
+
+fn name_in_use(organization: &Slug, name: &Slug) -> ApiError {
+    ApiError::Conflict(format!("organization {organization} already has a cluster named {name}"))
+}
