@@ -2,7 +2,7 @@
 //!
 //! Upstream: `k8s.io/apiserver/pkg/cel/library/authz.go`.
 
-use super::{FunctionImpl, named, no_overload};
+use super::{FunctionImpl, no_overload};
 use crate::authorize::{AuthorizerValue, AuthzRequest, AuthzTarget, CheckStage, ResourceCheck};
 use crate::eval::{EvalError, EvalResult, bool_value, text_value};
 use crate::plan::PlannedCall;
@@ -110,10 +110,10 @@ fn service_account<'a>(
     let Some(value @ AuthorizerValue { stage: CheckStage::Authorizer, .. }) = authorizer(Some(value)) else {
         return no_overload(call, args);
     };
-    if !named::is_dns_subdomain(name) {
+    if !api_machinery::validation::dns_subdomain(name).is_empty() {
         return Err(EvalError::failed("Invalid service account name"));
     }
-    if !named::is_dns_label(namespace) {
+    if !api_machinery::validation::dns_label(namespace).is_empty() {
         return Err(EvalError::failed("Invalid service account namespace"));
     }
     let service_account = Some((namespace.as_str().to_owned(), name.as_str().to_owned()));

@@ -4,6 +4,7 @@
 
 use std::sync::OnceLock;
 
+use api_machinery::validation::{dns_1035_label, dns_label, dns_subdomain, label_value, qualified_name};
 use base64::Engine;
 use regex::Regex;
 
@@ -22,13 +23,25 @@ pub struct NamedFormat {
 }
 
 const FORMATS: &[NamedFormat] = &[
-    NamedFormat { name: "dns1123Label", pattern_size: 30, check: |text| dns_label(text, false) },
-    NamedFormat { name: "dns1123Subdomain", pattern_size: 60, check: |text| dns_subdomain(text, false) },
-    NamedFormat { name: "dns1035Label", pattern_size: 30, check: |text| dns_1035_label(text, false) },
+    NamedFormat { name: "dns1123Label", pattern_size: 30, check: dns_label },
+    NamedFormat { name: "dns1123Subdomain", pattern_size: 60, check: dns_subdomain },
+    NamedFormat { name: "dns1035Label", pattern_size: 30, check: dns_1035_label },
     NamedFormat { name: "qualifiedName", pattern_size: 60, check: qualified_name },
-    NamedFormat { name: "dns1123LabelPrefix", pattern_size: 30, check: |text| dns_label(text, true) },
-    NamedFormat { name: "dns1123SubdomainPrefix", pattern_size: 60, check: |text| dns_subdomain(text, true) },
-    NamedFormat { name: "dns1035LabelPrefix", pattern_size: 30, check: |text| dns_1035_label(text, true) },
+    NamedFormat {
+        name: "dns1123LabelPrefix",
+        pattern_size: 30,
+        check: |text| dns_label(&mask_trailing_dash(text)),
+    },
+    NamedFormat {
+        name: "dns1123SubdomainPrefix",
+        pattern_size: 60,
+        check: |text| dns_subdomain(&mask_trailing_dash(text)),
+    },
+    NamedFormat {
+        name: "dns1035LabelPrefix",
+        pattern_size: 30,
+        check: |text| dns_1035_label(&mask_trailing_dash(text)),
+    },
     NamedFormat { name: "labelValue", pattern_size: 40, check: label_value },
     NamedFormat {
         name: "uri",
@@ -114,132 +127,12 @@ fn error_if(bad: bool, message: &str) -> Vec<String> {
     if bad { vec![message.to_owned()] } else { Vec::new() }
 }
 
-fn is_lower_alnum(byte: u8) -> bool {
-    byte.is_ascii_lowercase() || byte.is_ascii_digit()
-}
-
-/// Returns true if `text` consists of lowercase letters, digits and dashes, and does not start or end with a
-/// dash.
-fn is_label_text(text: &str) -> bool {
-    let bytes = text.as_bytes();
-    let ends = |byte: Option<&u8>| byte.is_some_and(|byte| is_lower_alnum(*byte));
-    ends(bytes.first())
-        && ends(bytes.last())
-        && bytes.iter().all(|byte| is_lower_alnum(*byte) || *byte == b'-')
-}
-
-pub(super) fn is_dns_label(text: &str) -> bool {
-    dns_label(text, false).is_empty()
-}
-pub(super) fn is_dns_subdomain(text: &str) -> bool {
-    dns_subdomain(text, false).is_empty()
-}
-
 /// Replaces the trailing dash of a name prefix, which is valid because a suffix will follow.
-fn mask_trailing_dash(text: &str, prefix: bool) -> String {
+fn mask_trailing_dash(text: &str) -> String {
     match text.strip_suffix('-') {
-        Some(head) if prefix && text.len() > 1 => format!("{head}a"),
+        Some(head) if text.len() > 1 => format!("{head}a"),
         _ => text.to_owned(),
     }
-}
-
-fn too_long(max: usize) -> String {
-    format!("must be no more than {max} bytes")
-}
-
-fn dns_label(text: &str, prefix: bool) -> Vec<String> {
-    let text = mask_trailing_dash(text, prefix);
-    let mut errors = Vec::new();
-    if text.len() > 63 {
-        errors.push(too_long(63));
-    }
-    if !is_label_text(&text) {
-        if text.split('.').all(is_label_text) && text.contains('.') {
-            errors.push("must not contain dots".to_owned());
-        } else {
-            errors.push("a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')".to_owned());
-        }
-    }
-    errors
-}
-
-fn dns_subdomain(text: &str, prefix: bool) -> Vec<String> {
-    let text = mask_trailing_dash(text, prefix);
-    let mut errors = Vec::new();
-    if text.len() > 253 {
-        errors.push(too_long(253));
-    }
-    if !text.split('.').all(is_label_text) {
-        errors.push("a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')".to_owned());
-    }
-    errors
-}
-
-fn dns_1035_label(text: &str, prefix: bool) -> Vec<String> {
-    let text = mask_trailing_dash(text, prefix);
-    let mut errors = Vec::new();
-    if text.len() > 63 {
-        errors.push(too_long(63));
-    }
-    if !(is_label_text(&text) && text.starts_with(|c: char| c.is_ascii_lowercase())) {
-        errors.push("a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an alphabetic character, and end with an alphanumeric character (e.g. 'my-name',  or 'abc-123', regex used for validation is '[a-z]([-a-z0-9]*[a-z0-9])?')".to_owned());
-    }
-    errors
-}
-
-/// Returns true if `text` consists of letters, digits, `-`, `_` and `.`, and starts and ends with a letter or
-/// digit.
-fn is_name_text(text: &str) -> bool {
-    let bytes = text.as_bytes();
-    let ends = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
-    ends(bytes.first())
-        && ends(bytes.last())
-        && bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte))
-}
-
-fn qualified_name(text: &str) -> Vec<String> {
-    const NAME_RULE: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
-    let mut errors = Vec::new();
-    let parts: Vec<&str> = text.split('/').collect();
-    let name = match parts.as_slice() {
-        [name] => *name,
-        [prefix, name] => {
-            if prefix.is_empty() {
-                errors.push("prefix part must be non-empty".to_owned());
-            } else {
-                errors.extend(
-                    dns_subdomain(prefix, false).into_iter().map(|reason| format!("prefix part {reason}")),
-                );
-            }
-            *name
-        }
-        _ => {
-            return vec![format!(
-                "a qualified name {} with an optional DNS subdomain prefix and '/' (e.g. 'example.com/MyName')",
-                NAME_RULE
-            )];
-        }
-    };
-    if name.is_empty() {
-        errors.push("name part must be non-empty".to_owned());
-    } else if name.len() > 63 {
-        errors.push(format!("name part {}", too_long(63)));
-    }
-    if !is_name_text(name) {
-        errors.push(format!("name part {NAME_RULE}"));
-    }
-    errors
-}
-
-fn label_value(text: &str) -> Vec<String> {
-    let mut errors = Vec::new();
-    if text.len() > 63 {
-        errors.push(too_long(63));
-    }
-    if !text.is_empty() && !is_name_text(text) {
-        errors.push("a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')".to_owned());
-    }
-    errors
 }
 
 fn is_uuid(text: &str) -> bool {
