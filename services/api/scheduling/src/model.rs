@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Deref;
 use std::sync::Arc;
 
+use api_helpers::PodView;
 use api_machinery::LabelSelector as Selector;
 use k8s_openapi::api::core::v1::{
     Node, Pod, PodAffinityTerm, PodSpec, Taint, Toleration, TopologySpreadConstraint, Volume,
@@ -200,9 +201,7 @@ impl PodRequirements {
 }
 
 fn ports(spec: &PodSpec) -> Vec<HostPort> {
-    let sidecars = spec.init_containers.iter().flatten();
-    let sidecars = sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));
-    let containers = spec.containers.iter().chain(sidecars);
+    let containers = PodView::from(spec).long_running_containers();
     let ports = containers.flat_map(|container| container.ports.iter().flatten());
     let mut ports: Vec<HostPort> = ports
         .filter_map(|port| {

@@ -1,18 +1,8 @@
 //! Helpers for reading Pod objects.
 
+pub use api_helpers::ContainerRole;
+use api_helpers::PodView;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec, PodStatus};
-
-/// The kind of a container within its pod.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum ContainerRole {
-    /// Runs to completion before the next container starts.
-    Init,
-    /// An init container with `restartPolicy: Always`.
-    Sidecar,
-    Main,
-    /// Added to a running pod for debugging, never restarted.
-    Ephemeral,
-}
 
 /// Default seconds between the stop signal and SIGKILL.
 pub const DEFAULT_GRACE_S: i64 = 30;
@@ -89,12 +79,7 @@ impl PodExt for Pod {
         self.containers().map(|(role, one)| (role, one.clone())).chain(ephemeral).collect()
     }
     fn containers(&self) -> impl Iterator<Item = (ContainerRole, &Container)> {
-        let inits = self.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten()).map(|init| {
-            let is_sidecar = init.restart_policy.as_deref() == Some("Always");
-            (if is_sidecar { ContainerRole::Sidecar } else { ContainerRole::Init }, init)
-        });
-        inits
-            .chain(self.spec.iter().flat_map(|spec| &spec.containers).map(|main| (ContainerRole::Main, main)))
+        PodView::from(self).containers()
     }
     fn is_static(&self) -> bool {
         let source = self.metadata.annotations.as_ref().and_then(|all| all.get(CONFIG_SOURCE_ANNOTATION));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 
+use api_helpers::PodView;
 use k8s_openapi::api::core::v1::{ContainerPort, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicySpec;
@@ -187,12 +188,7 @@ impl LocalPod {
         if matches!(status.and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed")) {
             return None;
         }
-        let sidecars = spec
-            .init_containers
-            .iter()
-            .flatten()
-            .filter(|one| one.restart_policy.as_deref() == Some("Always"));
-        let ports = spec.containers.iter().chain(sidecars).flat_map(|one| one.ports.iter().flatten());
+        let ports = PodView::from(spec).long_running_containers().flat_map(|one| one.ports.iter().flatten());
         let addresses = status.and_then(|status| status.pod_ips.as_ref()).into_iter().flatten();
         let namespace = pod.metadata.namespace.clone()?;
         Some(LocalPod {

@@ -6,9 +6,9 @@
 //!
 //! Not here: choosing nodes for new pods (the scheduler).
 
+use api_helpers::is_sidecar;
 use api_machinery::{Document, Gvr, Status};
 use async_trait::async_trait;
-use serde_json::Value;
 
 use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
 use crate::chain::AdmissionPlugin;
@@ -25,7 +25,6 @@ const FEATURES: [FeatureCheck; 2] = [
         old.get("spec.resources") != new.get("spec.resources")
     }),
     ("InPlacePodVerticalScalingInitContainers", |old, new| {
-        let is_sidecar = |container: &Value| container["restartPolicy"] == "Always";
         let (old, new) = (old.get_array("spec.initContainers"), new.get_array("spec.initContainers"));
         old.iter().zip(new).any(|(old, new)| !is_sidecar(old) && old.get("resources") != new.get("resources"))
     }),

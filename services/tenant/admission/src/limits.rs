@@ -3,13 +3,14 @@
 //!
 //! Upstream: `plugin/pkg/admission/limitranger/admission.go`.
 
+use api_helpers::PodView;
 use api_machinery::{Document, Gvr, Quantity, Status};
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
 use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
 use crate::chain::AdmissionPlugin;
-use crate::resources::{ResourceList, amounts, pod_resources};
+use crate::resources::{ResourceList, amounts};
 
 pub(crate) struct LimitRanger;
 
@@ -127,7 +128,8 @@ fn check_pod(item: &Value, pod: &Document, errors: &mut Vec<String>) {
             }
         }
         "Pod" => {
-            check_bounds(item, kind, &pod_resources(pod, "requests"), &pod_resources(pod, "limits"), errors)
+            let pod = PodView::from(pod);
+            check_bounds(item, kind, &pod.requests(), &pod.limits(), errors)
         }
         _ => {}
     }

@@ -9,13 +9,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use api_helpers::{PodView, QosClass};
 use api_machinery::{Document, Gvr, Object, Quantity, Status};
 use async_trait::async_trait;
 use serde_json::{Map, Value};
 
 use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
 use crate::chain::AdmissionPlugin;
-use crate::resources::{ResourceList, pod_resources};
+use crate::resources::ResourceList;
 
 pub(crate) struct ResourceQuota;
 
@@ -220,7 +221,7 @@ fn add_pod_usage(pod: &Document, all: &mut ResourceList) {
         return;
     }
     all.insert("pods".to_owned(), Quantity::whole(1));
-    for (name, amount) in pod_resources(pod, "requests") {
+    for (name, amount) in PodView::from(pod).requests() {
         match &*name {
             "cpu" | "memory" | "ephemeral-storage" => {
                 all.insert(name.clone(), amount);
@@ -235,7 +236,7 @@ fn add_pod_usage(pod: &Document, all: &mut ResourceList) {
             }
         }
     }
-    for (name, amount) in pod_resources(pod, "limits") {
+    for (name, amount) in PodView::from(pod).limits() {
         if matches!(&*name, "cpu" | "memory" | "ephemeral-storage") {
             all.insert(format!("limits.{name}"), amount);
         }
@@ -318,9 +319,7 @@ fn scope_matches(scope: &str, operator: &str, values: &[&str], new: &Document, g
         return false;
     }
     let terminating = new.get_i64("spec.activeDeadlineSeconds").is_some_and(|seconds| seconds >= 0);
-    let specifies =
-        |kind: &str| pod_resources(new, kind).keys().any(|name| name == "cpu" || name == "memory");
-    let best_effort = !specifies("requests") && !specifies("limits");
+    let best_effort = PodView::from(new).qos_class() == QosClass::BestEffort;
     match scope {
         "Terminating" => terminating,
         "NotTerminating" => !terminating,

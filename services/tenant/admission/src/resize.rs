@@ -4,6 +4,7 @@
 //! Not here: whether a pod may be resized at all (`tenant-registry`), and whether it fits alongside the
 //! node's other pods, which the kubelet decides and may defer.
 
+use api_helpers::PodView;
 use api_machinery::{Document, Gvr, Quantity, Status, StatusCause};
 use async_trait::async_trait;
 
@@ -46,7 +47,7 @@ impl AdmissionPlugin for PodResizeValidator {
             return reject(message, "UnsupportedPlatform");
         }
         let allocatable = resources::amounts(node.field("status.allocatable").as_ref());
-        let requested = resources::pod_resources(pod, "requests");
+        let requested = PodView::from(pod).requests();
         let amount = |of: &resources::ResourceList, resource: &str| {
             of.get(resource).copied().unwrap_or(Quantity::ZERO)
         };

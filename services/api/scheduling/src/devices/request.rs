@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use api_cel::{CostBudget, Program, Value};
+use api_helpers::tolerates;
 use api_machinery::Quantity;
 use k8s_openapi::api::resource::v1::{
-    DeviceClassSpec, DeviceConstraint, DeviceRequest, DeviceSelector, DeviceSubRequest, DeviceTaint,
-    DeviceToleration, ResourceClaim,
+    DeviceClassSpec, DeviceConstraint, DeviceRequest, DeviceSelector, DeviceSubRequest, ResourceClaim,
 };
 
 use super::pool::DeviceInfo;
@@ -104,15 +104,6 @@ impl<'a> RequestAlternative<'a> {
         let requested_amount = |name: &String| requested?.get(name).map(quantity);
         device.capacity.iter().map(|(name, capacity)| capacity.consumed_by(requested_amount(name))).collect()
     }
-}
-
-fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
-    let [effect, key, operator, value] =
-        [&toleration.effect, &toleration.key, &toleration.operator, &toleration.value]
-            .map(|text| text.as_deref().unwrap_or_default());
-    (effect.is_empty() || effect == taint.effect)
-        && (key.is_empty() || key == taint.key)
-        && (operator == "Exists" || value == taint.value.as_deref().unwrap_or_default())
 }
 
 /// Returns `claim namespace/name`, for use in messages.

@@ -2,11 +2,11 @@
 //!
 //! Upstream: `pkg/scheduler/framework/plugins/nodeunschedulable/node_unschedulable.go`.
 
+use api_helpers::tolerates;
 use k8s_openapi::api::core::v1::{Taint, Toleration};
 
 use crate::change::ClusterEvent;
 use crate::model::{NodeInfo, NodeProperties, PodInfo};
-use crate::plugins::taint_toleration::tolerates;
 use crate::plugins::{FilterRejection, FilterResult, PluginContext};
 
 pub(crate) const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use api_helpers::{ContainerRole, PodView, ResourceSum, parse_amounts};
 use api_machinery::Quantity;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
@@ -60,31 +61,34 @@ type ResourceList = BTreeMap<String, Text>;
 const SCORED_MILLI_CPU: i64 = 100;
 const SCORED_MEMORY: i64 = 200 * 1024 * 1024;
 
-impl ResourceAmounts {
-    pub fn from_list(list: &BTreeMap<String, Text>) -> ResourceAmounts {
-        let mut resources = ResourceAmounts::default();
-        for (name, Text(text)) in list {
-            // API validation has already rejected malformed values, so skipping them is safe.
-            let Ok(quantity) = Quantity::parse(text) else { continue };
-            match name.as_str() {
-                "cpu" => resources.milli_cpu = quantity.milli(),
-                "memory" => resources.memory = quantity.value(),
-                "ephemeral-storage" => resources.ephemeral_storage = quantity.value(),
-                "pods" => resources.pods = quantity.value(),
-                _ => drop(resources.others.insert(name.clone(), quantity.value())),
-            }
+impl ResourceSum for ResourceAmounts {
+    fn set(&mut self, name: &str, amount: Quantity) {
+        match name {
+            "cpu" => self.milli_cpu = amount.milli(),
+            "memory" => self.memory = amount.value(),
+            "ephemeral-storage" => self.ephemeral_storage = amount.value(),
+            "pods" => self.pods = amount.value(),
+            _ => drop(self.others.insert(name.to_owned(), amount.value())),
         }
-        resources
     }
-
-    pub fn add(&mut self, other: &ResourceAmounts) {
+    fn add(&mut self, other: &ResourceAmounts) {
         self.merge(other, i64::saturating_add);
-    }
-    pub fn subtract(&mut self, other: &ResourceAmounts) {
-        self.merge(other, i64::saturating_sub);
     }
     fn raise_to(&mut self, other: &ResourceAmounts) {
         self.merge(other, i64::max);
+    }
+}
+
+impl ResourceAmounts {
+    pub fn from_list(list: &BTreeMap<String, Text>) -> ResourceAmounts {
+        parse_amounts(Some(list))
+    }
+
+    pub fn add(&mut self, other: &ResourceAmounts) {
+        ResourceSum::add(self, other);
+    }
+    pub fn subtract(&mut self, other: &ResourceAmounts) {
+        self.merge(other, i64::saturating_sub);
     }
     fn merge(&mut self, other: &ResourceAmounts, with: fn(i64, i64) -> i64) {
         self.milli_cpu = with(self.milli_cpu, other.milli_cpu);
@@ -133,47 +137,13 @@ fn pod_requests(
     read: impl Fn(&ResourceList) -> ResourceAmounts,
 ) -> ResourceAmounts {
     let resizing = ResizeState::from_pod(pod);
-    let mut total = ResourceAmounts::default();
-    for container in &spec.containers {
-        total.add(&resizing.requests(container, &read));
-    }
-    let (mut sidecars, mut starting) = (ResourceAmounts::default(), ResourceAmounts::default());
-    for container in spec.init_containers.iter().flatten() {
-        if container.restart_policy.as_deref() == Some("Always") {
-            let requests = resizing.requests(container, &read);
-            sidecars.add(&requests);
-            total.add(&requests);
-            starting.raise_to(&sidecars);
-        } else {
-            let mut init_requests = sidecars.clone();
-            init_requests.add(&read(requests_of(container).unwrap_or(&ResourceList::new())));
-            starting.raise_to(&init_requests);
-        }
-    }
-    total.raise_to(&starting);
-    if let Some(whole) = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()) {
-        total.replace(whole, &resizing.whole_pod(whole));
-    }
-    if let Some(overhead) = &spec.overhead {
-        total.add(&ResourceAmounts::from_list(overhead));
-    }
-    total
-}
-
-impl ResourceAmounts {
-    /// Pod-level requests replace the containers' sum for the resources that they name.
-    fn replace(&mut self, named: &ResourceList, whole: &ResourceAmounts) {
-        for name in named.keys() {
-            match name.as_str() {
-                "cpu" => self.milli_cpu = whole.milli_cpu,
-                "memory" => self.memory = whole.memory,
-                name if name.starts_with("hugepages-") => {
-                    self.others.insert(name.to_owned(), whole.others.get(name).copied().unwrap_or(0));
-                }
-                _ => {}
-            }
-        }
-    }
+    let view = PodView::from(spec);
+    let containers = view.peak(|role, container| match role {
+        ContainerRole::Init => read(requests_of(container).unwrap_or(&ResourceList::new())),
+        _ => resizing.requests(container, &read),
+    });
+    let pod_level = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+    view.total_requests(containers, &pod_level.map(|list| resizing.pod_level(list)).unwrap_or_default())
 }
 
 fn requests_of(container: &Container) -> Option<&ResourceList> {
@@ -211,14 +181,16 @@ impl ResizeState<'_> {
         ];
         read(&max_per_resource(lists))
     }
-    fn whole_pod(&self, requested: &ResourceList) -> ResourceAmounts {
+    /// Returns an amount for each resource that the pod-level requests name.
+    fn pod_level(&self, requested: &ResourceList) -> api_helpers::ResourceAmounts {
         let status = self.pod.status.as_ref();
         let Some(actual) = status.and_then(|status| status.resources.as_ref()) else {
-            return ResourceAmounts::from_list(requested);
+            return parse_amounts(Some(requested));
         };
         let allocated = status.and_then(|status| status.allocated_resources.as_ref());
         let lists = [Some(requested).filter(|_| !self.infeasible), actual.requests.as_ref(), allocated];
-        ResourceAmounts::from_list(&max_per_resource(lists))
+        let max: api_helpers::ResourceAmounts = parse_amounts(Some(&max_per_resource(lists)));
+        requested.keys().map(|name| (name.clone(), max.get(name).copied().unwrap_or_default())).collect()
     }
     fn status(&self, container: &str) -> Option<&ContainerStatus> {
         let status = self.pod.status.as_ref()?;

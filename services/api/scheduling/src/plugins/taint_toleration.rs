@@ -2,34 +2,17 @@
 //!
 //! Upstream: `pkg/scheduler/framework/plugins/tainttoleration/taint_toleration.go`.
 
+use api_helpers::tolerates;
 use k8s_openapi::api::core::v1::{Taint, Toleration};
 
 use crate::change::ClusterEvent;
 use crate::model::{NodeInfo, PodInfo};
 use crate::plugins::{FilterRejection, FilterResult, PluginContext};
 
-pub(crate) fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
-    let [effect, key, operator, given, value] =
-        [&toleration.effect, &toleration.key, &toleration.operator, &toleration.value, &taint.value]
-            .map(|text| text.as_deref().unwrap_or_default());
-    if !effect.is_empty() && effect != taint.effect {
-        return false;
-    }
-    let numbers = || Some((value.parse::<i64>().ok()?, given.parse::<i64>().ok()?));
-    match operator {
-        // Without a key, `Exists` tolerates everything.
-        "Exists" => key.is_empty() || key == taint.key,
-        _ if key != taint.key => false,
-        "Lt" => numbers().is_some_and(|(value, given)| value < given),
-        "Gt" => numbers().is_some_and(|(value, given)| value > given),
-        _ => given == value,
-    }
-}
-
 /// Returns the first untolerated `NoSchedule` or `NoExecute` taint.
 pub(crate) fn untolerated<'a>(tolerations: &[Toleration], taints: &'a [Taint]) -> Option<&'a Taint> {
     let mut hard = taints.iter().filter(|taint| taint.effect != "PreferNoSchedule");
-    hard.find(|taint| !tolerations.iter().any(|toleration| tolerates(toleration, taint)))
+    hard.find(|taint| !tolerations.iter().any(|toleration| tolerates(toleration, *taint)))
 }
 
 pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
@@ -43,12 +26,8 @@ pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResu
 /// Returns the number of `PreferNoSchedule` taints that the pod does not tolerate. Fewer is better.
 pub(crate) fn count_untolerated_soft_taints(pod: &PodInfo, node: &NodeInfo) -> i64 {
     let soft = node.taints.iter().filter(|taint| taint.effect == "PreferNoSchedule");
-    let tolerated = |taint: &&Taint| {
-        let of_effect = |toleration: &&Toleration| {
-            matches!(toleration.effect.as_deref(), None | Some("" | "PreferNoSchedule"))
-        };
-        pod.requirements.tolerations.iter().filter(of_effect).any(|toleration| tolerates(toleration, taint))
-    };
+    let tolerated =
+        |taint: &&Taint| pod.requirements.tolerations.iter().any(|toleration| tolerates(toleration, *taint));
     i64::try_from(soft.filter(|taint| !tolerated(taint)).count()).unwrap_or(i64::MAX)
 }
 

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use api_helpers::QosClass;
 use api_machinery::Quantity as Amount;
 use k8s_openapi::api::core::v1::Pod;
 use node_runtime::cri::PortMapping;
@@ -28,7 +29,7 @@ pub struct AllocationLedger {
 struct PodAllocation {
     requests: ResourceAmounts,
     ports: Vec<PortMapping>,
-    qos_class: &'static str,
+    qos_class: QosClass,
     critical: bool,
 }
 
@@ -62,8 +63,7 @@ impl AllocationLedger {
         if let Some(short) = shortage(&allocation.requests, &staying, allocatable) {
             return Err(PodTermination::new(format!("OutOf{}", short.resource), short.message()));
         }
-        preemptible
-            .sort_by_key(|(_, other)| (other.qos_class != "Guaranteed", other.qos_class != "Burstable"));
+        preemptible.sort_by_key(|(_, other)| std::cmp::Reverse(other.qos_class));
         let mut victims = Vec::new();
         for (uid, other) in preemptible {
             staying.push(other);
@@ -122,7 +122,7 @@ impl AllocationLedger {
     /// Returns the total CPU request of all Burstable pods.
     pub fn burstable_cpu_millis(&self) -> i64 {
         let allocations = self.allocations.lock();
-        let burstable = allocations.values().filter(|allocation| allocation.qos_class == "Burstable");
+        let burstable = allocations.values().filter(|allocation| allocation.qos_class == QosClass::Burstable);
         burstable.map(|allocation| count(&allocation.requests, "cpu")).fold(0, i64::saturating_add)
     }
 }

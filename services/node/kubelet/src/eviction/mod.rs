@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_helpers::{QosClass, TaintView, tolerates};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 
@@ -65,7 +66,9 @@ impl NodePressure {
         let conditions = Vec::from_iter(self.conditions.iter().copied());
         let admitted = match conditions[..] {
             [] => true,
-            [MEMORY_PRESSURE] => qos::qos_class(pod) != "BestEffort" || tolerates_memory_pressure(pod),
+            [MEMORY_PRESSURE] => {
+                qos::qos_class(pod) != QosClass::BestEffort || tolerates_memory_pressure(pod)
+            }
             _ => false,
         };
         (!admitted && !pod.is_critical()).then(|| {
@@ -75,11 +78,8 @@ impl NodePressure {
 }
 
 fn tolerates_memory_pressure(pod: &Pod) -> bool {
-    pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten()).any(|one| {
-        matches!(one.key.as_deref(), None | Some("" | "node.kubernetes.io/memory-pressure"))
-            && matches!(one.effect.as_deref(), None | Some("" | "NoSchedule"))
-            && one.value.as_deref().is_none_or(str::is_empty)
-    })
+    let taint = TaintView { key: "node.kubernetes.io/memory-pressure", value: "", effect: "NoSchedule" };
+    pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten()).any(|one| tolerates(one, taint))
 }
 
 /// Runs the eviction loop. Never returns.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use api_helpers::QosClass;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use node_pinning::{AllocationError, ExclusiveRequest, PinningSettings, PodAllocator};
 
@@ -67,7 +68,7 @@ pub fn may_resize(old: &Pod, new: &Pod, settings: &PinningSettings) -> Result<()
         let amount =
             |(_, one): (ContainerRole, &Container)| requests(one.resources.as_ref()).remove(resource);
         if pins
-            && qos_class(new) == "Guaranteed"
+            && qos_class(new) == QosClass::Guaranteed
             && old.containers().map(amount).ne(new.containers().map(amount))
         {
             let message = format!("Resize is infeasible for Guaranteed Pods alongside {policy}");
@@ -93,7 +94,7 @@ fn request_calculator(
     settings: &PinningSettings,
     is_device: impl Fn(&str) -> bool,
 ) -> impl Fn(&ResourceAmounts) -> ExclusiveRequest {
-    let is_pinned = qos_class(pod) == "Guaranteed" && requests(pod_level(pod)).is_empty();
+    let is_pinned = qos_class(pod) == QosClass::Guaranteed && requests(pod_level(pod)).is_empty();
     let by_claim = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
     let mappings = by_claim.into_iter().flat_map(|claim| &claim.request_mappings);
     let claimed = BTreeSet::from_iter(mappings.map(|one| &one.resource_name));

@@ -1,13 +1,16 @@
-//! Computes a pod's total requests and limits: container sums as in KEP-753 (sidecars), overridden by
-//! pod-level resources (KEP-2837), plus the pod's overhead (KEP-688).
+//! Reads the requests and limits of pods and containers in the form that the kubelet needs: zero means not
+//! set, and a missing request defaults to the limit, because static pods do not go through API defaulting.
+//!
+//! Not here: the rules for a pod's totals (`api-helpers`).
 
 use std::collections::BTreeMap;
 
+use api_helpers::{PodView, parse_amounts};
 use api_machinery::Quantity as Amount;
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use crate::pod::{ContainerRole, PodExt};
+use crate::pod::PodExt;
 
 /// Amounts by resource name. Zero amounts are omitted.
 pub type ResourceAmounts = BTreeMap<String, Amount>;
@@ -17,11 +20,12 @@ pub type ResourceList = BTreeMap<String, Quantity>;
 
 /// Parses a resource list, keeping only positive amounts.
 pub fn parse(list: Option<&ResourceList>) -> ResourceAmounts {
-    let parsed = list
-        .into_iter()
-        .flatten()
-        .filter_map(|(name, text)| Some((name.clone(), Amount::parse(&text.0).ok()?)));
-    parsed.filter(|(_, amount)| *amount > Amount::ZERO).collect()
+    positive(parse_amounts(list))
+}
+
+fn positive(mut amounts: ResourceAmounts) -> ResourceAmounts {
+    amounts.retain(|_, amount| *amount > Amount::ZERO);
+    amounts
 }
 
 /// Converts amounts to a resource list. Returns `None` if there are none.
@@ -56,50 +60,23 @@ pub fn overhead(pod: &Pod) -> ResourceAmounts {
 
 /// Returns the pod's total requests, including overhead.
 pub fn pod_requests(pod: &Pod) -> ResourceAmounts {
-    let mut total = peak(pod, requests);
-    total.extend(requests(pod_level(pod)));
-    add(&mut total, &overhead(pod));
-    total
+    positive(PodView::from(pod).total_requests(peak(pod, requests), &requests(pod_level(pod))))
 }
 
-/// Returns the pod's total limits. Container limits count only for resources that every container limits.
+/// Returns the limits that can be enforced on the whole pod: those that the pod or every container sets.
 pub fn pod_limits(pod: &Pod) -> ResourceAmounts {
-    let mut total = peak(pod, limits);
+    let mut total = positive(PodView::from(pod).limits());
+    let pod_level = limits(pod_level(pod));
     for (_, container) in pod.containers() {
         let own = limits(container.resources.as_ref());
-        total.retain(|name, _| own.contains_key(name));
+        total.retain(|name, _| own.contains_key(name) || pod_level.contains_key(name));
     }
-    total.extend(limits(pod_level(pod)));
-    let mut overhead = overhead(pod);
-    overhead.retain(|name, _| total.contains_key(name));
-    add(&mut total, &overhead);
     total
 }
 
-/// Adds `more` to `total`.
-pub fn add(total: &mut ResourceAmounts, more: &ResourceAmounts) {
-    for (name, amount) in more {
-        let sum = total.entry(name.clone()).or_default();
-        *sum = sum.plus(*amount);
-    }
-}
-
-/// Returns the maximum that the containers need at one time. An init container runs together with the
-/// sidecars declared before it.
+/// Returns the maximum that the containers need at one time. See [`PodView::peak`].
 pub fn peak(pod: &Pod, amounts_of: fn(Option<&ResourceRequirements>) -> ResourceAmounts) -> ResourceAmounts {
-    let (mut staying, mut peak) = (ResourceAmounts::new(), ResourceAmounts::new());
-    for (role, container) in pod.containers() {
-        let mut together = staying.clone();
-        add(&mut together, &amounts_of(container.resources.as_ref()));
-        for (name, amount) in &together {
-            let max = peak.entry(name.clone()).or_default();
-            *max = (*max).max(*amount);
-        }
-        if role != ContainerRole::Init {
-            staying = together;
-        }
-    }
-    peak
+    PodView::from(pod).peak(|_, container| amounts_of(container.resources.as_ref()))
 }
 
 #[cfg(test)]

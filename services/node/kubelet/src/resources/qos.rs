@@ -1,5 +1,6 @@
-//! Converts a pod's resources to kernel settings: QoS class, cgroup values, OOM score and swap (KEP-2400).
+//! Converts a pod's resources to kernel settings: cgroup values, OOM score and swap (KEP-2400).
 
+use api_helpers::{PodView, QosClass};
 use api_machinery::Quantity as Amount;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use node_runtime::cri::LinuxContainerResources;
@@ -23,25 +24,9 @@ pub struct HostResources {
     pub swap_bytes: Option<u64>,
 }
 
-/// Returns `Guaranteed`, `Burstable` or `BestEffort`, based on CPU and memory. Uses pod-level resources if
-/// set, and otherwise the containers'.
-pub fn qos_class(pod: &Pod) -> &'static str {
-    let sets = match pod_level(pod) {
-        whole if !requests(whole).is_empty() || !limits(whole).is_empty() => vec![whole],
-        _ => pod.containers().map(|(_, container)| container.resources.as_ref()).collect(),
-    };
-    let (mut any, mut guaranteed) = (false, true);
-    for (requests, limits) in sets.into_iter().map(|set| (requests(set), limits(set))) {
-        for (request, limit) in ["cpu", "memory"].map(|name| (requests.get(name), limits.get(name))) {
-            any |= request.is_some() || limit.is_some();
-            guaranteed &= limit.is_some() && request == limit;
-        }
-    }
-    match (any, guaranteed) {
-        (false, _) => "BestEffort",
-        (true, true) => "Guaranteed",
-        (true, false) => "Burstable",
-    }
+/// Returns the pod's QoS class, computed from its spec.
+pub fn qos_class(pod: &Pod) -> QosClass {
+    PodView::from(pod).qos_class()
 }
 
 /// Returns a container's resources for the runtime. An unset limit defaults to the pod-level limit.
@@ -114,9 +99,9 @@ fn oom_score_adj(pod: &Pod, container: &Container, host: HostResources) -> i64 {
     let class_name = pod.spec().and_then(|spec| spec.priority_class_name.as_deref());
     match qos_class(pod) {
         _ if pod.is_critical() && class_name == Some("system-node-critical") => -997,
-        "Guaranteed" => -997,
-        "BestEffort" => 1000,
-        _ => {
+        QosClass::Guaranteed => -997,
+        QosClass::BestEffort => 1000,
+        QosClass::Burstable => {
             let request_of = |one: &Container| memory(&requests(one.resources.as_ref()));
             let mut request = request_of(container);
             if pod
@@ -140,7 +125,8 @@ fn oom_score_adj(pod: &Pod, container: &Container, host: HostResources) -> i64 {
 fn swap_bytes(pod: &Pod, container: &Container, host: HostResources) -> i64 {
     let own = container.resources.as_ref();
     let request = memory(&requests(own));
-    let may_swap = qos_class(pod) == "Burstable" && !pod.is_critical() && request != memory(&limits(own));
+    let may_swap =
+        qos_class(pod) == QosClass::Burstable && !pod.is_critical() && request != memory(&limits(own));
     if may_swap { share_of(host.swap_bytes.unwrap_or(0), request, host) } else { 0 }
 }
 
@@ -170,14 +156,14 @@ mod tests {
     fn classes_follow_requests_and_limits() {
         let full = json!({ "limits": { "cpu": "1", "memory": "64Mi" } });
         for (resources, class, oom) in [
-            (json!({}), "BestEffort", 1000),
-            (json!({ "requests": { "cpu": "0" } }), "BestEffort", 1000),
-            (full.clone(), "Guaranteed", -997),
-            (json!({ "limits": { "cpu": "1" } }), "Burstable", 999),
-            (json!({ "requests": { "memory": "512Mi" } }), "Burstable", 500),
+            (json!({}), QosClass::BestEffort, 1000),
+            (json!({ "requests": { "cpu": "0" } }), QosClass::BestEffort, 1000),
+            (full.clone(), QosClass::Guaranteed, -997),
+            (json!({ "limits": { "cpu": "1" } }), QosClass::Burstable, 999),
+            (json!({ "requests": { "memory": "512Mi" } }), QosClass::Burstable, 500),
             (
                 json!({ "limits": { "cpu": "1", "memory": "64Mi" }, "requests": { "cpu": "500m" } }),
-                "Burstable",
+                QosClass::Burstable,
                 938,
             ),
         ] {
@@ -188,8 +174,15 @@ mod tests {
         }
         assert_eq!(
             qos_class(&pod(json!([{ "name": "a", "resources": full }, { "name": "b" }]))),
-            "Burstable"
+            QosClass::Burstable
         );
+    }
+
+    #[test]
+    fn empty_pod_level_resources_are_best_effort_as_in_the_api_server() {
+        let mut pod = pod(json!([{ "name": "main", "resources": { "requests": { "cpu": "1" } } }]));
+        pod.spec.as_mut().unwrap().resources = Some(Default::default());
+        assert_eq!(qos_class(&pod), QosClass::BestEffort);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
+use api_helpers::is_sidecar;
 use api_machinery::{Object, Quantity};
 use base_clock::Timestamp;
 use serde_json::Value;
@@ -200,8 +201,7 @@ fn request(pod: &Object, resource: &str, container: Option<&str>) -> Result<i64,
         return Ok(milli);
     }
     let list = |name: &str| spec[name].as_array().into_iter().flatten();
-    let running =
-        list("containers").chain(list("initContainers").filter(|item| item["restartPolicy"] == "Always"));
+    let running = list("containers").chain(list("initContainers").filter(|item| is_sidecar(*item)));
     let mut sum = None;
     for item in running.filter(|item| container.is_none_or(|name| item["name"] == name)) {
         let name = item["name"].as_str().unwrap_or_default();

@@ -16,6 +16,7 @@ pub(crate) mod slices;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use api_helpers::is_sidecar;
 use api_machinery::{LabelSelector, Object};
 use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use serde::Deserialize;
@@ -237,8 +238,7 @@ fn ports(spec: &ServiceSpec, pod: &Object) -> Vec<Value> {
 /// Returns container port numbers by name and protocol. The first of several duplicates wins.
 fn named_ports(spec: &Value) -> HashMap<(&str, &str), Option<i64>> {
     let list = |field: &str| spec[field].as_array().into_iter().flatten();
-    let containers =
-        list("containers").chain(list("initContainers").filter(|item| item["restartPolicy"] == "Always"));
+    let containers = list("containers").chain(list("initContainers").filter(|item| is_sidecar(*item)));
     let mut named = HashMap::new();
     for port in containers.flat_map(|container| container["ports"].as_array().into_iter().flatten()) {
         if let Some(name) = port["name"].as_str() {

@@ -1,5 +1,6 @@
 //! Derives taints from a node's conditions, and computes how long a pod tolerates them.
 
+use api_helpers::tolerates;
 use base_clock::{Timestamp, rfc3339};
 use serde_json::{Value, json};
 
@@ -68,7 +69,7 @@ pub(super) fn is_for_eviction(taint: &Value) -> bool {
 pub(crate) fn toleration_seconds(tolerations: &[Value], taints: &[Value]) -> Option<u64> {
     let mut min_seconds: Option<u64> = None;
     for taint in taints.iter().filter(|taint| taint["effect"] == "NoExecute") {
-        let matching = tolerations.iter().filter(|toleration| tolerates(toleration, taint));
+        let matching = tolerations.iter().filter(|toleration| tolerates(*toleration, taint));
         // If several tolerations match a taint, upstream uses the shortest `tolerationSeconds`.
         let (mut tolerated, mut seconds) = (false, None);
         for toleration in matching {
@@ -86,19 +87,6 @@ pub(crate) fn toleration_seconds(tolerations: &[Value], taints: &[Value]) -> Opt
         }
     }
     min_seconds
-}
-
-fn tolerates(toleration: &Value, taint: &Value) -> bool {
-    let text = |field: &str| toleration[field].as_str().unwrap_or_default();
-    let (key, effect, operator) = (text("key"), text("effect"), text("operator"));
-    if !effect.is_empty() && taint["effect"] != effect {
-        return false;
-    }
-    if key.is_empty() {
-        return operator == "Exists";
-    }
-    taint["key"] == key
-        && (operator == "Exists" || taint["value"].as_str().unwrap_or_default() == text("value"))
 }
 
 #[cfg(test)]

@@ -5,7 +5,8 @@
 //!
 //! Upstream: `pkg/registry/core/{pod,podtemplate}/strategy.go`.
 
-use api_machinery::{Document, Object, Quantity};
+use api_helpers::PodView;
+use api_machinery::{Document, Object};
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
@@ -209,36 +210,9 @@ pub(crate) fn is_ready(pod: &Document) -> bool {
     pod.get_array("status.conditions").iter().any(|one| one["type"] == "Ready" && one["status"] == "True")
 }
 
-/// Computes the QoS class from the CPU and memory requests and limits of the pod, or else of all its
-/// containers.
+/// Returns the value for `status.qosClass`.
 pub(crate) fn qos_class(pod: &Document) -> &'static str {
-    let mut any = false;
-    let mut guaranteed = true;
-    let pod_level = pod.get("spec.resources").filter(|resources| resources.is_object());
-    let lists: Vec<&Value> = match pod_level {
-        Some(resources) => vec![resources],
-        None => ["spec.containers", "spec.initContainers"]
-            .iter()
-            .flat_map(|path| pod.get_array(path))
-            .map(|container| container.get("resources").unwrap_or(&Value::Null))
-            .collect(),
-    };
-    for resources in lists {
-        for name in ["cpu", "memory"] {
-            let amount = |kind: &str| {
-                let amount = resources.get(kind)?.get(name)?;
-                Quantity::from_json(amount).ok().filter(|amount| !amount.is_zero())
-            };
-            let (request, limit) = (amount("requests"), amount("limits"));
-            any |= request.is_some() || limit.is_some();
-            guaranteed &= limit.is_some() && request == limit;
-        }
-    }
-    match (any, guaranteed) {
-        (false, _) => "BestEffort",
-        (true, true) => "Guaranteed",
-        (true, false) => "Burstable",
-    }
+    PodView::from(pod).qos_class().as_str()
 }
 
 /// Copies AppArmor profiles from annotations to the container fields that kubelets read.

@@ -5,10 +5,9 @@
 //!
 //! Upstream: `pkg/apis/core/v1/defaults.go`.
 
+use api_helpers::{PodView, is_pod_level_resource};
 use api_machinery::Document;
 use serde_json::{Map, Value, json};
-
-use crate::validation::resources;
 
 type JsonObject = Map<String, Value>;
 
@@ -261,21 +260,25 @@ fn requests_from_limits(container: &mut JsonObject) {
 fn pod_level_resources(spec: &mut JsonObject) {
     let Some(Value::Object(resources)) = spec.get("resources").cloned() else { return };
     let whole = Value::Object(std::mem::take(spec));
-    let sums = |kind: &str| resources::aggregated(&whole, kind).into_iter();
+    let pod = PodView::from_json_spec(&whole);
     let amounts = |kind: &str| resources.get(kind).and_then(Value::as_object).cloned().unwrap_or_default();
     let (mut requests, mut limits) = (amounts("requests"), amounts("limits"));
     if !requests.is_empty() || !limits.is_empty() {
-        for (name, sum) in sums("limits").filter(|(name, _)| name.starts_with("hugepages-")) {
+        for (name, sum) in
+            pod.container_limits().into_iter().filter(|(name, _)| name.starts_with("hugepages-"))
+        {
             if !requests.contains_key(&name) {
                 limits.entry(name).or_insert_with(|| sum.to_string().into());
             }
         }
     }
     if !limits.is_empty() {
-        for (name, sum) in sums("requests").filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory")) {
+        for (name, sum) in
+            pod.container_requests().into_iter().filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory"))
+        {
             requests.entry(name).or_insert_with(|| sum.to_string().into());
         }
-        for (name, limit) in limits.iter().filter(|(name, _)| resources::is_pod_level_resource(name)) {
+        for (name, limit) in limits.iter().filter(|(name, _)| is_pod_level_resource(name)) {
             requests.entry(name.clone()).or_insert_with(|| limit.clone());
         }
     }

@@ -45,7 +45,7 @@ pub(crate) fn validate(pod: &PodScope<'_>, errors: &mut ErrorList) {
         // Upstream reports index 0 for every init container.
         let first = FieldCursor::new(Some(container.value), pod.spec.field.child("initContainers").index(0));
         host_ports(std::iter::once(first), errors);
-        if is_sidecar(&container) {
+        if api_helpers::is_sidecar(container.value) {
             handlers::lifecycle(&container, pod.spec, errors);
             handlers::probes(&container, pod.spec, errors);
             continue;
@@ -69,11 +69,6 @@ pub(crate) fn validate(pod: &PodScope<'_>, errors: &mut ErrorList) {
         validate_unique_name(&container, &mut seen, errors);
         ephemeral(&container, &others, errors);
     }
-}
-
-/// Returns true if an init container is a sidecar, which keeps running next to the regular containers.
-pub(crate) fn is_sidecar(container: &FieldCursor<'_>) -> bool {
-    container.get("restartPolicy").text() == "Always"
 }
 
 fn validate_unique_name<'a>(

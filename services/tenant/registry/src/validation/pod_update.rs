@@ -264,7 +264,7 @@ pub(crate) fn resize(new: &Document, old: &Document) -> ErrorList {
             let detail = "only cpu and memory resources for init or sidecar containers are mutable";
             errors.push(now.forbidden(detail));
         }
-        if now.value != then.value && now.get("restartPolicy").text() != "Always" {
+        if now.value != then.value && !api_helpers::is_sidecar(now.value) {
             let policies = now.get("resizePolicy").items();
             for _ in policies.filter(|policy| policy.get("restartPolicy").text() == "RestartContainer") {
                 let detail =

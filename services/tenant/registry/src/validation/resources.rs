@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
+use api_helpers::{PodView, is_pod_level_resource};
 use api_machinery::{FieldPath, Quantity, truncate_text};
-use serde_json::Value;
 
 use super::cursor::{ErrorList, FieldCursor};
 use super::names;
@@ -99,10 +99,6 @@ fn pod_name(name: &str, field: &FieldPath, errors: &mut ErrorList) {
     }
 }
 
-pub(crate) fn is_pod_level_resource(name: &str) -> bool {
-    matches!(name, "cpu" | "memory") || name.starts_with(HUGEPAGES_PREFIX)
-}
-
 pub(crate) fn is_standard_quota_resource(name: &str) -> bool {
     let huge = name.starts_with(HUGEPAGES_PREFIX) || name.starts_with("requests.hugepages-");
     huge || (STANDARD.contains(&name) && name != "storage")
@@ -154,7 +150,8 @@ pub(crate) fn validate_pod(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
     at.get("claims").forbid(errors, "claims may not be set for Resources at pod-level");
     requirements(&at, pod_name, &BTreeSet::new(), errors);
-    for (name, sum) in aggregated(spec.value, "requests") {
+    let pod = PodView::from_json_spec(spec.value);
+    for (name, sum) in pod.container_requests() {
         let whole = at.get("requests").get(&name);
         if Quantity::from_json(whole.value).is_ok_and(|whole| whole < sum) {
             let detail = format!("must be greater than or equal to aggregate container requests of {sum}");
@@ -162,7 +159,7 @@ pub(crate) fn validate_pod(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
         }
     }
     for (name, sum) in
-        aggregated(spec.value, "limits").into_iter().filter(|(name, _)| name.starts_with(HUGEPAGES_PREFIX))
+        pod.container_limits().into_iter().filter(|(name, _)| name.starts_with(HUGEPAGES_PREFIX))
     {
         let whole = at.get("limits").get(&name);
         if Quantity::from_json(whole.value).is_ok_and(|whole| whole < sum) {
@@ -261,43 +258,4 @@ fn claim_names(at: &FieldCursor<'_>, known: &BTreeSet<&str>, errors: &mut ErrorL
             errors.push(error);
         }
     }
-}
-
-/// Returns the peak total of the containers' `requests` or `limits`, as selected by `kind`. That is the
-/// larger of all regular containers with all sidecars, and any init container with the sidecars started
-/// before it.
-pub(crate) fn aggregated(spec: &Value, kind: &str) -> Vec<(String, Quantity)> {
-    type ResourceTotals = std::collections::BTreeMap<String, Quantity>;
-    fn add(sums: &mut ResourceTotals, container: &Value, kind: &str) {
-        let amounts = container["resources"][kind].as_object().into_iter().flatten();
-        for (name, amount) in amounts.filter_map(|(name, one)| Some((name, Quantity::from_json(one).ok()?))) {
-            let sum = sums.get(name).map_or(amount, |sum| sum.plus(amount));
-            sums.insert(name.clone(), sum);
-        }
-    }
-    let list = |name: &str| spec[name].as_array().map_or(&[][..], Vec::as_slice);
-    let (mut running, mut sidecars, mut init_peak) =
-        (ResourceTotals::new(), ResourceTotals::new(), ResourceTotals::new());
-    list("containers").iter().for_each(|container| add(&mut running, container, kind));
-    for container in list("initContainers") {
-        if container["restartPolicy"] == "Always" {
-            add(&mut running, container, kind);
-            add(&mut sidecars, container, kind);
-            continue;
-        }
-        let mut own = ResourceTotals::new();
-        add(&mut own, container, kind);
-        for (name, amount) in own {
-            let amount = sidecars.get(&name).map_or(amount, |sidecars| sidecars.plus(amount));
-            if init_peak.get(&name).is_none_or(|before| amount > *before) {
-                init_peak.insert(name, amount);
-            }
-        }
-    }
-    for (name, amount) in init_peak {
-        if running.get(&name).is_none_or(|before| amount > *before) {
-            running.insert(name, amount);
-        }
-    }
-    running.into_iter().collect()
 }

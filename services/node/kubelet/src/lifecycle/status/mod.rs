@@ -93,7 +93,7 @@ pub fn status(
         pod_ip: ips.first().cloned(),
         pod_ips: Some(ips.iter().map(|ip| PodIP { ip: ip.clone() }).collect())
             .filter(|ips: &Vec<_>| !ips.is_empty()),
-        qos_class: old.qos_class.clone().or_else(|| Some(qos_class(pod).to_owned())),
+        qos_class: old.qos_class.clone().or_else(|| Some(qos_class(pod).as_str().to_owned())),
         reason,
         resources: worker_state
             .applied_pod_resources

@@ -17,6 +17,7 @@ mod tests;
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
+use api_helpers::is_sidecar;
 use api_machinery::{Document, Object};
 use api_reconcile::{ReconcileAction, ReconcilePlan};
 use aws_lc_rs::digest::{SHA256, digest};
@@ -220,7 +221,7 @@ fn peer_identity(pod: &Object) -> Option<(String, Vec<IpAddr>)> {
     if spec["hostNetwork"] == true || status["phase"] == "Succeeded" || status["phase"] == "Failed" {
         return None;
     }
-    let sidecars = items(&spec["initContainers"]).filter(|item| item["restartPolicy"] == "Always");
+    let sidecars = items(&spec["initContainers"]).filter(|item| is_sidecar(*item));
     let ports = items(&spec["containers"]).chain(sidecars).flat_map(|item| items(&item["ports"]));
     let ports: Vec<&Value> = ports.filter(|port| port["name"].is_string()).collect();
     let identity =
