@@ -19,13 +19,14 @@ use store_mvcc::StoreKey;
 use tenant_auth::{CredentialVerifier, RequestCredentials, UserRevocation};
 use tenant_client::UserInfo;
 
-use crate::body::{Request, Response};
-use crate::connection::PeerCertificates;
-use crate::negotiate::Accept;
-use crate::plane::{ControlPlane, StartError, serving_identity, serving_tls};
-use crate::query::QueryParams;
-use crate::request::RequestInfo;
-use crate::{encode, paths};
+use crate::codec::encode;
+use crate::codec::negotiate::Accept;
+use crate::control_plane::{ControlPlane, StartError, serving_identity, serving_tls};
+use crate::handlers::non_resource;
+use crate::request::info::RequestInfo;
+use crate::request::query::QueryParams;
+use crate::transport::body::{Request, Response};
+use crate::transport::connection::PeerCertificates;
 
 /// Read by a joining node before it presents its token.
 const CLUSTER_INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
@@ -65,7 +66,7 @@ impl ControlPlane {
             ("/healthz", TEXT, Some("ok".to_owned())),
             ("/livez", TEXT, Some("ok".to_owned())),
             ("/readyz", TEXT, Some("ok".to_owned())),
-            ("/version", JSON, Some(paths::version().to_string())),
+            ("/version", JSON, Some(non_resource::version().to_string())),
             ("/.well-known/openid-configuration", JSON, Some(self.pki.issuer().discovery().to_string())),
             ("/openid/v1/jwks", "application/jwk-set+json", Some(self.pki.issuer().jwks().to_string())),
             (CLUSTER_INFO, JSON, self.cluster_info()),
@@ -134,7 +135,7 @@ impl HibernationStub {
             RequestCredentials { peer_certificates: peer, headers: request.headers() }.is_empty();
         match self.public_responses.get(request.uri().path()) {
             Some((content_type, body)) if is_anonymous && request.method() == Method::GET => {
-                let mut response = Response::new(crate::body::full(body.clone()));
+                let mut response = Response::new(crate::transport::body::full(body.clone()));
                 if let Ok(value) = content_type.parse() {
                     response.headers_mut().insert(http::header::CONTENT_TYPE, value);
                 }

@@ -5,7 +5,7 @@
 //! permission for the object and also for the non-resource URL `/history/*`, because history contains objects
 //! that were deleted before the user was granted access.
 //!
-//! Not here: loading the historical state. The host mounts this handler ([`crate::Mount`]) and supplies the
+//! Not here: loading the historical state. The host mounts this handler ([`crate::MountedService`]) and supplies the
 //! state.
 
 use std::sync::Arc;
@@ -15,19 +15,16 @@ use http::Method;
 use store_mvcc::Revision;
 use tenant_client::UserInfo;
 
-use crate::body::{Request, Response};
-use crate::negotiate::Accept;
-use crate::query::QueryParams;
-use crate::request::RequestInfo;
-use crate::{ControlPlane, encode, pipeline};
+use crate::codec::encode;
+use crate::codec::negotiate::Accept;
+use crate::request::context::PreauthorizedUser;
+use crate::request::info::RequestInfo;
+use crate::request::query::QueryParams;
+use crate::transport::body::{Request, Response};
+use crate::{ControlPlane, pipeline};
 
 /// Path prefix of requests for historical revisions.
 pub const HISTORY_PREFIX: &str = "/history/";
-
-/// The user of a request that the live cluster has already authenticated and authorized. It is a request
-/// extension, so a client cannot forge it.
-#[derive(Clone)]
-pub(crate) struct PreauthorizedUser(pub(crate) UserInfo);
 
 impl ControlPlane {
     /// Handles a request under [`HISTORY_PREFIX`], using the control plane that `view` returns for the

@@ -20,9 +20,9 @@ use tenant_outbound::{
     CallLimits, Destination, DestinationLocation, Outbound, OutboundConnection, OutboundError,
 };
 
-use crate::body::full;
+use crate::control_plane::ControlPlane;
 use crate::pipeline;
-use crate::plane::ControlPlane;
+use crate::transport::body::full;
 
 tokio::task_local! {
     /// Set while a loopback request is being handled.

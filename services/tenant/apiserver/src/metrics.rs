@@ -21,9 +21,9 @@ use prometheus_client::registry::Registry;
 use tenant_admission::WebhookMetrics;
 
 use crate::VERSION;
-use crate::flow::{FlowControl, estimate_bytes};
-use crate::input::APPLY_PATCH;
-use crate::request::RequestInfo;
+use crate::codec::decode::APPLY_PATCH;
+use crate::flowcontrol::{FlowControl, estimate_bytes};
+use crate::request::info::RequestInfo;
 
 /// Upstream's buckets for `apiserver_request_duration_seconds`. `_sli_duration_seconds` omits the first two.
 const SECONDS: [f64; 23] = [
@@ -369,7 +369,7 @@ impl Drop for GaugeGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::query::QueryParams;
+    use crate::request::query::QueryParams;
 
     #[test]
     fn verbs_are_spelt_as_upstream_spells_them() {

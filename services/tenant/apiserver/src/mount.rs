@@ -8,7 +8,7 @@
 use async_trait::async_trait;
 use tenant_client::UserInfo;
 
-use crate::body::{Request, Response};
+use crate::transport::body::{Request, Response};
 
 #[async_trait]
 pub trait MountedService: Send + Sync + 'static {

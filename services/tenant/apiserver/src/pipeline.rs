@@ -1,8 +1,8 @@
 //! The filter chain that every HTTP request passes through. Start at `handle`.
 //!
-//! The order is: request ID and tracing span, authentication (including impersonation), flow control,
-//! authorization, handler. Flow control therefore classifies the impersonated user. Requests for a mounted
-//! service leave the chain after authentication.
+//! The order is: request ID and tracing span, authentication, impersonation, flow control, authorization,
+//! routing to a handler or an aggregated API server. Flow control therefore classifies the impersonated user.
+//! Requests for a mounted service leave the chain before flow control.
 //!
 //! Errors are [`Status`] values and are encoded in one place at the end, where the common response headers,
 //! warnings and metrics are also added. A panic fails only its own request, with a 500.
@@ -13,91 +13,34 @@ use std::time::Duration;
 
 use api_machinery::Status;
 use base_telemetry::CallerTrust;
-use bytes::Bytes;
 use futures::FutureExt;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_TYPE, USER_AGENT};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Body as _;
-use hyper::upgrade::OnUpgrade;
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use tenant_admission::{AuditAnnotations, WarningRecorder};
 use tenant_auth::{AuthenticationError, RequestCredentials};
 use tenant_client::UserInfo;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
-use crate::body::{self, BODY_LIMIT_BYTES, Body, Request, Response};
-use crate::connection::PeerCertificates;
-use crate::flow::{self, Classification, FlowRejection};
-use crate::history::PreauthorizedUser;
+use crate::aggregation;
+use crate::codec::encode;
+use crate::codec::negotiate::Accept;
+use crate::control_plane::ControlPlane;
+use crate::flowcontrol::{self, Classification, FlowRejection};
+use crate::handlers::{non_resource, resources};
 use crate::metrics::{CompletedRequest, GaugeGuard, RequestLabels, system_client, verb_label};
-use crate::negotiate::Accept;
-use crate::plane::ControlPlane;
-use crate::query::{self, QueryParams};
-use crate::request::RequestInfo;
-use crate::{aggregate, encode, options, paths, resources};
+use crate::request::context::{ApiRequest, PreauthorizedUser, RequestPayload};
+use crate::request::info::RequestInfo;
+use crate::request::options;
+use crate::request::query::{self, QueryParams};
+use crate::transport::body::{self, Request, Response, plain_response};
+use crate::transport::connection::PeerCertificates;
 
 /// Default and maximum timeout of requests that are not long-running. Matches upstream's `--request-timeout`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// An authenticated and authorized request, as handlers receive it. The body is passed separately, in
-/// `RequestPayload`.
-pub struct ApiRequest {
-    pub plane: Arc<ControlPlane>,
-    pub method: Method,
-    pub uri: Uri,
-    pub headers: HeaderMap,
-    pub info: RequestInfo,
-    pub query: QueryParams,
-    pub accept: Accept,
-    /// True if the client accepts gzip encoding.
-    pub gzip: bool,
-    pub user: UserInfo,
-    pub request_id: Arc<str>,
-    /// Request deadline. `None` for long-running requests such as watches.
-    pub deadline: Option<Instant>,
-    pub warnings: WarningRecorder,
-    pub annotations: AuditAnnotations,
-    /// This request's share of the cluster's budget for large bodies, held until the handler returns.
-    body_permit: Mutex<Option<OwnedSemaphorePermit>>,
-    /// Counts this request in the long-running gauge. A task that takes over the connection takes the guard.
-    /// Otherwise the response body holds it.
-    pub long_running_guard: Mutex<Option<GaugeGuard>>,
-}
-
-/// Bodies up to this size do not wait for the large-body budget. Nearly all requests are below it.
-const SMALL_BODY_BYTES: u64 = 64 * 1024;
-
-/// The parts of a request that can be consumed only once.
-pub struct RequestPayload {
-    pub body: Body,
-    pub upgrade: Option<OnUpgrade>,
-}
-
-impl ApiRequest {
-    pub fn header(&self, name: &str) -> Option<&str> {
-        self.headers.get(name)?.to_str().ok()
-    }
-
-    /// Reads the whole request body. A large body first waits for the cluster's large-body budget, which
-    /// bounds memory use regardless of the number of requests.
-    ///
-    /// # Errors
-    /// Returns 413 if the body exceeds the size limit.
-    pub async fn read_body(&self, body: Body) -> Result<Bytes, Status> {
-        let max_bytes = BODY_LIMIT_BYTES as u64;
-        let expected = body.size_hint().upper().unwrap_or(max_bytes).min(max_bytes);
-        if expected > SMALL_BODY_BYTES {
-            let kib = u32::try_from(expected.div_ceil(1024)).unwrap_or(u32::MAX);
-            let permit = self.plane.body_budget.clone().acquire_many_owned(kib).await;
-            *self.body_permit.lock() =
-                Some(permit.map_err(|_| Status::unavailable("the server is stopping"))?);
-        }
-        body::read(body).await
-    }
-}
 
 /// Handles one request. Errors and panics are converted to error responses.
 pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: Request) -> Response {
@@ -201,7 +144,7 @@ async fn process(
     classified: &mut Classification,
 ) -> Result<Response, Status> {
     if query::has_invalid_escape(&parsed.info.path) {
-        return Ok(paths::plain_response(400, "text/plain; charset=utf-8", "400 Bad Request"));
+        return Ok(plain_response(400, "text/plain; charset=utf-8", "400 Bad Request"));
     }
     // Upstream validates `timeout` before authentication. Long-running requests ignore the parameter.
     let long_running = parsed.running.is_some();
@@ -244,7 +187,7 @@ async fn serve(
     let seat = if long_running && info.verb != "watch" {
         None
     } else {
-        let width = flow::estimate_width(&plane.registry, &info, &query);
+        let width = flowcontrol::estimate_width(&plane.registry, &info, &query);
         let waiting = plane.metrics.waiting(request.method());
         match plane.flow.enter(&user, &info, width, limit / 4, classified).await {
             Ok(seat) => {
@@ -255,7 +198,7 @@ async fn serve(
         }
     };
     if plane.flow.try_begin_reconcile() {
-        flow::spawn_reconcile(&plane);
+        flowcontrol::spawn_reconcile(&plane);
     }
 
     let mut access = info.access();
@@ -288,17 +231,17 @@ async fn serve(
     let payload = RequestPayload { body, upgrade };
     // Box the future, because handler futures are large and most connections are idle most of the time.
     let handler = async {
-        if let Some(api_service) = aggregate::api_for_path(&call.plane, &call.info.path) {
-            return aggregate::handle(&call, &api_service, payload).await;
+        if let Some(api_service) = aggregation::api_for_path(&call.plane, &call.info.path) {
+            return aggregation::handle(&call, &api_service, payload).await;
         }
         match &call.info.resource {
             Some(at) => match resources::handle(&call, at, payload).await {
-                Err(status) if status.code == 404 && !paths::is_under_served_group(&call) => {
-                    Ok(paths::page_not_found())
+                Err(status) if status.code == 404 && !non_resource::is_under_served_group(&call) => {
+                    Ok(non_resource::page_not_found())
                 }
                 result => result,
             },
-            None => paths::handle(&call).await,
+            None => non_resource::handle(&call).await,
         }
     }
     .boxed();
@@ -338,7 +281,7 @@ fn request_timeout(query: &QueryParams) -> Result<Duration, Status> {
 /// negotiation.
 fn too_many_requests(rejected: &FlowRejection) -> Response {
     let text = "Too many requests, please try again later.\n";
-    let mut response = paths::plain_response(429, "text/plain; charset=utf-8", text);
+    let mut response = plain_response(429, "text/plain; charset=utf-8", text);
     let headers = response.headers_mut();
     headers.insert(http::header::RETRY_AFTER, HeaderValue::from(rejected.retry_after_seconds));
     headers.insert(http::header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -391,7 +334,7 @@ fn labels(plane: &ControlPlane, info: &RequestInfo, request: &Request) -> Reques
     // Only served resources become label values, and only a bounded number of custom resources, so clients
     // cannot create arbitrary time series.
     if let Some(at) = &info.resource
-        && let Some(resource) = resources::lookup(&plane.registry, at)
+        && let Some(resource) = plane.registry.find(&at.group, &at.version, &at.resource)
         && (!resource.is_custom() || plane.metrics.admit_custom_label(&at.group, &at.version, &at.resource))
     {
         labels.group = at.group.clone();

@@ -10,19 +10,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Document, Gvr, Status};
+use base_backoff::ExponentialBackoff;
 use store_mvcc::Term;
 use tenant_auth::policy::{self, RbacReconciliation};
 use tenant_client::{CreateOptions, DeleteOptions, SharedApi};
 use tenant_registry::bootstrap;
 
-use crate::plane::ControlPlane;
+use crate::control_plane::ControlPlane;
 
-/// Delay before the first retry. A write that was rejected because the term ended would fail again, but by
-/// then the caller has dropped the future.
-const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
-/// Maximum delay between retries. It is long because reconciliation fails permanently, and logs every
-/// attempt, if the owner has deleted `kube-public`.
-const MAX_BACKOFF: Duration = Duration::from_secs(3600);
+/// Backoff between retries. A write that was rejected because the term ended would fail again, but the caller
+/// drops the future before the first retry. The maximum is long because reconciliation fails permanently, and
+/// logs every attempt, if the owner has deleted `kube-public`.
+const RETRY_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_secs(5), max: Duration::from_secs(3600) };
 
 /// Reconciles the default RBAC roles and bindings, retrying with exponential backoff until all are up to
 /// date.
@@ -31,10 +31,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(3600);
 /// than `term`.
 pub async fn reconcile_rbac(plane: Arc<ControlPlane>, term: Term) {
     let api = plane.system_client(term);
-    let mut backoff = INITIAL_BACKOFF;
+    let mut delays = RETRY_BACKOFF.delays();
     while !reconcile_all(&plane, &api).await {
-        tokio::time::sleep(backoff).await;
-        backoff = (2 * backoff).min(MAX_BACKOFF);
+        tokio::time::sleep(delays.next_delay()).await;
     }
 }
 
@@ -44,7 +43,7 @@ async fn reconcile_all(plane: &ControlPlane, api: &SharedApi) -> bool {
         match bootstrap::outdated_defaults(plane.registry().group().space(), policy::default_objects()) {
             Ok(changed) => changed,
             Err(cause) => {
-                tracing::error!(error = %cause, "failed to compare the default roles");
+                tracing::error!(error = %base_error::chain(&cause), "failed to compare the default roles");
                 return true;
             }
         };
@@ -53,7 +52,13 @@ async fn reconcile_all(plane: &ControlPlane, api: &SharedApi) -> bool {
     for (gvr, desired) in changed.into_iter().filter(|(_, desired)| policy::is_reconciled(desired)) {
         if let Err(status) = reconcile_object(api, gvr, desired).await {
             let name = desired.name();
-            tracing::warn!(tenant = %plane.tenant(), resource = %gvr, name, error = %status, "failed to reconcile a default role or binding");
+            tracing::warn!(
+                tenant = %plane.tenant(),
+                resource = %gvr,
+                name,
+                error = %base_error::chain(&status),
+                "failed to reconcile a default role or binding"
+            );
             done = false;
         }
     }

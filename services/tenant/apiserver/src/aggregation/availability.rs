@@ -1,0 +1,362 @@
+//! Maintains the `Available` condition of aggregated APIServices and registers APIServices for local groups.
+//!
+//! One controller runs per cluster, on the Raft leader. It waits for changes to APIServices, CRDs, and the
+//! Services and endpoints of aggregated APIs. It polls only while there is a server to check or a write to
+//! retry.
+//!
+//! Upstream: `kube-aggregator/pkg/controllers/status/remote`, `autoregister` and `crdregistration`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::{Document, Gvr, Object, Status};
+use futures::future::join_all;
+use serde_json::{Value, json};
+use store_mvcc::{KeySpace, ReadError, Revision, StoreEvent, Term};
+use tenant_client::{CreateOptions, DeleteOptions, SharedApi};
+use tenant_outbound::{ServiceResolver, port_name, ready_endpoints};
+use tenant_registry::{bootstrap, object_from_entry};
+
+use crate::aggregation::{self, AggregatedApi, COLLECTION};
+use crate::control_plane::ControlPlane;
+use crate::service_directory::ServiceDirectory;
+
+const API_SERVICES: Gvr = Gvr::new("apiregistration.k8s.io", "v1", "apiservices");
+const DEFINITIONS: &str = "customresourcedefinitions";
+/// Labels the APIServices that this controller created and may delete: `true`, or `onstart` for built-in
+/// groups.
+const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
+
+/// Check intervals: while all servers are available, and after a failure.
+const HEALTHY_INTERVAL: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Runs the controller until it is dropped or the cluster is closed. Its writes are rejected outside `term`.
+pub async fn run(plane: Arc<ControlPlane>, term: Term) {
+    let api = plane.system_client(term);
+    let space = plane.registry().group().space().clone();
+    let mut built_in_registered = false;
+    loop {
+        let watches = (space.watch(COLLECTION, space.revision()), space.watch(DEFINITIONS, space.revision()));
+        let (mut services, mut definitions) = match watches {
+            (Ok(services), Ok(definitions)) => (services, definitions),
+            (Err(ReadError::Closed), _) | (_, Err(ReadError::Closed)) => return,
+            // A snapshot from a peer replaced the state in the meantime.
+            _ => continue,
+        };
+        loop {
+            // Read the revision first, so that changes made during the pass trigger another pass.
+            let since = space.revision();
+            // A cluster may reject these writes indefinitely. That must not block the availability checks.
+            if !built_in_registered {
+                match register_built_in(&plane, &api, &space).await {
+                    Ok(()) => built_in_registered = true,
+                    Err(status) => {
+                        tracing::debug!(
+                            error = %base_error::chain(&status),
+                            "failed to reconcile APIServices of built-in groups"
+                        );
+                    }
+                }
+            }
+            let again_in = reconcile(&plane, &api, &space).await;
+            let again_in =
+                if built_in_registered { again_in } else { Some(again_in.unwrap_or(HEALTHY_INTERVAL)) };
+            let timer = async {
+                match again_in {
+                    Some(wait) => tokio::time::sleep(wait).await,
+                    None => std::future::pending().await,
+                }
+            };
+            let changed = tokio::select! {
+                changed = services.next() => changed.map(drop),
+                changed = definitions.next() => changed.map(drop),
+                () = backends_changed(&plane, &space, since) => Ok(()),
+                () = timer => Ok(()),
+            };
+            match changed {
+                Ok(()) => {}
+                Err(ReadError::Closed) => return,
+                Err(_) => break,
+            }
+        }
+    }
+}
+
+/// Waits until the Service of an aggregated API or its endpoints change. Never returns if there are no
+/// aggregated APIs, or if the watch fails: the caller also has a timer.
+async fn backends_changed(plane: &ControlPlane, space: &Arc<KeySpace>, since: Revision) {
+    let registered = aggregation::api_service_index(plane);
+    if registered.aggregated.is_empty() {
+        return std::future::pending().await;
+    }
+    let is_backend = |namespace: &str, name: &str| {
+        registered.aggregated.iter().any(|one| one.namespace == namespace && one.service == name)
+    };
+    let concerned = |event: &StoreEvent| {
+        let (namespace, name) = event.entry.key.name.split_once('/').unwrap_or_default();
+        if &*event.entry.key.collection == "services" {
+            return is_backend(namespace, name);
+        }
+        let Ok(slice) = object_from_entry(&event.entry) else { return false };
+        slice.header.labels.get("kubernetes.io/service-name").is_some_and(|name| is_backend(namespace, name))
+    };
+    let next = |collection: &'static str| async move {
+        if let Ok(mut watch) = space.watch(collection, since) {
+            while let Ok(batch) = watch.next().await {
+                if batch.events.iter().any(|event| concerned(event)) {
+                    return;
+                }
+            }
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        () = next("services") => {}
+        () = next("endpointslices") => {}
+    }
+}
+
+/// Reconciles once. Returns the delay until the next pass, if one is needed.
+async fn reconcile(plane: &Arc<ControlPlane>, api: &SharedApi, space: &Arc<KeySpace>) -> Option<Duration> {
+    let objects: Vec<Arc<Object>> = space
+        .snapshot(COLLECTION)
+        .range("", None)
+        .filter_map(|entry| object_from_entry(entry).ok())
+        .collect();
+    if let Err(status) = register_custom(plane, api, &objects).await {
+        tracing::debug!(
+            error = %base_error::chain(&status),
+            "failed to reconcile APIServices of custom groups"
+        );
+        return Some(RETRY_INTERVAL);
+    }
+    let elsewhere: Vec<(Arc<Object>, AggregatedApi)> = objects
+        .iter()
+        .filter_map(|object| Some((object.clone(), AggregatedApi::from_api_service(object)?)))
+        .collect();
+    if elsewhere.is_empty() {
+        return None;
+    }
+    let services = ServiceDirectory(space.clone());
+    let checks = elsewhere.iter().map(|(object, service)| async {
+        let found = check_availability(plane, &services, service).await;
+        let fine = found.0;
+        if let Err(status) = update_status(plane, api, object, found).await {
+            tracing::debug!(
+                service = %service.name,
+                error = %base_error::chain(&status),
+                "failed to update APIService availability"
+            );
+            return false;
+        }
+        fine
+    });
+    let all_fine = join_all(checks).await.into_iter().all(|fine| fine);
+    Some(if all_fine { HEALTHY_INTERVAL } else { RETRY_INTERVAL })
+}
+
+type AvailabilityResult = (bool, &'static str, String);
+
+/// Checks one backend. Returns its availability and the condition's reason and message.
+async fn check_availability(
+    plane: &ControlPlane,
+    services: &ServiceDirectory,
+    to: &AggregatedApi,
+) -> AvailabilityResult {
+    let (namespace, name, port) = (&to.namespace, &to.service, to.port);
+    let Some(service) = services.service(namespace, name) else {
+        return (false, "ServiceNotFound", format!("service/{name} in {namespace:?} is not present"));
+    };
+    if service.get_str("spec.type").unwrap_or("ClusterIP") == "ClusterIP" {
+        let Some(port_name) = port_name(&service, &port.to_string()) else {
+            let detail = format!("service/{name} in {namespace:?} is not listening on port {port}");
+            return (false, "ServicePortError", detail);
+        };
+        let slices = services.endpoint_slices(namespace, name);
+        if slices.is_empty() {
+            let detail = format!("cannot find endpointslices for service/{name} in {namespace:?}");
+            return (false, "EndpointsNotFound", detail);
+        }
+        if slices.iter().all(|slice| ready_endpoints(slice, &port_name).is_empty()) {
+            let detail = format!(
+                "endpointslices for service/{name} in {namespace:?} have no addresses with port name {port_name:?}"
+            );
+            return (false, "MissingEndpoints", detail);
+        }
+    }
+    let at = ["spec.externalName", "spec.clusterIP"].iter().find_map(|one| service.get_str(one));
+    let at = at.unwrap_or_default();
+    let url = format!("https://{at}:{port}{}", to.path());
+    let detail = match aggregation::fetch_path(plane, to, &to.path(), aggregation::MAX_LIST_BYTES).await {
+        Ok((code, _)) if code.is_success() => return (true, "Passed", "all checks passed".to_owned()),
+        Ok((code, _)) => format!("bad status from {url}: {}", code.as_u16()),
+        Err(cause) => format!("Get {url:?}: {cause}"),
+    };
+    (false, "FailedDiscoveryCheck", format!("failing or missing response from {url}: {detail}"))
+}
+
+async fn update_status(
+    plane: &ControlPlane,
+    api: &SharedApi,
+    service: &Object,
+    (available, reason, message): AvailabilityResult,
+) -> Result<(), Status> {
+    let mut document = service.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
+    let mut conditions = document.get_array("status.conditions").to_vec();
+    let now = base_clock::rfc3339(plane.clock.now());
+    if !set_available_condition(&mut conditions, available, reason, &message, &now) {
+        return Ok(());
+    }
+    document.set("apiVersion", API_SERVICES.api_version());
+    document.set("kind", "APIService");
+    document.set("status.conditions", conditions);
+    api.update(&API_SERVICES, Some("status"), document).await.map(drop)
+}
+
+/// Updates the `Available` condition and leaves the others alone. Returns true if it changed.
+fn set_available_condition(
+    conditions: &mut Vec<Value>,
+    available: bool,
+    reason: &str,
+    message: &str,
+    now: &str,
+) -> bool {
+    let status = if available { "True" } else { "False" };
+    let Some(known) = conditions.iter_mut().find(|one| one["type"] == "Available") else {
+        conditions.push(json!({"type": "Available", "status": status, "reason": reason, "message": message,
+            "lastTransitionTime": now}));
+        return true;
+    };
+    let before = known.clone();
+    if known["status"] != status {
+        known["status"] = status.into();
+        known["lastTransitionTime"] = now.into();
+    }
+    known["reason"] = reason.into();
+    known["message"] = message.into();
+    *known != before
+}
+
+/// Reconciles the APIServices of built-in groups, once at startup. Those written by an earlier release are
+/// updated, unless a user removed the automanaged label.
+async fn register_built_in(plane: &ControlPlane, api: &SharedApi, space: &KeySpace) -> Result<(), Status> {
+    let desired = bootstrap::api_services();
+    let existing: Vec<Arc<Object>> = space
+        .snapshot(COLLECTION)
+        .range("", None)
+        .filter_map(|entry| object_from_entry(entry).ok())
+        .collect();
+    for (_, service) in desired {
+        let Some(known) = existing.iter().find(|one| *one.header.name == *service.name()) else {
+            register(plane, api, service.clone()).await?;
+            continue;
+        };
+        if known.field("spec").as_ref() == service.get("spec")
+            || !known.header.labels.contains_key(AUTOMANAGED_LABEL)
+        {
+            continue;
+        }
+        let mut renewed = known.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
+        renewed.set("apiVersion", API_SERVICES.api_version());
+        renewed.set("kind", "APIService");
+        renewed.set("spec", service.get("spec").cloned().unwrap_or_default());
+        api.update(&API_SERVICES, None, renewed).await?;
+    }
+    let is_obsolete = |one: &&Arc<Object>| {
+        one.header.labels.get(AUTOMANAGED_LABEL).is_some_and(|how| how == "onstart")
+            && desired.iter().all(|(_, service)| *one.header.name != *service.name())
+    };
+    for one in existing.iter().filter(is_obsolete) {
+        unregister(api, one).await?;
+    }
+    Ok(())
+}
+
+/// Creates a local APIService, unless it already exists.
+async fn register(plane: &ControlPlane, api: &SharedApi, mut service: Document) -> Result<(), Status> {
+    service.set("apiVersion", API_SERVICES.api_version());
+    service.set("kind", "APIService");
+    let made = match api.create(&API_SERVICES, service, CreateOptions::default()).await {
+        Err(status) if status.is_already_exists() => return Ok(()),
+        made => made?,
+    };
+    update_status(plane, api, &made, (true, "Local", "Local APIServices are always available".to_owned()))
+        .await
+}
+
+async fn unregister(api: &SharedApi, service: &Object) -> Result<(), Status> {
+    match api.delete(&API_SERVICES, None, &service.header.name, DeleteOptions::default()).await {
+        Err(status) if !status.is_not_found() => Err(status),
+        _ => Ok(()),
+    }
+}
+
+/// Ensures that each served version of a custom group has a local APIService.
+async fn register_custom(
+    plane: &ControlPlane,
+    api: &SharedApi,
+    existing: &[Arc<Object>],
+) -> Result<(), Status> {
+    let catalog = plane.registry().crd_catalog();
+    let desired: BTreeSet<(String, String)> = catalog
+        .served()
+        .iter()
+        .filter(|one| one.is_served() && !one.is_terminating())
+        .map(|one| (one.info().gvr.group.to_string(), one.info().gvr.version.to_string()))
+        .collect();
+    for (group, version) in &desired {
+        let name = format!("{version}.{group}");
+        // An existing APIService takes precedence.
+        if existing.iter().any(|one| *one.header.name == *name) {
+            continue;
+        }
+        let service = json!({
+            "metadata": {"name": name, "labels": {AUTOMANAGED_LABEL: "true"}},
+            "spec": {"group": group, "version": version, "groupPriorityMinimum": 1000, "versionPriority": 100},
+        });
+        register(plane, api, Document::from_value(service).unwrap_or_default()).await?;
+    }
+    for one in existing {
+        let of = (text(one, "spec.group"), text(one, "spec.version"));
+        let ours = one.header.labels.get(AUTOMANAGED_LABEL).is_some_and(|how| how == "true");
+        if ours && !desired.contains(&of) && AggregatedApi::from_api_service(one).is_none() {
+            unregister(api, one).await?;
+        }
+    }
+    Ok(())
+}
+
+fn text(object: &Object, path: &str) -> String {
+    object.field(path).and_then(|value| value.as_str().map(str::to_owned)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn updates_only_the_available_condition() {
+        let other = json!({"type": "StatusUpdated", "status": "True"});
+        let mut conditions = vec![other.clone()];
+        for (available, reason, now, changed, since) in [
+            (false, "ServiceNotFound", "t1", true, "t1"),
+            (false, "ServiceNotFound", "t2", false, "t1"),
+            (false, "MissingEndpoints", "t3", true, "t1"),
+            (true, "Passed", "t4", true, "t4"),
+        ] {
+            assert_eq!(
+                set_available_condition(&mut conditions, available, reason, "m", now),
+                changed,
+                "{reason}"
+            );
+            assert_eq!(conditions[0], other);
+            assert_eq!(
+                (&conditions[1]["reason"], &conditions[1]["lastTransitionTime"]),
+                (&json!(reason), &json!(since))
+            );
+            assert_eq!(conditions.len(), 2);
+        }
+    }
+}

@@ -1,0 +1,331 @@
+//! Fetches discovery and OpenAPI documents from aggregated API servers on demand and caches them briefly.
+//!
+//! Tenants control these responses, so both the size of each and their total are limited.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_kinds::{ResourceInfo, Subresource, kinds};
+use api_machinery::{Gvk, Gvr};
+use api_schema::AggregatedSpec;
+use bytes::Bytes;
+use futures::future::join_all;
+use http::StatusCode;
+use http::header::ACCEPT;
+use parking_lot::Mutex;
+use serde_json::Value;
+use tenant_client::UserInfo;
+use tenant_outbound::CallLimits;
+
+use super::{AggregatedApi, ApiServiceIndex, api_service_index, forward};
+use crate::control_plane::ControlPlane;
+use crate::loopback;
+
+/// Timeout per server. All servers are queried concurrently, and a dead one must not delay the result for
+/// long.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of a resource list or an OpenAPI index.
+pub const MAX_LIST_BYTES: usize = 1 << 20;
+/// Maximum size of one OpenAPI 2 document.
+const MAX_OPENAPI_BYTES: usize = 4 << 20;
+/// Maximum number of group versions that are queried. The rest are treated as if their servers did not
+/// respond.
+const MAX_QUERIED_VERSIONS: usize = 32;
+/// Maximum resources per version. A resource takes a few bytes in a list but much more once parsed.
+const MAX_RESOURCES: usize = 1000;
+/// Maximum verbs, short names or categories per resource.
+const MAX_NAMES: usize = 16;
+/// Cached responses are fetched again after this time.
+const CACHE_TTL: Duration = Duration::from_secs(15);
+/// Maximum total JSON size of all servers' OpenAPI 2 documents, more than any real cluster has. Parsing them
+/// for the merge takes ten times as much memory.
+const MAX_TOTAL_OPENAPI_BYTES: usize = 8 << 20;
+
+#[derive(Default)]
+pub struct DiscoveryCache {
+    resources: ResponseCache<Vec<ResourceInfo>>,
+    /// Hash of a server's OpenAPI 3 document; `None` if it only supports OpenAPI 2.
+    openapi_v3: ResponseCache<Option<String>>,
+    openapi_v2: ResponseCache<AggregatedSpec>,
+}
+
+/// The latest response of each server for one kind of document.
+struct ResponseCache<T>(Mutex<HashMap<String, Arc<CacheSlot<T>>>>);
+
+/// Locked during a fetch, so that concurrent callers share one request.
+type CacheSlot<T> = tokio::sync::Mutex<Option<CacheEntry<T>>>;
+
+struct CacheEntry<T> {
+    /// Revision of the APIService at the time of the fetch.
+    revision: u64,
+    fetched_at: Duration,
+    result: FetchResult<T>,
+}
+
+type FetchResult<T> = Result<Arc<T>, String>;
+
+/// Resources of an aggregated group version, or `None` if its server did not report them.
+pub type DiscoveredResources = Option<Arc<Vec<ResourceInfo>>>;
+
+impl<T> Default for ResponseCache<T> {
+    fn default() -> ResponseCache<T> {
+        ResponseCache(Mutex::default())
+    }
+}
+
+impl<T> ResponseCache<T> {
+    async fn get(
+        &self,
+        plane: &ControlPlane,
+        of: &AggregatedApi,
+        fetch: impl Future<Output = Result<T, String>>,
+    ) -> FetchResult<T> {
+        let slot = self.0.lock().entry(of.name.clone()).or_default().clone();
+        let mut slot = slot.lock().await;
+        let now = plane.clock.monotonic();
+        if let Some(cached) = &*slot
+            && cached.revision == of.revision
+            && now.saturating_sub(cached.fetched_at) < CACHE_TTL
+        {
+            return cached.result.clone();
+        }
+        let result = fetch.await.map(Arc::new);
+        if let Err(why) = &result {
+            tracing::info!(service = %of.name, why, "failed to fetch discovery or OpenAPI from aggregated API");
+        }
+        *slot = Some(CacheEntry { revision: of.revision, fetched_at: now, result: result.clone() });
+        result
+    }
+
+    /// Evicts the entries of deleted APIServices.
+    fn retain_registered(&self, registered: &ApiServiceIndex) {
+        let known = |name: &String| registered.aggregated.iter().any(|one| one.name == *name);
+        self.0.lock().retain(|name, _| known(name));
+    }
+}
+
+/// Returns the registered APIServices and, in the same order, the resources of each remote one.
+pub async fn discover(plane: &ControlPlane) -> (Arc<ApiServiceIndex>, Vec<DiscoveredResources>) {
+    let registered = api_service_index(plane);
+    let cache = &plane.aggregated.discovery_cache.resources;
+    cache.retain_registered(&registered);
+    let asked = registered.aggregated.iter().enumerate().map(|(at, one)| async move {
+        if !one.available || at >= MAX_QUERIED_VERSIONS {
+            return None;
+        }
+        let ask = async {
+            let list = fetch_json(plane, one, &one.path(), MAX_LIST_BYTES).await?;
+            Ok(parse_resource_list(&list, &one.group, &one.version))
+        };
+        cache.get(plane, one, ask).await.ok()
+    });
+    let discovered = join_all(asked).await;
+    (registered, discovered)
+}
+
+/// Returns the path and hash of each aggregated group version's OpenAPI 3 document.
+pub async fn openapi_hashes(plane: &ControlPlane) -> Vec<(String, Arc<str>)> {
+    let registered = api_service_index(plane);
+    plane.aggregated.discovery_cache.openapi_v3.retain_registered(&registered);
+    let asked = available(&registered).map(|one| async move {
+        let hash = match &*openapi_v3(plane, one).await? {
+            Some(hash) => hash.as_str().into(),
+            None => openapi_v2(plane, one).await?.v3_hash(),
+        };
+        Some((format!("apis/{}", one.api_version()), hash))
+    });
+    join_all(asked).await.into_iter().flatten().collect()
+}
+
+/// Returns a server's OpenAPI 2 document if it does not support OpenAPI 3.
+pub async fn openapi_v2_fallback(plane: &ControlPlane, of: &AggregatedApi) -> Option<Arc<AggregatedSpec>> {
+    match *openapi_v3(plane, of).await? {
+        Some(_) => None,
+        None => openapi_v2(plane, of).await,
+    }
+}
+
+/// Returns the parts that aggregated servers contribute to the OpenAPI 2 document.
+pub async fn openapi_parts(plane: &ControlPlane) -> Vec<Arc<AggregatedSpec>> {
+    let registered = api_service_index(plane);
+    plane.aggregated.discovery_cache.openapi_v2.retain_registered(&registered);
+    let asked = available(&registered).map(|one| openapi_v2(plane, one));
+    let mut left = MAX_TOTAL_OPENAPI_BYTES;
+    let mut parts: Vec<Arc<AggregatedSpec>> = join_all(asked).await.into_iter().flatten().collect();
+    parts.retain(|part| match left.checked_sub(part.len()) {
+        Some(rest) => {
+            left = rest;
+            true
+        }
+        None => false,
+    });
+    parts
+}
+
+/// Returns the available APIServices to query, up to `MAX_QUERIED_VERSIONS`.
+fn available(registered: &ApiServiceIndex) -> impl Iterator<Item = &Arc<AggregatedApi>> {
+    registered.aggregated.iter().filter(|one| one.available).take(MAX_QUERIED_VERSIONS)
+}
+
+async fn openapi_v3(plane: &ControlPlane, of: &AggregatedApi) -> Option<Arc<Option<String>>> {
+    let ask = async {
+        let (code, body) = fetch_path(plane, of, "/openapi/v3", MAX_LIST_BYTES).await?;
+        if code == StatusCode::NOT_FOUND {
+            return Ok(None);
+        }
+        let index = parse_response("/openapi/v3", code, &body)?;
+        let own = format!("apis/{}", of.api_version());
+        let url = index["paths"][&own]["serverRelativeURL"].as_str();
+        let hash = url.and_then(|url| Some(url.split_once("?hash=")?.1.to_owned()));
+        hash.ok_or_else(|| format!("/openapi/v3 has no {own}")).map(Some)
+    };
+    plane.aggregated.discovery_cache.openapi_v3.get(plane, of, ask).await.ok()
+}
+
+async fn openapi_v2(plane: &ControlPlane, of: &AggregatedApi) -> Option<Arc<AggregatedSpec>> {
+    let ask = async {
+        let document = fetch_json(plane, of, "/openapi/v2", MAX_OPENAPI_BYTES).await?;
+        Ok(AggregatedSpec::read(document, &format!("{}/", of.path())))
+    };
+    plane.aggregated.discovery_cache.openapi_v2.get(plane, of, ask).await.ok()
+}
+
+async fn fetch_json(
+    plane: &ControlPlane,
+    of: &AggregatedApi,
+    path: &str,
+    max_bytes: usize,
+) -> Result<Value, String> {
+    let (code, body) = fetch_path(plane, of, path, max_bytes).await?;
+    parse_response(path, code, &body)
+}
+
+fn parse_response(path: &str, code: StatusCode, body: &[u8]) -> Result<Value, String> {
+    if !code.is_success() {
+        return Err(format!("{path}: {}", code.as_u16()));
+    }
+    serde_json::from_slice(body).map_err(|cause| format!("{path}: {cause}"))
+}
+
+/// Sends a GET for `path` to an aggregated server, as the aggregator. The response is limited to `max_bytes`.
+pub async fn fetch_path(
+    plane: &ControlPlane,
+    of: &AggregatedApi,
+    path: &str,
+    max_bytes: usize,
+) -> Result<(StatusCode, Bytes), String> {
+    let destination = of.destination(plane)?;
+    // If this server is registered as its own backend, it would wait for itself.
+    if loopback::is_loopback(&destination) {
+        return Err("the APIService refers to this API server itself".to_owned());
+    }
+    let mut request = http::Request::get(path)
+        .header(ACCEPT, "application/json")
+        .body(Bytes::new())
+        .map_err(|cause| cause.to_string())?;
+    let own = UserInfo {
+        name: "system:kube-aggregator".to_owned(),
+        groups: vec![UserInfo::MASTERS.to_owned()],
+        ..UserInfo::default()
+    };
+    forward::set_identity_headers(request.headers_mut(), &own);
+    let limits = CallLimits { timeout: FETCH_TIMEOUT, response_bytes: max_bytes };
+    let response = plane.outbound().call(&destination, request, limits).await;
+    let response = response.map_err(|cause| cause.to_string())?;
+    Ok((response.status(), response.into_body()))
+}
+
+/// Parses an `APIResourceList`, skipping unrecognized content.
+fn parse_resource_list(list: &Value, group: &str, version: &str) -> Vec<ResourceInfo> {
+    let text = |value: &Value, name: &str| value[name].as_str().unwrap_or_default().to_owned();
+    let texts = |value: &Value, name: &str| -> Vec<Cow<'static, str>> {
+        let all = value[name].as_array().into_iter().flatten();
+        all.filter_map(Value::as_str).take(MAX_NAMES).map(|text| Cow::Owned(text.to_owned())).collect()
+    };
+    let gvk = |one: &Value| Gvk {
+        group: one["group"].as_str().filter(|own| !own.is_empty()).unwrap_or(group).to_owned().into(),
+        version: one["version"].as_str().filter(|own| !own.is_empty()).unwrap_or(version).to_owned().into(),
+        kind: text(one, "kind").into(),
+    };
+    let mut found: Vec<ResourceInfo> = Vec::new();
+    for one in list["resources"].as_array().into_iter().flatten().take(MAX_RESOURCES) {
+        let name = text(one, "name");
+        if let Some((of, part)) = name.split_once('/') {
+            if let Some(parent) = found.iter_mut().find(|parent| parent.gvr.resource == of) {
+                let subresource =
+                    Subresource { name: part.to_owned().into(), gvk: gvk(one), verbs: texts(one, "verbs") };
+                parent.subresources.push(subresource);
+            }
+            continue;
+        }
+        let gvr = Gvr {
+            group: group.to_owned().into(),
+            version: version.to_owned().into(),
+            resource: name.clone().into(),
+        };
+        found.push(ResourceInfo {
+            singular: text(one, "singularName").into(),
+            short_names: texts(one, "shortNames"),
+            categories: texts(one, "categories"),
+            list_kind: format!("{}List", text(one, "kind")).into(),
+            namespaced: one["namespaced"] == true,
+            verbs: texts(one, "verbs"),
+            subresources: Vec::new(),
+            collection: format!("{group}/{name}").into(),
+            storage: gvr.clone(),
+            storage_hash_gvk: None,
+            message: kinds().custom(),
+            gvk: gvk(one),
+            gvr,
+        });
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn parses_resource_list() {
+        let list = json!({"resources": [
+            {"name": "flunders", "singularName": "flunder", "namespaced": true, "kind": "Flunder", "verbs": ["get", "list"], "shortNames": ["fl"]},
+            {"name": "flunders/status", "namespaced": true, "kind": "Flunder", "verbs": ["get"]},
+            {"name": "lost/status", "namespaced": true, "kind": "Lost", "verbs": ["get"]},
+            {"name": "scales", "namespaced": false, "kind": "Scale", "group": "autoscaling", "version": "v1", "verbs": []},
+        ]});
+        let shown: Vec<String> = parse_resource_list(&list, "wardle.example.com", "v1alpha1")
+            .iter()
+            .map(|one| {
+                format!(
+                    "{} {} {} {} {:?}",
+                    one.gvr,
+                    one.gvk,
+                    one.namespaced,
+                    one.subresources.len(),
+                    one.short_names
+                )
+            })
+            .collect();
+        assert_eq!(
+            shown,
+            [
+                "wardle.example.com/v1alpha1/flunders wardle.example.com/v1alpha1, Kind=Flunder true 1 [\"fl\"]",
+                "wardle.example.com/v1alpha1/scales autoscaling/v1, Kind=Scale false 0 []",
+            ]
+        );
+    }
+
+    #[test]
+    fn truncates_oversized_resource_list() {
+        let verbs = vec!["get"; 100];
+        let resources: Vec<Value> =
+            (0..20_000).map(|n| json!({"name": n.to_string(), "verbs": verbs})).collect();
+        let read = parse_resource_list(&json!({"resources": resources}), "wardle.example.com", "v1alpha1");
+        assert_eq!((read.len(), read[0].verbs.len()), (MAX_RESOURCES, MAX_NAMES));
+    }
+}

@@ -1,0 +1,227 @@
+//! Encodes objects, documents and errors in the negotiated format. Lists are encoded in `lists`.
+//!
+//! Everything is first built as compact JSON, mostly by copying stored bytes, and then converted to YAML,
+//! protobuf or indented JSON. Large bodies are compressed.
+
+use std::io::Write;
+use std::sync::Arc;
+
+use api_machinery::{Document, Gvk, Object, Status};
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE, RETRY_AFTER, VARY};
+use http::{HeaderValue, StatusCode};
+use jiff::Timestamp;
+use serde_json::json;
+use serde_json::value::RawValue;
+use sha2::{Digest, Sha256};
+use tenant_registry::{ObjectList, ResourceHandle};
+
+use crate::codec::negotiate::{MediaType, NegotiatedFormat, Representation};
+use crate::codec::tables::{self, IncludeObject};
+use crate::codec::transcode;
+use crate::transport::body::{Response, full};
+
+/// Minimum body size worth compressing. This is upstream's threshold.
+pub(crate) const GZIP_MIN_BYTES: usize = 128 * 1024;
+
+const STATUS: Gvk = Gvk::new("", "v1", "Status");
+pub(crate) const PARTIAL: Gvk = Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadata");
+pub(crate) const PARTIAL_LIST: Gvk = Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadataList");
+
+/// Encoding options for one response.
+#[derive(Debug, Clone, Copy)]
+pub struct ResponseFormat {
+    pub chosen: NegotiatedFormat,
+    pub gzip: bool,
+    pub include: IncludeObject,
+    /// For ages in tables.
+    pub now: Timestamp,
+}
+
+/// Encodes one stored object.
+pub fn object(
+    form: &ResponseFormat,
+    code: u16,
+    resource: &ResourceHandle,
+    object: &Arc<Object>,
+) -> Result<Response, Status> {
+    let (json, gvk) = match form.chosen.shape {
+        Representation::Object => (object.to_json(&resource.gvk), resource.gvk.clone()),
+        Representation::PartialMetadata => {
+            let mut out = Vec::new();
+            partial_metadata(object, &mut out);
+            (out, PARTIAL)
+        }
+        Representation::Table => {
+            let items = std::slice::from_ref(object);
+            let head = ObjectList { revision: object.header.revision, ..ObjectList::default() };
+            return Ok(table(
+                form,
+                code,
+                tables::render(resource, items, &head, form.include, true, form.now),
+            ));
+        }
+    };
+    finish(form, code, json, &gvk)
+}
+
+/// Encodes a document that is not stored and has its own `apiVersion` and `kind`.
+pub fn document(form: &ResponseFormat, code: u16, document: &Document) -> Result<Response, Status> {
+    let gvk = Gvk::parse(document.api_version(), document.kind()).unwrap_or(STATUS);
+    let json = serde_json::to_vec(document).map_err(|cause| Status::internal(cause.to_string()))?;
+    finish(form, code, json, &gvk)
+}
+
+/// Encodes a `Status`: an error, or the result of a successful delete.
+pub fn status(status: &Status, chosen: NegotiatedFormat) -> Response {
+    status_with_code(status, if status.code == 0 { 500 } else { status.code }, chosen)
+}
+
+/// Like `status`, but uses `code` as the HTTP status regardless of `status.code`.
+pub fn status_with_code(status: &Status, code: u16, chosen: NegotiatedFormat) -> Response {
+    let json = serde_json::to_vec(status).unwrap_or_default();
+    let form =
+        ResponseFormat { chosen, gzip: false, include: IncludeObject::None, now: Timestamp::UNIX_EPOCH };
+    let mut response = finish(&form, code, json.clone(), &STATUS)
+        .unwrap_or_else(|_| bytes(false, code, MediaType::Json.content_type(), json));
+    let seconds = status.details.as_ref().map_or(0, |details| details.retry_after_seconds);
+    if seconds > 0 {
+        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
+    }
+    response
+}
+
+/// `{"kind":"PartialObjectMetadata",…,"metadata":{…}}`
+pub fn partial_metadata(object: &Object, out: &mut Vec<u8>) {
+    out.extend_from_slice(
+        b"{\"kind\":\"PartialObjectMetadata\",\"apiVersion\":\"meta.k8s.io/v1\",\"metadata\":",
+    );
+    out.extend_from_slice(metadata_of(object).as_bytes());
+    out.push(b'}');
+}
+
+fn metadata_of(object: &Object) -> String {
+    #[derive(serde::Deserialize)]
+    struct MetadataOnly<'a> {
+        #[serde(borrow)]
+        metadata: &'a RawValue,
+    }
+    let mut json = Vec::new();
+    object.write_json(None, &mut json);
+    // Cannot fail in practice: a stored object was already parsed to build its header.
+    serde_json::from_slice::<MetadataOnly<'_>>(&json)
+        .map_or_else(|_| "{}".to_owned(), |outer| outer.metadata.get().to_owned())
+}
+
+pub(crate) fn table(form: &ResponseFormat, code: u16, json: Vec<u8>) -> Response {
+    let content_type = match form.chosen.media {
+        MediaType::Yaml => "application/yaml",
+        // Upstream sends no media type parameters here, and clients inspect the body.
+        _ => "application/json",
+    };
+    let body = match form.chosen.media {
+        MediaType::Yaml => transcode::json_to_yaml(&json).unwrap_or(json),
+        _ => with_newline(form.chosen, json),
+    };
+    bytes(form.gzip, code, content_type, body)
+}
+
+/// Converts JSON to the negotiated encoding and builds the response.
+pub(crate) fn finish(form: &ResponseFormat, code: u16, json: Vec<u8>, gvk: &Gvk) -> Result<Response, Status> {
+    let body = body(form.chosen, json, gvk)?;
+    Ok(bytes(form.gzip, code, form.chosen.media.content_type(), body))
+}
+
+/// Converts JSON to the negotiated encoding.
+pub fn body(chosen: NegotiatedFormat, json: Vec<u8>, gvk: &Gvk) -> Result<Vec<u8>, Status> {
+    match chosen.media {
+        MediaType::Json => Ok(with_newline(chosen, json)),
+        MediaType::Yaml => transcode::json_to_yaml(&json),
+        MediaType::Protobuf => transcode::json_to_protobuf(gvk, &json),
+    }
+}
+
+fn with_newline(chosen: NegotiatedFormat, json: Vec<u8>) -> Vec<u8> {
+    let mut json = if chosen.pretty { transcode::indent(&json) } else { json };
+    json.push(b'\n');
+    json
+}
+
+/// Builds a response from an encoded body, compressing it if the client accepts gzip and it is large enough.
+pub fn bytes(gzip: bool, code: u16, content_type: &'static str, body: impl Into<Bytes>) -> Response {
+    let body: Bytes = body.into();
+    let gzipped = (gzip && body.len() >= GZIP_MIN_BYTES).then(|| compress(&body)).flatten();
+    let compressed = gzipped.is_some();
+    let mut response = Response::new(full(gzipped.unwrap_or(body)));
+    *response.status_mut() = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    if compressed {
+        headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
+    }
+    response
+}
+
+/// An entity tag of `body`'s content, quotes included.
+pub fn etag(body: &[u8]) -> String {
+    let hash: String = Sha256::digest(body).iter().take(16).map(|byte| format!("{byte:02X}")).collect();
+    format!("\"{hash}\"")
+}
+
+fn compress(body: &Bytes) -> Option<Bytes> {
+    let mut encoder = GzEncoder::new(Vec::with_capacity(body.len() / 4), Compression::fast());
+    encoder.write_all(body).ok()?;
+    encoder.finish().ok().map(Bytes::from)
+}
+
+/// Encodes the object of a watch event as compact JSON.
+pub fn event_object(
+    chosen: NegotiatedFormat,
+    resource: &ResourceHandle,
+    object: &Arc<Object>,
+    include: IncludeObject,
+    columns: bool,
+    now: Timestamp,
+) -> Vec<u8> {
+    match chosen.shape {
+        Representation::Object => object.to_json(&resource.gvk),
+        Representation::PartialMetadata => {
+            let mut out = Vec::new();
+            partial_metadata(object, &mut out);
+            out
+        }
+        Representation::Table => {
+            let head = ObjectList { revision: object.header.revision, ..ObjectList::default() };
+            tables::render(resource, std::slice::from_ref(object), &head, include, columns, now)
+        }
+    }
+}
+
+/// Encodes the object of a bookmark event, which carries only a resource version.
+pub fn bookmark_object(
+    chosen: NegotiatedFormat,
+    resource: &ResourceHandle,
+    revision: u64,
+    initial_events_end: bool,
+) -> Vec<u8> {
+    let mut metadata = json!({"resourceVersion": revision.to_string()});
+    if initial_events_end {
+        metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
+    }
+    let value = match chosen.shape {
+        Representation::Object => json!({
+            "kind": resource.gvk.kind, "apiVersion": resource.gvk.api_version(), "metadata": metadata,
+        }),
+        Representation::PartialMetadata => json!({
+            "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata,
+        }),
+        Representation::Table => json!({
+            "kind": "Table", "apiVersion": "meta.k8s.io/v1", "metadata": metadata,
+            "columnDefinitions": null, "rows": [],
+        }),
+    };
+    value.to_string().into_bytes()
+}

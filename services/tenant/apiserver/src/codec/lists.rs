@@ -1,0 +1,407 @@
+//! Encodes list responses: small ones in one buffer, large ones as a stream.
+//!
+//! A list can exceed a cell's spare memory: a hundred slow clients that each read 100 MB must not use 10 GB.
+//! JSON is therefore produced from the stored bytes while it is sent, mostly without copying. Protobuf starts
+//! with a length, so it is encoded twice unless the memory budget allows buffering it. Formats that must be
+//! buffered (YAML, indented JSON, tables) reserve from that budget or fail with 429.
+//!
+//! Not here: selecting the objects (`tenant-registry`).
+
+use std::io::Write;
+use std::sync::{Arc, LazyLock};
+
+use api_machinery::{Gvk, Object, Status};
+use api_wire::protobuf;
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use futures::{Stream, StreamExt};
+use http::HeaderValue;
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE, VARY};
+use http_body_util::BodyExt;
+use serde_json::{Value, json};
+use tenant_registry::{ListScan, ObjectList, ResourceHandle};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::codec::encode::{self, GZIP_MIN_BYTES, PARTIAL, PARTIAL_LIST, ResponseFormat, partial_metadata};
+use crate::codec::negotiate::{MediaType, Representation};
+use crate::codec::tables::{self, IncludeObject};
+use crate::codec::transcode;
+use crate::transport::body::{BodyError, Response, stream, with_stall_timeout};
+
+/// Lists up to this size are sent in one buffer, with a `Content-Length`.
+const MAX_UNSTREAMED_BYTES: usize = 128 * 1024;
+
+/// Target chunk size. The task also yields after this many bytes.
+const CHUNK_BYTES: usize = 64 * 1024;
+
+/// Objects of at least this size are sent from storage without a copy.
+const ZERO_COPY_MIN_BYTES: usize = 16 * 1024;
+
+/// Process-wide memory budget for large buffered responses.
+const BUFFER_BUDGET_KIB: usize = 96 * 1024;
+
+/// Estimated size of a table row without its object.
+const ROW_BYTES: usize = 2 * 1024;
+
+static BUFFER_BUDGET: LazyLock<Arc<Semaphore>> =
+    LazyLock::new(|| Arc::new(Semaphore::new(BUFFER_BUDGET_KIB)));
+
+/// A list, or one page of it, in the form the client chose.
+pub async fn respond(
+    form: &ResponseFormat,
+    resource: &ResourceHandle,
+    list: ObjectList,
+) -> Result<Response, Status> {
+    respond_with_scan(form, resource, list, ListScan::default()).await
+}
+
+/// Like `respond`, for a list whose items continue in `rest`. JSON streaming starts before those are read.
+pub async fn respond_with_scan(
+    form: &ResponseFormat,
+    resource: &ResourceHandle,
+    list: ObjectList,
+    mut rest: ListScan,
+) -> Result<Response, Status> {
+    let shape = form.chosen.shape;
+    let mut items = ListEncoder { metadata: metadata(&list), resource: resource.clone(), shape, list };
+    if form.chosen.media == MediaType::Json && !form.chosen.pretty && shape != Representation::Table {
+        while items.stored_bytes() <= MAX_UNSTREAMED_BYTES {
+            match rest.next() {
+                Some(more) => items.list.items.extend(more?),
+                None => return encode::finish(form, 200, items.json(), &items.gvk()),
+            }
+        }
+        return Ok(streamed_response(form, MediaType::Json, json_chunks(items, rest)));
+    }
+    rest.append_to(&mut items.list)?;
+    let stored = items.stored_bytes();
+    match form.chosen.media {
+        _ if shape == Representation::Table => {
+            let each = if form.include == IncludeObject::Object {
+                stored
+            } else {
+                items.list.items.len() * ROW_BYTES
+            };
+            let permit = reserve_or_reject(each)?;
+            let list = &items.list;
+            let json = tables::render(resource, &list.items, list, form.include, true, form.now);
+            Ok(with_reservation(encode::table(form, 200, json), permit))
+        }
+        MediaType::Protobuf if stored <= MAX_UNSTREAMED_BYTES => {
+            Ok(encode::bytes(form.gzip, 200, MediaType::Protobuf.content_type(), items.protobuf().await?))
+        }
+        MediaType::Protobuf => match try_reserve(stored) {
+            Some(permit) => {
+                let whole = encode::bytes(
+                    form.gzip,
+                    200,
+                    MediaType::Protobuf.content_type(),
+                    items.protobuf().await?,
+                );
+                Ok(with_reservation(whole, Some(permit)))
+            }
+            None => {
+                let lengths = items.protobuf_lengths().await?;
+                let head =
+                    transcode::protobuf_list_head(&items.gvk(), &items.metadata, lengths.iter().copied())?;
+                Ok(streamed_response(form, MediaType::Protobuf, protobuf_chunks(head, items)))
+            }
+        },
+        // Parsing and re-encoding takes several times the stored size.
+        _ => {
+            let permit = if stored > MAX_UNSTREAMED_BYTES { reserve_or_reject(stored * 4)? } else { None };
+            Ok(with_reservation(encode::finish(form, 200, items.json(), &items.gvk())?, permit))
+        }
+    }
+}
+
+fn metadata(list: &ObjectList) -> Value {
+    let mut metadata = json!({"resourceVersion": list.revision.to_string()});
+    if let Some(token) = &list.continue_token {
+        metadata["continue"] = json!(token);
+    }
+    if let Some(remaining) = list.remaining {
+        metadata["remainingItemCount"] = json!(remaining);
+    }
+    metadata
+}
+
+/// Reserves `bytes`, capped at the whole budget. Returns `None` if not enough is free.
+fn try_reserve(bytes: usize) -> Option<OwnedSemaphorePermit> {
+    let kib = u32::try_from(bytes.div_ceil(1024).min(BUFFER_BUDGET_KIB)).ok()?;
+    BUFFER_BUDGET.clone().try_acquire_many_owned(kib).ok()
+}
+
+fn reserve_or_reject(bytes: usize) -> Result<Option<OwnedSemaphorePermit>, Status> {
+    if bytes <= MAX_UNSTREAMED_BYTES {
+        return Ok(None);
+    }
+    try_reserve(bytes).map(Some).ok_or_else(|| {
+        Status::too_many_requests("too many large lists are being answered, please try again later", 1)
+    })
+}
+
+/// Holds the reservation until the last byte of `response` has been read.
+fn with_reservation(response: Response, permit: Option<OwnedSemaphorePermit>) -> Response {
+    match permit {
+        None => response,
+        Some(permit) => response.map(|body| {
+            // Split into chunks, so that the last one is not read before it can be sent.
+            let pieces = body.into_data_stream().flat_map(|whole| futures::stream::iter(slices(whole)));
+            with_stall_timeout(stream(pieces.map(move |piece| {
+                let _held = &permit;
+                piece
+            })))
+        }),
+    }
+}
+
+fn slices(whole: ChunkResult) -> impl Iterator<Item = ChunkResult> + Send {
+    let (mut rest, mut failed) = match whole {
+        Ok(bytes) => (bytes, None),
+        Err(cause) => (Bytes::new(), Some(cause)),
+    };
+    std::iter::from_fn(move || {
+        if rest.is_empty() {
+            return failed.take().map(Err);
+        }
+        Some(Ok(rest.split_to(rest.len().min(CHUNK_BYTES))))
+    })
+}
+
+/// The objects of a list and their output representation.
+struct ListEncoder {
+    list: ObjectList,
+    metadata: Value,
+    resource: ResourceHandle,
+    shape: Representation,
+}
+
+impl ListEncoder {
+    fn stored_bytes(&self) -> usize {
+        self.list.items.iter().map(|item| item.body().len() + 200).sum()
+    }
+
+    fn gvk(&self) -> Gvk {
+        if self.shape == Representation::PartialMetadata {
+            return PARTIAL_LIST;
+        }
+        Gvk {
+            group: self.resource.gvk.group.clone(),
+            version: self.resource.gvk.version.clone(),
+            kind: self.resource.list_kind().into(),
+        }
+    }
+
+    /// Custom resource items include `apiVersion` and `kind`, unlike the items of typed lists.
+    fn item_gvk(&self) -> Option<&Gvk> {
+        self.resource.is_custom().then_some(&self.resource.gvk)
+    }
+
+    /// Up to the first item.
+    fn json_head(&self) -> Vec<u8> {
+        let gvk = self.gvk();
+        format!(
+            "{{\"kind\":\"{}\",\"apiVersion\":\"{}\",\"metadata\":{},\"items\":[",
+            gvk.kind,
+            gvk.api_version(),
+            self.metadata
+        )
+        .into_bytes()
+    }
+
+    fn json(&self) -> Vec<u8> {
+        let mut out = self.json_head();
+        out.reserve(self.stored_bytes());
+        for (index, item) in self.list.items.iter().enumerate() {
+            if index > 0 {
+                out.push(b',');
+            }
+            match self.shape {
+                Representation::PartialMetadata => partial_metadata(item, &mut out),
+                _ => item.write_json(self.item_gvk(), &mut out),
+            }
+        }
+        out.extend_from_slice(b"]}");
+        out
+    }
+
+    async fn protobuf(&self) -> Result<Vec<u8>, Status> {
+        let mut items = Vec::with_capacity(self.list.items.len());
+        let mut bytes_since_yield = 0;
+        for item in &self.list.items {
+            items.push(self.protobuf_item(item)?);
+            bytes_since_yield += item.body().len();
+            if bytes_since_yield >= CHUNK_BYTES {
+                bytes_since_yield = 0;
+                tokio::task::yield_now().await;
+            }
+        }
+        transcode::protobuf_list(&self.gvk(), &self.metadata, &items)
+    }
+
+    fn protobuf_item(&self, item: &Object) -> Result<Vec<u8>, Status> {
+        let mut json = Vec::new();
+        if self.shape == Representation::PartialMetadata {
+            partial_metadata(item, &mut json);
+            transcode::protobuf_item(&PARTIAL, &json)
+        } else {
+            item.write_json(None, &mut json);
+            transcode::protobuf_item(&self.resource.gvk, &json)
+        }
+    }
+
+    /// Measures the encoded length of each item without keeping the bytes.
+    async fn protobuf_lengths(&self) -> Result<Vec<usize>, Status> {
+        let mut lengths = Vec::with_capacity(self.list.items.len());
+        let mut bytes_since_yield = 0;
+        for item in &self.list.items {
+            lengths.push(self.protobuf_item(item)?.len());
+            bytes_since_yield += item.body().len();
+            if bytes_since_yield >= CHUNK_BYTES {
+                bytes_since_yield = 0;
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(lengths)
+    }
+}
+
+type ChunkResult = Result<Bytes, BodyError>;
+
+/// Yields the same bytes as `ListEncoder::json`, followed by a newline.
+fn json_chunks(
+    mut items: ListEncoder,
+    mut rest: ListScan,
+) -> impl Iterator<Item = ChunkResult> + Send + 'static {
+    let mut at_hand = std::mem::take(&mut items.list.items).into_iter();
+    let mut first = true;
+    let mut head = items.json_head();
+    // The tail of a zero-copy object, sent after the chunk that precedes it.
+    let mut zero_copy_tail: Option<Bytes> = None;
+    let mut ended = false;
+    std::iter::from_fn(move || {
+        if let Some(bytes) = zero_copy_tail.take() {
+            return Some(Ok(bytes));
+        }
+        if ended {
+            return None;
+        }
+        let mut out = std::mem::take(&mut head);
+        out.reserve(CHUNK_BYTES + ZERO_COPY_MIN_BYTES);
+        while out.len() < CHUNK_BYTES && zero_copy_tail.is_none() && !ended {
+            let Some(item) = at_hand.next() else {
+                match rest.next() {
+                    Some(Ok(more)) => at_hand = more.into_iter(),
+                    // It is too late to send a `Status`. Clients treat a truncated body as an error.
+                    Some(Err(status)) => {
+                        ended = true;
+                        return Some(Err(BodyError::other(status.message)));
+                    }
+                    None => {
+                        ended = true;
+                        out.extend_from_slice(b"]}\n");
+                    }
+                }
+                continue;
+            };
+            if !std::mem::take(&mut first) {
+                out.push(b',');
+            }
+            match items.shape {
+                Representation::PartialMetadata => partial_metadata(&item, &mut out),
+                _ if item.body().len() >= ZERO_COPY_MIN_BYTES => {
+                    zero_copy_tail = Some(item.split_json(items.item_gvk(), &mut out))
+                }
+                _ => item.write_json(items.item_gvk(), &mut out),
+            }
+        }
+        Some(Ok(out.into()))
+    })
+}
+
+/// Yields the same bytes as `ListEncoder::protobuf`.
+fn protobuf_chunks(head: Vec<u8>, items: ListEncoder) -> impl Iterator<Item = ChunkResult> + Send + 'static {
+    let mut next = 0;
+    let mut head = head;
+    let mut ended = false;
+    std::iter::from_fn(move || {
+        if ended {
+            return None;
+        }
+        let mut out = std::mem::take(&mut head);
+        while let Some(item) = items.list.items.get(next) {
+            if out.len() >= CHUNK_BYTES {
+                return Some(Ok(out.into()));
+            }
+            next += 1;
+            match items.protobuf_item(item) {
+                Ok(encoded) => {
+                    out.extend(protobuf::item_head(encoded.len()));
+                    out.extend_from_slice(&encoded);
+                }
+                // Should not happen, because the item was just encoded to measure it. Clients treat a
+                // truncated body as an error.
+                Err(status) => {
+                    ended = true;
+                    return Some(Err(BodyError::other(status.message)));
+                }
+            }
+        }
+        ended = true;
+        out.extend_from_slice(protobuf::ENVELOPE_END);
+        Some(Ok(out.into()))
+    })
+}
+
+fn streamed_response(
+    form: &ResponseFormat,
+    media: MediaType,
+    pieces: impl Iterator<Item = ChunkResult> + Send + 'static,
+) -> Response {
+    const { assert!(MAX_UNSTREAMED_BYTES >= GZIP_MIN_BYTES) };
+    let body = if form.gzip { stream(yielding(gzip_chunks(pieces))) } else { stream(yielding(pieces)) };
+    let mut response = Response::new(with_stall_timeout(body));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(media.content_type()));
+    if form.gzip {
+        headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
+    }
+    response
+}
+
+/// Yields to other tasks for each chunk, however fast the client reads.
+fn yielding(
+    pieces: impl Iterator<Item = ChunkResult> + Send + 'static,
+) -> impl Stream<Item = ChunkResult> + Send {
+    futures::stream::iter(pieces).then(|piece| async {
+        tokio::task::yield_now().await;
+        piece
+    })
+}
+
+/// Compresses a sequence of chunks incrementally.
+fn gzip_chunks(
+    mut pieces: impl Iterator<Item = ChunkResult> + Send + 'static,
+) -> impl Iterator<Item = ChunkResult> + Send {
+    let mut encoder = Some(GzEncoder::new(Vec::new(), Compression::fast()));
+    std::iter::from_fn(move || {
+        loop {
+            let packing = encoder.as_mut()?;
+            match pieces.next() {
+                Some(Ok(piece)) => {
+                    if let Err(cause) = packing.write_all(&piece) {
+                        return Some(Err(cause));
+                    }
+                    if packing.get_ref().len() >= CHUNK_BYTES / 4 {
+                        return Some(Ok(std::mem::take(packing.get_mut()).into()));
+                    }
+                }
+                Some(Err(cause)) => return Some(Err(cause)),
+                None => return encoder.take().map(|last| last.finish().map(Bytes::from)),
+            }
+        }
+    })
+}

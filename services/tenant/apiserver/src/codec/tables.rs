@@ -1,0 +1,86 @@
+//! Renders `Table` responses for `kubectl get`. `api-wire` defines the columns and cells. This module selects
+//! the object that each row embeds.
+
+use std::sync::Arc;
+
+use api_machinery::{Object, Status};
+use api_wire::table::{self, CustomColumns, TableColumn, TableHeader};
+use jiff::Timestamp;
+use tenant_registry::{CustomResource, ObjectList, ResourceHandle, stored_object};
+
+use crate::codec::encode::partial_metadata;
+use crate::codec::negotiate::Representation;
+use crate::request::query::QueryParams;
+
+/// The `includeObject` parameter: the part of the object that each row embeds in addition to its cells.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub enum IncludeObject {
+    None,
+    #[default]
+    Metadata,
+    Object,
+}
+
+impl IncludeObject {
+    /// Parses `includeObject`. The parameter is ignored unless `shape` is a table.
+    pub fn from_query(query: &QueryParams, shape: Representation) -> Result<IncludeObject, Status> {
+        match query.get("includeObject").unwrap_or_default() {
+            _ if shape != Representation::Table => Ok(IncludeObject::Metadata),
+            "" | "Metadata" => Ok(IncludeObject::Metadata),
+            "None" => Ok(IncludeObject::None),
+            "Object" => Ok(IncludeObject::Object),
+            other => Err(Status::bad_request(format!(
+                "Unable to convert to Table as requested: includeObject: Invalid value: {other:?}: must be 'Metadata', 'Object', 'None', or empty"
+            ))),
+        }
+    }
+}
+
+/// Renders a `Table` as JSON. `columns` is false for all but the first event of a watch.
+pub fn render(
+    resource: &ResourceHandle,
+    items: &[Arc<Object>],
+    list: &ObjectList,
+    include: IncludeObject,
+    columns: bool,
+    now: Timestamp,
+) -> Vec<u8> {
+    let custom = resource.custom().map(printer_columns);
+    let all: &[TableColumn] = custom.map_or_else(|| table::columns(resource), CustomColumns::columns);
+    let head = TableHeader {
+        api_version: "meta.k8s.io/v1",
+        resource_version: Some(list.revision),
+        continue_token: list.continue_token.as_deref(),
+        remaining: list.remaining,
+        columns: columns.then_some(all),
+    };
+    let put = |object: &Object, out: &mut Vec<u8>| match include {
+        IncludeObject::None => {}
+        IncludeObject::Metadata => partial_metadata(object, out),
+        IncludeObject::Object => object.write_json(Some(&resource.gvk), out),
+    };
+    let rows = items.iter().map(|item| {
+        let mut member = Vec::new();
+        put(item, &mut member);
+        match custom {
+            Some(custom) => (custom.cells(item, now), None, member),
+            None => {
+                // A core Event and its `events.k8s.io` form have the same row.
+                let stored = stored_object(resource, item);
+                (table::cells(resource, &stored, now), table::conditions(resource, &stored), member)
+            }
+        }
+    });
+    table::write_rows(&head, rows)
+}
+
+/// Returns the printer columns, parsed once per CRD. If they are invalid, falls back to the Age column, as
+/// upstream does.
+fn printer_columns(custom: &CustomResource) -> &CustomColumns {
+    custom.memo().get_or_init(|| {
+        CustomColumns::parse(custom.printer_columns()).unwrap_or_else(|reason| {
+            tracing::info!(resource = %custom.info().gvr, reason, "failed to parse the printer columns");
+            CustomColumns::parse(&[]).expect("the default Age column is valid")
+        })
+    })
+}

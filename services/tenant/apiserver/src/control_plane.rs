@@ -1,0 +1,271 @@
+//! Construction and shared state of one cluster's API server.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use base_clock::SharedClock;
+use base_fair_cpu::{ScheduledFuture, TenantShare};
+use base_ids::TenantId;
+use base_net::tasks::TaskGroup;
+use base_net::tls::{self, ClientAuth, TlsError};
+use store_mvcc::Term;
+use store_raft::RaftGroup;
+use tenant_auth::{Authenticator, ClusterAuthorizer, ClusterPki, RbacEscalationCheck, UserRevocation};
+use tenant_client::{NodeDialer, SharedApi, SharedAuthorizer, UserInfo};
+use tenant_outbound::{ClusterOutbound, EgressDialer, Outbound};
+use tenant_registry::Registry;
+use tokio::sync::Semaphore;
+
+use crate::aggregation::AggregationState;
+use crate::flowcontrol::FlowControl;
+use crate::handlers::resource_metrics::ScrapeCache;
+use crate::local_client::LocalClient;
+use crate::loopback::LoopbackOutbound;
+use crate::metrics::ApiServerMetrics;
+use crate::mount::MountedService;
+use crate::service_directory::ServiceDirectory;
+
+/// Cluster IP of the `kubernetes` Service. Pods connect to it, so the serving certificate must include it.
+const SERVICE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1));
+
+/// Per-cluster budget for large request bodies in flight: eight bodies of the maximum size. A parsed body can
+/// take 100 times its wire size, and other clusters share the process.
+const LARGE_BODY_BUDGET_KIB: usize = 8 * 3 * 1024;
+
+/// The dependencies and settings that [`ControlPlane::start`] needs.
+pub struct ControlPlaneConfig {
+    pub tenant: TenantId,
+    /// The cluster's Raft group. It must already be bootstrapped (`tenant_registry::bootstrap`).
+    pub group: RaftGroup,
+    pub pki: ClusterPki,
+    pub clock: SharedClock,
+    /// Opens connections to nodes. If `None`, log, exec and proxy requests fail because no node is connected.
+    pub dialer: Option<Arc<dyn NodeDialer>>,
+    /// The process-wide dialer and address policy for destinations that tenants configure.
+    pub egress: Arc<EgressDialer>,
+    /// An additional service that the host serves on the same port, such as node tunnels.
+    pub mount: Option<Arc<dyn MountedService>>,
+    /// DNS names for the serving certificate, in addition to the names that every cluster has.
+    pub dns_names: Vec<String>,
+    pub ip_addresses: Vec<IpAddr>,
+    /// Parent task group. Stopping it closes the control plane's connections.
+    pub tasks: TaskGroup,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("failed to issue the cluster's serving certificate")]
+    Identity(#[source] base_net::pki::PkiError),
+    #[error("failed to load the cluster's keys")]
+    Keys(#[source] tenant_auth::PkiEntryError),
+    #[error("failed to build the cluster's TLS configuration")]
+    Tls(#[source] TlsError),
+}
+
+/// The Kubernetes API server of one cluster.
+///
+/// Create it with [`ControlPlane::start`] and share it through the returned `Arc`. It has no listener or
+/// background task of its own: the host passes connections to it. In-process components such as controllers
+/// use [`ControlPlane::client`].
+pub struct ControlPlane {
+    pub(crate) tenant: TenantId,
+    /// The tenant ID as a string, for spans and logs. Formatting a UUID on every request would be measurable.
+    pub(crate) tenant_text: Arc<str>,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) authenticator: Authenticator,
+    pub(crate) authority: Arc<ClusterAuthorizer>,
+    pub(crate) pki: ClusterPki,
+    pub(crate) clock: SharedClock,
+    pub(crate) dialer: Option<Arc<dyn NodeDialer>>,
+    pub(crate) egress: Arc<EgressDialer>,
+    /// Client for webhooks and other endpoints that the tenant configures.
+    pub(crate) outbound: Arc<dyn Outbound>,
+    pub(crate) mount: Option<Arc<dyn MountedService>>,
+    pub(crate) flow: FlowControl,
+    /// Budget for large request bodies, in KiB. See `ApiRequest::read_body`.
+    pub(crate) body_budget: Arc<Semaphore>,
+    pub(crate) metrics: ApiServerMetrics,
+    pub(crate) tasks: TaskGroup,
+    /// This cluster's share in the fair CPU scheduler.
+    pub(crate) cpu_share: TenantShare,
+    /// Client certificate presented to aggregated API servers. Issued on first use.
+    pub(crate) front_proxy: OnceLock<Arc<base_net::pki::CertificateAndKey>>,
+    pub(crate) aggregated: AggregationState,
+    pub(crate) samples: ScrapeCache,
+    /// TLS client configuration for kubelets. Built on first use.
+    pub(crate) kubelet_tls: OnceLock<Arc<rustls::ClientConfig>>,
+    tls: Arc<rustls::ServerConfig>,
+}
+
+impl ControlPlane {
+    /// Creates the API server with a new CPU share. It is ready to serve on return, and no task is spawned.
+    ///
+    /// # Errors
+    /// Returns [`StartError`] if the cluster's keys cannot be loaded, or if the serving certificate or the
+    /// TLS configuration cannot be created.
+    pub fn start(config: ControlPlaneConfig) -> Result<Arc<ControlPlane>, StartError> {
+        ControlPlane::start_with_share(TenantShare::new(), config)
+    }
+
+    /// Like [`ControlPlane::start`], but uses an existing CPU share. A cluster keeps its share because its
+    /// connections can outlive a `ControlPlane`.
+    pub fn start_with_share(
+        cpu_share: TenantShare,
+        config: ControlPlaneConfig,
+    ) -> Result<Arc<ControlPlane>, StartError> {
+        let ControlPlaneConfig {
+            tenant,
+            group,
+            pki,
+            clock,
+            dialer,
+            egress,
+            mount,
+            dns_names,
+            ip_addresses,
+            tasks,
+        } = config;
+        let tasks = tasks.child();
+        let tls = serving_tls(&serving_identity(&pki, &dns_names, ip_addresses)?, &pki.client_ca_bundle())?;
+        let authority = Arc::new(ClusterAuthorizer::new(group.space().clone()));
+        let authorizer: SharedAuthorizer = authority.clone();
+        let services = Arc::new(ServiceDirectory(group.space().clone()));
+        let loopback = LoopbackOutbound::new(ClusterOutbound::new(
+            services,
+            dialer.clone(),
+            egress.clone(),
+            tasks.clone(),
+        ));
+        let outbound: Arc<dyn Outbound> = loopback.clone();
+        let metrics = ApiServerMetrics::new();
+        let registry = Registry::new(
+            group.clone(),
+            Arc::new(
+                tenant_admission::extended_chain(outbound.clone(), &metrics.webhooks)
+                    .with(Arc::new(RbacEscalationCheck::new(authority.clone()))),
+            ),
+            authorizer,
+            clock.clone(),
+        );
+        registry.set_outbound(outbound.clone());
+        let authenticator =
+            Authenticator::new(&pki, group.space().clone(), clock.clone()).map_err(StartError::Keys)?;
+        let plane = Arc::new(ControlPlane {
+            tenant,
+            tenant_text: tenant.to_string().into(),
+            registry,
+            authenticator,
+            authority,
+            pki,
+            clock,
+            dialer,
+            egress,
+            outbound,
+            mount,
+            flow: FlowControl::new(group.space().clone()),
+            body_budget: Arc::new(Semaphore::new(LARGE_BODY_BUDGET_KIB)),
+            metrics,
+            tasks,
+            cpu_share,
+            front_proxy: OnceLock::new(),
+            aggregated: AggregationState::default(),
+            samples: ScrapeCache::default(),
+            kubelet_tls: OnceLock::new(),
+            tls,
+        });
+        loopback.attach(&plane);
+        crate::legacy_token_tracking::start_tracking(&plane);
+        Ok(plane)
+    }
+
+    pub fn tenant(&self) -> TenantId {
+        self.tenant
+    }
+
+    /// Returns the TLS configuration, for a listener that selects the cluster by SNI.
+    pub fn tls_config(&self) -> Arc<rustls::ServerConfig> {
+        self.tls.clone()
+    }
+
+    pub fn pki(&self) -> &ClusterPki {
+        &self.pki
+    }
+
+    /// Replaces the complete list of revocations. Matching certificates and tokens are rejected from now on.
+    pub fn revoke(&self, all: impl IntoIterator<Item = UserRevocation>) {
+        self.authenticator.revoke(all);
+    }
+
+    pub fn registry(&self) -> &Arc<Registry> {
+        &self.registry
+    }
+
+    /// Returns the client for endpoints that the cluster's owner configured, such as webhooks.
+    pub fn outbound(&self) -> &Arc<dyn Outbound> {
+        &self.outbound
+    }
+
+    /// Returns an in-process API client that acts as `user`. If `fence` is set, writes are rejected in any
+    /// other Raft term.
+    pub fn client(self: &Arc<ControlPlane>, user: UserInfo, fence: Option<Term>) -> SharedApi {
+        Arc::new(LocalClient::new(self.clone(), user, fence))
+    }
+
+    /// Wraps `work` so that it runs under this cluster's share of the fair CPU scheduler. Use it for all work
+    /// that a tenant causes in a shared process.
+    pub fn with_cpu_share<F: Future>(&self, work: F) -> ScheduledFuture<F> {
+        self.cpu_share.schedule(work)
+    }
+
+    /// Returns a client that acts as `system:apiserver`, for the API server's own controllers on the leader.
+    /// Writes are fenced to `term`.
+    pub(crate) fn system_client(self: &Arc<ControlPlane>, term: Term) -> SharedApi {
+        let user = UserInfo {
+            name: "system:apiserver".to_owned(),
+            groups: vec![UserInfo::MASTERS.to_owned()],
+            ..UserInfo::default()
+        };
+        self.client(user, Some(term))
+    }
+
+    /// Closes connections and watches, and waits up to `timeout` for them to end. Returns true if all ended
+    /// in time.
+    pub async fn stop(&self, timeout: Duration) -> bool {
+        self.tasks.stop(timeout).await
+    }
+}
+
+/// Issues a serving certificate for the given names and addresses, plus those that every cluster has.
+pub(crate) fn serving_identity(
+    pki: &ClusterPki,
+    dns_names: &[String],
+    mut ip_addresses: Vec<IpAddr>,
+) -> Result<base_net::pki::CertificateAndKey, StartError> {
+    for own in [SERVICE_IP, IpAddr::V4(Ipv4Addr::LOCALHOST)] {
+        if !ip_addresses.contains(&own) {
+            ip_addresses.push(own);
+        }
+    }
+    pki.server_identity(dns_names, &ip_addresses).map_err(StartError::Identity)
+}
+
+pub(crate) fn serving_tls(
+    identity: &base_net::pki::CertificateAndKey,
+    client_ca_bundle: &str,
+) -> Result<Arc<rustls::ServerConfig>, StartError> {
+    let tls = tls::server(identity, Some((client_ca_bundle, ClientAuth::Optional)), &["h2", "http/1.1"])
+        .map_err(StartError::Tls)?;
+    // Disable session resumption. A cache per cluster would dominate the memory of an idle cluster, and a
+    // shared cache would allow one cluster's session to be resumed in another.
+    let mut tls = Arc::unwrap_or_clone(tls);
+    tls.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+    tls.send_tls13_tickets = 0;
+    Ok(Arc::new(tls))
+}
+
+impl std::fmt::Debug for ControlPlane {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ControlPlane").field("tenant", &self.tenant).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,161 @@
+//! Handlers for non-resource URLs: version, health, metrics, discovery, OpenAPI and service account issuer
+//! keys.
+
+use api_kinds::kinds;
+use api_machinery::Status;
+use http::header::X_CONTENT_TYPE_OPTIONS;
+use http::{HeaderValue, Method};
+use serde_json::{Value, json};
+
+use crate::VERSION;
+use crate::aggregation::{self, MergedDiscovery};
+use crate::codec::encode;
+use crate::codec::negotiate::SupportedFormats;
+use crate::handlers::{discovery, health, openapi, resource_metrics};
+use crate::request::context::ApiRequest;
+use crate::transport::body::{Response, plain_response};
+
+/// Paths that `/` lists in addition to those of API groups and health checks.
+const INDEX_PATHS: [&str; 14] = [
+    "/.well-known/openid-configuration",
+    "/api",
+    "/api/v1",
+    "/apis",
+    "/apis/",
+    "/healthz",
+    "/livez",
+    "/metrics",
+    "/openapi/v2",
+    "/openapi/v3",
+    "/openapi/v3/",
+    "/openid/v1/jwks",
+    "/readyz",
+    "/version",
+];
+
+pub async fn handle(call: &ApiRequest) -> Result<Response, Status> {
+    let path = call.info.path.as_str();
+    let is_allowed = call.method == Method::GET || accepts_any_method(path);
+    if !is_allowed && !path.starts_with("/api") {
+        return Err(Status::method_not_allowed());
+    }
+    match path {
+        "/" | "/index.html" => {
+            return Ok(index(call, MergedDiscovery::current(&call.plane).await.as_deref()));
+        }
+        "/version" | "/version/" => {
+            call.accept.route(SupportedFormats::JSON)?;
+            return Ok(json_response(call, &version()));
+        }
+        "/metrics" => return Ok(metrics(call)),
+        "/.well-known/openid-configuration" => {
+            let document = call.plane.pki().issuer().discovery().to_string();
+            return Ok(plain_response(200, "application/json", document));
+        }
+        "/openid/v1/jwks" => {
+            let keys = call.plane.pki().issuer().jwks().to_string();
+            return Ok(plain_response(200, "application/jwk-set+json", keys));
+        }
+        _ => {}
+    }
+    if let Some(check) = health::HealthEndpoint::from_path(path) {
+        return Ok(health::handle(call, &check).await);
+    }
+    let found = match path.strip_prefix("/openapi/") {
+        Some(document) => openapi::handle(call, document).await,
+        None => {
+            // Fetch the discovery documents of aggregated API servers only for paths that include them.
+            let merged =
+                if path.starts_with("/apis") { MergedDiscovery::current(&call.plane).await } else { None };
+            discovery::handle(call, merged.as_deref())
+        }
+    };
+    let missing = found.as_ref().is_none_or(|found| found.as_ref().is_err_and(Status::is_not_found));
+    if missing && !is_under_served_group(call) {
+        return Ok(page_not_found());
+    }
+    // A path that does not exist returns 404 rather than 405.
+    if !missing && !is_allowed {
+        return Err(Status::method_not_allowed());
+    }
+    found.unwrap_or_else(|| Err(Status::no_route()))
+}
+
+/// Returns the plain-text 404 response for a path that has no handler.
+pub fn page_not_found() -> Response {
+    let mut response = plain_response(404, "text/plain; charset=utf-8", "404 page not found\n");
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}
+
+/// Returns true if the path accepts every HTTP method. As in upstream, only the version, some discovery
+/// documents and the service account issuer documents are restricted to GET.
+fn accepts_any_method(path: &str) -> bool {
+    let parts: Vec<&str> = path.trim_end_matches('/').split('/').skip(1).collect();
+    !matches!(
+        parts[..],
+        ["version" | "api"]
+            | ["api", _]
+            | ["apis", "apiregistration.k8s.io"]
+            | ["apis", _, _]
+            | [".well-known", "openid-configuration"]
+            | ["openid", "v1", "jwks"]
+    )
+}
+
+/// Returns true if the path is under a served API group. A 404 is then a `Status` instead of plain text.
+pub fn is_under_served_group(call: &ApiRequest) -> bool {
+    let mut parts = call.info.path.split('/').skip(1);
+    match (parts.next(), parts.next()) {
+        (Some("api"), _) | (Some("apis"), Some(resource_metrics::GROUP)) => true,
+        (Some("apis"), Some(group)) => {
+            let catalog = call.plane.registry().crd_catalog();
+            kinds().groups().iter().any(|(known, _)| *known == group)
+                || catalog.served().iter().any(|one| *one.info().gvr.group == *group)
+        }
+        _ => false,
+    }
+}
+
+fn index(call: &ApiRequest, merged: Option<&MergedDiscovery>) -> Response {
+    let mut paths: Vec<String> = INDEX_PATHS.iter().map(|&path| path.to_owned()).collect();
+    paths.extend(discovery::group_paths(&call.plane.registry().crd_catalog()));
+    paths.extend(merged.map(MergedDiscovery::paths).unwrap_or_default());
+    paths.extend(health::paths());
+    paths.sort();
+    paths.dedup();
+    json_response(call, &json!({"paths": paths}))
+}
+
+pub fn version() -> Value {
+    let (major, minor) = VERSION[1..].split_once('.').unwrap_or(("1", "0"));
+    let minor = minor.split('.').next().unwrap_or_default();
+    json!({
+        "major": major,
+        "minor": minor,
+        "emulationMajor": major,
+        "emulationMinor": minor,
+        "minCompatibilityMajor": major,
+        "minCompatibilityMinor": "35",
+        "gitVersion": VERSION,
+        "gitCommit": env!("CARGO_PKG_VERSION"),
+        "gitTreeState": "clean",
+        "buildDate": "2026-11-30T00:00:00Z",
+        // Clients print these fields. `compiler` shows that this is not a Go program.
+        "goVersion": "none",
+        "compiler": "rustc",
+        "platform": format!("linux/{}", match std::env::consts::ARCH { "x86_64" => "amd64", "aarch64" => "arm64", other => other }),
+    })
+}
+
+fn metrics(call: &ApiRequest) -> Response {
+    let registered = aggregation::api_service_index(&call.plane);
+    let aggregated = registered.aggregated.iter().map(|one| (one.name.as_str(), one.available));
+    let text = call.plane.metrics.expose(&call.plane.flow, call.plane.registry(), aggregated);
+    encode::bytes(call.gzip, 200, "text/plain; version=0.0.4; charset=utf-8; escaping=underscores", text)
+}
+
+fn json_response(call: &ApiRequest, value: &Value) -> Response {
+    let bytes = serde_json::to_vec_pretty(value).unwrap_or_default();
+    encode::bytes(call.gzip, 200, "application/json", bytes)
+}

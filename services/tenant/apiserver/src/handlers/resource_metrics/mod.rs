@@ -1,0 +1,212 @@
+//! Built-in `metrics.k8s.io/v1beta1`, so that `kubectl top` and autoscalers work without metrics-server.
+//!
+//! Kubelets are scraped on demand (`scrape`). Only existing objects are reported, and a pod's metrics are
+//! accepted only from the node that it is bound to. This API has no APIService object, so a tenant can
+//! install metrics-server as usual, and its APIService then takes precedence.
+//!
+//! Source: "Resource metrics pipeline" in the Kubernetes documentation. Not here: watches, YAML, protobuf,
+//! OpenAPI.
+
+mod scrape;
+
+use std::collections::BTreeSet;
+use std::iter::once;
+use std::sync::{Arc, LazyLock};
+
+use api_kinds::{ResourceInfo, kinds};
+use api_machinery::{Gvk, Gvr, Object, Status};
+use base_clock::rfc3339;
+use futures::StreamExt;
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Method};
+use serde_json::{Value, json};
+use tenant_registry::{GetOptions, ListOptions, RequestContext};
+
+pub use scrape::ScrapeCache;
+use scrape::{NodeSample, ResourceUsage};
+
+use crate::codec::encode;
+use crate::codec::negotiate::{MediaType, Representation, SupportedFormats};
+use crate::proxy::kubelet::{NODES, PODS};
+use crate::request::context::ApiRequest;
+use crate::request::info::ResourcePath;
+use crate::request::options;
+use crate::transport::body::{self, Response};
+
+pub const GROUP: &str = "metrics.k8s.io";
+const VERSION: &str = "v1beta1";
+const API_VERSION: &str = "metrics.k8s.io/v1beta1";
+/// Kubelets do not report the window over which they average CPU usage. This is their housekeeping interval.
+const WINDOW: &str = "10s";
+/// Number of objects processed before yielding the CPU to other clusters.
+const OBJECTS_PER_YIELD: usize = 128;
+
+/// Discovery information for `nodes` and `pods`.
+pub static RESOURCES: LazyLock<[ResourceInfo; 2]> = LazyLock::new(|| {
+    [("nodes", "NodeMetrics", false), ("pods", "PodMetrics", true)].map(|(plural, kind, namespaced)| {
+        ResourceInfo {
+            gvr: Gvr::new(GROUP, VERSION, plural),
+            gvk: Gvk::new(GROUP, VERSION, kind),
+            list_kind: "".into(),
+            singular: "".into(),
+            short_names: Vec::new(),
+            categories: Vec::new(),
+            namespaced,
+            verbs: vec!["get".into(), "list".into()],
+            subresources: Vec::new(),
+            collection: "".into(),
+            storage: Gvr::new(GROUP, VERSION, plural),
+            storage_hash_gvk: None,
+            message: kinds().custom(),
+        }
+    })
+});
+
+/// Returns the metrics resource that `at` names, if any.
+pub fn find(at: &ResourcePath) -> Option<&'static ResourceInfo> {
+    if at.group != GROUP || at.version != VERSION {
+        return None;
+    }
+    RESOURCES.iter().find(|resource| resource.gvr.resource == at.resource)
+}
+
+pub async fn handle(
+    call: &ApiRequest,
+    at: &ResourcePath,
+    resource: &'static ResourceInfo,
+) -> Result<Response, Status> {
+    if !at.subresource.is_empty() || (!resource.namespaced && !at.namespace.is_empty()) {
+        return Err(Status::no_route());
+    }
+    if call.method != Method::GET || !resource.allows(&call.info.verb) {
+        return Err(Status::method_not_allowed());
+    }
+    let form = call.negotiate(SupportedFormats {
+        media: &[MediaType::Json],
+        ..SupportedFormats::for_resource(resource)
+    })?;
+    let shape = form.chosen.shape;
+    let subjects = select_objects(call, at, resource).await?;
+    let nodes: BTreeSet<String> = subjects.iter().map(|(_, node)| node.clone()).collect();
+    let samples = scrape::collect_samples(&call.plane, nodes).await;
+
+    let mut items = subjects
+        .into_iter()
+        .filter_map(move |(object, node)| metrics_item(resource, &object, samples.get(&node)?, shape))
+        .peekable();
+    if at.named_in_path {
+        let item = items.peek().ok_or_else(|| Status::not_found(&resource.gvr, &at.name))?;
+        if shape != Representation::Table {
+            return encode::finish(&form, 200, item.to_string().into_bytes(), &resource.gvk);
+        }
+    }
+    // Encode items while streaming. They include their objects' labels, which could make up most of the
+    // cluster's data.
+    let items = items.enumerate().map(|(at, item)| format!("{}{item}", if at == 0 { "" } else { "," }));
+    let parts = once(list_head(resource, shape)).chain(items).chain(once("]}\n".to_owned()));
+    let parts = futures::stream::iter(parts).then(|part| async move {
+        tokio::task::consume_budget().await;
+        Ok(part.into())
+    });
+    let mut response = Response::new(body::stream(parts));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    Ok(response)
+}
+
+/// Returns the requested Nodes or Pods, each with the name of the node to scrape.
+async fn select_objects(
+    call: &ApiRequest,
+    at: &ResourcePath,
+    resource: &ResourceInfo,
+) -> Result<Vec<(Arc<Object>, String)>, Status> {
+    let (registry, ctx) = (call.plane.registry(), RequestContext::default());
+    let gvr = if resource.namespaced { &PODS } else { &NODES };
+    let namespace = Some(at.namespace.as_str()).filter(|namespace| !namespace.is_empty());
+    let objects = if at.named_in_path {
+        vec![registry.get(&ctx, gvr, namespace, &at.name, &GetOptions::default()).await?]
+    } else {
+        let (labels, fields) = (options::labels(&call.query)?, options::fields(&call.query)?);
+        // Selecting on other fields would leak pod details to users who may only read metrics.
+        if let Some((field, ..)) = fields.terms.iter().find(|(field, ..)| !field.starts_with("metadata.")) {
+            return Err(Status::bad_request(format!(
+                "{field:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\""
+            )));
+        }
+        registry
+            .list(&ctx, gvr, namespace, &ListOptions { labels, fields, ..ListOptions::default() })
+            .await?
+            .items
+    };
+    let node_of = |object: &Object| match resource.namespaced {
+        true => Some(object.field("spec.nodeName")?.as_str()?.to_owned()),
+        false => Some(object.header.name.to_string()),
+    };
+    let mut subjects = Vec::new();
+    for chunk in objects.chunks(OBJECTS_PER_YIELD) {
+        subjects.extend(chunk.iter().filter_map(|object| Some((object.clone(), node_of(object)?))));
+        tokio::task::yield_now().await;
+    }
+    Ok(subjects)
+}
+
+/// Builds the metrics object or table row of a Node or Pod. Returns `None` if `sample` has no data for it.
+fn metrics_item(
+    resource: &ResourceInfo,
+    object: &Object,
+    sample: &NodeSample,
+    shape: Representation,
+) -> Option<Value> {
+    let header = &object.header;
+    let mut item = json!({"kind": resource.gvk.kind, "apiVersion": API_VERSION, "window": WINDOW});
+    let mut metadata = json!({"name": header.name, "labels": header.labels.to_map()});
+    let total = match &header.namespace {
+        None => {
+            let usage = sample.node?;
+            item["usage"] = quantities(usage);
+            usage
+        }
+        Some(namespace) => {
+            let containers = sample.pods.get(&scrape::kubelet_uid(object))?;
+            let shown =
+                containers.iter().map(|(name, usage)| json!({"name": name, "usage": quantities(*usage)}));
+            item["containers"] = shown.collect();
+            metadata["namespace"] = json!(namespace);
+            containers.iter().map(|(_, usage)| *usage).reduce(ResourceUsage::plus)?
+        }
+    };
+    item["timestamp"] = rfc3339(total.time).into();
+    metadata["creationTimestamp"] = item["timestamp"].clone();
+    if shape != Representation::Object {
+        item = json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1"});
+    }
+    item["metadata"] = metadata;
+    if shape == Representation::Table {
+        let total = quantities(total);
+        item = json!({"cells": [header.name, total["cpu"], total["memory"], WINDOW], "object": item});
+    }
+    Some(item)
+}
+
+fn quantities(usage: ResourceUsage) -> Value {
+    json!({"cpu": format!("{}n", usage.nanocores), "memory": format!("{}Ki", usage.memory_bytes.div_ceil(1024))})
+}
+
+/// Returns the JSON that precedes the first item of a list.
+fn list_head(resource: &ResourceInfo, shape: Representation) -> String {
+    const META: &str = r#""apiVersion":"meta.k8s.io/v1","metadata":{}"#;
+    let kind = &resource.gvk.kind;
+    match shape {
+        Representation::Object => {
+            format!(r#"{{"kind":"{kind}List","apiVersion":"{API_VERSION}","metadata":{{}},"items":["#)
+        }
+        Representation::PartialMetadata => {
+            format!(r#"{{"kind":"PartialObjectMetadataList",{META},"items":["#)
+        }
+        Representation::Table => {
+            let columns =
+                [("Name", "name"), ("cpu", "quantity"), ("memory", "quantity"), ("Window", "duration")];
+            let column = |(name, format)| json!({"name": name, "type": "string", "format": format});
+            format!(r#"{{"kind":"Table",{META},"columnDefinitions":{},"rows":["#, json!(columns.map(column)))
+        }
+    }
+}

@@ -1,0 +1,343 @@
+//! The API client for in-process controllers. It uses the same authorization, admission and registry as HTTP
+//! requests, without serialization.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::{Document, FieldSelector, Gvr, Object, Status};
+use async_trait::async_trait;
+use futures::StreamExt;
+use http::Method;
+use http::header::{ACCEPT, CONTENT_TYPE};
+use store_mvcc::Term;
+use tenant_auth::{issue_token, review};
+use tenant_client::{
+    AggregatedApis, ApiClient, AuthorizationTarget, CreateOptions, DeleteOptions, ListOptions, ObjectList,
+    PatchRequest, RequestAttributes, UserInfo, WatchEvent, WatchOptions, WatchStream,
+};
+use tenant_registry::{GetOptions, RegistryResponse, RequestContext, WatchEventType, WatchItem};
+
+use crate::aggregation::{self, RemoteClient};
+use crate::control_plane::ControlPlane;
+use crate::pipeline;
+use crate::request::context::PreauthorizedUser;
+use crate::request::query::encode;
+use crate::transport::body;
+
+/// Maximum size of a raw response, which may come from a tenant's server. Enough for the metrics of 10,000
+/// pods.
+const MAX_RAW_BYTES: usize = 6 << 20;
+/// Timeout for a whole raw response. The request occupies a controller worker meanwhile.
+const RAW_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// An in-process client for one identity. With a fence, its writes succeed only during that Raft term.
+pub struct LocalClient {
+    plane: Arc<ControlPlane>,
+    user: UserInfo,
+    fence: Option<Term>,
+    manager: String,
+}
+
+impl LocalClient {
+    pub(crate) fn new(plane: Arc<ControlPlane>, user: UserInfo, fence: Option<Term>) -> LocalClient {
+        let manager = field_manager_for(&user.name);
+        LocalClient { plane, user, fence, manager }
+    }
+
+    fn context(&self) -> RequestContext {
+        RequestContext {
+            field_manager: self.manager.clone(),
+            fence: self.fence,
+            ..RequestContext::for_user(self.user.clone())
+        }
+    }
+
+    fn authorize(
+        &self,
+        verb: &str,
+        of: &Gvr,
+        place: RequestTarget<'_>,
+        fields: &FieldSelector,
+    ) -> Result<(), Status> {
+        // As over HTTP, a list or watch that selects one name is authorized for that name.
+        let name = if place.name.is_empty() { fields.single_name().unwrap_or_default() } else { place.name };
+        let target = AuthorizationTarget::Resource {
+            group: of.group.to_string(),
+            version: of.version.to_string(),
+            resource: of.resource.to_string(),
+            subresource: place.subresource.to_owned(),
+            namespace: place.namespace.unwrap_or_default().to_owned(),
+            name: name.to_owned(),
+        };
+        let access = RequestAttributes { verb: verb.to_owned(), target, fields: fields.clone() };
+        self.plane.authority.require(&self.user, &access)
+    }
+
+    /// Returns a client for the aggregated server that serves this resource, if any.
+    fn remote(&self, of: &Gvr) -> Option<RemoteClient<'_>> {
+        let to = aggregation::api_for_group_version(&self.plane, &of.group, &of.version)?;
+        Some(RemoteClient { plane: &self.plane, user: &self.user, to })
+    }
+
+    /// Sends a request through the HTTP pipeline. It is not fenced, so do not use it to write to the store.
+    async fn request(&self, method: Method, path: &str, json: String) -> Result<Arc<[u8]>, Status> {
+        let request = http::Request::builder()
+            .method(method)
+            .uri(path)
+            .header(ACCEPT, "application/json")
+            .header(CONTENT_TYPE, "application/json")
+            .extension(PreauthorizedUser(self.user.clone()))
+            .body(body::full(json))
+            .map_err(|cause| Status::bad_request(cause.to_string()))?;
+        let exchange = Box::pin(async {
+            let response = pipeline::handle(self.plane.clone(), Arc::default(), request).await;
+            let code = response.status();
+            let bytes = body::read_within(response.into_body(), MAX_RAW_BYTES).await?;
+            if code.is_success() {
+                Ok(Arc::from(&*bytes))
+            } else {
+                Err(aggregation::status_from_response(code, &bytes))
+            }
+        });
+        let result = tokio::time::timeout(RAW_TIMEOUT, exchange).await;
+        result.unwrap_or_else(|_| Err(Status::timeout("context deadline exceeded")))
+    }
+
+    /// Converts a subresource's output to an object.
+    fn object(&self, of: &Gvr, output: RegistryResponse) -> Result<Arc<Object>, Status> {
+        match output {
+            RegistryResponse::Object(object) => Ok(object),
+            RegistryResponse::Document(document) => from_document(&document),
+            RegistryResponse::Status(status) if status.status == "Success" => {
+                let mut document = Document::default();
+                if let Some(details) = &status.details {
+                    document.set("metadata.name", details.name.clone());
+                    document.set("metadata.uid", details.uid.clone());
+                }
+                document.set("apiVersion", of.api_version());
+                from_document(&document)
+            }
+            RegistryResponse::Status(status) => Err(*status),
+        }
+    }
+}
+
+/// The namespace, name and subresource of a request.
+#[derive(Clone, Copy, Default)]
+struct RequestTarget<'a> {
+    namespace: Option<&'a str>,
+    name: &'a str,
+    subresource: &'a str,
+}
+
+fn from_document(document: &Document) -> Result<Arc<Object>, Status> {
+    Object::from_document(document).map(Arc::new).map_err(|cause| Status::internal(cause.to_string()))
+}
+
+/// Returns the field manager name that the corresponding upstream component uses.
+fn field_manager_for(user: &str) -> String {
+    if user.starts_with("system:serviceaccount:kube-system:") {
+        return "kube-controller-manager".to_owned();
+    }
+    user.rsplit(':').next().unwrap_or(user).to_owned()
+}
+
+#[async_trait]
+impl ApiClient for LocalClient {
+    async fn get(&self, of: &Gvr, namespace: Option<&str>, name: &str) -> Result<Arc<Object>, Status> {
+        let place = RequestTarget { namespace, name, ..RequestTarget::default() };
+        self.authorize("get", of, place, &FieldSelector::default())?;
+        if let Some(remote) = self.remote(of) {
+            return remote.get(of, namespace, name).await;
+        }
+        self.plane.registry().get(&self.context(), of, namespace, name, &GetOptions::default()).await
+    }
+
+    async fn list(&self, of: &Gvr, options: ListOptions) -> Result<ObjectList, Status> {
+        let namespace = options.namespace.as_deref();
+        self.authorize("list", of, RequestTarget { namespace, ..RequestTarget::default() }, &options.fields)?;
+        if let Some(remote) = self.remote(of) {
+            return remote.list(of, &options).await;
+        }
+        let list_options = tenant_registry::ListOptions {
+            labels: options.labels.clone(),
+            fields: options.fields.clone(),
+            ..tenant_registry::ListOptions::default()
+        };
+        let list = self.plane.registry().list(&self.context(), of, namespace, &list_options).await?;
+        Ok(ObjectList { revision: list.revision, items: list.items })
+    }
+
+    async fn watch(&self, of: &Gvr, options: WatchOptions) -> Result<WatchStream, Status> {
+        let namespace = options.namespace.as_deref();
+        self.authorize(
+            "watch",
+            of,
+            RequestTarget { namespace, ..RequestTarget::default() },
+            &options.fields,
+        )?;
+        if let Some(remote) = self.remote(of) {
+            return remote.watch(of, &options).await;
+        }
+        let watch_options = tenant_registry::WatchOptions {
+            labels: options.labels.clone(),
+            fields: options.fields.clone(),
+            resource_version: options.after.to_string(),
+            // No bookmarks: they need a timer per watch, and in-process controllers resume by listing.
+            allow_bookmarks: false,
+            ..tenant_registry::WatchOptions::default()
+        };
+        let watch = self.plane.registry().watch(&self.context(), of, namespace, &watch_options).await?;
+        let events = futures::stream::unfold(Some(watch), |watch| async move {
+            let mut watch = watch?;
+            match watch.next().await? {
+                Err(status) => Some((Err(status), None)),
+                Ok(WatchItem::Bookmark { revision, .. }) => {
+                    Some((Ok(WatchEvent::Bookmark(revision)), Some(watch)))
+                }
+                Ok(WatchItem::Change { change, object, .. }) => {
+                    let event = match change {
+                        WatchEventType::Added => WatchEvent::Added(object),
+                        WatchEventType::Modified => WatchEvent::Modified(object),
+                        WatchEventType::Deleted => WatchEvent::Deleted(object),
+                    };
+                    Some((Ok(event), Some(watch)))
+                }
+            }
+        });
+        Ok(events.boxed())
+    }
+
+    async fn create(
+        &self,
+        of: &Gvr,
+        object: Document,
+        options: CreateOptions,
+    ) -> Result<Arc<Object>, Status> {
+        let namespace = options.namespace.as_deref();
+        let Some((name, subresource)) = &options.subresource else {
+            self.authorize(
+                "create",
+                of,
+                RequestTarget { namespace, ..RequestTarget::default() },
+                &FieldSelector::default(),
+            )?;
+            if review::GROUPS.contains(&&*of.group) {
+                let (plane, namespace) = (&self.plane, namespace.unwrap_or_default());
+                let result = review::evaluate(
+                    &of.resource,
+                    &plane.authenticator,
+                    &plane.authority,
+                    &self.user,
+                    namespace,
+                    object,
+                );
+                return from_document(&result.ok_or_else(Status::no_route)??);
+            }
+            let written = self.plane.registry().create(&self.context(), of, namespace, object).await?;
+            return Ok(written.object);
+        };
+        self.authorize(
+            "create",
+            of,
+            RequestTarget { namespace, name, subresource },
+            &FieldSelector::default(),
+        )?;
+        let registry = self.plane.registry();
+        if *subresource == "token" {
+            let namespace = namespace.unwrap_or_default();
+            let now = self.plane.clock.now();
+            let issuer = self.plane.pki().issuer();
+            let issued = issue_token(registry.group().space(), issuer, namespace, name, object, now)?;
+            return from_document(&issued);
+        }
+        let output =
+            registry.create_subresource(&self.context(), of, namespace, name, subresource, object).await?;
+        self.object(of, output)
+    }
+
+    async fn update(
+        &self,
+        of: &Gvr,
+        subresource: Option<&str>,
+        object: Document,
+    ) -> Result<Arc<Object>, Status> {
+        let (namespace, name) = (object.namespace().to_owned(), object.name().to_owned());
+        let namespace = (!namespace.is_empty()).then_some(namespace.as_str());
+        let place = RequestTarget { namespace, name: &name, subresource: subresource.unwrap_or_default() };
+        self.authorize("update", of, place, &FieldSelector::default())?;
+        if let (Some("scale"), Some(namespace)) = (subresource, namespace)
+            && let Some(remote) = self.remote(of)
+        {
+            let (namespace, name) = (encode(namespace), encode(&name));
+            let path = format!("{}/namespaces/{namespace}/{}/{name}/scale", remote.to.path(), of.resource);
+            let sent = from_document(&object);
+            self.request(Method::PUT, &path, object.into_value().to_string()).await?;
+            return sent;
+        }
+        let registry = self.plane.registry();
+        match subresource {
+            None => Ok(registry.update(&self.context(), of, namespace, &name, object).await?.object),
+            Some(subresource) => {
+                let output = registry
+                    .update_subresource(&self.context(), of, namespace, &name, subresource, object)
+                    .await?;
+                self.object(of, output)
+            }
+        }
+    }
+
+    async fn patch(
+        &self,
+        of: &Gvr,
+        subresource: Option<&str>,
+        namespace: Option<&str>,
+        name: &str,
+        patch: PatchRequest,
+    ) -> Result<Arc<Object>, Status> {
+        let place = RequestTarget { namespace, name, subresource: subresource.unwrap_or_default() };
+        self.authorize("patch", of, place, &FieldSelector::default())?;
+        if subresource.is_none()
+            && let Some(remote) = self.remote(of)
+        {
+            return remote.patch(of, namespace, name, &patch).await;
+        }
+        let registry = self.plane.registry();
+        match subresource {
+            None => Ok(registry.patch(&self.context(), of, namespace, name, &patch).await?.object),
+            Some(subresource) => {
+                let output = registry
+                    .patch_subresource(&self.context(), of, namespace, name, subresource, &patch)
+                    .await?;
+                self.object(of, output)
+            }
+        }
+    }
+
+    async fn delete(
+        &self,
+        of: &Gvr,
+        namespace: Option<&str>,
+        name: &str,
+        options: DeleteOptions,
+    ) -> Result<(), Status> {
+        self.authorize(
+            "delete",
+            of,
+            RequestTarget { namespace, name, ..RequestTarget::default() },
+            &FieldSelector::default(),
+        )?;
+        if let Some(remote) = self.remote(of) {
+            return remote.delete(of, namespace, name, &options).await;
+        }
+        self.plane.registry().delete(&self.context(), of, namespace, name, &options).await.map(drop)
+    }
+
+    async fn get_raw(&self, path: &str) -> Result<Arc<[u8]>, Status> {
+        self.request(Method::GET, path, String::new()).await
+    }
+
+    async fn aggregated_apis(&self) -> AggregatedApis {
+        aggregation::served_resources(&self.plane).await
+    }
+}

@@ -1,0 +1,364 @@
+//! The `proxy` subresource of pods, services and nodes: forwards HTTP into the cluster through a node's
+//! tunnel.
+//!
+//! The name may include a scheme and a port, as in `https:web:8443`. For a Service, the API server picks a
+//! ready endpoint itself, so the node does not need a Service proxy.
+
+use std::net::{IpAddr, SocketAddr};
+
+use api_machinery::{Document, Gvr, LabelRequirement, LabelSelector, Status};
+use bytes::Bytes;
+use futures::TryStreamExt;
+use http::header::{
+    ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
+    ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, LOCATION, UPGRADE,
+};
+use http::uri::Authority;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use http_body_util::BodyExt;
+use hyper::client::conn::http1::SendRequest;
+use rustls_pki_types::ServerName;
+use tenant_outbound::{ReadyEndpoint, port_name, ready_endpoints};
+use tenant_registry::{ListOptions, RequestContext};
+
+use crate::proxy::kubelet::{self, KubeletConnection, PODS};
+use crate::proxy::link_rewriting::{HtmlRewriter, LinkRewriter};
+use crate::proxy::upgrade;
+use crate::request::context::{ApiRequest, RequestPayload};
+use crate::request::info::ResourcePath;
+use crate::transport::body::{self, Body, Response, empty, erase};
+
+const SERVICES: Gvr = Gvr::core("services");
+const ENDPOINT_SLICES: Gvr = Gvr::new("discovery.k8s.io", "v1", "endpointslices");
+
+/// Hop-by-hop headers, which a proxy must not forward.
+const HOP_BY_HOP: [&str; 8] = [
+    "connection",
+    "keep-alive",
+    "proxy-authenticate",
+    "proxy-authorization",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
+
+pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
+    for name in HOP_BY_HOP {
+        headers.remove(name);
+    }
+}
+
+/// A parsed `[scheme:]name[:port]`.
+#[derive(Debug, PartialEq, Eq)]
+struct ProxyTarget<'a> {
+    scheme: &'a str,
+    name: &'a str,
+    port: &'a str,
+}
+
+fn parse_name(text: &str) -> Option<ProxyTarget<'_>> {
+    let parts: Vec<&str> = text.split(':').collect();
+    let named = match parts[..] {
+        [name] => ProxyTarget { scheme: "", name, port: "" },
+        [name, port] => ProxyTarget { scheme: "", name, port },
+        [scheme, name, port] if matches!(scheme, "" | "http" | "https") => ProxyTarget { scheme, name, port },
+        _ => return None,
+    };
+    (!named.name.is_empty()).then_some(named)
+}
+
+pub async fn handle(
+    call: &ApiRequest,
+    at: &ResourcePath,
+    payload: RequestPayload,
+) -> Result<Response, Status> {
+    if at.rest.is_none() && matches!(call.method, Method::GET | Method::HEAD) {
+        // Add a trailing slash so that the backend's relative links resolve under the proxy path.
+        return redirect(call);
+    }
+    let Some(named) = parse_name(&at.name) else {
+        let kind = at.resource.trim_end_matches('s');
+        return Err(Status::bad_request(format!("invalid {kind} request {:?}", at.name)));
+    };
+    let mut backend = match at.resource.as_str() {
+        "pods" => connect_to_pod(call, at, &named).await?,
+        "services" => connect_to_service(call, at, &named).await?,
+        _ => connect_to_node(call, at, &named).await?,
+    };
+    let path = at.rest.as_deref().unwrap_or("/");
+    let target = match call.uri.query() {
+        Some(query) => format!("{path}?{query}"),
+        None => path.to_owned(),
+    };
+    let upgrading = call.headers.contains_key(UPGRADE);
+    let headers = forwarded_headers(call, &backend.authority, upgrading);
+    let body = if upgrading { empty() } else { payload.body };
+    let request = upgrade::build_request(call.method.clone(), &target, headers, body)?;
+    let response = backend.send(request).await?;
+    if upgrading && response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        return upgrade::relay_upgraded(call, payload.upgrade, response);
+    }
+    rewrite_response(call, at, backend.authority, response)
+}
+
+fn redirect(call: &ApiRequest) -> Result<Response, Status> {
+    let mut to = format!("{}/", call.uri.path());
+    if let Some(query) = call.uri.query() {
+        to += &format!("?{query}");
+    }
+    let mut response = Response::new(empty());
+    *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
+    let location = HeaderValue::from_str(&to).map_err(|_| Status::bad_request("unusable path"))?;
+    response.headers_mut().insert(LOCATION, location);
+    Ok(response)
+}
+
+fn forwarded_headers(call: &ApiRequest, authority: &str, upgrading: bool) -> HeaderMap {
+    let mut headers = call.headers.clone();
+    upgrade::strip_credentials(&mut headers);
+    if !upgrading {
+        strip_hop_by_hop(&mut headers);
+    }
+    if let Ok(host) = HeaderValue::from_str(authority) {
+        headers.insert(HOST, host);
+    }
+    if let Ok(uri) = HeaderValue::from_str(call.uri.path()) {
+        headers.insert(HeaderName::from_static("x-forwarded-uri"), uri);
+    }
+    headers
+}
+
+fn rewrite_response(
+    call: &ApiRequest,
+    at: &ResourcePath,
+    authority: String,
+    response: http::Response<Body>,
+) -> Result<Response, Status> {
+    let (mut parts, body) = response.into_parts();
+    strip_hop_by_hop(&mut parts.headers);
+    strip_cors(&mut parts.headers);
+    let own = call.uri.path();
+    let base = own.strip_suffix(at.rest.as_deref().unwrap_or_default()).unwrap_or(own);
+    let request_host =
+        call.uri.authority().map(Authority::as_str).or(call.header("host")).unwrap_or_default();
+    let links = LinkRewriter { base: base.to_owned(), hosts: [authority, request_host.to_owned()] };
+    // Rewrite a redirect within the backend so that it stays under the proxy path.
+    if let Some(to) = parts.headers.get(LOCATION).and_then(|to| links.rewrite(to.to_str().ok()?)) {
+        let to = HeaderValue::from_str(&to).map_err(|cause| Status::internal(cause.to_string()))?;
+        parts.headers.insert(LOCATION, to);
+        return Ok(Response::from_parts(parts, body));
+    }
+    let header = |name| parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let is_page = header(CONTENT_TYPE).split(';').next().is_some_and(|kind| kind.trim() == "text/html");
+    let encoding = header(CONTENT_ENCODING);
+    if !is_page || !matches!(encoding, "" | "gzip") || call.method == Method::HEAD {
+        return Ok(Response::from_parts(parts, body));
+    }
+    let page = HtmlRewriter::new(links, !encoding.is_empty());
+    parts.headers.remove(CONTENT_LENGTH);
+    parts.headers.remove(CONTENT_ENCODING);
+    Ok(Response::from_parts(parts, rewrite_html_body(page, body)))
+}
+
+/// Streams an HTML body and rewrites its links to go through the proxy.
+fn rewrite_html_body(page: HtmlRewriter, body: Body) -> Body {
+    let state = (Some(page), body.into_data_stream(), Bytes::new());
+    body::stream(futures::stream::try_unfold(state, |(page, mut body, mut more)| async move {
+        let Some(mut page) = page else { return Ok(None) };
+        if more.is_empty() {
+            match body.try_next().await? {
+                Some(next) => more = next,
+                None => return Ok(Some((page.finish()?.into(), (None, body, more)))),
+            }
+        }
+        let passed = page.push(&mut more)?;
+        Ok(Some((passed.into(), (Some(page), body, more))))
+    }))
+}
+
+/// Removes the backend's CORS headers, because only the API server may set the CORS policy.
+pub fn strip_cors(headers: &mut HeaderMap) {
+    for name in [
+        ACCESS_CONTROL_ALLOW_CREDENTIALS,
+        ACCESS_CONTROL_ALLOW_HEADERS,
+        ACCESS_CONTROL_ALLOW_METHODS,
+        ACCESS_CONTROL_ALLOW_ORIGIN,
+    ] {
+        headers.remove(name);
+    }
+}
+
+/// A connection to the proxy target.
+struct ProxyBackend {
+    sender: BackendSender,
+    authority: String,
+}
+
+enum BackendSender {
+    Direct(SendRequest<Body>),
+    Kubelet(KubeletConnection),
+}
+
+impl ProxyBackend {
+    async fn send(&mut self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+        match &mut self.sender {
+            BackendSender::Kubelet(kubelet) => kubelet.forward(request).await,
+            BackendSender::Direct(sender) => match sender.send_request(request).await {
+                Ok(response) => Ok(response.map(erase)),
+                Err(cause) => Err(Status::unavailable(format!("error trying to reach service: {cause}"))),
+            },
+        }
+    }
+
+    async fn connect(
+        call: &ApiRequest,
+        node: &str,
+        address: SocketAddr,
+        scheme: &str,
+    ) -> Result<ProxyBackend, Status> {
+        let unreachable =
+            |cause: String| Status::unavailable(format!("error trying to reach service: {cause}"));
+        if !call.plane.egress.may_reach_inside(address) {
+            return Err(Status::bad_request("address not allowed"));
+        }
+        let stream = kubelet::dial(&call.plane, node, address).await.map_err(unreachable)?;
+        let sender = if scheme == "https" {
+            let tls = tokio_rustls::TlsConnector::from(tenant_outbound::unverified_tls_config())
+                .connect(ServerName::IpAddress(address.ip().into()), stream)
+                .await
+                .map_err(|cause| unreachable(format!("tls: {cause}")))?;
+            kubelet::handshake(&call.plane, tls).await
+        } else {
+            kubelet::handshake(&call.plane, stream).await
+        };
+        Ok(ProxyBackend {
+            sender: BackendSender::Direct(sender.map_err(unreachable)?),
+            authority: address.to_string(),
+        })
+    }
+}
+
+async fn connect_to_pod(
+    call: &ApiRequest,
+    at: &ResourcePath,
+    named: &ProxyTarget<'_>,
+) -> Result<ProxyBackend, Status> {
+    let pod = kubelet::get(call, &PODS, Some(&at.namespace), named.name).await?;
+    let port = if named.port.is_empty() {
+        first_port(&pod).unwrap_or(if named.scheme == "https" { 443 } else { 80 })
+    } else {
+        named.port.parse().map_err(|_| Status::bad_request(format!("invalid pod request {:?}", at.name)))?
+    };
+    let ip = pod.get_str("status.podIP").and_then(|ip| ip.parse::<IpAddr>().ok());
+    let node = pod.get_str("spec.nodeName").filter(|node| !node.is_empty());
+    match (ip, node) {
+        (Some(ip), Some(node)) => {
+            ProxyBackend::connect(call, node, SocketAddr::new(ip, port), named.scheme).await
+        }
+        _ => Err(Status::bad_request("address not allowed")),
+    }
+}
+
+fn first_port(pod: &Document) -> Option<u16> {
+    let mut containers = pod.get_array("spec.containers").iter();
+    let port = containers
+        .find_map(|container| container.get("ports")?.as_array()?.first()?.get("containerPort")?.as_u64())?;
+    u16::try_from(port).ok()
+}
+
+async fn connect_to_service(
+    call: &ApiRequest,
+    at: &ResourcePath,
+    named: &ProxyTarget<'_>,
+) -> Result<ProxyBackend, Status> {
+    let service = kubelet::get(call, &SERVICES, Some(&at.namespace), named.name).await?;
+    let Some(port_name) = port_name(&service, named.port) else {
+        let reason = match named.port.parse::<i64>() {
+            Ok(port) => format!("no service port {port} found for service {:?}", named.name),
+            Err(_) => format!("no endpoints available for service {:?}", at.name),
+        };
+        return Err(Status::unavailable(reason));
+    };
+    let labels = LabelSelector {
+        requirements: vec![LabelRequirement::In(
+            "kubernetes.io/service-name".to_owned(),
+            vec![named.name.to_owned()],
+        )],
+    };
+    let options = ListOptions { labels, resource_version: "0".to_owned(), ..ListOptions::default() };
+    let ctx = RequestContext::for_user(call.user.clone());
+    let slices = call.plane.registry().list(&ctx, &ENDPOINT_SLICES, Some(&at.namespace), &options).await?;
+    let mut candidates = Vec::new();
+    for slice in &slices.items {
+        let slice = kubelet::parse_stored(slice)?;
+        candidates.extend(ready_endpoints(&slice, &port_name));
+    }
+    if candidates.is_empty() {
+        return Err(Status::unavailable(format!("no endpoints available for service {:?}", named.name)));
+    }
+    // Hashing the random request ID spreads the load well enough without a random number generator.
+    let seed = call
+        .request_id
+        .bytes()
+        .fold(0usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)));
+    let ReadyEndpoint { address, node } = candidates.swap_remove(seed % candidates.len());
+    let node = match node {
+        Some(node) => node,
+        // Manually created endpoints may have no node name. Use any connected node.
+        None => call
+            .plane
+            .dialer
+            .as_ref()
+            .and_then(|dialer| dialer.connected().into_iter().next())
+            .unwrap_or_default(),
+    };
+    ProxyBackend::connect(call, &node, address, named.scheme).await
+}
+
+async fn connect_to_node(
+    call: &ApiRequest,
+    at: &ResourcePath,
+    named: &ProxyTarget<'_>,
+) -> Result<ProxyBackend, Status> {
+    let kubelet = kubelet::address(&call.plane, named.name).await?;
+    let port = match named.port {
+        "" => kubelet.port(),
+        text => {
+            text.parse().map_err(|_| Status::bad_request(format!("invalid node request {:?}", at.name)))?
+        }
+    };
+    let address = SocketAddr::new(kubelet.ip(), port);
+    if !call.plane.egress.may_reach_inside(address) {
+        return Err(Status::bad_request("address not allowed"));
+    }
+    if address != kubelet {
+        // Do not present the kubelet client certificate to other ports on the node.
+        return ProxyBackend::connect(call, named.name, address, named.scheme).await;
+    }
+    let kubelet = KubeletConnection::connect(&call.plane, named.name, address).await;
+    let kubelet = kubelet.map_err(|failed| failed.to_proxy_status())?;
+    let authority = kubelet.authority().to_owned();
+    Ok(ProxyBackend { sender: BackendSender::Kubelet(kubelet), authority })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_carry_scheme_and_port() {
+        for (text, expected) in [
+            ("web", Some(("", "web", ""))),
+            ("web:http", Some(("", "web", "http"))),
+            ("https:web:8443", Some(("https", "web", "8443"))),
+            (":web:80", Some(("", "web", "80"))),
+            ("ftp:web:21", None),
+            ("a:b:c:d", None),
+            ("", None),
+        ] {
+            let actual = parse_name(text).map(|named| (named.scheme, named.name, named.port));
+            assert_eq!(actual, expected, "{text:?}");
+        }
+    }
+}

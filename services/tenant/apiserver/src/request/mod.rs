@@ -1,0 +1,12 @@
+//! The parsed form of a request, shared by the pipeline and the handlers.
+//!
+//! `info` derives the verb and the resource from the URL. `query` parses the query string, and `options`
+//! validates it for each verb. `context` combines them with the authenticated user into the `ApiRequest` that
+//! handlers receive.
+//!
+//! Not here: decoding the body (`codec`).
+
+pub mod context;
+pub mod info;
+pub mod options;
+pub mod query;

@@ -1,0 +1,146 @@
+//! Serves connections: TLS, then HTTP/1.1 or HTTP/2, until the client disconnects or the control plane stops.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base_fair_cpu::TenantShare;
+use base_ids::TenantId;
+use base_net::drain::DrainOnDrop;
+use futures::FutureExt;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use rustls_pki_types::CertificateDer;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::sync::CancellationToken;
+
+use crate::control_plane::ControlPlane;
+use crate::pipeline;
+use crate::transport::body::{Request, Response, erase};
+use crate::transport::write_coalescing::CorkedStream;
+
+/// The client's verified TLS certificate chain, leaf first.
+pub type PeerCertificates = Arc<[CertificateDer<'static>]>;
+
+/// Timeout for the TLS handshake. A slower client is assumed to be dead.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum concurrent streams per HTTP/2 connection. Upstream allows 100, but a node's tunnel uses one stream
+/// per followed log and per pod connection to the API.
+const MAX_CONCURRENT_STREAMS: u32 = 576;
+/// Flow control window per stream. One stalled stream of a tunnel must not stall the others.
+const STREAM_WINDOW_BYTES: u32 = 128 * 1024;
+/// Flow control window per connection, enough for 64 stalled streams. It also limits the memory that a
+/// hostile client can hold per connection, so it is less than the sum over all streams.
+const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
+/// Time allowed for running requests to finish when the control plane stops.
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+#[derive(Debug, thiserror::Error)]
+pub enum AcceptError {
+    #[error("the TLS handshake took more than {} s", HANDSHAKE_TIMEOUT.as_secs())]
+    Timeout,
+    #[error("the TLS handshake failed")]
+    Tls(#[source] std::io::Error),
+}
+
+/// Builds the HTTP settings, which are the same for every cluster. Tasks spawned by a connection count toward
+/// its tenant's CPU share.
+fn http_builder(lane: &TenantShare) -> Builder<TenantShare> {
+    let mut builder = Builder::new(lane.clone());
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(Duration::from_secs(30));
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_header_list_size(64 * 1024)
+        // A client that disappears without closing the connection must not keep its watches forever.
+        .keep_alive_interval(Duration::from_secs(30))
+        .keep_alive_timeout(Duration::from_secs(15));
+    builder
+}
+
+impl ControlPlane {
+    /// Performs the TLS handshake and serves the connection until it closes.
+    ///
+    /// # Errors
+    /// Fails if the handshake fails or times out.
+    pub async fn accept<S>(self: &Arc<ControlPlane>, stream: S) -> Result<(), AcceptError>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let acceptor = tokio_rustls::TlsAcceptor::from(self.tls_config());
+        let handshake = self.with_cpu_share(acceptor.accept(stream));
+        let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
+            Err(_) => return Err(AcceptError::Timeout),
+            Ok(Err(cause)) => return Err(AcceptError::Tls(cause)),
+            Ok(Ok(stream)) => stream,
+        };
+        let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let peer = certificates.iter().map(|one| one.clone().into_owned()).collect();
+        self.serve(stream, peer).await;
+        Ok(())
+    }
+
+    /// Serves an established TLS connection until it closes. `peer` holds the client's verified certificates.
+    pub async fn serve<S>(self: &Arc<ControlPlane>, stream: S, peer: PeerCertificates)
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let plane = self.clone();
+        let handler = move |request| plane.handle_request(peer.clone(), request);
+        serve_connection(self.tenant, stream, &self.cpu_share, self.tasks.stopping(), handler).await;
+    }
+
+    /// Handles one request, for callers that manage the connection themselves.
+    pub fn handle_request(
+        self: &Arc<ControlPlane>,
+        peer: PeerCertificates,
+        request: Request,
+    ) -> impl Future<Output = Response> + Send + use<> {
+        pipeline::handle(self.clone(), peer, request)
+    }
+}
+
+/// Serves HTTP on an established TLS connection, within the tenant's CPU share, until the client disconnects
+/// or `stopping` is canceled.
+pub async fn serve_connection<S, F>(
+    tenant: TenantId,
+    stream: S,
+    lane: &TenantShare,
+    stopping: CancellationToken,
+    handler: impl Fn(Request) -> F + Send + 'static,
+) where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    F: Future<Output = Response> + Send + 'static,
+{
+    let stream = CorkedStream::new(stream);
+    let cork = stream.clone();
+    let service = service_fn(move |request: hyper::Request<Incoming>| {
+        if request.version() == http::Version::HTTP_2 {
+            cork.enable();
+        }
+        // Box the future. Otherwise a watch's stream would keep the future's memory for its whole duration.
+        handler(request.map(|body| erase(DrainOnDrop::new(body)))).map(Ok::<_, Infallible>).boxed()
+    });
+    let http = http_builder(lane);
+    let mut connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service));
+    let ended = lane.schedule(stream.drive(async {
+        tokio::select! {
+            ended = connection.as_mut() => ended,
+            () = stopping.cancelled() => {
+                connection.as_mut().graceful_shutdown();
+                tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, connection.as_mut()).await.unwrap_or(Ok(()))
+            }
+        }
+    }));
+    let ended = ended.await.unwrap_or_else(|cause| Err(cause.into()));
+    if let Err(cause) = ended {
+        // Clients drop connections all the time, so log at debug level only.
+        tracing::debug!(%tenant, error = %base_error::chain(&*cause), "connection ended");
+    }
+}

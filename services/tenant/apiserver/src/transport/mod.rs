@@ -1,0 +1,12 @@
+//! Connections and HTTP bodies.
+//!
+//! Start at `connection`, which serves TLS and HTTP and passes each request to the pipeline. `body` defines the
+//! request and response types of the whole crate. `write_coalescing` and `websocket_frames` control how output
+//! is divided into writes.
+//!
+//! Not here: the content of bodies (`codec`), and connections to nodes (`proxy`).
+
+pub mod body;
+pub mod connection;
+pub mod websocket_frames;
+mod write_coalescing;
