@@ -15,7 +15,7 @@ const ACCEPTED: &[&str] = &[
     "ISC",
     "MIT",
     "MIT-0",
-    // File-level copyleft. We do not modify any of the files (imbl, the persistent map).
+    // File-level copyleft. We do not modify any of the files (imbl, and lol_html's CSS parser crates).
     "MPL-2.0",
     "MPL-2.0+",
     "OpenSSL",

@@ -2,14 +2,23 @@
 //!
 //! A link to `/about` in a page behind `…/pods/web/proxy/` refers to the backend, not the API server.
 //! `LinkRewriter` rewrites one link. `HtmlRewriter` finds the links in a streamed page and changes nothing
-//! else. It needs no more memory than the longest tag.
+//! else.
+//!
+//! `lol_html` only locates the links. Its `set_attribute` would also normalize the quotes and whitespace of
+//! the tag, so the new links are spliced into the original bytes instead. Character references such as `&amp;`
+//! are neither decoded nor encoded, and the page may use any ASCII-compatible encoding.
 //!
 //! Upstream: `k8s.io/apimachinery/pkg/util/proxy/transport.go`.
 
 use std::io::Write;
+use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use flate2::write::GzDecoder;
+use lol_html::errors::RewritingError;
+use lol_html::send::{Element, Settings};
+use parking_lot::Mutex;
 
 /// Rewrites the links of one proxied response.
 #[derive(Debug, Clone)]
@@ -69,11 +78,13 @@ const LINK_ATTRIBUTES: [(&str, &[&str]); 25] = [
     ("source", &["src"]),
     ("video", &["poster", "src"]),
 ];
-/// Elements whose content is no HTML.
-const RAW_TEXT_ELEMENTS: [&str; 9] =
-    ["iframe", "noembed", "noframes", "noscript", "script", "style", "textarea", "title", "xmp"];
-/// A longer tag is passed on as it is.
+/// An unfinished tag is buffered up to this size, which is a common limit for URLs. A longer one, such as an
+/// inline image, may be passed on unchanged.
 const MAX_TAG_BYTES: usize = 8 * 1024;
+/// The parser remembers every open element, and a page may never close any. Replacing the parser after this
+/// many start tags bounds that memory. `lol_html`'s own limit does not count element names, and reaching it
+/// would leave links unchanged.
+const MAX_TAGS_PER_SCANNER: usize = 64;
 /// Compressed bytes decoded per step. They can expand a thousandfold.
 const GZIP_CHUNK_BYTES: usize = 1024;
 
@@ -83,210 +94,117 @@ pub struct HtmlRewriter {
     decoder: Option<GzDecoder<Vec<u8>>>,
     /// Input that has not been emitted yet: the start of a tag, usually empty.
     pending: Vec<u8>,
-    state: ParserState,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ParserState {
-    Text,
-    Comment,
-    /// Until the end tag of this element.
-    Raw(&'static str),
-    /// Inside a tag that is too long to buffer.
-    OversizedTag,
+    scanner: LinkScanner,
 }
 
 impl HtmlRewriter {
     pub fn new(links: LinkRewriter, gzip: bool) -> HtmlRewriter {
-        let codec = gzip.then(|| GzDecoder::new(Vec::new()));
-        HtmlRewriter { links, decoder: codec, pending: Vec::new(), state: ParserState::Text }
+        let decoder = gzip.then(|| GzDecoder::new(Vec::new()));
+        HtmlRewriter { links, decoder, pending: Vec::new(), scanner: LinkScanner::new() }
     }
 
     /// Consumes a prefix of `bytes` and returns the output that is ready. Compressed input produces
     /// uncompressed output.
     pub fn push(&mut self, bytes: &mut Bytes) -> std::io::Result<Vec<u8>> {
-        let mut out = Vec::new();
-        match self.decoder.take() {
-            None => self.read(&std::mem::take(bytes), &mut out),
-            Some(mut codec) => {
-                codec.write_all(&bytes.split_to(bytes.len().min(GZIP_CHUNK_BYTES)))?;
-                self.read(&std::mem::take(codec.get_mut()), &mut out);
-                self.decoder = Some(codec);
-            }
-        }
-        Ok(out)
+        let Some(decoder) = &mut self.decoder else { return self.rewrite(&std::mem::take(bytes)) };
+        decoder.write_all(&bytes.split_to(bytes.len().min(GZIP_CHUNK_BYTES)))?;
+        let decoded = std::mem::take(decoder.get_mut());
+        self.rewrite(&decoded)
     }
 
+    /// Returns the rest of the output. An unfinished tag is passed on unchanged.
     pub fn finish(mut self) -> std::io::Result<Vec<u8>> {
-        let mut out = Vec::new();
-        if let Some(codec) = self.decoder.take() {
-            let rest = codec.finish()?;
-            self.read(&rest, &mut out);
-        }
+        let rest = self.decoder.take().map(GzDecoder::finish).transpose()?.unwrap_or_default();
+        let mut out = self.rewrite(&rest)?;
         out.append(&mut self.pending);
         Ok(out)
     }
 
-    fn read(&mut self, bytes: &[u8], out: &mut Vec<u8>) {
-        self.pending.extend_from_slice(bytes);
-        let held = std::mem::take(&mut self.pending);
-        let mut rest = held.as_slice();
-        while let Some(taken) = self.step(rest, out) {
-            rest = &rest[taken..];
+    fn rewrite(&mut self, html: &[u8]) -> std::io::Result<Vec<u8>> {
+        let mut out = Vec::new();
+        for chunk in html.chunks(MAX_TAG_BYTES) {
+            self.pending.extend_from_slice(chunk);
+            let mut result = self.scanner.parser.write(chunk);
+            self.emit_scanned(&mut out);
+            // The scanner stopped in front of a start tag, at its tag limit. A new one continues from there.
+            while let Err(RewritingError::ContentHandlerError(_)) = result {
+                self.scanner = LinkScanner::new();
+                result = self.scanner.parser.write(&self.pending);
+                self.emit_scanned(&mut out);
+            }
+            result.map_err(std::io::Error::other)?;
+            if self.pending.len() > MAX_TAG_BYTES {
+                out.append(&mut self.pending);
+                self.scanner = LinkScanner::new();
+            }
         }
-        self.pending = rest.to_vec();
+        Ok(out)
     }
 
-    /// Emits the next token of `rest` and returns its length, or `None` if more input is needed.
-    fn step(&mut self, rest: &[u8], out: &mut Vec<u8>) -> Option<usize> {
-        if rest.is_empty() {
-            return None;
-        }
-        let mut pass = |len: usize| {
-            out.extend_from_slice(&rest[..len]);
-            Some(len)
-        };
-        // Returns the length up to `end`. If `end` is not found, excludes a suffix that could be its start.
-        let until = |end: &[u8]| match find(rest, end) {
-            Some(at) => (at, true),
-            None => (rest.len().saturating_sub(end.len() - 1), false),
-        };
-        match self.state {
-            ParserState::Comment => {
-                let (len, over) = until(b"-->");
-                if over {
-                    self.state = ParserState::Text;
-                    return pass(len + 3);
-                }
-                if len == 0 { None } else { pass(len) }
-            }
-            ParserState::Raw(name) => {
-                let (len, over) = until(format!("</{name}").as_bytes());
-                if over {
-                    self.state = ParserState::Text;
-                    return pass(len + 2);
-                }
-                if len == 0 { None } else { pass(len) }
-            }
-            ParserState::OversizedTag => match rest.iter().position(|byte| *byte == b'>') {
-                Some(at) => {
-                    self.state = ParserState::Text;
-                    pass(at + 1)
-                }
-                None => pass(rest.len()),
-            },
-            ParserState::Text if rest[0] != b'<' => {
-                pass(rest.iter().position(|byte| *byte == b'<').unwrap_or(rest.len()))
-            }
-            ParserState::Text => match rest.get(1)? {
-                b'!' if rest.len() < 4 => None,
-                b'!' if rest.starts_with(b"<!--") => {
-                    self.state = ParserState::Comment;
-                    pass(4)
-                }
-                first if first.is_ascii_alphabetic() => {
-                    let Some(len) = tag_len(rest) else {
-                        if rest.len() < MAX_TAG_BYTES {
-                            return None;
-                        }
-                        self.state = ParserState::OversizedTag;
-                        return pass(rest.len());
-                    };
-                    let tag = &rest[..len];
-                    let name = tag_name(tag);
-                    if let Some(raw) =
-                        RAW_TEXT_ELEMENTS.iter().find(|raw| name.eq_ignore_ascii_case(raw.as_bytes()))
-                    {
-                        self.state = ParserState::Raw(raw);
-                    }
-                    self.write(tag, out);
-                    Some(len)
-                }
-                _ => pass(1),
-            },
-        }
-    }
-
-    /// Writes a complete start tag with its links rewritten.
-    fn write(&self, tag: &[u8], out: &mut Vec<u8>) {
-        let name = tag_name(tag);
-        let linking =
-            LINK_ATTRIBUTES.iter().find(|(element, _)| name.eq_ignore_ascii_case(element.as_bytes()));
-        let Some((_, linking)) = linking else { return out.extend_from_slice(tag) };
-        let mut done = 0;
-        for (attribute, value) in attributes(tag) {
-            if !linking.iter().any(|one| tag[attribute.clone()].eq_ignore_ascii_case(one.as_bytes())) {
-                continue;
-            }
-            if let Some(to) =
-                std::str::from_utf8(&tag[value.clone()]).ok().and_then(|link| self.links.rewrite(link))
-            {
-                out.extend_from_slice(&tag[done..value.start]);
-                out.extend_from_slice(to.as_bytes());
-                done = value.end;
+    /// Moves the scanned part of `pending` to `out` and rewrites its links.
+    fn emit_scanned(&mut self, out: &mut Vec<u8>) {
+        let mut progress = self.scanner.progress.lock();
+        let ScanProgress { scanned, links } = &mut *progress;
+        let mut copied = 0;
+        for link in links.drain(..) {
+            let (start, end) = (link.start - scanned.start, link.end - scanned.start);
+            let link = std::str::from_utf8(&self.pending[start..end]).ok();
+            if let Some(rewritten) = link.and_then(|link| self.links.rewrite(link)) {
+                out.extend_from_slice(&self.pending[copied..start]);
+                out.extend_from_slice(rewritten.as_bytes());
+                copied = end;
             }
         }
-        out.extend_from_slice(&tag[done..]);
+        let len = scanned.end - scanned.start;
+        out.extend_from_slice(&self.pending[copied..len]);
+        self.pending.drain(..len);
+        scanned.start = scanned.end;
     }
 }
 
-/// Finds `needle`, ignoring ASCII case.
-fn find(bytes: &[u8], needle: &[u8]) -> Option<usize> {
-    bytes.windows(needle.len()).position(|window| window.eq_ignore_ascii_case(needle))
+type OutputCallback = Box<dyn FnMut(&[u8]) + Send>;
+
+/// An HTML parser that records the positions of links.
+struct LinkScanner {
+    parser: lol_html::send::HtmlRewriter<'static, OutputCallback>,
+    progress: Arc<Mutex<ScanProgress>>,
 }
 
-/// Returns the tag's length including its closing `>`. A `>` inside quotes does not close it.
-fn tag_len(tag: &[u8]) -> Option<usize> {
-    let mut quote = None;
-    for (at, byte) in tag.iter().enumerate() {
-        match (quote, byte) {
-            (Some(open), byte) if open == *byte => quote = None,
-            (Some(_), _) => {}
-            // A quote begins a value and nothing else.
-            (None, b'"' | b'\'') if before(tag, at) == Some(b'=') => quote = Some(*byte),
-            (None, b'>') => return Some(at + 1),
-            _ => {}
-        }
+/// The results of a scanner that have not been used yet. Offsets count from the scanner's first input byte.
+#[derive(Default)]
+struct ScanProgress {
+    /// The input that the parser has finished with.
+    scanned: Range<usize>,
+    /// The values of the link attributes within `scanned`, in order and without quotes.
+    links: Vec<Range<usize>>,
+}
+
+impl LinkScanner {
+    fn new() -> LinkScanner {
+        let progress = Arc::new(Mutex::new(ScanProgress::default()));
+        let (for_tags, for_output) = (progress.clone(), progress.clone());
+        let mut tags = 0;
+        let on_start_tag = lol_html::element!("*", move |element: &mut Element<'_, '_>| {
+            tags += 1;
+            if tags > MAX_TAGS_PER_SCANNER {
+                return Err("tag limit reached".into());
+            }
+            let tag_name = element.tag_name();
+            if let Some((_, names)) = LINK_ATTRIBUTES.iter().find(|(name, _)| *name == tag_name) {
+                let links = element.attributes().iter().filter(|one| names.contains(&one.name().as_str()));
+                for_tags
+                    .lock()
+                    .links
+                    .extend(links.filter_map(|link| Some(link.value_source_location()?.bytes())));
+            }
+            Ok(())
+        });
+        // The handler changes nothing, so the parser's output equals its input and only the length matters.
+        let on_output: OutputCallback = Box::new(move |output| for_output.lock().scanned.end += output.len());
+        // Strict mode fails on ambiguous markup, which upstream passes on.
+        let settings = Settings::new_send().with_strict(false).append_element_content_handler(on_start_tag);
+        LinkScanner { parser: lol_html::send::HtmlRewriter::new(settings, on_output), progress }
     }
-    None
-}
-
-fn before(tag: &[u8], at: usize) -> Option<u8> {
-    tag[..at].iter().rev().find(|byte| !byte.is_ascii_whitespace()).copied()
-}
-
-fn tag_name(tag: &[u8]) -> &[u8] {
-    let end = tag.iter().position(|byte| byte.is_ascii_whitespace() || matches!(byte, b'/' | b'>'));
-    tag.get(1..end.unwrap_or(tag.len())).unwrap_or_default()
-}
-
-type ByteRange = std::ops::Range<usize>;
-
-/// Returns the name and value ranges of a complete tag's attributes, skipping those without a value.
-fn attributes(tag: &[u8]) -> Vec<(ByteRange, ByteRange)> {
-    let mut found = Vec::new();
-    let mut at = 1 + tag_name(tag).len();
-    let ends = |from: usize, is_end: &dyn Fn(u8) -> bool| {
-        tag[from..].iter().position(|byte| is_end(*byte)).map_or(tag.len(), |len| from + len)
-    };
-    while at < tag.len() {
-        let name = ends(at, &|byte| !byte.is_ascii_whitespace() && !matches!(byte, b'/' | b'>'));
-        let name_end = ends(name, &|byte| byte.is_ascii_whitespace() || matches!(byte, b'=' | b'/' | b'>'));
-        let equals = ends(name_end, &|byte| !byte.is_ascii_whitespace());
-        if tag.get(equals) != Some(&b'=') {
-            // Always advance, so that an unexpected byte cannot stall the loop.
-            at = name_end.max(at + 1);
-            continue;
-        }
-        let value = ends(equals + 1, &|byte| !byte.is_ascii_whitespace());
-        let (from, to) = match tag.get(value) {
-            Some(quote @ (b'"' | b'\'')) => (value + 1, ends(value + 1, &|byte| byte == *quote)),
-            _ => (value, ends(value, &|byte| byte.is_ascii_whitespace() || byte == b'>')),
-        };
-        found.push((name..name_end, from..to));
-        at = to + 1;
-    }
-    found
 }
 
 #[cfg(test)]
@@ -342,6 +260,8 @@ mod tests {
                 "<script src=\"/s\">\"<a href='/x'>\"</SCRIPT><a href='/y'>",
                 "<script src=\"/p/proxy/s\">\"<a href='/x'>\"</SCRIPT><a href='/p/proxy/y'>",
             ),
+            ("<a href='/x?a=1&amp;b=\"2\"'>&lt;", "<a href='/p/proxy/x?a=1&amp;b=\"2\"'>&lt;"),
+            ("<select><xmp></xmp><a href=/x>", "<select><xmp></xmp><a href=/p/proxy/x>"),
             ("<a href=\"/unfinished", "<a href=\"/unfinished"),
             ("<a =\"/x\" href=\"é/\" / = >", "<a =\"/x\" href=\"é/\" / = >"),
         ] {
@@ -363,6 +283,40 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn links_are_rewritten_throughout_large_pages() {
+        let large = "x".repeat(3 * MAX_TAG_BYTES);
+        for (name, before) in [
+            ("unclosed elements", "<li><a href='LINK'>a</a><script>\"<a href='/x'>\"</script>".repeat(1000)),
+            ("inline image", format!("<img src=\"data:,{large}\">")),
+            ("long comment", format!("<p><!-- {large} <a href='/x'> -->")),
+            ("long script", format!("<script>{large} <a href='/x'></script>")),
+        ] {
+            let page = format!("{before}<a href='LINK'>");
+            for size in [7, 1000, usize::MAX] {
+                let mut rewriter = HtmlRewriter::new(links(), false);
+                let mut actual = Vec::new();
+                for piece in page.replace("LINK", "/y").as_bytes().chunks(size) {
+                    actual.extend(all(&mut rewriter, piece));
+                }
+                actual.extend(rewriter.finish().unwrap());
+                assert!(
+                    actual == page.replace("LINK", "/p/proxy/y").as_bytes(),
+                    "{name}, in pieces of {size}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn bytes_that_are_not_utf8_are_preserved() {
+        let mut page = HtmlRewriter::new(links(), false);
+        assert_eq!(
+            all(&mut page, b"\xe9<a title='\xe9' href='/x'>"),
+            b"\xe9<a title='\xe9' href='/p/proxy/x'>"
+        );
     }
 
     #[test]
