@@ -3,25 +3,27 @@
 //! error.
 
 #[allow(dead_code)]
-#[path = "../../../tenant/apiserver/src/negotiate.rs"]
+#[path = "../../../tenant/apiserver/src/codec/negotiate.rs"]
 mod negotiate;
 #[allow(dead_code)]
-#[path = "../../../tenant/apiserver/src/query.rs"]
-mod query;
+#[path = "../../../tenant/apiserver/src/request"]
+mod request {
+    pub mod query;
+}
 
 use libfuzzer_sys::fuzz_target;
-use negotiate::{Accept, ContentType, Offer};
-use query::Query;
+use negotiate::{Accept, ContentType, SupportedFormats};
+use request::query::QueryParams;
 
-const FIRST: &[&str] = &[
+const SEEDS: &[&str] = &[
     "application/json;as=Table;v=v1;g=meta.k8s.io,application/json;q=0.5,*/*;q=0",
     "application/vnd.kubernetes.protobuf;stream=watch, application/yaml;pretty=1",
     "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/*",
 ];
 
-fuzz_target!(init: dev_fuzz::begin_with(FIRST), |header: &str| {
-    let accept = Accept::parse(Some(header), &Query::default(), None);
-    for offer in [Offer::OBJECTS, Offer::PLAIN, Offer::JSON, Offer { schemaless: true, ..Offer::OBJECTS }] {
+fuzz_target!(init: dev_fuzz::write_seeds(SEEDS), |header: &str| {
+    let accept = Accept::parse(Some(header), &QueryParams::default(), None);
+    for offer in [SupportedFormats::OBJECTS, SupportedFormats::PLAIN, SupportedFormats::JSON, SupportedFormats { schemaless: true, ..SupportedFormats::OBJECTS }] {
         if let Ok(chosen) = accept.choose(offer) {
             assert!(offer.media.contains(&chosen.media));
         }

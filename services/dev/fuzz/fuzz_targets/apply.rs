@@ -3,7 +3,7 @@
 //! and an update follows each apply.
 
 use api_machinery::Document;
-use api_patch::{ConvertedObject, FieldManagerContext, Versions, apply, check, track_update};
+use api_patch::{ConvertedObject, FieldManagerContext, VersionConverter, apply, canonicalize, track_update};
 use jiff::Timestamp;
 use libfuzzer_sys::fuzz_target;
 use serde_json::Value;
@@ -11,13 +11,13 @@ use serde_json::Value;
 #[derive(Debug)]
 struct OneVersion;
 
-impl Versions for OneVersion {
+impl VersionConverter for OneVersion {
     fn convert(&self, _object: &Document, _api_version: &str) -> Option<ConvertedObject> {
         None
     }
 }
 
-fn first() -> Vec<Vec<u8>> {
+fn seeds() -> Vec<Vec<u8>> {
     let twice = |(byte, object): (u8, Value)| {
         let text = format!("{object}\n{{\"metadata\":{{\"labels\":{{\"a\":\"b\"}}}}}}\n{object}");
         [&[byte], text.as_bytes()].concat()
@@ -25,7 +25,7 @@ fn first() -> Vec<Vec<u8>> {
     dev_fuzz::objects().into_iter().map(twice).collect()
 }
 
-fuzz_target!(init: dev_fuzz::begin_with(first()), |data: &[u8]| {
+fuzz_target!(init: dev_fuzz::write_seeds(seeds()), |data: &[u8]| {
     let Some((gvk, message, rest)) = dev_fuzz::kind(data) else { return };
     let version = gvk.api_version();
     let by = |manager| FieldManagerContext {
@@ -39,22 +39,22 @@ fuzz_target!(init: dev_fuzz::begin_with(first()), |data: &[u8]| {
         versions: &OneVersion,
     };
     let mut live: Option<Document> = None;
-    for (turn, value) in dev_fuzz::values(rest).into_iter().enumerate() {
+    for (round, value) in dev_fuzz::values(rest).into_iter().enumerate() {
         let Some(mut config) = Document::from_value(value) else { continue };
-        dev_fuzz::named(&gvk, &mut config);
-        let manager = ["ann", "kubectl", "bob"][turn % 3];
-        let Ok(mut new) = apply(&by(manager), live.as_ref(), &config, turn % 2 == 1) else { continue };
-        if check(message.id, &mut new).is_err() {
+        dev_fuzz::set_type_meta(&gvk, &mut config);
+        let manager = ["ann", "kubectl", "bob"][round % 3];
+        let Ok(mut new) = apply(&by(manager), live.as_ref(), &config, round % 2 == 1) else { continue };
+        if canonicalize(message.id, &mut new).is_err() {
             continue;
         }
         let again = apply(&by(manager), Some(&new), &config, false);
-        assert!(again.is_ok(), "{manager} owns what it applied: {again:?}");
+        assert!(again.is_ok(), "{manager} must own the fields that it applied: {again:?}");
         let mut changed = new.clone();
         if let Some(mut other) = dev_fuzz::object(&gvk, message, config.into_value()) {
             other.remove("metadata.managedFields");
             changed = other;
         }
         track_update(&by("edit"), Some(&new), &mut changed);
-        live = Some(if turn % 4 == 3 { changed } else { new });
+        live = Some(if round % 4 == 3 { changed } else { new });
     }
 });

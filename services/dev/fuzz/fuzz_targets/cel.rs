@@ -1,11 +1,11 @@
 #![no_main]
 //! Fuzzes CEL. An expression either fails to compile with an explanation or is evaluated under a cost budget.
 
-use api_cel::{Budget, Env, Type, Value, compile, explain};
+use api_cel::{CostBudget, Env, Type, Value, compile, format_issues};
 use libfuzzer_sys::fuzz_target;
 use serde_json::json;
 
-const FIRST: &[&str] = &[
+const SEEDS: &[&str] = &[
     "x.a.all(i, i == 1 || has(i.b) && i.b.startsWith('c')) ? x.d + 1.0 : double(l.sum())",
     "l.map(i, i > 1, i * 2).filter(i, i in [2, 4u]).exists_one(i, i == 4)",
     "[1, 2].transformMap(i, v, v).size() == 2 && {'a': [1]}.a[0] == 1 && x[?'a'].orValue([]) != []",
@@ -20,16 +20,16 @@ const FIRST: &[&str] = &[
     "math.greatest(1, 2.5, 3) == 3 && base64.encode(b'a') == 'YQ==' && -9223372036854775808 % -1 == 0x1f",
 ];
 
-fuzz_target!(init: dev_fuzz::begin_with(FIRST), |source: &str| {
-    let env = Env::kubernetes().variable("x", Type::Dyn).variable("l", Type::list(Type::Int)).bindings();
+fuzz_target!(init: dev_fuzz::write_seeds(SEEDS), |source: &str| {
+    let env = Env::kubernetes().variable("x", Type::Dyn).variable("l", Type::list(Type::Int)).with_bindings();
     let program = match compile(&env, source) {
         Ok(program) => program,
-        Err(issues) => return drop(explain(&issues)),
+        Err(issues) => return drop(format_issues(&issues)),
     };
     let data = json!({"a": [1, 2, {"b": "c"}], "d": 1.5, "e": null, "f": "text"});
     let numbers = json!([1, 2, 3]);
     let activation = [("x", Value::from_json(&data)), ("l", Value::from_json(&numbers))];
-    if let Ok(value) = program.eval(&activation, &mut Budget { left: 1_000_000, per_call: 20_000 }) {
+    if let Ok(value) = program.eval(&activation, &mut CostBudget { remaining: 1_000_000, per_call: 20_000 }) {
         let _ = (value.to_json(), value.to_string());
     }
 });

@@ -8,7 +8,7 @@ mod policy;
 use std::sync::LazyLock;
 
 use api_machinery::Document;
-use base_net::pki::{self, Ca, Profile};
+use base_net::pki::{self, Ca, CertificateProfile};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use libfuzzer_sys::fuzz_target;
@@ -16,19 +16,19 @@ use serde_json::json;
 
 static CA: LazyLock<Ca> = LazyLock::new(|| Ca::generate("ca").expect("an authority"));
 
-fn profile() -> Profile {
-    Profile {
+fn profile() -> CertificateProfile {
+    CertificateProfile {
         common_name: "system:node:a".to_owned(),
         organizations: vec!["system:nodes".to_owned()],
         dns_names: vec!["a".to_owned()],
         ip_addresses: vec![[10, 0, 0, 1].into()],
-        ..Profile::default()
+        ..CertificateProfile::default()
     }
 }
 
 /// Returns the seed inputs as DER, because the fuzzer cannot mutate PEM effectively.
-fn first() -> [Vec<u8>; 2] {
-    let (request, _) = pki::request(&profile()).expect("a request");
+fn seeds() -> [Vec<u8>; 2] {
+    let (request, _) = pki::generate_csr(&profile()).expect("a request");
     let der = |pem: &str| {
         let lines: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
         STANDARD.decode(lines).expect("PEM is base64")
@@ -36,23 +36,24 @@ fn first() -> [Vec<u8>; 2] {
     [der(&request), der(CA.cert_pem())]
 }
 
-fuzz_target!(init: dev_fuzz::begin_with(first()), |data: &[u8]| {
+fuzz_target!(init: dev_fuzz::write_seeds(seeds()), |data: &[u8]| {
     let text = String::from_utf8_lossy(data);
     let pem = |label: &str| {
         format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(data))
     };
     let (request, certificate) = (pem("CERTIFICATE REQUEST"), pem("CERTIFICATE"));
+    let service_cidrs = ["10.96.0.0/12".parse().expect("a CIDR")];
     for request in [&*text, &request] {
         let _ = CA.sign_csr(request, &profile());
-        let asked = json!({"spec": {"request": STANDARD.encode(request), "username": "system:node:a",
+        let csr = json!({"spec": {"request": STANDARD.encode(request), "username": "system:node:a",
             "groups": ["system:nodes"], "signerName": "kubernetes.io/kubelet-serving",
             "usages": ["digital signature", "server auth"]}});
-        let asked = Document::from_value(asked).expect("an object");
-        let _ = policy::judge(&asked, |_| Some(json!([{"type": "InternalIP", "address": "10.0.0.1"}])));
+        let csr = Document::from_value(csr).expect("an object");
+        let _ = policy::evaluate(&csr, &service_cidrs, |_| Some(json!([{"type": "InternalIP", "address": "10.0.0.1"}])));
     }
     for certificate in [&*text, &certificate] {
         let _ = (pki::certs_from_pem(certificate), pki::key_from_pem(certificate));
-        let _ = (pki::ends_at(certificate), pki::public_key_hash(certificate));
+        let _ = (pki::expires_at(certificate), pki::public_key_hash(certificate));
         let _ = base_net::tls::client(certificate, None, &[]);
     }
 });

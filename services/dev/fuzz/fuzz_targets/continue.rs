@@ -6,14 +6,14 @@
 mod token;
 
 use libfuzzer_sys::fuzz_target;
-use token::Token;
+use token::ContinueToken;
 
-fn first() -> [String; 2] {
-    [Token::new(7, "a/b", 1).encode(), Token::new(7, "/a/b", 1).at_latest_revision().encode()]
+fn seeds() -> [String; 2] {
+    [ContinueToken::new(7, "a/b", 1).encode(), ContinueToken::new(7, "/a/b", 1).at_latest_revision().encode()]
 }
 
-fuzz_target!(init: dev_fuzz::begin_with(first()), |text: &str| {
-    let Ok(read) = Token::decode(text) else { return };
-    let again = Token::decode(&read.encode()).expect("what was read reads again");
+fuzz_target!(init: dev_fuzz::write_seeds(seeds()), |text: &str| {
+    let Ok(read) = ContinueToken::decode(text) else { return };
+    let again = ContinueToken::decode(&read.encode()).expect("a re-encoded token decodes");
     assert_eq!((again.rv, again.start, again.begun_ms), (read.rv, read.start, read.begun_ms));
 });

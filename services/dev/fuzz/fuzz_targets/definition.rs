@@ -3,12 +3,13 @@
 //! line 3 has the other fields of the spec.
 
 use api_structural::{
-    Dialect, Published, StructuralSchema, default_definition, definition_warnings, publish, validate_definition,
+    OpenApiVersion, PublishOptions, StructuralSchema, default_definition, definition_warnings, publish,
+    validate_definition,
 };
 use libfuzzer_sys::fuzz_target;
 use serde_json::{Value, json};
 
-const FIRST: &[&str] = &[
+const SEEDS: &[&str] = &[
     concat!(
         r#"{"type":"object","properties":{"spec":{"type":"object","properties":{"a":{"type":"string"},"n":{"type":"integer"}}},"status":{"type":"object","properties":{"n":{"type":"integer"}}}}}"#,
         "\n",
@@ -23,7 +24,7 @@ const FIRST: &[&str] = &[
     ),
 ];
 
-fuzz_target!(init: dev_fuzz::begin_with(FIRST), |data: &[u8]| {
+fuzz_target!(init: dev_fuzz::write_seeds(SEEDS), |data: &[u8]| {
     let mut values = dev_fuzz::values(data).into_iter();
     let schema = values.next().unwrap_or_default();
     let mut definition = json!({
@@ -42,14 +43,14 @@ fuzz_target!(init: dev_fuzz::begin_with(FIRST), |data: &[u8]| {
     let _ = (validate_definition(&definition, Some(&definition)), definition_warnings(&definition, None));
     let schema = StructuralSchema::parse(&schema).ok();
     assert!(errors.len() < 10_000, "{}", errors.len());
-    for dialect in [Dialect::V2, Dialect::V3] {
-        let what = Published {
+    for openapi_version in [OpenApiVersion::V2, OpenApiVersion::V3] {
+        let options = PublishOptions {
             group: "example.com",
             version: "v1",
             kind: "A",
             selectable_fields: &[".spec.a"],
-            keep_unknown: false,
+            preserve_unknown_fields: false,
         };
-        assert!(publish(schema.as_ref().map(|schema| &***schema), dialect, what).is_object());
+        assert!(publish(schema.as_ref().map(|schema| &***schema), openapi_version, options).is_object());
     }
 });

@@ -9,7 +9,7 @@ mod hello;
 use futures::executor::block_on;
 use libfuzzer_sys::fuzz_target;
 
-fn first() -> [Vec<u8>; 1] {
+fn seeds() -> [Vec<u8>; 1] {
     let ca = base_net::pki::Ca::generate("ca").expect("an authority");
     let config = base_net::tls::client(ca.cert_pem(), None, &["h2"]).expect("a client");
     let name = "a.example.com".try_into().expect("a name");
@@ -19,7 +19,7 @@ fn first() -> [Vec<u8>; 1] {
     [sent]
 }
 
-fuzz_target!(init: dev_fuzz::begin_with(first()), |data: &[u8]| {
+fuzz_target!(init: dev_fuzz::write_seeds(seeds()), |data: &[u8]| {
     if let Ok(hello) = block_on(hello::read(&mut &*data)) {
         assert!(data.starts_with(&hello.bytes));
         assert!(!hello.server_name.is_empty());

@@ -8,7 +8,7 @@
 use std::sync::LazyLock;
 
 use api_kinds::{MessageId, kinds};
-use api_machinery::{FieldSelector, Gvk, LabelSelector, Quantity, CronSchedule};
+use api_machinery::{CronSchedule, FieldSelector, Gvk, LabelSelector, Quantity};
 use api_wire::{protobuf, table::CustomColumns, yaml};
 use libfuzzer_sys::fuzz_target;
 use serde_json::{Value, json};
@@ -63,7 +63,7 @@ fn on_patch(body: &[u8], apply: fn(&Value, &Value)) {
     }
 }
 
-const FIRST: &[&[u8]] = &[
+const SEEDS: &[&[u8]] = &[
     b"\x00{\"a\":{\xff\"b\":1,\xff\"b\":2}}",
     b"\x01{\"a\":{\xff\"b\xfe\":1,\xff\"b\":2,\"b\":3}}",
     b"\x02%TAG !\xfe! a\n\xff%TAG !\xfe! a\n\xff--- @",
@@ -87,7 +87,7 @@ const FIRST: &[&[u8]] = &[
     b"\x0f{\"type\":\"object\",\"properties\":{\xff\"a\xfe\":{\"type\":\"string\"},\xff\"b\":{}}}",
 ];
 
-fuzz_target!(init: dev_fuzz::begin_with(FIRST), |data: &[u8]| {
+fuzz_target!(init: dev_fuzz::write_seeds(SEEDS), |data: &[u8]| {
     let Some((decoder, parts)) = data.split_first() else { return };
     let mut parts = parts.splitn(3, |byte| *byte == 0xff);
     let mut part = || parts.next().unwrap_or_default();

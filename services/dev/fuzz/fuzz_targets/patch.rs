@@ -3,11 +3,11 @@
 //! strategic merge patch.
 
 use api_machinery::Document;
-use api_patch::{check, json_patch, merge_patch, strategic_merge};
+use api_patch::{canonicalize, json_patch, merge_patch, strategic_merge};
 use libfuzzer_sys::fuzz_target;
 
 /// Seed inputs. The first byte selects the kind Pod.
-const FIRST: &[&str] = &[
+const SEEDS: &[&str] = &[
     concat!(
         "\0",
         r#"{"metadata":{"finalizers":["a","b"]},"spec":{"containers":[{"name":"a"},{"name":"b"}]}}"#,
@@ -32,7 +32,7 @@ const FIRST: &[&str] = &[
     ),
 ];
 
-fuzz_target!(init: dev_fuzz::begin_with(FIRST), |data: &[u8]| {
+fuzz_target!(init: dev_fuzz::write_seeds(SEEDS), |data: &[u8]| {
     let Some((gvk, message, rest)) = dev_fuzz::kind(data) else { return };
     let mut values = dev_fuzz::values(rest).into_iter();
     let Some(object) = values.next().and_then(|value| dev_fuzz::object(&gvk, message, value)) else { return };
@@ -42,7 +42,7 @@ fuzz_target!(init: dev_fuzz::begin_with(FIRST), |data: &[u8]| {
         let mut outcomes = vec![merge_patch(&object, &patch)];
         outcomes.extend(strategic_merge(message.id, &object, &patch));
         for mut document in outcomes.into_iter().filter_map(Document::from_value) {
-            let _ = check(message.id, &mut document);
+            let _ = canonicalize(message.id, &mut document);
         }
     }
 });

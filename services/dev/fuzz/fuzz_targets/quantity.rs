@@ -5,13 +5,13 @@
 use api_machinery::{Quantity, go};
 use libfuzzer_sys::fuzz_target;
 
-const FIRST: &[&str] = &["-1.5Gi", "100m", "+.5e-3", "12E", "1E18", "0.1n", "1h2m3.5s6ms7us8ns"];
+const SEEDS: &[&str] = &["-1.5Gi", "100m", "+.5e-3", "12E", "1E18", "0.1n", "1h2m3.5s6ms7us8ns"];
 
-fuzz_target!(init: dev_fuzz::begin_with(FIRST), |text: &str| {
-    let _ = go::duration(text);
+fuzz_target!(init: dev_fuzz::write_seeds(SEEDS), |text: &str| {
+    let _ = go::parse_duration(text);
     let Ok(amount) = Quantity::parse(text) else { return };
     let shown = amount.to_string();
-    let again = Quantity::parse(&shown).expect("what is printed reads back");
+    let again = Quantity::parse(&shown).expect("a printed quantity parses");
     assert_eq!(again.to_string(), shown, "{text}");
     let _ =
         (amount.milli(), amount.value(), amount.plus(again).to_string(), amount.minus(again).ratio(again));

@@ -6,10 +6,10 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use libfuzzer_sys::fuzz_target;
 
-const FIRST: &[&str] =
+const SEEDS: &[&str] =
     &["*/5 1-5 * jan-mar,12 mon", "0 0 30 2 ?", "@every 1h30m", "@hourly", "TZ=Europe/Berlin 30 2 * * sun"];
 
-fuzz_target!(init: dev_fuzz::begin_with(FIRST), |text: &str| {
+fuzz_target!(init: dev_fuzz::write_seeds(SEEDS), |text: &str| {
     let Ok(schedule) = CronSchedule::parse(text) else { return };
     let now: Timestamp = "2026-11-30T21:00:00Z".parse().expect("a time");
     for (since, zone) in [(Timestamp::MIN, TimeZone::UTC), (now, TimeZone::UTC), (Timestamp::MAX, TimeZone::UTC)] {

@@ -1,11 +1,11 @@
 #![no_main]
 //! Fuzzes pruning, defaulting and validation. Line 1 is a structural schema, and the other lines are objects.
 
-use api_machinery::Field;
-use api_structural::{Part, PruneOptions, StructuralSchema};
+use api_machinery::FieldPath;
+use api_structural::{PruneOptions, StructuralSchema, UpdateScope};
 use libfuzzer_sys::fuzz_target;
 
-const FIRST: &[&str] = &[
+const SEEDS: &[&str] = &[
     concat!(
         r#"{"type":"object","required":["a"],"properties":{"a":{"type":"integer","minimum":1,"maximum":5,"multipleOf":2,"default":2},"b":{"type":"array","maxItems":3,"x-kubernetes-list-type":"map","x-kubernetes-list-map-keys":["k"],"items":{"type":"object","required":["k"],"properties":{"k":{"type":"string"}}}}}}"#,
         "\n",
@@ -23,16 +23,16 @@ const FIRST: &[&str] = &[
     ),
 ];
 
-fuzz_target!(init: dev_fuzz::begin_with(FIRST), |data: &[u8]| {
+fuzz_target!(init: dev_fuzz::write_seeds(SEEDS), |data: &[u8]| {
     let mut values = dev_fuzz::values(data).into_iter();
     let Some(schema) = values.next().and_then(|schema| StructuralSchema::parse(&schema).ok()) else { return };
-    if !schema.violations(&Field::new("schema")).is_empty() {
+    if !schema.violations(&FieldPath::new("schema")).is_empty() {
         return;
     }
     for mut object in values.filter(serde_json::Value::is_object) {
-        if schema.prune(&mut object, PruneOptions { unknown: true, ..PruneOptions::default() }).is_ok() {
-            schema.default(&mut object);
-            let _ = schema.validate(&object, Some(&object), Part::Whole);
+        if schema.prune(&mut object, PruneOptions { report_unknown: true, ..PruneOptions::default() }).is_ok() {
+            schema.apply_defaults(&mut object);
+            let _ = schema.validate(&object, Some(&object), UpdateScope::Whole);
         }
     }
 });

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use api_machinery::{FieldSelector, LabelSelector};
 use libfuzzer_sys::fuzz_target;
 
-const FIRST: &[&str] = &[
+const SEEDS: &[&str] = &[
     "a=b,c!=d,e in (x,y),f notin (z),!g,example.com/h,i>1,j<2",
     "metadata.name=a,status.phase!=b\\,c,spec.x==",
 ];
 
-fuzz_target!(init: dev_fuzz::begin_with(FIRST), |text: &str| {
+fuzz_target!(init: dev_fuzz::write_seeds(SEEDS), |text: &str| {
     let labels = BTreeMap::from([("a".to_owned(), "1".to_owned()), ("app".to_owned(), "web".to_owned())]);
     if let Ok(selector) = LabelSelector::parse(text) {
         let _ = selector.matches(&labels);

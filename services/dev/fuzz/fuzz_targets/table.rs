@@ -14,14 +14,14 @@ const PATHS: &[&str] = &[
     "$.spec[?(@.a[?(@.b!=1)].c=='d')]",
 ];
 
-fn first() -> Vec<Vec<u8>> {
+fn seeds() -> Vec<Vec<u8>> {
     let lines = |(at, (byte, object)): (usize, (u8, Value))| {
         [&[byte], PATHS[at % PATHS.len()].as_bytes(), b"\n", object.to_string().as_bytes()].concat()
     };
     dev_fuzz::objects().into_iter().enumerate().map(lines).collect()
 }
 
-fuzz_target!(init: dev_fuzz::begin_with(first()), |data: &[u8]| {
+fuzz_target!(init: dev_fuzz::write_seeds(seeds()), |data: &[u8]| {
     let Some((gvk, message, rest)) = dev_fuzz::kind(data) else { return };
     let mut lines = rest.splitn(2, |byte| *byte == b'\n');
     let path = String::from_utf8_lossy(lines.next().unwrap_or_default());

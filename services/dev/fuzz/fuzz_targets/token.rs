@@ -13,13 +13,13 @@ use token::{ISSUER, TokenIssuer};
 
 static ISSUING: LazyLock<TokenIssuer> = LazyLock::new(|| TokenIssuer::generate().expect("a key"));
 
-fn first() -> [String; 2] {
+fn seeds() -> [String; 2] {
     let claims = serde_json::json!({"iss": ISSUER, "exp": 1, "aud": ISSUER, "sub": "system:serviceaccount:a:b",
         "kubernetes.io": {"namespace": "a", "serviceaccount": {"name": "b", "uid": "c"}, "pod": {"name": "d"}}});
     [claims.to_string(), ISSUING.sign_claims(&claims).expect("a signature")]
 }
 
-fuzz_target!(init: dev_fuzz::begin_with(first()), |text: &str| {
+fuzz_target!(init: dev_fuzz::write_seeds(seeds()), |text: &str| {
     let _ = ISSUING.keys().verify(text);
     let Ok(claims) = serde_json::from_str::<serde_json::Value>(text) else { return };
     if claims["iss"] != ISSUER {

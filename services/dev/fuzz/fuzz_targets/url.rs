@@ -2,27 +2,27 @@
 //! Fuzzes request URLs. Percent-encoding the path must not change the attributes that authorization checks.
 
 #[allow(dead_code)]
-#[path = "../../../tenant/apiserver/src/query.rs"]
-mod query;
-#[allow(dead_code)]
-#[path = "../../../tenant/apiserver/src/request.rs"]
-mod request;
+#[path = "../../../tenant/apiserver/src/request"]
+mod request {
+    pub mod info;
+    pub mod query;
+}
 
 use http::Method;
 use libfuzzer_sys::fuzz_target;
-use query::{Query, decode, encode};
-use request::RequestInfo;
+use request::info::RequestInfo;
+use request::query::{QueryParams, decode, encode};
 
-const FIRST: &[&str] = &[
+const SEEDS: &[&str] = &[
     "/api/v1/namespaces/b/pods/a/log?watch=1",
     "/apis/apps/v1/watch/namespaces/b/deployments?fieldSelector=metadata.name%3Da",
     "/%61pi/v1/namespaces/b/services/http:a:80/proxy/x/%2e%2e/y/",
     "/api/v1/namespaces/b/finalize",
 ];
 
-fuzz_target!(init: dev_fuzz::begin_with(FIRST), |url: &str| {
+fuzz_target!(init: dev_fuzz::write_seeds(SEEDS), |url: &str| {
     let (path, query) = url.split_once('?').map_or((url, None), |(path, query)| (path, Some(query)));
-    let query = Query::parse(query);
+    let query = QueryParams::parse(query);
     for method in [Method::GET, Method::POST, Method::DELETE, Method::OPTIONS] {
         let info = RequestInfo::parse(&method, path, &query);
         let _ = (info.is_long_running(), info.scope());

@@ -4,7 +4,7 @@
 use api_wire::yaml;
 use libfuzzer_sys::fuzz_target;
 
-const FIRST: &[&str] = &[
+const SEEDS: &[&str] = &[
     "a: 1\nb:\n- c: 'd'\n  e: \"f\\n\\u00e9\"\n- |\n  text\n- >-\n  more\n",
     "{a: [1, .5, 1e3, 0x1f, 0o17, 017, 1_000, yes, ~, .inf, -.inf, .nan], b: {}}\n",
     "a: &a {b: 1}\nc: *a\nd: {<<: *a, e: 2}\nf: {<<: [*a, {g: 1}]}\n",
@@ -12,9 +12,9 @@ const FIRST: &[&str] = &[
     "? [a]\n: b\n---\n2001-12-14: 190:20:30\n# comment\n",
 ];
 
-fuzz_target!(init: dev_fuzz::begin_with(FIRST), |data: &[u8]| {
+fuzz_target!(init: dev_fuzz::write_seeds(SEEDS), |data: &[u8]| {
     let Ok(reading) = yaml::read(data) else { return };
-    let _ = reading.problem();
+    let _ = reading.strict_error();
     let written = yaml::from_json(&reading.value);
     // Expanded aliases and repeated keys can make the output exceed the size limit for input, so reading it
     // may fail.

@@ -1,7 +1,7 @@
 //! Helpers for the fuzz targets: selecting a kind by a byte, splitting the input into values, and seed
 //! inputs.
 
-use api_kinds::{Cardinality, FieldInfo, FieldKind, Message, kinds};
+use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageInfo, kinds};
 use api_machinery::{Document, Gvk};
 use serde_json::{Map, Value, json};
 
@@ -22,7 +22,7 @@ const KINDS: &[(&str, &str, &str)] = &[
 ];
 
 /// Returns the kind that the first byte selects, and the rest of the input.
-pub fn kind(data: &[u8]) -> Option<(Gvk, &'static Message, &[u8])> {
+pub fn kind(data: &[u8]) -> Option<(Gvk, &'static MessageInfo, &[u8])> {
     let (first, rest) = data.split_first()?;
     let (group, version, kind) = KINDS[usize::from(*first) % KINDS.len()];
     let gvk = Gvk::new(group, version, kind);
@@ -35,14 +35,15 @@ pub fn values(data: &[u8]) -> Vec<Value> {
 }
 
 /// Converts `value` into a normalized object of this kind, as the decoder would.
-pub fn object(gvk: &Gvk, message: &Message, value: Value) -> Option<Document> {
+pub fn object(gvk: &Gvk, message: &MessageInfo, value: Value) -> Option<Document> {
     let mut document = Document::from_value(value)?;
-    api_patch::check(message.id, &mut document).ok()?;
-    named(gvk, &mut document);
+    api_patch::canonicalize(message.id, &mut document).ok()?;
+    set_type_meta(gvk, &mut document);
     Some(document)
 }
 
-pub fn named(gvk: &Gvk, document: &mut Document) {
+/// Sets `apiVersion` and `kind`.
+pub fn set_type_meta(gvk: &Gvk, document: &mut Document) {
     document.set("apiVersion", gvk.api_version());
     document.set("kind", gvk.kind.to_string());
 }
@@ -50,11 +51,11 @@ pub fn named(gvk: &Gvk, document: &mut Document) {
 /// Writes seed inputs into the corpus directory that the fuzzer was given. The fuzzer would need hours to
 /// find such inputs, but mutates them within seconds. Does nothing if the fuzzer was given a single input to
 /// reproduce.
-pub fn begin_with<I: AsRef<[u8]>>(inputs: impl IntoIterator<Item = I>) {
+pub fn write_seeds<I: AsRef<[u8]>>(inputs: impl IntoIterator<Item = I>) {
     let folder = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
     let Some(folder) = folder.map(std::path::PathBuf::from).filter(|folder| folder.is_dir()) else { return };
     for (number, input) in inputs.into_iter().enumerate() {
-        std::fs::write(folder.join(format!("first-{number}")), input).expect("the corpus can be written");
+        std::fs::write(folder.join(format!("seed-{number}")), input).expect("the corpus can be written");
     }
 }
 
