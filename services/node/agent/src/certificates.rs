@@ -43,7 +43,7 @@ pub async fn rotate_client_certificate(
         // Use it before storing it, so that this process keeps working even if the disk is full.
         if let Err(error) = identity.set(&next.client) {
             warn!(error = %base_error::chain(&error), "failed to load the new client certificate");
-            tokio::time::sleep(MAX_BACKOFF).await;
+            tokio::time::sleep(RETRY_BACKOFF.max).await;
             continue;
         }
         if let Err(error) = next.store(&config) {
