@@ -1,4 +1,4 @@
-//! Loads the cell's key-encryption key and tracks the clusters that are waiting for a key.
+//! Loads the cell's key-encryption key and reopens the clusters that are waiting for a key.
 //!
 //! A cluster whose key is unavailable does not count as damaged. It is reported with the missing key and
 //! reopens automatically when the key is available again. Open clusters hold their keys in memory and are not
@@ -6,16 +6,14 @@
 //!
 //! Not here: encryption and key rotation (`store-raft`), and the KMS plug-in protocol (`store-kms`).
 
-use std::collections::{HashMap, HashSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base_ids::TenantId;
-use fleet_rpc::{ClusterReport, RewrapKeysResponse};
+use fleet_rpc::RewrapKeysResponse;
 use futures::stream::{self, StreamExt};
-use parking_lot::RwLock;
 use store_kms::KmsKeyProvider;
 use store_raft::{KeyFile, KeyProvider, RaftHost};
 use tonic::Status;
@@ -82,35 +80,11 @@ pub(crate) fn unavailable(reason: String) -> Status {
     status
 }
 
-/// A cell's key provider and the clusters that are waiting for a key.
-pub(crate) struct CellKeys {
-    provider: Arc<dyn KeyProvider>,
-    /// The clusters that are waiting for a key, with the message from [`missing_key_message`].
-    pub(crate) waiting: RwLock<HashMap<TenantId, String>>,
-}
-
-impl CellKeys {
-    pub(crate) fn new(key_provider: Arc<dyn KeyProvider>) -> CellKeys {
-        CellKeys { provider: key_provider, waiting: RwLock::default() }
-    }
-
-    /// Returns reports for the waiting clusters listed in `only`, or for all of them if `only` is empty.
-    pub(crate) fn reports(&self, only: &HashSet<String>) -> Vec<ClusterReport> {
-        let awaited = self.waiting.read();
-        let reports = awaited.iter().map(|(id, reason)| ClusterReport {
-            cluster_id: id.to_string(),
-            problem: reason.clone(),
-            ..ClusterReport::default()
-        });
-        reports.filter(|one| only.is_empty() || only.contains(&one.cluster_id)).collect()
-    }
-}
-
 /// Periodically reopens clusters whose key is available again. Never returns.
 pub(crate) async fn retry(cell: Arc<CellState>) {
     loop {
         tokio::time::sleep(RETRY_INTERVAL).await;
-        let awaited: Vec<TenantId> = cell.keys.waiting.read().keys().copied().collect();
+        let awaited = cell.replicas.ids_where(|state| state.missing_key().is_some());
         stream::iter(awaited).for_each_concurrent(MAX_CONCURRENT_OPENS, |id| reopen(&cell, id)).await;
     }
 }
@@ -118,12 +92,12 @@ pub(crate) async fn retry(cell: Arc<CellState>) {
 async fn reopen(cell: &CellState, id: TenantId) {
     let cluster_lock = cell.cluster_lock(id);
     let _guard = cluster_lock.lock().await;
-    if !cell.keys.waiting.read().contains_key(&id) || cell.cluster(id).is_some() {
+    if cell.replicas.state(id).missing_key().is_none() {
         return;
     }
     // If the cluster was never created, the manager repeats the request.
     let Some(assignment) =
-        cell.assignments.get(id).filter(|one| !one.may_create || cell.host.has_replica(id))
+        cell.replicas.assignment(id).filter(|one| !one.may_create || cell.host.has_replica(id))
     else {
         return;
     };
@@ -135,7 +109,7 @@ async fn reopen(cell: &CellState, id: TenantId) {
 /// Rewraps one batch of data keys with the newest key-encryption key, in cluster ID order. It does not wake
 /// hibernated clusters.
 pub(crate) async fn rewrap(cell: &CellState, after: Option<TenantId>) -> Result<RewrapKeysResponse, Status> {
-    let (key_provider, started) = (cell.keys.provider.clone(), Instant::now());
+    let (key_provider, started) = (cell.key_provider.clone(), Instant::now());
     let refreshed =
         tokio::task::spawn_blocking(move || key_provider.refresh()).await.map_err(io::Error::other);
     refreshed.flatten().map_err(|error| unavailable(error.to_string()))?;

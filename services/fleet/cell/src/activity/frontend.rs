@@ -12,7 +12,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use super::UsageGuard;
-use super::wake::ClusterLookup;
 use crate::CellState;
 use crate::hosted::{HostedCluster, revocations};
 
@@ -29,10 +28,11 @@ pub(crate) async fn tls(
     shared: &Arc<CellState>,
     id: TenantId,
 ) -> Option<(Arc<rustls::ServerConfig>, ClusterFrontend)> {
-    let hosted = match shared.find(id)? {
-        ClusterLookup::Open(hosted) => hosted,
-        ClusterLookup::Hibernated(hibernated_cluster) => {
-            match shared.load_stub(id, &hibernated_cluster).await {
+    let state = shared.replicas.state(id);
+    let hosted = match state.hibernated() {
+        None => state.open()?.clone(),
+        Some(hibernated_cluster) => {
+            match shared.load_stub(id, hibernated_cluster).await {
                 Some(loaded) => return Some((loaded.tls.clone(), hibernated_cluster.frontend.clone())),
                 // Without a stub, only the open cluster can authenticate the client. It writes a new stub when it
                 // hibernates again.
@@ -99,9 +99,9 @@ async fn wake_for(
         // The cluster is being closed. Wait until its stub has been written.
         drop(shared.cluster_lock(id).lock().await);
     }
-    if let Some(ClusterLookup::Hibernated(hibernated_cluster)) = shared.find(id)
+    if let Some(hibernated_cluster) = shared.hibernated_cluster(id)
         && let Some(loaded) = shared.load_stub(id, &hibernated_cluster).await
-        && let Some(assignment) = shared.assignments.get(id)
+        && let Some(assignment) = shared.replicas.assignment(id)
     {
         let is_known = loaded.stub.authenticates(peer, request, revocations(&assignment), shared.clock.now());
         if let Some(reason) = assignment.hibernated {

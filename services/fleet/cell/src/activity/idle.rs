@@ -70,7 +70,7 @@ pub(crate) async fn compress_unused(shared: Arc<CellState>) {
             let follows = hosted.group().leader_term().is_none();
             (follows || hosted.idle.lock().is_some()).then(|| Arc::downgrade(hosted.group().space()))
         };
-        let spaces: Vec<_> = shared.clusters.read().values().filter_map(space).collect();
+        let spaces: Vec<_> = shared.replicas.open_clusters().iter().filter_map(space).collect();
         let compress = move || {
             spaces.iter().filter_map(Weak::upgrade).map(|space| space.compress_unused()).sum::<usize>()
         };

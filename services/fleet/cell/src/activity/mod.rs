@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use frontend::ClusterFrontend;
 pub(crate) use usage::{UsageGuard, UsageTracker};
-pub(crate) use wake::HibernatedClusters;
+pub(crate) use wake::{HibernatedCluster, WakeLimits};
 
 /// The collection in which a leader signals to the other replicas that the cluster may hibernate, and until
 /// when. The API does not expose it.
