@@ -6,12 +6,12 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use base_child::ChildSpec;
 use base_files::{ensure_private_dir, read_text, write_private};
-use base_net::pki::{Ca, CertificateAndKey, CertificateProfile, YEAR};
+use base_net::pki::{Ca, CertificateAndKey};
 use base_net::tasks::TaskGroup;
-use cloud_interface::{IDENTITY_FILE, ProviderIdentity, TLS_NAME};
+use cloud_interface::{IDENTITY_FILE, ProviderIdentity};
 use fleet_cell::ProviderConfig;
+use fleet_pki::{external_provider_profile, local_provider_profile, reuse_or_issue};
 
-use super::ca::{profile, reuse_or_issue};
 use super::layout::DataDirLayout;
 use super::nodes::NodeNetwork;
 use super::progress;
@@ -41,7 +41,7 @@ pub async fn start(
     let existing = known
         .as_ref()
         .map(|known| CertificateAndKey { cert_pem: known.cert_pem.clone(), key_pem: known.key_pem.clone() });
-    let certificate = reuse_or_issue(ca, &profile(TLS_NAME, Vec::new(), None), existing)?;
+    let certificate = reuse_or_issue(ca, &local_provider_profile(), existing)?;
     let gateway = match network {
         Some(network) => SocketAddr::new(network.host_address, options.gateway.port()),
         None => options.gateway,
@@ -106,17 +106,7 @@ pub fn register_external(options: &UpArgs, layout: &DataDirLayout, ca: &Ca) -> R
             read_text(&file)?.and_then(|text| serde_json::from_str(&text).ok());
         let existing =
             known.map(|known| CertificateAndKey { cert_pem: known.cert_pem, key_pem: known.key_pem });
-        // A server certificate is enough, because providers never call the fleet.
-        let cert_profile = CertificateProfile {
-            common_name: TLS_NAME.to_owned(),
-            organizations: vec!["roadstead".to_owned()],
-            dns_names: vec![TLS_NAME.to_owned()],
-            ip_addresses: vec![provider.address.ip()],
-            server: true,
-            client: false,
-            lifetime: YEAR,
-        };
-        let issued = reuse_or_issue(ca, &cert_profile, existing)?;
+        let issued = reuse_or_issue(ca, &external_provider_profile(provider.address), existing)?;
         let identity = ProviderIdentity {
             name: provider.name.clone(),
             address: provider.address,

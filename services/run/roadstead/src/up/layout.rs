@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use fleet_manager::FleetDirectory;
+
 #[derive(Debug, Clone)]
 pub struct DataDirLayout {
     root: PathBuf,
@@ -18,9 +20,13 @@ impl DataDirLayout {
     pub fn admin_token(&self) -> PathBuf {
         self.root.join("admin.token")
     }
-    /// The record of the fleet to which this directory belongs.
-    pub fn fleet(&self) -> PathBuf {
-        self.root.join("fleet.json")
+    /// The files that show to which fleet this directory belongs.
+    pub fn fleet_directory(&self) -> FleetDirectory {
+        FleetDirectory {
+            root: self.root.clone(),
+            record: self.root.join("fleet.json"),
+            cells: (1..=u8::MAX).map(|number| self.cell(number)).filter(|dir| dir.is_dir()).collect(),
+        }
     }
     /// The password of the operator account that is created at the first start.
     pub fn admin_password(&self) -> PathBuf {

@@ -458,7 +458,7 @@ async fn demo_cluster(client: &ManagerClient, replicas: Option<u8>, dual_stack: 
     // Look the cluster up first: a fleet that is full or still starting rejects a create request even if the
     // cluster exists.
     match client.cluster(&name, &name).await {
-        Ok(cluster) if dual_stack && !cluster.dual_stack => {
+        Ok(cluster) if dual_stack && !cluster.spec.dual_stack => {
             return Err(anyhow!(
                 "the cluster demo was created without --dual-stack: delete it, or use another --data"
             ));
@@ -470,7 +470,8 @@ async fn demo_cluster(client: &ManagerClient, replicas: Option<u8>, dual_stack: 
                 Err(error) if conflict(&error) => {}
                 Err(error) => return Err(error.into()),
             }
-            let request = CreateCluster { replicas, dual_stack, ..CreateCluster::named(name.clone()) };
+            let mut request = CreateCluster { replicas, ..CreateCluster::named(name.clone()) };
+            request.spec.dual_stack = dual_stack;
             client.create_cluster(&name, &request).await?;
         }
         Err(error) => return Err(error.into()),

@@ -1,4 +1,4 @@
-//! Checks at startup that the database belongs to the fleet in this data directory.
+//! Checks at startup that the database belongs to the fleet in a data directory.
 //!
 //! A manager acts on the rows that it finds, so the wrong database would present an empty fleet while the
 //! cells are full of clusters. The directory and the database therefore both store the fleet's ID, and
@@ -6,15 +6,25 @@
 //!
 //! Not here: the other contents of either.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use base_files::{read_text, write_private};
 use base_ids::{CellId, FleetId};
-use fleet_manager::{DatabaseOwner, DatabaseUrl};
 use serde::{Deserialize, Serialize};
 
-use super::layout::DataDirLayout;
+use crate::{DatabaseOwner, DatabaseUrl, claim_database, database_owner};
+
+/// The paths in a fleet's data directory that [`verify_and_claim_database`] uses.
+#[derive(Debug, Clone)]
+pub struct FleetDirectory {
+    /// The data directory itself, for error messages.
+    pub root: PathBuf,
+    /// The file that records the fleet's ID. It is created if it is missing.
+    pub record: PathBuf,
+    /// The data directories of the cells, each with `config.json` and `assignments/`.
+    pub cells: Vec<PathBuf>,
+}
 
 /// The contents of `fleet.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,16 +57,25 @@ enum OwnershipDecision {
     Refuse(String),
 }
 
-/// Verifies that `database_url` is this directory's database, and records that on both sides.
-pub async fn verify_and_claim(layout: &DataDirLayout, database_url: &DatabaseUrl, adopt: bool) -> Result<()> {
-    let data_dir = DataDirState::read(layout)?;
+/// Verifies that `database_url` is this directory's database, and records that on both sides. Call it
+/// before a manager starts on the database. With `adopt`, a database that does not match is accepted too.
+///
+/// # Errors
+/// Fails if the database belongs to another fleet or does not know this directory's clusters, or if either
+/// side cannot be read or written. The message is meant for the operator.
+pub async fn verify_and_claim_database(
+    directory: &FleetDirectory,
+    database_url: &DatabaseUrl,
+    adopt: bool,
+) -> Result<()> {
+    let data_dir = DataDirState::read(directory)?;
     let database = match database_url {
         // Do not open a missing database. A rejected start would leave files behind that obstruct restoring a
         // copy.
         DatabaseUrl::Sqlite(path) if is_empty(path) => DatabaseOwner { fleet: None, cells: Vec::new() },
-        _ => fleet_manager::database_owner(database_url).await.context("failed to read the database")?,
+        _ => database_owner(database_url).await.context("failed to read the database")?,
     };
-    let decision = match check_ownership(&data_dir, &database, layout.root(), &database_url.to_string()) {
+    let decision = match check_ownership(&data_dir, &database, &directory.root, &database_url.to_string()) {
         // With `--adopt-database`, accept the database as it is. If it has no ID, create a new one, because
         // the old ID stays with the old database.
         OwnershipDecision::Refuse(_) if adopt => {
@@ -74,10 +93,8 @@ pub async fn verify_and_claim(layout: &DataDirLayout, database_url: &DatabaseUrl
     if claim {
         // Write the directory's record first. In the other order, an interrupted start would later see a
         // database of an unknown fleet.
-        record.write(layout)?;
-        let owner = fleet_manager::claim_database(database_url, fleet)
-            .await
-            .context("failed to claim the database")?;
+        record.write(directory)?;
+        let owner = claim_database(database_url, fleet).await.context("failed to claim the database")?;
         if owner != fleet {
             bail!(
                 "another fleet ({owner}) has just claimed the database {database_url}; give this fleet its \
@@ -86,7 +103,7 @@ pub async fn verify_and_claim(layout: &DataDirLayout, database_url: &DatabaseUrl
         }
         record.claimed = true;
     }
-    if data_dir.record.as_ref() == Some(&record) { Ok(()) } else { record.write(layout) }
+    if data_dir.record.as_ref() == Some(&record) { Ok(()) } else { record.write(directory) }
 }
 
 /// Decides whether the data directory at `root` and the database at `database_url` belong to the same fleet.
@@ -135,9 +152,9 @@ fn check_ownership(
 }
 
 impl DataDirState {
-    fn read(layout: &DataDirLayout) -> Result<DataDirState> {
-        let file = layout.fleet();
-        let record = match read_text(&file)? {
+    fn read(directory: &FleetDirectory) -> Result<DataDirState> {
+        let file = &directory.record;
+        let record = match read_text(file)? {
             Some(text) => Some(serde_json::from_str(&text).with_context(|| {
                 format!(
                     "{} is damaged; remove it, and it will be recreated from the database",
@@ -147,11 +164,7 @@ impl DataDirState {
             None => None,
         };
         let mut data_dir = DataDirState { record, ..DataDirState::default() };
-        for number in 1..=u8::MAX {
-            let dir = layout.cell(number);
-            if !dir.is_dir() {
-                continue;
-            }
+        for dir in &directory.cells {
             // A damaged file is reported later, when the cell starts.
             let config = read_text(&dir.join("config.json"))?.unwrap_or_default();
             let config: serde_json::Value = serde_json::from_str(&config).unwrap_or_default();
@@ -165,8 +178,8 @@ impl DataDirState {
 }
 
 impl FleetRecord {
-    fn write(&self, layout: &DataDirLayout) -> Result<()> {
-        write_private(&layout.fleet(), &serde_json::to_vec_pretty(self)?)
+    fn write(&self, directory: &FleetDirectory) -> Result<()> {
+        write_private(&directory.record, &serde_json::to_vec_pretty(self)?)
     }
 }
 
