@@ -1,0 +1,60 @@
+//! Tests that every `roadstead` command in the code blocks of the README and the guides parses.
+//!
+//! Not here: running the commands, which the end-to-end tests do.
+
+use std::fs;
+use std::path::Path;
+
+use clap::Parser;
+
+use crate::cli::Cli;
+
+/// Returns the `roadstead` commands in the fenced code blocks of `markdown`, as lists of arguments.
+fn commands(markdown: &str) -> Vec<Vec<&str>> {
+    markdown
+        .split("```")
+        .skip(1)
+        .step_by(2)
+        .flat_map(str::lines)
+        .map(|line| line.trim_start().trim_start_matches("sudo "))
+        .filter(|line| line.starts_with("roadstead "))
+        .map(arguments)
+        .collect()
+}
+
+/// Splits a command line at spaces outside double quotes. A comment, a redirection or a pipe ends it.
+fn arguments(line: &str) -> Vec<&str> {
+    line.split('"')
+        .enumerate()
+        .flat_map(|(index, part)| if index % 2 == 1 { vec![part] } else { part.split_whitespace().collect() })
+        .take_while(|argument| !["#", ">", "|"].contains(argument))
+        .collect()
+}
+
+#[test]
+fn commands_in_the_guides_parse() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
+    let pages = [root.clone(), root.join("docs")]
+        .into_iter()
+        .flat_map(|dir| fs::read_dir(dir).unwrap())
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|extension| extension == "md"));
+    let (mut count, mut failures) = (0, Vec::new());
+    for page in pages {
+        for command in commands(&fs::read_to_string(&page).unwrap()) {
+            count += 1;
+            // clap also returns `--help` as an error, but one that it prints to standard output.
+            if let Some(error) = Cli::try_parse_from(&command).err().filter(clap::Error::use_stderr) {
+                failures.push(format!("{}: {}\n{error}", page.display(), command.join(" ")));
+            }
+        }
+    }
+    assert!(count > 0, "the search found no commands");
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn finds_commands_only_in_code_blocks() {
+    let text = "roadstead a\n```sh\nkubectl b\nsudo roadstead c \"d e\" > f\nroadstead g  # h\n```\n";
+    assert_eq!(commands(text), [vec!["roadstead", "c", "d e"], vec!["roadstead", "g"]]);
+}
