@@ -16,9 +16,12 @@ pub enum CommandError {
         #[source]
         cause: io::Error,
     },
-    /// The command ran but failed, or its output could not be parsed.
+    /// The command ran but failed.
     #[error("`{command}` failed: {message}")]
     Failed { command: String, message: String },
+    /// The query for the state on which a command depends failed.
+    #[error("failed to read the network configuration through netlink")]
+    Netlink(#[source] io::Error),
 }
 
 impl CommandError {

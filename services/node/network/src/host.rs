@@ -11,10 +11,9 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde::Deserialize;
 use tracing::{debug, info, warn};
 
-use crate::{CommandError, RunId, Subnet, cgroups, run};
+use crate::{CommandError, RunId, Subnet, cgroups, netlink, run};
 
 /// The default range from which each run takes a /24.
 pub const DEFAULT_RANGE: &str = "172.31.240.0/20";
@@ -41,8 +40,6 @@ pub enum HostError {
         #[source]
         cause: io::Error,
     },
-    #[error("failed to parse the output of `ip -json`")]
-    Output(#[source] serde_json::Error),
 }
 
 /// The bridge of one run, to which the network namespaces of its nodes are attached.
@@ -68,15 +65,15 @@ impl HostNetwork {
     /// the masquerade rule. Resources left by an earlier run with the same ID are removed first.
     ///
     /// # Errors
-    /// Returns `NotRoot` without root privileges, `NoRange` if every /24 is in use, and `Command` if `ip` or
-    /// `nft` fails.
+    /// Returns `NotRoot` without root privileges, `NoRange` if every /24 is in use, and `Command` if `ip`,
+    /// `nft` or a netlink query fails.
     pub async fn create(run_id: &RunId, range: Subnet) -> Result<HostNetwork, HostError> {
         if !rustix::process::geteuid().is_root() {
             return Err(HostError::NotRoot);
         }
         cleanup(run_id).await?;
-        let subnet =
-            choose_subnet(range, run_id, &addresses_in_use().await?).ok_or(HostError::NoRange { range })?;
+        let used: Vec<Subnet> = netlink::links().await?.iter().flat_map(|link| link.subnets()).collect();
+        let subnet = choose_subnet(range, run_id, &used).ok_or(HostError::NoRange { range })?;
         let (Some(IpAddr::V4(gateway)), bridge) = (subnet.nth(1), bridge_name(run_id)) else {
             return Err(HostError::NoRange { range });
         };
@@ -98,17 +95,11 @@ impl HostNetwork {
     /// Returns `NoBridge` if the bridge does not exist or has no IPv4 address.
     pub async fn attach(run_id: &RunId) -> Result<HostNetwork, HostError> {
         let bridge = bridge_name(run_id);
-        let output = match run("ip", &["-json", "addr", "show", "dev", &bridge], None).await {
-            Ok(output) => output,
-            Err(error) if error.message_contains("does not exist") => {
-                return Err(HostError::NoBridge { bridge });
-            }
-            Err(error) => return Err(error.into()),
-        };
-        let links: Vec<LinkAddresses> = serde_json::from_str(&output).map_err(HostError::Output)?;
-        let own = links.into_iter().flat_map(|link| link.addr_info).find_map(|one| {
-            let (Some(IpAddr::V4(gateway)), Some(prefix)) = (one.local, one.prefixlen) else { return None };
-            Some((gateway, Subnet::new(IpAddr::V4(gateway), prefix)?))
+        let links = netlink::links().await?;
+        let mut addresses = links.iter().filter(|link| link.name == bridge).flat_map(|link| &link.addresses);
+        let own = addresses.find_map(|one| match one.local {
+            IpAddr::V4(gateway) => Some((gateway, one.subnet)),
+            IpAddr::V6(_) => None,
         });
         let (gateway, subnet) = own.ok_or(HostError::NoBridge { bridge })?;
         Ok(HostNetwork { run: run_id.clone(), subnet, gateway })
@@ -203,7 +194,10 @@ pub async fn cleanup(run_id: &RunId) -> Result<(), HostError> {
         }
     }
     cgroups::cleanup(&cgroups::run_cgroup(run_id)).await;
-    ignore_absent(run("ip", &["link", "delete", &bridge_name(run_id)], None).await, "Cannot find device")?;
+    let bridge = bridge_name(run_id);
+    if netlink::links().await?.iter().any(|link| link.name == bridge) {
+        run("ip", &["link", "delete", &bridge], None).await?;
+    }
     let table = table_name(run_id);
     // Add the table first, so that the delete succeeds even if the table did not exist.
     run("nft", &["-f", "-"], Some(&format!("add table ip {table}\ndelete table ip {table}\n"))).await?;
@@ -237,13 +231,6 @@ async fn remove_netns(netns: &str) -> Result<(), HostError> {
     }
 }
 
-fn ignore_absent(result: Result<String, CommandError>, text: &str) -> Result<(), CommandError> {
-    match result {
-        Err(error) if !error.message_contains(text) => Err(error),
-        _ => Ok(()),
-    }
-}
-
 /// Returns the prefix of interface names, which are limited to 15 bytes: `rs` + 6 + `v` + 3.
 fn prefix(run_id: &RunId) -> String {
     format!("rs{run_id}")
@@ -265,24 +252,6 @@ fn choose_subnet(range: Subnet, run_id: &RunId, used: &[Subnet]) -> Option<Subne
     let start = usize::from_str_radix(run_id.as_str(), 16).unwrap_or(0) % parts.len().max(1);
     let rotated = parts[start..].iter().chain(&parts[..start]);
     rotated.copied().find(|part| !used.iter().any(|used| used.overlaps(part)))
-}
-
-#[derive(Deserialize)]
-struct LinkAddresses {
-    #[serde(default)]
-    addr_info: Vec<AddressInfo>,
-}
-#[derive(Deserialize)]
-struct AddressInfo {
-    local: Option<IpAddr>,
-    prefixlen: Option<u8>,
-}
-
-async fn addresses_in_use() -> Result<Vec<Subnet>, HostError> {
-    let output = run("ip", &["-json", "addr", "show"], None).await?;
-    let links: Vec<LinkAddresses> = serde_json::from_str(&output).map_err(HostError::Output)?;
-    let addresses = links.into_iter().flat_map(|link| link.addr_info);
-    Ok(addresses.filter_map(|one| Subnet::new(one.local?, one.prefixlen?)).collect())
 }
 
 #[cfg(test)]

@@ -7,7 +7,8 @@
 //! runs on one machine never interfere, and the next start can clean up after a killed run.
 //!
 //! All changes are made with `ip`, `nft`, `nsenter` and `unshare`. Changes are rare, and an administrator can
-//! repeat each one by hand as a single command.
+//! repeat each one by hand as a single command. Links, addresses, routes and neighbors are read through
+//! netlink.
 //!
 //! Not here: Services (`node-proxy`), starting containers (`node-runtime`), watching the API.
 
@@ -17,6 +18,7 @@ mod command;
 pub mod host;
 pub mod launch;
 mod net;
+mod netlink;
 pub mod nft;
 pub mod node;
 pub mod requirements;

@@ -1,63 +1,18 @@
-//! Parses links, routes and neighbors from the output of `ip` and `bridge`, and builds the commands that
-//! change them.
+//! Reads the forwarding state from the kernel, and builds the `ip` and `bridge` commands that change it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::{DEVICE, PORT, UnderlayError, VNI};
+use crate::netlink::{self, NetworkLink};
 use crate::{CommandError, Subnet, run};
 
 /// The protocol number of our routes and the metric of our addresses. It identifies the entries left by a
 /// killed run, so that other software's entries are not touched. The number is from the unassigned range of
 /// route protocols.
-const OWNER_TAG: u32 = 82;
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct NetworkLink {
-    ifname: String,
-    pub mtu: u32,
-    address: String,
-    flags: Vec<String>,
-    linkinfo: Value,
-    addr_info: Vec<LinkAddress>,
-}
-
-#[derive(Debug, Deserialize)]
-struct LinkAddress {
-    local: Option<IpAddr>,
-    prefixlen: Option<u8>,
-    metric: Option<u32>,
-    scope: Option<String>,
-    temporary: Option<bool>,
-    deprecated: Option<bool>,
-}
-
-impl NetworkLink {
-    pub fn has_address(&self, address: IpAddr) -> bool {
-        self.addr_info.iter().any(|one| one.local == Some(address))
-    }
-    /// Returns the lowest stable global IPv6 address, so that every start picks the same one. Temporary
-    /// addresses (RFC 8981) expire within days.
-    pub fn stable_ipv6(&self) -> Option<IpAddr> {
-        let is_stable = |one: &&LinkAddress| {
-            one.scope.as_deref() == Some("global") && one.temporary.or(one.deprecated).is_none()
-        };
-        self.addr_info.iter().filter(is_stable).filter_map(|one| one.local).filter(IpAddr::is_ipv6).min()
-    }
-    pub fn subnets(&self) -> Vec<Subnet> {
-        self.addr_info.iter().filter_map(|one| Subnet::new(one.local?, one.prefixlen?)).collect()
-    }
-}
-
-pub(super) async fn links() -> Result<Vec<NetworkLink>, CommandError> {
-    show("ip", "-details address show").await
-}
+const OWNER_TAG: u8 = 82;
 
 /// Enables IPv6 forwarding and sets `accept_ra` to 2 on the uplinks. Otherwise the machine would ignore
 /// router advertisements and lose its default route.
@@ -75,8 +30,8 @@ pub(super) fn enable_ipv6_forwarding(links: &[NetworkLink]) -> std::io::Result<(
         return Ok(());
     }
     // Never accept router advertisements from pods.
-    let uplinks = links.iter().filter(|link| !link.ifname.starts_with("veth") && link.ifname != DEVICE);
-    for accept_ra in uplinks.map(|link| setting(&link.ifname, "accept_ra")).filter(|path| is_on(path)) {
+    let uplinks = links.iter().filter(|link| !link.name.starts_with("veth") && link.name != DEVICE);
+    for accept_ra in uplinks.map(|link| setting(&link.name, "accept_ra")).filter(|path| is_on(path)) {
         std::fs::write(accept_ra, "2")?;
     }
     std::fs::write(forwarding, "1")
@@ -85,9 +40,7 @@ pub(super) fn enable_ipv6_forwarding(links: &[NetworkLink]) -> std::io::Result<(
 /// Ensures that a VXLAN device with the source address `local` exists. Removes the device if `local` is
 /// `None`.
 pub(super) async fn ensure_device(links: &[NetworkLink], local: Option<IpAddr>) -> Result<(), UnderlayError> {
-    let data = device(links).map(|link| &link.linkinfo["info_data"]);
-    let observed = data.and_then(|data| data["local"].as_str().or(data["local6"].as_str())?.parse().ok());
-    if observed == local {
+    if device(links).and_then(|link| link.vxlan_local) == local {
         return Ok(());
     }
     remove_device(links).await?;
@@ -107,14 +60,14 @@ pub(super) async fn remove_device(links: &[NetworkLink]) -> Result<(), CommandEr
 }
 
 fn device(links: &[NetworkLink]) -> Option<&NetworkLink> {
-    links.iter().find(|link| link.ifname == DEVICE)
+    links.iter().find(|link| link.name == DEVICE)
 }
 
 /// Returns the MAC address of a node's VXLAN device. It is derived from the node's first pod CIDR, so nodes
 /// do not need to exchange it.
 pub(super) fn mac_of(pod_cidr: &Subnet) -> String {
     let digest = Sha256::digest(pod_cidr.to_string());
-    digest[..5].iter().fold("02".to_owned(), |mac, byte| format!("{mac}:{byte:02x}"))
+    format!("02:{}", netlink::format_mac(&digest[..5]))
 }
 
 /// Returns the commands that assign the first address of each pod CIDR to this node and set the MAC and MTU
@@ -127,9 +80,7 @@ pub(super) fn local_endpoint_commands(
 ) -> CommandBatch {
     let mut commands = CommandBatch::default();
     if let Some(mac) = own.first().filter(|_| has_vxlan).map(mac_of) {
-        let is_right = |link: &NetworkLink| {
-            link.address == mac && link.mtu == mtu && link.flags.iter().any(|flag| flag == "UP")
-        };
+        let is_right = |link: &NetworkLink| link.mac == mac && link.mtu == mtu && link.is_up;
         if !device(links).is_some_and(is_right) {
             commands.ip += &format!("link set {DEVICE} address {mac} mtu {mtu} up\n");
             commands.flushes_neighbors = true;
@@ -138,14 +89,14 @@ pub(super) fn local_endpoint_commands(
     let holder = if has_vxlan { DEVICE } else { "lo" };
     let mut missing: Vec<IpAddr> = own.iter().map(Subnet::base).collect();
     let mut removals = String::new();
-    for link in links.iter().filter(|link| [DEVICE, "lo"].contains(&link.ifname.as_str())) {
+    for link in links.iter().filter(|link| [DEVICE, "lo"].contains(&link.name.as_str())) {
         for address in
-            link.addr_info.iter().filter(|one| one.metric == Some(OWNER_TAG)).filter_map(|one| one.local)
+            link.addresses.iter().filter(|one| one.metric == Some(OWNER_TAG.into())).map(|one| one.local)
         {
-            if link.ifname == holder && missing.contains(&address) {
+            if link.name == holder && missing.contains(&address) {
                 missing.retain(|one| *one != address);
             } else {
-                removals += &format!("address delete {} dev {}\n", Subnet::from(address), link.ifname);
+                removals += &format!("address delete {} dev {}\n", Subnet::from(address), link.name);
             }
         }
     }
@@ -181,41 +132,23 @@ pub(super) struct ForwardingState {
     pub remotes: BTreeMap<String, IpAddr>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct KernelEntry {
-    dst: String,
-    gateway: Option<IpAddr>,
-    dev: String,
-    metrics: Value,
-    #[serde(alias = "lladdr")]
-    mac: String,
-}
-
 impl ForwardingState {
     pub async fn read(has_vxlan: bool) -> Result<ForwardingState, CommandError> {
         let mut observed = ForwardingState::default();
-        for entry in show::<KernelEntry>("ip", &format!("route show table all protocol {OWNER_TAG}")).await? {
-            let route = if entry.dev == DEVICE {
+        // List the links again, because the caller may have just created the device.
+        let vxlan = device(&netlink::links().await?).map(|link| link.index);
+        for entry in netlink::routes(OWNER_TAG).await? {
+            let route = if vxlan.is_some() && entry.link == vxlan {
                 PodRoute::Vxlan
             } else {
                 entry.gateway.map_or(PodRoute::Unreachable, PodRoute::Via)
             };
-            let to = entry.dst.parse().or_else(|_| entry.dst.parse::<IpAddr>().map(Subnet::from));
-            let Ok(to) = to else { continue };
-            observed.routes.insert(to, route);
-            observed
-                .mtus
-                .extend(entry.metrics[0]["mtu"].as_u64().and_then(|mtu| Some((to, mtu.try_into().ok()?))));
+            observed.routes.insert(entry.destination, route);
+            observed.mtus.extend(entry.mtu.map(|mtu| (entry.destination, mtu)));
         }
-        if has_vxlan {
-            let neighbors =
-                show::<KernelEntry>("ip", &format!("neighbour show dev {DEVICE} nud permanent")).await?;
-            observed.neighbors =
-                neighbors.into_iter().filter_map(|one| Some((one.dst.parse().ok()?, one.mac))).collect();
-            let remotes = show::<KernelEntry>("bridge", &format!("fdb show dev {DEVICE}")).await?;
-            observed.remotes =
-                remotes.into_iter().filter_map(|one| Some((one.mac, one.dst.parse().ok()?))).collect();
+        if has_vxlan && let Some(vxlan) = vxlan {
+            observed.neighbors = netlink::permanent_neighbors(vxlan).await?;
+            observed.remotes = netlink::vxlan_remotes(vxlan).await?;
         }
         Ok(observed)
     }
@@ -285,12 +218,4 @@ impl CommandBatch {
         }
         result
     }
-}
-
-async fn show<T: DeserializeOwned>(program: &str, subcommand: &str) -> Result<Vec<T>, CommandError> {
-    let arguments: Vec<&str> = ["-json"].into_iter().chain(subcommand.split(' ')).collect();
-    serde_json::from_str(&run(program, &arguments, None).await?).map_err(|error| CommandError::Failed {
-        command: format!("{program} -json {subcommand}"),
-        message: error.to_string(),
-    })
 }

@@ -23,9 +23,10 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
-use self::kernel::{ForwardingState, NetworkLink, PodRoute};
+use self::kernel::{ForwardingState, PodRoute};
 use self::plan::UnderlayPlan;
 use self::probe::PeerReachability;
+use crate::netlink::{self, NetworkLink};
 use crate::{CommandError, Subnet, nft};
 
 /// The VXLAN device, its network identifier and its UDP port (IANA's).
@@ -123,7 +124,7 @@ impl Underlay {
         mut mode: UnderlayMode,
         cluster_cidr: Subnet,
     ) -> Result<Underlay, UnderlayError> {
-        let links = kernel::links().await?;
+        let links = netlink::links().await?;
         let mtu = uplink(&links, address)?.mtu;
         match kernel::ensure_device(&links, (mode != UnderlayMode::Routes).then_some(address)).await {
             Err(error) if mode == UnderlayMode::Auto => {
@@ -170,9 +171,9 @@ impl Underlay {
     ///
     /// # Errors
     /// Returns `NoIpv6` if `own` has an IPv6 CIDR that the kernel cannot forward, and `Command` if `ip`,
-    /// `bridge` or `nft` fails.
+    /// `bridge`, `nft` or a netlink query fails.
     pub async fn apply(&mut self, own: &[Subnet], peers: &Peers) -> Result<(), UnderlayError> {
-        let links = kernel::links().await?;
+        let links = netlink::links().await?;
         if own.iter().any(|cidr| !cidr.is_ipv4()) {
             kernel::enable_ipv6_forwarding(&links).map_err(|_| UnderlayError::NoIpv6)?;
         }
@@ -265,7 +266,7 @@ impl Underlay {
 
     /// Removes the device, routes, addresses and rules, including those that another run created.
     pub async fn remove() -> Result<(), CommandError> {
-        let links = kernel::links().await?;
+        let links = netlink::links().await?;
         let mut commands = kernel::local_endpoint_commands(&links, &[], false, 0);
         ForwardingState::read(false).await?.append_diff(&ForwardingState::default(), &mut commands);
         commands.run().await?;
@@ -276,7 +277,7 @@ impl Underlay {
 
 /// Returns a stable global IPv6 address of the interface that has `address`, if there is one.
 pub async fn ipv6_on_same_interface(address: IpAddr) -> Result<Option<IpAddr>, UnderlayError> {
-    Ok(uplink(&kernel::links().await?, address)?.stable_ipv6())
+    Ok(uplink(&netlink::links().await?, address)?.stable_ipv6())
 }
 
 fn uplink(links: &[NetworkLink], address: IpAddr) -> Result<&NetworkLink, UnderlayError> {
