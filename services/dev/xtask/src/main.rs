@@ -5,6 +5,10 @@
 mod audit;
 mod command;
 mod console;
+#[cfg(test)]
+mod doc_links;
+#[cfg(test)]
+mod error_logs;
 mod kubectl;
 mod layers;
 mod licenses;
