@@ -10,6 +10,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use base_ids::{CellId, Slug, TenantId};
+use fleet_model::ClusterSpec;
 use serde::{Deserialize, Serialize};
 
 /// The manager's desired state for one cluster on this cell.
@@ -22,10 +23,10 @@ pub struct ClusterAssignment {
     pub name: Slug,
     pub organization: Slug,
     pub kubernetes_version: String,
-    /// True if the cluster is created with both IP families. After creation, the cluster's store is
-    /// authoritative.
-    #[serde(default)]
-    pub dual_stack: bool,
+    /// The settings with which the cluster is created. After creation, the cluster's store is authoritative
+    /// for its IP families.
+    #[serde(flatten)]
+    pub spec: ClusterSpec,
     /// TLS server name through the gateway.
     pub server_name: String,
     /// Gateway addresses. The first one is published in the `cluster-info` ConfigMap.
@@ -177,7 +178,7 @@ pub(crate) mod tests {
             name: "demo".parse().unwrap(),
             organization: "acme".parse().unwrap(),
             kubernetes_version: "v1.36.0".to_owned(),
-            dual_stack: true,
+            spec: ClusterSpec::from_json(r#"{"dual_stack":true}"#, false).unwrap(),
             server_name: "c1.roadstead.local".to_owned(),
             gateway_addresses: vec!["127.0.0.1:6443".parse().unwrap()],
             generation: 1,
@@ -201,6 +202,18 @@ pub(crate) mod tests {
         first.remove(removed.cluster).await.unwrap();
         fs::write(dir.path().join(format!("{}.new", TenantId::generate())), b"{").unwrap();
         assert_eq!(AssignmentStore::open(dir.path()).unwrap().load().unwrap(), vec![kept]);
+    }
+
+    #[test]
+    fn file_of_an_older_cell_equals_the_unchanged_assignment() {
+        let expected = assignment();
+        let file = serde_json::json!({
+            "cluster": expected.cluster, "name": "demo", "organization": "acme",
+            "kubernetes_version": "v1.36.0", "dual_stack": true, "server_name": "c1.roadstead.local",
+            "gateway_addresses": ["127.0.0.1:6443"], "generation": 1, "provider": "", "node_pools": [],
+            "replicas": [], "revocations": [{"user": "ann@example.com", "before_ms": 1}], "hibernated": null,
+        });
+        assert_eq!(serde_json::from_str::<ClusterAssignment>(&file.to_string()).unwrap(), expected);
     }
 
     #[tokio::test]

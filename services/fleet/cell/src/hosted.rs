@@ -329,7 +329,7 @@ pub(crate) async fn create_replica(
         client_ca_pem: pki.ca_pem().to_owned(),
         front_proxy_ca_pem: pki.front_proxy_ca().cert_pem().to_owned(),
         defaults: tenant_auth::policy::default_objects(),
-        dual_stack: assignment.dual_stack,
+        dual_stack: assignment.spec.dual_stack,
     })?;
     Ok(if cells.len() > 1 {
         cell.host.create_replicated(id, &cells, first).await?

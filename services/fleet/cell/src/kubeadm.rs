@@ -28,7 +28,7 @@ serverTLSBootstrap: true
 /// Roadstead node agent reads neither of them.
 pub(crate) async fn publish(api: &SharedApi, assignment: &ClusterAssignment) {
     let (version, services) =
-        (&assignment.kubernetes_version, service_cidrs(assignment.dual_stack).join(","));
+        (&assignment.kubernetes_version, service_cidrs(assignment.spec.dual_stack).join(","));
     let cluster = format!(
         "apiVersion: kubeadm.k8s.io/v1beta4\nkind: ClusterConfiguration\nkubernetesVersion: {version}\n\
          networking:\n  dnsDomain: cluster.local\n  serviceSubnet: {services}\n\

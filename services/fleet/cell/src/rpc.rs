@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use base_ids::{Slug, TenantId};
 use base_net::tasks::TaskGroup;
 use cloud_controllers::NodePoolSpec;
+use fleet_model::ClusterSpec;
 use fleet_rpc::cell_server::{Cell, CellServer};
 use fleet_rpc::membership_server::MembershipServer;
 use fleet_rpc::{
@@ -406,7 +407,8 @@ fn parse(given: fleet_rpc::Assignment) -> Result<ClusterAssignment, Status> {
         name: given.name.parse().map_err(|error| invalid(&error))?,
         organization: given.organization.parse().map_err(|error| invalid(&error))?,
         kubernetes_version: given.kubernetes_version,
-        dual_stack: given.dual_stack,
+        spec: ClusterSpec::from_json(&given.spec_json, given.legacy_dual_stack)
+            .map_err(|error| invalid(&error))?,
         server_name: given.server_name,
         gateway_addresses: given
             .gateway_addresses

@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 
 use crate::activity::{ActivityState, Hibernation};
 use crate::labels::{Labels, LabelsPatch, present};
+use crate::spec::ClusterSpec;
 
 /// The lifecycle state of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -55,9 +56,8 @@ pub struct Cluster {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hibernation: Option<Hibernation>,
     pub kubernetes_version: String,
-    /// True if pods have, and Services may have, both IPv4 and IPv6 addresses.
-    #[serde(default)]
-    pub dual_stack: bool,
+    #[serde(flatten)]
+    pub spec: ClusterSpec,
     /// Desired number of control plane replicas: 1, 3 or 5.
     #[serde(default = "one")]
     pub replicas: u8,
@@ -87,8 +87,8 @@ pub(crate) fn one() -> u8 {
 }
 
 /// Request to create a cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
+// `Deserialize` is implemented in `create_request.rs`, and rejects unknown fields.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
 pub struct CreateCluster {
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub name: Slug,
@@ -106,10 +106,8 @@ pub struct CreateCluster {
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = BTreeMap<String, String>)]
     pub labels: Labels,
-    /// Give pods and Services both IPv4 and IPv6 addresses. This cannot be changed later, and forks inherit
-    /// it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub dual_stack: bool,
+    #[serde(flatten, serialize_with = "ClusterSpec::serialize_non_default")]
+    pub spec: ClusterSpec,
 }
 
 impl CreateCluster {
@@ -121,7 +119,7 @@ impl CreateCluster {
             replicas: None,
             provider: None,
             labels: Labels::new(),
-            dual_stack: false,
+            spec: ClusterSpec::default(),
         }
     }
 }

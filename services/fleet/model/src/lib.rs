@@ -8,6 +8,7 @@
 mod activity;
 pub mod backup;
 mod cluster;
+mod create_request;
 pub mod identity;
 pub mod labels;
 mod operation;
@@ -16,6 +17,7 @@ mod pool;
 mod problem;
 mod reference;
 pub mod replication;
+mod spec;
 pub mod store;
 
 pub use activity::{ActivityState, Hibernation};
@@ -30,6 +32,7 @@ pub use pool::{
 };
 pub use problem::{FieldProblem, Problem, pointer_step};
 pub use reference::{ClusterRef, NodePoolRef, looks_like_id};
+pub use spec::ClusterSpec;
 
 pub use identity::{
     AcceptInvitation, ChangePassword, CreateMember, CreateSession, EmailAddress, Identity, Member,

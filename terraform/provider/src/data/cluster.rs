@@ -76,7 +76,7 @@ impl DataSource for ClusterDataSource {
             .with("kubernetes_version", cluster.kubernetes_version.as_str())
             .with("replicas", u32::from(cluster.replicas))
             .with("cloud_provider", cluster.provider.as_str())
-            .with("dual_stack", cluster.dual_stack)
+            .with("dual_stack", cluster.spec.dual_stack)
             .with("cells", crate::value::TerraformValue::List(cells))
             .with("labels", &cluster.labels)
             .with("server_name", cluster.server_name.as_str())

@@ -4,7 +4,9 @@ use async_trait::async_trait;
 use base_ids::{Slug, TenantId};
 use fleet_client::{ClientError, ManagerClient};
 use fleet_model::labels::{Labels, LabelsPatch};
-use fleet_model::{Cluster, ClusterRef, ClusterState, CreateCluster, OperationState, UpdateCluster};
+use fleet_model::{
+    Cluster, ClusterRef, ClusterSpec, ClusterState, CreateCluster, OperationState, UpdateCluster,
+};
 
 use crate::diagnostic::Diagnostic;
 use crate::resource::{
@@ -282,7 +284,7 @@ fn request(planned: &AttributeMap) -> Result<CreateCluster, Diagnostic> {
         replicas: planned.unsigned("replicas").and_then(|count| u8::try_from(count).ok()),
         provider: planned.text("cloud_provider").map(str::to_owned),
         labels: planned.text_map("labels"),
-        dual_stack: planned.bool("dual_stack").unwrap_or_default(),
+        spec: ClusterSpec { dual_stack: planned.bool("dual_stack").unwrap_or_default() },
         ..CreateCluster::named(name_of(planned)?)
     })
 }
@@ -330,7 +332,7 @@ fn to_state(cluster: &Cluster, before: &AttributeMap) -> AttributeMap {
         .with("kubernetes_version", cluster.kubernetes_version.as_str())
         .with("replicas", u32::from(cluster.replicas))
         .with("cloud_provider", cluster.provider.as_str())
-        .with("dual_stack", cluster.dual_stack)
+        .with("dual_stack", cluster.spec.dual_stack)
         .with("labels", labels_to_value(&cluster.labels, before))
         .with("id", cluster.id.to_string())
         .with("server_name", cluster.server_name.as_str())

@@ -3,8 +3,8 @@
 use base_clock::Timestamp;
 use base_ids::{CellId, OrgId, TenantId};
 use fleet_model::{
-    ActivityState, Cluster, ClusterRef, ClusterState, Hibernation, Operation, OperationKind, OperationState,
-    Receipt, ReceiptResource, server_name,
+    ActivityState, Cluster, ClusterRef, ClusterSpec, ClusterState, Hibernation, Operation, OperationKind,
+    OperationState, Receipt, ReceiptResource, server_name,
 };
 
 use super::forks::{ForkOrigin, insert_origin};
@@ -28,7 +28,7 @@ macro_rules! select_clusters {
         sql(concat!(
             "SELECT c.id, c.name, c.state, c.kubernetes_version, c.created_ms, c.labels, c.provider, c.hibernated,
                  c.generation, c.assigned_generation, c.drained, c.organization_id, o.name AS organization,
-                 c.dual_stack, c.replicas,
+                 c.spec, c.dual_stack, c.replicas,
                  (SELECT string_agg(r.cell_id, ' ' ORDER BY r.number) FROM cluster_replicas r
                   WHERE r.cluster_id = c.id) AS cells,
                  (SELECT MAX(running.id) FROM operations running
@@ -54,7 +54,8 @@ impl FromDbRow for Cluster {
             name: row.parsed("name")?,
             state: ClusterState::parse(&state).ok_or_else(|| undecodable("state", state))?,
             kubernetes_version: row.text("kubernetes_version")?,
-            dual_stack: row.flag("dual_stack")?,
+            spec: ClusterSpec::from_json(&row.text("spec")?, row.flag("dual_stack")?)
+                .map_err(|error| undecodable("spec", error))?,
             replicas: super::replication::desired_replicas(row)?,
             cells: super::replication::cells(row, "cells")?,
             provider: row.text("provider")?,
@@ -121,8 +122,8 @@ impl ManagerDb {
         tx.run(
             sql("INSERT INTO clusters
                      (id, organization_id, name, state, kubernetes_version, cell_id, created_ms, labels,
-                      provider, replicas, dual_stack)
-                 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)")
+                      provider, replicas, spec, dual_stack)
+                 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12)")
             .bind(cluster.id)
             .bind(organization)
             .bind(&cluster.name)
@@ -133,7 +134,9 @@ impl ManagerDb {
             .bind(json(&cluster.labels))
             .bind(&cluster.provider)
             .bind(u32::from(cluster.replicas))
-            .bind(cluster.dual_stack),
+            .bind(cluster.spec.to_json())
+            // An older manager that is still running on this database reads only this column.
+            .bind(cluster.spec.dual_stack),
         )
         .await?;
         for (number, cell) in (1_i64..).zip(&cluster.cells) {

@@ -126,7 +126,7 @@ pub(super) async fn fork(
     let cluster = CreateCluster {
         replicas: request.replicas,
         provider,
-        dual_stack: source.dual_stack,
+        spec: source.spec,
         ..CreateCluster::named(request.name)
     };
     let (status, headers, Json(cluster)) =

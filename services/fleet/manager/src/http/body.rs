@@ -243,6 +243,13 @@ mod tests {
                  /size: unknown field; expected one of name, kubernetes_version, replicas, provider, labels, dual_stack",
             ),
             (cluster(r#"{"replicas":1}"#), "/name: this field is required"),
+            (cluster(r#"{"name":"a","name":"b"}"#), "/name: duplicate field"),
+            (cluster(r#"{"dual_stack":true,"name":"a"}"#), "fine"),
+            (cluster(r#"{"name":"a","dual_stack":true,"dual_stack":true}"#), "/dual_stack: duplicate field"),
+            (
+                cluster(r#"{"name":"a","dual_stack":1}"#),
+                "/dual_stack: invalid type: integer `1`, expected true or false",
+            ),
             (
                 pool(r#"{"name":"w","size":1,"taints":[["a","b","NoSchedule"]]}"#),
                 "/taints/0: invalid type: an array, expected an object",

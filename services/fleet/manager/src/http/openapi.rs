@@ -6,14 +6,15 @@
 //! document.
 
 use axum::http::Method;
+use fleet_model::{ClusterSpec, CreateCluster};
 use utoipa::openapi::header::HeaderBuilder;
 use utoipa::openapi::path::{Operation, Parameter, ParameterBuilder, ParameterIn, PathItem};
-use utoipa::openapi::schema::{ObjectBuilder, SchemaType, Type};
+use utoipa::openapi::schema::{AdditionalProperties, ArrayItems, ObjectBuilder, Schema, SchemaType, Type};
 use utoipa::openapi::security::{
     ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme,
 };
 use utoipa::openapi::{ContentBuilder, OpenApi, Ref, RefOr, Required, Response, ResponseBuilder};
-use utoipa::{Modify, OpenApi as Derive};
+use utoipa::{Modify, OpenApi as Derive, PartialSchema, ToSchema};
 
 use super::access::COOKIE;
 use super::routes::{self, RequiredAccess, RouteSpec};
@@ -104,6 +105,11 @@ struct Common;
 impl Modify for Common {
     fn modify(&self, document: &mut OpenApi) {
         let components = document.components.get_or_insert_default();
+        components.schemas.values_mut().for_each(inline_cluster_spec);
+        components.schemas.remove(&*ClusterSpec::name());
+        if let Some(RefOr::T(Schema::Object(request))) = components.schemas.get_mut(&*CreateCluster::name()) {
+            request.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
+        }
         let bearer = HttpBuilder::new()
             .scheme(HttpAuthScheme::Bearer)
             .description(Some("An API token (rs_…) or a session secret (rss_…)"))
@@ -125,6 +131,32 @@ impl Modify for Common {
                 }
             }
         }
+    }
+}
+
+/// Lists the fields of a flattened [`ClusterSpec`] as properties of the object that contains it. utoipa
+/// generates `allOf`, which cannot express that unknown fields are rejected.
+fn inline_cluster_spec(schema: &mut RefOr<Schema>) {
+    let RefOr::T(schema) = schema else { return };
+    match schema {
+        Schema::Object(object) => object.properties.values_mut().for_each(inline_cluster_spec),
+        Schema::Array(array) => {
+            if let ArrayItems::RefOrSchema(items) = &mut array.items {
+                inline_cluster_spec(items);
+            }
+        }
+        Schema::AllOf(all) => {
+            if let [RefOr::Ref(flattened), RefOr::T(Schema::Object(object))] = all.items.as_slice()
+                && flattened.ref_location == Ref::from_schema_name(ClusterSpec::name()).ref_location
+                && let RefOr::T(Schema::Object(spec)) = ClusterSpec::schema()
+            {
+                let mut object = object.clone();
+                object.properties.extend(spec.properties);
+                object.description = all.description.take();
+                *schema = Schema::Object(object);
+            }
+        }
+        _ => {}
     }
 }
 

@@ -72,6 +72,7 @@ fn check(request: &CreateCluster) -> Result<(), ApiError> {
     }
     errors.check("/replicas", request.replicas.map_or(Ok(()), check_replicas));
     errors.check("/provider", request.provider.as_deref().map_or(Ok(()), check_identifier));
+    errors.add_nested("", request.spec.validate());
     errors.into_result()
 }
 
@@ -107,7 +108,7 @@ async fn insert(
         hibernation: None,
         unavailable: None,
         kubernetes_version: request.kubernetes_version.unwrap_or_else(|| DEFAULT_VERSION.to_owned()),
-        dual_stack: request.dual_stack,
+        spec: request.spec,
         replicas,
         cells,
         provider,

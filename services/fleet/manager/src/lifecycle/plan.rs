@@ -119,7 +119,7 @@ mod tests {
                 name: "demo".parse().unwrap(),
                 state,
                 kubernetes_version: "v1.36.0".to_owned(),
-                dual_stack: false,
+                spec: Default::default(),
                 replicas: 1,
                 cells: Vec::new(),
                 provider: String::new(),

@@ -5,7 +5,7 @@ use fleet_model::{Cluster, ClusterState, Machine, MachineState, OperationKind, O
 use serde_json::{Value, json};
 
 use super::{Harness, TestCredentials};
-use crate::db::OperationProgress;
+use crate::db::{OperationProgress, sql};
 use crate::lifecycle::operations::new_operation;
 
 const POOLS: &str = "/api/v1/organizations/red/clusters/demo/nodepools";
@@ -28,6 +28,26 @@ async fn cluster(harness: &Harness) -> (TestCredentials, TenantId) {
     let id = harness.cluster(red.id, "demo").await;
     let credential = harness.member("red", "ann@red.example", "developer").await;
     (credential, id)
+}
+
+pub(super) async fn spec_is_read_from_old_and_new_rows(harness: &Harness) {
+    // The harness inserts rows without the `spec` column, as older managers did.
+    let (ann, id) = cluster(harness).await;
+    let state = &harness.manager.state;
+    let dual_stack = async |name: &str| {
+        let path = format!("/api/v1/organizations/red/clusters/{name}");
+        send(harness, &ann, "GET", &path, Value::Null).await.expect_status(200).body["dual_stack"].clone()
+    };
+    assert_eq!(dual_stack("demo").await, false);
+    state.db.run(sql("UPDATE clusters SET dual_stack = 1")).await.unwrap();
+    assert_eq!(dual_stack("demo").await, true);
+
+    let old = state.db.cluster_row(id).await.unwrap().unwrap();
+    let new = Cluster { id: TenantId::generate(), name: "copy".parse().unwrap(), ..old.cluster };
+    let operation = new_operation(state, old.organization_id, OperationKind::ClusterCreate, &new);
+    state.db.insert_cluster(old.organization_id, &new, &operation, None).await.unwrap();
+    state.db.run(sql("UPDATE clusters SET dual_stack = 0")).await.unwrap();
+    assert_eq!(dual_stack("copy").await, true);
 }
 
 pub(super) async fn pools_follow_requests_and_reports(harness: &Harness) {

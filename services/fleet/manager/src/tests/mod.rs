@@ -86,6 +86,7 @@ suite!(
     revocations::demotion_and_removal_revoke_kubeconfigs,
     revocations::deleting_operator_token_revokes_in_all_organizations,
     revocations::revocations_are_bounded,
+    lifecycle::spec_is_read_from_old_and_new_rows,
     lifecycle::pools_follow_requests_and_reports,
     lifecycle::a_cluster_is_changed_in_place_and_ends_in_a_receipt,
     lifecycle::failed_creation_records_reason_and_spares_ready_cluster,

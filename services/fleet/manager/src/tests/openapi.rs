@@ -106,3 +106,14 @@ fn error_schema_lists_invalid_fields() {
     let create = &document["paths"]["/api/v1/organizations"]["post"]["responses"]["400"];
     assert_eq!(create["content"]["application/problem+json"]["example"]["errors"][0]["field"], "/name");
 }
+
+#[test]
+fn cluster_spec_fields_are_top_level_properties() {
+    let schemas = &document()["components"]["schemas"];
+    let listed = &schemas["Page_Cluster"]["properties"]["items"]["items"];
+    for schema in [&schemas["Cluster"], &schemas["CreateCluster"], listed] {
+        assert_eq!(schema["properties"]["name"]["type"], "string", "{schema}");
+        assert_eq!(schema["properties"]["dual_stack"]["type"], "boolean", "{schema}");
+    }
+    assert_eq!(schemas["CreateCluster"]["additionalProperties"], false);
+}

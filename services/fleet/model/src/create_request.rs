@@ -1,0 +1,151 @@
+//! Deserializes [`CreateCluster`], whose JSON object also holds the fields of [`ClusterSpec`].
+//!
+//! `#[serde(flatten)]` does not support `deny_unknown_fields`, and it buffers values, so an error loses the
+//! path of its field. Instead, [`SpecFields`] takes the request's own fields out of the input as they arrive
+//! and passes the others to the derived code of [`ClusterSpec`]. A new field of the specification needs no
+//! change here.
+
+use std::fmt;
+
+use base_ids::Slug;
+use serde::de::{DeserializeSeed, Error, IntoDeserializer, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+
+use crate::labels::Labels;
+use crate::{ClusterSpec, CreateCluster};
+
+/// The names of the fields in [`OwnFields`].
+const OWN_FIELDS: [&str; 5] = ["name", "kubernetes_version", "replicas", "provider", "labels"];
+
+/// The fields of a request that are not part of the specification. `None` means absent.
+#[derive(Default)]
+struct OwnFields {
+    name: Option<Slug>,
+    kubernetes_version: Option<Option<String>>,
+    replicas: Option<Option<u8>>,
+    provider: Option<Option<String>>,
+    labels: Option<Labels>,
+}
+
+impl<'de> Deserialize<'de> for CreateCluster {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<CreateCluster, D::Error> {
+        deserializer.deserialize_map(RequestVisitor)
+    }
+}
+
+struct RequestVisitor;
+
+impl<'de> Visitor<'de> for RequestVisitor {
+    type Value = CreateCluster;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("struct CreateCluster")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<CreateCluster, A::Error> {
+        let mut own = OwnFields::default();
+        let spec = ClusterSpec::deserialize(SpecFields { map, own: &mut own, names: &[] })?;
+        Ok(CreateCluster {
+            name: own.name.ok_or_else(|| A::Error::missing_field("name"))?,
+            kubernetes_version: own.kubernetes_version.flatten(),
+            replicas: own.replicas.flatten(),
+            provider: own.provider.flatten(),
+            labels: own.labels.unwrap_or_default(),
+            spec,
+        })
+    }
+}
+
+/// A view of a request that contains only the fields of the specification.
+struct SpecFields<'a, A> {
+    map: A,
+    own: &'a mut OwnFields,
+    /// The specification's field names, as its derived code announces them.
+    names: &'static [&'static str],
+}
+
+impl<'de, A: MapAccess<'de>> Deserializer<'de> for SpecFields<'_, A> {
+    type Error = A::Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, A::Error> {
+        visitor.visit_map(self)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        names: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, A::Error> {
+        visitor.visit_map(SpecFields { names, ..self })
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit unit_struct
+        newtype_struct seq tuple tuple_struct map enum identifier ignored_any
+    }
+}
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for SpecFields<'_, A> {
+    type Error = A::Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, A::Error> {
+        let SpecFields { map, own, names } = self;
+        while let Some(key) = map.next_key::<String>()? {
+            match key.as_str() {
+                "name" => read_once(map, &key, &mut own.name)?,
+                "kubernetes_version" => read_once(map, &key, &mut own.kubernetes_version)?,
+                "replicas" => read_once(map, &key, &mut own.replicas)?,
+                "provider" => read_once(map, &key, &mut own.provider)?,
+                "labels" => read_once(map, &key, &mut own.labels)?,
+                name if names.contains(&name) => return seed.deserialize(name.into_deserializer()).map(Some),
+                // The manager parses this message, so it has the same format as serde's.
+                name => {
+                    let known = [OWN_FIELDS.as_slice(), *names].concat().join("`, `");
+                    return Err(A::Error::custom(format!(
+                        "unknown field `{name}`, expected one of `{known}`"
+                    )));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, A::Error> {
+        self.map.next_value_seed(seed)
+    }
+}
+
+/// Reads the value of the field `name` into `slot`. Fails if the field has been read before.
+fn read_once<'de, A: MapAccess<'de>, T: Deserialize<'de>>(
+    map: &mut A,
+    name: &str,
+    slot: &mut Option<T>,
+) -> Result<(), A::Error> {
+    if slot.is_some() {
+        return Err(A::Error::custom(format!("duplicate field `{name}`")));
+    }
+    *slot = Some(map.next_value()?);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_is_one_flat_object_without_defaults() {
+        let full = concat!(
+            r#"{"name":"a","kubernetes_version":"v1.36.0","replicas":3,"provider":"aws","#,
+            r#""labels":{"team":"red"},"dual_stack":true}"#
+        );
+        for (input, expected) in [
+            (full, full),
+            (r#"{"dual_stack":true,"name":"a"}"#, r#"{"name":"a","dual_stack":true}"#),
+            (r#"{"name":"a","dual_stack":false,"replicas":null}"#, r#"{"name":"a"}"#),
+        ] {
+            let request: CreateCluster = serde_json::from_str(input).unwrap();
+            assert_eq!(serde_json::to_string(&request).unwrap(), expected);
+        }
+    }
+}

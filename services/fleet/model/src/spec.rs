@@ -1,0 +1,88 @@
+//! The cluster specification, which travels as one value from the REST API to the cells.
+//!
+//! `docs/contributing/add-a-cluster-field.md` lists the steps for adding a field.
+//!
+//! Not here: values that the manager chooses or acts on itself, such as the Kubernetes version, the number of
+//! replicas and the cloud provider. They are fields of `Cluster`.
+
+use serde::ser::Error as _;
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::Value;
+use utoipa::ToSchema;
+
+use crate::FieldProblem;
+
+/// The settings that are chosen when a cluster is created. They cannot be changed later, and forks inherit
+/// them.
+// Every field needs `#[serde(default)]`, because older database rows and assignment files lack it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterSpec {
+    /// True if pods have, and Services may have, both IPv4 and IPv6 addresses. This cannot be changed after
+    /// creation, and forks inherit it.
+    #[serde(default)]
+    pub dual_stack: bool,
+}
+
+impl ClusterSpec {
+    /// Validates the constraints that the fields' types do not express. Returns one problem per invalid
+    /// field, with a JSON pointer such as `/dual_stack`.
+    pub fn validate(&self) -> Vec<FieldProblem> {
+        // The pattern names every field, so that the compiler points here when one is added.
+        let ClusterSpec { dual_stack: _ } = self;
+        Vec::new()
+    }
+
+    /// Returns the JSON text that the database and the gRPC assignment carry.
+    pub fn to_json(&self) -> String {
+        // Serializing cannot fail, because all keys are strings.
+        serde_json::to_string(self).unwrap_or_default()
+    }
+
+    /// Parses the output of [`ClusterSpec::to_json`]. Older managers did not write it: if `json` is empty,
+    /// the result has their only setting, `legacy_dual_stack`, and defaults for all other fields.
+    ///
+    /// # Errors
+    /// Fails if `json` is malformed or a field has the wrong type. Unknown fields are ignored.
+    pub fn from_json(json: &str, legacy_dual_stack: bool) -> Result<ClusterSpec, serde_json::Error> {
+        if json.is_empty() {
+            return serde_json::from_value(serde_json::json!({"dual_stack": legacy_dual_stack}));
+        }
+        serde_json::from_str(json)
+    }
+
+    /// Serializes only the fields that differ from their defaults, so that an older manager accepts a request
+    /// that uses no newer field.
+    pub(crate) fn serialize_non_default<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let defaults = serde_json::to_value(ClusterSpec::default()).map_err(S::Error::custom)?;
+        let mut fields = serde_json::to_value(self).map_err(S::Error::custom)?;
+        if let Value::Object(fields) = &mut fields {
+            fields.retain(|name, value| defaults.get(name) != Some(&*value));
+        }
+        fields.serialize(serializer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_field_has_a_valid_default() {
+        assert_eq!(ClusterSpec::from_json("{}", false).unwrap(), ClusterSpec::default());
+        assert_eq!(ClusterSpec::default().validate(), []);
+    }
+
+    #[test]
+    fn legacy_flag_counts_only_without_json() {
+        for (json, legacy, expected) in [
+            ("", false, Some(false)),
+            ("", true, Some(true)),
+            (r#"{"dual_stack":false}"#, true, Some(false)),
+            (r#"{"dual_stack":true,"from_a_newer_manager":1}"#, false, Some(true)),
+            ("{", true, None),
+        ] {
+            let spec = ClusterSpec::from_json(json, legacy).ok();
+            assert_eq!(spec.map(|spec| spec.dual_stack), expected, "{json}");
+        }
+    }
+}
