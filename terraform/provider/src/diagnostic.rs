@@ -40,14 +40,14 @@ impl Diagnostic {
             severity: severity.into(),
             summary: self.summary.clone(),
             detail: self.detail.clone(),
-            path: self.attribute.as_deref().map(path_to),
+            attribute: self.attribute.as_deref().map(path_to),
         }
     }
 }
 
-pub(crate) fn path_to(attribute: &str) -> proto::Path {
-    let selector = proto::path::step::Selector::Attribute(attribute.to_owned());
-    proto::Path { steps: vec![proto::path::Step { selector: Some(selector) }] }
+pub(crate) fn path_to(attribute: &str) -> proto::AttributePath {
+    let selector = proto::attribute_path::step::Selector::AttributeName(attribute.to_owned());
+    proto::AttributePath { steps: vec![proto::attribute_path::Step { selector: Some(selector) }] }
 }
 
 /// `attribute: summary: detail`, for tests and logs.

@@ -184,26 +184,26 @@ impl Attribute {
     }
 
     fn to_proto(&self) -> proto::Attribute {
-        let nested = |attributes: &[Attribute], nesting: proto::nested::Nesting| proto::Nested {
+        let nested = |attributes: &[Attribute], nesting: proto::object::NestingMode| proto::Object {
             attributes: attributes.iter().map(Attribute::to_proto).collect(),
             nesting: nesting.into(),
         };
-        let (kind, nested) = match &self.kind {
+        let (kind, nested_type) = match &self.kind {
             AttributeType::Bool => (r#""bool""#, None),
             AttributeType::Number => (r#""number""#, None),
             AttributeType::Text => (r#""string""#, None),
             AttributeType::TextMap => (r#"["map","string"]"#, None),
             AttributeType::TextList => (r#"["list","string"]"#, None),
             AttributeType::Single(attributes) => {
-                ("", Some(nested(attributes, proto::nested::Nesting::Single)))
+                ("", Some(nested(attributes, proto::object::NestingMode::Single)))
             }
-            AttributeType::Set(attributes) => ("", Some(nested(attributes, proto::nested::Nesting::Set))),
+            AttributeType::Set(attributes) => ("", Some(nested(attributes, proto::object::NestingMode::Set))),
         };
         proto::Attribute {
             name: self.name.to_owned(),
             r#type: kind.as_bytes().to_vec(),
             description: self.description.to_owned(),
-            description_kind: proto::TextKind::Markdown.into(),
+            description_kind: proto::StringKind::Markdown.into(),
             required: self.source == AttributeSource::Required,
             optional: matches!(
                 self.source,
@@ -212,7 +212,7 @@ impl Attribute {
             computed: !matches!(self.source, AttributeSource::Required | AttributeSource::Optional),
             sensitive: self.sensitive,
             deprecated: false,
-            nested,
+            nested_type,
         }
     }
 }
@@ -279,7 +279,7 @@ impl Schema {
                 version: 0,
                 attributes: self.attributes.iter().map(Attribute::to_proto).collect(),
                 description: self.description.to_owned(),
-                description_kind: proto::TextKind::Markdown.into(),
+                description_kind: proto::StringKind::Markdown.into(),
             }),
         }
     }

@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use crate::controller::Nothing;
+use crate::controller::Empty;
 use crate::controller::grpc_controller_server::{GrpcController, GrpcControllerServer};
 use crate::handshake::{HandshakeError, HandshakeOffer, PluginListener, perform};
 use crate::proto::provider_server::ProviderServer;
@@ -112,8 +112,8 @@ struct PluginController {
 
 #[tonic::async_trait]
 impl GrpcController for PluginController {
-    async fn shutdown(&self, _: Request<Nothing>) -> Result<Response<Nothing>, Status> {
+    async fn shutdown(&self, _: Request<Empty>) -> Result<Response<Empty>, Status> {
         self.shutdown.cancel();
-        Ok(Response::new(Nothing {}))
+        Ok(Response::new(Empty {}))
     }
 }

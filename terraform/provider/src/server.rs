@@ -22,7 +22,7 @@ use crate::resource::{
     DataSource, ProviderContext, RequestContext, Resource, new_idempotency_key, no_organization,
 };
 use crate::resources::timeouts;
-use crate::schema::{AttributeSource as ValueFrom, Schema};
+use crate::schema::{AttributeSource, Schema};
 use crate::settings::{self, ProcessEnvironment, ProviderSettings};
 use crate::value::{AttributeMap, TerraformValue};
 
@@ -138,16 +138,22 @@ impl ProviderService {
         }
     }
 
-    fn plan_change(&self, request: &PlanRequest) -> Result<PlanAnswer, DiagnosticList> {
+    fn plan_change(
+        &self,
+        request: &PlanResourceChangeRequest,
+    ) -> Result<PlanResourceChangeResponse, DiagnosticList> {
         let resource = self.resource(&request.type_name).map_err(single_diagnostic)?;
         let schema = resource.schema();
         let prior = decode(&schema, request.prior_state.as_ref())?;
         if let Some(id) = prior.as_ref().and_then(|state| state.text("id")) {
             self.confirm_creation(id);
         }
-        if decode(&schema, request.proposed_state.as_ref())?.is_none() {
+        if decode(&schema, request.proposed_new_state.as_ref())?.is_none() {
             // The resource is being destroyed, so there is nothing to plan.
-            return Ok(PlanAnswer { planned_state: Some(null()), ..PlanAnswer::default() });
+            return Ok(PlanResourceChangeResponse {
+                planned_state: Some(null()),
+                ..PlanResourceChangeResponse::default()
+            });
         }
         let config = decode(&schema, request.config.as_ref())?.unwrap_or_default();
         let mut change = plan(&schema, prior.as_ref(), &config);
@@ -158,7 +164,7 @@ impl ProviderService {
             self.fill_organization(&schema, &config, &mut change.state)?;
         }
         let key = if prior.is_none() { new_idempotency_key() } else { String::new() };
-        Ok(PlanAnswer {
+        Ok(PlanResourceChangeResponse {
             planned_state: Some(encode(&schema, &change.state)),
             requires_replace: change.requires_replace.iter().map(|name| path_to(name)).collect(),
             planned_private: key.into_bytes(),
@@ -173,8 +179,9 @@ impl ProviderService {
         config: &AttributeMap,
         state: &mut AttributeMap,
     ) -> Result<(), DiagnosticList> {
-        let has_organization =
-            schema.attribute("organization").is_some_and(|found| found.source == ValueFrom::OptionalComputed);
+        let has_organization = schema
+            .attribute("organization")
+            .is_some_and(|found| found.source == AttributeSource::OptionalComputed);
         if !has_organization || !config.get("organization").is_null() {
             return Ok(());
         }
@@ -185,7 +192,10 @@ impl ProviderService {
         Ok(())
     }
 
-    async fn apply_change(&self, request: &ApplyRequest) -> (Option<AttributeMap>, DiagnosticList) {
+    async fn apply_change(
+        &self,
+        request: &ApplyResourceChangeRequest,
+    ) -> (Option<AttributeMap>, DiagnosticList) {
         let prepared = || -> Result<_, DiagnosticList> {
             let resource = self.resource(&request.type_name).map_err(single_diagnostic)?;
             let schema = resource.schema();
@@ -249,10 +259,13 @@ impl ProviderService {
         }
     }
 
-    async fn handle_read(&self, request: &ReadRequest) -> Result<ReadAnswer, DiagnosticList> {
+    async fn handle_read(
+        &self,
+        request: &ReadResourceRequest,
+    ) -> Result<ReadResourceResponse, DiagnosticList> {
         let resource = self.resource(&request.type_name).map_err(single_diagnostic)?;
         let schema = resource.schema();
-        let unchanged = |diagnostics| ReadAnswer {
+        let unchanged = |diagnostics| ReadResourceResponse {
             new_state: request.current_state.clone(),
             diagnostics,
             private: request.private.clone(),
@@ -275,35 +288,41 @@ impl ProviderService {
         }
         let call = self.request_context(READ_TIMEOUT, "").map_err(single_diagnostic)?;
         let found = resource.read(&call, &state).await.map_err(single_diagnostic)?;
-        Ok(ReadAnswer {
+        Ok(ReadResourceResponse {
             new_state: Some(found.map_or_else(null, |state| encode(&schema, &state))),
             diagnostics: Vec::new(),
             private: request.private.clone(),
         })
     }
 
-    async fn handle_import(&self, request: &ImportRequest) -> Result<ImportAnswer, DiagnosticList> {
+    async fn handle_import(
+        &self,
+        request: &ImportResourceStateRequest,
+    ) -> Result<ImportResourceStateResponse, DiagnosticList> {
         let resource = self.resource(&request.type_name).map_err(single_diagnostic)?;
         let call = self.request_context(READ_TIMEOUT, "").map_err(single_diagnostic)?;
         let state = resource.import(&call, &request.id).await.map_err(single_diagnostic)?;
-        let imported = import_answer::Imported {
+        let imported = import_resource_state_response::ImportedResource {
             type_name: request.type_name.clone(),
             state: Some(encode(&resource.schema(), &state)),
             private: Vec::new(),
         };
-        Ok(ImportAnswer { resources: vec![imported], diagnostics: Vec::new() })
+        Ok(ImportResourceStateResponse { imported_resources: vec![imported], diagnostics: Vec::new() })
     }
 
-    async fn read_data(&self, request: &ReadDataRequest) -> Result<ReadDataAnswer, DiagnosticList> {
+    async fn read_data(
+        &self,
+        request: &ReadDataSourceRequest,
+    ) -> Result<ReadDataSourceResponse, DiagnosticList> {
         let source = self.data_source(&request.type_name).map_err(single_diagnostic)?;
         let schema = source.schema();
         let config = decode(&schema, request.config.as_ref())?.unwrap_or_default();
         let call = self.request_context(READ_TIMEOUT, "").map_err(single_diagnostic)?;
         let state = source.read(&call, &config).await.map_err(single_diagnostic)?;
-        Ok(ReadDataAnswer { state: Some(encode(&schema, &state)), diagnostics: Vec::new() })
+        Ok(ReadDataSourceResponse { state: Some(encode(&schema, &state)), diagnostics: Vec::new() })
     }
 
-    fn upgrade(&self, request: &UpgradeRequest) -> Result<Dynamic, DiagnosticList> {
+    fn upgrade(&self, request: &UpgradeResourceStateRequest) -> Result<DynamicValue, DiagnosticList> {
         let schema = self.resource(&request.type_name).map_err(single_diagnostic)?.schema();
         if request.version > 0 {
             return Err(single_diagnostic(Diagnostic::error(
@@ -326,7 +345,7 @@ impl ProviderService {
         Ok(state.map_or_else(null, |state| encode(&schema, &state)))
     }
 
-    fn validate_resource(&self, request: &ValidateRequest) -> Result<(), DiagnosticList> {
+    fn validate_resource(&self, request: &ValidateResourceConfigRequest) -> Result<(), DiagnosticList> {
         let resource = self.resource(&request.type_name).map_err(single_diagnostic)?;
         let schema = resource.schema();
         let config = decode(&schema, request.config.as_ref())?.unwrap_or_default();
@@ -335,7 +354,7 @@ impl ProviderService {
         if diagnostics.is_empty() { Ok(()) } else { Err(diagnostics) }
     }
 
-    fn validate_data(&self, request: &ValidateRequest) -> Result<(), DiagnosticList> {
+    fn validate_data(&self, request: &ValidateResourceConfigRequest) -> Result<(), DiagnosticList> {
         let schema = self.data_source(&request.type_name).map_err(single_diagnostic)?.schema();
         let config = decode(&schema, request.config.as_ref())?.unwrap_or_default();
         let diagnostics = schema.check(&config);
@@ -351,8 +370,12 @@ impl ProviderService {
         }
     }
 
-    fn capabilities() -> Capabilities {
-        Capabilities { plan_destroy: false, get_provider_schema_optional: true, move_resource_state: false }
+    fn capabilities() -> ServerCapabilities {
+        ServerCapabilities {
+            plan_destroy: false,
+            get_provider_schema_optional: true,
+            move_resource_state: false,
+        }
     }
 }
 
@@ -371,16 +394,16 @@ fn diagnostics_to_proto(diagnostics: &[Diagnostic]) -> Vec<crate::proto::Diagnos
     diagnostics.iter().map(Diagnostic::to_proto).collect()
 }
 
-fn null() -> Dynamic {
-    Dynamic { msgpack: TerraformValue::Null.to_msgpack(), json: Vec::new() }
+fn null() -> DynamicValue {
+    DynamicValue { msgpack: TerraformValue::Null.to_msgpack(), json: Vec::new() }
 }
 
-fn encode(schema: &Schema, object: &AttributeMap) -> Dynamic {
-    Dynamic { msgpack: schema.complete(object).to_msgpack(), json: Vec::new() }
+fn encode(schema: &Schema, object: &AttributeMap) -> DynamicValue {
+    DynamicValue { msgpack: schema.complete(object).to_msgpack(), json: Vec::new() }
 }
 
 /// Decodes a value from Terraform. Returns `None` if it is null or missing.
-fn decode(schema: &Schema, value: Option<&Dynamic>) -> Result<Option<AttributeMap>, DiagnosticList> {
+fn decode(schema: &Schema, value: Option<&DynamicValue>) -> Result<Option<AttributeMap>, DiagnosticList> {
     let Some(value) = value else { return Ok(None) };
     let read = if value.msgpack.is_empty() {
         if value.json.is_empty() {
@@ -400,66 +423,78 @@ fn decode(schema: &Schema, value: Option<&Dynamic>) -> Result<Option<AttributeMa
 
 #[tonic::async_trait]
 impl Provider for ProviderService {
-    async fn get_metadata(&self, _: Request<Empty>) -> RpcResult<Metadata> {
-        let named = |type_name: &'static str| metadata::Named { type_name: type_name.to_owned() };
-        Ok(Response::new(Metadata {
-            capabilities: Some(ProviderService::capabilities()),
+    async fn get_metadata(&self, _: Request<Empty>) -> RpcResult<GetMetadataResponse> {
+        let named =
+            |type_name: &'static str| get_metadata_response::TypeMetadata { type_name: type_name.to_owned() };
+        Ok(Response::new(GetMetadataResponse {
+            server_capabilities: Some(ProviderService::capabilities()),
             diagnostics: Vec::new(),
             data_sources: self.inner.data_sources.iter().map(|one| named(one.type_name())).collect(),
             resources: self.inner.resources.iter().map(|one| named(one.type_name())).collect(),
         }))
     }
 
-    async fn get_provider_schema(&self, _: Request<Empty>) -> RpcResult<ProviderSchema> {
+    async fn get_provider_schema(&self, _: Request<Empty>) -> RpcResult<GetProviderSchemaResponse> {
         let resources = self.inner.resources.iter();
         let data_sources = self.inner.data_sources.iter();
-        Ok(Response::new(ProviderSchema {
+        Ok(Response::new(GetProviderSchemaResponse {
             provider: Some(settings::schema().to_proto()),
-            resources: resources.map(|one| (one.type_name().to_owned(), one.schema().to_proto())).collect(),
-            data_sources: data_sources
+            resource_schemas: resources
+                .map(|one| (one.type_name().to_owned(), one.schema().to_proto()))
+                .collect(),
+            data_source_schemas: data_sources
                 .map(|one| (one.type_name().to_owned(), one.schema().to_proto()))
                 .collect(),
             diagnostics: Vec::new(),
-            capabilities: Some(ProviderService::capabilities()),
+            server_capabilities: Some(ProviderService::capabilities()),
         }))
     }
 
-    async fn get_functions(&self, _: Request<Empty>) -> RpcResult<Functions> {
-        Ok(Response::new(Functions::default()))
+    async fn get_functions(&self, _: Request<Empty>) -> RpcResult<GetFunctionsResponse> {
+        Ok(Response::new(GetFunctionsResponse::default()))
     }
 
     async fn validate_provider_config(
         &self,
-        request: Request<ValidateProviderRequest>,
-    ) -> RpcResult<ValidateProviderAnswer> {
+        request: Request<ValidateProviderConfigRequest>,
+    ) -> RpcResult<ValidateProviderConfigResponse> {
         let schema = settings::schema();
         let diagnostics = match decode(&schema, request.get_ref().config.as_ref()) {
             Ok(config) => schema.check(&config.unwrap_or_default()),
             Err(diagnostics) => diagnostics,
         };
-        Ok(Response::new(ValidateProviderAnswer { diagnostics: diagnostics_to_proto(&diagnostics) }))
+        Ok(Response::new(ValidateProviderConfigResponse { diagnostics: diagnostics_to_proto(&diagnostics) }))
     }
 
-    async fn validate_resource_config(&self, request: Request<ValidateRequest>) -> RpcResult<Findings> {
+    async fn validate_resource_config(
+        &self,
+        request: Request<ValidateResourceConfigRequest>,
+    ) -> RpcResult<ValidateResourceConfigResponse> {
         let diagnostics = self.validate_resource(request.get_ref()).err().unwrap_or_default();
-        Ok(Response::new(Findings { diagnostics: diagnostics_to_proto(&diagnostics) }))
+        Ok(Response::new(ValidateResourceConfigResponse { diagnostics: diagnostics_to_proto(&diagnostics) }))
     }
 
-    async fn validate_data_resource_config(&self, request: Request<ValidateRequest>) -> RpcResult<Findings> {
+    async fn validate_data_resource_config(
+        &self,
+        request: Request<ValidateResourceConfigRequest>,
+    ) -> RpcResult<ValidateResourceConfigResponse> {
         let diagnostics = self.validate_data(request.get_ref()).err().unwrap_or_default();
-        Ok(Response::new(Findings { diagnostics: diagnostics_to_proto(&diagnostics) }))
+        Ok(Response::new(ValidateResourceConfigResponse { diagnostics: diagnostics_to_proto(&diagnostics) }))
     }
 
     async fn validate_ephemeral_resource_config(
         &self,
-        request: Request<ValidateRequest>,
-    ) -> RpcResult<Findings> {
-        Ok(Response::new(Findings {
+        request: Request<ValidateResourceConfigRequest>,
+    ) -> RpcResult<ValidateResourceConfigResponse> {
+        Ok(Response::new(ValidateResourceConfigResponse {
             diagnostics: diagnostics_to_proto(&[unknown_type(&request.get_ref().type_name)]),
         }))
     }
 
-    async fn configure_provider(&self, request: Request<ConfigureRequest>) -> RpcResult<Findings> {
+    async fn configure_provider(
+        &self,
+        request: Request<ConfigureProviderRequest>,
+    ) -> RpcResult<ConfigureProviderResponse> {
         let config = decode(&settings::schema(), request.get_ref().config.as_ref());
         let configured = config.and_then(|config| self.configure(&config.unwrap_or_default()));
         let diagnostics = match configured {
@@ -469,83 +504,110 @@ impl Provider for ProviderService {
             }
             Err(diagnostics) => diagnostics,
         };
-        Ok(Response::new(Findings { diagnostics: diagnostics_to_proto(&diagnostics) }))
+        Ok(Response::new(ConfigureProviderResponse { diagnostics: diagnostics_to_proto(&diagnostics) }))
     }
 
-    async fn stop_provider(&self, _: Request<Empty>) -> RpcResult<StopAnswer> {
+    async fn stop_provider(&self, _: Request<Empty>) -> RpcResult<StopProviderResponse> {
         self.inner.stop.cancel();
-        Ok(Response::new(StopAnswer::default()))
+        Ok(Response::new(StopProviderResponse::default()))
     }
 
-    async fn upgrade_resource_state(&self, request: Request<UpgradeRequest>) -> RpcResult<UpgradeAnswer> {
+    async fn upgrade_resource_state(
+        &self,
+        request: Request<UpgradeResourceStateRequest>,
+    ) -> RpcResult<UpgradeResourceStateResponse> {
         Ok(Response::new(match self.upgrade(request.get_ref()) {
-            Ok(state) => UpgradeAnswer { upgraded_state: Some(state), diagnostics: Vec::new() },
-            Err(diagnostics) => {
-                UpgradeAnswer { upgraded_state: None, diagnostics: diagnostics_to_proto(&diagnostics) }
+            Ok(state) => {
+                UpgradeResourceStateResponse { upgraded_state: Some(state), diagnostics: Vec::new() }
             }
+            Err(diagnostics) => UpgradeResourceStateResponse {
+                upgraded_state: None,
+                diagnostics: diagnostics_to_proto(&diagnostics),
+            },
         }))
     }
 
-    async fn import_resource_state(&self, request: Request<ImportRequest>) -> RpcResult<ImportAnswer> {
+    async fn import_resource_state(
+        &self,
+        request: Request<ImportResourceStateRequest>,
+    ) -> RpcResult<ImportResourceStateResponse> {
         let result = self.handle_import(request.get_ref()).await;
-        Ok(Response::new(result.unwrap_or_else(|diagnostics| ImportAnswer {
-            resources: Vec::new(),
+        Ok(Response::new(result.unwrap_or_else(|diagnostics| ImportResourceStateResponse {
+            imported_resources: Vec::new(),
             diagnostics: diagnostics_to_proto(&diagnostics),
         })))
     }
 
-    async fn read_resource(&self, request: Request<ReadRequest>) -> RpcResult<ReadAnswer> {
+    async fn read_resource(&self, request: Request<ReadResourceRequest>) -> RpcResult<ReadResourceResponse> {
         let result = self.handle_read(request.get_ref()).await;
-        Ok(Response::new(result.unwrap_or_else(|diagnostics| ReadAnswer {
+        Ok(Response::new(result.unwrap_or_else(|diagnostics| ReadResourceResponse {
             new_state: request.get_ref().current_state.clone(),
             diagnostics: diagnostics_to_proto(&diagnostics),
             private: request.get_ref().private.clone(),
         })))
     }
 
-    async fn plan_resource_change(&self, request: Request<PlanRequest>) -> RpcResult<PlanAnswer> {
+    async fn plan_resource_change(
+        &self,
+        request: Request<PlanResourceChangeRequest>,
+    ) -> RpcResult<PlanResourceChangeResponse> {
         let result = self.plan_change(request.get_ref());
-        Ok(Response::new(result.unwrap_or_else(|diagnostics| PlanAnswer {
+        Ok(Response::new(result.unwrap_or_else(|diagnostics| PlanResourceChangeResponse {
             planned_state: request.get_ref().prior_state.clone(),
             diagnostics: diagnostics_to_proto(&diagnostics),
-            ..PlanAnswer::default()
+            ..PlanResourceChangeResponse::default()
         })))
     }
 
-    async fn apply_resource_change(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyAnswer> {
+    async fn apply_resource_change(
+        &self,
+        request: Request<ApplyResourceChangeRequest>,
+    ) -> RpcResult<ApplyResourceChangeResponse> {
         let (state, diagnostics) = self.apply_change(request.get_ref()).await;
         let state = match (state, self.resource(&request.get_ref().type_name)) {
             (Some(state), Ok(resource)) => encode(&resource.schema(), &without_unknown(state)),
             _ => null(),
         };
-        Ok(Response::new(ApplyAnswer {
+        Ok(Response::new(ApplyResourceChangeResponse {
             new_state: Some(state),
             private: Vec::new(),
             diagnostics: diagnostics_to_proto(&diagnostics),
         }))
     }
 
-    async fn move_resource_state(&self, request: Request<MoveRequest>) -> RpcResult<MoveAnswer> {
+    async fn move_resource_state(
+        &self,
+        request: Request<MoveResourceStateRequest>,
+    ) -> RpcResult<MoveResourceStateResponse> {
         let request = request.get_ref();
         let reason = Diagnostic::error(
             format!("Cannot move a {} to a {}", request.source_type_name, request.target_type_name),
             "This provider cannot move state between resource types. Remove the resource with `terraform \
              state rm` or a `removed` block, and import it as the new type.",
         );
-        Ok(Response::new(MoveAnswer { target_state: None, diagnostics: diagnostics_to_proto(&[reason]) }))
+        Ok(Response::new(MoveResourceStateResponse {
+            target_state: None,
+            diagnostics: diagnostics_to_proto(&[reason]),
+        }))
     }
 
-    async fn read_data_source(&self, request: Request<ReadDataRequest>) -> RpcResult<ReadDataAnswer> {
+    async fn read_data_source(
+        &self,
+        request: Request<ReadDataSourceRequest>,
+    ) -> RpcResult<ReadDataSourceResponse> {
         let result = self.read_data(request.get_ref()).await;
-        Ok(Response::new(result.unwrap_or_else(|diagnostics| ReadDataAnswer {
+        Ok(Response::new(result.unwrap_or_else(|diagnostics| ReadDataSourceResponse {
             state: None,
             diagnostics: diagnostics_to_proto(&diagnostics),
         })))
     }
 
-    async fn call_function(&self, request: Request<CallRequest>) -> RpcResult<CallAnswer> {
+    async fn call_function(&self, request: Request<CallFunctionRequest>) -> RpcResult<CallFunctionResponse> {
         let text = format!("this provider has no function {}", request.get_ref().name);
-        Ok(Response::new(CallAnswer { result: None, error: Some(call_answer::CallError { text }) }))
+        Ok(Response::new(CallFunctionResponse {
+            result: None,
+            error: Some(call_function_response::FunctionError { text }),
+        }))
     }
 }
 
