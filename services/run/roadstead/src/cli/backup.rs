@@ -8,20 +8,26 @@ use clap::{Args, Subcommand};
 use fleet_model::ClusterRef;
 use fleet_model::backup::RestoreTarget;
 
+use super::examples;
 use super::verbs::{OrgArgs, OutputArgs, WaitArgs, parse_duration, parse_replicas};
 
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
     /// List the revisions and times that a cluster can be restored to
+    #[command(after_help = examples(&["roadstead cluster restore-points prod"]))]
     RestorePoints {
         /// Cluster name or ID
         cluster: ClusterRef,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Restore a cluster to an earlier state. Nodes, tokens and keys are not changed
+    #[command(after_help = examples(&[
+        "roadstead cluster restore prod --to 2026-01-02T15:04:05Z",
+        "roadstead cluster restore prod --to 4711 --with-rbac",
+    ]))]
     Restore {
         /// Cluster name or ID
         cluster: ClusterRef,
@@ -32,12 +38,16 @@ pub enum BackupCommand {
         #[arg(long)]
         with_rbac: bool,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Create a cluster from another cluster's backup, with new keys and without its nodes, tokens and
     /// webhooks
+    #[command(after_help = examples(&[
+        "roadstead cluster fork prod staging",
+        "roadstead cluster fork prod incident --at 2026-01-02T15:04:05Z",
+    ]))]
     Fork {
         /// Name or ID of the source cluster
         source: ClusterRef,
@@ -50,13 +60,17 @@ pub enum BackupCommand {
         #[arg(long, value_parser = parse_replicas)]
         replicas: Option<u8>,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
         wait: WaitArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Restore a deleted namespace or object, with the objects that it contained or owned
+    #[command(after_help = examples(&[
+        "roadstead cluster undelete prod namespace shop",
+        "roadstead cluster undelete prod deployment web -n shop",
+    ]))]
     Undelete {
         /// Cluster name or ID
         cluster: ClusterRef,
@@ -68,11 +82,14 @@ pub enum BackupCommand {
         #[arg(short, long)]
         namespace: Option<String>,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Print a kubeconfig for a read-only view of an earlier state of a cluster
+    #[command(after_help = examples(&[
+        "roadstead cluster view prod --at 2026-01-02T15:04:05Z > past.kubeconfig",
+    ]))]
     View {
         /// Cluster name or ID
         cluster: ClusterRef,
@@ -80,7 +97,7 @@ pub enum BackupCommand {
         #[arg(long, value_name = "POINT")]
         at: RestoreTarget,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
     },
 }
 
@@ -90,8 +107,8 @@ pub struct BackupArgs {
     /// MiB is free. Saved for later starts. Default: inside --data
     #[arg(long, env = "ROADSTEAD_BACKUP_DIR", value_name = "DIR")]
     pub backup_dir: Option<PathBuf>,
-    /// File with the backup key, which is required to read backups. Created if missing, and replaced by a KMS
-    /// plug-in if there is one. Saved for later starts. Default: next to the key-encryption key
+    /// File with the backup key, which is required to read backups. Created if missing. With --kms-plugin, the
+    /// plug-in holds this key instead. Saved for later starts. Default: next to the key-encryption key
     #[arg(long, env = "ROADSTEAD_BACKUP_KEY", value_name = "FILE")]
     pub backup_key: Option<PathBuf>,
     /// Retention period of backups, such as 12h or 30d. Saved for later starts. Default: 7d

@@ -6,7 +6,7 @@ use base_ids::{Slug, TenantId};
 use clap::{Args, Subcommand};
 use fleet_cell::ProviderConfig;
 
-use super::{ConnectionArgs, OutputArgs, WaitArgs};
+use super::{ConnectionArgs, OutputArgs, WaitArgs, examples};
 
 /// Without a subcommand, runs a cell. `roadstead up` starts cells this way.
 #[derive(Debug, Args)]
@@ -26,34 +26,53 @@ pub struct CellArgs {
 #[derive(Debug, Subcommand)]
 pub enum CellCommand {
     /// List the fleet's cells
+    #[command(after_help = examples(&["roadstead cell list"]))]
     List {
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Move leaders and replicas off a cell, and stop placing new ones on it
     ///
     /// A replica that no other cell can take stays as a follower, and moves when a cell becomes available.
+    #[command(after_help = examples(&[
+        "roadstead cell drain cell-2",
+        "roadstead cell drain cell-2 --leaders",
+    ]))]
     Drain {
+        /// Cell name, from `roadstead cell list`
         cell: Slug,
-        /// Wait only until the cell leads no multi-replica cluster
+        /// Wait only for the leaders of multi-replica clusters to move, not for all replicas
         #[arg(long)]
         leaders: bool,
         #[command(flatten)]
         wait: WaitArgs,
     },
     /// Return a drained or replaced cell to service
-    Resume { cell: Slug },
+    #[command(after_help = examples(&["roadstead cell resume cell-2"]))]
+    Resume {
+        /// Cell name, from `roadstead cell list`
+        cell: Slug,
+    },
     /// Mark a dead cell as lost, and rebuild its replicas on other cells from their peers
+    #[command(after_help = examples(&["roadstead cell replace cell-2"]))]
     Replace {
+        /// Cell name, from `roadstead cell list`
         cell: Slug,
         #[command(flatten)]
         wait: WaitArgs,
     },
     /// Show the replicas, keys or a value in a stopped cell's store, without changing it
+    #[command(after_help = examples(&[
+        "roadstead cell inspect .roadstead/cells/cell-1",
+        "roadstead cell inspect .roadstead/cells/cell-1 --cluster 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10",
+    ]))]
     Inspect(super::InspectArgs),
     /// Recover clusters that have permanently lost their quorum, from the replica on a stopped cell
+    #[command(after_help = examples(&[
+        "roadstead cell recover --config .roadstead/cells/cell-1/config.json --cluster 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10 --force-new-group",
+    ]))]
     Recover {
-        /// The cell's config.json
+        /// The config.json in the stopped cell's data directory
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
         /// ID of a cluster to recover. May be repeated

@@ -1,9 +1,14 @@
 //! Command-line definitions.
 //!
 //! This file has the commands that run components. The client commands are in [`verbs`].
+//!
+//! Every command has [`examples`] in its help. The tests in `reference.rs` parse them, and generate
+//! `docs/reference/cli.md` from these definitions.
 
 mod backup;
 mod cell;
+#[cfg(test)]
+mod reference;
 mod store;
 mod verbs;
 
@@ -78,8 +83,12 @@ pub struct ClientArgs<V: Subcommand> {
 #[derive(Debug, Subcommand)]
 pub enum CliCommand {
     /// Run a complete fleet on this machine, in the foreground
+    #[command(after_help = examples(&[
+        "roadstead up",
+        "roadstead up --cells 3 --nodes 0 --data /srv/roadstead --backup-dir /mnt/backups",
+    ]))]
     Up(UpArgs),
-    /// List, drain, replace and recover cells
+    /// Manage cells, the processes that host control planes (operator only)
     Cell(CellArgs),
     /// Run a gateway
     #[command(hide = true)]
@@ -96,25 +105,31 @@ pub enum CliCommand {
     /// Join this machine to a cluster, or remove it
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Sign in to a fleet
+    /// Sign in to a fleet and store the session for later commands
+    #[command(after_help = examples(&[
+        "roadstead login https://fleet.example.com:8443 --email ann@example.com --ca-file ca.pem",
+        "roadstead login https://fleet.example.com:8443 --token-file token.txt --ca-file ca.pem",
+    ]))]
     Login(LoginArgs),
-    /// Sign out
+    /// Sign out and delete the stored session
+    #[command(after_help = examples(&["roadstead logout"]))]
     Logout,
     /// Show the current user and roles
+    #[command(after_help = examples(&["roadstead whoami"]))]
     Whoami {
         #[command(flatten)]
         connection: ConnectionArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
-    /// Create, list, update and delete clusters
+    /// Create, access, restore and delete clusters
     Cluster(ClientArgs<ClusterCommand>),
     /// Create, list, resize and delete node pools
     #[command(name = "nodepool")]
     NodePool(ClientArgs<NodePoolCommand>),
     /// Run maintenance tasks on the whole fleet (operator only)
     Fleet(ClientArgs<FleetCommand>),
-    /// List, wait for and cancel operations
+    /// List, wait for and cancel long-running operations, such as a cluster creation
     Operation(ClientArgs<OperationCommand>),
     /// Create, list and delete organizations
     Org(ClientArgs<OrgCommand>),
@@ -123,7 +138,11 @@ pub enum CliCommand {
     /// Create, list and delete API tokens
     Token(ClientArgs<TokenCommand>),
     /// Print a completion script for your shell
-    Completion { shell: clap_complete::Shell },
+    #[command(after_help = examples(&["roadstead completion bash > /etc/bash_completion.d/roadstead"]))]
+    Completion {
+        /// Shell for which to print the script
+        shell: clap_complete::Shell,
+    },
 }
 
 #[derive(Debug, Args, Clone)]
@@ -146,7 +165,7 @@ pub struct UpArgs {
     /// Listen address of the manager's REST API and the console
     #[arg(long, default_value = "127.0.0.1:8443", value_name = "IP:PORT")]
     pub manager: SocketAddr,
-    /// Data directory
+    /// Directory for all state of the fleet. Created if missing
     #[arg(long, env = "ROADSTEAD_DATA", default_value = ".roadstead", value_name = "DIR")]
     pub data: PathBuf,
     /// Database of the manager: sqlite:PATH or postgres://USER:PASSWORD@HOST:PORT/NAME. Default: a SQLite
@@ -161,7 +180,7 @@ pub struct UpArgs {
     /// Default: inside --data, where it does not protect copies of that directory
     #[arg(long, env = "ROADSTEAD_KEY_ENCRYPTION_KEY", value_name = "FILE")]
     pub key_encryption_key: Option<PathBuf>,
-    /// Unix socket of a Kubernetes KMS v2 plug-in that holds the key-encryption key from now on
+    /// Unix socket of a Kubernetes KMS v2 plug-in to use for the key-encryption key, instead of the key file
     #[arg(long, env = "ROADSTEAD_KMS_PLUGIN", value_name = "SOCKET")]
     pub kms_plugin: Option<PathBuf>,
     /// Time without writes (other than heartbeats) after which a cluster becomes idle and its controllers
@@ -196,10 +215,17 @@ pub enum NodeCommand {
         config: PathBuf,
     },
     /// Join this machine to a cluster and run it as a node, in the foreground
+    ///
+    /// `roadstead cluster join-command` prints this command with all values filled in.
+    #[command(after_help = examples(&[
+        "roadstead node join --server https://fleet.example.com:6443 --token abcdef.0123456789abcdef --ca-file ca.pem",
+    ]))]
     Join(JoinArgs),
     /// Drain and stop this machine's node, and remove its containers, network rules and credentials
+    #[command(after_help = examples(&["roadstead node leave --timeout 10m"]))]
     Leave(LeaveArgs),
     /// Run the tunnel, pod network, Service proxy and DNS next to a stock kubelet, in the foreground
+    #[command(after_help = examples(&["roadstead node companion --cni-bin-dir /usr/lib/cni"]))]
     Companion(CompanionArgs),
 }
 
@@ -212,7 +238,7 @@ pub struct LeaveArgs {
     #[arg(long, conflicts_with = "timeout")]
     pub no_drain: bool,
     /// Data directory that was used to join. Persistent volumes in it are kept
-    #[arg(long, default_value = "/var/lib/roadstead")]
+    #[arg(long, default_value = "/var/lib/roadstead", value_name = "DIR")]
     pub data: PathBuf,
 }
 
@@ -234,7 +260,7 @@ pub struct CompanionArgs {
     #[arg(long, env = "ROADSTEAD_PROXY", hide_env_values = true, value_name = "URL")]
     pub proxy: Option<node_agent::HttpProxy>,
     /// Directory for the pods' IP address allocations
-    #[arg(long, default_value = "/var/lib/roadstead")]
+    #[arg(long, default_value = "/var/lib/roadstead", value_name = "DIR")]
     pub data: PathBuf,
 }
 
@@ -243,17 +269,17 @@ pub struct JoinArgs {
     /// Address of the gateway, as https://HOST:PORT
     #[arg(long, value_name = "URL")]
     pub server: String,
-    /// The cluster's TLS server name
-    #[arg(long)]
+    /// The cluster's TLS server name (SNI), by which the gateway routes to it
+    #[arg(long, value_name = "NAME")]
     pub tls_server_name: Option<String>,
     /// Join token (a Kubernetes bootstrap token)
     #[arg(long)]
     pub token: String,
     /// Hash of the cluster CA's public key, as sha256:HEX
-    #[arg(long, required_unless_present = "ca_file")]
+    #[arg(long, required_unless_present = "ca_file", value_name = "HASH")]
     pub discovery_token_ca_cert_hash: Option<String>,
     /// File with the cluster's CA certificate, as an alternative to its hash
-    #[arg(long)]
+    #[arg(long, value_name = "FILE")]
     pub ca_file: Option<PathBuf>,
     /// Name of the node. Default: the machine's host name
     #[arg(long)]
@@ -262,8 +288,13 @@ pub struct JoinArgs {
     #[arg(long, env = "ROADSTEAD_PROXY", hide_env_values = true, value_name = "URL")]
     pub proxy: Option<node_agent::HttpProxy>,
     /// Directory for the node's credentials and state
-    #[arg(long, default_value = "/var/lib/roadstead")]
+    #[arg(long, default_value = "/var/lib/roadstead", value_name = "DIR")]
     pub data: PathBuf,
+}
+
+/// Formats command lines as the last section of a command's help.
+fn examples(lines: &[&str]) -> String {
+    format!("Examples:\n  {}", lines.join("\n  "))
 }
 
 /// Returns the shell completion script. It is generated in memory, because clap panics if a write fails.

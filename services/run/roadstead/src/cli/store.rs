@@ -7,20 +7,24 @@ use base_ids::TenantId;
 use clap::{Args, Subcommand};
 use fleet_model::ClusterRef;
 
-use super::{OrgArgs, OutputArgs};
+use super::{OrgArgs, OutputArgs, examples};
 
 #[derive(Debug, Subcommand)]
 pub enum StorageCommand {
     /// Show a cluster's storage usage, quota and alarms
+    #[command(after_help = examples(&["roadstead cluster storage prod"]))]
     Storage {
         /// Cluster name or ID
         cluster: ClusterRef,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
-    /// Set a cluster's storage quota. Reads and deletes still work when it is exceeded
+    /// Set a cluster's storage quota (operator only)
+    ///
+    /// A cluster that exceeds its quota cannot create objects. Reads and deletes still work.
+    #[command(after_help = examples(&["roadstead cluster set-quota prod --mib 256 --keys 50000"]))]
     SetQuota {
         /// Cluster name or ID
         cluster: ClusterRef,
@@ -31,16 +35,19 @@ pub enum StorageCommand {
         #[arg(long)]
         keys: Option<u32>,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
-    /// Encrypt a cluster's replicas with new data keys and destroy the old ones, without downtime
+    /// Encrypt a cluster's data with new keys, without downtime (operator only)
+    ///
+    /// Each replica gets a new data key, and its old key is destroyed.
+    #[command(after_help = examples(&["roadstead cluster rotate-key prod"]))]
     RotateKey {
         /// Cluster name or ID
         cluster: ClusterRef,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
     },
 }
 
@@ -49,6 +56,7 @@ pub enum FleetCommand {
     /// Rewrap all data keys with the newest key-encryption key, so that older keys can be retired
     ///
     /// First rotate the key in the KMS, or add a new key at the top of the key file.
+    #[command(after_help = examples(&["roadstead fleet rewrap-keys"]))]
     RewrapKeys,
 }
 
@@ -56,7 +64,7 @@ pub enum FleetCommand {
 pub struct InspectArgs {
     /// The cell's data directory, or a copy of it
     #[arg(value_name = "DIR")]
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// List this cluster's keys instead of the cell's replicas
     #[arg(long, value_name = "ID")]
     pub cluster: Option<TenantId>,
@@ -76,5 +84,5 @@ pub struct InspectArgs {
     #[arg(long, value_name = "SOCKET")]
     pub kms_plugin: Option<PathBuf>,
     #[command(flatten)]
-    pub shown: OutputArgs,
+    pub output_args: OutputArgs,
 }

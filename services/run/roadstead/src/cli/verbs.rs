@@ -8,6 +8,8 @@ use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use fleet_model::labels::{check_key, check_value};
 use fleet_model::{ClusterRef, EmailAddress, MAX_POOL_SIZE, NodePoolRef, OperationState, Role, Taint};
 
+use super::examples;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum OutputFormat {
     Table,
@@ -18,13 +20,13 @@ pub enum OutputFormat {
 #[derive(Debug, Args)]
 pub struct OutputArgs {
     /// Output format
-    #[arg(short, long, value_enum, default_value = "table")]
+    #[arg(short, long, value_enum, default_value = "table", value_name = "FORMAT")]
     pub output: OutputFormat,
 }
 
 #[derive(Debug, Args)]
 pub struct OrgArgs {
-    /// Organization. Default: your organization if you signed in to exactly one, otherwise `demo`
+    /// Name of the organization. Default: your organization if you belong to exactly one, otherwise `demo`
     #[arg(long, env = "ROADSTEAD_ORG")]
     pub org: Option<Slug>,
 }
@@ -72,7 +74,12 @@ pub struct LoginArgs {
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
     /// Create a cluster
+    #[command(after_help = examples(&[
+        "roadstead cluster create staging",
+        "roadstead cluster create prod --org acme --replicas 3 --label team=shop",
+    ]))]
     Create {
+        /// Name of the new cluster: up to 40 lowercase letters, digits and hyphens
         name: Slug,
         /// Number of control plane replicas: 1, 3 or 5
         #[arg(long, value_parser = parse_replicas)]
@@ -90,29 +97,35 @@ pub enum ClusterCommand {
         #[arg(long = "label", value_parser = parse_label, value_name = "KEY=VALUE")]
         labels: Vec<(String, String)>,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
         wait: WaitArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// List an organization's clusters
+    #[command(after_help = examples(&["roadstead cluster list --org acme"]))]
     List {
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Show one cluster
+    #[command(after_help = examples(&["roadstead cluster get prod -o yaml"]))]
     Get {
         /// Cluster name or ID
         cluster: ClusterRef,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Rename a cluster or change its labels. Existing kubeconfigs keep working
+    #[command(after_help = examples(&[
+        "roadstead cluster update prod --name shop",
+        "roadstead cluster update prod --label team=shop --remove-label trial",
+    ]))]
     Update {
         /// Cluster name or ID
         cluster: ClusterRef,
@@ -122,11 +135,12 @@ pub enum ClusterCommand {
         #[command(flatten)]
         labels: LabelChange,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Stop a cluster's control plane until `wake`. Its API returns 503, and its pods keep running
+    #[command(after_help = examples(&[r#"roadstead cluster hibernate staging --reason "over budget""#]))]
     Hibernate {
         /// Cluster name or ID
         cluster: ClusterRef,
@@ -134,20 +148,22 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "TEXT")]
         reason: Option<String>,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Wake a hibernated cluster. If the operator hibernated it, only the operator can wake it
+    #[command(after_help = examples(&["roadstead cluster wake staging"]))]
     Wake {
         /// Cluster name or ID
         cluster: ClusterRef,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Change a cluster's number of control plane replicas, without downtime
+    #[command(after_help = examples(&["roadstead cluster resize prod --replicas 3"]))]
     Resize {
         /// Cluster name or ID
         cluster: ClusterRef,
@@ -155,11 +171,12 @@ pub enum ClusterCommand {
         #[arg(long, value_parser = parse_replicas)]
         replicas: u8,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
         wait: WaitArgs,
     },
     /// Move one replica to another cell, without downtime (operator only)
+    #[command(after_help = examples(&["roadstead cluster move prod --from cell-1 --to cell-4"]))]
     Move {
         /// Cluster name or ID
         cluster: ClusterRef,
@@ -170,20 +187,24 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "CELL")]
         to: Option<Slug>,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
         wait: WaitArgs,
     },
     /// Delete a cluster and all its data
+    #[command(after_help = examples(&["roadstead cluster delete staging"]))]
     Delete {
         /// Cluster name or ID
         cluster: ClusterRef,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Print a personal kubeconfig. It is revoked if you are removed or demoted
+    /// Print a personal kubeconfig. It is revoked if you leave the organization or get a lower role
+    #[command(after_help = examples(&[
+        "roadstead cluster kubeconfig prod --expires-in 12h > prod.kubeconfig",
+    ]))]
     Kubeconfig {
         /// Cluster name or ID
         cluster: ClusterRef,
@@ -191,13 +212,17 @@ pub enum ClusterCommand {
         #[arg(long, value_parser = parse_duration, value_name = "TIME")]
         expires_in: Option<Duration>,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
     },
     #[command(flatten)]
     Backup(super::BackupCommand),
     #[command(flatten)]
     Storage(super::StorageCommand),
     /// Print the command that joins a machine to a cluster
+    #[command(after_help = examples(&[
+        "roadstead cluster join-command prod",
+        "roadstead cluster join-command prod --kubeadm --expires-in 1h",
+    ]))]
     JoinCommand {
         /// Cluster name or ID
         cluster: ClusterRef,
@@ -208,39 +233,46 @@ pub enum ClusterCommand {
         #[arg(long, value_parser = parse_duration, value_name = "TIME")]
         expires_in: Option<Duration>,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
     },
     /// List a cluster's join tokens
+    #[command(after_help = examples(&["roadstead cluster join-tokens prod"]))]
     JoinTokens {
         /// Cluster name or ID
         cluster: ClusterRef,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Delete a join token
+    #[command(after_help = examples(&["roadstead cluster delete-join-token prod abcdef"]))]
     DeleteJoinToken {
         /// Cluster name or ID
         cluster: ClusterRef,
         /// Token ID: the six characters before the dot
         id: String,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
     },
     /// List the available Kubernetes versions
+    #[command(after_help = examples(&["roadstead cluster versions"]))]
     Versions {
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// List the signed receipts of deleted clusters, or show one
+    #[command(after_help = examples(&[
+        "roadstead cluster receipts",
+        "roadstead cluster receipts 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10 -o json",
+    ]))]
     Receipts {
         /// ID of the deleted cluster
         id: Option<TenantId>,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
 }
 
@@ -260,13 +292,18 @@ pub struct ClusterRefArgs {
     #[arg(long)]
     pub cluster: ClusterRef,
     #[command(flatten)]
-    pub of: OrgArgs,
+    pub org_args: OrgArgs,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum NodePoolCommand {
     /// Create a node pool
+    #[command(after_help = examples(&[
+        "roadstead nodepool create workers --cluster prod --size 3",
+        "roadstead nodepool create gpu --cluster prod --size 1 --taint gpu=true:NoSchedule",
+    ]))]
     Create {
+        /// Name of the new node pool: up to 40 lowercase letters, digits and hyphens
         name: Slug,
         /// Number of machines
         #[arg(long, value_parser = parse_size, allow_negative_numbers = true)]
@@ -284,29 +321,32 @@ pub enum NodePoolCommand {
         #[arg(long = "taint", value_name = "KEY=VALUE:EFFECT")]
         taints: Vec<Taint>,
         #[command(flatten)]
-        at: ClusterRefArgs,
+        cluster_args: ClusterRefArgs,
         #[command(flatten)]
         wait: WaitArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// List a cluster's node pools
+    #[command(after_help = examples(&["roadstead nodepool list --cluster prod"]))]
     List {
         #[command(flatten)]
-        at: ClusterRefArgs,
+        cluster_args: ClusterRefArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Show a node pool and its machines
+    #[command(after_help = examples(&["roadstead nodepool get workers --cluster prod"]))]
     Get {
         /// Node pool name or ID
         pool: NodePoolRef,
         #[command(flatten)]
-        at: ClusterRefArgs,
+        cluster_args: ClusterRefArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Rename a node pool or change its labels
+    #[command(after_help = examples(&["roadstead nodepool update workers --cluster prod --label tier=web"]))]
     Update {
         /// Node pool name or ID
         pool: NodePoolRef,
@@ -316,11 +356,12 @@ pub enum NodePoolCommand {
         #[command(flatten)]
         labels: LabelChange,
         #[command(flatten)]
-        at: ClusterRefArgs,
+        cluster_args: ClusterRefArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Change the number of machines in a node pool
+    #[command(after_help = examples(&["roadstead nodepool resize workers --cluster prod --size 5"]))]
     Resize {
         /// Node pool name or ID
         pool: NodePoolRef,
@@ -328,132 +369,164 @@ pub enum NodePoolCommand {
         #[arg(long, value_parser = parse_size, allow_negative_numbers = true)]
         size: u32,
         #[command(flatten)]
-        at: ClusterRefArgs,
+        cluster_args: ClusterRefArgs,
         #[command(flatten)]
         wait: WaitArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Delete a node pool and its machines
+    #[command(after_help = examples(&["roadstead nodepool delete workers --cluster prod"]))]
     Delete {
         /// Node pool name or ID
         pool: NodePoolRef,
         #[command(flatten)]
-        at: ClusterRefArgs,
+        cluster_args: ClusterRefArgs,
         #[command(flatten)]
         wait: WaitArgs,
     },
     /// List the machine types that the cloud providers offer
+    #[command(after_help = examples(&["roadstead nodepool machine-types"]))]
     MachineTypes {
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
 }
 
 #[derive(Debug, Subcommand)]
 pub enum OperationCommand {
     /// List an organization's operations, newest first
+    #[command(after_help = examples(&["roadstead operation list --state running"]))]
     List {
         /// Show only operations in this state: running, succeeded, failed or cancelled
         #[arg(long, value_parser = parse_state)]
         state: Option<OperationState>,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Show one operation
+    #[command(after_help = examples(&["roadstead operation get 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10"]))]
     Get {
+        /// Operation ID, from `roadstead operation list`
         id: OperationId,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Wait until an operation finishes
+    #[command(after_help = examples(&[
+        "roadstead operation wait 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10 --timeout 30m",
+    ]))]
     Wait {
+        /// Operation ID, from `roadstead operation list`
         id: OperationId,
         /// Maximum time to wait, such as 90s, 10m or 1h
         #[arg(long, default_value = "10m", value_parser = parse_duration, value_name = "TIME")]
         timeout: Duration,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
     },
     /// Cancel an operation. A resource that it was creating is deleted, and a resize is reverted
+    #[command(after_help = examples(&["roadstead operation cancel 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10"]))]
     Cancel {
+        /// Operation ID, from `roadstead operation list`
         id: OperationId,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
 }
 
 #[derive(Debug, Subcommand)]
 pub enum OrgCommand {
-    /// Create an organization
+    /// Create an organization (operator only)
+    #[command(after_help = examples(&["roadstead org create acme"]))]
     Create {
+        /// Name of the organization
         name: Slug,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// List organizations
+    #[command(after_help = examples(&["roadstead org list"]))]
     List {
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Show one organization
+    #[command(after_help = examples(&["roadstead org get acme"]))]
     Get {
+        /// Name of the organization
         name: Slug,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
-    /// Delete an organization that has no clusters
-    Delete { name: Slug },
+    /// Delete an organization that has no clusters (operator only)
+    #[command(after_help = examples(&["roadstead org delete acme"]))]
+    Delete {
+        /// Name of the organization
+        name: Slug,
+    },
 }
 
 #[derive(Debug, Subcommand)]
 pub enum MemberCommand {
     /// Invite a user to an organization, and print the invitation code
+    #[command(after_help = examples(&[
+        "roadstead member create ann@example.com --org acme --role developer",
+    ]))]
     Create {
+        /// The user's email address
         email: EmailAddress,
         /// Role: admin, developer or viewer
         #[arg(long, value_parser = parse_role)]
         role: Role,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// List an organization's members
+    #[command(after_help = examples(&["roadstead member list --org acme"]))]
     List {
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Change a member's role
+    #[command(after_help = examples(&["roadstead member update ann@example.com --org acme --role admin"]))]
     Update {
+        /// The user's email address
         email: EmailAddress,
         /// New role: admin, developer or viewer
         #[arg(long, value_parser = parse_role)]
         role: Role,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
-    /// Remove a member
+    /// Remove a member from an organization, and revoke their kubeconfigs
+    #[command(after_help = examples(&["roadstead member delete ann@example.com --org acme"]))]
     Delete {
+        /// The user's email address
         email: EmailAddress,
         #[command(flatten)]
-        of: OrgArgs,
+        org_args: OrgArgs,
     },
 }
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
     /// Create an API token. Its secret is printed only once
+    #[command(after_help = examples(&[
+        r#"roadstead token create "CI pipeline" --org acme --role developer --cluster staging > token.txt"#,
+    ]))]
     Create {
         /// Purpose of the token
         description: String,
@@ -470,25 +543,32 @@ pub enum TokenCommand {
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
         expires_in_seconds: Option<u32>,
         /// Output format. The default prints only the secret
-        #[arg(short, long, value_enum, default_value = "table")]
+        #[arg(short, long, value_enum, default_value = "table", value_name = "FORMAT")]
         output: OutputFormat,
     },
     /// List API tokens. Expired tokens are listed for 30 days
+    #[command(after_help = examples(&["roadstead token list --org acme"]))]
     List {
         /// Show only this organization's tokens
         #[arg(long)]
         org: Option<Slug>,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Show one API token
+    #[command(after_help = examples(&["roadstead token get TOKEN_ID"]))]
     Get {
+        /// Token ID, from `roadstead token list`
         id: String,
         #[command(flatten)]
-        shown: OutputArgs,
+        output_args: OutputArgs,
     },
     /// Delete an API token
-    Delete { id: String },
+    #[command(after_help = examples(&["roadstead token delete TOKEN_ID"]))]
+    Delete {
+        /// Token ID, from `roadstead token list`
+        id: String,
+    },
 }
 
 fn parse_role(text: &str) -> Result<Role, String> {

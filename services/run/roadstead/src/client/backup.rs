@@ -43,8 +43,8 @@ const FORKS: TableColumns<Fork> = TableColumns {
 pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupCommand) -> Result<()> {
     let client = &fleet.client;
     match command {
-        BackupCommand::RestorePoints { cluster, of, shown } => {
-            let points = client.restore_points(&fleet.org(&of)?, &cluster).await?;
+        BackupCommand::RestorePoints { cluster, org_args, output_args } => {
+            let points = client.restore_points(&fleet.org(&org_args)?, &cluster).await?;
             if points.failing {
                 print_stderr("new changes currently cannot be backed up; see the log of the cluster's cell");
             }
@@ -56,35 +56,40 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
             if points.restoring {
                 print_stderr("restoring: a restore is in progress");
             }
-            print_list(shown.output, &points.windows, &WINDOWS)
+            print_list(output_args.output, &points.windows, &WINDOWS)
         }
-        BackupCommand::Restore { cluster, to, with_rbac, of, shown } => {
-            let done =
-                client.restore(&fleet.org(&of)?, &cluster, &RestoreCluster { point: to, with_rbac }).await?;
+        BackupCommand::Restore { cluster, to, with_rbac, org_args, output_args } => {
+            let done = client
+                .restore(&fleet.org(&org_args)?, &cluster, &RestoreCluster { point: to, with_rbac })
+                .await?;
             if done.rbac_withheld > 0 {
                 print_stderr(&format!(
                     "roles and bindings not restored: {}; use --with-rbac to restore them",
                     done.rbac_withheld
                 ));
             }
-            print_one(shown.output, &done, &RESTORED)
+            print_one(output_args.output, &done, &RESTORED)
         }
-        BackupCommand::Fork { source, name, at, replicas, of, wait, shown } => {
-            let org = fleet.org(&of)?;
+        BackupCommand::Fork { source, name, at, replicas, org_args, wait, output_args } => {
+            let org = fleet.org(&org_args)?;
             let request = CreateFork { source: source.to_string(), name, point: at, replicas };
             let mut fork = client.fork(&org, &request).await?;
             if let Some(id) = fork.cluster.operation.filter(|_| wait.wait) {
                 wait::with_progress(client, &org, id, wait.timeout).await?;
                 fork.cluster = client.cluster(&org, fork.cluster.id).await?;
             }
-            print_one(shown.output, &fork, &FORKS)
+            print_one(output_args.output, &fork, &FORKS)
         }
-        BackupCommand::Undelete { cluster, resource, name, namespace, of, shown } => {
+        BackupCommand::Undelete { cluster, resource, name, namespace, org_args, output_args } => {
             let request = Undelete { resource, namespace, name };
-            print_one(shown.output, &client.undelete(&fleet.org(&of)?, &cluster, &request).await?, &RESTORED)
+            print_one(
+                output_args.output,
+                &client.undelete(&fleet.org(&org_args)?, &cluster, &request).await?,
+                &RESTORED,
+            )
         }
-        BackupCommand::View { cluster, at, of } => {
-            let org = fleet.org(&of)?;
+        BackupCommand::View { cluster, at, org_args } => {
+            let org = fleet.org(&org_args)?;
             let point = client.restore_point(&org, &cluster, at).await?;
             let created = client.kubeconfig(&org, &cluster).await?;
             let mut kubeconfig: serde_json::Value = serde_yaml::from_str(&created.kubeconfig)?;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use base_ids::{Slug, TenantId};
 use fleet_model::CellInfo;
-use fleet_model::membership::CellState;
+use fleet_model::replication::CellState;
 
 use super::connect;
 use super::exit::CliError;
@@ -48,8 +48,8 @@ pub async fn cell(args: CellArgs) -> Result<()> {
         return service::cell(&config, args.clouds).await;
     };
     match verb {
-        CellCommand::List { shown } => {
-            print_list(shown.output, &connect(connection)?.client.cells().await?, &CELLS)
+        CellCommand::List { output_args } => {
+            print_list(output_args.output, &connect(connection)?.client.cells().await?, &CELLS)
         }
         CellCommand::Drain { cell, leaders, wait } => {
             evacuate(connection, &cell, CellState::Draining, leaders, &wait).await

@@ -6,8 +6,10 @@ use anyhow::Result;
 use base_ids::Slug;
 use fleet_client::ManagerClient;
 use fleet_model::labels::LabelsPatch;
-use fleet_model::membership::MoveReplica;
-use fleet_model::{CreateCluster, CreateJoinToken, CreateKubeconfig, Hibernation, UpdateCluster};
+use fleet_model::replication::MoveReplica;
+use fleet_model::{
+    ClusterSpec, CreateCluster, CreateJoinToken, CreateKubeconfig, Hibernation, UpdateCluster,
+};
 
 use super::exit::CliError;
 use super::output::{
@@ -106,101 +108,108 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             provider,
             labels,
             dual_stack,
-            of,
+            org_args,
             wait,
-            shown,
+            output_args,
         } => {
-            let org = fleet.org(&of)?;
+            let org = fleet.org(&org_args)?;
             let labels = labels.into_iter().collect();
-            let request = CreateCluster { name, kubernetes_version, replicas, provider, labels, dual_stack };
+            let spec = ClusterSpec { dual_stack };
+            let request = CreateCluster { name, kubernetes_version, replicas, provider, labels, spec };
             let mut created = client.create_cluster(&org, &request).await?;
             if let Some(id) = created.operation.filter(|_| wait.wait) {
                 wait::with_progress(client, &org, id, wait.timeout).await?;
                 created = client.cluster(&org, created.id).await?;
             }
-            print_one(shown.output, &created, &CLUSTERS)
+            print_one(output_args.output, &created, &CLUSTERS)
         }
-        ClusterCommand::List { of, shown } => {
-            let clusters = client.clusters(&fleet.org(&of)?).await?;
+        ClusterCommand::List { org_args, output_args } => {
+            let clusters = client.clusters(&fleet.org(&org_args)?).await?;
             let columns = if has_multiple_providers(client, &clusters).await {
                 &CLUSTERS_WITH_PROVIDER
             } else {
                 &CLUSTERS
             };
             clusters.iter().for_each(warn_if_unavailable);
-            print_list(shown.output, &clusters, columns)
+            print_list(output_args.output, &clusters, columns)
         }
-        ClusterCommand::Get { cluster, of, shown } => {
-            let cluster = client.cluster(&fleet.org(&of)?, &cluster).await?;
+        ClusterCommand::Get { cluster, org_args, output_args } => {
+            let cluster = client.cluster(&fleet.org(&org_args)?, &cluster).await?;
             warn_if_unavailable(&cluster);
-            print_one(shown.output, &cluster, &CLUSTERS)
+            print_one(output_args.output, &cluster, &CLUSTERS)
         }
-        ClusterCommand::Update { cluster, name, labels, of, shown } => {
+        ClusterCommand::Update { cluster, name, labels, org_args, output_args } => {
             let change = UpdateCluster { name, labels: labels_patch(labels) };
             if change == UpdateCluster::default() {
                 return Err(nothing_to_change());
             }
             print_one(
-                shown.output,
-                &client.update_cluster(&fleet.org(&of)?, &cluster, &change).await?,
+                output_args.output,
+                &client.update_cluster(&fleet.org(&org_args)?, &cluster, &change).await?,
                 &CLUSTERS,
             )
         }
-        ClusterCommand::Hibernate { cluster, reason, of, shown } => {
+        ClusterCommand::Hibernate { cluster, reason, org_args, output_args } => {
             let request = Hibernation { reason: reason.unwrap_or_default() };
             print_one(
-                shown.output,
-                &client.hibernate_cluster(&fleet.org(&of)?, &cluster, &request).await?,
+                output_args.output,
+                &client.hibernate_cluster(&fleet.org(&org_args)?, &cluster, &request).await?,
                 &CLUSTERS,
             )
         }
-        ClusterCommand::Wake { cluster, of, shown } => {
-            print_one(shown.output, &client.wake_cluster(&fleet.org(&of)?, &cluster).await?, &CLUSTERS)
-        }
-        ClusterCommand::Resize { cluster, replicas, of, wait } => {
-            let operation = client.resize_cluster(&fleet.org(&of)?, &cluster, replicas).await?;
+        ClusterCommand::Wake { cluster, org_args, output_args } => print_one(
+            output_args.output,
+            &client.wake_cluster(&fleet.org(&org_args)?, &cluster).await?,
+            &CLUSTERS,
+        ),
+        ClusterCommand::Resize { cluster, replicas, org_args, wait } => {
+            let operation = client.resize_cluster(&fleet.org(&org_args)?, &cluster, replicas).await?;
             report_replica_change(client, &operation, &wait, "resized").await
         }
-        ClusterCommand::Move { cluster, from, to, of, wait } => {
+        ClusterCommand::Move { cluster, from, to, org_args, wait } => {
             let operation =
-                client.move_replica(&fleet.org(&of)?, &cluster, &MoveReplica { from, to }).await?;
+                client.move_replica(&fleet.org(&org_args)?, &cluster, &MoveReplica { from, to }).await?;
             report_replica_change(client, &operation, &wait, "moved").await
         }
-        ClusterCommand::Delete { cluster, of, wait } => {
-            let org = fleet.org(&of)?;
+        ClusterCommand::Delete { cluster, org_args, wait } => {
+            let org = fleet.org(&org_args)?;
             let operation = client.delete_cluster(&org, &cluster).await?;
             report_deletion(&fleet, &org, operation, &wait, "cluster").await
         }
-        ClusterCommand::Kubeconfig { cluster, expires_in, of } => {
+        ClusterCommand::Kubeconfig { cluster, expires_in, org_args } => {
             let seconds = expires_in.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
             let request = CreateKubeconfig { expires_in_seconds: seconds };
-            let created = client.create_kubeconfig(&fleet.org(&of)?, &cluster, &request).await?;
+            let created = client.create_kubeconfig(&fleet.org(&org_args)?, &cluster, &request).await?;
             print_raw(&created.kubeconfig)?;
             // Print to standard error, because standard output is usually redirected to a file.
             print_stderr(&format!("valid until {}", created.expires_at));
             Ok(())
         }
-        ClusterCommand::JoinCommand { cluster, kubeadm, expires_in, of } => {
+        ClusterCommand::JoinCommand { cluster, kubeadm, expires_in, org_args } => {
             let seconds = expires_in.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
             let request = CreateJoinToken { expires_in_seconds: seconds, description: None };
-            let token = client.create_join_token(&fleet.org(&of)?, &cluster, &request).await?;
+            let token = client.create_join_token(&fleet.org(&org_args)?, &cluster, &request).await?;
             Ok(print_line(&if kubeadm { kubeadm_commands(&token) } else { token.command })?)
         }
-        ClusterCommand::JoinTokens { cluster, of, shown } => {
-            print_list(shown.output, &client.join_tokens(&fleet.org(&of)?, &cluster).await?, &JOIN_TOKENS)
-        }
-        ClusterCommand::DeleteJoinToken { cluster, id, of } => {
-            client.delete_join_token(&fleet.org(&of)?, &cluster, &id).await?;
+        ClusterCommand::JoinTokens { cluster, org_args, output_args } => print_list(
+            output_args.output,
+            &client.join_tokens(&fleet.org(&org_args)?, &cluster).await?,
+            &JOIN_TOKENS,
+        ),
+        ClusterCommand::DeleteJoinToken { cluster, id, org_args } => {
+            client.delete_join_token(&fleet.org(&org_args)?, &cluster, &id).await?;
             Ok(print_line(&format!("join token {id} deleted"))?)
         }
         ClusterCommand::Storage(command) => super::store::run_storage_command(&fleet, command).await,
         ClusterCommand::Backup(command) => super::backup::run_backup_command(&fleet, command).await,
-        ClusterCommand::Versions { shown } => print_list(shown.output, &client.versions().await?, &VERSIONS),
-        ClusterCommand::Receipts { id: None, of, shown } => {
-            print_list(shown.output, &client.receipts(&fleet.org(&of)?).await?, &RECEIPTS)
+        ClusterCommand::Versions { output_args } => {
+            print_list(output_args.output, &client.versions().await?, &VERSIONS)
         }
-        ClusterCommand::Receipts { id: Some(id), of, shown } => {
-            print_one(shown.output, &client.receipt(&fleet.org(&of)?, id).await?, &RECEIPTS)
+        ClusterCommand::Receipts { id: None, org_args, output_args } => {
+            print_list(output_args.output, &client.receipts(&fleet.org(&org_args)?).await?, &RECEIPTS)
+        }
+        ClusterCommand::Receipts { id: Some(id), org_args, output_args } => {
+            print_one(output_args.output, &client.receipt(&fleet.org(&org_args)?, id).await?, &RECEIPTS)
         }
     }
 }
@@ -235,18 +244,22 @@ pub async fn operation(connection: &ConnectionArgs, command: OperationCommand) -
     let fleet = connect(connection)?;
     let client = &fleet.client;
     match command {
-        OperationCommand::List { state, of, shown } => {
-            print_list(shown.output, &client.operations(&fleet.org(&of)?, state).await?, &OPERATIONS)
+        OperationCommand::List { state, org_args, output_args } => print_list(
+            output_args.output,
+            &client.operations(&fleet.org(&org_args)?, state).await?,
+            &OPERATIONS,
+        ),
+        OperationCommand::Get { id, org_args, output_args } => {
+            print_one(output_args.output, &client.operation(&fleet.org(&org_args)?, id).await?, &OPERATIONS)
         }
-        OperationCommand::Get { id, of, shown } => {
-            print_one(shown.output, &client.operation(&fleet.org(&of)?, id).await?, &OPERATIONS)
+        OperationCommand::Wait { id, timeout, org_args } => {
+            wait::with_progress(client, &fleet.org(&org_args)?, id, timeout).await.map(drop)
         }
-        OperationCommand::Wait { id, timeout, of } => {
-            wait::with_progress(client, &fleet.org(&of)?, id, timeout).await.map(drop)
-        }
-        OperationCommand::Cancel { id, of, shown } => {
-            print_one(shown.output, &client.cancel_operation(&fleet.org(&of)?, id).await?, &OPERATIONS)
-        }
+        OperationCommand::Cancel { id, org_args, output_args } => print_one(
+            output_args.output,
+            &client.cancel_operation(&fleet.org(&org_args)?, id).await?,
+            &OPERATIONS,
+        ),
     }
 }
 

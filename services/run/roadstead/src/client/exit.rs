@@ -106,7 +106,8 @@ mod tests {
                 detail: "y".to_owned(),
                 errors: Vec::new(),
             };
-            let error = anyhow::Error::from(ClientError::Problem(problem)).context("while asking");
+            let error =
+                anyhow::Error::from(ClientError::Problem(problem)).context("while calling the manager");
             assert_eq!(code(&error), expected, "{status}");
         }
         assert_eq!(code(&anyhow::anyhow!("no file")), FAILED);

@@ -43,8 +43,8 @@ struct FleetSession {
 }
 
 impl FleetSession {
-    fn org(&self, of: &OrgArgs) -> Result<Slug> {
-        match of.org.clone().or_else(|| self.organization.clone()) {
+    fn org(&self, org_args: &OrgArgs) -> Result<Slug> {
+        match org_args.org.clone().or_else(|| self.organization.clone()) {
             Some(org) => Ok(org),
             None => DEFAULT_ORG.parse().context("invalid default organization"),
         }

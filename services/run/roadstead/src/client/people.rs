@@ -1,4 +1,4 @@
-//! `roadstead org …`, `member …`, `token …`.
+//! The `roadstead org`, `member` and `token` commands.
 
 use anyhow::Result;
 use base_ids::{Slug, UserId};
@@ -28,7 +28,7 @@ const MEMBERS: TableColumns<fleet_model::Member> = TableColumns {
 };
 
 const TOKENS: TableColumns<fleet_model::ApiToken> = TableColumns {
-    names: &["ID", "ROLE", "ORGANISATION", "CLUSTER", "EXPIRES", "DESCRIPTION"],
+    names: &["ID", "ROLE", "ORGANIZATION", "CLUSTER", "EXPIRES", "DESCRIPTION"],
     row: |token| {
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         vec![
@@ -56,14 +56,14 @@ const CREATED: TableColumns<fleet_model::CreatedToken> =
 pub async fn org(connection: &ConnectionArgs, command: OrgCommand) -> Result<()> {
     let client = connect(connection)?.client;
     match command {
-        OrgCommand::Create { name, shown } => {
-            print_one(shown.output, &client.create_organization(&name).await?, &ORGANIZATIONS)
+        OrgCommand::Create { name, output_args } => {
+            print_one(output_args.output, &client.create_organization(&name).await?, &ORGANIZATIONS)
         }
-        OrgCommand::List { shown } => {
-            print_list(shown.output, &client.organizations().await?, &ORGANIZATIONS)
+        OrgCommand::List { output_args } => {
+            print_list(output_args.output, &client.organizations().await?, &ORGANIZATIONS)
         }
-        OrgCommand::Get { name, shown } => {
-            print_one(shown.output, &client.organization(&name).await?, &ORGANIZATIONS)
+        OrgCommand::Get { name, output_args } => {
+            print_one(output_args.output, &client.organization(&name).await?, &ORGANIZATIONS)
         }
         OrgCommand::Delete { name } => {
             client.delete_organization(&name).await?;
@@ -76,26 +76,27 @@ pub async fn member(connection: &ConnectionArgs, command: MemberCommand) -> Resu
     let fleet = connect(connection)?;
     let client = &fleet.client;
     match command {
-        MemberCommand::Create { email, role, of, shown } => {
-            let created = client.create_member(&fleet.org(&of)?, &CreateMember { email, role }).await?;
-            print_one(shown.output, &created, &MEMBERS)?;
-            if let Some(invitation) = created.invitation.filter(|_| shown.output == OutputFormat::Table) {
+        MemberCommand::Create { email, role, org_args, output_args } => {
+            let created = client.create_member(&fleet.org(&org_args)?, &CreateMember { email, role }).await?;
+            print_one(output_args.output, &created, &MEMBERS)?;
+            if let Some(invitation) = created.invitation.filter(|_| output_args.output == OutputFormat::Table)
+            {
                 print_line(&format!(
                     "\nSend this invitation to the user. It can be used once and expires in a week:\n{invitation}"
                 ))?;
             }
             Ok(())
         }
-        MemberCommand::List { of, shown } => {
-            print_list(shown.output, &client.members(&fleet.org(&of)?).await?, &MEMBERS)
+        MemberCommand::List { org_args, output_args } => {
+            print_list(output_args.output, &client.members(&fleet.org(&org_args)?).await?, &MEMBERS)
         }
-        MemberCommand::Update { email, role, of, shown } => {
-            let org = fleet.org(&of)?;
+        MemberCommand::Update { email, role, org_args, output_args } => {
+            let org = fleet.org(&org_args)?;
             let user = find(client, &org, &email).await?;
-            print_one(shown.output, &client.update_member(&org, user, role).await?, &MEMBERS)
+            print_one(output_args.output, &client.update_member(&org, user, role).await?, &MEMBERS)
         }
-        MemberCommand::Delete { email, of } => {
-            let org = fleet.org(&of)?;
+        MemberCommand::Delete { email, org_args } => {
+            let org = fleet.org(&org_args)?;
             let user = find(client, &org, &email).await?;
             client.delete_member(&org, user).await?;
             Ok(print_line(&format!("{email} was removed from {org}"))?)
@@ -124,9 +125,11 @@ pub async fn token(connection: &ConnectionArgs, command: TokenCommand) -> Result
             }
             print_one(output, &created, &CREATED)
         }
-        TokenCommand::Get { id, shown } => print_one(shown.output, &client.token(&id).await?, &TOKENS),
-        TokenCommand::List { org, shown } => {
-            print_list(shown.output, &client.tokens(org.as_ref()).await?, &TOKENS)
+        TokenCommand::Get { id, output_args } => {
+            print_one(output_args.output, &client.token(&id).await?, &TOKENS)
+        }
+        TokenCommand::List { org, output_args } => {
+            print_list(output_args.output, &client.tokens(org.as_ref()).await?, &TOKENS)
         }
         TokenCommand::Delete { id } => {
             client.delete_token(&id).await?;

@@ -54,62 +54,75 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
     let fleet = connect(connection)?;
     let client = &fleet.client;
     match command {
-        NodePoolCommand::Create { name, size, machine_type, provider, labels, taints, at, wait, shown } => {
-            let org = fleet.org(&at.of)?;
+        NodePoolCommand::Create {
+            name,
+            size,
+            machine_type,
+            provider,
+            labels,
+            taints,
+            cluster_args,
+            wait,
+            output_args,
+        } => {
+            let org = fleet.org(&cluster_args.org_args)?;
             let labels = labels.into_iter().collect();
             let request = CreateNodePool { name, size, machine_type, labels, taints, provider };
-            let mut created = client.create_node_pool(&org, &at.cluster, &request).await?;
+            let mut created = client.create_node_pool(&org, &cluster_args.cluster, &request).await?;
             if let Some(id) = created.operation.filter(|_| wait.wait) {
                 wait::with_progress(client, &org, id, wait.timeout).await?;
-                created = client.node_pool(&org, &at.cluster, created.id).await?;
+                created = client.node_pool(&org, &cluster_args.cluster, created.id).await?;
             }
-            print_one(shown.output, &created, &POOLS)
+            print_one(output_args.output, &created, &POOLS)
         }
-        NodePoolCommand::List { at, shown } => {
-            print_list(shown.output, &client.node_pools(&fleet.org(&at.of)?, &at.cluster).await?, &POOLS)
-        }
-        NodePoolCommand::Get { pool, at, shown } => {
-            let found = client.node_pool(&fleet.org(&at.of)?, &at.cluster, &pool).await?;
-            print_one(shown.output, &found, &POOLS)?;
-            if shown.output == OutputFormat::Table && !found.machines.is_empty() {
+        NodePoolCommand::List { cluster_args, output_args } => print_list(
+            output_args.output,
+            &client.node_pools(&fleet.org(&cluster_args.org_args)?, &cluster_args.cluster).await?,
+            &POOLS,
+        ),
+        NodePoolCommand::Get { pool, cluster_args, output_args } => {
+            let found =
+                client.node_pool(&fleet.org(&cluster_args.org_args)?, &cluster_args.cluster, &pool).await?;
+            print_one(output_args.output, &found, &POOLS)?;
+            if output_args.output == OutputFormat::Table && !found.machines.is_empty() {
                 print_line("")?;
                 print_list(OutputFormat::Table, &found.machines, &MACHINES)?;
             }
             Ok(())
         }
-        NodePoolCommand::Update { pool, name, labels, at, shown } => {
+        NodePoolCommand::Update { pool, name, labels, cluster_args, output_args } => {
             let change = UpdateNodePool { name, size: None, labels: labels_patch(labels) };
             if change == UpdateNodePool::default() {
                 return Err(nothing_to_change());
             }
-            let org = fleet.org(&at.of)?;
+            let org = fleet.org(&cluster_args.org_args)?;
             print_one(
-                shown.output,
-                &client.update_node_pool(&org, &at.cluster, &pool, &change).await?,
+                output_args.output,
+                &client.update_node_pool(&org, &cluster_args.cluster, &pool, &change).await?,
                 &POOLS,
             )
         }
-        NodePoolCommand::Resize { pool, size, at, wait, shown } => {
-            let org = fleet.org(&at.of)?;
+        NodePoolCommand::Resize { pool, size, cluster_args, wait, output_args } => {
+            let org = fleet.org(&cluster_args.org_args)?;
             let change = UpdateNodePool { size: Some(size), ..UpdateNodePool::default() };
-            let mut changed = client.update_node_pool(&org, &at.cluster, &pool, &change).await?;
+            let mut changed = client.update_node_pool(&org, &cluster_args.cluster, &pool, &change).await?;
             if let Some(id) = changed.operation.filter(|_| wait.wait) {
                 wait::with_progress(client, &org, id, wait.timeout).await?;
-                changed = client.node_pool(&org, &at.cluster, changed.id).await?;
+                changed = client.node_pool(&org, &cluster_args.cluster, changed.id).await?;
             }
-            print_one(shown.output, &changed, &POOLS)
+            print_one(output_args.output, &changed, &POOLS)
         }
-        NodePoolCommand::Delete { pool, at, wait } => {
-            let org = fleet.org(&at.of)?;
-            let operation = client.delete_node_pool(&org, &at.cluster, &pool).await?;
+        NodePoolCommand::Delete { pool, cluster_args, wait } => {
+            let org = fleet.org(&cluster_args.org_args)?;
+            let operation = client.delete_node_pool(&org, &cluster_args.cluster, &pool).await?;
             report_deletion(&fleet, &org, operation, &wait, "node pool").await
         }
-        NodePoolCommand::MachineTypes { shown } => {
+        NodePoolCommand::MachineTypes { output_args } => {
             let types = client.machine_types().await?;
-            if types.is_empty() && shown.output == OutputFormat::Table {
+            if types.is_empty() && output_args.output == OutputFormat::Table {
                 print_stderr("no cloud provider of this fleet has reported any machine types");
             }
-            print_list(shown.output, &types, &MACHINE_TYPES)
+            print_list(output_args.output, &types, &MACHINE_TYPES)
         }
     }
 }

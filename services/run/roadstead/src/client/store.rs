@@ -4,7 +4,7 @@
 use anyhow::{Result, ensure};
 use fleet_cell::inspect::{CellInspector, KeyInfo, KeySource, ReplicaInfo};
 use fleet_client::ManagerClient;
-use fleet_model::membership::CellState;
+use fleet_model::replication::CellState;
 use fleet_model::store::{StorageStatus, UpdateStorage};
 
 use super::output::{TableColumns, print_line, print_list, print_one, print_stderr};
@@ -55,15 +55,19 @@ const KEYS: TableColumns<KeyInfo> = TableColumns {
 pub(super) async fn run_storage_command(fleet: &FleetSession, verb: StorageCommand) -> Result<()> {
     let client = &fleet.client;
     match verb {
-        StorageCommand::Storage { cluster, of, shown } => {
-            print_one(shown.output, &client.store(&fleet.org(&of)?, &cluster).await?, &STATUS)
+        StorageCommand::Storage { cluster, org_args, output_args } => {
+            print_one(output_args.output, &client.store(&fleet.org(&org_args)?, &cluster).await?, &STATUS)
         }
-        StorageCommand::SetQuota { cluster, mib, keys, of, shown } => {
+        StorageCommand::SetQuota { cluster, mib, keys, org_args, output_args } => {
             let change = UpdateStorage { quota_bytes: mib.map(|mib| mib << 20), quota_keys: keys };
-            print_one(shown.output, &client.update_store(&fleet.org(&of)?, &cluster, &change).await?, &STATUS)
+            print_one(
+                output_args.output,
+                &client.update_store(&fleet.org(&org_args)?, &cluster, &change).await?,
+                &STATUS,
+            )
         }
-        StorageCommand::RotateKey { cluster, of } => {
-            client.rotate_data_keys(&fleet.org(&of)?, &cluster).await?;
+        StorageCommand::RotateKey { cluster, org_args } => {
+            client.rotate_data_keys(&fleet.org(&org_args)?, &cluster).await?;
             Ok(print_line(&format!("every replica of cluster {cluster} has a new data key"))?)
         }
     }
@@ -96,24 +100,24 @@ async fn rewrap(client: &ManagerClient) -> Result<()> {
 }
 
 pub(super) fn inspect(args: InspectArgs) -> Result<()> {
-    let config = args.folder.join("config.json");
+    let config = args.directory.join("config.json");
     let known = if config.exists() { service::read_config(&config)? } else { KeySource::default() };
     let source = KeySource {
         key_encryption_key: args.key_encryption_key.or(known.key_encryption_key),
         kms_plugin: args.kms_plugin.or(known.kms_plugin),
     };
-    let inspector = CellInspector::open(&args.folder, &source)?;
+    let inspector = CellInspector::open(&args.directory, &source)?;
     match (args.cluster, args.key) {
         (Some(cluster), Some(key)) => {
             Ok(print_line(&String::from_utf8_lossy(&inspector.value(cluster, &key, args.revision)?))?)
         }
         (Some(cluster), None) => {
             let keys = inspector.keys(cluster, &args.prefix.unwrap_or_default(), args.revision)?;
-            print_list(args.shown.output, &keys, &KEYS)
+            print_list(args.output_args.output, &keys, &KEYS)
         }
         (None, _) => {
             let replicas = inspector.replicas();
-            print_list(args.shown.output, &replicas, &REPLICAS)?;
+            print_list(args.output_args.output, &replicas, &REPLICAS)?;
             let unreadable = replicas.iter().filter(|replica| replica.problem.is_some()).count();
             ensure!(unreadable == 0, "{unreadable} of {} replicas cannot be read", replicas.len());
             Ok(())
