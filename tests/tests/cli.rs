@@ -118,6 +118,7 @@ fn manages_a_fleet_from_the_command_line() -> Result<()> {
     let extra_args = vec!["--local-machines-for=acme".to_owned()];
     let fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;
     let outcome = signing_in(&fleet)
+        .and_then(|()| interrupted_prompt_restores_echo(&fleet))
         .and_then(|()| cluster_lifecycle(&fleet))
         .and_then(|()| kubeconfig_is_revoked_with_its_owner(&fleet))
         .and_then(|()| pools_and_operations(&fleet))
@@ -130,6 +131,32 @@ fn operator(fleet: &TestFleet) -> Result<CliUser<'_>> {
     let password = std::fs::read_to_string(fleet.data().join("admin.password"))?;
     operator.login("admin@roadstead.local", password.trim())?.ok()?;
     Ok(operator)
+}
+
+/// Runs its arguments in a pseudo-terminal, and presses Ctrl-C as soon as the command has turned echo off.
+const INTERRUPT_PROMPT: &str = r#"
+import os, pty, signal, sys, termios, time
+signal.alarm(60)
+pid, terminal = pty.fork()
+if pid == 0:
+    os.execv(sys.argv[1], sys.argv[1:])
+echoes = lambda: termios.tcgetattr(terminal)[3] & termios.ECHO
+while echoes():
+    time.sleep(0.01)
+os.write(terminal, b"half\x03")
+assert os.waitpid(pid, 0)[1] != 0, "the login succeeded"
+assert echoes(), "echo is still off"
+"#;
+
+fn interrupted_prompt_restores_echo(fleet: &TestFleet) -> Result<()> {
+    let output = Command::new("python3")
+        .args(["-c", INTERRUPT_PROMPT])
+        .arg(fleet.bare_command("login").get_program())
+        .args(["login", &format!("https://{}", fleet.manager), "--email", "ann@example.com", "--ca-file"])
+        .arg(fleet.data().join("fleet-ca.pem"))
+        .output()?;
+    ensure!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+    Ok(())
 }
 
 fn signing_in(fleet: &TestFleet) -> Result<()> {

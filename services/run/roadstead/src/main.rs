@@ -5,7 +5,8 @@
 
 mod cli;
 mod client;
-mod prompt;
+#[cfg(test)]
+mod doc_commands;
 mod service;
 mod up;
 
@@ -61,7 +62,9 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         CliCommand::Node(command) => service::node(command).await,
         CliCommand::Login(args) => client::login::login(args).await,
         CliCommand::Logout => client::login::logout().await,
-        CliCommand::Whoami { connection, shown } => client::login::whoami(&connection, &shown).await,
+        CliCommand::Whoami { connection, output_args } => {
+            client::login::whoami(&connection, &output_args).await
+        }
         CliCommand::NodePool(args) => client::node_pool(&args.connection, args.verb).await,
         CliCommand::Operation(args) => client::operation(&args.connection, args.verb).await,
         CliCommand::Member(args) => client::member(&args.connection, args.verb).await,

@@ -125,10 +125,10 @@ pub async fn logout() -> Result<()> {
     Ok(print_line(&format!("signed out of {}", saved.server))?)
 }
 
-pub async fn whoami(connection: &ConnectionArgs, shown: &OutputArgs) -> Result<()> {
+pub async fn whoami(connection: &ConnectionArgs, output_args: &OutputArgs) -> Result<()> {
     let fleet = super::connect(connection)?;
     let identity = fleet.client.identity().await?;
-    match shown.output {
+    match output_args.output {
         OutputFormat::Json => print_line(&serde_json::to_string_pretty(&identity)?)?,
         OutputFormat::Yaml => print_raw(&serde_yaml::to_string(&identity)?)?,
         OutputFormat::Table => {
@@ -177,7 +177,9 @@ fn password(args: &LoginArgs, prompt: &str) -> Result<SecretString> {
         // Strip the newline that `echo` adds.
         text.strip_suffix('\n').map(|text| text.strip_suffix('\r').unwrap_or(text).to_owned()).unwrap_or(text)
     } else {
-        crate::prompt::read_hidden(prompt)?
+        // On Ctrl-C, rpassword restores the terminal's echo and then raises SIGINT.
+        rpassword::prompt_password(prompt)
+            .context("failed to read the password from the terminal; use --password-stdin or --token-file")?
     };
     if text.is_empty() {
         bail!("no password given");
@@ -206,4 +208,23 @@ fn read_secret_file(path: &Path) -> Result<String> {
         bail!("{} is empty", path.display());
     }
     Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    /// Ctrl-C raises a signal, so `tests/tests/cli.rs` tests it in a separate process.
+    #[test]
+    fn password_prompt_supports_basic_line_editing() {
+        for (keys, expected) in [
+            ("secret\n", Some("secret")),
+            ("secreT\u{7f}t\r", Some("secret")),
+            ("wr\u{e4}\u{8}\u{8}ong\n", Some("wong")),
+            ("wrong\u{15}right\n", Some("right")),
+            ("\u{4}", None),
+            ("no end", Some("no end")),
+        ] {
+            let config = rpassword::ConfigBuilder::new().input_data(keys).output_discard().build();
+            assert_eq!(rpassword::read_password_with_config(config).ok().as_deref(), expected, "{keys:?}");
+        }
+    }
 }
