@@ -113,7 +113,10 @@ pub fn qualified_name(name: &str) -> Violations {
             if prefix.is_empty() {
                 reasons.push("prefix part must be non-empty".to_owned());
             } else {
-                reasons.extend(dns_subdomain(prefix).iter().map(|reason| format!("prefix part {reason}")));
+                // Upstream's check of label keys reports a length in bytes, unlike its check of object names.
+                for reason in dns_subdomain(prefix) {
+                    reasons.push(format!("prefix part {}", reason.replace("253 characters", "253 bytes")));
+                }
             }
             part
         }
@@ -160,5 +163,11 @@ mod tests {
         for (value, valid) in [("", true), ("v1.2_x", true), ("-x", false), ("a b", false)] {
             assert_eq!(label_value(value).is_empty(), valid, "{value:?}");
         }
+    }
+
+    #[test]
+    fn a_long_label_key_prefix_is_reported_in_bytes() {
+        let key = format!("{}/name", "a".repeat(254));
+        assert_eq!(qualified_name(&key), ["prefix part must be no more than 253 bytes"]);
     }
 }
