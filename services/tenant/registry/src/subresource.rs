@@ -33,6 +33,10 @@ use crate::validation::selector::selector_text;
 /// up.
 const MAX_DISRUPTED_PODS: usize = 2000;
 
+/// Maximum number of fields in a CRD's `specReplicasPath`. A write to `/scale` nests the object and its managed
+/// fields one level per field, and both must stay well within `api_machinery::MAX_DEPTH`.
+const MAX_REPLICAS_PATH_FIELDS: usize = 64;
+
 impl Registry {
     /// Handles GET on a subresource. Returns a `Scale` for `scale`, and otherwise the whole object.
     pub async fn get_subresource(
@@ -698,6 +702,12 @@ pub(crate) fn replicas_path(resource: &ResourceHandle) -> &str {
 /// Builds the `autoscaling/v1` Scale of an object with `spec.replicas`, or of a custom resource whose CRD
 /// defines scale paths.
 pub(crate) fn to_scale(resource: &ResourceHandle, object: &Document) -> Result<Document, Status> {
+    // Every write to `/scale` starts here. Checking the CRD instead would miss those that are already stored.
+    if replicas_path(resource).split('.').count() > MAX_REPLICAS_PATH_FIELDS {
+        return Err(Status::bad_request(format!(
+            "the specReplicasPath of this resource has more than {MAX_REPLICAS_PATH_FIELDS} fields"
+        )));
+    }
     let custom = resource.custom().and_then(CustomResource::scale);
     let mut metadata = Map::new();
     for name in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {

@@ -185,6 +185,27 @@ async fn object_size_limit_is_enforced() {
 }
 
 #[tokio::test]
+async fn a_deep_replicas_path_cannot_nest_the_stored_object() {
+    for (fields, expected) in [(64, 200), (150, 400), (50_000, 400)] {
+        let cluster = cluster().await;
+        let path = format!(".spec{}", ".a".repeat(fields - 1));
+        let subresources =
+            json!({"scale": {"specReplicasPath": path, "statusReplicasPath": ".status.count"}});
+        let mut version = with(version("v1", true, spec()), "subresources", subresources);
+        version["schema"]["openAPIV3Schema"] =
+            json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+        cluster.define(definition(vec![version])).await;
+        cluster.create(WIDGETS, widget("a", json!({}))).await.unwrap();
+        let scale = json!({"apiVersion": "autoscaling/v1", "kind": "Scale",
+            "metadata": {"name": "a", "namespace": "default"}, "spec": {"replicas": 2}});
+        let scale = api_machinery::Document::from_value(scale).unwrap();
+        let result = cluster.update_subresource(WIDGETS, "scale", scale).await;
+        assert_eq!(result.map_or_else(|status| status.code, |_| 200), expected, "{fields} fields");
+        assert!(cluster.get(WIDGETS, "default/a").await.is_ok(), "{fields} fields");
+    }
+}
+
+#[tokio::test]
 async fn status_and_scale_subresources_follow_the_crd() {
     let cluster = cluster().await;
     let subresources = json!({"status": {}, "scale": {"specReplicasPath": ".spec.replicas",
