@@ -145,7 +145,9 @@ fn is_own_identity(
     let listed = addresses.as_array().into_iter().flatten();
     let listed: HashSet<IpAddr> =
         listed.filter_map(|entry| entry["address"].as_str()?.parse().ok()).collect();
-    let is_reserved = |ip: IpAddr| ip.is_loopback() || service_cidrs.iter().any(|cidr| cidr.contains(&ip));
+    let is_reserved = |ip: IpAddr| {
+        ip.is_loopback() || ip.is_unspecified() || service_cidrs.iter().any(|cidr| cidr.contains(&ip))
+    };
     requested.dns.iter().all(|dns| dns == name && !is_cluster_dns_name(dns))
         && requested.ips.iter().all(|ip| listed.contains(ip) && !is_reserved(ip.to_canonical()))
 }
@@ -321,6 +323,7 @@ mod tests {
             ("n1", "::ffff:10.96.0.1", false),
             ("n1", "fd52:10:96::1", false),
             ("n1", "127.0.0.1", false),
+            ("n1", "0.0.0.0", false),
         ] {
             let user = format!("system:node:{node}");
             let request =
