@@ -15,7 +15,7 @@ use reqwest::{Method, Response};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
@@ -284,7 +284,7 @@ impl Cluster {
     }
 
     async fn watch(&self, path: &str) -> Result<Response> {
-        Ok(self.api.request(Method::GET, path).timeout(2 * PATIENCE).send().await?.error_for_status()?)
+        Ok(self.api.request(Method::GET, path).timeout(2 * TIMEOUT).send().await?.error_for_status()?)
     }
 }
 
@@ -316,7 +316,7 @@ async fn wait_for_text(watch: &mut Response, text: &str) -> Result<()> {
 async fn until(description: &str, mut condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
     let started = Instant::now();
     while !condition().await.context(description.to_owned())? {
-        ensure!(started.elapsed() < PATIENCE, "timed out waiting until {description}");
+        ensure!(started.elapsed() < TIMEOUT, "timed out waiting until {description}");
         sleep(POLL_INTERVAL).await;
     }
     Ok(())

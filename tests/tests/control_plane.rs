@@ -40,8 +40,8 @@ fn readiness(fleet: &TestFleet) -> Result<()> {
 }
 
 fn objects(kubectl: &Kubectl) -> Result<()> {
-    kubectl.ok("create configmap settings --from-literal=colour=blue")?;
-    ensure!(kubectl.ok("get configmap settings -o jsonpath={.data.colour}")? == "blue");
+    kubectl.ok("create configmap settings --from-literal=color=blue")?;
+    ensure!(kubectl.ok("get configmap settings -o jsonpath={.data.color}")? == "blue");
     let again = kubectl.run("create configmap settings")?;
     ensure!(again.stderr.contains("configmaps \"settings\" already exists"), "{}", again.stderr);
     kubectl.ok("label configmap settings tier=front")?;
@@ -58,23 +58,23 @@ fn objects(kubectl: &Kubectl) -> Result<()> {
 }
 
 fn apply_and_patch(kubectl: &Kubectl) -> Result<()> {
-    let manifest = |colour: &str| {
+    let manifest = |color: &str| {
         format!(
-            "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: applied\ndata:\n  colour: {colour}\n  kept: yes-it-is\n"
+            "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: applied\ndata:\n  color: {color}\n  kept: yes-it-is\n"
         )
     };
     ensure!(kubectl.ok_with(&["apply", "-f", "-"], &manifest("red"))?.contains("created"));
     ensure!(kubectl.ok_with(&["apply", "-f", "-"], &manifest("red"))?.contains("unchanged"));
     let diff = kubectl.run_with(&["diff", "-f", "-"], &manifest("green"))?;
-    ensure!(diff.stdout.contains("-  colour: red") && diff.stdout.contains("+  colour: green"), "{diff:?}");
+    ensure!(diff.stdout.contains("-  color: red") && diff.stdout.contains("+  color: green"), "{diff:?}");
     ensure!(kubectl.ok_with(&["apply", "-f", "-"], &manifest("green"))?.contains("configured"));
     for (kind, patch, expected) in [
-        ("merge", r#"{"data":{"colour":"one"}}"#, "one"),
-        ("json", r#"[{"op":"replace","path":"/data/colour","value":"two"}]"#, "two"),
-        ("strategic", r#"{"data":{"colour":"three"}}"#, "three"),
+        ("merge", r#"{"data":{"color":"one"}}"#, "one"),
+        ("json", r#"[{"op":"replace","path":"/data/color","value":"two"}]"#, "two"),
+        ("strategic", r#"{"data":{"color":"three"}}"#, "three"),
     ] {
         kubectl.ok_with(&["patch", "configmap", "applied", "--type", kind, "-p", patch], "")?;
-        let got = kubectl.ok("get configmap applied -o jsonpath={.data.colour}")?;
+        let got = kubectl.ok("get configmap applied -o jsonpath={.data.color}")?;
         ensure!(got == expected, "{kind}: {got}");
     }
     ensure!(kubectl.ok("get configmap applied -o jsonpath={.data.kept}")? == "yes-it-is");

@@ -135,11 +135,11 @@ spec:
         properties:
           spec:
             type: object
-            description: What is to run, and when
+            description: The job and its schedule
             required: [cronSpec]
             properties:
               cronSpec: {type: string, pattern: '^(\d+|\*)(/\d+)?(\s+(\d+|\*)(/\d+)?){4}$'}
-              image: {type: string, default: busybox, description: What is run}
+              image: {type: string, default: busybox, description: The image to run}
               replicas: {type: integer, minimum: 1, maximum: 10}
               ports:
                 type: array
@@ -177,7 +177,7 @@ fn kubectl_output(kubectl: &Kubectl) -> Result<()> {
             "crontabs   ct           stable.example.com/v1   true         CronTab",
         ),
         ("explain ct", "CronTab for testing"),
-        ("explain ct.spec", "What is to run, and when"),
+        ("explain ct.spec", "The job and its schedule"),
         ("explain ct.spec.image", "FIELD: image <string>"),
         ("explain ct.metadata.name", "FIELD: name <string>"),
         ("get all", "crontab.stable.example.com/mine"),

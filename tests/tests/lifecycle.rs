@@ -16,7 +16,7 @@ use futures::StreamExt;
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn slug(text: &str) -> Slug {
     text.parse().unwrap()
@@ -104,7 +104,7 @@ async fn next(
          ),
 ) -> Result<OrganizationEvent> {
     let event =
-        tokio::time::timeout(PATIENCE, events.next()).await.context("timed out waiting for an event")?;
+        tokio::time::timeout(TIMEOUT, events.next()).await.context("timed out waiting for an event")?;
     Ok(event.context("the stream ended")??)
 }
 
@@ -177,7 +177,7 @@ async fn proxy_uses_the_callers_identity(fleet: &TestFleet) -> Result<()> {
         let map = json!({"metadata": {"name": format!("watched-{number}")}});
         let created = raw.request(Method::POST, maps, &admin).json(&map).send().await?;
         ensure!(created.status() == StatusCode::CREATED, "{}", created.text().await?);
-        let chunk = tokio::time::timeout(PATIENCE, watch.chunk())
+        let chunk = tokio::time::timeout(TIMEOUT, watch.chunk())
             .await
             .context("timed out waiting for a watch event")??;
         let text = String::from_utf8(chunk.context("the watch ended")?.to_vec())?;
@@ -232,7 +232,7 @@ async fn idempotency_key_prevents_duplicates(fleet: &TestFleet) -> Result<()> {
     let without = client.create_cluster(&demo, &request).await;
     ensure!(without.as_ref().err().and_then(ClientError::status) == Some(409), "{without:?}");
     let operation = client.delete_cluster(&demo, first.id).await?;
-    client.wait_for_operation(&demo, operation.id, PATIENCE, |_| {}).await?;
+    client.wait_for_operation(&demo, operation.id, TIMEOUT, |_| {}).await?;
     Ok(())
 }
 
@@ -241,7 +241,7 @@ async fn idempotency_key_prevents_duplicates(fleet: &TestFleet) -> Result<()> {
 #[test]
 fn pool_machines_are_created_and_deleted() -> Result<()> {
     if !is_root() {
-        println!("skipped: machines are made of namespaces, which needs root");
+        println!("skipped: local machines use namespaces, which require root");
         return Ok(());
     }
     let fleet = TestFleet::start(FleetOptions::default())?;
@@ -297,7 +297,7 @@ fn pool_machines_are_created_and_deleted() -> Result<()> {
 async fn wait_for_operation(client: &ManagerClient, operation: Option<base_ids::OperationId>) -> Result<()> {
     // There is no operation if it finished before the response was built.
     if let Some(id) = operation {
-        client.wait_for_operation(&slug("demo"), id, 3 * PATIENCE, |_| {}).await?;
+        client.wait_for_operation(&slug("demo"), id, 3 * TIMEOUT, |_| {}).await?;
     }
     Ok(())
 }
@@ -324,7 +324,7 @@ async fn follow_a_log(raw: &RawClient, admin: &str) -> Result<()> {
     ensure!(log.status() == StatusCode::OK, "{}", log.status());
     let mut text = String::new();
     while !text.contains("tick-4") {
-        let chunk = tokio::time::timeout(PATIENCE, log.chunk())
+        let chunk = tokio::time::timeout(TIMEOUT, log.chunk())
             .await
             .context("timed out waiting for log output")??;
         text += std::str::from_utf8(&chunk.context("the log ended")?)?;
@@ -369,7 +369,7 @@ fn crash_round(
 
     // The client lost its response and retries with the same key. Exactly one cluster must exist.
     let cluster = runtime.block_on(async {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             match client.create_cluster(acme, &CreateCluster::named(name.clone())).await {
                 Ok(cluster) => return anyhow::Ok(cluster),
@@ -451,7 +451,7 @@ fn join_token_is_created_once(
     let _ = runtime.block_on(create)?;
     fleet.restart()?;
     runtime.block_on(async {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let token = loop {
             match client.create_join_token(acme, id, &request).await {
                 Ok(token) => break token,
@@ -483,14 +483,14 @@ async fn until<F>(mut condition: impl FnMut() -> F) -> Result<()>
 where
     F: Future<Output = Result<bool>>,
 {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let outcome = condition().await;
         if matches!(outcome, Ok(true)) {
             return Ok(());
         }
         if Instant::now() > deadline {
-            return outcome.and_then(|_| bail!("the condition was not met within {PATIENCE:?}"));
+            return outcome.and_then(|_| bail!("the condition was not met within {TIMEOUT:?}"));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -17,7 +17,7 @@ const SOON: Duration = Duration::from_secs(60);
 const LARGE_TRANSFER_BYTES: usize = 48 << 20;
 
 /// Time limit for a round trip of [`LARGE_TRANSFER_BYTES`] through a debug build on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(100);
+const TIMEOUT: Duration = Duration::from_secs(100);
 
 #[test]
 fn streams_deliver_all_data_intact() -> Result<()> {
@@ -84,7 +84,7 @@ fn through_cat(kubectl: &Kubectl, protocol: StreamProtocol) -> Result<()> {
     let sent = pattern(LARGE_TRANSFER_BYTES);
     let mut child = start(kubectl, protocol, &["exec", "-i", "box", "--", "cat"])?;
     let started = Instant::now();
-    let (back, status) = communicate(&mut child, sent.clone(), PATIENCE)?;
+    let (back, status) = communicate(&mut child, sent.clone(), TIMEOUT)?;
     ensure!(status.success(), "{status}");
     ensure!(back.len() == sent.len(), "{} of {} bytes came back", back.len(), sent.len());
     ensure!(back == sent, "the returned bytes differ");
@@ -102,7 +102,7 @@ fn command_exits_early(kubectl: &Kubectl, protocol: StreamProtocol) -> Result<()
     for _ in 0..5 {
         let args = ["exec", "-i", "box", "--", "sh", "-c", "head -c 1000; exit 7"];
         let mut child = start(kubectl, protocol, &args)?;
-        let (back, status) = communicate(&mut child, sent.clone(), PATIENCE)?;
+        let (back, status) = communicate(&mut child, sent.clone(), TIMEOUT)?;
         ensure!(back == sent[..1000], "{} of 1000 bytes came back", back.len());
         ensure!(status.code() == Some(7), "{status}");
     }
@@ -112,7 +112,7 @@ fn command_exits_early(kubectl: &Kubectl, protocol: StreamProtocol) -> Result<()
 fn exit_code_after_large_output(kubectl: &Kubectl, protocol: StreamProtocol) -> Result<()> {
     let args = ["exec", "box", "--", "sh", "-c", "head -c 20000000 /dev/zero; exit 3"];
     let mut child = start(kubectl, protocol, &args)?;
-    let (back, status) = communicate(&mut child, Vec::new(), PATIENCE)?;
+    let (back, status) = communicate(&mut child, Vec::new(), TIMEOUT)?;
     ensure!(back.len() == 20_000_000, "received {} bytes", back.len());
     ensure!(status.code() == Some(3), "{status}");
     Ok(())
@@ -124,7 +124,7 @@ fn forwarded_both_ways(kubectl: &Kubectl, protocol: StreamProtocol) -> Result<()
     let sent = pattern(LARGE_TRANSFER_BYTES / 2);
     for round in 0..2 {
         let mut stream = TcpStream::connect(forward.address.as_str())?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         let mut writer = stream.try_clone()?;
         let bytes = sent.clone();
         let writing = std::thread::spawn(move || -> Result<()> {

@@ -13,7 +13,7 @@ use dev_testkit::{FleetOptions, Kubectl, TerraformWorkspace, TestFleet, is_root}
 use fleet_model::{Cluster, ClusterState, MachineState, NodePool};
 
 /// A machine boots in seconds. The rest is a margin for a busy host.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 fn configuration() -> Result<String> {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../terraform/examples/quickstart/main.tf");
@@ -197,7 +197,7 @@ fn kill_and_reapply(
     terraform.init()?;
 
     let mut apply = terraform.start_apply()?;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let (clusters_before, pools_before) = loop {
         let (clusters, pools) = runtime.block_on(list_resources(fleet))?;
         let machines: Vec<_> = pools.iter().flat_map(|pool| &pool.machines).collect();

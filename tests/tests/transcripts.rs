@@ -78,7 +78,7 @@ const HELM: TranscriptFile = TranscriptFile { program: "helm", file: "helm.txt",
 
 impl TranscriptFile {
     fn path(&self) -> PathBuf {
-        folder().join(self.file)
+        transcripts_dir().join(self.file)
     }
 
     fn read(&self) -> Result<Transcript> {
@@ -89,7 +89,7 @@ impl TranscriptFile {
 }
 
 /// Returns the directory of the transcripts.
-fn folder() -> PathBuf {
+fn transcripts_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("transcripts")
 }
 
@@ -151,7 +151,7 @@ impl Person {
             ("KUBECONFIG", format!("{home}/kubeconfig")),
             ("PATH", format!("{home}/programs:{path}")),
         ];
-        let runner = TranscriptRunner::new(folder(), env, &[(home, "HOME")])?;
+        let runner = TranscriptRunner::new(transcripts_dir(), env, &[(home, "HOME")])?;
         let outputs = runner.run(&script.read()?).with_context(|| format!("{} {version}", script.program))?;
         Ok(TranscriptResult { script, version, outputs })
     }

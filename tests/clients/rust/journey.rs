@@ -164,7 +164,7 @@ async fn custom_objects(client: &Client) -> Result<()> {
         "versions": [{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
             "schema": {"openAPIV3Schema": {"type": "object", "properties": {
                 "spec": {"type": "object", "properties": {"size": {"type": "integer", "minimum": 1},
-                    "colour": {"type": "string", "default": "red"}}},
+                    "color": {"type": "string", "default": "red"}}},
                 "status": {"type": "object", "properties": {"ready": {"type": "boolean"}}}}}}}]}});
     definitions.create(&PostParams::default(), &from(definition)?).await?;
     await_condition(definitions.clone(), name, conditions::is_crd_established()).await?;
@@ -175,7 +175,7 @@ async fn custom_objects(client: &Client) -> Result<()> {
     let api: Api<DynamicObject> = Api::namespaced_with(client.clone(), NAMESPACE, &resource);
     let created = DynamicObject::new("w", &resource).data(json!({"spec": {"size": 3}}));
     let created = api.create(&PostParams::default(), &created).await?;
-    ensure!(created.data["spec"] == json!({"size": 3, "colour": "red"}), "{}", created.data);
+    ensure!(created.data["spec"] == json!({"size": 3, "color": "red"}), "{}", created.data);
     let plain = PatchParams::default();
     expect_status(422, api.patch("w", &plain, &Patch::Merge(json!({"spec": {"size": 0}}))).await)?;
     let status = Patch::Merge(json!({"status": {"ready": true}, "spec": {"size": 9}}));

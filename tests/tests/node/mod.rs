@@ -190,7 +190,7 @@ spec:
 }
 
 fn configuration_arrives(kubectl: &Kubectl) -> Result<()> {
-    kubectl.ok("create configmap settings --from-literal=colour=blue")?;
+    kubectl.ok("create configmap settings --from-literal=color=blue")?;
     let manifest = r#"
 apiVersion: v1
 kind: Pod
@@ -202,9 +202,9 @@ spec:
   containers:
   - name: main
     image: roadstead.local/demo:1
-    command: [sh, -c, "cat /etc/settings/colour /scratch/file /etc/me/labels; echo; echo $COLOUR $MY_IP"]
+    command: [sh, -c, "cat /etc/settings/color /scratch/file /etc/me/labels; echo; echo $COLOR $MY_IP"]
     env:
-    - {name: COLOUR, valueFrom: {configMapKeyRef: {name: settings, key: colour}}}
+    - {name: COLOR, valueFrom: {configMapKeyRef: {name: settings, key: color}}}
     - {name: MY_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
     volumeMounts:
     - {name: settings, mountPath: /etc/settings}

@@ -25,7 +25,7 @@ fn main() {
     // About the size of the largest CRDs in real use.
     let member = |index: usize| {
         let mut spec = widget["properties"]["spec"].clone();
-        spec["description"] = "What this part is for, in a sentence or two as they are written there.".into();
+        spec["description"] = "A field description of one or two sentences, as in a typical real CRD.".into();
         (format!("part{index}"), spec)
     };
     let parts: serde_json::Map<String, Value> = (0..400).map(member).collect();

@@ -222,8 +222,8 @@ mod tests {
     async fn receiver_serves_client_and_sender_sees_close() {
         let (mut client, mut given, mut taken) = hand_over().await;
         client.write_all(b"ask").await.unwrap();
-        let mut asked = [0; 3];
-        taken.read_exact(&mut asked).await.unwrap();
+        let mut request = [0; 3];
+        taken.read_exact(&mut request).await.unwrap();
         taken.write_all(b"answer").await.unwrap();
         assert!(
             tokio::time::timeout(Duration::from_millis(50), given.closed()).await.is_err(),
@@ -232,9 +232,9 @@ mod tests {
         drop(taken);
         tokio::time::timeout(TEST_TIMEOUT, given.closed()).await.expect("the receiver closed the connection");
         given.into_stream().unwrap().shutdown().await.unwrap();
-        let mut answered = Vec::new();
-        client.read_to_end(&mut answered).await.unwrap();
-        assert_eq!((&asked, answered.as_slice()), (b"ask", b"answer".as_slice()));
+        let mut response = Vec::new();
+        client.read_to_end(&mut response).await.unwrap();
+        assert_eq!((&request, response.as_slice()), (b"ask", b"answer".as_slice()));
     }
 
     #[tokio::test]

@@ -377,7 +377,7 @@ async fn drain(api: &SharedApi, node: &str) -> Result<DrainStatus, Status> {
             Err(status) if status.code == 429 => {
                 let causes = status.details.as_ref().map(|details| details.causes.as_slice());
                 let reason = causes.and_then(<[_]>::first).map_or(&*status.message, |cause| &*cause.message);
-                found.blocked.get_or_insert_with(|| format!("pod {namespace}/{name} stays: {reason}"));
+                found.blocked.get_or_insert_with(|| format!("cannot evict pod {namespace}/{name}: {reason}"));
             }
             Err(status) => {
                 tracing::debug!(

@@ -301,7 +301,7 @@ fn chooses_the_next_step_for_a_machine() {
         ("its Node is there", pool_fixture(1).joined("a"), DrainProgress::Started, first_mark.as_str()),
         ("marked", pool_fixture(1).joined("a").node("a", marked), DrainProgress::Started, "rest"),
         (
-            "a label was taken away",
+            "a label was removed",
             pool_fixture(1).joined("a").node("a", |n| {
                 marked(n);
                 n.labels.remove("team");
@@ -329,7 +329,7 @@ fn chooses_the_next_step_for_a_machine() {
             "deletenode",
         ),
         (
-            "leaving: its kubelet has made the Node again",
+            "leaving: its kubelet has recreated the Node",
             leaving().node("a", |n| n.unschedulable = true),
             DrainProgress::NodeDeleted,
             r#"delete { id: "m-a" }"#,

@@ -53,7 +53,7 @@ fn decides_which_services_need_a_load_balancer() {
             BalancerNeed::Cleanup,
         ),
         (
-            "deleted before anything was made",
+            "deleted before anything was created",
             Box::new(|value| value["metadata"]["deletionTimestamp"] = json!("2026-12-01T00:00:00Z")),
             BalancerNeed::Nothing,
         ),

@@ -331,8 +331,8 @@ async fn pool_scales_up_down_and_is_deleted() {
 #[tokio::test]
 async fn leader_crash_leaks_and_duplicates_no_machine() {
     for (description, call, after, size) in [
-        ("before a machine is made", ProviderCall::CreateMachine, false, 1),
-        ("after a machine was made", ProviderCall::CreateMachine, true, 1),
+        ("before a machine is created", ProviderCall::CreateMachine, false, 1),
+        ("after a machine was created", ProviderCall::CreateMachine, true, 1),
         ("before a machine is deleted", ProviderCall::DeleteMachine, false, 0),
         ("after a machine was deleted", ProviderCall::DeleteMachine, true, 0),
         ("while machines are listed", ProviderCall::ListMachines, true, 1),
@@ -357,7 +357,7 @@ async fn leader_crash_leaks_and_duplicates_no_machine() {
         cluster.start_leader();
         cluster.until_joined(size as usize).await;
         let create_calls = cluster.cloud.count(ProviderCall::CreateMachine);
-        assert!(create_calls <= 2, "{description}: {create_calls} calls to make one");
+        assert!(create_calls <= 2, "{description}: {create_calls} calls to create one");
         cluster.kill().await;
     }
 }
@@ -387,7 +387,7 @@ async fn machines_missing_from_ledger_are_adopted_or_deleted() {
     cluster.ledger.entries.lock().clear();
     cluster.start_leader();
     cluster.until_joined(2).await;
-    assert_eq!(cluster.cloud.machines().len(), 2, "adopted, not made anew");
+    assert_eq!(cluster.cloud.machines().len(), 2, "the resource is adopted, not created again");
     cluster.kill().await;
     cluster.ledger.entries.lock().clear();
     cluster.change(id, |pool| pool.deleting = true);
@@ -515,7 +515,7 @@ async fn load_balancer_failure_is_reported_and_retried() {
     let cluster = TestCluster::new();
     cluster.cloud.fail(ProviderCall::EnsureBalancer, CloudError::Exhausted("no addresses".to_owned()));
     cluster.service("web", "LoadBalancer");
-    cluster.until("an address in the end", |cluster| cluster.address("web").is_some()).await;
+    cluster.until("an address is eventually assigned", |cluster| cluster.address("web").is_some()).await;
     cluster
         .until("the event", |cluster| cluster.reasons().contains(&"SyncLoadBalancerFailed".to_owned()))
         .await;
@@ -532,8 +532,8 @@ async fn load_balancer_failure_is_reported_and_retried() {
 #[tokio::test]
 async fn leader_crash_leaks_and_duplicates_no_load_balancer() {
     for (description, call, after) in [
-        ("before it is made", ProviderCall::EnsureBalancer, false),
-        ("after it was made", ProviderCall::EnsureBalancer, true),
+        ("before it is created", ProviderCall::EnsureBalancer, false),
+        ("after it was created", ProviderCall::EnsureBalancer, true),
     ] {
         let mut cluster = TestCluster::new();
         let held = cluster.cloud.hold(call, after);
@@ -566,7 +566,7 @@ async fn draining_cluster_deletes_everything_and_creates_nothing() {
     cluster.pool(2);
     cluster.service("web", "LoadBalancer");
     cluster
-        .until("all is there", |cluster| {
+        .until("all resources exist", |cluster| {
             cluster.cloud.machines().len() == 2 && cluster.address("web").is_some()
         })
         .await;

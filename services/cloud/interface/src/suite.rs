@@ -122,9 +122,9 @@ pub async fn machines(harness: &SuiteHarness) {
     let spec = harness.machine(ours, &token, "suite-a");
     let (first, second) = tokio::join!(cloud.create_machine(&spec), cloud.create_machine(&spec));
     let (first, second) = (first.expect("create"), second.expect("create at the same time"));
-    assert_eq!(first.id, second.id, "one token makes one machine");
+    assert_eq!(first.id, second.id, "one token creates one machine");
     let again = cloud.create_machine(&spec).await.expect("create again");
-    assert_eq!(again.id, first.id, "one token makes one machine");
+    assert_eq!(again.id, first.id, "one token creates one machine");
     assert_eq!((again.cluster, again.client_token.as_str(), again.name.as_str()), (ours, &*token, "suite-a"));
     let scheme = cloud.describe().await.expect("describe").name;
     assert!(
@@ -154,7 +154,7 @@ pub async fn machines(harness: &SuiteHarness) {
     wrong.machine_type = "no-such-type".to_owned();
     let refused = cloud.create_machine(&wrong).await;
     assert!(matches!(refused, Err(CloudError::Invalid(_))), "{refused:?}");
-    assert_eq!(cloud.list_machines(ours).await.expect("list").len(), 1, "nothing was made");
+    assert_eq!(cloud.list_machines(ours).await.expect("list").len(), 1, "nothing was created");
 
     // The machine reaches the running state and has an address.
     harness
@@ -190,7 +190,7 @@ pub async fn balancers(harness: &SuiteHarness) {
     let mut spec = harness.balancer(ours, &token);
     let (first, second) = tokio::join!(cloud.ensure_balancer(&spec), cloud.ensure_balancer(&spec));
     let (first, second) = (first.expect("ensure"), second.expect("ensure at the same time"));
-    assert_eq!(first.id, second.id, "one token makes one balancer");
+    assert_eq!(first.id, second.id, "one token creates one balancer");
 
     let ready = harness
         .until("a balancer is active and has an address or a name", async || {

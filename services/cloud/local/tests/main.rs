@@ -320,7 +320,7 @@ async fn unhealthy_target_gets_no_connections() {
 /// The machines run a script instead of the node agent, but their namespaces and network are real.
 #[tokio::test]
 async fn machines_pass_conformance_suite_and_leave_nothing() {
-    assert!(rustix_is_root(), "this test makes network namespaces: run it as root");
+    assert!(rustix_is_root(), "this test creates network namespaces: run it as root");
     let data = tempfile::tempdir().unwrap();
     let bridge = HostNetwork::create(&RunId::from_data_dir(data.path()), DEFAULT_RANGE.parse().unwrap())
         .await

@@ -32,7 +32,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 pub struct FailoverBench {
     /// Number of three-replica clusters to create concurrently
     #[arg(long, default_value_t = 100, value_parser = at_least_one)]
-    created_at_once: usize,
+    concurrent_creates: usize,
     /// Number of Raft groups that the killed cell leads
     #[arg(long, default_value_t = 1_000, value_parser = at_least_one)]
     led_groups: usize,
@@ -42,7 +42,7 @@ impl FailoverBench {
     /// Measures the time from the create request to the response to the cluster's first write, including
     /// kubeconfig and TLS.
     pub async fn first_writes(&self, binary: &Path) -> Result<Vec<ResultRow>> {
-        let (fleet, concurrency) = (start(binary).await?, self.created_at_once);
+        let (fleet, concurrency) = (start(binary).await?, self.concurrent_creates);
         let took = |created: Vec<(ApiClient, Duration)>| {
             created.into_iter().map(|(_, took)| took).collect::<Vec<_>>()
         };
@@ -101,7 +101,7 @@ impl FailoverBench {
         let killed = Instant::now();
         ensure!(std::process::Command::new("kill").args(["-9", &cell.to_string()]).status()?.success());
         let mut pauses = try_join_all(clusters.iter().map(|(api, _)| write(api, killed))).await?;
-        let fate = if restarts { "starts again" } else { "stays dead" };
+        let fate = if restarts { "restarts" } else { "stays down" };
         let label =
             format!("kill -9 of the cell that leads {groups} groups and {fate}, to each group's next write");
         Ok(vec![

@@ -52,10 +52,10 @@ pub fn set_type_meta(gvk: &Gvk, document: &mut Document) {
 /// find such inputs, but mutates them within seconds. Does nothing if the fuzzer was given a single input to
 /// reproduce.
 pub fn write_seeds<I: AsRef<[u8]>>(inputs: impl IntoIterator<Item = I>) {
-    let folder = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
-    let Some(folder) = folder.map(std::path::PathBuf::from).filter(|folder| folder.is_dir()) else { return };
+    let corpus_dir = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
+    let Some(corpus_dir) = corpus_dir.map(std::path::PathBuf::from).filter(|corpus_dir| corpus_dir.is_dir()) else { return };
     for (number, input) in inputs.into_iter().enumerate() {
-        std::fs::write(folder.join(format!("seed-{number}")), input).expect("the corpus can be written");
+        std::fs::write(corpus_dir.join(format!("seed-{number}")), input).expect("the corpus can be written");
     }
 }
 

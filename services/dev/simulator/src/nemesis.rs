@@ -42,7 +42,7 @@ const FAULTS: [Fault; 22] = [
     ("bit-flip", |at| damage(at).disk.flip_bit()),
     ("wipe", |at| damage(at).disk.wipe()),
     ("checkpoint", checkpoint),
-    ("neighbour", noisy_neighbor),
+    ("neighbor", noisy_neighbor),
     ("close", close),
     ("move", move_replicas),
     ("transfer", transfer_leadership),

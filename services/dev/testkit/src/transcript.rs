@@ -292,7 +292,7 @@ $ third
 
     #[test]
     fn masks_values_that_differ_between_runs() -> Result<()> {
-        let own = [("/tmp/x.1".to_owned(), "FOLDER")];
+        let own = [("/tmp/x.1".to_owned(), "DIR")];
         let runner = TranscriptRunner::new(PathBuf::new(), Vec::new(), &own)?;
         for (line, expected) in [
             (
@@ -313,7 +313,7 @@ $ third
             ("kube-public   Active", "kube-public  Active"),
             ("configmap/plain patched", "configmap/plain patched"),
             ("cpu  100m  days", "cpu  100m  days"),
-            ("in /tmp/x.1/y", "in FOLDER/y"),
+            ("in /tmp/x.1/y", "in DIR/y"),
         ] {
             assert_eq!(runner.mask(line), expected, "{line:?}");
         }

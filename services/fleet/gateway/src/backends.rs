@@ -143,7 +143,7 @@ mod tests {
         let watching = tokio::spawn(watch(routes, backends.clone()));
         // The kernel accepts connections, but nothing responds.
         tokio::time::timeout(Duration::from_secs(5), down.cancelled()).await.expect("found dead");
-        let answering = tokio::spawn(async move {
+        let server_task = tokio::spawn(async move {
             loop {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 // The backlog also holds probes that have timed out.
@@ -157,7 +157,7 @@ mod tests {
             }
         };
         tokio::time::timeout(Duration::from_secs(5), back).await.expect("found again");
-        answering.abort();
+        server_task.abort();
         watching.abort();
     }
 }

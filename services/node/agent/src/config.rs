@@ -379,7 +379,7 @@ pub enum AgentError {
     )]
     BarePod { pod: String },
     #[error(
-        "pod {pod} is still here ({reason}); the node stays, cordoned: try again, or leave with --no-drain"
+        "failed to evict pod {pod} ({reason}); the node remains cordoned: try again, or leave with --no-drain"
     )]
     NotDrained { pod: String, reason: String },
     #[error("failed to remove pods")]

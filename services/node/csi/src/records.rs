@@ -64,7 +64,7 @@ impl PublicationRecords {
                     Ok(record) => drop(by_dir.insert(dir, record)),
                     Err(error) => {
                         tracing::warn!(
-                            folder = %dir.display(),
+                            dir = %dir.display(),
                             error = %base_error::chain(&error),
                             "failed to read the record of a CSI volume"
                         )

@@ -88,7 +88,7 @@ fn delegate_controllers(parent: &Path) -> io::Result<()> {
         if let Err(error) = std::fs::write(parent.join("cgroup.subtree_control"), format!("+{controller}")) {
             warn!(
                 controller,
-                folder = %parent.display(),
+                dir = %parent.display(),
                 error = %base_error::chain(&error),
                 "failed to enable cgroup controller for pods"
             );
@@ -122,7 +122,7 @@ pub async fn cleanup(cgroup: &str) {
         }
         if let Err(error) = remove(&dir) {
             warn!(
-                folder = %dir.display(),
+                dir = %dir.display(),
                 error = %base_error::chain(&error),
                 "failed to remove cgroup directory"
             );

@@ -89,7 +89,7 @@ pub fn disk_usage(path: &Path) -> io::Result<DiskUsage> {
                 count(stat);
                 if let Err(error) = count_deep(parent, name, &mut count) {
                     tracing::debug!(
-                        folder = %path.display(),
+                        dir = %path.display(),
                         error = %base_error::chain(&error),
                         "failed to count all deeply nested directories"
                     );

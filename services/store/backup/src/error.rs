@@ -10,8 +10,8 @@ use crate::{RestorePoint, RestoreWindow};
 /// the `source`.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("{asked} is not in the backup, which contains {}", format_windows(held))]
-    UnknownPoint { asked: RestorePoint, held: Vec<RestoreWindow> },
+    #[error("{requested} is not in the backup, which contains {}", format_windows(held))]
+    UnknownPoint { requested: RestorePoint, held: Vec<RestoreWindow> },
     #[error("the backup is encrypted with a key that this fleet does not have")]
     UnknownKey(#[source] io::Error),
     #[error("the key service is unavailable or rejects the backup key")]

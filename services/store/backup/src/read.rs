@@ -35,7 +35,7 @@ impl BackupStore {
     /// `UnknownPoint` if no window contains `point`; `Damaged` or `Format` if a required object is
     /// unreadable; `UnknownKey`, `KeyService` or `Unreachable` if the key or the object store is unavailable.
     pub fn read(&self, tenant: TenantId, point: RestorePoint) -> Result<RestoredState, BackupError> {
-        let unknown = |held| BackupError::UnknownPoint { asked: point, held };
+        let unknown = |held| BackupError::UnknownPoint { requested: point, held };
         let (mut store, manifest) = self.open(tenant)?.ok_or_else(|| unknown(Vec::new()))?;
         let generation = manifest.locate(point).ok_or_else(|| unknown(manifest.windows()))?;
         let (revision, until_ms) = match point {

@@ -20,7 +20,7 @@ pub struct DiskFailure {
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LogError {
     /// Another process has locked the directory. `holder` is the content of the lock file.
-    #[error("{path} is in use by {holder}; stop it, or give this process a directory of its own")]
+    #[error("{path} is in use by {holder}; stop it, or use a different directory for this process")]
     Locked { path: PathBuf, holder: String },
     #[error("failed to {operation} {path}")]
     Io {
@@ -34,14 +34,16 @@ pub enum LogError {
     Corrupt { path: PathBuf, offset: u64, reason: String },
     /// The file has an unsupported format. It is intact and was not modified, so the version that wrote it
     /// can still read it.
-    #[error("{path} was written by another version of Roadstead, which has to be run on it: {detail}")]
+    #[error(
+        "{path} was written by another version of Roadstead, and only that version can read it: {detail}"
+    )]
     Format { path: PathBuf, detail: String },
     /// One group's entries are incomplete; other groups are not affected.
     #[error("the log of group {group} is missing entry {index}")]
     MissingEntry { group: GroupId, index: u64 },
     #[error("group {group} expects entry {expected} next, not {given}")]
     UnexpectedIndex { group: GroupId, expected: u64, given: u64 },
-    #[error("a record of {length} bytes is over the limit of {limit}")]
+    #[error("a record of {length} bytes exceeds the limit of {limit}")]
     TooLarge { length: usize, limit: usize },
     /// A write or fsync failed. It is never retried, and the owner of the log must stop.
     #[error("the log has failed")]

@@ -62,13 +62,15 @@ pub(crate) fn recover(files: &dyn FileSystem, config: LogConfig) -> Result<Recov
         let length = usize::try_from(segment.file.length().map_err(io)?).unwrap_or(usize::MAX);
         // Frame offsets have 32 bits, so a longer file cannot be a segment.
         if length > u32::MAX as usize {
-            let (path, reason) = (segment.path.clone(), "it is longer than any segment".to_owned());
+            let (path, reason) =
+                (segment.path.clone(), "the file exceeds the maximum segment size".to_owned());
             return Err(LogError::Corrupt { path, offset: 0, reason });
         }
         // A segment is allocated at full length and synced before it gets its name. A shorter one was
         // truncated later, and the acknowledged data lost with its end would otherwise go unnoticed.
         if length < config.segment_bytes as usize {
-            let reason = format!("it is {length} bytes long, {} were allocated", config.segment_bytes);
+            let reason =
+                format!("the file is {length} bytes long, but {} were allocated", config.segment_bytes);
             return Err(LogError::Corrupt { path: segment.path.clone(), offset: length as u64, reason });
         }
         bytes.resize(length, 0);
@@ -176,7 +178,7 @@ impl LogReplay {
         let to_watermark = Some(synced_bytes).filter(|bytes| (1..=rest.len()).contains(bytes));
         let gap = next_frame.into_iter().chain(to_watermark).min().unwrap_or(0);
         let Some(owners) = damage::attribute_frames(&rest[..gap]) else {
-            let proof = if last { "it is known to have been synced" } else { "later segments exist" };
+            let proof = if last { "the watermark shows that it was synced" } else { "later segments exist" };
             return Err(LogError::Corrupt {
                 path,
                 offset: at as u64,

@@ -485,7 +485,7 @@ pub(crate) fn fail(shared: &LogInner, path: PathBuf, offset: u32, source: io::Er
         path = %path.display(),
         offset,
         error = %base_error::chain(&source),
-        "the log has failed; nothing of this batch was acknowledged and nothing more will be written"
+        "the log has failed; this batch was not acknowledged and no further writes are accepted"
     );
     let failure = Arc::new(DiskFailure { path, offset: u64::from(offset), source });
     let mut state = shared.state.lock();

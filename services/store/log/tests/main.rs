@@ -349,13 +349,13 @@ fn full_disk_is_detected_early_and_recovers_automatically() {
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    assert!(log.is_accepting(), "there is room again");
+    assert!(log.is_accepting(), "space is available again");
     for _ in 0..50 {
         index += 1;
         commit(&log, group(1), vec![entry(1, index, &[b'x'; 200])]).expect("durable");
     }
     log.close();
-    let state = open(&files).state(group(1)).expect("sound").expect("known");
+    let state = open(&files).state(group(1)).expect("the group is intact").expect("known");
     assert_eq!(state.entries, index + 1);
 }
 
@@ -528,7 +528,7 @@ proptest! {
             }
             for number in 0..4 {
                 let model = models.get(&number).cloned().unwrap_or_default();
-                let state = log.state(group(number)).expect("sound").unwrap_or_default();
+                let state = log.state(group(number)).expect("the group is intact").unwrap_or_default();
                 prop_assert_eq!(state.purged.map(|at| (at.term, at.index)), model.purged);
                 let entries: BTreeMap<u64, (u64, Vec<u8>)> = log
                     .read(group(number), 0..u64::MAX)

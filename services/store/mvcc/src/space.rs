@@ -213,7 +213,7 @@ impl KeySpace {
     pub fn snapshot_at(&self, collection: &str, at: Revision) -> Result<CollectionSnapshot, ReadError> {
         let state = self.state.read();
         if at > state.revision {
-            return Err(ReadError::Future { asked: at, current: state.revision });
+            return Err(ReadError::Future { requested: at, current: state.revision });
         }
         let Some(found) = state.collections.get(collection) else {
             return state
@@ -224,7 +224,7 @@ impl KeySpace {
         let undo = found
             .ring
             .after(at, usize::MAX)
-            .ok_or(ReadError::Compacted { asked: at, oldest: found.ring.complete_after })?;
+            .ok_or(ReadError::Compacted { requested: at, oldest: found.ring.complete_after })?;
         // Undo outside the lock, so that writes do not wait for a historical read.
         drop(state);
         for event in undo.shared_events().iter().rev() {
@@ -256,11 +256,11 @@ impl KeySpace {
             return Err(ReadError::Closed);
         }
         if after > state.revision {
-            return Err(ReadError::Future { asked: after, current: state.revision });
+            return Err(ReadError::Future { requested: after, current: state.revision });
         }
         let found = state.collection(collection);
         if after < found.ring.complete_after {
-            return Err(ReadError::Compacted { asked: after, oldest: found.ring.complete_after });
+            return Err(ReadError::Compacted { requested: after, oldest: found.ring.complete_after });
         }
         let changed = found.changed.clone();
         Ok(CollectionWatch::new(self.clone(), collection.into(), after, changed))
@@ -354,7 +354,7 @@ impl KeySpaceState {
 
     fn check_history(&self, at: Revision) -> Result<(), ReadError> {
         if at < self.history_starts {
-            return Err(ReadError::Compacted { asked: at, oldest: self.history_starts });
+            return Err(ReadError::Compacted { requested: at, oldest: self.history_starts });
         }
         Ok(())
     }

@@ -194,10 +194,10 @@ pub struct StoreEvent {
 /// The reason why a read or watch at a revision failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    #[error("revision {asked} is compacted, oldest is {oldest}")]
-    Compacted { asked: Revision, oldest: Revision },
-    #[error("revision {asked} is ahead of {current}")]
-    Future { asked: Revision, current: Revision },
+    #[error("revision {requested} is compacted, oldest is {oldest}")]
+    Compacted { requested: Revision, oldest: Revision },
+    #[error("revision {requested} is ahead of {current}")]
+    Future { requested: Revision, current: Revision },
     #[error("the key space was closed")]
     Closed,
 }

@@ -67,12 +67,12 @@ impl CollectionWatch {
                 return Err(ReadError::Closed);
             }
             let Some(found) = state.collections.get(&self.collection) else {
-                return Err(ReadError::Compacted { asked: self.cursor, oldest: state.history_starts });
+                return Err(ReadError::Compacted { requested: self.cursor, oldest: state.history_starts });
             };
             let range = found
                 .ring
                 .after(self.cursor, MAX_BATCH_EVENTS)
-                .ok_or(ReadError::Compacted { asked: self.cursor, oldest: found.ring.complete_after })?;
+                .ok_or(ReadError::Compacted { requested: self.cursor, oldest: found.ring.complete_after })?;
             let cut_at = range.last().filter(|last| Some(*last) != found.ring.newest());
             // A snapshot from a peer may have replaced the collection, and with it the notifier.
             Ok((range, cut_at.unwrap_or(state.revision), found.changed.clone()))

@@ -167,7 +167,7 @@ async fn slow_watch_ends_as_compacted_without_affecting_others() {
         let batch = quick.next().await.expect("it keeps up");
         assert_eq!(batch.revision, Revision(round + 1));
     }
-    assert!(matches!(slow.next().await, Err(ReadError::Compacted { asked: Revision(0), .. })));
+    assert!(matches!(slow.next().await, Err(ReadError::Compacted { requested: Revision(0), .. })));
 }
 
 #[tokio::test]

@@ -23,7 +23,7 @@ pub enum WriteError {
     #[error("no space left for the log")]
     NoSpace,
     /// The command does not fit into one log entry and had no effect.
-    #[error("a command of {length} bytes is over the limit of {limit}")]
+    #[error("a command of {length} bytes exceeds the limit of {limit}")]
     TooLarge { length: usize, limit: usize },
     /// The group was closed or deleted on this cell.
     #[error("the group is closed")]
@@ -39,11 +39,11 @@ pub enum HostError {
     Io { operation: &'static str, path: PathBuf, source: io::Error },
     #[error("cluster {0} has no replica here")]
     Unknown(TenantId),
-    #[error("cluster {0} has a replica here already")]
+    #[error("cluster {0} already has a replica here")]
     Exists(TenantId),
     /// A founding replica can be created only once. This cell may join as a learner instead.
     #[error(
-        "join refused: cluster {0} was founded already, and this cell's first replica cannot be made again"
+        "join refused: cluster {0} is already founded, so this cell's founding replica cannot be recreated"
     )]
     AlreadyFounded(TenantId),
     /// Only this cluster is affected. Repair its files or rebuild its replica.

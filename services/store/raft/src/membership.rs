@@ -59,8 +59,8 @@ pub enum MembershipError {
     #[error("another membership change is in progress")]
     Busy,
     /// Read the current membership and plan the change again.
-    #[error("the request is about membership {asked}, but the group is at membership {found}")]
-    Stale { asked: u64, found: u64 },
+    #[error("the request is about membership {requested}, but the group is at membership {found}")]
+    Stale { requested: u64, found: u64 },
     #[error("cell {0} has no suitable replica")]
     NoReplica(CellId),
     #[error("the replica on cell {0} has not caught up")]

@@ -134,7 +134,7 @@ impl RaftMember {
         self.remove_learners(after.version, &after.learners).await
     }
 
-    async fn begin_change(&self, asked: u64) -> Result<MembershipChange<'_>, MembershipError> {
+    async fn begin_change(&self, requested: u64) -> Result<MembershipChange<'_>, MembershipError> {
         if self.leader_term().is_none() {
             return Err(MembershipError::NotLeader);
         }
@@ -142,8 +142,8 @@ impl RaftMember {
         let guard = self.open().await.map_err(unavailable)?;
         let base = self.replica.with_membership(Clone::clone);
         match membership::version(&base) {
-            found if found == asked => Ok(MembershipChange { _lock: lock, member: self, guard, base }),
-            found => Err(MembershipError::Stale { asked, found }),
+            found if found == requested => Ok(MembershipChange { _lock: lock, member: self, guard, base }),
+            found => Err(MembershipError::Stale { requested, found }),
         }
     }
 }

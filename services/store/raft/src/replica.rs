@@ -208,7 +208,7 @@ impl LocalReplica {
                 tenant: self.tenant,
                 index: next,
                 reason: format!(
-                    "it is purged up to {}, and no checkpoint covers those entries",
+                    "the log is purged up to {}, and no checkpoint covers those entries",
                     purged.index
                 ),
             });

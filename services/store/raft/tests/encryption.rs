@@ -176,7 +176,7 @@ async fn deleting_a_cluster_destroys_its_key() {
     let left = |tenant: TenantId| store.join("checkpoints").join(format!("{tenant}.checkpoint"));
     let host = RaftHost::open(&store, config(Some(&key))).await.expect("open");
     std::fs::copy(left(remaining), left(deleted)).expect("copied");
-    host.create(deleted, WriteCommand::default()).await.expect("made again");
+    host.create(deleted, WriteCommand::default()).await.expect("the group is recreated");
     assert!(!left(deleted).exists());
     host.delete(deleted).await.expect("deleted");
     host.close().await;

@@ -619,14 +619,15 @@ impl<'a> Activation<'a> for EvaluationScope<'a> {
 mod tests {
     use super::*;
     use crate::attributes::AdmissionOperation;
-    use crate::testing::{FakeCluster, request as asked};
+    use crate::testing::{FakeCluster, request as new_request};
 
     const ALL: OptionalDeclarations = OptionalDeclarations { params: true, authorizer: true, patches: false };
 
     #[test]
     fn expressions_see_the_request() {
         let cluster = FakeCluster::default();
-        let mut request = asked(&cluster, AdmissionOperation::Update, "apps/v1/deployments", "", "ns", "web");
+        let mut request =
+            new_request(&cluster, AdmissionOperation::Update, "apps/v1/deployments", "", "ns", "web");
         request.user.extra.insert("scopes".to_owned(), vec!["a".to_owned()]);
         let matched = MatchedResource { gvr: request.gvr.clone(), gvk: request.gvk.clone() };
         let document = |replicas: i64| {
@@ -723,7 +724,7 @@ mod tests {
     #[tokio::test]
     async fn expensive_evaluation_is_restarted_offloaded() {
         let cluster = FakeCluster::default();
-        let request = asked(&cluster, AdmissionOperation::Create, "v1/pods", "", "ns", "x");
+        let request = new_request(&cluster, AdmissionOperation::Create, "v1/pods", "", "ns", "x");
         let matched = MatchedResource { gvr: request.gvr.clone(), gvk: request.gvk.clone() };
         let input = CelInput::new(&request.attributes(), &matched, None, None, None);
         let ten = "[0, 1, 2, 3, 4, 5, 6, 7, 8, 9]";
@@ -758,7 +759,7 @@ mod tests {
             variables.add(&format!("v{at}"), &format!("variables.v{} + 1", at - 1), ALL).unwrap();
         }
         let cluster = FakeCluster::default();
-        let request = asked(&cluster, AdmissionOperation::Create, "v1/pods", "", "ns", "x");
+        let request = new_request(&cluster, AdmissionOperation::Create, "v1/pods", "", "ns", "x");
         let matched = MatchedResource { gvr: request.gvr.clone(), gvk: request.gvk.clone() };
         let input = CelInput::new(&request.attributes(), &matched, None, None, None);
         let scope = EvaluationScope::new(&input, None, &variables);
@@ -785,7 +786,7 @@ mod tests {
         let all: Vec<String> = names.iter().map(|name| format!("variables.{name}")).collect();
         let program = variables.compile(&all.join(" && "), ALL, ResultType::Bool);
         let cluster = FakeCluster::default();
-        let request = asked(&cluster, AdmissionOperation::Create, "v1/pods", "", "ns", "x");
+        let request = new_request(&cluster, AdmissionOperation::Create, "v1/pods", "", "ns", "x");
         let matched = MatchedResource { gvr: request.gvr.clone(), gvk: request.gvk.clone() };
         let input = CelInput::new(&request.attributes(), &matched, None, None, None);
         let scope = EvaluationScope::new(&input, None, &variables);

@@ -44,7 +44,7 @@ async fn a_deployment_is_rolled_out_updated_and_rolled_back() {
     wait_until("updated", || is_rolled_out(&cluster, "web", 3) && images(&cluster) == ["two", "two", "two"])
         .await;
     assert_eq!(cluster.count(&REPLICA_SETS), 2);
-    wait_until("the revision is noted", || {
+    wait_until("the revision is recorded", || {
         cluster.read(&DEPLOYMENTS, "web")["metadata"]["annotations"]["deployment.kubernetes.io/revision"]
             == "2"
     })
@@ -78,7 +78,7 @@ async fn creates_exactly_the_desired_number_of_pods() {
     cluster.api.put(&DEPLOYMENTS, deployment("web", "one", 50));
     wait_until("rolled out", || is_rolled_out(&cluster, "web", 50)).await;
     let created = cluster.api.writes().iter().filter(|write| write.starts_with("create pods")).count();
-    assert_eq!(created, 50, "no pod is made twice while the watch lags");
+    assert_eq!(created, 50, "no pod is created twice while the watch lags");
     cluster.patch(&DEPLOYMENTS, "web", json!({"spec": {"replicas": 7}})).await;
     wait_until("scaled down", || is_rolled_out(&cluster, "web", 7) && cluster.count(&PODS) == 7).await;
     let deleted = cluster.api.writes().iter().filter(|write| write.starts_with("delete pods")).count();

@@ -139,7 +139,8 @@ impl Registry {
             match self.group.write(self.command(ctx, ops)).await {
                 Ok(applied) => {
                     let entry = applied.into_iter().next().and_then(|first| first.entry);
-                    let entry = entry.ok_or_else(|| Status::internal("the store gave no entry for a put"))?;
+                    let entry =
+                        entry.ok_or_else(|| Status::internal("the store returned no entry for a put"))?;
                     return Ok(WrittenObject {
                         object: self.served_object(resource, &entry).await?,
                         created: true,

@@ -46,7 +46,7 @@ pub(crate) fn write_status(cause: &WriteError) -> Status {
                 .retry_after(5)
         }
         WriteError::TooLarge { length, limit } => {
-            Status::too_large(format!("the request writes {length} bytes at once, the limit is {limit}"))
+            Status::too_large(format!("the request writes {length} bytes, but the limit is {limit}"))
         }
         WriteError::Closed => Status::unavailable("the cluster is being moved or shut down").retry_after(1),
     }
@@ -55,10 +55,10 @@ pub(crate) fn write_status(cause: &WriteError) -> Status {
 /// Converts the error of a read at a revision.
 pub(crate) fn read_status(cause: &ReadError) -> Status {
     match cause {
-        ReadError::Compacted { asked: requested, oldest } => {
+        ReadError::Compacted { requested, oldest } => {
             Status::expired(format!("too old resource version: {requested} ({oldest})"))
         }
-        ReadError::Future { asked: requested, current } => {
+        ReadError::Future { requested, current } => {
             Status::too_large_resource_version(requested.0, current.0)
         }
         ReadError::Closed => Status::unavailable("the cluster is being moved or shut down").retry_after(1),

@@ -175,7 +175,7 @@ impl Registry {
         // `start`.
         let cursor = Revision(start.min(space.revision().0));
         let inner = space.watch(&resource.collection, cursor).map_err(|cause| match cause {
-            ReadError::Compacted { asked: requested, oldest } => {
+            ReadError::Compacted { requested, oldest } => {
                 Status::expired(format!("too old resource version: {requested} ({oldest})"))
             }
             other => read_status(&other),

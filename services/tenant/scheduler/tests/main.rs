@@ -94,7 +94,7 @@ async fn pending_pod_is_bound_when_capacity_is_freed() {
     pod(&api, "b", "1", 0);
     wait_until("the second waits", || reasons(&api).contains(&"FailedScheduling".to_owned())).await;
     api.remove(&PODS, "d", "a");
-    wait_until("it gets the room", || node_of(&api, "b") == "n1").await;
+    wait_until("it gets the freed capacity", || node_of(&api, "b") == "n1").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -105,7 +105,7 @@ async fn retries_a_failed_binding() {
     pod(&api, "a", "1", 0);
     let expected = "SchedulerError: running Bind plugin \"DefaultBinder\": not now";
     wait_until("the failure is reported", || condition_text(&api, "a") == expected).await;
-    wait_until("it is bound in the end", || node_of(&api, "a") == "n1").await;
+    wait_until("it is eventually bound", || node_of(&api, "a") == "n1").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,16 +113,16 @@ async fn preempts_a_lower_priority_pod() {
     let (api, _stop) = start();
     node(&api, "n1", "1");
     pod(&api, "lesser", "1", 0);
-    wait_until("the lesser is bound", || node_of(&api, "lesser") == "n1").await;
+    wait_until("the low-priority pod is bound", || node_of(&api, "lesser") == "n1").await;
     pod(&api, "greater", "1", 1000);
-    wait_until("the lesser is deleted", || {
+    wait_until("the low-priority pod is deleted", || {
         let lesser = api.read(&PODS, "d", "lesser").unwrap();
         !lesser["metadata"]["deletionTimestamp"].is_null()
     })
     .await;
     assert_eq!(api.read(&PODS, "d", "greater").unwrap()["status"]["nominatedNodeName"], "n1");
     api.remove(&PODS, "d", "lesser");
-    wait_until("the greater is bound", || node_of(&api, "greater") == "n1").await;
+    wait_until("the high-priority pod is bound", || node_of(&api, "greater") == "n1").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -176,7 +176,7 @@ async fn profiles_come_from_a_config_map() {
     ));
     wait_until("the new profile is served", || node_of(&api, "mine") == "n1").await;
     pod(&api, "later", "1", 0);
-    wait_until("so is the old one", || node_of(&api, "later") == "n1").await;
+    wait_until("the old profile is still served", || node_of(&api, "later") == "n1").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -253,6 +253,6 @@ async fn deleting_a_nominated_pod_frees_its_capacity() {
     wait_until("the small one waits", || condition_text(&api, "small").contains("Insufficient cpu")).await;
     let began = tokio::time::Instant::now();
     api.remove(&PODS, "d", "greater");
-    wait_until("it gets the room", || node_of(&api, "small") == "n1").await;
+    wait_until("it gets the freed capacity", || node_of(&api, "small") == "n1").await;
     assert_eq!(began.elapsed().as_secs(), 0);
 }

@@ -143,7 +143,7 @@ async fn serve(
         let in_progress = method == Method::POST && state.still_running > 0;
         if in_progress {
             state.still_running -= 1;
-            (status, payload) = problem(409, "the first request with this key is not answered yet");
+            (status, payload) = problem(409, "the first request with this key is still in progress");
         }
         (status, payload, state.drop_responses && method != Method::GET, in_progress)
     };

@@ -133,7 +133,7 @@ fn the_silent_node_is_reported(fleet: &TestFleet, kubectl: &Kubectl) -> Result<(
             "patch node silent --subresource=status -p {}",
             json!({"status": {"conditions": [ready]}})
         ))?;
-        Ok(kubectl.ok(condition)?.contains("no answer from the pod network of silent:"))
+        Ok(kubectl.ok(condition)?.contains("no response from the pod network of silent:"))
     })?;
     ensure!(kernel_state(fleet)?.contains("10.244.200.0/24"));
     kubectl.ok("delete node silent")?;

@@ -470,23 +470,23 @@ fn ownership_is_tracked_across_versions() {
         .unwrap()
     };
     let (v1, v2) = ("example.com/v1", "example.com/v2");
-    let live = apply(&by("ann", v1), None, &config(v1, json!({"size": 1, "colour": "red"})), false).unwrap();
+    let live = apply(&by("ann", v1), None, &config(v1, json!({"size": 1, "color": "red"})), false).unwrap();
     let live = RenamingConverter.convert(&live, v2).unwrap().object;
     let conflict =
         apply(&by("bob", v2), Some(&live), &config(v2, json!({"replicas": 2})), false).unwrap_err();
     assert_eq!(conflict.to_string(), "Apply failed with 1 conflict: conflict with \"ann\": .spec.size");
     // A field that was applied in v1 and is now omitted is removed, even though its name changed.
-    let remaining = apply(&by("ann", v2), Some(&live), &config(v2, json!({"colour": "red"})), false).unwrap();
-    assert_eq!(remaining.get("spec"), Some(&json!({"colour": "red"})));
+    let remaining = apply(&by("ann", v2), Some(&live), &config(v2, json!({"color": "red"})), false).unwrap();
+    assert_eq!(remaining.get("spec"), Some(&json!({"color": "red"})));
     // Entries for a version that no longer exists are dropped.
     let mut old = live.clone();
     old.set(
         "metadata.managedFields",
         json!([{"manager": "x", "operation": "Update", "apiVersion": "example.com/v0",
-        "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": {"f:colour": {}}}}]),
+        "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": {"f:color": {}}}}]),
     );
-    let after = apply(&by("ann", v2), Some(&old), &config(v2, json!({"colour": "blue"})), false).unwrap();
-    assert_eq!(owners(&after), ["ann Apply .spec .spec.colour"]);
+    let after = apply(&by("ann", v2), Some(&old), &config(v2, json!({"color": "blue"})), false).unwrap();
+    assert_eq!(owners(&after), ["ann Apply .spec .spec.color"]);
 }
 
 #[test]

@@ -94,9 +94,11 @@ impl FleetScenario<'_> {
         self.a_pool_gets_instances().await.context("pool")?;
         self.rejects_invalid_pool_immediately().await.context("wrong pool")?;
         self.service_gets_a_hostname().await.context("balancer")?;
-        let provider = self.killed_after_an_instance_was_made(provider).await.context("provider killed")?;
-        self.a_cell_killed_after_an_instance_was_made().await.context("cell killed")?;
-        let _provider = self.killed_after_a_balancer_was_made(provider).await.context("balancer, killed")?;
+        let provider =
+            self.killed_after_an_instance_was_created(provider).await.context("provider killed")?;
+        self.a_cell_killed_after_an_instance_was_created().await.context("cell killed")?;
+        let _provider =
+            self.killed_after_a_balancer_was_created(provider).await.context("balancer, killed")?;
         self.shrinking_a_pool_deletes_instances().await.context("resize")?;
         self.reports_machine_that_does_not_join().await.context("not joined")?;
         self.deletes_service_and_pool_resources().await.context("delete")?;
@@ -238,7 +240,10 @@ impl FleetScenario<'_> {
             .await
     }
 
-    async fn killed_after_an_instance_was_made(&self, provider: ProviderProcess) -> Result<ProviderProcess> {
+    async fn killed_after_an_instance_was_created(
+        &self,
+        provider: ProviderProcess,
+    ) -> Result<ProviderProcess> {
         self.moto.fail("RunInstances", InjectedFault::HoldResponse, 1);
         self.resize(3)?;
         self.held().await?;
@@ -251,7 +256,7 @@ impl FleetScenario<'_> {
         Ok(provider)
     }
 
-    async fn a_cell_killed_after_an_instance_was_made(&self) -> Result<()> {
+    async fn a_cell_killed_after_an_instance_was_created(&self) -> Result<()> {
         self.moto.fail("RunInstances", InjectedFault::HoldResponse, 1);
         self.resize(4)?;
         self.held().await?;
@@ -263,7 +268,10 @@ impl FleetScenario<'_> {
         self.assert_no_duplicates(&pool).await
     }
 
-    async fn killed_after_a_balancer_was_made(&self, provider: ProviderProcess) -> Result<ProviderProcess> {
+    async fn killed_after_a_balancer_was_created(
+        &self,
+        provider: ProviderProcess,
+    ) -> Result<ProviderProcess> {
         self.moto.fail("CreateLoadBalancer", InjectedFault::HoldResponse, 1);
         self.kubectl.ok("create service loadbalancer api --tcp=443:8443")?;
         self.held().await?;

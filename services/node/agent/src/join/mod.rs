@@ -141,7 +141,7 @@ impl NodeCredentials {
         };
         let (Some(ca_pem), Some(both)) = (read("ca.crt")?, read("client.pem")?) else { return Ok(None) };
         let Some(client) = split_pem(&both) else {
-            warn!(folder = %dir.display(), "this node's identity is damaged; getting a new one");
+            warn!(dir = %dir.display(), "this node's identity is damaged; getting a new one");
             return Ok(None);
         };
         let found = node_name_from_cert(&client.cert_pem)?;
@@ -197,7 +197,7 @@ pub fn with_certificate<T>(
 ) -> Result<T, AgentError> {
     let unusable = |reason: String| AgentError::Certificate { subject: "a certificate", reason };
     let certs = pki::certs_from_pem(cert_pem)?;
-    let first = certs.first().ok_or_else(|| unusable("none in the file".to_owned()))?;
+    let first = certs.first().ok_or_else(|| unusable("the file contains no certificate".to_owned()))?;
     let (_, parsed) = X509Certificate::from_der(first).map_err(|error| unusable(error.to_string()))?;
     inspect(&parsed).map_err(unusable)
 }

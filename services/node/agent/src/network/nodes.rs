@@ -155,7 +155,7 @@ async fn report(network: &NetworkComponents, underlay: &Underlay, current: Optio
             let more = if names.len() > MAX_NAMED_NODES { " and others" } else { "" };
             let names = names[..names.len().min(MAX_NAMED_NODES)].join(", ");
             let hint = "nodes must reach one another's InternalIP, on UDP port 4789 for VXLAN";
-            ("True", "NoAnswer", format!("no answer from the pod network of {names}{more}: {hint}"))
+            ("True", "NoAnswer", format!("no response from the pod network of {names}{more}: {hint}"))
         }
     };
     if current.is_some_and(|current| current.message.as_ref() == Some(&message)) {

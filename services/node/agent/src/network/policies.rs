@@ -54,7 +54,7 @@ impl NetworkComponents {
         let enforcer = self.config.network.policies.then(|| self.enforcer.clone())?;
         Some(Arc::new(move |pod: &Pod, addresses| {
             let reason =
-                "NetworkPolicies are not in force yet: the node cannot read them, or nft refuses them";
+                "NetworkPolicies are not enforced yet: the node cannot read them, or nft rejects them";
             let protected = tokio::time::timeout(POLICY_APPLY_TIMEOUT, enforcer.protect(pod, addresses));
             protected.map(|result| result.map_err(|_| reason.to_owned())).boxed()
         }))

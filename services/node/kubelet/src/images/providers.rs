@@ -266,8 +266,8 @@ mod tests {
             (json!({ "args": ["-c", "echo '\"sesame\"'"] }), "not a CredentialProviderResponse"),
             (json!({ "args": ["-c", "exec yes"] }), "output is too large"),
         ] {
-            let asked = async { shell(more)?.credentials("1.ecr.eu.test/a", Duration::ZERO).await };
-            let message = format!("{:#}", asked.await.unwrap_err());
+            let lookup = async { shell(more)?.credentials("1.ecr.eu.test/a", Duration::ZERO).await };
+            let message = format!("{:#}", lookup.await.unwrap_err());
             assert!(message.contains(expected) && !message.contains("sesame"), "{message}");
         }
     }

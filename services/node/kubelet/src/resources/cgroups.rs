@@ -297,7 +297,7 @@ fn create_v2(mount: &Path, path: &str) -> io::Result<PathBuf> {
             // Available controllers differ between kernels, so each is enabled separately.
             if let Err(cause) = write(&dir.join("cgroup.subtree_control"), &format!("+{controller}")) {
                 tracing::debug!(
-                    folder = %dir.display(),
+                    dir = %dir.display(),
                     controller,
                     error = %base_error::chain(&cause),
                     "failed to enable cgroup controller"

@@ -107,7 +107,7 @@ impl RuleCompiler<'_> {
             if let Some(ranges) =
                 list(&self.cluster.cluster_cidrs).filter(|_| rule.action == RuleAction::Deny)
             {
-                let known_peers = self.shared_set("heard of".to_owned(), "peers", None, |this| {
+                let known_peers = self.shared_set("known peers".to_owned(), "peers", None, |this| {
                     &this.pods(|pod| this.cluster.has_namespace(&pod.namespace))
                         | &this.node_addresses(|_| true)
                 });

@@ -90,7 +90,7 @@ impl CheckpointManifest {
     /// within its part.
     pub(super) fn decode(bytes: &[u8]) -> Result<CheckpointManifest, DecodeError> {
         let read_u32 = |reader: &mut WireReader<'_>| {
-            u32::try_from(reader.varint()?).map_err(|_| reader.invalid("over 32 bits"))
+            u32::try_from(reader.varint()?).map_err(|_| reader.invalid("value exceeds 32 bits"))
         };
         let mut reader = WireReader::new(bytes);
         reader.version(FORMAT)?;

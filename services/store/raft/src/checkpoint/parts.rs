@@ -81,7 +81,7 @@ impl PartStore {
         let entries = outline.entries.iter().zip(spans).map(|((at, entry), span)| ManifestEntry {
             at: *at,
             revision: entry.modified,
-            span: span.expect("kept, or written above"),
+            span: span.expect("the part was reused or written above"),
         });
         Ok(CheckpointManifest { parts, entries: entries.collect(), outline: outline.bytes })
     }

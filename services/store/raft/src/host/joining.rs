@@ -101,7 +101,7 @@ impl RaftHost {
     pub async fn force_new_group(&self, tenant: TenantId) -> Result<u64, HostError> {
         let refused = |reason: &str| HostError::Consensus { tenant, reason: reason.to_owned() };
         if self.opened(tenant).is_some_and(|member| !member.is_closed()) {
-            return Err(refused("it is open"));
+            return Err(refused("the replica is still open"));
         }
         let replica = self.load(tenant).await?.replica.clone();
         let state = self.log.state(replica.group)?.unwrap_or_default();

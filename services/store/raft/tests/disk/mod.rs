@@ -169,13 +169,13 @@ async fn writes_are_rejected_until_a_checkpoint_has_space() {
     let (disk, host, group) = with_values(1).await;
     write(&group, (0..200).map(put)).await.expect("too much for the reserve");
     disk.fill();
-    host.checkpoint(tenant()).await.expect_err("no room");
-    write(&group, [delete(0)]).await.expect("deletes go on");
+    host.checkpoint(tenant()).await.expect_err("the disk is full");
+    write(&group, [delete(0)]).await.expect("deletes still succeed");
     assert!(matches!(write(&group, [put(0)]).await, Err(WriteError::NoSpace)));
     disk.meter.lock().capacity_bytes = None;
     let started = Instant::now();
     while let Err(error) = write(&group, [put(0)]).await {
-        assert!(started.elapsed() < Duration::from_secs(60), "{error}, with all the room there is");
+        assert!(started.elapsed() < Duration::from_secs(60), "{error}, although the disk has free space");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -202,7 +202,7 @@ async fn deletes_reclaim_space_on_a_completely_full_disk() {
         host = boot(&disk).await;
         group = host.open_group(tenant()).await.expect("it opens on a full disk");
         let doomed = (first..next).chain((0..1000).filter(|number| number % 3 == round));
-        write(&group, doomed.map(delete)).await.expect("deletes go on");
+        write(&group, doomed.map(delete)).await.expect("deletes still succeed");
         let started = Instant::now();
         while let Err(error) = write(&group, [put(2)]).await {
             assert!(
@@ -256,7 +256,7 @@ async fn flipped_bit_in_the_log_damages_one_cluster_and_keeps_its_key() {
         assert!(format!("{error:?}").contains(SEGMENT), "{error:?}");
         assert_eq!(files_ending(&disk, ".key").len(), 2);
         host.delete(tenant()).await.expect("deleted");
-        host.create(tenant(), cells::create("a")).await.expect("made anew");
+        host.create(tenant(), cells::create("a")).await.expect("the group is recreated");
         after_power_loss(&disk).await.expect("whole");
     }
 }

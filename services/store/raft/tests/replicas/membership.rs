@@ -273,7 +273,10 @@ async fn concurrent_elections_are_limited() {
     let mut after: Vec<Duration> = campaigns.map(|(_, at)| at - lost).collect();
     after.sort();
     assert!(after.len() >= groups.len(), "not all groups have campaigned: {after:?}");
-    assert!(after[BATCH] > Duration::from_millis(400), "more than a batch at once: {after:?}");
+    assert!(
+        after[BATCH] > Duration::from_millis(400),
+        "more than one batch campaigned concurrently: {after:?}"
+    );
     tokio::time::resume();
     cells.net.heal();
     cells.close().await;

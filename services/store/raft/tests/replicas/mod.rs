@@ -46,7 +46,7 @@ async fn any_replica_takes_writes_and_reads_its_own_and_others() {
             let name = format!("{round}-{index}");
             let applied = group.write(create(&name)).await.expect("a write");
             revision += 1;
-            assert_eq!(applied[0].revision, Revision(revision), "one counter for all");
+            assert_eq!(applied[0].revision, Revision(revision), "all replicas share one revision counter");
             assert!(group.space().get(&key(&name)).is_some(), "visible where it was acknowledged");
             let other = cells.group((index + 1) % 3).await;
             assert!(other.read_index().await.expect("a barrier") >= Revision(revision));
@@ -102,10 +102,10 @@ async fn fenced_write_is_never_forwarded() {
     let elsewhere = cells.group((leader + 1) % 3).await.write(fenced("elsewhere")).await;
     assert!(matches!(elsewhere, Err(WriteError::NoLeader)), "{elsewhere:?}");
     assert!(began.elapsed() < Duration::from_millis(500), "it is not tried again either");
-    cells.group(leader).await.write(fenced("here")).await.expect("the leader's own");
+    cells.group(leader).await.write(fenced("here")).await.expect("the leader's own write succeeds");
     // A quiet group has no leader lease. Fenced writes must succeed anyway.
     tokio::time::sleep(Duration::from_millis(700)).await;
-    cells.group(leader).await.write(fenced("later")).await.expect("the leader's own");
+    cells.group(leader).await.write(fenced("later")).await.expect("the leader's own write succeeds");
     cells.close().await;
 }
 
@@ -132,7 +132,7 @@ async fn a_deleted_replica_does_not_come_back() {
         host.delete(cells.tenant).await.expect("delete");
         tokio::time::sleep(Duration::from_millis(100)).await;
         senders.iter().for_each(tokio::task::JoinHandle::abort);
-        assert_eq!(host.open_raft_count(), 0, "replica {index} runs on");
+        assert_eq!(host.open_raft_count(), 0, "replica {index} is still running");
         let again = host.open_group(cells.tenant).await;
         assert!(matches!(again, Err(HostError::Unknown(_))), "{again:?}");
         assert!(matches!(host.delete(cells.tenant).await, Err(HostError::Unknown(_))));
@@ -155,7 +155,10 @@ async fn a_dead_leader_is_followed_by_another() {
         let began = Instant::now();
         let others = [(leader + 1) % 3, (leader + 2) % 3];
         let group = cells.group(others[round % 2]).await;
-        group.write(create(&format!("{round}-after"))).await.expect("a write without the dead one");
+        group
+            .write(create(&format!("{round}-after")))
+            .await
+            .expect("a write succeeds without the failed replica");
         slowest = slowest.max(began.elapsed());
         assert!(group.space().get(&key(&before)).is_some(), "round {round}: acknowledged and lost");
         let mut watch = group.space().watch("things", at).expect("it resumes where it was");
@@ -232,7 +235,7 @@ async fn without_quorum_requests_fail_within_two_seconds_and_stale_reads_work() 
     cells.net.heal();
     let group = cells.group((leader + 1) % 3).await;
     // The interrupted write may or may not be applied, but all replicas agree on it.
-    group.write(create("c")).await.expect("a write after all");
+    group.write(create("c")).await.expect("a write eventually succeeds");
     for index in 0..3 {
         let group = cells.group(index).await;
         group.read_index().await.expect("a barrier");
@@ -287,7 +290,7 @@ async fn a_replica_that_was_away_for_long_is_sent_a_snapshot() {
     assert_eq!(contents(&late), contents(&group));
     // The snapshot includes the event history, so a watch can resume there too.
     let recent = Revision(group.space().revision().0 - 5);
-    let mut watch = late.space().watch("things", recent).expect("history travels");
+    let mut watch = late.space().watch("things", recent).expect("the history is transferred");
     assert_eq!(watch.next().await.expect("events").events[0].revision, Revision(recent.0 + 1));
     late.write(create("from the late one")).await.expect("a write");
     cells.close().await;
@@ -376,7 +379,7 @@ async fn acknowledged_writes_survive_combined_faults() {
         writer.await.expect("a writer");
     }
     let last = cells.group(0).await;
-    last.write(create("the last one")).await.expect("a write when all is well");
+    last.write(create("the last one")).await.expect("a write succeeds after recovery");
     let reference = contents(&last);
     for index in 0..3 {
         let group = cells.group(index).await;
@@ -435,7 +438,7 @@ async fn single_replica_group_suspends_raft_on_a_host_with_peers() {
         assert!(Instant::now() < deadline, "the tick loop keeps its Raft open");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let fence = Some(single.leader_term().expect("it leads on"));
+    let fence = Some(single.leader_term().expect("it is still the leader"));
     single.write(WriteCommand { fence, ..create("after") }).await.expect("in the same term");
     cells.close().await;
 }

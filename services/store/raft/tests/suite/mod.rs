@@ -212,7 +212,7 @@ fn failed_precondition_rejects_the_whole_command() {
 }
 
 #[test]
-fn over_quota_only_what_shrinks_goes_through() {
+fn over_quota_only_shrinking_writes_succeed() {
     for_each_fixture(|mut fixture| async move {
         let big = "x".repeat(60 << 10);
         let bigger = "x".repeat(61 << 10);

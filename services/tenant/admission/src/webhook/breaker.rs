@@ -83,10 +83,10 @@ mod tests {
         for _ in 0..TIMEOUT_THRESHOLD {
             breaker.acquire().await.expect("the breaker should still be closed").record_timeout();
         }
-        let probe = breaker.acquire().await.expect("one may try");
+        let probe = breaker.acquire().await.expect("one probe is allowed");
         assert!(breaker.acquire().await.is_none(), "only one");
         probe.record_timeout();
-        let abandoned = breaker.acquire().await.expect("the next one may try");
+        let abandoned = breaker.acquire().await.expect("the next probe is allowed");
         drop(abandoned);
         breaker.acquire().await.expect("an abandoned probe should allow the next one").record_response();
         let (first, second) = (breaker.acquire().await, breaker.acquire().await);

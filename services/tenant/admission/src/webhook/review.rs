@@ -312,7 +312,7 @@ mod tests {
 
     use super::*;
     use crate::attributes::AdmissionOperation;
-    use crate::testing::{FakeCluster, request as asked};
+    use crate::testing::{FakeCluster, request as new_request};
 
     fn base64(text: &str) -> String {
         base64::engine::general_purpose::STANDARD.encode(text)
@@ -321,7 +321,7 @@ mod tests {
     #[test]
     fn review_request_has_all_fields() {
         let cluster = FakeCluster::default();
-        let mut request_for = asked(
+        let mut request_for = new_request(
             &cluster,
             AdmissionOperation::Update,
             "autoscaling/v1/horizontalpodautoscalers",
@@ -358,7 +358,7 @@ mod tests {
                 }
             })
         );
-        let mut connect = asked(&cluster, AdmissionOperation::Connect, "v1/namespaces", "", "", "ns");
+        let mut connect = new_request(&cluster, AdmissionOperation::Connect, "v1/namespaces", "", "", "ns");
         connect.gvk = Gvk::new("", "v1", "Namespace");
         let matched = MatchedResource { gvr: connect.gvr.clone(), gvk: connect.gvk.clone() };
         let bytes = request("v1", "u", &connect.attributes(), &matched, None, None);

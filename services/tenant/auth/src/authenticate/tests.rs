@@ -377,7 +377,7 @@ fn bootstrap_tokens_are_checked_against_their_secrets() {
             "type": "bootstrap.kubernetes.io/token", "data": encoded})
     };
     for (row, changes, is_accepted) in [
-        ("as kubeadm makes it", json!({}), true),
+        ("as kubeadm creates it", json!({}), true),
         ("without expiration", json!({"expiration": null}), true),
         ("expired", json!({"expiration": "2026-11-30T20:59:59Z"}), false),
         ("malformed expiration", json!({"expiration": "soon"}), false),
@@ -597,9 +597,9 @@ fn review_apis_return_expected_status() {
         assert_eq!(send(resource, "blue", spec), Ok(expected), "{row}");
     }
     for (row, resource, spec) in [
-        ("nothing asked", "selfsubjectaccessreviews", json!({})),
+        ("nothing requested", "selfsubjectaccessreviews", json!({})),
         (
-            "both asked",
+            "both requested",
             "selfsubjectaccessreviews",
             json!({"resourceAttributes": pods("get"), "nonResourceAttributes": {"path": "/"}}),
         ),

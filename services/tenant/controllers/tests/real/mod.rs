@@ -221,11 +221,11 @@ async fn sync_pod(api: &SharedApi, pod: &Object, last: &mut u8) {
 }
 
 macro_rules! until {
-    ($what:literal, $holds:expr) => {
+    ($description:literal, $holds:expr) => {
         let mut tries = 0;
         while !$holds {
             tries += 1;
-            assert!(tries < 400, "timed out waiting for: {}", $what);
+            assert!(tries < 400, "timed out waiting for: {}", $description);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };

@@ -203,7 +203,7 @@ async fn release(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
 /// Reports the pod's final status, then deletes the Pod object.
 async fn confirm_deletion(worker: &mut PodWorker, pod: &Pod) {
     let now = worker.kubelet.config.clock.monotonic();
-    if worker.deletion_requested_at.is_none_or(|asked| asked + DELETE_RETRY_INTERVAL <= now)
+    if worker.deletion_requested_at.is_none_or(|requested_at| requested_at + DELETE_RETRY_INTERVAL <= now)
         && worker.status.flush(DELETE_RETRY_INTERVAL).await
     {
         worker.deletion_requested_at = Some(now);

@@ -9,7 +9,7 @@ pub async fn containers_start_and_stop_in_order(node: &TestNode) {
     let stays = |name: &str| format!("trap 'note {name}-term; exit 0' TERM; note {name}; sleep 1000 & wait");
     let sidecar = |name: &str, hooks| {
         let probe =
-            json!({ "exec": { "command": command(&format!("heard {name}")) }, "timeoutSeconds": 100 });
+            json!({ "exec": { "command": command(&format!("await_note {name}")) }, "timeoutSeconds": 100 });
         container(
             name,
             &stays(name),
@@ -17,8 +17,8 @@ pub async fn containers_start_and_stop_in_order(node: &TestNode) {
         )
     };
     let hooks = json!({
-        "postStart": exec("heard main; sleep 1; note post-start"),
-        "preStop": exec("heard early-hook; note pre-stop"),
+        "postStart": exec("await_note main; sleep 1; note post-start"),
+        "preStop": exec("await_note early-hook; note pre-stop"),
     });
     let spec = json!({
         "initContainers": [

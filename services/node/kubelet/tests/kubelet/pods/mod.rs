@@ -16,7 +16,7 @@ use futures::FutureExt;
 use futures::future::join_all;
 
 #[test]
-fn pods_get_what_they_ask_for() {
+fn pod_specs_are_applied() {
     node::on_a_node(async |node| {
         join_all([
             lifecycle::containers_start_and_stop_in_order(node).boxed_local(),
@@ -56,6 +56,6 @@ fn a_node_survives() {
 }
 
 #[test]
-fn a_full_node_starts_at_once() {
-    node::on_a_node(survival::the_node_is_filled_at_once);
+fn pods_of_a_full_node_start_concurrently() {
+    node::on_a_node(survival::fill_node_concurrently);
 }

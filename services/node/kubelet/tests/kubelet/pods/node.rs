@@ -252,10 +252,10 @@ pub fn idle(more: Value, mut spec: Value) -> Value {
     spec
 }
 
-/// Returns a command for `script` with two shell functions: `note` appends to the journal, and `heard` waits
-/// until it contains a word.
+/// Returns a command for `script` with two shell functions: `note` appends to the journal, and `await_note`
+/// waits until it contains a word.
 pub fn command(script: &str) -> Value {
-    let helpers = r#"note() { echo "$@" >> /out/journal; }; heard() { until grep -qs "$1" /out/journal; do sleep 0.1; done; }"#;
+    let helpers = r#"note() { echo "$@" >> /out/journal; }; await_note() { until grep -qs "$1" /out/journal; do sleep 0.1; done; }"#;
     json!(["sh", "-c", format!("{helpers}; {script}")])
 }
 

@@ -82,7 +82,7 @@ pub async fn a_full_node_defers_refuses_and_preempts(node: &TestNode) {
     let short_grace = json!({ "terminationGracePeriodSeconds": 1 });
     tokio::join!(
         node.run("growing", idle(cpus("4"), short_grace.clone())),
-        node.run("neighbour", idle(cpus("4"), short_grace))
+        node.run("neighbor", idle(cpus("4"), short_grace))
     );
     let weight = |cgroup| cgroup_value(node, cgroup, "cpu.shares", "cpu.weight");
     assert!(weight("burstable") > weight("burstable/podgrowing") && weight("besteffort") <= 2);
@@ -98,7 +98,7 @@ pub async fn a_full_node_defers_refuses_and_preempts(node: &TestNode) {
     node.wait_for_status("late", "/reason", "OutOfcpu").await;
     node.change("growing", json!({})).await;
     node.wait_for_status("growing", "/containerStatuses/0/allocatedResources/cpu", "4").await;
-    node.begin_deletion("neighbour", 0).await;
+    node.begin_deletion("neighbor", 0).await;
     node.wait_for_status("growing", "/containerStatuses/0/resources/requests/cpu", "7").await;
 
     node.run("critical", idle(cpus("5"), json!({ "priority": 2_000_000_000 }))).await;

@@ -59,7 +59,7 @@ async fn containerd_is_killed(node: &TestNode) {
 async fn the_kubelet_is_killed_in_every_phase(node: &TestNode) {
     let gate = |name: &str| format!("note {name}; until test -e /out/{name}; do sleep 0.1; done");
     // The pause lets the runtime finish starting the hook, so that the kill always happens while it runs.
-    let hook = |name: &str| json!({ "exec": { "command": command(&format!("heard main; test -e /out/{name} || {{ sleep 0.5; {}; }}", gate(name))) } });
+    let hook = |name: &str| json!({ "exec": { "command": command(&format!("await_note main; test -e /out/{name} || {{ sleep 0.5; {}; }}", gate(name))) } });
     let script =
         format!("trap 'trap \"\" TERM; {}; exit 0' TERM; note main; sleep 1000 & wait", gate("term"));
     let main = container(
@@ -222,7 +222,7 @@ async fn a_sandbox_dies(node: &TestNode) {
 }
 
 /// 110 pods, and one too many.
-pub async fn the_node_is_filled_at_once(node: &TestNode) {
+pub async fn fill_node_concurrently(node: &TestNode) {
     let names: Vec<String> =
         (0..=node.config.capacity.pods).map(|number| format!("burst-{number}")).collect();
     for name in &names {

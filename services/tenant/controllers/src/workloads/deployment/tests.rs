@@ -29,7 +29,7 @@ fn progress(fixture: &ControllerFixture<DeploymentController>) -> String {
 }
 
 #[test]
-fn one_set_is_made_despite_a_conflict_and_a_stale_cache() {
+fn one_set_is_created_despite_a_conflict_and_a_stale_cache() {
     let mut fixture = setup(json!({}));
     fixture.edit_without_sync(DEPLOYMENTS, "web", json!({}));
     assert!(fixture.reconcile_without_sync(DEPLOYMENTS, "web").starts_with("create replicasets web-"));
