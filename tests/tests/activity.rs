@@ -165,7 +165,7 @@ async fn no_request_fails_during_hibernation_and_wake(fleet: &TestFleet) -> Resu
 }
 
 async fn idles_with_a_node_and_detects_its_failure(fleet: &TestFleet) -> Result<()> {
-    let cluster = Cluster::create(fleet, "idle", 3).await?;
+    let cluster = Cluster::create(fleet, "with-node", 3).await?;
     let api = &cluster.api;
     let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
     api.create("/api/v1/nodes", &json!({"metadata": {"name": "n"}, "status": status})).await?;

@@ -308,6 +308,9 @@ fn describe(actions: &[ReconcileAction]) -> Vec<String> {
                 parts.extend(describe(std::slice::from_ref(&reported.action)))
             }
             ReconcileAction::Event(..) => {}
+            ReconcileAction::CheckExists { .. } => parts.push("verify".to_owned()),
+            ReconcileAction::CountQuotaUsage { .. } => parts.push("count".to_owned()),
+            ReconcileAction::RequireLive { .. } => parts.push("require".to_owned()),
             other => {
                 let name: String =
                     format!("{other:?}").chars().take_while(char::is_ascii_alphabetic).collect();
