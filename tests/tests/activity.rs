@@ -29,7 +29,7 @@ fn unused_clusters_idle_and_hibernate_transparently() -> Result<()> {
         TestFleet::start(FleetOptions { cells: 3, demo: false, extra_args, env, ..FleetOptions::default() })?;
     let outcome = runtime.block_on(async {
         fleet.client()?.create_organization(&"cool".parse()?).await?;
-        let (idle, held, ..) = tokio::try_join!(
+        let (idle, suspended, ..) = tokio::try_join!(
             only_authenticated_clients_wake_it(&fleet),
             manual_hibernation_of_three_replicas(&fleet),
             a_cron_job_wakes_it(&fleet),
@@ -40,7 +40,7 @@ fn unused_clusters_idle_and_hibernate_transparently() -> Result<()> {
         )?;
         fleet.kill()?;
         fleet.restart()?;
-        a_restart_changes_nothing(&fleet, idle, held).await
+        a_restart_changes_nothing(&fleet, idle, suspended).await
     });
     outcome.with_context(|| fleet.logs())
 }
@@ -56,7 +56,7 @@ async fn only_authenticated_clients_wake_it(fleet: &TestFleet) -> Result<Cluster
     let stays_hibernated =
         async || Ok(status_of("/readyz", "").await? == 200 && cluster.activity().await? == Hibernated);
     sleep(Duration::from_secs(2)).await;
-    until("it hibernates despite anonymous requests", stays_hibernated).await?;
+    wait_until("it hibernates despite anonymous requests", stays_hibernated).await?;
 
     let wakes = cluster.logged(fleet, "woken")?;
     let guessed = format!("{}.0123456789abcdef", &token[..6]);
@@ -79,7 +79,7 @@ async fn only_authenticated_clients_wake_it(fleet: &TestFleet) -> Result<Cluster
     sleep(Duration::from_secs(1)).await;
     ensure!(cluster.logged(fleet, "woken")? == wakes, "an anonymous request or a label change woke it");
     ensure!(status_of("/api", &token).await? == 200);
-    until("the token woke it", async || Ok(cluster.logged(fleet, "woken")? == wakes + 1)).await?;
+    wait_until("the token woke it", async || Ok(cluster.logged(fleet, "woken")? == wakes + 1)).await?;
 
     cluster.wait_until_hibernated().await?;
     let mut watch = cluster.watch(&format!("{MAPS}?watch=1&resourceVersion={}", revision(&before)?)).await?;
@@ -106,7 +106,7 @@ async fn manual_hibernation_of_three_replicas(fleet: &TestFleet) -> Result<Clust
     cluster.manager.kubeconfig(&cluster.org, &cluster.name).await?;
     check_requests_rejected(&cluster).await?;
     let closed = async || Ok(cluster.logged(fleet, "hibernated")? == cluster.logged(fleet, "woken")? + 3);
-    until("all replicas are closed again", closed).await?;
+    wait_until("all replicas are closed again", closed).await?;
     Ok(cluster)
 }
 
@@ -122,17 +122,17 @@ async fn wake_recovers_from_io_error(fleet: &TestFleet) -> Result<()> {
     let cluster = Cluster::create(fleet, "unlucky", 1).await?;
     cluster.write("before").await?;
     cluster.wait_until_hibernated().await?;
-    let on =
+    let checkpoint_path =
         |cell| fleet.data().join(format!("cells/cell-{cell}/store/checkpoints/{}.checkpoint", cluster.id));
-    let checkpoint = (1..=3).map(on).find(|file| file.exists()).context("no checkpoint")?;
-    let away = fleet.data().join("away");
-    std::fs::rename(&checkpoint, &away)?;
+    let checkpoint = (1..=3).map(checkpoint_path).find(|file| file.exists()).context("no checkpoint")?;
+    let moved_path = fleet.data().join("away");
+    std::fs::rename(&checkpoint, &moved_path)?;
     std::fs::create_dir(&checkpoint)?;
     let serves = async || Ok(cluster.api.get(&format!("{MAPS}/before")).await.is_ok());
     ensure!(!serves().await?, "it woke without its checkpoint");
     std::fs::remove_dir(&checkpoint)?;
-    std::fs::rename(&away, &checkpoint)?;
-    until("it serves again", serves).await
+    std::fs::rename(&moved_path, &checkpoint)?;
+    wait_until("it serves again", serves).await
 }
 
 async fn a_cron_job_wakes_it(fleet: &TestFleet) -> Result<()> {
@@ -142,9 +142,9 @@ async fn a_cron_job_wakes_it(fleet: &TestFleet) -> Result<()> {
     let cron_job = json!({"metadata": {"name": "tick"}, "spec": spec});
     cluster.api.create("/apis/batch/v1/namespaces/default/cronjobs", &cron_job).await?;
     cluster.wait_until_hibernated().await?;
-    until("it wakes by itself", async || Ok(cluster.activity().await? != Hibernated)).await?;
+    wait_until("it wakes by itself", async || Ok(cluster.activity().await? != Hibernated)).await?;
     let has_job = async || Ok(cluster.api.get("/apis/batch/v1/jobs").await?["items"][0].is_object());
-    until("there is a Job", has_job).await
+    wait_until("there is a Job", has_job).await
 }
 
 async fn no_request_fails_during_hibernation_and_wake(fleet: &TestFleet) -> Result<()> {
@@ -179,16 +179,17 @@ async fn idles_with_a_node_and_detects_its_failure(fleet: &TestFleet) -> Result<
         ensure!(revision(&lease)? > before, "{lease}");
         Ok(cluster.activity().await? == Idle)
     };
-    until("it is idle", &mut is_idle_after_renewal).await?;
+    wait_until("it is idle", &mut is_idle_after_renewal).await?;
     let idle_count = cluster.logged(fleet, "cluster is idle")?;
     api.create("/api/v1/namespaces", &json!({"metadata": {"name": "later"}})).await?;
     wait_for_text(&mut accounts, "\"default\"").await.context("the controllers did not start")?;
-    let again =
+    let is_idle_again =
         async || Ok(is_idle_after_renewal().await? && cluster.logged(fleet, "cluster is idle")? > idle_count);
-    until("it is idle again", again).await?;
+    wait_until("it is idle again", is_idle_again).await?;
 
     let died = Instant::now();
-    until("the missing heartbeats are detected", async || Ok(cluster.activity().await? == Active)).await?;
+    wait_until("the missing heartbeats are detected", async || Ok(cluster.activity().await? == Active))
+        .await?;
     wait_for_text(&mut nodes, "NodeStatusUnknown").await?;
     ensure!(died.elapsed() > Duration::from_secs(35), "it had no grace period: {:?}", died.elapsed());
     Ok(())
@@ -208,7 +209,7 @@ async fn compressed_objects_are_readable(fleet: &TestFleet) -> Result<()> {
         versions.push(written);
     }
     for message in ["compressed unused objects", "compressed event history"] {
-        until(message, async || Ok(logged(fleet, &[message])? > 0)).await?;
+        wait_until(message, async || Ok(logged(fleet, &[message])? > 0)).await?;
     }
     ensure!(
         Some(&cluster.api.get(&path).await?) == versions.last(),
@@ -230,20 +231,27 @@ async fn compressed_objects_are_readable(fleet: &TestFleet) -> Result<()> {
     Ok(())
 }
 
-async fn a_restart_changes_nothing(fleet: &TestFleet, mut idle: Cluster, mut held: Cluster) -> Result<()> {
-    for cluster in [&mut idle, &mut held] {
+async fn a_restart_changes_nothing(
+    fleet: &TestFleet,
+    mut idle: Cluster,
+    mut suspended: Cluster,
+) -> Result<()> {
+    for cluster in [&mut idle, &mut suspended] {
         (cluster.manager, cluster.api) = (fleet.client()?, ApiClient::new(&cluster.config)?);
     }
     // An open cluster would return 403.
     let (code, _) = ApiClient::anonymous(&idle.config)?.call(Method::GET, MAPS, None).await?;
     ensure!(code == 401, "the cell opened it at start: {code}");
     idle.api.get(&format!("{MAPS}/after")).await?;
-    check_requests_rejected(&held).await?;
+    check_requests_rejected(&suspended).await?;
     fleet.roadstead(&["cluster", "wake", "held", "--org", "cool"])?;
-    until("it serves", async || Ok(held.api.get(&format!("{MAPS}/after")).await.is_ok())).await?;
-    held.api.create("/api/v1/namespaces", &json!({"metadata": {"name": "later"}})).await?;
-    wait_for_text(&mut held.watch("/api/v1/namespaces/later/serviceaccounts?watch=1").await?, "\"default\"")
-        .await
+    wait_until("it serves", async || Ok(suspended.api.get(&format!("{MAPS}/after")).await.is_ok())).await?;
+    suspended.api.create("/api/v1/namespaces", &json!({"metadata": {"name": "later"}})).await?;
+    wait_for_text(
+        &mut suspended.watch("/api/v1/namespaces/later/serviceaccounts?watch=1").await?,
+        "\"default\"",
+    )
+    .await
 }
 
 struct Cluster {
@@ -271,7 +279,8 @@ impl Cluster {
     async fn wait_until_hibernated(&self) -> Result<()> {
         // The manager's view may be older than the last request.
         sleep(Duration::from_secs(2)).await;
-        until(&format!("{} hibernates", self.name), async || Ok(self.activity().await? == Hibernated)).await
+        wait_until(&format!("{} hibernates", self.name), async || Ok(self.activity().await? == Hibernated))
+            .await
     }
 
     /// Returns the number of cell log lines about this cluster that contain `word`.
@@ -313,7 +322,7 @@ async fn wait_for_text(watch: &mut Response, text: &str) -> Result<()> {
     bail!("the watch ended without {text}: {received}")
 }
 
-async fn until(description: &str, mut condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
+async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
     let started = Instant::now();
     while !condition().await.context(description.to_owned())? {
         ensure!(started.elapsed() < TIMEOUT, "timed out waiting until {description}");

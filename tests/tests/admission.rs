@@ -80,7 +80,7 @@ fn configuration(
     client: Value,
     operation: &str,
     resource: &str,
-    more: Value,
+    extra_fields: Value,
 ) -> Value {
     let mut webhook = json!({
         "name": format!("{name}.example.com"), "admissionReviewVersions": ["v1"], "sideEffects": "None",
@@ -88,8 +88,8 @@ fn configuration(
         "rules": [{"operations": [operation], "apiGroups": [""], "apiVersions": ["v1"], "resources": [resource]}],
         "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "default"}},
     });
-    if let (Some(webhook), Some(more)) = (webhook.as_object_mut(), more.as_object()) {
-        webhook.extend(more.clone());
+    if let (Some(webhook), Some(extra_fields)) = (webhook.as_object_mut(), extra_fields.as_object()) {
+        webhook.extend(extra_fields.clone());
     }
     json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind, "metadata": {"name": name}, "webhooks": [webhook]})
 }
@@ -195,20 +195,20 @@ fn blocked_addresses(kubectl: &Kubectl) -> Result<()> {
 fn policies(kubectl: &Kubectl) -> Result<()> {
     let group = "admissionregistration.k8s.io/v1";
     let rules = json!([{"operations": ["CREATE", "UPDATE"], "apiGroups": ["apps"], "apiVersions": ["v1"], "resources": ["deployments"]}]);
-    let policy = |kind: &str, name: &str, more: Value| {
+    let policy = |kind: &str, name: &str, extra_fields: Value| {
         let mut spec = json!({"failurePolicy": "Fail", "matchConstraints": {"resourceRules": rules}});
-        if let (Some(spec), Some(more)) = (spec.as_object_mut(), more.as_object()) {
-            spec.extend(more.clone());
+        if let (Some(spec), Some(extra_fields)) = (spec.as_object_mut(), extra_fields.as_object()) {
+            spec.extend(extra_fields.clone());
         }
         json!({"apiVersion": group, "kind": kind, "metadata": {"name": name}, "spec": spec})
     };
-    let few = json!({
+    let replica_limit = json!({
         "paramKind": {"apiVersion": "v1", "kind": "ConfigMap"},
         "variables": [{"name": "most", "expression": "int(params.data.most)"}],
         "validations": [{"expression": "object.spec.replicas <= variables.most",
             "messageExpression": "'at most ' + string(variables.most) + ' replicas'"}],
     });
-    apply(kubectl, &policy("ValidatingAdmissionPolicy", "few", few))?;
+    apply(kubectl, &policy("ValidatingAdmissionPolicy", "few", replica_limit))?;
     kubectl.ok("create configmap limits --from-literal=most=2")?;
     let params = json!({"name": "limits", "namespace": "default", "parameterNotFoundAction": "Deny"});
     let bound = json!({"policyName": "few", "validationActions": ["Deny"], "paramRef": params});
@@ -229,11 +229,11 @@ fn policies(kubectl: &Kubectl) -> Result<()> {
     let output = kubectl.run_with(&["apply", "-f", "-"], &wrong.to_string())?;
     ensure!(!output.success && output.stderr.contains("spec.validations[0].expression"), "{output:?}");
 
-    let side = "Object{metadata: Object.metadata{labels: {'team': 'blue'}}, spec: Object.spec{template: Object.spec.template{metadata: Object.spec.template.metadata{labels: {'team': 'blue'}}}}}";
+    let apply_expression = "Object{metadata: Object.metadata{labels: {'team': 'blue'}}, spec: Object.spec{template: Object.spec.template{metadata: Object.spec.template.metadata{labels: {'team': 'blue'}}}}}";
     let change = json!({
         "reinvocationPolicy": "Never",
         "matchConditions": [{"name": "not-ours", "expression": "!has(object.metadata.labels.team)"}],
-        "mutations": [{"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": side}},
+        "mutations": [{"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": apply_expression}},
             {"patchType": "JSONPatch", "jsonPatch": {"expression": "[JSONPatch{op: 'add', path: '/metadata/annotations', value: {'by': 'policy'}}]"}}],
     });
     apply(kubectl, &policy("MutatingAdmissionPolicy", "team", change))?;

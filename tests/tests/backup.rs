@@ -30,31 +30,37 @@ async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
     cli(&fleet, "join-command demo")?;
     demo.api.create("/api/v1/nodes", &named("machine")).await?;
     demo.api.create(WEBHOOKS, &named("hook")).await?;
-    let then = demo.create("old").await?;
+    let old_revision = demo.create("old").await?;
     let name: Slug = "demo".parse()?;
-    let time = fleet.client()?.restore_point(&name, &name, RestoreTarget::Revision(then)).await?.time;
+    let time = fleet.client()?.restore_point(&name, &name, RestoreTarget::Revision(old_revision)).await?.time;
     demo.delete(&format!("{CONFIG_MAPS}/old")).await?;
-    let later = demo.create("new").await?;
+    let new_revision = demo.create("new").await?;
 
     // Any client can read history, with the caller's current permissions.
     let view = fleet.data().join("view.kubeconfig");
     fs::write(&view, cli(&fleet, &format!("view demo --at {time}"))?)?;
     let listed = Kubectl::new(&view).ok("get configmaps")?;
     ensure!(listed.contains("old") && !listed.contains("new"), "{listed}");
-    let past = format!("/history/{then}{CONFIG_MAPS}");
-    assert_eq!(demo.api.call(Method::POST, &past, Some(&named("x"))).await?.0, 405);
-    assert_eq!(demo.code(&format!("{past}?watch=1")).await?, 405);
-    assert_eq!(demo.code(&format!("/history/99999999{CONFIG_MAPS}")).await?, 410);
-    assert_eq!(demo.code_for(&token, &past).await?, 200);
+    let history_path = format!("/history/{old_revision}{CONFIG_MAPS}");
+    assert_eq!(demo.api.call(Method::POST, &history_path, Some(&named("x"))).await?.0, 405);
+    assert_eq!(demo.status_code(&format!("{history_path}?watch=1")).await?, 405);
+    assert_eq!(demo.status_code(&format!("/history/99999999{CONFIG_MAPS}")).await?, 410);
+    assert_eq!(demo.status_code_with_token(&token, &history_path).await?, 200);
     demo.delete(&format!("{BINDINGS}/cluster-admin-robot")).await?;
     demo.bind("robot", "system:kube-controller-manager").await?;
-    assert_eq!((demo.code_for(&token, CONFIG_MAPS).await?, demo.code_for(&token, &past).await?), (200, 403));
+    assert_eq!(
+        (
+            demo.status_code_with_token(&token, CONFIG_MAPS).await?,
+            demo.status_code_with_token(&token, &history_path).await?
+        ),
+        (200, 403)
+    );
 
-    cli(&fleet, &format!("fork demo copy --at {then}"))?;
+    cli(&fleet, &format!("fork demo copy --at {old_revision}"))?;
     let copy = TestCluster::open(&fleet, "copy")?;
     assert_eq!(copy.names().await?, ["old"]);
     assert_ne!(copy.config.ca_pem, demo.config.ca_pem);
-    assert_eq!(copy.code_for(&token, CONFIG_MAPS).await?, 401);
+    assert_eq!(copy.status_code_with_token(&token, CONFIG_MAPS).await?, 401);
     for path in ["/api/v1/nodes", "/api/v1/secrets", WEBHOOKS] {
         assert_ne!(demo.api.get(path).await?["items"], json!([]), "{path}");
         assert_eq!(copy.api.get(path).await?["items"], json!([]), "{path}");
@@ -67,24 +73,27 @@ async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
 
     demo.delete(&format!("{ACCOUNTS}/robot")).await?;
     demo.delete("/api/v1/namespaces/kube-system/secrets").await?;
-    let done = json(&fleet, &format!("restore demo --to {time}"))?;
+    let restore_result = json(&fleet, &format!("restore demo --to {time}"))?;
     fleet.kill()?;
     fleet.restart()?;
     let demo = TestCluster::open(&fleet, "demo")?;
     assert_eq!(demo.names().await?, ["old"]);
-    ensure!(revision(&demo.api.get(&format!("{CONFIG_MAPS}/old")).await?)? > later, "revisions decreased");
-    let watched = format!("{CONFIG_MAPS}?watch=1&timeoutSeconds=1&resourceVersion={later}");
+    ensure!(
+        revision(&demo.api.get(&format!("{CONFIG_MAPS}/old")).await?)? > new_revision,
+        "revisions decreased"
+    );
+    let watched = format!("{CONFIG_MAPS}?watch=1&timeoutSeconds=1&resourceVersion={new_revision}");
     let events = demo.api.request(Method::GET, &watched).send().await?.text().await?;
     ensure!(events.contains("DELETED") && events.contains("ADDED"), "{events}");
-    assert_eq!(demo.code(&format!("{ACCOUNTS}/robot")).await?, 200);
-    assert_eq!(demo.code(&format!("{BINDINGS}/cluster-admin-robot")).await?, 404);
+    assert_eq!(demo.status_code(&format!("{ACCOUNTS}/robot")).await?, 200);
+    assert_eq!(demo.status_code(&format!("{BINDINGS}/cluster-admin-robot")).await?, 404);
     assert_eq!(demo.api.get("/api/v1/secrets").await?["items"], json!([]));
-    cli(&fleet, &format!("restore demo --to {then} --with-rbac"))?;
-    assert_eq!(demo.code_for(&demo.token("robot").await?, &past).await?, 200);
-    assert_eq!(demo.code_for(&token, CONFIG_MAPS).await?, 401);
+    cli(&fleet, &format!("restore demo --to {old_revision} --with-rbac"))?;
+    assert_eq!(demo.status_code_with_token(&demo.token("robot").await?, &history_path).await?, 200);
+    assert_eq!(demo.status_code_with_token(&token, CONFIG_MAPS).await?, 401);
 
     // A restore is an ordinary part of history, so it can be undone.
-    cli(&fleet, &format!("restore demo --to {}", done["previous_revision"]))?;
+    cli(&fleet, &format!("restore demo --to {}", restore_result["previous_revision"]))?;
     assert_eq!(demo.names().await?, ["new"]);
     undelete_restores_a_namespace(&fleet, &demo).await
 }
@@ -101,7 +110,7 @@ async fn undelete_restores_a_namespace(fleet: &TestFleet, demo: &TestCluster) ->
     wait_until("pods", &has_pods).await?;
     expect_failure(fleet, "undelete demo namespace shop", "no deletion to undo")?;
     demo.delete(SHOP).await?;
-    wait_until("the namespace to be deleted", async || Ok(demo.code(SHOP).await? == 404)).await?;
+    wait_until("the namespace to be deleted", async || Ok(demo.status_code(SHOP).await? == 404)).await?;
     demo.delete(&format!("{CONFIG_MAPS}/new")).await?;
     demo.create("since").await?;
 
@@ -124,12 +133,12 @@ async fn undelete_restores_a_namespace(fleet: &TestFleet, demo: &TestCluster) ->
 async fn corrupt_backup_is_harmless_and_valid_backup_survives_cell_loss() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     let demo = TestCluster::open(&fleet, "demo")?;
-    let then = demo.create("first").await?;
+    let old_revision = demo.create("first").await?;
     demo.create("second").await?;
     cli(&fleet, "fork demo other")?;
     let expect_all_fail = |message: &str| {
-        expect_failure(&fleet, &format!("restore demo --to {then}"), message)?;
-        expect_failure(&fleet, &format!("fork demo never --at {then}"), message)
+        expect_failure(&fleet, &format!("restore demo --to {old_revision}"), message)?;
+        expect_failure(&fleet, &format!("fork demo never --at {old_revision}"), message)
     };
     expect_failure(&fleet, "restore demo --to 99999999", "is not in the backup, which contains revisions")?;
     expect_failure(&fleet, "restore demo --to 3", "is not in the backup")?;
@@ -141,7 +150,7 @@ async fn corrupt_backup_is_harmless_and_valid_backup_survives_cell_loss() -> Res
     let last = other.create("last").await?;
     cli(&fleet, "hibernate other")?;
     ensure!(backed_up_revision(&fleet, "other")? >= last, "hibernated with changes that are not backed up");
-    let (backup, other_backup) = (dir_path(&fleet, "demo")?, dir_path(&fleet, "other")?);
+    let (backup, other_backup) = (backup_dir(&fleet, "demo")?, backup_dir(&fleet, "other")?);
     let mut files = fs::read_dir(&backup)?.flatten().map(|file| file.path());
     let snapshot = files.find(|file| file.to_string_lossy().contains("snapshot")).context("no snapshot")?;
     let mut altered = fs::read(&snapshot)?;
@@ -152,10 +161,10 @@ async fn corrupt_backup_is_harmless_and_valid_backup_survives_cell_loss() -> Res
         (&snapshot, altered, "was altered or truncated"),
         (&snapshot, truncated, "was altered or truncated"),
     ] {
-        let whole = fs::read(file)?;
+        let original = fs::read(file)?;
         fs::write(file, bytes)?;
         expect_all_fail(message)?;
-        fs::write(file, whole)?;
+        fs::write(file, original)?;
     }
     fs::rename(fleet.data().join("archive"), fleet.data().join("away"))?;
     expect_all_fail("backup store is unreachable")?;
@@ -229,7 +238,7 @@ async fn next_leader_finishes_an_interrupted_restore() -> Result<()> {
         restore.wait()?;
         let last = format!("{CONFIG_MAPS}/large-{}", 9 + LARGE);
         fleet.with_diagnostics(
-            wait_until("the restore to finish", async || Ok(demo.code(&last).await? == 200)).await,
+            wait_until("the restore to finish", async || Ok(demo.status_code(&last).await? == 200)).await,
         )?;
         if was_resumed() {
             break;
@@ -239,7 +248,7 @@ async fn next_leader_finishes_an_interrupted_restore() -> Result<()> {
     assert_eq!(demo.names().await?.len(), LARGE + 1);
     let last = revision(&demo.api.create("/api/v1/namespaces", &named("after")).await?)?;
     let account = "/api/v1/namespaces/after/serviceaccounts/default";
-    wait_until("the controllers", async || Ok(demo.code(account).await? == 200)).await?;
+    wait_until("the controllers", async || Ok(demo.status_code(account).await? == 200)).await?;
     wait_until("the new leader's backup", async || Ok(backed_up_revision(&fleet, "demo")? >= last)).await?;
     let windows = json(&fleet, "restore-points demo")?;
     ensure!(windows["items"][1].is_null(), "history has a gap: {windows}");
@@ -278,11 +287,11 @@ impl TestCluster {
         Ok(items.filter_map(|item| item["metadata"]["name"].as_str().map(str::to_owned)).collect())
     }
 
-    async fn code(&self, path: &str) -> Result<u16> {
+    async fn status_code(&self, path: &str) -> Result<u16> {
         Ok(self.api.call(Method::GET, path, None).await?.0)
     }
 
-    async fn code_for(&self, token: &str, path: &str) -> Result<u16> {
+    async fn status_code_with_token(&self, token: &str, path: &str) -> Result<u16> {
         let request = ApiClient::anonymous(&self.config)?.request(Method::GET, path);
         Ok(request.bearer_auth(token).send().await?.status().as_u16())
     }
@@ -323,12 +332,12 @@ fn backed_up_revision(fleet: &TestFleet, name: &str) -> Result<u64> {
     let windows = json(fleet, &format!("restore-points {name}"))?;
     windows["items"]
         .as_array()
-        .and_then(|all| all.last()?["last"]["revision"].as_u64())
+        .and_then(|items| items.last()?["last"]["revision"].as_u64())
         .context("nothing is backed up")
 }
 
 /// Returns the directory of a cluster's backup.
-fn dir_path(fleet: &TestFleet, name: &str) -> Result<PathBuf> {
+fn backup_dir(fleet: &TestFleet, name: &str) -> Result<PathBuf> {
     Ok(fleet
         .data()
         .join("archive")

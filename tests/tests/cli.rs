@@ -177,8 +177,11 @@ fn signing_in(fleet: &TestFleet) -> Result<()> {
         stored.metadata()?.permissions().mode() & 0o777 == 0o600,
         "the login file is readable by other users"
     );
-    let me = operator.run("whoami -o json")?.json()?;
-    ensure!(me["user"]["email"] == "admin@roadstead.local" && me["operator"] == true, "{me}");
+    let identity = operator.run("whoami -o json")?.json()?;
+    ensure!(
+        identity["user"]["email"] == "admin@roadstead.local" && identity["operator"] == true,
+        "{identity}"
+    );
 
     operator.run("org create acme")?.ok()?;
     operator.run("org create acme")?.fails(5, "acme")?;
@@ -198,8 +201,8 @@ fn signing_in(fleet: &TestFleet) -> Result<()> {
     ann.run_with(&accept, Some("short\n"))?.fails(2, "12")?;
     ann.run_with(&accept, Some("correct horse battery staple\n"))?.ok()?;
     ann.run_with(&accept, Some("correct horse battery staple\n"))?.fails(3, "invitation")?;
-    let me = ann.run("whoami")?.ok()?;
-    ensure!(me.contains("ann@example.com") && me.contains("developer"), "{me}");
+    let identity = ann.run("whoami")?.ok()?;
+    ensure!(identity.contains("ann@example.com") && identity.contains("developer"), "{identity}");
     // A user with only one organization does not need `--org`.
     ensure!(ann.run("cluster list -o json")?.json()?["items"] == serde_json::json!([]));
     ann.run("member list")?.fails(4, "admin")?;
@@ -216,8 +219,8 @@ fn signing_in(fleet: &TestFleet) -> Result<()> {
     let other = operator.run("token create other --role viewer --org acme -o json")?.json()?;
     let id = other["id"].as_str().context("no id")?;
     ensure!(other["secret"].as_str().is_some_and(|secret| secret.starts_with("rs_")), "{other}");
-    let got = operator.run(&format!("token get {id} -o json"))?.json()?;
-    ensure!(got["description"] == "other" && got["secret"].is_null(), "{got}");
+    let fetched = operator.run(&format!("token get {id} -o json"))?.json()?;
+    ensure!(fetched["description"] == "other" && fetched["secret"].is_null(), "{fetched}");
     ensure!(operator.run("token list")?.ok()?.contains(id));
     ensure!(operator.run("token list --org acme")?.ok()?.contains(id));
     operator.run("token list --org nowhere")?.fails(3, "no such organization")?;
@@ -323,7 +326,7 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
     };
     let password = "correct horse battery staple\n";
     operator.run("cluster create kept --org acme")?.ok()?;
-    let others = operator.run("cluster kubeconfig kept --org acme")?.ok()?;
+    let operator_kubeconfig = operator.run("cluster kubeconfig kept --org acme")?.ok()?;
     // The organization must keep at least one admin.
     let cat = CliUser::new(fleet, "cat")?;
     join(&cat, "cat@example.com", "admin", password)?;
@@ -369,11 +372,11 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
     operator.run("member delete bob@example.com --org acme")?.ok()?;
     expect_unauthorized(&viewing)?;
     join(&bob, "bob@example.com", "developer", password)?;
-    let again = bob.run("cluster kubeconfig kept")?.ok()?;
-    allowed(&again)?;
+    let rejoined = bob.run("cluster kubeconfig kept")?.ok()?;
+    allowed(&rejoined)?;
     expect_unauthorized(&first)?;
     expect_unauthorized(&viewing)?;
-    allowed(&others)?;
+    allowed(&operator_kubeconfig)?;
     operator.run("cluster delete kept --org acme")?.ok().map(drop)
 }
 
@@ -400,15 +403,15 @@ fn pools_and_operations(fleet: &TestFleet) -> Result<()> {
     ensure!(ended["state"] == "cancelled", "{ended}");
     ensure!(ended["message"] == "cancelled by ann@example.com", "{ended}");
     ann.run(&format!("operation cancel {operation}"))?.fails(5, "ended")?;
-    let back = ann.run("nodepool get empty --cluster pools -o json")?.json()?;
-    ensure!(back["size"] == 0, "{back}");
-    if let Some(id) = back["operation"].as_str() {
+    let rolled_back = ann.run("nodepool get empty --cluster pools -o json")?.json()?;
+    ensure!(rolled_back["size"] == 0, "{rolled_back}");
+    if let Some(id) = rolled_back["operation"].as_str() {
         ann.run(&format!("operation wait {id} --timeout 120s"))?.ok()?;
     }
 
     let renamed =
         ann.run("nodepool update empty --cluster pools --name other --label a=b -o json")?.json()?;
-    ensure!(renamed["name"] == "other" && renamed["id"] == back["id"], "{renamed}");
+    ensure!(renamed["name"] == "other" && renamed["id"] == rolled_back["id"], "{renamed}");
     ann.run("nodepool delete other --cluster pools --timeout 120s")?.ok()?;
     ann.run("nodepool delete other --cluster pools")?.fails(3, "no such node pool")?;
     ensure!(ann.run("nodepool list --cluster pools -o json")?.json()?["items"] == serde_json::json!([]));
@@ -457,14 +460,14 @@ fn user_errors_are_reported(fleet: &TestFleet) -> Result<()> {
     output_errors_are_handled(&ann)?;
     invalid_ca_files(fleet)?;
     // An unreachable fleet.
-    let away = CliUser::new(fleet, "away")?;
-    std::fs::create_dir_all(away.config())?;
+    let offline_user = CliUser::new(fleet, "away")?;
+    std::fs::create_dir_all(offline_user.config())?;
     let mut stored: Value = serde_json::from_slice(&std::fs::read(ann.config().join("login.json"))?)?;
     stored["server"] = "https://127.0.0.1:1".into();
-    std::fs::write(away.config().join("login.json"), stored.to_string())?;
-    away.run("cluster list")?.fails(6, "is not responding")?;
-    std::fs::write(away.config().join("login.json"), "{")?;
-    away.run("cluster list")?.fails(1, "sign in again")
+    std::fs::write(offline_user.config().join("login.json"), stored.to_string())?;
+    offline_user.run("cluster list")?.fails(6, "is not responding")?;
+    std::fs::write(offline_user.config().join("login.json"), "{")?;
+    offline_user.run("cluster list")?.fails(1, "sign in again")
 }
 
 /// Tests writing to a closed pipe and to a full disk.
@@ -481,21 +484,21 @@ fn output_errors_are_handled(ann: &CliUser<'_>) -> Result<()> {
 }
 
 fn invalid_ca_files(fleet: &TestFleet) -> Result<()> {
-    let one = CliUser::new(fleet, "mistaken")?;
-    std::fs::write(one.home.join("rubbish"), "rubbish")?;
+    let user = CliUser::new(fleet, "mistaken")?;
+    std::fs::write(user.home.join("rubbish"), "rubbish")?;
     let data = fleet.data();
     let other = data.join("cells").join("cell-1").join("config.json");
     let config: Value = serde_json::from_slice(&std::fs::read(other)?)?;
     // A valid certificate, but not the manager's CA.
-    std::fs::write(one.home.join("other.pem"), config["cert_pem"].as_str().context("no certificate")?)?;
+    std::fs::write(user.home.join("other.pem"), config["cert_pem"].as_str().context("no certificate")?)?;
     let server = format!("https://{}", fleet.manager);
     let token = data.join("admin.token");
     for verb in [
         format!("cluster list --server {server} --token-file {}", token.display()),
         format!("login {server} --token-file {}", token.display()),
     ] {
-        one.run(&format!("{verb} --ca-file rubbish"))?.fails(1, "rubbish: no certificate found")?;
-        one.run(&format!("{verb} --ca-file other.pem"))?.fails(1, "is not signed by the CA in")?;
+        user.run(&format!("{verb} --ca-file rubbish"))?.fails(1, "rubbish: no certificate found")?;
+        user.run(&format!("{verb} --ca-file other.pem"))?.fails(1, "is not signed by the CA in")?;
     }
     Ok(())
 }

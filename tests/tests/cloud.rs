@@ -69,10 +69,11 @@ impl CloudScenario<'_> {
         )?;
 
         // Source ranges restrict which clients can connect.
-        let only = |range: &str| format!(r#"{{"spec":{{"loadBalancerSourceRanges":["{range}"]}}}}"#);
-        self.kubectl.ok(&format!("patch service web -p {}", only("10.0.0.0/8")))?;
+        let source_range_patch =
+            |range: &str| format!(r#"{{"spec":{{"loadBalancerSourceRanges":["{range}"]}}}}"#);
+        self.kubectl.ok(&format!("patch service web -p {}", source_range_patch("10.0.0.0/8")))?;
         self.wait_until("a source outside the ranges is rejected", || Ok(http_get(&address).is_err()))?;
-        self.kubectl.ok(&format!("patch service web -p {}", only("127.0.0.0/8")))?;
+        self.kubectl.ok(&format!("patch service web -p {}", source_range_patch("127.0.0.0/8")))?;
         self.wait_for_response(&address, "web-")?;
         ensure!(self.kubectl.ok("get service theirs")?.contains("<pending>"));
         self.kubectl.ok("delete service theirs")?;
@@ -126,8 +127,8 @@ spec:
 "#;
         self.kubectl.ok_with(&["apply", "-f", "-"], manifest)?;
         self.kubectl.ok("rollout status deployment/blue --timeout=90s")?;
-        let on = self.kubectl.ok("get pods -l app=blue -o jsonpath={.items[*].spec.nodeName}")?;
-        ensure!(on.split(' ').all(|node| node.starts_with("workers-")), "{on}");
+        let node_names = self.kubectl.ok("get pods -l app=blue -o jsonpath={.items[*].spec.nodeName}")?;
+        ensure!(node_names.split(' ').all(|node| node.starts_with("workers-")), "{node_names}");
         self.kubectl.ok("expose deployment blue --type=LoadBalancer --port=80 --target-port=8080")?;
         self.wait_for_response(&self.address("blue")?, "blue-")
     }
@@ -141,7 +142,7 @@ spec:
         self.wait_for_response(&web, "web-")?;
         let after = self.wait_for_pool(2).await?;
         let machine_ids = |pool: &NodePool| -> Vec<(String, String)> {
-            pool.machines.iter().map(|one| (one.id.clone(), one.name.clone())).collect()
+            pool.machines.iter().map(|machine| (machine.id.clone(), machine.name.clone())).collect()
         };
         ensure!(machine_ids(&before) == machine_ids(&after), "{before:?} became {after:?}");
         self.kubectl.ok("wait node --all --for=condition=Ready --timeout=90s")?;
@@ -212,8 +213,8 @@ spec:
         ensure!(http_get(&address).is_err(), "{address} still responds");
         self.kubectl.ok("delete service web")?;
         self.kubectl.ok(r#"delete service blue --wait=true --timeout=30s"#)?;
-        let left = std::fs::read_dir(self.fleet.data().join("cloud-local/balancers"))?.count();
-        ensure!(left == 0, "{left} load balancers are left");
+        let remaining = std::fs::read_dir(self.fleet.data().join("cloud-local/balancers"))?.count();
+        ensure!(remaining == 0, "{remaining} load balancers are left");
         Ok(())
     }
 
@@ -228,15 +229,18 @@ spec:
         ensure!(http_get(&address).is_err(), "{address} still responds");
         self.check_machine_count(0)?;
         for dir in ["machines", "balancers"] {
-            let left = std::fs::read_dir(self.fleet.data().join("cloud-local").join(dir))?.count();
-            ensure!(left == 0, "{left} {dir} are left on disk");
+            let remaining = std::fs::read_dir(self.fleet.data().join("cloud-local").join(dir))?.count();
+            ensure!(remaining == 0, "{remaining} {dir} are left on disk");
         }
         let receipt = self.client.receipt(&demo, cluster.id).await?;
-        let count = |kind: &str| receipt.resources.iter().filter(|one| one.kind == kind).count();
+        let count = |kind: &str| receipt.resources.iter().filter(|resource| resource.kind == kind).count();
         // Three Services in total. There were up to five machines at once, and one more was created after the
         // pool shrank.
         ensure!(count("load-balancer") == 3 && count("machine") >= 6, "{receipt:?}");
-        ensure!(receipt.resources.iter().all(|one| one.created_at <= one.deleted_at), "{receipt:?}");
+        ensure!(
+            receipt.resources.iter().all(|resource| resource.created_at <= resource.deleted_at),
+            "{receipt:?}"
+        );
         Ok(())
     }
 
@@ -259,7 +263,7 @@ spec:
         let deadline = Instant::now() + LONG_TIMEOUT;
         loop {
             let pool = self.pool().await?;
-            let joined = pool.machines.iter().filter(|one| one.state == MachineState::Joined).count();
+            let joined = pool.machines.iter().filter(|machine| machine.state == MachineState::Joined).count();
             if joined == size && pool.machines.len() == size && pool.state == NodePoolState::Ready {
                 return Ok(pool);
             }
@@ -275,19 +279,22 @@ spec:
         // This run's bridge is the one that has the gateway's address.
         let state = std::fs::read_to_string(self.fleet.data().join("cloud-local/config.json"))?;
         let state: serde_json::Value = serde_json::from_str(&state)?;
-        let gateway = state["gateway"].as_str().and_then(|at| at.split(':').next()).unwrap_or_default();
+        let gateway =
+            state["gateway"].as_str().and_then(|address| address.split(':').next()).unwrap_or_default();
         let line = bridges.lines().find(|line| line.contains(&format!(" {gateway}/")));
         let name = line.and_then(|line| line.split_whitespace().next()).unwrap_or_default();
         let Some(prefix) = name.strip_suffix("br0") else { bail!("no bridge with {gateway} in\n{bridges}") };
         let listed = std::process::Command::new("ip").args(["netns", "list"]).output()?;
         let listed = String::from_utf8_lossy(&listed.stdout).into_owned();
-        let own = format!("{prefix}n");
-        let found = listed
+        let netns_prefix = format!("{prefix}n");
+        let actual = listed
             .lines()
-            .filter_map(|line| line.split(' ').next()?.strip_prefix(own.as_str())?.parse::<u8>().ok())
+            .filter_map(|line| {
+                line.split(' ').next()?.strip_prefix(netns_prefix.as_str())?.parse::<u8>().ok()
+            })
             .filter(|number| *number >= 20)
             .count();
-        ensure!(found == expected, "{found} namespaces of machines, not {expected}:\n{listed}");
+        ensure!(actual == expected, "{actual} namespaces of machines, not {expected}:\n{listed}");
         Ok(())
     }
 

@@ -42,8 +42,8 @@ fn readiness(fleet: &TestFleet) -> Result<()> {
 fn objects(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok("create configmap settings --from-literal=color=blue")?;
     ensure!(kubectl.ok("get configmap settings -o jsonpath={.data.color}")? == "blue");
-    let again = kubectl.run("create configmap settings")?;
-    ensure!(again.stderr.contains("configmaps \"settings\" already exists"), "{}", again.stderr);
+    let duplicate = kubectl.run("create configmap settings")?;
+    ensure!(duplicate.stderr.contains("configmaps \"settings\" already exists"), "{}", duplicate.stderr);
     kubectl.ok("label configmap settings tier=front")?;
     kubectl.ok("annotate configmap settings note=hello")?;
     ensure!(kubectl.ok("get configmap -l tier=front -o name")?.trim() == "configmap/settings");
@@ -74,8 +74,8 @@ fn apply_and_patch(kubectl: &Kubectl) -> Result<()> {
         ("strategic", r#"{"data":{"color":"three"}}"#, "three"),
     ] {
         kubectl.ok_with(&["patch", "configmap", "applied", "--type", kind, "-p", patch], "")?;
-        let got = kubectl.ok("get configmap applied -o jsonpath={.data.color}")?;
-        ensure!(got == expected, "{kind}: {got}");
+        let actual = kubectl.ok("get configmap applied -o jsonpath={.data.color}")?;
+        ensure!(actual == expected, "{kind}: {actual}");
     }
     ensure!(kubectl.ok("get configmap applied -o jsonpath={.data.kept}")? == "yes-it-is");
     let unknown = "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: applied\nspecc: {}\n";
@@ -254,18 +254,18 @@ fn bad_input(fleet: &TestFleet) -> Result<()> {
         ("DELETE", "/api/v1/nodes/none", json, "", 404, "NotFound", "nodes \"none\" not found"),
     ];
     for (method, path, content_type, body, code, reason, message) in rows {
-        let shown = format!("{method} {path} {:.60}", body);
+        let label = format!("{method} {path} {:.60}", body);
         let request =
             api.request(method.parse()?, path).header("content-type", content_type).body(body.to_owned());
         let status: Value =
-            runtime.block_on(async { request.send().await?.json().await }).with_context(|| shown.clone())?;
+            runtime.block_on(async { request.send().await?.json().await }).with_context(|| label.clone())?;
         ensure!(
             status["kind"] == "Status" && status["code"] == code && status["reason"] == reason,
-            "{shown}: {status}"
+            "{label}: {status}"
         );
         ensure!(
             status["message"].as_str().is_some_and(|text| text.starts_with(message)),
-            "{shown}: {status}"
+            "{label}: {status}"
         );
     }
     let anonymous = ApiClient::anonymous(&config)?;

@@ -189,8 +189,8 @@ fn kubectl_output(kubectl: &Kubectl) -> Result<()> {
         ),
         ("describe ct mine", "Cron Spec:  * * * * */5"),
     ] {
-        let shown = kubectl.ok(args)?;
-        ensure!(shown.contains(expected), "{args}: {shown}");
+        let output = kubectl.ok(args)?;
+        ensure!(output.contains(expected), "{args}: {output}");
     }
     let old = kubectl.run("get crontabs.v1beta1.stable.example.com")?;
     ensure!(
@@ -198,8 +198,12 @@ fn kubectl_output(kubectl: &Kubectl) -> Result<()> {
         "{}",
         old.stderr
     );
-    let none = kubectl.run("get ct --field-selector spec.cronSpec=x")?;
-    ensure!(none.stderr.contains("field label not supported: spec.cronSpec"), "{}", none.stderr);
+    let unsupported = kubectl.run("get ct --field-selector spec.cronSpec=x")?;
+    ensure!(
+        unsupported.stderr.contains("field label not supported: spec.cronSpec"),
+        "{}",
+        unsupported.stderr
+    );
     Ok(())
 }
 
@@ -253,10 +257,13 @@ fn server_side_apply(api: &TestClient) -> Result<()> {
     let body = |ports: &str| crontab("applied", &format!("{{cronSpec: '* * * * *', ports: [{ports}]}}"));
     let (code, created) = api.apply(path, "ann", &body("{port: 80, name: web}"))?;
     ensure!(code == 201, "{created}");
-    let (code, both) = api.apply(path, "bob", &body("{port: 443, name: tls}"))?;
-    ensure!(code == 200 && both["spec"]["ports"].as_array().is_some_and(|ports| ports.len() == 2), "{both}");
-    let managers = both["metadata"]["managedFields"].as_array().map_or(0, Vec::len);
-    ensure!(managers == 2, "{both}");
+    let (code, merged) = api.apply(path, "bob", &body("{port: 443, name: tls}"))?;
+    ensure!(
+        code == 200 && merged["spec"]["ports"].as_array().is_some_and(|ports| ports.len() == 2),
+        "{merged}"
+    );
+    let managers = merged["metadata"]["managedFields"].as_array().map_or(0, Vec::len);
+    ensure!(managers == 2, "{merged}");
     let (code, conflict) = api.apply(path, "bob", &body("{port: 80, name: mine}"))?;
     ensure!(
         code == 409
@@ -298,9 +305,9 @@ fn controllers_handle_custom_objects(kubectl: &Kubectl) -> Result<()> {
         WAIT_TIMEOUT,
     )?;
     kubectl.ok_with(&["-n", "nest", "create", "-f", "-"], &crontab("one", "{cronSpec: '* * * * *'}"))?;
-    let over =
+    let over_quota =
         kubectl.run_with(&["-n", "nest", "create", "-f", "-"], &crontab("two", "{cronSpec: '* * * * *'}"))?;
-    ensure!(over.stderr.contains("exceeded quota: few"), "{}", over.stderr);
+    ensure!(over_quota.stderr.contains("exceeded quota: few"), "{}", over_quota.stderr);
     kubectl.ok("-n nest delete ct one")?;
     kubectl.wait_for_output(
         "-n nest get quota few -o jsonpath={.status.used}",
@@ -367,12 +374,16 @@ fn discovery_and_openapi(api: &TestClient) -> Result<()> {
     let group = api.get("/apis/stable.example.com")?;
     ensure!(
         group["preferredVersion"]["version"] == "v1"
-            && group["versions"].as_array().is_some_and(|all| all.len() == 2),
+            && group["versions"].as_array().is_some_and(|versions| versions.len() == 2),
         "{group}"
     );
     let listed = api.get("/apis/stable.example.com/v1")?;
-    let names: Vec<&str> =
-        listed["resources"].as_array().into_iter().flatten().filter_map(|one| one["name"].as_str()).collect();
+    let names: Vec<&str> = listed["resources"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|entry| entry["name"].as_str())
+        .collect();
     ensure!(names == ["crontabs", "crontabs/status", "crontabs/scale"], "{listed}");
     let aggregated = api.runtime.block_on(async {
         let request = api
@@ -381,13 +392,13 @@ fn discovery_and_openapi(api: &TestClient) -> Result<()> {
             .header("accept", "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList");
         request.send().await?.json::<Value>().await
     })?;
-    let found = aggregated["items"]
+    let discovered = aggregated["items"]
         .as_array()
         .into_iter()
         .flatten()
-        .find(|one| one["metadata"]["name"] == "stable.example.com");
-    let found = found.context("the group is not in the aggregated document")?;
-    ensure!(found["versions"][0]["resources"][0]["responseKind"]["kind"] == "CronTab", "{found}");
+        .find(|entry| entry["metadata"]["name"] == "stable.example.com");
+    let discovered = discovered.context("the group is not in the aggregated document")?;
+    ensure!(discovered["versions"][0]["resources"][0]["responseKind"]["kind"] == "CronTab", "{discovered}");
     let index = api.get("/openapi/v3")?;
     let url = index["paths"]["apis/stable.example.com/v1"]["serverRelativeURL"]
         .as_str()
@@ -396,9 +407,11 @@ fn discovery_and_openapi(api: &TestClient) -> Result<()> {
     let document = api.get(&url)?;
     let schema = &document["components"]["schemas"]["com.example.stable.v1.CronTab"];
     ensure!(schema["properties"]["spec"]["properties"]["image"]["default"] == "busybox", "{schema}");
-    let old = api.get("/openapi/v2")?;
-    ensure!(old["definitions"]["com.example.stable.v1.CronTab"]["description"] == "CronTab for testing");
-    ensure!(old["definitions"]["com.example.stable.v1beta1.CronTab"]["type"] == "object");
+    let v2_document = api.get("/openapi/v2")?;
+    ensure!(
+        v2_document["definitions"]["com.example.stable.v1.CronTab"]["description"] == "CronTab for testing"
+    );
+    ensure!(v2_document["definitions"]["com.example.stable.v1beta1.CronTab"]["type"] == "object");
     let before = index["paths"]["apis/stable.example.com/v1"].clone();
     let patch = json!([{"op": "replace", "path": "/spec/versions/0/schema/openAPIV3Schema/description", "value": "Changed"}]);
     let request = api
@@ -431,17 +444,17 @@ fn many_objects(api: &TestClient) -> Result<()> {
             ensure!(created?.0 == 201);
         }
     }
-    let mut took = Vec::new();
+    let mut durations = Vec::new();
     for _ in 0..5 {
         let started = Instant::now();
         let list = api.get(path)?;
-        took.push(started.elapsed());
+        durations.push(started.elapsed());
         ensure!(
             list["kind"] == "CronTabList"
                 && list["items"].as_array().is_some_and(|items| items.len() == 1000)
         );
     }
-    println!("list of 1000 custom objects: {took:?}");
+    println!("list of 1000 custom objects: {durations:?}");
     let page = api.get(&format!("{path}?limit=10"))?;
     ensure!(page["metadata"]["remainingItemCount"] == 990, "{}", page["metadata"]);
     Ok(())

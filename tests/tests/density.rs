@@ -39,10 +39,10 @@ fn idle_cluster_uses_little_memory() -> Result<()> {
             create(number).await?;
         }
         tokio::time::sleep(SETTLE_TIME).await;
-        let each = resident_kib(&fleet)?.saturating_sub(before) / CLUSTERS;
-        println!("an idle cluster: {each} KiB");
-        ensure!(each > 0, "nothing was measured");
-        ensure!(each < MAX_KIB, "{each} KiB");
+        let kib_per_cluster = resident_kib(&fleet)?.saturating_sub(before) / CLUSTERS;
+        println!("an idle cluster: {kib_per_cluster} KiB");
+        ensure!(kib_per_cluster > 0, "nothing was measured");
+        ensure!(kib_per_cluster < MAX_KIB, "{kib_per_cluster} KiB");
         Ok(())
     })
 }

@@ -28,8 +28,8 @@ fn acknowledged_objects_survive_kill_9() -> Result<()> {
         for round in 0..ROUNDS {
             acknowledged.append(&mut round_of_creates(&fleet, &api, round).await?);
             wait_until_serving(&api).await?;
-            let found = names(&api).await?;
-            let lost: Vec<_> = acknowledged.difference(&found).collect();
+            let stored = names(&api).await?;
+            let lost: Vec<_> = acknowledged.difference(&stored).collect();
             ensure!(lost.is_empty(), "round {round}: {} acknowledged objects are lost: {lost:?}", lost.len());
         }
         ensure!(!acknowledged.is_empty(), "nothing was ever acknowledged");

@@ -40,15 +40,15 @@ fn event_stream_proxy_and_idempotency_keys_work() -> Result<()> {
 async fn event_stream_reports_changes(fleet: &TestFleet) -> Result<()> {
     let (client, demo) = (fleet.client()?, slug("demo"));
     let mut events = Box::pin(client.events(&demo).await?);
-    let mut before = Vec::new();
+    let mut initial_events = Vec::new();
     loop {
-        match next(&mut events).await? {
+        match next_event(&mut events).await? {
             OrganizationEvent::Synced => break,
-            event => before.push(event),
+            event => initial_events.push(event),
         }
     }
     let demo_is_there = |event: &OrganizationEvent| matches!(event, OrganizationEvent::Cluster(cluster) if cluster.name.as_str() == "demo");
-    ensure!(before.iter().any(demo_is_there), "{before:?}");
+    ensure!(initial_events.iter().any(demo_is_there), "{initial_events:?}");
 
     // The stream reports current state and may skip intermediate states, so wait for each step before the
     // next.
@@ -88,7 +88,7 @@ async fn wait_for_event(
 ) -> Result<()> {
     let mut received = Vec::new();
     loop {
-        let event = next(events)
+        let event = next_event(events)
             .await
             .with_context(|| format!("no event for {description}; received: {received:?}"))?;
         if predicate(&event) {
@@ -98,7 +98,7 @@ async fn wait_for_event(
     }
 }
 
-async fn next(
+async fn next_event(
     events: &mut (
              impl futures::Stream<Item = Result<OrganizationEvent, fleet_client::events::EventsError>> + Unpin
          ),
@@ -155,10 +155,10 @@ async fn proxy_uses_the_callers_identity(fleet: &TestFleet) -> Result<()> {
         .send()
         .await?;
     ensure!(response.status() == StatusCode::CREATED, "{}", response.text().await?);
-    let me: Value = response.json().await?;
-    let name = me["status"]["userInfo"]["username"].as_str().unwrap_or_default().to_owned();
-    ensure!(name.starts_with("token:"), "{me}");
-    ensure!(me["status"]["userInfo"]["groups"].to_string().contains("system:masters"), "{me}");
+    let identity: Value = response.json().await?;
+    let name = identity["status"]["userInfo"]["username"].as_str().unwrap_or_default().to_owned();
+    ensure!(name.starts_with("token:"), "{identity}");
+    ensure!(identity["status"]["userInfo"]["groups"].to_string().contains("system:masters"), "{identity}");
 
     // Watch events are streamed without buffering.
     let list: Value = raw.request(Method::GET, maps, &admin).send().await?.json().await?;
@@ -198,8 +198,8 @@ async fn proxy_uses_the_callers_identity(fleet: &TestFleet) -> Result<()> {
     let big = json!({"metadata": {"name": "big"}, "data": {"text": "x".repeat(300_000)}});
     let created = raw.request(Method::POST, maps, &admin).json(&big).send().await?;
     ensure!(created.status() == StatusCode::CREATED, "{}", created.status());
-    let back = raw.request(Method::GET, &format!("{maps}/big"), &admin).send().await?.text().await?;
-    ensure!(back.len() > 300_000);
+    let body = raw.request(Method::GET, &format!("{maps}/big"), &admin).send().await?.text().await?;
+    ensure!(body.len() > 300_000);
 
     for (path, token, expected) in [
         ("/clusters/nosuch/proxy/api", admin.as_str(), 404),
@@ -229,8 +229,8 @@ async fn idempotency_key_prevents_duplicates(fleet: &TestFleet) -> Result<()> {
     ensure!(first.id == second.id, "{first:?} {second:?}");
     let other = keyed.create_cluster(&demo, &CreateCluster::named(slug("other"))).await;
     ensure!(other.as_ref().err().and_then(ClientError::status) == Some(422), "{other:?}");
-    let without = client.create_cluster(&demo, &request).await;
-    ensure!(without.as_ref().err().and_then(ClientError::status) == Some(409), "{without:?}");
+    let without_key = client.create_cluster(&demo, &request).await;
+    ensure!(without_key.as_ref().err().and_then(ClientError::status) == Some(409), "{without_key:?}");
     let operation = client.delete_cluster(&demo, first.id).await?;
     client.wait_for_operation(&demo, operation.id, TIMEOUT, |_| {}).await?;
     Ok(())
@@ -286,9 +286,12 @@ fn pool_machines_are_created_and_deleted() -> Result<()> {
         let operation = client.delete_cluster(&demo, cluster.id).await?;
         wait_for_operation(&client, Some(operation.id)).await?;
         let receipt = client.receipt(&demo, cluster.id).await?;
-        let machines = receipt.resources.iter().filter(|one| one.kind == "machine").count();
+        let machines = receipt.resources.iter().filter(|resource| resource.kind == "machine").count();
         ensure!(machines == 2, "{receipt:?}");
-        ensure!(receipt.resources.iter().all(|one| one.created_at <= one.deleted_at), "{receipt:?}");
+        ensure!(
+            receipt.resources.iter().all(|resource| resource.created_at <= resource.deleted_at),
+            "{receipt:?}"
+        );
         anyhow::Ok(())
     });
     fleet.with_diagnostics(outcome)
@@ -313,10 +316,10 @@ async fn follow_a_log(raw: &RawClient, admin: &str) -> Result<()> {
     });
     let created = raw.request(Method::POST, pods, admin).json(&pod).send().await?;
     ensure!(created.status() == StatusCode::CREATED, "{}", created.text().await?);
-    until(|| async {
-        let found = raw.request(Method::GET, &format!("{pods}/ticking"), admin).send().await?;
-        let found: Value = found.json().await?;
-        Ok(found["status"]["phase"] == "Running")
+    wait_until(|| async {
+        let current = raw.request(Method::GET, &format!("{pods}/ticking"), admin).send().await?;
+        let current: Value = current.json().await?;
+        Ok(current["status"]["phase"] == "Running")
     })
     .await
     .context("the pod is not running")?;
@@ -383,7 +386,7 @@ fn crash_round(
         }
     })?;
     runtime.block_on(async {
-        until(|| async {
+        wait_until(|| async {
             let clusters = client.clusters(acme).await?;
             Ok(clusters.len() == 1
                 && clusters[0].id == cluster.id
@@ -415,19 +418,19 @@ fn crash_round(
                 Err(error) => bail!("round {round}: {error}"),
             }
         }
-        until(|| async { Ok(client.clusters(acme).await?.is_empty()) })
+        wait_until(|| async { Ok(client.clusters(acme).await?.is_empty()) })
             .await
             .with_context(|| format!("round {round}: deleted"))?;
         let receipt = client.receipt(acme, cluster.id).await?;
         ensure!(receipt.name == name, "{receipt:?}");
         ensure!(client.operations(acme, Some(OperationState::Running)).await?.is_empty());
-        until(|| async { Ok(client.cells().await?.iter().all(|cell| cell.clusters == 0)) }).await?;
+        wait_until(|| async { Ok(client.cells().await?.iter().all(|cell| cell.clusters == 0)) }).await?;
         anyhow::Ok(())
     })?;
     // The cell must have no assignment left.
     let assignments = fleet.data().join("cells/cell-1/assignments");
-    let left: Vec<_> = std::fs::read_dir(&assignments)?.filter_map(Result::ok).collect();
-    ensure!(left.is_empty(), "round {round}: {left:?}");
+    let remaining: Vec<_> = std::fs::read_dir(&assignments)?.filter_map(Result::ok).collect();
+    ensure!(remaining.is_empty(), "round {round}: {remaining:?}");
     Ok(())
 }
 
@@ -479,7 +482,7 @@ fn join_token_is_created_once(
     })
 }
 
-async fn until<F>(mut condition: impl FnMut() -> F) -> Result<()>
+async fn wait_until<F>(mut condition: impl FnMut() -> F) -> Result<()>
 where
     F: Future<Output = Result<bool>>,
 {

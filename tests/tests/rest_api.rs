@@ -125,7 +125,7 @@ fn idempotent_requests_survive_kill_9() -> Result<()> {
         let pid = fleet.pid()?;
         let early = runtime.block_on(async {
             let api = &api;
-            let all = join_all(names.iter().map(|name| async move {
+            let requests = join_all(names.iter().map(|name| async move {
                 let response = api.post_with_key("/organizations", name, &json!({"name": name})).await;
                 response
                     .ok()
@@ -137,18 +137,18 @@ fn idempotent_requests_survive_kill_9() -> Result<()> {
                 tokio::time::sleep(Duration::from_millis(10 + 25 * round as u64)).await;
                 nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL)
             };
-            let (responses, killed) = futures::future::join(all, kill).await;
+            let (responses, killed) = futures::future::join(requests, kill).await;
             killed.map(|()| responses)
         })?;
         acknowledged += early.iter().flatten().count();
         fleet.kill()?;
         fleet.restart()?;
         let responses = runtime.block_on(async {
-            let all = names.iter().map(|name| {
+            let requests = names.iter().map(|name| {
                 let api = &api;
                 async move { api.post_until_done("/organizations", name, &json!({"name": name})).await }
             });
-            join_all(all).await.into_iter().collect::<Result<Vec<Value>>>()
+            join_all(requests).await.into_iter().collect::<Result<Vec<Value>>>()
         })?;
         for (early, response) in early.iter().zip(&responses) {
             if let Some(early) = early {
@@ -166,7 +166,7 @@ fn idempotent_requests_survive_kill_9() -> Result<()> {
         expected.len()
     );
     ensure!(
-        expected.iter().all(|one| listed.contains(one)),
+        expected.iter().all(|organization| listed.contains(organization)),
         "a response describes an organization that does not exist"
     );
     println!(
@@ -195,8 +195,8 @@ fn a_fleet_runs_on_postgres() -> Result<()> {
     })?;
     fleet.kill()?;
     fleet.restart()?;
-    let found = runtime.block_on(api.get("/organizations/acme/clusters/blue"))?;
-    ensure!(found["id"] == created["id"] && found["state"] == "ready", "{found}");
+    let stored = runtime.block_on(api.get("/organizations/acme/clusters/blue"))?;
+    ensure!(stored["id"] == created["id"] && stored["state"] == "ready", "{stored}");
     Ok(())
 }
 
@@ -224,20 +224,29 @@ fn the_operator_signs_in() -> Result<()> {
     runtime.block_on(async {
         let (status, session, _) = sign_in("admin@roadstead.local", password.trim()).await?;
         ensure!(status == StatusCode::CREATED && session["user"]["name"] == "Operator", "{session}");
-        let mut known = Vec::new();
-        let mut unknown = Vec::new();
+        let mut known_user_time = Vec::new();
+        let mut unknown_user_time = Vec::new();
         for _ in 0..5 {
-            let one = sign_in("admin@roadstead.local", "wrong horse battery").await?;
-            let other = sign_in("nobody@roadstead.local", "wrong horse battery").await?;
-            ensure!(one.0 == StatusCode::UNAUTHORIZED && one.1 == other.1, "{one:?} {other:?}");
-            known.push(one.2);
-            unknown.push(other.2);
+            let wrong_password = sign_in("admin@roadstead.local", "wrong horse battery").await?;
+            let unknown_user = sign_in("nobody@roadstead.local", "wrong horse battery").await?;
+            ensure!(
+                wrong_password.0 == StatusCode::UNAUTHORIZED && wrong_password.1 == unknown_user.1,
+                "{wrong_password:?} {unknown_user:?}"
+            );
+            known_user_time.push(wrong_password.2);
+            unknown_user_time.push(unknown_user.2);
         }
         // Compare the fastest attempts to exclude noise. Skipping the password hash would take a tenth of the
         // time.
-        let (known, unknown) = (known.iter().min(), unknown.iter().min());
-        let (Some(known), Some(unknown)) = (known, unknown) else { bail!("nothing was measured") };
-        ensure!(*unknown * 3 > *known && *known * 3 > *unknown, "known {known:?}, unknown {unknown:?}");
+        let (known_user_time, unknown_user_time) =
+            (known_user_time.iter().min(), unknown_user_time.iter().min());
+        let (Some(known_user_time), Some(unknown_user_time)) = (known_user_time, unknown_user_time) else {
+            bail!("nothing was measured")
+        };
+        ensure!(
+            *unknown_user_time * 3 > *known_user_time && *known_user_time * 3 > *unknown_user_time,
+            "known {known_user_time:?}, unknown {unknown_user_time:?}"
+        );
         Ok(())
     })?;
     // The password stays the same after a restart.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use dev_testkit::{FleetOptions, Kubectl, TestFleet, is_root};
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Far more than all sockets, flow control windows and pipes on the path hold together.
 const LARGE_TRANSFER_BYTES: usize = 48 << 20;
@@ -36,7 +36,7 @@ spec:
     command: [sh, -c, "exec nc -ll -p 9000 -e cat"]
 "#;
     kubectl.ok_with(&["apply", "-f", "-"], manifest)?;
-    kubectl.wait_for_output("get pod box -o jsonpath={.status.phase}", "Running", SOON)?;
+    kubectl.wait_for_output("get pod box -o jsonpath={.status.phase}", "Running", WAIT_TIMEOUT)?;
     for protocol in [StreamProtocol::WebSocket, StreamProtocol::Spdy] {
         through_cat(&kubectl, protocol).with_context(|| format!("cat, {protocol:?}"))?;
         command_exits_early(&kubectl, protocol).with_context(|| format!("early end, {protocol:?}"))?;
@@ -84,10 +84,10 @@ fn through_cat(kubectl: &Kubectl, protocol: StreamProtocol) -> Result<()> {
     let sent = pattern(LARGE_TRANSFER_BYTES);
     let mut child = start(kubectl, protocol, &["exec", "-i", "box", "--", "cat"])?;
     let started = Instant::now();
-    let (back, status) = communicate(&mut child, sent.clone(), TIMEOUT)?;
+    let (received, status) = communicate(&mut child, sent.clone(), TIMEOUT)?;
     ensure!(status.success(), "{status}");
-    ensure!(back.len() == sent.len(), "{} of {} bytes came back", back.len(), sent.len());
-    ensure!(back == sent, "the returned bytes differ");
+    ensure!(received.len() == sent.len(), "{} of {} bytes came back", received.len(), sent.len());
+    ensure!(received == sent, "the returned bytes differ");
     let rate = LARGE_TRANSFER_BYTES as f64 / f64::from(1 << 20) / started.elapsed().as_secs_f64();
     println!("cat, {protocol:?}: {rate:.0} MiB/s");
     Ok(())
@@ -102,8 +102,8 @@ fn command_exits_early(kubectl: &Kubectl, protocol: StreamProtocol) -> Result<()
     for _ in 0..5 {
         let args = ["exec", "-i", "box", "--", "sh", "-c", "head -c 1000; exit 7"];
         let mut child = start(kubectl, protocol, &args)?;
-        let (back, status) = communicate(&mut child, sent.clone(), TIMEOUT)?;
-        ensure!(back == sent[..1000], "{} of 1000 bytes came back", back.len());
+        let (received, status) = communicate(&mut child, sent.clone(), TIMEOUT)?;
+        ensure!(received == sent[..1000], "{} of 1000 bytes came back", received.len());
         ensure!(status.code() == Some(7), "{status}");
     }
     Ok(())
@@ -112,8 +112,8 @@ fn command_exits_early(kubectl: &Kubectl, protocol: StreamProtocol) -> Result<()
 fn exit_code_after_large_output(kubectl: &Kubectl, protocol: StreamProtocol) -> Result<()> {
     let args = ["exec", "box", "--", "sh", "-c", "head -c 20000000 /dev/zero; exit 3"];
     let mut child = start(kubectl, protocol, &args)?;
-    let (back, status) = communicate(&mut child, Vec::new(), TIMEOUT)?;
-    ensure!(back.len() == 20_000_000, "received {} bytes", back.len());
+    let (received, status) = communicate(&mut child, Vec::new(), TIMEOUT)?;
+    ensure!(received.len() == 20_000_000, "received {} bytes", received.len());
     ensure!(status.code() == Some(3), "{status}");
     Ok(())
 }
@@ -131,10 +131,10 @@ fn forwarded_both_ways(kubectl: &Kubectl, protocol: StreamProtocol) -> Result<()
             writer.write_all(&bytes)?;
             Ok(())
         });
-        let mut back = vec![0; sent.len()];
-        stream.read_exact(&mut back).with_context(|| format!("round {round}"))?;
+        let mut received = vec![0; sent.len()];
+        stream.read_exact(&mut received).with_context(|| format!("round {round}"))?;
         writing.join().map_err(|_| anyhow!("the writer panicked"))??;
-        ensure!(back == sent, "the returned bytes differ in round {round}");
+        ensure!(received == sent, "the returned bytes differ in round {round}");
     }
     forward.child.kill()?;
     forward.child.wait()?;
@@ -195,7 +195,7 @@ fn stalled_clients_do_not_block_others(fleet: &TestFleet, kubectl: &Kubectl) -> 
     }
     drop(stalled);
     // The node must close the sessions. containerd keeps their processes, which stay blocked on their output.
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while sessions(fleet)? > 0 {
         ensure!(Instant::now() < deadline, "{} sessions outlive their clients", sessions(fleet)?);
         std::thread::sleep(Duration::from_millis(500));
@@ -228,8 +228,8 @@ fn communicate(
     std::thread::spawn(move || drop(stdin.write_all(&sent)));
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        let mut back = Vec::new();
-        let read = stdout.read_to_end(&mut back).map(|_| back);
+        let mut received = Vec::new();
+        let read = stdout.read_to_end(&mut received).map(|_| received);
         let _ = sender.send(read);
     });
     let stderr_reader = std::thread::spawn(move || {
@@ -243,9 +243,9 @@ fn communicate(
     }
     let status = child.wait()?;
     let errors = stderr_reader.join().unwrap_or_default();
-    let back = read.map_err(|_| anyhow!("the output did not end within {timeout:?}: {errors}"))??;
+    let received = read.map_err(|_| anyhow!("the output did not end within {timeout:?}: {errors}"))??;
     if !status.success() && !errors.contains("exit code") {
         return Err(anyhow!("kubectl: {errors}"));
     }
-    Ok((back, status))
+    Ok((received, status))
 }

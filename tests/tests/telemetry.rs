@@ -9,7 +9,7 @@ use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use reqwest::Method;
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn collector_receives_the_request_span() -> Result<()> {
@@ -29,11 +29,11 @@ fn collector_receives_the_request_span() -> Result<()> {
         .header("traceparent", format!("00-{TRACE}-00f067aa0ba902b7-01"));
     ensure!(runtime.block_on(async { sent.send().await })?.status() == 200);
     let mut spans = Vec::new();
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let request = loop {
         spans.extend(collector.take());
-        if let Some(found) = spans.iter().find(|one| is_linked(one)) {
-            break found;
+        if let Some(linked) = spans.iter().find(|received| is_linked(received)) {
+            break linked;
         }
         ensure!(Instant::now() < deadline, "no span is linked to the request's trace");
         std::thread::sleep(Duration::from_millis(50));
@@ -48,9 +48,11 @@ fn collector_receives_the_request_span() -> Result<()> {
     ensure!(runtime.block_on(api.call(Method::GET, "/api/v1/namespaces/last", None))?.0 == 404);
     fleet.stop()?;
     let last = "/api/v1/namespaces/last";
-    let left = collector.take();
+    let flushed = collector.take();
     ensure!(
-        left.iter().any(|one| attribute_text(&one.span.attributes, "path").as_deref() == Some(last)),
+        flushed
+            .iter()
+            .any(|received| attribute_text(&received.span.attributes, "path").as_deref() == Some(last)),
         "not flushed"
     );
     Ok(())
@@ -67,8 +69,8 @@ fn fleet_serves_and_stops_with_an_unresponsive_collector() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions { env, ..FleetOptions::default() })?;
     let api = ApiClient::new(&fleet.kubeconfig()?)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let until = Instant::now() + Duration::from_secs(6);
-    while Instant::now() < until {
+    let deadline = Instant::now() + Duration::from_secs(6);
+    while Instant::now() < deadline {
         let started = Instant::now();
         ensure!(runtime.block_on(api.call(Method::GET, "/api/v1/namespaces", None))?.0 == 200);
         ensure!(started.elapsed() < Duration::from_secs(2), "a request waited {:?}", started.elapsed());

@@ -83,12 +83,12 @@ fn replicas_change_in_place() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { cells: 3, ..FleetOptions::default() })?;
     let mut terraform = TerraformWorkspace::new(&TerraformWorkspace::provider()?)?;
     terraform.set_env("ROADSTEAD_DATA", &fleet.data().display().to_string());
-    let one = "resource \"roadstead_cluster\" \"it\" {\n organization = \"demo\"\n name = \"it\"\n replicas = 1\n}\n";
-    terraform.write(one)?;
+    let single_replica = "resource \"roadstead_cluster\" \"it\" {\n organization = \"demo\"\n name = \"it\"\n replicas = 1\n}\n";
+    terraform.write(single_replica)?;
     terraform.init()?;
     terraform.apply()?;
     let id = terraform.attribute("roadstead_cluster.it", "id")?;
-    terraform.write(&one.replace('1', "3"))?;
+    terraform.write(&single_replica.replace('1', "3"))?;
     terraform.apply()?;
     let cluster: Cluster = serde_json::from_str(&fleet.roadstead(&["cluster", "get", &id, "-o", "json"])?)?;
     ensure!(cluster.cells.len() == 3 && cluster.operation.is_none(), "{cluster:?}");
@@ -177,8 +177,8 @@ fn killed_apply_converges_without_duplicates() -> Result<()> {
         (KillTarget::Manager, KillPoint::Pool),
         (KillTarget::Manager, KillPoint::Machine),
     ] {
-        let tried = kill_and_reapply(&mut fleet, &runtime, victim, kill_point);
-        fleet.with_diagnostics(tried.with_context(|| format!("{victim:?} killed at {kill_point:?}")))?;
+        let result = kill_and_reapply(&mut fleet, &runtime, victim, kill_point);
+        fleet.with_diagnostics(result.with_context(|| format!("{victim:?} killed at {kill_point:?}")))?;
     }
     Ok(())
 }
@@ -204,7 +204,7 @@ fn kill_and_reapply(
         let reached = match kill_point {
             KillPoint::Cluster => !clusters.is_empty(),
             KillPoint::Pool => !pools.is_empty(),
-            KillPoint::Machine => machines.iter().any(|one| one.state != MachineState::Pending),
+            KillPoint::Machine => machines.iter().any(|resource| resource.state != MachineState::Pending),
         };
         if reached {
             break (clusters, pools);
@@ -229,11 +229,14 @@ fn kill_and_reapply(
     let (clusters, pools) = runtime.block_on(list_resources(fleet))?;
     ensure!(clusters.len() == 1 && pools.len() == 1, "{clusters:?} {pools:?}");
     // Existing resources must have been adopted, not recreated.
-    ensure!(clusters_before.iter().all(|one| one.id == clusters[0].id), "{clusters_before:?} {clusters:?}");
-    ensure!(pools_before.iter().all(|one| one.id == pools[0].id), "{pools_before:?} {pools:?}");
+    ensure!(
+        clusters_before.iter().all(|resource| resource.id == clusters[0].id),
+        "{clusters_before:?} {clusters:?}"
+    );
+    ensure!(pools_before.iter().all(|resource| resource.id == pools[0].id), "{pools_before:?} {pools:?}");
     assert_eq!(terraform.attribute("roadstead_cluster.quickstart", "id")?, clusters[0].id.to_string());
     assert_eq!(terraform.attribute("roadstead_node_pool.workers", "id")?, pools[0].id.to_string());
-    let joined = pools[0].machines.iter().filter(|one| one.state == MachineState::Joined).count();
+    let joined = pools[0].machines.iter().filter(|resource| resource.state == MachineState::Joined).count();
     ensure!(joined == 2 && pools[0].machines.len() == 2, "{pools:?}");
     ensure!(terraform.plan()?.is_empty(), "{:?}", terraform.plan()?);
     let kubeconfig = terraform.work_dir().join("kubeconfig");
@@ -244,8 +247,8 @@ fn kill_and_reapply(
     terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
     let (clusters, _) = runtime.block_on(list_resources(fleet))?;
     ensure!(clusters.is_empty(), "{clusters:?}");
-    let left = std::fs::read_dir(fleet.data().join("cloud-local/machines"))?.count();
-    ensure!(left == 0, "{left} machines are left on disk");
+    let remaining = std::fs::read_dir(fleet.data().join("cloud-local/machines"))?.count();
+    ensure!(remaining == 0, "{remaining} machines are left on disk");
     Ok(())
 }
 
@@ -254,7 +257,8 @@ async fn list_resources(fleet: &TestFleet) -> Result<(Vec<Cluster>, Vec<NodePool
     let client = fleet.client()?;
     let demo: Slug = "demo".parse()?;
     let mut clusters = client.clusters(&demo).await?;
-    clusters.retain(|one| one.name.as_str() != "demo" && one.state != ClusterState::Deleting);
+    clusters
+        .retain(|candidate| candidate.name.as_str() != "demo" && candidate.state != ClusterState::Deleting);
     let mut pools = Vec::new();
     for cluster in &clusters {
         pools.extend(client.node_pools(&demo, cluster.id).await?);

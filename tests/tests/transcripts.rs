@@ -37,14 +37,14 @@ fn kubectl_and_helm_output_matches_transcripts() -> Result<()> {
         .iter()
         .filter(is_chosen)
         .copied()
-        .filter(|version| find(&format!("kubectl-{version}")).is_some())
+        .filter(|version| find_program(&format!("kubectl-{version}")).is_some())
         .collect();
     if let Some(kubeconfig) = std::env::var_os("ROADSTEAD_KUBECONFIG") {
         let kubeconfig = std::fs::read_to_string(kubeconfig)?;
         let homes =
             Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("transcripts-{}", std::process::id()));
         let play = |version| {
-            Person::new(&homes, version, &kubeconfig)?.run_transcript(&KUBECTL_WITHOUT_A_NODE, version)
+            ShellUser::new(&homes, version, &kubeconfig)?.run_transcript(&KUBECTL_WITHOUT_A_NODE, version)
         };
         return check_results(kubectls.into_iter().map(play).collect::<Result<_>>()?);
     }
@@ -55,7 +55,8 @@ fn kubectl_and_helm_output_matches_transcripts() -> Result<()> {
     let results = std::thread::scope(|scope| {
         let started: Vec<_> =
             kubectls.into_iter().map(|version| scope.spawn(|| session(&fleet, version))).collect();
-        let ended = started.into_iter().map(|one| one.join().map_err(|_| anyhow!("a session panicked"))?);
+        let ended =
+            started.into_iter().map(|handle| handle.join().map_err(|_| anyhow!("a session panicked"))?);
         ended.collect::<Result<Vec<_>>>()
     });
     results
@@ -105,7 +106,7 @@ fn session(fleet: &TestFleet, version: &'static str) -> Result<Vec<TranscriptRes
     let cluster = format!("with-{}", version.replace('.', "-"));
     fleet.roadstead(&["cluster", "create", &cluster, "--org", "acme"])?;
     let kubeconfig = fleet.roadstead(&["cluster", "kubeconfig", &cluster, "--org", "acme"])?;
-    let user = Person::new(&fleet.data().join("people"), version, &kubeconfig)?;
+    let user = ShellUser::new(&fleet.data().join("people"), version, &kubeconfig)?;
     let mut results = vec![user.run_transcript(&KUBECTL_WITHOUT_A_NODE, version)?];
     let pool = ["nodepool", "create", "workers", "--cluster", &cluster, "--size", "1", "--org", "acme"];
     fleet.roadstead(&pool)?;
@@ -119,13 +120,13 @@ fn session(fleet: &TestFleet, version: &'static str) -> Result<Vec<TranscriptRes
 }
 
 /// A shell user with a separate home directory and kubectl.
-struct Person {
+struct ShellUser {
     home: PathBuf,
 }
 
-impl Person {
-    fn new(homes: &Path, kubectl: &str, kubeconfig: &str) -> Result<Person> {
-        let user = Person { home: homes.join(kubectl) };
+impl ShellUser {
+    fn new(homes: &Path, kubectl: &str, kubeconfig: &str) -> Result<ShellUser> {
+        let user = ShellUser { home: homes.join(kubectl) };
         std::fs::create_dir_all(user.home.join("programs"))?;
         std::fs::write(user.home.join("kubeconfig"), kubeconfig)?;
         user.use_program("kubectl", kubectl)?;
@@ -134,8 +135,8 @@ impl Person {
 
     /// Adds this version of a program to `PATH`. Returns false if it is not installed.
     fn use_program(&self, program: &str, version: &str) -> Result<bool> {
-        let Some(found) = find(&format!("{program}-{version}")) else { return Ok(false) };
-        std::os::unix::fs::symlink(found, self.home.join("programs").join(program))?;
+        let Some(installed) = find_program(&format!("{program}-{version}")) else { return Ok(false) };
+        std::os::unix::fs::symlink(installed, self.home.join("programs").join(program))?;
         Ok(true)
     }
 
@@ -158,33 +159,34 @@ impl Person {
 }
 
 /// Returns a program that was installed for the tests, or prints a notice if it is missing.
-fn find(program: &str) -> Option<PathBuf> {
+fn find_program(program: &str) -> Option<PathBuf> {
     tool("kubectl", program).inspect_err(|error| eprintln!("SKIPPED: no {program}: {error}")).ok()
 }
 
 fn check_results(results: Vec<TranscriptResult>) -> Result<()> {
     if std::env::var_os("ROADSTEAD_GOLDEN").is_some_and(|value| value == "write") {
-        for one in &results {
-            let mut transcript = one.script.read()?;
-            transcript.record(one.version, &one.outputs);
-            std::fs::write(one.script.path(), transcript.to_string())?;
+        for result in &results {
+            let mut transcript = result.script.read()?;
+            transcript.record(result.version, &result.outputs);
+            std::fs::write(result.script.path(), transcript.to_string())?;
         }
         return Ok(());
     }
-    let mut all = String::new();
-    for one in &results {
-        for difference in one.script.read()?.differences(one.version, &one.outputs) {
-            all += &format!("{} {}: {difference}\n", one.script.program, one.version);
+    let mut report = String::new();
+    for result in &results {
+        for difference in result.script.read()?.differences(result.version, &result.outputs) {
+            report += &format!("{} {}: {difference}\n", result.script.program, result.version);
         }
     }
-    ensure!(all.is_empty(), "{all}");
+    ensure!(report.is_empty(), "{report}");
     Ok(())
 }
 
 /// Every subcommand of the newest kubectl must appear in a transcript.
 #[test]
 fn transcripts_cover_every_kubectl_subcommand() -> Result<()> {
-    let Some(kubectl) = KUBECTLS.last().and_then(|version| find(&format!("kubectl-{version}"))) else {
+    let Some(kubectl) = KUBECTLS.last().and_then(|version| find_program(&format!("kubectl-{version}")))
+    else {
         return Ok(());
     };
     let scripts = [KUBECTL_WITHOUT_A_NODE.read()?, KUBECTL_WITH_A_NODE.read()?];
@@ -201,8 +203,8 @@ fn transcripts_cover_every_kubectl_subcommand() -> Result<()> {
 }
 
 /// Recursively collects the subcommands that `kubectl --help` lists.
-fn collect_verbs(kubectl: &Path, above: &[&str], verbs: &mut BTreeSet<String>) -> Result<()> {
-    let help = Command::new(kubectl).args(above).arg("--help").output()?;
+fn collect_verbs(kubectl: &Path, parent_verbs: &[&str], verbs: &mut BTreeSet<String>) -> Result<()> {
+    let help = Command::new(kubectl).args(parent_verbs).arg("--help").output()?;
     let help = String::from_utf8(help.stdout)?;
     let mut is_list = false;
     for line in help.lines() {
@@ -211,7 +213,7 @@ fn collect_verbs(kubectl: &Path, above: &[&str], verbs: &mut BTreeSet<String>) -
             continue;
         }
         let Some(verb) = line.split_whitespace().next().filter(|_| is_list) else { continue };
-        let path = [above, &[verb]].concat();
+        let path = [parent_verbs, &[verb]].concat();
         verbs.insert(path.join(" "));
         collect_verbs(kubectl, &path, verbs)?;
     }

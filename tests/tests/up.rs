@@ -7,7 +7,7 @@ use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
 use fleet_model::{ClusterState, CreateCluster};
 
 /// Runs `up` on the fleet's directory, expects it to fail, and returns its error output.
-fn refused(fleet: &TestFleet, args: &[&str]) -> Result<String> {
+fn expect_up_to_fail(fleet: &TestFleet, args: &[&str]) -> Result<String> {
     let output = fleet
         .bare_command("up")
         .args(["--no-demo", "--nodes", "0", "--data"])
@@ -42,8 +42,8 @@ fn fleet_starts_only_with_its_own_database() -> Result<()> {
     fleet.stop()?;
 
     let database = fleet.data().join("manager.db");
-    let away = fleet.data().join("away.db");
-    std::fs::rename(&database, &away)?;
+    let moved_database = fleet.data().join("away.db");
+    std::fs::rename(&database, &moved_database)?;
     let check_contains_all = |output: &str, expected: &[&str]| -> Result<()> {
         for word in expected {
             ensure!(output.contains(word), "{word:?} is not in {output:?}");
@@ -51,27 +51,27 @@ fn fleet_starts_only_with_its_own_database() -> Result<()> {
         Ok(())
     };
     let names = ["manager.db", "has no record of the fleet", "--adopt-database", "--database"];
-    check_contains_all(&refused(&fleet, &[])?, &names)?;
+    check_contains_all(&expect_up_to_fail(&fleet, &[])?, &names)?;
     std::fs::write(&database, "")?;
-    check_contains_all(&refused(&fleet, &[])?, &names)?;
+    check_contains_all(&expect_up_to_fail(&fleet, &[])?, &names)?;
     std::fs::remove_file(&database)?;
 
     // The database of another fleet, which has its own cells.
     let mut other = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
     other.stop()?;
-    let theirs = format!("sqlite:{}", other.data().join("manager.db").display());
-    let output = refused(&fleet, &["--database", &theirs])?;
+    let other_database = format!("sqlite:{}", other.data().join("manager.db").display());
+    let output = expect_up_to_fail(&fleet, &["--database", &other_database])?;
     check_contains_all(&output, &["is the database of another fleet", &other.data().display().to_string()])?;
     // The second fleet's database with a data directory that looks new.
     std::fs::remove_file(other.data().join("fleet.json"))?;
     std::fs::remove_dir_all(other.data().join("cells"))?;
     check_contains_all(
-        &refused(&other, &[])?,
+        &expect_up_to_fail(&other, &[])?,
         &["is the database of another fleet", "is not its data directory"],
     )?;
 
     ensure!(std::fs::read(fleet.data().join("admin.password"))? == password, "the password changed");
-    std::fs::rename(&away, &database)?;
+    std::fs::rename(&moved_database, &database)?;
     fleet.restart()?;
     sign_in(&fleet)?;
     ensure!(fleet.roadstead(&["cluster", "list", "--org", "acme"])?.contains("blue"));
@@ -107,11 +107,11 @@ fn fleet_starts_only_with_its_own_database() -> Result<()> {
 #[test]
 fn one_corrupt_cluster_does_not_affect_others() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
-    let outcome = damage(&mut fleet);
+    let outcome = corrupt_files_and_restart(&mut fleet);
     fleet.with_diagnostics(outcome)
 }
 
-fn damage(fleet: &mut TestFleet) -> Result<()> {
+fn corrupt_files_and_restart(fleet: &mut TestFleet) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let client = fleet.client()?;
     let org: base_ids::Slug = "demo".parse()?;

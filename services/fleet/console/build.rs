@@ -17,11 +17,11 @@ fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     let mut files = Vec::new();
     if dist.join("index.html").exists() {
-        collect(&dist, &mut files);
+        collect_files(&dist, &mut files);
     }
     files.sort();
     let mut table = String::from("&[\n");
-    for (nth, file) in files.iter().enumerate() {
+    for (index, file) in files.iter().enumerate() {
         let name =
             file.strip_prefix(&dist).expect("below dist").to_str().expect("file names in dist are UTF-8");
         let bytes = std::fs::read(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
@@ -33,9 +33,9 @@ fn main() {
              gzip: {}, brotli: {} }},",
             content_type(name),
             hasher.finish(),
-            copy_to_out_dir(file, &out.join(format!("{nth}"))),
-            compressed_variant(file, "gz", &out.join(format!("{nth}.gz"))),
-            compressed_variant(file, "br", &out.join(format!("{nth}.br"))),
+            copy_to_out_dir(file, &out.join(format!("{index}"))),
+            compressed_variant(file, "gz", &out.join(format!("{index}.gz"))),
+            compressed_variant(file, "br", &out.join(format!("{index}.br"))),
         )
         .expect("writing to a String cannot fail");
     }
@@ -43,14 +43,14 @@ fn main() {
     std::fs::write(out.join("files.rs"), table).expect("OUT_DIR can be written");
 }
 
-fn collect(directory: &Path, files: &mut Vec<PathBuf>) {
+fn collect_files(directory: &Path, files: &mut Vec<PathBuf>) {
     let entries =
         std::fs::read_dir(directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
     for entry in entries {
         let path = entry.expect("the directory is readable").path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if path.is_dir() {
-            collect(&path, files);
+            collect_files(&path, files);
         } else if !name.starts_with('.') && !name.ends_with(".gz") && !name.ends_with(".br") {
             files.push(path);
         }

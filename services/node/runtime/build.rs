@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::process::Command;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let here = PathBuf::from(env::var("CARGO_MANIFEST_DIR")?);
-    let out = PathBuf::from(env::var("OUT_DIR")?);
+    let manifest_dir = PathBuf::from(env::var("CARGO_MANIFEST_DIR")?);
+    let out_dir = PathBuf::from(env::var("OUT_DIR")?);
 
-    let protos = here.join("../../../proto");
+    let protos = manifest_dir.join("../../../proto");
     let files = [
         "cri/v1/runtime.proto",
         "containerd/v1/events.proto",
@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(&files, [&protos])?;
     tonic_prost_build::configure().build_server(false).compile_fds(descriptors)?;
 
-    let pause = here.join("pause/pause.rs");
+    let pause = manifest_dir.join("pause/pause.rs");
     println!("cargo::rerun-if-changed={}", pause.display());
     let status = Command::new(env::var("RUSTC")?)
         .arg(&pause)
@@ -39,7 +39,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ])
         .args(["-C", "link-arg=-nostartfiles", "-C", "link-arg=-nostdlib", "-C", "link-arg=-static"])
         .arg("-o")
-        .arg(out.join("pause"))
+        .arg(out_dir.join("pause"))
         .status()?;
     if !status.success() {
         return Err(format!("failed to build {}", pause.display()).into());

@@ -25,7 +25,7 @@ impl Diagnostic {
     }
 
     /// Attaches the diagnostic to an attribute.
-    pub fn at(mut self, attribute: &str) -> Diagnostic {
+    pub fn for_attribute(mut self, attribute: &str) -> Diagnostic {
         self.attribute = Some(attribute.to_owned());
         self
     }

@@ -87,7 +87,7 @@ impl HandshakeOffer {
             return Err(HandshakeError::NotTerraform);
         }
         let protocols = self.protocols.as_deref().unwrap_or_default();
-        if !protocols.split(',').any(|one| one.trim() == PROTOCOL) {
+        if !protocols.split(',').any(|version| version.trim() == PROTOCOL) {
             return Err(HandshakeError::Protocol(protocols.to_owned()));
         }
         let pem = self.client_cert.as_deref().filter(|pem| !pem.is_empty());
@@ -121,11 +121,11 @@ pub fn perform(offer: &HandshakeOffer) -> Result<PluginListener, HandshakeError>
     tls.alpn_protocols = vec![b"h2".to_vec()];
 
     let parent = offer.socket_dir.clone().unwrap_or_else(std::env::temp_dir);
-    let failed = |cause| HandshakeError::Socket { dir: parent.display().to_string(), cause };
+    let socket_error = |cause| HandshakeError::Socket { dir: parent.display().to_string(), cause };
     // Use short names, because a socket path is limited to about 100 bytes.
-    let dir = tempfile::Builder::new().prefix("tf-").tempdir_in(&parent).map_err(failed)?;
+    let dir = tempfile::Builder::new().prefix("tf-").tempdir_in(&parent).map_err(socket_error)?;
     let path = dir.path().join("s");
-    let listener = UnixListener::bind(&path).map_err(failed)?;
+    let listener = UnixListener::bind(&path).map_err(socket_error)?;
     let line = format!("1|{PROTOCOL}|unix|{}|grpc|{}", path.display(), STANDARD_NO_PAD.encode(&certificate));
     Ok(PluginListener { listener, tls: Arc::new(tls), line, socket_dir: dir })
 }
@@ -232,13 +232,13 @@ mod tests {
     #[test]
     fn accepts_only_the_pinned_certificate() {
         let make = || {
-            let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
-            made.cert.der().clone()
+            let generated = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
+            generated.cert.der().clone()
         };
-        let (own, other) = (make(), make());
-        let pinned = PinnedCertVerifier::new(own.clone());
-        assert!(pinned.verify_client_cert(&own, &[], UnixTime::now()).is_ok());
-        assert!(pinned.verify_client_cert(&other, &[own], UnixTime::now()).is_err());
+        let (trusted, other) = (make(), make());
+        let pinned = PinnedCertVerifier::new(trusted.clone());
+        assert!(pinned.verify_client_cert(&trusted, &[], UnixTime::now()).is_ok());
+        assert!(pinned.verify_client_cert(&other, &[trusted], UnixTime::now()).is_err());
         assert!(pinned.client_auth_mandatory());
     }
 }

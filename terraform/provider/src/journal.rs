@@ -82,10 +82,13 @@ impl CreationJournal {
         hex::encode(hash.finalize())
     }
 
-    /// Returns the key of an unfinished identical creation. Otherwise records `fresh` and returns it.
-    pub fn begin(&self, digest: &str, fresh: &str, now: Timestamp) -> std::io::Result<CreationKey> {
-        self.update(|entries| begin(entries, digest, fresh, now, self.process, is_owner_running))
-            .map(|ticket| ticket.unwrap_or_else(|| CreationKey { key: fresh.to_owned(), repeated: false }))
+    /// Returns the key of an unfinished identical creation. Otherwise records `new_key` and returns it.
+    pub fn begin(&self, digest: &str, new_key: &str, now: Timestamp) -> std::io::Result<CreationKey> {
+        self.update(|entries| begin(entries, digest, new_key, now, self.process, is_owner_running)).map(
+            |creation_key| {
+                creation_key.unwrap_or_else(|| CreationKey { key: new_key.to_owned(), repeated: false })
+            },
+        )
     }
 
     /// Records the ID of the resource that was created with `key`.
@@ -106,8 +109,8 @@ impl CreationJournal {
     /// Removes the entry of the resource `id`, because Terraform has it in its state or it was deleted.
     pub fn confirm(&self, id: &str) -> std::io::Result<()> {
         // Fast path: this runs for every resource in every plan, and there is almost never an entry.
-        let known = |file: &PathBuf| std::fs::read_to_string(file).is_ok_and(|text| text.contains(id));
-        if !self.file.as_ref().is_some_and(known) {
+        let mentions_id = |file: &PathBuf| std::fs::read_to_string(file).is_ok_and(|text| text.contains(id));
+        if !self.file.as_ref().is_some_and(mentions_id) {
             return Ok(());
         }
         self.update(|entries| entries.retain(|entry| entry.id.as_deref() != Some(id))).map(drop)
@@ -147,16 +150,16 @@ fn write(file: &mut File, entries: &JournalFile) -> std::io::Result<()> {
 fn begin(
     entries: &mut Vec<JournalEntry>,
     digest: &str,
-    fresh: &str,
+    new_key: &str,
     now: Timestamp,
     process: u32,
     is_owner_running: impl Fn(&JournalEntry) -> bool,
 ) -> CreationKey {
     entries.retain(|entry| now.duration_since(entry.at) < LIFETIME);
-    let open = entries
+    let abandoned = entries
         .iter_mut()
         .find(|entry| entry.digest == digest && entry.process != process && !is_owner_running(entry));
-    if let Some(entry) = open {
+    if let Some(entry) = abandoned {
         (entry.process, entry.parent) = (process, std::os::unix::process::parent_id());
         return CreationKey { key: entry.key.clone(), repeated: true };
     }
@@ -165,13 +168,13 @@ fn begin(
     }
     entries.push(JournalEntry {
         digest: digest.to_owned(),
-        key: fresh.to_owned(),
+        key: new_key.to_owned(),
         at: now,
         process,
         parent: std::os::unix::process::parent_id(),
         id: None,
     });
-    CreationKey { key: fresh.to_owned(), repeated: false }
+    CreationKey { key: new_key.to_owned(), repeated: false }
 }
 
 /// Returns true if the entry's owner is still running under the same Terraform process. A killed process can
@@ -186,8 +189,8 @@ fn is_owner_running(entry: &JournalEntry) -> bool {
 fn is_running_under(stat: &str, parent: u32) -> bool {
     let Some((_, rest)) = stat.rsplit_once(") ") else { return false };
     let mut fields = rest.split(' ');
-    let ended = matches!(fields.next(), None | Some("Z" | "X" | "x"));
-    !ended && fields.next().and_then(|word| word.parse().ok()) == Some(parent)
+    let has_exited = matches!(fields.next(), None | Some("Z" | "X" | "x"));
+    !has_exited && fields.next().and_then(|word| word.parse().ok()) == Some(parent)
 }
 
 #[cfg(test)]
@@ -202,7 +205,7 @@ mod tests {
     fn takes_over_the_key_of_an_exited_process() {
         // Columns: digest, PID, hour, expected key. Processes with a PID below 10 have exited.
         let mut entries = Vec::new();
-        for (nth, (digest, process, hour, expected)) in [
+        for (step, (digest, process, hour, expected)) in [
             ("a", 1, 0, "key-0"),
             ("a", 1, 0, "key-1"),
             // Two identical requests have two entries, and each is taken over once.
@@ -220,11 +223,12 @@ mod tests {
         .into_iter()
         .enumerate()
         {
-            let ticket = begin(&mut entries, digest, &format!("key-{nth}"), at(hour), process, |one| {
-                one.process >= 10
-            });
-            let actual = ticket.key + if ticket.repeated { " again" } else { "" };
-            assert_eq!(actual, expected, "step {nth}");
+            let creation_key =
+                begin(&mut entries, digest, &format!("key-{step}"), at(hour), process, |entry| {
+                    entry.process >= 10
+                });
+            let actual = creation_key.key + if creation_key.repeated { " again" } else { "" };
+            assert_eq!(actual, expected, "step {step}");
         }
     }
 
@@ -245,9 +249,9 @@ mod tests {
     #[test]
     fn entries_persist_until_confirmed() {
         let dir = tempfile::tempdir().unwrap();
-        let ours = CreationJournal::in_dir(dir.path());
-        let next = CreationJournal { process: u32::MAX, ..ours.clone() };
-        let exited = CreationJournal { process: u32::MAX - 1, ..ours.clone() };
+        let current = CreationJournal::in_dir(dir.path());
+        let next = CreationJournal { process: u32::MAX, ..current.clone() };
+        let exited = CreationJournal { process: u32::MAX - 1, ..current.clone() };
         let digest = CreationJournal::digest(&["https://m", "roadstead_cluster", "{}"]);
         assert_ne!(digest, CreationJournal::digest(&["https://mroadstead_cluster", "", "{}"]));
 
@@ -260,15 +264,15 @@ mod tests {
         next.forget("k3").unwrap();
 
         std::fs::write(dir.path().join(FILE), "\u{0}{damaged").unwrap();
-        assert_eq!(begin(&ours, "k4"), CreationKey { key: "k4".to_owned(), repeated: false });
+        assert_eq!(begin(&current, "k4"), CreationKey { key: "k4".to_owned(), repeated: false });
         assert!(std::fs::read_to_string(dir.path().join(FILE)).unwrap().contains("k4"));
     }
 
     #[test]
     fn works_without_a_data_directory() {
         let journal = CreationJournal::in_dir(Path::new("/nonexistent"));
-        let ticket = journal.begin("d", "k", at(0)).unwrap();
-        assert_eq!(ticket, CreationKey { key: "k".to_owned(), repeated: false });
+        let creation_key = journal.begin("d", "k", at(0)).unwrap();
+        assert_eq!(creation_key, CreationKey { key: "k".to_owned(), repeated: false });
         journal.record_created("k", "id").unwrap();
         journal.confirm("id").unwrap();
     }

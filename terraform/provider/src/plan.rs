@@ -79,15 +79,19 @@ fn planned_value(
 /// it is checked at apply time.
 fn immutable_error(attribute: &Attribute, prior: &AttributeMap, state: &AttributeMap) -> Option<Diagnostic> {
     let OnChange::Reject(reason) = attribute.on_change else { return None };
-    let new = state.known(attribute.name)?;
-    let show = |value: &TerraformValue| match value {
+    let new = state.known_value(attribute.name)?;
+    let format_value = |value: &TerraformValue| match value {
         TerraformValue::Text(text) => text.clone(),
-        TerraformValue::Bool(yes) => yes.to_string(),
+        TerraformValue::Bool(flag) => flag.to_string(),
         other => format!("{other:?}"),
     };
-    let summary =
-        format!("{} cannot change from {} to {}", attribute.name, show(prior.get(attribute.name)), show(new));
-    Some(Diagnostic::error(summary, reason).at(attribute.name))
+    let summary = format!(
+        "{} cannot change from {} to {}",
+        attribute.name,
+        format_value(prior.get(attribute.name)),
+        format_value(new)
+    );
+    Some(Diagnostic::error(summary, reason).for_attribute(attribute.name))
 }
 
 #[cfg(test)]
@@ -128,8 +132,9 @@ mod tests {
             TerraformValue::Text(text) => text.clone(),
             other => format!("{other:?}"),
         };
-        let known = plan.state.0.iter().filter(|(_, value)| !value.is_null());
-        let mut parts: Vec<String> = known.map(|(name, found)| format!("{name}={}", value(found))).collect();
+        let non_null = plan.state.0.iter().filter(|(_, value)| !value.is_null());
+        let mut parts: Vec<String> =
+            non_null.map(|(name, actual)| format!("{name}={}", value(actual))).collect();
         parts.extend(plan.requires_replace.iter().map(|name| format!("!{name}")));
         parts.extend(plan.errors.iter().map(|finding| format!("X{}", finding.summary.replace(' ', "_"))));
         parts.join(" ")
@@ -204,9 +209,9 @@ mod tests {
                     *value = format!("made-{name}").into();
                 }
             }
-            let again = plan(&schema(), Some(&created), &object(config));
+            let replanned = plan(&schema(), Some(&created), &object(config));
             assert_eq!(
-                again,
+                replanned,
                 PlannedChange { state: created, requires_replace: vec![], errors: vec![] },
                 "{config}"
             );

@@ -37,32 +37,31 @@ pub trait Resource: Send + Sync {
     }
 
     /// Creates the planned resource and returns its state, in which every value is known.
-    async fn create(&self, call: &RequestContext, planned: &AttributeMap)
-    -> Result<AttributeMap, ApplyError>;
+    async fn create(&self, ctx: &RequestContext, planned: &AttributeMap) -> Result<AttributeMap, ApplyError>;
     /// Returns the current state, or `None` if the resource no longer exists.
     async fn read(
         &self,
-        call: &RequestContext,
+        ctx: &RequestContext,
         state: &AttributeMap,
     ) -> Result<Option<AttributeMap>, Diagnostic>;
     /// Updates the resource in place from `state` to `planned`.
     async fn update(
         &self,
-        call: &RequestContext,
+        ctx: &RequestContext,
         state: &AttributeMap,
         planned: &AttributeMap,
     ) -> Result<AttributeMap, ApplyError>;
     /// Deletes the resource and waits until it is deleted. Succeeds if it does not exist.
-    async fn delete(&self, call: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic>;
+    async fn delete(&self, ctx: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic>;
     /// Returns enough state for `read`, given the ID that the user passed to `terraform import`.
-    async fn import(&self, call: &RequestContext, id: &str) -> Result<AttributeMap, Diagnostic>;
+    async fn import(&self, ctx: &RequestContext, id: &str) -> Result<AttributeMap, Diagnostic>;
 }
 
 #[async_trait]
 pub trait DataSource: Send + Sync {
     fn type_name(&self) -> &'static str;
     fn schema(&self) -> Schema;
-    async fn read(&self, call: &RequestContext, config: &AttributeMap) -> Result<AttributeMap, Diagnostic>;
+    async fn read(&self, ctx: &RequestContext, config: &AttributeMap) -> Result<AttributeMap, Diagnostic>;
 }
 
 /// A create or update that did not complete.
@@ -120,7 +119,7 @@ impl RequestContext {
                     "Invalid organization",
                     format!("{text:?} is not a valid organization name."),
                 )
-                .at("organization")
+                .for_attribute("organization")
             }),
             None => self.provider.organization.clone().ok_or_else(no_organization),
         }
@@ -150,17 +149,17 @@ impl RequestContext {
         let journal = &self.provider.journal;
         let body = serde_json::to_string(request).map_err(CreateError::Request)?;
         let digest = CreationJournal::digest(&[self.client().server(), type_name, scope, &body]);
-        let mut fresh = self.idempotency_key.clone();
+        let mut new_key = self.idempotency_key.clone();
         loop {
             let creation_key =
-                journal.begin(&digest, &fresh, Timestamp::now()).map_err(CreateError::Journal)?;
-            let keyed = self.client().with_idempotency_key(&creation_key.key)?;
-            match send(keyed).await {
+                journal.begin(&digest, &new_key, Timestamp::now()).map_err(CreateError::Journal)?;
+            let keyed_client = self.client().with_idempotency_key(&creation_key.key)?;
+            match send(keyed_client).await {
                 Ok(created) => {
                     let id = id(&created);
                     if creation_key.repeated && !exists(self.client().clone(), id.clone()).await? {
                         journal.forget(&creation_key.key).map_err(CreateError::Journal)?;
-                        fresh = new_idempotency_key();
+                        new_key = new_idempotency_key();
                         continue;
                     }
                     journal.record_created(&creation_key.key, &id).map_err(CreateError::Journal)?;
@@ -188,7 +187,7 @@ impl RequestContext {
         let mut delays =
             ExponentialBackoff { initial: Duration::from_millis(100), max: Duration::from_secs(2) }.delays();
         loop {
-            let last = match poll().await {
+            let progress = match poll().await {
                 Ok(PollResult::Done(value)) => return Ok(value),
                 Ok(PollResult::Failed(reason)) => return Err(WaitError::Failed(reason)),
                 Ok(PollResult::Pending(state)) => state,
@@ -197,10 +196,10 @@ impl RequestContext {
             };
             let delay = delays.next_delay();
             if Instant::now() + delay > self.deadline {
-                return Err(WaitError::TimedOut(last));
+                return Err(WaitError::TimedOut(progress));
             }
             tokio::select! {
-                () = self.provider.stop.cancelled() => return Err(WaitError::Interrupted(last)),
+                () = self.provider.stop.cancelled() => return Err(WaitError::Interrupted(progress)),
                 () = tokio::time::sleep(delay) => {}
             }
         }
@@ -274,7 +273,7 @@ pub fn no_organization() -> Diagnostic {
         "Neither the resource nor the provider sets an organization. Set `organization` in the resource \
          or the provider block, or set ROADSTEAD_ORG in the environment.",
     )
-    .at("organization")
+    .for_attribute("organization")
 }
 
 /// Builds a diagnostic with the failed action, the chain of causes and a remedy for the HTTP status.
@@ -298,8 +297,8 @@ fn request_diagnostic(
         Some(_) => " See the manager's log for details, and apply again when the problem is resolved.",
         None => " Check that the manager is running and that `server` and `ca_cert_file` match it.",
     };
-    let stop = if reason.ends_with('.') { "" } else { "." };
-    Diagnostic::error(format!("Cannot {action}"), format!("{reason}{stop}{hint}"))
+    let period = if reason.ends_with('.') { "" } else { "." };
+    Diagnostic::error(format!("Cannot {action}"), format!("{reason}{period}{hint}"))
 }
 
 /// Like [`request_diagnostic`], for a client error. The diagnostic points to the attribute that the manager
@@ -308,7 +307,7 @@ pub fn client_diagnostic(action: &str, error: &ClientError) -> Diagnostic {
     let diagnostic = request_diagnostic(action, error, error.status());
     match error.fields() {
         [field, ..] => match field.member() {
-            Some(attribute) => diagnostic.at(attribute),
+            Some(attribute) => diagnostic.for_attribute(attribute),
             None => diagnostic,
         },
         [] => diagnostic,
@@ -319,13 +318,15 @@ impl WaitError {
     /// Converts the error into a diagnostic for a request that was accepted but did not complete.
     pub fn into_diagnostic(self, action: &str) -> Diagnostic {
         match self {
-            WaitError::TimedOut(last) => Diagnostic::error(
+            WaitError::TimedOut(progress) => Diagnostic::error(
                 format!("Timed out waiting to {action}"),
-                format!("The operation is still in progress: {last}. Increase the limit in `timeouts`."),
+                format!("The operation is still in progress: {progress}. Increase the limit in `timeouts`."),
             ),
-            WaitError::Interrupted(last) => Diagnostic::error(
+            WaitError::Interrupted(progress) => Diagnostic::error(
                 format!("Interrupted while waiting to {action}"),
-                format!("The operation continues without Terraform: {last}. Apply again to see its result."),
+                format!(
+                    "The operation continues without Terraform: {progress}. Apply again to see its result."
+                ),
             ),
             WaitError::Failed(reason) => Diagnostic::error(
                 format!("Failed to {action}"),
@@ -339,7 +340,7 @@ impl WaitError {
 /// Creates a resource. If another one with the same name is still being deleted, waits for that deletion
 /// first.
 pub async fn create_when_name_is_free<T, C, CF, L, LF>(
-    call: &RequestContext,
+    ctx: &RequestContext,
     create: C,
     is_deleting: L,
 ) -> Result<T, CreateError>
@@ -349,21 +350,21 @@ where
     L: Fn(ManagerClient) -> LF,
     LF: Future<Output = Result<bool, ClientError>>,
 {
-    let mut call = call.clone();
+    let mut ctx = ctx.clone();
     loop {
-        let conflict = match create(call.clone()).await {
+        let conflict = match create(ctx.clone()).await {
             Err(error) if error.status() == Some(409) => error,
             other => return other,
         };
-        if !is_deleting(call.client().clone()).await? || call.provider.stop.is_cancelled() {
+        if !is_deleting(ctx.client().clone()).await? || ctx.provider.stop.is_cancelled() {
             return Err(conflict);
         }
-        if Instant::now() >= call.deadline {
+        if Instant::now() >= ctx.deadline {
             return Err(conflict);
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
         // Use a new key, because the manager would replay the conflict for the old one.
-        call.idempotency_key = new_idempotency_key();
+        ctx.idempotency_key = new_idempotency_key();
     }
 }
 

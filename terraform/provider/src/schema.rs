@@ -265,9 +265,12 @@ impl Schema {
     /// Validates the values that are already known.
     pub fn check(&self, config: &AttributeMap) -> Vec<Diagnostic> {
         let diagnostic = |attribute: &Attribute| {
-            let value = config.known(attribute.name)?;
+            let value = config.known_value(attribute.name)?;
             let reason = attribute.check?(value).err()?;
-            Some(Diagnostic::error(format!("Invalid {}", attribute.name), reason).at(attribute.name))
+            Some(
+                Diagnostic::error(format!("Invalid {}", attribute.name), reason)
+                    .for_attribute(attribute.name),
+            )
         };
         self.attributes.iter().filter_map(diagnostic).collect()
     }
@@ -321,8 +324,9 @@ mod tests {
             (r#"{"taints":[1]}"#, None),
             (r#"[]"#, None),
         ] {
-            let fitted = TerraformValue::from_json(json.as_bytes()).and_then(|value| schema().conform(value));
-            let actual = fitted.ok().flatten().map(|object| format!("{:?}", object.0));
+            let conformed =
+                TerraformValue::from_json(json.as_bytes()).and_then(|value| schema().conform(value));
+            let actual = conformed.ok().flatten().map(|object| format!("{:?}", object.0));
             assert_eq!(actual.as_deref(), expected, "{json}");
         }
         assert_eq!(schema().conform(TerraformValue::Null).unwrap(), None);

@@ -77,13 +77,13 @@ impl ProviderService {
     }
 
     fn resource(&self, type_name: &str) -> Result<&dyn Resource, Diagnostic> {
-        let found = self.inner.resources.iter().find(|one| one.type_name() == type_name);
-        found.map(AsRef::as_ref).ok_or_else(|| unknown_type(type_name))
+        let matching = self.inner.resources.iter().find(|resource| resource.type_name() == type_name);
+        matching.map(AsRef::as_ref).ok_or_else(|| unknown_type(type_name))
     }
 
     fn data_source(&self, type_name: &str) -> Result<&dyn DataSource, Diagnostic> {
-        let found = self.inner.data_sources.iter().find(|one| one.type_name() == type_name);
-        found.map(AsRef::as_ref).ok_or_else(|| unknown_type(type_name))
+        let matching = self.inner.data_sources.iter().find(|source| source.type_name() == type_name);
+        matching.map(AsRef::as_ref).ok_or_else(|| unknown_type(type_name))
     }
 
     fn configured(&self) -> ConfigurationState {
@@ -102,7 +102,7 @@ impl ProviderService {
         let client =
             ManagerClient::new(&settings.server, &settings.ca_pem, &settings.token).map_err(|error| {
                 let reason = crate::resource::client_diagnostic("use the CA certificate", &error);
-                vec![reason.at("ca_cert_file")]
+                vec![reason.for_attribute("ca_cert_file")]
             })?;
         let client = client.with_ca_source("`ca_cert` or `ca_cert_file`");
         let data_dir = env("TF_DATA_DIR").filter(|dir| !dir.is_empty());
@@ -118,8 +118,8 @@ impl ProviderService {
     /// Returns a request context whose deadline is `timeout` from now.
     fn request_context(&self, timeout: Duration, key: &str) -> Result<RequestContext, Diagnostic> {
         match self.configured() {
-            ConfigurationState::Ready(api) => Ok(RequestContext {
-                provider: *api,
+            ConfigurationState::Ready(provider) => Ok(RequestContext {
+                provider: *provider,
                 deadline: Instant::now() + timeout,
                 idempotency_key: key.to_owned(),
             }),
@@ -181,12 +181,12 @@ impl ProviderService {
     ) -> Result<(), DiagnosticList> {
         let has_organization = schema
             .attribute("organization")
-            .is_some_and(|found| found.source == AttributeSource::OptionalComputed);
+            .is_some_and(|attribute| attribute.source == AttributeSource::OptionalComputed);
         if !has_organization || !config.get("organization").is_null() {
             return Ok(());
         }
-        if let ConfigurationState::Ready(api) = self.configured() {
-            let organization = api.organization.ok_or_else(|| single_diagnostic(no_organization()))?;
+        if let ConfigurationState::Ready(provider) = self.configured() {
+            let organization = provider.organization.ok_or_else(|| single_diagnostic(no_organization()))?;
             state.set("organization", organization.as_str());
         }
         Ok(())
@@ -196,7 +196,7 @@ impl ProviderService {
         &self,
         request: &ApplyResourceChangeRequest,
     ) -> (Option<AttributeMap>, DiagnosticList) {
-        let prepared = || -> Result<_, DiagnosticList> {
+        let prepare = || -> Result<_, DiagnosticList> {
             let resource = self.resource(&request.type_name).map_err(single_diagnostic)?;
             let schema = resource.schema();
             let prior = decode(&schema, request.prior_state.as_ref())?;
@@ -209,13 +209,13 @@ impl ProviderService {
             let timeout = timeouts::configured_timeout(planned.as_ref().or(prior.as_ref()), verb);
             let key = String::from_utf8(request.planned_private.clone()).unwrap_or_default();
             let key = if key.is_empty() { new_idempotency_key() } else { key };
-            let call = self
+            let ctx = self
                 .request_context(timeout.unwrap_or_else(|| resource.default_timeout()), &key)
                 .map_err(single_diagnostic)?;
-            Ok((resource, schema, call, prior, planned))
+            Ok((resource, schema, ctx, prior, planned))
         };
-        let (resource, schema, call, prior, planned) = match prepared() {
-            Ok(prepared) => prepared,
+        let (resource, schema, ctx, prior, planned) = match prepare() {
+            Ok(prepare) => prepare,
             // Nothing was changed, so return the prior state.
             Err(diagnostics) => {
                 let preserved = self.resource(&request.type_name).ok().and_then(|resource| {
@@ -226,7 +226,7 @@ impl ProviderService {
         };
         match (prior, planned) {
             (None, None) => (None, Vec::new()),
-            (Some(prior), None) => match resource.delete(&call, &prior).await {
+            (Some(prior), None) => match resource.delete(&ctx, &prior).await {
                 Ok(()) => {
                     if let Some(id) = prior.text("id") {
                         self.confirm_creation(id);
@@ -235,25 +235,25 @@ impl ProviderService {
                 }
                 Err(reason) => (Some(prior), vec![reason]),
             },
-            (None, Some(planned)) => match resource.create(&call, &planned).await {
+            (None, Some(planned)) => match resource.create(&ctx, &planned).await {
                 Ok(state) => (Some(state), Vec::new()),
-                Err(failed) => {
-                    let mut reason = failed.diagnostic;
-                    if failed.partial_state.is_some() {
+                Err(error) => {
+                    let mut reason = error.diagnostic;
+                    if error.partial_state.is_some() {
                         reason.detail += " The resource was created but is tainted, so the next apply replaces it. To keep it, run `terraform untaint` with its address.";
                     }
-                    (failed.partial_state, vec![reason])
+                    (error.partial_state, vec![reason])
                 }
             },
             (Some(prior), Some(planned)) => {
                 // Values that were unknown at plan time are known now, and may change an immutable attribute.
-                let again = plan(&schema, Some(&prior), &planned);
-                if !again.errors.is_empty() {
-                    return (Some(prior), again.errors);
+                let replanned = plan(&schema, Some(&prior), &planned);
+                if !replanned.errors.is_empty() {
+                    return (Some(prior), replanned.errors);
                 }
-                match resource.update(&call, &prior, &planned).await {
+                match resource.update(&ctx, &prior, &planned).await {
                     Ok(state) => (Some(state), Vec::new()),
-                    Err(failed) => (Some(failed.partial_state.unwrap_or(prior)), vec![failed.diagnostic]),
+                    Err(error) => (Some(error.partial_state.unwrap_or(prior)), vec![error.diagnostic]),
                 }
             }
         }
@@ -286,10 +286,10 @@ impl ProviderService {
         if let Some(id) = state.text("id") {
             self.confirm_creation(id);
         }
-        let call = self.request_context(READ_TIMEOUT, "").map_err(single_diagnostic)?;
-        let found = resource.read(&call, &state).await.map_err(single_diagnostic)?;
+        let ctx = self.request_context(READ_TIMEOUT, "").map_err(single_diagnostic)?;
+        let current = resource.read(&ctx, &state).await.map_err(single_diagnostic)?;
         Ok(ReadResourceResponse {
-            new_state: Some(found.map_or_else(null, |state| encode(&schema, &state))),
+            new_state: Some(current.map_or_else(null, |state| encode(&schema, &state))),
             diagnostics: Vec::new(),
             private: request.private.clone(),
         })
@@ -300,8 +300,8 @@ impl ProviderService {
         request: &ImportResourceStateRequest,
     ) -> Result<ImportResourceStateResponse, DiagnosticList> {
         let resource = self.resource(&request.type_name).map_err(single_diagnostic)?;
-        let call = self.request_context(READ_TIMEOUT, "").map_err(single_diagnostic)?;
-        let state = resource.import(&call, &request.id).await.map_err(single_diagnostic)?;
+        let ctx = self.request_context(READ_TIMEOUT, "").map_err(single_diagnostic)?;
+        let state = resource.import(&ctx, &request.id).await.map_err(single_diagnostic)?;
         let imported = import_resource_state_response::ImportedResource {
             type_name: request.type_name.clone(),
             state: Some(encode(&resource.schema(), &state)),
@@ -317,8 +317,8 @@ impl ProviderService {
         let source = self.data_source(&request.type_name).map_err(single_diagnostic)?;
         let schema = source.schema();
         let config = decode(&schema, request.config.as_ref())?.unwrap_or_default();
-        let call = self.request_context(READ_TIMEOUT, "").map_err(single_diagnostic)?;
-        let state = source.read(&call, &config).await.map_err(single_diagnostic)?;
+        let ctx = self.request_context(READ_TIMEOUT, "").map_err(single_diagnostic)?;
+        let state = source.read(&ctx, &config).await.map_err(single_diagnostic)?;
         Ok(ReadDataSourceResponse { state: Some(encode(&schema, &state)), diagnostics: Vec::new() })
     }
 
@@ -362,8 +362,8 @@ impl ProviderService {
     }
 
     fn confirm_creation(&self, id: &str) {
-        if let ConfigurationState::Ready(api) = self.configured()
-            && let Err(error) = api.journal.confirm(id)
+        if let ConfigurationState::Ready(provider) = self.configured()
+            && let Err(error) = provider.journal.confirm(id)
         {
             // This is harmless: the entry stays until it expires.
             eprintln!("failed to remove a completed creation from the journal: {error}");
@@ -405,7 +405,7 @@ fn encode(schema: &Schema, object: &AttributeMap) -> DynamicValue {
 /// Decodes a value from Terraform. Returns `None` if it is null or missing.
 fn decode(schema: &Schema, value: Option<&DynamicValue>) -> Result<Option<AttributeMap>, DiagnosticList> {
     let Some(value) = value else { return Ok(None) };
-    let read = if value.msgpack.is_empty() {
+    let decoded = if value.msgpack.is_empty() {
         if value.json.is_empty() {
             return Ok(None);
         }
@@ -413,7 +413,7 @@ fn decode(schema: &Schema, value: Option<&DynamicValue>) -> Result<Option<Attrib
     } else {
         TerraformValue::from_msgpack(&value.msgpack)
     };
-    read.and_then(|value| schema.conform(value)).map_err(|error| {
+    decoded.and_then(|value| schema.conform(value)).map_err(|error| {
         single_diagnostic(Diagnostic::error(
             "Cannot decode a value from Terraform",
             format!("{error}. Run `terraform init -upgrade`. If the error persists, report it as a bug."),
@@ -424,13 +424,23 @@ fn decode(schema: &Schema, value: Option<&DynamicValue>) -> Result<Option<Attrib
 #[tonic::async_trait]
 impl Provider for ProviderService {
     async fn get_metadata(&self, _: Request<Empty>) -> RpcResult<GetMetadataResponse> {
-        let named =
+        let type_metadata =
             |type_name: &'static str| get_metadata_response::TypeMetadata { type_name: type_name.to_owned() };
         Ok(Response::new(GetMetadataResponse {
             server_capabilities: Some(ProviderService::capabilities()),
             diagnostics: Vec::new(),
-            data_sources: self.inner.data_sources.iter().map(|one| named(one.type_name())).collect(),
-            resources: self.inner.resources.iter().map(|one| named(one.type_name())).collect(),
+            data_sources: self
+                .inner
+                .data_sources
+                .iter()
+                .map(|definition| type_metadata(definition.type_name()))
+                .collect(),
+            resources: self
+                .inner
+                .resources
+                .iter()
+                .map(|definition| type_metadata(definition.type_name()))
+                .collect(),
         }))
     }
 
@@ -440,10 +450,10 @@ impl Provider for ProviderService {
         Ok(Response::new(GetProviderSchemaResponse {
             provider: Some(settings::schema().to_proto()),
             resource_schemas: resources
-                .map(|one| (one.type_name().to_owned(), one.schema().to_proto()))
+                .map(|definition| (definition.type_name().to_owned(), definition.schema().to_proto()))
                 .collect(),
             data_source_schemas: data_sources
-                .map(|one| (one.type_name().to_owned(), one.schema().to_proto()))
+                .map(|definition| (definition.type_name().to_owned(), definition.schema().to_proto()))
                 .collect(),
             diagnostics: Vec::new(),
             server_capabilities: Some(ProviderService::capabilities()),
@@ -613,15 +623,17 @@ impl Provider for ProviderService {
 
 /// Replaces unknown values with null. A state must not have unknown values, even after a partial failure.
 fn without_unknown(state: AttributeMap) -> AttributeMap {
-    fn known(value: TerraformValue) -> TerraformValue {
+    fn unknown_to_null(value: TerraformValue) -> TerraformValue {
         match value {
             TerraformValue::Unknown => TerraformValue::Null,
-            TerraformValue::List(items) => TerraformValue::List(items.into_iter().map(known).collect()),
-            TerraformValue::Map(items) => {
-                TerraformValue::Map(items.into_iter().map(|(key, item)| (key, known(item))).collect())
+            TerraformValue::List(items) => {
+                TerraformValue::List(items.into_iter().map(unknown_to_null).collect())
             }
+            TerraformValue::Map(items) => TerraformValue::Map(
+                items.into_iter().map(|(key, item)| (key, unknown_to_null(item))).collect(),
+            ),
             other => other,
         }
     }
-    AttributeMap(state.0.into_iter().map(|(name, value)| (name, known(value))).collect())
+    AttributeMap(state.0.into_iter().map(|(name, value)| (name, unknown_to_null(value))).collect())
 }

@@ -114,14 +114,14 @@ impl ProviderSettings {
     ) -> Result<ProviderSettings, Vec<Diagnostic>> {
         let mut diagnostics = Vec::new();
         let env = |name: &str| (environment.env)(name).filter(|value| !value.is_empty());
-        let given = |attribute: &str, variable: &str| {
+        let setting_or_env = |attribute: &str, variable: &str| {
             config.text(attribute).map(str::to_owned).or_else(|| env(variable))
         };
 
-        let server = match given("server", "ROADSTEAD_SERVER").map(|text| parse_server_url(&text)) {
+        let server = match setting_or_env("server", "ROADSTEAD_SERVER").map(|text| parse_server_url(&text)) {
             Some(Ok(server)) => Some(server),
             Some(Err(reason)) => {
-                diagnostics.push(Diagnostic::error("Invalid server", reason).at("server"));
+                diagnostics.push(Diagnostic::error("Invalid server", reason).for_attribute("server"));
                 None
             }
             None => None,
@@ -137,7 +137,7 @@ impl ProviderSettings {
                     format!("Cannot read {attribute}"),
                     format!("{}: {error}. Set it to a file that the current user can read.", path.display()),
                 )
-                .at(attribute)
+                .for_attribute(attribute)
             })
         };
         // Any setting in the block overrides the environment. For example, `token_file` overrides
@@ -159,11 +159,12 @@ impl ProviderSettings {
         };
         let token = secret("token", "token_file", "ROADSTEAD_TOKEN", "ROADSTEAD_TOKEN_FILE");
         let ca = secret("ca_cert", "ca_cert_file", "ROADSTEAD_CA_CERT", "ROADSTEAD_CA_FILE");
-        let mut organization = given("organization", "ROADSTEAD_ORG").and_then(|text| {
+        let mut organization = setting_or_env("organization", "ROADSTEAD_ORG").and_then(|text| {
             let parsed: Result<Slug, _> = text.parse();
             if parsed.is_err() {
                 let reason = format!("{text:?} is not a valid organization name.");
-                diagnostics.push(Diagnostic::error("Invalid organization", reason).at("organization"));
+                diagnostics
+                    .push(Diagnostic::error("Invalid organization", reason).for_attribute("organization"));
             }
             parsed.ok()
         });
@@ -177,23 +178,24 @@ impl ProviderSettings {
             organization = stored.as_ref().and_then(|stored| stored.organization.clone());
         }
         let ca = ca.or_else(|| stored.map(|stored| stored.ca_pem));
-        let mut missing = |setting: &str, attribute: &str, variables: &str| {
+        let mut report_missing = |setting: &str, attribute: &str, variables: &str| {
             let detail = format!(
                 "Set `{attribute}` in the provider block or {variables} in the environment, sign in with \
                  `roadstead login`, or run Terraform in or below the directory of a running `roadstead \
                  up`."
             );
-            diagnostics.push(Diagnostic::error(format!("Missing {setting}"), detail).at(attribute));
+            diagnostics
+                .push(Diagnostic::error(format!("Missing {setting}"), detail).for_attribute(attribute));
         };
-        let empty = |value: &Option<String>| value.as_deref().is_none_or(|text| text.trim().is_empty());
-        if empty(&server) {
-            missing("manager address", "server", "ROADSTEAD_SERVER");
+        let is_blank = |value: &Option<String>| value.as_deref().is_none_or(|text| text.trim().is_empty());
+        if is_blank(&server) {
+            report_missing("manager address", "server", "ROADSTEAD_SERVER");
         } else {
-            if empty(&token) {
-                missing("API token", "token_file", "ROADSTEAD_TOKEN_FILE (or ROADSTEAD_TOKEN)");
+            if is_blank(&token) {
+                report_missing("API token", "token_file", "ROADSTEAD_TOKEN_FILE (or ROADSTEAD_TOKEN)");
             }
-            if empty(&ca) {
-                missing("manager CA certificate", "ca_cert_file", "ROADSTEAD_CA_FILE");
+            if is_blank(&ca) {
+                report_missing("manager CA certificate", "ca_cert_file", "ROADSTEAD_CA_FILE");
             }
         }
         match (server, token, ca) {
@@ -248,7 +250,7 @@ fn from_login(env: &dyn Fn(&str) -> Option<String>) -> Option<StoredLogin> {
 
 fn is_owned_by_current_user(path: &Path) -> bool {
     use std::os::unix::fs::MetadataExt;
-    std::fs::metadata(path).is_ok_and(|found| found.uid() == rustix::process::geteuid().as_raw())
+    std::fs::metadata(path).is_ok_and(|metadata| metadata.uid() == rustix::process::geteuid().as_raw())
 }
 
 #[cfg(test)]
@@ -290,7 +292,7 @@ mod tests {
                 format!("{} {} {}{organization}", settings.server, settings.token, settings.ca_pem)
             }
             Err(diagnostics) => {
-                diagnostics.iter().map(|one| one.summary.clone()).collect::<Vec<_>>().join(", ")
+                diagnostics.iter().map(|diagnostic| diagnostic.summary.clone()).collect::<Vec<_>>().join(", ")
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Terraform values and their two encodings, MessagePack and JSON.
 //!
 //! A value can be *unknown*, which means that it is available only after another resource has been created.
-//! All conversions preserve that. [`AttributeMap::known`] returns only values that are safe to use.
+//! All conversions preserve that. [`AttributeMap::known_value`] returns only values that are safe to use.
 //!
 //! Not here: types. A [`Schema`](crate::schema::Schema) checks a value against its type.
 
@@ -142,7 +142,7 @@ impl TerraformValue {
     }
 
     fn from_json_value(json: serde_json::Value, depth: usize) -> Result<TerraformValue, ValueError> {
-        let below = depth.checked_sub(1).ok_or(ValueError::TooDeep)?;
+        let remaining_depth = depth.checked_sub(1).ok_or(ValueError::TooDeep)?;
         Ok(match json {
             serde_json::Value::Null => TerraformValue::Null,
             serde_json::Value::Bool(value) => TerraformValue::Bool(value),
@@ -151,13 +151,13 @@ impl TerraformValue {
             serde_json::Value::Array(items) => TerraformValue::List(
                 items
                     .into_iter()
-                    .map(|item| TerraformValue::from_json_value(item, below))
+                    .map(|item| TerraformValue::from_json_value(item, remaining_depth))
                     .collect::<Result<_, _>>()?,
             ),
             serde_json::Value::Object(items) => TerraformValue::Map(
                 items
                     .into_iter()
-                    .map(|(key, item)| Ok((key, TerraformValue::from_json_value(item, below)?)))
+                    .map(|(key, item)| Ok((key, TerraformValue::from_json_value(item, remaining_depth)?)))
                     .collect::<Result<_, ValueError>>()?,
             ),
         })
@@ -215,7 +215,7 @@ impl AttributeMap {
     }
 
     /// Returns the attribute's value, unless it is unknown or null.
-    pub fn known(&self, name: &str) -> Option<&TerraformValue> {
+    pub fn known_value(&self, name: &str) -> Option<&TerraformValue> {
         Some(self.get(name)).filter(|value| value.is_known() && !value.is_null())
     }
 
@@ -344,14 +344,14 @@ mod tests {
 
     #[test]
     fn is_known_checks_nested_values() {
-        for (value, known) in [
+        for (value, expected) in [
             (TerraformValue::Null, true),
             (TerraformValue::Unknown, false),
             (TerraformValue::List(vec!["a".into(), TerraformValue::Unknown]), false),
             (map(&[("a", map(&[("b", TerraformValue::Unknown)]))]), false),
             (map(&[("a", map(&[("b", TerraformValue::Null)]))]), true),
         ] {
-            assert_eq!(value.is_known(), known, "{value:?}");
+            assert_eq!(value.is_known(), expected, "{value:?}");
         }
     }
 }

@@ -103,8 +103,8 @@ output "name" {
     assert_eq!(fake.state().pools[0]["taints"], json!([{"key": "gpu", "value": "", "effect": "NoSchedule"}]));
     assert_eq!(terraform.attribute("roadstead_api_token.ci", "secret")?, "rs_secret1");
     // Secrets are not shown.
-    let shown = terraform.ok(&["show", "-no-color"])?;
-    ensure!(!shown.contains("rs_secret1") && !shown.contains("0123456789abcdef"), "{shown}");
+    let output = terraform.ok(&["show", "-no-color"])?;
+    ensure!(!output.contains("rs_secret1") && !output.contains("0123456789abcdef"), "{output}");
 
     // Update names, labels and sizes in place.
     let changed = format!("{WEB}{POOL}{rest}")
@@ -114,7 +114,7 @@ output "name" {
     terraform.write(&changed)?;
     let planned = terraform.plan()?;
     assert_eq!(
-        planned.iter().filter(|one| one.starts_with("roadstead")).collect::<Vec<_>>(),
+        planned.iter().filter(|change| change.starts_with("roadstead")).collect::<Vec<_>>(),
         ["roadstead_cluster.web: update", "roadstead_node_pool.workers: update"]
     );
     terraform.apply()?;
@@ -395,10 +395,10 @@ fn provider_exits_and_cleans_up_when_terraform_is_killed() -> Result<()> {
     ensure!(!providers.is_empty());
     apply.kill()?;
     apply.wait()?;
-    let ended = |pid: &i32| !command_line_of(*pid)[0].contains("terraform-provider");
-    let left = || std::fs::read_dir(&sockets).map(|found| found.count()).unwrap_or_default();
-    while !providers.iter().all(ended) || left() > 0 {
-        ensure!(Instant::now() < deadline, "still there: {providers:?}, {} sockets", left());
+    let has_exited = |pid: &i32| !command_line_of(*pid)[0].contains("terraform-provider");
+    let socket_count = || std::fs::read_dir(&sockets).map(|entries| entries.count()).unwrap_or_default();
+    while !providers.iter().all(has_exited) || socket_count() > 0 {
+        ensure!(Instant::now() < deadline, "still there: {providers:?}, {} sockets", socket_count());
         std::thread::sleep(Duration::from_millis(50));
     }
     Ok(())

@@ -50,8 +50,8 @@ pub async fn run(kubeconfig: Kubeconfig, pod: Option<&str>) -> Result<()> {
 }
 
 async fn step(name: &'static str, work: impl Future<Output = Result<()>>) -> Result<()> {
-    let done = tokio::time::timeout(Duration::from_secs(60), work).await;
-    done.map_err(|_| anyhow!("timed out"))?.context(name)?;
+    let result = tokio::time::timeout(Duration::from_secs(60), work).await;
+    result.map_err(|_| anyhow!("timed out"))?.context(name)?;
     println!("ok: {name}");
     Ok(())
 }
@@ -133,13 +133,14 @@ async fn watch(client: &Client) -> Result<()> {
 
 async fn patches(client: &Client) -> Result<()> {
     let api = maps(client);
-    let changed = |created: ConfigMap| serde_json::to_value(created.data).unwrap_or_default();
+    let data_of = |created: ConfigMap| serde_json::to_value(created.data).unwrap_or_default();
     api.create(&PostParams::default(), &map("patched", json!({"a": "1", "b": "2"}))?).await?;
-    let plain = PatchParams::default();
-    let merged = api.patch("patched", &plain, &Patch::Merge(json!({"data": {"a": null, "c": "3"}}))).await?;
-    ensure!(changed(merged) == json!({"b": "2", "c": "3"}));
+    let default_params = PatchParams::default();
+    let merged =
+        api.patch("patched", &default_params, &Patch::Merge(json!({"data": {"a": null, "c": "3"}}))).await?;
+    ensure!(data_of(merged) == json!({"b": "2", "c": "3"}));
     let strategic = Patch::Strategic(json!({"data": {"$patch": "replace", "d": "4"}}));
-    ensure!(changed(api.patch("patched", &plain, &strategic).await?) == json!({"d": "4"}));
+    ensure!(data_of(api.patch("patched", &default_params, &strategic).await?) == json!({"d": "4"}));
 
     let apply = async |manager: &str, data: Value, force: bool| {
         let params = PatchParams { force, ..PatchParams::apply(manager) };
@@ -151,8 +152,11 @@ async fn patches(client: &Client) -> Result<()> {
     let message = expect_status(409, apply("bob", json!({"a": "2"}), false).await)?;
     ensure!(message == "Apply failed with 1 conflict: conflict with \"ann\": .data.a", "{message}");
     apply("bob", json!({"a": "2"}), true).await?;
-    let left = apply("ann", json!({}), false).await?;
-    ensure!(changed(left) == json!({"a": "2"}), "fields that a manager no longer applies must be removed");
+    let remaining = apply("ann", json!({}), false).await?;
+    ensure!(
+        data_of(remaining) == json!({"a": "2"}),
+        "fields that a manager no longer applies must be removed"
+    );
     Ok(())
 }
 
@@ -176,10 +180,10 @@ async fn custom_objects(client: &Client) -> Result<()> {
     let created = DynamicObject::new("w", &resource).data(json!({"spec": {"size": 3}}));
     let created = api.create(&PostParams::default(), &created).await?;
     ensure!(created.data["spec"] == json!({"size": 3, "color": "red"}), "{}", created.data);
-    let plain = PatchParams::default();
-    expect_status(422, api.patch("w", &plain, &Patch::Merge(json!({"spec": {"size": 0}}))).await)?;
+    let default_params = PatchParams::default();
+    expect_status(422, api.patch("w", &default_params, &Patch::Merge(json!({"spec": {"size": 0}}))).await)?;
     let status = Patch::Merge(json!({"status": {"ready": true}, "spec": {"size": 9}}));
-    let patched = api.patch_status("w", &plain, &status).await?;
+    let patched = api.patch_status("w", &default_params, &status).await?;
     ensure!((&patched.data["spec"]["size"], &patched.data["status"]["ready"]) == (&json!(3), &json!(true)));
     definitions.delete(name, &DeleteParams::default()).await?;
     Ok(())
@@ -235,15 +239,15 @@ fn candidate(leases: &Api<Lease>, name: &'static str) -> (oneshot::Sender<()>, J
     let leases = leases.clone();
     let running = tokio::spawn(async move {
         loop {
-            let stops = matches!(stopped.try_recv(), Err(oneshot::error::TryRecvError::Closed));
+            let is_stopping = matches!(stopped.try_recv(), Err(oneshot::error::TryRecvError::Closed));
             let lease = leases.get("election").await?;
             let held_by = holder(&lease);
-            let is_mine = held_by.as_deref() == Some(name);
-            if stops && !is_mine {
+            let is_holder = held_by.as_deref() == Some(name);
+            if is_stopping && !is_holder {
                 return Ok(());
             }
-            if is_mine || held_by.is_none() {
-                match write(&leases, &lease, (!stops).then_some(name)).await {
+            if is_holder || held_by.is_none() {
+                match write(&leases, &lease, (!is_stopping).then_some(name)).await {
                     Err(kube::Error::Api(status)) if status.code == 409 => {}
                     written => drop(written?),
                 }

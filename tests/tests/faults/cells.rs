@@ -19,7 +19,7 @@ use serde_json::Value;
 use crate::faults::clients::CONFIG_MAPS;
 use crate::faults::eventually;
 
-pub const ALL: [usize; 3] = [0, 1, 2];
+pub const ALL_CELLS: [usize; 3] = [0, 1, 2];
 const FIRST_GID: u32 = 61_000;
 
 pub struct TestCells {
@@ -42,7 +42,7 @@ pub fn with_cells(test: impl AsyncFnOnce(&mut TestCells) -> Result<()>) -> Resul
     runtime.block_on(async {
         let mut cells = TestCells::bootstrap().await?;
         let outcome = async {
-            for cell in ALL {
+            for cell in ALL_CELLS {
                 cells.wait_until_serving(cell).await?;
             }
             test(&mut cells).await
@@ -58,7 +58,7 @@ impl TestCells {
         let cluster = fleet.client()?.cluster(&demo, &demo).await?.id.to_string();
         fleet.stop()?;
         let mut cells = TestCells { processes: [None, None, None], fleet, cluster };
-        for cell in ALL {
+        for cell in ALL_CELLS {
             let own_disk = r#"mv "$0" "$0.old"; mkdir "$0"; mount -t tmpfs -o size=192m disk "$0"
                 cp -a --sparse=never "$0.old/." "$0"; rm -r "$0.old""#;
             run(Command::new("sh").args(["-ec", own_disk]).arg(cells.path(cell, "store")))?;
@@ -167,7 +167,7 @@ impl TestCells {
     /// Returns each term in which a cell became leader, with that cell, in order.
     pub fn terms(&self) -> Vec<(u64, usize)> {
         let mut terms = Vec::new();
-        for cell in ALL {
+        for cell in ALL_CELLS {
             let term = |line: &str| {
                 line.split_once(": became leader ")?.1.split_once("term=")?.1.trim().parse::<u64>().ok()
             };
@@ -196,16 +196,16 @@ impl TestCells {
         fs::read_to_string(self.log_path(cell)).unwrap_or_default()
     }
 
-    pub fn path(&self, cell: usize, below: &str) -> PathBuf {
-        self.fleet.data().join(format!("cells/cell-{}/{below}", cell + 1))
+    pub fn path(&self, cell: usize, relative_path: &str) -> PathBuf {
+        self.fleet.data().join(format!("cells/cell-{}/{relative_path}", cell + 1))
     }
 
     pub fn config(&self, cell: usize) -> Result<Value> {
         Ok(serde_json::from_slice(&fs::read(self.path(cell, "config.json"))?)?)
     }
 
-    pub fn address(&self, cell: usize, which: &str) -> Result<SocketAddr> {
-        Ok(self.config(cell)?[which].as_str().context("no address")?.parse()?)
+    pub fn address(&self, cell: usize, field: &str) -> Result<SocketAddr> {
+        Ok(self.config(cell)?[field].as_str().context("no address")?.parse()?)
     }
 
     fn log_path(&self, cell: usize) -> PathBuf {
@@ -215,7 +215,7 @@ impl TestCells {
 
 impl Drop for TestCells {
     fn drop(&mut self) {
-        for cell in ALL {
+        for cell in ALL_CELLS {
             // Unmount so that the directory can be removed. The cell may have exited, or the mount may not
             // exist.
             let _ = self.kill(cell);

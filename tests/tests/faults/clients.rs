@@ -16,7 +16,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::faults::cells::{ALL, TestCells};
+use crate::faults::cells::{ALL_CELLS, TestCells};
 use crate::faults::eventually;
 
 pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -47,32 +47,32 @@ struct RoundState {
 impl ClientLoad {
     /// Starts the clients, and returns once every cell has acknowledged writes.
     pub async fn start(cells: &TestCells, number: usize) -> Result<ClientLoad> {
-        let apis = ALL.iter().map(|cell| cells.api(*cell)).collect::<Result<Vec<_>>>()?;
+        let apis = ALL_CELLS.iter().map(|cell| cells.api(*cell)).collect::<Result<Vec<_>>>()?;
         let start = revision(
             &eventually("a list succeeds", async || apis[0].get(&round_list_path(number)).await).await?,
         )?;
         let (history, acknowledged, stop) = Default::default();
         let round = Arc::new(RoundState { number, apis, start, history, acknowledged, stop });
         let clients =
-            ALL.repeat(CLIENTS_PER_CELL).into_iter().map(|cell| round.clone().client(cell)).collect();
-        let watchers = ALL.into_iter().map(|watcher| round.clone().watcher(watcher)).collect();
+            ALL_CELLS.repeat(CLIENTS_PER_CELL).into_iter().map(|cell| round.clone().client(cell)).collect();
+        let watchers = ALL_CELLS.into_iter().map(|watcher| round.clone().watcher(watcher)).collect();
         let mut load = ClientLoad { round, clients, watchers };
-        load.wait_for_progress(&ALL).await?;
+        load.wait_for_progress(&ALL_CELLS).await?;
         Ok(load)
     }
 
     /// Waits until each of `cells` has acknowledged some more writes.
     pub async fn wait_for_progress(&mut self, cells: &[usize]) -> Result<()> {
         let count = |cell: usize| self.round.acknowledged[cell].load(Ordering::Relaxed);
-        let before = ALL.map(count);
-        let waited = eventually("writes make progress", async || {
+        let before = ALL_CELLS.map(count);
+        let progress = eventually("writes make progress", async || {
             match cells.iter().find(|cell| count(**cell) < before[**cell] + PROGRESS_WRITES) {
                 Some(cell) => bail!("no progress through cell {cell}"),
                 None => Ok(()),
             }
         });
         tokio::select! {
-            waited = waited => waited,
+            progress = progress => progress,
             Some(failed) = self.clients.join_next() => failed?,
             Some(failed) = self.watchers.join_next() => failed?,
         }
@@ -80,7 +80,7 @@ impl ClientLoad {
 
     /// Ends the round and checks its history. All faults must be healed first.
     pub async fn check(mut self, cells: &TestCells) -> Result<ClusterHistory> {
-        self.wait_for_progress(&ALL).await?;
+        self.wait_for_progress(&ALL_CELLS).await?;
         let round = self.round;
         round.stop.store(true, Ordering::Relaxed);
         self.clients.join_all().await.into_iter().collect::<Result<()>>()?;
@@ -98,7 +98,7 @@ impl ClientLoad {
             .await?;
         }
         // A watcher that starts only now receives exactly the committed events.
-        let final_watcher = ALL.len();
+        let final_watcher = ALL_CELLS.len();
         self.watchers.spawn(round.clone().watcher(final_watcher));
         let arrived = eventually("all watchers have the last write", async || {
             let history = round.history.lock();
@@ -126,7 +126,7 @@ pub async fn check_against_replicas(
     round: usize,
     history: &mut ClusterHistory,
 ) -> Result<()> {
-    for cell in ALL {
+    for cell in ALL_CELLS {
         let api = cells.api(cell)?;
         let list = eventually("a list succeeds", async || api.get(&round_list_path(round)).await).await?;
         history.replicas.insert(format!("cell {cell}"), state(&list)?);

@@ -10,7 +10,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::faults::cells::{ALL, others, with_cells};
+use crate::faults::cells::{ALL_CELLS, others, with_cells};
 use crate::faults::clients::{ClientLoad, revision};
 use crate::faults::eventually;
 
@@ -25,18 +25,18 @@ const DESIRED_PODS: usize = 2_000;
 fn a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns() -> Result<()> {
     with_cells(async |cells| {
         let mut load = ClientLoad::start(cells, 0).await?;
-        let old = cells.leader().await?;
-        let api = cells.api(others(old)[0])?;
+        let old_leader = cells.leader().await?;
+        let api = cells.api(others(old_leader)[0])?;
         scale(&api, DESIRED_PODS).await?;
         eventually("the leader creates pods", async || {
             api.get(PODS).await?["items"].get(0).map(drop).context("none")
         })
         .await?;
-        let (logged, resume_at) = (cells.log(old).len(), Instant::now() + PAUSE);
-        cells.signal(old, Signal::SIGSTOP)?;
+        let (log_offset, resume_at) = (cells.log(old_leader).len(), Instant::now() + PAUSE);
+        cells.signal(old_leader, Signal::SIGSTOP)?;
 
         scale(&api, 0).await?;
-        load.wait_for_progress(&others(old)).await?;
+        load.wait_for_progress(&others(old_leader)).await?;
         tokio::time::sleep_until(resume_at).await;
         let before = eventually("the new leader has deleted the pods", async || {
             let set = api.get(&format!("{REPLICA_SETS}/web")).await?;
@@ -48,10 +48,11 @@ fn a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns() -> Result<()> {
         .await?;
         let terms = cells.terms().len();
 
-        cells.signal(old, Signal::SIGCONT)?;
-        cells.wait_for_log(old, logged, &["leadership lost"]).await?;
-        // Its clients have been waiting all this time, and its responses to them become part of the history.
-        load.wait_for_progress(&ALL).await?;
+        cells.signal(old_leader, Signal::SIGCONT)?;
+        cells.wait_for_log(old_leader, log_offset, &["leadership lost"]).await?;
+        // The old leader's clients have been waiting during the whole pause. Its responses to them become
+        // part of the history.
+        load.wait_for_progress(&ALL_CELLS).await?;
         load.check(cells).await?;
         let (pods, sets, leases) = tokio::try_join!(
             events(&api, PODS, before),
@@ -62,9 +63,10 @@ fn a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns() -> Result<()> {
             pods.is_empty() && sets.is_empty(),
             "the old leader made changes after it resumed: {pods}{sets}"
         );
-        // On a busy machine it may have won a new election, and then it rightly holds the Leases again.
-        let elected = cells.terms()[terms..].iter().any(|(_, cell)| *cell == old);
-        let holder = format!(r#""holderIdentity":{}"#, cells.config(old)?["id"]);
+        // On a busy machine the old leader may have won a new election, and then it rightly holds the Leases
+        // again.
+        let elected = cells.terms()[terms..].iter().any(|(_, cell)| *cell == old_leader);
+        let holder = format!(r#""holderIdentity":{}"#, cells.config(old_leader)?["id"]);
         ensure!(elected || !leases.contains(&holder), "the old leader took a Lease back: {leases}");
         Ok(())
     })

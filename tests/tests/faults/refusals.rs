@@ -5,7 +5,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::pki::{Ca, CertificateProfile, YEAR};
 use fleet_rpc::peer_client::PeerClient;
 use fleet_rpc::{Hello, PeerCall, PeerFrame};
@@ -14,7 +14,7 @@ use reqwest::Method;
 use serde_json::Value;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
-use crate::faults::cells::{ALL, TestCells, others, with_cells};
+use crate::faults::cells::{ALL_CELLS, TestCells, others, with_cells};
 use crate::faults::clients::{CONFIG_MAPS, ClientLoad};
 use crate::faults::eventually;
 
@@ -25,7 +25,7 @@ fn altered_frames_foreign_certificates_and_unknown_formats_are_refused() -> Resu
         let leader = cells.leader().await?;
         let victim = others(leader)[0];
         altered_frames(cells, leader, victim).await.context("altered frames")?;
-        load.wait_for_progress(&ALL).await?;
+        load.wait_for_progress(&ALL_CELLS).await?;
         foreign_certificates(cells, victim).await.context("foreign certificates")?;
         unknown_format(cells, victim).await.context("an unknown format")?;
         load.wait_for_progress(&others(victim)).await?;
@@ -61,16 +61,16 @@ fn a_replayed_join_is_refused() -> Result<()> {
 
 /// Overwrites two bytes in packets that are long enough to hold an entry. Loopback does not verify checksums.
 async fn altered_frames(cells: &TestCells, from: usize, to: usize) -> Result<()> {
-    let logged = cells.log(to).len();
+    let log_offset = cells.log(to).len();
     cells.filter(from, to, "meta length 200-600 @th,800,16 set 0x5555")?;
-    cells.wait_for_log(to, logged, &["connection from peer cell failed", "cannot decrypt"]).await?;
+    cells.wait_for_log(to, log_offset, &["connection from peer cell failed", "cannot decrypt"]).await?;
     cells.heal_links()
 }
 
 /// Starts the cell with wrong certificates. Leaves it stopped, with its own certificate restored.
 async fn foreign_certificates(cells: &mut TestCells, cell: usize) -> Result<()> {
-    let (own, peer) = (cells.config(cell)?, others(cell)[0]);
-    let id = own["id"].as_str().context("no id")?;
+    let (original_config, peer) = (cells.config(cell)?, others(cell)[0]);
+    let id = original_config["id"].as_str().context("no id")?;
     let foreign = Ca::generate("another fleet")?.issue(&CertificateProfile {
         common_name: "cell".to_owned(),
         dns_names: vec![format!("{id}.cell.roadstead")],
@@ -79,36 +79,36 @@ async fn foreign_certificates(cells: &mut TestCells, cell: usize) -> Result<()> 
         lifetime: YEAR,
         ..CertificateProfile::default()
     })?;
-    let borrowed = cells.config(others(cell)[1])?;
+    let other_cell_config = cells.config(others(cell)[1])?;
     let rows: [(Value, Value, &str, &str); 2] = [
         (foreign.cert_pem.into(), foreign.key_pem.into(), "UnknownIssuer", "failed to connect to peer cell"),
         (
-            borrowed["cert_pem"].clone(),
-            borrowed["key_pem"].clone(),
+            other_cell_config["cert_pem"].clone(),
+            other_cell_config["key_pem"].clone(),
             "not valid for name",
             "the client certificate does not belong to that cell",
         ),
     ];
     for (certificate, key, peer_message, own_message) in rows {
         cells.kill(cell)?;
-        let (mut config, logged) = (own.clone(), ALL.map(|cell| cells.log(cell).len()));
+        let (mut config, log_offset) = (original_config.clone(), ALL_CELLS.map(|cell| cells.log(cell).len()));
         (config["cert_pem"], config["key_pem"]) = (certificate, key);
         fs::write(cells.path(cell, "config.json"), config.to_string())?;
         cells.start(cell)?;
-        cells.wait_for_log(peer, logged[peer], &[id, "invalid peer certificate", peer_message]).await?;
-        cells.wait_for_log(cell, logged[cell], &[own_message]).await?;
+        cells.wait_for_log(peer, log_offset[peer], &[id, "invalid peer certificate", peer_message]).await?;
+        cells.wait_for_log(cell, log_offset[cell], &[own_message]).await?;
         let api = cells.api(cell)?;
         let (code, body) =
             eventually("the cell responds", async || api.call(Method::GET, CONFIG_MAPS, None).await).await?;
         ensure!(matches!(code, 503 | 504), "the cell takes part in the cluster: {code} {body}");
     }
     cells.kill(cell)?;
-    Ok(fs::write(cells.path(cell, "config.json"), own.to_string())?)
+    Ok(fs::write(cells.path(cell, "config.json"), original_config.to_string())?)
 }
 
 /// A log from a newer version is not corrupt. The cell must refuse to start and leave the log unchanged.
 async fn unknown_format(cells: &mut TestCells, cell: usize) -> Result<()> {
-    let (logged, mut header, mut checksum) = (cells.log(cell).len(), Vec::new(), 0);
+    let (log_offset, mut header, mut checksum) = (cells.log(cell).len(), Vec::new(), 0);
     let segment = cells.edit_log(cell, |bytes| {
         header = bytes[..32].to_vec();
         bytes[8] = 99;
@@ -117,7 +117,7 @@ async fn unknown_format(cells: &mut TestCells, cell: usize) -> Result<()> {
         checksum = crc32fast::hash(bytes);
     })?;
     cells.start(cell)?;
-    cells.wait_for_log(cell, logged, &[&segment, "format 99"]).await?;
+    cells.wait_for_log(cell, log_offset, &[&segment, "format 99"]).await?;
     eventually("the cell exits", async || {
         cells.has_failed(cell)?.then_some(()).context("it is still running")
     })
@@ -146,7 +146,7 @@ async fn send_peer_message(
     let endpoint = Endpoint::from_shared(format!("https://{}", cells.address(to, "rpc_listen")?))?;
     let mut client = PeerClient::new(endpoint.tls_config(tls)?.connect().await?);
     let hello = Some(Hello { cell_id: text(from, "id")?, ..Hello::default() });
-    let cluster_id = cells.cluster.parse::<TenantId>()?.as_uuid().as_bytes().to_vec().into();
+    let cluster_id = cells.cluster.parse::<ClusterId>()?.as_uuid().as_bytes().to_vec().into();
     let calls = vec![PeerCall { id: 1, cluster_id, message: message.into() }];
     let frames = [PeerFrame { hello, ..PeerFrame::default() }, PeerFrame { calls, ..PeerFrame::default() }];
     let mut inbound = client.exchange(stream::iter(frames).chain(stream::pending())).await?.into_inner();

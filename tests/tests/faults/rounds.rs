@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::faults::cells::{ALL, TestCells, others, with_cells};
+use crate::faults::cells::{ALL_CELLS, TestCells, others, with_cells};
 use crate::faults::clients::{CONFIG_MAPS, ClientLoad, check_against_replicas};
 use crate::faults::eventually;
 
@@ -55,16 +55,16 @@ fn histories_are_linearizable_and_nothing_acknowledged_is_lost() -> Result<()> {
     with_cells(async |cells| {
         let mut histories = Vec::new();
         for (round, fault) in FAULTS.into_iter().cycle().take(rounds).enumerate() {
-            let (began, mut load) = (Instant::now(), ClientLoad::start(cells, round).await?);
+            let (started, mut load) = (Instant::now(), ClientLoad::start(cells, round).await?);
             // Each fault alternates between the leader and a follower.
-            let victim = (cells.leader().await? + round / FAULTS.len() % 2) % ALL.len();
+            let victim = (cells.leader().await? + round / FAULTS.len() % 2) % ALL_CELLS.len();
             let description = format!("round {round}, {fault:?} of cell {victim}");
             inject_and_heal(fault, victim, cells, &mut load).await.context(description.clone())?;
             let history = load.check(cells).await.context(description.clone())?;
             let (requests, writes) = (history.operations.len(), history.acknowledged().count());
             println!(
                 "{description}: {requests} requests, {writes} writes acknowledged, {:.1?}",
-                began.elapsed()
+                started.elapsed()
             );
             histories.push(history);
         }
@@ -83,35 +83,36 @@ async fn inject_and_heal(
     cells: &mut TestCells,
     load: &mut ClientLoad,
 ) -> Result<()> {
-    let (rest, logged) = (others(victim), cells.log(victim).len());
+    let (other_cells, log_offset) = (others(victim), cells.log(victim).len());
     match fault {
         FaultKind::Kill => {
             cells.kill(victim)?;
-            load.wait_for_progress(&rest).await?;
+            load.wait_for_progress(&other_cells).await?;
             cells.start(victim)
         }
         FaultKind::KillAll => {
-            ALL.into_iter().try_for_each(|cell| cells.signal(cell, Signal::SIGKILL))?;
-            ALL.into_iter().try_for_each(|cell| cells.kill(cell).and_then(|()| cells.start(cell)))
+            ALL_CELLS.into_iter().try_for_each(|cell| cells.signal(cell, Signal::SIGKILL))?;
+            ALL_CELLS.into_iter().try_for_each(|cell| cells.kill(cell).and_then(|()| cells.start(cell)))
         }
         FaultKind::Stop => {
             cells.signal(victim, Signal::SIGSTOP)?;
-            load.wait_for_progress(&rest).await?;
+            load.wait_for_progress(&other_cells).await?;
             cells.signal(victim, Signal::SIGCONT)
         }
         FaultKind::Isolate => {
-            for other in rest {
+            for other in other_cells {
                 cells.filter(victim, other, "drop")?;
                 cells.filter(other, victim, "drop")?;
             }
             check_isolated_cell_is_unavailable(&cells.api(victim)?).await?;
-            load.wait_for_progress(&rest).await?;
+            load.wait_for_progress(&other_cells).await?;
             cells.heal_links()
         }
         FaultKind::CutOneWay => {
-            // The others can still reach it and get its responses, so it looks healthy to them.
-            rest.into_iter().try_for_each(|other| cells.filter(victim, other, "drop"))?;
-            load.wait_for_progress(&rest).await?;
+            // The other cells can still reach the victim and get its responses, so the victim looks healthy
+            // to them.
+            other_cells.into_iter().try_for_each(|other| cells.filter(victim, other, "drop"))?;
+            load.wait_for_progress(&other_cells).await?;
             cells.heal_links()
         }
         FaultKind::DamagedLog => {
@@ -119,7 +120,7 @@ async fn inject_and_heal(
             let id = hex::decode(cells.cluster.replace('-', ""))?;
             let segment = cells.edit_log(victim, |bytes| flip_bit_in_recent_frame(bytes, &id))?;
             cells.start(victim)?;
-            cells.wait_for_log(victim, logged, &[&segment, "damaged at offset"]).await
+            cells.wait_for_log(victim, log_offset, &[&segment, "damaged at offset"]).await
         }
         FaultKind::DamagedCheckpoint => {
             cells.kill(victim)?;
@@ -129,7 +130,7 @@ async fn inject_and_heal(
                 "RDSTCKPT, and nothing that adds up",
             )?;
             cells.start(victim)?;
-            cells.wait_for_log(victim, logged, &[&name]).await
+            cells.wait_for_log(victim, log_offset, &[&name]).await
         }
         FaultKind::LostDisk => {
             cells.kill(victim)?;
@@ -139,12 +140,12 @@ async fn inject_and_heal(
         }
         FaultKind::FullDisks => full_disks(cells).await,
         FaultKind::ClockSkew => {
-            set_clocks(cells, [(victim, SKEW_SECONDS), (rest[0], -SKEW_SECONDS)]).await?;
-            load.wait_for_progress(&ALL).await?;
+            set_clocks(cells, [(victim, SKEW_SECONDS), (other_cells[0], -SKEW_SECONDS)]).await?;
+            load.wait_for_progress(&ALL_CELLS).await?;
             cells.kill(victim)?;
-            load.wait_for_progress(&rest).await?;
+            load.wait_for_progress(&other_cells).await?;
             cells.start(victim)?;
-            set_clocks(cells, [(victim, 0), (rest[0], 0)]).await
+            set_clocks(cells, [(victim, 0), (other_cells[0], 0)]).await
         }
     }
 }
@@ -162,15 +163,15 @@ async fn check_isolated_cell_is_unavailable(api: &ApiClient) -> Result<()> {
 /// Each frame has its cluster ID in plain text, followed by the term. The 20th frame from the end is several
 /// syncs old.
 fn flip_bit_in_recent_frame(segment: &mut [u8], cluster: &[u8]) {
-    let at = memchr::memmem::rfind_iter(segment, cluster).nth(20).expect("the load has written frames");
-    segment[at + cluster.len()] ^= 1;
+    let offset = memchr::memmem::rfind_iter(segment, cluster).nth(20).expect("the load has written frames");
+    segment[offset + cluster.len()] ^= 1;
 }
 
 /// Fills the disks of all cells, so that no healthy cell can take over as leader.
 async fn full_disks(cells: &mut TestCells) -> Result<()> {
     let (api, object) = (cells.api(0)?, json!({"metadata": {"generateName": "room-"}}));
     let created = eventually("a write succeeds", async || api.create(CONFIG_MAPS, &object).await).await?;
-    for cell in ALL {
+    for cell in ALL_CELLS {
         // The log detects a full disk when it needs a new segment. Without the spare segment, that happens
         // immediately instead of after 32 MiB.
         cells.kill(cell)?;
@@ -194,7 +195,7 @@ async fn full_disks(cells: &mut TestCells) -> Result<()> {
         Ok(())
     })
     .await?;
-    ALL.into_iter().try_for_each(|cell| Ok(fs::remove_file(cells.path(cell, "store/ballast"))?))
+    ALL_CELLS.into_iter().try_for_each(|cell| Ok(fs::remove_file(cells.path(cell, "store/ballast"))?))
 }
 
 /// Sets the clock offsets, and waits until the cells use them for new objects' timestamps.

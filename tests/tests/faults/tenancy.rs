@@ -34,8 +34,9 @@ async fn deleted_cluster_leaves_nothing_and_other_clusters_are_unchanged() -> Re
         let password = hex::encode(rand::random::<[u8; 24]>());
         let secret = json!({"metadata": {"generateName": "db-"}, "stringData": {"password": password}});
         eventually("a write succeeds", async || api.create(SECRETS, &secret).await).await?;
-        let held = eventually("a read succeeds", async || api.get(SECRETS).await).await?["items"].take();
-        clusters.push((cluster, api, password, held));
+        let secrets_before =
+            eventually("a read succeeds", async || api.get(SECRETS).await).await?["items"].take();
+        clusters.push((cluster, api, password, secrets_before));
     }
     let (deleted, _, password, _) = clusters.remove(1);
     let id = deleted.id.to_string();
@@ -53,32 +54,32 @@ async fn deleted_cluster_leaves_nothing_and_other_clusters_are_unchanged() -> Re
             false => keys_of_others.push((fs::read(&path)?, path)),
         }
     }
-    let found = scan(fleet.data(), &traces)?;
+    let matching_files = scan(fleet.data(), &traces)?;
     ensure!(
-        found.len() >= 3 && found.len() == traces.len() - 2,
-        "the scan should find just its keys: {found:?}"
+        matching_files.len() >= 3 && matching_files.len() == traces.len() - 2,
+        "the scan should find just its keys: {matching_files:?}"
     );
 
     let operation = client.delete_cluster(&org, &deleted.name).await?;
     client.wait_for_operation(&org, operation.id, LONG_TIMEOUT, |_| {}).await?;
     fleet.kill()?;
-    let mut left = scan(fleet.data(), &traces)?;
-    left.extend(files(fleet.data())?.into_iter().filter(|path| path.to_string_lossy().contains(&id)));
-    ensure!(left.is_empty(), "remains of the deleted cluster: {left:?}");
+    let mut leftovers = scan(fleet.data(), &traces)?;
+    leftovers.extend(files(fleet.data())?.into_iter().filter(|path| path.to_string_lossy().contains(&id)));
+    ensure!(leftovers.is_empty(), "remains of the deleted cluster: {leftovers:?}");
     for (key, path) in keys_of_others {
         ensure!(fs::read(&path)? == key, "{} has changed", path.display());
     }
     fleet.restart()?;
-    for (cluster, api, _, held) in clusters {
-        let now = eventually("a read succeeds", async || api.get(SECRETS).await).await?;
-        ensure!(now["items"] == held, "{} has changed: {now}", cluster.name);
+    for (cluster, api, _, secrets_before) in clusters {
+        let secrets_after = eventually("a read succeeds", async || api.get(SECRETS).await).await?;
+        ensure!(secrets_after["items"] == secrets_before, "{} has changed: {secrets_after}", cluster.name);
     }
     Ok(())
 }
 
 /// Returns the files under `dir` that contain any of `traces`.
 fn scan(dir: &Path, traces: &[Vec<u8>]) -> Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
+    let mut matching_files = Vec::new();
     for path in files(dir)? {
         let bytes = match fs::read(&path) {
             // A running fleet renames temporary files.
@@ -89,21 +90,21 @@ fn scan(dir: &Path, traces: &[Vec<u8>]) -> Result<Vec<PathBuf>> {
         let empty = bytes.rchunks_exact(4096).take_while(|block| *block == [0; 4096]).count();
         let written = &bytes[..bytes.len() - 4096 * empty.saturating_sub(1)];
         if traces.iter().any(|trace| memchr::memmem::find(written, trace).is_some()) {
-            found.push(path);
+            matching_files.push(path);
         }
     }
-    Ok(found)
+    Ok(matching_files)
 }
 
 fn files(dir: &Path) -> Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
+    let mut paths = Vec::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
-            found.extend(files(&path)?);
+            paths.extend(files(&path)?);
         } else if path.is_file() {
-            found.push(path);
+            paths.push(path);
         }
     }
-    Ok(found)
+    Ok(paths)
 }

@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use crate::join::{AgentProcess, JoinCommand, SOON};
+use crate::join::{AgentProcess, JoinCommand, WAIT_TIMEOUT};
 
 /// Delay between the pods of a round, so that one kill hits each pod in a different phase.
 const STAGGER: Duration = Duration::from_millis(120);
@@ -30,11 +30,11 @@ pub fn agent_survives_kills(
     let kubectl = fleet.kubectl();
     let bystander = || kubectl.ok("get pod there -o jsonpath={..containerID}{..restartCount}{..podIP}");
     let (before, resources_before) = (bystander()?, pod_resources(machine)?);
-    for round in 0..setting("ROADSTEAD_KILL_ROUNDS", 3)? {
-        for at in 0..PODS_PER_ROUND {
+    for round in 0..env_or_default("ROADSTEAD_KILL_ROUNDS", 3)? {
+        for index in 0..PODS_PER_ROUND {
             std::thread::sleep(STAGGER);
-            kubectl.ok(&format!("delete pods -l victim={at} --wait=false"))?;
-            kubectl.ok_with(&["create", "--validate=false", "-f", "-"], &victim(round, at).to_string())?;
+            kubectl.ok(&format!("delete pods -l victim={index} --wait=false"))?;
+            kubectl.ok_with(&["create", "--validate=false", "-f", "-"], &victim(round, index).to_string())?;
         }
         std::thread::sleep(Duration::from_millis(round * 170 % 700));
         kill(agent.pid()?, Signal::SIGKILL)?;
@@ -47,11 +47,11 @@ pub fn agent_survives_kills(
         eventually(|| check_victims_run(&kubectl)).with_context(|| {
             format!("round {round}:\n{}", std::fs::read_to_string(&log).unwrap_or_default())
         })?;
-        for at in 0..PODS_PER_ROUND {
-            let steps = format!("exec victim-{round}-{at} -c main -- cat /work/steps");
-            kubectl.wait_for_output(&steps, "init\nmain\n", SOON)?;
+        for index in 0..PODS_PER_ROUND {
+            let steps = format!("exec victim-{round}-{index} -c main -- cat /work/steps");
+            kubectl.wait_for_output(&steps, "init\nmain\n", WAIT_TIMEOUT)?;
             let restarts =
-                kubectl.ok(&format!("get pod victim-{round}-{at} -o jsonpath={{..restartCount}}"))?;
+                kubectl.ok(&format!("get pod victim-{round}-{index} -o jsonpath={{..restartCount}}"))?;
             let (steps, counted) = (kubectl.ok(&steps)?, 2 + restarts.matches('1').count());
             ensure!(
                 steps.lines().count() <= counted,
@@ -61,8 +61,11 @@ pub fn agent_survives_kills(
     }
     kubectl.ok("delete pods -l victim --timeout=60s")?;
     eventually(|| {
-        let now = pod_resources(machine)?;
-        ensure!(now == resources_before, "the machine's resources changed from\n{resources_before}to\n{now}");
+        let resources = pod_resources(machine)?;
+        ensure!(
+            resources == resources_before,
+            "the machine's resources changed from\n{resources_before}to\n{resources}"
+        );
         Ok(())
     })?;
     ensure!(bystander()? == before, "an unrelated pod was affected");
@@ -76,27 +79,27 @@ pub fn copies_do_not_leak(fleet: &TestFleet, machine: &TestMachine, agent: &Agen
     /// 1,000.
     const GROWTH_KIB: u64 = 16 << 10;
     const SPARE_DESCRIPTORS: usize = 4;
-    let (kubectl, sent, back) = (fleet.kubectl(), machine.dir_path("sent"), machine.dir_path("back"));
+    let (kubectl, sent, received) = (fleet.kubectl(), machine.dir_path("sent"), machine.dir_path("back"));
     let copy = |copies: u64| {
         for round in 0..copies / 2 {
             let bytes = round.to_be_bytes().repeat(1 << 17);
             std::fs::write(&sent, &bytes)?;
             kubectl.ok(&format!("cp {} there:/dev/shm/copy", sent.display()))?;
-            kubectl.ok(&format!("cp there:/dev/shm/copy {}", back.display()))?;
-            ensure!(std::fs::read(&back)? == bytes, "copy {round} differs");
+            kubectl.ok(&format!("cp there:/dev/shm/copy {}", received.display()))?;
+            ensure!(std::fs::read(&received)? == bytes, "copy {round} differs");
         }
         Ok(())
     };
     let cell = Pid::from_raw(*fleet.children("cell")?.first().context("no cell")?);
     copy(6)?;
     let ends = [("agent", agent.pid()?), ("cell", cell)].map(|(name, pid)| (name, pid, usage(pid)));
-    copy(setting("ROADSTEAD_COPIES", 20)?)?;
+    copy(env_or_default("ROADSTEAD_COPIES", 20)?)?;
     for (name, pid, before) in ends {
         let before = before?;
         eventually(|| {
-            let now = usage(pid)?;
-            let summary = format!("the {name}'s descriptors and KiB went from {before:?} to {now:?}");
-            ensure!(now.0 <= before.0 + SPARE_DESCRIPTORS && now.1 <= before.1 + GROWTH_KIB, summary);
+            let after = usage(pid)?;
+            let summary = format!("the {name}'s descriptors and KiB went from {before:?} to {after:?}");
+            ensure!(after.0 <= before.0 + SPARE_DESCRIPTORS && after.1 <= before.1 + GROWTH_KIB, summary);
             eprintln!("{summary}");
             Ok(())
         })?;
@@ -135,17 +138,17 @@ fn check_victims_run(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-fn victim(round: u64, at: usize) -> Value {
-    let container = |name: &str, then: &str| {
+fn victim(round: u64, index: usize) -> Value {
+    let container = |name: &str, next_command: &str| {
         json!({
             "name": name, "image": "roadstead.local/demo:1",
-            "command": ["sh", "-c", format!("echo {name} >> /work/steps; {then}")],
+            "command": ["sh", "-c", format!("echo {name} >> /work/steps; {next_command}")],
             "volumeMounts": [{"name": "work", "mountPath": "/work"}],
         })
     };
     json!({
         "apiVersion": "v1", "kind": "Pod",
-        "metadata": {"name": format!("victim-{round}-{at}"), "labels": {"victim": at.to_string()}},
+        "metadata": {"name": format!("victim-{round}-{index}"), "labels": {"victim": index.to_string()}},
         "spec": {
             "nodeName": "second", "terminationGracePeriodSeconds": 1,
             "initContainers": [container("init", "true")], "containers": [container("main", "exec sleep 4242")],
@@ -175,15 +178,15 @@ fn usage(pid: Pid) -> Result<(usize, u64)> {
 }
 
 fn eventually(check: impl Fn() -> Result<()>) -> Result<()> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         match check() {
-            Err(_) if began.elapsed() < SOON => std::thread::sleep(Duration::from_millis(500)),
+            Err(_) if started.elapsed() < WAIT_TIMEOUT => std::thread::sleep(Duration::from_millis(500)),
             result => return result,
         }
     }
 }
 
-fn setting(name: &str, default: u64) -> Result<u64> {
-    std::env::var(name).map_or(Ok(default), |given| given.parse().with_context(|| format!("{name}={given}")))
+fn env_or_default(name: &str, default: u64) -> Result<u64> {
+    std::env::var(name).map_or(Ok(default), |value| value.parse().with_context(|| format!("{name}={value}")))
 }

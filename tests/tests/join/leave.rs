@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use dev_testkit::{TestFleet, TestMachine};
 
-use crate::join::{AgentProcess, JoinCommand, SOON};
+use crate::join::{AgentProcess, JoinCommand, WAIT_TIMEOUT};
 
 /// One pod that must be evicted but is protected by a disruption budget, and one DaemonSet pod with a host
 /// port that stays until the end.
@@ -55,9 +55,9 @@ pub fn drains_and_cleans(fleet: &TestFleet, machine: &TestMachine, agent: AgentP
     ensure!(cordoned()?.is_empty());
     kubectl.ok_with(&["apply", "-f", "-"], WORKLOADS)?;
     kubectl.ok("delete pod there --timeout=60s")?;
-    kubectl.wait_for_output(WEB_IS_READY, "1", SOON)?;
-    kubectl.wait_for_output("get daemonset daemon -o jsonpath={.status.numberReady}", "1", SOON)?;
-    kubectl.wait_for_output("get pdb web -o jsonpath={.status.currentHealthy}", "1", SOON)?;
+    kubectl.wait_for_output(WEB_IS_READY, "1", WAIT_TIMEOUT)?;
+    kubectl.wait_for_output("get daemonset daemon -o jsonpath={.status.numberReady}", "1", WAIT_TIMEOUT)?;
+    kubectl.wait_for_output("get pdb web -o jsonpath={.status.currentHealthy}", "1", WAIT_TIMEOUT)?;
 
     leave(fleet, machine, &["--timeout", "1s"], Err("disruption budget"))?;
     ensure!(cordoned()? == "true" && !kubectl.ok(WEB_ON_SECOND)?.is_empty());
@@ -81,7 +81,7 @@ pub fn leaves_without_an_agent(fleet: &TestFleet, machine: &TestMachine, join: &
     crate::join::tolerate_full_disk(&machine.dir_path("data"))?;
     let command = join.command_on(machine, fleet.binary(), &machine.dir_path("data"), &[]);
     let agent = AgentProcess::start(command, &machine.dir_path("log-3"))?;
-    kubectl.wait_for_output(WEB_IS_READY, "1", SOON)?;
+    kubectl.wait_for_output(WEB_IS_READY, "1", WAIT_TIMEOUT)?;
     agent.stop()?;
     let on_disk = |script| {
         machine.command("sh").args(["-c", script]).arg(machine.dir_path("data/kubelet/local-path")).status()

@@ -22,7 +22,7 @@ use dev_testkit::{
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time limit for a join to fail. It may retry for a few seconds, in case the token was only just created.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(40);
@@ -34,7 +34,7 @@ fn second_machine_joins_or_gets_a_clear_error() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;
     let kubectl = fleet.kubectl();
-    kubectl.wait_for_output("get nodes", " Ready ", SOON)?;
+    kubectl.wait_for_output("get nodes", " Ready ", WAIT_TIMEOUT)?;
     let command = JoinCommand::print(&fleet)?;
     let machine = TestMachine::create(command.gateway()?, "second")?;
     check_rejected_joins(&fleet, &kubectl, &machine, &command).context("refusals")?;
@@ -44,11 +44,11 @@ fn second_machine_joins_or_gets_a_clear_error() -> Result<()> {
     missing_prerequisites_are_reported(&fleet, &machine, &command).context("missing prerequisites")?;
     stock::kubeadm_config_is_published(&fleet, &machine).context("kubeadm")?;
     stock::companion_provides_the_tunnel(&fleet, &machine, &command).context("companion")?;
-    let again = agent_restarts(&fleet, &kubectl, &machine, &command).context("stop and start")?;
-    chaos::copies_do_not_leak(&fleet, &machine, &again).context("kubectl cp")?;
+    let restarted = agent_restarts(&fleet, &kubectl, &machine, &command).context("stop and start")?;
+    chaos::copies_do_not_leak(&fleet, &machine, &restarted).context("kubectl cp")?;
     chaos::one_client_cannot_exhaust_the_tunnel(&kubectl, &machine).context("a greedy client")?;
-    let again = chaos::agent_survives_kills(&fleet, &machine, &command, again).context("kill -9")?;
-    leave::drains_and_cleans(&fleet, &machine, again).context("leave")?;
+    let restarted = chaos::agent_survives_kills(&fleet, &machine, &command, restarted).context("kill -9")?;
+    leave::drains_and_cleans(&fleet, &machine, restarted).context("leave")?;
     leave::leaves_without_an_agent(&fleet, &machine, &command).context("second join and leave")
 }
 
@@ -67,15 +67,15 @@ impl JoinCommand {
     }
 
     fn value(&self, option: &str) -> Result<&str> {
-        let at = self.args.iter().position(|word| word == option);
-        let value = at.and_then(|at| self.args.get(at + 1));
+        let index = self.args.iter().position(|word| word == option);
+        let value = index.and_then(|index| self.args.get(index + 1));
         value.map(String::as_str).ok_or_else(|| anyhow!("no {option} in {:?}", self.args))
     }
 
     fn with(&self, option: &str, value: &str) -> Result<JoinCommand> {
         let mut changed = self.clone();
-        let at = changed.args.iter().position(|word| word == option);
-        *at.and_then(|at| changed.args.get_mut(at + 1)).ok_or_else(|| anyhow!("no {option}"))? =
+        let index = changed.args.iter().position(|word| word == option);
+        *index.and_then(|index| changed.args.get_mut(index + 1)).ok_or_else(|| anyhow!("no {option}"))? =
             value.to_owned();
         Ok(changed)
     }
@@ -123,11 +123,11 @@ fn check_rejected_joins(
         command.args.extend(["--ca-file".to_owned(), ca.clone()]);
         Ok(command)
     };
-    let of_node_1 = valid.with_extra("--name", "node-1");
+    let duplicate_name = valid.with_extra("--name", "node-1");
     let unknown = valid.with("--token", "zzzzzz.0123456789abcdef")?;
     let wrong_hash = format!("sha256:{}", "0".repeat(64));
     let gateway = valid.gateway()?;
-    let for_others = copy_binary_for_other_users(fleet.binary(), &machine.dir_path("cni"))?;
+    let unprivileged_binary = copy_binary_for_other_users(fleet.binary(), &machine.dir_path("cni"))?;
     let unprivileged = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
     for (description, command, before, expected) in [
         ("no token", valid.with("--token", "secret")?, &[][..], "\"secret…\" is not a token"),
@@ -159,7 +159,7 @@ fn check_rejected_joins(
             &[],
             "\"sha256:12\" is not a CA hash",
         ),
-        ("taken name", of_node_1, &[], "two machines with one name; choose another with --name"),
+        ("taken name", duplicate_name, &[], "two machines with one name; choose another with --name"),
         (
             "unreachable server",
             valid.with("--server", &format!("https://{gateway}:1"))?,
@@ -181,7 +181,7 @@ fn check_rejected_joins(
         ),
         ("not root", valid.clone(), &unprivileged, "a node needs root"),
     ] {
-        let binary = if description == "not root" { &for_others } else { fleet.binary() };
+        let binary = if description == "not root" { &unprivileged_binary } else { fleet.binary() };
         let data = machine.dir_path("refused");
         let (success, stderr) = run_to_end(command.command_on(machine, binary, &data, before))?;
         let context = format!("{description}: {stderr}");
@@ -221,7 +221,7 @@ fn joins_with_a_damaged_image(
         command.command_on(machine, fleet.binary(), &data, &[]),
         &machine.dir_path("log"),
     )?;
-    kubectl.wait_for_output("get node second", " Ready ", SOON)?;
+    kubectl.wait_for_output("get node second", " Ready ", WAIT_TIMEOUT)?;
     for name in ["empty.tar", "half.tar", "noise.tar"] {
         let lines: Vec<&str> = joined.log.lines().filter(|line| line.contains(name)).collect();
         ensure!(lines.len() == 1, "{name} is in {} lines of:\n{}", lines.len(), joined.log);
@@ -237,7 +237,7 @@ spec:
   containers: [{name: main, image: "roadstead.local/demo:1"}]
 "#;
     kubectl.ok_with(&["apply", "-f", "-"], manifest)?;
-    kubectl.wait_for_output("get pod there -o jsonpath={.status.phase}", "Running", SOON)?;
+    kubectl.wait_for_output("get pod there -o jsonpath={.status.phase}", "Running", WAIT_TIMEOUT)?;
     ensure!(kubectl.ok("exec there -- hostname")?.trim() == "there");
     ensure!(!joined.log.contains(http_proxy::PASSWORD), "{}", joined.log);
     host_network_pod_is_reachable(kubectl)?;
@@ -262,7 +262,11 @@ fn tolerate_full_disk(data: &Path) -> Result<()> {
 fn host_network_pod_is_reachable(kubectl: &Kubectl) -> Result<()> {
     let spec = r#"{"spec":{"nodeName":"second","hostNetwork":true}}"#;
     kubectl.ok(&format!("run host --image=roadstead.local/demo:1 --port=8080 --overrides={spec}"))?;
-    kubectl.wait_for_output("get --raw /api/v1/namespaces/default/pods/host:8080/proxy/", "second", SOON)?;
+    kubectl.wait_for_output(
+        "get --raw /api/v1/namespaces/default/pods/host:8080/proxy/",
+        "second",
+        WAIT_TIMEOUT,
+    )?;
     kubectl.ok("delete pod host --timeout=60s").map(drop)
 }
 
@@ -293,8 +297,8 @@ fn missing_prerequisites_are_reported(
     command: &JoinCommand,
 ) -> Result<()> {
     let (data, bin) = (machine.dir_path("data"), machine.dir_path("bin"));
-    let fails = |before: &[&str], expected: &str| {
-        let (success, stderr) = run_to_end(command.command_on(machine, fleet.binary(), &data, before))?;
+    let fails = |wrapper: &[&str], expected: &str| {
+        let (success, stderr) = run_to_end(command.command_on(machine, fleet.binary(), &data, wrapper))?;
         ensure!(!success && stderr.lines().last().is_some_and(|line| line.contains(expected)), "{stderr}");
         Ok(())
     };
@@ -320,7 +324,7 @@ fn agent_restarts(
     let file = machine.dir_path("data/node.yaml");
     std::fs::write(&file, std::fs::read_to_string(&file)? + "labels: {rack: seven}\n")?;
     let spent = command.with("--token", "zzzzzz.0123456789abcdef")?;
-    let again = AgentProcess::start(
+    let restarted = AgentProcess::start(
         spent.command_on(machine, fleet.binary(), &machine.dir_path("data"), &[]),
         &machine.dir_path("log-2"),
     )?;
@@ -331,7 +335,7 @@ fn agent_restarts(
     let (success, stderr) =
         run_to_end(spent.command_on(machine, fleet.binary(), &machine.dir_path("data"), &[]))?;
     ensure!(!success && stderr.contains("an agent is running in"), "{stderr}");
-    Ok(again)
+    Ok(restarted)
 }
 
 /// A running `node join` or `node companion` process.
@@ -352,7 +356,7 @@ impl AgentProcess {
                 let _ = sender.send(line);
             }
         });
-        let first_line = ready.recv_timeout(SOON);
+        let first_line = ready.recv_timeout(WAIT_TIMEOUT);
         let log = std::fs::read_to_string(log)?;
         match first_line {
             Ok(line) if line.contains("is ready") => Ok(AgentProcess { child, log }),

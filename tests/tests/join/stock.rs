@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use dev_testkit::{Kubectl, TestFleet, TestMachine};
 use serde_json::{Value, json};
 
-use crate::join::{AgentProcess, JoinCommand, SOON};
+use crate::join::{AgentProcess, JoinCommand, WAIT_TIMEOUT};
 
 pub fn kubeadm_config_is_published(fleet: &TestFleet, machine: &TestMachine) -> Result<()> {
     let printed = fleet.roadstead(&["cluster", "join-command", "demo", "--kubeadm"])?;
@@ -60,10 +60,10 @@ pub fn companion_provides_the_tunnel(
         AgentProcess::start(command, &machine.dir_path("companion.log"))
     };
     let companion = start()?;
-    kubectl.wait_for_output(pod, "there", SOON)?;
-    let began = std::time::Instant::now();
+    kubectl.wait_for_output(pod, "there", WAIT_TIMEOUT)?;
+    let started = std::time::Instant::now();
     while !machine.dir_path("net.d/10-roadstead.conflist").exists() {
-        ensure!(began.elapsed() < SOON, "the companion wrote no CNI configuration");
+        ensure!(started.elapsed() < WAIT_TIMEOUT, "the companion wrote no CNI configuration");
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
     companion.stop()?;

@@ -11,7 +11,7 @@ use dev_testkit::{FleetOptions, Kubectl, TestFleet, is_root};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time limit from the API server's restart until a stream works through the node's new tunnel.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -46,7 +46,7 @@ fn session(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
 }
 
 fn nodes_are_ready(kubectl: &Kubectl) -> Result<()> {
-    let nodes = kubectl.wait_for_output("get nodes", " Ready ", SOON)?;
+    let nodes = kubectl.wait_for_output("get nodes", " Ready ", WAIT_TIMEOUT)?;
     ensure!(nodes.contains("v1.36.0"), "{nodes}");
     kubectl.ok("-n kube-node-lease get lease -o name")?;
     Ok(())
@@ -67,7 +67,11 @@ fn a_pod_reaches_the_service_by_name(kubectl: &Kubectl) -> Result<()> {
     // Services.
     let condition = r#"{"status":{"conditions":[{"type":"Odd","status":"True","reason":"E2E"}]}}"#;
     kubectl.ok(&format!("patch service web --subresource=status --type=merge -p {condition}"))?;
-    kubectl.wait_for_output("get endpointslices -l kubernetes.io/service-name=web", "10.244.", SOON)?;
+    kubectl.wait_for_output(
+        "get endpointslices -l kubernetes.io/service-name=web",
+        "10.244.",
+        WAIT_TIMEOUT,
+    )?;
     let args: Vec<&str> =
         "run probe --rm -i --restart=Never --image=roadstead.local/demo:1 -- wget -qO- http://web"
             .split(' ')
@@ -87,7 +91,7 @@ fn logs_and_exec(kubectl: &Kubectl) -> Result<()> {
     ensure!(!failed.success && failed.stderr.contains("exit code 3"), "{failed:?}");
     kubectl
         .ok("run talker --image=roadstead.local/demo:1 --restart=Never --command -- sh -c echo${IFS}hello")?;
-    kubectl.wait_for_output("get pod talker", "Completed", SOON)?;
+    kubectl.wait_for_output("get pod talker", "Completed", WAIT_TIMEOUT)?;
     ensure!(kubectl.ok("logs talker")?.trim() == "hello");
     kubectl.ok("delete pod talker")?;
     Ok(())
@@ -119,7 +123,8 @@ spec:
   volumes: [{name: machine, hostPath: {path: /}}]
 "#;
     kubectl.ok_with(&["apply", "-f", "-"], manifest)?;
-    let ended = kubectl.wait_for_output("get pod asking -o jsonpath={.status.phase}", "Succeeded", SOON);
+    let ended =
+        kubectl.wait_for_output("get pod asking -o jsonpath={.status.phase}", "Succeeded", WAIT_TIMEOUT);
     let log = kubectl.ok("logs asking")?;
     ended.with_context(|| log.clone())?;
     for expected in
@@ -136,9 +141,9 @@ spec:
 fn metrics_and_autoscaling(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok("create deployment elastic --image=roadstead.local/demo:1")?;
     kubectl.ok("rollout status deployment/elastic --timeout=90s")?;
-    kubectl.wait_for_output("top pods -l app=elastic --containers", "Mi", SOON)?;
-    kubectl.wait_for_output("top nodes", "Mi", SOON)?;
-    kubectl.wait_for_output("get podmetrics", "Ki", SOON)?;
+    kubectl.wait_for_output("top pods -l app=elastic --containers", "Mi", WAIT_TIMEOUT)?;
+    kubectl.wait_for_output("top nodes", "Mi", WAIT_TIMEOUT)?;
+    kubectl.wait_for_output("get podmetrics", "Ki", WAIT_TIMEOUT)?;
     let manifest = "
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
@@ -149,8 +154,12 @@ spec:
   metrics: [{type: Resource, resource: {name: memory, target: {type: AverageValue, averageValue: 1Ki}}}]
 ";
     kubectl.ok_with(&["apply", "-f", "-"], manifest)?;
-    kubectl.wait_for_output("get deployment elastic", "2/2", SOON)?;
-    kubectl.wait_for_output("get events", "New size: 2; reason: memory resource above target", SOON)?;
+    kubectl.wait_for_output("get deployment elastic", "2/2", WAIT_TIMEOUT)?;
+    kubectl.wait_for_output(
+        "get events",
+        "New size: 2; reason: memory resource above target",
+        WAIT_TIMEOUT,
+    )?;
     kubectl.ok("delete hpa/elastic deployment/elastic")?;
     Ok(())
 }
@@ -178,14 +187,14 @@ spec:
 ";
     for entries in ["1", "2"] {
         kubectl.ok_with(&["apply", "-f", "-"], manifest)?;
-        kubectl.wait_for_output("get pod writer", "Completed", SOON)?;
+        kubectl.wait_for_output("get pod writer", "Completed", WAIT_TIMEOUT)?;
         let log = kubectl.ok("logs writer")?;
         ensure!(log.trim() == entries, "{log}");
         kubectl.ok("delete pod writer")?;
     }
-    kubectl.wait_for_output("get pv", "local-path", SOON)?;
+    kubectl.wait_for_output("get pv", "local-path", WAIT_TIMEOUT)?;
     kubectl.ok("delete pvc diary")?;
-    kubectl.wait_for_output("get pv -o json", r#""items": []"#, SOON)?;
+    kubectl.wait_for_output("get pv -o json", r#""items": []"#, WAIT_TIMEOUT)?;
     Ok(())
 }
 
@@ -216,7 +225,7 @@ spec:
   - {name: me, downwardAPI: {items: [{path: labels, fieldRef: {fieldPath: metadata.labels}}]}}
 "#;
     kubectl.ok_with(&["apply", "-f", "-"], manifest)?;
-    kubectl.wait_for_output("get pod configured", "Completed", SOON)?;
+    kubectl.wait_for_output("get pod configured", "Completed", WAIT_TIMEOUT)?;
     let log = kubectl.ok("logs configured")?;
     for expected in ["blue", "made-by-init", "who=\"me\"", "blue 10.244."] {
         ensure!(log.contains(expected), "{expected:?} is not in {log}");
@@ -227,9 +236,9 @@ spec:
 
 fn failures_are_reported(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok("run crashing --image=roadstead.local/demo:1 --command -- false")?;
-    kubectl.wait_for_output("get pod crashing", "CrashLoopBackOff", SOON)?;
+    kubectl.wait_for_output("get pod crashing", "CrashLoopBackOff", WAIT_TIMEOUT)?;
     kubectl.ok("run absent --image=roadstead.local/none:1 --image-pull-policy=Never")?;
-    kubectl.wait_for_output("get pod absent", "ErrImageNeverPull", SOON)?;
+    kubectl.wait_for_output("get pod absent", "ErrImageNeverPull", WAIT_TIMEOUT)?;
     kubectl.ok("delete pod crashing absent --grace-period=1")?;
     let manifest = r#"
 apiVersion: v1
@@ -247,7 +256,7 @@ spec:
     kubectl.wait_for_output(
         "get pod probed -o jsonpath={.status.containerStatuses[0].restartCount}",
         "1",
-        SOON,
+        WAIT_TIMEOUT,
     )?;
     ensure!(kubectl.ok("describe pod probed")?.contains("Liveness probe failed"));
     kubectl.ok("delete pod probed")?;
@@ -279,12 +288,12 @@ spec:
     kubectl.wait_for_output(
         events,
         "MountVolume.SetUp failed for volume \"words\" : configmap \"later\" not found",
-        SOON,
+        WAIT_TIMEOUT,
     )?;
     let type_check = "MountVolume.SetUp failed for volume \"file\" : hostPath type check failed: /etc/passwd is not a directory";
-    kubectl.wait_for_output(events, type_check, SOON)?;
+    kubectl.wait_for_output(events, type_check, WAIT_TIMEOUT)?;
     let reason = "get pod hooked -o jsonpath={.status.containerStatuses[0].state.waiting}";
-    kubectl.wait_for_output(reason, "PostStartHookError", SOON)?;
+    kubectl.wait_for_output(reason, "PostStartHookError", WAIT_TIMEOUT)?;
     let events = kubectl
         .ok("get events --field-selector involvedObject.name=hooked -o jsonpath={.items[*].message}")?;
     ensure!(events.contains("PostStartHook failed") && !events.contains("a secret"), "{events}");
@@ -296,11 +305,11 @@ fn rollback_and_scale(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok("set image deployment/web demo=roadstead.local/demo:2")?;
     kubectl.ok("rollout status deployment/web --timeout=90s")?;
     let images = "get pods -l app=web -o jsonpath={.items[*].spec.containers[0].image}";
-    kubectl.wait_for_output(images, "demo:2", SOON)?;
+    kubectl.wait_for_output(images, "demo:2", WAIT_TIMEOUT)?;
     kubectl.ok("rollout undo deployment/web")?;
     kubectl.ok("rollout status deployment/web --timeout=90s")?;
     kubectl.ok("scale deployment web --replicas=1")?;
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while kubectl.ok("get pods -l app=web -o name")?.lines().count() != 1 {
         ensure!(Instant::now() < deadline, "the extra pods were not deleted");
         std::thread::sleep(Duration::from_millis(200));
@@ -324,14 +333,14 @@ fn node_survives_api_server_restart(fleet: &TestFleet, kubectl: &Kubectl) -> Res
             kill(Pid::from_raw(cell), Signal::SIGKILL)?;
         }
         let killed = Instant::now();
-        kubectl.wait_for_output("get --raw /readyz", "ok", SOON)?;
+        kubectl.wait_for_output("get --raw /readyz", "ok", WAIT_TIMEOUT)?;
         let before = kubectl.ok(renewed)?;
         // This needs a new tunnel.
-        until(RECONNECT_TIMEOUT, "the tunnel is not back", || {
+        wait_until(RECONNECT_TIMEOUT, "the tunnel is not back", || {
             Ok(kubectl.run(&format!("exec {pod} -- hostname"))?.stdout.trim() == pod)
         })?;
         println!("round {round}: tunnel back {:.1} s after the kill", killed.elapsed().as_secs_f64());
-        until(HEARTBEAT_TIMEOUT, "no heartbeat", || Ok(kubectl.ok(renewed)? != before))?;
+        wait_until(HEARTBEAT_TIMEOUT, "no heartbeat", || Ok(kubectl.ok(renewed)? != before))?;
         let image = format!("roadstead.local/round:{round}");
         tag_image(fleet, "roadstead.local/demo:1", &image)?;
         kubectl.wait_for_output(
@@ -344,7 +353,11 @@ fn node_survives_api_server_restart(fleet: &TestFleet, kubectl: &Kubectl) -> Res
     Ok(())
 }
 
-fn until(timeout: Duration, description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+fn wait_until(
+    timeout: Duration,
+    description: &str,
+    mut condition: impl FnMut() -> Result<bool>,
+) -> Result<()> {
     let deadline = Instant::now() + timeout;
     while !condition()? {
         ensure!(Instant::now() < deadline, "{description} after {timeout:?}");
@@ -373,8 +386,8 @@ fn pods_survive_a_restart(fleet: &mut TestFleet) -> Result<()> {
     kubectl.ok(
         "run once --restart=Never --image=roadstead.local/demo:1 --command -- sh -c echo${IFS}ran;sleep${IFS}600",
     )?;
-    kubectl.wait_for_output("get pod once", "Running", SOON)?;
-    kubectl.wait_for_output("logs once", "ran", SOON)?;
+    kubectl.wait_for_output("get pod once", "Running", WAIT_TIMEOUT)?;
+    kubectl.wait_for_output("logs once", "ran", WAIT_TIMEOUT)?;
     let web = "get pods -l app=web -o jsonpath={.items[0].metadata.name}";
     let web = kubectl.ok(web)?.trim().to_owned();
     let restarts = |kubectl: &Kubectl| -> Result<i64> {
@@ -383,22 +396,26 @@ fn pods_survive_a_restart(fleet: &mut TestFleet) -> Result<()> {
     };
     let before = restarts(&kubectl)?;
     fleet.stop()?;
-    let left = std::process::Command::new("ip").args(["netns", "list"]).output()?;
-    let left = String::from_utf8_lossy(&left.stdout).into_owned();
+    let namespaces = std::process::Command::new("ip").args(["netns", "list"]).output()?;
+    let namespaces = String::from_utf8_lossy(&namespaces.stdout).into_owned();
     fleet.restart()?;
     let kubectl = fleet.kubectl();
-    kubectl.wait_for_output("get nodes", " Ready ", SOON)?;
+    kubectl.wait_for_output("get nodes", " Ready ", WAIT_TIMEOUT)?;
     kubectl.ok("rollout status deployment/web --timeout=120s")?;
-    ensure!(!left.contains("rs-"), "namespaces left behind after Ctrl-C: {left}");
+    ensure!(!namespaces.contains("rs-"), "namespaces left behind after Ctrl-C: {namespaces}");
     // A pod with `restartPolicy: Never` is not run again. A pod with `Always` keeps its restart count and
     // last state.
-    kubectl.wait_for_output("get pod once -o jsonpath={.status.phase}", "Failed", SOON)?;
+    kubectl.wait_for_output("get pod once -o jsonpath={.status.phase}", "Failed", WAIT_TIMEOUT)?;
     ensure!(kubectl.ok("logs once")?.trim() == "ran", "a pod with restartPolicy Never ran twice");
     ensure!(restarts(&kubectl)? == before + 1, "the restart count was reset");
     let last = format!("get pod {web} -o jsonpath={{.status.containerStatuses[0].lastState.terminated}}");
     ensure!(kubectl.ok(&last)?.contains("exitCode"), "the last state was lost");
     kubectl.ok(&format!("logs {web} --previous"))?;
-    kubectl.wait_for_output(&format!("exec {web} -- timeout 5 wget -qO- http://web"), "web-", SOON)?;
+    kubectl.wait_for_output(
+        &format!("exec {web} -- timeout 5 wget -qO- http://web"),
+        "web-",
+        WAIT_TIMEOUT,
+    )?;
     kubectl.ok("delete pod once --wait=false")?;
     kubectl.ok("delete deployment/web service/web")?;
     Ok(())

@@ -29,9 +29,9 @@ async fn change_replicas(fleet: &TestFleet) -> Result<()> {
     let config = kubeconfig(&client, &cluster).await?;
     let list = ApiClient::new(&config)?.get(CONFIG_MAPS).await?;
     let from = list["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.to_owned();
-    let work = Arc::new(LoadState::default());
-    let watcher = tokio::spawn(watch(ApiClient::new(&config)?, from, work.clone()));
-    let writer = tokio::spawn(write_with_one_retry(ApiClient::new(&config)?, work.clone()));
+    let load = Arc::new(LoadState::default());
+    let watcher = tokio::spawn(watch(ApiClient::new(&config)?, from, load.clone()));
+    let writer = tokio::spawn(write_with_one_retry(ApiClient::new(&config)?, load.clone()));
     for (command, replicas) in [
         ("cluster move blue --org acme --from FIRST", 1),
         ("cluster resize blue --org acme --replicas 3", 3),
@@ -43,39 +43,45 @@ async fn change_replicas(fleet: &TestFleet) -> Result<()> {
     ] {
         let first = settled_cells(&client, &cluster).await?[0];
         run(fleet, &format!("{} --timeout 90s", command.replace("FIRST", &format!("cell-{first}"))))?;
-        let now = settled_cells(&client, &cluster).await?;
-        ensure!(now.len() == replicas, "{command}: {now:?}");
-        ensure!(!(command.contains("FIRST") && now.contains(&first)), "{command}: {now:?}");
-        let acknowledged = work.acknowledged.lock().await.clone();
+        let current_cells = settled_cells(&client, &cluster).await?;
+        ensure!(current_cells.len() == replicas, "{command}: {current_cells:?}");
+        ensure!(
+            !(command.contains("FIRST") && current_cells.contains(&first)),
+            "{command}: {current_cells:?}"
+        );
+        let acknowledged = load.acknowledged.lock().await.clone();
         for cell in 1..=5 {
             ensure!(
-                has_cluster_files(fleet, cell, &cluster)? == now.contains(&cell),
+                has_cluster_files(fleet, cell, &cluster)? == current_cells.contains(&cell),
                 "{command}: files of cell {cell}"
             );
         }
-        for cell in now {
-            let found = names(&direct_client(fleet, cell, &config)?).await?;
-            ensure!(acknowledged.keys().all(|name| found.contains(name)), "{command}: lost on cell {cell}");
+        for cell in current_cells {
+            let stored = names(&direct_client(fleet, cell, &config)?).await?;
+            ensure!(acknowledged.keys().all(|name| stored.contains(name)), "{command}: lost on cell {cell}");
         }
     }
     let refused = run(fleet, "cluster resize blue --org acme --replicas 5")
         .err()
         .context("the resize must fail while a cell is draining")?;
     ensure!(refused.to_string().contains("but only 3 can"), "{refused}");
-    work.stop.store(true, Ordering::SeqCst);
+    load.stop.store(true, Ordering::SeqCst);
     writer.await??;
     ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("the-last-one")).await?;
     let events = tokio::time::timeout(TIMEOUT, watcher).await???;
     ensure!(events.is_sorted_by(|a, b| a.1 < b.1), "events are out of order or duplicated");
-    let acknowledged = work.acknowledged.lock().await;
-    ensure!(!acknowledged.is_empty() && work.resumed.load(Ordering::SeqCst) > 0);
-    ensure!(acknowledged.keys().all(|name| events.iter().any(|(one, _)| one == name)), "events were missed");
+    let acknowledged = load.acknowledged.lock().await;
+    ensure!(!acknowledged.is_empty() && load.resumed.load(Ordering::SeqCst) > 0);
+    ensure!(
+        acknowledged.keys().all(|name| events.iter().any(|(event_name, _)| event_name == name)),
+        "events were missed"
+    );
     Ok(())
 }
 
 /// Writes continuously. Each write may get one retryable error, but not two.
-async fn write_with_one_retry(api: ApiClient, work: Arc<LoadState>) -> Result<()> {
-    for number in (0..).take_while(|_| !work.stop.load(Ordering::SeqCst)) {
+async fn write_with_one_retry(api: ApiClient, load: Arc<LoadState>) -> Result<()> {
+    for number in (0..).take_while(|_| !load.stop.load(Ordering::SeqCst)) {
         let name = format!("w{number}");
         let send = || api.request(Method::POST, CONFIG_MAPS).json(&config_map(&name)).send();
         match send().await {
@@ -90,7 +96,7 @@ async fn write_with_one_retry(api: ApiClient, work: Arc<LoadState>) -> Result<()
                 ensure!(matches!(second.status().as_u16(), 201 | 409), "{first:?}, then {second:?}");
             }
         }
-        work.acknowledged.lock().await.insert(name, number);
+        load.acknowledged.lock().await.insert(name, number);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     Ok(())
@@ -189,18 +195,18 @@ async fn leaders_leave_a_draining_cell_and_return_after_resume() -> Result<()> {
             CreateCluster { replicas: Some(3), ..CreateCluster::named(format!("c{number}").parse()?) };
         client.create_cluster(&cluster.organization, &request).await?;
     }
-    let led = async |expected: fn(&[u32]) -> bool| {
+    let leaders_match = async |expected: fn(&[u32]) -> bool| {
         let leaders: Vec<u32> = client.cells().await?.iter().map(|cell| cell.leaders).collect();
         Ok(leaders.iter().sum::<u32>() == 6 && expected(&leaders))
     };
     let spread = |leaders: &[u32]| !leaders.contains(&0);
-    eventually("leaders are spread", async || led(spread).await).await?;
+    eventually("leaders are spread", async || leaders_match(spread).await).await?;
     let output = run(&fleet, "cell drain cell-1 --leaders --timeout 90s")?;
     ensure!(output.contains("6 replicas and 0 leaders"), "{output}");
-    eventually("cell-1 has no leaders", async || led(|leaders| leaders[0] == 0).await).await?;
+    eventually("cell-1 has no leaders", async || leaders_match(|leaders| leaders[0] == 0).await).await?;
     ensure!(run(&fleet, "cell list")?.contains("draining"));
     run(&fleet, "cell resume cell-1")?;
-    eventually("leaders are spread again", async || led(spread).await).await
+    eventually("leaders are spread again", async || leaders_match(spread).await).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -272,11 +278,11 @@ async fn eventually(description: &str, condition: impl AsyncFn() -> Result<bool>
 async fn settled_cells(client: &ManagerClient, cluster: &Cluster) -> Result<Vec<u8>> {
     let deadline = Instant::now() + TIMEOUT;
     let ids = loop {
-        let now = client.cluster(&cluster.organization, cluster.id).await?;
-        if now.operation.is_none() {
-            break now.cells;
+        let current = client.cluster(&cluster.organization, cluster.id).await?;
+        if current.operation.is_none() {
+            break current.cells;
         }
-        ensure!(Instant::now() < deadline, "{:?}", client.operations(&now.organization, None).await?);
+        ensure!(Instant::now() < deadline, "{:?}", client.operations(&current.organization, None).await?);
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
     let cells = client.cells().await?;

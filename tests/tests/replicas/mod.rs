@@ -40,31 +40,31 @@ fn three_replicas_survive_the_loss_of_any_cell() -> Result<()> {
         let kubeconfig = kubeconfig(&client, &cluster).await?;
         let api = ApiClient::new(&kubeconfig)?;
 
-        let work = Arc::new(LoadState::default());
+        let load = Arc::new(LoadState::default());
         let first = api.get(CONFIG_MAPS).await?;
         let from = first["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.to_owned();
-        let watcher = tokio::spawn(watch(ApiClient::new(&kubeconfig)?, from, work.clone()));
+        let watcher = tokio::spawn(watch(ApiClient::new(&kubeconfig)?, from, load.clone()));
         let mut writers = Vec::new();
         for writer in 0..WRITERS {
-            writers.push(tokio::spawn(write(ApiClient::new(&kubeconfig)?, writer, work.clone())));
+            writers.push(tokio::spawn(write(ApiClient::new(&kubeconfig)?, writer, load.clone())));
         }
         let mut pauses = Vec::new();
         for round in 0..ROUNDS {
             tokio::time::sleep(Duration::from_millis(700)).await;
             let cell = 1 + (round % usize::from(CELLS)) as u8;
-            pauses.push(kill_and_wait_for_recovery(&fleet, cell, &kubeconfig, &work).await.context(format!("cell {cell}"))?);
+            pauses.push(kill_and_wait_for_recovery(&fleet, cell, &kubeconfig, &load).await.context(format!("cell {cell}"))?);
         }
-        work.stop.store(true, Ordering::SeqCst);
+        load.stop.store(true, Ordering::SeqCst);
         for writer in writers {
             writer.await??;
         }
-        let acknowledged = work.acknowledged.lock().await.clone();
+        let acknowledged = load.acknowledged.lock().await.clone();
         ensure!(acknowledged.len() > 100, "only {} writes went through", acknowledged.len());
 
         // Query each replica directly to check that it has all writes.
         for cell in 1..=CELLS {
-            let found = names(&direct_client(&fleet, cell, &kubeconfig)?).await.context(format!("cell {cell}"))?;
-            let lost: Vec<_> = acknowledged.keys().filter(|name| !found.contains(*name)).collect();
+            let stored = names(&direct_client(&fleet, cell, &kubeconfig)?).await.context(format!("cell {cell}"))?;
+            let lost: Vec<_> = acknowledged.keys().filter(|name| !stored.contains(*name)).collect();
             ensure!(lost.is_empty(), "cell {cell}: acknowledged and lost: {lost:?}");
         }
         // The watcher must have received every event once and in order, across reconnections.
@@ -79,10 +79,10 @@ fn three_replicas_survive_the_loss_of_any_cell() -> Result<()> {
         println!(
             "{ROUNDS} cells killed, {} writes acknowledged, none lost; usable again after {pauses:?}; the watch resumed {} times",
             acknowledged.len(),
-            work.resumed.load(Ordering::SeqCst)
+            load.resumed.load(Ordering::SeqCst)
         );
         ensure!(slowest < FAILOVER_TIMEOUT, "a write took {slowest:?} after a cell was killed");
-        ensure!(work.resumed.load(Ordering::SeqCst) > 0, "no watch was ever cut; was the right cell killed?");
+        ensure!(load.resumed.load(Ordering::SeqCst) > 0, "no watch was ever cut; was the right cell killed?");
         Ok(())
     })
 }
@@ -132,8 +132,8 @@ fn node_session(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
         // In the first round, wait longer than the node's grace period, to show that its heartbeats
         // continued.
         let seconds = if cell == 1 { 45 } else { 10 };
-        let until = Instant::now() + Duration::from_secs(seconds);
-        while Instant::now() < until {
+        let deadline = Instant::now() + Duration::from_secs(seconds);
+        while Instant::now() < deadline {
             if let Ok(nodes) = kubectl.ok("get nodes") {
                 ensure!(
                     nodes.contains(" Ready "),
@@ -143,8 +143,9 @@ fn node_session(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
             std::thread::sleep(Duration::from_secs(1));
         }
         pid_of(fleet, cell).context("the cell did not restart")?;
-        for through in 1..=CELLS {
-            reaches_the_node(fleet, through).context(format!("through cell {through}, after {cell}"))?;
+        for entry_cell in 1..=CELLS {
+            reaches_the_node(fleet, entry_cell)
+                .context(format!("through cell {entry_cell}, after {cell}"))?;
         }
     }
     removed_replica_redirects_its_node(fleet, kubectl)
@@ -156,8 +157,8 @@ fn removed_replica_redirects_its_node(fleet: &TestFleet, kubectl: &Kubectl) -> R
     fleet.roadstead(&["cluster", "resize", "demo", "--replicas", "1"])?;
     is_reached()?;
     // Only one cell has the replica, so try each.
-    let leaves = |cell| fleet.roadstead(&["cluster", "move", "demo", "--from", &format!("cell-{cell}")]);
-    (1..=CELLS).find_map(|cell| leaves(cell).ok()).context("the replica was not moved")?;
+    let move_from = |cell| fleet.roadstead(&["cluster", "move", "demo", "--from", &format!("cell-{cell}")]);
+    (1..=CELLS).find_map(|cell| move_from(cell).ok()).context("the replica was not moved")?;
     is_reached()?;
     let log = std::fs::read_to_string(fleet.data().join("logs/node-1.log"))?;
     ensure!(log.contains("requested a reconnect"), "the tunnel was closed without a redirect");
@@ -169,16 +170,17 @@ fn reaches_the_node(fleet: &TestFleet, cell: u8) -> Result<()> {
     let text = std::fs::read_to_string(fleet.demo_kubeconfig())?;
     let server = text.lines().find(|line| line.trim_start().starts_with("server:")).context("no server")?;
     let path = fleet.data().join(format!("through-cell-{cell}.kubeconfig"));
-    let there = text.replace(server.trim(), &format!("server: https://{}", api_address(fleet, cell)?));
-    std::fs::write(&path, there)?;
+    let direct_config =
+        text.replace(server.trim(), &format!("server: https://{}", api_address(fleet, cell)?));
+    std::fs::write(&path, direct_config)?;
     let kubectl = Kubectl::new(&path);
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        let ran = kubectl.run("exec web -- echo through")?;
-        if ran.success && ran.stdout.contains("through") {
+        let output = kubectl.run("exec web -- echo through")?;
+        if output.success && output.stdout.contains("through") {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "{}{}", ran.stdout, ran.stderr);
+        ensure!(Instant::now() < deadline, "{}{}", output.stdout, output.stderr);
         std::thread::sleep(Duration::from_millis(300));
     }
 }
@@ -194,9 +196,9 @@ struct LoadState {
 }
 
 /// Creates objects one at a time. After a request without a response, it continues with a new name.
-async fn write(api: ApiClient, writer: usize, work: Arc<LoadState>) -> Result<()> {
+async fn write(api: ApiClient, writer: usize, load: Arc<LoadState>) -> Result<()> {
     for number in 0.. {
-        if work.stop.load(Ordering::SeqCst) {
+        if load.stop.load(Ordering::SeqCst) {
             break;
         }
         let name = format!("w{writer}-{number}");
@@ -209,7 +211,7 @@ async fn write(api: ApiClient, writer: usize, work: Arc<LoadState>) -> Result<()
             201 => {
                 let body: Value = response.json().await?;
                 let version = body["metadata"]["resourceVersion"].as_str().context("no version")?.parse()?;
-                work.acknowledged.lock().await.insert(name, version);
+                load.acknowledged.lock().await.insert(name, version);
             }
             // Allowed while the cluster has no leader (see `docs/architecture.md`).
             503 | 504 => {
@@ -223,7 +225,7 @@ async fn write(api: ApiClient, writer: usize, work: Arc<LoadState>) -> Result<()
 }
 
 /// Watches ConfigMaps until `the-last-one` appears. Reconnects with the last received resource version.
-async fn watch(api: ApiClient, from: String, work: Arc<LoadState>) -> Result<Vec<(String, u64)>> {
+async fn watch(api: ApiClient, from: String, load: Arc<LoadState>) -> Result<Vec<(String, u64)>> {
     let mut version = from;
     let mut events = Vec::new();
     let mut connected = 0;
@@ -244,7 +246,7 @@ async fn watch(api: ApiClient, from: String, work: Arc<LoadState>) -> Result<Vec
             };
         connected += 1;
         if connected > 1 {
-            work.resumed.fetch_add(1, Ordering::SeqCst);
+            load.resumed.fetch_add(1, Ordering::SeqCst);
         }
         let mut buffer = Vec::new();
         while let Ok(Some(chunk)) = response.chunk().await {
@@ -259,9 +261,9 @@ async fn watch(api: ApiClient, from: String, work: Arc<LoadState>) -> Result<Vec
                 if event["type"] != "ADDED" {
                     continue;
                 }
-                let last = name == "the-last-one";
+                let is_last = name == "the-last-one";
                 events.push((name, version.parse()?));
-                if last {
+                if is_last {
                     return Ok(events);
                 }
             }
@@ -274,7 +276,7 @@ async fn kill_and_wait_for_recovery(
     fleet: &TestFleet,
     cell: u8,
     kubeconfig: &Kubeconfig,
-    work: &LoadState,
+    load: &LoadState,
 ) -> Result<Duration> {
     let before = pid_of(fleet, cell)?;
     kill(before, Signal::SIGKILL)?;
@@ -290,7 +292,7 @@ async fn kill_and_wait_for_recovery(
             _ => tokio::time::sleep(Duration::from_millis(20)).await,
         }
     };
-    let expected = work.acknowledged.lock().await.len();
+    let expected = load.acknowledged.lock().await.len();
     loop {
         ensure!(killed.elapsed() < Duration::from_secs(60), "the cell did not recover");
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -298,7 +300,7 @@ async fn kill_and_wait_for_recovery(
             continue;
         }
         let api = direct_client(fleet, cell, kubeconfig)?;
-        if names(&api).await.is_ok_and(|found| found.len() >= expected) {
+        if names(&api).await.is_ok_and(|stored| stored.len() >= expected) {
             return Ok(pause);
         }
     }

@@ -34,7 +34,7 @@ fn keys_migrate_to_a_kms_rotate_under_load_and_survive_an_outage() -> Result<()>
     fleet.restart()?;
     let written = under_load(&fleet, || {
         check_contains(run(&fleet, "fleet rewrap-keys")?, "0 rewrapped, 1 up to date")?;
-        fs::remove_file(cell(&fleet).join("provider.key"))?;
+        fs::remove_file(cell_dir(&fleet).join("provider.key"))?;
         run(&fleet, "cluster rotate-key demo")?;
         set_keys(&["second", "first"]);
         check_contains(run(&fleet, "fleet rewrap-keys")?, "1 rewrapped")?;
@@ -55,8 +55,8 @@ fn keys_migrate_to_a_kms_rotate_under_load_and_survive_an_outage() -> Result<()>
 #[test]
 fn key_file_rotates_under_load_and_a_missing_key_is_reported() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
-    let kek_file = cell(&fleet).join("provider.key");
-    let data_key = cell(&fleet).join(format!("store/checkpoints/{}.key", demo_id(&fleet)?));
+    let kek_file = cell_dir(&fleet).join("provider.key");
+    let data_key = cell_dir(&fleet).join(format!("store/checkpoints/{}.key", demo_id(&fleet)?));
     let (old, new) = (fs::read_to_string(&kek_file)?, format!("{}\n", "5a".repeat(32)));
     let written = under_load(&fleet, || {
         fs::write(&kek_file, format!("{new}{old}"))?;
@@ -97,8 +97,8 @@ fn cell_without_clusters_picks_up_a_new_backup_key() -> Result<()> {
 fn history_stays_readable_after_backup_key_rotation() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     let created = create(&fleet, "early")?;
-    let then = created["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
-    let view = format!("cluster view demo --at {then}");
+    let old_revision = created["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
+    let view = format!("cluster view demo --at {old_revision}");
     run(&fleet, &view)?;
     let (key, new) = (fleet.data().join("archive.key"), format!("{}\n", "5a".repeat(32)));
     fs::write(&key, format!("{new}{}", fs::read_to_string(&key)?))?;
@@ -155,7 +155,7 @@ fn a_namespace_with_a_job_is_deleted_under_a_lowered_quota() -> Result<()> {
     const JOBS: &str = "/apis/batch/v1/namespaces/going/jobs";
     let fleet = TestFleet::start(FleetOptions::default())?;
     let api = ApiClient::new(&fleet.kubeconfig()?)?;
-    let make = |path: &str, object: Value| RUNTIME.block_on(api.create(path, &object));
+    let create_object = |path: &str, object: Value| RUNTIME.block_on(api.create(path, &object));
     let wait_until = |path: &str, condition: fn(&Value) -> bool| -> Result<()> {
         let deadline = Instant::now() + Duration::from_secs(90);
         loop {
@@ -167,10 +167,10 @@ fn a_namespace_with_a_job_is_deleted_under_a_lowered_quota() -> Result<()> {
             std::thread::sleep(Duration::from_millis(100));
         }
     };
-    make(MAPS, json!({"metadata": {"name": "large"}, "data": {"x": "x".repeat(1_040_000)}}))?;
-    make("/api/v1/namespaces", json!({"metadata": {"name": "going"}}))?;
+    create_object(MAPS, json!({"metadata": {"name": "large"}, "data": {"x": "x".repeat(1_040_000)}}))?;
+    create_object("/api/v1/namespaces", json!({"metadata": {"name": "going"}}))?;
     let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "x"}]});
-    make(JOBS, json!({"metadata": {"name": "j"}, "spec": {"template": {"spec": pod}}}))?;
+    create_object(JOBS, json!({"metadata": {"name": "j"}, "spec": {"template": {"spec": pod}}}))?;
     wait_until(&format!("{JOBS}/j"), |job| job["status"]["active"] == 1)?;
     run(&fleet, "cluster set-quota demo --mib 1")?;
     let grown = json!({"metadata": {"name": "large"}, "data": {"x": "x".repeat(1_040_100)}});
@@ -182,11 +182,12 @@ fn a_namespace_with_a_job_is_deleted_under_a_lowered_quota() -> Result<()> {
 #[test]
 fn inspecting_a_stopped_cell_changes_nothing() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
-    let (dir, id) = (cell(&fleet), demo_id(&fleet)?);
-    let inspect =
-        |fleet: &TestFleet, more: &str| run(fleet, &format!("cell inspect {} {more}", dir.display()));
+    let (dir, id) = (cell_dir(&fleet), demo_id(&fleet)?);
+    let inspect = |fleet: &TestFleet, extra_args: &str| {
+        run(fleet, &format!("cell inspect {} {extra_args}", dir.display()))
+    };
     let deleted = create(&fleet, "gone")?;
-    let then = deleted["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
+    let old_revision = deleted["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
     // Rotation writes a checkpoint, so the inspection reads both a checkpoint and the log.
     run(&fleet, "cluster rotate-key demo")?;
     create(&fleet, "kept")?;
@@ -202,23 +203,23 @@ fn inspecting_a_stopped_cell_changes_nothing() -> Result<()> {
     let key = dir.join("provider.key");
     fs::write(&key, format!("{}\n{}", "5a".repeat(32), fs::read_to_string(&key)?))?;
     let before = modification_times(&dir.join("store"))?;
-    let of_demo = |more: &str| inspect(&fleet, &format!("--cluster {id} {more}"));
+    let inspect_demo = |extra_args: &str| inspect(&fleet, &format!("--cluster {id} {extra_args}"));
     check_contains(inspect(&fleet, "")?, &id)?;
-    let keys = of_demo("--prefix /registry/configmaps/default/")?;
+    let keys = inspect_demo("--prefix /registry/configmaps/default/")?;
     ensure!(
         keys.contains("/default/kept") && !keys.contains("gone") && !keys.contains("kube-system"),
         "{keys}"
     );
-    check_contains(of_demo("--key /registry/configmaps/default/kept")?, "value of kept")?;
-    check_fails(of_demo("--key /registry/configmaps/default/gone"), "there is no key")?;
+    check_contains(inspect_demo("--key /registry/configmaps/default/kept")?, "value of kept")?;
+    check_fails(inspect_demo("--key /registry/configmaps/default/gone"), "there is no key")?;
     check_contains(
-        of_demo(&format!("--key /registry/configmaps/default/gone --revision {then}"))?,
+        inspect_demo(&format!("--key /registry/configmaps/default/gone --revision {old_revision}"))?,
         "value of gone",
     )?;
-    check_fails(of_demo("--revision 999999"), "is ahead of")?;
-    check_fails(of_demo("--key /registry/_keys/ca.key"), "private keys are not shown")?;
+    check_fails(inspect_demo("--revision 999999"), "is ahead of")?;
+    check_fails(inspect_demo("--key /registry/_keys/ca.key"), "private keys are not shown")?;
     fs::remove_file(&key)?;
-    check_fails(of_demo(""), "the key-encryption key for cluster")?;
+    check_fails(inspect_demo(""), "the key-encryption key for cluster")?;
     check_fails(inspect(&fleet, ""), "1 of 1 replicas cannot be read")?;
     ensure!(modification_times(&dir.join("store"))? == before && !key.exists(), "something was written");
     Ok(())
@@ -237,9 +238,9 @@ fn under_load(fleet: &TestFleet, work: impl FnOnce() -> Result<()>) -> Result<us
         }
         anyhow::Ok(written)
     });
-    let worked = work();
+    let result = work();
     done.store(true, Ordering::Relaxed);
-    fleet.with_diagnostics(worked.and(RUNTIME.block_on(writer)?))
+    fleet.with_diagnostics(result.and(RUNTIME.block_on(writer)?))
 }
 
 /// Checks that the operator learns which key is missing, that the tenant learns only that a key is missing,
@@ -261,21 +262,21 @@ fn check_all_writes_present(fleet: &TestFleet, written: usize) -> Result<()> {
             list => break fleet.with_diagnostics(list)?,
         }
     };
-    let found = list["items"].as_array().map(Vec::len);
-    ensure!(found == Some(written), "{found:?} of {written} objects");
+    let count = list["items"].as_array().map(Vec::len);
+    ensure!(count == Some(written), "{count:?} of {written} objects");
     Ok(())
 }
 
 fn modification_times(store: &Path) -> Result<BTreeMap<PathBuf, SystemTime>> {
-    let mut all = BTreeMap::new();
+    let mut times = BTreeMap::new();
     for file in fs::read_dir(store)?
         .chain(fs::read_dir(store.join("log"))?)
         .chain(fs::read_dir(store.join("checkpoints"))?)
     {
         let file = file?;
-        all.insert(file.path(), file.metadata()?.modified()?);
+        times.insert(file.path(), file.metadata()?.modified()?);
     }
-    Ok(all)
+    Ok(times)
 }
 
 fn create(fleet: &TestFleet, name: &str) -> Result<Value> {
@@ -283,7 +284,7 @@ fn create(fleet: &TestFleet, name: &str) -> Result<Value> {
     RUNTIME.block_on(ApiClient::new(&fleet.kubeconfig()?)?.create(MAPS, &body))
 }
 
-fn cell(fleet: &TestFleet) -> PathBuf {
+fn cell_dir(fleet: &TestFleet) -> PathBuf {
     fleet.data().join("cells/cell-1")
 }
 

@@ -67,7 +67,7 @@ impl FakeKms {
         DecryptRequest { ciphertext, key_id, annotations }: DecryptRequest,
     ) -> Result<PlaintextMessage, Status> {
         let requested = EncryptResponse { ciphertext, key_id, annotations };
-        match self.encrypted.iter().find(|(known, _)| *known == requested) {
+        match self.encrypted.iter().find(|(issued, _)| *issued == requested) {
             Some((_, plaintext)) if self.keys.contains(&requested.key_id.as_str()) => {
                 Ok(PlaintextMessage { plaintext: plaintext.clone() })
             }
@@ -94,13 +94,13 @@ async fn unary<A: prost::Message + Default + 'static, B: prost::Message + 'stati
     request: http::Request<Body>,
     method: fn(&mut FakeKms, A) -> Result<B, Status>,
 ) -> http::Response<Body> {
-    let call = move |incoming: Request<A>| {
+    let handler = move |incoming: Request<A>| {
         std::future::ready(
             method(&mut kms.lock().expect("no panic"), incoming.into_inner()).map(Response::new),
         )
     };
     tonic::server::Grpc::new(tonic_prost::ProstCodec::<B, A>::default())
-        .unary(service_fn(call), request)
+        .unary(service_fn(handler), request)
         .await
 }
 

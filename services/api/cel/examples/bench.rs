@@ -40,7 +40,7 @@ fn main() {
             let outcome = program.eval(&[("self", value)], &mut CostBudget::new(10_000_000));
             assert_eq!(outcome.as_ref().map(Value::as_bool), Ok(Some(true)), "{source}");
         }
-        let each = started.elapsed() / ROUNDS;
-        println!("{source:<55} compile {compiled:>9.1?}  eval {each:>8.0?}");
+        let per_eval = started.elapsed() / ROUNDS;
+        println!("{source:<55} compile {compiled:>9.1?}  eval {per_eval:>8.0?}");
     }
 }

@@ -93,11 +93,11 @@ impl TypeChecker<'_> {
             self.issues.push(CompileIssue::at(self.source, offset, message));
         }
     }
-    fn undeclared(&mut self, id: ExprId, name: &str) -> Type {
+    fn report_undeclared(&mut self, id: ExprId, name: &str) -> Type {
         self.report(id, format!("undeclared reference to '{name}' (in container '')"));
         Type::Error
     }
-    fn mismatch(&mut self, id: ExprId, expected: &Type, actual: &Type) {
+    fn report_mismatch(&mut self, id: ExprId, expected: &Type, actual: &Type) {
         let (expected, actual) = (self.display_type(expected), self.display_type(actual));
         self.report(id, format!("expected type '{expected}' but found '{actual}'"));
     }
@@ -124,29 +124,29 @@ impl TypeChecker<'_> {
             ExprKind::Ident(name) => {
                 let name = name.clone();
                 match self.lookup(id, &name) {
-                    Some((found, full)) => {
-                        expr.kind = ExprKind::Ident(full);
-                        found
+                    Some((resolved_type, full_name)) => {
+                        expr.kind = ExprKind::Ident(full_name);
+                        resolved_type
                     }
-                    None => self.undeclared(id, name.strip_prefix('.').unwrap_or(&name)),
+                    None => self.report_undeclared(id, name.strip_prefix('.').unwrap_or(&name)),
                 }
             }
             ExprKind::Select { test, .. } => {
                 let test = *test;
-                self.select(expr, test)
+                self.check_select(expr, test)
             }
-            ExprKind::Call { .. } => self.call(expr),
+            ExprKind::Call { .. } => self.check_call(expr),
             ExprKind::List { items, optional } => {
                 let optional = std::mem::take(optional);
-                let ty = self.list(items, &optional);
+                let ty = self.check_list(items, &optional);
                 if let ExprKind::List { optional: slot, .. } = &mut expr.kind {
                     *slot = optional;
                 }
                 ty
             }
-            ExprKind::Map(_) => self.map(expr),
-            ExprKind::Struct { .. } => self.message(expr),
-            ExprKind::Comprehension(fold) => self.fold(fold),
+            ExprKind::Map(_) => self.check_map(expr),
+            ExprKind::Struct { .. } => self.check_struct(expr),
+            ExprKind::Comprehension(fold) => self.check_comprehension(fold),
         };
         let ty = if ty.node_count(MAX_TYPE_WEIGHT) >= MAX_TYPE_WEIGHT {
             self.report(id, "type of expression is too complex".to_owned());
@@ -168,7 +168,7 @@ impl TypeChecker<'_> {
             self.set_reference(id, ResolvedReference::Variable);
             return Some((ty, name.into()));
         }
-        if let Some(variable) = self.env.find(name) {
+        if let Some(variable) = self.env.find_variable(name) {
             let ty = variable.ty.clone();
             self.set_reference(id, ResolvedReference::Variable);
             return Some((ty, name.into()));
@@ -178,29 +178,29 @@ impl TypeChecker<'_> {
         Some((Type::type_of(ty), name.into()))
     }
 
-    fn select(&mut self, expr: &mut Expr, test: bool) -> Type {
+    fn check_select(&mut self, expr: &mut Expr, test: bool) -> Type {
         let id = expr.id;
         if !test
             && let Some(name) = expr.qualified_name()
             // The first segment may be a local variable, which shadows a declaration of the whole qualified
             // name.
-            && let Some((ty, full)) = self.lookup(id, &name)
+            && let Some((ty, full_name)) = self.lookup(id, &name)
         {
-            expr.kind = ExprKind::Ident(full);
+            expr.kind = ExprKind::Ident(full_name);
             return ty;
         }
         let ExprKind::Select { operand, field, .. } = &mut expr.kind else { return Type::Error };
         let field = field.clone();
-        let ty = self.field(id, operand, &field, false);
+        let ty = self.check_field_access(id, operand, &field, false);
         if test { Type::Bool } else { self.unifier.resolve(&ty, false) }
     }
 
-    fn field(&mut self, id: ExprId, operand: &mut Expr, field: &str, optional: bool) -> Type {
+    fn check_field_access(&mut self, id: ExprId, operand: &mut Expr, field: &str, optional: bool) -> Type {
         self.check(operand);
         let operand = self.type_of(operand.id);
         let operand = self.unifier.resolve(&operand, false);
         let (target, is_optional) = match &operand {
-            Type::Optional(of) => ((**of).clone(), true),
+            Type::Optional(inner_type) => ((**inner_type).clone(), true),
             _ => (operand, false),
         };
         let result = match &target {
@@ -226,7 +226,7 @@ impl TypeChecker<'_> {
         if is_optional || optional { Type::optional(result) } else { result }
     }
 
-    fn call(&mut self, expr: &mut Expr) -> Type {
+    fn check_call(&mut self, expr: &mut Expr) -> Type {
         let id = expr.id;
         let ExprKind::Call { function, target, args } = &mut expr.kind else { return Type::Error };
         let function = function.clone();
@@ -237,7 +237,7 @@ impl TypeChecker<'_> {
             if let Some(slot) = self.types.get_mut(field.id as usize) {
                 *slot = Type::String;
             }
-            let ty = self.field(id, operand, &name, true);
+            let ty = self.check_field_access(id, operand, &name, true);
             self.set_reference(id, ResolvedReference::Overloads(vec!["select_optional_field"]));
             return self.unifier.resolve(&ty, false);
         }
@@ -251,7 +251,7 @@ impl TypeChecker<'_> {
         };
         let Some(target) = target else {
             let Some((name, overloads)) = find(&function) else {
-                return self.undeclared(id, function.strip_prefix('.').unwrap_or(&function));
+                return self.report_undeclared(id, function.strip_prefix('.').unwrap_or(&function));
             };
             let types: Vec<Type> = args.iter().map(|arg| self.type_of(arg.id)).collect();
             let ids: Vec<ExprId> = args.iter().map(|arg| arg.id).collect();
@@ -260,7 +260,7 @@ impl TypeChecker<'_> {
             {
                 *function = (*name).into();
             }
-            return self.overload(id, name, overloads, types, &ids, false);
+            return self.resolve_overload(id, name, overloads, types, &ids, false);
         };
         // This is either a member call or a global function with a qualified name.
         if let Some(prefix) = target.qualified_name()
@@ -270,16 +270,16 @@ impl TypeChecker<'_> {
             let types: Vec<Type> = args.iter().map(|arg| self.type_of(arg.id)).collect();
             let ids: Vec<ExprId> = args.iter().map(|arg| arg.id).collect();
             expr.kind = ExprKind::Call { function: (*name).into(), target: None, args };
-            return self.overload(id, name, overloads, types, &ids, false);
+            return self.resolve_overload(id, name, overloads, types, &ids, false);
         }
         self.check(target);
-        let Some((name, overloads)) = find(&function) else { return self.undeclared(id, &function) };
+        let Some((name, overloads)) = find(&function) else { return self.report_undeclared(id, &function) };
         let types: Vec<Type> =
             std::iter::once(&**target).chain(args.iter()).map(|arg| self.type_of(arg.id)).collect();
-        self.overload(id, name, overloads, types, &[], true)
+        self.resolve_overload(id, name, overloads, types, &[], true)
     }
 
-    fn overload(
+    fn resolve_overload(
         &mut self,
         id: ExprId,
         name: &str,
@@ -289,18 +289,18 @@ impl TypeChecker<'_> {
         member: bool,
     ) -> Type {
         if matches!(name, op::AND | op::OR) {
-            let mut fits = true;
+            let mut all_bool = true;
             for (arg, arg_id) in args.iter().zip(arg_ids) {
                 if !self.unifier.assignable(arg, &Type::Bool) {
-                    self.mismatch(*arg_id, &Type::Bool, arg);
-                    fits = false;
+                    self.report_mismatch(*arg_id, &Type::Bool, arg);
+                    all_bool = false;
                 }
             }
             self.set_reference(
                 id,
                 ResolvedReference::Overloads(overloads.iter().map(|overload| overload.id).collect()),
             );
-            return if fits { Type::Bool } else { Type::Error };
+            return if all_bool { Type::Bool } else { Type::Error };
         }
         let mut result: Option<Type> = None;
         let mut matching = Vec::new();
@@ -308,16 +308,16 @@ impl TypeChecker<'_> {
             if overload.args.len() != args.len() {
                 continue;
             }
-            let fresh: Vec<Type> = (0..overload.params).map(|_| self.unifier.fresh()).collect();
+            let fresh: Vec<Type> = (0..overload.params).map(|_| self.unifier.fresh_variable()).collect();
             let expected: Vec<Type> = overload.args.iter().map(|arg| instantiate(arg, &fresh)).collect();
             if !self.unifier.all_assignable(&args, &expected) {
                 continue;
             }
             matching.push(overload.id);
-            let this = self.unifier.resolve(&instantiate(&overload.result, &fresh), false);
+            let overload_result = self.unifier.resolve(&instantiate(&overload.result, &fresh), false);
             result = Some(match result {
-                None => this,
-                Some(before) if before.is_dyn() || before.is_same(&this, true) => before,
+                None => overload_result,
+                Some(previous) if previous.is_dyn() || previous.is_same(&overload_result, true) => previous,
                 Some(_) => Type::Dyn,
             });
         }
@@ -336,10 +336,12 @@ impl TypeChecker<'_> {
     }
 
     /// Returns the common type of both arguments, or `dyn` if there is none.
-    fn join(&mut self, before: Option<Type>, this: Type) -> Type {
-        match before {
-            None => this,
-            Some(before) if self.unifier.assignable(&before, &this) => most_general(&before, &this),
+    fn join_types(&mut self, previous: Option<Type>, current: Type) -> Type {
+        match previous {
+            None => current,
+            Some(previous) if self.unifier.assignable(&previous, &current) => {
+                most_general(&previous, &current)
+            }
             Some(_) => Type::Dyn,
         }
     }
@@ -347,64 +349,64 @@ impl TypeChecker<'_> {
     /// Returns the inner type of an optional element, and reports an issue if the element is not optional.
     fn unwrap_optional(&mut self, id: ExprId, ty: Type) -> Type {
         match &self.unifier.resolve(&ty, false) {
-            Type::Optional(of) => (**of).clone(),
+            Type::Optional(inner_type) => (**inner_type).clone(),
             Type::Dyn => Type::Dyn,
             other => {
                 let expected = Type::optional(other.clone());
-                self.mismatch(id, &expected, other);
+                self.report_mismatch(id, &expected, other);
                 other.clone()
             }
         }
     }
 
-    fn list(&mut self, items: &mut [Expr], optional: &[bool]) -> Type {
-        let mut all = None;
-        for (at, item) in items.iter_mut().enumerate() {
+    fn check_list(&mut self, items: &mut [Expr], optional: &[bool]) -> Type {
+        let mut element_type = None;
+        for (index, item) in items.iter_mut().enumerate() {
             self.check(item);
             let mut ty = self.type_of(item.id);
-            if optional.get(at) == Some(&true) {
+            if optional.get(index) == Some(&true) {
                 ty = self.unwrap_optional(item.id, ty);
             }
-            all = Some(self.join(all, ty));
+            element_type = Some(self.join_types(element_type, ty));
         }
-        Type::list(all.unwrap_or_else(|| self.unifier.fresh()))
+        Type::list(element_type.unwrap_or_else(|| self.unifier.fresh_variable()))
     }
 
-    fn map(&mut self, expr: &mut Expr) -> Type {
+    fn check_map(&mut self, expr: &mut Expr) -> Type {
         let ExprKind::Map(entries) = &mut expr.kind else { return Type::Error };
         let (mut keys, mut values) = (None, None);
         for entry in entries {
             self.check(&mut entry.key);
             let key = self.type_of(entry.key.id);
-            keys = Some(self.join(keys, key));
+            keys = Some(self.join_types(keys, key));
             self.check(&mut entry.value);
             let mut value = self.type_of(entry.value.id);
             if entry.optional {
                 value = self.unwrap_optional(entry.value.id, value);
             }
-            values = Some(self.join(values, value));
+            values = Some(self.join_types(values, value));
         }
         match (keys, values) {
             (Some(key), Some(value)) => Type::map(key, value),
-            _ => Type::map(self.unifier.fresh(), self.unifier.fresh()),
+            _ => Type::map(self.unifier.fresh_variable(), self.unifier.fresh_variable()),
         }
     }
 
-    fn message(&mut self, expr: &mut Expr) -> Type {
+    fn check_struct(&mut self, expr: &mut Expr) -> Type {
         let id = expr.id;
         let ExprKind::Struct { name, fields } = &mut expr.kind else { return Type::Error };
-        let full = name.strip_prefix('.').unwrap_or(name).to_owned();
-        let ty = match self.env.type_named(&full) {
+        let full_name = name.strip_prefix('.').unwrap_or(name).to_owned();
+        let ty = match self.env.type_named(&full_name) {
             Some(ty) => ty,
-            None if self.scopes.iter().any(|(scoped, _)| **scoped == *full)
-                || self.env.find(&full).is_some() =>
+            None if self.scopes.iter().any(|(scoped, _)| **scoped == *full_name)
+                || self.env.find_variable(&full_name).is_some() =>
             {
-                self.report(id, format!("'{full}' is not a type"));
+                self.report(id, format!("'{full_name}' is not a type"));
                 Type::Error
             }
-            None => return self.undeclared(id, &full),
+            None => return self.report_undeclared(id, &full_name),
         };
-        *name = full.into();
+        *name = full_name.into();
         let ty = match ty {
             Type::Object(_) | Type::Error => ty,
             other => {
@@ -413,18 +415,18 @@ impl TypeChecker<'_> {
             }
         };
         for field in fields {
-            self.message_field(&ty, field);
+            self.check_struct_field(&ty, field);
         }
         ty
     }
 
-    fn message_field(&mut self, ty: &Type, field: &mut StructField) {
+    fn check_struct_field(&mut self, ty: &Type, field: &mut StructField) {
         self.check(&mut field.value);
         let mut value = self.type_of(field.value.id);
         let expected = match ty {
             Type::Object(object) if object.open => Type::Dyn,
             Type::Object(object) => match object.field(&field.name) {
-                Some(known) => known.decl.ty.clone(),
+                Some(declared) => declared.decl.ty.clone(),
                 None => {
                     self.report(field.id, format!("undefined field '{}'", field.name));
                     Type::Error
@@ -444,15 +446,15 @@ impl TypeChecker<'_> {
         }
     }
 
-    fn fold(&mut self, fold: &mut Comprehension) -> Type {
+    fn check_comprehension(&mut self, fold: &mut Comprehension) -> Type {
         self.check(&mut fold.range);
         self.check(&mut fold.init);
         let range = self.type_of(fold.range.id);
         let range = self.unifier.resolve(&range, false);
         let accu = self.type_of(fold.init.id);
-        let outer = self.scopes.len();
+        let outer_scope_len = self.scopes.len();
         self.scopes.push((fold.accu.clone(), accu.clone()));
-        let (first, second) = match (&range, fold.var2.is_some()) {
+        let (var_type, var2_type) = match (&range, fold.var2.is_some()) {
             (Type::List(item), false) => ((**item).clone(), None),
             (Type::List(item), true) => (Type::Int, Some((**item).clone())),
             (Type::Map(key, _), false) => ((**key).clone(), None),
@@ -470,26 +472,26 @@ impl TypeChecker<'_> {
                 (Type::Error, Some(Type::Error))
             }
         };
-        let inner = self.scopes.len();
-        self.scopes.push((fold.var.clone(), first));
-        if let (Some(name), Some(ty)) = (&fold.var2, second) {
+        let accu_scope_len = self.scopes.len();
+        self.scopes.push((fold.var.clone(), var_type));
+        if let (Some(name), Some(ty)) = (&fold.var2, var2_type) {
             self.scopes.push((name.clone(), ty));
         }
         self.check(&mut fold.condition);
         self.expect_type(fold.condition.id, &Type::Bool);
         self.check(&mut fold.step);
         self.expect_type(fold.step.id, &accu);
-        self.scopes.truncate(inner);
+        self.scopes.truncate(accu_scope_len);
         self.check(&mut fold.result);
-        self.scopes.truncate(outer);
+        self.scopes.truncate(outer_scope_len);
         let result = self.type_of(fold.result.id);
         self.unifier.resolve(&result, false)
     }
 
     fn expect_type(&mut self, id: ExprId, expected: &Type) {
-        let found = self.type_of(id);
-        if !self.unifier.assignable(expected, &found) {
-            self.mismatch(id, expected, &found);
+        let actual = self.type_of(id);
+        if !self.unifier.assignable(expected, &actual) {
+            self.report_mismatch(id, expected, &actual);
         }
     }
 }

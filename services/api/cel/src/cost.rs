@@ -42,12 +42,12 @@ struct EntrySize {
 }
 
 impl EntrySize {
-    fn union(one: Option<EntrySize>, two: Option<EntrySize>) -> Option<EntrySize> {
-        let (one, two) = (one?, two?);
+    fn union(left: Option<EntrySize>, right: Option<EntrySize>) -> Option<EntrySize> {
+        let (left, right) = (left?, right?);
         Some(EntrySize {
-            is_list: one.is_list,
-            key: one.key.union(two.key),
-            value: one.value.union(two.value),
+            is_list: left.is_list,
+            key: left.key.union(right.key),
+            value: left.value.union(right.value),
         })
     }
 }
@@ -120,7 +120,7 @@ impl<'c> CostEstimator<'c> {
         let ty = match &list.ty {
             Type::List(item) => (**item).clone(),
             Type::Map(key, _) => (**key).clone(),
-            Type::Optional(of) => (**of).clone(),
+            Type::Optional(inner_type) => (**inner_type).clone(),
             _ => return None,
         };
         let path = list.path.as_ref().and_then(|_| extend_path(&list.path, "@items"));
@@ -131,8 +131,8 @@ impl<'c> CostEstimator<'c> {
     fn declared_size(&self, path: &FieldPath) -> Option<SizeRange> {
         let path = path.as_ref()?;
         let (variable, rest) = path.split_first()?;
-        let own = self.env.find(variable).and_then(|variable| variable.decl.as_deref());
-        let mut decl: &DeclType = own.or_else(|| self.env.root())?;
+        let variable_decl = self.env.find_variable(variable).and_then(|variable| variable.decl.as_deref());
+        let mut decl: &DeclType = variable_decl.or_else(|| self.env.root_decl())?;
         for part in rest {
             decl = match (part.as_str(), &decl.shape) {
                 ("@items" | "@values", DeclShape::List { items, .. }) => items,
@@ -187,7 +187,7 @@ impl<'c> CostEstimator<'c> {
         }
     }
 
-    fn entry(&self, expr: &Expr) -> Option<EntrySize> {
+    fn entry_size(&self, expr: &Expr) -> Option<EntrySize> {
         if let Some(entry) = self.entries.get(&expr.id) {
             return Some(*entry);
         }
@@ -196,7 +196,7 @@ impl<'c> CostEstimator<'c> {
             _ => None,
         }
     }
-    fn set_entry(&mut self, expr: &Expr, entry: Option<EntrySize>) {
+    fn set_entry_size(&mut self, expr: &Expr, entry: Option<EntrySize>) {
         if let Some(entry) = entry {
             self.entries.insert(expr.id, entry);
         }
@@ -221,15 +221,17 @@ impl<'c> CostEstimator<'c> {
                 if *test {
                     return cost;
                 }
-                let own = match self.checked.type_of(operand.id) {
+                let select_cost = match self.checked.type_of(operand.id) {
                     Type::Map(..) | Type::Object(_) => 1,
                     _ => 0,
                 };
                 let path = extend_path(&self.path(operand), field);
                 self.set_path(expr, path);
-                cost.add(fixed(own))
+                cost.add(fixed(select_cost))
             }
-            ExprKind::Call { function, target, args } => self.call(expr, function, target.as_deref(), args),
+            ExprKind::Call { function, target, args } => {
+                self.call_cost(expr, function, target.as_deref(), args)
+            }
             ExprKind::List { items, .. } => {
                 let mut sum = fixed(0);
                 let mut size = SizeRange { min: if items.is_empty() { 0 } else { u64::MAX }, max: 0 };
@@ -237,7 +239,7 @@ impl<'c> CostEstimator<'c> {
                     sum = sum.add(self.cost(item));
                     size = size.union(self.size_or_unknown(item));
                 }
-                self.set_entry(
+                self.set_entry_size(
                     expr,
                     Some(EntrySize { is_list: true, key: SizeRange::fixed(1), value: size }),
                 );
@@ -253,41 +255,41 @@ impl<'c> CostEstimator<'c> {
                     keys = keys.union(self.size_or_unknown(&entry.key));
                     values = values.union(self.size_or_unknown(&entry.value));
                 }
-                self.set_entry(expr, Some(EntrySize { is_list: false, key: keys, value: values }));
+                self.set_entry_size(expr, Some(EntrySize { is_list: false, key: keys, value: values }));
                 sum.add(fixed(crate::runtime_cost::MAP_CREATE_COST))
             }
             ExprKind::Struct { fields, .. } => {
                 let sum = fields.iter().fold(fixed(0), |sum, field| sum.add(self.cost(&field.value)));
                 sum.add(fixed(crate::runtime_cost::STRUCT_CREATE_COST))
             }
-            ExprKind::Comprehension(fold) if fold.is_bind() => self.bind(expr, fold),
-            ExprKind::Comprehension(fold) => self.fold(expr, fold),
+            ExprKind::Comprehension(fold) if fold.is_bind() => self.bind_cost(expr, fold),
+            ExprKind::Comprehension(fold) => self.comprehension_cost(expr, fold),
         }
     }
 
-    fn push(&mut self, name: &Arc<str>, value: &Expr) {
+    fn push_local(&mut self, name: &Arc<str>, value: &Expr) {
         let path = self.path(value);
-        let entry = self.entry(value);
+        let entry = self.entry_size(value);
         let size = self.size(value);
         self.locals.push(LocalVariable { name: name.clone(), path, size, entry });
     }
 
-    fn bind(&mut self, expr: &'c Expr, fold: &'c Comprehension) -> CostRange {
+    fn bind_cost(&mut self, expr: &'c Expr, fold: &'c Comprehension) -> CostRange {
         let cost = self.cost(&fold.range).add(self.cost(&fold.init));
-        self.push(&fold.accu, &fold.init);
+        self.push_local(&fold.accu, &fold.init);
         let cost = cost.add(self.cost(&fold.result));
         // Read the sizes while the variable is still in scope.
-        let (size, entry) = (self.size(&fold.result), self.entry(&fold.result));
+        let (size, entry) = (self.size(&fold.result), self.entry_size(&fold.result));
         self.locals.pop();
         self.set_size(expr, size);
-        self.set_entry(expr, entry);
+        self.set_entry_size(expr, entry);
         cost
     }
 
-    fn fold(&mut self, expr: &'c Expr, fold: &'c Comprehension) -> CostRange {
+    fn comprehension_cost(&mut self, expr: &'c Expr, fold: &'c Comprehension) -> CostRange {
         let cost = self.cost(&fold.range).add(self.cost(&fold.init));
-        self.push(&fold.accu, &fold.init);
-        let entry = self.entry(&fold.range);
+        self.push_local(&fold.accu, &fold.init);
+        let entry = self.entry_size(&fold.range);
         let path = self.path(&fold.range);
         let is_list = match entry {
             Some(entry) => entry.is_list,
@@ -300,7 +302,7 @@ impl<'c> CostEstimator<'c> {
             size,
             entry: None,
         };
-        let names = match &fold.var2 {
+        let loop_variables = match &fold.var2 {
             Some(var2) if is_list => {
                 vec![local(&fold.var, "@indices", keys), local(var2, "@items", values)]
             }
@@ -308,17 +310,17 @@ impl<'c> CostEstimator<'c> {
             None if is_list => vec![local(&fold.var, "@items", values)],
             None => vec![local(&fold.var, "@keys", keys)],
         };
-        let outer = self.locals.len();
-        self.locals.extend(names);
-        let each = self.cost(&fold.condition);
-        let each = self.cost(&fold.step).add(each);
-        self.locals.truncate(outer);
+        let outer_scope_len = self.locals.len();
+        self.locals.extend(loop_variables);
+        let iteration_cost = self.cost(&fold.condition);
+        let iteration_cost = self.cost(&fold.step).add(iteration_cost);
+        self.locals.truncate(outer_scope_len);
         let cost = cost.add(self.cost(&fold.result));
         // Read the step's entry size now, before the accumulator goes out of scope.
-        let step_entry = self.entry(&fold.step);
+        let step_entry = self.entry_size(&fold.step);
         self.locals.pop();
         let count = self.size_or_unknown(&fold.range);
-        let cost = cost.add(count.times_cost(each));
+        let cost = cost.add(count.times_cost(iteration_cost));
         match &fold.init.kind {
             ExprKind::Literal(_) => {
                 let size = self.size(&fold.init);
@@ -326,14 +328,14 @@ impl<'c> CostEstimator<'c> {
             }
             ExprKind::List { .. } | ExprKind::Map(_) => {
                 self.set_size(expr, Some(count));
-                self.set_entry(expr, step_entry);
+                self.set_entry_size(expr, step_entry);
             }
             _ => {}
         }
         cost
     }
 
-    fn call(
+    fn call_cost(
         &mut self,
         expr: &'c Expr,
         function: &str,
@@ -344,9 +346,9 @@ impl<'c> CostEstimator<'c> {
             && let Some(arg) = args.first()
         {
             let cost = self.cost(arg).add(fixed(1));
-            let (size, entry) = (self.size(arg), self.entry(arg));
+            let (size, entry) = (self.size(arg), self.entry_size(arg));
             self.set_size(expr, size);
-            self.set_entry(expr, entry);
+            self.set_entry_size(expr, entry);
             return cost;
         }
         let mut costs = Vec::with_capacity(args.len());
@@ -358,18 +360,18 @@ impl<'c> CostEstimator<'c> {
         let target_cost = target.map_or(fixed(0), |target| self.cost(target));
         let target = target.map(|target| self.node(target));
         let overloads = self.checked.overloads(expr.id);
-        let mut whole = CostRange { min: u64::MAX, max: 0 };
+        let mut combined_cost = CostRange { min: u64::MAX, max: 0 };
         let mut size: Option<SizeRange> = None;
         for overload in overloads {
-            let estimate = self.overload(expr, function, overload, target.as_ref(), &nodes, &costs);
-            whole = whole.union(estimate.cost);
+            let estimate = self.estimate_overload(expr, function, overload, target.as_ref(), &nodes, &costs);
+            combined_cost = combined_cost.union(estimate.cost);
             if let Some(result) = estimate.size {
                 size = Some(size.map_or(result, |size| size.union(result)));
             }
-            if let ("index_list" | "index_map", Some(of)) = (*overload, args.first()) {
-                size = self.entry(of).map(|entry| entry.value);
+            if let ("index_list" | "index_map", Some(container)) = (*overload, args.first()) {
+                size = self.entry_size(container).map(|entry| entry.value);
                 let part = if *overload == "index_list" { "@items" } else { "@values" };
-                let path = extend_path(&self.path(of), part);
+                let path = extend_path(&self.path(container), part);
                 self.set_path(expr, path);
             }
             if size.is_none() {
@@ -377,19 +379,19 @@ impl<'c> CostEstimator<'c> {
             }
         }
         self.set_size(expr, size);
-        if overloads.is_empty() { fixed(0) } else { target_cost.add(whole) }
+        if overloads.is_empty() { fixed(0) } else { target_cost.add(combined_cost) }
     }
 }
 
 fn is_scalar(ty: &Type) -> bool {
     match ty {
         Type::Bool | Type::Double | Type::Duration | Type::Int | Type::Timestamp | Type::Uint => true,
-        Type::Optional(of) => is_scalar(of),
+        Type::Optional(inner_type) => is_scalar(inner_type),
         _ => false,
     }
 }
 
 /// Returns true for the logical operators, which cost only as much as the operands that they evaluate.
-fn is_logic(function: &str) -> bool {
+fn is_logical_operator(function: &str) -> bool {
     matches!(function, op::AND | op::OR)
 }

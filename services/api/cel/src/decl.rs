@@ -154,7 +154,7 @@ fn has_flag(schema: &Json, flag: &str) -> bool {
     schema.get(flag).and_then(Json::as_bool).unwrap_or(false)
 }
 
-fn limit(schema: &Json, name: &str) -> Option<u64> {
+fn schema_limit(schema: &Json, name: &str) -> Option<u64> {
     let value = schema.get(name)?;
     match value.as_i64() {
         Some(value) => Some(u64::try_from(value).unwrap_or(0)),
@@ -162,15 +162,15 @@ fn limit(schema: &Json, name: &str) -> Option<u64> {
     }
 }
 
-fn from_schema(schema: &Json, root: bool, name: &str, levels: usize) -> Option<DeclType> {
-    let levels = levels.checked_sub(1)?;
+fn from_schema(schema: &Json, root: bool, name: &str, remaining_depth: usize) -> Option<DeclType> {
+    let remaining_depth = remaining_depth.checked_sub(1)?;
     let nested = |schema: &Json, name: &str| {
-        from_schema(schema, has_flag(schema, "x-kubernetes-embedded-resource"), name, levels)
+        from_schema(schema, has_flag(schema, "x-kubernetes-embedded-resource"), name, remaining_depth)
     };
     let nullable = has_flag(schema, "nullable");
-    let longest = || limit(schema, "maxLength").map(|max| max.saturating_mul(4));
+    let max_length_bytes = || schema_limit(schema, "maxLength").map(|max| max.saturating_mul(4));
     if has_flag(schema, "x-kubernetes-int-or-string") {
-        let max = longest().unwrap_or(MAX_REQUEST_BYTES - 2);
+        let max = max_length_bytes().unwrap_or(MAX_REQUEST_BYTES - 2);
         return Some(DeclType { nullable, ..DeclType::new(Type::Dyn, DeclShape::IntOrString, max, 1) });
     }
     let kind = schema.get("type").and_then(Json::as_str).unwrap_or(if root { "object" } else { "" });
@@ -186,23 +186,23 @@ fn from_schema(schema: &Json, root: bool, name: &str, levels: usize) -> Option<D
                 }
                 _ => ListKind::Atomic,
             };
-            DeclType::list(items, kind, limit(schema, "maxItems"))
+            DeclType::list(items, kind, schema_limit(schema, "maxItems"))
         }
         "object" => {
             if let Some(values @ Json::Object(_)) = schema.get("additionalProperties")
                 && !root
             {
                 let values = nested(values, &format!("{name}.@elem"))?;
-                DeclType::map(values, limit(schema, "maxProperties"))
+                DeclType::map(values, schema_limit(schema, "maxProperties"))
             } else {
-                object(schema, root, name, &nested)
+                object_from_schema(schema, root, name, &nested)
             }
         }
         "string" => {
             let format = schema.get("format").and_then(Json::as_str).unwrap_or("");
             match format {
                 "byte" => {
-                    let max = limit(schema, "maxLength").unwrap_or(MAX_REQUEST_BYTES - 2);
+                    let max = schema_limit(schema, "maxLength").unwrap_or(MAX_REQUEST_BYTES - 2);
                     DeclType::new(Type::Bytes, DeclShape::Bytes, max, 2)
                 }
                 "duration" => DeclType::new(Type::Duration, DeclShape::Duration, 32, 3),
@@ -213,7 +213,7 @@ fn from_schema(schema: &Json, root: bool, name: &str, levels: usize) -> Option<D
                         let values = schema.get("enum")?.as_array().filter(|values| !values.is_empty())?;
                         values.iter().map(|value| value.as_str().map_or(0, |text| text.len() as u64)).max()
                     };
-                    let max = longest().or_else(longest_of_enum).unwrap_or(MAX_REQUEST_BYTES - 2);
+                    let max = max_length_bytes().or_else(longest_of_enum).unwrap_or(MAX_REQUEST_BYTES - 2);
                     DeclType::new(Type::String, DeclShape::Text, max, 2)
                 }
             }
@@ -226,7 +226,7 @@ fn from_schema(schema: &Json, root: bool, name: &str, levels: usize) -> Option<D
     Some(DeclType { nullable, ..decl })
 }
 
-fn object(
+fn object_from_schema(
     schema: &Json,
     root: bool,
     name: &str,
@@ -234,7 +234,7 @@ fn object(
 ) -> DeclType {
     let required = |field: &str| {
         let names = schema.get("required").and_then(Json::as_array);
-        names.is_some_and(|names| names.iter().any(|one| one.as_str() == Some(field)))
+        names.is_some_and(|names| names.iter().any(|required_name| required_name.as_str() == Some(field)))
     };
     let mut fields = BTreeMap::new();
     let mut min_size = 2;
@@ -264,10 +264,10 @@ fn object(
 /// Returns true if the schema already declares `apiVersion`, `kind`, `metadata.name` and
 /// `metadata.generateName`.
 fn has_meta(schema: &Json) -> bool {
-    let is_a = |pointer: &str, kind: &str| schema.pointer(pointer).and_then(Json::as_str) == Some(kind);
-    is_a("/properties/kind/type", "string")
-        && is_a("/properties/apiVersion/type", "string")
-        && is_a("/properties/metadata/type", "object")
-        && is_a("/properties/metadata/properties/name/type", "string")
-        && is_a("/properties/metadata/properties/generateName/type", "string")
+    let has_type = |pointer: &str, kind: &str| schema.pointer(pointer).and_then(Json::as_str) == Some(kind);
+    has_type("/properties/kind/type", "string")
+        && has_type("/properties/apiVersion/type", "string")
+        && has_type("/properties/metadata/type", "object")
+        && has_type("/properties/metadata/properties/name/type", "string")
+        && has_type("/properties/metadata/properties/generateName/type", "string")
 }

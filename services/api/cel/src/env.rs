@@ -17,7 +17,7 @@ pub struct Env(Arc<EnvInner>);
 #[derive(Debug, Clone)]
 struct EnvInner {
     variables: BTreeMap<String, VariableDecl>,
-    dialect: ParserOptions,
+    parser_options: ParserOptions,
     /// Enables `Object{...}`, `JSONPatch{...}` and `jsonpatch.escapeKey` for mutating admission policies.
     mutation: bool,
     /// Enables constant folding: constants are computed at compile time and cost nothing at run time.
@@ -48,14 +48,14 @@ impl Env {
         let json_patch = ObjectType { name: "JSONPatch".to_owned(), fields: fields.into(), open: false };
         Env(Arc::new(EnvInner {
             variables: BTreeMap::new(),
-            dialect: ParserOptions { bindings: false },
+            parser_options: ParserOptions { bindings: false },
             mutation: false,
             folds_constants: true,
             json_patch: Arc::new(json_patch),
         }))
     }
 
-    fn with(self, change: impl FnOnce(&mut EnvInner)) -> Env {
+    fn modified(self, change: impl FnOnce(&mut EnvInner)) -> Env {
         let mut inner = Arc::unwrap_or_clone(self.0);
         change(&mut inner);
         Env(Arc::new(inner))
@@ -63,7 +63,7 @@ impl Env {
 
     /// Declares a variable of type `ty` whose size is unknown.
     pub fn variable(self, name: &str, ty: Type) -> Env {
-        self.with(|inner| {
+        self.modified(|inner| {
             inner.variables.insert(name.to_owned(), VariableDecl { ty, decl: None });
         })
     }
@@ -74,37 +74,37 @@ impl Env {
     }
     /// Like `schema_variable`, but with an explicit type, such as an optional of the declared type.
     pub fn schema_variable_with_type(self, name: &str, ty: Type, decl: Arc<DeclType>) -> Env {
-        self.with(|inner| {
+        self.modified(|inner| {
             inner.variables.insert(name.to_owned(), VariableDecl { ty, decl: Some(decl) });
         })
     }
     /// Adds the features of mutating admission policies: `Object{...}`, `JSONPatch{...}` and
     /// `jsonpatch.escapeKey`.
     pub fn with_mutation(self) -> Env {
-        self.with(|inner| inner.mutation = true)
+        self.modified(|inner| inner.mutation = true)
     }
     /// Adds `cel.bind`, which is not part of the Kubernetes base environment.
     pub fn with_bindings(self) -> Env {
-        self.with(|inner| inner.dialect.bindings = true)
+        self.modified(|inner| inner.parser_options.bindings = true)
     }
     /// Disables constant folding, so constants are computed and charged in every evaluation. Only used to
     /// compare costs with the values in upstream's tests.
     pub fn without_folded_constants(self) -> Env {
-        self.with(|inner| inner.folds_constants = false)
+        self.modified(|inner| inner.folds_constants = false)
     }
 
-    pub(crate) fn dialect(&self) -> ParserOptions {
-        self.0.dialect
+    pub(crate) fn parser_options(&self) -> ParserOptions {
+        self.0.parser_options
     }
     pub(crate) fn folds_constants(&self) -> bool {
         self.0.folds_constants
     }
-    pub(crate) fn find(&self, name: &str) -> Option<&VariableDecl> {
+    pub(crate) fn find_variable(&self, name: &str) -> Option<&VariableDecl> {
         self.0.variables.get(name)
     }
-    /// Returns the root declaration, regardless of its variable name. Upstream's cost estimator uses it for
-    /// variables that have no declaration of their own.
-    pub(crate) fn root(&self) -> Option<&DeclType> {
+    /// Returns the first variable declaration that has a schema, in name order. The cost estimator uses it
+    /// for variables that have no declaration of their own, as upstream does.
+    pub(crate) fn root_decl(&self) -> Option<&DeclType> {
         self.0.variables.values().find_map(|variable| variable.decl.as_deref())
     }
     pub(crate) fn has_function(&self, name: &str) -> bool {

@@ -34,7 +34,7 @@ pub trait Activation<'a> {
 
 impl<'a, const N: usize> Activation<'a> for [(&str, Value<'a>); N] {
     fn get(&self, name: &str) -> Option<Value<'a>> {
-        self.iter().find(|(known, _)| *known == name).map(|(_, value)| value.clone())
+        self.iter().find(|(variable_name, _)| *variable_name == name).map(|(_, value)| value.clone())
     }
 }
 
@@ -132,7 +132,7 @@ impl CostMeter {
     /// Compiles a regular expression or returns it from the cache. Compilation is much slower than matching
     /// and has no CEL cost, so it counts as work.
     pub fn compile_regex(&mut self, text: &str) -> Result<CompiledRegex, EvalError> {
-        if let Some((_, pattern)) = self.patterns.iter().find(|(known, _)| known == text) {
+        if let Some((_, pattern)) = self.patterns.iter().find(|(cached_text, _)| cached_text == text) {
             return Ok(pattern.clone());
         }
         self.count_work(
@@ -192,76 +192,76 @@ impl<'a> Interpreter<'_, 'a> {
             PlanNode::Const(value) => Ok(value.clone()),
             PlanNode::Attr(attr) => {
                 self.meter.charge(u64::from(!matches!(attr.base, AttributeBase::Conditional(_))))?;
-                self.attr(attr)
+                self.resolve_attribute(attr)
             }
-            PlanNode::Test(attr) => self.attr(attr),
-            PlanNode::And(terms) => self.logic(terms, false),
-            PlanNode::Or(terms) => self.logic(terms, true),
-            PlanNode::Equal { args, negated } => self.equality(args, *negated),
-            PlanNode::Call(call) => self.call(call),
+            PlanNode::Test(attr) => self.resolve_attribute(attr),
+            PlanNode::And(terms) => self.eval_logical(terms, false),
+            PlanNode::Or(terms) => self.eval_logical(terms, true),
+            PlanNode::Equal { args, negated } => self.eval_equality(args, *negated),
+            PlanNode::Call(call) => self.eval_call(call),
             PlanNode::Member { arg, set } => {
                 let value = self.eval(arg)?;
                 Ok(Value::Bool(set.contains(&value, &mut self.meter)?))
             }
-            PlanNode::OrElse { optional, other, unwraps } => self.or_else(optional, other, *unwraps),
+            PlanNode::OrElse { optional, other, unwraps } => self.eval_or_else(optional, other, *unwraps),
             PlanNode::List { items, optional } => {
-                let result = self.list(items, optional);
+                let result = self.eval_list(items, optional);
                 self.charge_literal(result, runtime_cost::LIST_CREATE_COST)
             }
             PlanNode::Map(entries) => {
-                let result = self.map(entries);
+                let result = self.eval_map(entries);
                 self.charge_literal(result, runtime_cost::MAP_CREATE_COST)
             }
             PlanNode::Struct { name, fields } => {
-                let result = self.message(name, fields);
+                let result = self.eval_struct(name, fields);
                 self.charge_literal(result, runtime_cost::STRUCT_CREATE_COST)
             }
-            PlanNode::Fold(fold) => self.fold(fold),
+            PlanNode::Fold(fold) => self.eval_comprehension(fold),
         }
     }
 
-    fn slot(&mut self, at: usize) -> EvalResult<'a> {
-        match self.slots.get(at) {
+    fn read_slot(&mut self, slot_index: usize) -> EvalResult<'a> {
+        match self.slots.get(slot_index) {
             Some(VariableSlot::Ready(outcome)) => outcome.clone(),
             Some(VariableSlot::Lazy(node)) => {
                 let node = *node;
                 let outcome = self.eval(node);
-                self.set(at, outcome.clone());
+                self.set_slot(slot_index, outcome.clone());
                 outcome
             }
             _ => Err(EvalError::failed("no such attribute(s): name is not bound")),
         }
     }
-    fn bind_slot(&mut self, at: usize, state: VariableSlot<'a>) {
-        if let Some(slot) = self.slots.get_mut(at) {
+    fn bind_slot(&mut self, slot_index: usize, state: VariableSlot<'a>) {
+        if let Some(slot) = self.slots.get_mut(slot_index) {
             *slot = state;
         }
     }
-    fn set(&mut self, at: usize, outcome: EvalResult<'a>) {
-        self.bind_slot(at, VariableSlot::Ready(outcome));
+    fn set_slot(&mut self, slot_index: usize, outcome: EvalResult<'a>) {
+        self.bind_slot(slot_index, VariableSlot::Ready(outcome));
     }
 
     /// Resolves an attribute without charging for the attribute itself.
-    fn attr(&mut self, attr: &'a AttributePath) -> EvalResult<'a> {
+    fn resolve_attribute(&mut self, attr: &'a AttributePath) -> EvalResult<'a> {
         match attr.base {
             // Conditionals can nest without passing through `eval`, so the stack is checked here.
-            AttributeBase::Conditional(_) => ensure_stack(|| self.attr_inner(attr)),
-            _ => self.attr_inner(attr),
+            AttributeBase::Conditional(_) => ensure_stack(|| self.resolve_attribute_inner(attr)),
+            _ => self.resolve_attribute_inner(attr),
         }
     }
 
-    fn attr_inner(&mut self, attr: &'a AttributePath) -> EvalResult<'a> {
+    fn resolve_attribute_inner(&mut self, attr: &'a AttributePath) -> EvalResult<'a> {
         let base = match &attr.base {
             AttributeBase::Variable(name) => match self.activation.get(name) {
                 None if !attr.qualifiers.is_empty() => return self.computed_field(name, &attr.qualifiers),
                 Some(value) => value,
                 None => return Err(EvalError::failed(format!("no such attribute(s): {name}"))),
             },
-            AttributeBase::Slot(at) => self.slot(*at)?,
+            AttributeBase::Slot(slot_index) => self.read_slot(*slot_index)?,
             AttributeBase::Node(node) => self.eval(node)?,
             AttributeBase::Conditional(parts) => match self.eval(&parts.0)? {
-                Value::Bool(true) => self.attr(&parts.1)?,
-                Value::Bool(false) => self.attr(&parts.2)?,
+                Value::Bool(true) => self.resolve_attribute(&parts.1)?,
+                Value::Bool(false) => self.resolve_attribute(&parts.2)?,
                 _ => return Err(EvalError::no_such_overload()),
             },
         };
@@ -277,14 +277,14 @@ impl<'a> Interpreter<'_, 'a> {
             Some(Qualifier { kind: QualifierKind::Field { name, .. }, .. }) => Some(name),
             _ => None,
         };
-        let found = field.and_then(|field| self.activation.field(name, field));
-        match (found, qualifiers.split_first()) {
-            (Some(found), Some((first, rest))) => {
+        let computed = field.and_then(|field| self.activation.field(name, field));
+        match (computed, qualifiers.split_first()) {
+            (Some(computed), Some((first, rest))) => {
                 self.meter.charge(1)?;
                 if first.test {
                     return Ok(Value::Bool(true));
                 }
-                let value = found?;
+                let value = computed?;
                 let value = if first.optional { Value::some(value) } else { value };
                 if rest.is_empty() { Ok(value) } else { self.qualify(value, rest) }
             }
@@ -294,8 +294,8 @@ impl<'a> Interpreter<'_, 'a> {
 
     fn qualify(&mut self, base: Value<'a>, qualifiers: &'a [Qualifier]) -> EvalResult<'a> {
         // On an empty optional, `has()` returns false and any other selection returns an empty optional.
-        let tests = qualifiers.last().is_some_and(|last| last.test);
-        let absent = if tests { Value::Bool(false) } else { Value::Optional(None) };
+        let is_presence_test = qualifiers.last().is_some_and(|last| last.test);
+        let absent = if is_presence_test { Value::Bool(false) } else { Value::Optional(None) };
         let (mut value, mut optional) = match base {
             Value::Optional(None) => return Ok(absent),
             Value::Optional(Some(value)) => ((*value).clone(), true),
@@ -308,12 +308,12 @@ impl<'a> Interpreter<'_, 'a> {
             if !lenient || qualifier.test {
                 self.meter.charge(1)?;
             }
-            let found = self.apply_qualifier(&value, qualifier, lenient)?;
+            let selected = self.apply_qualifier(&value, qualifier, lenient)?;
             if qualifier.test {
-                return Ok(Value::Bool(found.is_some()));
+                return Ok(Value::Bool(selected.is_some()));
             }
-            match found {
-                Some(found) => value = found,
+            match selected {
+                Some(selected) => value = selected,
                 None => return Ok(absent),
             }
             if lenient {
@@ -333,7 +333,7 @@ impl<'a> Interpreter<'_, 'a> {
     ) -> Result<Option<Value<'a>>, EvalError> {
         let key = match &qualifier.kind {
             QualifierKind::Field { name, json_name } => {
-                let found = match operand {
+                let selected = match operand {
                     Value::Map(map) => map.field(name, Some(json_name)).transpose()?,
                     Value::Struct(value) => value.get(name).cloned(),
                     Value::List(_) => {
@@ -341,70 +341,70 @@ impl<'a> Interpreter<'_, 'a> {
                     }
                     _ => None,
                 };
-                return match found {
-                    Some(found) => Ok(Some(found)),
+                return match selected {
+                    Some(selected) => Ok(Some(selected)),
                     None if lenient => Ok(None),
                     None => Err(EvalError::no_such_key(name)),
                 };
             }
             QualifierKind::Const(key) => key.clone(),
-            QualifierKind::Attr(attr) => ensure_stack(|| self.attr(attr))?,
+            QualifierKind::Attr(attr) => ensure_stack(|| self.resolve_attribute(attr))?,
             QualifierKind::Node(node) => self.eval(node)?,
         };
-        let found = match operand {
+        let selected = match operand {
             Value::Map(map) => map.get(&key).transpose()?,
             Value::Struct(value) => key.as_str().and_then(|name| value.get(name).cloned()),
             Value::List(list) => {
-                let index = library::index(&key)?;
+                let index = library::to_list_index(&key)?;
                 return match usize::try_from(index).ok().and_then(|index| list.get(index)) {
-                    Some(found) => found.map(Some),
+                    Some(selected) => selected.map(Some),
                     None if lenient => Ok(None),
                     None => Err(EvalError::failed(format!("index out of bounds: {key}"))),
                 };
             }
             _ => None,
         };
-        match found {
-            Some(found) => Ok(Some(found)),
+        match selected {
+            Some(selected) => Ok(Some(selected)),
             None if lenient => Ok(None),
             None => Err(EvalError::no_such_key(&key)),
         }
     }
 
     /// Evaluates `&&` or `||`. An error is returned only if no other operand determines the result.
-    fn logic(&mut self, terms: &'a [PlanNode], short_circuit_value: bool) -> EvalResult<'a> {
-        let mut failed = None;
+    fn eval_logical(&mut self, terms: &'a [PlanNode], short_circuit_value: bool) -> EvalResult<'a> {
+        let mut pending_error = None;
         for term in terms {
             match self.eval(term) {
                 Ok(Value::Bool(value)) if value == short_circuit_value => {
                     return Ok(Value::Bool(short_circuit_value));
                 }
                 Ok(Value::Bool(_)) => {}
-                Ok(_) => failed = failed.or(Some(EvalError::no_such_overload())),
+                Ok(_) => pending_error = pending_error.or(Some(EvalError::no_such_overload())),
                 Err(err) if err.is_fatal() => return Err(err),
-                Err(err) => failed = failed.or(Some(err)),
+                Err(err) => pending_error = pending_error.or(Some(err)),
             }
         }
-        match failed {
+        match pending_error {
             Some(err) => Err(err),
             None => Ok(Value::Bool(!short_circuit_value)),
         }
     }
 
-    fn equality(&mut self, args: &'a [PlanNode; 2], negated: bool) -> EvalResult<'a> {
-        let (one, two) = (self.argument(&args[0])?, self.argument(&args[1])?);
+    fn eval_equality(&mut self, args: &'a [PlanNode; 2], negated: bool) -> EvalResult<'a> {
+        let (left, right) = (self.eval_argument(&args[0])?, self.eval_argument(&args[1])?);
         let or_null = |value: &EvalResult<'a>| value.clone().unwrap_or(Value::Null);
-        if one.is_err() || two.is_err() {
-            self.meter.charge(runtime_cost::equality(&or_null(&one), &or_null(&two), negated))?;
+        if left.is_err() || right.is_err() {
+            self.meter.charge(runtime_cost::equality_cost(&or_null(&left), &or_null(&right), negated))?;
         }
-        let (one, two) = (one?, two?);
-        self.meter.charge(runtime_cost::equality(&one, &two, negated))?;
-        Ok(Value::Bool(equal(&one, &two, &mut self.meter)? != negated))
+        let (left, right) = (left?, right?);
+        self.meter.charge(runtime_cost::equality_cost(&left, &right, negated))?;
+        Ok(Value::Bool(equal(&left, &right, &mut self.meter)? != negated))
     }
 
     /// Evaluates an argument of a call that is charged even if the argument fails. Fatal errors are returned
     /// in the outer `Result`.
-    fn argument(&mut self, node: &'a PlanNode) -> Result<EvalResult<'a>, EvalError> {
+    fn eval_argument(&mut self, node: &'a PlanNode) -> Result<EvalResult<'a>, EvalError> {
         match self.eval(node) {
             Err(err) if err.is_fatal() => Err(err),
             outcome => Ok(outcome),
@@ -412,22 +412,22 @@ impl<'a> Interpreter<'_, 'a> {
     }
 
     #[inline(never)]
-    fn call(&mut self, call: &'a PlannedCall) -> EvalResult<'a> {
+    fn eval_call(&mut self, call: &'a PlannedCall) -> EvalResult<'a> {
         match call.args.as_slice() {
-            [one] => match self.argument(one)? {
-                Ok(one) => self.invoke(call, &[one]),
+            [first] => match self.eval_argument(first)? {
+                Ok(first) => self.invoke(call, &[first]),
                 Err(err) => self.charge_failed_call(call, &[Value::Null], err),
             },
-            [one, two] => match (self.argument(one)?, self.argument(two)?) {
-                (Ok(one), Ok(two)) => self.invoke(call, &[one, two]),
-                (Err(err), two) => {
-                    self.charge_failed_call(call, &[Value::Null, two.unwrap_or(Value::Null)], err)
+            [first, second] => match (self.eval_argument(first)?, self.eval_argument(second)?) {
+                (Ok(first), Ok(second)) => self.invoke(call, &[first, second]),
+                (Err(err), second) => {
+                    self.charge_failed_call(call, &[Value::Null, second.unwrap_or(Value::Null)], err)
                 }
-                (Ok(one), Err(err)) => self.charge_failed_call(call, &[one, Value::Null], err),
+                (Ok(first), Err(err)) => self.charge_failed_call(call, &[first, Value::Null], err),
             },
-            all => {
-                let mut args = Vec::with_capacity(all.len());
-                for arg in all {
+            arg_nodes => {
+                let mut args = Vec::with_capacity(arg_nodes.len());
+                for arg in arg_nodes {
                     args.push(self.eval(arg)?);
                 }
                 self.invoke(call, &args)
@@ -450,18 +450,18 @@ impl<'a> Interpreter<'_, 'a> {
     fn invoke(&mut self, call: &'a PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
         // Charge before the call, because the call may be slow. Only costs that depend on the result are
         // charged afterward.
-        let before = runtime_cost::call_cost(call, args, self.meter.limit());
-        if let Some(cost) = before {
+        let upfront_cost = runtime_cost::call_cost(call, args, self.meter.limit());
+        if let Some(cost) = upfront_cost {
             self.meter.charge(cost)?;
         }
         let result = (call.body)(&mut self.meter, call, args)?;
-        if before.is_none() {
+        if upfront_cost.is_none() {
             self.meter.charge(runtime_cost::result_cost(call, &result))?;
         }
         Ok(result)
     }
 
-    fn or_else(&mut self, optional: &'a PlanNode, other: &'a PlanNode, unwraps: bool) -> EvalResult<'a> {
+    fn eval_or_else(&mut self, optional: &'a PlanNode, other: &'a PlanNode, unwraps: bool) -> EvalResult<'a> {
         match self.eval(optional)? {
             Value::Optional(Some(value)) if unwraps => Ok((*value).clone()),
             Value::Optional(None) => self.eval(other),
@@ -478,11 +478,11 @@ impl<'a> Interpreter<'_, 'a> {
     }
 
     #[inline(never)]
-    fn list(&mut self, items: &'a [PlanNode], optional: &[bool]) -> EvalResult<'a> {
+    fn eval_list(&mut self, items: &'a [PlanNode], optional: &[bool]) -> EvalResult<'a> {
         let mut values = Vec::with_capacity(items.len());
-        for (at, item) in items.iter().enumerate() {
+        for (index, item) in items.iter().enumerate() {
             let value = self.eval(item)?;
-            if optional.get(at) != Some(&true) {
+            if optional.get(index) != Some(&true) {
                 values.push(value);
                 continue;
             }
@@ -500,15 +500,15 @@ impl<'a> Interpreter<'_, 'a> {
     }
 
     #[inline(never)]
-    fn map(&mut self, entries: &'a [(PlanNode, PlanNode, bool)]) -> EvalResult<'a> {
-        let mut all = crate::value::MapEntries::default();
+    fn eval_map(&mut self, entries: &'a [(PlanNode, PlanNode, bool)]) -> EvalResult<'a> {
+        let mut map_entries = crate::value::MapEntries::default();
         for (key, value, optional) in entries {
             let key = self.eval(key)?;
             let value = self.eval(value)?;
             match value {
-                value if !optional => all.set(key, value)?,
-                Value::Optional(Some(value)) => all.set(key, (*value).clone())?,
-                Value::Optional(None) => all.remove(&key),
+                value if !optional => map_entries.set(key, value)?,
+                Value::Optional(Some(value)) => map_entries.set(key, (*value).clone())?,
+                Value::Optional(None) => map_entries.remove(&key),
                 other => {
                     let message =
                         format!("cannot initialize optional entry '{key}' from non-optional value {other}");
@@ -516,12 +516,16 @@ impl<'a> Interpreter<'_, 'a> {
                 }
             }
         }
-        Ok(Value::Map(MapValue::new(all)))
+        Ok(Value::Map(MapValue::new(map_entries)))
     }
 
     #[inline(never)]
-    fn message(&mut self, name: &'a Arc<str>, fields: &'a [(Arc<str>, PlanNode, bool)]) -> EvalResult<'a> {
-        let mut all: Vec<(Arc<str>, Value<'a>)> = Vec::with_capacity(fields.len());
+    fn eval_struct(
+        &mut self,
+        name: &'a Arc<str>,
+        fields: &'a [(Arc<str>, PlanNode, bool)],
+    ) -> EvalResult<'a> {
+        let mut field_values: Vec<(Arc<str>, Value<'a>)> = Vec::with_capacity(fields.len());
         for (field, value, optional) in fields {
             let value = self.eval(value)?;
             let value = match value {
@@ -534,26 +538,26 @@ impl<'a> Interpreter<'_, 'a> {
                     return Err(EvalError::failed(message));
                 }
             };
-            all.retain(|(known, _)| known != field);
+            field_values.retain(|(existing_field, _)| existing_field != field);
             if let Some(value) = value {
-                all.push((field.clone(), value));
+                field_values.push((field.clone(), value));
             }
         }
         // Only a dynamically typed value can have the wrong type here.
         if &**name == "JSONPatch"
             && let Some((field, value)) =
-                all.iter().find(|(field, value)| &**field != "value" && value.as_str().is_none())
+                field_values.iter().find(|(field, value)| &**field != "value" && value.as_str().is_none())
         {
-            let given = value.type_name();
+            let actual_type = value.type_name();
             return Err(EvalError::failed(format!(
-                "unexpected type {given} for JSONPatchType '{field}' field"
+                "unexpected type {actual_type} for JSONPatchType '{field}' field"
             )));
         }
-        crate::value::StructValue::new(name.clone(), all).map(|value| Value::Struct(Arc::new(value)))
+        crate::value::StructValue::new(name.clone(), field_values).map(|value| Value::Struct(Arc::new(value)))
     }
 
     #[inline(never)]
-    fn fold(&mut self, fold: &'a PlannedFold) -> EvalResult<'a> {
+    fn eval_comprehension(&mut self, fold: &'a PlannedFold) -> EvalResult<'a> {
         if let FoldKind::Bind = fold.kind {
             // The range is an empty list, but creating it is still charged.
             self.eval(&fold.range)?;
@@ -563,25 +567,25 @@ impl<'a> Interpreter<'_, 'a> {
         let range = self.eval(&fold.range)?;
         match range {
             Value::List(list) => {
-                let two = fold.var2.is_some();
-                let each = list.iter().enumerate().map(|(at, value)| {
+                let has_two_vars = fold.var2.is_some();
+                let iterations = list.iter().enumerate().map(|(index, value)| {
                     let value = value?;
-                    Ok(if two { (Value::Int(at as i64), Some(value)) } else { (value, None) })
+                    Ok(if has_two_vars { (Value::Int(index as i64), Some(value)) } else { (value, None) })
                 });
-                self.fold_over(fold, each)
+                self.fold_over(fold, iterations)
             }
             Value::Map(map) => {
-                let two = fold.var2.is_some();
+                let has_two_vars = fold.var2.is_some();
                 let keys = map.keys();
                 self.meter.count_work(keys.len() as u64)?;
-                let each = keys.into_iter().map(|key| {
-                    let value = match two {
+                let iterations = keys.into_iter().map(|key| {
+                    let value = match has_two_vars {
                         true => Some(map.get(&key).ok_or_else(|| EvalError::no_such_key(&key))??),
                         false => None,
                     };
                     Ok((key, value))
                 });
-                self.fold_over(fold, each)
+                self.fold_over(fold, iterations)
             }
             other if fold.var2.is_some() => {
                 Err(EvalError::failed(format!("unsupported comprehension range type: {}", go_type(&other))))
@@ -593,19 +597,19 @@ impl<'a> Interpreter<'_, 'a> {
     fn fold_over(
         &mut self,
         fold: &'a PlannedFold,
-        each: impl Iterator<Item = Result<(Value<'a>, Option<Value<'a>>), EvalError>>,
+        iterations: impl Iterator<Item = Result<(Value<'a>, Option<Value<'a>>), EvalError>>,
     ) -> EvalResult<'a> {
         match &fold.kind {
             FoldKind::Bind => Err(EvalError::no_such_overload()),
             FoldKind::General { condition, step } => {
                 self.bind_slot(fold.accu, VariableSlot::Lazy(&fold.init));
-                for one in each {
-                    self.bind_iteration_vars(fold, one?);
+                for iteration in iterations {
+                    self.bind_iteration_vars(fold, iteration?);
                     if let Ok(Value::Bool(false)) = self.eval_absorbing(condition)? {
                         break;
                     }
                     let outcome = self.eval_absorbing(step)?;
-                    self.set(fold.accu, outcome);
+                    self.set_slot(fold.accu, outcome);
                 }
                 self.eval(&fold.result)
             }
@@ -614,25 +618,25 @@ impl<'a> Interpreter<'_, 'a> {
                 let mut values = Vec::new();
                 // An error in one step becomes the accumulator of the next step, which is still charged in
                 // full.
-                let mut failed = None;
-                for one in each {
-                    self.bind_iteration_vars(fold, one?);
+                let mut pending_error = None;
+                for iteration in iterations {
+                    self.bind_iteration_vars(fold, iteration?);
                     if let Some(filter) = filter
-                        && !self.passes_filter(filter, &mut failed)?
+                        && !self.passes_filter(filter, &mut pending_error)?
                     {
                         continue;
                     }
                     // Charge for reading the accumulator, building a one-element list and concatenating the
                     // two.
                     self.meter.charge(2 + item_cost)?;
-                    match self.argument(value)? {
-                        Ok(value) if failed.is_none() => values.push(value),
+                    match self.eval_argument(value)? {
+                        Ok(value) if pending_error.is_none() => values.push(value),
                         Ok(_) => {}
-                        Err(err) => failed = failed.or(Some(err)),
+                        Err(err) => pending_error = pending_error.or(Some(err)),
                     }
                 }
                 self.meter.charge(1)?;
-                match failed {
+                match pending_error {
                     Some(err) => Err(err),
                     None => Ok(Value::List(ListValue::new(values)?)),
                 }
@@ -640,27 +644,27 @@ impl<'a> Interpreter<'_, 'a> {
             FoldKind::Insert { filter, key, value } => {
                 self.eval(&fold.init)?;
                 let mut entries = crate::value::MapEntries::default();
-                let mut failed = None;
-                for one in each {
-                    self.bind_iteration_vars(fold, one?);
+                let mut pending_error = None;
+                for iteration in iterations {
+                    self.bind_iteration_vars(fold, iteration?);
                     if let Some(filter) = filter
-                        && !self.passes_filter(filter, &mut failed)?
+                        && !self.passes_filter(filter, &mut pending_error)?
                     {
                         continue;
                     }
                     self.meter.charge(1)?;
                     // A call with three arguments stops at the first argument that fails.
-                    if key.is_some() && failed.is_some() {
+                    if key.is_some() && pending_error.is_some() {
                         continue;
                     }
-                    match self.insert(&mut entries, key.as_ref(), value) {
+                    match self.eval_map_insert(&mut entries, key.as_ref(), value) {
                         Err(err) if err.is_fatal() => return Err(err),
-                        Err(err) => failed = failed.or(Some(err)),
+                        Err(err) => pending_error = pending_error.or(Some(err)),
                         Ok(()) => {}
                     }
                 }
                 self.meter.charge(1)?;
-                match failed {
+                match pending_error {
                     Some(err) => Err(err),
                     None => Ok(Value::Map(MapValue::new(entries))),
                 }
@@ -669,33 +673,33 @@ impl<'a> Interpreter<'_, 'a> {
     }
 
     /// Inserts one entry. Without a key, inserts all entries of the map that `value` evaluates to.
-    fn insert(
+    fn eval_map_insert(
         &mut self,
         entries: &mut crate::value::MapEntries<'a>,
         key: Option<&'a PlanNode>,
         value: &'a PlanNode,
     ) -> Result<(), EvalError> {
         let Some(key) = key else {
-            let added = self.argument(value)?;
+            let added = self.eval_argument(value)?;
             self.meter.charge(1)?;
             let Value::Map(map) = added? else { return Err(EvalError::no_such_overload()) };
             self.meter.count_work(map.len() as u64)?;
             for key in map.keys() {
                 if let Some(value) = map.get(&key) {
-                    library::insert(entries, key, value?)?;
+                    library::insert_unique(entries, key, value?)?;
                 }
             }
             return Ok(());
         };
         let (key, value) = (self.eval(key)?, self.eval(value)?);
         self.meter.charge(1)?;
-        library::insert(entries, key, value)
+        library::insert_unique(entries, key, value)
     }
 
     fn bind_iteration_vars(&mut self, fold: &PlannedFold, (first, second): (Value<'a>, Option<Value<'a>>)) {
-        self.set(fold.var, Ok(first));
-        if let (Some(at), Some(second)) = (fold.var2, second) {
-            self.set(at, Ok(second));
+        self.set_slot(fold.var, Ok(first));
+        if let (Some(slot_index), Some(second)) = (fold.var2, second) {
+            self.set_slot(slot_index, Ok(second));
         }
     }
 
@@ -703,12 +707,12 @@ impl<'a> Interpreter<'_, 'a> {
     fn passes_filter(
         &mut self,
         filter: &'a PlanNode,
-        failed: &mut Option<EvalError>,
+        pending_error: &mut Option<EvalError>,
     ) -> Result<bool, EvalError> {
-        match self.argument(filter)? {
+        match self.eval_argument(filter)? {
             Ok(Value::Bool(value)) => return Ok(value),
-            Ok(_) => *failed = Some(EvalError::no_such_overload()),
-            Err(err) => *failed = Some(err),
+            Ok(_) => *pending_error = Some(EvalError::no_such_overload()),
+            Err(err) => *pending_error = Some(err),
         }
         Ok(false)
     }

@@ -18,15 +18,15 @@ const MAX_DFA_CACHE_BYTES: usize = 256 << 10;
 /// # Errors
 /// Returns a message that matches Go's wherever the cause can be identified.
 pub fn compile(text: &str) -> Result<Regex, String> {
-    let parsing = |reason: String| format!("error parsing regexp: {reason}");
-    let translated = translate(text).map_err(parsing)?;
+    let parse_error = |reason: String| format!("error parsing regexp: {reason}");
+    let translated = translate(text).map_err(parse_error)?;
     RegexBuilder::new(&translated)
         .size_limit(MAX_COMPILED_BYTES)
         .dfa_size_limit(MAX_DFA_CACHE_BYTES)
         .nest_limit(250)
         .build()
         .map_err(|error| {
-            parsing(match &error {
+            parse_error(match &error {
                 regex::Error::CompiledTooBig(_) => format!("expression too large: `{text}`"),
                 _ if open_paren_count(text) > 0 => format!("missing closing ): `{text}`"),
                 _ if open_paren_count(text) < 0 => format!("unexpected ): `{text}`"),
@@ -45,37 +45,41 @@ pub fn estimate_states(text: &str) -> u64 {
     let chars: Vec<char> = text.chars().collect();
     // For each open group: the total so far, and the weight of its last element.
     let mut groups: Vec<(u64, u64)> = vec![(0, 0)];
-    let mut at = 0;
-    while at < chars.len() {
-        let (mut end, mut own) = (at + 1, 1);
-        match chars[at] {
+    let mut pos = 0;
+    while pos < chars.len() {
+        let (mut end, mut weight) = (pos + 1, 1);
+        match chars[pos] {
             '\\' => {
                 end += 1;
-                own = 2;
-                if matches!(chars.get(at + 1), Some('p' | 'P')) {
-                    own = 500;
-                    let named = chars.get(at + 2) == Some(&'{');
-                    end +=
-                        if named { chars[at + 2..].iter().take_while(|c| **c != '}').count() + 1 } else { 1 };
+                weight = 2;
+                if matches!(chars.get(pos + 1), Some('p' | 'P')) {
+                    weight = 500;
+                    let has_braces = chars.get(pos + 2) == Some(&'{');
+                    end += if has_braces {
+                        chars[pos + 2..].iter().take_while(|c| **c != '}').count() + 1
+                    } else {
+                        1
+                    };
                 }
             }
-            '.' => own = 10,
+            '.' => weight = 10,
             '[' => {
-                own = 10;
-                while end < chars.len() && !(chars[end] == ']' && end > at + 1) {
-                    let class = chars[end] == '\\' && matches!(chars.get(end + 1), Some('p' | 'P'));
-                    own += if class { 500 } else { 2 };
+                weight = 10;
+                while end < chars.len() && !(chars[end] == ']' && end > pos + 1) {
+                    let is_unicode_class =
+                        chars[end] == '\\' && matches!(chars.get(end + 1), Some('p' | 'P'));
+                    weight += if is_unicode_class { 500 } else { 2 };
                     end += 1 + usize::from(chars[end] == '\\');
                 }
                 end += 1;
             }
             '(' => {
                 groups.push((0, 0));
-                at = end;
+                pos = end;
                 continue;
             }
             ')' => {
-                own = match groups.pop() {
+                weight = match groups.pop() {
                     Some((sum, last)) => sum.saturating_add(last).saturating_add(2),
                     None => 1,
                 };
@@ -84,8 +88,8 @@ pub fn estimate_states(text: &str) -> u64 {
                 }
             }
             _ => {
-                if let Some(after) = repetition_end(&chars, at) {
-                    let counts: String = chars[at..after].iter().collect();
+                if let Some(after) = repetition_end(&chars, pos) {
+                    let counts: String = chars[pos..after].iter().collect();
                     let times = counts
                         .split(|char: char| !char.is_ascii_digit())
                         .filter_map(|count| count.parse().ok());
@@ -93,18 +97,18 @@ pub fn estimate_states(text: &str) -> u64 {
                     if let Some((_, last)) = groups.last_mut() {
                         *last = last.saturating_mul(times).saturating_add(1);
                     }
-                    at = after;
+                    pos = after;
                     continue;
                 }
             }
         }
         if let Some((sum, last)) = groups.last_mut() {
             *sum = sum.saturating_add(*last);
-            *last = own;
+            *last = weight;
         }
-        at = end;
+        pos = end;
     }
-    groups.iter().fold(0u64, |all, (sum, last)| all.saturating_add(*sum).saturating_add(*last))
+    groups.iter().fold(0u64, |total, (sum, last)| total.saturating_add(*sum).saturating_add(*last))
 }
 
 /// Returns the number of unclosed parentheses, ignoring character classes and escapes. Returns a negative
@@ -132,86 +136,88 @@ fn open_paren_count(text: &str) -> i64 {
 fn translate(text: &str) -> Result<String, String> {
     let chars: Vec<char> = text.chars().collect();
     let mut out = String::with_capacity(text.len() + 16);
-    let mut at = 0;
+    let mut pos = 0;
     // Start of the repetition operator that ends at this position, if any. Go rejects a second one.
-    let mut repeated: Option<usize> = None;
-    while at < chars.len() {
-        if let Some(end) = repetition_end(&chars, at) {
-            if let Some(start) = repeated {
+    let mut last_repetition_start: Option<usize> = None;
+    while pos < chars.len() {
+        if let Some(end) = repetition_end(&chars, pos) {
+            if let Some(start) = last_repetition_start {
                 let fragment: String = chars[start..end].iter().collect();
                 return Err(format!("invalid nested repetition operator: `{fragment}`"));
             }
-            if at == 0 || is_missing_operand(&chars, at) {
-                let fragment: String = chars[at..end].iter().collect();
+            if pos == 0 || is_missing_operand(&chars, pos) {
+                let fragment: String = chars[pos..end].iter().collect();
                 return Err(format!("missing argument to repetition operator: `{fragment}`"));
             }
-            let counts: String = chars[at..end].iter().collect();
+            let counts: String = chars[pos..end].iter().collect();
             let too_many =
                 |count: &str| count.parse::<u32>().is_ok_and(|count| count > 1000) || count.len() > 9;
             if counts.split(|char: char| !char.is_ascii_digit()).any(too_many) {
                 return Err(format!("invalid repeat count: `{}`", counts.trim_end_matches('?')));
             }
             out.push_str(&counts);
-            repeated = Some(at);
-            at = end;
+            last_repetition_start = Some(pos);
+            pos = end;
             continue;
         }
-        repeated = None;
-        match chars[at] {
-            '\\' => at = escape(&chars, at, &mut out)?,
-            '[' => at = class(&chars, at, &mut out)?,
-            '{' if !is_count(&chars[at..]) => {
+        last_repetition_start = None;
+        match chars[pos] {
+            '\\' => pos = translate_escape(&chars, pos, &mut out)?,
+            '[' => pos = translate_class(&chars, pos, &mut out)?,
+            '{' if !is_repeat_count(&chars[pos..]) => {
                 out.push_str("\\{");
-                at += 1;
+                pos += 1;
             }
-            '(' if chars[at..].starts_with(&['(', '?']) => {
-                let rest: String = chars[at..].iter().take(4).collect();
+            '(' if chars[pos..].starts_with(&['(', '?']) => {
+                let rest: String = chars[pos..].iter().take(4).collect();
                 for (start, fragment) in [("(?=", "(?="), ("(?!", "(?!"), ("(?<=", "(?<"), ("(?<!", "(?<")] {
                     if rest.starts_with(start) {
                         return Err(format!("invalid or unsupported Perl syntax: `{fragment}`"));
                     }
                 }
                 out.push('(');
-                at += 1;
+                pos += 1;
             }
             char => {
                 out.push(char);
-                at += 1;
+                pos += 1;
             }
         }
     }
     Ok(out)
 }
 
-/// Returns true if there is no operand to repeat before `at`. The `?` in `(?:` is not a repetition operator.
-fn is_missing_operand(chars: &[char], at: usize) -> bool {
-    let escaped = chars[..at - 1].iter().rev().take_while(|&&char| char == '\\').count() % 2 == 1;
-    match chars[at - 1] {
+/// Returns true if there is no operand to repeat before `pos`. The `?` in `(?:` is not a repetition operator.
+fn is_missing_operand(chars: &[char], pos: usize) -> bool {
+    let escaped = chars[..pos - 1].iter().rev().take_while(|&&char| char == '\\').count() % 2 == 1;
+    match chars[pos - 1] {
         '|' => !escaped,
-        '(' => !escaped && chars[at] != '?',
+        '(' => !escaped && chars[pos] != '?',
         _ => false,
     }
 }
 
-/// Returns the end of the repetition operator that starts at `at`, including a `?` that makes it lazy.
-fn repetition_end(chars: &[char], at: usize) -> Option<usize> {
-    let end = match chars[at] {
-        '*' | '+' | '?' => at + 1,
-        '{' if is_count(&chars[at..]) => at + 1 + chars[at..].iter().position(|&char| char == '}')?,
+/// Returns the end of the repetition operator that starts at `pos`, including a `?` that makes it lazy.
+fn repetition_end(chars: &[char], pos: usize) -> Option<usize> {
+    let end = match chars[pos] {
+        '*' | '+' | '?' => pos + 1,
+        '{' if is_repeat_count(&chars[pos..]) => {
+            pos + 1 + chars[pos..].iter().position(|&char| char == '}')?
+        }
         _ => return None,
     };
     Some(if chars.get(end) == Some(&'?') { end + 1 } else { end })
 }
 
 /// Returns true if `chars` starts with a repeat count: `{2}`, `{2,}` or `{2,3}`.
-fn is_count(chars: &[char]) -> bool {
+fn is_repeat_count(chars: &[char]) -> bool {
     let end = chars.iter().position(|&char| char == '}');
     let Some(inside) = end.map(|end| &chars[1..end]) else { return false };
     let mut parts = inside.split(|&char| char == ',');
-    let digits = |part: &[char]| part.iter().all(char::is_ascii_digit);
+    let all_digits = |part: &[char]| part.iter().all(char::is_ascii_digit);
     let first = parts.next().unwrap_or_default();
     let second = parts.next();
-    !first.is_empty() && digits(first) && second.is_none_or(digits) && parts.next().is_none()
+    !first.is_empty() && all_digits(first) && second.is_none_or(all_digits) && parts.next().is_none()
 }
 
 /// Returns the members of a Perl character class such as `\d`, and whether the class is negated.
@@ -224,66 +230,66 @@ fn perl_class(char: char) -> Option<(&'static str, bool)> {
     })
 }
 
-/// Translates the escape sequence at `at`, outside a character class. Returns its end position.
-fn escape(chars: &[char], at: usize, out: &mut String) -> Result<usize, String> {
-    let next = chars.get(at + 1).copied();
+/// Translates the escape sequence at `pos`, outside a character class. Returns its end position.
+fn translate_escape(chars: &[char], pos: usize, out: &mut String) -> Result<usize, String> {
+    let next = chars.get(pos + 1).copied();
     if let Some((members, negated)) = next.and_then(perl_class) {
         out.push_str(&format!("[{}{members}]", if negated { "^" } else { "" }));
-        return Ok(at + 2);
+        return Ok(pos + 2);
     }
     match next {
         Some(char @ ('b' | 'B')) => out.push_str(&format!("(?-u:\\{char})")),
         Some(char @ ('A' | 'z')) => out.extend(['\\', char]),
         Some('C') => out.push('.'),
-        Some('p' | 'P') => return unicode(chars, at, out),
+        Some('p' | 'P') => return copy_unicode_class(chars, pos, out),
         // Everything up to `\E` is literal text.
         Some('Q') => {
-            let rest = &chars[at + 2..];
-            let end = rest.windows(2).position(|two| two == ['\\', 'E']);
+            let rest = &chars[pos + 2..];
+            let end = rest.windows(2).position(|pair| pair == ['\\', 'E']);
             let quoted: String = rest[..end.unwrap_or(rest.len())].iter().collect();
             out.push_str(&regex::escape(&quoted));
-            return Ok(end.map_or(chars.len(), |end| at + 2 + end + 2));
+            return Ok(end.map_or(chars.len(), |end| pos + 2 + end + 2));
         }
         _ => {
-            let (char, end) = parse_char(chars, at)?;
-            push(char, out);
+            let (char, end) = parse_char(chars, pos)?;
+            push_hex_escaped(char, out);
             return Ok(end);
         }
     }
-    Ok(at + 2)
+    Ok(pos + 2)
 }
 
 /// Copies a Unicode class such as `\pL` or `\p{Greek}` unchanged.
-fn unicode(chars: &[char], at: usize, out: &mut String) -> Result<usize, String> {
-    let end = match chars.get(at + 2) {
-        Some('{') => at + 2 + chars[at + 2..].iter().position(|&char| char == '}').unwrap_or(chars.len()),
-        _ => at + 2,
+fn copy_unicode_class(chars: &[char], pos: usize, out: &mut String) -> Result<usize, String> {
+    let end = match chars.get(pos + 2) {
+        Some('{') => pos + 2 + chars[pos + 2..].iter().position(|&char| char == '}').unwrap_or(chars.len()),
+        _ => pos + 2,
     };
-    let Some(whole) = chars.get(at..=end) else {
-        let rest: String = chars[at..].iter().collect();
+    let Some(class_text) = chars.get(pos..=end) else {
+        let rest: String = chars[pos..].iter().collect();
         return Err(format!("invalid character class range: `{rest}`"));
     };
-    out.extend(whole);
+    out.extend(class_text);
     Ok(end + 1)
 }
 
-fn push(char: char, out: &mut String) {
+fn push_hex_escaped(char: char, out: &mut String) {
     out.push_str(&format!("\\x{{{:x}}}", u32::from(char)));
 }
 
-/// Parses one literal or escaped character at `at`. Returns it with its end position.
-fn parse_char(chars: &[char], at: usize) -> Result<(char, usize), String> {
+/// Parses one literal or escaped character at `pos`. Returns it with its end position.
+fn parse_char(chars: &[char], pos: usize) -> Result<(char, usize), String> {
     let invalid = |fragment: &[char]| {
         let fragment: String = fragment.iter().collect();
         format!("invalid escape sequence: `{fragment}`")
     };
-    if chars[at] != '\\' {
-        return Ok((chars[at], at + 1));
+    if chars[pos] != '\\' {
+        return Ok((chars[pos], pos + 1));
     }
-    let Some(&char) = chars.get(at + 1) else {
+    let Some(&char) = chars.get(pos + 1) else {
         return Err("trailing backslash at end of expression: ``".to_owned());
     };
-    let plain = match char {
+    let unescaped = match char {
         'a' => '\x07',
         'f' => '\x0c',
         'n' => '\n',
@@ -293,89 +299,91 @@ fn parse_char(chars: &[char], at: usize) -> Result<(char, usize), String> {
         '0'..='7' => {
             // An octal escape. A single nonzero digit would be a backreference, which is invalid.
             let digits: String =
-                chars[at + 1..].iter().take(3).take_while(|c| ('0'..='7').contains(c)).collect();
+                chars[pos + 1..].iter().take(3).take_while(|c| ('0'..='7').contains(c)).collect();
             if char != '0' && digits.len() < 2 {
-                return Err(invalid(&chars[at..at + 2]));
+                return Err(invalid(&chars[pos..pos + 2]));
             }
             let code = u32::from_str_radix(&digits, 8).ok().and_then(char::from_u32);
-            return code.map(|code| (code, at + 1 + digits.len())).ok_or_else(|| invalid(&chars[at..at + 2]));
+            return code
+                .map(|code| (code, pos + 1 + digits.len()))
+                .ok_or_else(|| invalid(&chars[pos..pos + 2]));
         }
         'x' => {
-            let (digits, end) = match chars.get(at + 2) {
+            let (digits, end) = match chars.get(pos + 2) {
                 Some('{') => {
-                    let close = chars[at..].iter().position(|&char| char == '}');
-                    let end = close.map(|close| at + close).ok_or_else(|| invalid(&chars[at..]))?;
-                    (&chars[at + 3..end], end + 1)
+                    let close = chars[pos..].iter().position(|&char| char == '}');
+                    let end = close.map(|close| pos + close).ok_or_else(|| invalid(&chars[pos..]))?;
+                    (&chars[pos + 3..end], end + 1)
                 }
                 _ => {
-                    let end = (at + 4).min(chars.len());
-                    (&chars[at + 2..end], end)
+                    let end = (pos + 4).min(chars.len());
+                    (&chars[pos + 2..end], end)
                 }
             };
             let digits: String = digits.iter().collect();
-            let hex = digits.chars().all(|digit| digit.is_ascii_hexdigit());
-            let code = u32::from_str_radix(&digits, 16).ok().filter(|_| hex).and_then(char::from_u32);
-            return code.map(|code| (code, end)).ok_or_else(|| invalid(&chars[at..end]));
+            let is_hex = digits.chars().all(|digit| digit.is_ascii_hexdigit());
+            let code = u32::from_str_radix(&digits, 16).ok().filter(|_| is_hex).and_then(char::from_u32);
+            return code.map(|code| (code, end)).ok_or_else(|| invalid(&chars[pos..end]));
         }
         char if char.is_ascii_punctuation() => char,
-        _ => return Err(invalid(&chars[at..at + 2])),
+        _ => return Err(invalid(&chars[pos..pos + 2])),
     };
-    Ok((plain, at + 2))
+    Ok((unescaped, pos + 2))
 }
 
 /// Translates the character class that opens at `start`. Returns its end position.
-fn class(chars: &[char], start: usize, out: &mut String) -> Result<usize, String> {
-    let missing = || {
+fn translate_class(chars: &[char], start: usize, out: &mut String) -> Result<usize, String> {
+    let unclosed_error = || {
         let rest: String = chars[start..].iter().collect();
         format!("missing closing ]: `{rest}`")
     };
-    let mut at = start + 1;
+    let mut pos = start + 1;
     out.push('[');
-    if chars.get(at) == Some(&'^') {
+    if chars.get(pos) == Some(&'^') {
         out.push('^');
-        at += 1;
+        pos += 1;
     }
-    let first = at;
+    let first_member_pos = pos;
     loop {
-        let next = chars.get(at + 1).copied();
-        match chars.get(at) {
-            None => return Err(missing()),
-            Some(']') if at > first => {
+        let next = chars.get(pos + 1).copied();
+        match chars.get(pos) {
+            None => return Err(unclosed_error()),
+            Some(']') if pos > first_member_pos => {
                 out.push(']');
-                return Ok(at + 1);
+                return Ok(pos + 1);
             }
             Some('[') if next == Some(':') => {
-                if let Some(end) = chars[at + 2..].windows(2).position(|two| two == [':', ']']) {
-                    out.extend(&chars[at..at + end + 4]);
-                    at += end + 4;
+                if let Some(end) = chars[pos + 2..].windows(2).position(|pair| pair == [':', ']']) {
+                    out.extend(&chars[pos..pos + end + 4]);
+                    pos += end + 4;
                     continue;
                 }
             }
             Some('\\') if matches!(next, Some('p' | 'P')) => {
-                at = unicode(chars, at, out)?;
+                pos = copy_unicode_class(chars, pos, out)?;
                 continue;
             }
             Some('\\') => {
                 if let Some((members, negated)) = next.and_then(perl_class) {
                     out.push_str(&if negated { format!("[^{members}]") } else { members.to_owned() });
-                    at += 2;
+                    pos += 2;
                     continue;
                 }
             }
             Some(_) => {}
         }
-        let (low, end) = parse_char(chars, at)?;
-        push(low, out);
-        at = end;
-        if chars.get(at) == Some(&'-') && chars.get(at + 1).is_some_and(|&char| char != ']') {
-            let (high, end) = parse_char(chars, at + 1)?;
+        let (low, end) = parse_char(chars, pos)?;
+        push_hex_escaped(low, out);
+        pos = end;
+        if chars.get(pos) == Some(&'-') && chars.get(pos + 1).is_some_and(|&char| char != ']') {
+            let (high, end) = parse_char(chars, pos + 1)?;
             if high < low {
-                let fragment: String = chars[end - (end - at) - 1..end].iter().collect();
+                let fragment: String = chars[end - (end - pos) - 1..end].iter().collect();
                 return Err(format!("invalid character class range: `{fragment}`"));
             }
             out.push('-');
-            push(high, out);
-            at = end;
+            push_hex_escaped(high, out);
+            pos = end;
         }
     }
 }

@@ -16,26 +16,26 @@ const MAX_SNIPPET_BYTES: usize = 16_384;
 pub(crate) struct SourceText {
     pub text: String,
     /// Code point offset at which each line begins.
-    lines: Vec<u32>,
+    line_starts: Vec<u32>,
 }
 
 impl SourceText {
     pub fn new(text: &str) -> SourceText {
         let mut lines = vec![0];
-        let mut at = 0u32;
+        let mut offset = 0u32;
         for c in text.chars() {
-            at = at.saturating_add(1);
+            offset = offset.saturating_add(1);
             if c == '\n' {
-                lines.push(at);
+                lines.push(offset);
             }
         }
-        SourceText { text: text.to_owned(), lines }
+        SourceText { text: text.to_owned(), line_starts: lines }
     }
 
     /// Converts a code point offset to a 1-based line and a 0-based column.
     pub fn line_and_column(&self, offset: u32) -> (i32, i32) {
-        let line = self.lines.partition_point(|start| *start <= offset).max(1);
-        let start = self.lines.get(line - 1).copied().unwrap_or(0);
+        let line = self.line_starts.partition_point(|start| *start <= offset).max(1);
+        let start = self.line_starts.get(line - 1).copied().unwrap_or(0);
         (i32::try_from(line).unwrap_or(i32::MAX), i32::try_from(offset - start).unwrap_or(i32::MAX))
     }
 }
@@ -91,8 +91,9 @@ impl fmt::Display for CompileIssue {
             return out.write_str(&self.message);
         }
         write!(out, "ERROR: <input>:{}:{}: {}", self.line, self.column + 1, self.message)?;
-        let Some(snippet) =
-            usize::try_from(self.line - 1).ok().and_then(|at| self.source.text.split('\n').nth(at))
+        let Some(snippet) = usize::try_from(self.line - 1)
+            .ok()
+            .and_then(|line_index| self.source.text.split('\n').nth(line_index))
         else {
             return Ok(());
         };

@@ -26,7 +26,7 @@ pub(crate) struct SpannedToken<'s> {
     pub token: TokenKind,
     pub text: &'s str,
     /// Offset in code points.
-    pub at: u32,
+    pub offset: u32,
 }
 
 /// Operators and punctuation. Longer symbols come first, so that the longest match wins.
@@ -41,7 +41,7 @@ pub(crate) fn lex<'s>(source: &'s Arc<SourceText>) -> (Vec<SpannedToken<'s>>, Ve
     let bytes = text.as_bytes();
     let mut tokens = Vec::new();
     let mut issues = Vec::new();
-    let (mut pos, mut at) = (0usize, 0u32);
+    let (mut pos, mut char_offset) = (0usize, 0u32);
     while pos < bytes.len() {
         let rest = &bytes[pos..];
         let (token, len) = match rest[0] {
@@ -49,13 +49,13 @@ pub(crate) fn lex<'s>(source: &'s Arc<SourceText>) -> (Vec<SpannedToken<'s>>, Ve
             b'/' if rest.get(1) == Some(&b'/') => {
                 (None, rest.iter().position(|b| *b == b'\n').unwrap_or(rest.len()))
             }
-            b'0'..=b'9' => number(rest),
-            b'.' if rest.get(1).is_some_and(u8::is_ascii_digit) => number(rest),
-            b'`' => match escaped_ident(rest) {
+            b'0'..=b'9' => lex_number(rest),
+            b'.' if rest.get(1).is_some_and(u8::is_ascii_digit) => lex_number(rest),
+            b'`' => match escaped_ident_len(rest) {
                 Some(len) => (Some(TokenKind::EscapedIdent), len),
-                None => skip_invalid(text, pos, at, source, &mut issues),
+                None => skip_invalid(text, pos, char_offset, source, &mut issues),
             },
-            _ => match literal(rest) {
+            _ => match lex_quoted_literal(rest) {
                 Some((token, len)) => (Some(token), len),
                 None if rest[0].is_ascii_alphabetic() || rest[0] == b'_' => {
                     let len = rest
@@ -67,28 +67,28 @@ pub(crate) fn lex<'s>(source: &'s Arc<SourceText>) -> (Vec<SpannedToken<'s>>, Ve
                         len,
                     )
                 }
-                None => match SYMBOLS.iter().find(|sign| rest.starts_with(sign.as_bytes())) {
-                    Some(sign) => (Some(TokenKind::Symbol(sign)), sign.len()),
-                    None => skip_invalid(text, pos, at, source, &mut issues),
+                None => match SYMBOLS.iter().find(|symbol| rest.starts_with(symbol.as_bytes())) {
+                    Some(symbol) => (Some(TokenKind::Symbol(symbol)), symbol.len()),
+                    None => skip_invalid(text, pos, char_offset, source, &mut issues),
                 },
             },
         };
         let raw_text = &text[pos..pos + len];
         if let Some(token) = token {
-            tokens.push(SpannedToken { token, text: raw_text, at });
+            tokens.push(SpannedToken { token, text: raw_text, offset: char_offset });
         }
-        at += u32::try_from(raw_text.chars().count()).unwrap_or(0);
+        char_offset += u32::try_from(raw_text.chars().count()).unwrap_or(0);
         pos += len;
     }
-    tokens.push(SpannedToken { token: TokenKind::End, text: "<EOF>", at });
+    tokens.push(SpannedToken { token: TokenKind::End, text: "<EOF>", offset: char_offset });
     (tokens, issues)
 }
 
-fn digits(rest: &[u8]) -> usize {
+fn count_digits(rest: &[u8]) -> usize {
     rest.iter().position(|b| !b.is_ascii_digit()).unwrap_or(rest.len())
 }
 
-fn number(rest: &[u8]) -> (Option<TokenKind>, usize) {
+fn lex_number(rest: &[u8]) -> (Option<TokenKind>, usize) {
     if rest.starts_with(b"0x") {
         let hex = rest[2..].iter().position(|b| !b.is_ascii_hexdigit()).unwrap_or(rest.len() - 2);
         if hex > 0 {
@@ -99,22 +99,22 @@ fn number(rest: &[u8]) -> (Option<TokenKind>, usize) {
             };
         }
     }
-    let whole = digits(rest);
-    let mut len = whole;
-    let mut float = false;
+    let integer_len = count_digits(rest);
+    let mut len = integer_len;
+    let mut is_float = false;
     if rest.get(len) == Some(&b'.') && rest.get(len + 1).is_some_and(u8::is_ascii_digit) {
-        len += 1 + digits(&rest[len + 1..]);
-        float = true;
+        len += 1 + count_digits(&rest[len + 1..]);
+        is_float = true;
     }
     if matches!(rest.get(len), Some(b'e' | b'E')) {
         let sign = usize::from(matches!(rest.get(len + 1), Some(b'+' | b'-')));
-        let exponent = digits(&rest[(len + 1 + sign).min(rest.len())..]);
+        let exponent = count_digits(&rest[(len + 1 + sign).min(rest.len())..]);
         if exponent > 0 {
             len += 1 + sign + exponent;
-            float = true;
+            is_float = true;
         }
     }
-    if float {
+    if is_float {
         return (Some(TokenKind::Float), len);
     }
     match rest.get(len) {
@@ -123,35 +123,35 @@ fn number(rest: &[u8]) -> (Option<TokenKind>, usize) {
     }
 }
 
-fn escaped_ident(rest: &[u8]) -> Option<usize> {
+fn escaped_ident_len(rest: &[u8]) -> Option<usize> {
     let len = rest[1..].iter().position(|b| !(b.is_ascii_alphanumeric() || b"_.-/ ".contains(b)))?;
     (len > 0 && rest[1 + len] == b'`').then_some(len + 2)
 }
 
 /// A string or bytes literal at the start of `rest`.
-fn literal(rest: &[u8]) -> Option<(TokenKind, usize)> {
+fn lex_quoted_literal(rest: &[u8]) -> Option<(TokenKind, usize)> {
     let bytes = usize::from(matches!(rest[0], b'b' | b'B'));
     let raw = usize::from(matches!(rest.get(bytes), Some(b'r' | b'R')));
     let start = bytes + raw;
-    let len = quoted(rest.get(start..)?, raw == 1).ok()?;
+    let len = quoted_len(rest.get(start..)?, raw == 1).ok()?;
     Some((if bytes == 1 { TokenKind::Bytes } else { TokenKind::String }, start + len))
 }
 
 /// Returns the length of the quoted literal. On error, returns the number of valid bytes.
-fn quoted(rest: &[u8], raw: bool) -> Result<usize, usize> {
+fn quoted_len(rest: &[u8], raw: bool) -> Result<usize, usize> {
     let quote = match rest.first() {
         Some(quote @ (b'"' | b'\'')) => *quote,
         _ => return Err(0),
     };
     let triple = [quote; 3];
     if rest.starts_with(&triple) {
-        let mut at = 3;
-        while at < rest.len() {
-            if rest[at..].starts_with(&triple) {
-                return Ok(at + 3);
+        let mut pos = 3;
+        while pos < rest.len() {
+            if rest[pos..].starts_with(&triple) {
+                return Ok(pos + 3);
             }
-            at += match rest[at] {
-                b'\\' if !raw => match escape(&rest[at..]) {
+            pos += match rest[pos] {
+                b'\\' if !raw => match escape_len(&rest[pos..]) {
                     Some(len) => len,
                     None => break,
                 },
@@ -161,22 +161,22 @@ fn quoted(rest: &[u8], raw: bool) -> Result<usize, usize> {
         // Without a closing triple quote, the first two quotes form an empty string.
         return Ok(2);
     }
-    let mut at = 1;
-    while at < rest.len() {
-        at += match rest[at] {
-            byte if byte == quote => return Ok(at + 1),
-            b'\n' | b'\r' => return Err(at),
-            b'\\' if !raw => match escape(&rest[at..]) {
+    let mut pos = 1;
+    while pos < rest.len() {
+        pos += match rest[pos] {
+            byte if byte == quote => return Ok(pos + 1),
+            b'\n' | b'\r' => return Err(pos),
+            b'\\' if !raw => match escape_len(&rest[pos..]) {
                 Some(len) => len,
-                None => return Err(at + 1),
+                None => return Err(pos + 1),
             },
             _ => 1,
         };
     }
-    Err(at)
+    Err(pos)
 }
 
-fn escape(rest: &[u8]) -> Option<usize> {
+fn escape_len(rest: &[u8]) -> Option<usize> {
     let hex = |count: usize| {
         rest.get(2..2 + count)
             .is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
@@ -197,23 +197,23 @@ fn escape(rest: &[u8]) -> Option<usize> {
 fn skip_invalid(
     text: &str,
     pos: usize,
-    at: u32,
+    char_offset: u32,
     source: &Arc<SourceText>,
     issues: &mut Vec<CompileIssue>,
 ) -> (Option<TokenKind>, usize) {
     let rest = &text[pos..];
-    let good = match rest.as_bytes()[0] {
+    let valid_len = match rest.as_bytes()[0] {
         b'=' | b'&' | b'|' => 1,
-        b'"' | b'\'' => quoted(rest.as_bytes(), false).err().unwrap_or(1),
+        b'"' | b'\'' => quoted_len(rest.as_bytes(), false).err().unwrap_or(1),
         _ => 0,
     };
-    let failing = rest[good..].chars().next().map_or(0, char::len_utf8);
-    let raw_text = &rest[..good + failing];
+    let invalid_char_len = rest[valid_len..].chars().next().map_or(0, char::len_utf8);
+    let raw_text = &rest[..valid_len + invalid_char_len];
     let fragment = raw_text.replace('\n', "\\n").replace('\r', "\\r").replace('\t', "\\t");
     if issues.len() < crate::issue::MAX_ISSUES {
         issues.push(CompileIssue::at(
             source,
-            at,
+            char_offset,
             format!("Syntax error: token recognition error at: '{fragment}'"),
         ));
     }

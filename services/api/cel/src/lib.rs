@@ -102,7 +102,7 @@ pub fn compile(env: &Env, source: &str) -> Result<Program, Vec<CompileIssue>> {
 
 fn compile_inner(env: &Env, source: &str) -> Result<Program, Vec<CompileIssue>> {
     let source = Arc::new(issue::SourceText::new(source));
-    let parser::ParsedExpr { expr, offsets } = parser::parse(&source, env.dialect())?;
+    let parser::ParsedExpr { expr, offsets } = parser::parse(&source, env.parser_options())?;
     let checked = checker::check(env, &source, expr, offsets)?;
     let issues = validate::validate(&checked, &source);
     if !issues.is_empty() {

@@ -23,28 +23,34 @@ pub(crate) fn expand(
     target: Option<Expr>,
     args: Vec<Expr>,
 ) -> Result<Expr, ParseAborted> {
-    let mut expander = MacroExpander { at: parser.offset_of(id), parser };
+    let mut expander = MacroExpander { offset: parser.offset_of(id), parser };
     match (&**function, target, args.len()) {
-        ("has", None, 1) => expander.has(args),
-        ("all", Some(range), 2) => expander.quantifier(range, args, Quantifier::All),
-        ("exists", Some(range), 2) => expander.quantifier(range, args, Quantifier::Exists),
-        ("exists_one" | "existsOne", Some(range), 2) => expander.quantifier(range, args, Quantifier::One),
-        ("map", Some(range), 2 | 3) => expander.map(range, args),
-        ("filter", Some(range), 2) => expander.filter(range, args),
-        ("all", Some(range), 3) => expander.quantifier(range, args, Quantifier::All),
-        ("exists", Some(range), 3) => expander.quantifier(range, args, Quantifier::Exists),
-        ("existsOne" | "exists_one", Some(range), 3) => expander.quantifier(range, args, Quantifier::One),
-        ("transformList", Some(range), 3 | 4) => expander.transform(range, args, TransformKind::List),
-        ("transformMap", Some(range), 3 | 4) => expander.transform(range, args, TransformKind::Map),
-        ("transformMapEntry", Some(range), 3 | 4) => expander.transform(range, args, TransformKind::Entry),
-        ("optMap", Some(target), 2) => expander.opt_map(target, args, true),
-        ("optFlatMap", Some(target), 2) => expander.opt_map(target, args, false),
-        ("sortBy", Some(target), 2) => expander.sort_by(target, args),
+        ("has", None, 1) => expander.expand_has(args),
+        ("all", Some(range), 2) => expander.expand_quantifier(range, args, Quantifier::All),
+        ("exists", Some(range), 2) => expander.expand_quantifier(range, args, Quantifier::Exists),
+        ("exists_one" | "existsOne", Some(range), 2) => {
+            expander.expand_quantifier(range, args, Quantifier::One)
+        }
+        ("map", Some(range), 2 | 3) => expander.expand_map(range, args),
+        ("filter", Some(range), 2) => expander.expand_filter(range, args),
+        ("all", Some(range), 3) => expander.expand_quantifier(range, args, Quantifier::All),
+        ("exists", Some(range), 3) => expander.expand_quantifier(range, args, Quantifier::Exists),
+        ("existsOne" | "exists_one", Some(range), 3) => {
+            expander.expand_quantifier(range, args, Quantifier::One)
+        }
+        ("transformList", Some(range), 3 | 4) => expander.expand_transform(range, args, TransformKind::List),
+        ("transformMap", Some(range), 3 | 4) => expander.expand_transform(range, args, TransformKind::Map),
+        ("transformMapEntry", Some(range), 3 | 4) => {
+            expander.expand_transform(range, args, TransformKind::Entry)
+        }
+        ("optMap", Some(target), 2) => expander.expand_opt_map(target, args, true),
+        ("optFlatMap", Some(target), 2) => expander.expand_opt_map(target, args, false),
+        ("sortBy", Some(target), 2) => expander.expand_sort_by(target, args),
         ("bind", Some(target), 3)
-            if expander.parser.dialect().bindings
+            if expander.parser.options().bindings
                 && matches!(&target.kind, ExprKind::Ident(name) if &**name == "cel") =>
         {
-            expander.bind(args)
+            expander.expand_bind(args)
         }
         (_, target, _) => {
             let target = target.map(Box::new);
@@ -69,47 +75,47 @@ enum TransformKind {
 
 struct MacroExpander<'p, 's> {
     parser: &'p mut Parser<'s>,
-    at: u32,
+    offset: u32,
 }
 
 impl MacroExpander<'_, '_> {
-    fn make(&mut self, kind: ExprKind) -> Result<Expr, ParseAborted> {
-        let id = self.parser.id_at(self.at);
+    fn new_node(&mut self, kind: ExprKind) -> Result<Expr, ParseAborted> {
+        let id = self.parser.id_at(self.offset);
         self.parser.node(id, kind)
     }
     fn literal(&mut self, value: Value<'static>) -> Result<Expr, ParseAborted> {
-        self.make(ExprKind::Literal(value))
+        self.new_node(ExprKind::Literal(value))
     }
     fn ident(&mut self, name: &str) -> Result<Expr, ParseAborted> {
-        self.make(ExprKind::Ident(name.into()))
+        self.new_node(ExprKind::Ident(name.into()))
     }
     fn accu(&mut self) -> Result<Expr, ParseAborted> {
         self.ident(ACCUMULATOR)
     }
     fn call(&mut self, function: &str, args: Vec<Expr>) -> Result<Expr, ParseAborted> {
-        self.make(ExprKind::Call { function: function.into(), target: None, args })
+        self.new_node(ExprKind::Call { function: function.into(), target: None, args })
     }
-    fn member(&mut self, function: &str, target: Expr, args: Vec<Expr>) -> Result<Expr, ParseAborted> {
-        self.make(ExprKind::Call { function: function.into(), target: Some(Box::new(target)), args })
+    fn member_call(&mut self, function: &str, target: Expr, args: Vec<Expr>) -> Result<Expr, ParseAborted> {
+        self.new_node(ExprKind::Call { function: function.into(), target: Some(Box::new(target)), args })
     }
     fn list(&mut self, items: Vec<Expr>) -> Result<Expr, ParseAborted> {
-        self.make(ExprKind::List { optional: vec![false; items.len()], items })
+        self.new_node(ExprKind::List { optional: vec![false; items.len()], items })
     }
     fn report_invalid(&mut self, id: ExprId, message: &str) -> Result<Expr, ParseAborted> {
-        let at = self.parser.offset_of(id);
-        self.parser.report(at, message);
-        self.make(ExprKind::Invalid)
+        let offset = self.parser.offset_of(id);
+        self.parser.report(offset, message);
+        self.new_node(ExprKind::Invalid)
     }
     fn fold(&mut self, fold: Comprehension) -> Result<Expr, ParseAborted> {
-        self.make(ExprKind::Comprehension(Box::new(fold)))
+        self.new_node(ExprKind::Comprehension(Box::new(fold)))
     }
 
-    fn has(&mut self, mut args: Vec<Expr>) -> Result<Expr, ParseAborted> {
+    fn expand_has(&mut self, mut args: Vec<Expr>) -> Result<Expr, ParseAborted> {
         let Some(arg) = args.pop() else { return Err(ParseAborted) };
         let id = arg.id;
         match arg.kind {
             ExprKind::Select { operand, field, test: false } => {
-                self.make(ExprKind::Select { operand, field, test: true })
+                self.new_node(ExprKind::Select { operand, field, test: true })
             }
             _ => self.report_invalid(id, "invalid argument to has() macro"),
         }
@@ -117,7 +123,7 @@ impl MacroExpander<'_, '_> {
 
     /// Returns the `count` iteration variables at the start of `args`. `not_ident_message` is the error for
     /// an argument that is not an identifier.
-    fn variables(
+    fn iteration_variables(
         &mut self,
         args: &[Expr],
         count: usize,
@@ -137,14 +143,14 @@ impl MacroExpander<'_, '_> {
         Ok(names)
     }
 
-    fn quantifier(
+    fn expand_quantifier(
         &mut self,
         range: Expr,
         mut args: Vec<Expr>,
         kind: Quantifier,
     ) -> Result<Expr, ParseAborted> {
         let count = args.len() - 1;
-        let names = match self.variables(&args, count, "argument must be a simple name") {
+        let names = match self.iteration_variables(&args, count, "argument must be a simple name") {
             Ok(names) => names,
             Err((id, message)) => return self.report_invalid(id, &message),
         };
@@ -169,9 +175,9 @@ impl MacroExpander<'_, '_> {
                 let init = self.literal(Value::Int(0))?;
                 let condition = self.literal(Value::Bool(true))?;
                 let (accu, one) = (self.accu()?, self.literal(Value::Int(1))?);
-                let more = self.call(op::ADD, vec![accu, one])?;
-                let same = self.accu()?;
-                let step = self.call(op::CONDITIONAL, vec![predicate, more, same])?;
+                let incremented = self.call(op::ADD, vec![accu, one])?;
+                let unchanged = self.accu()?;
+                let step = self.call(op::CONDITIONAL, vec![predicate, incremented, unchanged])?;
                 let (accu, one) = (self.accu()?, self.literal(Value::Int(1))?);
                 (init, condition, step, self.call(op::EQUALS, vec![accu, one])?)
             }
@@ -197,22 +203,22 @@ impl MacroExpander<'_, '_> {
     /// Builds the step `accu + [value]`, which is applied only if `filter` is true.
     fn append(&mut self, value: Expr, filter: Option<Expr>) -> Result<Expr, ParseAborted> {
         let accu = self.accu()?;
-        let one = self.list(vec![value])?;
-        let step = self.call(op::ADD, vec![accu, one])?;
+        let singleton = self.list(vec![value])?;
+        let step = self.call(op::ADD, vec![accu, singleton])?;
         self.filtered(step, filter)
     }
     fn filtered(&mut self, step: Expr, filter: Option<Expr>) -> Result<Expr, ParseAborted> {
         match filter {
             None => Ok(step),
             Some(filter) => {
-                let same = self.accu()?;
-                self.call(op::CONDITIONAL, vec![filter, step, same])
+                let unchanged = self.accu()?;
+                self.call(op::CONDITIONAL, vec![filter, step, unchanged])
             }
         }
     }
 
-    fn map(&mut self, range: Expr, mut args: Vec<Expr>) -> Result<Expr, ParseAborted> {
-        let names = match self.variables(&args, 1, "argument is not an identifier") {
+    fn expand_map(&mut self, range: Expr, mut args: Vec<Expr>) -> Result<Expr, ParseAborted> {
+        let names = match self.iteration_variables(&args, 1, "argument is not an identifier") {
             Ok(names) => names,
             Err((id, message)) => return self.report_invalid(id, &message),
         };
@@ -225,8 +231,8 @@ impl MacroExpander<'_, '_> {
         self.build_loop(range, names, init, condition, step, result)
     }
 
-    fn filter(&mut self, range: Expr, mut args: Vec<Expr>) -> Result<Expr, ParseAborted> {
-        let names = match self.variables(&args, 1, "argument is not an identifier") {
+    fn expand_filter(&mut self, range: Expr, mut args: Vec<Expr>) -> Result<Expr, ParseAborted> {
+        let names = match self.iteration_variables(&args, 1, "argument is not an identifier") {
             Ok(names) => names,
             Err((id, message)) => return self.report_invalid(id, &message),
         };
@@ -238,13 +244,13 @@ impl MacroExpander<'_, '_> {
         self.build_loop(range, names, init, condition, step, result)
     }
 
-    fn transform(
+    fn expand_transform(
         &mut self,
         range: Expr,
         mut args: Vec<Expr>,
         kind: TransformKind,
     ) -> Result<Expr, ParseAborted> {
-        let names = match self.variables(&args, 2, "argument must be a simple name") {
+        let names = match self.iteration_variables(&args, 2, "argument must be a simple name") {
             Ok(names) => names,
             Err((id, message)) => return self.report_invalid(id, &message),
         };
@@ -252,7 +258,7 @@ impl MacroExpander<'_, '_> {
         let filter = if args.len() == 3 { args.pop() } else { None };
         let init = match kind {
             TransformKind::List => self.list(Vec::new())?,
-            TransformKind::Map | TransformKind::Entry => self.make(ExprKind::Map(Vec::new()))?,
+            TransformKind::Map | TransformKind::Entry => self.new_node(ExprKind::Map(Vec::new()))?,
         };
         let condition = self.literal(Value::Bool(true))?;
         let step = match kind {
@@ -291,16 +297,23 @@ impl MacroExpander<'_, '_> {
         self.fold(fold)
     }
 
-    fn opt_map(&mut self, target: Expr, mut args: Vec<Expr>, wraps: bool) -> Result<Expr, ParseAborted> {
+    fn expand_opt_map(
+        &mut self,
+        target: Expr,
+        mut args: Vec<Expr>,
+        wraps: bool,
+    ) -> Result<Expr, ParseAborted> {
         let (Some(body), Some(var)) = (args.pop(), args.pop()) else { return Err(ParseAborted) };
         let ExprKind::Ident(name) = var.kind else {
-            let which = if wraps { "optMap" } else { "optFlatMap" };
-            return self
-                .report_invalid(var.id, &format!("{which}() variable name must be a simple identifier"));
+            let macro_name = if wraps { "optMap" } else { "optFlatMap" };
+            return self.report_invalid(
+                var.id,
+                &format!("{macro_name}() variable name must be a simple identifier"),
+            );
         };
         let copy = self.copy(&target)?;
-        let present = self.member("hasValue", target, Vec::new())?;
-        let value = self.member("value", copy, Vec::new())?;
+        let present = self.member_call("hasValue", target, Vec::new())?;
+        let value = self.member_call("value", copy, Vec::new())?;
         let mut mapped = self.build_binding(name, value, body)?;
         if wraps {
             mapped = self.call("optional.of", vec![mapped])?;
@@ -309,8 +322,8 @@ impl MacroExpander<'_, '_> {
         self.call(op::CONDITIONAL, vec![present, mapped, none])
     }
 
-    fn sort_by(&mut self, target: Expr, args: Vec<Expr>) -> Result<Expr, ParseAborted> {
-        let names = match self.variables(&args, 1, "argument is not an identifier") {
+    fn expand_sort_by(&mut self, target: Expr, args: Vec<Expr>) -> Result<Expr, ParseAborted> {
+        let names = match self.iteration_variables(&args, 1, "argument is not an identifier") {
             Ok(names) => names,
             Err((id, message)) => return self.report_invalid(id, &message),
         };
@@ -321,13 +334,13 @@ impl MacroExpander<'_, '_> {
             return self.report_invalid(target.id, message);
         }
         let input = self.ident(SORT_INPUT)?;
-        let keys = self.map(input, args)?;
+        let keys = self.expand_map(input, args)?;
         let input = self.ident(SORT_INPUT)?;
-        let sorted = self.member("@sortByAssociatedKeys", input, vec![keys])?;
+        let sorted = self.member_call("@sortByAssociatedKeys", input, vec![keys])?;
         self.build_binding(SORT_INPUT.into(), target, sorted)
     }
 
-    fn bind(&mut self, mut args: Vec<Expr>) -> Result<Expr, ParseAborted> {
+    fn expand_bind(&mut self, mut args: Vec<Expr>) -> Result<Expr, ParseAborted> {
         let (Some(body), Some(value), Some(var)) = (args.pop(), args.pop(), args.pop()) else {
             return Err(ParseAborted);
         };
@@ -342,8 +355,8 @@ impl MacroExpander<'_, '_> {
         crate::stack::ensure_stack(|| self.copy_inner(expr))
     }
     fn copy_inner(&mut self, expr: &Expr) -> Result<Expr, ParseAborted> {
-        let at = self.parser.offset_of(expr.id);
-        let id = self.parser.id_at(at);
+        let offset = self.parser.offset_of(expr.id);
+        let id = self.parser.id_at(offset);
         let kind = match &expr.kind {
             ExprKind::Invalid | ExprKind::Literal(_) | ExprKind::Ident(_) => expr.kind.clone(),
             ExprKind::Select { operand, field, test } => {
@@ -368,9 +381,9 @@ impl MacroExpander<'_, '_> {
             ExprKind::Struct { name, fields } => {
                 let mut copies = Vec::with_capacity(fields.len());
                 for field in fields {
-                    let at = self.parser.offset_of(field.id);
+                    let offset = self.parser.offset_of(field.id);
                     copies.push(crate::ast::StructField {
-                        id: self.parser.id_at(at),
+                        id: self.parser.id_at(offset),
                         name: field.name.clone(),
                         value: self.copy(&field.value)?,
                         optional: field.optional,

@@ -47,22 +47,22 @@ fn parse_line(line: &'static str) -> Option<(&'static str, Overload)> {
     let mut head = head.split_whitespace();
     let (function, id) = (head.next()?, head.next()?);
     let member = head.next() == Some(".");
-    let args: Vec<Type> = split(args).iter().map(|arg| parse_type(arg)).collect::<Option<_>>()?;
+    let args: Vec<Type> = split_type_list(args).iter().map(|arg| parse_type(arg)).collect::<Option<_>>()?;
     let result = parse_type(result.trim())?;
-    let params = args.iter().chain([&result]).map(params).max().unwrap_or(0);
+    let params = args.iter().chain([&result]).map(count_type_params).max().unwrap_or(0);
     Some((function, Overload { id, member, args, result, params }))
 }
 
 /// Splits at commas outside parentheses.
-fn split(list: &str) -> Vec<&str> {
+fn split_type_list(list: &str) -> Vec<&str> {
     let (mut parts, mut depth, mut start) = (Vec::new(), 0i32, 0);
-    for (at, c) in list.char_indices() {
+    for (pos, c) in list.char_indices() {
         match c {
             '(' => depth += 1,
             ')' => depth -= 1,
             ',' if depth == 0 => {
-                parts.push(list[start..at].trim());
-                start = at + 1;
+                parts.push(list[start..pos].trim());
+                start = pos + 1;
             }
             _ => {}
         }
@@ -74,18 +74,18 @@ fn split(list: &str) -> Vec<&str> {
     parts
 }
 
-fn params(ty: &Type) -> u32 {
+fn count_type_params(ty: &Type) -> u32 {
     match ty {
         Type::Param(id) => id + 1,
-        Type::List(one) | Type::Optional(one) | Type::Type(one) => params(one),
-        Type::Map(key, value) => params(key).max(params(value)),
+        Type::List(inner) | Type::Optional(inner) | Type::Type(inner) => count_type_params(inner),
+        Type::Map(key, value) => count_type_params(key).max(count_type_params(value)),
         _ => 0,
     }
 }
 
 fn parse_type(text: &'static str) -> Option<Type> {
     if let Some((outer, inner)) = text.split_once('(') {
-        let inner = split(inner.strip_suffix(')')?);
+        let inner = split_type_list(inner.strip_suffix(')')?);
         let mut inner = inner.into_iter().map(parse_type);
         let first = Arc::new(inner.next()??);
         return Some(match outer {
@@ -122,8 +122,8 @@ mod tests {
         for line in include_str!("overloads.txt").lines() {
             assert!(line.is_empty() || line.starts_with('#') || parse_line(line).is_some(), "{line}");
         }
-        let signature = |function: &str, at: usize| {
-            let overload = &functions()[function][at];
+        let signature = |function: &str, index: usize| {
+            let overload = &functions()[function][index];
             format!(
                 "{:?} {:?} {}",
                 overload.args.iter().map(ToString::to_string).collect::<Vec<_>>(),

@@ -72,12 +72,12 @@ pub(crate) struct Parser<'s> {
     nesting: u16,
     offsets: Vec<u32>,
     issues: Vec<CompileIssue>,
-    dialect: ParserOptions,
+    options: ParserOptions,
 }
 
 pub(crate) fn parse(
     source: &Arc<SourceText>,
-    dialect: ParserOptions,
+    options: ParserOptions,
 ) -> Result<ParsedExpr, Vec<CompileIssue>> {
     let size = source.text.chars().count();
     if size > MAX_SOURCE_CHARS {
@@ -86,15 +86,16 @@ pub(crate) fn parse(
         return Err(vec![CompileIssue::without_position(source, message)]);
     }
     let (tokens, issues) = lex(source);
-    let mut parser = Parser { source, tokens, next: 0, nesting: 0, offsets: vec![0], issues, dialect };
-    let expr = parser.expr(false).and_then(|expr| {
-        let left = parser.peek();
-        if left.token == TokenKind::End {
+    let mut parser = Parser { source, tokens, next: 0, nesting: 0, offsets: vec![0], issues, options };
+    let expr = parser.parse_expr(false).and_then(|expr| {
+        let trailing = parser.peek();
+        if trailing.token == TokenKind::End {
             return Ok(expr);
         }
-        let single = parser.tokens.get(parser.next + 1).is_none_or(|after| after.token == TokenKind::End);
-        let kind = if single { "extraneous" } else { "mismatched" };
-        Err(parser.syntax_error(left, format!("{kind} input '{}' expecting <EOF>", left.text)))
+        let is_last_token =
+            parser.tokens.get(parser.next + 1).is_none_or(|after| after.token == TokenKind::End);
+        let kind = if is_last_token { "extraneous" } else { "mismatched" };
+        Err(parser.syntax_error(trailing, format!("{kind} input '{}' expecting <EOF>", trailing.text)))
     });
     match expr {
         Ok(expr) if parser.issues.is_empty() => Ok(ParsedExpr { expr, offsets: parser.offsets }),
@@ -134,8 +135,8 @@ impl<'s> Parser<'s> {
     fn peek(&self) -> SpannedToken<'s> {
         self.tokens[self.next.min(self.tokens.len() - 1)]
     }
-    fn is(&self, symbol: &str) -> bool {
-        matches!(self.peek().token, TokenKind::Symbol(found) if found == symbol)
+    fn is_at_symbol(&self, symbol: &str) -> bool {
+        matches!(self.peek().token, TokenKind::Symbol(actual) if actual == symbol)
     }
     fn take(&mut self) -> SpannedToken<'s> {
         let lexeme = self.peek();
@@ -143,23 +144,23 @@ impl<'s> Parser<'s> {
         lexeme
     }
     fn eat(&mut self, symbol: &str) -> Option<SpannedToken<'s>> {
-        self.is(symbol).then(|| self.take())
+        self.is_at_symbol(symbol).then(|| self.take())
     }
     /// Consumes the required closing bracket or separator, or reports a syntax error.
     fn expect_symbol(&mut self, symbol: &str) -> Result<(), ParseAborted> {
         if self.eat(symbol).is_some() {
             return Ok(());
         }
-        let found = self.peek();
+        let actual = self.peek();
         let after = self.tokens.get(self.next + 1).map(|after| after.token);
-        let message = if found.token == TokenKind::End {
+        let message = if actual.token == TokenKind::End {
             format!("missing '{symbol}' at '<EOF>'")
         } else if matches!(after, Some(TokenKind::Symbol(next)) if next == symbol) {
-            format!("extraneous input '{}' expecting '{symbol}'", found.text)
+            format!("extraneous input '{}' expecting '{symbol}'", actual.text)
         } else {
-            format!("mismatched input '{}' expecting '{symbol}'", found.text)
+            format!("mismatched input '{}' expecting '{symbol}'", actual.text)
         };
-        Err(self.syntax_error(found, message))
+        Err(self.syntax_error(actual, message))
     }
 
     pub fn id_at(&mut self, offset: u32) -> ExprId {
@@ -169,16 +170,16 @@ impl<'s> Parser<'s> {
     pub fn offset_of(&self, id: ExprId) -> u32 {
         self.offsets.get(id as usize).copied().unwrap_or(0)
     }
-    pub fn dialect(&self) -> ParserOptions {
-        self.dialect
+    pub fn options(&self) -> ParserOptions {
+        self.options
     }
     pub fn report(&mut self, offset: u32, message: impl Into<String>) {
         if self.issues.len() < MAX_ISSUES {
             self.issues.push(CompileIssue::at(self.source, offset, message));
         }
     }
-    fn syntax_error(&mut self, at: SpannedToken<'s>, message: String) -> ParseAborted {
-        self.report(at.at, format!("Syntax error: {message}"));
+    fn syntax_error(&mut self, token: SpannedToken<'s>, message: String) -> ParseAborted {
+        self.report(token.offset, format!("Syntax error: {message}"));
         ParseAborted
     }
     /// Creates a node. Fails if the tree has become too large.
@@ -193,10 +194,10 @@ impl<'s> Parser<'s> {
     /// Like `node`, but also counts the node toward cel-go's recursion limit.
     fn counted_node(&mut self, id: ExprId, kind: ExprKind) -> Result<Expr, ParseAborted> {
         let mut expr = self.node(id, kind)?;
-        self.count(&mut expr)?;
+        self.count_recursion_level(&mut expr)?;
         Ok(expr)
     }
-    fn count(&mut self, expr: &mut Expr) -> Result<(), ParseAborted> {
+    fn count_recursion_level(&mut self, expr: &mut Expr) -> Result<(), ParseAborted> {
         expr.visits += 1;
         if expr.visits > MAX_RECURSION {
             self.issues.push(CompileIssue::without_position(self.source, "max recursion depth exceeded"));
@@ -207,55 +208,56 @@ impl<'s> Parser<'s> {
 
     /// Parses an expression. If `may_close` is true, a closing parenthesis is also valid here, and error
     /// messages list it.
-    fn expr(&mut self, may_close: bool) -> Result<Expr, ParseAborted> {
+    fn parse_expr(&mut self, may_close: bool) -> Result<Expr, ParseAborted> {
         self.nesting += 1;
         if self.nesting > MAX_RECURSION {
             let message = format!("expression recursion limit exceeded: {MAX_RECURSION}");
             self.issues.push(CompileIssue::without_position(self.source, message));
             return Err(ParseAborted);
         }
-        let expr = ensure_stack(|| self.conditional(may_close));
+        let expr = ensure_stack(|| self.parse_conditional(may_close));
         self.nesting -= 1;
         expr
     }
 
-    fn conditional(&mut self, may_close: bool) -> Result<Expr, ParseAborted> {
-        let condition = self.binary(may_close)?;
+    fn parse_conditional(&mut self, may_close: bool) -> Result<Expr, ParseAborted> {
+        let condition = self.parse_binary(may_close)?;
         match self.eat("?") {
             None => Ok(condition),
             Some(mark) => {
-                let id = self.id_at(mark.at);
-                let truthy = self.binary(false)?;
+                let id = self.id_at(mark.offset);
+                let truthy = self.parse_binary(false)?;
                 self.expect_symbol(":")?;
-                let falsy = self.expr(false)?;
+                let falsy = self.parse_expr(false)?;
                 let args = vec![condition, truthy, falsy];
                 self.counted_node(id, ExprKind::Call { function: op::CONDITIONAL.into(), target: None, args })
             }
         }
     }
 
-    fn binary(&mut self, may_close: bool) -> Result<Expr, ParseAborted> {
-        let mut operands = vec![self.unary(may_close)?];
+    fn parse_binary(&mut self, may_close: bool) -> Result<Expr, ParseAborted> {
+        let mut operands = vec![self.parse_unary(may_close)?];
         let mut pending: Vec<PendingOperator> = Vec::new();
         loop {
-            let found = match self.peek().token {
+            let operator = match self.peek().token {
                 TokenKind::Symbol(symbol) => precedence(symbol),
                 _ => None,
             };
-            let level = found.map_or(0, |(level, _)| level);
+            let level = operator.map_or(0, |(level, _)| level);
             while let Some(top) = pending.last() {
                 // A chain of `&&` or `||` stays on the stack until it ends, and is then balanced.
-                let in_run = found.is_some_and(|(_, function)| level <= 2 && function == top.function);
-                if top.level < level || in_run || (top.level == level && level == 0) {
+                let continues_chain =
+                    operator.is_some_and(|(_, function)| level <= 2 && function == top.function);
+                if top.level < level || continues_chain || (top.level == level && level == 0) {
                     break;
                 }
                 self.reduce(&mut operands, &mut pending)?;
             }
-            let Some((level, function)) = found else { break };
-            let at = self.take().at;
-            let id = self.id_at(at);
+            let Some((level, function)) = operator else { break };
+            let offset = self.take().offset;
+            let id = self.id_at(offset);
             pending.push(PendingOperator { level, function, id });
-            operands.push(self.unary(false)?);
+            operands.push(self.parse_unary(false)?);
         }
         operands.pop().ok_or(ParseAborted)
     }
@@ -267,13 +269,14 @@ impl<'s> Parser<'s> {
     ) -> Result<(), ParseAborted> {
         let Some(last) = pending.last() else { return Ok(()) };
         let function = last.function;
-        let run = match last.level {
-            1 | 2 => pending.iter().rev().take_while(|one| one.function == function).count(),
+        let chain_len = match last.level {
+            1 | 2 => pending.iter().rev().take_while(|operator| operator.function == function).count(),
             _ => 1,
         };
-        let ids: Vec<ExprId> = pending.split_off(pending.len() - run).into_iter().map(|one| one.id).collect();
-        let mut terms = operands.split_off(operands.len() - run - 1).into_iter();
-        let whole = if run == 1 {
+        let ids: Vec<ExprId> =
+            pending.split_off(pending.len() - chain_len).into_iter().map(|operator| operator.id).collect();
+        let mut terms = operands.split_off(operands.len() - chain_len - 1).into_iter();
+        let combined = if chain_len == 1 {
             let args: Vec<Expr> = terms.collect();
             let call = ExprKind::Call { function: function.into(), target: None, args };
             if matches!(function, op::AND | op::OR) {
@@ -284,7 +287,7 @@ impl<'s> Parser<'s> {
         } else {
             self.balance(&function.into(), &ids, &mut terms)?
         };
-        operands.push(whole);
+        operands.push(combined);
         Ok(())
     }
 
@@ -307,14 +310,14 @@ impl<'s> Parser<'s> {
         )
     }
 
-    fn unary(&mut self, may_close: bool) -> Result<Expr, ParseAborted> {
+    fn parse_unary(&mut self, may_close: bool) -> Result<Expr, ParseAborted> {
         let first = self.peek();
         let function = match first.token {
             TokenKind::Symbol("!") => op::NOT,
             TokenKind::Symbol("-") => op::NEGATE,
             _ => {
-                let primary = self.primary(may_close)?;
-                return self.members(primary);
+                let primary = self.parse_primary(may_close)?;
+                return self.parse_postfix(primary);
             }
         };
         let TokenKind::Symbol(symbol) = first.token else { return Err(ParseAborted) };
@@ -324,20 +327,20 @@ impl<'s> Parser<'s> {
         }
         if symbol == "-" && count == 1 && matches!(self.peek().token, TokenKind::Int | TokenKind::Float) {
             let number = self.take();
-            let literal = self.number(number, Some(first))?;
-            return self.members(literal);
+            let literal = self.parse_number(number, Some(first))?;
+            return self.parse_postfix(literal);
         }
-        let operand = self.primary(false)?;
-        let operand = self.members(operand)?;
+        let operand = self.parse_primary(false)?;
+        let operand = self.parse_postfix(operand)?;
         if count.is_multiple_of(2) {
             return Ok(operand);
         }
-        let id = self.id_at(first.at);
+        let id = self.id_at(first.offset);
         self.node(id, ExprKind::Call { function: function.into(), target: None, args: vec![operand] })
     }
 
     /// Parses the field selections, member calls and indexes that follow a value.
-    fn members(&mut self, mut expr: Expr) -> Result<Expr, ParseAborted> {
+    fn parse_postfix(&mut self, mut expr: Expr) -> Result<Expr, ParseAborted> {
         loop {
             if let Some(dot) = self.eat(".") {
                 let optional = self.eat("?").is_some();
@@ -353,7 +356,7 @@ impl<'s> Parser<'s> {
                     }
                     // Upstream's environment does not enable backtick-quoted identifiers either.
                     TokenKind::EscapedIdent => {
-                        self.report(name.at, "unsupported syntax: '`'");
+                        self.report(name.offset, "unsupported syntax: '`'");
                         "".into()
                     }
                     TokenKind::End => {
@@ -365,30 +368,30 @@ impl<'s> Parser<'s> {
                     }
                 };
                 if optional {
-                    let id = self.id_at(dot.at);
-                    let field_id = self.id_at(name.at);
+                    let id = self.id_at(dot.offset);
+                    let field_id = self.id_at(name.offset);
                     let field =
                         self.node(field_id, ExprKind::Literal(Value::String(CelString::Shared(field))))?;
                     let args = vec![expr, field];
                     expr = self
                         .node(id, ExprKind::Call { function: op::OPT_SELECT.into(), target: None, args })?;
-                    self.count(&mut expr)?;
+                    self.count_recursion_level(&mut expr)?;
                 } else if let Some(open) = if name.token == TokenKind::Ident { self.eat("(") } else { None } {
-                    let id = self.id_at(open.at);
-                    let args = self.args()?;
+                    let id = self.id_at(open.offset);
+                    let args = self.parse_args()?;
                     let visits = args.iter().map(|arg| arg.visits).max().unwrap_or(0).max(expr.visits);
                     expr = macros::expand(self, id, &field, Some(expr), args)?;
                     expr.visits = visits;
-                    self.count(&mut expr)?;
+                    self.count_recursion_level(&mut expr)?;
                 } else {
-                    let id = self.id_at(dot.at);
+                    let id = self.id_at(dot.offset);
                     expr = self
                         .counted_node(id, ExprKind::Select { operand: Box::new(expr), field, test: false })?;
                 }
             } else if let Some(open) = self.eat("[") {
                 let optional = self.eat("?").is_some();
-                let id = self.id_at(open.at);
-                let index = self.expr(false)?;
+                let id = self.id_at(open.offset);
+                let index = self.parse_expr(false)?;
                 self.expect_symbol("]")?;
                 let function = if optional { op::OPT_INDEX } else { op::INDEX };
                 expr = self.counted_node(
@@ -401,13 +404,13 @@ impl<'s> Parser<'s> {
         }
     }
 
-    fn args(&mut self) -> Result<Vec<Expr>, ParseAborted> {
+    fn parse_args(&mut self) -> Result<Vec<Expr>, ParseAborted> {
         let mut args = Vec::new();
         if self.eat(")").is_some() {
             return Ok(args);
         }
         loop {
-            args.push(self.expr(args.is_empty())?);
+            args.push(self.parse_expr(args.is_empty())?);
             if self.eat(",").is_none() {
                 self.expect_symbol(")")?;
                 return Ok(args);
@@ -415,31 +418,31 @@ impl<'s> Parser<'s> {
         }
     }
 
-    fn primary(&mut self, may_close: bool) -> Result<Expr, ParseAborted> {
+    fn parse_primary(&mut self, may_close: bool) -> Result<Expr, ParseAborted> {
         let first = self.take();
         match first.token {
-            TokenKind::Int | TokenKind::Uint | TokenKind::Float => self.number(first, None),
-            TokenKind::String | TokenKind::Bytes => self.text(first),
-            TokenKind::Ident => self.name(first, None),
+            TokenKind::Int | TokenKind::Uint | TokenKind::Float => self.parse_number(first, None),
+            TokenKind::String | TokenKind::Bytes => self.parse_quoted_literal(first),
+            TokenKind::Ident => self.parse_name(first, None),
             TokenKind::Symbol(".") if self.peek().token == TokenKind::Ident => {
                 let name = self.take();
-                self.name(name, Some(first))
+                self.parse_name(name, Some(first))
             }
             TokenKind::Symbol("(") => {
-                let expr = self.expr(false)?;
+                let expr = self.parse_expr(false)?;
                 self.expect_symbol(")")?;
                 Ok(expr)
             }
-            TokenKind::Symbol("[") => self.list(first),
-            TokenKind::Symbol("{") => self.map(first),
+            TokenKind::Symbol("[") => self.parse_list(first),
+            TokenKind::Symbol("{") => self.parse_map(first),
             _ => {
                 self.next -= 1;
-                Err(self.unexpected(first, may_close))
+                Err(self.unexpected_token_error(first, may_close))
             }
         }
     }
 
-    fn unexpected(&mut self, found: SpannedToken<'s>, may_close: bool) -> ParseAborted {
+    fn unexpected_token_error(&mut self, actual: SpannedToken<'s>, may_close: bool) -> ParseAborted {
         let after = self.tokens.get(self.next + 1).map(|after| after.token);
         let next_starts_expr = matches!(
             after,
@@ -453,31 +456,31 @@ impl<'s> Parser<'s> {
             ) | Some(TokenKind::Symbol("[" | "{" | "(" | "." | "-" | "!"))
         );
         let kind =
-            if next_starts_expr && found.token != TokenKind::End { "extraneous" } else { "mismatched" };
+            if next_starts_expr && actual.token != TokenKind::End { "extraneous" } else { "mismatched" };
         let starts = if may_close {
             EXPR_START_TOKENS.replace("'(', ", "'(', ')', ")
         } else {
             EXPR_START_TOKENS.to_owned()
         };
-        self.syntax_error(found, format!("{kind} input '{}' expecting {{{starts}}}", found.text))
+        self.syntax_error(actual, format!("{kind} input '{}' expecting {{{starts}}}", actual.text))
     }
 
-    fn literal(&mut self, at: u32, value: Value<'static>) -> Result<Expr, ParseAborted> {
-        let id = self.id_at(at);
+    fn literal(&mut self, offset: u32, value: Value<'static>) -> Result<Expr, ParseAborted> {
+        let id = self.id_at(offset);
         self.node(id, ExprKind::Literal(value))
     }
-    fn invalid_node(&mut self, at: u32, message: impl Into<String>) -> Result<Expr, ParseAborted> {
-        self.report(at, message);
-        let id = self.id_at(at);
+    fn invalid_node(&mut self, offset: u32, message: impl Into<String>) -> Result<Expr, ParseAborted> {
+        self.report(offset, message);
+        let id = self.id_at(offset);
         self.node(id, ExprKind::Invalid)
     }
 
-    fn number(
+    fn parse_number(
         &mut self,
         number: SpannedToken<'s>,
         sign: Option<SpannedToken<'s>>,
     ) -> Result<Expr, ParseAborted> {
-        let at = sign.map_or(number.at, |sign| sign.at);
+        let offset = sign.map_or(number.offset, |sign| sign.offset);
         let minus = if sign.is_some() { "-" } else { "" };
         let (radix, digits) = match number.text.strip_prefix("0x") {
             Some(hex) => (16, hex),
@@ -485,36 +488,40 @@ impl<'s> Parser<'s> {
         };
         match number.token {
             TokenKind::Float => match format!("{minus}{}", number.text).parse::<f64>() {
-                Ok(value) if value.is_finite() => self.literal(at, Value::Double(value)),
-                _ => self.invalid_node(at, "invalid double literal"),
+                Ok(value) if value.is_finite() => self.literal(offset, Value::Double(value)),
+                _ => self.invalid_node(offset, "invalid double literal"),
             },
             TokenKind::Uint => match u64::from_str_radix(digits.trim_end_matches(['u', 'U']), radix) {
-                Ok(value) => self.literal(at, Value::Uint(value)),
-                Err(_) => self.invalid_node(at, "invalid uint literal"),
+                Ok(value) => self.literal(offset, Value::Uint(value)),
+                Err(_) => self.invalid_node(offset, "invalid uint literal"),
             },
             _ => match i64::from_str_radix(&format!("{minus}{digits}"), radix) {
-                Ok(value) => self.literal(at, Value::Int(value)),
-                Err(_) => self.invalid_node(at, "invalid int literal"),
+                Ok(value) => self.literal(offset, Value::Int(value)),
+                Err(_) => self.invalid_node(offset, "invalid int literal"),
             },
         }
     }
 
-    fn text(&mut self, found: SpannedToken<'s>) -> Result<Expr, ParseAborted> {
-        let is_bytes = found.token == TokenKind::Bytes;
-        let raw_text = if is_bytes { &found.text[1..] } else { found.text };
+    fn parse_quoted_literal(&mut self, token: SpannedToken<'s>) -> Result<Expr, ParseAborted> {
+        let is_bytes = token.token == TokenKind::Bytes;
+        let raw_text = if is_bytes { &token.text[1..] } else { token.text };
         match unescape(raw_text, is_bytes) {
-            Err(message) => self.invalid_node(found.at, message),
-            Ok(bytes) if is_bytes => self.literal(found.at, Value::Bytes(bytes.into())),
+            Err(message) => self.invalid_node(token.offset, message),
+            Ok(bytes) if is_bytes => self.literal(token.offset, Value::Bytes(bytes.into())),
             Ok(bytes) => match String::from_utf8(bytes) {
-                Ok(text) => self.literal(found.at, Value::String(CelString::Shared(text.into()))),
-                Err(_) => self.invalid_node(found.at, "unable to unescape string"),
+                Ok(text) => self.literal(token.offset, Value::String(CelString::Shared(text.into()))),
+                Err(_) => self.invalid_node(token.offset, "unable to unescape string"),
             },
         }
     }
 
     /// Parses an identifier, a global call or a message literal.
-    fn name(&mut self, name: SpannedToken<'s>, dot: Option<SpannedToken<'s>>) -> Result<Expr, ParseAborted> {
-        let start = dot.map_or(name.at, |dot| dot.at);
+    fn parse_name(
+        &mut self,
+        name: SpannedToken<'s>,
+        dot: Option<SpannedToken<'s>>,
+    ) -> Result<Expr, ParseAborted> {
+        let start = dot.map_or(name.offset, |dot| dot.offset);
         if dot.is_none() {
             let value = match name.text {
                 "true" => Some(Value::Bool(true)),
@@ -523,21 +530,21 @@ impl<'s> Parser<'s> {
                 _ => None,
             };
             if let Some(value) = value {
-                return self.literal(name.at, value);
+                return self.literal(name.offset, value);
             }
         }
-        if let Some((full, open)) = self.message_name(name) {
-            let id = self.id_at(open.at);
-            let fields = self.fields()?;
-            let full = if dot.is_some() { format!(".{full}") } else { full };
-            return self.node(id, ExprKind::Struct { name: full.into(), fields });
+        if let Some((full_name, open)) = self.message_name(name) {
+            let id = self.id_at(open.offset);
+            let fields = self.parse_struct_fields()?;
+            let full_name = if dot.is_some() { format!(".{full_name}") } else { full_name };
+            return self.node(id, ExprKind::Struct { name: full_name.into(), fields });
         }
         let reserved = RESERVED.contains(&name.text);
         let raw_text: Arc<str> =
             if dot.is_some() { format!(".{}", name.text).into() } else { name.text.into() };
         if let Some(open) = self.eat("(") {
-            let id = self.id_at(open.at);
-            let args = self.args()?;
+            let id = self.id_at(open.offset);
+            let args = self.parse_args()?;
             if reserved {
                 return self.invalid_node(start, format!("reserved identifier: {}", name.text));
             }
@@ -546,39 +553,39 @@ impl<'s> Parser<'s> {
         if reserved {
             return self.invalid_node(start, format!("reserved identifier: {}", name.text));
         }
-        let id = self.id_at(name.at);
+        let id = self.id_at(name.offset);
         self.node(id, ExprKind::Ident(raw_text))
     }
 
     /// Looks ahead for `a.b.c {`, in which case the identifiers form a message type name.
     fn message_name(&mut self, first: SpannedToken<'s>) -> Option<(String, SpannedToken<'s>)> {
-        let mut at = self.next;
-        let mut full = first.text.to_owned();
+        let mut index = self.next;
+        let mut full_name = first.text.to_owned();
         loop {
-            let symbol = self.tokens.get(at)?;
+            let symbol = self.tokens.get(index)?;
             match symbol.token {
                 TokenKind::Symbol("{") => {
                     let open = *symbol;
-                    self.next = at + 1;
-                    return Some((full, open));
+                    self.next = index + 1;
+                    return Some((full_name, open));
                 }
                 TokenKind::Symbol(".") => {
-                    let part = self.tokens.get(at + 1).filter(|part| part.token == TokenKind::Ident)?;
-                    full.push('.');
-                    full.push_str(part.text);
-                    at += 2;
+                    let part = self.tokens.get(index + 1).filter(|part| part.token == TokenKind::Ident)?;
+                    full_name.push('.');
+                    full_name.push_str(part.text);
+                    index += 2;
                 }
                 _ => return None,
             }
         }
     }
 
-    fn list(&mut self, open: SpannedToken<'s>) -> Result<Expr, ParseAborted> {
-        let id = self.id_at(open.at);
+    fn parse_list(&mut self, open: SpannedToken<'s>) -> Result<Expr, ParseAborted> {
+        let id = self.id_at(open.offset);
         let (mut items, mut optional) = (Vec::new(), Vec::new());
         loop {
             // A trailing comma is allowed, even in an empty list.
-            if self.is("]") || (self.peek().token == TokenKind::End && !items.is_empty()) {
+            if self.is_at_symbol("]") || (self.peek().token == TokenKind::End && !items.is_empty()) {
                 self.expect_symbol("]")?;
                 break;
             }
@@ -587,7 +594,7 @@ impl<'s> Parser<'s> {
                 break;
             }
             optional.push(self.eat("?").is_some());
-            items.push(self.expr(false)?);
+            items.push(self.parse_expr(false)?);
             if self.eat(",").is_none() {
                 self.expect_symbol("]")?;
                 break;
@@ -596,11 +603,11 @@ impl<'s> Parser<'s> {
         self.node(id, ExprKind::List { items, optional })
     }
 
-    fn map(&mut self, open: SpannedToken<'s>) -> Result<Expr, ParseAborted> {
-        let id = self.id_at(open.at);
+    fn parse_map(&mut self, open: SpannedToken<'s>) -> Result<Expr, ParseAborted> {
+        let id = self.id_at(open.offset);
         let mut entries = Vec::new();
         loop {
-            if self.is("}") || (self.peek().token == TokenKind::End && !entries.is_empty()) {
+            if self.is_at_symbol("}") || (self.peek().token == TokenKind::End && !entries.is_empty()) {
                 self.expect_symbol("}")?;
                 break;
             }
@@ -609,9 +616,9 @@ impl<'s> Parser<'s> {
                 break;
             }
             let optional = self.eat("?").is_some();
-            let key = self.expr(false)?;
+            let key = self.parse_expr(false)?;
             self.expect_symbol(":")?;
-            let value = self.expr(false)?;
+            let value = self.parse_expr(false)?;
             entries.push(MapEntry { key, value, optional });
             if self.eat(",").is_none() {
                 self.expect_symbol("}")?;
@@ -621,7 +628,7 @@ impl<'s> Parser<'s> {
         self.node(id, ExprKind::Map(entries))
     }
 
-    fn fields(&mut self) -> Result<Vec<StructField>, ParseAborted> {
+    fn parse_struct_fields(&mut self) -> Result<Vec<StructField>, ParseAborted> {
         let mut fields = Vec::new();
         loop {
             if self.eat("}").is_some() {
@@ -635,7 +642,7 @@ impl<'s> Parser<'s> {
             let name = self.take();
             match name.token {
                 TokenKind::Ident => {}
-                TokenKind::EscapedIdent => self.report(name.at, "unsupported syntax: '`'"),
+                TokenKind::EscapedIdent => self.report(name.offset, "unsupported syntax: '`'"),
                 _ => {
                     let message = format!("mismatched input '{}' expecting IDENTIFIER", name.text);
                     return Err(self.syntax_error(name, message));
@@ -643,8 +650,8 @@ impl<'s> Parser<'s> {
             }
             let colon = self.peek();
             self.expect_symbol(":")?;
-            let id = self.id_at(colon.at);
-            let value = self.expr(false)?;
+            let id = self.id_at(colon.offset);
+            let value = self.parse_expr(false)?;
             fields.push(StructField { id, name: name.text.into(), value, optional });
             if self.eat(",").is_none() {
                 self.expect_symbol("}")?;

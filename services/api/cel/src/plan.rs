@@ -153,8 +153,8 @@ impl ConstantSet {
         if matches!(value, Value::Double(_)) {
             for key in &self.keys {
                 let key = match key {
-                    MapKey::Int(whole) => Value::Int(*whole),
-                    MapKey::Uint(whole) => Value::Uint(*whole),
+                    MapKey::Int(integer) => Value::Int(*integer),
+                    MapKey::Uint(integer) => Value::Uint(*integer),
                     _ => continue,
                 };
                 if crate::value::equal(&key, value, meter)? {
@@ -185,7 +185,7 @@ pub(crate) fn is_implemented(function: &str) -> bool {
 /// Returns the plan and the number of variable slots that it needs. Fails if a constant cannot be evaluated.
 pub(crate) fn plan(checked: &CheckedExpr, folds_constants: bool) -> Result<(PlanNode, usize), EvalError> {
     let mut planner = Planner { checked, folds_constants, scopes: Vec::new(), slots: 0, regex_states: 0 };
-    let node = planner.node(&checked.expr)?;
+    let node = planner.plan_node(&checked.expr)?;
     Ok((node, planner.slots))
 }
 
@@ -199,20 +199,20 @@ struct Planner<'c> {
 }
 
 impl Planner<'_> {
-    fn nodes(&mut self, exprs: &[Expr]) -> Result<Vec<PlanNode>, EvalError> {
-        exprs.iter().map(|expr| self.node(expr)).collect()
+    fn plan_nodes(&mut self, exprs: &[Expr]) -> Result<Vec<PlanNode>, EvalError> {
+        exprs.iter().map(|expr| self.plan_node(expr)).collect()
     }
 
-    fn node(&mut self, expr: &Expr) -> Result<PlanNode, EvalError> {
-        crate::stack::ensure_stack(|| self.node_inner(expr))
+    fn plan_node(&mut self, expr: &Expr) -> Result<PlanNode, EvalError> {
+        crate::stack::ensure_stack(|| self.plan_node_inner(expr))
     }
-    fn node_inner(&mut self, expr: &Expr) -> Result<PlanNode, EvalError> {
+    fn plan_node_inner(&mut self, expr: &Expr) -> Result<PlanNode, EvalError> {
         Ok(match &expr.kind {
             ExprKind::Invalid => return Err(EvalError::failed("expression has issues")),
             ExprKind::Literal(value) => PlanNode::Const(value.clone()),
-            ExprKind::Ident(name) => self.ident(expr, name),
+            ExprKind::Ident(name) => self.plan_ident(expr, name),
             ExprKind::Select { operand, field, test } => {
-                let operand = self.node(operand)?;
+                let operand = self.plan_node(operand)?;
                 let mut attr = into_attr(operand);
                 attr.qualifiers.push(Qualifier {
                     kind: field_qualifier(field),
@@ -222,63 +222,67 @@ impl Planner<'_> {
                 if *test { PlanNode::Test(attr) } else { PlanNode::Attr(attr) }
             }
             ExprKind::Call { function, target, args } => {
-                let all: Vec<&Expr> = target.iter().map(|target| &**target).chain(args).collect();
-                self.call(expr, function, &all)?
+                let operands: Vec<&Expr> = target.iter().map(|target| &**target).chain(args).collect();
+                self.plan_call(expr, function, &operands)?
             }
             ExprKind::List { items, optional } => {
-                let items = self.nodes(items)?;
+                let items = self.plan_nodes(items)?;
                 self.fold_constant(PlanNode::List { items, optional: optional.clone() })
             }
             ExprKind::Map(entries) => {
                 let mut planned = Vec::with_capacity(entries.len());
                 for entry in entries {
-                    planned.push((self.node(&entry.key)?, self.node(&entry.value)?, entry.optional));
+                    planned.push((
+                        self.plan_node(&entry.key)?,
+                        self.plan_node(&entry.value)?,
+                        entry.optional,
+                    ));
                 }
                 self.fold_constant(PlanNode::Map(planned))
             }
             ExprKind::Struct { name, fields } => {
                 let mut planned = Vec::with_capacity(fields.len());
                 for field in fields {
-                    planned.push((field.name.clone(), self.node(&field.value)?, field.optional));
+                    planned.push((field.name.clone(), self.plan_node(&field.value)?, field.optional));
                 }
                 PlanNode::Struct { name: name.clone(), fields: planned }
             }
-            ExprKind::Comprehension(fold) => self.fold(fold)?,
+            ExprKind::Comprehension(fold) => self.plan_comprehension(fold)?,
         })
     }
 
-    fn ident(&self, expr: &Expr, name: &Arc<str>) -> PlanNode {
-        let plain = |base| PlanNode::Attr(AttributePath { base, qualifiers: Vec::new() });
+    fn plan_ident(&self, expr: &Expr, name: &Arc<str>) -> PlanNode {
+        let unqualified = |base| PlanNode::Attr(AttributePath { base, qualifiers: Vec::new() });
         if let Some(ResolvedReference::Type(ty)) = self.checked.reference(expr.id) {
             return PlanNode::Const(Value::Type(CelString::Shared(ty.runtime_name().into())));
         }
         match self.scopes.iter().rev().find(|(scoped, _)| scoped == name) {
-            Some((_, slot)) => plain(AttributeBase::Slot(*slot)),
-            None => plain(AttributeBase::Variable(name.clone())),
+            Some((_, slot)) => unqualified(AttributeBase::Slot(*slot)),
+            None => unqualified(AttributeBase::Variable(name.clone())),
         }
     }
 
     /// Folds a list or map of constants into one constant.
     fn fold_constant(&self, node: PlanNode) -> PlanNode {
         let is_const = |node: &PlanNode| matches!(node, PlanNode::Const(_));
-        let all = match &node {
+        let all_constant = match &node {
             PlanNode::List { items, .. } => items.iter().all(is_const),
             PlanNode::Map(entries) => entries.iter().all(|(key, value, _)| is_const(key) && is_const(value)),
             _ => false,
         };
-        if !all || !self.folds_constants {
+        if !all_constant || !self.folds_constants {
             return node;
         }
         eval_constant(&node).map_or(node, PlanNode::Const)
     }
 
-    fn call(&mut self, expr: &Expr, function: &str, exprs: &[&Expr]) -> Result<PlanNode, EvalError> {
+    fn plan_call(&mut self, expr: &Expr, function: &str, exprs: &[&Expr]) -> Result<PlanNode, EvalError> {
         let mut args = Vec::with_capacity(exprs.len());
         for arg in exprs {
-            args.push(self.node(arg)?);
+            args.push(self.plan_node(arg)?);
         }
         let overload = match self.checked.overloads(expr.id) {
-            [one] => Some(*one),
+            [first] => Some(*first),
             _ => None,
         };
         match function {
@@ -297,18 +301,20 @@ impl Planner<'_> {
             (_, Ok(args)) => Vec::from(args),
             (_, Err(args)) => args,
         };
-        let two = args.len() == 2;
-        let mut last_two = || Some((args.remove(0), args.pop()?));
+        let is_binary = args.len() == 2;
+        let mut take_operands = || Some((args.remove(0), args.pop()?));
         match function {
-            op::EQUALS | op::NOT_EQUALS if two => {
-                let Some((one, other)) = last_two() else { return Err(EvalError::no_such_overload()) };
+            op::EQUALS | op::NOT_EQUALS if is_binary => {
+                let Some((first, other)) = take_operands() else { return Err(EvalError::no_such_overload()) };
                 return Ok(PlanNode::Equal {
-                    args: Box::new([one, other]),
+                    args: Box::new([first, other]),
                     negated: function == op::NOT_EQUALS,
                 });
             }
-            op::INDEX | op::OPT_INDEX | op::OPT_SELECT if two => {
-                let Some((operand, index)) = last_two() else { return Err(EvalError::no_such_overload()) };
+            op::INDEX | op::OPT_INDEX | op::OPT_SELECT if is_binary => {
+                let Some((operand, index)) = take_operands() else {
+                    return Err(EvalError::no_such_overload());
+                };
                 let mut attr = into_attr(operand);
                 let kind = match index {
                     PlanNode::Const(Value::String(name)) if function == op::OPT_SELECT => {
@@ -321,8 +327,10 @@ impl Planner<'_> {
                 attr.qualifiers.push(Qualifier { kind, optional: function != op::INDEX, test: false });
                 return Ok(PlanNode::Attr(attr));
             }
-            "or" | "orValue" if two => {
-                let Some((optional, other)) = last_two() else { return Err(EvalError::no_such_overload()) };
+            "or" | "orValue" if is_binary => {
+                let Some((optional, other)) = take_operands() else {
+                    return Err(EvalError::no_such_overload());
+                };
                 let unwraps = function == "orValue";
                 return Ok(PlanNode::OrElse {
                     optional: Box::new(optional),
@@ -330,12 +338,12 @@ impl Planner<'_> {
                     unwraps,
                 });
             }
-            op::IN if two && overload == Some("in_list") && self.folds_constants => {
+            op::IN if is_binary && overload == Some("in_list") && self.folds_constants => {
                 if let PlanNode::Const(Value::List(list)) = &args[1] {
                     if list.is_empty() {
                         return Ok(PlanNode::Const(Value::Bool(false)));
                     }
-                    if let Some(set) = set_of(list) {
+                    if let Some(set) = to_constant_set(list) {
                         return Ok(PlanNode::Member { arg: Box::new(args.remove(0)), set: Box::new(set) });
                     }
                 }
@@ -362,7 +370,7 @@ impl Planner<'_> {
         };
         let cost = CallCost::for_function(name, overload);
         let zero = overload.and_then(|id| id.rsplit_once("_sum_")).map_or("int", |(_, ty)| ty);
-        let converts = matches!(
+        let is_conversion = matches!(
             name,
             "bool"
                 | "bytes"
@@ -375,7 +383,8 @@ impl Planner<'_> {
                 | "type"
                 | "uint"
         );
-        let constant = converts && self.folds_constants && matches!(args.as_slice(), [PlanNode::Const(_)]);
+        let constant =
+            is_conversion && self.folds_constants && matches!(args.as_slice(), [PlanNode::Const(_)]);
         let node = PlanNode::Call(Box::new(PlannedCall {
             function: name,
             body,
@@ -387,30 +396,30 @@ impl Planner<'_> {
         if constant { eval_constant(&node).map(PlanNode::Const) } else { Ok(node) }
     }
 
-    fn fold(&mut self, fold: &crate::ast::Comprehension) -> Result<PlanNode, EvalError> {
-        let range = self.node(&fold.range)?;
-        let init = self.node(&fold.init)?;
-        let first = self.slots;
+    fn plan_comprehension(&mut self, fold: &crate::ast::Comprehension) -> Result<PlanNode, EvalError> {
+        let range = self.plan_node(&fold.range)?;
+        let init = self.plan_node(&fold.init)?;
+        let first_slot = self.slots;
         self.slots += 3;
-        let (accu, var) = (first, first + 1);
-        let var2 = fold.var2.as_ref().map(|_| first + 2);
-        let outer = self.scopes.len();
+        let (accu, var) = (first_slot, first_slot + 1);
+        let var2 = fold.var2.as_ref().map(|_| first_slot + 2);
+        let outer_scope_len = self.scopes.len();
         self.scopes.push((fold.accu.clone(), accu));
-        let inner = self.scopes.len();
+        let accu_scope_len = self.scopes.len();
         self.scopes.push((fold.var.clone(), var));
         if let (Some(name), Some(slot)) = (&fold.var2, var2) {
             self.scopes.push((name.clone(), slot));
         }
         let kind = if fold.is_bind() { FoldKind::Bind } else { self.fold_kind(fold)? };
-        self.scopes.truncate(inner);
-        let result = self.node(&fold.result)?;
-        self.scopes.truncate(outer);
+        self.scopes.truncate(accu_scope_len);
+        let result = self.plan_node(&fold.result)?;
+        self.scopes.truncate(outer_scope_len);
         Ok(PlanNode::Fold(Box::new(PlannedFold { range, var, var2, accu, init, kind, result })))
     }
 
     fn fold_kind(&mut self, fold: &crate::ast::Comprehension) -> Result<FoldKind, EvalError> {
         let is_accu = |expr: &Expr| matches!(&expr.kind, ExprKind::Ident(name) if &**name == ACCUMULATOR);
-        let always =
+        let visits_every_element =
             matches!(fold.condition.kind, ExprKind::Literal(Value::Bool(true))) && is_accu(&fold.result);
         let (filter, step) = match &fold.step.kind {
             ExprKind::Call { function, args, .. } if &**function == op::CONDITIONAL && args.len() == 3 => {
@@ -418,31 +427,34 @@ impl Planner<'_> {
             }
             _ => (None, &fold.step),
         };
-        if always && let ExprKind::Call { function, args, .. } = &step.kind {
+        if visits_every_element && let ExprKind::Call { function, args, .. } = &step.kind {
             match (&**function, args.as_slice()) {
                 (op::ADD, [accu, Expr { kind: ExprKind::List { items, .. }, .. }]) if is_accu(accu) => {
                     if let [item] = items.as_slice() {
-                        let filter = filter.map(|filter| self.node(filter)).transpose()?;
-                        let value = self.node(item)?;
+                        let filter = filter.map(|filter| self.plan_node(filter)).transpose()?;
+                        let value = self.plan_node(item)?;
                         let constant = self.folds_constants && matches!(value, PlanNode::Const(_));
                         let item_cost = if constant { 0 } else { runtime_cost::LIST_CREATE_COST };
                         return Ok(FoldKind::Append { filter, value, item_cost });
                     }
                 }
                 (op::MAP_INSERT, [accu, rest @ ..]) if is_accu(accu) => {
-                    let filter = filter.map(|filter| self.node(filter)).transpose()?;
+                    let filter = filter.map(|filter| self.plan_node(filter)).transpose()?;
                     if let [key, value] = rest {
-                        let (key, value) = (Some(self.node(key)?), self.node(value)?);
+                        let (key, value) = (Some(self.plan_node(key)?), self.plan_node(value)?);
                         return Ok(FoldKind::Insert { filter, key, value });
                     }
                     if let [value] = rest {
-                        return Ok(FoldKind::Insert { filter, key: None, value: self.node(value)? });
+                        return Ok(FoldKind::Insert { filter, key: None, value: self.plan_node(value)? });
                     }
                 }
                 _ => {}
             }
         }
-        Ok(FoldKind::General { condition: self.node(&fold.condition)?, step: self.node(&fold.step)? })
+        Ok(FoldKind::General {
+            condition: self.plan_node(&fold.condition)?,
+            step: self.plan_node(&fold.step)?,
+        })
     }
 }
 
@@ -456,7 +468,7 @@ fn into_attr(node: PlanNode) -> AttributePath {
 fn field_qualifier(name: &str) -> QualifierKind {
     let name: Arc<str> = name.into();
     let json_name = match unescape(&name) {
-        Some(plain) if *plain != *name => Arc::from(&*plain),
+        Some(unescaped) if *unescaped != *name => Arc::from(&*unescaped),
         _ => name.clone(),
     };
     QualifierKind::Field { name, json_name }
@@ -511,7 +523,7 @@ fn to_static_inner(value: &Value<'_>) -> Option<Value<'static>> {
     })
 }
 
-fn set_of(list: &crate::value::ListValue<'static>) -> Option<ConstantSet> {
+fn to_constant_set(list: &crate::value::ListValue<'static>) -> Option<ConstantSet> {
     let mut set = ConstantSet { keys: Default::default(), others: Vec::new() };
     for item in list.iter() {
         let item = item.ok()?;

@@ -123,26 +123,26 @@ fn scaled(size: u64, factor: f64) -> u64 {
     (size as f64 * factor).ceil() as u64
 }
 
-fn size(args: &[Value<'_>], at: usize) -> u64 {
-    args.get(at).map_or(1, Value::size)
+fn arg_size(args: &[Value<'_>], index: usize) -> u64 {
+    args.get(index).map_or(1, Value::size)
 }
 
 /// Returns the cost of `==` or `!=`.
-pub(crate) fn equality(one: &Value<'_>, two: &Value<'_>, negated: bool) -> u64 {
-    match one {
+pub(crate) fn equality_cost(left: &Value<'_>, right: &Value<'_>, negated: bool) -> u64 {
+    match left {
         // The Kubernetes library types define a special cost only for `==`.
         Value::Opaque(_) if !negated => 1,
-        _ => scaled(one.size().min(two.size()), STRING_FACTOR),
+        _ => scaled(left.size().min(right.size()), STRING_FACTOR),
     }
 }
 
 /// Returns the cost of parsing a selector of `length` characters.
-pub(crate) fn selector(length: u64) -> u64 {
+pub(crate) fn selector_cost(length: u64) -> u64 {
     let requirements = scaled(length, 0.5);
     LIST_CREATE_COST + scaled(length, STRING_FACTOR) + requirements * (LIST_CREATE_COST + STRUCT_CREATE_COST)
 }
 
-fn allocating(factor: f64, size: u64) -> u64 {
+fn list_allocation_cost(factor: f64, size: u64) -> u64 {
     ((size as f64 * factor) as u64).saturating_add(1 + LIST_CREATE_COST)
 }
 
@@ -152,21 +152,22 @@ pub(crate) fn call_cost(call: &PlannedCall, args: &[Value<'_>], limit: u64) -> O
     Some(match call.cost {
         CallCost::One => 1,
         CallCost::Authorize => AUTHZ_CHECK_COST,
-        CallCost::Selector => selector(size(args, 1)),
-        CallCost::Traverse => args.first().map_or(0, |all| traverse(all, limit)),
-        CallCost::Read(times) => scaled(size(args, 0), f64::from(times) * STRING_FACTOR),
+        CallCost::Selector => selector_cost(arg_size(args, 1)),
+        CallCost::Traverse => args.first().map_or(0, |all| traversal_cost(all, limit)),
+        CallCost::Read(times) => scaled(arg_size(args, 0), f64::from(times) * STRING_FACTOR),
         CallCost::ResultLength => return None,
         CallCost::Regex => {
-            let text = ((1.0 + size(args, 0) as f64) * STRING_FACTOR).ceil() as u64;
-            text.saturating_mul(scaled(size(args, 1), REGEX_FACTOR))
+            let text = ((1.0 + arg_size(args, 0) as f64) * STRING_FACTOR).ceil() as u64;
+            text.saturating_mul(scaled(arg_size(args, 1), REGEX_FACTOR))
         }
         CallCost::ContainsIp { parses } => {
-            let cidr = size(args, 0);
-            scaled(2 * cidr, STRING_FACTOR) + if parses { scaled(size(args, 1), STRING_FACTOR) } else { 0 }
+            let cidr = arg_size(args, 0);
+            scaled(2 * cidr, STRING_FACTOR)
+                + if parses { scaled(arg_size(args, 1), STRING_FACTOR) } else { 0 }
         }
         CallCost::ContainsCidr { parses } => {
-            let cidr = size(args, 0);
-            let parsed = if parses { scaled(size(args, 1), STRING_FACTOR) } else { 0 };
+            let cidr = arg_size(args, 0);
+            let parsed = if parses { scaled(arg_size(args, 1), STRING_FACTOR) } else { 0 };
             scaled(2 * cidr, STRING_FACTOR) + scaled(cidr, STRING_FACTOR) + 1 + parsed
         }
         CallCost::Validate => {
@@ -177,54 +178,56 @@ pub(crate) fn call_cost(call: &PlannedCall, args: &[Value<'_>], limit: u64) -> O
                 },
                 _ => 1,
             };
-            let text = ((1.0 + size(args, 1) as f64) * STRING_FACTOR).ceil() as u64;
+            let text = ((1.0 + arg_size(args, 1) as f64) * STRING_FACTOR).ceil() as u64;
             text.saturating_mul(scaled(pattern, REGEX_FACTOR))
         }
-        CallCost::SizeOfSecond => size(args, 1),
-        CallCost::ShorterLength => scaled(size(args, 0).min(size(args, 1)), STRING_FACTOR),
-        CallCost::SumOfLengths => scaled(size(args, 0).saturating_add(size(args, 1)), STRING_FACTOR),
+        CallCost::SizeOfSecond => arg_size(args, 1),
+        CallCost::ShorterLength => scaled(arg_size(args, 0).min(arg_size(args, 1)), STRING_FACTOR),
+        CallCost::SumOfLengths => scaled(arg_size(args, 0).saturating_add(arg_size(args, 1)), STRING_FACTOR),
         CallCost::Product => {
-            scaled(size(args, 0), STRING_FACTOR).saturating_mul(scaled(size(args, 1), STRING_FACTOR))
+            scaled(arg_size(args, 0), STRING_FACTOR).saturating_mul(scaled(arg_size(args, 1), STRING_FACTOR))
         }
         CallCost::Slice => match (args.get(1), args.get(2)) {
             (Some(Value::Int(start)), Some(Value::Int(end))) => {
                 let (from, to) = (u64::try_from(*start), u64::try_from(*end));
                 match (from, to) {
-                    (Ok(from), Ok(to)) if from <= to && to <= size(args, 0) => allocating(1.0, to - from),
+                    (Ok(from), Ok(to)) if from <= to && to <= arg_size(args, 0) => {
+                        list_allocation_cost(1.0, to - from)
+                    }
                     // The call returns an error, which has size one like every value without a size.
-                    _ => allocating(1.0, 1),
+                    _ => list_allocation_cost(1.0, 1),
                 }
             }
             _ => 1,
         },
         CallCost::Range => match args.first() {
-            Some(Value::Int(count)) => allocating(1.0, u64::try_from(*count).unwrap_or(0)),
+            Some(Value::Int(count)) => list_allocation_cost(1.0, u64::try_from(*count).unwrap_or(0)),
             _ => 1,
         },
-        CallCost::Reverse => allocating(1.0, size(args, 0)),
+        CallCost::Reverse => list_allocation_cost(1.0, arg_size(args, 0)),
         CallCost::Flatten => {
             let depth = match args.get(1) {
                 Some(Value::Int(depth)) => *depth as f64,
                 _ => 1.0,
             };
-            match size(args, 0) as f64 * depth {
+            match arg_size(args, 0) as f64 * depth {
                 // A negative depth is an error, but the usual formula still applies. A negative cost wraps
                 // around.
-                less if less < 0.0 => (less as i64).wrapping_add(1 + LIST_CREATE_COST as i64) as u64,
-                _ => allocating(depth, size(args, 0)),
+                product if product < 0.0 => (product as i64).wrapping_add(1 + LIST_CREATE_COST as i64) as u64,
+                _ => list_allocation_cost(depth, arg_size(args, 0)),
             }
         }
         CallCost::SelfCompare { arg } => {
-            let count = size(args, arg);
+            let count = arg_size(args, arg);
             let first = match args.get(arg) {
                 Some(Value::List(list)) => list.get(0),
                 _ => None,
             };
             let text = matches!(first, Some(Ok(Value::String(_) | Value::Bytes(_))));
-            allocating(if text { 2.0 + STRING_FACTOR } else { 2.0 }, count.saturating_mul(count))
+            list_allocation_cost(if text { 2.0 + STRING_FACTOR } else { 2.0 }, count.saturating_mul(count))
         }
         CallCost::Sets { times } => {
-            let pairs = size(args, 0).saturating_mul(size(args, 1));
+            let pairs = arg_size(args, 0).saturating_mul(arg_size(args, 1));
             1u64.saturating_add((pairs as f64 * f64::from(times)) as u64)
         }
     })
@@ -237,9 +240,9 @@ pub(crate) fn result_cost(_: &PlannedCall, result: &Value<'_>) -> u64 {
 
 /// Returns the cost of traversing a whole value. Steps are limited too, because lists with shared parts can
 /// be huge while their elements cost nothing.
-fn traverse(value: &Value<'_>, limit: u64) -> u64 {
+fn traversal_cost(value: &Value<'_>, limit: u64) -> u64 {
     let mut walk = CostTraversal { cost: 0, steps: 0, limit };
-    walk.value(value);
+    walk.visit(value);
     if walk.exceeds_limit() { limit.saturating_add(1) } else { walk.cost }
 }
 
@@ -254,7 +257,7 @@ impl CostTraversal {
         self.cost > self.limit || self.steps > self.limit.saturating_mul(STEPS_PER_UNIT)
     }
 
-    fn value(&mut self, value: &Value<'_>) {
+    fn visit(&mut self, value: &Value<'_>) {
         self.steps += 1;
         match value {
             _ if self.exceeds_limit() => {}
@@ -263,7 +266,7 @@ impl CostTraversal {
             Value::List(items) => {
                 for item in items.iter() {
                     match item {
-                        Ok(item) => ensure_stack(|| self.value(&item)),
+                        Ok(item) => ensure_stack(|| self.visit(&item)),
                         Err(_) => self.cost += 1,
                     }
                     if self.exceeds_limit() {
@@ -273,9 +276,9 @@ impl CostTraversal {
             }
             Value::Map(map) => {
                 for key in map.keys() {
-                    self.value(&key);
+                    self.visit(&key);
                     if let Some(Ok(value)) = map.get(&key) {
-                        ensure_stack(|| self.value(&value));
+                        ensure_stack(|| self.visit(&value));
                     }
                 }
             }

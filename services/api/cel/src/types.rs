@@ -91,15 +91,15 @@ impl Type {
     /// type variables must also be identical.
     pub(crate) fn is_same(&self, other: &Type, match_variables: bool) -> bool {
         match (self, other) {
-            (Type::List(one), Type::List(two))
-            | (Type::Optional(one), Type::Optional(two))
-            | (Type::Type(one), Type::Type(two)) => one.is_same(two, match_variables),
+            (Type::List(left), Type::List(right))
+            | (Type::Optional(left), Type::Optional(right))
+            | (Type::Type(left), Type::Type(right)) => left.is_same(right, match_variables),
             (Type::Map(key1, value1), Type::Map(key2, value2)) => {
                 key1.is_same(key2, match_variables) && value1.is_same(value2, match_variables)
             }
-            (Type::Object(one), Type::Object(two)) => Arc::ptr_eq(one, two) || one.name == two.name,
-            (Type::Opaque(one), Type::Opaque(two)) => one == two,
-            (Type::Param(one), Type::Param(two)) => !match_variables || one == two,
+            (Type::Object(left), Type::Object(right)) => Arc::ptr_eq(left, right) || left.name == right.name,
+            (Type::Opaque(left), Type::Opaque(right)) => left == right,
+            (Type::Param(left), Type::Param(right)) => !match_variables || left == right,
             _ => std::mem::discriminant(self) == std::mem::discriminant(other),
         }
     }
@@ -108,7 +108,7 @@ impl Type {
     pub(crate) fn node_count(&self, cap: usize) -> usize {
         match self {
             _ if cap == 0 => 0,
-            Type::List(one) | Type::Optional(one) | Type::Type(one) => 1 + one.node_count(cap - 1),
+            Type::List(inner) | Type::Optional(inner) | Type::Type(inner) => 1 + inner.node_count(cap - 1),
             Type::Map(key, value) => {
                 let keys = key.node_count(cap - 1);
                 1 + keys + value.node_count((cap - 1).saturating_sub(keys))

@@ -21,7 +21,7 @@ pub(crate) fn unescape(raw_text: &str, is_bytes: bool) -> Result<Vec<u8>, &'stat
     }
     let mut out = Vec::with_capacity(inner.len());
     let mut rest = inner.chars();
-    let put = |out: &mut Vec<u8>, code: u32| -> Result<(), &'static str> {
+    let push_code = |out: &mut Vec<u8>, code: u32| -> Result<(), &'static str> {
         if is_bytes {
             out.push(u8::try_from(code).map_err(|_| UNESCAPE_ERROR)?);
         } else {
@@ -47,12 +47,13 @@ pub(crate) fn unescape(raw_text: &str, is_bytes: bool) -> Result<Vec<u8>, &'stat
             't' => out.push(b'\t'),
             'v' => out.push(0x0b),
             '\\' | '\'' | '"' | '`' | '?' => out.push(u8::try_from(c).map_err(|_| UNESCAPE_ERROR)?),
-            'x' | 'X' => put(&mut out, number(&mut rest, 2, 16).ok_or(UNESCAPE_ERROR)?)?,
-            'u' if !is_bytes => put(&mut out, number(&mut rest, 4, 16).ok_or(UNESCAPE_ERROR)?)?,
-            'U' if !is_bytes => put(&mut out, number(&mut rest, 8, 16).ok_or(UNESCAPE_ERROR)?)?,
+            'x' | 'X' => push_code(&mut out, read_number(&mut rest, 2, 16).ok_or(UNESCAPE_ERROR)?)?,
+            'u' if !is_bytes => push_code(&mut out, read_number(&mut rest, 4, 16).ok_or(UNESCAPE_ERROR)?)?,
+            'U' if !is_bytes => push_code(&mut out, read_number(&mut rest, 8, 16).ok_or(UNESCAPE_ERROR)?)?,
             '0'..='3' => {
-                let low = number(&mut rest, 2, 8).ok_or("unable to unescape octal sequence in string")?;
-                put(&mut out, c.to_digit(8).unwrap_or(0) * 64 + low)?;
+                let low =
+                    read_number(&mut rest, 2, 8).ok_or("unable to unescape octal sequence in string")?;
+                push_code(&mut out, c.to_digit(8).unwrap_or(0) * 64 + low)?;
             }
             _ => return Err(UNESCAPE_ERROR),
         }
@@ -60,6 +61,6 @@ pub(crate) fn unescape(raw_text: &str, is_bytes: bool) -> Result<Vec<u8>, &'stat
     Ok(out)
 }
 
-fn number(rest: &mut std::str::Chars<'_>, digits: usize, radix: u32) -> Option<u32> {
+fn read_number(rest: &mut std::str::Chars<'_>, digits: usize, radix: u32) -> Option<u32> {
     (0..digits).try_fold(0u32, |sum, _| sum.checked_mul(radix)?.checked_add(rest.next()?.to_digit(radix)?))
 }

@@ -10,9 +10,9 @@ use crate::types::Type;
 
 #[derive(Default)]
 pub(crate) struct Unifier {
-    subs: Vec<Option<Type>>,
+    substitutions: Vec<Option<Type>>,
     /// Undo log of substitutions, newest last.
-    trail: Vec<(u32, Option<Type>)>,
+    undo_log: Vec<(u32, Option<Type>)>,
     fuel: Cell<u32>,
 }
 
@@ -21,69 +21,70 @@ pub(crate) struct Unifier {
 const FUEL: u32 = 20_000;
 
 impl Unifier {
-    pub fn fresh(&mut self) -> Type {
-        self.subs.push(None);
-        Type::Param(u32::try_from(self.subs.len() - 1).unwrap_or(u32::MAX))
+    pub fn fresh_variable(&mut self) -> Type {
+        self.substitutions.push(None);
+        Type::Param(u32::try_from(self.substitutions.len() - 1).unwrap_or(u32::MAX))
     }
 
     /// Consumes one unit of fuel. Returns true if none was left.
     fn out_of_fuel(&self) -> bool {
-        let left = self.fuel.get();
-        self.fuel.set(left.saturating_sub(1));
-        left == 0
+        let remaining = self.fuel.get();
+        self.fuel.set(remaining.saturating_sub(1));
+        remaining == 0
     }
 
     fn get(&self, id: u32) -> Option<&Type> {
-        self.subs.get(id as usize)?.as_ref()
+        self.substitutions.get(id as usize)?.as_ref()
     }
     fn set(&mut self, id: u32, ty: Type) {
-        if let Some(slot) = self.subs.get_mut(id as usize) {
-            self.trail.push((id, slot.replace(ty)));
+        if let Some(slot) = self.substitutions.get_mut(id as usize) {
+            self.undo_log.push((id, slot.replace(ty)));
         }
     }
 
-    /// Returns true if type `one` is assignable to type `two`. On success, keeps the new substitutions.
-    pub fn assignable(&mut self, one: &Type, two: &Type) -> bool {
-        self.all_assignable(std::slice::from_ref(one), std::slice::from_ref(two))
+    /// Returns true if type `source` is assignable to type `target`. On success, keeps the new substitutions.
+    pub fn assignable(&mut self, source: &Type, target: &Type) -> bool {
+        self.all_assignable(std::slice::from_ref(source), std::slice::from_ref(target))
     }
 
-    pub fn all_assignable(&mut self, ones: &[Type], twos: &[Type]) -> bool {
-        let mark = self.trail.len();
+    pub fn all_assignable(&mut self, sources: &[Type], targets: &[Type]) -> bool {
+        let mark = self.undo_log.len();
         self.fuel.set(FUEL);
-        let fits = ones.len() == twos.len() && ones.iter().zip(twos).all(|(one, two)| self.unify(one, two));
-        if !fits {
-            while self.trail.len() > mark {
-                if let Some((id, old)) = self.trail.pop()
-                    && let Some(slot) = self.subs.get_mut(id as usize)
+        let unified = sources.len() == targets.len()
+            && sources.iter().zip(targets).all(|(source, target)| self.unify(source, target));
+        if !unified {
+            while self.undo_log.len() > mark {
+                if let Some((id, old)) = self.undo_log.pop()
+                    && let Some(slot) = self.substitutions.get_mut(id as usize)
                 {
                     *slot = old;
                 }
             }
         }
-        self.trail.clear();
-        fits
+        self.undo_log.clear();
+        unified
     }
 
-    fn unify(&mut self, one: &Type, two: &Type) -> bool {
+    fn unify(&mut self, left: &Type, right: &Type) -> bool {
         if self.out_of_fuel() {
             return false;
         }
-        if let Type::Param(id) = two {
-            let (valid, known) = self.try_substitute(one, *id);
+        if let Type::Param(id) = right {
+            let (valid, was_bound) = self.try_substitute(left, *id);
             if valid {
                 return true;
             }
-            if known {
+            if was_bound {
                 return false;
             }
         }
-        if let Type::Param(id) = one {
-            return self.try_substitute(two, *id).0;
+        if let Type::Param(id) = left {
+            return self.try_substitute(right, *id).0;
         }
-        if one.is_dyn_or_error() || two.is_dyn_or_error() {
+        if left.is_dyn_or_error() || right.is_dyn_or_error() {
             return true;
         }
-        match (one, two) {
+        match (left, right) {
             (Type::Null, other) | (other, Type::Null) => matches!(
                 other,
                 Type::Null
@@ -94,13 +95,13 @@ impl Unifier {
                     | Type::Timestamp
             ),
             (Type::Type(_), Type::Type(_)) => true,
-            (Type::List(one), Type::List(two)) | (Type::Optional(one), Type::Optional(two)) => {
-                self.unify(one, two)
+            (Type::List(left), Type::List(right)) | (Type::Optional(left), Type::Optional(right)) => {
+                self.unify(left, right)
             }
             (Type::Map(key1, value1), Type::Map(key2, value2)) => {
                 self.unify(key1, key2) && self.unify(value1, value2)
             }
-            _ => one.is_same(two, true),
+            _ => left.is_same(right, true),
         }
     }
 
@@ -110,12 +111,12 @@ impl Unifier {
         if matches!(ty, Type::Param(other) if *other == id) {
             return (true, true);
         }
-        if let Some(known) = self.get(id).cloned() {
-            if ty.is_same(&known, true) {
+        if let Some(bound_type) = self.get(id).cloned() {
+            if ty.is_same(&bound_type, true) {
                 return (true, true);
             }
-            if self.unify(ty, &known) {
-                let general = most_general(ty, &known);
+            if self.unify(ty, &bound_type) {
+                let general = most_general(ty, &bound_type);
                 if !self.occurs(id, &general) {
                     self.set(id, general);
                 }
@@ -136,9 +137,9 @@ impl Unifier {
         }
         match within {
             Type::Param(other) => {
-                *other == id || self.get(*other).is_some_and(|known| self.occurs(id, known))
+                *other == id || self.get(*other).is_some_and(|bound_type| self.occurs(id, bound_type))
             }
-            Type::List(one) | Type::Optional(one) | Type::Type(one) => self.occurs(id, one),
+            Type::List(inner) | Type::Optional(inner) | Type::Type(inner) => self.occurs(id, inner),
             Type::Map(key, value) => self.occurs(id, key) || self.occurs(id, value),
             _ => false,
         }
@@ -156,7 +157,7 @@ impl Unifier {
         }
         match ty {
             Type::Param(id) => match self.get(*id) {
-                Some(known) => self.resolve_inner(known, to_dyn),
+                Some(bound_type) => self.resolve_inner(bound_type, to_dyn),
                 None if to_dyn => Type::Dyn,
                 None => ty.clone(),
             },
@@ -172,35 +173,35 @@ impl Unifier {
     }
 }
 
-/// Replaces the type parameters in an overload's type with the types in `with`.
-pub(crate) fn instantiate(ty: &Type, with: &[Type]) -> Type {
+/// Replaces the type parameters in an overload's type with the types in `type_args`.
+pub(crate) fn instantiate(ty: &Type, type_args: &[Type]) -> Type {
     match ty {
-        Type::Param(id) => with.get(*id as usize).cloned().unwrap_or(Type::Dyn),
-        Type::List(item) => Type::List(Arc::new(instantiate(item, with))),
-        Type::Optional(inner) => Type::Optional(Arc::new(instantiate(inner, with))),
-        Type::Type(inner) => Type::Type(Arc::new(instantiate(inner, with))),
+        Type::Param(id) => type_args.get(*id as usize).cloned().unwrap_or(Type::Dyn),
+        Type::List(item) => Type::List(Arc::new(instantiate(item, type_args))),
+        Type::Optional(inner) => Type::Optional(Arc::new(instantiate(inner, type_args))),
+        Type::Type(inner) => Type::Type(Arc::new(instantiate(inner, type_args))),
         Type::Map(key, value) => {
-            Type::Map(Arc::new(instantiate(key, with)), Arc::new(instantiate(value, with)))
+            Type::Map(Arc::new(instantiate(key, type_args)), Arc::new(instantiate(value, type_args)))
         }
         other => other.clone(),
     }
 }
 
-pub(crate) fn most_general(one: &Type, two: &Type) -> Type {
-    if equal_or_less_specific(one, two) { one.clone() } else { two.clone() }
+pub(crate) fn most_general(left: &Type, right: &Type) -> Type {
+    if equal_or_less_specific(left, right) { left.clone() } else { right.clone() }
 }
 
-fn equal_or_less_specific(one: &Type, two: &Type) -> bool {
-    match (one, two) {
+fn equal_or_less_specific(left: &Type, right: &Type) -> bool {
+    match (left, right) {
         (Type::Dyn | Type::Param(_), _) => true,
         (_, Type::Dyn | Type::Param(_)) => false,
-        (Type::List(one), Type::List(two)) | (Type::Optional(one), Type::Optional(two)) => {
-            equal_or_less_specific(one, two)
+        (Type::List(left), Type::List(right)) | (Type::Optional(left), Type::Optional(right)) => {
+            equal_or_less_specific(left, right)
         }
         (Type::Map(key1, value1), Type::Map(key2, value2)) => {
             equal_or_less_specific(key1, key2) && equal_or_less_specific(value1, value2)
         }
         (Type::Type(_), Type::Type(_)) => true,
-        _ => one.is_same(two, true),
+        _ => left.is_same(right, true),
     }
 }

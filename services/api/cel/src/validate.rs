@@ -20,8 +20,8 @@ use crate::value::Value;
 pub(crate) fn validate(checked: &CheckedExpr, source: &Arc<SourceText>) -> Vec<CompileIssue> {
     let mut validator = AstValidator { checked, source, issues: Vec::new(), regex_states: 0 };
     validator.check_homogeneous(&checked.expr, false);
-    checked.expr.walk(&mut |expr| validator.literal(expr));
-    checked.expr.walk(&mut |expr| validator.format(expr));
+    checked.expr.walk(&mut |expr| validator.check_literal_argument(expr));
+    checked.expr.walk(&mut |expr| validator.check_format_call(expr));
     validator.issues
 }
 
@@ -40,8 +40,8 @@ impl AstValidator<'_> {
             self.issues.push(CompileIssue::at(self.source, offset, message));
         }
     }
-    fn mismatch(&mut self, id: ExprId, expected: &Type, found: &Type) {
-        self.report(id, format!("expected type '{expected}' but found '{found}'"));
+    fn report_mismatch(&mut self, id: ExprId, expected: &Type, actual: &Type) {
+        self.report(id, format!("expected type '{expected}' but found '{actual}'"));
     }
 
     /// Reports list and map literals whose elements have different types. The arguments of `format` are
@@ -52,7 +52,7 @@ impl AstValidator<'_> {
     fn check_homogeneous_inner(&mut self, expr: &Expr, exempt: bool) {
         let checked = self.checked;
         let ty = |expr: &Expr, optional: bool| match checked.type_of(expr.id) {
-            Type::Optional(of) if optional => (**of).clone(),
+            Type::Optional(inner) if optional => (**inner).clone(),
             ty => ty.clone(),
         };
         match &expr.kind {
@@ -67,12 +67,12 @@ impl AstValidator<'_> {
             }
             ExprKind::List { items, optional } => {
                 if !exempt && let Some((first, rest)) = items.split_first() {
-                    let is_optional = |at: usize| optional.get(at) == Some(&true);
+                    let is_optional = |index: usize| optional.get(index) == Some(&true);
                     let first = ty(first, is_optional(0));
-                    for (at, item) in rest.iter().enumerate() {
-                        let found = ty(item, is_optional(at + 1));
-                        if !first.is_same(&found, false) {
-                            self.mismatch(item.id, &first, &found);
+                    for (index, item) in rest.iter().enumerate() {
+                        let actual = ty(item, is_optional(index + 1));
+                        if !first.is_same(&actual, false) {
+                            self.report_mismatch(item.id, &first, &actual);
                             break;
                         }
                     }
@@ -83,13 +83,13 @@ impl AstValidator<'_> {
                 if !exempt && let Some((first, rest)) = entries.split_first() {
                     let (key, value) = (ty(&first.key, false), ty(&first.value, first.optional));
                     for entry in rest {
-                        let found = ty(&entry.key, false);
-                        if !key.is_same(&found, false) {
-                            self.mismatch(entry.key.id, &key, &found);
+                        let actual = ty(&entry.key, false);
+                        if !key.is_same(&actual, false) {
+                            self.report_mismatch(entry.key.id, &key, &actual);
                         }
-                        let found = ty(&entry.value, entry.optional);
-                        if !value.is_same(&found, false) {
-                            self.mismatch(entry.value.id, &value, &found);
+                        let actual = ty(&entry.value, entry.optional);
+                        if !value.is_same(&actual, false) {
+                            self.report_mismatch(entry.value.id, &value, &actual);
                         }
                     }
                 }
@@ -109,7 +109,7 @@ impl AstValidator<'_> {
         }
     }
 
-    fn literal(&mut self, expr: &Expr) {
+    fn check_literal_argument(&mut self, expr: &Expr) {
         let ExprKind::Call { function, args, .. } = &expr.kind else { return };
         let Some(first) = args.first() else { return };
         let ExprKind::Literal(value) = &first.kind else { return };
@@ -128,7 +128,7 @@ impl AstValidator<'_> {
         }
     }
 
-    fn format(&mut self, expr: &Expr) {
+    fn check_format_call(&mut self, expr: &Expr) {
         let ExprKind::Call { function, target: Some(target), args } = &expr.kind else { return };
         if &**function != "format" || !self.checked.overloads(expr.id).contains(&"string_format") {
             return;
@@ -146,13 +146,14 @@ impl AstValidator<'_> {
                 FormatPart::Text(_) => None,
             })
             .collect();
-        for (at, clause) in clauses.iter().enumerate() {
-            let Some(arg) = items.get(at) else {
-                return self.report(expr.id, format!("index {at} out of range"));
+        for (index, clause) in clauses.iter().enumerate() {
+            let Some(arg) = items.get(index) else {
+                return self.report(expr.id, format!("index {index} out of range"));
             };
-            if let Some(bad) = self.find_unformattable(*clause, arg) {
-                let message = type_error_message(clause.verb, self.checked.type_of(bad).runtime_name());
-                return self.report(bad, format!("error during formatting: {message}"));
+            if let Some(invalid_id) = self.find_unformattable(*clause, arg) {
+                let message =
+                    type_error_message(clause.verb, self.checked.type_of(invalid_id).runtime_name());
+                return self.report(invalid_id, format!("error during formatting: {message}"));
             }
         }
         if let Some(message) = parse_error {
@@ -176,7 +177,7 @@ impl AstValidator<'_> {
     }
     fn find_unformattable_inner(&self, clause: FormatClause, arg: &Expr) -> Option<ExprId> {
         let ty = self.checked.type_of(arg.id);
-        let fits = matches!(ty, Type::Dyn)
+        let is_accepted = matches!(ty, Type::Dyn)
             || match clause.verb {
                 's' => !matches!(ty, Type::Object(_) | Type::Opaque(_) | Type::Optional(_)),
                 'd' | 'o' => matches!(ty, Type::Int | Type::Uint),
@@ -184,7 +185,7 @@ impl AstValidator<'_> {
                 'b' => matches!(ty, Type::Int | Type::Uint | Type::Bool),
                 _ => matches!(ty, Type::Int | Type::Uint | Type::String | Type::Bytes),
             };
-        if !fits {
+        if !is_accepted {
             return Some(arg.id);
         }
         if clause.verb != 's' {

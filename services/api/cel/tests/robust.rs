@@ -92,9 +92,9 @@ fn limits_match_upstream() {
             "expression code point size exceeds limit: size: 100002, limit 100000",
         ),
     ] {
-        let found = run(&source);
+        let output = run(&source);
         assert_eq!(
-            found.lines().next().unwrap(),
+            output.lines().next().unwrap(),
             format!("compilation failed: ERROR: <input>:-1:0: {message}")
         );
     }
@@ -109,15 +109,15 @@ fn limits_match_upstream() {
 fn growth_is_bounded() {
     let doubled = |initial: &str, times: usize, last: &str| {
         let mut source = String::from("cel.bind(a0, ") + initial + ", ";
-        for at in 1..=times {
-            source += &format!("cel.bind(a{at}, a{0} + a{0}, ", at - 1);
+        for level in 1..=times {
+            source += &format!("cel.bind(a{level}, a{0} + a{0}, ", level - 1);
         }
         source + &last.replace('$', &format!("a{times}")) + &")".repeat(times + 1)
     };
     let paired = |times: usize, last: &str| {
         let mut source = String::from("cel.bind(a0, [1], ");
-        for at in 1..=times {
-            source += &format!("cel.bind(a{at}, [a{0}, a{0}], ", at - 1);
+        for level in 1..=times {
+            source += &format!("cel.bind(a{level}, [a{0}, a{0}], ", level - 1);
         }
         source + &last.replace('$', &format!("a{times}")) + &")".repeat(times + 1)
     };
@@ -296,7 +296,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_data_and_schema_do_not_panic(schema in any_json(), data in any_json(), at in 0usize..8) {
+    fn arbitrary_data_and_schema_do_not_panic(schema in any_json(), data in any_json(), index in 0usize..8) {
         let kinds = [
             json!({"type": "object", "properties": {"a": {"type": "integer"}, "b": schema}}),
             json!({"type": "array", "items": {"type": "string"}, "x-kubernetes-list-type": "set"}),
@@ -308,7 +308,7 @@ proptest! {
             json!({"type": "string", "format": "byte", "nullable": true}),
             schema,
         ];
-        if let Some(decl) = DeclType::from_schema(&kinds[at], at == 0, "t") {
+        if let Some(decl) = DeclType::from_schema(&kinds[index], index == 0, "t") {
             let env = Env::kubernetes().schema_variable("self", decl.clone().into());
             for source in [
                 "self == self", "[self] == [self]", "type(self) == type(self)", "dyn(self).a == 1", "dyn(self)[0] == 1",

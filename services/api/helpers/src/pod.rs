@@ -177,7 +177,8 @@ mod tests {
         let roles = [ContainerRole::Sidecar, ContainerRole::Init, ContainerRole::Main];
         assert!(json.containers().map(|(role, _)| role).eq(roles));
         assert!(typed.containers().map(|(role, _)| role).eq(roles));
-        let names: Vec<&str> = typed.long_running_containers().map(|one| one.name.as_str()).collect();
+        let names: Vec<&str> =
+            typed.long_running_containers().map(|container| container.name.as_str()).collect();
         assert_eq!(names, ["web", "proxy"]);
     }
 

@@ -27,7 +27,8 @@ impl QosClass {
         }
     }
 
-    /// Returns the class of a whole that consists of two parts with these classes.
+    /// Returns the class of a pod or container that consists of two parts with the classes `self` and
+    /// `other`.
     fn combine(self, other: QosClass) -> QosClass {
         if self == other { self } else { QosClass::Burstable }
     }

@@ -37,7 +37,7 @@ impl ResourceSum for ResourceAmounts {
     }
     fn raise_to(&mut self, other: &Self) {
         for (name, amount) in other {
-            if self.get(name).is_none_or(|own| own < amount) {
+            if self.get(name).is_none_or(|current| current < amount) {
                 self.insert(name.clone(), *amount);
             }
         }

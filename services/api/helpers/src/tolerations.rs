@@ -29,7 +29,7 @@ pub struct TolerationView<'a> {
 /// if the taint's value is less or greater than the toleration's. `tolerationSeconds` is ignored.
 pub fn tolerates<'a>(toleration: impl Into<TolerationView<'a>>, taint: impl Into<TaintView<'a>>) -> bool {
     let (toleration, taint) = (toleration.into(), taint.into());
-    let numbers = || integer(taint.value).zip(integer(toleration.value));
+    let numbers = || parse_canonical_integer(taint.value).zip(parse_canonical_integer(toleration.value));
     (toleration.effect.is_empty() || toleration.effect == taint.effect)
         && (toleration.key.is_empty() || toleration.key == taint.key)
         && match toleration.operator {
@@ -42,7 +42,7 @@ pub fn tolerates<'a>(toleration: impl Into<TolerationView<'a>>, taint: impl Into
 }
 
 /// Parses a decimal integer that has no plus sign and no leading zeros.
-fn integer(text: &str) -> Option<i64> {
+fn parse_canonical_integer(text: &str) -> Option<i64> {
     let is_canonical = text == "0" || !text.trim_start_matches('-').starts_with(['+', '0']);
     text.parse().ok().filter(|_| is_canonical)
 }

@@ -5,15 +5,15 @@ use api_kinds::{discovery, kinds};
 
 fn main() {
     let path = std::env::args().nth(1).unwrap_or_default();
-    let all: Vec<_> = kinds().resources().iter().collect();
+    let resources: Vec<_> = kinds().resources().iter().collect();
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
     let document = match parts[..] {
-        ["aggregated"] => Some(discovery::aggregated(&all, discovery::DiscoveryRoot::Apis)),
+        ["aggregated"] => Some(discovery::aggregated(&resources, discovery::DiscoveryRoot::Apis)),
         ["api"] => Some(discovery::api_versions("127.0.0.1:6443")),
-        ["api", version] => discovery::resource_list(&all, "", version),
-        ["apis"] => Some(discovery::group_list(&all)),
-        ["apis", group] => discovery::group(&all, group),
-        ["apis", group, version] => discovery::resource_list(&all, group, version),
+        ["api", version] => discovery::resource_list(&resources, "", version),
+        ["apis"] => Some(discovery::group_list(&resources)),
+        ["apis", group] => discovery::group(&resources, group),
+        ["apis", group, version] => discovery::resource_list(&resources, group, version),
         _ => None,
     };
     match document {

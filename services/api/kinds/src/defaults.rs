@@ -15,18 +15,18 @@ const MAX_DEPTH: usize = 64;
 /// Sets absent and null fields to their defaults, in all objects that exist in the document. A missing parent
 /// object is created only if Go always serializes it.
 pub fn apply(message: MessageId, document: &mut Document) {
-    fill(message, &mut document.0, 0);
+    fill_defaults(message, &mut document.0, 0);
 }
 
 /// Like [`apply`], but only inside the top-level field `name`.
 pub fn apply_to(message: MessageId, document: &mut Document, name: &str) {
     let field = kinds().message(message).field(name);
     if let (Some(field), Some(value)) = (field, document.0.get_mut(name)) {
-        descend(field, value, 0);
+        fill_nested_defaults(field, value, 0);
     }
 }
 
-fn fill(message: MessageId, object: &mut Map<String, Value>, depth: usize) {
+fn fill_defaults(message: MessageId, object: &mut Map<String, Value>, depth: usize) {
     if depth > MAX_DEPTH {
         return;
     }
@@ -36,24 +36,30 @@ fn fill(message: MessageId, object: &mut Map<String, Value>, depth: usize) {
                 let zero = field.openapi_hints.zero_default.as_ref().filter(|_| field.always_serialized);
                 if let Some(default) = field.default.as_ref().or(zero) {
                     let mut default = default.clone();
-                    descend(field, &mut default, depth);
+                    fill_nested_defaults(field, &mut default, depth);
                     object.insert(field.json.to_owned(), default);
                 }
             }
-            Some(value) => descend(field, value, depth),
+            Some(value) => fill_nested_defaults(field, value, depth),
         }
     }
 }
 
-fn descend(field: &FieldInfo, value: &mut Value, depth: usize) {
+fn fill_nested_defaults(field: &FieldInfo, value: &mut Value, depth: usize) {
     let FieldKind::Message(id) = field.kind else { return };
     match (field.cardinality, value) {
-        (Cardinality::One, Value::Object(inner)) => fill(id, inner, depth + 1),
+        (Cardinality::One, Value::Object(inner)) => fill_defaults(id, inner, depth + 1),
         (Cardinality::List, Value::Array(items)) => {
-            items.iter_mut().filter_map(Value::as_object_mut).for_each(|item| fill(id, item, depth + 1));
+            items
+                .iter_mut()
+                .filter_map(Value::as_object_mut)
+                .for_each(|item| fill_defaults(id, item, depth + 1));
         }
         (Cardinality::Map, Value::Object(items)) => {
-            items.values_mut().filter_map(Value::as_object_mut).for_each(|item| fill(id, item, depth + 1));
+            items
+                .values_mut()
+                .filter_map(Value::as_object_mut)
+                .for_each(|item| fill_defaults(id, item, depth + 1));
         }
         _ => {}
     }

@@ -69,8 +69,8 @@ pub fn api_versions(server_address: &str) -> Value {
 /// Returns the document for `/apis`.
 pub fn group_list(resources: &[&ResourceInfo]) -> Value {
     let groups = groups(resources);
-    let named = groups.iter().filter(|(name, _)| !name.is_empty());
-    let groups: Vec<Value> = named.map(|(name, versions)| group_body(name, versions)).collect();
+    let non_core = groups.iter().filter(|(name, _)| !name.is_empty());
+    let groups: Vec<Value> = non_core.map(|(name, versions)| group_body(name, versions)).collect();
     json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
 }
 
@@ -86,11 +86,11 @@ pub fn group(resources: &[&ResourceInfo], group: &str) -> Option<Value> {
 }
 
 fn group_body(name: &str, versions: &[&str]) -> Value {
-    let all: Vec<Value> = versions
+    let version_entries: Vec<Value> = versions
         .iter()
         .map(|version| json!({"groupVersion": format!("{name}/{version}"), "version": version}))
         .collect();
-    json!({"name": name, "preferredVersion": all.first(), "versions": all})
+    json!({"name": name, "preferredVersion": version_entries.first(), "versions": version_entries})
 }
 
 /// Returns the document for `/api/v1` or `/apis/GROUP/VERSION`, or `None` if that version is not served.
@@ -161,8 +161,8 @@ pub enum DiscoveryRoot {
 /// Returns the aggregated discovery document (`apidiscovery.k8s.io/v2`) for `root`.
 pub fn aggregated(resources: &[&ResourceInfo], root: DiscoveryRoot) -> Value {
     let groups = groups(resources);
-    let shown = groups.iter().filter(|(name, _)| name.is_empty() == (root == DiscoveryRoot::Api));
-    let items: Vec<Value> = shown
+    let listed_groups = groups.iter().filter(|(name, _)| name.is_empty() == (root == DiscoveryRoot::Api));
+    let items: Vec<Value> = listed_groups
         .map(|(name, versions)| {
             let versions: Vec<Value> =
                 versions.iter().map(|version| aggregated_version(resources, name, version)).collect();
@@ -180,8 +180,8 @@ pub fn aggregated(resources: &[&ResourceInfo], root: DiscoveryRoot) -> Value {
 
 /// One version of a group in [`aggregated`].
 pub fn aggregated_version(resources: &[&ResourceInfo], group: &str, version: &str) -> Value {
-    let here = resources.iter().filter(|info| info.gvr.group == group && info.gvr.version == version);
-    let resources: Vec<Value> = here.map(|info| aggregated_resource(info)).collect();
+    let matching = resources.iter().filter(|info| info.gvr.group == group && info.gvr.version == version);
+    let resources: Vec<Value> = matching.map(|info| aggregated_resource(info)).collect();
     json!({"version": version, "resources": resources, "freshness": "Current"})
 }
 
@@ -248,11 +248,11 @@ mod tests {
 
     #[test]
     fn documents_match_upstream() {
-        let all = built_in();
-        let core = resource_list(&all, "", "v1").expect("the core group");
-        let apps = resource_list(&all, "apps", "v1").expect("apps");
-        let autoscaling = group(&all, "autoscaling").expect("autoscaling");
-        let aggregated = aggregated(&all, DiscoveryRoot::Apis);
+        let resources = built_in();
+        let core = resource_list(&resources, "", "v1").expect("the core group");
+        let apps = resource_list(&resources, "apps", "v1").expect("apps");
+        let autoscaling = group(&resources, "autoscaling").expect("autoscaling");
+        let aggregated = aggregated(&resources, DiscoveryRoot::Apis);
         for (document, pointer, expected) in [
             (&core, "/groupVersion", json!("v1")),
             (&core, "/apiVersion", Value::Null),
@@ -271,16 +271,16 @@ mod tests {
         ] {
             assert_eq!(document.pointer(pointer).cloned().unwrap_or_default(), expected, "{pointer}");
         }
-        assert_eq!(group(&all, "nobody"), None);
-        assert_eq!(resource_list(&all, "apps", "v2"), None);
+        assert_eq!(group(&resources, "nobody"), None);
+        assert_eq!(resource_list(&resources, "apps", "v2"), None);
     }
 
     #[test]
     fn custom_resources_come_last_and_include_their_group() {
         let custom = custom();
-        let mut all = built_in();
-        all.push(&custom);
-        let aggregated = aggregated(&all, DiscoveryRoot::Apis);
+        let mut resources = built_in();
+        resources.push(&custom);
+        let aggregated = aggregated(&resources, DiscoveryRoot::Apis);
         let last = aggregated["items"].as_array().and_then(|items| items.last()).expect("groups");
         assert_eq!(last["metadata"]["name"], "example.com");
         let resource = &last["versions"][0]["resources"][0];

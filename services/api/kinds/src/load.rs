@@ -20,7 +20,7 @@ const MESSAGES: &str = include_str!("../data/messages.txt");
 /// `MESSAGE FIELD...`: see [`FieldInfo::optional`].
 const OPTIONAL: &str = include_str!("../data/optional.txt");
 /// `MESSAGE FIELD=TYPE...`: see [`FieldInfo::go_type`].
-const NAMED: &str = include_str!("../data/named.txt");
+const GO_TYPE_NAMES: &str = include_str!("../data/named.txt");
 /// Fields that Go omits when they are zero, although OpenAPI declares a zero default for them.
 const OMITTED_WHEN_ZERO: &[(&str, &str)] = &[
     (".ScaleSpec", "replicas"),
@@ -48,7 +48,7 @@ pub struct KindTable {
 /// Returns the table of built-in kinds, which is parsed on first use.
 pub fn kinds() -> &'static KindTable {
     static KINDS: OnceLock<KindTable> = OnceLock::new();
-    KINDS.get_or_init(|| KindTable::parse([RESOURCES, MESSAGES, OPTIONAL, NAMED]))
+    KINDS.get_or_init(|| KindTable::parse([RESOURCES, MESSAGES, OPTIONAL, GO_TYPE_NAMES]))
 }
 
 impl KindTable {
@@ -57,14 +57,14 @@ impl KindTable {
     }
     /// Like [`KindTable::resource`], but takes the URL segments separately.
     pub fn find(&self, group: &str, version: &str, resource: &str) -> Option<&ResourceInfo> {
-        self.by_gvr.get(&(group, version, resource)).map(|&at| &self.resources[at])
+        self.by_gvr.get(&(group, version, resource)).map(|&index| &self.resources[index])
     }
     /// Returns the resource whose objects have this kind. Kinds that occur only in subresource or option
     /// bodies (`Scale`, `Eviction`, `DeleteOptions`) are not resources; use [`KindTable::kind_message`] for
     /// them.
     pub fn by_kind(&self, gvk: &Gvk) -> Option<&ResourceInfo> {
         let key: (&str, &str, &str) = (&gvk.group, &gvk.version, &gvk.kind);
-        self.by_gvk.get(&key).map(|&at| &self.resources[at])
+        self.by_gvk.get(&key).map(|&index| &self.resources[index])
     }
     /// Returns every resource in every version, in discovery order.
     pub fn resources(&self) -> &[ResourceInfo] {
@@ -73,8 +73,8 @@ impl KindTable {
     /// Returns the groups in discovery order, starting with the core group (`""`). Each has its versions,
     /// preferred version first.
     pub fn groups(&self) -> Vec<(&str, Vec<&str>)> {
-        let all: Vec<&ResourceInfo> = self.resources.iter().collect();
-        crate::discovery::groups(&all)
+        let resources: Vec<&ResourceInfo> = self.resources.iter().collect();
+        crate::discovery::groups(&resources)
     }
     /// Returns the storage version of `resource`.
     pub fn stored(&self, resource: &ResourceInfo) -> Option<&ResourceInfo> {
@@ -96,10 +96,11 @@ impl KindTable {
     pub fn kind_message(&self, gvk: &Gvk) -> Option<&MessageInfo> {
         let key: (&str, &str, &str) = (&gvk.group, &gvk.version, &gvk.kind);
         // These two exist in every group, those of custom resources included.
-        let everywhere = matches!(&*gvk.kind, "DeleteOptions" | "WatchEvent");
-        let found = self.kind_messages.get(&key);
-        let found = found.or_else(|| self.kind_messages.get(&("", "v1", key.2)).filter(|_| everywhere));
-        found.map(|&id| self.message(id))
+        let in_every_group = matches!(&*gvk.kind, "DeleteOptions" | "WatchEvent");
+        let message_id = self.kind_messages.get(&key);
+        let message_id =
+            message_id.or_else(|| self.kind_messages.get(&("", "v1", key.2)).filter(|_| in_every_group));
+        message_id.map(|&id| self.message(id))
     }
     /// Returns the source texts of the resources and messages, for computing hashes of documents derived from
     /// them.
@@ -131,15 +132,15 @@ impl KindTable {
         }
         let mut by_gvr = HashMap::new();
         let mut by_gvk = HashMap::new();
-        for (at, resource) in list.iter().enumerate() {
+        for (index, resource) in list.iter().enumerate() {
             let (gvr, gvk) = (&resource.gvr, &resource.gvk);
             by_gvr.insert(
                 (borrowed(gvr.group.clone()), borrowed(gvr.version.clone()), borrowed(gvr.resource.clone())),
-                at,
+                index,
             );
             by_gvk.insert(
                 (borrowed(gvk.group.clone()), borrowed(gvk.version.clone()), borrowed(gvk.kind.clone())),
-                at,
+                index,
             );
         }
         let custom = by_name["dev.roadstead.CustomResource"];
@@ -192,15 +193,15 @@ fn parse_resource(line: &'static str, by_name: &HashMap<&'static str, MessageId>
     for word in tokens {
         match word.split_once('=').unwrap_or_else(|| malformed_line(line)) {
             ("singular", name) => resource.singular = Cow::Borrowed(name),
-            ("verbs", names) => resource.verbs = split(names),
-            ("short", names) => resource.short_names = split(names),
-            ("categories", names) => resource.categories = split(names),
-            ("storage", at) => {
-                let (group, version) = at.split_once('/').unwrap_or_else(|| malformed_line(line));
+            ("verbs", names) => resource.verbs = split_names(names),
+            ("short", names) => resource.short_names = split_names(names),
+            ("categories", names) => resource.categories = split_names(names),
+            ("storage", group_version) => {
+                let (group, version) = group_version.split_once('/').unwrap_or_else(|| malformed_line(line));
                 resource.storage = Gvr::new(group, version, plural);
             }
-            ("hash", at) => {
-                let (group, version) = at.split_once('/').unwrap_or_else(|| malformed_line(line));
+            ("hash", group_version) => {
+                let (group, version) = group_version.split_once('/').unwrap_or_else(|| malformed_line(line));
                 resource.storage_hash_gvk = Some(Gvk::new(group, version, kind));
             }
             _ => malformed_line(line),
@@ -212,12 +213,12 @@ fn parse_resource(line: &'static str, by_name: &HashMap<&'static str, MessageId>
 /// ` NAME KIND GROUP/VERSION verbs`
 fn parse_subresource(line: &'static str) -> Subresource {
     let tokens: Vec<&'static str> = line.split(' ').collect();
-    let [name, kind, at, verbs] = tokens[..] else { malformed_line(line) };
-    let (group, version) = at.split_once('/').unwrap_or_else(|| malformed_line(line));
-    Subresource { name: Cow::Borrowed(name), gvk: Gvk::new(group, version, kind), verbs: split(verbs) }
+    let [name, kind, group_version, verbs] = tokens[..] else { malformed_line(line) };
+    let (group, version) = group_version.split_once('/').unwrap_or_else(|| malformed_line(line));
+    Subresource { name: Cow::Borrowed(name), gvk: Gvk::new(group, version, kind), verbs: split_names(verbs) }
 }
 
-fn split(names: &'static str) -> Vec<Cow<'static, str>> {
+fn split_names(names: &'static str) -> Vec<Cow<'static, str>> {
     names.split(',').filter(|name| !name.is_empty()).map(Cow::Borrowed).collect()
 }
 
@@ -276,11 +277,11 @@ impl MessageTable {
             }
             list.push(message);
         }
-        for at in 0..list.len() {
-            let mut found = Vec::new();
-            collect_positions(&list[at], &list, &mut found);
-            list[at].json_order = found.iter().map(|(_, position)| *position).collect();
-            list[at].by_json = found.into_iter().collect();
+        for index in 0..list.len() {
+            let mut positions = Vec::new();
+            collect_positions(&list[index], &list, &mut positions);
+            list[index].json_order = positions.iter().map(|(_, position)| *position).collect();
+            list[index].by_json = positions.into_iter().collect();
         }
         MessageTable { list, by_name, kinds }
     }
@@ -289,10 +290,10 @@ impl MessageTable {
     fn annotate_fields(&mut self, text: &'static str, apply: impl Fn(&mut FieldInfo, &'static str)) {
         for line in lines(text) {
             let (message, fields) = line.split_once(' ').unwrap_or_else(|| malformed_line(line));
-            let Some(&MessageId(at)) = self.by_name.get(message) else { malformed_line(line) };
+            let Some(&MessageId(index)) = self.by_name.get(message) else { malformed_line(line) };
             for entry in fields.split(' ') {
                 let (name, entry) = entry.split_once('=').unwrap_or((entry, ""));
-                let mut fields = self.list[usize::from(at)].fields.iter_mut();
+                let mut fields = self.list[usize::from(index)].fields.iter_mut();
                 apply(fields.find(|field| field.json == name).unwrap_or_else(|| malformed_line(line)), entry);
             }
         }
@@ -307,9 +308,9 @@ impl MessageTable {
         self.annotate_fields(text, |field, _| field.optional = true);
         for message in &mut self.list {
             for field in &mut message.fields {
-                let omitted = OMITTED_WHEN_ZERO
-                    .iter()
-                    .any(|(of, name)| message.name.ends_with(of) && field.json == *name);
+                let omitted = OMITTED_WHEN_ZERO.iter().any(|(message_suffix, name)| {
+                    message.name.ends_with(message_suffix) && field.json == *name
+                });
                 field.always_serialized = field.openapi_hints.zero_default.is_some() && !omitted;
             }
         }
@@ -319,13 +320,15 @@ impl MessageTable {
 /// Collects the position of each field that has a JSON name, flattening inline messages.
 fn collect_positions(
     message: &MessageInfo,
-    all: &[MessageInfo],
-    found: &mut Vec<(&'static str, FieldPosition)>,
+    messages: &[MessageInfo],
+    positions: &mut Vec<(&'static str, FieldPosition)>,
 ) {
-    for (at, field) in (0u16..).zip(&message.fields) {
+    for (index, field) in (0u16..).zip(&message.fields) {
         match field.kind {
-            FieldKind::Message(id) if field.inline => collect_positions(&all[usize::from(id.0)], all, found),
-            _ => found.push((field.json, FieldPosition { message: message.id, field: at })),
+            FieldKind::Message(id) if field.inline => {
+                collect_positions(&messages[usize::from(id.0)], messages, positions)
+            }
+            _ => positions.push((field.json, FieldPosition { message: message.id, field: index })),
         }
     }
 }
@@ -462,16 +465,16 @@ mod tests {
             ListType::Set => out.push_str(" set"),
             ListType::Atomic => {}
         }
-        for (is, word) in [(field.map_atomic, "atomic"), (field.patch.replace, "replace")] {
-            out.push_str(&if is { format!(" {word}") } else { String::new() });
+        for (is_set, word) in [(field.map_atomic, "atomic"), (field.patch.replace, "replace")] {
+            out.push_str(&if is_set { format!(" {word}") } else { String::new() });
         }
         match field.patch.merge_key {
             Some(key) if field.patch.merge => out.push_str(&format!(" merge({key})")),
             _ if field.patch.merge => out.push_str(" merge"),
             _ => {}
         }
-        for (is, word) in [(field.patch.retain_keys, "retain-keys"), (field.required, "required")] {
-            out.push_str(&if is { format!(" {word}") } else { String::new() });
+        for (is_set, word) in [(field.patch.retain_keys, "retain-keys"), (field.required, "required")] {
+            out.push_str(&if is_set { format!(" {word}") } else { String::new() });
         }
         if let Some(default) = &field.default {
             out.push_str(&format!(" default={default}"));
@@ -491,18 +494,18 @@ mod tests {
                 "HorizontalPodAutoscaler horizontalpodautoscalers autoscaling/v2 n 1",
             ),
         ] {
-            let found = kinds().resource(&gvr).expect("a built-in resource");
-            let scope = if found.namespaced { "n" } else { "c" };
+            let resource = kinds().resource(&gvr).expect("a built-in resource");
+            let scope = if resource.namespaced { "n" } else { "c" };
             let actual = format!(
                 "{} {} {} {scope} {}",
-                found.gvk.kind,
-                found.collection,
-                found.storage.api_version(),
-                found.subresources.len()
+                resource.gvk.kind,
+                resource.collection,
+                resource.storage.api_version(),
+                resource.subresources.len()
             );
             assert_eq!(actual, expected);
-            assert_eq!(kinds().by_kind(&found.gvk).map(|found| &found.gvr), Some(&gvr));
-            assert!(kinds().stored(found).is_some());
+            assert_eq!(kinds().by_kind(&resource.gvk).map(|resource| &resource.gvr), Some(&gvr));
+            assert!(kinds().stored(resource).is_some());
         }
     }
 

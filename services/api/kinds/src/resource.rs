@@ -56,10 +56,10 @@ pub struct Subresource {
 
 impl ResourceInfo {
     pub fn allows(&self, verb: &str) -> bool {
-        self.verbs.iter().any(|one| one == verb)
+        self.verbs.iter().any(|allowed| allowed == verb)
     }
     pub fn subresource(&self, name: &str) -> Option<&Subresource> {
-        self.subresources.iter().find(|one| one.name == name)
+        self.subresources.iter().find(|subresource| subresource.name == name)
     }
     pub fn scope(&self) -> ResourceScope {
         if self.namespaced { ResourceScope::Namespaced } else { ResourceScope::Cluster }
@@ -99,6 +99,6 @@ impl ResourceInfo {
 
 impl Subresource {
     pub fn allows(&self, verb: &str) -> bool {
-        self.verbs.iter().any(|one| one == verb)
+        self.verbs.iter().any(|allowed| allowed == verb)
     }
 }

@@ -47,7 +47,17 @@ const ACCESSOR_METHODS: &[&str] = &[
 ];
 
 /// Functions whose first string argument is a path.
-const ACCESSOR_FUNCTIONS: &[&str] = &["at", "default_string", "list", "list_at", "str_at", "top"];
+const ACCESSOR_FUNCTIONS: &[&str] = &[
+    "array_field",
+    "array_or_empty",
+    "at",
+    "default_string",
+    "list",
+    "list_at",
+    "str_at",
+    "top",
+    "value_at",
+];
 
 /// Code that uses accessors on documents that are not Kubernetes objects. Only the second kind of literal is
 /// checked there.
@@ -88,27 +98,27 @@ struct FoundPaths {
 
 impl FoundPaths {
     fn in_source(source: &str) -> FoundPaths {
-        let mut found = FoundPaths::default();
-        found.scan(source.parse().expect("the source should be valid Rust"));
-        found
+        let mut paths = FoundPaths::default();
+        paths.scan(source.parse().expect("the source should be valid Rust"));
+        paths
     }
 
     fn scan(&mut self, stream: TokenStream) {
         let tokens = without_attributes_and_test_items(stream);
         // The position just after the previous accessor, and the index of its path in `accessed`.
         let mut chain: Option<(usize, usize)> = None;
-        for (at, token) in tokens.iter().enumerate() {
-            let (before, rest) = tokens.split_at(at);
+        for (position, token) in tokens.iter().enumerate() {
+            let (before, rest) = tokens.split_at(position);
             let previous = before.last();
-            let continued = chain.filter(|(end, _)| *end == at).map(|(_, index)| index);
+            let continued = chain.filter(|(end, _)| *end == position).map(|(_, index)| index);
             if let Some((path, length)) = chainable_accessor(previous, rest) {
                 match continued {
                     Some(index) => self.accessed[index] += &format!(".{path}"),
                     None => self.accessed.push(path),
                 }
-                chain = Some((at + length, continued.unwrap_or(self.accessed.len() - 1)));
+                chain = Some((position + length, continued.unwrap_or(self.accessed.len() - 1)));
             } else if let Some(index) = continued.filter(|_| is_punct(token, '?')) {
-                chain = Some((at + 1, index));
+                chain = Some((position + 1, index));
             } else if let Some(path) = function_accessor(previous, rest) {
                 self.accessed.push(path);
             } else if let Some(path) = literal_path(token).filter(|path| is_rooted(path)) {
@@ -123,19 +133,19 @@ impl FoundPaths {
 
 /// Drops attributes, which include doc comments, and the items that have `#[cfg(test)]`.
 fn without_attributes_and_test_items(stream: TokenStream) -> Vec<TokenTree> {
-    let (mut tokens, mut kept) = (stream.into_iter().peekable(), Vec::new());
+    let (mut tokens, mut remaining) = (stream.into_iter().peekable(), Vec::new());
     while let Some(token) = tokens.next() {
         let is_attribute =
-            |next: &TokenTree| is_punct(&token, '#') && inside(next, Delimiter::Bracket).is_some();
+            |next: &TokenTree| is_punct(&token, '#') && group_tokens(next, Delimiter::Bracket).is_some();
         match tokens.next_if(is_attribute) {
-            None => kept.push(token),
+            None => remaining.push(token),
             Some(attribute) if attribute.to_string().replace(' ', "") == "[cfg(test)]" => {
-                tokens.find(|end| is_punct(end, ';') || inside(end, Delimiter::Brace).is_some());
+                tokens.find(|end| is_punct(end, ';') || group_tokens(end, Delimiter::Brace).is_some());
             }
             Some(_) => {}
         }
     }
-    kept
+    remaining
 }
 
 /// Matches `.get("path")` or `["path"]` at the start of `tokens`. Returns the path and the number of tokens.
@@ -144,7 +154,7 @@ fn chainable_accessor(previous: Option<&TokenTree>, tokens: &[TokenTree]) -> Opt
         && is_punct(dot, '.')
         && ACCESSOR_METHODS.iter().any(|method| name == method)
     {
-        let arguments = inside(arguments, Delimiter::Parenthesis)?;
+        let arguments = group_tokens(arguments, Delimiter::Parenthesis)?;
         // With a second argument, `field` is the method of a `Debug` formatter.
         let is_formatter = name == "field" && arguments.len() > 1;
         return literal_path(arguments.first()?).filter(|_| !is_formatter).map(|path| (path, 3));
@@ -155,7 +165,7 @@ fn chainable_accessor(previous: Option<&TokenTree>, tokens: &[TokenTree]) -> Opt
         TokenTree::Group(group) => group.delimiter() != Delimiter::Brace,
         other => is_punct(other, '?'),
     };
-    match &inside(tokens.first()?, Delimiter::Bracket)?[..] {
+    match &group_tokens(tokens.first()?, Delimiter::Bracket)?[..] {
         [key] if is_index => Some((literal_path(key)?, 1)),
         _ => None,
     }
@@ -168,7 +178,7 @@ fn function_accessor(previous: Option<&TokenTree>, tokens: &[TokenTree]) -> Opti
     if is_method || !ACCESSOR_FUNCTIONS.iter().any(|function| name == function) {
         return None;
     }
-    inside(arguments, Delimiter::Parenthesis)?.iter().find_map(literal_path)
+    group_tokens(arguments, Delimiter::Parenthesis)?.iter().find_map(literal_path)
 }
 
 /// Returns a string literal as a dotted path. A label or annotation key becomes a placeholder.
@@ -191,7 +201,7 @@ fn is_punct(token: &TokenTree, expected: char) -> bool {
     matches!(token, TokenTree::Punct(punct) if punct.as_char() == expected)
 }
 
-fn inside(token: &TokenTree, delimiter: Delimiter) -> Option<Vec<TokenTree>> {
+fn group_tokens(token: &TokenTree, delimiter: Delimiter) -> Option<Vec<TokenTree>> {
     match token {
         TokenTree::Group(group) if group.delimiter() == delimiter => {
             Some(group.stream().into_iter().collect())
@@ -252,10 +262,10 @@ fn literal_field_paths_are_in_the_table() {
         if !is_non_test_source(name) {
             continue;
         }
-        let found = FoundPaths::in_source(&fs::read_to_string(file).unwrap());
-        let mut paths = BTreeSet::from_iter(found.rooted);
+        let scanned = FoundPaths::in_source(&fs::read_to_string(file).unwrap());
+        let mut paths = BTreeSet::from_iter(scanned.rooted);
         if !OTHER_FORMATS.iter().any(|prefix| name.starts_with(prefix)) {
-            paths.extend(found.accessed);
+            paths.extend(scanned.accessed);
         }
         checked += paths.len();
         for path in paths.iter().filter(|path| !is_field_path(path)) {

@@ -62,11 +62,11 @@ impl Document {
     /// for keys that contain dots.
     pub fn get(&self, path: &str) -> Option<&Value> {
         let mut parts = path.split('.');
-        let mut at = self.0.get(parts.next()?)?;
+        let mut current = self.0.get(parts.next()?)?;
         for part in parts {
-            at = at.as_object()?.get(part)?;
+            current = current.as_object()?.get(part)?;
         }
-        Some(at)
+        Some(current)
     }
     /// Returns the value at a JSON Pointer (RFC 6901).
     pub fn pointer(&self, pointer: &str) -> Option<&Value> {
@@ -87,23 +87,23 @@ impl Document {
     /// Returns the object at `path`. Missing objects along the path are created, and non-object values are
     /// replaced.
     pub fn object_mut(&mut self, path: &str) -> &mut Map<String, Value> {
-        let mut at = &mut self.0;
+        let mut current = &mut self.0;
         for part in path.split('.') {
-            let slot = at.entry(part).or_insert(Value::Null);
+            let slot = current.entry(part).or_insert(Value::Null);
             if !slot.is_object() {
                 *slot = Value::Object(Map::new());
             }
-            at = slot.as_object_mut().expect("the slot was set to an object above");
+            current = slot.as_object_mut().expect("the slot was set to an object above");
         }
-        at
+        current
     }
     pub fn get_mut(&mut self, path: &str) -> Option<&mut Value> {
         let mut parts = path.split('.');
-        let mut at = self.0.get_mut(parts.next()?)?;
+        let mut current = self.0.get_mut(parts.next()?)?;
         for part in parts {
-            at = at.as_object_mut()?.get_mut(part)?;
+            current = current.as_object_mut()?.get_mut(part)?;
         }
-        Some(at)
+        Some(current)
     }
     pub fn set(&mut self, path: &str, value: impl Into<Value>) {
         match path.rsplit_once('.') {
@@ -176,7 +176,7 @@ impl Document {
         self.get_array("metadata.finalizers").iter().filter_map(Value::as_str).collect()
     }
     pub fn is_deleting(&self) -> bool {
-        self.get("metadata.deletionTimestamp").is_some_and(|at| !at.is_null())
+        self.get("metadata.deletionTimestamp").is_some_and(|timestamp| !timestamp.is_null())
     }
     pub fn spec(&self) -> Option<&Value> {
         self.0.get("spec")
@@ -205,7 +205,7 @@ impl Document {
             uid: Uuid::parse_str(self.uid()).unwrap_or_default(),
             created: self
                 .get_str("metadata.creationTimestamp")
-                .and_then(|at| at.parse().ok())
+                .and_then(|timestamp| timestamp.parse().ok())
                 .unwrap_or(Timestamp::UNIX_EPOCH),
             api_version: self.api_version().to_owned(),
         };

@@ -116,7 +116,7 @@ impl FieldPath {
         self.error(FieldErrorKind::NotFound, value.into(), "")
     }
     pub fn not_supported(&self, value: impl Into<Value>, supported: &[&str]) -> FieldError {
-        let quoted: Vec<String> = supported.iter().map(|one| format!("{one:?}")).collect();
+        let quoted: Vec<String> = supported.iter().map(|choice| format!("{choice:?}")).collect();
         self.error(
             FieldErrorKind::NotSupported,
             value.into(),
@@ -229,7 +229,7 @@ impl FieldError {
             FieldErrorKind::InvalidFormatted => {
                 format!("{description}: {}", self.value.as_str().unwrap_or_default())
             }
-            _ => format!("{description}: {}", print_value(&self.value)),
+            _ => format!("{description}: {}", format_error_value(&self.value)),
         };
         if self.detail.is_empty() { formatted } else { format!("{formatted}: {}", self.detail) }
     }
@@ -240,7 +240,7 @@ impl FieldError {
 }
 
 /// Formats strings with quotes and other values as JSON, like Go's `%q` and `json.Marshal`.
-fn print_value(value: &Value) -> String {
+fn format_error_value(value: &Value) -> String {
     match value {
         Value::String(text) => format!("{text:?}"),
         // Go omits a fractional part of zero.
@@ -267,10 +267,10 @@ mod tests {
 
     #[test]
     fn path_length_is_limited() {
-        let at = FieldPath::new("spec").child("a").index(3).key("x/y");
-        assert_eq!(at.as_str(), "spec.a[3][x/y]");
+        let path = FieldPath::new("spec").child("a").index(3).key("x/y");
+        assert_eq!(path.as_str(), "spec.a[3][x/y]");
         assert_eq!(FieldPath::default().child("a").as_str(), "a");
-        let long = at.key(&"é".repeat(1 << 20));
+        let long = path.key(&"é".repeat(1 << 20));
         assert!(long.as_str().len() <= MAX_PATH_BYTES + 8 && long.as_str().starts_with("spec.a[3][x/y][éé"));
         assert_eq!(long.child("b").index(1), long);
     }

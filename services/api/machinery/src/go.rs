@@ -20,7 +20,7 @@ pub fn format_value(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".to_owned(),
         Value::Bool(flag) => flag.to_string(),
-        Value::Number(number) => self::number(number),
+        Value::Number(number) => self::format_number(number),
         Value::String(text) => text.clone(),
         Value::Array(items) => format!("[{}]", join(items.iter().map(format_value), " ")),
         Value::Object(members) => {
@@ -35,7 +35,7 @@ pub fn format_go_syntax(value: &Value) -> String {
     match value {
         Value::Null => "interface {}(nil)".to_owned(),
         Value::Bool(flag) => flag.to_string(),
-        Value::Number(number) => self::number(number),
+        Value::Number(number) => self::format_number(number),
         Value::String(text) => format!("{text:?}"),
         Value::Array(items) => {
             format!("[]interface {{}}{{{}}}", join(items.iter().map(format_go_syntax), ", "))
@@ -76,7 +76,7 @@ fn join(parts: impl Iterator<Item = String>, separator: &str) -> String {
     parts.collect::<Vec<String>>().join(separator)
 }
 
-fn number(number: &Number) -> String {
+fn format_number(number: &Number) -> String {
     match number.as_f64().filter(|_| number.is_f64()) {
         Some(float) => format_float(&format!("{float:e}"), float.to_string()),
         None => number.to_string(),
@@ -135,8 +135,10 @@ pub fn parse_duration(text: &str) -> Result<i64, String> {
         let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| invalid())? };
         // Digits after the 15th are below one nanosecond, even when the unit is hours.
         let digits = &fraction[..fraction.len().min(15)];
-        let parts = digits.parse().unwrap_or(0u128) * u128::from(unit_ns) / 10u128.pow(digits.len() as u32);
-        let length_ns = whole.checked_mul(unit_ns).and_then(|ns| ns.checked_add(u64::try_from(parts).ok()?));
+        let fraction_ns =
+            digits.parse().unwrap_or(0u128) * u128::from(unit_ns) / 10u128.pow(digits.len() as u32);
+        let length_ns =
+            whole.checked_mul(unit_ns).and_then(|ns| ns.checked_add(u64::try_from(fraction_ns).ok()?));
         total_ns = length_ns.and_then(|ns| total_ns.checked_add(ns)).ok_or_else(invalid)?;
         rest = after;
     }

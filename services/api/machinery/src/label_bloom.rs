@@ -76,7 +76,7 @@ mod tests {
             let pairs = text.split(',').filter_map(|pair| pair.split_once('='));
             pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect::<BTreeMap<_, _>>().into()
         };
-        let all = ["", "app=web", "app=db", "app=web,tier=front", "tier=back,n=7", "app=,x=y"];
+        let label_sets = ["", "app=web", "app=db", "app=web,tier=front", "tier=back,n=7", "app=,x=y"];
         let selectors = [
             "",
             "app",
@@ -90,7 +90,7 @@ mod tests {
             "app=",
             "app notin (web)",
         ];
-        for object in all {
+        for object in label_sets {
             let filter = from_labels(&labels(object));
             assert_ne!(filter, 0);
             for text in selectors {

@@ -22,7 +22,7 @@ pub struct Labels {
 impl Labels {
     pub fn get(&self, key: &str) -> Option<&str> {
         // A linear scan is faster than a binary search for typical label counts.
-        self.iter().find(|(known, _)| *known == key).map(|(_, value)| value)
+        self.iter().find(|(candidate, _)| *candidate == key).map(|(_, value)| value)
     }
     pub fn contains_key(&self, key: &str) -> bool {
         self.get(key).is_some()
@@ -58,9 +58,9 @@ impl<'a> Iterator for LabelsIter<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         let (&[key, value], rest) = self.ends.split_first_chunk()?;
         let (key, value) = (key as usize, value as usize);
-        let found = (&self.text[self.start..key], &self.text[key..value]);
+        let pair = (&self.text[self.start..key], &self.text[key..value]);
         (self.start, self.ends) = (value, rest);
-        Some(found)
+        Some(pair)
     }
 }
 

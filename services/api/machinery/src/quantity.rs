@@ -77,8 +77,8 @@ impl Quantity {
         let mut digits: i128 = 0;
         let mut places: i32 = 0;
         let mut round_up = false;
-        for (at, digit) in whole.bytes().chain(fraction.bytes()).enumerate() {
-            let after_point = at >= whole.len();
+        for (index, digit) in whole.bytes().chain(fraction.bytes()).enumerate() {
+            let after_point = index >= whole.len();
             if digits > i128::MAX / 100 {
                 round_up |= digit != b'0';
                 // The amount is already far above the cap. Saturate so that a gigabyte of digits cannot
@@ -90,22 +90,22 @@ impl Quantity {
             places += i32::from(after_point);
         }
         let mut nanos = digits;
-        let mut tens = 9i32.saturating_sub(places);
+        let mut decimal_exponent = 9i32.saturating_sub(places);
         if base == 2 {
             nanos = nanos.saturating_mul(1 << exponent);
         } else {
-            tens = tens.saturating_add(exponent);
+            decimal_exponent = decimal_exponent.saturating_add(exponent);
         }
         // Each loop ends within about 40 iterations, because it stops when the amount reaches zero or the
         // cap.
-        while tens > 0 && nanos != 0 && nanos < MAX_NANOS {
+        while decimal_exponent > 0 && nanos != 0 && nanos < MAX_NANOS {
             nanos = nanos.saturating_mul(10);
-            tens -= 1;
+            decimal_exponent -= 1;
         }
-        while tens < 0 && nanos != 0 {
+        while decimal_exponent < 0 && nanos != 0 {
             round_up |= nanos % 10 != 0;
             nanos /= 10;
-            tens += 1;
+            decimal_exponent += 1;
         }
         if round_up {
             nanos = nanos.saturating_add(1);
@@ -160,8 +160,8 @@ impl Quantity {
     }
 }
 
-fn div_up(amount: i128, by: i128) -> i128 {
-    if amount >= 0 { (amount + by - 1) / by } else { -((-amount + by - 1) / by) }
+fn div_up(amount: i128, divisor: i128) -> i128 {
+    if amount >= 0 { (amount + divisor - 1) / divisor } else { -((-amount + divisor - 1) / divisor) }
 }
 
 fn saturate(amount: i128) -> i64 {
@@ -222,23 +222,23 @@ impl fmt::Display for Quantity {
         }
         if self.format == QuantityFormat::Binary && self.nanos.abs() >= 1024 * NANO {
             let mut mantissa = div_up(self.nanos, NANO);
-            let mut times = 0;
-            while mantissa % 1024 == 0 && times < 6 {
+            let mut suffix_index = 0;
+            while mantissa % 1024 == 0 && suffix_index < 6 {
                 mantissa /= 1024;
-                times += 1;
+                suffix_index += 1;
             }
-            return write!(f, "{mantissa}{}", ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"][times]);
+            return write!(f, "{mantissa}{}", ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"][suffix_index]);
         }
         let mut mantissa = self.nanos;
-        let mut times = 0;
-        while mantissa % 1000 == 0 && times < 9 {
+        let mut suffix_index = 0;
+        while mantissa % 1000 == 0 && suffix_index < 9 {
             mantissa /= 1000;
-            times += 1;
+            suffix_index += 1;
         }
-        match (self.format, times) {
+        match (self.format, suffix_index) {
             (QuantityFormat::Exponent, 3) => write!(f, "{mantissa}"),
-            (QuantityFormat::Exponent, _) => write!(f, "{mantissa}e{}", 3 * times as i32 - 9),
-            _ => write!(f, "{mantissa}{}", ["n", "u", "m", "", "k", "M", "G", "T", "P", "E"][times]),
+            (QuantityFormat::Exponent, _) => write!(f, "{mantissa}e{}", 3 * suffix_index as i32 - 9),
+            _ => write!(f, "{mantissa}{}", ["n", "u", "m", "", "k", "M", "G", "T", "P", "E"][suffix_index]),
         }
     }
 }
@@ -250,7 +250,7 @@ mod tests {
     #[test]
     fn prints_canonical_form() {
         use QuantityError::{InvalidFormat, InvalidSuffix};
-        for (given, expected) in [
+        for (input, expected) in [
             ("0", Ok("0")),
             ("0Ki", Ok("0")),
             ("1", Ok("1")),
@@ -305,8 +305,8 @@ mod tests {
             ("1mm", Err(InvalidSuffix)),
             ("1e", Err(InvalidSuffix)),
         ] {
-            let printed = Quantity::parse(given).map(|amount| amount.to_string());
-            assert_eq!(printed, expected.map(str::to_owned), "{given:?}");
+            let printed = Quantity::parse(input).map(|amount| amount.to_string());
+            assert_eq!(printed, expected.map(str::to_owned), "{input:?}");
         }
     }
 

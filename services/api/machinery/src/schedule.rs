@@ -15,7 +15,7 @@ use crate::go;
 pub struct CronSchedule {
     /// The time zone from a `TZ=…` prefix. Only legacy objects have one.
     zone: Option<TimeZone>,
-    times: CronRecurrence,
+    recurrence: CronRecurrence,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -48,7 +48,7 @@ type FieldBounds = (i64, i64, &'static [&'static str]);
 const MONTHS: [&str; 12] =
     ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
-const FIELDS: [FieldBounds; 5] =
+const FIELD_BOUNDS: [FieldBounds; 5] =
     [(0, 59, &[]), (0, 23, &[]), (1, 31, &[]), (1, 12, &MONTHS), (0, 6, &WEEKDAYS)];
 
 impl CronSchedule {
@@ -74,22 +74,22 @@ impl CronSchedule {
                 (Some(zone), rest.trim())
             }
         };
-        let times = match text {
+        let recurrence = match text {
             "@yearly" | "@annually" => parse_fields("0 0 1 1 *"),
             "@monthly" => parse_fields("0 0 1 * *"),
             "@weekly" => parse_fields("0 0 * * 0"),
             "@daily" | "@midnight" => parse_fields("0 0 * * *"),
             "@hourly" => parse_fields("0 * * * *"),
-            word if word.starts_with('@') => parse_interval(word),
+            descriptor if descriptor.starts_with('@') => parse_interval(descriptor),
             fields => parse_fields(fields),
         };
-        Ok(CronSchedule { zone, times: times? })
+        Ok(CronSchedule { zone, recurrence: recurrence? })
     }
 
     /// Returns the first scheduled time after `after`, in the time zone `zone`. Returns `None` if there is
     /// none within five years (for example, February 30).
     pub fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
-        match &self.times {
+        match &self.recurrence {
             CronRecurrence::EverySeconds(seconds) => {
                 Timestamp::from_second(after.as_second().checked_add(*seconds)?).ok()
             }
@@ -100,12 +100,13 @@ impl CronSchedule {
     /// Returns the most recent scheduled time in `(after, now]`. Searches backward in growing windows, so the
     /// cost does not depend on how old `after` is.
     pub fn last(&self, after: Timestamp, now: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
-        const HOURS: [i64; 5] = [1, 24, 7 * 24, 31 * 24, 5 * 366 * 24];
-        if let CronRecurrence::EverySeconds(seconds) = self.times {
-            let times = now.as_second().checked_sub(after.as_second())? / seconds;
-            return (times > 0).then(|| Timestamp::from_second(after.as_second() + times * seconds).ok())?;
+        const WINDOW_HOURS: [i64; 5] = [1, 24, 7 * 24, 31 * 24, 5 * 366 * 24];
+        if let CronRecurrence::EverySeconds(seconds) = self.recurrence {
+            let intervals = now.as_second().checked_sub(after.as_second())? / seconds;
+            return (intervals > 0)
+                .then(|| Timestamp::from_second(after.as_second() + intervals * seconds).ok())?;
         }
-        for hours in HOURS {
+        for hours in WINDOW_HOURS {
             let start = now.checked_sub(SignedDuration::from_hours(hours)).unwrap_or(Timestamp::MIN);
             let mut last = None;
             while let Some(next) = self.next(last.unwrap_or(start.max(after)), zone)
@@ -137,9 +138,9 @@ impl CronFields {
                 time = step(time, 1.minute())?;
             } else {
                 // Resolve times that a daylight saving change skips or repeats in the conventional way.
-                let found = zone.to_ambiguous_zoned(time).compatible().ok()?.timestamp();
-                if found > after {
-                    return Some(found);
+                let candidate = zone.to_ambiguous_zoned(time).compatible().ok()?.timestamp();
+                if candidate > after {
+                    return Some(candidate);
                 }
                 time = step(time, 1.minute())?;
             }
@@ -161,26 +162,26 @@ impl CronField {
     }
 }
 
-fn step(time: DateTime, by: Span) -> Option<DateTime> {
-    time.checked_add(by).ok()
+fn step(time: DateTime, span: Span) -> Option<DateTime> {
+    time.checked_add(span).ok()
 }
 
-fn parse_interval(word: &str) -> Result<CronRecurrence, String> {
-    let Some(duration) = word.strip_prefix("@every ") else {
-        return Err(format!("unrecognized descriptor: {word}"));
+fn parse_interval(descriptor: &str) -> Result<CronRecurrence, String> {
+    let Some(duration) = descriptor.strip_prefix("@every ") else {
+        return Err(format!("unrecognized descriptor: {descriptor}"));
     };
     let nanos = go::parse_duration(duration)
-        .map_err(|reason| format!("failed to parse duration {word}: {reason}"))?;
+        .map_err(|reason| format!("failed to parse duration {descriptor}: {reason}"))?;
     Ok(CronRecurrence::EverySeconds((nanos / 1_000_000_000).max(1)))
 }
 
 fn parse_fields(text: &str) -> Result<CronRecurrence, String> {
     let fields: Vec<&str> = text.split_whitespace().collect();
     let [minute, hour, day, month, weekday] = fields[..] else {
-        let (expected, found) = (FIELDS.len(), fields.len());
-        return Err(format!("expected exactly {expected} fields, found {found}: [{}]", fields.join(" ")));
+        let (expected, actual) = (FIELD_BOUNDS.len(), fields.len());
+        return Err(format!("expected exactly {expected} fields, found {actual}: [{}]", fields.join(" ")));
     };
-    let [minutes, hours, days, months, weekdays] = FIELDS;
+    let [minutes, hours, days, months, weekdays] = FIELD_BOUNDS;
     Ok(CronRecurrence::At(CronFields {
         minutes: parse_field(minute, minutes)?,
         hours: parse_field(hour, hours)?,
@@ -191,27 +192,30 @@ fn parse_fields(text: &str) -> Result<CronRecurrence, String> {
 }
 
 fn parse_field(field: &str, bounds: FieldBounds) -> Result<CronField, String> {
-    let mut all = CronField { numbers: 0, is_wildcard: false };
+    let mut combined = CronField { numbers: 0, is_wildcard: false };
     for part in field.split(',').filter(|part| !part.is_empty()) {
         let CronField { numbers, is_wildcard } = parse_range(part, bounds)?;
-        all = CronField { numbers: all.numbers | numbers, is_wildcard: all.is_wildcard || is_wildcard };
+        combined = CronField {
+            numbers: combined.numbers | numbers,
+            is_wildcard: combined.is_wildcard || is_wildcard,
+        };
     }
-    Ok(all)
+    Ok(combined)
 }
 
 /// Parses a range such as `*/5`, `1-5` or `mon-fri/2`.
 fn parse_range(text: &str, (min, max, names): FieldBounds) -> Result<CronField, String> {
     let mut parts = text.split('/');
-    let (limits, step, more) = (parts.next().unwrap_or_default(), parts.next(), parts.next());
+    let (limits, step, extra) = (parts.next().unwrap_or_default(), parts.next(), parts.next());
     let limits: Vec<&str> = limits.split('-').collect();
     let number = |text: &str| match names.iter().position(|name| text.eq_ignore_ascii_case(name)) {
-        Some(at) => Ok(min + i64::try_from(at).unwrap_or(0)),
+        Some(index) => Ok(min + i64::try_from(index).unwrap_or(0)),
         None => parse_integer(text),
     };
     let is_wildcard = matches!(limits[..], ["*" | "?", ..]);
     let (from, mut to) = match limits[..] {
         _ if is_wildcard => (min, max),
-        [one] => number(one).map(|one| (one, one))?,
+        [value] => number(value).map(|value| (value, value))?,
         [from, to] => (number(from)?, number(to)?),
         [first, ..] => {
             number(first)?;
@@ -219,7 +223,7 @@ fn parse_range(text: &str, (min, max, names): FieldBounds) -> Result<CronField, 
         }
         [] => (min, max),
     };
-    if more.is_some() {
+    if extra.is_some() {
         return Err(format!("too many slashes: {text}"));
     }
     // `5/15` means every 15 from 5 to the maximum.
@@ -239,7 +243,8 @@ fn parse_range(text: &str, (min, max, names): FieldBounds) -> Result<CronField, 
     if step == 0 {
         return Err(format!("step of range should be a positive number: {text}"));
     }
-    let numbers = (from..=to).filter(|number| (number - from) % step == 0).fold(0, |all, one| all | 1 << one);
+    let numbers =
+        (from..=to).filter(|number| (number - from) % step == 0).fold(0, |bits, value| bits | 1 << value);
     Ok(CronField { numbers, is_wildcard: is_wildcard && step == 1 })
 }
 
@@ -334,7 +339,11 @@ mod tests {
         ] {
             let last =
                 CronSchedule::parse(schedule).unwrap().last(after.parse().unwrap(), now, &TimeZone::UTC);
-            assert_eq!(last, expected.map(|at| at.parse().unwrap()), "{schedule} since {after}");
+            assert_eq!(
+                last,
+                expected.map(|timestamp| timestamp.parse().unwrap()),
+                "{schedule} since {after}"
+            );
         }
     }
 }

@@ -61,11 +61,11 @@ impl LabelRequirement {
         let number = |key: &String| labels.label(key).and_then(|value| value.parse::<i64>().ok());
         match self {
             LabelRequirement::In(key, values) => {
-                labels.label(key).is_some_and(|value| values.iter().any(|one| one == value))
+                labels.label(key).is_some_and(|value| values.iter().any(|candidate| candidate == value))
             }
             // A missing label matches both `!=` and `notin`, as upstream.
             LabelRequirement::NotIn(key, values) => {
-                labels.label(key).is_none_or(|value| !values.iter().any(|one| one == value))
+                labels.label(key).is_none_or(|value| !values.iter().any(|candidate| candidate == value))
             }
             LabelRequirement::Exists(key) => labels.label(key).is_some(),
             LabelRequirement::NotExists(key) => labels.label(key).is_none(),

@@ -30,7 +30,7 @@ pub struct Status {
     pub reason: Option<StatusReason>,
     /// A reason from outside this server, such as a webhook. Serialized in place of `reason`.
     #[serde(rename = "reason", skip_deserializing, skip_serializing_if = "Option::is_none")]
-    foreign_reason: Option<Box<str>>,
+    custom_reason: Option<Box<str>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub details: Option<StatusDetails>,
     /// The HTTP status code. Omitted when 0, as in the response to a successful delete.
@@ -129,7 +129,7 @@ impl Status {
             status: "Failure".to_owned(),
             message: message.into(),
             reason: Some(reason),
-            foreign_reason: None,
+            custom_reason: None,
             details: None,
             code,
         }
@@ -137,7 +137,7 @@ impl Status {
 
     /// Replaces the reason with an arbitrary string, so that clients see the reason that a webhook returned.
     pub fn with_custom_reason(self, reason: &str) -> Status {
-        Status { reason: None, foreign_reason: Some(reason.into()), ..self }
+        Status { reason: None, custom_reason: Some(reason.into()), ..self }
     }
 
     /// The response to a delete that removed the object permanently.
@@ -230,7 +230,7 @@ impl Status {
         Status::failure(406, StatusReason::NotAcceptable, message)
     }
     /// The message does not include the given media type, as upstream.
-    pub fn unsupported_media_type(_given: &str, supported: &[&str]) -> Status {
+    pub fn unsupported_media_type(_media_type: &str, supported: &[&str]) -> Status {
         let message = format!(
             "the body of the request was in an unknown format - accepted media types include: {}",
             supported.join(", ")
@@ -347,7 +347,7 @@ mod tests {
     #[test]
     fn invalid_message_lists_duplicate_errors_once() {
         let errors = |count: usize| -> Vec<FieldError> {
-            (0..count).map(|at| FieldPath::new("data").index(at / 2).required("")).collect()
+            (0..count).map(|index| FieldPath::new("data").index(index / 2).required("")).collect()
         };
         let status = Status::invalid("apps", "Deployment", "web", &errors(3));
         assert_eq!(

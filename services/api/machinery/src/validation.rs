@@ -5,11 +5,11 @@
 //!
 //! Upstream: `k8s.io/apimachinery/pkg/util/validation`.
 
-const SUBDOMAIN: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
-const LABEL: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')";
-const LABEL_1035: &str = "a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an alphabetic character, and end with an alphanumeric character (e.g. 'my-name',  or 'abc-123', regex used for validation is '[a-z]([-a-z0-9]*[a-z0-9])?')";
-const QUALIFIED: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
-const LABEL_VALUE: &str = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
+const SUBDOMAIN_MESSAGE: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
+const DNS_LABEL_MESSAGE: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')";
+const DNS_1035_LABEL_MESSAGE: &str = "a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an alphabetic character, and end with an alphanumeric character (e.g. 'my-name',  or 'abc-123', regex used for validation is '[a-z]([-a-z0-9]*[a-z0-9])?')";
+const QUALIFIED_NAME_MESSAGE: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
+const LABEL_VALUE_MESSAGE: &str = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
 
 pub type Violations = Vec<String>;
 
@@ -22,10 +22,10 @@ pub fn too_long(max: usize) -> String {
 /// Returns true if `text` has the syntax of a DNS label. Does not check the length.
 pub fn is_dns_label(text: &str) -> bool {
     let bytes = text.as_bytes();
-    let inner = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    bytes.first().is_some_and(inner)
-        && bytes.last().is_some_and(inner)
-        && bytes.iter().all(|b| inner(b) || *b == b'-')
+    let is_alphanumeric = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+    bytes.first().is_some_and(is_alphanumeric)
+        && bytes.last().is_some_and(is_alphanumeric)
+        && bytes.iter().all(|b| is_alphanumeric(b) || *b == b'-')
 }
 
 /// Returns true if `text` consists of dot-separated DNS labels. Does not check the length.
@@ -40,7 +40,7 @@ pub fn dns_subdomain(name: &str) -> Violations {
         reasons.push(too_long(253));
     }
     if !is_dns_subdomain(name) {
-        reasons.push(SUBDOMAIN.to_owned());
+        reasons.push(SUBDOMAIN_MESSAGE.to_owned());
     }
     reasons
 }
@@ -56,7 +56,7 @@ pub fn dns_label(name: &str) -> Violations {
             // Upstream has a specific message for a subdomain in place of a label.
             reasons.push("must not contain dots".to_owned());
         } else {
-            reasons.push(LABEL.to_owned());
+            reasons.push(DNS_LABEL_MESSAGE.to_owned());
         }
     }
     reasons
@@ -69,7 +69,7 @@ pub fn dns_1035_label(name: &str) -> Violations {
         reasons.push(too_long(63));
     }
     if !(is_dns_label(name) && name.starts_with(|c: char| c.is_ascii_lowercase())) {
-        reasons.push(LABEL_1035.to_owned());
+        reasons.push(DNS_1035_LABEL_MESSAGE.to_owned());
     }
     reasons
 }
@@ -80,9 +80,9 @@ pub fn path_segment(name: &str, prefix: bool) -> Violations {
     if !prefix && (name == "." || name == "..") {
         reasons.push(format!("may not be '{name}'"));
     }
-    for bad in ["/", "%"] {
-        if name.contains(bad) {
-            reasons.push(format!("may not contain '{bad}'"));
+    for forbidden in ["/", "%"] {
+        if name.contains(forbidden) {
+            reasons.push(format!("may not contain '{forbidden}'"));
         }
     }
     reasons
@@ -105,7 +105,7 @@ pub fn qualified_name(name: &str) -> Violations {
         None => name,
         Some((_, rest)) if rest.contains('/') => {
             reasons.push(format!(
-                "a valid label key {QUALIFIED} with an optional DNS subdomain prefix and '/' (e.g. 'example.com/MyName')"
+                "a valid label key {QUALIFIED_NAME_MESSAGE} with an optional DNS subdomain prefix and '/' (e.g. 'example.com/MyName')"
             ));
             return reasons;
         }
@@ -127,7 +127,7 @@ pub fn qualified_name(name: &str) -> Violations {
         reasons.push("name part must be no more than 63 bytes".to_owned());
     }
     if !is_name_part(part) {
-        reasons.push(format!("name part {QUALIFIED}"));
+        reasons.push(format!("name part {QUALIFIED_NAME_MESSAGE}"));
     }
     reasons
 }
@@ -139,7 +139,7 @@ pub fn label_value(value: &str) -> Violations {
         reasons.push("must be no more than 63 bytes".to_owned());
     }
     if !value.is_empty() && !is_name_part(value) {
-        reasons.push(LABEL_VALUE.to_owned());
+        reasons.push(LABEL_VALUE_MESSAGE.to_owned());
     }
     reasons
 }

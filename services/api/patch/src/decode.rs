@@ -46,8 +46,8 @@ pub fn strict_error(problems: &[String]) -> String {
 /// Returns `Malformed` for invalid JSON or a value of the wrong type. The message is the part that upstream
 /// prints after `Pod in version "v1" cannot be handled as a Pod: `.
 pub fn decode_strict(message: MessageId, bytes: &[u8]) -> Result<DecodedBody, PatchError> {
-    let (value, duplicates) =
-        read(bytes).map_err(|reason| PatchError::Malformed(format!("json parse error: {reason}")))?;
+    let (value, duplicates) = parse_with_duplicates(bytes)
+        .map_err(|reason| PatchError::Malformed(format!("json parse error: {reason}")))?;
     let Value::Object(object) = value else {
         let message = kinds().message(message);
         return Err(PatchError::Malformed(format!(
@@ -58,9 +58,10 @@ pub fn decode_strict(message: MessageId, bytes: &[u8]) -> Result<DecodedBody, Pa
     };
     let mut document = Document(object);
     let mut problems = duplicates;
-    problems.extend(walk(message, &mut document, false)?);
+    problems.extend(canonicalize_document(message, &mut document, false)?);
     problems.truncate(MAX_STRICT_ERRORS);
-    let problems = if problems.len() > 1 { sort_by_position(bytes, problems) } else { texts(problems) };
+    let problems =
+        if problems.len() > 1 { sort_by_position(bytes, problems) } else { into_messages(problems) };
     Ok(DecodedBody { document, strict_errors: problems })
 }
 
@@ -70,10 +71,10 @@ pub fn decode_strict(message: MessageId, bytes: &[u8]) -> Result<DecodedBody, Pa
 /// # Errors
 /// Returns the syntax error with Go's wording.
 pub fn parse(bytes: &[u8]) -> Result<(Value, Vec<String>), String> {
-    read(bytes).map(|(value, duplicates)| (value, texts(duplicates)))
+    parse_with_duplicates(bytes).map(|(value, duplicates)| (value, into_messages(duplicates)))
 }
 
-fn read(bytes: &[u8]) -> Result<(Value, Vec<StrictError>), String> {
+fn parse_with_duplicates(bytes: &[u8]) -> Result<(Value, Vec<StrictError>), String> {
     let mut parser = ParserState::default();
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
     let value = ValueSeed(&mut parser)
@@ -89,7 +90,7 @@ fn read(bytes: &[u8]) -> Result<(Value, Vec<StrictError>), String> {
 /// # Errors
 /// Returns `Malformed` for a value of the wrong type or excessive nesting.
 pub fn canonicalize(message: MessageId, document: &mut Document) -> Result<Vec<String>, PatchError> {
-    walk(message, document, false).map(texts)
+    canonicalize_document(message, document, false).map(into_messages)
 }
 
 /// Like [`canonicalize`], for the result of a patch. Upstream converts such a result from unstructured data
@@ -98,10 +99,10 @@ pub fn canonicalize_unstructured(
     message: MessageId,
     document: &mut Document,
 ) -> Result<Vec<String>, PatchError> {
-    walk(message, document, true).map(texts)
+    canonicalize_document(message, document, true).map(into_messages)
 }
 
-fn walk(
+fn canonicalize_document(
     message: MessageId,
     document: &mut Document,
     from_unstructured: bool,
@@ -111,9 +112,10 @@ fn walk(
         return Err(PatchError::Malformed("exceeded max depth".to_owned()));
     }
     let root = kinds().message(message);
-    let mut walk = Canonicalizer { root, path: JsonPath::default(), problems: Vec::new(), from_unstructured };
-    walk.object(root, &mut document.0)?;
-    Ok(walk.problems)
+    let mut canonicalizer =
+        Canonicalizer { root, path: JsonPath::default(), problems: Vec::new(), from_unstructured };
+    canonicalizer.canonicalize_object(root, &mut document.0)?;
+    Ok(canonicalizer.problems)
 }
 
 /// Sorts `problems` by their position in the body, which is the order in which upstream's decoder finds them.
@@ -124,7 +126,7 @@ fn sort_by_position(bytes: &[u8], problems: Vec<StrictError>) -> Vec<String> {
     // The body has already parsed once. If parsing fails now, the remaining problems keep their order.
     let _parsed = ValueSeed(&mut parser).deserialize(&mut deserializer);
     parser.located.extend(parser.unlocated);
-    texts(parser.located)
+    into_messages(parser.located)
 }
 
 /// A duplicate or unknown field.
@@ -135,7 +137,7 @@ struct StrictError {
     text: String,
 }
 
-fn texts(problems: Vec<StrictError>) -> Vec<String> {
+fn into_messages(problems: Vec<StrictError>) -> Vec<String> {
     problems.into_iter().map(|problem| problem.text).collect()
 }
 
@@ -156,11 +158,13 @@ impl ParserState {
         if self.unlocated.is_empty() {
             return;
         }
-        let here = self.path.path_hash();
-        if let Some(at) =
-            self.unlocated.iter().position(|one| one.path_hash == here && one.is_duplicate == is_duplicate)
+        let current_hash = self.path.path_hash();
+        if let Some(index) = self
+            .unlocated
+            .iter()
+            .position(|error| error.path_hash == current_hash && error.is_duplicate == is_duplicate)
         {
-            self.located.push(self.unlocated.remove(at));
+            self.located.push(self.unlocated.remove(index));
         }
     }
 }
@@ -206,24 +210,24 @@ impl JsonPath {
         StrictError {
             is_duplicate,
             path_hash: self.path_hash(),
-            text: format!("{kind} field {:?}", self.show()),
+            text: format!("{kind} field {:?}", self.to_display_string()),
         }
     }
 
     /// Formats the path, for example `spec.containers[0].name`.
-    fn show(&self) -> String {
-        let mut shown = String::new();
+    fn to_display_string(&self) -> String {
+        let mut text = String::new();
         for step in &self.steps {
             match step {
-                PathStep::Field(name) if shown.is_empty() => shown.push_str(name),
+                PathStep::Field(name) if text.is_empty() => text.push_str(name),
                 PathStep::Field(name) => {
-                    shown.push('.');
-                    shown.push_str(name);
+                    text.push('.');
+                    text.push_str(name);
                 }
-                PathStep::Index(index) => shown.push_str(&format!("[{index}]")),
+                PathStep::Index(index) => text.push_str(&format!("[{index}]")),
             }
         }
-        truncate_text(&shown, MAX_PATH_BYTES).into_owned()
+        truncate_text(&text, MAX_PATH_BYTES).into_owned()
     }
 }
 
@@ -231,8 +235,8 @@ struct ValueSeed<'a>(&'a mut ParserState);
 
 impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
     type Value = Value;
-    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<Value, D::Error> {
-        from.deserialize_any(self)
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
+        deserializer.deserialize_any(self)
     }
 }
 
@@ -282,8 +286,8 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
             self.0.visit_key(is_duplicate);
             let value = members.next_value_seed(ValueSeed(self.0));
             if is_duplicate && self.0.duplicates.len() < MAX_STRICT_ERRORS {
-                let here = self.0.path.path_hash();
-                if !self.0.duplicates.iter().any(|one| one.path_hash == here) {
+                let current_hash = self.0.path.path_hash();
+                if !self.0.duplicates.iter().any(|error| error.path_hash == current_hash) {
                     let problem = self.0.path.strict_error(true);
                     self.0.duplicates.push(problem);
                 }
@@ -306,7 +310,7 @@ struct Canonicalizer {
 }
 
 impl Canonicalizer {
-    fn object(
+    fn canonicalize_object(
         &mut self,
         message: &'static MessageInfo,
         object: &mut Map<String, Value>,
@@ -317,7 +321,7 @@ impl Canonicalizer {
             match message.field(key) {
                 // Go treats null as absent.
                 Some(_) if value.is_null() => removed.push(key.clone()),
-                Some(field) => self.field(message, field, value)?,
+                Some(field) => self.canonicalize_field(message, field, value)?,
                 None if message.preserves_unknown_fields => {}
                 None => {
                     if self.problems.len() < MAX_STRICT_ERRORS {
@@ -335,14 +339,14 @@ impl Canonicalizer {
         Ok(())
     }
 
-    fn field(
+    fn canonicalize_field(
         &mut self,
         parent: &'static MessageInfo,
         field: &'static FieldInfo,
         value: &mut Value,
     ) -> Result<(), PatchError> {
         match field.cardinality {
-            Cardinality::One => self.element(parent, field, value),
+            Cardinality::One => self.canonicalize_value(parent, field, value),
             Cardinality::List => {
                 let Value::Array(items) = value else {
                     return Err(self.type_error(parent, value, &collection_type(field, "[]")));
@@ -350,7 +354,7 @@ impl Canonicalizer {
                 for (index, item) in items.iter_mut().enumerate() {
                     self.path.push(PathStep::Index(index));
                     zero_if_null(field.kind, item);
-                    self.element(parent, field, item)?;
+                    self.canonicalize_value(parent, field, item)?;
                     self.path.pop();
                 }
                 Ok(())
@@ -362,7 +366,7 @@ impl Canonicalizer {
                 for (key, member) in members.iter_mut() {
                     self.path.push(PathStep::Field(key.clone()));
                     zero_if_null(field.kind, member);
-                    let result = self.element(parent, field, member);
+                    let result = self.canonicalize_value(parent, field, member);
                     self.path.pop();
                     result?;
                 }
@@ -371,7 +375,7 @@ impl Canonicalizer {
         }
     }
 
-    fn element(
+    fn canonicalize_value(
         &mut self,
         parent: &'static MessageInfo,
         field: &'static FieldInfo,
@@ -381,16 +385,16 @@ impl Canonicalizer {
             |walk: &Canonicalizer, value: &Value| Err(walk.type_error(parent, value, &item_type(field)));
         if self.from_unstructured
             && matches!(field.kind, FieldKind::Int32 | FieldKind::Int64)
-            && let Some(whole) = value.as_f64().filter(|number| value.is_f64() && number.fract() == 0.0)
+            && let Some(integral) = value.as_f64().filter(|number| value.is_f64() && number.fract() == 0.0)
         {
             // The cast saturates for values outside the 64-bit range.
-            *value = Value::from(whole as i64);
+            *value = Value::from(integral as i64);
         }
         match field.kind {
             FieldKind::Message(id) => {
                 let message = kinds().message(id);
                 match value {
-                    Value::Object(object) => self.object(message, object),
+                    Value::Object(object) => self.canonicalize_object(message, object),
                     other => Err(self.type_error(parent, other, &go_name(message))),
                 }
             }
@@ -428,8 +432,8 @@ impl Canonicalizer {
                 Value::Number(number) if number.as_i64().is_some_and(|n| i32::try_from(n).is_ok()) => Ok(()),
                 other => mismatch(self, other),
             },
-            FieldKind::Time => self.time(parent, field, value, TimeLayout::Seconds),
-            FieldKind::MicroTime => self.time(parent, field, value, TimeLayout::Microseconds),
+            FieldKind::Time => self.canonicalize_time(parent, field, value, TimeLayout::Seconds),
+            FieldKind::MicroTime => self.canonicalize_time(parent, field, value, TimeLayout::Microseconds),
             FieldKind::Duration => match value {
                 Value::String(_) => Ok(()),
                 other => mismatch(self, other),
@@ -443,23 +447,23 @@ impl Canonicalizer {
                 Err(PatchError::Malformed("boolean or JSON schema expected".to_owned()))
             }
             FieldKind::SchemaOrArray | FieldKind::SchemaOrBool | FieldKind::SchemaOrStrings => {
-                self.schema(value)
+                self.canonicalize_schema(value)
             }
         }
     }
 
     /// Checks a field that holds a schema or its alternative: a list of schemas, a list of strings or a
     /// boolean.
-    fn schema(&mut self, value: &mut Value) -> Result<(), PatchError> {
+    fn canonicalize_schema(&mut self, value: &mut Value) -> Result<(), PatchError> {
         let name = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
         let Some(schema) = kinds().message_named(name) else { return Ok(()) };
         match value {
-            Value::Object(object) => self.object(schema, object),
+            Value::Object(object) => self.canonicalize_object(schema, object),
             Value::Array(items) => {
                 for (index, item) in items.iter_mut().enumerate() {
                     self.path.push(PathStep::Index(index));
                     if let Value::Object(object) = item {
-                        self.object(schema, object)?;
+                        self.canonicalize_object(schema, object)?;
                     }
                     self.path.pop();
                 }
@@ -469,7 +473,7 @@ impl Canonicalizer {
         }
     }
 
-    fn time(
+    fn canonicalize_time(
         &mut self,
         parent: &'static MessageInfo,
         field: &'static FieldInfo,
@@ -479,12 +483,12 @@ impl Canonicalizer {
         let Value::String(text) = &*value else {
             return Err(self.type_error(parent, value, &go_type(field.kind)));
         };
-        let at = time::parse(text, layout).map_err(PatchError::Malformed)?;
-        let shown = match layout {
-            TimeLayout::Seconds => at.strftime("%Y-%m-%dT%H:%M:%SZ"),
-            TimeLayout::Microseconds => at.strftime("%Y-%m-%dT%H:%M:%S.%6fZ"),
+        let timestamp = time::parse(text, layout).map_err(PatchError::Malformed)?;
+        let formatted = match layout {
+            TimeLayout::Seconds => timestamp.strftime("%Y-%m-%dT%H:%M:%SZ"),
+            TimeLayout::Microseconds => timestamp.strftime("%Y-%m-%dT%H:%M:%S.%6fZ"),
         };
-        *value = Value::String(shown.to_string());
+        *value = Value::String(formatted.to_string());
         Ok(())
     }
 
@@ -495,27 +499,27 @@ impl Canonicalizer {
         // Go's error path omits list indexes and map keys, and includes embedded structs that JSON does not
         // show.
         let mut fields = Vec::new();
-        let (mut within, mut is_key) = (Some(self.root), false);
+        let (mut enclosing, mut is_key) = (Some(self.root), false);
         for step in &self.path.steps {
             let PathStep::Field(name) = step else { continue };
             if std::mem::take(&mut is_key) {
                 continue;
             }
-            fields.extend(within.and_then(|message| message.embedded(name)));
+            fields.extend(enclosing.and_then(|message| message.embedded(name)));
             fields.push(name.clone());
-            let field = within.and_then(|message| message.field(name));
+            let field = enclosing.and_then(|message| message.field(name));
             is_key = field.is_some_and(|field| field.cardinality == Cardinality::Map);
-            within = field.and_then(|field| match field.kind {
+            enclosing = field.and_then(|field| match field.kind {
                 FieldKind::Message(id) => Some(kinds().message(id)),
                 _ => None,
             });
         }
-        let found = match value {
+        let actual = match value {
             Value::Number(number) if expected.starts_with("int") => format!("number {number}"),
             other => go::json_type(other).to_owned(),
         };
         PatchError::Malformed(format!(
-            "json: cannot unmarshal {found} into Go struct field {}.{} of type {expected}",
+            "json: cannot unmarshal {actual} into Go struct field {}.{} of type {expected}",
             parent.short_name(),
             fields.join(".")
         ))
@@ -524,17 +528,17 @@ impl Canonicalizer {
 
 /// Returns the error of upstream's unstructured converter for a value that is not of the Go type `expected`.
 fn conversion_error(value: &Value, expected: &str) -> String {
-    let found = match value {
+    let actual = match value {
         Value::Array(_) => "slice",
         Value::Object(_) => "map",
         other => go::type_name(other),
     };
-    match (found, expected) {
-        (_, expected) if expected.starts_with("[]") => format!("cannot restore slice from {found}"),
-        (_, expected) if expected.starts_with("map[") => format!("cannot restore map from {found}"),
-        (_, expected) if expected.contains('.') => format!("cannot restore struct from: {found}"),
+    match (actual, expected) {
+        (_, expected) if expected.starts_with("[]") => format!("cannot restore slice from {actual}"),
+        (_, expected) if expected.starts_with("map[") => format!("cannot restore map from {actual}"),
+        (_, expected) if expected.contains('.') => format!("cannot restore struct from: {actual}"),
         ("float64", "int32" | "int64") | ("int64", "int32" | "string") => {
-            format!("cannot convert {found} to {expected}")
+            format!("cannot convert {actual} to {expected}")
         }
         _ => format!("unrecognized type: {expected}"),
     }
@@ -559,13 +563,13 @@ fn zero_if_null(kind: FieldKind, value: &mut Value) {
 /// Returns the error message of Go's `encoding/base64` for `text`.
 pub fn illegal_base64(text: &str, cause: &base64::DecodeError) -> String {
     use base64::DecodeError::{InvalidByte, InvalidLastSymbol, InvalidLength, InvalidPadding};
-    let at = match cause {
-        InvalidByte(at, _) | InvalidLastSymbol(at, _) => *at,
+    let offset = match cause {
+        InvalidByte(offset, _) | InvalidLastSymbol(offset, _) => *offset,
         // The padding is incomplete, or the last group has fewer than four characters.
         InvalidLength(_) | InvalidPadding if text.ends_with('=') => text.len(),
         InvalidLength(_) | InvalidPadding => text.len() - text.len() % 4,
     };
-    format!("illegal base64 data at input byte {at}")
+    format!("illegal base64 data at input byte {offset}")
 }
 
 /// Returns the Go name of a message, such as `v1.PodSpec`.
@@ -630,14 +634,14 @@ mod tests {
 
     #[test]
     fn unknown_and_duplicate_fields_are_dropped_and_reported() {
-        let got = decode(
+        let actual = decode(
             DEPLOYMENT,
             r#"{"apiVersion":"apps/v1","kind":"Deployment","foo":1,"metadata":{"name":"a","labels":{"x":"1","x":"2"}},
                 "spec":{"replicas":1,"replicas":2,"template":{"spec":{"containers":[{"name":"c","imag":"x"}]}}}}"#,
         )
         .unwrap();
         assert_eq!(
-            got.strict_errors,
+            actual.strict_errors,
             [
                 "unknown field \"foo\"",
                 "duplicate field \"metadata.labels.x\"",
@@ -646,7 +650,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            got.document.into_value(),
+            actual.document.into_value(),
             json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "a", "labels": {"x": "2"}},
                 "spec": {"replicas": 2, "template": {"spec": {"containers": [{"name": "c"}]}}}})
         );
@@ -744,7 +748,7 @@ mod tests {
     fn values_are_canonicalized() {
         let pod = ("", "v1", "Pod");
         let secret = ("", "v1", "Secret");
-        for (kind, given, expected) in [
+        for (kind, input, expected) in [
             (
                 pod,
                 r#"{"spec":{"containers":[{"resources":{"limits":{"cpu":"1000m","memory":1024}}}]}}"#,
@@ -767,10 +771,10 @@ mod tests {
             ),
             (secret, "{\"data\":{\"a\":\"aGVs\\nbG8=\"}}", json!({"data": {"a": "aGVsbG8="}})),
         ] {
-            assert_eq!(decode(kind, given).unwrap().document.into_value(), expected, "{given}");
+            assert_eq!(decode(kind, input).unwrap().document.into_value(), expected, "{input}");
         }
         // The offsets match Go 1.26.
-        for (text, at) in [
+        for (text, offset) in [
             ("!", 0),
             ("abc", 0),
             ("abcdabc", 4),
@@ -780,8 +784,8 @@ mod tests {
             ("ab!d", 2),
             ("YWJj!", 4),
         ] {
-            let refused = decode(secret, &json!({"data": {"a": text}}).to_string());
-            assert_eq!(refused, Err(format!("illegal base64 data at input byte {at}")), "{text}");
+            let result = decode(secret, &json!({"data": {"a": text}}).to_string());
+            assert_eq!(result, Err(format!("illegal base64 data at input byte {offset}")), "{text}");
         }
         assert!(decode(pod, r#"{"spec":{"containers":[{"resources":{"limits":{"cpu":"lots"}}}]}}"#).is_err());
     }

@@ -41,7 +41,7 @@ pub fn json_patch(current: &Value, patch: &Value) -> Result<Value, PatchError> {
     let mut document = current.clone();
     let mut work = JsonPatchWork::default();
     for operation in operations {
-        run(&mut document, operation, &mut work)?;
+        apply_operation(&mut document, operation, &mut work)?;
     }
     Ok(document)
 }
@@ -99,7 +99,11 @@ pub fn merge_patch(current: &Value, patch: &Value) -> Value {
     Value::Object(merged)
 }
 
-fn run(document: &mut Value, operation: &Value, work: &mut JsonPatchWork) -> Result<(), PatchError> {
+fn apply_operation(
+    document: &mut Value,
+    operation: &Value,
+    work: &mut JsonPatchWork,
+) -> Result<(), PatchError> {
     let text = |name: &str| operation.get(name).and_then(Value::as_str);
     let kind = text("op").unwrap_or_default();
     let missing =
@@ -121,7 +125,7 @@ fn run(document: &mut Value, operation: &Value, work: &mut JsonPatchWork) -> Res
         "replace" => {
             let value = value();
             check_depth(path, &value, kind)?;
-            let Some((parent, last)) = split(path) else {
+            let Some((parent, last)) = split_last_token(path) else {
                 *document = value;
                 return Ok(());
             };
@@ -149,7 +153,7 @@ fn run(document: &mut Value, operation: &Value, work: &mut JsonPatchWork) -> Res
         }
         "copy" => {
             let from = from()?;
-            let value = match (find(document, from), split(from)) {
+            let value = match (find(document, from), split_last_token(from)) {
                 (Some(value), _) => value.clone(),
                 // A missing object member is copied as null.
                 (None, Some((parent, _))) if find(document, parent).is_some_and(Value::is_object) => {
@@ -164,7 +168,7 @@ fn run(document: &mut Value, operation: &Value, work: &mut JsonPatchWork) -> Res
         "test" => {
             let expected = operation.get("value").unwrap_or(&Value::Null);
             match find(document, path) {
-                Some(found) if found == expected => Ok(()),
+                Some(actual) if actual == expected => Ok(()),
                 None if expected.is_null() => Ok(()),
                 _ => Err(PatchError::DoesNotApply(format!("testing value {path} failed: test failed"))),
             }
@@ -180,7 +184,7 @@ fn missing_path(kind: &str, path: &str) -> PatchError {
 }
 
 /// Splits a path into its parent and its last token. Returns `None` for the root.
-fn split(path: &str) -> Option<(&str, String)> {
+fn split_last_token(path: &str) -> Option<(&str, String)> {
     let (parent, last) = path.rsplit_once('/')?;
     Some((parent, unescape(last)))
 }
@@ -190,7 +194,7 @@ fn unescape(token: &str) -> String {
 }
 
 /// Splits a JSON Pointer into tokens. Returns `None` if it is not a valid pointer.
-fn tokens(path: &str) -> Option<Vec<String>> {
+fn pointer_tokens(path: &str) -> Option<Vec<String>> {
     if path.is_empty() {
         return Some(Vec::new());
     }
@@ -198,38 +202,38 @@ fn tokens(path: &str) -> Option<Vec<String>> {
 }
 
 /// Parses an index into a list of `length` items. Negative indexes count from the end.
-fn index(token: &str, length: usize) -> Option<usize> {
+fn parse_index(token: &str, length: usize) -> Option<usize> {
     match token.strip_prefix('-') {
-        Some(back) => length.checked_sub(back.parse().ok().filter(|&back| back > 0)?),
+        Some(from_end) => length.checked_sub(from_end.parse().ok().filter(|&from_end| from_end > 0)?),
         None => token.parse().ok(),
     }
 }
 
 fn find<'a>(document: &'a Value, path: &str) -> Option<&'a Value> {
-    let mut at = document;
-    for token in tokens(path)? {
-        at = match at {
+    let mut current = document;
+    for token in pointer_tokens(path)? {
+        current = match current {
             Value::Object(map) => map.get(&token)?,
-            Value::Array(list) => list.get(index(&token, list.len())?)?,
+            Value::Array(list) => list.get(parse_index(&token, list.len())?)?,
             _ => return None,
         };
     }
-    Some(at)
+    Some(current)
 }
 
 fn find_mut<'a>(document: &'a mut Value, path: &str) -> Option<&'a mut Value> {
-    let mut at = document;
-    for token in tokens(path)? {
-        at = match at {
+    let mut current = document;
+    for token in pointer_tokens(path)? {
+        current = match current {
             Value::Object(map) => map.get_mut(&token)?,
             Value::Array(list) => {
-                let index = index(&token, list.len())?;
+                let index = parse_index(&token, list.len())?;
                 list.get_mut(index)?
             }
             _ => return None,
         };
     }
-    Some(at)
+    Some(current)
 }
 
 /// Returns the nesting depth of the value at `path`.
@@ -240,7 +244,10 @@ fn depth_of(path: &str) -> usize {
 /// Checks the depth after every operation instead of only at the end. Otherwise a patch could build a value
 /// so deep that dropping it overflows the stack.
 fn check_depth(path: &str, value: &Value, kind: &str) -> Result<(), PatchError> {
-    if MAX_DEPTH.checked_sub(depth_of(path)).is_none_or(|left| is_deeper_than(value, left)) {
+    if MAX_DEPTH
+        .checked_sub(depth_of(path))
+        .is_none_or(|remaining_depth| is_deeper_than(value, remaining_depth))
+    {
         return Err(PatchError::DoesNotApply(format!("{kind} operation does not apply: exceeded max depth")));
     }
     Ok(())
@@ -253,7 +260,7 @@ fn add(
     kind: &str,
     work: &mut JsonPatchWork,
 ) -> Result<(), PatchError> {
-    let Some((parent, last)) = split(path) else {
+    let Some((parent, last)) = split_last_token(path) else {
         *document = value;
         return Ok(());
     };
@@ -265,12 +272,12 @@ fn add(
         Some(Value::Array(list)) => {
             let length = list.len();
             // An item may be added one position past the end, with a positive or a negative index.
-            let at = if last == "-" { Some(length) } else { index(&last, length + 1) };
-            let at = at.filter(|&at| at <= length).ok_or_else(|| {
+            let position = if last == "-" { Some(length) } else { parse_index(&last, length + 1) };
+            let position = position.filter(|&position| position <= length).ok_or_else(|| {
                 PatchError::DoesNotApply(format!("{kind} operation does not apply: Unable to access invalid index: {last}: invalid index referenced"))
             })?;
-            work.shift(length - at)?;
-            list.insert(at, value);
+            work.shift(length - position)?;
+            list.insert(position, value);
             Ok(())
         }
         _ => Err(missing_path(kind, path)),
@@ -283,7 +290,7 @@ fn remove(
     kind: &str,
     work: &mut JsonPatchWork,
 ) -> Result<Value, PatchError> {
-    let (parent, last) = split(path).ok_or_else(|| missing_path(kind, path))?;
+    let (parent, last) = split_last_token(path).ok_or_else(|| missing_path(kind, path))?;
     let removed = match find_mut(document, parent) {
         Some(Value::Object(map)) => {
             return map.remove(&last).ok_or_else(|| {
@@ -292,13 +299,15 @@ fn remove(
                 ))
             });
         }
-        Some(Value::Array(list)) => match index(&last, list.len()).filter(|&at| at < list.len()) {
-            Some(at) => {
-                work.shift(list.len() - at)?;
-                Some(list.remove(at))
+        Some(Value::Array(list)) => {
+            match parse_index(&last, list.len()).filter(|&position| position < list.len()) {
+                Some(position) => {
+                    work.shift(list.len() - position)?;
+                    Some(list.remove(position))
+                }
+                None => None,
             }
-            None => None,
-        },
+        }
         _ => None,
     };
     removed.ok_or_else(|| missing_path(kind, path))
@@ -386,8 +395,8 @@ mod tests {
         let raise = json!({"op": "move", "from": "/o/large", "path": "/large"});
         for operations in [vec![shift], vec![sink, raise]] {
             let patch: Value = operations.iter().cycle().take(10_000).cloned().collect();
-            let refused = json_patch(&start, &patch);
-            assert!(matches!(refused, Err(PatchError::TooLarge(_))), "{}", operations[0]);
+            let result = json_patch(&start, &patch);
+            assert!(matches!(result, Err(PatchError::TooLarge(_))), "{}", operations[0]);
             let few: Value = operations.iter().cycle().take(20).cloned().collect();
             assert!(json_patch(&start, &few).is_ok(), "{}", operations[0]);
         }

@@ -16,8 +16,8 @@ use crate::PatchError;
 
 const DIRECTIVE: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
-const ORDER: &str = "$setElementOrder";
-const DELETE_FROM: &str = "$deleteFromPrimitiveList";
+const SET_ELEMENT_ORDER: &str = "$setElementOrder";
+const DELETE_FROM_PRIMITIVE_LIST: &str = "$deleteFromPrimitiveList";
 
 /// Applies a strategic merge patch to a copy of `current`, an object of the type `message`. `patch` must be
 /// an object.
@@ -33,8 +33,8 @@ pub fn strategic_merge(message: MessageId, current: &Value, patch: &Value) -> Re
     }
     let Value::Object(patch) = patch else { return Err(malformed("invalid JSON document")) };
     let current = current.as_object().cloned().unwrap_or_default();
-    let mut work = MergeBudget { remaining_bytes: MAX_IDENTITY_BYTES };
-    merge_object(Some(ObjectShape::Struct(message)), current, patch.clone(), &mut work).map(Value::Object)
+    let mut budget = MergeBudget { remaining_bytes: MAX_IDENTITY_BYTES };
+    merge_object(Some(ObjectShape::Struct(message)), current, patch.clone(), &mut budget).map(Value::Object)
 }
 
 /// Maximum total size of the list item identities that one patch may compute. A storable object needs a third
@@ -52,8 +52,8 @@ impl MergeBudget {
     /// Returns the item's `identity` as text, and charges it to the budget.
     fn identity_text(&mut self, item: &Value, key: Option<&str>) -> Result<String, PatchError> {
         let name = identity(item, key)?.to_string();
-        let left = self.remaining_bytes.checked_sub(name.len() + ITEM_BYTES);
-        self.remaining_bytes = left.ok_or_else(|| {
+        let remaining = self.remaining_bytes.checked_sub(name.len() + ITEM_BYTES);
+        self.remaining_bytes = remaining.ok_or_else(|| {
             PatchError::TooLarge("the patch makes too many changes to long lists".to_owned())
         })?;
         Ok(name)
@@ -69,9 +69,9 @@ fn internal_error(message: impl Into<String>) -> PatchError {
     PatchError::Internal(message.into())
 }
 
-fn not_a_list(found: &Value) -> PatchError {
-    let found = if found.is_null() { "%!s(<nil>)" } else { go::type_name(found) };
-    internal_error(format!("expected a []interface {{}}, but received a {found}"))
+fn not_a_list(actual: &Value) -> PatchError {
+    let actual = if actual.is_null() { "%!s(<nil>)" } else { go::type_name(actual) };
+    internal_error(format!("expected a []interface {{}}, but received a {actual}"))
 }
 
 /// The type of an object's members.
@@ -89,21 +89,21 @@ struct MemberInfo {
     shape: Option<ObjectShape>,
 }
 
-fn look_up(shape: Option<ObjectShape>, key: &str) -> MemberInfo {
+fn look_up_member(shape: Option<ObjectShape>, key: &str) -> MemberInfo {
     match shape {
         Some(ObjectShape::Struct(message)) => match message.field(key) {
             Some(field) if field.cardinality == Cardinality::Map => {
                 MemberInfo { field: Some(field), shape: Some(ObjectShape::Map(field)) }
             }
-            Some(field) => MemberInfo { field: Some(field), shape: element(field) },
+            Some(field) => MemberInfo { field: Some(field), shape: element_shape(field) },
             None => MemberInfo { field: None, shape: None },
         },
-        Some(ObjectShape::Map(field)) => MemberInfo { field: None, shape: element(field) },
+        Some(ObjectShape::Map(field)) => MemberInfo { field: None, shape: element_shape(field) },
         None => MemberInfo { field: None, shape: None },
     }
 }
 
-fn element(field: &FieldInfo) -> Option<ObjectShape> {
+fn element_shape(field: &FieldInfo) -> Option<ObjectShape> {
     match field.kind {
         FieldKind::Message(id) => Some(ObjectShape::Struct(kinds().message(id))),
         _ => None,
@@ -114,7 +114,7 @@ fn merge_object(
     shape: Option<ObjectShape>,
     mut original: Map<String, Value>,
     mut patch: Map<String, Value>,
-    work: &mut MergeBudget,
+    budget: &mut MergeBudget,
 ) -> Result<Map<String, Value>, PatchError> {
     if let Some(directive) = patch.get(DIRECTIVE) {
         return match directive.as_str() {
@@ -127,30 +127,35 @@ fn merge_object(
         };
     }
     retain_keys(&mut original, &mut patch)?;
-    set_orders(shape, &mut original, &mut patch, work)?;
+    apply_element_orders(shape, &mut original, &mut patch, budget)?;
     for (key, value) in patch {
-        if let Some(key) = key.strip_prefix(DELETE_FROM) {
+        if let Some(key) = key.strip_prefix(DELETE_FROM_PRIMITIVE_LIST) {
             let invalid = || malformed("invalid patch format of primitive list");
-            delete_from(&mut original, key.strip_prefix('/').ok_or_else(invalid)?, &value, work)?;
+            delete_from_primitive_list(
+                &mut original,
+                key.strip_prefix('/').ok_or_else(invalid)?,
+                &value,
+                budget,
+            )?;
             continue;
         }
         if value.is_null() {
             original.remove(&key);
             continue;
         }
-        let known = look_up(shape, &key);
-        let strategy = known.field.map(|field| field.patch).unwrap_or_default();
+        let member = look_up_member(shape, &key);
+        let strategy = member.field.map(|field| field.patch).unwrap_or_default();
         let merged = match (original.remove(&key), value) {
             (Some(Value::Object(before)), Value::Object(patch)) => {
                 if strategy.replace {
                     Some(Value::Object(patch))
                 } else {
-                    Some(Value::Object(merge_object(known.shape, before, patch, work)?))
+                    Some(Value::Object(merge_object(member.shape, before, patch, budget)?))
                 }
             }
             (Some(Value::Array(before)), Value::Array(patch)) => {
                 if strategy.merge {
-                    Some(Value::Array(merge_list(known.shape, strategy.merge_key, before, patch, work)?))
+                    Some(Value::Array(merge_list(member.shape, strategy.merge_key, before, patch, budget)?))
                 } else {
                     Some(Value::Array(patch))
                 }
@@ -166,12 +171,12 @@ fn merge_object(
 }
 
 fn unknown_directive(directive: &Value, patch: &Map<String, Value>) -> PatchError {
-    let named = match directive {
+    let directive_text = match directive {
         Value::String(name) => name.clone(),
         other => format!("%!s({}={})", go::type_name(other), go::format_value(other)),
     };
     internal_error(format!(
-        "unknown patch type: {named} in map: {}",
+        "unknown patch type: {directive_text} in map: {}",
         go::format_value(&Value::Object(patch.clone()))
     ))
 }
@@ -182,7 +187,7 @@ fn retain_keys(original: &mut Map<String, Value>, patch: &mut Map<String, Value>
     let invalid = || malformed("invalid patch format of retainKeys");
     let keys: HashSet<&str> = keys.as_array().ok_or_else(invalid)?.iter().filter_map(Value::as_str).collect();
     for (key, value) in patch.iter() {
-        let directive = key.starts_with(DELETE_FROM) || key.starts_with(ORDER);
+        let directive = key.starts_with(DELETE_FROM_PRIMITIVE_LIST) || key.starts_with(SET_ELEMENT_ORDER);
         if !value.is_null() && !directive && !keys.contains(key.as_str()) {
             return Err(invalid());
         }
@@ -191,40 +196,41 @@ fn retain_keys(original: &mut Map<String, Value>, patch: &mut Map<String, Value>
     Ok(())
 }
 
-fn delete_from(
+fn delete_from_primitive_list(
     original: &mut Map<String, Value>,
     key: &str,
     removed: &Value,
-    work: &mut MergeBudget,
+    budget: &mut MergeBudget,
 ) -> Result<(), PatchError> {
     if let (Some(Value::Array(list)), Value::Array(removed)) = (original.get_mut(key), removed) {
         let removed: HashSet<String> = removed.iter().map(Value::to_string).collect();
-        let mut kept = Vec::with_capacity(list.len());
+        let mut remaining = Vec::with_capacity(list.len());
         for item in std::mem::take(list) {
-            if !removed.contains(&work.identity_text(&item, None)?) {
-                kept.push(item);
+            if !removed.contains(&budget.identity_text(&item, None)?) {
+                remaining.push(item);
             }
         }
-        *list = kept;
+        *list = remaining;
     }
     Ok(())
 }
 
 /// Handles `$setElementOrder/<list>`: merges the list, then sorts it into the given order. Items that exist
 /// only on the server keep their position relative to the named items where possible.
-fn set_orders(
+fn apply_element_orders(
     shape: Option<ObjectShape>,
     original: &mut Map<String, Value>,
     patch: &mut Map<String, Value>,
-    work: &mut MergeBudget,
+    budget: &mut MergeBudget,
 ) -> Result<(), PatchError> {
-    let directives: Vec<String> = patch.keys().filter(|key| key.starts_with(ORDER)).cloned().collect();
+    let directives: Vec<String> =
+        patch.keys().filter(|key| key.starts_with(SET_ELEMENT_ORDER)).cloned().collect();
     for directive in directives {
         let order = match patch.remove(&directive) {
             Some(Value::Array(order)) => order,
             other => return Err(not_a_list(&other.unwrap_or_default())),
         };
-        let Some(key) = directive[ORDER.len()..].strip_prefix('/') else {
+        let Some(key) = directive[SET_ELEMENT_ORDER.len()..].strip_prefix('/') else {
             return Err(malformed("invalid patch format of setElementOrder list"));
         };
         let list = |value: Option<Value>| match value {
@@ -234,18 +240,19 @@ fn set_orders(
         };
         let before = list(original.remove(key))?;
         let changes = list(patch.remove(key))?;
-        let known = look_up(shape, key);
-        if let (None, Some(ObjectShape::Struct(message))) = (known.field, shape) {
+        let member = look_up_member(shape, key);
+        if let (None, Some(ObjectShape::Struct(message))) = (member.field, shape) {
             let name = message.short_name();
             return Err(internal_error(format!(
                 "unable to find api field in struct {name} for the json field {key:?}"
             )));
         }
-        let strategy = known.field.map(|field| field.patch).unwrap_or_default();
+        let strategy = member.field.map(|field| field.patch).unwrap_or_default();
         if let Some(changes) = &changes {
             check_order(changes, &order, strategy.merge_key)?;
         }
-        let server_order = first_positions(before.as_deref().unwrap_or_default(), strategy.merge_key, work)?;
+        let server_order =
+            first_positions(before.as_deref().unwrap_or_default(), strategy.merge_key, budget)?;
         let merged = match (before, changes) {
             (None, None) => continue,
             (Some(before), None) => before,
@@ -254,12 +261,12 @@ fn set_orders(
                 _ => continue,
             },
             (Some(before), Some(changes)) if strategy.merge => {
-                merge_list(known.shape, strategy.merge_key, before, changes, work)?
+                merge_list(member.shape, strategy.merge_key, before, changes, budget)?
             }
             (Some(_), Some(changes)) => changes,
         };
-        let order = first_positions(&order, strategy.merge_key, work)?;
-        let ordered = in_order(merged, &order, &server_order, strategy.merge_key, work)?;
+        let order = first_positions(&order, strategy.merge_key, budget)?;
+        let ordered = sort_items(merged, &order, &server_order, strategy.merge_key, budget)?;
         original.insert(key.to_owned(), Value::Array(ordered));
     }
     Ok(())
@@ -273,14 +280,14 @@ fn check_order(changes: &[Value], order: &[Value], key: Option<&str>) -> Result<
     let mut rest = order.iter();
     for change in changes.iter().filter(|change| change.get(DIRECTIVE).is_none()) {
         let expected = identity(change, key)?;
-        let mut found = false;
-        for named in rest.by_ref() {
-            if identity(named, key)? == expected {
-                found = true;
+        let mut is_listed = false;
+        for order_item in rest.by_ref() {
+            if identity(order_item, key)? == expected {
+                is_listed = true;
                 break;
             }
         }
-        if !found {
+        if !is_listed {
             return Err(internal_error(format!(
                 "The order in patch list:\n{}\n doesn't match $setElementOrder list:\n{}\n",
                 go::format_value(&Value::from(changes.to_vec())),
@@ -305,29 +312,29 @@ fn identity<'a>(item: &'a Value, key: Option<&str>) -> Result<&'a Value, PatchEr
 }
 
 fn merge_list(
-    items: Option<ObjectShape>,
+    item_shape: Option<ObjectShape>,
     key: Option<&str>,
     mut original: Vec<Value>,
     patch: Vec<Value>,
-    work: &mut MergeBudget,
+    budget: &mut MergeBudget,
 ) -> Result<Vec<Value>, PatchError> {
     if original.is_empty() && patch.is_empty() {
         return Ok(original);
     }
     let mut types = original.iter().chain(&patch).map(go::type_name);
-    let first = types.next().unwrap_or_default();
-    if first == "[]interface {}" {
+    let first_type = types.next().unwrap_or_default();
+    if first_type == "[]interface {}" {
         return Err(PatchError::DoesNotApply("lists of lists are not supported".to_owned()));
     }
-    if types.any(|other| other != first) {
+    if types.any(|other| other != first_type) {
         let lists = Value::from(vec![Value::from(original), Value::from(patch)]);
         return Err(internal_error(format!(
             "list element types are not identical: {}",
             go::format_value(&lists)
         )));
     }
-    if first != "map[string]interface {}" {
-        return merge_scalars(original, patch, work);
+    if first_type != "map[string]interface {}" {
+        return merge_scalars(original, patch, budget);
     }
     let key = key.ok_or_else(|| internal_error("cannot merge lists without merge key for struct"))?;
 
@@ -353,40 +360,41 @@ fn merge_list(
         return Ok(changes);
     }
     if !removed.is_empty() {
-        original.retain(|one| !one.get(key).is_some_and(|name| removed.contains(&name.to_string())));
+        original
+            .retain(|existing| !existing.get(key).is_some_and(|name| removed.contains(&name.to_string())));
     }
-    let order = first_positions(&changes, Some(key), work)?;
-    let mut known = first_positions(&original, Some(key), work)?;
-    let from_server = original.len();
+    let order = first_positions(&changes, Some(key), budget)?;
+    let mut positions = first_positions(&original, Some(key), budget)?;
+    let server_item_count = original.len();
     for change in changes {
-        let name = work.identity_text(&change, Some(key))?;
-        match (known.get(&name).copied(), change) {
-            (Some(at), Value::Object(change)) => {
+        let name = budget.identity_text(&change, Some(key))?;
+        match (positions.get(&name).copied(), change) {
+            (Some(index), Value::Object(change)) => {
                 // Move the item instead of cloning it. It may be as large as the object and may be patched
                 // many times.
-                let Value::Object(before) = original[at].take() else { continue };
-                original[at] = Value::Object(merge_object(items, before, change, work)?);
+                let Value::Object(before) = original[index].take() else { continue };
+                original[index] = Value::Object(merge_object(item_shape, before, change, budget)?);
             }
             (_, change) => {
-                known.insert(name, original.len());
+                positions.insert(name, original.len());
                 original.push(change);
             }
         }
     }
-    known.retain(|_, position| *position < from_server);
-    in_order(original, &order, &known, Some(key), work)
+    positions.retain(|_, position| *position < server_item_count);
+    sort_items(original, &order, &positions, Some(key), budget)
 }
 
 fn merge_scalars(
     original: Vec<Value>,
     patch: Vec<Value>,
-    work: &mut MergeBudget,
+    budget: &mut MergeBudget,
 ) -> Result<Vec<Value>, PatchError> {
     let (order, server_order) =
-        (first_positions(&patch, None, work)?, first_positions(&original, None, work)?);
+        (first_positions(&patch, None, budget)?, first_positions(&original, None, budget)?);
     let mut unique = HashSet::new();
     let merged = original.into_iter().chain(patch).filter(|item| unique.insert(item.to_string())).collect();
-    in_order(merged, &order, &server_order, None, work)
+    sort_items(merged, &order, &server_order, None, budget)
 }
 
 /// Maps each item's identity to its first position. Lists can be as large as a request, so linear searches
@@ -394,27 +402,27 @@ fn merge_scalars(
 fn first_positions(
     items: &[Value],
     key: Option<&str>,
-    work: &mut MergeBudget,
+    budget: &mut MergeBudget,
 ) -> Result<HashMap<String, usize>, PatchError> {
     let mut positions = HashMap::with_capacity(items.len());
-    for (at, item) in items.iter().enumerate() {
-        positions.entry(work.identity_text(item, key)?).or_insert(at);
+    for (index, item) in items.iter().enumerate() {
+        positions.entry(budget.identity_text(item, key)?).or_insert(index);
     }
     Ok(positions)
 }
 
 /// Sorts the items named in `order` into that order, and interleaves them with the other items, which keep
 /// the server's order.
-fn in_order(
+fn sort_items(
     items: Vec<Value>,
     order: &HashMap<String, usize>,
     server_order: &HashMap<String, usize>,
     key: Option<&str>,
-    work: &mut MergeBudget,
+    budget: &mut MergeBudget,
 ) -> Result<Vec<Value>, PatchError> {
     let (mut named, mut others) = (Vec::new(), Vec::new());
     for item in items {
-        let name = work.identity_text(&item, key)?;
+        let name = budget.identity_text(&item, key)?;
         let server = server_order.get(&name).copied();
         match order.get(&name) {
             Some(position) => named.push((*position, server, item)),
@@ -426,9 +434,9 @@ fn in_order(
 
     let mut interleaved = Vec::with_capacity(named.len() + others.len());
     let (mut named, mut others) = (named.into_iter().peekable(), others.into_iter().peekable());
-    while let (Some((_, other, _)), Some((_, one, _))) = (others.peek(), named.peek()) {
-        let before = matches!((other, one), (Some(other), Some(one)) if other < one);
-        interleaved.extend(if before { others.next() } else { named.next() });
+    while let (Some((_, other_position, _)), Some((_, named_position, _))) = (others.peek(), named.peek()) {
+        let other_comes_first = matches!((other_position, named_position), (Some(other_position), Some(named_position)) if other_position < named_position);
+        interleaved.extend(if other_comes_first { others.next() } else { named.next() });
     }
     interleaved.extend(others);
     interleaved.extend(named);
@@ -439,8 +447,8 @@ fn in_order(
 fn without_nulls(value: Value) -> Value {
     match value {
         Value::Object(map) => {
-            let kept = map.into_iter().filter(|(_, value)| !value.is_null());
-            Value::Object(kept.map(|(key, value)| (key, without_nulls(value))).collect())
+            let remaining = map.into_iter().filter(|(_, value)| !value.is_null());
+            Value::Object(remaining.map(|(key, value)| (key, without_nulls(value))).collect())
         }
         Value::Array(list) => Value::Array(list.into_iter().map(without_nulls).collect()),
         other => other,
@@ -452,11 +460,13 @@ fn without_directives(value: Value) -> Option<Value> {
     match value {
         Value::Object(map) if map.contains_key(DIRECTIVE) => None,
         Value::Object(map) => {
-            let kept = map.into_iter().filter(|(key, _)| {
-                key != RETAIN_KEYS && !key.starts_with(ORDER) && !key.starts_with(DELETE_FROM)
+            let remaining = map.into_iter().filter(|(key, _)| {
+                key != RETAIN_KEYS
+                    && !key.starts_with(SET_ELEMENT_ORDER)
+                    && !key.starts_with(DELETE_FROM_PRIMITIVE_LIST)
             });
             Some(Value::Object(
-                kept.filter_map(|(key, value)| Some((key, without_directives(value)?))).collect(),
+                remaining.filter_map(|(key, value)| Some((key, without_directives(value)?))).collect(),
             ))
         }
         Value::Array(list) => Some(Value::Array(list.into_iter().filter_map(without_directives).collect())),
@@ -478,11 +488,13 @@ mod tests {
         expected: Result<Value, &str>,
     ) {
         let message = kinds().kind_message(&Gvk::new(kind.0, kind.1, kind.2)).unwrap().id;
-        let got = strategic_merge(message, &current, &patch);
-        match (got, expected) {
-            (Ok(got), Ok(expected)) => assert_eq!(got, expected, "{patch}"),
-            (Err(got), Err(expected)) => assert!(got.to_string().contains(expected), "{patch}: {got}"),
-            (got, expected) => panic!("{patch}: got {got:?}, expected {expected:?}"),
+        let actual = strategic_merge(message, &current, &patch);
+        match (actual, expected) {
+            (Ok(actual), Ok(expected)) => assert_eq!(actual, expected, "{patch}"),
+            (Err(actual), Err(expected)) => {
+                assert!(actual.to_string().contains(expected), "{patch}: {actual}")
+            }
+            (actual, expected) => panic!("{patch}: got {actual:?}, expected {expected:?}"),
         }
     }
 
@@ -491,7 +503,7 @@ mod tests {
     #[test]
     fn lists_of_objects_merge_by_key() {
         let containers = |list: Value| json!({"spec": {"containers": list}});
-        let two = || containers(json!([{"name": "a", "image": "1"}, {"name": "b", "image": "1"}]));
+        let two_containers = || containers(json!([{"name": "a", "image": "1"}, {"name": "b", "image": "1"}]));
         for (patch, expected) in [
             (
                 json!([{"name": "b", "image": "2"}]),
@@ -511,7 +523,7 @@ mod tests {
             (json!([{"name": "a", "$patch": "smash"}]), Err("unknown patch type: smash")),
             (json!(["a"]), Err("not identical")),
         ] {
-            check(POD, two(), containers(patch), expected.map(containers));
+            check(POD, two_containers(), containers(patch), expected.map(containers));
         }
     }
 
@@ -619,13 +631,13 @@ mod tests {
         let pod = kinds().kind_message(&Gvk::new("", "v1", "Pod")).unwrap().id;
         let repeated = |change: Value, times: usize| json!({"spec": {"containers": vec![change; times]}});
         let many: Vec<Value> = (0..50_000).map(|n| json!({"name": format!("e{n}")})).collect();
-        for (container, change, fits) in [
+        for (container, change, is_within_budget) in [
             (json!({"name": "a", "image": "x".repeat(1 << 20)}), json!({"name": "a", "tty": true}), true),
             (json!({"name": "a", "env": many}), json!({"name": "a", "env": [{"name": "e1"}]}), false),
         ] {
             let current = json!({"spec": {"containers": [container]}});
             let merged = strategic_merge(pod, &current, &repeated(change.clone(), 50_000));
-            assert_eq!(merged.is_ok(), fits, "{change}");
+            assert_eq!(merged.is_ok(), is_within_budget, "{change}");
             assert!(strategic_merge(pod, &current, &repeated(change, 5)).is_ok());
         }
     }

@@ -10,21 +10,21 @@ const MAX_DEPTH: usize = 10_000;
 /// Returns Go's message for the first syntax error in `json`. Returns `None` if the syntax is valid, which
 /// can happen because our parser has limits that Go's does not.
 pub fn syntax_error(json: &[u8]) -> Option<String> {
-    SyntaxScanner { json, at: 0 }.document().err()
+    SyntaxScanner { json, pos: 0 }.scan_document().err()
 }
 
 /// Replaces escapes of lone surrogates, such as `\ud800`, with U+FFFD, as Go does. Returns `None` if there
 /// are none.
 pub fn replace_lone_surrogates(json: &[u8]) -> Option<Vec<u8>> {
     let mut repaired: Option<Vec<u8>> = None;
-    let mut at = 0;
-    while let Some(found) = json.get(at..).and_then(|rest| rest.iter().position(|byte| *byte == b'\\')) {
-        at += found;
-        at += match (surrogate(json, at), surrogate(json, at + ESCAPE_LEN)) {
+    let mut pos = 0;
+    while let Some(offset) = json.get(pos..).and_then(|rest| rest.iter().position(|byte| *byte == b'\\')) {
+        pos += offset;
+        pos += match (surrogate(json, pos), surrogate(json, pos + ESCAPE_LEN)) {
             (Some(0xd800..0xdc00), Some(0xdc00..)) => 2 * ESCAPE_LEN,
             (Some(_), _) => {
-                let into = repaired.get_or_insert_with(|| json.to_vec());
-                into[at..at + ESCAPE_LEN].copy_from_slice(b"\\ufffd");
+                let copy = repaired.get_or_insert_with(|| json.to_vec());
+                copy[pos..pos + ESCAPE_LEN].copy_from_slice(b"\\ufffd");
                 ESCAPE_LEN
             }
             (None, _) => 2,
@@ -36,9 +36,9 @@ pub fn replace_lone_surrogates(json: &[u8]) -> Option<Vec<u8>> {
 /// Length of an escape such as `\u0000`.
 const ESCAPE_LEN: usize = 6;
 
-/// Returns the code unit of the escape at `at`, if it is a surrogate.
-fn surrogate(json: &[u8], at: usize) -> Option<u16> {
-    let digits = json.get(at..at + ESCAPE_LEN)?.strip_prefix(b"\\u")?;
+/// Returns the code unit of the escape at `pos`, if it is a surrogate.
+fn surrogate(json: &[u8], pos: usize) -> Option<u16> {
+    let digits = json.get(pos..pos + ESCAPE_LEN)?.strip_prefix(b"\\u")?;
     let digits = std::str::from_utf8(digits).ok().filter(|digits| !digits.starts_with('+'))?;
     u16::from_str_radix(digits, 16).ok().filter(|unit| (0xd800..0xe000).contains(unit))
 }
@@ -58,81 +58,83 @@ enum ExpectedToken {
 
 struct SyntaxScanner<'a> {
     json: &'a [u8],
-    at: usize,
+    pos: usize,
 }
 
 impl SyntaxScanner<'_> {
     fn next(&mut self) -> Result<u8, String> {
-        let next = self.json.get(self.at).copied();
-        self.at += 1;
+        let next = self.json.get(self.pos).copied();
+        self.pos += 1;
         next.ok_or_else(|| "unexpected end of JSON input".to_owned())
     }
 
     fn skip(&mut self, accepted: impl Fn(u8) -> bool) {
-        while self.json.get(self.at).is_some_and(|next| accepted(*next)) {
-            self.at += 1;
+        while self.json.get(self.pos).is_some_and(|next| accepted(*next)) {
+            self.pos += 1;
         }
     }
 
-    fn document(&mut self) -> Result<(), String> {
-        let mut open = Vec::new();
+    fn scan_document(&mut self) -> Result<(), String> {
+        let mut open_brackets = Vec::new();
         let mut expected = ExpectedToken::Value;
         loop {
             self.skip(|next| matches!(next, b' ' | b'\t' | b'\r' | b'\n'));
-            if expected == ExpectedToken::End && open.is_empty() && self.at >= self.json.len() {
+            if expected == ExpectedToken::End && open_brackets.is_empty() && self.pos >= self.json.len() {
                 return Ok(());
             }
             let next = self.next()?;
             expected = match (expected, next) {
                 (ExpectedToken::Item, b']') | (ExpectedToken::Member, b'}') => {
-                    open.pop();
+                    open_brackets.pop();
                     ExpectedToken::End
                 }
-                (ExpectedToken::Value | ExpectedToken::Item, _) => self.value(next, &mut open)?,
+                (ExpectedToken::Value | ExpectedToken::Item, _) => {
+                    self.scan_value(next, &mut open_brackets)?
+                }
                 (ExpectedToken::Key | ExpectedToken::Member, b'"') => {
-                    self.string()?;
+                    self.scan_string()?;
                     ExpectedToken::Colon
                 }
                 (ExpectedToken::Key | ExpectedToken::Member, _) => {
-                    return Err(invalid(next, "looking for beginning of object key string"));
+                    return Err(invalid_character(next, "looking for beginning of object key string"));
                 }
                 (ExpectedToken::Colon, b':') => ExpectedToken::Value,
-                (ExpectedToken::Colon, _) => return Err(invalid(next, "after object key")),
-                (ExpectedToken::End, _) => match (open.last(), next) {
+                (ExpectedToken::Colon, _) => return Err(invalid_character(next, "after object key")),
+                (ExpectedToken::End, _) => match (open_brackets.last(), next) {
                     (Some(b'{'), b',') => ExpectedToken::Key,
                     (Some(b'['), b',') => ExpectedToken::Value,
                     (Some(b'{'), b'}') | (Some(b'['), b']') => {
-                        open.pop();
+                        open_brackets.pop();
                         ExpectedToken::End
                     }
-                    (Some(b'{'), _) => return Err(invalid(next, "after object key:value pair")),
-                    (Some(_), _) => return Err(invalid(next, "after array element")),
-                    (None, _) => return Err(invalid(next, "after top-level value")),
+                    (Some(b'{'), _) => return Err(invalid_character(next, "after object key:value pair")),
+                    (Some(_), _) => return Err(invalid_character(next, "after array element")),
+                    (None, _) => return Err(invalid_character(next, "after top-level value")),
                 },
             };
         }
     }
 
-    fn value(&mut self, first: u8, open: &mut Vec<u8>) -> Result<ExpectedToken, String> {
+    fn scan_value(&mut self, first: u8, open_brackets: &mut Vec<u8>) -> Result<ExpectedToken, String> {
         match first {
             b'{' | b'[' => {
-                open.push(first);
-                if open.len() > MAX_DEPTH {
+                open_brackets.push(first);
+                if open_brackets.len() > MAX_DEPTH {
                     return Err("exceeded max depth".to_owned());
                 }
                 return Ok(if first == b'{' { ExpectedToken::Member } else { ExpectedToken::Item });
             }
-            b'"' => self.string()?,
-            b'-' | b'0'..=b'9' => self.number(first)?,
-            b't' => self.word("true")?,
-            b'f' => self.word("false")?,
-            b'n' => self.word("null")?,
-            other => return Err(invalid(other, "looking for beginning of value")),
+            b'"' => self.scan_string()?,
+            b'-' | b'0'..=b'9' => self.scan_number(first)?,
+            b't' => self.expect_literal("true")?,
+            b'f' => self.expect_literal("false")?,
+            b'n' => self.expect_literal("null")?,
+            other => return Err(invalid_character(other, "looking for beginning of value")),
         }
         Ok(ExpectedToken::End)
     }
 
-    fn string(&mut self) -> Result<(), String> {
+    fn scan_string(&mut self) -> Result<(), String> {
         loop {
             match self.next()? {
                 b'"' => return Ok(()),
@@ -142,56 +144,56 @@ impl SyntaxScanner<'_> {
                         for _ in 0..4 {
                             let digit = self.next()?;
                             if !digit.is_ascii_hexdigit() {
-                                return Err(invalid(digit, "in \\u hexadecimal character escape"));
+                                return Err(invalid_character(digit, "in \\u hexadecimal character escape"));
                             }
                         }
                     }
-                    other => return Err(invalid(other, "in string escape code")),
+                    other => return Err(invalid_character(other, "in string escape code")),
                 },
-                control @ 0..0x20 => return Err(invalid(control, "in string literal")),
+                control @ 0..0x20 => return Err(invalid_character(control, "in string literal")),
                 _ => {}
             }
         }
     }
 
-    fn number(&mut self, first: u8) -> Result<(), String> {
-        let first = if first == b'-' { self.digit("in numeric literal")? } else { first };
+    fn scan_number(&mut self, first: u8) -> Result<(), String> {
+        let first = if first == b'-' { self.expect_digit("in numeric literal")? } else { first };
         if first != b'0' {
             self.skip(|next| next.is_ascii_digit());
         }
-        if self.json.get(self.at) == Some(&b'.') {
-            self.at += 1;
-            self.digit("after decimal point in numeric literal")?;
+        if self.json.get(self.pos) == Some(&b'.') {
+            self.pos += 1;
+            self.expect_digit("after decimal point in numeric literal")?;
             self.skip(|next| next.is_ascii_digit());
         }
-        if matches!(self.json.get(self.at), Some(b'e' | b'E')) {
-            self.at += 1;
-            self.at += usize::from(matches!(self.json.get(self.at), Some(b'+' | b'-')));
-            self.digit("in exponent of numeric literal")?;
+        if matches!(self.json.get(self.pos), Some(b'e' | b'E')) {
+            self.pos += 1;
+            self.pos += usize::from(matches!(self.json.get(self.pos), Some(b'+' | b'-')));
+            self.expect_digit("in exponent of numeric literal")?;
             self.skip(|next| next.is_ascii_digit());
         }
         Ok(())
     }
 
-    fn digit(&mut self, context: &str) -> Result<u8, String> {
+    fn expect_digit(&mut self, context: &str) -> Result<u8, String> {
         let digit = self.next()?;
-        if digit.is_ascii_digit() { Ok(digit) } else { Err(invalid(digit, context)) }
+        if digit.is_ascii_digit() { Ok(digit) } else { Err(invalid_character(digit, context)) }
     }
 
-    fn word(&mut self, word: &str) -> Result<(), String> {
+    fn expect_literal(&mut self, word: &str) -> Result<(), String> {
         for expected in word.bytes().skip(1) {
             let next = self.next()?;
             if next != expected {
                 let context = format!("in literal {word} (expecting '{}')", char::from(expected));
-                return Err(invalid(next, &context));
+                return Err(invalid_character(next, &context));
             }
         }
         Ok(())
     }
 }
 
-fn invalid(found: u8, context: &str) -> String {
-    let shown = match found {
+fn invalid_character(byte: u8, context: &str) -> String {
+    let escaped = match byte {
         b'\'' => "\\'".to_owned(),
         b'"' => "\"".to_owned(),
         b'\n' => "\\n".to_owned(),
@@ -201,7 +203,7 @@ fn invalid(found: u8, context: &str) -> String {
         control @ (0..0x20 | 0x7f) => format!("\\x{control:02x}"),
         other => char::from(other).to_string(),
     };
-    format!("invalid character '{shown}' {context}")
+    format!("invalid character '{escaped}' {context}")
 }
 
 #[cfg(test)]

@@ -26,15 +26,15 @@ pub(crate) fn parse(text: &str, layout: TimeLayout) -> Result<Timestamp, String>
     let mut parser = TimeParser { text, rest: text, layout };
     let year = parser.digits("2006", 4, 4)?;
     parser.literal("-")?;
-    let month = parser.within("01", 2, 1..=12, "month")?;
+    let month = parser.digits_in_range("01", 2, 1..=12, "month")?;
     parser.literal("-")?;
     let day = parser.digits("02", 2, 2)?;
     parser.literal("T")?;
-    let hour = parser.within("15", 1, 0..=23, "hour")?;
+    let hour = parser.digits_in_range("15", 1, 0..=23, "hour")?;
     parser.literal(":")?;
-    let minute = parser.within("04", 2, 0..=59, "minute")?;
+    let minute = parser.digits_in_range("04", 2, 0..=59, "minute")?;
     parser.literal(":")?;
-    let second = parser.within("05", 2, 0..=59, "second")?;
+    let second = parser.digits_in_range("05", 2, 0..=59, "second")?;
     let nanosecond = parser.fraction()?;
     let offset = parser.offset()?;
     if !parser.rest.is_empty() {
@@ -64,7 +64,7 @@ impl<'a> TimeParser<'a> {
         Ok(self.take(count).parse().unwrap_or_default())
     }
 
-    fn within(
+    fn digits_in_range(
         &mut self,
         element: &str,
         min: usize,
@@ -100,16 +100,18 @@ impl<'a> TimeParser<'a> {
             self.rest = rest;
             return Ok(SignedDuration::ZERO);
         }
-        let bad = self.parse_error(ELEMENT, self.rest);
+        let invalid_offset = self.parse_error(ELEMENT, self.rest);
         let number = |tens: u8, ones: u8| {
             let is_number = tens.is_ascii_digit() && ones.is_ascii_digit();
             is_number.then(|| i64::from(tens - b'0') * 10 + i64::from(ones - b'0'))
         };
         let Some(&[sign @ (b'+' | b'-'), h1, h2, b':', m1, m2]) = self.rest.as_bytes().first_chunk::<6>()
         else {
-            return Err(bad);
+            return Err(invalid_offset);
         };
-        let (Some(hours), Some(minutes)) = (number(h1, h2), number(m1, m2)) else { return Err(bad) };
+        let (Some(hours), Some(minutes)) = (number(h1, h2), number(m1, m2)) else {
+            return Err(invalid_offset);
+        };
         self.take(6);
         for (number, max, field) in [(hours, 24, "hour"), (minutes, 60, "minute")] {
             if number > max {
@@ -122,15 +124,15 @@ impl<'a> TimeParser<'a> {
 
     /// Consumes `count` bytes, which must all be ASCII.
     fn take(&mut self, count: usize) -> &'a str {
-        let (taken, rest) = self.rest.split_at(count);
+        let (consumed, rest) = self.rest.split_at(count);
         self.rest = rest;
-        taken
+        consumed
     }
 
-    fn parse_error(&self, element: &str, found: &str) -> String {
+    fn parse_error(&self, element: &str, input: &str) -> String {
         let layout = self.layout.text();
-        let (text, found) = (quoted(self.text), quoted(found));
-        format!("parsing time {text} as \"{layout}\": cannot parse {found} as \"{element}\"")
+        let (text, input) = (quoted(self.text), quoted(input));
+        format!("parsing time {text} as \"{layout}\": cannot parse {input} as \"{element}\"")
     }
 
     fn error(&self, reason: &str) -> String {
@@ -157,10 +159,10 @@ mod tests {
 
     #[test]
     fn parses_times_like_upstream() {
-        let cannot = |found: &str, element: &str| {
+        let parse_error = |found: &str, element: &str| {
             Err(format!(" as \"2006-01-02T15:04:05Z07:00\": cannot parse \"{found}\" as \"{element}\""))
         };
-        let wrong = |reason: &str| Err(format!(": {reason}"));
+        let other_error = |reason: &str| Err(format!(": {reason}"));
         for (text, expected) in [
             ("2026-11-30T22:05:48.5+01:00", Ok("2026-11-30T21:05:48.5Z")),
             ("2026-01-01T00:00:00,25Z", Ok("2026-01-01T00:00:00.25Z")),
@@ -168,39 +170,39 @@ mod tests {
             ("2026-01-01T00:00:00+24:00", Ok("2025-12-31T00:00:00Z")),
             ("2026-01-01T00:00:00.1234567891Z", Ok("2026-01-01T00:00:00.123456789Z")),
             ("9999-12-31T23:59:59Z", Ok("9999-12-30T22:00:00.999999999Z")),
-            ("", cannot("", "2006")),
-            ("x", cannot("x", "2006")),
-            ("2026", cannot("", "-")),
-            ("99999-01-01T00:00:00Z", cannot("9-01-01T00:00:00Z", "-")),
-            ("2026-1-1T00:00:00Z", cannot("1-1T00:00:00Z", "01")),
-            ("2026-13-01T00:00:00Z", wrong("month out of range")),
-            ("2026-02-30T00:00:00Z", wrong("day out of range")),
-            ("2026-01-01", cannot("", "T")),
-            ("2026-01-01 00:00:00Z", cannot(" 00:00:00Z", "T")),
-            ("2026-01-01T25:00:00Z", wrong("hour out of range")),
-            ("2026-01-01T00:60:00Z", wrong("minute out of range")),
-            ("2026-01-01T00:00:60Z", wrong("second out of range")),
-            ("2026-01-01T00:00Z", cannot("Z", ":")),
-            ("2026-01-01T00:00:00", cannot("", "Z07:00")),
-            ("2026-01-01T00:00:00+0100", cannot("+0100", "Z07:00")),
-            ("2026-01-01T00:00:00+25:00", wrong("time zone offset hour out of range")),
-            ("2026-01-01T00:00:00Zx", wrong("extra text: \"x\"")),
+            ("", parse_error("", "2006")),
+            ("x", parse_error("x", "2006")),
+            ("2026", parse_error("", "-")),
+            ("99999-01-01T00:00:00Z", parse_error("9-01-01T00:00:00Z", "-")),
+            ("2026-1-1T00:00:00Z", parse_error("1-1T00:00:00Z", "01")),
+            ("2026-13-01T00:00:00Z", other_error("month out of range")),
+            ("2026-02-30T00:00:00Z", other_error("day out of range")),
+            ("2026-01-01", parse_error("", "T")),
+            ("2026-01-01 00:00:00Z", parse_error(" 00:00:00Z", "T")),
+            ("2026-01-01T25:00:00Z", other_error("hour out of range")),
+            ("2026-01-01T00:60:00Z", other_error("minute out of range")),
+            ("2026-01-01T00:00:60Z", other_error("second out of range")),
+            ("2026-01-01T00:00Z", parse_error("Z", ":")),
+            ("2026-01-01T00:00:00", parse_error("", "Z07:00")),
+            ("2026-01-01T00:00:00+0100", parse_error("+0100", "Z07:00")),
+            ("2026-01-01T00:00:00+25:00", other_error("time zone offset hour out of range")),
+            ("2026-01-01T00:00:00Zx", other_error("extra text: \"x\"")),
         ] {
             let expected =
                 expected.map(str::to_owned).map_err(|reason| format!("parsing time \"{text}\"{reason}"));
             assert_eq!(parse(text, TimeLayout::Seconds).map(|time| time.to_string()), expected, "{text}");
         }
         let micro = |text: &str| parse(text, TimeLayout::Microseconds).map(|time| time.to_string());
-        let cannot = |text: &str, found: &str, element: &str| {
+        let parse_error = |text: &str, found: &str, element: &str| {
             Err(format!(
                 "parsing time \"{text}\" as \"2006-01-02T15:04:05.000000Z07:00\": cannot parse \"{found}\" as \"{element}\""
             ))
         };
         for (text, expected) in [
             ("2026-11-30T21:05:48.123456+01:00", Ok("2026-11-30T20:05:48.123456Z".to_owned())),
-            ("2026-11-30T21:05:48.1Z", cannot("2026-11-30T21:05:48.1Z", ".1Z", ".000000")),
-            ("2026-11-30T21:05:48Z", cannot("2026-11-30T21:05:48Z", "Z", ".000000")),
-            ("2026-11-30T21:05:48.1234567Z", cannot("2026-11-30T21:05:48.1234567Z", "7Z", "Z07:00")),
+            ("2026-11-30T21:05:48.1Z", parse_error("2026-11-30T21:05:48.1Z", ".1Z", ".000000")),
+            ("2026-11-30T21:05:48Z", parse_error("2026-11-30T21:05:48Z", "Z", ".000000")),
+            ("2026-11-30T21:05:48.1234567Z", parse_error("2026-11-30T21:05:48.1234567Z", "7Z", "Z07:00")),
         ] {
             assert_eq!(micro(text), expected, "{text}");
         }

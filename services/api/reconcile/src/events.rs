@@ -77,7 +77,7 @@ struct EventHistory {
 #[derive(Debug)]
 struct SimilarEvents {
     reason: &'static str,
-    last: Duration,
+    last_seen: Duration,
     series: Vec<EventSeries>,
 }
 
@@ -115,22 +115,22 @@ impl EventCorrelator {
         if self.recent.len() >= Self::MAX_HISTORIES {
             self.older = std::mem::take(&mut self.recent);
         }
-        let fresh = EventHistory { refilled_at: now, reasons: Vec::new() };
-        let history = self.recent.entry(key).or_insert_with(|| self.older.remove(&key).unwrap_or(fresh));
-        let fresh = SimilarEvents { reason: text.reason, last: now, series: Vec::new() };
-        let similar = find_or_push(&mut history.reasons, |one| one.reason == text.reason, fresh);
-        if now.saturating_sub(similar.last) > Self::AGGREGATION_WINDOW {
-            similar.series.retain(|one| one.message == message);
+        let new_entry = EventHistory { refilled_at: now, reasons: Vec::new() };
+        let history = self.recent.entry(key).or_insert_with(|| self.older.remove(&key).unwrap_or(new_entry));
+        let new_entry = SimilarEvents { reason: text.reason, last_seen: now, series: Vec::new() };
+        let similar = find_or_push(&mut history.reasons, |entry| entry.reason == text.reason, new_entry);
+        if now.saturating_sub(similar.last_seen) > Self::AGGREGATION_WINDOW {
+            similar.series.retain(|entry| entry.message == message);
         }
-        similar.last = now;
+        similar.last_seen = now;
         if similar.series.len() >= Self::MAX_DISTINCT_MESSAGES
-            && similar.series.iter().all(|one| one.message != message)
+            && similar.series.iter().all(|entry| entry.message != message)
         {
             message = None;
         }
         let series = find_or_push(
             &mut similar.series,
-            |one| one.message == message,
+            |entry| entry.message == message,
             EventSeries { message, id, count: 0 },
         );
         series.count = series.count.saturating_add(1);
@@ -148,13 +148,13 @@ impl EventCorrelator {
     }
 }
 
-fn find_or_push<T>(list: &mut Vec<T>, predicate: impl Fn(&T) -> bool, fresh: T) -> &mut T {
-    let at = list.iter().position(predicate).unwrap_or_else(|| {
+fn find_or_push<T>(list: &mut Vec<T>, predicate: impl Fn(&T) -> bool, new_item: T) -> &mut T {
+    let index = list.iter().position(predicate).unwrap_or_else(|| {
         list.reserve_exact(1);
-        list.push(fresh);
+        list.push(new_item);
         list.len() - 1
     });
-    &mut list[at]
+    &mut list[index]
 }
 
 #[cfg(test)]
@@ -172,42 +172,47 @@ mod tests {
             resource_version: "1".to_owned(),
         };
         let recorded = correlator.record("test", &regarding, &text, second, Duration::from_secs(second));
-        recorded.map_or("dropped".to_owned(), |one| format!("#{} x{} {}", one.id, one.count, one.message))
+        recorded
+            .map_or("dropped".to_owned(), |event| format!("#{} x{} {}", event.id, event.count, event.message))
     }
 
     #[test]
     fn counts_repeats_and_applies_rate_limit() {
-        let (mut all, text) = (EventCorrelator::default(), || EventText::normal("Pulled", "m"));
+        let (mut correlator, text) = (EventCorrelator::default(), || EventText::normal("Pulled", "m"));
         for count in 1..=25 {
-            assert_eq!(emit(&mut all, "a", text(), 0), format!("#0 x{count} m"));
+            assert_eq!(emit(&mut correlator, "a", text(), 0), format!("#0 x{count} m"));
         }
-        assert_eq!(emit(&mut all, "a", text(), 299), "dropped");
-        assert_eq!(emit(&mut all, "b", text(), 299), "#299 x1 m", "another object");
-        assert_eq!(emit(&mut all, "a", EventText::warning("Failed", "w"), 299), "#299 x1 w", "another type");
-        assert_eq!(emit(&mut all, "a", text(), 300), "#0 x27 m");
-        assert_eq!(emit(&mut all, "a", text(), 301), "dropped");
-        assert_eq!(emit(&mut all, "a", text(), 2000), "#0 x29 m");
+        assert_eq!(emit(&mut correlator, "a", text(), 299), "dropped");
+        assert_eq!(emit(&mut correlator, "b", text(), 299), "#299 x1 m", "another object");
+        assert_eq!(
+            emit(&mut correlator, "a", EventText::warning("Failed", "w"), 299),
+            "#299 x1 w",
+            "another type"
+        );
+        assert_eq!(emit(&mut correlator, "a", text(), 300), "#0 x27 m");
+        assert_eq!(emit(&mut correlator, "a", text(), 301), "dropped");
+        assert_eq!(emit(&mut correlator, "a", text(), 2000), "#0 x29 m");
     }
 
     #[test]
     fn the_tenth_message_of_a_reason_is_combined() {
-        let (mut all, text) =
-            (EventCorrelator::default(), |at: u64| EventText::normal("Created", format!("p{at}")));
-        for at in 1..=9 {
-            assert_eq!(emit(&mut all, "a", text(at), at), format!("#{at} x1 p{at}"));
+        let (mut correlator, text) =
+            (EventCorrelator::default(), |second: u64| EventText::normal("Created", format!("p{second}")));
+        for second in 1..=9 {
+            assert_eq!(emit(&mut correlator, "a", text(second), second), format!("#{second} x1 p{second}"));
         }
-        assert_eq!(emit(&mut all, "a", text(10), 10), "#10 x1 (combined from similar events): p10");
-        assert_eq!(emit(&mut all, "a", text(11), 610), "#10 x2 (combined from similar events): p11");
-        assert_eq!(emit(&mut all, "a", text(12), 1211), "#1211 x1 p12", "after ten quiet minutes");
+        assert_eq!(emit(&mut correlator, "a", text(10), 10), "#10 x1 (combined from similar events): p10");
+        assert_eq!(emit(&mut correlator, "a", text(11), 610), "#10 x2 (combined from similar events): p11");
+        assert_eq!(emit(&mut correlator, "a", text(12), 1211), "#1211 x1 p12", "after ten quiet minutes");
     }
 
     #[test]
     fn memory_is_bounded_and_active_entries_are_retained() {
-        let (mut all, text) = (EventCorrelator::default(), || EventText::normal("Scheduled", "m"));
-        for at in 0..5000 {
-            emit(&mut all, &at.to_string(), text(), 0);
-            assert_eq!(emit(&mut all, "busy", text(), 0) == "dropped", at >= 25);
+        let (mut correlator, text) = (EventCorrelator::default(), || EventText::normal("Scheduled", "m"));
+        for index in 0..5000 {
+            emit(&mut correlator, &index.to_string(), text(), 0);
+            assert_eq!(emit(&mut correlator, "busy", text(), 0) == "dropped", index >= 25);
         }
-        assert!(all.recent.len() + all.older.len() <= 2 * EventCorrelator::MAX_HISTORIES);
+        assert!(correlator.recent.len() + correlator.older.len() <= 2 * EventCorrelator::MAX_HISTORIES);
     }
 }

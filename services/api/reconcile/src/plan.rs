@@ -204,7 +204,7 @@ impl ReconcilePlan {
     }
     /// Requeues the key after at most `wait`. An earlier requeue time is kept.
     pub fn requeue_within(&mut self, wait: Duration) {
-        self.requeue_after = Some(self.requeue_after.map_or(wait, |known| known.min(wait)));
+        self.requeue_after = Some(self.requeue_after.map_or(wait, |existing| existing.min(wait)));
     }
     pub fn has_no_actions(&self) -> bool {
         self.actions.is_empty()

@@ -53,21 +53,21 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
     }
 
     /// Queues `key` for processing no later than `when`.
-    pub fn add_at(&mut self, key: K, when: Duration) {
-        if let Some(known) = self.due_times.get(&key).copied() {
-            if known <= when {
+    pub fn add_at(&mut self, key: K, due_time: Duration) {
+        if let Some(existing) = self.due_times.get(&key).copied() {
+            if existing <= due_time {
                 return;
             }
-            self.delayed.remove(&(known, key.clone()));
+            self.delayed.remove(&(existing, key.clone()));
         }
-        self.due_times.insert(key.clone(), when);
-        self.delayed.insert((when, key));
+        self.due_times.insert(key.clone(), due_time);
+        self.delayed.insert((due_time, key));
     }
 
     /// Returns the next key to process. Call [`WorkQueue::done`] with it afterward.
     pub fn pop(&mut self, now: Duration) -> Option<K> {
-        while let Some((when, _)) = self.delayed.first() {
-            if *when > now {
+        while let Some((due_time, _)) = self.delayed.first() {
+            if *due_time > now {
                 break;
             }
             if let Some((_, key)) = self.delayed.pop_first() {
@@ -109,8 +109,8 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
     }
 
     /// Returns the due time of the earliest delayed key, or `None` if no key is delayed. Ignores ready keys.
-    pub fn next_at(&self) -> Option<Duration> {
-        self.delayed.first().map(|(when, _)| *when)
+    pub fn next_due_time(&self) -> Option<Duration> {
+        self.delayed.first().map(|(due_time, _)| *due_time)
     }
 
     pub fn has_ready(&self) -> bool {
@@ -172,11 +172,11 @@ mod tests {
         queue.add_at("a", ms(50));
         queue.add_at("a", ms(20));
         queue.add_at("a", ms(90));
-        assert_eq!(queue.next_at(), Some(ms(20)));
+        assert_eq!(queue.next_due_time(), Some(ms(20)));
         assert_eq!(queue.pop(ms(19)), None);
         assert_eq!(queue.pop(ms(20)), Some("a"));
         queue.done(&"a");
-        assert_eq!(queue.next_at(), None);
+        assert_eq!(queue.next_due_time(), None);
     }
 
     #[test]
@@ -188,6 +188,6 @@ mod tests {
         queue.done(&"a");
         queue.forget(&"a");
         assert_eq!(queue.retry(&"a", ms(100)), ms(5));
-        assert_eq!(queue.next_at(), Some(ms(15)), "the earlier due time is kept");
+        assert_eq!(queue.next_due_time(), Some(ms(15)), "the earlier due time is kept");
     }
 }

@@ -19,7 +19,7 @@ fn main() {
     let (zone, host) = ("topology.kubernetes.io/zone", "kubernetes.io/hostname");
     let required = "requiredDuringSchedulingIgnoredDuringExecution";
     let spread = json!([{"maxSkew": 5, "topologyKey": zone, "whenUnsatisfiable": "DoNotSchedule", "labelSelector": app("web")}]);
-    for (scenario, more) in [
+    for (scenario, extra_spec) in [
         ("basic", json!({})),
         ("anti-affinity", json!({"affinity": {"podAntiAffinity": {required: term(host, "web")}}})),
         ("affinity", json!({"affinity": {"podAffinity": {required: term(zone, "web")}}})),
@@ -27,8 +27,8 @@ fn main() {
     ] {
         let mut cluster = cluster();
         run(scenario, PODS, |number| {
-            let pod = pod(&format!("p{number}"), "100m", 0, &more);
-            decide(&mut cluster, pod, number);
+            let pod = pod(&format!("p{number}"), "100m", 0, &extra_spec);
+            schedule_and_assume(&mut cluster, pod, number);
         });
     }
 
@@ -40,31 +40,31 @@ fn main() {
     let profile = SchedulerProfile::default();
     run("preemption", 2_000, |number| {
         let preemptor = pod(&format!("high{number}"), "3", 10, &json!({}));
-        let mut reason =
+        let mut fit_error =
             schedule_pod(&preemptor, &mut full, &profile, number as u64).expect_err("the nodes are full");
-        let found = preempt(&preemptor, &mut full, &profile, &mut reason, number as u64)
+        let candidate = preempt(&preemptor, &mut full, &profile, &mut fit_error, number as u64)
             .expect("preemption should find victims");
-        found.victims.iter().for_each(|victim| full.remove_pod(victim));
-        decide(&mut full, PodInfo { nominated: found.node, ..preemptor }, number);
+        candidate.victims.iter().for_each(|victim| full.remove_pod(victim));
+        schedule_and_assume(&mut full, PodInfo { nominated: candidate.node, ..preemptor }, number);
     });
     run("unschedulable", 2_000, |number| {
         let preemptor = pod(&format!("huge{number}"), "100", 0, &json!({}));
-        let mut reason =
+        let mut fit_error =
             schedule_pod(&preemptor, &mut full, &profile, number as u64).expect_err("it fits nowhere");
-        assert!(preempt(&preemptor, &mut full, &profile, &mut reason, number as u64).is_none());
+        assert!(preempt(&preemptor, &mut full, &profile, &mut fit_error, number as u64).is_none());
     });
 }
 
-fn run(scenario: &str, times: usize, mut each: impl FnMut(usize)) {
+fn run(scenario: &str, iterations: usize, mut iteration: impl FnMut(usize)) {
     let started = Instant::now();
-    (0..times).for_each(&mut each);
-    println!("{scenario}: {:.0} pods/s", times as f64 / started.elapsed().as_secs_f64());
+    (0..iterations).for_each(&mut iteration);
+    println!("{scenario}: {:.0} pods/s", iterations as f64 / started.elapsed().as_secs_f64());
 }
 
-fn decide(cluster: &mut SchedulerCache, pod: PodInfo, number: usize) {
-    let placed =
+fn schedule_and_assume(cluster: &mut SchedulerCache, pod: PodInfo, number: usize) {
+    let result =
         schedule_pod(&pod, cluster, &SchedulerProfile::default(), number as u64).expect("there is room");
-    cluster.add_pod(Arc::new(PodInfo { node: placed.node, ..pod }));
+    cluster.add_pod(Arc::new(PodInfo { node: result.node, ..pod }));
 }
 
 fn cluster() -> SchedulerCache {
@@ -82,11 +82,11 @@ fn cluster() -> SchedulerCache {
     cluster
 }
 
-fn pod(name: &str, cpu: &str, priority: i32, more: &Value) -> PodInfo {
+fn pod(name: &str, cpu: &str, priority: i32, extra_spec: &Value) -> PodInfo {
     let mut spec = json!({"priority": priority, "containers": [{"name": "c", "image": "web",
         "resources": {"requests": {"cpu": cpu, "memory": "100Mi"}}}]});
-    if let (Some(spec), Some(more)) = (spec.as_object_mut(), more.as_object()) {
-        spec.extend(more.clone());
+    if let (Some(spec), Some(extra_spec)) = (spec.as_object_mut(), extra_spec.as_object()) {
+        spec.extend(extra_spec.clone());
     }
     let pod = json!({"metadata": {"name": name, "namespace": "default", "uid": name, "labels": {"app": "web"}}, "spec": spec});
     PodInfo::from_pod(&serde_json::from_value(pod).expect("a pod"))

@@ -38,30 +38,30 @@ pub struct SchedulerCache {
 const MAX_RECENT_REQUIREMENTS: usize = 32;
 
 impl SchedulerCache {
-    pub fn update_node(&mut self, facts: NodeProperties) -> NodeUpdate {
-        let name = facts.name.clone();
-        let facts = Arc::new(facts);
+    pub fn update_node(&mut self, properties: NodeProperties) -> NodeUpdate {
+        let name = properties.name.clone();
+        let properties = Arc::new(properties);
         let Some(slot) = self.nodes.slot(&name) else {
             let pods = self.pods_on_unknown_nodes.remove(&name).unwrap_or_default();
-            let mut node = NodeInfo { properties: facts.clone(), ..NodeInfo::default() };
+            let mut node = NodeInfo { properties: properties.clone(), ..NodeInfo::default() };
             pods.into_iter().for_each(|pod| node.add(pod));
             let slot = self.nodes.insert(node);
             self.counts.add_node(slot, &self.nodes);
-            return NodeUpdate::New(facts);
+            return NodeUpdate::New(properties);
         };
         let before = self.nodes.slots[slot].as_ref().map(|node| node.properties.clone()).unwrap_or_default();
-        if before == facts {
+        if before == properties {
             return NodeUpdate::Unchanged;
         }
-        let moved = before.labels != facts.labels || before.taints != facts.taints;
-        if moved {
+        let affects_counts = before.labels != properties.labels || before.taints != properties.taints;
+        if affects_counts {
             self.counts.remove_node(slot, &self.nodes);
         }
-        self.nodes.change(slot, facts.clone());
-        if moved {
+        self.nodes.set_properties(slot, properties.clone());
+        if affects_counts {
             self.counts.add_node(slot, &self.nodes);
         }
-        NodeUpdate::Changed(before, facts)
+        NodeUpdate::Changed(before, properties)
     }
 
     pub fn remove_node(&mut self, name: &str) -> Option<Arc<NodeProperties>> {
@@ -102,7 +102,7 @@ impl SchedulerCache {
                 self.counts.adjust(&removed, slot, -1, &self.nodes);
             }
         } else if let Some(pods) = self.pods_on_unknown_nodes.get_mut(&pod.node) {
-            pods.retain(|one| one.uid != pod.uid);
+            pods.retain(|other| other.uid != pod.uid);
             if pods.is_empty() {
                 self.pods_on_unknown_nodes.remove(&pod.node);
             }
@@ -127,7 +127,7 @@ impl SchedulerCache {
     }
     /// Returns the pods nominated for `node` whose priority is below `priority`.
     pub fn nominees_below(&self, node: &str, priority: i32) -> Vec<Arc<PodInfo>> {
-        let node = self.nodes.slot(node).and_then(|slot| self.nodes.at(slot));
+        let node = self.nodes.slot(node).and_then(|slot| self.nodes.get(slot));
         let nominees = node.into_iter().flat_map(|node| &node.nominees);
         nominees.filter(|pod| pod.priority() < priority).cloned().collect()
     }
@@ -147,8 +147,10 @@ impl SchedulerCache {
 
     /// Makes the pod share its requirements with a recent equal pod, to save memory.
     pub fn intern_requirements(&mut self, pod: &mut PodInfo) {
-        if let Some(known) = self.recent_requirements.iter().find(|known| ***known == *pod.requirements) {
-            pod.requirements = known.clone();
+        if let Some(existing) =
+            self.recent_requirements.iter().find(|existing| ***existing == *pod.requirements)
+        {
+            pod.requirements = existing.clone();
             return;
         }
         if self.recent_requirements.len() == MAX_RECENT_REQUIREMENTS {
@@ -189,10 +191,10 @@ impl NodeTable {
     pub fn len(&self) -> usize {
         self.by_name.len()
     }
-    pub fn slots(&self) -> usize {
+    pub fn slot_count(&self) -> usize {
         self.slots.len()
     }
-    pub fn at(&self, slot: usize) -> Option<&NodeInfo> {
+    pub fn get(&self, slot: usize) -> Option<&NodeInfo> {
         self.slots.get(slot)?.as_ref()
     }
     pub fn slot(&self, name: &str) -> Option<usize> {
@@ -211,7 +213,7 @@ impl NodeTable {
         let skip = usize::try_from(since.checked_sub(self.dropped_changes)?).ok()?;
         Some(self.changes.range(skip..).copied())
     }
-    pub fn changes(&self) -> u64 {
+    pub fn change_count(&self) -> u64 {
         self.dropped_changes + self.changes.len() as u64
     }
 
@@ -223,7 +225,7 @@ impl NodeTable {
         self.by_name.insert(node.properties.name.clone(), slot);
         self.count_images(&node.properties, 1);
         self.slots[slot] = Some(node);
-        self.touch(slot);
+        self.record_change(slot);
         slot
     }
     fn remove(&mut self, slot: usize) -> Option<NodeInfo> {
@@ -232,25 +234,25 @@ impl NodeTable {
         self.nominees -= node.nominees.len();
         self.count_images(&node.properties, -1);
         self.free.push(slot);
-        self.touch(slot);
+        self.record_change(slot);
         Some(node)
     }
-    fn change(&mut self, slot: usize, facts: Arc<NodeProperties>) {
+    fn set_properties(&mut self, slot: usize, properties: Arc<NodeProperties>) {
         let Some(node) = self.slots.get_mut(slot).and_then(Option::as_mut) else { return };
-        let before = std::mem::replace(&mut node.properties, facts.clone());
-        if before.images != facts.images {
+        let before = std::mem::replace(&mut node.properties, properties.clone());
+        if before.images != properties.images {
             self.count_images(&before, -1);
-            self.count_images(&facts, 1);
+            self.count_images(&properties, 1);
         }
-        self.touch(slot);
+        self.record_change(slot);
     }
     fn edit<T>(&mut self, slot: usize, edit: impl FnOnce(&mut NodeInfo) -> T) -> Option<T> {
-        let done = edit(self.slots.get_mut(slot)?.as_mut()?);
-        self.touch(slot);
-        Some(done)
+        let result = edit(self.slots.get_mut(slot)?.as_mut()?);
+        self.record_change(slot);
+        Some(result)
     }
 
-    fn touch(&mut self, slot: usize) {
+    fn record_change(&mut self, slot: usize) {
         // Beyond this length, re-evaluating every node costs no more than replaying the changes.
         let max = self.slots.len() / 2 + 64;
         if self.changes.len() >= max {
@@ -259,15 +261,15 @@ impl NodeTable {
         }
         self.changes.push_back(slot);
     }
-    fn count_images(&mut self, facts: &NodeProperties, by: isize) {
-        for image in facts.images.keys() {
+    fn count_images(&mut self, properties: &NodeProperties, delta: isize) {
+        for image in properties.images.keys() {
             let count = self.images.entry(image.clone()).or_default();
-            *count = count.saturating_add_signed(by);
+            *count = count.saturating_add_signed(delta);
             if *count == 0 {
                 self.images.remove(image);
             }
         }
-        if !self.images.is_empty() || !facts.images.is_empty() {
+        if !self.images.is_empty() || !properties.images.is_empty() {
             self.images_generation += 1;
         }
     }

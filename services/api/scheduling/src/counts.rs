@@ -43,10 +43,9 @@ impl NodeFilter {
     fn includes(&self, node: &NodeProperties) -> bool {
         self.keys.iter().all(|key| node.labels.contains_key(key))
             && self.node_affinity.as_ref().is_none_or(|node_affinity| node_affinity.matches(node))
-            && self
-                .tolerations
-                .as_ref()
-                .is_none_or(|tolerations| taint_toleration::untolerated(tolerations, &node.taints).is_none())
+            && self.tolerations.as_ref().is_none_or(|tolerations| {
+                taint_toleration::find_untolerated_taint(tolerations, &node.taints).is_none()
+            })
     }
 }
 
@@ -81,7 +80,7 @@ pub(crate) struct PodCounts {
     queries: Vec<CachedQuery>,
     terms: HashMap<AffinityTerm, TermCounts>,
     pub namespaces: NamespaceLabels,
-    now: u64,
+    use_counter: u64,
 }
 
 impl PodCounts {
@@ -89,7 +88,7 @@ impl PodCounts {
 
     /// Adds the node in `slot` and its pods to the counts.
     pub fn add_node(&mut self, slot: usize, nodes: &NodeTable) {
-        let Some(node) = nodes.at(slot) else { return };
+        let Some(node) = nodes.get(slot) else { return };
         self.topology.add_node(slot, &node.labels);
         for cached in &mut self.queries {
             cached.add_node(slot, node, &self.topology);
@@ -99,26 +98,26 @@ impl PodCounts {
     /// Removes the node in `slot` and its pods from the counts. Call this before the node is deleted or
     /// changed.
     pub fn remove_node(&mut self, slot: usize, nodes: &NodeTable) {
-        let Some(node) = nodes.at(slot) else { return };
+        let Some(node) = nodes.get(slot) else { return };
         node.pods.iter().for_each(|pod| self.adjust(pod, slot, -1, nodes));
         for cached in &mut self.queries {
             cached.remove_node(slot, &self.topology);
         }
         self.topology.remove_node(slot, &node.labels);
     }
-    /// Counts a pod that was added to (`by` = 1) or removed from (`by` = -1) the node in `slot`.
-    pub fn adjust(&mut self, pod: &PodInfo, slot: usize, by: i64, nodes: &NodeTable) {
+    /// Counts a pod that was added to (`delta` = 1) or removed from (`delta` = -1) the node in `slot`.
+    pub fn adjust(&mut self, pod: &PodInfo, slot: usize, delta: i64, nodes: &NodeTable) {
         for cached in &mut self.queries {
             if cached.included.get(slot) == Some(&true) && cached.query.matches(pod, &self.namespaces) {
-                cached.pods.add(self.topology.domain(cached.key, slot), by);
+                cached.pods.add(self.topology.domain(cached.key, slot), delta);
             }
         }
         if pod.inter_pod.has_terms() {
-            self.adjust_terms(pod, slot, by, nodes);
+            self.adjust_terms(pod, slot, delta, nodes);
         }
     }
 
-    fn adjust_terms(&mut self, pod: &PodInfo, slot: usize, by: i64, nodes: &NodeTable) {
+    fn adjust_terms(&mut self, pod: &PodInfo, slot: usize, delta: i64, nodes: &NodeTable) {
         let relations = &pod.inter_pod;
         let anti_affinity = relations.anti_affinity.iter().map(|term| (term, TermKind::AntiAffinity));
         let affinity = relations.affinity.iter().map(|term| (term, TermKind::Affinity));
@@ -133,11 +132,11 @@ impl PodCounts {
             };
             let domain = self.topology.domain(term_counts.key, slot);
             match kind {
-                TermKind::AntiAffinity => term_counts.anti_affinity.add(domain, by),
-                TermKind::Affinity => term_counts.affinity.add(domain, by),
-                TermKind::Preferred(weight) => term_counts.preferred.add(domain, by * weight),
+                TermKind::AntiAffinity => term_counts.anti_affinity.add(domain, delta),
+                TermKind::Affinity => term_counts.affinity.add(domain, delta),
+                TermKind::Preferred(weight) => term_counts.preferred.add(domain, delta * weight),
             }
-            term_counts.pods = term_counts.pods.saturating_add_signed(by as isize);
+            term_counts.pods = term_counts.pods.saturating_add_signed(delta as isize);
             if term_counts.pods == 0 {
                 self.topology.release(term_counts.key);
                 self.terms.remove(term);
@@ -170,19 +169,20 @@ impl PodCounts {
 
     /// Registers a query and returns the index of its result. The index is valid until the next event.
     pub fn query(&mut self, query: CountQuery, nodes: &NodeTable) -> usize {
-        self.now += 1;
-        if let Some(at) = self.queries.iter().position(|cached| cached.query == query) {
-            self.queries[at].last_used = self.now;
-            return at;
+        self.use_counter += 1;
+        if let Some(index) = self.queries.iter().position(|cached| cached.query == query) {
+            self.queries[index].last_used = self.use_counter;
+            return index;
         }
         let key = self.topology.acquire(&query.key, nodes.labels());
-        let mut cached = CachedQuery::new(query, key, self.now);
+        let mut cached = CachedQuery::new(query, key, self.use_counter);
         for (slot, node) in nodes.iter() {
             cached.add_node(slot, node, &self.topology);
             if cached.included[slot] {
-                let here = node.pods.iter().filter(|pod| cached.query.matches(pod, &self.namespaces));
-                let here = i64::try_from(here.count()).unwrap_or(i64::MAX);
-                cached.pods.add(self.topology.domain(key, slot), here);
+                let matching_pods =
+                    node.pods.iter().filter(|pod| cached.query.matches(pod, &self.namespaces));
+                let matching_pods = i64::try_from(matching_pods.count()).unwrap_or(i64::MAX);
+                cached.pods.add(self.topology.domain(key, slot), matching_pods);
             }
         }
         self.queries.push(cached);
@@ -193,14 +193,14 @@ impl PodCounts {
     pub fn evict_old_queries(&mut self) {
         while self.queries.len() > MAX_CACHED_QUERIES {
             let oldest = self.queries.iter().enumerate().min_by_key(|(_, cached)| cached.last_used);
-            let Some((at, _)) = oldest else { return };
-            self.topology.release(self.queries.swap_remove(at).key);
+            let Some((index, _)) = oldest else { return };
+            self.topology.release(self.queries.swap_remove(index).key);
         }
     }
 
     /// Returns the domain of each slot and the pod count of each domain, for callers that iterate over many
     /// nodes.
-    pub fn column(&self, query: usize) -> (&[DomainId], &DomainCounts) {
+    pub fn domains_and_counts(&self, query: usize) -> (&[DomainId], &DomainCounts) {
         let query = &self.queries[query];
         (self.topology.domains(query.key), &query.pods)
     }
@@ -213,11 +213,11 @@ impl PodCounts {
     /// Returns the number of domains with included nodes, and the smallest pod count among them.
     pub fn domain_count_and_min(&self, query: usize) -> (i64, i64) {
         let CachedQuery { pods, nodes, .. } = &self.queries[query];
-        let present = nodes.domains().filter(|domain| nodes.at(*domain) > 0);
+        let present = nodes.domains().filter(|domain| nodes.get(*domain) > 0);
         let (mut domains, mut min) = (0, i64::MAX);
         for domain in present {
             domains += 1;
-            min = min.min(pods.at(domain));
+            min = min.min(pods.get(domain));
         }
         (domains, if domains == 0 { 0 } else { min })
     }

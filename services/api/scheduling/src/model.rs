@@ -145,12 +145,12 @@ impl PodInfo {
             gated: spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()),
             is_deleting: meta.deletion_timestamp.is_some(),
             is_victim: meta.deletion_timestamp.is_some()
-                && conditions.clone().any(|one| {
-                    one.type_ == "DisruptionTarget"
-                        && one.status == "True"
-                        && one.reason.as_deref() == Some("PreemptionByScheduler")
+                && conditions.clone().any(|condition| {
+                    condition.type_ == "DisruptionTarget"
+                        && condition.status == "True"
+                        && condition.reason.as_deref() == Some("PreemptionByScheduler")
                 }),
-            is_resizing: conditions.any(|one| one.type_.starts_with("PodResize")),
+            is_resizing: conditions.any(|condition| condition.type_.starts_with("PodResize")),
             generation: meta.generation.unwrap_or(0),
             started: started.map_or(i64::MAX, |time| time.0.as_second()),
             owner: owners
@@ -181,26 +181,26 @@ impl PodRequirements {
         let volumes = || spec.volumes.iter().flatten();
         let containers = || spec.init_containers.iter().flatten().chain(&spec.containers);
         let mounted = volumes().filter_map(|volume| volume.image.as_ref()?.reference.clone());
-        let mut disks: Vec<InlineDisk> = volumes().flat_map(disks).collect();
-        disks.sort_by(|one, other| one.id.cmp(&other.id));
+        let mut disks: Vec<InlineDisk> = volumes().flat_map(inline_disks).collect();
+        disks.sort_by(|a, b| a.id.cmp(&b.id));
         PodRequirements {
             requests: ResourceAmounts::requested_by(pod, spec),
             scored: ResourceAmounts::scored_for(pod, spec),
-            ports: ports(spec),
+            ports: host_ports(spec),
             tolerations: spec.tolerations.clone().unwrap_or_default(),
             node_affinity: NodeAffinityMatcher::from_pod_spec(spec),
             images: containers().filter_map(|container| container.image.clone()).chain(mounted).collect(),
             containers: containers().count(),
-            claims: volumes().filter_map(|volume| claim(pod, volume)).collect(),
+            claims: volumes().filter_map(|volume| volume_claim(pod, volume)).collect(),
             disks,
-            features: node_declared_features::needed_by(spec),
+            features: node_declared_features::required_features(spec),
             priority: spec.priority.unwrap_or(0),
             may_preempt: spec.preemption_policy.as_deref() != Some("Never"),
         }
     }
 }
 
-fn ports(spec: &PodSpec) -> Vec<HostPort> {
+fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
     let containers = PodView::from(spec).long_running_containers();
     let ports = containers.flat_map(|container| container.ports.iter().flatten());
     let mut ports: Vec<HostPort> = ports
@@ -215,7 +215,7 @@ fn ports(spec: &PodSpec) -> Vec<HostPort> {
     ports
 }
 
-fn claim(pod: &Pod, volume: &Volume) -> Option<VolumeClaimRef> {
+fn volume_claim(pod: &Pod, volume: &Volume) -> Option<VolumeClaimRef> {
     if let Some(claim) = &volume.persistent_volume_claim {
         return Some(VolumeClaimRef { name: claim.claim_name.clone(), ephemeral: false });
     }
@@ -224,7 +224,7 @@ fn claim(pod: &Pod, volume: &Volume) -> Option<VolumeClaimRef> {
     Some(VolumeClaimRef { name, ephemeral: true })
 }
 
-fn disks(volume: &Volume) -> Vec<InlineDisk> {
+fn inline_disks(volume: &Volume) -> Vec<InlineDisk> {
     let mut disks = Vec::new();
     let mut add = |id: String, read_only: Option<bool>| {
         disks.push(InlineDisk { id, read_only: read_only.unwrap_or(false) });
@@ -251,33 +251,33 @@ fn disks(volume: &Volume) -> Vec<InlineDisk> {
 impl InterPodConstraints {
     fn from_spec(spec: &PodSpec, namespace: &str, labels: &Labels) -> InterPodConstraints {
         let affinity = spec.affinity.as_ref();
-        let pod_affinity = affinity.and_then(|one| one.pod_affinity.as_ref());
-        let pod_anti_affinity = affinity.and_then(|one| one.pod_anti_affinity.as_ref());
+        let pod_affinity = affinity.and_then(|rules| rules.pod_affinity.as_ref());
+        let pod_anti_affinity = affinity.and_then(|rules| rules.pod_anti_affinity.as_ref());
         let term = |term: &PodAffinityTerm| AffinityTerm::from_api(term, namespace, labels);
-        let preferred_affinity = pod_affinity.iter().flat_map(|one| {
-            one.preferred_during_scheduling_ignored_during_execution.iter().flatten().map(|term| (term, 1))
+        let preferred_affinity = pod_affinity.iter().flat_map(|rules| {
+            rules.preferred_during_scheduling_ignored_during_execution.iter().flatten().map(|term| (term, 1))
         });
-        let preferred_anti_affinity = pod_anti_affinity.iter().flat_map(|one| {
-            one.preferred_during_scheduling_ignored_during_execution.iter().flatten().map(|term| (term, -1))
+        let preferred_anti_affinity = pod_anti_affinity.iter().flat_map(|rules| {
+            rules.preferred_during_scheduling_ignored_during_execution.iter().flatten().map(|term| (term, -1))
         });
-        let required = pod_affinity.iter().flat_map(|one| {
-            one.required_during_scheduling_ignored_during_execution.iter().flatten().map(term)
+        let required = pod_affinity.iter().flat_map(|rules| {
+            rules.required_during_scheduling_ignored_during_execution.iter().flatten().map(term)
         });
-        let required_anti_affinity = pod_anti_affinity.iter().flat_map(|one| {
-            one.required_during_scheduling_ignored_during_execution.iter().flatten().map(term)
+        let required_anti_affinity = pod_anti_affinity.iter().flat_map(|rules| {
+            rules.required_during_scheduling_ignored_during_execution.iter().flatten().map(term)
         });
         InterPodConstraints {
             affinity: required.collect(),
             anti_affinity: required_anti_affinity.collect(),
             preferred: preferred_affinity
                 .chain(preferred_anti_affinity)
-                .map(|(one, sign)| (term(&one.pod_affinity_term), i64::from(one.weight) * sign))
+                .map(|(rules, sign)| (term(&rules.pod_affinity_term), i64::from(rules.weight) * sign))
                 .collect(),
             spread: spec
                 .topology_spread_constraints
                 .iter()
                 .flatten()
-                .map(|one| SpreadConstraint::from_api(one, labels))
+                .map(|rules| SpreadConstraint::from_api(rules, labels))
                 .collect(),
         }
     }
@@ -305,17 +305,17 @@ impl AffinityTerm {
 }
 
 impl SpreadConstraint {
-    pub fn from_api(one: &TopologySpreadConstraint, labels: &Labels) -> SpreadConstraint {
-        let mut selector = one.label_selector.as_ref().map(compile);
-        merge_label_keys(&mut selector, one.match_label_keys.as_ref(), labels, true);
+    pub fn from_api(constraint: &TopologySpreadConstraint, labels: &Labels) -> SpreadConstraint {
+        let mut selector = constraint.label_selector.as_ref().map(compile);
+        merge_label_keys(&mut selector, constraint.match_label_keys.as_ref(), labels, true);
         SpreadConstraint {
-            key: one.topology_key.clone(),
-            max_skew: i64::from(one.max_skew),
-            hard: one.when_unsatisfiable == "DoNotSchedule",
-            min_domains: i64::from(one.min_domains.unwrap_or(1)),
+            key: constraint.topology_key.clone(),
+            max_skew: i64::from(constraint.max_skew),
+            hard: constraint.when_unsatisfiable == "DoNotSchedule",
+            min_domains: i64::from(constraint.min_domains.unwrap_or(1)),
             selector,
-            honors_affinity: one.node_affinity_policy.as_deref() != Some("Ignore"),
-            honors_taints: one.node_taints_policy.as_deref() == Some("Honor"),
+            honors_affinity: constraint.node_affinity_policy.as_deref() != Some("Ignore"),
+            honors_taints: constraint.node_taints_policy.as_deref() == Some("Honor"),
         }
     }
 }
@@ -384,8 +384,8 @@ impl NodeInfo {
         self.pods.push(pod);
     }
     pub fn remove(&mut self, uid: &str) -> Option<Arc<PodInfo>> {
-        let at = self.pods.iter().position(|pod| pod.uid == uid)?;
-        let pod = self.pods.swap_remove(at);
+        let index = self.pods.iter().position(|pod| pod.uid == uid)?;
+        let pod = self.pods.swap_remove(index);
         self.requested.subtract(&pod.requirements.requests);
         self.scored.subtract(&pod.requirements.scored);
         Some(pod)
@@ -401,8 +401,8 @@ pub(crate) mod testing {
     /// Returns a pod in namespace `d` with this spec. The spec may also contain `labels`, `namespace`,
     /// `owner` and `status`.
     pub fn pod(name: &str, mut spec: Value) -> PodInfo {
-        let mut take = |key: &str, otherwise: Value| {
-            spec.as_object_mut().and_then(|spec| spec.remove(key)).unwrap_or(otherwise)
+        let mut take = |key: &str, default: Value| {
+            spec.as_object_mut().and_then(|spec| spec.remove(key)).unwrap_or(default)
         };
         let labels = take("labels", json!({}));
         let namespace = take("namespace", json!("d"));
@@ -425,12 +425,12 @@ pub(crate) mod testing {
         if labels.get("kubernetes.io/hostname").is_none() {
             labels["kubernetes.io/hostname"] = json!(name);
         }
-        let room = json!({"cpu": "100", "memory": "100Gi", "pods": "110"});
+        let default_allocatable = json!({"cpu": "100", "memory": "100Gi", "pods": "110"});
         let value = json!({
             "metadata": {"name": name, "labels": labels},
             "spec": {"taints": fields.get("taints").cloned().unwrap_or(json!([])),
                 "unschedulable": fields.get("unschedulable").cloned().unwrap_or(json!(false))},
-            "status": {"allocatable": fields.get("allocatable").cloned().unwrap_or(room),
+            "status": {"allocatable": fields.get("allocatable").cloned().unwrap_or(default_allocatable),
                 "declaredFeatures": fields["features"],
                 "images": fields.get("images").cloned().unwrap_or(json!([]))},
         });

@@ -27,9 +27,9 @@ impl OwnerSelectors {
                 self.by_namespace.entry(namespace.to_owned()).or_default().insert(key, selector);
             }
             None => {
-                let Some(known) = self.by_namespace.get_mut(namespace) else { return };
-                known.remove(&key);
-                if known.is_empty() {
+                let Some(selectors) = self.by_namespace.get_mut(namespace) else { return };
+                selectors.remove(&key);
+                if selectors.is_empty() {
                     self.by_namespace.remove(namespace);
                 }
             }
@@ -43,23 +43,26 @@ impl OwnerSelectors {
     }
     /// Namespace and name of every object of a kind.
     pub fn names(&self, kind: &str) -> impl Iterator<Item = (&str, &str)> {
-        let all = self.by_namespace.iter();
-        let all = all.flat_map(|(namespace, known)| known.keys().map(move |key| (namespace.as_str(), key)));
-        all.filter(move |(_, (of, _))| of == kind).map(|(namespace, (_, name))| (namespace, name.as_str()))
+        let entries = self.by_namespace.iter();
+        let entries = entries
+            .flat_map(|(namespace, selectors)| selectors.keys().map(move |key| (namespace.as_str(), key)));
+        entries
+            .filter(move |(_, (entry_kind, _))| entry_kind == kind)
+            .map(|(namespace, (_, name))| (namespace, name.as_str()))
     }
 
     /// Returns the selector for the pod's peers, or `None` if no Service or controller selects the pod.
     pub(crate) fn selector_of(&self, pod: &PodInfo) -> Option<Selector> {
-        let known = self.by_namespace.get(&pod.namespace)?;
-        let services = known.iter().filter(|((kind, _), selector)| {
+        let selectors = self.by_namespace.get(&pod.namespace)?;
+        let services = selectors.iter().filter(|((kind, _), selector)| {
             kind == SERVICE && !selector.is_everything() && selector.matches(&pod.labels)
         });
-        let owner = pod.owner.as_ref().and_then(|owner| known.get(owner));
-        let all = services.map(|(_, selector)| selector).chain(owner);
+        let owner = pod.owner.as_ref().and_then(|owner| selectors.get(owner));
+        let matching = services.map(|(_, selector)| selector).chain(owner);
         let mut requirements: Vec<LabelRequirement> =
-            all.flat_map(|selector| &selector.requirements).cloned().collect();
+            matching.flat_map(|selector| &selector.requirements).cloned().collect();
         // Use a canonical order, so that equal selectors hit the same cached query.
-        requirements.sort_by_cached_key(|one| format!("{one:?}"));
+        requirements.sort_by_cached_key(|requirement| format!("{requirement:?}"));
         requirements.dedup();
         let selector = Selector { requirements };
         (!selector.is_everything()).then_some(selector)

@@ -29,7 +29,7 @@ pub struct SchedulerProfile {
     pub(crate) balanced_resources: Vec<ScoredResource>,
     /// The score weight of an existing pod's required affinity term that matches the pending pod.
     pub(crate) hard_affinity_weight: i64,
-    pub(crate) ignores_preferences_of_others: bool,
+    pub(crate) ignores_preferred_terms_of_existing_pods: bool,
     /// The constraints for pods that have none. `None` selects upstream's system defaults.
     pub(crate) default_spread_constraints: Option<Vec<SpreadConstraint>>,
     /// The minimum number of preemption candidates, as a percentage of nodes and as an absolute number.
@@ -78,7 +78,7 @@ impl Default for SchedulerProfile {
             ignored_groups: Vec::new(),
             balanced_resources: vec![ScoredResource::Cpu, ScoredResource::Memory],
             hard_affinity_weight: 1,
-            ignores_preferences_of_others: false,
+            ignores_preferred_terms_of_existing_pods: false,
             default_spread_constraints: None,
             min_candidates: (10, 100),
             percentage_to_score: 0,

@@ -66,7 +66,7 @@ impl ResultCache {
     /// Returns the cached preemption dry runs of the pod's class. Entries for changed nodes are `None`.
     pub fn dry_runs(&mut self, context: &PluginContext<'_>) -> &mut [Option<DryRunResult>] {
         let dry_runs = &mut self.find_or_insert(context).dry_runs;
-        dry_runs.resize(context.nodes.slots(), None);
+        dry_runs.resize(context.nodes.slot_count(), None);
         dry_runs
     }
     fn find_or_insert(&mut self, context: &PluginContext<'_>) -> &mut EquivalenceClass {
@@ -76,19 +76,19 @@ impl ResultCache {
             (Arc::ptr_eq(&class.requirements, requirements) || *class.requirements == **requirements)
                 && class.scheduler == context.profile.scheduler
         };
-        let at = match self.classes.iter().position(is_same) {
-            Some(at) => at,
+        let index = match self.classes.iter().position(is_same) {
+            Some(index) => index,
             None => {
                 if self.classes.len() == MAX_CLASSES {
                     let oldest = self.classes.iter().enumerate().min_by_key(|(_, class)| class.last_used);
-                    let oldest = oldest.map_or(0, |(at, _)| at);
+                    let oldest = oldest.map_or(0, |(index, _)| index);
                     self.classes.swap_remove(oldest);
                 }
                 self.classes.push(EquivalenceClass::new(context));
                 self.classes.len() - 1
             }
         };
-        let class = &mut self.classes[at];
+        let class = &mut self.classes[index];
         class.last_used = self.uses;
         class.catch_up(context);
         class
@@ -99,15 +99,16 @@ impl ResultCache {
 }
 
 impl EquivalenceClass {
-    /// Computes results without caching them, for the slots in `only` or for all nodes.
-    pub fn uncached(context: &PluginContext<'_>, only: Option<&[usize]>) -> EquivalenceClass {
+    /// Computes results without caching them, for `only_slots` or for all nodes.
+    pub fn uncached(context: &PluginContext<'_>, only_slots: Option<&[usize]>) -> EquivalenceClass {
         let mut class = EquivalenceClass::new(context);
-        match only {
+        match only_slots {
             None => class.catch_up(context),
             Some(slots) => {
-                class
-                    .results
-                    .resize(context.nodes.slots(), NodeResult { rejection: ABSENT, ..NodeResult::default() });
+                class.results.resize(
+                    context.nodes.slot_count(),
+                    NodeResult { rejection: ABSENT, ..NodeResult::default() },
+                );
                 slots.iter().for_each(|slot| class.evaluate_slot(context, *slot));
             }
         }
@@ -130,27 +131,27 @@ impl EquivalenceClass {
 
     fn catch_up(&mut self, context: &PluginContext<'_>) {
         let nodes = context.nodes;
-        let images_moved =
+        let images_changed =
             self.images_generation != nodes.images_generation && !self.requirements.images.is_empty();
-        let first = self.results.is_empty();
-        self.results.resize(nodes.slots(), NodeResult { rejection: ABSENT, ..NodeResult::default() });
+        let is_first_run = self.results.is_empty();
+        self.results.resize(nodes.slot_count(), NodeResult { rejection: ABSENT, ..NodeResult::default() });
         match nodes.changed_since(self.last_change) {
-            Some(slots) if !first && !images_moved => {
+            Some(slots) if !is_first_run && !images_changed => {
                 slots.for_each(|slot| self.evaluate_slot(context, slot))
             }
             _ => {
                 self.rejections.clear();
                 self.dry_runs.clear();
-                (0..nodes.slots()).for_each(|slot| self.evaluate_slot(context, slot));
+                (0..nodes.slot_count()).for_each(|slot| self.evaluate_slot(context, slot));
             }
         }
-        (self.last_change, self.images_generation) = (nodes.changes(), nodes.images_generation);
+        (self.last_change, self.images_generation) = (nodes.change_count(), nodes.images_generation);
     }
     fn evaluate_slot(&mut self, context: &PluginContext<'_>, slot: usize) {
-        if let Some(trial) = self.dry_runs.get_mut(slot) {
-            *trial = None;
+        if let Some(dry_run) = self.dry_runs.get_mut(slot) {
+            *dry_run = None;
         }
-        self.results[slot] = match context.nodes.at(slot).map(|node| evaluate_node(context, node)) {
+        self.results[slot] = match context.nodes.get(slot).map(|node| evaluate_node(context, node)) {
             None => NodeResult { rejection: ABSENT, ..NodeResult::default() },
             Some(Ok(result)) => {
                 self.has_preferences |= result.untolerated_soft_taints != 0 || result.preference != 0;
@@ -163,13 +164,13 @@ impl EquivalenceClass {
     }
     /// Returns the number of this rejection. Rejections are deduplicated because there are few distinct ones.
     fn intern_rejection(&mut self, rejection: (SchedulerPlugin, FilterRejection)) -> u16 {
-        let at = self.rejections.iter().position(|known| *known == rejection).unwrap_or_else(|| {
+        let index = self.rejections.iter().position(|existing| *existing == rejection).unwrap_or_else(|| {
             self.rejections.push(rejection);
             self.rejections.len() - 1
         });
         // Overflowing a `u16` would need as many distinct extended resources. The excess rejections then
         // share one message.
-        u16::try_from(at + 1).unwrap_or(ABSENT - 1).min(ABSENT - 1)
+        u16::try_from(index + 1).unwrap_or(ABSENT - 1).min(ABSENT - 1)
     }
 
     /// Returns the slots of the nodes that pass all filters.
@@ -202,8 +203,8 @@ fn evaluate_node(
 ) -> Result<NodeResult, (SchedulerPlugin, FilterRejection)> {
     // Room that is reserved for nominated pods of equal or higher priority is not free. The pod must fit with
     // them, and also without them in case they never arrive.
-    if let Some(crowded) = with_nominees(context, node) {
-        filter(context, &crowded)?;
+    if let Some(node_with_nominees) = with_nominees(context, node) {
+        filter(context, &node_with_nominees)?;
     }
     filter(context, node)?;
     let weigh = |plugin: SchedulerPlugin, score: fn(&PluginContext<'_>, &NodeInfo) -> i64| match context
@@ -231,11 +232,11 @@ fn evaluate_node(
 /// Returns a copy of the node with its nominated pods of equal or higher priority added, or `None` if there
 /// are none.
 pub(crate) fn with_nominees(context: &PluginContext<'_>, node: &NodeInfo) -> Option<NodeInfo> {
-    let respected = || nominees(context, node);
-    respected().next()?;
-    let mut crowded = node.clone();
-    respected().for_each(|pod| crowded.add(pod.clone()));
-    Some(crowded)
+    let relevant_nominees = || nominees(context, node);
+    relevant_nominees().next()?;
+    let mut node_with_nominees = node.clone();
+    relevant_nominees().for_each(|pod| node_with_nominees.add(pod.clone()));
+    Some(node_with_nominees)
 }
 pub(crate) fn nominees<'a>(
     context: &PluginContext<'a>,

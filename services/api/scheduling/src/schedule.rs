@@ -60,8 +60,8 @@ impl FitError {
         FitError { nodes: nodes.len(), ..FitError::default() }
     }
     /// Records a rejection that occurred before any node was evaluated.
-    fn with_pre_filter_rejection(mut self, by: SchedulerPlugin, reason: String) -> FitError {
-        self.rejected_by.insert(by);
+    fn with_pre_filter_rejection(mut self, plugin: SchedulerPlugin, reason: String) -> FitError {
+        self.rejected_by.insert(plugin);
         self.pre_filter_reason = Some(reason);
         self
     }
@@ -141,9 +141,10 @@ impl InterPodState {
         counts: &mut PodCounts,
         nodes: &NodeTable,
     ) -> InterPodState {
-        let wants = |plugin: SchedulerPlugin| profile.filters.contains(plugin) || profile.weight(plugin) != 0;
-        let spread = wants(SchedulerPlugin::PodTopologySpread);
-        let inter_pod = wants(SchedulerPlugin::InterPodAffinity);
+        let is_enabled =
+            |plugin: SchedulerPlugin| profile.filters.contains(plugin) || profile.weight(plugin) != 0;
+        let spread = is_enabled(SchedulerPlugin::PodTopologySpread);
+        let inter_pod = is_enabled(SchedulerPlugin::InterPodAffinity);
         InterPodState {
             spread: if spread {
                 PodTopologySpread::new(pod, profile, owners, counts, nodes)
@@ -252,8 +253,8 @@ impl<'a> SchedulingCycle<'a> {
         if nodes.len() == 0 {
             return Err(FitError::default());
         }
-        let reject = |by: SchedulerPlugin, reason: String| {
-            FitError::for_nodes(nodes).with_pre_filter_rejection(by, reason)
+        let reject = |plugin: SchedulerPlugin, reason: String| {
+            FitError::for_nodes(nodes).with_pre_filter_rejection(plugin, reason)
         };
         let names = pod
             .requirements
@@ -296,30 +297,35 @@ impl<'a> SchedulingCycle<'a> {
         self.rank_among(named.map(Iterator::collect), tie_breaker)
     }
 
-    /// Ranks the slots in `only`, or all nodes. Each stage narrows a list of slots. Rejection reasons are
-    /// collected at the end, and only if no node is left.
-    fn rank_among(&mut self, only: Option<Vec<usize>>, tie_breaker: u64) -> Result<NodeRanking, FitError> {
+    /// Ranks `only_slots`, or all nodes. Each stage narrows a list of slots. Rejection reasons are collected
+    /// at the end, and only if no node is left.
+    fn rank_among(
+        &mut self,
+        only_slots: Option<Vec<usize>>,
+        tie_breaker: u64,
+    ) -> Result<NodeRanking, FitError> {
         let (pod, profile, nodes) = (self.pod, self.profile, self.nodes);
         let context =
             PluginContext { pod, profile, nodes, storage: self.storage, volumes: self.volumes.as_ref() };
-        let own;
-        let class = if only.is_none() && ResultCache::is_cacheable(pod) {
+        let uncached;
+        let class = if only_slots.is_none() && ResultCache::is_cacheable(pod) {
             self.results.results_for(&context)
         } else {
-            own = EquivalenceClass::uncached(&context, only.as_deref());
-            &own
+            uncached = EquivalenceClass::uncached(&context, only_slots.as_deref());
+            &uncached
         };
         let mut slots = class.feasible_slots();
         let (inter_pod_state, owners, counts) = (&self.inter_pod_state, self.owners, &mut *self.counts);
-        let is_hard = inter_pod_state.has_hard_constraints();
-        if is_hard {
+        let has_hard_constraints = inter_pod_state.has_hard_constraints();
+        if has_hard_constraints {
             slots.retain(|slot| inter_pod_state.filter(*slot, profile, counts).is_ok());
         }
         let mut diagnosis = FitError::for_nodes(nodes);
         if nodes.nominees > 0 {
             slots.retain(|slot| {
-                let result = filter_with_nominated_pods(&context, *slot, is_hard, owners, counts);
-                result.map_err(|(by, reason)| diagnosis.reject_node(by, reason, *slot)).is_ok()
+                let result =
+                    filter_with_nominated_pods(&context, *slot, has_hard_constraints, owners, counts);
+                result.map_err(|(plugin, reason)| diagnosis.reject_node(plugin, reason, *slot)).is_ok()
             });
         }
         let mut device_scores = Vec::new();
@@ -336,11 +342,11 @@ impl<'a> SchedulingCycle<'a> {
         }
         class.rejected_slots().for_each(|(rejection, slots)| diagnosis.reject_nodes(rejection, &slots));
         for slot in class.feasible_slots() {
-            if let Err((by, reason)) = inter_pod_state.filter(slot, profile, counts) {
-                diagnosis.reject_node(by, reason, slot);
+            if let Err((plugin, reason)) = inter_pod_state.filter(slot, profile, counts) {
+                diagnosis.reject_node(plugin, reason, slot);
             }
         }
-        if let Some(others @ 1..) = only.map(|only| nodes.len() - only.len()) {
+        if let Some(others @ 1..) = only_slots.map(|only_slots| nodes.len() - only_slots.len()) {
             diagnosis.reasons.insert("node(s) didn't satisfy plugin(s) [NodeAffinity]".into(), others);
             diagnosis.rejected_by.insert(SchedulerPlugin::NodeAffinity);
         }
@@ -350,13 +356,13 @@ impl<'a> SchedulingCycle<'a> {
     /// Runs the reserve step: chooses the pod's volumes and devices on the node.
     fn reserve(self, slot: usize, score: i64) -> Result<ScheduleResult, FitError> {
         let mut diagnosis = FitError::for_nodes(self.nodes);
-        let Some(node) = self.nodes.at(slot) else { return Err(diagnosis) };
-        let prepares = |plugin: SchedulerPlugin| self.profile.pre_binds.contains(plugin);
-        let volumes = self.volumes.as_ref().filter(|_| prepares(SchedulerPlugin::VolumeBinding));
+        let Some(node) = self.nodes.get(slot) else { return Err(diagnosis) };
+        let has_pre_bind = |plugin: SchedulerPlugin| self.profile.pre_binds.contains(plugin);
+        let volumes = self.volumes.as_ref().filter(|_| has_pre_bind(SchedulerPlugin::VolumeBinding));
         let volumes = volumes
             .and_then(|volumes| plan_volume_writes(volumes, self.storage, node).ok())
             .unwrap_or_default();
-        let claims = self.claims.filter(|_| prepares(SchedulerPlugin::DynamicResources));
+        let claims = self.claims.filter(|_| has_pre_bind(SchedulerPlugin::DynamicResources));
         match claims.map_or(Ok(Vec::new()), |claims| claims.reserve(node)) {
             Ok(claims) => Ok(ScheduleResult { node: node.name.clone(), score, volumes, claims }),
             Err(failure) => {
@@ -376,25 +382,27 @@ fn sample_nodes_with_devices(
     tie_breaker: u64,
     diagnosis: &mut FitError,
 ) -> Vec<(usize, i64)> {
-    let enough =
+    let sample_size =
         (context.nodes.len() * context.profile.percentage_to_score / 100).max(MIN_FEASIBLE_DEVICE_NODES);
-    let start = tie_breaker.wrapping_mul(enough as u64 + 1) % slots.len().max(1) as u64;
-    let (last, first) = slots.split_at(start as usize);
-    let mut found = Vec::new();
-    for (slot, node) in first.iter().chain(last).filter_map(|slot| Some((*slot, context.nodes.at(*slot)?))) {
+    let start = tie_breaker.wrapping_mul(sample_size as u64 + 1) % slots.len().max(1) as u64;
+    let (before_start, from_start) = slots.split_at(start as usize);
+    let mut feasible = Vec::new();
+    for (slot, node) in
+        from_start.iter().chain(before_start).filter_map(|slot| Some((*slot, context.nodes.get(*slot)?)))
+    {
         match claims.filter_and_score(node) {
-            Ok(score) => found.push((slot, score)),
+            Ok(score) => feasible.push((slot, score)),
             Err(failure) => diagnosis.record_allocation_failure(failure, slot),
         }
         if diagnosis.error.is_some() {
             return Vec::new();
         }
-        if found.len() == enough {
+        if feasible.len() == sample_size {
             break;
         }
     }
-    found.sort_unstable();
-    found
+    feasible.sort_unstable();
+    feasible
 }
 
 /// Returns the state of the pod's volume claims, or `None` if it has none or VolumeBinding is disabled. An
@@ -414,13 +422,14 @@ pub(crate) fn prepare_volumes<'a>(
 pub(crate) fn filter_with_nominated_pods(
     context: &PluginContext<'_>,
     slot: usize,
-    is_hard: bool,
+    has_hard_constraints: bool,
     owners: &OwnerSelectors,
     counts: &mut PodCounts,
 ) -> Result<(), (SchedulerPlugin, StaticRejection)> {
-    let Some(node) = context.nodes.at(slot).filter(|node| !node.nominees.is_empty()) else { return Ok(()) };
-    let matters = |other: &&Arc<PodInfo>| is_hard || !other.inter_pod.anti_affinity.is_empty();
-    if !nominees(context, node).any(|other| matters(&other)) {
+    let Some(node) = context.nodes.get(slot).filter(|node| !node.nominees.is_empty()) else { return Ok(()) };
+    let is_relevant =
+        |other: &&Arc<PodInfo>| has_hard_constraints || !other.inter_pod.anti_affinity.is_empty();
+    if !nominees(context, node).any(|other| is_relevant(&other)) {
         return Ok(());
     }
     nominees(context, node).for_each(|other| counts.adjust(other, slot, 1, context.nodes));
@@ -439,8 +448,8 @@ fn score(
     profile: &SchedulerProfile,
     counts: &PodCounts,
 ) -> Vec<i64> {
-    let cells = || slots.iter().map(|slot| class.result(*slot));
-    let mut scores: Vec<i64> = cells().map(|cell| cell.score).collect();
+    let results = || slots.iter().map(|slot| class.result(*slot));
+    let mut scores: Vec<i64> = results().map(|result| result.score).collect();
     let mut add = |values: Option<Vec<i64>>, plugin: SchedulerPlugin| {
         let weight = profile.weight(plugin);
         let values = values.filter(|_| weight != 0).into_iter().flatten();
@@ -448,11 +457,11 @@ fn score(
     };
     if class.has_preferences {
         add(
-            normalize_scores(cells().map(|cell| i64::from(cell.untolerated_soft_taints)), true),
+            normalize_scores(results().map(|result| i64::from(result.untolerated_soft_taints)), true),
             SchedulerPlugin::TaintToleration,
         );
         add(
-            normalize_scores(cells().map(|cell| i64::from(cell.preference)), false),
+            normalize_scores(results().map(|result| i64::from(result.preference)), false),
             SchedulerPlugin::NodeAffinity,
         );
     }
@@ -466,8 +475,8 @@ fn score(
 /// then be equal.
 fn normalize_scores(values: impl Iterator<Item = i64> + Clone, reverse: bool) -> Option<Vec<i64>> {
     let highest = values.clone().max().filter(|highest| *highest > 0)?;
-    let one = |value: i64| value * 100 / highest;
-    Some(values.map(|value| if reverse { 100 - one(value) } else { one(value) }).collect())
+    let normalize = |value: i64| value * 100 / highest;
+    Some(values.map(|value| if reverse { 100 - normalize(value) } else { normalize(value) }).collect())
 }
 
 /// The result of checking a DaemonSet pod against a node, ignoring the other pods on it.
@@ -480,13 +489,14 @@ pub struct DaemonEligibility {
     pub may_stay: bool,
 }
 
-pub fn check_daemon_eligibility(pod: &PodInfo, on: &NodeInfo) -> DaemonEligibility {
+pub fn check_daemon_eligibility(pod: &PodInfo, node: &NodeInfo) -> DaemonEligibility {
     let tolerations = &pod.requirements.tolerations;
-    let no_execute: Vec<_> = on.taints.iter().filter(|taint| taint.effect == "NoExecute").cloned().collect();
-    let is_tolerated = |taints: &[_]| taint_toleration::untolerated(tolerations, taints).is_none();
+    let no_execute: Vec<_> =
+        node.taints.iter().filter(|taint| taint.effect == "NoExecute").cloned().collect();
+    let is_tolerated = |taints: &[_]| taint_toleration::find_untolerated_taint(tolerations, taints).is_none();
     DaemonEligibility {
-        selected: pod.requirements.node_affinity.matches(on),
-        may_start: node_unschedulable::is_schedulable(tolerations, on) && is_tolerated(&on.taints),
+        selected: pod.requirements.node_affinity.matches(node),
+        may_start: node_unschedulable::is_schedulable(tolerations, node) && is_tolerated(&node.taints),
         may_stay: is_tolerated(&no_execute),
     }
 }
@@ -498,8 +508,8 @@ mod tests {
     use serde_json::json;
 
     fn chosen_node(pod: &PodInfo, nodes: Vec<NodeInfo>, tie_breaker: u64) -> Result<String, String> {
-        let placed = schedule_pod(pod, &mut cluster(nodes), &SchedulerProfile::default(), tie_breaker);
-        placed.map(|placed| placed.node).map_err(|diagnosis| diagnosis.to_string())
+        let result = schedule_pod(pod, &mut cluster(nodes), &SchedulerProfile::default(), tie_breaker);
+        result.map(|result| result.node).map_err(|diagnosis| diagnosis.to_string())
     }
 
     #[test]
@@ -553,17 +563,22 @@ mod tests {
     #[test]
     fn lower_priority_pod_cannot_use_nominated_capacity() {
         let mut cluster = cluster(vec![node("a", json!({"allocatable": {"cpu": "4", "pods": "9"}}))]);
-        let of = |name: &str, priority: i32| {
+        let pod_with_priority = |name: &str, priority: i32| {
             let mut spec = cpu_request("3");
             spec["priority"] = json!(priority);
             pod(name, spec)
         };
-        cluster.nominate(of("awaited", 5).into(), "a");
-        let mut places =
+        cluster.nominate(pod_with_priority("awaited", 5).into(), "a");
+        let mut is_schedulable =
             |pod: &PodInfo| schedule_pod(pod, &mut cluster, &SchedulerProfile::default(), 0).is_ok();
-        let awaited = PodInfo { nominated: "a".to_owned(), ..of("awaited", 5) };
+        let awaited = PodInfo { nominated: "a".to_owned(), ..pod_with_priority("awaited", 5) };
         assert_eq!(
-            (places(&of("p", 1)), places(&of("p", 5)), places(&of("p", 9)), places(&awaited)),
+            (
+                is_schedulable(&pod_with_priority("p", 1)),
+                is_schedulable(&pod_with_priority("p", 5)),
+                is_schedulable(&pod_with_priority("p", 9)),
+                is_schedulable(&awaited)
+            ),
             (false, false, true, true)
         );
     }
@@ -574,12 +589,12 @@ mod tests {
         let profile = SchedulerProfile::default();
         let mut steps = Vec::new();
         let mut step = |cluster: &mut SchedulerCache| {
-            let placed = schedule_pod(&pod("p", cpu_request("2")), cluster, &profile, 0);
-            steps.push(placed.map_or_else(|_| "-".to_owned(), |placed| placed.node));
+            let result = schedule_pod(&pod("p", cpu_request("2")), cluster, &profile, 0);
+            steps.push(result.map_or_else(|_| "-".to_owned(), |result| result.node));
         };
         step(&mut cluster);
-        let there = PodInfo { node: "a".to_owned(), ..pod("q", cpu_request("1")) };
-        cluster.add_pod(there.clone().into());
+        let existing = PodInfo { node: "a".to_owned(), ..pod("q", cpu_request("1")) };
+        cluster.add_pod(existing.clone().into());
         step(&mut cluster);
         let small =
             |cpu: &str| (*node("b", json!({"allocatable": {"cpu": cpu, "pods": "9"}})).properties).clone();
@@ -589,7 +604,7 @@ mod tests {
         step(&mut cluster);
         cluster.remove_node("b");
         step(&mut cluster);
-        cluster.remove_pod(&there);
+        cluster.remove_pod(&existing);
         step(&mut cluster);
         assert_eq!(steps, ["a", "-", "-", "b", "-", "a"]);
     }

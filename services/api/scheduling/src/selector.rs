@@ -13,9 +13,11 @@ pub(crate) type NamespaceLabels = HashMap<String, Labels>;
 pub(crate) fn compile(selector: &LabelSelector) -> Selector {
     let mut compiled = Selector::from_map(selector.match_labels.iter().flatten());
     let expressions = selector.match_expressions.iter().flatten();
-    compiled
-        .requirements
-        .extend(expressions.map(|one| requirement(&one.key, &one.operator, one.values.as_deref())));
+    compiled.requirements.extend(
+        expressions.map(|expression| {
+            requirement(&expression.key, &expression.operator, expression.values.as_deref())
+        }),
+    );
     compiled
 }
 
@@ -28,11 +30,12 @@ pub(crate) fn requirement(key: &str, operator: &str, values: Option<&[String]>) 
         "NotIn" => LabelRequirement::NotIn(key, values),
         "Exists" => LabelRequirement::Exists(key),
         "DoesNotExist" => LabelRequirement::NotExists(key),
-        "Gt" => number().map_or(LabelRequirement::In(key.clone(), Vec::new()), |it| {
-            LabelRequirement::GreaterThan(key, it)
+        "Gt" => number().map_or(LabelRequirement::In(key.clone(), Vec::new()), |bound| {
+            LabelRequirement::GreaterThan(key, bound)
         }),
-        "Lt" => number()
-            .map_or(LabelRequirement::In(key.clone(), Vec::new()), |it| LabelRequirement::LessThan(key, it)),
+        "Lt" => number().map_or(LabelRequirement::In(key.clone(), Vec::new()), |bound| {
+            LabelRequirement::LessThan(key, bound)
+        }),
         _ => LabelRequirement::In(key, Vec::new()),
     }
 }
@@ -71,7 +74,7 @@ pub(crate) struct PodSelector {
 
 impl PodSelector {
     pub fn matches(&self, pod: &PodInfo, namespaces: &NamespaceLabels) -> bool {
-        self.is_in(&pod.namespace, namespaces)
+        self.matches_namespace(&pod.namespace, namespaces)
             && self.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels))
     }
     /// Like `matches`, but assumes that a namespace selector matches every namespace.
@@ -79,8 +82,8 @@ impl PodSelector {
         (self.namespace_selector.is_some() || self.namespaces.contains(&pod.namespace))
             && self.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels))
     }
-    fn is_in(&self, namespace: &str, namespaces: &NamespaceLabels) -> bool {
-        if self.namespaces.iter().any(|one| one == namespace) {
+    fn matches_namespace(&self, namespace: &str, namespaces: &NamespaceLabels) -> bool {
+        if self.namespaces.iter().any(|name| name == namespace) {
             return true;
         }
         let Some(selector) = &self.namespace_selector else { return false };

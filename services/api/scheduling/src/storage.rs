@@ -129,31 +129,32 @@ pub(crate) struct AttachmentInfo {
     pub volume: String,
 }
 
-const BOUND: &str = "pv.kubernetes.io/bind-completed";
-const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+const BIND_COMPLETED_ANNOTATION: &str = "pv.kubernetes.io/bind-completed";
+const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
+const LEGACY_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
 impl StorageCache {
     pub fn update_claim(&mut self, claim: &PersistentVolumeClaim) {
         let meta = &claim.metadata;
         let spec = claim.spec.clone().unwrap_or_default();
-        let annotation = |name: &str| meta.annotations.as_ref().and_then(|all| all.get(name)).cloned();
+        let annotation =
+            |name: &str| meta.annotations.as_ref().and_then(|annotations| annotations.get(name)).cloned();
         let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref());
         let volume = spec.volume_name.unwrap_or_default();
         let requests = spec.resources.and_then(|resources| resources.requests);
         let info = ClaimInfo {
             uid: meta.uid.clone().unwrap_or_default(),
             owners: meta.owner_references.iter().flatten().map(|owner| owner.uid.clone()).collect(),
-            is_bound: !volume.is_empty() && annotation(BOUND).is_some(),
+            is_bound: !volume.is_empty() && annotation(BIND_COMPLETED_ANNOTATION).is_some(),
             is_lost: phase == Some("Lost"),
             is_deleting: meta.deletion_timestamp.is_some(),
-            class: annotation(OLD_CLASS).or(spec.storage_class_name).unwrap_or_default(),
+            class: annotation(LEGACY_CLASS_ANNOTATION).or(spec.storage_class_name).unwrap_or_default(),
             size: requests.as_ref().map_or(0, |requests| bytes(requests.get("storage"))),
             modes: spec.access_modes.unwrap_or_default(),
             volume_mode: spec.volume_mode.unwrap_or_else(|| "Filesystem".to_owned()),
             attributes: spec.volume_attributes_class_name.unwrap_or_default(),
             selector: spec.selector.as_ref().map(compile),
-            selected_node: annotation(SELECTED_NODE),
+            selected_node: annotation(SELECTED_NODE_ANNOTATION),
             volume,
         };
         let name = (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default());
@@ -167,7 +168,11 @@ impl StorageCache {
         let spec = volume.spec.clone().unwrap_or_default();
         let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
         let required = spec.node_affinity.and_then(|affinity| affinity.required);
-        let old_class = meta.annotations.as_ref().and_then(|all| all.get(OLD_CLASS)).cloned();
+        let old_class = meta
+            .annotations
+            .as_ref()
+            .and_then(|annotations| annotations.get(LEGACY_CLASS_ANNOTATION))
+            .cloned();
         let name = meta.name.clone().unwrap_or_default();
         let info = VolumeInfo {
             labels: meta.labels.clone().unwrap_or_default(),
@@ -194,14 +199,15 @@ impl StorageCache {
         let info = ClassInfo {
             provisioner: class.provisioner.clone(),
             waits_for_consumer: class.volume_binding_mode.as_ref().map(|mode| mode == "WaitForFirstConsumer"),
-            topologies: class.allowed_topologies.iter().flatten().map(topology).collect(),
+            topologies: class.allowed_topologies.iter().flatten().map(topology_requirements).collect(),
         };
         self.classes.insert(class.metadata.name.clone().unwrap_or_default(), info);
     }
     pub fn update_csi_node(&mut self, node: &CSINode) {
         let drivers = &node.spec.drivers;
-        let limit =
-            |one: &CSINodeDriver| Some((one.name.clone(), i64::from(one.allocatable.as_ref()?.count?)));
+        let limit = |csi_driver: &CSINodeDriver| {
+            Some((csi_driver.name.clone(), i64::from(csi_driver.allocatable.as_ref()?.count?)))
+        };
         let info = CsiNode {
             drivers: drivers.iter().map(|driver| driver.name.clone()).collect(),
             limits: drivers.iter().filter_map(limit).collect(),
@@ -257,38 +263,38 @@ impl StorageCache {
     }
 
     pub fn remove(&mut self, kind: StorageKind, namespace: &str, name: &str) {
-        let full = (namespace.to_owned(), name.to_owned());
+        let namespaced_name = (namespace.to_owned(), name.to_owned());
         match kind {
-            StorageKind::Claims => drop(self.claims.remove(&full)),
+            StorageKind::Claims => drop(self.claims.remove(&namespaced_name)),
             StorageKind::Volumes => drop(self.volumes.remove(name)),
             StorageKind::Classes => drop(self.classes.remove(name)),
             StorageKind::CsiNodes => drop(self.csi_nodes.remove(name)),
             StorageKind::Drivers => drop(self.drivers.remove(name)),
-            StorageKind::Capacities => drop(self.capacities.remove(&full)),
+            StorageKind::Capacities => drop(self.capacities.remove(&namespaced_name)),
             StorageKind::Attachments => drop(self.attachments.remove(name)),
         }
     }
     pub fn names(&self, kind: StorageKind) -> Vec<NamespacedName> {
-        fn global<T>(map: &HashMap<String, T>) -> Vec<NamespacedName> {
+        fn cluster_scoped_names<T>(map: &HashMap<String, T>) -> Vec<NamespacedName> {
             map.keys().map(|name| (String::new(), name.clone())).collect()
         }
         match kind {
             StorageKind::Claims => self.claims.keys().cloned().collect(),
             StorageKind::Capacities => self.capacities.keys().cloned().collect(),
-            StorageKind::Volumes => global(&self.volumes),
-            StorageKind::Classes => global(&self.classes),
-            StorageKind::CsiNodes => global(&self.csi_nodes),
-            StorageKind::Drivers => global(&self.drivers),
-            StorageKind::Attachments => global(&self.attachments),
+            StorageKind::Volumes => cluster_scoped_names(&self.volumes),
+            StorageKind::Classes => cluster_scoped_names(&self.classes),
+            StorageKind::CsiNodes => cluster_scoped_names(&self.csi_nodes),
+            StorageKind::Drivers => cluster_scoped_names(&self.drivers),
+            StorageKind::Attachments => cluster_scoped_names(&self.attachments),
         }
     }
 
-    /// Updates claim usage when a pod is added to (`by` = 1) or removed from (`by` = -1) a node.
-    pub(crate) fn adjust_claim_usage(&mut self, pod: &PodInfo, by: isize) {
+    /// Updates claim usage when a pod is added to (`delta` = 1) or removed from (`delta` = -1) a node.
+    pub(crate) fn adjust_claim_usage(&mut self, pod: &PodInfo, delta: isize) {
         for claim in &pod.requirements.claims {
             let name = (pod.namespace.clone(), claim.name.clone());
             let uses = self.uses.entry(name.clone()).or_default();
-            *uses = uses.saturating_add_signed(by);
+            *uses = uses.saturating_add_signed(delta);
             if *uses == 0 {
                 self.uses.remove(&name);
             }
@@ -297,7 +303,7 @@ impl StorageCache {
 
     /// Returns the CSI driver and a unique ID for the claim's volume, or for the volume that will be
     /// provisioned for it.
-    pub(crate) fn attachable(&self, name: &NamespacedName) -> Option<(&str, String)> {
+    pub(crate) fn attachable_volume(&self, name: &NamespacedName) -> Option<(&str, String)> {
         let claim = self.claims.get(name)?;
         match self.volumes.get(&claim.volume) {
             Some(volume) => volume.csi.as_ref().map(|(driver, handle)| (driver.as_str(), handle.clone())),
@@ -318,9 +324,9 @@ impl ClassInfo {
     }
 }
 
-fn topology(term: &TopologySelectorTerm) -> Vec<(String, Vec<String>)> {
+fn topology_requirements(term: &TopologySelectorTerm) -> Vec<(String, Vec<String>)> {
     let expressions = term.match_label_expressions.iter().flatten();
-    expressions.map(|one| (one.key.clone(), one.values.clone())).collect()
+    expressions.map(|expression| (expression.key.clone(), expression.values.clone())).collect()
 }
 
 fn bytes(quantity: Option<&Text>) -> i64 {

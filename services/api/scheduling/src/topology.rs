@@ -12,7 +12,7 @@ pub(crate) type DomainId = u32;
 pub(crate) struct DomainCounts(Vec<i64>);
 
 impl DomainCounts {
-    pub fn at(&self, domain: DomainId) -> i64 {
+    pub fn get(&self, domain: DomainId) -> i64 {
         self.0.get(domain as usize).copied().unwrap_or(0)
     }
     /// Adds `amount` to the domain's count. Domain 0 (no label) is ignored.
@@ -26,12 +26,12 @@ impl DomainCounts {
         }
         self.0[domain] += amount;
     }
-    /// Adds `other` multiplied by `times`.
-    pub fn add_all(&mut self, other: &DomainCounts, times: i64) {
+    /// Adds `other` multiplied by `factor`.
+    pub fn add_all(&mut self, other: &DomainCounts, factor: i64) {
         if self.0.len() < other.0.len() {
             self.0.resize(other.0.len(), 0);
         }
-        self.0.iter_mut().zip(&other.0).for_each(|(sum, amount)| *sum += amount * times);
+        self.0.iter_mut().zip(&other.0).for_each(|(sum, amount)| *sum += amount * factor);
     }
     pub fn is_zero(&self) -> bool {
         self.0.iter().all(|amount| *amount == 0)
@@ -57,28 +57,28 @@ struct TopologyKey {
     /// removed.
     domains: HashMap<String, (DomainId, usize)>,
     free: Vec<DomainId>,
-    of_slot: Vec<DomainId>,
+    domain_by_slot: Vec<DomainId>,
 }
 
 impl TopologyIndex {
     /// Returns the index of a topology key, and keeps the key indexed until [`TopologyIndex::release`].
     pub fn acquire<'a>(&mut self, name: &str, nodes: impl Iterator<Item = (usize, &'a Labels)>) -> usize {
-        if let Some(at) = self.by_name.get(name) {
-            self.keys[*at].users += 1;
-            return *at;
+        if let Some(index) = self.by_name.get(name) {
+            self.keys[*index].users += 1;
+            return *index;
         }
-        let at = self.keys.iter().position(|key| key.users == 0).unwrap_or(self.keys.len());
-        if at == self.keys.len() {
+        let index = self.keys.iter().position(|key| key.users == 0).unwrap_or(self.keys.len());
+        if index == self.keys.len() {
             self.keys.push(TopologyKey::default());
         }
         let mut key = TopologyKey { name: name.to_owned(), users: 1, ..TopologyKey::default() };
         nodes.for_each(|(slot, labels)| key.add_node(slot, labels));
-        self.by_name.insert(name.to_owned(), at);
-        self.keys[at] = key;
-        at
+        self.by_name.insert(name.to_owned(), index);
+        self.keys[index] = key;
+        index
     }
-    pub fn release(&mut self, at: usize) {
-        let key = &mut self.keys[at];
+    pub fn release(&mut self, index: usize) {
+        let key = &mut self.keys[index];
         key.users -= 1;
         if key.users == 0 {
             self.by_name.remove(&key.name);
@@ -93,10 +93,10 @@ impl TopologyIndex {
     }
     /// Returns the domain of each slot. Slots beyond the end have no domain.
     pub fn domains(&self, key: usize) -> &[DomainId] {
-        &self.keys[key].of_slot
+        &self.keys[key].domain_by_slot
     }
     pub fn domain(&self, key: usize, slot: usize) -> DomainId {
-        self.keys[key].of_slot.get(slot).copied().unwrap_or(0)
+        self.keys[key].domain_by_slot.get(slot).copied().unwrap_or(0)
     }
 }
 
@@ -115,14 +115,14 @@ impl TopologyKey {
                 domain
             }
         };
-        if self.of_slot.len() <= slot {
-            self.of_slot.resize(slot + 1, 0);
+        if self.domain_by_slot.len() <= slot {
+            self.domain_by_slot.resize(slot + 1, 0);
         }
-        self.of_slot[slot] = domain;
+        self.domain_by_slot[slot] = domain;
     }
     fn remove_node(&mut self, slot: usize, labels: &Labels) {
         let Some(value) = labels.get(&self.name) else { return };
-        if let Some(domain) = self.of_slot.get_mut(slot) {
+        if let Some(domain) = self.domain_by_slot.get_mut(slot) {
             *domain = 0;
         }
         let Some((domain, nodes)) = self.domains.get_mut(value) else { return };

@@ -12,15 +12,15 @@ use sha2::{Digest, Sha256};
 
 use crate::{OpenApiDocument, custom_hash, v3_conversion};
 
-const DEFINITION: &str = "#/definitions/";
-const PARAMETER: &str = "#/parameters/";
+const DEFINITION_PREFIX: &str = "#/definitions/";
+const PARAMETER_PREFIX: &str = "#/parameters/";
 const GVK_EXTENSION: &str = "x-kubernetes-group-version-kind";
 
 /// The OpenAPI v2 description of one group version of an aggregated API server, stored as compressed JSON.
 #[derive(Debug)]
 pub struct AggregatedSpec {
     v2_document: OpenApiDocument,
-    in_v3: OnceLock<Option<OpenApiDocument>>,
+    v3_document: OnceLock<Option<OpenApiDocument>>,
 }
 
 /// The entries of a document, by section and name.
@@ -45,25 +45,25 @@ impl AggregatedSpec {
         definitions.retain(|_, schema| schema.is_object());
         parameters.retain(|_, parameter| parameter.is_object());
         let mut used = BTreeSet::new();
-        paths.values().for_each(|path| references(path, &mut used));
+        paths.values().for_each(|path| collect_references(path, &mut used));
         let mut pending: Vec<String> = used.iter().cloned().collect();
         while let Some(reference) = pending.pop() {
-            let target = match reference.strip_prefix(DEFINITION) {
+            let target = match reference.strip_prefix(DEFINITION_PREFIX) {
                 Some(name) => definitions.get(name),
-                None => reference.strip_prefix(PARAMETER).and_then(|name| parameters.get(name)),
+                None => reference.strip_prefix(PARAMETER_PREFIX).and_then(|name| parameters.get(name)),
             };
-            let mut further = BTreeSet::new();
-            target.into_iter().for_each(|target| references(target, &mut further));
-            pending.extend(further.into_iter().filter(|one| used.insert(one.clone())));
+            let mut nested_references = BTreeSet::new();
+            target.into_iter().for_each(|target| collect_references(target, &mut nested_references));
+            pending.extend(nested_references.into_iter().filter(|nested| used.insert(nested.clone())));
         }
-        definitions.retain(|name, _| used.contains(&format!("{DEFINITION}{name}")));
-        parameters.retain(|name, _| used.contains(&format!("{PARAMETER}{name}")));
+        definitions.retain(|name, _| used.contains(&format!("{DEFINITION_PREFIX}{name}")));
+        parameters.retain(|name, _| used.contains(&format!("{PARAMETER_PREFIX}{name}")));
         let (info, schemes) = (section("info"), section("securityDefinitions"));
         let filtered = json!({"info": info, "securityDefinitions": schemes, "paths": paths,
             "definitions": definitions, "parameters": parameters});
         AggregatedSpec {
             v2_document: OpenApiDocument::by_content(filtered.to_string().as_bytes()),
-            in_v3: OnceLock::new(),
+            v3_document: OnceLock::new(),
         }
     }
 
@@ -75,12 +75,12 @@ impl AggregatedSpec {
     /// Returns the document converted to OpenAPI v3, for servers that publish only v2. Returns `None` if the
     /// result would be too large.
     pub fn v3(&self) -> Option<&OpenApiDocument> {
-        let make = || {
+        let convert = || {
             let v2 = serde_json::from_slice(&self.v2_document.json()).unwrap_or_default();
             let converted = v3_conversion::to_v3(v2).ok()?;
             Some(OpenApiDocument::new(self.v3_hash(), converted.to_string().as_bytes()))
         };
-        self.in_v3.get_or_init(make).as_ref()
+        self.v3_document.get_or_init(convert).as_ref()
     }
 
     /// Returns the size of the uncompressed JSON in bytes.
@@ -92,8 +92,8 @@ impl AggregatedSpec {
     }
 
     fn parts(&self) -> SpecParts {
-        let mut all: Value = serde_json::from_slice(&self.v2_document.json()).unwrap_or_default();
-        let mut section = |name: &str| match all.get_mut(name).map(Value::take) {
+        let mut document: Value = serde_json::from_slice(&self.v2_document.json()).unwrap_or_default();
+        let mut section = |name: &str| match document.get_mut(name).map(Value::take) {
             Some(Value::Object(map)) => map.into_iter().collect(),
             _ => BTreeMap::new(),
         };
@@ -106,30 +106,31 @@ impl AggregatedSpec {
 }
 
 /// Merges all aggregated specs, and renames definitions that conflict with this server's or with each other.
-/// `ours` returns the digest of this server's definition with a given name, if there is one.
+/// `local_digest` returns the digest of this server's definition with a given name, if there is one.
 pub(crate) fn join(
-    all: &[Arc<AggregatedSpec>],
-    ours: &dyn Fn(&str) -> Option<DefinitionDigest>,
+    specs: &[Arc<AggregatedSpec>],
+    local_digest: &dyn Fn(&str) -> Option<DefinitionDigest>,
 ) -> SpecParts {
     let mut joined = SpecParts::default();
-    let mut all: Vec<SpecParts> = all.iter().map(|one| one.parts()).collect();
-    for one in &mut all {
+    let mut specs: Vec<SpecParts> = specs.iter().map(|spec| spec.parts()).collect();
+    for spec in &mut specs {
         let mut renamed: BTreeMap<String, String> = BTreeMap::new();
         let mut added: Vec<(String, Value)> = Vec::new();
-        for (name, schema) in std::mem::take(&mut one.definitions) {
-            if ours(&name).is_some_and(|own| own == definition_digest(&schema)) {
+        for (name, schema) in std::mem::take(&mut spec.definitions) {
+            if local_digest(&name).is_some_and(|digest| digest == definition_digest(&schema)) {
                 continue;
             }
-            let is_known = |name: &str| {
-                joined.definitions.get(name).is_some_and(|known| definitions_equal(known, &schema))
+            let has_equal_definition = |name: &str| {
+                joined.definitions.get(name).is_some_and(|existing| definitions_equal(existing, &schema))
             };
-            let is_free = |name: &str| ours(name).is_none() && !joined.definitions.contains_key(name);
-            let others = (2..).map(|number| format!("{name}_v{number}"));
-            let chosen =
-                std::iter::once(name.clone()).chain(others).find(|name| is_known(name) || is_free(name));
+            let is_free = |name: &str| local_digest(name).is_none() && !joined.definitions.contains_key(name);
+            let suffixed_names = (2..).map(|number| format!("{name}_v{number}"));
+            let chosen = std::iter::once(name.clone())
+                .chain(suffixed_names)
+                .find(|name| has_equal_definition(name) || is_free(name));
             let Some(chosen) = chosen else { continue };
             if chosen != name {
-                renamed.insert(format!("{DEFINITION}{name}"), format!("{DEFINITION}{chosen}"));
+                renamed.insert(format!("{DEFINITION_PREFIX}{name}"), format!("{DEFINITION_PREFIX}{chosen}"));
             }
             if is_free(&chosen) {
                 added.push((chosen, schema));
@@ -140,8 +141,8 @@ pub(crate) fn join(
             (name, value)
         };
         joined.definitions.extend(added.into_iter().map(rename));
-        joined.paths.extend(std::mem::take(&mut one.paths).into_iter().map(rename));
-        for (name, parameter) in std::mem::take(&mut one.parameters).into_iter().map(rename) {
+        joined.paths.extend(std::mem::take(&mut spec.paths).into_iter().map(rename));
+        for (name, parameter) in std::mem::take(&mut spec.parameters).into_iter().map(rename) {
             joined.parameters.entry(name).or_insert(parameter);
         }
     }
@@ -172,15 +173,15 @@ fn definitions_equal(a: &Value, b: &Value) -> bool {
 }
 
 /// Collects all `$ref` values. The JSON parser's depth limit bounds the recursion.
-fn references(value: &Value, found: &mut BTreeSet<String>) {
+fn collect_references(value: &Value, collected: &mut BTreeSet<String>) {
     match value {
         Value::Object(map) => {
             if let Some(Value::String(reference)) = map.get("$ref") {
-                found.insert(reference.clone());
+                collected.insert(reference.clone());
             }
-            map.values().for_each(|value| references(value, found));
+            map.values().for_each(|value| collect_references(value, collected));
         }
-        Value::Array(items) => items.iter().for_each(|value| references(value, found)),
+        Value::Array(items) => items.iter().for_each(|value| collect_references(value, collected)),
         _ => {}
     }
 }
@@ -189,9 +190,9 @@ fn rename_references(value: &mut Value, renamed: &BTreeMap<String, String>) {
     match value {
         Value::Object(map) => {
             if let Some(Value::String(reference)) = map.get_mut("$ref")
-                && let Some(other) = renamed.get(reference)
+                && let Some(new_reference) = renamed.get(reference)
             {
-                reference.clone_from(other);
+                reference.clone_from(new_reference);
             }
             map.values_mut().for_each(|value| rename_references(value, renamed));
         }
@@ -243,15 +244,15 @@ mod tests {
             ("theirs", "others", "Flunder>Meta_v2 Flunder_v2>Meta_v3 Meta_v2 Meta_v3"),
         ] {
             let read = |meta| Arc::new(AggregatedSpec::read(server(meta), "/apis/a.example.com/v1/"));
-            let ours = json!({"description": "ours", (GVK_EXTENSION): [{"kind": "B"}]});
+            let local_definition = json!({"description": "ours", (GVK_EXTENSION): [{"kind": "B"}]});
             let joined = join(&[read(first), read(second)], &|name| {
-                (name == "Meta").then(|| definition_digest(&ours))
+                (name == "Meta").then(|| definition_digest(&local_definition))
             });
-            let shown = joined.definitions.iter().map(|(name, schema)| {
+            let actual = joined.definitions.iter().map(|(name, schema)| {
                 let to = schema["properties"]["metadata"]["$ref"].as_str();
-                to.map_or(name.clone(), |to| format!("{name}>{}", to.trim_start_matches(DEFINITION)))
+                to.map_or(name.clone(), |to| format!("{name}>{}", to.trim_start_matches(DEFINITION_PREFIX)))
             });
-            assert_eq!(shown.collect::<Vec<_>>().join(" "), expected, "{first} {second}");
+            assert_eq!(actual.collect::<Vec<_>>().join(" "), expected, "{first} {second}");
         }
     }
 }

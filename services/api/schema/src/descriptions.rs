@@ -28,18 +28,18 @@ impl FieldDescriptions {
             text.clear();
         }
         let mut by_message: HashMap<String, std::ops::Range<usize>> = HashMap::new();
-        let (mut name, mut start, mut at) = ("", 0, 0);
+        let (mut name, mut start, mut offset) = ("", 0, 0);
         for line in text.split_inclusive('\n') {
             if !line.starts_with(' ') {
                 if !name.is_empty() {
-                    by_message.insert(name.to_owned(), start..at);
+                    by_message.insert(name.to_owned(), start..offset);
                 }
-                (name, start) = (line.split('\t').next().unwrap_or_default(), at);
+                (name, start) = (line.split('\t').next().unwrap_or_default(), offset);
             }
-            at += line.len();
+            offset += line.len();
         }
         if !name.is_empty() {
-            by_message.insert(name.to_owned(), start..at);
+            by_message.insert(name.to_owned(), start..offset);
         }
         FieldDescriptions { text, by_message }
     }
@@ -48,8 +48,8 @@ impl FieldDescriptions {
     pub fn for_message(&self, message: &str) -> (String, HashMap<&str, String>) {
         let lines = self.by_message.get(message).map_or("", |range| &self.text[range.clone()]);
         let mut lines = lines.lines().filter_map(|line| line.trim_start_matches(' ').split_once('\t'));
-        let own = lines.next().map(|(_, text)| unescape(text)).unwrap_or_default();
-        (own, lines.map(|(field, text)| (field, unescape(text))).collect())
+        let message_description = lines.next().map(|(_, text)| unescape(text)).unwrap_or_default();
+        (message_description, lines.map(|(field, text)| (field, unescape(text))).collect())
     }
 }
 
@@ -84,17 +84,17 @@ mod tests {
 
     #[test]
     fn fields_are_described() {
-        let all = FieldDescriptions::load();
+        let descriptions = FieldDescriptions::load();
         for (message, field, expected) in [
             ("io.k8s.api.core.v1.PodSpec", "nodeName", "NodeName indicates in which node"),
             ("io.k8s.api.apps.v1.Deployment", "kind", "Kind is a string value"),
             ("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta", "labels", "Map of string keys"),
         ] {
-            let (own, fields) = all.for_message(message);
-            assert!(!own.is_empty(), "{message}");
+            let (message_description, fields) = descriptions.for_message(message);
+            assert!(!message_description.is_empty(), "{message}");
             assert!(fields[field].starts_with(expected), "{message} {field}: {}", fields[field]);
         }
-        assert!(all.for_message("nobody").1.is_empty());
+        assert!(descriptions.for_message("nobody").1.is_empty());
     }
 
     #[test]

@@ -14,7 +14,7 @@ use crate::aggregated::{self, AggregatedSpec, DefinitionDigest};
 use crate::descriptions::{self, FieldDescriptions};
 use crate::gnostic;
 use crate::paths::{self, PathItem};
-use crate::schema::{OpenApiVersion, is_published, schema, special};
+use crate::schema::{OpenApiVersion, is_published, schema, special_schema_name};
 
 /// Increment this when the generator's output changes for the same table, because clients cache documents by
 /// hash.
@@ -135,14 +135,14 @@ fn built_in_hash(path: &str) -> Arc<str> {
 /// kinds that they use.
 static DOCUMENT_CACHE: Mutex<BTreeMap<String, OpenApiDocument>> = Mutex::new(BTreeMap::new());
 
-fn get_or_generate(path: &str, make: impl FnOnce() -> OpenApiDocument) -> OpenApiDocument {
+fn get_or_generate(path: &str, generate: impl FnOnce() -> OpenApiDocument) -> OpenApiDocument {
     let lock = || DOCUMENT_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(document) = lock().get(path) {
         return document.clone();
     }
     // Generate outside the lock. Concurrent callers may each generate the document, and their results are
     // identical.
-    let document = make();
+    let document = generate();
     lock().entry(path.to_owned()).or_insert(document).clone()
 }
 
@@ -152,27 +152,27 @@ const SERVER_PATHS: [&str; 3] = ["version", ".well-known/openid-configuration", 
 /// Returns the built-in paths below `/openapi/v3`, such as `api/v1`, `apis/apps`, `apis/apps/v1` and
 /// `version`.
 fn v3_paths() -> Vec<String> {
-    let mut all: Vec<String> = ["api", "apis"].into_iter().chain(SERVER_PATHS).map(str::to_owned).collect();
+    let mut paths: Vec<String> = ["api", "apis"].into_iter().chain(SERVER_PATHS).map(str::to_owned).collect();
     for (group, versions) in kinds().groups() {
         match group {
-            "" => all.extend(versions.iter().map(|version| format!("api/{version}"))),
+            "" => paths.extend(versions.iter().map(|version| format!("api/{version}"))),
             group => {
-                all.push(format!("apis/{group}"));
-                all.extend(versions.iter().map(|version| format!("apis/{group}/{version}")));
+                paths.push(format!("apis/{group}"));
+                paths.extend(versions.iter().map(|version| format!("apis/{group}/{version}")));
             }
         }
     }
-    all
+    paths
 }
 
 /// Returns the JSON for `/openapi/v3`, which lists the URL of each document.
 ///
-/// `more` holds the paths and hashes of the documents with custom resources. They replace built-in documents
-/// with the same path.
-pub fn v3_index(more: &[(String, Arc<str>)]) -> Vec<u8> {
+/// `custom_documents` holds the paths and hashes of the documents with custom resources. They replace
+/// built-in documents with the same path.
+pub fn v3_index(custom_documents: &[(String, Arc<str>)]) -> Vec<u8> {
     let mut hashes: BTreeMap<String, Arc<str>> =
         v3_paths().into_iter().map(|path| (path.clone(), built_in_hash(&path))).collect();
-    hashes.extend(more.iter().cloned());
+    hashes.extend(custom_documents.iter().cloned());
     let paths: serde_json::Map<String, Value> = hashes
         .into_iter()
         .map(|(path, hash)| {
@@ -186,7 +186,7 @@ pub fn v3_index(more: &[(String, Arc<str>)]) -> Vec<u8> {
 /// Returns the built-in v3 document for `path`, the part of the URL after `/openapi/v3/`. Returns `None` for
 /// an unknown path.
 pub fn v3(path: &str) -> Option<OpenApiDocument> {
-    if !v3_paths().iter().any(|known| known == path) {
+    if !v3_paths().iter().any(|candidate| candidate == path) {
         return None;
     }
     Some(get_or_generate(path, || OpenApiDocument::new(built_in_hash(path), &v3_json(path, &[]))))
@@ -215,8 +215,8 @@ fn v3_json(path: &str, custom: &[CustomResourceSchema<'_>]) -> Vec<u8> {
         ["apis", group, version] => (group, version),
         _ => ("", ""),
     };
-    let all: Vec<&ResourceInfo> =
-        kinds().resources().iter().chain(custom.iter().map(|one| one.info)).collect();
+    let resources: Vec<&ResourceInfo> =
+        kinds().resources().iter().chain(custom.iter().map(|resource| resource.info)).collect();
     let mut paths: Vec<PathItem> = match parts[..] {
         _ if SERVER_PATHS.contains(&path) => paths::for_server_endpoint(path).into_iter().collect(),
         ["api"] => vec![paths::discovery(Some(""), "")],
@@ -225,8 +225,9 @@ fn v3_json(path: &str, custom: &[CustomResourceSchema<'_>]) -> Vec<u8> {
         _ => vec![paths::discovery(Some(group), version)],
     };
     if !version.is_empty() {
-        let here = all.iter().filter(|info| info.gvr.group == group && info.gvr.version == version);
-        paths.extend(here.flat_map(|info| paths::for_resource(info, true)));
+        let in_group_version =
+            resources.iter().filter(|info| info.gvr.group == group && info.gvr.version == version);
+        paths.extend(in_group_version.flat_map(|info| paths::for_resource(info, true)));
     }
     paths.sort_by(|a, b| a.url.cmp(&b.url));
 
@@ -235,15 +236,15 @@ fn v3_json(path: &str, custom: &[CustomResourceSchema<'_>]) -> Vec<u8> {
         b"{\"openapi\":\"3.0.0\",\"info\":{\"title\":\"Kubernetes\",\"version\":\"v1.36.0\"},\"paths\":{",
     );
     for path in &paths {
-        member(&mut out, &path.url, &path.render(OpenApiVersion::V3));
+        append_member(&mut out, &path.url, &path.render(OpenApiVersion::V3));
     }
     out.extend_from_slice(b"},\"components\":{\"securitySchemes\":{\"BearerToken\":");
-    write(&mut out, &bearer());
+    append_json(&mut out, &bearer_token_scheme());
     out.extend_from_slice(b"},\"schemas\":{");
     let roots = paths.iter().flat_map(PathItem::schemas).collect();
     let group_version = format!("{group}/{version}");
-    let put = |name: &str, schema: &Value| member(&mut out, name, schema);
-    each_schema(OpenApiVersion::V3, roots, custom, Some(&group_version), put);
+    let put = |name: &str, schema: &Value| append_member(&mut out, name, schema);
+    for_each_schema(OpenApiVersion::V3, roots, custom, Some(&group_version), put);
     out.extend_from_slice(b"}}}");
     out
 }
@@ -263,16 +264,19 @@ pub fn v2_protobuf() -> OpenApiDocument {
 /// should cache it.
 ///
 /// The built-in part, which is most of the document, is reused in its compressed form.
-pub fn v2_with(custom: &[CustomResourceSchema<'_>], foreign: &[Arc<AggregatedSpec>]) -> OpenApiDocument {
-    build_v2(V2Encoding::Json, custom, foreign)
+pub fn v2_with(
+    custom: &[CustomResourceSchema<'_>],
+    aggregated_specs: &[Arc<AggregatedSpec>],
+) -> OpenApiDocument {
+    build_v2(V2Encoding::Json, custom, aggregated_specs)
 }
 
 /// Like [`v2_with`], but encoded as protobuf.
 pub fn v2_protobuf_with(
     custom: &[CustomResourceSchema<'_>],
-    foreign: &[Arc<AggregatedSpec>],
+    aggregated_specs: &[Arc<AggregatedSpec>],
 ) -> OpenApiDocument {
-    build_v2(V2Encoding::Protobuf, custom, foreign)
+    build_v2(V2Encoding::Protobuf, custom, aggregated_specs)
 }
 
 /// The encoding of a v2 document.
@@ -305,16 +309,16 @@ impl V2Sections {
     }
 
     fn put(&mut self, part: &V2Part<'_>, value: &Value) {
-        let (list, key) = match part {
+        let (section_index, key) = match part {
             V2Part::Head => (0, ""),
             V2Part::Path(url) => (0, *url),
             V2Part::Definition(name) => (1, *name),
             V2Part::Parameter(name) => (2, *name),
         };
-        let text = &mut self.texts[list];
+        let text = &mut self.texts[section_index];
         match self.encoding {
             V2Encoding::Protobuf => gnostic::append(text, part, value),
-            V2Encoding::Json => member(text, key, value),
+            V2Encoding::Json => append_member(text, key, value),
         }
     }
 }
@@ -322,24 +326,24 @@ impl V2Sections {
 fn build_v2(
     encoding: V2Encoding,
     custom: &[CustomResourceSchema<'_>],
-    foreign: &[Arc<AggregatedSpec>],
+    aggregated_specs: &[Arc<AggregatedSpec>],
 ) -> OpenApiDocument {
     static BUILT_IN: [OnceLock<[DeflateChunk; 3]>; 2] = [OnceLock::new(), OnceLock::new()];
     let [paths, definitions, parameters] = BUILT_IN[encoding as usize]
         .get_or_init(|| v2_built_in(encoding).texts.each_ref().map(|text| DeflateChunk::new(text)));
-    let own = v2_cluster_specific(encoding, custom, foreign);
-    let [own_paths, own_definitions, own_parameters] = &own.texts;
+    let cluster_sections = v2_cluster_specific(encoding, custom, aggregated_specs);
+    let [cluster_paths, cluster_definitions, cluster_parameters] = &cluster_sections.texts;
     let built_in = built_in_hash(if encoding == V2Encoding::Json { "v2" } else { "v2.pb" });
-    let hash = match own.texts.iter().all(Vec::is_empty) {
+    let hash = match cluster_sections.texts.iter().all(Vec::is_empty) {
         true => built_in,
-        false => digest(&[built_in.as_bytes(), own_paths, own_definitions, own_parameters]),
+        false => digest(&[built_in.as_bytes(), cluster_paths, cluster_definitions, cluster_parameters]),
     };
-    let [own_paths, own_definitions, own_parameters] =
-        own.texts.each_ref().map(|text| DeflateChunk::new(text));
+    let [cluster_paths, cluster_definitions, cluster_parameters] =
+        cluster_sections.texts.each_ref().map(|text| DeflateChunk::new(text));
     let end = DeflateChunk::new(if encoding == V2Encoding::Json { b"}}" } else { b"" });
     OpenApiDocument::from_chunks(
         hash,
-        &[paths, &own_paths, definitions, &own_definitions, parameters, &own_parameters, &end],
+        &[paths, &cluster_paths, definitions, &cluster_definitions, parameters, &cluster_parameters, &end],
     )
 }
 
@@ -350,26 +354,26 @@ fn v2_built_in(encoding: V2Encoding) -> V2Sections {
         "swagger": "2.0",
         "info": {"title": "Kubernetes", "version": "v1.36.0"},
         "security": [{"BearerToken": []}],
-        "securityDefinitions": {"BearerToken": bearer()},
+        "securityDefinitions": {"BearerToken": bearer_token_scheme()},
     });
     match encoding {
         V2Encoding::Protobuf => sections.put(&V2Part::Head, &head),
         V2Encoding::Json => {
             let [paths, definitions, parameters] = &mut sections.texts;
             paths.push(b'{');
-            head.as_object().into_iter().flatten().for_each(|(key, value)| member(paths, key, value));
+            head.as_object().into_iter().flatten().for_each(|(key, value)| append_member(paths, key, value));
             paths.extend_from_slice(b",\"paths\":{");
             definitions.extend_from_slice(b"},\"definitions\":{");
             parameters.extend_from_slice(b"},\"parameters\":{");
         }
     }
     let built_in: Vec<&ResourceInfo> = kinds().resources().iter().collect();
-    let own_paths = v2_discovery(&built_in);
-    let of_resources = built_in.iter().flat_map(|info| paths::for_resource(info, false));
-    for path in own_paths.iter().chain(&of_resources.collect::<Vec<PathItem>>()) {
+    let discovery_paths = v2_discovery(&built_in);
+    let resource_paths = built_in.iter().flat_map(|info| paths::for_resource(info, false));
+    for path in discovery_paths.iter().chain(&resource_paths.collect::<Vec<PathItem>>()) {
         sections.put(&V2Part::Path(&path.url), &path.render(OpenApiVersion::V2));
     }
-    v2_schemas(&own_paths, |name, schema| sections.put(&V2Part::Definition(name), schema));
+    v2_schemas(&discovery_paths, |name, schema| sections.put(&V2Part::Definition(name), schema));
     for name in shared_parameters() {
         sections.put(&V2Part::Parameter(name), &paths::parameter(name, OpenApiVersion::V2));
     }
@@ -380,40 +384,41 @@ fn v2_built_in(encoding: V2Encoding) -> V2Sections {
 fn v2_cluster_specific(
     encoding: V2Encoding,
     custom: &[CustomResourceSchema<'_>],
-    foreign: &[Arc<AggregatedSpec>],
+    aggregated_specs: &[Arc<AggregatedSpec>],
 ) -> V2Sections {
     let mut sections = V2Sections::new(encoding);
-    if custom.is_empty() && foreign.is_empty() {
+    if custom.is_empty() && aggregated_specs.is_empty() {
         return sections;
     }
     let built_in: Vec<&ResourceInfo> = kinds().resources().iter().collect();
-    let known: BTreeSet<String> = v2_discovery(&built_in).into_iter().map(|path| path.url).collect();
-    let infos: Vec<&ResourceInfo> = custom.iter().map(|one| one.info).collect();
-    let discovery = v2_discovery(&infos).into_iter().filter(|path| !known.contains(&path.url));
+    let built_in_urls: BTreeSet<String> = v2_discovery(&built_in).into_iter().map(|path| path.url).collect();
+    let infos: Vec<&ResourceInfo> = custom.iter().map(|resource| resource.info).collect();
+    let discovery = v2_discovery(&infos).into_iter().filter(|path| !built_in_urls.contains(&path.url));
     for path in discovery.chain(infos.iter().flat_map(|info| paths::for_resource(info, false))) {
         sections.put(&V2Part::Path(&path.url), &path.render(OpenApiVersion::V2));
     }
-    let mut taken: HashMap<String, DefinitionDigest> = HashMap::new();
-    for one in custom {
-        let name = paths::schema_name(&one.info.gvk);
-        let list = list_schema(one.info, &name, OpenApiVersion::V2);
-        for (name, schema) in [(paths::list_name(one.info), &list), (name, one.schema)] {
+    let mut custom_digests: HashMap<String, DefinitionDigest> = HashMap::new();
+    for resource in custom {
+        let name = paths::schema_name(&resource.info.gvk);
+        let list = list_schema(resource.info, &name, OpenApiVersion::V2);
+        for (name, schema) in [(paths::list_name(resource.info), &list), (name, resource.schema)] {
             sections.put(&V2Part::Definition(&name), schema);
-            if !foreign.is_empty() {
-                taken.insert(name, aggregated::definition_digest(schema));
+            if !aggregated_specs.is_empty() {
+                custom_digests.insert(name, aggregated::definition_digest(schema));
             }
         }
     }
-    if foreign.is_empty() {
+    if aggregated_specs.is_empty() {
         return sections;
     }
-    let joined =
-        aggregated::join(foreign, &|name| taken.get(name).or_else(|| built_in_digests().get(name)).copied());
+    let joined = aggregated::join(aggregated_specs, &|name| {
+        custom_digests.get(name).or_else(|| built_in_digests().get(name)).copied()
+    });
     joined.paths.iter().for_each(|(url, path)| sections.put(&V2Part::Path(url), path));
     joined.definitions.iter().for_each(|(name, schema)| sections.put(&V2Part::Definition(name), schema));
     let shared = shared_parameters();
-    let others = joined.parameters.iter().filter(|(name, _)| !shared.contains(name.as_str()));
-    others.for_each(|(name, parameter)| sections.put(&V2Part::Parameter(name), parameter));
+    let extra_parameters = joined.parameters.iter().filter(|(name, _)| !shared.contains(name.as_str()));
+    extra_parameters.for_each(|(name, parameter)| sections.put(&V2Part::Parameter(name), parameter));
     sections
 }
 
@@ -421,30 +426,30 @@ fn v2_cluster_specific(
 fn built_in_digests() -> &'static HashMap<String, DefinitionDigest> {
     static DIGESTS: OnceLock<HashMap<String, DefinitionDigest>> = OnceLock::new();
     DIGESTS.get_or_init(|| {
-        let mut all = HashMap::new();
+        let mut digests = HashMap::new();
         let built_in: Vec<&ResourceInfo> = kinds().resources().iter().collect();
         v2_schemas(&v2_discovery(&built_in), |name, schema| {
-            all.insert(name.to_owned(), aggregated::definition_digest(schema));
+            digests.insert(name.to_owned(), aggregated::definition_digest(schema));
         });
-        all
+        digests
     })
 }
 
-fn v2_schemas(own_paths: &[PathItem], put: impl FnMut(&str, &Value)) {
-    each_schema(OpenApiVersion::V2, v2_root_schemas(own_paths), &[], None, put);
+fn v2_schemas(discovery_paths: &[PathItem], put: impl FnMut(&str, &Value)) {
+    for_each_schema(OpenApiVersion::V2, v2_root_schemas(discovery_paths), &[], None, put);
 }
 
 /// Returns the server's own paths and the discovery paths for the groups of `resources`.
 fn v2_discovery(resources: &[&ResourceInfo]) -> Vec<PathItem> {
-    let mut all: Vec<PathItem> = SERVER_PATHS.into_iter().filter_map(paths::for_server_endpoint).collect();
-    all.extend([paths::discovery(Some(""), ""), paths::discovery(None, "")]);
+    let mut items: Vec<PathItem> = SERVER_PATHS.into_iter().filter_map(paths::for_server_endpoint).collect();
+    items.extend([paths::discovery(Some(""), ""), paths::discovery(None, "")]);
     for (group, versions) in discovery::groups(resources) {
         if !group.is_empty() {
-            all.push(paths::discovery(Some(group), ""));
+            items.push(paths::discovery(Some(group), ""));
         }
-        all.extend(versions.iter().map(|version| paths::discovery(Some(group), version)));
+        items.extend(versions.iter().map(|version| paths::discovery(Some(group), version)));
     }
-    all
+    items
 }
 
 fn shared_parameters() -> BTreeSet<&'static str> {
@@ -453,7 +458,7 @@ fn shared_parameters() -> BTreeSet<&'static str> {
 }
 
 /// Returns the schema names that a v2 document starts from. Referenced schemas are added later.
-fn v2_root_schemas(own_paths: &[PathItem]) -> BTreeSet<String> {
+fn v2_root_schemas(discovery_paths: &[PathItem]) -> BTreeSet<String> {
     let mut roots: BTreeSet<String> = kinds()
         .messages()
         .iter()
@@ -461,13 +466,13 @@ fn v2_root_schemas(own_paths: &[PathItem]) -> BTreeSet<String> {
         .map(|one| one.name.to_owned())
         .collect();
     let fields = kinds().messages().iter().flat_map(|message| &message.fields);
-    roots.extend(fields.filter_map(|field| special(field.kind)));
-    roots.extend(own_paths.iter().flat_map(PathItem::schemas));
+    roots.extend(fields.filter_map(|field| special_schema_name(field.kind)));
+    roots.extend(discovery_paths.iter().flat_map(PathItem::schemas));
     roots.insert(format!("{META}.Patch"));
     roots
 }
 
-fn bearer() -> Value {
+fn bearer_token_scheme() -> Value {
     json!({
         "description": "Bearer Token authentication",
         "in": "header",
@@ -477,7 +482,7 @@ fn bearer() -> Value {
 }
 
 /// Calls `put` for each schema in `roots` and for every schema that they refer to.
-fn each_schema(
+fn for_each_schema(
     openapi_version: OpenApiVersion,
     roots: BTreeSet<String>,
     custom: &[CustomResourceSchema<'_>],
@@ -485,28 +490,29 @@ fn each_schema(
     mut put: impl FnMut(&str, &Value),
 ) {
     let descriptions = FieldDescriptions::load();
-    let mut own: HashMap<String, Value> = HashMap::new();
-    for one in custom {
-        let name = paths::schema_name(&one.info.gvk);
-        own.insert(paths::list_name(one.info), list_schema(one.info, &name, openapi_version));
-        own.insert(name, one.schema.clone());
+    let mut custom_schemas: HashMap<String, Value> = HashMap::new();
+    for resource in custom {
+        let name = paths::schema_name(&resource.info.gvk);
+        custom_schemas
+            .insert(paths::list_name(resource.info), list_schema(resource.info, &name, openapi_version));
+        custom_schemas.insert(name, resource.schema.clone());
     }
     // Writing each schema as it is found keeps only one in memory at a time.
-    let mut done: BTreeSet<String> = BTreeSet::new();
+    let mut visited: BTreeSet<String> = BTreeSet::new();
     let mut pending: Vec<String> = roots.into_iter().collect();
-    pending.extend(own.keys().cloned());
+    pending.extend(custom_schemas.keys().cloned());
     while let Some(name) = pending.pop() {
-        if !done.insert(name.clone()) {
+        if !visited.insert(name.clone()) {
             continue;
         }
-        if let Some(schema) = own.get(&name) {
+        if let Some(schema) = custom_schemas.get(&name) {
             let refers = [format!("{META}.ObjectMeta"), format!("{META}.ListMeta")];
-            pending.extend(refers.into_iter().filter(|name| !done.contains(name)));
+            pending.extend(refers.into_iter().filter(|name| !visited.contains(name)));
             put(&name, schema);
             continue;
         }
         let (schema, needed) = schema(&name, openapi_version, &descriptions, group);
-        pending.extend(needed.into_iter().filter(|name| !done.contains(name)));
+        pending.extend(needed.into_iter().filter(|name| !visited.contains(name)));
         put(&name, &schema);
     }
 }
@@ -530,16 +536,16 @@ fn list_schema(info: &ResourceInfo, item: &str, openapi_version: OpenApiVersion)
 }
 
 /// Appends a member to the JSON object that is currently open in `text`.
-fn member(text: &mut Vec<u8>, key: &str, value: &Value) {
+fn append_member(text: &mut Vec<u8>, key: &str, value: &Value) {
     if !text.ends_with(b"{") {
         text.push(b',');
     }
-    write(text, &key.into());
+    append_json(text, &key.into());
     text.push(b':');
-    write(text, value);
+    append_json(text, value);
 }
 
-fn write(text: &mut Vec<u8>, value: &Value) {
+fn append_json(text: &mut Vec<u8>, value: &Value) {
     // Serialization cannot fail: a `Value` has string keys, and writing to a `Vec` always succeeds.
     serde_json::to_writer(text, value).expect("a JSON value always serializes");
 }
@@ -652,14 +658,15 @@ mod tests {
         assert!(parsed["paths"]["/apis/example.com/v1/namespaces/{namespace}/widgets"]["post"].is_object());
         let index = v3_index(&[("apis/example.com/v1".to_owned(), document.hash.clone())]);
         assert!(String::from_utf8_lossy(&index).contains(&*document.hash));
-        let old = schema.to_string().replace("#/components/schemas", "#/definitions");
-        let old: Value = serde_json::from_str(&old).expect("JSON");
-        let both = v2_with(&[CustomResourceSchema { info: &info, schema: &old }], &[]).json();
-        let both: Value = serde_json::from_slice(&both).expect("JSON");
-        check_references(&both, &both);
-        assert!(both["definitions"]["com.example.v1.WidgetList"].is_object());
-        let with = |schema: &Value| v2_protobuf_with(&[CustomResourceSchema { info: &info, schema }], &[]);
-        let (first, second) = (with(&old), with(&json!({"type": "object"})));
+        let v2_schema = schema.to_string().replace("#/components/schemas", "#/definitions");
+        let v2_schema: Value = serde_json::from_str(&v2_schema).expect("JSON");
+        let v2_document = v2_with(&[CustomResourceSchema { info: &info, schema: &v2_schema }], &[]).json();
+        let v2_document: Value = serde_json::from_slice(&v2_document).expect("JSON");
+        check_references(&v2_document, &v2_document);
+        assert!(v2_document["definitions"]["com.example.v1.WidgetList"].is_object());
+        let protobuf_with =
+            |schema: &Value| v2_protobuf_with(&[CustomResourceSchema { info: &info, schema }], &[]);
+        let (first, second) = (protobuf_with(&v2_schema), protobuf_with(&json!({"type": "object"})));
         assert_eq!(first.json().len(), first.len());
         assert!(first.hash != second.hash && first.hash != v2_protobuf().hash);
         assert!(first.len() > v2_protobuf().len() + 1000, "{}", first.len());

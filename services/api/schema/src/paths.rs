@@ -31,7 +31,7 @@ struct PathOperation {
     /// True if the operation can be a watch.
     streams: bool,
     /// True for custom resources, which support neither protobuf nor strategic merge patch.
-    custom: bool,
+    is_custom: bool,
 }
 
 enum RequestBody {
@@ -69,20 +69,20 @@ pub(crate) fn list_name(info: &ResourceInfo) -> String {
 }
 
 /// `apps/v1` → `AppsV1`, `rbac.authorization.k8s.io/v1` → `RbacAuthorizationV1`.
-fn camel(group: &str, version: &str) -> String {
+fn camel_case(group: &str, version: &str) -> String {
     let group = group.strip_suffix(".k8s.io").unwrap_or(group);
     let group = if group.is_empty() { "core" } else { group };
-    group.split('.').chain([version]).map(capital).collect()
+    group.split('.').chain([version]).map(capitalize).collect()
 }
 
-fn capital(word: &str) -> String {
+fn capitalize(word: &str) -> String {
     let mut chars = word.chars();
     chars.next().map_or_else(String::new, |first| first.to_ascii_uppercase().to_string() + chars.as_str())
 }
 
 /// Returns the operation tag, such as `apps_v1` or `rbacAuthorization_v1`.
 pub(crate) fn tag(group: &str, version: &str) -> String {
-    let joined = camel(group, "");
+    let joined = camel_case(group, "");
     let mut chars = joined.chars();
     let first = chars.next().map(|first| first.to_ascii_lowercase().to_string()).unwrap_or_default();
     let group = first + chars.as_str();
@@ -94,7 +94,7 @@ struct OperationBuilder<'a> {
     group_version: String,
     schema: String,
     list: String,
-    custom: bool,
+    is_custom: bool,
 }
 
 /// Returns all paths of a resource. If `watch_paths` is true, includes the deprecated `/watch/` paths.
@@ -103,67 +103,79 @@ pub(crate) fn for_resource(info: &ResourceInfo, watch_paths: bool) -> Vec<PathIt
     let base = format!("{root}/{}", info.gvr.api_version());
     let builder = OperationBuilder {
         info,
-        group_version: camel(&info.gvr.group, &info.gvr.version),
+        group_version: camel_case(&info.gvr.group, &info.gvr.version),
         schema: schema_name(&info.gvk),
         list: list_name(info),
-        custom: info.message == kinds().custom(),
+        is_custom: info.message == kinds().custom(),
     };
-    let scoped = if info.namespaced { "Namespaced" } else { "" };
+    let scope_infix = if info.namespaced { "Namespaced" } else { "" };
     let collection = match info.namespaced {
         true => format!("{base}/namespaces/{{namespace}}/{}", info.gvr.resource),
         false => format!("{base}/{}", info.gvr.resource),
     };
     let item = format!("{collection}/{{name}}");
     let namespace: &[&'static str] = if info.namespaced { &["namespace"] } else { &[] };
-    let named: Vec<&'static str> = [&["name"], namespace].concat();
+    let item_parameters: Vec<&'static str> = [&["name"], namespace].concat();
 
     let mut paths = vec![
-        path(collection.clone(), namespace, builder.collection(scoped)),
-        path(item.clone(), &named, builder.item(scoped)),
+        path_item(collection.clone(), namespace, builder.collection_operations(scope_infix)),
+        path_item(item.clone(), &item_parameters, builder.item_operations(scope_infix)),
     ];
     if info.namespaced && info.allows("list") {
         let list =
             builder.list_operation(format!("list{}{}ForAllNamespaces", builder.group_version, info.gvk.kind));
-        paths.push(path(format!("{base}/{}", info.gvr.resource), &[], vec![list]));
+        paths.push(path_item(format!("{base}/{}", info.gvr.resource), &[], vec![list]));
     }
     for sub in &info.subresources {
         let url = format!("{item}/{}", sub.name);
-        paths.push(path(url.clone(), &named, builder.subresource(sub, scoped, "")));
+        paths.push(path_item(
+            url.clone(),
+            &item_parameters,
+            builder.subresource_operations(sub, scope_infix, ""),
+        ));
         if sub.name == "proxy" {
-            let named = [named.clone(), vec!["path-segment"]].concat();
-            paths.push(path(format!("{url}/{{path}}"), &named, builder.subresource(sub, scoped, "WithPath")));
+            let item_parameters = [item_parameters.clone(), vec!["path-segment"]].concat();
+            paths.push(path_item(
+                format!("{url}/{{path}}"),
+                &item_parameters,
+                builder.subresource_operations(sub, scope_infix, "WithPath"),
+            ));
         }
     }
     if watch_paths && info.allows("watch") {
         let watch = |id: &str, action| builder.watch_operation(id, action);
         let kind = &info.gvk.kind;
-        let old = |rest: &str| format!("{base}/watch{rest}");
+        let watch_url = |rest: &str| format!("{base}/watch{rest}");
         let rest = collection[base.len()..].to_owned();
-        paths.push(path(old(&rest), namespace, vec![watch(&format!("{scoped}{kind}List"), "watchlist")]));
-        paths.push(path(
-            old(&format!("{rest}/{{name}}")),
-            &named,
-            vec![watch(&format!("{scoped}{kind}"), "watch")],
+        paths.push(path_item(
+            watch_url(&rest),
+            namespace,
+            vec![watch(&format!("{scope_infix}{kind}List"), "watchlist")],
+        ));
+        paths.push(path_item(
+            watch_url(&format!("{rest}/{{name}}")),
+            &item_parameters,
+            vec![watch(&format!("{scope_infix}{kind}"), "watch")],
         ));
         if info.namespaced {
-            let all = watch(&format!("{kind}ListForAllNamespaces"), "watchlist");
-            paths.push(path(old(&format!("/{}", info.gvr.resource)), &[], vec![all]));
+            let all_namespaces = watch(&format!("{kind}ListForAllNamespaces"), "watchlist");
+            paths.push(path_item(watch_url(&format!("/{}", info.gvr.resource)), &[], vec![all_namespaces]));
         }
     }
     paths.retain(|path| !path.operations.is_empty());
     paths
 }
 
-fn path(url: String, parameters: &[&'static str], operations: Vec<PathOperation>) -> PathItem {
+fn path_item(url: String, parameters: &[&'static str], operations: Vec<PathOperation>) -> PathItem {
     let mut parameters = parameters.to_vec();
     if !operations.iter().any(|operation| operation.action == "connect") {
         parameters.push("pretty");
     }
     // Upstream moves parameters that all operations share to the path. Beyond the path parameters, that
     // happens only with a single operation or with connect operations.
-    let lifted = operations.len() == 1 || operations.iter().all(|one| one.action == "connect");
+    let lift_parameters = operations.len() == 1 || operations.iter().all(|one| one.action == "connect");
     let mut path = PathItem { url, parameters, operations };
-    if lifted && let Some(first) = path.operations.first() {
+    if lift_parameters && let Some(first) = path.operations.first() {
         path.parameters.extend(first.parameters);
         path.operations.iter_mut().for_each(|operation| operation.parameters = &[]);
     }
@@ -192,7 +204,7 @@ impl OperationBuilder<'_> {
             status_codes: &[200],
             response: ResponseBody::Schema(self.schema.clone()),
             streams: false,
-            custom: self.custom,
+            is_custom: self.is_custom,
         }
     }
 
@@ -220,21 +232,21 @@ impl OperationBuilder<'_> {
         }
     }
 
-    fn collection(&self, scoped: &str) -> Vec<PathOperation> {
+    fn collection_operations(&self, scope_infix: &str) -> Vec<PathOperation> {
         let (info, gv) = (self.info, &self.group_version);
         let kind = &info.gvk.kind;
         let mut operations = Vec::new();
         if info.allows("list") {
-            operations.push(self.list_operation(format!("list{gv}{scoped}{kind}")));
+            operations.push(self.list_operation(format!("list{gv}{scope_infix}{kind}")));
         }
         if info.allows("create") {
             let create = self.operation(
                 "post",
                 "post",
-                format!("create{gv}{scoped}{kind}"),
+                format!("create{gv}{scope_infix}{kind}"),
                 format!("create a {kind}"),
             );
-            operations.push(self.writing(create, &[200, 201, 202]));
+            operations.push(self.with_object_body(create, &[200, 201, 202]));
         }
         if info.allows("deletecollection") {
             operations.push(PathOperation {
@@ -244,7 +256,7 @@ impl OperationBuilder<'_> {
                 ..self.operation(
                     "delete",
                     "deletecollection",
-                    format!("delete{gv}Collection{scoped}{kind}"),
+                    format!("delete{gv}Collection{scope_infix}{kind}"),
                     format!("delete collection of {kind}"),
                 )
             });
@@ -252,7 +264,7 @@ impl OperationBuilder<'_> {
         operations
     }
 
-    fn writing(&self, operation: PathOperation, status_codes: &'static [u16]) -> PathOperation {
+    fn with_object_body(&self, operation: PathOperation, status_codes: &'static [u16]) -> PathOperation {
         PathOperation {
             parameters: WRITE,
             body: RequestBody::Object(self.schema.clone()),
@@ -261,10 +273,10 @@ impl OperationBuilder<'_> {
         }
     }
 
-    fn item(&self, scoped: &str) -> Vec<PathOperation> {
+    fn item_operations(&self, scope_infix: &str) -> Vec<PathOperation> {
         let (info, gv) = (self.info, &self.group_version);
         let kind = &info.gvk.kind;
-        let id = |verb: &str| format!("{verb}{gv}{scoped}{kind}");
+        let id = |verb: &str| format!("{verb}{gv}{scope_infix}{kind}");
         let mut operations = Vec::new();
         if info.allows("get") {
             operations.push(self.operation("get", "get", id("read"), format!("read the specified {kind}")));
@@ -272,7 +284,7 @@ impl OperationBuilder<'_> {
         if info.allows("update") {
             let replace =
                 self.operation("put", "put", id("replace"), format!("replace the specified {kind}"));
-            operations.push(self.writing(replace, &[200, 201]));
+            operations.push(self.with_object_body(replace, &[200, 201]));
         }
         if info.allows("patch") {
             let patch = self.operation(
@@ -304,11 +316,16 @@ impl OperationBuilder<'_> {
         operations
     }
 
-    fn subresource(&self, sub: &Subresource, scoped: &str, suffix: &str) -> Vec<PathOperation> {
+    fn subresource_operations(
+        &self,
+        sub: &Subresource,
+        scope_infix: &str,
+        suffix: &str,
+    ) -> Vec<PathOperation> {
         let (info, gv) = (self.info, &self.group_version);
         let (kind, name) = (&info.gvk.kind, &sub.name);
-        let id = |verb: &str| format!("{verb}{gv}{scoped}{kind}{}{suffix}", capital(name));
-        let own = |operation: PathOperation| PathOperation {
+        let id = |verb: &str| format!("{verb}{gv}{scope_infix}{kind}{}{suffix}", capitalize(name));
+        let for_subresource = |operation: PathOperation| PathOperation {
             gvk: Some(sub.gvk.clone()),
             response: ResponseBody::Schema(schema_name(&sub.gvk)),
             ..operation
@@ -327,20 +344,24 @@ impl OperationBuilder<'_> {
                 _ => &[("get", "Get"), ("post", "Post")],
             };
             let connect = methods.iter().map(|(method, word)| {
-                let id = format!("connect{gv}{word}{scoped}{kind}{}{suffix}", capital(name));
+                let id = format!("connect{gv}{word}{scope_infix}{kind}{}{suffix}", capitalize(name));
                 let description = format!("connect {} requests to {name} of {kind}", method.to_uppercase());
                 PathOperation {
                     parameters: parameters::connect(name),
                     response: ResponseBody::Text,
-                    ..own(self.operation(method, "connect", id, description))
+                    ..for_subresource(self.operation(method, "connect", id, description))
                 }
             });
             return connect.collect();
         }
         let mut operations = Vec::new();
         if sub.allows("get") {
-            let read =
-                own(self.operation("get", "get", id("read"), format!("read {name} of the specified {kind}")));
+            let read = for_subresource(self.operation(
+                "get",
+                "get",
+                id("read"),
+                format!("read {name} of the specified {kind}"),
+            ));
             operations.push(match &**name {
                 "log" => PathOperation { parameters: LOG, response: ResponseBody::PlainText, ..read },
                 _ => read,
@@ -353,7 +374,7 @@ impl OperationBuilder<'_> {
                 parameters: WRITE,
                 body: body(),
                 status_codes: &[200, 201, 202],
-                ..own(create)
+                ..for_subresource(create)
             });
         }
         if sub.allows("update") {
@@ -367,7 +388,7 @@ impl OperationBuilder<'_> {
                 parameters: WRITE,
                 body: body(),
                 status_codes: &[200, 201],
-                ..own(replace)
+                ..for_subresource(replace)
             });
         }
         if sub.allows("patch") {
@@ -381,7 +402,7 @@ impl OperationBuilder<'_> {
                 parameters: PATCH,
                 body: RequestBody::Patch,
                 status_codes: &[200, 201],
-                ..own(patch)
+                ..for_subresource(patch)
             });
         }
         operations
@@ -407,7 +428,7 @@ fn non_resource_path(
         status_codes: &[200],
         response,
         streams: false,
-        custom: false,
+        is_custom: false,
     };
     PathItem { url: url.to_owned(), parameters: Vec::new(), operations: vec![operation] }
 }
@@ -460,9 +481,11 @@ pub(crate) fn discovery(group: Option<&str>, version: &str) -> PathItem {
         (None, _) => ("getAPIVersions".to_owned(), "apis".to_owned()),
         (Some(group), "") => {
             let subject = if group.is_empty() { "APIVersions" } else { "APIGroup" };
-            (format!("get{}{subject}", camel(group, "")), tag(group, ""))
+            (format!("get{}{subject}", camel_case(group, "")), tag(group, ""))
         }
-        (Some(group), version) => (format!("get{}APIResources", camel(group, version)), tag(group, version)),
+        (Some(group), version) => {
+            (format!("get{}APIResources", camel_case(group, version)), tag(group, version))
+        }
     };
     non_resource_path(
         &url,
@@ -516,8 +539,8 @@ pub(crate) fn parameter(name: &str, openapi_version: OpenApiVersion) -> Value {
     let Some((typ, location, description)) = parameters::describe(name) else { return Value::Null };
     // `path-segment` is an internal name. It distinguishes the proxy's path parameter from its query
     // parameter, which is also called `path`.
-    let shown = if name == "path-segment" { "path" } else { name };
-    let mut out = json!({"name": shown, "in": location, "description": description});
+    let public_name = if name == "path-segment" { "path" } else { name };
+    let mut out = json!({"name": public_name, "in": location, "description": description});
     if location == "path" {
         out["required"] = true.into();
     }
@@ -544,12 +567,12 @@ impl PathOperation {
         if matches!(self.response, ResponseBody::PlainText) {
             types.push("text/plain".to_owned());
         }
-        if !self.custom {
+        if !self.is_custom {
             types.push(PROTOBUF.to_owned());
         }
         if self.streams {
             types.push("application/json;stream=watch".to_owned());
-            if !self.custom {
+            if !self.is_custom {
                 types.push(format!("{PROTOBUF};stream=watch"));
             }
         }
@@ -562,7 +585,7 @@ impl PathOperation {
             "application/json-patch+json",
             "application/merge-patch+json",
         ];
-        if !self.custom {
+        if !self.is_custom {
             types.push("application/strategic-merge-patch+json");
         }
         types
@@ -587,7 +610,7 @@ impl PathOperation {
         }
     }
 
-    fn common(&self) -> Value {
+    fn common_fields(&self) -> Value {
         let mut out = json!({"description": self.description, "operationId": self.id, "tags": [self.tag]});
         if !self.action.is_empty() {
             out["x-kubernetes-action"] = self.action.into();
@@ -608,7 +631,7 @@ impl PathOperation {
     }
 
     fn render_v3(&self) -> Value {
-        let mut out = self.common();
+        let mut out = self.common_fields();
         if !self.parameters.is_empty() {
             out["parameters"] =
                 self.parameters.iter().map(|name| parameter(name, OpenApiVersion::V3)).collect();
@@ -637,25 +660,25 @@ impl PathOperation {
     }
 
     fn render_v2(&self) -> Value {
-        let mut out = self.common();
+        let mut out = self.common_fields();
         // Most parameters are defined once at the end of the document. `dryRun` and `fieldValidation` are
         // inlined, as in upstream, because kubectl before 1.27 looks for `dryRun` in the patch operation's
         // own parameters and does not follow references.
-        let shared = |name: &&str| match *name {
+        let inline_or_reference = |name: &&str| match *name {
             "dryRun" | "fieldValidation" => parameter(name, OpenApiVersion::V2),
             name => json!({"$ref": format!("#/parameters/{name}")}),
         };
-        let mut all: Vec<Value> = Vec::new();
+        let mut parameter_list: Vec<Value> = Vec::new();
         if let Some(schema) = self.body_schema(OpenApiVersion::V2) {
             let mut body = json!({"in": "body", "name": "body", "schema": schema});
             if !matches!(self.body, RequestBody::Options) {
                 body["required"] = true.into();
             }
-            all.push(body);
+            parameter_list.push(body);
         }
-        all.extend(self.parameters.iter().map(shared));
-        if !all.is_empty() {
-            out["parameters"] = all.into();
+        parameter_list.extend(self.parameters.iter().map(inline_or_reference));
+        if !parameter_list.is_empty() {
+            out["parameters"] = parameter_list.into();
         }
         out["consumes"] = match (&self.body, &self.response) {
             (RequestBody::Patch, _) => json!(self.patch_types()),

@@ -44,7 +44,7 @@ fn is_unstable(name: &str) -> bool {
 }
 
 /// Returns the schema name for a type that has its own schema but is not a message.
-pub(crate) fn special(kind: FieldKind) -> Option<String> {
+pub(crate) fn special_schema_name(kind: FieldKind) -> Option<String> {
     let (package, name) = match kind {
         FieldKind::Quantity => ("io.k8s.apimachinery.pkg.api.resource", "Quantity"),
         FieldKind::IntOrString => ("io.k8s.apimachinery.pkg.util.intstr", "IntOrString"),
@@ -82,16 +82,16 @@ pub(crate) fn schema(
     descriptions: &FieldDescriptions,
     group: Option<&str>,
 ) -> (Value, BTreeSet<String>) {
-    let (mut own, mut fields) = descriptions.for_message(name);
+    let (mut message_description, mut fields) = descriptions.for_message(name);
     if let Some(item) = name.rsplit('.').next().and_then(|name| name.strip_suffix("List")) {
         // Most list types have no description, so generate one.
-        if own.is_empty() {
-            own = format!("{item}List is a list of {item}.");
+        if message_description.is_empty() {
+            message_description = format!("{item}List is a list of {item}.");
         }
         fields.entry("items").or_insert_with(|| format!("List of {item} objects."));
         fields.entry("metadata").or_insert_with(|| "Standard list metadata.".to_owned());
     }
-    let mut needed = BTreeSet::new();
+    let mut referenced = BTreeSet::new();
     let mut out = match kinds().message_named(name) {
         None => special_schema(name, openapi_version),
         Some(message) => {
@@ -101,7 +101,7 @@ pub(crate) fn schema(
                 let description = fields.get(field.json).map_or("", String::as_str);
                 properties.insert(
                     field.json.to_owned(),
-                    property(field, openapi_version, description, &mut needed),
+                    property(field, openapi_version, description, &mut referenced),
                 );
                 if field.required {
                     required.push(field.json);
@@ -120,40 +120,40 @@ pub(crate) fn schema(
             if !message.unions.is_empty() {
                 out["x-kubernetes-unions"] = json!(message.unions);
             }
-            let shown = group_version_kinds(message, group);
-            if !shown.is_empty() {
-                out["x-kubernetes-group-version-kind"] = shown.into();
+            let gvks = group_version_kinds(message, group);
+            if !gvks.is_empty() {
+                out["x-kubernetes-group-version-kind"] = gvks.into();
             }
             out
         }
     };
-    if !own.is_empty() {
-        out["description"] = own.into();
+    if !message_description.is_empty() {
+        out["description"] = message_description.into();
     }
-    (out, needed)
+    (out, referenced)
 }
 
 /// Types that exist in every group, such as `DeleteOptions` and `WatchEvent`, list only the core group and
 /// the document's own group.
 fn group_version_kinds(message: &MessageInfo, group: Option<&str>) -> Vec<Value> {
-    let everywhere = message.kinds.len() > 10;
-    let shown = message.kinds.iter().filter(|gvk| match group {
-        Some(group) if everywhere => {
+    let in_every_group = message.kinds.len() > 10;
+    let listed = message.kinds.iter().filter(|gvk| match group {
+        Some(group) if in_every_group => {
             let version_of = |gvk: &api_machinery::Gvk| format!("{}/{}", gvk.group, gvk.version);
             version_of(gvk) == group || version_of(gvk) == "/v1"
         }
         _ => true,
     });
-    shown.map(|gvk| json!({"group": gvk.group, "version": gvk.version, "kind": gvk.kind})).collect()
+    listed.map(|gvk| json!({"group": gvk.group, "version": gvk.version, "kind": gvk.kind})).collect()
 }
 
 fn property(
     field: &FieldInfo,
     openapi_version: OpenApiVersion,
     description: &str,
-    needed: &mut BTreeSet<String>,
+    referenced: &mut BTreeSet<String>,
 ) -> Value {
-    let value = value(field.kind, openapi_version, needed);
+    let value = value_schema(field.kind, openapi_version, referenced);
     let mut out = match field.cardinality {
         Cardinality::List => json!({"type": "array", "items": value}),
         Cardinality::Map => json!({"type": "object", "additionalProperties": value}),
@@ -190,7 +190,8 @@ fn property(
     }
     let patch = &field.patch;
     let strategies = [(patch.merge, "merge"), (patch.replace, "replace"), (patch.retain_keys, "retainKeys")];
-    let strategies: Vec<&str> = strategies.iter().filter(|(is, _)| *is).map(|(_, name)| *name).collect();
+    let strategies: Vec<&str> =
+        strategies.iter().filter(|(enabled, _)| *enabled).map(|(_, name)| *name).collect();
     if !strategies.is_empty() {
         out["x-kubernetes-patch-strategy"] = strategies.join(",").into();
     }
@@ -200,11 +201,15 @@ fn property(
     out
 }
 
-fn value(kind: FieldKind, openapi_version: OpenApiVersion, needed: &mut BTreeSet<String>) -> Value {
+fn value_schema(
+    kind: FieldKind,
+    openapi_version: OpenApiVersion,
+    referenced: &mut BTreeSet<String>,
+) -> Value {
     let (typ, format) = match kind {
         FieldKind::Message(id) => {
             let name = kinds().message(id).name;
-            needed.insert(name.to_owned());
+            referenced.insert(name.to_owned());
             return openapi_version.reference(name);
         }
         FieldKind::Strings => return json!({"type": "array", "items": {"type": "string"}}),
@@ -215,9 +220,9 @@ fn value(kind: FieldKind, openapi_version: OpenApiVersion, needed: &mut BTreeSet
         FieldKind::Double => ("number", "double"),
         FieldKind::Bytes => ("string", "byte"),
         kind => {
-            let name = special(kind).unwrap_or_default();
+            let name = special_schema_name(kind).unwrap_or_default();
             let reference = openapi_version.reference(&name);
-            needed.insert(name);
+            referenced.insert(name);
             return reference;
         }
     };

@@ -40,7 +40,7 @@ pub(crate) fn to_v3(mut document: Value) -> Result<Value, TooLarge> {
         V3Converter { parameters: section("parameters"), remaining_bytes: MAX_REPEATED_BYTES };
     let mut converted = Map::new();
     for (url, path) in paths {
-        converted.insert(url, conversion.path(path)?);
+        converted.insert(url, conversion.convert_path(path)?);
     }
     Ok(json!({
         "openapi": "3.0.0",
@@ -51,14 +51,14 @@ pub(crate) fn to_v3(mut document: Value) -> Result<Value, TooLarge> {
 }
 
 impl V3Converter {
-    fn path(&mut self, path: Value) -> Result<Value, TooLarge> {
+    fn convert_path(&mut self, path: Value) -> Result<Value, TooLarge> {
         let Value::Object(path) = path else { return Ok(json!({})) };
         let mut converted = Map::new();
         for (name, value) in path {
             if OPERATIONS.contains(&name.as_str()) {
-                converted.insert(name, self.operation(value)?);
+                converted.insert(name, self.convert_operation(value)?);
             } else if name == "parameters" {
-                let (parameters, _) = self.split(&value)?;
+                let (parameters, _) = self.convert_parameters(&value)?;
                 converted.insert(name, parameters.into());
             } else if name.starts_with("x-") {
                 converted.insert(name, value);
@@ -67,18 +67,18 @@ impl V3Converter {
         Ok(converted.into())
     }
 
-    fn operation(&mut self, operation: Value) -> Result<Value, TooLarge> {
+    fn convert_operation(&mut self, operation: Value) -> Result<Value, TooLarge> {
         let Value::Object(mut operation) = operation else { return Ok(json!({})) };
         let mut take = |name: &str| operation.remove(name).unwrap_or_default();
         let (parameters, responses) = (take("parameters"), take("responses"));
         let (consumes, produces) = (take("consumes"), take("produces"));
         operation.retain(|name, _| OPERATION_KEYS.contains(&name.as_str()) || name.starts_with("x-"));
-        let (parameters, body) = self.split(&parameters)?;
+        let (parameters, body) = self.convert_parameters(&parameters)?;
         if !parameters.is_empty() {
             operation.insert("parameters".to_owned(), parameters.into());
         }
         if let Some(schema) = body {
-            let body = json!({"content": self.content(&consumes, &schema)?});
+            let body = json!({"content": self.convert_content(&consumes, &schema)?});
             operation.insert("requestBody".to_owned(), body);
         }
         let mut converted_responses = Map::new();
@@ -87,7 +87,7 @@ impl V3Converter {
                 let schema = response.remove("schema");
                 response.retain(|name, _| name == "description" || name.starts_with("x-"));
                 if let Some(schema) = schema {
-                    response.insert("content".to_owned(), self.content(&produces, &schema)?);
+                    response.insert("content".to_owned(), self.convert_content(&produces, &schema)?);
                 }
             }
             converted_responses.insert(code, response);
@@ -98,15 +98,16 @@ impl V3Converter {
 
     /// Returns the parameters in v3 form, and separately the body schema, because the body is not a parameter
     /// in v3.
-    fn split(&mut self, parameters: &Value) -> Result<(Vec<Value>, Option<Value>), TooLarge> {
+    fn convert_parameters(&mut self, parameters: &Value) -> Result<(Vec<Value>, Option<Value>), TooLarge> {
         let (mut converted, mut body) = (Vec::new(), None);
         for parameter in parameters.as_array().into_iter().flatten() {
-            let shared = parameter["$ref"].as_str().and_then(|to| to.strip_prefix("#/parameters/"));
+            let shared =
+                parameter["$ref"].as_str().and_then(|reference| reference.strip_prefix("#/parameters/"));
             let parameter = match shared {
                 Some(name) => self.parameters.get(name).cloned().unwrap_or_default(),
                 None => parameter.clone(),
             };
-            self.count(&parameter)?;
+            self.charge_repeated(&parameter)?;
             let Value::Object(mut parameter) = parameter else { continue };
             let schema = parameter.remove("schema");
             if parameter.get("in").is_some_and(|location| location == "body") {
@@ -114,25 +115,26 @@ impl V3Converter {
                 continue;
             }
             parameter.remove("collectionFormat");
-            let is_own = |name: &String| PARAMETER_KEYS.contains(&name.as_str()) || name.starts_with("x-");
-            let (mut own, value): (Map<_, _>, Map<_, _>) =
-                parameter.into_iter().partition(|(name, _)| is_own(name));
-            own.insert("schema".to_owned(), schema.unwrap_or_else(|| value.into()));
-            converted.push(own.into());
+            let describes_parameter =
+                |name: &String| PARAMETER_KEYS.contains(&name.as_str()) || name.starts_with("x-");
+            let (mut parameter_fields, value): (Map<_, _>, Map<_, _>) =
+                parameter.into_iter().partition(|(name, _)| describes_parameter(name));
+            parameter_fields.insert("schema".to_owned(), schema.unwrap_or_else(|| value.into()));
+            converted.push(parameter_fields.into());
         }
         Ok((converted, body))
     }
 
-    fn content(&mut self, types: &Value, schema: &Value) -> Result<Value, TooLarge> {
+    fn convert_content(&mut self, types: &Value, schema: &Value) -> Result<Value, TooLarge> {
         let mut content = Map::new();
-        for one in types.as_array().into_iter().flatten().filter_map(Value::as_str) {
-            self.count(schema)?;
-            content.insert(one.to_owned(), json!({"schema": schema}));
+        for media_type in types.as_array().into_iter().flatten().filter_map(Value::as_str) {
+            self.charge_repeated(schema)?;
+            content.insert(media_type.to_owned(), json!({"schema": schema}));
         }
         Ok(content.into())
     }
 
-    fn count(&mut self, repeated: &Value) -> Result<(), TooLarge> {
+    fn charge_repeated(&mut self, repeated: &Value) -> Result<(), TooLarge> {
         self.remaining_bytes =
             self.remaining_bytes.checked_sub(repeated.to_string().len()).ok_or(TooLarge)?;
         Ok(())
@@ -145,8 +147,8 @@ fn refer_to_components(value: &mut Value) {
     match value {
         Value::Object(map) => {
             map.values_mut().for_each(refer_to_components);
-            let Some(Value::String(to)) = map.get("$ref") else { return };
-            let Some(name) = to.strip_prefix("#/definitions/") else { return };
+            let Some(Value::String(target)) = map.get("$ref") else { return };
+            let Some(name) = target.strip_prefix("#/definitions/") else { return };
             let reference = json!({"$ref": format!("#/components/schemas/{name}")});
             if map.len() == 1 {
                 *value = reference;

@@ -70,13 +70,13 @@ fn main() {
 
 /// Prints the median.
 fn time(label: &str, times: usize, mut work: impl FnMut()) {
-    let mut taken: Vec<f64> = (0..times)
+    let mut samples_us: Vec<f64> = (0..times)
         .map(|_| {
             let start = Instant::now();
             work();
             start.elapsed().as_secs_f64() * 1e6
         })
         .collect();
-    taken.sort_by(f64::total_cmp);
-    println!("  {label:<34} {:>9.1} µs", taken[times / 2]);
+    samples_us.sort_by(f64::total_cmp);
+    println!("  {label:<34} {:>9.1} µs", samples_us[times / 2]);
 }

@@ -66,16 +66,16 @@ pub(crate) fn pattern_states(pattern: &str) -> u64 {
     /// it.
     #[derive(Default)]
     struct GroupStates {
-        before: u64,
+        preceding: u64,
         last: u64,
     }
     impl GroupStates {
         fn add(&mut self, states: u64) {
-            self.before = self.before.saturating_add(self.last);
+            self.preceding = self.preceding.saturating_add(self.last);
             self.last = states;
         }
         fn states(&self) -> u64 {
-            self.before.saturating_add(self.last).saturating_add(2)
+            self.preceding.saturating_add(self.last).saturating_add(2)
         }
     }
     let mut groups = vec![GroupStates::default()];
@@ -159,31 +159,31 @@ pub(crate) fn inline_cost_budget() -> CostBudget {
 
 /// Returns a value for use in an error. A large value is converted to text and truncated.
 pub(crate) fn truncate_value(value: &Value) -> Value {
-    if fits(value, &mut (MAX_DISPLAY_BYTES as i64)) {
+    if fits_in_bytes(value, &mut (MAX_DISPLAY_BYTES as i64)) {
         return value.clone();
     }
     match value {
-        Value::String(text) => text_shown(text).into(),
-        other => text_shown(&other.to_string()).into(),
+        Value::String(text) => truncate_for_display(text).into(),
+        other => truncate_for_display(&other.to_string()).into(),
     }
 }
 
-pub(crate) fn text_shown(text: &str) -> String {
+pub(crate) fn truncate_for_display(text: &str) -> String {
     truncate_text(text, MAX_DISPLAY_BYTES).into_owned()
 }
 
 /// Returns true if the value fits in `remaining` bytes. Stops as soon as the limit is exceeded.
-fn fits(value: &Value, remaining: &mut i64) -> bool {
+fn fits_in_bytes(value: &Value, remaining: &mut i64) -> bool {
     *remaining -= match value {
         Value::String(text) => text.len() as i64,
         _ => 4,
     };
     *remaining >= 0
         && match value {
-            Value::Array(items) => items.iter().all(|item| fits(item, remaining)),
+            Value::Array(items) => items.iter().all(|item| fits_in_bytes(item, remaining)),
             Value::Object(members) => members.iter().all(|(key, value)| {
                 *remaining -= key.len() as i64;
-                fits(value, remaining)
+                fits_in_bytes(value, remaining)
             }),
             _ => true,
         }

@@ -32,14 +32,14 @@ impl<'a> CorrelatedValue<'a> {
     /// Correlates all list items at once, because correlating one item requires an index of all of them.
     pub fn items(self) -> Vec<Option<CorrelatedValue<'a>>> {
         let Value::Array(new) = self.new else { return Vec::new() };
-        let below = self.schema.items();
-        let (Some(below), Value::Array(old), ListType::Map(keys)) =
-            (below, self.old, self.schema.list_type())
+        let item_schema = self.schema.items();
+        let (Some(item_schema), Value::Array(old), ListType::Map(keys)) =
+            (item_schema, self.old, self.schema.list_type())
         else {
             return vec![None; new.len()];
         };
         let old = ItemsByKey::new(keys, old);
-        new.iter().map(|item| old.get(item).map(|old| CorrelatedValue::new(item, old, below))).collect()
+        new.iter().map(|item| old.get(item).map(|old| CorrelatedValue::new(item, old, item_schema))).collect()
     }
 
     pub fn is_unchanged(self) -> bool {
@@ -86,17 +86,17 @@ impl<'a> ItemsByKey<'a> {
     /// Returns `None` if a key is missing or is not a scalar.
     fn key_of(&self, item: &Value) -> Option<String> {
         let item = item.as_object()?;
-        let mut found = String::new();
+        let mut joined_key = String::new();
         for key in self.keys {
             match item.get(key)? {
                 Value::Null | Value::Array(_) | Value::Object(_) => return None,
                 scalar => {
-                    found.push_str(&scalar.to_string());
-                    found.push('\0');
+                    joined_key.push_str(&scalar.to_string());
+                    joined_key.push('\0');
                 }
             }
         }
-        Some(found)
+        Some(joined_key)
     }
 }
 

@@ -22,8 +22,8 @@ pub(crate) fn apply_defaults(value: &mut Value, schema: &SchemaNode) -> bool {
 struct Defaulter(usize);
 
 impl Defaulter {
-    fn take(&mut self, default: &Value) -> Option<Value> {
-        self.0 = self.0.saturating_sub(size(default));
+    fn clone_within_budget(&mut self, default: &Value) -> Option<Value> {
+        self.0 = self.0.saturating_sub(approximate_size(default));
         (self.0 > 0).then(|| default.clone())
     }
 
@@ -32,8 +32,8 @@ impl Defaulter {
             Value::Object(members) => {
                 for (key, property) in &schema.properties {
                     let Some(default) = &property.default else { continue };
-                    if members.get(key).is_none_or(|now| now.is_null() && !property.nullable)
-                        && let Some(default) = self.take(default)
+                    if members.get(key).is_none_or(|current| current.is_null() && !property.nullable)
+                        && let Some(default) = self.clone_within_budget(default)
                     {
                         members.insert(key.clone(), default);
                     }
@@ -48,10 +48,10 @@ impl Defaulter {
                 }
             }
             Value::Array(items) => {
-                let Some(below) = schema.items() else { return };
+                let Some(item_schema) = schema.items() else { return };
                 for item in items {
-                    self.fill_null(item, below);
-                    self.fill(item, below);
+                    self.fill_null(item, item_schema);
+                    self.fill(item, item_schema);
                 }
             }
             _ => {}
@@ -61,7 +61,8 @@ impl Defaulter {
     fn fill_null(&mut self, value: &mut Value, schema: &SchemaNode) {
         if value.is_null()
             && !schema.nullable
-            && let Some(default) = schema.default.as_ref().and_then(|default| self.take(default))
+            && let Some(default) =
+                schema.default.as_ref().and_then(|default| self.clone_within_budget(default))
         {
             *value = default;
         }
@@ -69,11 +70,13 @@ impl Defaulter {
 }
 
 /// Returns the approximate memory size of a value in bytes.
-fn size(value: &Value) -> usize {
+fn approximate_size(value: &Value) -> usize {
     32 + match value {
         Value::String(text) => text.len(),
-        Value::Array(items) => items.iter().map(size).sum(),
-        Value::Object(members) => members.iter().map(|(key, value)| 32 + key.len() + size(value)).sum(),
+        Value::Array(items) => items.iter().map(approximate_size).sum(),
+        Value::Object(members) => {
+            members.iter().map(|(key, value)| 32 + key.len() + approximate_size(value)).sum()
+        }
         _ => 0,
     }
 }
@@ -112,6 +115,6 @@ mod tests {
         let schema = json!({"properties": {"l": {"items": {"default": large}}}});
         let mut value = json!({"l": vec![Value::Null; 1000]});
         assert!(!apply_defaults(&mut value, &SchemaNode::from_props(&schema).unwrap()));
-        assert!(size(&value) < 2 * MAX_ADDED_BYTES);
+        assert!(approximate_size(&value) < 2 * MAX_ADDED_BYTES);
     }
 }

@@ -29,7 +29,7 @@ use crate::publish::has_unknown_types;
 use crate::schema::SchemaNode;
 use crate::value;
 pub use conversion::validate_client_config;
-use internal_form::{InternalCrd, text};
+use internal_form::{InternalCrd, string_field};
 
 /// Maximum number of versions. Upstream has no such limit. Here each version is a separate resource with a
 /// copy of all names, and tenants share a process.
@@ -41,7 +41,7 @@ const MAX_VERSIONS: usize = 100;
 /// `status.storedVersions` if they are missing.
 pub fn default_definition(definition: &mut Value) {
     let Some(spec) = definition.get_mut("spec").and_then(Value::as_object_mut) else { return };
-    let storage: Option<Value> = spec
+    let storage_version: Option<Value> = spec
         .get("versions")
         .and_then(Value::as_array)
         .into_iter()
@@ -70,20 +70,20 @@ pub fn default_definition(definition: &mut Value) {
     }
     let stored = definition.pointer("/status/storedVersions").and_then(Value::as_array);
     if stored.is_none_or(Vec::is_empty)
-        && let (Some(storage), Some(definition)) = (storage, definition.as_object_mut())
+        && let (Some(storage_version), Some(definition)) = (storage_version, definition.as_object_mut())
     {
         let status = definition.entry("status").or_insert(Value::Null);
         if !status.is_object() {
             *status = json!({});
         }
-        status["storedVersions"] = json!([storage]);
+        status["storedVersions"] = json!([storage_version]);
     }
 }
 
 /// Returns `Warning` header texts for unknown formats, which are ignored when values are validated. Formats
 /// that `old` already used are not reported again.
 pub fn definition_warnings(definition: &Value, old: Option<&Value>) -> Vec<String> {
-    let unknown = |definition: &Value| {
+    let unknown_formats = |definition: &Value| {
         let mut formats = Vec::new();
         for schema in InternalCrd::from_json(definition).schemas() {
             schema.any(&mut |schema| {
@@ -96,22 +96,22 @@ pub fn definition_warnings(definition: &Value, old: Option<&Value>) -> Vec<Strin
         }
         formats
     };
-    let known = old.map(unknown).unwrap_or_default();
-    let new = unknown(definition).into_iter().filter(|format| !known.contains(format));
+    let already_reported = old.map(unknown_formats).unwrap_or_default();
+    let new = unknown_formats(definition).into_iter().filter(|format| !already_reported.contains(format));
     new.map(|format| format!("unrecognized format {format:?}")).collect()
 }
 
 /// Selects the checks to apply. A new CRD gets all of them. An update skips the checks that the existing CRD
 /// already fails.
 struct ValidationOptions {
-    recognized_review_version: bool,
-    immutable_names: bool,
-    openapi_schema: bool,
-    valid_types: bool,
-    structural: bool,
-    pruned_defaults: bool,
-    atomic_sets: bool,
-    map_keys: bool,
+    require_recognized_review_version: bool,
+    require_immutable_names: bool,
+    require_openapi_schema: bool,
+    require_valid_types: bool,
+    require_structural: bool,
+    require_pruned_defaults: bool,
+    require_atomic_set_items: bool,
+    require_valid_map_keys: bool,
     allow_invalid_ca: bool,
     /// Versions whose schema is unchanged, so the cost of their rules was already accepted.
     unchanged_schemas: BTreeSet<String>,
@@ -133,26 +133,26 @@ pub fn validate_definition(definition: &Value, old: Option<&Value>) -> Vec<Field
         return vec![FieldPath::new("spec").child("versions").too_many(crd.versions.len(), max_versions)];
     }
     let options = match (&old_crd, old) {
-        (Some(old_crd), Some(old)) => for_update(&crd, old_crd, old),
-        _ => for_create(),
+        (Some(old_crd), Some(old)) => options_for_update(&crd, old_crd, old),
+        _ => options_for_create(),
     };
     let mut errors = Vec::new();
     if old_crd.is_none() {
         let name = definition.pointer("/metadata/name").and_then(Value::as_str).unwrap_or_default();
-        if name != format!("{}.{}", text(crd.names, "plural"), crd.group) {
+        if name != format!("{}.{}", string_field(crd.names, "plural"), crd.group) {
             let reason = "must be spec.names.plural+\".\"+spec.group";
             errors.push(FieldPath::new("metadata").child("name").invalid(name, reason));
         }
     }
-    let at = FieldPath::new("spec");
-    spec::validate(&at, &crd, &options, &mut errors);
+    let field_path = FieldPath::new("spec");
+    spec::validate(&field_path, &crd, &options, &mut errors);
     if let Some(old_crd) = &old_crd {
-        spec::validate_immutable(&at, &crd, old_crd, options.immutable_names, &mut errors);
+        spec::validate_immutable(&field_path, &crd, old_crd, options.require_immutable_names, &mut errors);
     }
     let status = definition.get("status").unwrap_or(&Value::Null);
-    let at = FieldPath::new("status");
-    spec::validate_names(&at.child("acceptedNames"), status.get("acceptedNames"), &mut errors);
-    stored_versions(&at.child("storedVersions"), status, &crd, &mut errors);
+    let field_path = FieldPath::new("status");
+    spec::validate_names(&field_path.child("acceptedNames"), status.get("acceptedNames"), &mut errors);
+    validate_stored_versions(&field_path.child("storedVersions"), status, &crd, &mut errors);
     validate_approval(definition, old, crd.group, &mut errors);
     if crd.preserve_unknown_fields && old_crd.as_ref().is_none_or(|old_crd| !old_crd.preserve_unknown_fields)
     {
@@ -166,21 +166,21 @@ pub fn validate_definition(definition: &Value, old: Option<&Value>) -> Vec<Field
 /// Validates an update of a CRD's status subresource. Only `status.acceptedNames` is checked.
 pub fn validate_definition_status(definition: &Value) -> Vec<FieldError> {
     let mut errors = Vec::new();
-    let at = FieldPath::new("status").child("acceptedNames");
-    spec::validate_names(&at, definition.pointer("/status/acceptedNames"), &mut errors);
+    let field_path = FieldPath::new("status").child("acceptedNames");
+    spec::validate_names(&field_path, definition.pointer("/status/acceptedNames"), &mut errors);
     errors
 }
 
-fn for_create() -> ValidationOptions {
+fn options_for_create() -> ValidationOptions {
     ValidationOptions {
-        recognized_review_version: true,
-        immutable_names: false,
-        openapi_schema: true,
-        valid_types: true,
-        structural: true,
-        pruned_defaults: true,
-        atomic_sets: true,
-        map_keys: true,
+        require_recognized_review_version: true,
+        require_immutable_names: false,
+        require_openapi_schema: true,
+        require_valid_types: true,
+        require_structural: true,
+        require_pruned_defaults: true,
+        require_atomic_set_items: true,
+        require_valid_map_keys: true,
         // No client depends on a new CRD yet.
         allow_invalid_ca: true,
         unchanged_schemas: BTreeSet::new(),
@@ -188,31 +188,32 @@ fn for_create() -> ValidationOptions {
     }
 }
 
-fn for_update(crd: &InternalCrd<'_>, old_crd: &InternalCrd<'_>, old: &Value) -> ValidationOptions {
+fn options_for_update(crd: &InternalCrd<'_>, old_crd: &InternalCrd<'_>, old: &Value) -> ValidationOptions {
     let schemas = old_crd.schemas();
-    let none = |violates: &dyn Fn(&SchemaNode) -> bool| !schemas.iter().any(|schema| violates(schema));
+    let no_old_schema =
+        |violates: &dyn Fn(&SchemaNode) -> bool| !schemas.iter().any(|schema| violates(schema));
     let is_non_structural = |schema: &SchemaNode| {
-        nonstructural::unsupported(schema).is_some()
+        nonstructural::find_unsupported_keyword(schema).is_some()
             || !nonstructural::violations(&FieldPath::default(), schema).is_empty()
     };
-    let established = old
-        .pointer("/status/conditions")
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten()
-        .any(|condition| text(condition, "type") == "Established" && text(condition, "status") == "True");
+    let established =
+        old.pointer("/status/conditions").and_then(Value::as_array).into_iter().flatten().any(|condition| {
+            string_field(condition, "type") == "Established" && string_field(condition, "status") == "True"
+        });
     ValidationOptions {
-        recognized_review_version: conversion::has_recognized_version_or_none(old_crd.conversion),
-        immutable_names: established,
-        openapi_schema: old_crd.every_version_has_schema(),
-        valid_types: none(&has_unknown_types),
-        structural: none(&is_non_structural),
-        pruned_defaults: none(&|schema| !is_non_structural(schema) && defaults::have_unknown_fields(schema)),
-        atomic_sets: none(&|schema| schema.any(&mut schema::has_non_atomic_set_items)),
-        map_keys: none(&|schema| {
+        require_recognized_review_version: conversion::has_recognized_version_or_none(old_crd.conversion),
+        require_immutable_names: established,
+        require_openapi_schema: old_crd.every_version_has_schema(),
+        require_valid_types: no_old_schema(&has_unknown_types),
+        require_structural: no_old_schema(&is_non_structural),
+        require_pruned_defaults: no_old_schema(&|schema| {
+            !is_non_structural(schema) && defaults::have_unknown_fields(schema)
+        }),
+        require_atomic_set_items: no_old_schema(&|schema| schema.any(&mut schema::has_non_atomic_set_items)),
+        require_valid_map_keys: no_old_schema(&|schema| {
             schema.any(&mut |schema| {
                 let mut errors = Vec::new();
-                schema::map_keys_and_set_items(&FieldPath::default(), schema, &mut errors);
+                schema::validate_map_keys_and_set_items(&FieldPath::default(), schema, &mut errors);
                 !errors.is_empty()
             })
         }),
@@ -222,7 +223,12 @@ fn for_update(crd: &InternalCrd<'_>, old_crd: &InternalCrd<'_>, old: &Value) -> 
     }
 }
 
-fn stored_versions(at: &FieldPath, status: &Value, crd: &InternalCrd<'_>, errors: &mut Vec<FieldError>) {
+fn validate_stored_versions(
+    field_path: &FieldPath,
+    status: &Value,
+    crd: &InternalCrd<'_>,
+    errors: &mut Vec<FieldError>,
+) {
     let stored: Vec<&str> = status
         .get("storedVersions")
         .and_then(Value::as_array)
@@ -231,14 +237,14 @@ fn stored_versions(at: &FieldPath, status: &Value, crd: &InternalCrd<'_>, errors
         .filter_map(Value::as_str)
         .collect();
     if stored.is_empty() {
-        let shown = status.get("storedVersions").cloned().unwrap_or_default();
-        errors.push(at.invalid(shown, "must have at least one stored version"));
+        let displayed = status.get("storedVersions").cloned().unwrap_or_default();
+        errors.push(field_path.invalid(displayed, "must have at least one stored version"));
         return;
     }
     for version in crd.versions.iter().filter(|version| version.storage) {
         if !stored.contains(&version.name) {
             let reason = format!("must have the storage version {}", version.name);
-            errors.push(at.invalid(json!(stored), reason));
+            errors.push(field_path.invalid(json!(stored), reason));
         }
     }
     for (index, name) in stored.iter().enumerate() {
@@ -246,7 +252,7 @@ fn stored_versions(at: &FieldPath, status: &Value, crd: &InternalCrd<'_>, errors
             let reason = format!(
                 "missing from spec.versions; {name} was previously a storage version, and must remain in spec.versions until a storage migration ensures no data remains persisted in {name} and removes {name} from status.storedVersions"
             );
-            errors.push(at.index(index).invalid(*name, reason));
+            errors.push(field_path.index(index).invalid(*name, reason));
         }
     }
 }
@@ -260,11 +266,11 @@ fn validate_approval(definition: &Value, old: Option<&Value>, group: &str, error
     if old.is_some_and(|old| approval_state(old).0 == state) {
         return;
     }
-    let at = FieldPath::new("metadata").child("annotations").key(APPROVAL_ANNOTATION);
+    let field_path = FieldPath::new("metadata").child("annotations").key(APPROVAL_ANNOTATION);
     match state {
         ApprovalState::Approved | ApprovalState::Bypassed => {}
-        ApprovalState::Missing => errors.push(at.required(reason)),
-        ApprovalState::Invalid => errors.push(at.invalid(annotation(definition), reason)),
+        ApprovalState::Missing => errors.push(field_path.required(reason)),
+        ApprovalState::Invalid => errors.push(field_path.invalid(approval_annotation(definition), reason)),
     }
 }
 
@@ -283,19 +289,22 @@ pub enum ApprovalState {
 pub fn is_protected_group(group: &str) -> bool {
     ["k8s.io", "kubernetes.io"]
         .iter()
-        .any(|own| group == *own || group.strip_suffix(own).is_some_and(|rest| rest.ends_with('.')))
+        .any(|domain| group == *domain || group.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.')))
 }
 
-fn annotation(definition: &Value) -> &str {
+fn approval_annotation(definition: &Value) -> &str {
     let annotations = definition.pointer("/metadata/annotations");
-    annotations.and_then(|all| all.get(APPROVAL_ANNOTATION)).and_then(Value::as_str).unwrap_or_default()
+    annotations
+        .and_then(|by_name| by_name.get(APPROVAL_ANNOTATION))
+        .and_then(Value::as_str)
+        .unwrap_or_default()
 }
 
 /// Returns the approval state of a CRD in a protected group, with a message. Also used for the
 /// `KubernetesAPIApprovalPolicyConformant` condition.
 pub fn approval_state(definition: &Value) -> (ApprovalState, String) {
-    let annotation = annotation(definition);
-    let with_host = crate::formats::is_request_uri(annotation)
+    let annotation = approval_annotation(definition);
+    let is_url_with_host = crate::formats::is_request_uri(annotation)
         && annotation
             .split_once("://")
             .is_some_and(|(scheme, rest)| !scheme.is_empty() && !rest.is_empty() && !rest.starts_with('/'));
@@ -306,7 +315,7 @@ pub fn approval_state(definition: &Value) -> (ApprovalState, String) {
         (ApprovalState::Missing, reason)
     } else if annotation.starts_with("unapproved") {
         (ApprovalState::Bypassed, format!("not approved: {annotation:?}"))
-    } else if with_host {
+    } else if is_url_with_host {
         (ApprovalState::Approved, format!("approved in {annotation}"))
     } else {
         let reason = format!(

@@ -12,7 +12,7 @@ use regex::Regex;
 type FormatValidator = fn(&str) -> bool;
 
 /// Returns the validator for a format, or `None` for an unknown format, which is not validated.
-pub(crate) fn check(format: &str) -> Option<FormatValidator> {
+pub(crate) fn validator_for(format: &str) -> Option<FormatValidator> {
     Some(match format.replace('-', "").as_str() {
         "bsonobjectid" => |text| text.len() == 24 && text.bytes().all(|b| b.is_ascii_hexdigit()),
         "uri" => is_request_uri,
@@ -77,7 +77,7 @@ fn is_hostname(text: &str) -> bool {
 }
 
 /// Parses an IPv4 address and accepts leading zeros, as Go did before 1.17.
-fn sloppy_v4(text: &str) -> Option<Ipv4Addr> {
+fn parse_ipv4_lenient(text: &str) -> Option<Ipv4Addr> {
     let mut octets = [0; 4];
     let mut parts = text.split('.');
     for octet in &mut octets {
@@ -92,12 +92,12 @@ fn sloppy_v4(text: &str) -> Option<Ipv4Addr> {
 }
 
 fn is_ipv4(text: &str) -> bool {
-    sloppy_v4(text).is_some() || (text.contains('.') && text.parse::<Ipv6Addr>().is_ok())
+    parse_ipv4_lenient(text).is_some() || (text.contains('.') && text.parse::<Ipv6Addr>().is_ok())
 }
 
 fn is_cidr(text: &str) -> bool {
     let Some((address, bits)) = text.split_once('/') else { return false };
-    let longest = if sloppy_v4(address).is_some() {
+    let max_prefix_len = if parse_ipv4_lenient(address).is_some() {
         32
     } else if address.parse::<Ipv6Addr>().is_ok() {
         128
@@ -106,11 +106,12 @@ fn is_cidr(text: &str) -> bool {
     };
     !bits.is_empty()
         && bits.bytes().all(|b| b.is_ascii_digit())
-        && bits.parse::<u32>().is_ok_and(|bits| bits <= longest)
+        && bits.parse::<u32>().is_ok_and(|bits| bits <= max_prefix_len)
 }
 
 fn is_mac(text: &str) -> bool {
-    let hex = |part: &str, digits: usize| part.len() == digits && part.bytes().all(|b| b.is_ascii_hexdigit());
+    let is_hex =
+        |part: &str, digits: usize| part.len() == digits && part.bytes().all(|b| b.is_ascii_hexdigit());
     if text.len() < 14 {
         return false;
     }
@@ -121,7 +122,7 @@ fn is_mac(text: &str) -> bool {
     };
     let mut bytes = 0;
     for part in text.split(separator) {
-        if !hex(part, digits) {
+        if !is_hex(part, digits) {
             return false;
         }
         bytes += digits / 2;
@@ -143,21 +144,23 @@ fn is_uuid(text: &str, version: Option<char>) -> bool {
         digits.push_str(part);
         rest = &rest[length..];
     }
-    let at = |index: usize| digits.as_bytes().get(index).map(|&b| char::from(b).to_ascii_lowercase());
+    let digit_at = |index: usize| digits.as_bytes().get(index).map(|&b| char::from(b).to_ascii_lowercase());
     rest.is_empty()
         && match version {
             None => true,
-            Some('3') => at(12) == Some('3'),
-            Some(version) => at(12) == Some(version) && at(16).is_some_and(|c| "89ab".contains(c)),
+            Some('3') => digit_at(12) == Some('3'),
+            Some(version) => {
+                digit_at(12) == Some(version) && digit_at(16).is_some_and(|c| "89ab".contains(c))
+            }
         }
 }
 
-fn without_spaces(text: &str) -> Vec<u8> {
+fn without_separators(text: &str) -> Vec<u8> {
     text.bytes().filter(|b| !matches!(b, b' ' | b'\t' | b'\n' | 0x0c | b'\r' | b'-')).collect()
 }
 
 fn is_isbn10(text: &str) -> bool {
-    let digits = without_spaces(text);
+    let digits = without_separators(text);
     let [first @ .., last] = digits.as_slice() else { return false };
     if first.len() != 9 || !first.iter().all(u8::is_ascii_digit) {
         return false;
@@ -172,7 +175,7 @@ fn is_isbn10(text: &str) -> bool {
 }
 
 fn is_isbn13(text: &str) -> bool {
-    let digits = without_spaces(text);
+    let digits = without_separators(text);
     if digits.len() != 13 || !digits.iter().all(u8::is_ascii_digit) {
         return false;
     }
@@ -202,31 +205,31 @@ fn is_credit_card(text: &str) -> bool {
 
 fn is_date(text: &str) -> bool {
     let bytes = text.as_bytes();
-    let shaped = bytes.len() == 10
+    let has_date_layout = bytes.len() == 10
         && bytes.iter().enumerate().all(|(index, b)| match index {
             4 | 7 => *b == b'-',
             _ => b.is_ascii_digit(),
         });
-    shaped && text.parse::<jiff::civil::Date>().is_ok()
+    has_date_layout && text.parse::<jiff::civil::Date>().is_ok()
 }
 
 fn is_date_time(text: &str) -> bool {
     let lower = text.to_lowercase();
     let mut parts = lower.split('t');
     let (Some(date), Some(time)) = (parts.next(), parts.next()) else { return false };
-    let Some(found) = TIME_OF_DAY.as_ref().and_then(|pattern| pattern.captures(time)) else {
+    let Some(captures) = TIME_OF_DAY.as_ref().and_then(|pattern| pattern.captures(time)) else {
         return false;
     };
     // Each part has two digits, so string comparison matches numeric comparison.
-    text.len() >= 4 && is_date(date) && &found[1] <= "23" && &found[2] <= "59" && &found[3] <= "59"
+    text.len() >= 4 && is_date(date) && &captures[1] <= "23" && &captures[2] <= "59" && &captures[3] <= "59"
 }
 
 /// Accepts the syntax of Go's `time.ParseDuration` and Scala-style durations such as `3 days`.
 fn is_duration(text: &str) -> bool {
-    go::parse_duration(text).is_ok() || scala_duration(text)
+    go::parse_duration(text).is_ok() || is_scala_duration(text)
 }
 
-fn scala_duration(text: &str) -> bool {
+fn is_scala_duration(text: &str) -> bool {
     const UNITS: [&[&str]; 8] = [
         &["ns", "nano"],
         &["us", "µs", "micro"],
@@ -238,17 +241,17 @@ fn scala_duration(text: &str) -> bool {
         &["w", "wk", "week"],
     ];
     let Some(pattern) = SCALA_DURATION.as_ref() else { return false };
-    let mut found = false;
+    let mut has_known_unit = false;
     for part in pattern.captures_iter(text) {
         if part[1].parse::<i64>().is_err() {
             return false;
         }
         let unit = part[2].to_lowercase();
-        found |= UNITS.iter().any(|names| {
+        has_known_unit |= UNITS.iter().any(|names| {
             names.contains(&unit.as_str()) || names.last().is_some_and(|longest| unit.starts_with(longest))
         });
     }
-    found
+    has_known_unit
 }
 
 /// Matches Go's `url.ParseRequestURI`: accepts an absolute path or a URI with a scheme.
@@ -259,7 +262,7 @@ pub(crate) fn is_request_uri(text: &str) -> bool {
     if text == "*" {
         return true;
     }
-    let Some((scheme, rest)) = scheme(text) else { return false };
+    let Some((scheme, rest)) = split_scheme(text) else { return false };
     let rest = rest.split('?').next().unwrap_or_default();
     if !rest.starts_with('/') {
         // An opaque URI such as `mailto:user`. The rest is not validated.
@@ -275,7 +278,7 @@ pub(crate) fn is_request_uri(text: &str) -> bool {
 }
 
 /// Splits a URL into its scheme and the rest. Returns `None` if it starts with a colon.
-pub(crate) fn scheme(text: &str) -> Option<(&str, &str)> {
+pub(crate) fn split_scheme(text: &str) -> Option<(&str, &str)> {
     for (index, byte) in text.bytes().enumerate() {
         match byte {
             b'a'..=b'z' | b'A'..=b'Z' => {}
@@ -291,7 +294,7 @@ pub(crate) fn scheme(text: &str) -> Option<(&str, &str)> {
 fn has_valid_escapes(text: &str) -> bool {
     let mut parts = text.split('%');
     parts.next();
-    parts.all(|part| part.get(..2).is_some_and(|two| two.bytes().all(|b| b.is_ascii_hexdigit())))
+    parts.all(|part| part.get(..2).is_some_and(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit())))
 }
 
 fn is_authority(authority: &str) -> bool {
@@ -399,11 +402,11 @@ mod tests {
             ("k8s-long-name", vec!["a-b.c"], vec!["a..b"]),
             ("password", vec![""], vec![]),
         ] {
-            let check = check(format).unwrap_or_else(|| panic!("{format}"));
+            let check = validator_for(format).unwrap_or_else(|| panic!("{format}"));
             valid.iter().for_each(|text| assert!(check(text), "{format} {text}"));
             invalid.iter().for_each(|text| assert!(!check(text), "{format} {text}"));
         }
-        assert!(check("int-or-string").is_none());
+        assert!(validator_for("int-or-string").is_none());
     }
 
     proptest::proptest! {
@@ -414,7 +417,7 @@ mod tests {
                 "creditcard", "ssn", "hexcolor", "rgbcolor", "byte", "date", "duration", "datetime",
                 "k8s-short-name", "k8s-long-name",
             ] {
-                let check = check(format).expect("a known format");
+                let check = validator_for(format).expect("a known format");
                 check(&text);
                 check(&close);
             }

@@ -11,18 +11,25 @@ use crate::bounds::{self, MAX_ERRORS};
 use crate::schema::{ListType, SchemaNode};
 
 /// Reports each duplicated item once, at its second occurrence.
-pub(crate) fn duplicates(at: &FieldPath, value: &Value, schema: &SchemaNode, errors: &mut Vec<FieldError>) {
+pub(crate) fn report_duplicates(
+    field_path: &FieldPath,
+    value: &Value,
+    schema: &SchemaNode,
+    errors: &mut Vec<FieldError>,
+) {
     if errors.len() >= MAX_ERRORS {
         return;
     }
     match value {
         Value::Object(members) => {
             if let Some(additional) = schema.additional() {
-                members.iter().for_each(|(key, value)| duplicates(&at.key(key), value, additional, errors));
+                members.iter().for_each(|(key, value)| {
+                    report_duplicates(&field_path.key(key), value, additional, errors)
+                });
             }
             for (key, value) in members {
                 if let Some(property) = schema.property(key) {
-                    duplicates(&at.child(key), value, property, errors);
+                    report_duplicates(&field_path.child(key), value, property, errors);
                 }
             }
         }
@@ -31,16 +38,16 @@ pub(crate) fn duplicates(at: &FieldPath, value: &Value, schema: &SchemaNode, err
                 ListType::Atomic => {}
                 ListType::Set => {
                     let keys = items.iter().map(Value::to_string);
-                    let found = second_occurrences(keys).take(MAX_ERRORS);
-                    errors.extend(
-                        found.map(|index| at.index(index).duplicate(bounds::truncate_value(&items[index]))),
-                    );
+                    let duplicate_indexes = second_occurrences(keys).take(MAX_ERRORS);
+                    errors.extend(duplicate_indexes.map(|index| {
+                        field_path.index(index).duplicate(bounds::truncate_value(&items[index]))
+                    }));
                 }
-                ListType::Map(keys) => by_key(at, items, keys, errors),
+                ListType::Map(keys) => report_duplicate_keys(field_path, items, keys, errors),
             }
-            if let Some(below) = schema.items() {
+            if let Some(item_schema) = schema.items() {
                 for (index, item) in items.iter().enumerate() {
-                    duplicates(&at.index(index), item, below, errors);
+                    report_duplicates(&field_path.index(index), item, item_schema, errors);
                 }
             }
         }
@@ -48,21 +55,26 @@ pub(crate) fn duplicates(at: &FieldPath, value: &Value, schema: &SchemaNode, err
     }
 }
 
-fn by_key(at: &FieldPath, items: &[Value], keys: &[String], errors: &mut Vec<FieldError>) {
+fn report_duplicate_keys(
+    field_path: &FieldPath,
+    items: &[Value],
+    keys: &[String],
+    errors: &mut Vec<FieldError>,
+) {
     if let Some(index) = items.iter().position(|item| !item.is_object() && !item.is_null()) {
         let item = bounds::truncate_value(&items[index]);
-        errors.push(at.index(index).invalid(item, "must be an object for an array of list-type map"));
+        errors.push(field_path.index(index).invalid(item, "must be an object for an array of list-type map"));
         return;
     }
     // A missing key is different from a null key.
     let key_of = |item: &Value| -> Map<String, Value> {
         keys.iter().filter_map(|key| Some((key.clone(), item.get(key)?.clone()))).collect()
     };
-    let found: Vec<Value> = items.iter().map(|item| Value::Object(key_of(item))).collect();
+    let item_keys: Vec<Value> = items.iter().map(|item| Value::Object(key_of(item))).collect();
     errors.extend(
-        second_occurrences(found.iter().map(Value::to_string))
+        second_occurrences(item_keys.iter().map(Value::to_string))
             .take(MAX_ERRORS)
-            .map(|index| at.index(index).duplicate(bounds::truncate_value(&found[index]))),
+            .map(|index| field_path.index(index).duplicate(bounds::truncate_value(&item_keys[index]))),
     );
 }
 
@@ -70,9 +82,9 @@ fn by_key(at: &FieldPath, items: &[Value], keys: &[String], errors: &mut Vec<Fie
 fn second_occurrences(keys: impl Iterator<Item = String>) -> impl Iterator<Item = usize> {
     let mut counts: HashMap<String, usize> = HashMap::new();
     keys.enumerate().filter_map(move |(index, key)| {
-        let times = counts.entry(key).or_default();
-        *times += 1;
-        (*times == 2).then_some(index)
+        let count = counts.entry(key).or_default();
+        *count += 1;
+        (*count == 2).then_some(index)
     })
 }
 
@@ -86,7 +98,7 @@ mod tests {
     fn finds_duplicates() {
         let set = json!({"x-kubernetes-list-type": "set"});
         let map = json!({"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["a"]});
-        let two = json!({"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["a", "b"]});
+        let two_key_map = json!({"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["a", "b"]});
         for (schema, value, expected) in [
             (&set, json!([1, 2, 1, 1]), vec!["l[2]: Duplicate value: 1"]),
             (&set, json!([1, 1.0, "1", null, null]), vec!["l[4]: Duplicate value: null"]),
@@ -100,14 +112,14 @@ mod tests {
                 vec!["l[1]: Invalid value: 1: must be an object for an array of list-type map"],
             ),
             (
-                &two,
+                &two_key_map,
                 json!([{"a": 1, "b": 2}, {"a": 1}, {"a": 1, "b": 2}]),
                 vec!["l[2]: Duplicate value: {\"a\":1,\"b\":2}"],
             ),
         ] {
             let schema = SchemaNode::from_props(&json!({"properties": {"l": schema}})).unwrap();
             let mut errors = Vec::new();
-            duplicates(&FieldPath::default(), &json!({"l": value}), &schema, &mut errors);
+            report_duplicates(&FieldPath::default(), &json!({"l": value}), &schema, &mut errors);
             let errors: Vec<String> = errors.iter().map(FieldError::to_string).collect();
             assert_eq!(errors, expected, "{value}");
         }

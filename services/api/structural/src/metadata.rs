@@ -26,7 +26,7 @@ enum MetaFieldType {
     ManagedFields,
 }
 
-fn kind_of(field: &str) -> Option<MetaFieldType> {
+fn meta_field_type(field: &str) -> Option<MetaFieldType> {
     Some(match field {
         "name" | "generateName" | "namespace" | "selfLink" | "resourceVersion" => MetaFieldType::Text,
         "uid" => MetaFieldType::Uid,
@@ -52,23 +52,23 @@ pub(crate) struct CoerceOptions {
 /// Normalizes embedded metadata by removing unknown and empty fields. Set `embedded` if `value` is itself an
 /// embedded resource. Returns the paths of the unknown fields.
 pub(crate) fn coerce(
-    at: &FieldPath,
+    field_path: &FieldPath,
     value: &mut Value,
     schema: &SchemaNode,
     embedded: bool,
     options: CoerceOptions,
 ) -> Result<Vec<String>, FieldError> {
     let mut unknown = Vec::new();
-    walk(value, schema, embedded, at, options, &mut unknown)?;
+    coerce_recursively(value, schema, embedded, field_path, options, &mut unknown)?;
     unknown.sort();
     Ok(unknown)
 }
 
-fn walk(
+fn coerce_recursively(
     value: &mut Value,
     schema: &SchemaNode,
     embedded: bool,
-    at: &FieldPath,
+    field_path: &FieldPath,
     options: CoerceOptions,
     unknown: &mut Vec<String>,
 ) -> Result<(), FieldError> {
@@ -80,24 +80,24 @@ fn walk(
                         None | Some(Value::String(_)) => {}
                         Some(_) if options.drop_malformed => drop(members.remove(key)),
                         Some(other) => {
-                            return Err(at
+                            return Err(field_path
                                 .child(key)
                                 .invalid(bounds::truncate_value(other), "must be a string"));
                         }
                     }
                 }
                 if let Some(metadata) = members.get("metadata") {
-                    match object_meta(metadata, options.drop_malformed) {
+                    match decode_object_meta(metadata, options.drop_malformed) {
                         Ok(CoercedMeta { fields, dropped }) => {
                             if options.report_unknown {
-                                let at = at.child("metadata");
-                                unknown.extend(dropped.iter().map(|path| format!("{at}.{path}")));
+                                let field_path = field_path.child("metadata");
+                                unknown.extend(dropped.iter().map(|path| format!("{field_path}.{path}")));
                             }
                             members.insert("metadata".to_owned(), Value::Object(fields));
                         }
                         Err(_) if options.drop_malformed => {}
                         Err(reason) => {
-                            return Err(at
+                            return Err(field_path
                                 .child("metadata")
                                 .invalid(bounds::truncate_value(metadata), reason));
                         }
@@ -106,17 +106,38 @@ fn walk(
             }
             for (key, value) in members {
                 if let Some(property) = schema.property(key) {
-                    walk(value, property, property.embedded_resource, &at.child(key), options, unknown)?;
+                    coerce_recursively(
+                        value,
+                        property,
+                        property.embedded_resource,
+                        &field_path.child(key),
+                        options,
+                        unknown,
+                    )?;
                 } else if let Some(additional) = schema.additional() {
-                    walk(value, additional, additional.embedded_resource, &at.key(key), options, unknown)?;
+                    coerce_recursively(
+                        value,
+                        additional,
+                        additional.embedded_resource,
+                        &field_path.key(key),
+                        options,
+                        unknown,
+                    )?;
                 }
             }
             Ok(())
         }
         Value::Array(items) => {
-            let Some(below) = schema.items() else { return Ok(()) };
+            let Some(item_schema) = schema.items() else { return Ok(()) };
             for (index, item) in items.iter_mut().enumerate() {
-                walk(item, below, below.embedded_resource, &at.index(index), options, unknown)?;
+                coerce_recursively(
+                    item,
+                    item_schema,
+                    item_schema.embedded_resource,
+                    &field_path.index(index),
+                    options,
+                    unknown,
+                )?;
             }
             Ok(())
         }
@@ -132,7 +153,7 @@ pub(crate) struct CoercedMeta {
 }
 
 /// Decodes `metadata` as Go's `ObjectMeta`. Errors have the wording of Go's `encoding/json`.
-pub(crate) fn object_meta(metadata: &Value, drop_malformed: bool) -> Result<CoercedMeta, String> {
+pub(crate) fn decode_object_meta(metadata: &Value, drop_malformed: bool) -> Result<CoercedMeta, String> {
     let members = match metadata {
         Value::Object(members) => members,
         Value::Null => return Ok(CoercedMeta { fields: Map::new(), dropped: Vec::new() }),
@@ -148,15 +169,15 @@ pub(crate) fn object_meta(metadata: &Value, drop_malformed: bool) -> Result<Coer
     };
     let mut meta = CoercedMeta { fields: Map::new(), dropped: Vec::new() };
     for (key, value) in members {
-        let Some(kind) = kind_of(key) else {
+        let Some(kind) = meta_field_type(key) else {
             meta.dropped.push(key.clone());
             continue;
         };
         if value.is_null() {
             continue;
         }
-        match read(key, &kind, value, &mut meta.dropped) {
-            Ok(Some(read)) => drop(meta.fields.insert(key.clone(), read)),
+        match decode_meta_field(key, &kind, value, &mut meta.dropped) {
+            Ok(Some(decoded)) => drop(meta.fields.insert(key.clone(), decoded)),
             Ok(None) => {}
             Err(_) if drop_malformed => {}
             Err(reason) => return Err(reason),
@@ -165,7 +186,7 @@ pub(crate) fn object_meta(metadata: &Value, drop_malformed: bool) -> Result<Coer
     Ok(meta)
 }
 
-fn mismatch(value: &Value, field: &str, expected: &str) -> String {
+fn type_mismatch_message(value: &Value, field: &str, expected: &str) -> String {
     format!(
         "json: cannot unmarshal {} into Go struct field ObjectMeta.{field} of type {expected}",
         go::json_type(value)
@@ -173,7 +194,7 @@ fn mismatch(value: &Value, field: &str, expected: &str) -> String {
 }
 
 /// Returns the field as Go would serialize it after decoding, or `None` if Go would omit it.
-fn read(
+fn decode_meta_field(
     field: &str,
     kind: &MetaFieldType,
     value: &Value,
@@ -183,7 +204,7 @@ fn read(
     match kind {
         MetaFieldType::Text | MetaFieldType::Uid => {
             let expected = if matches!(kind, MetaFieldType::Uid) { "types.UID" } else { "string" };
-            let text = value.as_str().ok_or_else(|| mismatch(value, field, expected))?;
+            let text = value.as_str().ok_or_else(|| type_mismatch_message(value, field, expected))?;
             keep_unless(text.is_empty())
         }
         MetaFieldType::Integer => match value.as_i64() {
@@ -192,11 +213,11 @@ fn read(
                 Value::Number(number) => format!(
                     "json: cannot unmarshal number {number} into Go struct field ObjectMeta.{field} of type int64"
                 ),
-                other => mismatch(other, field, "int64"),
+                other => type_mismatch_message(other, field, "int64"),
             }),
         },
         MetaFieldType::Time => {
-            let text = value.as_str().ok_or_else(|| mismatch(value, field, "string"))?;
+            let text = value.as_str().ok_or_else(|| type_mismatch_message(value, field, "string"))?;
             let time: jiff::Timestamp = text.parse().map_err(|_| {
                 format!(
                     "parsing time {text:?} as \"2006-01-02T15:04:05Z07:00\": cannot parse {text:?} as \"2006\""
@@ -206,58 +227,62 @@ fn read(
             Ok(Some(Value::from(time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())))
         }
         MetaFieldType::TextMap => {
-            let members = value.as_object().ok_or_else(|| mismatch(value, field, "map[string]string"))?;
-            let mut texts = Map::new();
+            let members =
+                value.as_object().ok_or_else(|| type_mismatch_message(value, field, "map[string]string"))?;
+            let mut string_fields = Map::new();
             for (key, value) in members {
                 match value {
-                    Value::String(_) => drop(texts.insert(key.clone(), value.clone())),
-                    Value::Null => drop(texts.insert(key.clone(), Value::from(""))),
-                    other => return Err(mismatch(other, field, "string")),
+                    Value::String(_) => drop(string_fields.insert(key.clone(), value.clone())),
+                    Value::Null => drop(string_fields.insert(key.clone(), Value::from(""))),
+                    other => return Err(type_mismatch_message(other, field, "string")),
                 }
             }
-            Ok(Some(Value::Object(texts)).filter(|_| !members.is_empty()))
+            Ok(Some(Value::Object(string_fields)).filter(|_| !members.is_empty()))
         }
         MetaFieldType::TextList => {
-            let items = value.as_array().ok_or_else(|| mismatch(value, field, "[]string"))?;
+            let items = value.as_array().ok_or_else(|| type_mismatch_message(value, field, "[]string"))?;
             if let Some(other) = items.iter().find(|item| !item.is_string()) {
-                return Err(mismatch(other, field, "string"));
+                return Err(type_mismatch_message(other, field, "string"));
             }
             keep_unless(items.is_empty())
         }
         MetaFieldType::Owners => {
-            let list = value.as_array().ok_or_else(|| mismatch(value, field, "[]v1.OwnerReference"))?;
-            let texts = ["apiVersion", "kind", "name", "uid"];
-            let known = [("controller", "bool"), ("blockOwnerDeletion", "bool")];
-            let read = structs(field, list, &texts, &known, &[], dropped)?;
-            Ok(Some(Value::Array(read)).filter(|_| !list.is_empty()))
+            let list =
+                value.as_array().ok_or_else(|| type_mismatch_message(value, field, "[]v1.OwnerReference"))?;
+            let string_fields = ["apiVersion", "kind", "name", "uid"];
+            let typed_fields = [("controller", "bool"), ("blockOwnerDeletion", "bool")];
+            let decoded = decode_structs(field, list, &string_fields, &typed_fields, &[], dropped)?;
+            Ok(Some(Value::Array(decoded)).filter(|_| !list.is_empty()))
         }
         MetaFieldType::ManagedFields => {
-            let list = value.as_array().ok_or_else(|| mismatch(value, field, "[]v1.ManagedFieldsEntry"))?;
-            let known = [("fieldsV1", "v1.FieldsV1")];
-            let texts = ["manager", "operation", "apiVersion", "time", "fieldsType", "subresource"];
-            let read = structs(field, list, &[], &known, &texts, dropped)?;
-            Ok(Some(Value::Array(read)).filter(|_| !list.is_empty()))
+            let list = value
+                .as_array()
+                .ok_or_else(|| type_mismatch_message(value, field, "[]v1.ManagedFieldsEntry"))?;
+            let typed_fields = [("fieldsV1", "v1.FieldsV1")];
+            let string_fields = ["manager", "operation", "apiVersion", "time", "fieldsType", "subresource"];
+            let decoded = decode_structs(field, list, &[], &typed_fields, &string_fields, dropped)?;
+            Ok(Some(Value::Array(decoded)).filter(|_| !list.is_empty()))
         }
     }
 }
 
 /// Decodes a list of structs. `always` names the string fields that are serialized even when empty.
 /// `optional` names those that are omitted when empty.
-fn structs(
+fn decode_structs(
     field: &str,
     list: &[Value],
     always: &[&str],
-    others: &[(&str, &str)],
+    typed_fields: &[(&str, &str)],
     optional: &[&str],
     dropped: &mut Vec<String>,
 ) -> Result<Vec<Value>, String> {
-    let mut read = Vec::new();
+    let mut decoded = Vec::new();
     for (index, item) in list.iter().enumerate() {
         let empty = Map::new();
         let members = match item {
             Value::Object(members) => members,
             Value::Null => &empty,
-            other => return Err(mismatch(other, field, "v1.OwnerReference")),
+            other => return Err(type_mismatch_message(other, field, "v1.OwnerReference")),
         };
         let mut out = Map::new();
         out.extend(always.iter().map(|&key| (key.to_owned(), Value::from(""))));
@@ -268,28 +293,31 @@ fn structs(
                 continue;
             }
             if always.contains(&name) || optional.contains(&name) {
-                let text = value.as_str().ok_or_else(|| mismatch(value, &path(), "string"))?;
+                let text = value.as_str().ok_or_else(|| type_mismatch_message(value, &path(), "string"))?;
                 if !text.is_empty() {
                     out.insert(key.clone(), value.clone());
                 }
-            } else if let Some((_, expected)) = others.iter().find(|(known, _)| *known == name) {
-                let fits = if *expected == "bool" { value.is_boolean() } else { value.is_object() };
-                if !fits {
-                    return Err(mismatch(value, &path(), expected));
+            } else if let Some((_, expected)) =
+                typed_fields.iter().find(|(field_name, _)| *field_name == name)
+            {
+                let has_expected_type =
+                    if *expected == "bool" { value.is_boolean() } else { value.is_object() };
+                if !has_expected_type {
+                    return Err(type_mismatch_message(value, &path(), expected));
                 }
                 out.insert(key.clone(), value.clone());
             } else {
                 dropped.push(format!("{field}[{index}].{name}"));
             }
         }
-        read.push(Value::Object(out));
+        decoded.push(Value::Object(out));
     }
-    Ok(read)
+    Ok(decoded)
 }
 
 /// Validates embedded metadata. Set `embedded` if `value` is itself an embedded resource.
 pub(crate) fn validate(
-    at: &FieldPath,
+    field_path: &FieldPath,
     value: &Value,
     schema: &SchemaNode,
     embedded: bool,
@@ -301,28 +329,28 @@ pub(crate) fn validate(
     match value {
         Value::Object(members) => {
             if embedded {
-                validate_embedded(at, members, errors);
+                validate_embedded(field_path, members, errors);
             }
             for (key, value) in members {
                 if let Some(property) = schema.property(key) {
-                    validate(&at.child(key), value, property, property.embedded_resource, errors);
+                    validate(&field_path.child(key), value, property, property.embedded_resource, errors);
                 } else if let Some(additional) = schema.additional() {
-                    validate(&at.key(key), value, additional, additional.embedded_resource, errors);
+                    validate(&field_path.key(key), value, additional, additional.embedded_resource, errors);
                 }
             }
         }
         Value::Array(items) => {
-            let Some(below) = schema.items() else { return };
+            let Some(item_schema) = schema.items() else { return };
             for (index, item) in items.iter().enumerate() {
-                validate(&at.index(index), item, below, below.embedded_resource, errors);
+                validate(&field_path.index(index), item, item_schema, item_schema.embedded_resource, errors);
             }
         }
         _ => {}
     }
 }
 
-fn validate_embedded(at: &FieldPath, members: &Map<String, Value>, errors: &mut Vec<FieldError>) {
-    let api_version = at.child("apiVersion");
+fn validate_embedded(field_path: &FieldPath, members: &Map<String, Value>, errors: &mut Vec<FieldError>) {
+    let api_version = field_path.child("apiVersion");
     match members.get("apiVersion") {
         None => errors.push(api_version.required("")),
         Some(Value::String(text)) if text.is_empty() => {
@@ -335,98 +363,106 @@ fn validate_embedded(at: &FieldPath, members: &Map<String, Value>, errors: &mut 
         Some(Value::String(_)) => {}
         Some(other) => errors.push(api_version.invalid(bounds::truncate_value(other), "must be a string")),
     }
-    let kind = at.child("kind");
+    let kind = field_path.child("kind");
     match members.get("kind") {
         None => errors.push(kind.required("")),
         Some(Value::String(text)) if text.is_empty() => errors.push(kind.invalid("", "must not be empty")),
         Some(Value::String(text)) => {
             let reasons = validation::dns_1035_label(&text.to_lowercase());
             if !reasons.is_empty() {
-                errors.push(kind.invalid(text.as_str(), mixed_case(&reasons)));
+                errors.push(kind.invalid(text.as_str(), mixed_case_message(&reasons)));
             }
         }
         Some(other) => errors.push(kind.invalid(bounds::truncate_value(other), "must be a string")),
     }
     if let Some(metadata) = members.get("metadata") {
-        let at = at.child("metadata");
-        match object_meta(metadata, false) {
-            Ok(meta) => validate_meta(&at, &meta.fields, errors),
-            Err(reason) => errors.push(at.invalid(bounds::truncate_value(metadata), reason)),
+        let field_path = field_path.child("metadata");
+        match decode_object_meta(metadata, false) {
+            Ok(meta) => validate_meta(&field_path, &meta.fields, errors),
+            Err(reason) => errors.push(field_path.invalid(bounds::truncate_value(metadata), reason)),
         }
     }
 }
 
-pub(crate) fn mixed_case(reasons: &[String]) -> String {
+pub(crate) fn mixed_case_message(reasons: &[String]) -> String {
     format!("may have mixed case, but should otherwise match: {}", reasons.join(","))
 }
 
 /// Works like upstream's `ValidateObjectMeta`, with names validated as path segments. The name is optional
 /// here.
-fn validate_meta(at: &FieldPath, meta: &Map<String, Value>, errors: &mut Vec<FieldError>) {
+fn validate_meta(field_path: &FieldPath, meta: &Map<String, Value>, errors: &mut Vec<FieldError>) {
     let text = |key: &str| meta.get(key).and_then(Value::as_str).unwrap_or_default();
     for (key, prefix) in [("generateName", true), ("name", false)] {
         for reason in validation::path_segment(text(key), prefix) {
-            errors.push(at.child(key).invalid(text(key), reason));
+            errors.push(field_path.child(key).invalid(text(key), reason));
         }
     }
     let namespace = text("namespace");
     if !namespace.is_empty() && (!validation::is_dns_label(namespace) || namespace.len() > 63) {
         for reason in api_machinery::validation::dns_label(namespace) {
-            errors.push(at.child("namespace").invalid(namespace, reason));
+            errors.push(field_path.child("namespace").invalid(namespace, reason));
         }
     }
     if let Some(generation) = meta.get("generation").and_then(Value::as_i64)
         && generation < 0
     {
-        errors.push(at.child("generation").invalid(generation, "must be greater than or equal to 0"));
+        errors.push(field_path.child("generation").invalid(generation, "must be greater than or equal to 0"));
     }
     let members = |key: &str| meta.get(key).and_then(Value::as_object).into_iter().flatten();
     for (key, value) in members("labels") {
-        let at = at.child("labels");
+        let field_path = field_path.child("labels");
         let value = value.as_str().unwrap_or_default();
         errors.extend(
-            validation::qualified_name(key).into_iter().map(|message| at.invalid(key.as_str(), message)),
+            validation::qualified_name(key)
+                .into_iter()
+                .map(|message| field_path.invalid(key.as_str(), message)),
         );
-        errors.extend(validation::label_value(value).into_iter().map(|message| at.invalid(value, message)));
+        errors.extend(
+            validation::label_value(value).into_iter().map(|message| field_path.invalid(value, message)),
+        );
     }
     let mut annotation_bytes = 0;
     for (key, value) in members("annotations") {
         annotation_bytes += key.len() + value.as_str().map_or(0, str::len);
         let reasons = validation::qualified_name(&key.to_lowercase());
         errors.extend(
-            reasons.into_iter().map(|message| at.child("annotations").invalid(key.as_str(), message)),
+            reasons.into_iter().map(|message| field_path.child("annotations").invalid(key.as_str(), message)),
         );
     }
     if annotation_bytes > MAX_ANNOTATION_BYTES {
-        errors.push(at.child("annotations").too_long(MAX_ANNOTATION_BYTES));
+        errors.push(field_path.child("annotations").too_long(MAX_ANNOTATION_BYTES));
     }
     let items = |key: &str| meta.get(key).and_then(Value::as_array).into_iter().flatten();
     let mut controller: Option<String> = None;
     for (index, owner) in items("ownerReferences").enumerate() {
-        let at = at.child("ownerReferences").index(index);
+        let field_path = field_path.child("ownerReferences").index(index);
         let text = |key: &str| owner.get(key).and_then(Value::as_str).unwrap_or_default();
         let version = text("apiVersion").rsplit('/').next().unwrap_or_default();
         if version.is_empty() {
-            errors.push(at.child("apiVersion").invalid(text("apiVersion"), "version must not be empty"));
+            errors.push(
+                field_path.child("apiVersion").invalid(text("apiVersion"), "version must not be empty"),
+            );
         }
         for key in ["kind", "name", "uid"] {
             if text(key).is_empty() {
-                errors.push(at.child(key).invalid("", "must not be empty"));
+                errors.push(field_path.child(key).invalid("", "must not be empty"));
             }
         }
         if owner.get("controller") == Some(&Value::Bool(true)) {
-            let this = format!("{}/{}", text("kind"), text("name"));
+            let owner_name = format!("{}/{}", text("kind"), text("name"));
             match &controller {
-                Some(first) => errors.push(at.invalid_without_value(format!(
-                    "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {this}"
+                Some(first) => errors.push(field_path.invalid_without_value(format!(
+                    "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {owner_name}"
                 ))),
-                None => controller = Some(this),
+                None => controller = Some(owner_name),
             }
         }
     }
     for finalizer in items("finalizers").filter_map(Value::as_str) {
         let reasons = validation::qualified_name(finalizer);
-        errors.extend(reasons.into_iter().map(|message| at.child("finalizers").invalid(finalizer, message)));
+        errors.extend(
+            reasons.into_iter().map(|message| field_path.child("finalizers").invalid(finalizer, message)),
+        );
     }
 }
 
@@ -452,7 +488,7 @@ mod tests {
     fn embedded_metadata_is_normalized() {
         let strict = CoerceOptions { drop_malformed: false, report_unknown: true };
         let lenient = CoerceOptions { drop_malformed: true, report_unknown: true };
-        let one = |metadata: Value| json!({"spec": {"one": {"metadata": metadata}}});
+        let with_metadata = |metadata: Value| json!({"spec": {"one": {"metadata": metadata}}});
         for (options, value, pruned, unknown) in [
             (
                 strict,
@@ -475,11 +511,12 @@ mod tests {
             ),
             (lenient, json!({"name": 1, "namespace": "b"}), json!({"namespace": "b"}), vec![]),
         ] {
-            let mut whole = one(value.clone());
-            let found = coerce(&FieldPath::default(), &mut whole, &schema(), false, options).unwrap();
+            let mut object = with_metadata(value.clone());
+            let unknown_paths =
+                coerce(&FieldPath::default(), &mut object, &schema(), false, options).unwrap();
             assert_eq!(
-                (whole, found),
-                (one(pruned), unknown.into_iter().map(str::to_owned).collect()),
+                (object, unknown_paths),
+                (with_metadata(pruned), unknown.into_iter().map(str::to_owned).collect()),
                 "{value}"
             );
         }
@@ -498,9 +535,9 @@ mod tests {
                 "spec.map[x].kind: Invalid value: 1: must be a string",
             ),
         ] {
-            let refused =
+            let actual =
                 coerce(&FieldPath::default(), &mut value.clone(), &schema(), false, strict).unwrap_err();
-            assert_eq!(refused.to_string(), error);
+            assert_eq!(actual.to_string(), error);
         }
     }
 

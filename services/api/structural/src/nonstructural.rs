@@ -11,47 +11,47 @@ use crate::bounds::MAX_ERRORS;
 use crate::schema::SchemaNode;
 
 /// Returns the violations with upstream's messages, sorted by their text.
-pub(crate) fn violations(at: &FieldPath, schema: &SchemaNode) -> Vec<FieldError> {
+pub(crate) fn violations(field_path: &FieldPath, schema: &SchemaNode) -> Vec<FieldError> {
     let mut errors = Vec::new();
-    invariants(at, schema, SchemaLevel::Root, &mut errors);
-    junctors_complete(schema, Some(schema), at, at, &mut errors);
+    validate_invariants(field_path, schema, SchemaLevel::Root, &mut errors);
+    check_junctor_completeness(schema, Some(schema), field_path, field_path, &mut errors);
     errors.sort_by_cached_key(FieldError::to_string);
     errors
 }
 
 /// Returns an error for the first keyword that custom resource schemas do not support. Such a schema is not
 /// checked for structural violations.
-pub(crate) fn unsupported(schema: &SchemaNode) -> Option<String> {
-    let mut found = None;
+pub(crate) fn find_unsupported_keyword(schema: &SchemaNode) -> Option<String> {
+    let mut message = None;
     schema.any(&mut |schema| {
-        found = unsupported_here(schema);
-        found.is_some()
+        message = unsupported_keyword_in_node(schema);
+        message.is_some()
     });
-    found
+    message
 }
 
-fn unsupported_here(schema: &SchemaNode) -> Option<String> {
+fn unsupported_keyword_in_node(schema: &SchemaNode) -> Option<String> {
     if schema.preserve_unknown == Some(false) {
         return Some(
             "internal error: 'x-kubernetes-preserve-unknown-fields' must be true or undefined".to_owned(),
         );
     }
-    let other = schema.unsupported.as_deref()?;
-    let name = if !other.id.is_empty() {
+    let keywords = schema.unsupported.as_deref()?;
+    let name = if !keywords.id.is_empty() {
         "id"
-    } else if !other.schema.is_empty() {
+    } else if !keywords.schema.is_empty() {
         "schema"
-    } else if other.reference.as_ref().is_some_and(|reference| !reference.is_empty()) {
+    } else if keywords.reference.as_ref().is_some_and(|reference| !reference.is_empty()) {
         "$ref"
-    } else if !other.pattern_properties.is_empty() {
+    } else if !keywords.pattern_properties.is_empty() {
         "patternProperties"
-    } else if other.dependencies.as_ref().is_some_and(|dependencies| !dependencies.is_empty()) {
+    } else if keywords.dependencies.as_ref().is_some_and(|dependencies| !dependencies.is_empty()) {
         "dependencies"
-    } else if other.additional_items.is_some() {
+    } else if keywords.additional_items.is_some() {
         "additionalItems"
-    } else if !other.definitions.is_empty() {
+    } else if !keywords.definitions.is_empty() {
         "definitions"
-    } else if !other.item_list.is_empty() {
+    } else if !keywords.item_list.is_empty() {
         return Some("OpenAPIV3Schema 'items' must be a schema, but is an array".to_owned());
     } else {
         return None;
@@ -66,51 +66,56 @@ enum SchemaLevel {
     Field,
 }
 
-fn invariants(at: &FieldPath, schema: &SchemaNode, level: SchemaLevel, errors: &mut Vec<FieldError>) {
+fn validate_invariants(
+    field_path: &FieldPath,
+    schema: &SchemaNode,
+    level: SchemaLevel,
+    errors: &mut Vec<FieldError>,
+) {
     if errors.len() >= MAX_ERRORS {
         return;
     }
     if schema.kind == "array" && schema.items.is_none() {
-        errors.push(at.child("items").required("must be specified"));
+        errors.push(field_path.child("items").required("must be specified"));
     }
     if let Some(items) = schema.items() {
-        invariants(&at.child("items"), items, SchemaLevel::Item, errors);
+        validate_invariants(&field_path.child("items"), items, SchemaLevel::Item, errors);
     }
-    let properties = at.child("properties");
+    let properties = field_path.child("properties");
     for (key, property) in &schema.properties {
-        invariants(&properties.key(key), property, SchemaLevel::Field, errors);
+        validate_invariants(&properties.key(key), property, SchemaLevel::Field, errors);
     }
     if schema.additional.is_some() {
-        let at = at.child("additionalProperties");
+        let field_path = field_path.child("additionalProperties");
         if level == SchemaLevel::Root {
-            errors.push(at.forbidden("must not be used at the root"));
+            errors.push(field_path.forbidden("must not be used at the root"));
         }
         if let Some(additional) = schema.additional() {
-            invariants(&at, additional, SchemaLevel::Field, errors);
+            validate_invariants(&field_path, additional, SchemaLevel::Field, errors);
         }
     }
     if schema.int_or_string && schema.preserves_unknown() {
         let reason = "must be false if x-kubernetes-int-or-string is true";
-        errors.push(at.child("x-kubernetes-preserve-unknown-fields").invalid(true, reason));
+        errors.push(field_path.child("x-kubernetes-preserve-unknown-fields").invalid(true, reason));
     }
     if schema.int_or_string && schema.embedded_resource {
         let reason = "must be false if x-kubernetes-int-or-string is true";
-        errors.push(at.child("x-kubernetes-embedded-resource").invalid(true, reason));
+        errors.push(field_path.child("x-kubernetes-embedded-resource").invalid(true, reason));
     }
 
     let skip_any_of = is_int_or_string(&schema.any_of);
-    let skip_first = schema.all_of.first().is_some_and(|first| is_int_or_string(&first.any_of));
-    restrictions(at, schema, skip_any_of, skip_first, errors);
+    let skip_first_all_of = schema.all_of.first().is_some_and(|first| is_int_or_string(&first.any_of));
+    validate_restrictions(field_path, schema, skip_any_of, skip_first_all_of, errors);
 
-    let kind = at.child("type");
+    let type_path = field_path.child("type");
     if schema.embedded_resource && schema.kind != "object" {
         let reason = "must be object if x-kubernetes-embedded-resource is true";
         errors.push(match schema.kind.as_str() {
-            "" => kind.required(reason),
-            other => kind.invalid(other, reason),
+            "" => type_path.required(reason),
+            other => type_path.invalid(other, reason),
         });
     } else if schema.kind.is_empty() && !schema.int_or_string && !schema.preserves_unknown() {
-        errors.push(kind.required(match level {
+        errors.push(type_path.required(match level {
             SchemaLevel::Root => "must not be empty at the root",
             SchemaLevel::Item => "must not be empty for specified array items",
             SchemaLevel::Field => "must not be empty for specified object fields",
@@ -118,10 +123,10 @@ fn invariants(at: &FieldPath, schema: &SchemaNode, level: SchemaLevel, errors: &
     }
     if schema.embedded_resource && schema.additional.is_some() {
         let reason = "must not be used if x-kubernetes-embedded-resource is set";
-        errors.push(at.child("additionalProperties").forbidden(reason));
+        errors.push(field_path.child("additionalProperties").forbidden(reason));
     }
     if level == SchemaLevel::Root && !schema.kind.is_empty() && schema.kind != "object" {
-        errors.push(kind.invalid(schema.kind.as_str(), "must be object at the root"));
+        errors.push(type_path.invalid(schema.kind.as_str(), "must be object at the root"));
     }
 
     let is_object = level == SchemaLevel::Root || schema.embedded_resource;
@@ -130,17 +135,17 @@ fn invariants(at: &FieldPath, schema: &SchemaNode, level: SchemaLevel, errors: &
             && is_object
             && property.kind != "string"
         {
-            let at = properties.key(key).child("type");
-            errors.push(at.invalid(property.kind.as_str(), "must be string"));
+            let field_path = properties.key(key).child("type");
+            errors.push(field_path.invalid(property.kind.as_str(), "must be string"));
         }
     }
     if let Some(metadata) = schema.property("metadata") {
-        let at = properties.key("metadata");
+        let field_path = properties.key("metadata");
         if is_object && metadata.kind != "object" {
-            errors.push(at.child("type").invalid(metadata.kind.as_str(), "must be object"));
+            errors.push(field_path.child("type").invalid(metadata.kind.as_str(), "must be object"));
         }
-        if level == SchemaLevel::Root && !only_names(metadata) {
-            errors.push(at.forbidden(
+        if level == SchemaLevel::Root && !restricts_only_names(metadata) {
+            errors.push(field_path.forbidden(
                 "must not specify anything other than name and generateName, but metadata is implicitly specified",
             ));
         }
@@ -153,7 +158,7 @@ fn invariants(at: &FieldPath, schema: &SchemaNode, level: SchemaLevel, errors: &
 }
 
 /// Returns true if a `metadata` schema restricts only `name` and `generateName`.
-fn only_names(metadata: &SchemaNode) -> bool {
+fn restricts_only_names(metadata: &SchemaNode) -> bool {
     let names = metadata.properties.keys().all(|key| key == "name" || key == "generateName");
     let rest =
         SchemaNode { kind: String::new(), default: None, properties: Default::default(), ..metadata.clone() };
@@ -164,49 +169,59 @@ fn only_names(metadata: &SchemaNode) -> bool {
 /// types.
 pub(crate) fn is_int_or_string(any_of: &[SchemaNode]) -> bool {
     let [integer, string] = any_of else { return false };
-    let only = |kind: &str| SchemaNode { kind: kind.to_owned(), ..SchemaNode::default() };
-    *integer == only("integer") && *string == only("string")
+    let of_type = |kind: &str| SchemaNode { kind: kind.to_owned(), ..SchemaNode::default() };
+    *integer == of_type("integer") && *string == of_type("string")
 }
 
-fn restrictions(
-    at: &FieldPath,
+fn validate_restrictions(
+    field_path: &FieldPath,
     schema: &SchemaNode,
     skip_any_of: bool,
-    skip_first: bool,
+    skip_first_all_of: bool,
     errors: &mut Vec<FieldError>,
 ) {
     if !skip_any_of {
-        for (index, one) in schema.any_of.iter().enumerate() {
-            nested(&at.child("anyOf").index(index), one, false, errors);
+        for (index, subschema) in schema.any_of.iter().enumerate() {
+            validate_junctor_node(&field_path.child("anyOf").index(index), subschema, false, errors);
         }
     }
-    for (index, one) in schema.all_of.iter().enumerate() {
-        nested(&at.child("allOf").index(index), one, skip_first && index == 0, errors);
+    for (index, subschema) in schema.all_of.iter().enumerate() {
+        validate_junctor_node(
+            &field_path.child("allOf").index(index),
+            subschema,
+            skip_first_all_of && index == 0,
+            errors,
+        );
     }
-    for (index, one) in schema.one_of.iter().enumerate() {
-        nested(&at.child("oneOf").index(index), one, false, errors);
+    for (index, subschema) in schema.one_of.iter().enumerate() {
+        validate_junctor_node(&field_path.child("oneOf").index(index), subschema, false, errors);
     }
     if let Some(not) = &schema.not {
-        nested(&at.child("not"), not, false, errors);
+        validate_junctor_node(&field_path.child("not"), not, false, errors);
     }
     if let Some(pattern) = &schema.pattern
         && let Err(reason) = pattern.compiled()
     {
         let reason = format!("must be a valid regular expression, but isn't: {reason}");
-        errors.push(at.child("pattern").invalid(pattern.as_str(), reason));
+        errors.push(field_path.child("pattern").invalid(pattern.as_str(), reason));
     }
 }
 
-fn nested(at: &FieldPath, schema: &SchemaNode, skip_any_of: bool, errors: &mut Vec<FieldError>) {
+fn validate_junctor_node(
+    field_path: &FieldPath,
+    schema: &SchemaNode,
+    skip_any_of: bool,
+    errors: &mut Vec<FieldError>,
+) {
     if errors.len() >= MAX_ERRORS {
         return;
     }
-    restrictions(at, schema, skip_any_of, false, errors);
+    validate_restrictions(field_path, schema, skip_any_of, false, errors);
     if let Some(items) = schema.items() {
-        nested(&at.child("items"), items, false, errors);
+        validate_junctor_node(&field_path.child("items"), items, false, errors);
     }
     for (key, property) in &schema.properties {
-        nested(&at.child("properties").key(key), property, false, errors);
+        validate_junctor_node(&field_path.child("properties").key(key), property, false, errors);
     }
     let additional = schema.additional.as_ref().is_some_and(|additional| additional.allows);
     for (is_set, key, reason) in [
@@ -229,54 +244,67 @@ fn nested(at: &FieldPath, schema: &SchemaNode, skip_any_of: bool, errors: &mut V
         (!schema.rules.is_empty(), "x-kubernetes-validations", "must be empty to be structural"),
     ] {
         if is_set {
-            errors.push(at.child(key).forbidden(reason));
+            errors.push(field_path.child(key).forbidden(reason));
         }
     }
     if schema.properties.contains_key("metadata") {
-        let at = at.child("properties").key("metadata");
-        errors.push(at.forbidden("must not be specified in a nested context"));
+        let field_path = field_path.child("properties").key("metadata");
+        errors.push(field_path.forbidden("must not be specified in a nested context"));
     }
 }
 
-/// Checks that every field restricted in a junctor is also declared outside it. `from` is the path of the
-/// restriction, and `at` is the path where the declaration must be.
+/// Checks that every field restricted in a junctor is also declared outside it. `restriction_path` is the
+/// path of the restriction, and `field_path` is the path where the declaration must be.
 fn check_completeness(
     nested: &SchemaNode,
     declared: Option<&SchemaNode>,
-    at: &FieldPath,
-    from: &FieldPath,
+    field_path: &FieldPath,
+    restriction_path: &FieldPath,
     errors: &mut Vec<FieldError>,
 ) {
     if errors.len() >= MAX_ERRORS {
         return;
     }
     let Some(schema) = declared else {
-        errors.push(at.required(format!("because it is defined in {from}")));
+        errors.push(field_path.required(format!("because it is defined in {restriction_path}")));
         return;
     };
-    junctors_complete(nested, declared, at, from, errors);
+    check_junctor_completeness(nested, declared, field_path, restriction_path, errors);
     if let Some(items) = nested.items() {
-        check_completeness(items, schema.items(), &at.child("items"), &from.child("items"), errors);
+        check_completeness(
+            items,
+            schema.items(),
+            &field_path.child("items"),
+            &restriction_path.child("items"),
+            errors,
+        );
     }
     for (key, property) in &nested.properties {
-        let (at, from) = (at.child("properties").key(key), from.child("properties").key(key));
-        check_completeness(property, schema.property(key), &at, &from, errors);
+        let (field_path, restriction_path) =
+            (field_path.child("properties").key(key), restriction_path.child("properties").key(key));
+        check_completeness(property, schema.property(key), &field_path, &restriction_path, errors);
     }
 }
 
-fn junctors_complete(
+fn check_junctor_completeness(
     schema: &SchemaNode,
     declared: Option<&SchemaNode>,
-    at: &FieldPath,
-    from: &FieldPath,
+    field_path: &FieldPath,
+    restriction_path: &FieldPath,
     errors: &mut Vec<FieldError>,
 ) {
     if let Some(not) = &schema.not {
-        check_completeness(not, declared, at, &from.child("not"), errors);
+        check_completeness(not, declared, field_path, &restriction_path.child("not"), errors);
     }
     for (name, list) in [("allOf", &schema.all_of), ("anyOf", &schema.any_of), ("oneOf", &schema.one_of)] {
-        for (index, one) in list.iter().enumerate() {
-            check_completeness(one, declared, at, &from.child(name).index(index), errors);
+        for (index, subschema) in list.iter().enumerate() {
+            check_completeness(
+                subschema,
+                declared,
+                field_path,
+                &restriction_path.child(name).index(index),
+                errors,
+            );
         }
     }
 }
@@ -289,9 +317,9 @@ mod tests {
 
     fn check(schema: Value, expected: &[&str]) {
         let parsed = SchemaNode::from_props(&schema).unwrap();
-        let found = violations(&FieldPath::new("s"), &parsed);
-        let found: Vec<String> = found.iter().map(FieldError::to_string).collect();
-        assert_eq!(found, expected, "{schema}");
+        let actual = violations(&FieldPath::new("s"), &parsed);
+        let actual: Vec<String> = actual.iter().map(FieldError::to_string).collect();
+        assert_eq!(actual, expected, "{schema}");
     }
 
     #[test]
@@ -408,7 +436,11 @@ mod tests {
             ),
             (json!({"type": "object"}), None),
         ] {
-            assert_eq!(unsupported(&SchemaNode::from_props(&schema).unwrap()).as_deref(), reason, "{schema}");
+            assert_eq!(
+                find_unsupported_keyword(&SchemaNode::from_props(&schema).unwrap()).as_deref(),
+                reason,
+                "{schema}"
+            );
         }
     }
 }

@@ -53,20 +53,20 @@ mod tests {
 
     #[test]
     fn only_schemas_are_left_out() {
-        let with = |schema: Value| {
+        let crd_with = |schema: Value| {
             json!({"metadata": {"name": "widgets.example.com"}, "status": {"conditions": null, "storedVersions": ["v1"]},
                 "spec": {"group": "example.com", "names": {"schema": 1.5}, "versions": [
                     {"name": "v1", "served": true, "subresources": {"status": {}}, "schema": schema}, {"name": "v2"}]}})
         };
-        let mut expected = with(json!(null));
+        let mut expected = crd_with(json!(null));
         expected["spec"]["versions"][0].as_object_mut().unwrap().remove("schema");
-        let whole =
-            with(json!({"openAPIV3Schema": {"type": "object", "properties": {"a": {"default": [1]}}}}));
-        assert_eq!(parse_without_schemas(whole.to_string().as_bytes()).map(Value::Object), Some(expected));
-        for (odd, is_crd) in
+        let full_crd =
+            crd_with(json!({"openAPIV3Schema": {"type": "object", "properties": {"a": {"default": [1]}}}}));
+        assert_eq!(parse_without_schemas(full_crd.to_string().as_bytes()).map(Value::Object), Some(expected));
+        for (input, is_crd) in
             [("{}", true), (r#"{"spec": null}"#, true), (r#"{"spec": 1}"#, false), ("[", false)]
         {
-            assert_eq!(parse_without_schemas(odd.as_bytes()).is_some(), is_crd, "{odd}");
+            assert_eq!(parse_without_schemas(input.as_bytes()).is_some(), is_crd, "{input}");
         }
     }
 }

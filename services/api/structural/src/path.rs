@@ -19,42 +19,42 @@ pub(crate) struct ResolvedPath<'a> {
 }
 
 /// Resolves `path` against `schema`. The `['name']` notation is allowed only if `brackets` is true.
-pub(crate) fn find<'a>(
+pub(crate) fn resolve<'a>(
     path: &str,
     schema: &'a SchemaNode,
     brackets: bool,
 ) -> Result<ResolvedPath<'a>, String> {
-    let mut found = ResolvedPath { path: FieldPath::default(), root: String::new(), schema: Some(schema) };
+    let mut resolved = ResolvedPath { path: FieldPath::default(), root: String::new(), schema: Some(schema) };
     let mut tokens = PathTokens(path);
-    let end = || "unexpected end of JSON path".to_owned();
+    let unexpected_end = || "unexpected end of JSON path".to_owned();
     while let Some(token) = tokens.next() {
         match token {
             "[" => {
                 if !brackets {
                     return Err("array notation is not allowed".to_owned());
                 }
-                let token = tokens.next().ok_or_else(end)?;
+                let token = tokens.next().ok_or_else(unexpected_end)?;
                 let quoted = token.strip_prefix('\'').and_then(|token| token.strip_suffix('\''));
                 let Some(quoted) = quoted.filter(|_| token.len() >= 2) else {
                     return Err(format!("expected single quoted string but got {token}"));
                 };
                 let name = unescaped(quoted).map_err(|reason| format!("invalid string literal: {reason}"))?;
-                found.step(&name)?;
+                resolved.descend(&name)?;
                 match tokens.next() {
                     Some("]") => {}
                     Some(other) => return Err(format!("expected ] but got {other}")),
-                    None => return Err(end()),
+                    None => return Err(unexpected_end()),
                 }
             }
-            "." => found.step(tokens.next().ok_or_else(end)?)?,
+            "." => resolved.descend(tokens.next().ok_or_else(unexpected_end)?)?,
             other => return Err(format!("expected [ or . but got: {other}")),
         }
     }
-    Ok(found)
+    Ok(resolved)
 }
 
 impl ResolvedPath<'_> {
-    fn step(&mut self, name: &str) -> Result<(), String> {
+    fn descend(&mut self, name: &str) -> Result<(), String> {
         let unknown = || "does not refer to a valid field".to_owned();
         let schema = self.schema.ok_or_else(unknown)?;
         if self.root.is_empty() {
@@ -84,10 +84,10 @@ impl<'a> Iterator for PathTokens<'a> {
         }
         let length = if self.0.starts_with('\'') {
             let bytes = self.0.as_bytes();
-            let close = (1..bytes.len()).find(|&at| bytes[at] == b'\'' && bytes[at - 1] != b'\\');
-            close.map_or(bytes.len(), |at| at + 1)
+            let close = (1..bytes.len()).find(|&index| bytes[index] == b'\'' && bytes[index - 1] != b'\\');
+            close.map_or(bytes.len(), |index| index + 1)
         } else {
-            self.0.find(['.', '[', ']']).map_or(self.0.len(), |at| at.max(1))
+            self.0.find(['.', '[', ']']).map_or(self.0.len(), |index| index.max(1))
         };
         let (token, rest) = self.0.split_at(length);
         self.0 = rest;
@@ -149,9 +149,9 @@ mod tests {
             (".a['b'", true, Err("unexpected end of JSON path")),
             (".a['\\q']", true, Err("invalid string literal: invalid escape char \\q")),
         ] {
-            let found = find(path, &schema, brackets);
-            let found = found.as_ref().map(|found| found.path.as_str()).map_err(String::as_str);
-            assert_eq!(found, expected, "{path}");
+            let actual = resolve(path, &schema, brackets);
+            let actual = actual.as_ref().map(|actual| actual.path.as_str()).map_err(String::as_str);
+            assert_eq!(actual, expected, "{path}");
         }
     }
 }

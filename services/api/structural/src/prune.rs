@@ -6,41 +6,41 @@ use serde_json::Value;
 
 use crate::schema::SchemaNode;
 
-pub(crate) const METADATA: [&str; 3] = ["apiVersion", "kind", "metadata"];
+pub(crate) const META_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
 /// Collects the paths of unknown fields, if enabled.
 pub(crate) struct UnknownFields {
     pub enabled: bool,
     pub paths: Vec<String>,
-    at: String,
+    current_path: String,
 }
 
 impl UnknownFields {
     pub fn new(enabled: bool) -> UnknownFields {
-        UnknownFields { enabled, paths: Vec::new(), at: String::new() }
+        UnknownFields { enabled, paths: Vec::new(), current_path: String::new() }
     }
     fn within<T>(&mut self, step: PathStep<'_>, walk: impl FnOnce(&mut UnknownFields) -> T) -> T {
         if !self.enabled {
             return walk(self);
         }
-        let length = self.at.len();
+        let length = self.current_path.len();
         match step {
             PathStep::Key(key) => {
                 if length > 0 {
-                    self.at.push('.');
+                    self.current_path.push('.');
                 }
-                self.at.push_str(key);
+                self.current_path.push_str(key);
             }
-            PathStep::Index(index) => self.at.push_str(&format!("[{index}]")),
+            PathStep::Index(index) => self.current_path.push_str(&format!("[{index}]")),
         }
-        let done = walk(self);
-        self.at.truncate(length);
-        done
+        let result = walk(self);
+        self.current_path.truncate(length);
+        result
     }
     fn record(&mut self, key: &str) {
         self.within(PathStep::Key(key), |unknown| {
             if unknown.enabled {
-                unknown.paths.push(unknown.at.clone());
+                unknown.paths.push(unknown.current_path.clone());
             }
         });
     }
@@ -62,7 +62,7 @@ pub(crate) fn prune(
     if let Some(schema) = schema
         && schema.preserves_unknown()
     {
-        return keep_unknown(value, schema, embedded, unknown);
+        return prune_preserving_unknown(value, schema, embedded, unknown);
     }
     match value {
         Value::Object(members) => {
@@ -72,7 +72,7 @@ pub(crate) fn prune(
                 return;
             };
             members.retain(|key, value| {
-                if embedded && METADATA.contains(&key.as_str()) {
+                if embedded && META_FIELDS.contains(&key.as_str()) {
                     return true;
                 }
                 if let Some(property) = schema.property(key) {
@@ -80,12 +80,17 @@ pub(crate) fn prune(
                         prune(value, Some(property), property.embedded_resource, unknown);
                     });
                 } else if let Some(additional) = &schema.additional {
-                    let below = additional.schema.as_deref();
+                    let child_schema = additional.schema.as_deref();
                     unknown.within(PathStep::Key(key), |unknown| {
-                        prune(value, below, below.is_some_and(|below| below.embedded_resource), unknown);
+                        prune(
+                            value,
+                            child_schema,
+                            child_schema.is_some_and(|child_schema| child_schema.embedded_resource),
+                            unknown,
+                        );
                     });
                 } else {
-                    if !METADATA.contains(&key.as_str()) || !unknown.at.is_empty() {
+                    if !META_FIELDS.contains(&key.as_str()) || !unknown.current_path.is_empty() {
                         unknown.record(key);
                     }
                     return false;
@@ -94,10 +99,15 @@ pub(crate) fn prune(
             });
         }
         Value::Array(items) => {
-            let below = schema.and_then(SchemaNode::items);
+            let child_schema = schema.and_then(SchemaNode::items);
             for (index, item) in items.iter_mut().enumerate() {
                 unknown.within(PathStep::Index(index), |unknown| {
-                    prune(item, below, below.is_some_and(|below| below.embedded_resource), unknown);
+                    prune(
+                        item,
+                        child_schema,
+                        child_schema.is_some_and(|child_schema| child_schema.embedded_resource),
+                        unknown,
+                    );
                 });
             }
         }
@@ -107,11 +117,16 @@ pub(crate) fn prune(
 
 /// Prunes below `x-kubernetes-preserve-unknown-fields`. Unknown fields are kept, and pruning resumes inside
 /// fields that have a schema.
-fn keep_unknown(value: &mut Value, schema: &SchemaNode, embedded: bool, unknown: &mut UnknownFields) {
+fn prune_preserving_unknown(
+    value: &mut Value,
+    schema: &SchemaNode,
+    embedded: bool,
+    unknown: &mut UnknownFields,
+) {
     match value {
         Value::Object(members) => {
             for (key, value) in members {
-                if embedded && METADATA.contains(&key.as_str()) {
+                if embedded && META_FIELDS.contains(&key.as_str()) {
                     continue;
                 }
                 if let Some(property) = schema.property(key) {
@@ -119,18 +134,23 @@ fn keep_unknown(value: &mut Value, schema: &SchemaNode, embedded: bool, unknown:
                         prune(value, Some(property), property.embedded_resource, unknown);
                     });
                 } else if let Some(additional) = &schema.additional {
-                    let below = additional.schema.as_deref();
+                    let child_schema = additional.schema.as_deref();
                     unknown.within(PathStep::Key(key), |unknown| {
-                        prune(value, below, below.is_some_and(|below| below.embedded_resource), unknown);
+                        prune(
+                            value,
+                            child_schema,
+                            child_schema.is_some_and(|child_schema| child_schema.embedded_resource),
+                            unknown,
+                        );
                     });
                 }
             }
         }
         Value::Array(items) => {
-            let Some(below) = schema.items() else { return };
+            let Some(child_schema) = schema.items() else { return };
             for (index, item) in items.iter_mut().enumerate() {
                 unknown.within(PathStep::Index(index), |unknown| {
-                    keep_unknown(item, below, below.embedded_resource, unknown);
+                    prune_preserving_unknown(item, child_schema, child_schema.embedded_resource, unknown);
                 });
             }
         }
@@ -142,16 +162,19 @@ fn keep_unknown(value: &mut Value, schema: &SchemaNode, embedded: bool, unknown:
 pub(crate) fn prune_nulls(value: &mut Value, schema: Option<&SchemaNode>) {
     match value {
         Value::Object(members) => members.retain(|key, value| {
-            let below = schema.and_then(|schema| schema.member(key));
-            if value.is_null() && below.is_some_and(|below| !below.nullable && below.default.is_none()) {
+            let child_schema = schema.and_then(|schema| schema.member(key));
+            if value.is_null()
+                && child_schema
+                    .is_some_and(|child_schema| !child_schema.nullable && child_schema.default.is_none())
+            {
                 return false;
             }
-            prune_nulls(value, below);
+            prune_nulls(value, child_schema);
             true
         }),
         Value::Array(items) => {
-            let below = schema.and_then(SchemaNode::items);
-            items.iter_mut().for_each(|item| prune_nulls(item, below));
+            let child_schema = schema.and_then(SchemaNode::items);
+            items.iter_mut().for_each(|item| prune_nulls(item, child_schema));
         }
         _ => {}
     }
@@ -165,11 +188,11 @@ mod tests {
 
     fn check(schema: Value, mut value: Value, pruned: Value, unknown: &[&str]) {
         let parsed = SchemaNode::from_props(&schema).unwrap();
-        let mut found = UnknownFields::new(true);
-        prune(&mut value, Some(&parsed), true, &mut found);
-        found.paths.sort();
+        let mut unknown_fields = UnknownFields::new(true);
+        prune(&mut value, Some(&parsed), true, &mut unknown_fields);
+        unknown_fields.paths.sort();
         assert_eq!(value, pruned, "{schema}");
-        assert_eq!(found.paths, unknown, "{schema}");
+        assert_eq!(unknown_fields.paths, unknown, "{schema}");
     }
 
     #[test]

@@ -43,13 +43,13 @@ pub fn publish(
     openapi_version: OpenApiVersion,
     options: PublishOptions<'_>,
 ) -> Value {
-    let shown = schema.filter(|schema| {
+    let publishable = schema.filter(|schema| {
         !has_unknown_types(schema)
-            && nonstructural::unsupported(schema).is_none()
+            && nonstructural::find_unsupported_keyword(schema).is_none()
             && nonstructural::violations(&Default::default(), schema).is_empty()
     });
     let mut out = Map::new();
-    match shown {
+    match publishable {
         // If any field were declared here, kubectl would reject all other fields.
         Some(schema)
             if openapi_version == OpenApiVersion::V2
@@ -61,9 +61,9 @@ pub fn publish(
             out = structural_node(schema, openapi_version, &schema.required);
             let properties = out.entry("properties").or_insert_with(|| json!({}));
             if let Some(properties) = properties.as_object_mut() {
-                properties.insert("apiVersion".to_owned(), api_version());
-                properties.insert("kind".to_owned(), kind());
-                properties.insert("metadata".to_owned(), metadata(openapi_version));
+                properties.insert("apiVersion".to_owned(), api_version_property());
+                properties.insert("kind".to_owned(), kind_property());
+                properties.insert("metadata".to_owned(), metadata_property(openapi_version));
             }
         }
         None => {
@@ -90,21 +90,21 @@ pub(crate) fn has_unknown_types(schema: &SchemaNode) -> bool {
 /// Sorted by name, as error messages list them.
 pub(crate) const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 
-fn api_version() -> Value {
+fn api_version_property() -> Value {
     let description = format!(
         "APIVersion defines the versioned schema of this representation of an object. Servers should convert recognized schemas to the latest internal value, and may reject unrecognized values. More info: {CONVENTIONS}#resources"
     );
     json!({"type": "string", "description": description})
 }
 
-fn kind() -> Value {
+fn kind_property() -> Value {
     let description = format!(
         "Kind is a string value representing the REST resource this object represents. Servers may infer this from the endpoint the client submits requests to. Cannot be updated. In CamelCase. More info: {CONVENTIONS}#types-kinds"
     );
     json!({"type": "string", "description": description})
 }
 
-fn metadata(openapi_version: OpenApiVersion) -> Value {
+fn metadata_property(openapi_version: OpenApiVersion) -> Value {
     const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
     let description = format!("Standard object's metadata. More info: {CONVENTIONS}#metadata");
     match openapi_version {
@@ -126,13 +126,13 @@ fn structural_node(
     let v2 = openapi_version == OpenApiVersion::V2;
     let nullable = v2 && schema.nullable;
     // OpenAPI v2 clients support neither nulls nor unknown fields next to declared fields.
-    let hide = nullable || (v2 && schema.preserves_unknown());
-    let items = schema.items().filter(|_| !hide);
+    let hide_children = nullable || (v2 && schema.preserves_unknown());
+    let items = schema.items().filter(|_| !hide_children);
     let untyped = nullable
         || (v2 && schema.kind == "array" && items.is_none())
         || (v2 && schema.preserves_unknown() && schema.kind == "object");
 
-    let mut out = generic(schema);
+    let mut out = generic_keywords(schema);
     if untyped {
         out.remove("type");
     }
@@ -142,16 +142,16 @@ fn structural_node(
         out.remove("default");
     }
     if v2 {
-        values(schema, required, false, &mut out);
+        write_value_validations(schema, required, false, &mut out);
     } else {
         let mut unfolded = schema.clone_restrictions();
-        unfold(schema, &mut unfolded);
-        values(&unfolded, required, true, &mut out);
+        unfold_int_or_string(schema, &mut unfolded);
+        write_value_validations(&unfolded, required, true, &mut out);
     }
     if let Some(items) = items {
         out.insert("items".to_owned(), Value::Object(child_node(items, openapi_version)));
     }
-    if !hide && !schema.properties.is_empty() {
+    if !hide_children && !schema.properties.is_empty() {
         let properties: Map<String, Value> = schema
             .properties
             .iter()
@@ -160,16 +160,16 @@ fn structural_node(
         out.insert("properties".to_owned(), Value::Object(properties));
     }
     if let Some(additional) = &schema.additional {
-        let shown = match additional.schema.as_deref() {
+        let converted = match additional.schema.as_deref() {
             Some(schema) => Value::Object(child_node(schema, openapi_version)),
             None => additional.allows.into(),
         };
-        out.insert("additionalProperties".to_owned(), shown);
+        out.insert("additionalProperties".to_owned(), converted);
     }
     if v2 && let Some(Value::Array(required)) = out.get_mut("required") {
         // OpenAPI v2 has no nulls, so a nullable field is published as optional.
         let nullable = |key: &Value| {
-            !hide
+            !hide_children
                 && key.as_str().and_then(|key| schema.property(key)).is_some_and(|property| property.nullable)
         };
         required.retain(|key| !nullable(key));
@@ -182,14 +182,14 @@ fn structural_node(
 
 /// Converts a node below the root. Embedded resources get `apiVersion`, `kind` and `metadata` properties.
 fn child_node(schema: &SchemaNode, openapi_version: OpenApiVersion) -> Map<String, Value> {
-    let is_shown =
+    let adds_meta_fields =
         schema.embedded_resource && !(openapi_version == OpenApiVersion::V2 && schema.preserves_unknown());
-    if !is_shown {
+    if !adds_meta_fields {
         return structural_node(schema, openapi_version, &schema.required);
     }
     let mut required = schema.required.clone();
     for key in ["kind", "apiVersion"] {
-        if !required.iter().any(|known| known == key) {
+        if !required.iter().any(|existing| existing == key) {
             required.push(key.to_owned());
         }
     }
@@ -204,21 +204,21 @@ fn child_node(schema: &SchemaNode, openapi_version: OpenApiVersion) -> Map<Strin
             "kind is a string value representing the type of this object. In CamelCase. More info: {CONVENTIONS}#types-kinds"
         );
         properties.insert("kind".to_owned(), described(&text));
-        properties.insert("metadata".to_owned(), metadata(openapi_version));
+        properties.insert("metadata".to_owned(), metadata_property(openapi_version));
     }
     out
 }
 
 /// Expresses `x-kubernetes-int-or-string` in standard JSON Schema.
-fn unfold(schema: &SchemaNode, restrictions: &mut SchemaNode) {
+fn unfold_int_or_string(schema: &SchemaNode, restrictions: &mut SchemaNode) {
     if !schema.int_or_string
         || nonstructural::is_int_or_string(&schema.any_of)
         || schema.all_of.first().is_some_and(|first| nonstructural::is_int_or_string(&first.any_of))
     {
         return;
     }
-    let only = |kind: &str| SchemaNode { kind: kind.to_owned(), ..SchemaNode::default() };
-    let either = vec![only("integer"), only("string")];
+    let of_type = |kind: &str| SchemaNode { kind: kind.to_owned(), ..SchemaNode::default() };
+    let either = vec![of_type("integer"), of_type("string")];
     if schema.any_of.is_empty() {
         restrictions.any_of = either;
     } else {
@@ -227,31 +227,32 @@ fn unfold(schema: &SchemaNode, restrictions: &mut SchemaNode) {
 }
 
 /// Converts a node inside a junctor.
-fn nested(schema: &SchemaNode) -> Value {
-    let mut out = generic(schema);
-    values(schema, &schema.required, true, &mut out);
+fn junctor_node(schema: &SchemaNode) -> Value {
+    let mut out = generic_keywords(schema);
+    write_value_validations(schema, &schema.required, true, &mut out);
     if let Some(items) = schema.items() {
-        out.insert("items".to_owned(), nested(items));
+        out.insert("items".to_owned(), junctor_node(items));
     }
     if !schema.properties.is_empty() {
-        let properties = schema.properties.iter().map(|(key, property)| (key.clone(), nested(property)));
+        let properties =
+            schema.properties.iter().map(|(key, property)| (key.clone(), junctor_node(property)));
         out.insert("properties".to_owned(), Value::Object(properties.collect()));
     }
     Value::Object(out)
 }
 
-fn generic(schema: &SchemaNode) -> Map<String, Value> {
+fn generic_keywords(schema: &SchemaNode) -> Map<String, Value> {
     let mut out = Map::new();
-    let mut text = |key: &str, text: &str| {
-        if !text.is_empty() {
-            out.insert(key.to_owned(), text.into());
+    let mut insert_nonempty = |key: &str, insert_nonempty: &str| {
+        if !insert_nonempty.is_empty() {
+            out.insert(key.to_owned(), insert_nonempty.into());
         }
     };
-    text("type", &schema.kind);
-    text("description", &schema.description);
-    text("title", &schema.title);
-    text("x-kubernetes-list-type", schema.list_type.as_deref().unwrap_or_default());
-    text("x-kubernetes-map-type", schema.map_type.as_deref().unwrap_or_default());
+    insert_nonempty("type", &schema.kind);
+    insert_nonempty("description", &schema.description);
+    insert_nonempty("title", &schema.title);
+    insert_nonempty("x-kubernetes-list-type", schema.list_type.as_deref().unwrap_or_default());
+    insert_nonempty("x-kubernetes-map-type", schema.map_type.as_deref().unwrap_or_default());
     for (key, flag) in [
         ("nullable", schema.nullable),
         ("x-kubernetes-preserve-unknown-fields", schema.preserves_unknown()),
@@ -273,13 +274,13 @@ fn generic(schema: &SchemaNode) -> Map<String, Value> {
         out.insert("x-kubernetes-list-map-keys".to_owned(), schema.list_map_keys.clone().into());
     }
     if !schema.rules.is_empty() {
-        let rules: Vec<Value> = schema.rules.iter().map(rule).collect();
+        let rules: Vec<Value> = schema.rules.iter().map(rule_to_json).collect();
         out.insert("x-kubernetes-validations".to_owned(), rules.into());
     }
     out
 }
 
-fn rule(rule: &ValidationRule) -> Value {
+fn rule_to_json(rule: &ValidationRule) -> Value {
     let mut out = Map::new();
     out.insert("rule".to_owned(), rule.rule.as_str().into());
     for (key, text) in [
@@ -299,7 +300,12 @@ fn rule(rule: &ValidationRule) -> Value {
 }
 
 /// Writes the value validations. Junctors are included only if `junctors` is true.
-fn values(schema: &SchemaNode, required: &[String], junctors: bool, out: &mut Map<String, Value>) {
+fn write_value_validations(
+    schema: &SchemaNode,
+    required: &[String],
+    junctors: bool,
+    out: &mut Map<String, Value>,
+) {
     if !schema.format.is_empty() {
         out.insert("format".to_owned(), schema.format.as_str().into());
     }
@@ -310,7 +316,7 @@ fn values(schema: &SchemaNode, required: &[String], junctors: bool, out: &mut Ma
         [("maximum", schema.maximum), ("minimum", schema.minimum), ("multipleOf", schema.multiple_of)]
     {
         if let Some(bound) = bound {
-            out.insert(key.to_owned(), number(bound));
+            out.insert(key.to_owned(), number_to_json(bound));
         }
     }
     for (key, bound) in [
@@ -345,16 +351,16 @@ fn values(schema: &SchemaNode, required: &[String], junctors: bool, out: &mut Ma
     }
     for (key, list) in [("allOf", &schema.all_of), ("anyOf", &schema.any_of), ("oneOf", &schema.one_of)] {
         if !list.is_empty() {
-            out.insert(key.to_owned(), list.iter().map(nested).collect());
+            out.insert(key.to_owned(), list.iter().map(junctor_node).collect());
         }
     }
     if let Some(not) = &schema.not {
-        out.insert("not".to_owned(), nested(not));
+        out.insert("not".to_owned(), junctor_node(not));
     }
 }
 
 /// Writes an integral float without a fraction, as Go does.
-fn number(float: f64) -> Value {
+fn number_to_json(float: f64) -> Value {
     if float.fract() == 0.0 && float.abs() < 1e15 { Value::from(float as i64) } else { Value::from(float) }
 }
 
@@ -377,19 +383,23 @@ mod tests {
     /// The schema of one property.
     fn check(schema: Value, v2: Value, v3: Value) {
         for (openapi_version, expected) in [(OpenApiVersion::V2, v2), (OpenApiVersion::V3, v3)] {
-            let all = published(json!({"type": "object", "properties": {"x": schema}}), openapi_version);
-            assert_eq!(all["properties"]["x"], expected, "{schema} {openapi_version:?}");
+            let document = published(json!({"type": "object", "properties": {"x": schema}}), openapi_version);
+            assert_eq!(document["properties"]["x"], expected, "{schema} {openapi_version:?}");
         }
     }
 
     #[test]
     fn v2_omits_unsupported_constructs() {
-        let same = |schema: Value| check(schema.clone(), schema.clone(), schema);
-        same(json!({"type": "string", "format": "date", "maxLength": 3, "enum": ["a"], "description": "d"}));
-        same(json!({"type": "array", "items": {"type": "integer", "maximum": 4, "minimum": 0.5}}));
-        same(json!({"type": "object", "additionalProperties": {"type": "string"}}));
-        same(json!({"type": "object", "additionalProperties": true}));
-        same(json!({"type": "object", "x-kubernetes-validations": [{"rule": "true", "message": "m"}]}));
+        let check_unchanged = |schema: Value| check(schema.clone(), schema.clone(), schema);
+        check_unchanged(
+            json!({"type": "string", "format": "date", "maxLength": 3, "enum": ["a"], "description": "d"}),
+        );
+        check_unchanged(json!({"type": "array", "items": {"type": "integer", "maximum": 4, "minimum": 0.5}}));
+        check_unchanged(json!({"type": "object", "additionalProperties": {"type": "string"}}));
+        check_unchanged(json!({"type": "object", "additionalProperties": true}));
+        check_unchanged(
+            json!({"type": "object", "x-kubernetes-validations": [{"rule": "true", "message": "m"}]}),
+        );
         let filled = json!({"type": "string", "default": "a"});
         check(filled.clone(), json!({"type": "string"}), filled);
         let any = json!({"type": "integer", "anyOf": [{"minimum": 42}], "not": {"maximum": 3}});
@@ -414,16 +424,20 @@ mod tests {
     #[test]
     fn int_or_string_is_expanded_in_v3() {
         let either = json!([{"type": "integer"}, {"type": "string"}]);
-        let plain = json!({"x-kubernetes-int-or-string": true});
-        check(plain.clone(), plain.clone(), json!({"x-kubernetes-int-or-string": true, "anyOf": either}));
+        let int_or_string = json!({"x-kubernetes-int-or-string": true});
+        check(
+            int_or_string.clone(),
+            int_or_string.clone(),
+            json!({"x-kubernetes-int-or-string": true, "anyOf": either}),
+        );
         check(
             json!({"x-kubernetes-int-or-string": true, "anyOf": [{"minimum": 42}]}),
-            plain.clone(),
+            int_or_string.clone(),
             json!({"x-kubernetes-int-or-string": true, "anyOf": [{"minimum": 42}], "allOf": [{"anyOf": either}]}),
         );
         let expanded =
             json!({"x-kubernetes-int-or-string": true, "allOf": [{"anyOf": either}, {"minimum": 1}]});
-        check(expanded.clone(), plain, expanded);
+        check(expanded.clone(), int_or_string, expanded);
     }
 
     #[test]
@@ -467,7 +481,7 @@ mod tests {
             selectable_fields: &[".spec.color"],
             preserve_unknown_fields: false,
         };
-        let all = publish(None, OpenApiVersion::V3, options);
-        assert_eq!(all["x-kubernetes-selectable-fields"], json!([{"fieldPath": "spec.color"}]));
+        let document = publish(None, OpenApiVersion::V3, options);
+        assert_eq!(document["x-kubernetes-selectable-fields"], json!([{"fieldPath": "spec.color"}]));
     }
 }

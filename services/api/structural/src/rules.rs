@@ -34,10 +34,10 @@ pub(crate) struct RuleValidator {
     rules: Vec<CompiledRule>,
     /// `None` if the node has no rules, or if CEL cannot access its value.
     decl: Option<Arc<DeclType>>,
-    kind: String,
+    type_name: String,
     map_is_correlatable: bool,
     /// The map keys, for lists of type `map`.
-    keys: Option<Vec<String>>,
+    list_map_keys: Option<Vec<String>>,
     items: Option<Box<RuleValidator>>,
     additional: Option<Box<RuleValidator>>,
     properties: BTreeMap<String, RuleValidator>,
@@ -47,13 +47,14 @@ impl RuleValidator {
     /// Compiles all rules of a schema. Returns `None` if there are none. Set `root` if the schema describes a
     /// whole resource.
     pub fn from_schema(schema: &SchemaNode, root: bool) -> Option<RuleValidator> {
-        let below = |schema: &SchemaNode| RuleValidator::from_schema(schema, schema.embedded_resource);
-        let items = schema.items().and_then(below).map(Box::new);
-        let additional = schema.additional().and_then(below).map(Box::new);
+        let compile_child =
+            |schema: &SchemaNode| RuleValidator::from_schema(schema, schema.embedded_resource);
+        let items = schema.items().and_then(compile_child).map(Box::new);
+        let additional = schema.additional().and_then(compile_child).map(Box::new);
         let properties: BTreeMap<String, RuleValidator> = schema
             .properties
             .iter()
-            .filter_map(|(key, property)| Some((key.clone(), below(property)?)))
+            .filter_map(|(key, property)| Some((key.clone(), compile_child(property)?)))
             .collect();
         if schema.rules.is_empty() && items.is_none() && additional.is_none() && properties.is_empty() {
             return None;
@@ -68,12 +69,12 @@ impl RuleValidator {
         Some(RuleValidator {
             rules,
             decl,
-            kind: schema.kind.clone(),
+            type_name: schema.kind.clone(),
             map_is_correlatable: schema
                 .map_type
                 .as_deref()
                 .is_none_or(|kind| kind == "granular" || kind == "atomic"),
-            keys: match schema.list_type() {
+            list_map_keys: match schema.list_type() {
                 ListType::Map(keys) => Some(keys.to_vec()),
                 ListType::Atomic | ListType::Set => None,
             },
@@ -87,7 +88,7 @@ impl RuleValidator {
     /// warnings (ratcheting).
     pub fn validate(
         &self,
-        at: &FieldPath,
+        field_path: &FieldPath,
         new: &Value,
         old: Option<&Value>,
         correlated: Option<CorrelatedValue<'_>>,
@@ -96,7 +97,7 @@ impl RuleValidator {
         let mut violations = RuleViolations::default();
         let ratchet = RatchetState { current: correlated, parent: None };
         // If validation stops early, the reason is already among the errors.
-        let _ = self.node(at, new, old, ratchet, budget, &mut violations);
+        let _ = self.validate_node(field_path, new, old, ratchet, budget, &mut violations);
         for error in &mut violations.errors {
             if error.field.is_empty() {
                 "<nil>".clone_into(&mut error.field);
@@ -105,9 +106,9 @@ impl RuleValidator {
         violations
     }
 
-    fn node(
+    fn validate_node(
         &self,
-        at: &FieldPath,
+        field_path: &FieldPath,
         new: &Value,
         old: Option<&Value>,
         ratchet: RatchetState<'_>,
@@ -120,12 +121,12 @@ impl RuleValidator {
         }
         let old = old.filter(|old| !old.is_null());
         if !self.rules.is_empty() {
-            self.evaluate_own_rules(at, new, old, ratchet, budget, violations)?;
+            self.evaluate_own_rules(field_path, new, old, ratchet, budget, violations)?;
         }
         match new {
             Value::Array(items) => {
-                let Some(below) = &self.items else { return Ok(()) };
-                let previous = match (&self.keys, old) {
+                let Some(child) = &self.items else { return Ok(()) };
+                let previous = match (&self.list_map_keys, old) {
                     (Some(keys), Some(Value::Array(old))) => Some(ItemsByKey::new(keys, old)),
                     _ => None,
                 };
@@ -133,15 +134,15 @@ impl RuleValidator {
                 for (index, item) in items.iter().enumerate() {
                     let old = previous.as_ref().and_then(|previous| previous.get(item));
                     let ratchet = ratchet.item(correlated_items.get(index).copied().flatten());
-                    below.node(&at.index(index), item, old, ratchet, budget, violations)?;
+                    child.validate_node(&field_path.index(index), item, old, ratchet, budget, violations)?;
                 }
             }
             Value::Object(members) => {
                 let previous = |key: &str| old.filter(|_| self.map_is_correlatable)?.get(key);
-                if let Some(below) = &self.additional {
+                if let Some(child) = &self.additional {
                     for (key, value) in members {
-                        below.node(
-                            &at.key(key),
+                        child.validate_node(
+                            &field_path.key(key),
                             value,
                             previous(key),
                             ratchet.key(key),
@@ -150,10 +151,10 @@ impl RuleValidator {
                         )?;
                     }
                 }
-                for (key, below) in &self.properties {
+                for (key, child) in &self.properties {
                     if let Some(value) = members.get(key) {
-                        below.node(
-                            &at.child(key),
+                        child.validate_node(
+                            &field_path.child(key),
                             value,
                             previous(key),
                             ratchet.key(key),
@@ -171,20 +172,20 @@ impl RuleValidator {
     /// Evaluates the rules of this node only.
     fn evaluate_own_rules(
         &self,
-        at: &FieldPath,
+        field_path: &FieldPath,
         new: &Value,
         old: Option<&Value>,
         ratchet: RatchetState<'_>,
         budget: &mut CostBudget,
         violations: &mut RuleViolations,
     ) -> Result<(), StopValidation> {
-        let invalid = |reason: String| at.invalid(self.kind.as_str(), reason);
+        let invalid = |reason: String| field_path.invalid(self.type_name.as_str(), reason);
         if budget.remaining == 0 {
             violations.errors.push(invalid(OUT_OF_BUDGET.to_owned()));
             return Err(StopValidation);
         }
         let Some(decl) = self.decl.as_deref() else { return Ok(()) };
-        let this = Cel::typed(new, decl);
+        let self_value = Cel::typed(new, decl);
         let previous = old.map(|old| Cel::typed(old, decl));
         let unchanged = OnceCell::new();
         for compiled in &self.rules {
@@ -201,7 +202,7 @@ impl RuleValidator {
             if compiled.uses_old_self && old.is_none() && !optional {
                 continue;
             }
-            let variables = match RuleVariables::from_values(&this, previous.as_ref(), optional) {
+            let variables = match RuleVariables::from_values(&self_value, previous.as_ref(), optional) {
                 Ok(variables) => variables,
                 Err(reason) => {
                     violations.errors.push(invalid(format!("{reason} evaluating rule: {}", rule.name())));
@@ -234,11 +235,11 @@ impl RuleValidator {
                     continue;
                 }
             }
-            let rule_at = match &compiled.path {
-                Some(path) => at.child(path),
-                None => at.clone(),
+            let rule_path = match &compiled.path {
+                Some(path) => field_path.child(path),
+                None => field_path.clone(),
             };
-            let mut add = |error: FieldError| {
+            let mut report = |error: FieldError| {
                 let is_unchanged = || *unchanged.get_or_init(|| ratchet.is_unchanged());
                 violations.bytes += bounds::error_size(&error);
                 if !compiled.uses_old_self && is_unchanged() {
@@ -251,10 +252,11 @@ impl RuleValidator {
                 // Upstream evaluates the message with a non-optional `oldSelf`, so a message that uses it as
                 // an optional fails.
                 Some(Ok(program)) => {
-                    match message(program, &variables.with_unwrapped_old_self(), budget, rule) {
+                    match eval_message_expression(program, &variables.with_unwrapped_old_self(), budget, rule)
+                    {
                         Ok(detail) => detail,
                         Err(reason) => {
-                            add(rule_at.invalid(self.kind.as_str(), reason));
+                            report(rule_path.invalid(self.type_name.as_str(), reason));
                             return Err(StopValidation);
                         }
                     }
@@ -265,14 +267,14 @@ impl RuleValidator {
                 true => format!("failed rule: {}", rule.name()),
                 false => rule.name().to_owned(),
             });
-            let include_value = self.kind != "object" && self.kind != "array";
-            add(match (rule.reason.as_deref(), include_value) {
-                (Some("FieldValueForbidden"), _) => rule_at.forbidden(detail),
-                (Some("FieldValueRequired"), _) => rule_at.required(detail),
-                (Some("FieldValueDuplicate"), true) => rule_at.duplicate(bounds::truncate_value(new)),
-                (Some("FieldValueDuplicate"), false) => rule_at.duplicate_without_value(),
-                (_, true) => rule_at.invalid(bounds::truncate_value(new), detail),
-                (_, false) => rule_at.invalid_without_value(detail),
+            let include_value = self.type_name != "object" && self.type_name != "array";
+            report(match (rule.reason.as_deref(), include_value) {
+                (Some("FieldValueForbidden"), _) => rule_path.forbidden(detail),
+                (Some("FieldValueRequired"), _) => rule_path.required(detail),
+                (Some("FieldValueDuplicate"), true) => rule_path.duplicate(bounds::truncate_value(new)),
+                (Some("FieldValueDuplicate"), false) => rule_path.duplicate_without_value(),
+                (_, true) => rule_path.invalid(bounds::truncate_value(new), detail),
+                (_, false) => rule_path.invalid_without_value(detail),
             });
             if violations.bytes > MAX_ERROR_BYTES
                 || violations.errors.len() + violations.warnings.len() > MAX_ERRORS
@@ -288,7 +290,7 @@ const OUT_OF_BUDGET: &str =
     "validation failed due to running out of cost budget, no further validation rules will be run";
 
 /// Returns the cost budget for all rules of one object.
-pub(crate) fn budget() -> CostBudget {
+pub(crate) fn object_budget() -> CostBudget {
     CostBudget::new(RUNTIME_BUDGET)
 }
 
@@ -304,7 +306,7 @@ pub(crate) struct RuleViolations {
 
 /// Evaluates a `messageExpression`. Returns `None` if it fails or its result is not a usable message. An
 /// error means that a cost limit was exceeded, and stops validation.
-fn message<'a>(
+fn eval_message_expression<'a>(
     program: &'a Program,
     variables: &RuleVariables<'a>,
     budget: &mut CostBudget,
@@ -313,8 +315,8 @@ fn message<'a>(
     match program.eval(variables, budget) {
         Ok(Cel::String(text)) => {
             let text = text.as_str().trim();
-            let fits = !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n');
-            Ok(fits.then(|| text.to_owned()))
+            let is_usable = !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n');
+            Ok(is_usable.then(|| text.to_owned()))
         }
         Ok(_) | Err(EvalError::Failed(_)) => Ok(None),
         Err(EvalError::BudgetExhausted) => Err(
@@ -329,7 +331,7 @@ fn message<'a>(
 }
 
 struct RuleVariables<'a> {
-    this: Cel<'a>,
+    self_value: Cel<'a>,
     /// The value of `oldSelf`, if any. It is an optional if the rule sets `optionalOldSelf`.
     old: Option<Cel<'a>>,
 }
@@ -337,7 +339,7 @@ struct RuleVariables<'a> {
 impl<'a> RuleVariables<'a> {
     /// Fails if a value does not match its schema, which makes the rule fail.
     fn from_values(
-        this: &Result<Cel<'a>, api_cel::ConvertError>,
+        self_value: &Result<Cel<'a>, api_cel::ConvertError>,
         old: Option<&Result<Cel<'a>, api_cel::ConvertError>>,
         optional: bool,
     ) -> Result<RuleVariables<'a>, String> {
@@ -348,7 +350,7 @@ impl<'a> RuleVariables<'a> {
             true => Some(old.map_or(Cel::Optional(None), Cel::some)),
             false => old,
         };
-        Ok(RuleVariables { this: read(this)?, old })
+        Ok(RuleVariables { self_value: read(self_value)?, old })
     }
 
     fn with_unwrapped_old_self(&self) -> RuleVariables<'a> {
@@ -356,14 +358,14 @@ impl<'a> RuleVariables<'a> {
             Some(Cel::Optional(old)) => old.as_deref().cloned(),
             old => old.clone(),
         };
-        RuleVariables { this: self.this.clone(), old }
+        RuleVariables { self_value: self.self_value.clone(), old }
     }
 }
 
 impl<'a> Activation<'a> for RuleVariables<'a> {
     fn get(&self, name: &str) -> Option<Cel<'a>> {
         match name {
-            "self" => Some(self.this.clone()),
+            "self" => Some(self.self_value.clone()),
             "oldSelf" => self.old.clone(),
             _ => None,
         }

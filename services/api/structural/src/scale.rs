@@ -20,11 +20,11 @@ pub struct ScalePaths<'a> {
 pub fn validate_scale(object: &Value, paths: ScalePaths<'_>, scope: UpdateScope) -> Vec<FieldError> {
     let mut errors = Vec::new();
     if scope == UpdateScope::Whole {
-        replicas(object, paths.spec_replicas, &mut errors);
+        validate_replicas(object, paths.spec_replicas, &mut errors);
     }
-    replicas(object, paths.status_replicas, &mut errors);
+    validate_replicas(object, paths.status_replicas, &mut errors);
     if let Some(path) = paths.label_selector {
-        match find(object, path) {
+        match value_at_path(object, path) {
             Ok(None | Some(Value::String(_))) => {}
             Ok(Some(other)) => {
                 let reason = accessor_error(path, other, "string");
@@ -36,44 +36,47 @@ pub fn validate_scale(object: &Value, paths: ScalePaths<'_>, scope: UpdateScope)
     errors
 }
 
-fn replicas(object: &Value, path: &str, errors: &mut Vec<FieldError>) {
-    let at = FieldPath::new(path);
-    let count = match find(object, path) {
+fn validate_replicas(object: &Value, path: &str, errors: &mut Vec<FieldError>) {
+    let field_path = FieldPath::new(path);
+    let count = match value_at_path(object, path) {
         Ok(None) => return,
         Ok(Some(Value::Number(number))) if number.is_i64() => number.as_i64().unwrap_or_default(),
-        Ok(Some(other)) => return errors.push(at.invalid(0, accessor_error(path, other, "int64"))),
-        Err(reason) => return errors.push(at.invalid(0, reason)),
+        Ok(Some(other)) => return errors.push(field_path.invalid(0, accessor_error(path, other, "int64"))),
+        Err(reason) => return errors.push(field_path.invalid(0, reason)),
     };
     if count < 0 {
-        errors.push(at.invalid(count, "should be a non-negative integer"));
+        errors.push(field_path.invalid(count, "should be a non-negative integer"));
     } else if count > i64::from(i32::MAX) {
-        errors.push(at.invalid(count, format!("should be less than or equal to {}", i32::MAX)));
+        errors.push(field_path.invalid(count, format!("should be less than or equal to {}", i32::MAX)));
     }
 }
 
 /// Returns the value at a path such as `.spec.replicas`. Fails if an intermediate value is not an object.
-fn find<'a>(object: &'a Value, path: &str) -> Result<Option<&'a Value>, String> {
-    let mut at = object;
+fn value_at_path<'a>(object: &'a Value, path: &str) -> Result<Option<&'a Value>, String> {
+    let mut current = object;
     let path = path.strip_prefix('.').unwrap_or(path);
-    let mut walked = String::new();
+    let mut visited_path = String::new();
     for key in path.split('.') {
-        let Value::Object(members) = at else {
-            return Err(accessor_error(&walked, at, "map[string]interface{}"));
+        let Value::Object(members) = current else {
+            return Err(accessor_error(&visited_path, current, "map[string]interface{}"));
         };
-        walked = format!("{walked}.{key}");
+        visited_path = format!("{visited_path}.{key}");
         match members.get(key) {
-            Some(below) => at = below,
+            Some(child) => current = child,
             None => return Ok(None),
         }
     }
-    Ok(Some(at))
+    Ok(Some(current))
 }
 
 /// Formats the error as upstream's `unstructured.Nested*` functions do.
-fn accessor_error(path: &str, found: &Value, expected: &str) -> String {
+fn accessor_error(path: &str, actual: &Value, expected: &str) -> String {
     let path = if path.starts_with('.') { path.to_owned() } else { format!(".{path}") };
-    let shown = found.as_str().map_or_else(|| found.to_string(), str::to_owned);
-    format!("{path} accessor error: {shown} is of the type {}, expected {expected}", go::type_name(found))
+    let displayed = actual.as_str().map_or_else(|| actual.to_string(), str::to_owned);
+    format!(
+        "{path} accessor error: {displayed} is of the type {}, expected {expected}",
+        go::type_name(actual)
+    )
 }
 
 #[cfg(test)]

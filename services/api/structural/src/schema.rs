@@ -112,7 +112,7 @@ impl SchemaNode {
     /// Parses `JSONSchemaProps`. Keywords with the wrong JSON type are ignored, because decoding the CRD
     /// already rejects them.
     pub(crate) fn from_props(props: &Value) -> Result<SchemaNode, FieldError> {
-        Ok(*read(props, 0)?)
+        Ok(*read_node(props, 0)?)
     }
 
     // Accessors for server-side apply, printer columns and tables.
@@ -213,16 +213,21 @@ impl SchemaNode {
             return true;
         }
         let additional = self.additional.iter().filter_map(|additional| additional.schema.as_deref());
-        let spine = self.items.as_deref().into_iter().chain(self.properties.values()).chain(additional);
+        let children = self.items.as_deref().into_iter().chain(self.properties.values()).chain(additional);
         let junctors = self.all_of.iter().chain(&self.any_of).chain(&self.one_of).chain(self.not.as_deref());
-        if spine.chain(junctors).any(|below| below.any(predicate)) {
+        if children.chain(junctors).any(|child| child.any(predicate)) {
             return true;
         }
-        let Some(other) = self.unsupported.as_deref() else { return false };
-        let more = other.additional_items.iter().filter_map(|additional| additional.schema.as_deref());
-        let named = other.pattern_properties.values().chain(other.definitions.values());
-        let dependencies = other.dependencies.iter().flat_map(BTreeMap::values);
-        more.chain(named).chain(dependencies).chain(&other.item_list).any(|below| below.any(predicate))
+        let Some(keywords) = self.unsupported.as_deref() else { return false };
+        let additional_items =
+            keywords.additional_items.iter().filter_map(|additional| additional.schema.as_deref());
+        let named = keywords.pattern_properties.values().chain(keywords.definitions.values());
+        let dependencies = keywords.dependencies.iter().flat_map(BTreeMap::values);
+        additional_items
+            .chain(named)
+            .chain(dependencies)
+            .chain(&keywords.item_list)
+            .any(|child| child.any(predicate))
     }
 }
 
@@ -247,30 +252,30 @@ impl ValidationRule {
 }
 
 /// Keeps its stack frame small, because it recurses as deeply as a request may nest.
-fn read(props: &Value, depth: usize) -> Result<Box<SchemaNode>, FieldError> {
+fn read_node(props: &Value, depth: usize) -> Result<Box<SchemaNode>, FieldError> {
     let mut schema = Box::<SchemaNode>::default();
     let Value::Object(props) = props else { return Ok(schema) };
     if depth > MAX_DEPTH {
         return Err(too_deep());
     }
-    let from = PropsReader { props, depth };
-    from.read_leaf_keywords(&mut schema);
-    from.optional("items", &mut schema.items)?;
-    from.optional("not", &mut schema.not)?;
-    from.named("properties", &mut schema.properties)?;
-    from.list_of("allOf", &mut schema.all_of)?;
-    from.list_of("anyOf", &mut schema.any_of)?;
-    from.list_of("oneOf", &mut schema.one_of)?;
-    from.additional("additionalProperties", &mut schema.additional)?;
-    if UNSUPPORTED.iter().any(|key| props.contains_key(*key))
+    let reader = PropsReader { props, depth };
+    reader.read_leaf_keywords(&mut schema);
+    reader.read_subschema("items", &mut schema.items)?;
+    reader.read_subschema("not", &mut schema.not)?;
+    reader.read_subschema_map("properties", &mut schema.properties)?;
+    reader.read_subschema_list("allOf", &mut schema.all_of)?;
+    reader.read_subschema_list("anyOf", &mut schema.any_of)?;
+    reader.read_subschema_list("oneOf", &mut schema.one_of)?;
+    reader.read_schema_or_bool("additionalProperties", &mut schema.additional)?;
+    if UNSUPPORTED_KEYWORDS.iter().any(|key| props.contains_key(*key))
         || props.get("items").is_some_and(Value::is_array)
     {
-        schema.unsupported = from.unsupported()?;
+        schema.unsupported = reader.read_unsupported()?;
     }
     Ok(schema)
 }
 
-const UNSUPPORTED: [&str; 7] =
+const UNSUPPORTED_KEYWORDS: [&str; 7] =
     ["id", "$schema", "$ref", "patternProperties", "definitions", "dependencies", "additionalItems"];
 
 #[cold]
@@ -279,7 +284,7 @@ fn too_deep() -> FieldError {
         .invalid_without_value(format!("schemas may be nested at most {MAX_DEPTH} levels deep"))
 }
 
-fn rule(value: &Value) -> ValidationRule {
+fn read_rule(value: &Value) -> ValidationRule {
     let text = |key: &str| value.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
     ValidationRule {
         rule: text("rule"),
@@ -298,9 +303,9 @@ struct PropsReader<'a> {
 
 impl<'a> PropsReader<'a> {
     fn text(&self, key: &str) -> String {
-        self.some_text(key).unwrap_or_default()
+        self.optional_text(key).unwrap_or_default()
     }
-    fn some_text(&self, key: &str) -> Option<String> {
+    fn optional_text(&self, key: &str) -> Option<String> {
         self.props.get(key)?.as_str().map(str::to_owned)
     }
     fn flag(&self, key: &str) -> bool {
@@ -353,55 +358,60 @@ impl<'a> PropsReader<'a> {
         schema.embedded_resource = self.flag("x-kubernetes-embedded-resource");
         schema.int_or_string = self.flag("x-kubernetes-int-or-string");
         schema.list_map_keys = self.texts("x-kubernetes-list-map-keys");
-        schema.list_type = self.some_text("x-kubernetes-list-type");
-        schema.map_type = self.some_text("x-kubernetes-map-type");
-        schema.rules = self.list("x-kubernetes-validations").map(rule).collect();
+        schema.list_type = self.optional_text("x-kubernetes-list-type");
+        schema.map_type = self.optional_text("x-kubernetes-map-type");
+        schema.rules = self.list("x-kubernetes-validations").map(read_rule).collect();
     }
 
-    fn optional(&self, key: &str, into: &mut Option<Box<SchemaNode>>) -> Result<(), FieldError> {
+    fn read_subschema(&self, key: &str, target: &mut Option<Box<SchemaNode>>) -> Result<(), FieldError> {
         if let Some(props @ Value::Object(_)) = self.props.get(key) {
-            *into = Some(read(props, self.depth + 1)?);
+            *target = Some(read_node(props, self.depth + 1)?);
         }
         Ok(())
     }
-    fn list_of(&self, key: &str, into: &mut Vec<SchemaNode>) -> Result<(), FieldError> {
+    fn read_subschema_list(&self, key: &str, target: &mut Vec<SchemaNode>) -> Result<(), FieldError> {
         for props in self.list(key) {
-            into.push(*read(props, self.depth + 1)?);
+            target.push(*read_node(props, self.depth + 1)?);
         }
         Ok(())
     }
-    fn named(&self, key: &str, into: &mut BTreeMap<String, SchemaNode>) -> Result<(), FieldError> {
+    fn read_subschema_map(
+        &self,
+        key: &str,
+        target: &mut BTreeMap<String, SchemaNode>,
+    ) -> Result<(), FieldError> {
         for (name, props) in self.props.get(key).and_then(Value::as_object).into_iter().flatten() {
-            into.insert(name.clone(), *read(props, self.depth + 1)?);
+            target.insert(name.clone(), *read_node(props, self.depth + 1)?);
         }
         Ok(())
     }
-    fn additional(&self, key: &str, into: &mut Option<SchemaOrBool>) -> Result<(), FieldError> {
+    fn read_schema_or_bool(&self, key: &str, target: &mut Option<SchemaOrBool>) -> Result<(), FieldError> {
         match self.props.get(key) {
-            Some(Value::Bool(allows)) => *into = Some(SchemaOrBool { allows: *allows, schema: None }),
+            Some(Value::Bool(allows)) => *target = Some(SchemaOrBool { allows: *allows, schema: None }),
             Some(props @ Value::Object(_)) => {
-                *into = Some(SchemaOrBool { allows: true, schema: Some(read(props, self.depth + 1)?) });
+                *target =
+                    Some(SchemaOrBool { allows: true, schema: Some(read_node(props, self.depth + 1)?) });
             }
             _ => {}
         }
         Ok(())
     }
     #[inline(never)]
-    fn unsupported(&self) -> Result<Option<Box<UnsupportedKeywords>>, FieldError> {
-        let mut found = Box::<UnsupportedKeywords>::default();
-        found.id = self.text("id");
-        found.schema = self.text("$schema");
-        found.reference = self.some_text("$ref");
-        self.named("patternProperties", &mut found.pattern_properties)?;
-        self.named("definitions", &mut found.definitions)?;
+    fn read_unsupported(&self) -> Result<Option<Box<UnsupportedKeywords>>, FieldError> {
+        let mut keywords = Box::<UnsupportedKeywords>::default();
+        keywords.id = self.text("id");
+        keywords.schema = self.text("$schema");
+        keywords.reference = self.optional_text("$ref");
+        self.read_subschema_map("patternProperties", &mut keywords.pattern_properties)?;
+        self.read_subschema_map("definitions", &mut keywords.definitions)?;
         if let Some(Value::Object(members)) = self.props.get("dependencies") {
-            let schemas = found.dependencies.insert(BTreeMap::new());
+            let schemas = keywords.dependencies.insert(BTreeMap::new());
             for (name, props) in members.iter().filter(|(_, props)| props.is_object()) {
-                schemas.insert(name.clone(), *read(props, self.depth + 1)?);
+                schemas.insert(name.clone(), *read_node(props, self.depth + 1)?);
             }
         }
-        self.additional("additionalItems", &mut found.additional_items)?;
-        self.list_of("items", &mut found.item_list)?;
-        Ok(Some(found).filter(|found| **found != UnsupportedKeywords::default()))
+        self.read_schema_or_bool("additionalItems", &mut keywords.additional_items)?;
+        self.read_subschema_list("items", &mut keywords.item_list)?;
+        Ok(Some(keywords).filter(|keywords| **keywords != UnsupportedKeywords::default()))
     }
 }

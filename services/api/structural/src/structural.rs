@@ -82,35 +82,35 @@ impl StructuralSchema {
         // Writing to a hasher cannot fail. Object keys are sorted, so the hash is deterministic.
         let _ = serde_json::to_writer(&mut hasher, props);
         let hash: [u8; 32] = hasher.finalize().into();
-        let shared = || SCHEMA_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = shared().get(&hash).and_then(Weak::upgrade) {
-            return Ok(known);
+        let cache = || SCHEMA_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(cached) = cache().get(&hash).and_then(Weak::upgrade) {
+            return Ok(cached);
         }
         let parsed = Arc::new(StructuralSchema::parse_uncached(props)?);
-        let mut shared = shared();
+        let mut cache = cache();
         // If two threads parse the same schema concurrently, the first result is kept.
-        if let Some(known) = shared.get(&hash).and_then(Weak::upgrade) {
-            return Ok(known);
+        if let Some(cached) = cache.get(&hash).and_then(Weak::upgrade) {
+            return Ok(cached);
         }
-        if shared.len() == shared.capacity() {
-            shared.retain(|_, schema| schema.strong_count() > 0);
+        if cache.len() == cache.capacity() {
+            cache.retain(|_, schema| schema.strong_count() > 0);
         }
-        shared.insert(hash, Arc::downgrade(&parsed));
+        cache.insert(hash, Arc::downgrade(&parsed));
         Ok(parsed)
     }
 
     fn parse_uncached(props: &Value) -> Result<StructuralSchema, Vec<FieldError>> {
         let root = SchemaNode::from_props(props).map_err(|error| vec![error])?;
-        match nonstructural::unsupported(&root) {
+        match nonstructural::find_unsupported_keyword(&root) {
             Some(reason) => Err(vec![FieldPath::new("openAPIV3Schema").invalid("", reason)]),
             None => Ok(StructuralSchema { root, rules: OnceLock::new() }),
         }
     }
 
-    /// Returns the reasons why the schema is not structural, for the `NonStructuralSchema` condition. Field
-    /// paths start with `at`.
-    pub fn violations(&self, at: &FieldPath) -> Vec<FieldError> {
-        nonstructural::violations(at, &self.root)
+    /// Returns the reasons why the schema is not structural, for the `NonStructuralSchema` condition. The
+    /// paths in the errors start with `field_path`.
+    pub fn violations(&self, field_path: &FieldPath) -> Vec<FieldError> {
+        nonstructural::violations(field_path, &self.root)
     }
 
     /// Prunes a decoded object: removes unknown fields and non-nullable nulls without a default, and
@@ -155,7 +155,7 @@ impl StructuralSchema {
     /// rules are skipped after errors that would make them unreliable, such as a wrong type. On update, `old`
     /// is the stored object, and errors in unchanged values are tolerated (validation ratcheting, KEP-4008).
     pub fn validate(&self, new: &Value, old: Option<&Value>, scope: UpdateScope) -> SchemaValidation {
-        self.validate_with_budget(new, old, scope, &StepBudget::new(), &mut rules::budget())
+        self.validate_with_budget(new, old, scope, &StepBudget::new(), &mut rules::object_budget())
     }
 
     /// Like [`StructuralSchema::validate`], for callers that must not block other work. Returns `None` if
@@ -167,9 +167,9 @@ impl StructuralSchema {
         scope: UpdateScope,
     ) -> Option<SchemaValidation> {
         self.rules.get()?;
-        let (work, mut budget) = (StepBudget::inline(), bounds::inline_cost_budget());
-        let result = self.validate_with_budget(new, old, scope, &work, &mut budget);
-        (!work.is_exhausted() && budget.remaining > 0).then_some(result)
+        let (step_budget, mut budget) = (StepBudget::inline(), bounds::inline_cost_budget());
+        let result = self.validate_with_budget(new, old, scope, &step_budget, &mut budget);
+        (!step_budget.is_exhausted() && budget.remaining > 0).then_some(result)
     }
 
     fn validate_with_budget(
@@ -177,35 +177,37 @@ impl StructuralSchema {
         new: &Value,
         old: Option<&Value>,
         scope: UpdateScope,
-        work: &StepBudget,
+        step_budget: &StepBudget,
         budget: &mut CostBudget,
     ) -> SchemaValidation {
         let correlated = old.map(|old| CorrelatedValue::new(new, old, &self.root));
         let mut errors = match scope {
-            UpdateScope::Whole => value::validate(&FieldPath::default(), new, &self.root, correlated, work),
-            UpdateScope::Status => self.validate_status(new, old, correlated, work),
+            UpdateScope::Whole => {
+                value::validate(&FieldPath::default(), new, &self.root, correlated, step_budget)
+            }
+            UpdateScope::Status => self.validate_status(new, old, correlated, step_budget),
         };
         if scope == UpdateScope::Whole {
             metadata::validate(&FieldPath::default(), new, &self.root, false, &mut errors);
         }
         let duplicates = |object: &Value| {
-            let mut found = Vec::new();
-            lists::duplicates(&FieldPath::default(), object, &self.root, &mut found);
-            found
+            let mut duplicate_errors = Vec::new();
+            lists::report_duplicates(&FieldPath::default(), object, &self.root, &mut duplicate_errors);
+            duplicate_errors
         };
-        let found = duplicates(new);
-        if !found.is_empty() && old.is_none_or(|old| duplicates(old).is_empty()) {
-            errors.extend(found);
+        let duplicate_errors = duplicates(new);
+        if !duplicate_errors.is_empty() && old.is_none_or(|old| duplicates(old).is_empty()) {
+            errors.extend(duplicate_errors);
         }
         errors.truncate(MAX_ERRORS);
         let mut warnings = Vec::new();
         if let Some(rules) = self.rules() {
             if errors.iter().any(blocks_rules) {
-                let at = FieldError {
+                let skipped_rules_error = FieldError {
                     field: "<nil>".to_owned(),
                     ..FieldPath::default().invalid(Value::Null, RULES_NOT_CHECKED)
                 };
-                errors.push(at);
+                errors.push(skipped_rules_error);
             } else {
                 let violations = rules.validate(&FieldPath::default(), new, old, correlated, budget);
                 errors.extend(violations.errors);
@@ -224,7 +226,7 @@ impl StructuralSchema {
         new: &Value,
         old: Option<&Value>,
         correlated: Option<CorrelatedValue<'_>>,
-        work: &StepBudget,
+        step_budget: &StepBudget,
     ) -> Vec<FieldError> {
         let (Some(status), Some(schema)) = (new.get("status"), self.root.property("status")) else {
             return Vec::new();
@@ -234,7 +236,7 @@ impl StructuralSchema {
             Some(correlated) => Some(correlated),
             None => previous.map(|previous| CorrelatedValue::new(status, previous, schema)),
         };
-        value::validate(&FieldPath::new("status"), status, schema, correlated, work)
+        value::validate(&FieldPath::new("status"), status, schema, correlated, step_budget)
     }
 }
 

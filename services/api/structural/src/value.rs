@@ -25,13 +25,16 @@ pub(crate) fn validate(
     value: &Value,
     schema: &SchemaNode,
     correlated: Option<CorrelatedValue<'_>>,
-    work: &StepBudget,
+    step_budget: &StepBudget,
 ) -> Vec<FieldError> {
-    let mut found = node(value, schema, &LazyPath::Root, correlated, work);
-    if work.is_exhausted() {
-        found.add(SchemaViolation::general("validation against the schema takes too long".to_owned()), work);
+    let mut outcome = validate_node(value, schema, &LazyPath::Root, correlated, step_budget);
+    if step_budget.is_exhausted() {
+        outcome.add(
+            SchemaViolation::general("validation against the schema takes too long".to_owned()),
+            step_budget,
+        );
     }
-    found.violations.into_iter().map(|violation| violation.into_error(base)).collect()
+    outcome.violations.into_iter().map(|violation| violation.into_error(base)).collect()
 }
 
 /// Maximum length of a path. Long keys are truncated, because every error contains its path twice.
@@ -80,7 +83,7 @@ impl SchemaViolation {
     /// Creates a violation for the field at `path`. The message includes the path.
     fn at(path: &str, kind: FieldErrorKind, value: Value, message: String) -> SchemaViolation {
         let field = path.strip_prefix('.').unwrap_or(path).to_owned();
-        let message = bounds::text_shown(&message);
+        let message = bounds::truncate_for_display(&message);
         SchemaViolation {
             error: FieldError { kind, field, value: bounds::truncate_value(&value), detail: message.clone() },
             message,
@@ -93,9 +96,9 @@ impl SchemaViolation {
     fn general(message: String) -> SchemaViolation {
         SchemaViolation::at("", FieldErrorKind::Invalid, Value::from(""), message)
     }
-    fn wrong_type(path: &str, expected: &str, found: &str) -> SchemaViolation {
-        let message = format!("{path} in body must be of type {expected}: {found:?}");
-        SchemaViolation::at(path, FieldErrorKind::TypeInvalid, Value::from(found), message)
+    fn wrong_type(path: &str, expected: &str, actual: &str) -> SchemaViolation {
+        let message = format!("{path} in body must be of type {expected}: {actual:?}");
+        SchemaViolation::at(path, FieldErrorKind::TypeInvalid, Value::from(actual), message)
     }
 
     fn into_error(self, base: &FieldPath) -> FieldError {
@@ -121,19 +124,19 @@ struct CheckResult {
 
 impl CheckResult {
     /// Adds a violation, unless it is a duplicate or a limit is reached. The first violation is always kept.
-    fn add(&mut self, violation: SchemaViolation, work: &StepBudget) {
+    fn add(&mut self, violation: SchemaViolation, step_budget: &StepBudget) {
         let bytes = violation.message.len() + bounds::error_size(&violation.error);
-        work.consume(bytes / 16);
+        step_budget.consume(bytes / 16);
         let full = self.violations.len() >= MAX_ERRORS || self.bytes + bytes > MAX_ERROR_BYTES;
         if self.violations.is_empty()
-            || !(full || self.violations.iter().any(|known| known.message == violation.message))
+            || !(full || self.violations.iter().any(|existing| existing.message == violation.message))
         {
             self.bytes += bytes;
             self.violations.push(violation);
         }
     }
-    fn merge(&mut self, other: CheckResult, work: &StepBudget) {
-        other.violations.into_iter().for_each(|violation| self.add(violation, work));
+    fn merge(&mut self, other: CheckResult, step_budget: &StepBudget) {
+        other.violations.into_iter().for_each(|violation| self.add(violation, step_budget));
         self.checks += other.checks;
     }
     fn is_valid(&self) -> bool {
@@ -141,78 +144,78 @@ impl CheckResult {
     }
 }
 
-fn node(
+fn validate_node(
     value: &Value,
     schema: &SchemaNode,
-    at: &LazyPath<'_>,
+    lazy_path: &LazyPath<'_>,
     correlated: Option<CorrelatedValue<'_>>,
-    work: &StepBudget,
+    step_budget: &StepBudget,
 ) -> CheckResult {
     // Each of these lists is scanned for every value.
-    let each = schema.enumeration.len() + schema.required.len() + schema.properties.len();
-    if !work.consume(1 + each) {
+    let scan_steps = schema.enumeration.len() + schema.required.len() + schema.properties.len();
+    if !step_budget.consume(1 + scan_steps) {
         return CheckResult::default();
     }
-    let mut found = check_node(value, schema, at, correlated, work);
-    if !found.is_valid() && correlated.is_some_and(CorrelatedValue::is_unchanged) {
-        found.violations.clear();
+    let mut outcome = check_node(value, schema, lazy_path, correlated, step_budget);
+    if !outcome.is_valid() && correlated.is_some_and(CorrelatedValue::is_unchanged) {
+        outcome.violations.clear();
     }
-    found
+    outcome
 }
 
 fn check_node(
     value: &Value,
     schema: &SchemaNode,
-    at: &LazyPath<'_>,
+    lazy_path: &LazyPath<'_>,
     correlated: Option<CorrelatedValue<'_>>,
-    work: &StepBudget,
+    step_budget: &StepBudget,
 ) -> CheckResult {
-    let mut found = CheckResult::default();
+    let mut outcome = CheckResult::default();
     let format = effective_format(schema);
     if value.is_null() {
-        check_type(value, schema, format, at, &mut found, work);
-        enumeration(value, schema, at, &mut found, work);
-        return found;
+        check_type(value, schema, format, lazy_path, &mut outcome, step_budget);
+        check_enum(value, schema, lazy_path, &mut outcome, step_budget);
+        return outcome;
     }
-    if !types(schema).is_empty() || !format.is_empty() {
-        check_type(value, schema, format, at, &mut found, work);
-        found.checks += 1;
+    if !allowed_types(schema).is_empty() || !format.is_empty() {
+        check_type(value, schema, format, lazy_path, &mut outcome, step_budget);
+        outcome.checks += 1;
     }
-    junctors(value, schema, at, &mut found, work);
-    found.checks += 1;
+    check_junctors(value, schema, lazy_path, &mut outcome, step_budget);
+    outcome.checks += 1;
     match value {
         Value::String(text) => {
-            string(text, schema, at, &mut found, work);
-            found.checks += 1;
-            if let Some(check) = formats::check(format) {
+            check_string(text, schema, lazy_path, &mut outcome, step_budget);
+            outcome.checks += 1;
+            if let Some(check) = formats::validator_for(format) {
                 if !check(text) {
-                    let path = at.path();
-                    found.add(SchemaViolation::wrong_type(&path, format, text), work);
+                    let path = lazy_path.path();
+                    outcome.add(SchemaViolation::wrong_type(&path, format, text), step_budget);
                 }
-                found.checks += 1;
+                outcome.checks += 1;
             }
         }
         Value::Number(number) => {
-            number::validate(number, schema, format, at, &mut found, work);
-            found.checks += 2;
+            number::validate(number, schema, format, lazy_path, &mut outcome, step_budget);
+            outcome.checks += 2;
         }
         Value::Array(items) => {
-            list(items, schema, at, correlated, &mut found, work);
-            found.checks += 2;
+            check_list(items, schema, lazy_path, correlated, &mut outcome, step_budget);
+            outcome.checks += 2;
         }
         _ => {}
     }
-    enumeration(value, schema, at, &mut found, work);
-    found.checks += 1;
+    check_enum(value, schema, lazy_path, &mut outcome, step_budget);
+    outcome.checks += 1;
     if let Value::Object(members) = value {
-        object(members, schema, at, correlated, &mut found, work);
-        found.checks += 1;
+        check_object(members, schema, lazy_path, correlated, &mut outcome, step_budget);
+        outcome.checks += 1;
     }
-    found.checks += 1;
-    found
+    outcome.checks += 1;
+    outcome
 }
 
-fn types(schema: &SchemaNode) -> &'static [&'static str] {
+fn allowed_types(schema: &SchemaNode) -> &'static [&'static str] {
     if schema.int_or_string {
         return &["integer", "string"];
     }
@@ -233,31 +236,31 @@ pub(crate) fn effective_format(schema: &SchemaNode) -> &str {
     if format.is_empty() {
         return "";
     }
-    let known = match types(schema) {
-        [] | ["string"] | [_, _] => formats::check(format).is_some(),
+    let is_recognized = match allowed_types(schema) {
+        [] | ["string"] | [_, _] => formats::validator_for(format).is_some(),
         ["integer"] => matches!(format, "int32" | "int64"),
         ["number"] => matches!(format, "float" | "double"),
         _ => false,
     };
-    if known { format } else { "" }
+    if is_recognized { format } else { "" }
 }
 
 fn check_type(
     value: &Value,
     schema: &SchemaNode,
     format: &str,
-    at: &LazyPath<'_>,
-    found: &mut CheckResult,
-    work: &StepBudget,
+    lazy_path: &LazyPath<'_>,
+    outcome: &mut CheckResult,
+    step_budget: &StepBudget,
 ) {
-    let types = types(schema);
+    let types = allowed_types(schema);
     let type_violation = |path: &str, kind: &str| SchemaViolation::wrong_type(path, &types.join(","), kind);
-    let (kind, own_format) = match value {
+    let (kind, value_format) = match value {
         Value::Null => {
             if !types.is_empty() && !schema.nullable {
-                found.add(type_violation(&at.path(), "null"), work);
+                outcome.add(type_violation(&lazy_path.path(), "null"), step_budget);
             } else {
-                found.checks += 1;
+                outcome.checks += 1;
             }
             return;
         }
@@ -268,95 +271,109 @@ fn check_type(
         Value::Array(_) => ("array", ""),
         Value::Object(_) => ("object", ""),
     };
-    let whole =
+    let is_integral_float =
         kind == "number" && value.as_f64().is_some_and(number::is_whole) && types.contains(&"integer");
-    let fits = types.contains(&kind) || whole || (kind == "integer" && types.contains(&"number"));
-    let is_text = matches!(value, Value::String(_) | Value::Array(_));
+    let type_matches =
+        types.contains(&kind) || is_integral_float || (kind == "integer" && types.contains(&"number"));
+    let is_string_or_list = matches!(value, Value::String(_) | Value::Array(_));
     let numeric = types.contains(&"number") || types.contains(&"integer");
-    if !is_text && !format.is_empty() && !fits && own_format != format {
-        found.add(SchemaViolation::wrong_type(&at.path(), format, own_format), work);
-    } else if fits || (!numeric && !format.is_empty() && is_text) {
+    if !is_string_or_list && !format.is_empty() && !type_matches && value_format != format {
+        outcome.add(SchemaViolation::wrong_type(&lazy_path.path(), format, value_format), step_budget);
+    } else if type_matches || (!numeric && !format.is_empty() && is_string_or_list) {
         // A string or list with a format passes here, because only its format is checked.
-        found.checks += 1;
+        outcome.checks += 1;
     } else {
-        found.add(type_violation(&at.path(), kind), work);
+        outcome.add(type_violation(&lazy_path.path(), kind), step_budget);
     }
 }
 
-fn string(text: &str, schema: &SchemaNode, at: &LazyPath<'_>, found: &mut CheckResult, work: &StepBudget) {
+fn check_string(
+    text: &str,
+    schema: &SchemaNode,
+    lazy_path: &LazyPath<'_>,
+    outcome: &mut CheckResult,
+    step_budget: &StepBudget,
+) {
     if schema.max_length.is_some() || schema.min_length.is_some() || schema.pattern.is_some() {
-        work.consume(text.len() / 16);
+        step_budget.consume(text.len() / 16);
     }
     let length = || i64::try_from(text.chars().count()).unwrap_or(i64::MAX);
     if let Some(max) = schema.max_length
         && length() > max
     {
-        let path = at.path();
+        let path = lazy_path.path();
         let message = format!("{path} in body should be at most {max} chars long");
         let mut violation = SchemaViolation::at(&path, FieldErrorKind::TooLong, Value::Null, message);
         violation.error.detail =
             FieldPath::default().too_long(usize::try_from(max).unwrap_or_default()).detail;
-        return found.add(violation, work);
+        return outcome.add(violation, step_budget);
     }
     if let Some(min) = schema.min_length
         && length() < min
     {
-        let path = at.path();
+        let path = lazy_path.path();
         let message = format!("{path} in body should be at least {min} chars long");
-        return found.add(SchemaViolation::invalid(&path, Value::from(text), message), work);
+        return outcome.add(SchemaViolation::invalid(&path, Value::from(text), message), step_budget);
     }
     let Some(pattern) = &schema.pattern else { return };
-    if !pattern.is_compiled() && !work.consume(pattern.steps_to_compile()) {
+    if !pattern.is_compiled() && !step_budget.consume(pattern.steps_to_compile()) {
         return;
     }
-    let shown = match pattern.compiled() {
+    let displayed_pattern = match pattern.compiled() {
         Ok(compiled) if compiled.is_match(text) => return,
         Ok(_) => pattern.as_str().to_owned(),
         Err(reason) => format!("{}, but pattern is invalid: {reason}", pattern.as_str()),
     };
-    let path = at.path();
-    found.add(
-        SchemaViolation::invalid(&path, Value::from(text), format!("{path} in body should match '{shown}'")),
-        work,
+    let path = lazy_path.path();
+    outcome.add(
+        SchemaViolation::invalid(
+            &path,
+            Value::from(text),
+            format!("{path} in body should match '{displayed_pattern}'"),
+        ),
+        step_budget,
     );
 }
 
-fn list(
+fn check_list(
     items: &[Value],
     schema: &SchemaNode,
-    at: &LazyPath<'_>,
+    lazy_path: &LazyPath<'_>,
     correlated: Option<CorrelatedValue<'_>>,
-    found: &mut CheckResult,
-    work: &StepBudget,
+    outcome: &mut CheckResult,
+    step_budget: &StepBudget,
 ) {
-    if let Some(below) = schema.items() {
+    if let Some(item_schema) = schema.items() {
         let correlated_items = correlated.map(CorrelatedValue::items).unwrap_or_default();
         for (index, item) in items.iter().enumerate() {
             let correlated = correlated_items.get(index).copied().flatten();
-            found.merge(node(item, below, &LazyPath::Index(at, index), correlated, work), work);
+            outcome.merge(
+                validate_node(item, item_schema, &LazyPath::Index(lazy_path, index), correlated, step_budget),
+                step_budget,
+            );
         }
     }
     let size = i64::try_from(items.len()).unwrap_or(i64::MAX);
     if let Some(min) = schema.min_items
         && size < min
     {
-        let path = at.path();
+        let path = lazy_path.path();
         let message = format!("{path} in body should have at least {min} items");
-        found.add(SchemaViolation::invalid(&path, Value::from(size), message), work);
+        outcome.add(SchemaViolation::invalid(&path, Value::from(size), message), step_budget);
     }
     if let Some(max) = schema.max_items
         && size > max
     {
-        let path = at.path();
+        let path = lazy_path.path();
         let message = format!("{path} in body should have at most {max} items");
-        found.add(too_many(&path, size, max, message), work);
+        outcome.add(too_many(&path, size, max, message), step_budget);
     }
     if schema.unique_items {
         let mut unique = std::collections::HashSet::new();
         if !items.iter().all(|item| unique.insert(item.to_string())) {
-            let path = at.path();
+            let path = lazy_path.path();
             let message = format!("{path} in body shouldn't contain duplicates");
-            found.add(SchemaViolation::invalid(&path, Value::from(""), message), work);
+            outcome.add(SchemaViolation::invalid(&path, Value::from(""), message), step_budget);
         }
     }
 }
@@ -368,123 +385,139 @@ fn too_many(path: &str, size: i64, max: i64, message: String) -> SchemaViolation
     violation
 }
 
-fn object(
+fn check_object(
     members: &serde_json::Map<String, Value>,
     schema: &SchemaNode,
-    at: &LazyPath<'_>,
+    lazy_path: &LazyPath<'_>,
     correlated: Option<CorrelatedValue<'_>>,
-    found: &mut CheckResult,
-    work: &StepBudget,
+    outcome: &mut CheckResult,
+    step_budget: &StepBudget,
 ) {
     let size = i64::try_from(members.len()).unwrap_or(i64::MAX);
     if let Some(min) = schema.min_properties
         && size < min
     {
-        let path = at.path();
+        let path = lazy_path.path();
         let message = format!("{path} in body should have at least {min} properties");
-        found.add(SchemaViolation::invalid(&path, Value::from(size), message), work);
+        outcome.add(SchemaViolation::invalid(&path, Value::from(size), message), step_budget);
     }
     if let Some(max) = schema.max_properties
         && size > max
     {
-        let path = at.path();
+        let path = lazy_path.path();
         let message = format!("{path} in body should have at most {max} properties");
-        found.add(too_many(&path, size, max, message), work);
+        outcome.add(too_many(&path, size, max, message), step_budget);
     }
     // The old and new objects always have the same version, so a change of these fields cannot be detected.
-    let correlated_field = |key: &str| match at {
+    let correlated_field = |key: &str| match lazy_path {
         LazyPath::Root if key == "apiVersion" || key == "kind" => None,
         _ => correlated.and_then(|correlated| correlated.key(key)),
     };
     if let Some(additional) = &schema.additional {
         for (key, value) in members.iter().filter(|(key, _)| schema.property(key).is_none()) {
-            if let Some(below) = additional.schema.as_deref() {
-                found.merge(
-                    node(value, below, &LazyPath::AdditionalProperty(at, key), correlated_field(key), work),
-                    work,
+            if let Some(value_schema) = additional.schema.as_deref() {
+                outcome.merge(
+                    validate_node(
+                        value,
+                        value_schema,
+                        &LazyPath::AdditionalProperty(lazy_path, key),
+                        correlated_field(key),
+                        step_budget,
+                    ),
+                    step_budget,
                 );
             } else if !additional.allows {
-                let path = at.path();
+                let path = lazy_path.path();
                 let message = format!("{path}.{key} in body is a forbidden property");
-                found.add(SchemaViolation::invalid(&path, Value::from(key.as_str()), message), work);
+                outcome.add(SchemaViolation::invalid(&path, Value::from(key.as_str()), message), step_budget);
             }
         }
     }
     for (key, property) in &schema.properties {
         if let Some(value) = members.get(key) {
-            found.merge(
-                node(value, property, &LazyPath::Property(at, key), correlated_field(key), work),
-                work,
+            outcome.merge(
+                validate_node(
+                    value,
+                    property,
+                    &LazyPath::Property(lazy_path, key),
+                    correlated_field(key),
+                    step_budget,
+                ),
+                step_budget,
             );
         }
     }
     for key in schema.required.iter().filter(|key| !members.contains_key(*key)) {
-        let path = format!("{}.{key}", at.path());
+        let path = format!("{}.{key}", lazy_path.path());
         let message = format!("{path} in body is required");
         let mut violation = SchemaViolation::at(&path, FieldErrorKind::Required, Value::Null, message);
         violation.error.detail.clear();
-        found.add(violation, work);
+        outcome.add(violation, step_budget);
     }
 }
 
-fn enumeration(
+fn check_enum(
     value: &Value,
     schema: &SchemaNode,
-    at: &LazyPath<'_>,
-    found: &mut CheckResult,
-    work: &StepBudget,
+    lazy_path: &LazyPath<'_>,
+    outcome: &mut CheckResult,
+    step_budget: &StepBudget,
 ) {
-    if schema.enumeration.is_empty() || schema.enumeration.iter().any(|one| is_same(value, one)) {
+    if schema.enumeration.is_empty()
+        || schema.enumeration.iter().any(|entry| matches_enum_entry(value, entry))
+    {
         return;
     }
     let mut supported: Vec<String> = Vec::new();
     let mut bytes = 0;
-    for one in &schema.enumeration {
-        let one = one.as_str().map_or_else(|| bounds::text_shown(&one.to_string()), bounds::text_shown);
-        bytes += one.len();
-        supported.push(one);
+    for entry in &schema.enumeration {
+        let entry = entry
+            .as_str()
+            .map_or_else(|| bounds::truncate_for_display(&entry.to_string()), bounds::truncate_for_display);
+        bytes += entry.len();
+        supported.push(entry);
         // Further values would be truncated anyway.
         if bytes > bounds::MAX_DISPLAY_BYTES {
             break;
         }
     }
-    let path = at.path();
+    let path = lazy_path.path();
     let message = format!("{path} in body should be one of {supported:?}");
     let supported: Vec<&str> = supported.iter().map(String::as_str).collect();
     let mut violation = SchemaViolation::at(&path, FieldErrorKind::NotSupported, value.clone(), message);
     let detail = FieldPath::default().not_supported(Value::Null, &supported).detail;
-    violation.error.detail = bounds::text_shown(&detail);
-    found.add(violation, work);
+    violation.error.detail = bounds::truncate_for_display(&detail);
+    outcome.add(violation, step_budget);
 }
 
 /// Compares a value with an enum entry. Go converts a number to the type of the entry first.
-fn is_same(value: &Value, one: &Value) -> bool {
-    match (value, one) {
+fn matches_enum_entry(value: &Value, entry: &Value) -> bool {
+    match (value, entry) {
         (Value::Null, _) => false,
-        (Value::Number(value), Value::Number(one)) => match one.as_i64() {
-            Some(one) => {
-                value.as_i64() == Some(one) || value.as_f64().is_some_and(|value| value as i64 == one)
+        (Value::Number(value), Value::Number(entry)) => match entry.as_i64() {
+            Some(entry) => {
+                value.as_i64() == Some(entry) || value.as_f64().is_some_and(|value| value as i64 == entry)
             }
-            None => value.as_f64() == one.as_f64(),
+            None => value.as_f64() == entry.as_f64(),
         },
-        _ => value == one,
+        _ => value == entry,
     }
 }
 
-fn junctors(
+fn check_junctors(
     value: &Value,
     schema: &SchemaNode,
-    at: &LazyPath<'_>,
-    found: &mut CheckResult,
-    work: &StepBudget,
+    lazy_path: &LazyPath<'_>,
+    outcome: &mut CheckResult,
+    step_budget: &StepBudget,
 ) {
     // Ratcheting does not apply inside junctors.
-    let alternative = |schema: &SchemaNode| node(value, schema, at, None, work);
+    let validate_subschema = |schema: &SchemaNode| validate_node(value, schema, lazy_path, None, step_budget);
     if !schema.any_of.is_empty() {
         let mut best: Option<CheckResult> = None;
         let mut valid = None;
-        for one in &schema.any_of {
-            let result = alternative(one);
+        for subschema in &schema.any_of {
+            let result = validate_subschema(subschema);
             if result.is_valid() {
                 valid = Some(result);
                 break;
@@ -494,71 +527,74 @@ fn junctors(
             }
         }
         match (valid, best) {
-            (Some(valid), _) => found.merge(valid, work),
+            (Some(valid), _) => outcome.merge(valid, step_budget),
             (None, best) => {
-                let path = at.path();
-                found.add(
+                let path = lazy_path.path();
+                outcome.add(
                     SchemaViolation::general(format!("{path:?} must validate at least one schema (anyOf)")),
-                    work,
+                    step_budget,
                 );
-                best.into_iter().for_each(|best| found.merge(best, work));
+                best.into_iter().for_each(|best| outcome.merge(best, step_budget));
             }
         }
     }
     if !schema.one_of.is_empty() {
         let mut best: Option<CheckResult> = None;
-        let mut first = None;
+        let mut first_valid = None;
         let mut valid = 0;
-        for one in &schema.one_of {
-            let result = alternative(one);
+        for subschema in &schema.one_of {
+            let result = validate_subschema(subschema);
             if result.is_valid() {
                 valid += 1;
                 best = None;
-                first.get_or_insert(result);
+                first_valid.get_or_insert(result);
             } else if valid == 0 && best.as_ref().is_none_or(|best| result.checks > best.checks) {
                 best = Some(result);
             }
         }
         if valid == 1 {
-            first.into_iter().for_each(|first| found.merge(first, work));
+            first_valid.into_iter().for_each(|first_valid| outcome.merge(first_valid, step_budget));
         } else {
-            let path = at.path();
+            let path = lazy_path.path();
             let count = match valid {
                 0 => "Found none valid".to_owned(),
                 _ => format!("Found {valid} valid alternatives"),
             };
-            found.add(
+            outcome.add(
                 SchemaViolation::general(format!(
                     "{path:?} must validate one and only one schema (oneOf). {count}"
                 )),
-                work,
+                step_budget,
             );
-            best.into_iter().for_each(|best| found.merge(best, work));
+            best.into_iter().for_each(|best| outcome.merge(best, step_budget));
         }
     }
     if !schema.all_of.is_empty() {
         let mut valid = 0;
-        for one in &schema.all_of {
-            let result = alternative(one);
+        for subschema in &schema.all_of {
+            let result = validate_subschema(subschema);
             valid += usize::from(result.is_valid());
-            found.merge(result, work);
+            outcome.merge(result, step_budget);
         }
         if valid != schema.all_of.len() {
-            let path = at.path();
-            let none = if valid == 0 { ". None validated" } else { "" };
-            found.add(
-                SchemaViolation::general(format!("{path:?} must validate all the schemas (allOf){none}")),
-                work,
+            let path = lazy_path.path();
+            let suffix = if valid == 0 { ". None validated" } else { "" };
+            outcome.add(
+                SchemaViolation::general(format!("{path:?} must validate all the schemas (allOf){suffix}")),
+                step_budget,
             );
         }
     }
     if let Some(not) = &schema.not
-        && alternative(not).is_valid()
+        && validate_subschema(not).is_valid()
     {
-        let path = at.path();
-        found.add(SchemaViolation::general(format!("{path:?} must not validate the schema (not)")), work);
+        let path = lazy_path.path();
+        outcome.add(
+            SchemaViolation::general(format!("{path:?} must not validate the schema (not)")),
+            step_budget,
+        );
     }
-    found.checks += 1;
+    outcome.checks += 1;
 }
 
 #[cfg(test)]

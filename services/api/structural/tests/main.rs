@@ -41,7 +41,7 @@ fn flat_schema() -> impl Strategy<Value = Value> {
     let formats = ["date", "date-time", "int32", "duration", "byte", "uri", "ipv4", "odd"];
     let patterns = ["^a+$", "[", "a{2}", "(?=x)", "\\d", "\\p{L}", "\\"];
     let lists = ["set", "map", "atomic", "odd"];
-    let some = |values: &'static [&'static str]| {
+    let maybe_one_of = |values: &'static [&'static str]| {
         prop::option::of(prop::sample::select(values).prop_map(Value::from))
     };
     let number = || {
@@ -50,9 +50,9 @@ fn flat_schema() -> impl Strategy<Value = Value> {
     (
         (
             prop::sample::select(types.to_vec()),
-            some(Box::leak(Box::new(formats))),
-            some(Box::leak(Box::new(patterns))),
-            some(Box::leak(Box::new(lists))),
+            maybe_one_of(Box::leak(Box::new(formats))),
+            maybe_one_of(Box::leak(Box::new(patterns))),
+            maybe_one_of(Box::leak(Box::new(lists))),
             number(),
             number(),
             number(),
@@ -99,16 +99,16 @@ fn schema() -> impl Strategy<Value = Value> {
         let rule = prop::option::of(prop::sample::select(rules.to_vec()));
         let named = prop::collection::btree_map(field_name(), inner.clone(), 0..4);
         (flat_schema(), named, prop::option::of(inner.clone()), list(), list(), any::<u8>(), rule).prop_map(
-            |(mut schema, properties, one, several, more, which, rule)| {
+            |(mut schema, properties, subschema, junctor_schemas, item_schemas, selector, rule)| {
                 schema["properties"] = Value::Object(properties.into_iter().collect());
-                if let Some(one) = one {
-                    let key =
-                        ["items", "additionalProperties", "not", "additionalItems"][usize::from(which % 4)];
-                    schema[key] = one;
+                if let Some(subschema) = subschema {
+                    let key = ["items", "additionalProperties", "not", "additionalItems"]
+                        [usize::from(selector % 4)];
+                    schema[key] = subschema;
                 }
-                schema[["allOf", "anyOf", "oneOf"][usize::from(which % 3)]] = several.into();
-                if which > 200 {
-                    schema["items"] = more.into();
+                schema[["allOf", "anyOf", "oneOf"][usize::from(selector % 3)]] = junctor_schemas.into();
+                if selector > 200 {
+                    schema["items"] = item_schemas.into();
                 }
                 if let Some(rule) = rule {
                     schema["x-kubernetes-validations"] =
@@ -176,14 +176,14 @@ type NestingFns = (fn(Value) -> Value, fn(Value) -> Value);
 /// (2 MiB, the same as in tests), even in a debug build.
 #[test]
 fn deep_schemas_do_not_overflow_the_stack() {
-    let ways: [NestingFns; 5] = [
+    let nestings: [NestingFns; 5] = [
         (|schema| json!({"type": "object", "properties": {"a": schema}}), |value| json!({"a": value})),
         (|schema| json!({"type": "array", "items": schema}), |value| json!([value])),
         (|schema| json!({"type": "object", "additionalProperties": schema}), |value| json!({"a": value})),
         (|schema| json!({"not": schema}), |value| value),
         (|schema| json!({"anyOf": [schema]}), |value| value),
     ];
-    for (deeper_schema, deeper_value) in ways {
+    for (deeper_schema, deeper_value) in nestings {
         for levels in [45, 90, 300] {
             let mut schema = json!({"type": "object"});
             let mut value = json!({});
@@ -229,35 +229,39 @@ fn deep_schemas_do_not_overflow_the_stack() {
 #[test]
 fn time_and_memory_are_bounded() {
     let long = "k".repeat(1 << 20);
-    let many = |value: Value, count: usize| Value::from(vec![value; count]);
+    let repeated = |value: Value, count: usize| Value::from(vec![value; count]);
     let list = |items: Value| json!({"type": "array", "items": items});
     let numbers: Vec<Value> = (0..20_000).map(|number| json!({"multipleOf": number + 2})).collect();
     let values: Vec<Value> = (0..100_000).map(Value::from).collect();
     let required: Vec<String> = (0..50_000).map(|key| key.to_string()).collect();
     for (label, schema, value) in [
-        ("wrong types", list(json!({"type": "string"})), many(json!(1), 300_000)),
-        ("alternatives", list(json!({"anyOf": numbers})), many(json!(1), 50_000)),
-        ("enums", list(json!({"enum": values})), many(json!(-1), 100_000)),
-        ("required", list(json!({"required": required})), many(json!({}), 100_000)),
-        ("patterns", json!({"allOf": many(json!({"pattern": "^(a|b|k)*z$"}), 5_000)}), json!(long)),
+        ("wrong types", list(json!({"type": "string"})), repeated(json!(1), 300_000)),
+        ("alternatives", list(json!({"anyOf": numbers})), repeated(json!(1), 50_000)),
+        ("enums", list(json!({"enum": values})), repeated(json!(-1), 100_000)),
+        ("required", list(json!({"required": required})), repeated(json!({}), 100_000)),
+        ("patterns", json!({"allOf": repeated(json!({"pattern": "^(a|b|k)*z$"}), 5_000)}), json!(long)),
         (
             "long keys",
             json!({"additionalProperties": list(json!({"type": "string"}))}),
-            json!({long.clone(): many(json!(1), 100_000)}),
+            json!({long.clone(): repeated(json!(1), 100_000)}),
         ),
-        ("duplicates", json!({"type": "array", "x-kubernetes-list-type": "set"}), many(json!(1), 300_000)),
-        ("embedded", list(json!({"x-kubernetes-embedded-resource": true})), many(json!({}), 300_000)),
+        (
+            "duplicates",
+            json!({"type": "array", "x-kubernetes-list-type": "set"}),
+            repeated(json!(1), 300_000),
+        ),
+        ("embedded", list(json!({"x-kubernetes-embedded-resource": true})), repeated(json!({}), 300_000)),
         (
             "rules",
             list(
                 json!({"type": "integer", "x-kubernetes-validations": [{"rule": "self > 1", "message": long}]}),
             ),
-            many(json!(1), 300_000),
+            repeated(json!(1), 300_000),
         ),
     ] {
         let start = std::time::Instant::now();
-        let whole = json!({"type": "object", "properties": {"spec": schema}});
-        let structural = StructuralSchema::parse(&whole).unwrap();
+        let root_schema = json!({"type": "object", "properties": {"spec": schema}});
+        let structural = StructuralSchema::parse(&root_schema).unwrap();
         let object = json!({"spec": value});
         let result = structural.validate(&object, Some(&json!({"spec": 1})), UpdateScope::Whole);
         let bytes: usize = result.errors.iter().map(|error| error.to_string().len()).sum();

@@ -115,7 +115,7 @@ const NAME_AND_AGE: TablePrinter =
 /// event APIs.
 fn printer(resource: &ResourceInfo) -> &'static TablePrinter {
     let (group, plural) = (&*resource.storage.group, &*resource.storage.resource);
-    let found = match group {
+    let specific_printer = match group {
         "" => core::printer(plural),
         "apps" => apps::printer(plural),
         "batch" | "autoscaling" | "scheduling.k8s.io" | "resource.k8s.io" => batch::printer(plural),
@@ -131,7 +131,7 @@ fn printer(resource: &ResourceInfo) -> &'static TablePrinter {
         | "flowcontrol.apiserver.k8s.io" => policy::printer(plural),
         _ => None,
     };
-    found.unwrap_or(&DEFAULT)
+    specific_printer.unwrap_or(&DEFAULT)
 }
 
 /// Returns the columns of a built-in resource. A resource without a printer gets the name and the creation
@@ -208,21 +208,21 @@ pub fn write_rows(
     }
     let mut out = Vec::with_capacity(1024);
     out.extend_from_slice(b"{\"kind\":\"Table\",\"apiVersion\":");
-    put(&head.api_version, &mut out);
+    append_json(&head.api_version, &mut out);
     out.extend_from_slice(b",\"metadata\":");
-    put(&metadata, &mut out);
+    append_json(&metadata, &mut out);
     out.extend_from_slice(b",\"columnDefinitions\":");
-    put(&head.columns, &mut out);
+    append_json(&head.columns, &mut out);
     out.extend_from_slice(b",\"rows\":[");
-    for (at, (cells, conditions, object)) in rows.into_iter().enumerate() {
-        if at > 0 {
+    for (index, (cells, conditions, object)) in rows.into_iter().enumerate() {
+        if index > 0 {
             out.push(b',');
         }
         out.extend_from_slice(b"{\"cells\":");
-        put(&cells, &mut out);
+        append_json(&cells, &mut out);
         if let Some(conditions) = conditions {
             out.extend_from_slice(b",\"conditions\":");
-            put(&conditions, &mut out);
+            append_json(&conditions, &mut out);
         }
         out.extend_from_slice(b",\"object\":");
         out.extend_from_slice(if object.is_empty() { b"null" } else { &object });
@@ -232,7 +232,7 @@ pub fn write_rows(
     out
 }
 
-fn put(value: &impl Serialize, out: &mut Vec<u8>) {
+fn append_json(value: &impl Serialize, out: &mut Vec<u8>) {
     // Serialization cannot fail: all keys are strings, and writing to a `Vec` always succeeds.
     serde_json::to_writer(out, value).expect("table data always serializes");
 }

@@ -125,11 +125,11 @@ fn emit_scalar(out: &mut String, value: &Value) {
 /// Writes a string without quotes if no parser can misread it. Otherwise uses JSON quoting, which is valid
 /// YAML.
 fn emit_text(out: &mut String, text: &str) {
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');
+    let is_safe_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');
     let starts_plain = text.starts_with(|c: char| c.is_ascii_alphabetic() || matches!(c, '_' | '/'));
     let ambiguous = ["y", "n", "yes", "no", "on", "off", "true", "false", "null", "inf", "nan"];
     if starts_plain
-        && text.chars().all(plain)
+        && text.chars().all(is_safe_char)
         && !ambiguous.iter().any(|word| text.eq_ignore_ascii_case(word))
     {
         out.push_str(text);
@@ -196,8 +196,8 @@ mod tests {
             ("[-]", r#"["-"]"#),
             ("a: [-, b, -]\nc: {-: '-', d: -}", r#"{"a":["-","b","-"],"c":{"-":"-","d":"-"}}"#),
         ] {
-            let got = read(yaml.as_bytes()).map(|reading| reading.value.to_string());
-            assert_eq!(got.map_err(|error| error.to_string()), Ok(expected.to_owned()), "{yaml}");
+            let actual = read(yaml.as_bytes()).map(|reading| reading.value.to_string());
+            assert_eq!(actual.map_err(|error| error.to_string()), Ok(expected.to_owned()), "{yaml}");
         }
     }
 
@@ -241,10 +241,10 @@ mod tests {
             ("a:\n  x: 1\na:\n  x: 1\n", vec!["line 4: key \"a\""]),
             ("yes: 1\ntrue: 2\n", vec!["line 2: key true"]),
         ] {
-            let found = read(yaml.as_bytes()).unwrap().duplicate_keys;
+            let actual = read(yaml.as_bytes()).unwrap().duplicate_keys;
             let expected: Vec<String> =
-                expected.iter().map(|one| format!("{one} already set in map")).collect();
-            assert_eq!(found, expected, "{yaml}");
+                expected.iter().map(|prefix| format!("{prefix} already set in map")).collect();
+            assert_eq!(actual, expected, "{yaml}");
         }
     }
 
@@ -277,8 +277,8 @@ mod tests {
             serde_json::json!(7),
         ] {
             let yaml = from_json(&value);
-            let again = read(yaml.as_bytes()).unwrap().value;
-            assert_eq!(again, value, "{yaml}");
+            let reparsed = read(yaml.as_bytes()).unwrap().value;
+            assert_eq!(reparsed, value, "{yaml}");
         }
         assert_eq!(
             from_json(

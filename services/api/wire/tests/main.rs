@@ -10,7 +10,7 @@ use api_kinds::{ResourceInfo, discovery, kinds};
 use api_wire::table;
 use serde_json::Value;
 
-fn all() -> Vec<&'static ResourceInfo> {
+fn all_resources() -> Vec<&'static ResourceInfo> {
     kinds().resources().iter().collect()
 }
 
@@ -20,10 +20,12 @@ fn all() -> Vec<&'static ResourceInfo> {
 fn served_resources_match_golden_file() {
     let mut actual = String::new();
     let or_none = |list: String| if list.is_empty() { "-".to_owned() } else { list };
-    for (group, versions) in discovery::groups(&all()) {
+    for (group, versions) in discovery::groups(&all_resources()) {
         for version in versions {
-            let here = all().into_iter().filter(|one| one.gvr.group == group && one.gvr.version == version);
-            for info in here {
+            let resources = all_resources()
+                .into_iter()
+                .filter(|resource| resource.gvr.group == group && resource.gvr.version == version);
+            for info in resources {
                 let scope = if info.namespaced { "namespaced" } else { "cluster" };
                 let (short, categories) = (info.short_names.join(","), info.categories.join(","));
                 actual += &format!(
@@ -42,7 +44,7 @@ fn served_resources_match_golden_file() {
             }
         }
     }
-    matches_file("served.txt", &actual);
+    assert_matches_golden_file("served.txt", &actual);
 }
 
 #[test]
@@ -59,24 +61,24 @@ fn openapi_matches_golden_file() {
         let methods = methods.filter(|method| *method != "parameters");
         actual += &format!("{url} {}\n", methods.collect::<Vec<_>>().join(","));
     }
-    matches_file("described.txt", &actual);
+    assert_matches_golden_file("described.txt", &actual);
 }
 
 /// Columns that only `-o wide` shows are in brackets.
 #[test]
 fn table_columns_match_golden_file() {
     let mut actual = String::new();
-    for info in all().into_iter().filter(|info| info.allows("list")) {
+    for info in all_resources().into_iter().filter(|info| info.allows("list")) {
         let columns = table::columns(info).iter().map(|column| {
-            let shown = format!("{}:{}", column.name, column.typ);
-            if column.priority == 0 { shown } else { format!("[{shown}]") }
+            let label = format!("{}:{}", column.name, column.typ);
+            if column.priority == 0 { label } else { format!("[{label}]") }
         });
         actual += &format!("{} {}\n", info.gvr, columns.collect::<Vec<_>>().join(", "));
     }
-    matches_file("columns.txt", &actual);
+    assert_matches_golden_file("columns.txt", &actual);
 }
 
-fn matches_file(name: &str, actual: &str) {
+fn assert_matches_golden_file(name: &str, actual: &str) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(&file, actual).expect("the golden file is writable");
@@ -85,8 +87,9 @@ fn matches_file(name: &str, actual: &str) {
     if actual == expected {
         return;
     }
-    let (now, before): (Vec<&str>, Vec<&str>) = (actual.lines().collect(), expected.lines().collect());
-    before.iter().filter(|line| !now.contains(line)).for_each(|line| eprintln!("- {line}"));
-    now.iter().filter(|line| !before.contains(line)).for_each(|line| eprintln!("+ {line}"));
+    let (actual_lines, expected_lines): (Vec<&str>, Vec<&str>) =
+        (actual.lines().collect(), expected.lines().collect());
+    expected_lines.iter().filter(|line| !actual_lines.contains(line)).for_each(|line| eprintln!("- {line}"));
+    actual_lines.iter().filter(|line| !expected_lines.contains(line)).for_each(|line| eprintln!("+ {line}"));
     panic!("{name} does not match; if the change is intended, run this test with UPDATE_GOLDEN=1");
 }

@@ -96,7 +96,7 @@ impl ChildSpec {
         self,
         tasks: &TaskGroup,
     ) -> Result<(T, RunningChild<T>)> {
-        let (mut child, first) = self.start(READY_TIMEOUT).await?;
+        let (mut child, first_message) = self.start(READY_TIMEOUT).await?;
         let (sender, ready) = mpsc::channel(8);
         let stop = tasks.stopping();
         tasks.spawn_graceful(async move {
@@ -109,7 +109,7 @@ impl ChildSpec {
                         return;
                     }
                 };
-                tracing::error!(child = %self.name, status = %describe(status), log = %self.log.display(), "child process exited; restarting it");
+                tracing::error!(child = %self.name, status = %describe_exit(status), log = %self.log.display(), "child process exited; restarting it");
                 loop {
                     tokio::select! {
                         () = tokio::time::sleep(delays.next_delay()) => {}
@@ -121,8 +121,8 @@ impl ChildSpec {
                         () = stop.cancelled() => return,
                     };
                     match started {
-                        Ok((again, message)) => {
-                            child = again;
+                        Ok((restarted, message)) => {
+                            child = restarted;
                             delays.reset();
                             // The caller may have dropped the receiver.
                             let _ = sender.try_send(message);
@@ -137,7 +137,7 @@ impl ChildSpec {
                 }
             }
         });
-        Ok((first, RunningChild { ready }))
+        Ok((first_message, RunningChild { ready }))
     }
 
     /// Keeps the child running until `tasks` is stopped, even if it never becomes ready. The content of the
@@ -158,7 +158,7 @@ impl ChildSpec {
                         delays.reset();
                         sender.send_replace(ChildHealth::Ready);
                         tokio::select! {
-                            status = child.wait() => format!("{}: {}", describe(status), self.last_log_line()),
+                            status = child.wait() => format!("{}: {}", describe_exit(status), self.last_log_line()),
                             () = stop.cancelled() => return terminate(&self.name, child).await,
                         }
                     }
@@ -200,7 +200,7 @@ impl ChildSpec {
             Ok(Ok(Some(line))) => line,
             Ok(_) => {
                 let status = child.wait().await;
-                bail!("{} {}: {}", self.name, describe(status), self.last_log_line());
+                bail!("{} {}: {}", self.name, describe_exit(status), self.last_log_line());
             }
             Err(_) => {
                 terminate(&self.name, child).await;
@@ -216,7 +216,7 @@ impl ChildSpec {
 
     /// Returns the last non-empty line of the child's log, where a failing child reports the cause.
     fn last_log_line(&self) -> String {
-        let log = tail(&self.log, LOG_TAIL_BYTES).unwrap_or_default();
+        let log = read_tail(&self.log, LOG_TAIL_BYTES).unwrap_or_default();
         match log.lines().rev().find(|line| !line.trim().is_empty()) {
             Some(line) => line.strip_prefix("roadstead: ").unwrap_or(line).to_owned(),
             None => format!("see {}", self.log.display()),
@@ -225,7 +225,7 @@ impl ChildSpec {
 }
 
 /// Reads the last `bytes` bytes of a file.
-fn tail(path: &Path, bytes: u64) -> std::io::Result<String> {
+fn read_tail(path: &Path, bytes: u64) -> std::io::Result<String> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
     file.seek(SeekFrom::Start(length.saturating_sub(bytes)))?;
@@ -234,7 +234,7 @@ fn tail(path: &Path, bytes: u64) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&end).into_owned())
 }
 
-fn describe(status: std::io::Result<ExitStatus>) -> String {
+fn describe_exit(status: std::io::Result<ExitStatus>) -> String {
     match status {
         Ok(status) => format!("ended with {status}"),
         Err(error) => format!("could not be waited for: {error}"),

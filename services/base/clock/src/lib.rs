@@ -55,10 +55,10 @@ impl ManualClock {
         Arc::new(ManualClock { state: Mutex::new((now, Duration::ZERO)) })
     }
     /// Advances both the wall clock and the monotonic clock.
-    pub fn advance(&self, by: Duration) {
+    pub fn advance(&self, duration: Duration) {
         let mut state = self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        state.0 = state.0.saturating_add(by).unwrap_or(Timestamp::MAX);
-        state.1 += by;
+        state.0 = state.0.saturating_add(duration).unwrap_or(Timestamp::MAX);
+        state.1 += duration;
     }
     /// Sets the wall clock without changing the monotonic clock.
     pub fn jump_to(&self, now: Timestamp) {
@@ -76,13 +76,13 @@ impl Clock for ManualClock {
 }
 
 /// Formats a time as `metav1.Time`, truncated to whole seconds: `2026-11-30T21:05:48Z`.
-pub fn rfc3339(at: Timestamp) -> String {
-    at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+pub fn rfc3339(time: Timestamp) -> String {
+    time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
 /// Formats a time as `metav1.MicroTime`: `2026-11-30T21:05:48.000000Z`.
-pub fn rfc3339_micro(at: Timestamp) -> String {
-    at.strftime("%Y-%m-%dT%H:%M:%S.%6fZ").to_string()
+pub fn rfc3339_micro(time: Timestamp) -> String {
+    time.strftime("%Y-%m-%dT%H:%M:%S.%6fZ").to_string()
 }
 
 #[cfg(test)]
@@ -91,9 +91,9 @@ mod tests {
 
     #[test]
     fn times_print_as_kubernetes_prints_them() {
-        let at: Timestamp = "2026-11-30T21:05:48.123456789Z".parse().unwrap();
-        assert_eq!(rfc3339(at), "2026-11-30T21:05:48Z");
-        assert_eq!(rfc3339_micro(at), "2026-11-30T21:05:48.123456Z");
+        let time: Timestamp = "2026-11-30T21:05:48.123456789Z".parse().unwrap();
+        assert_eq!(rfc3339(time), "2026-11-30T21:05:48Z");
+        assert_eq!(rfc3339_micro(time), "2026-11-30T21:05:48.123456Z");
     }
 
     #[test]

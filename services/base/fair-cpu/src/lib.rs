@@ -137,9 +137,13 @@ impl TenantShare {
             return None;
         }
         let waiter = Arc::new(PermitWaiter::default());
-        let before = self.account.vruntime.load(Ordering::Relaxed);
+        let previous_vruntime = self.account.vruntime.load(Ordering::Relaxed);
         // A share that is already waiting keeps its position in the queue.
-        let key = if state.waiting.contains_key(&(before, self.account.id)) { before } else { vruntime };
+        let key = if state.waiting.contains_key(&(previous_vruntime, self.account.id)) {
+            previous_vruntime
+        } else {
+            vruntime
+        };
         self.account.vruntime.store(key, Ordering::Relaxed);
         state.waiting.entry((key, self.account.id)).or_default().push_back(waiter.clone());
         Some(waiter)
@@ -153,11 +157,11 @@ impl TenantShare {
             state.running -= 1;
             self.charge(&mut state, nanoseconds);
             while state.running < self.scheduler.permits {
-                let Some(mut first) = state.waiting.first_entry() else { break };
-                let vruntime = first.key().0;
-                let waiter = first.get_mut().pop_front();
-                if first.get().is_empty() {
-                    first.remove();
+                let Some(mut first_entry) = state.waiting.first_entry() else { break };
+                let vruntime = first_entry.key().0;
+                let waiter = first_entry.get_mut().pop_front();
+                if first_entry.get().is_empty() {
+                    first_entry.remove();
                 }
                 let Some(waiter) = waiter.filter(|waiter| !waiter.abandoned.load(Ordering::Relaxed)) else {
                     continue;
@@ -181,10 +185,10 @@ impl TenantShare {
 
     /// Adds CPU time to this share and moves its waiters back in the queue accordingly.
     fn charge(&self, state: &mut SchedulerState, nanoseconds: u64) {
-        let before = self.account.vruntime.load(Ordering::Relaxed);
-        let vruntime = before.saturating_add(nanoseconds);
+        let previous_vruntime = self.account.vruntime.load(Ordering::Relaxed);
+        let vruntime = previous_vruntime.saturating_add(nanoseconds);
         self.account.vruntime.store(vruntime, Ordering::Relaxed);
-        if let Some(waiters) = state.waiting.remove(&(before, self.account.id)) {
+        if let Some(waiters) = state.waiting.remove(&(previous_vruntime, self.account.id)) {
             state.waiting.insert((vruntime, self.account.id), waiters);
         }
     }
@@ -224,7 +228,7 @@ impl<F: Future> Future for ScheduledFuture<F> {
             }
             self.waiter = None;
         }
-        let slice = TimeSlice { share: self.share.clone(), since: Instant::now() };
+        let slice = TimeSlice { share: self.share.clone(), started: Instant::now() };
         let _guard = SliceGuard { outer: CURRENT_SLICE.replace(Some(slice)) };
         self.work.as_mut().poll(context)
     }
@@ -247,27 +251,27 @@ pub async fn offload<T>(work: impl FnOnce() -> T) -> T {
     let share = CURRENT_SLICE.with_borrow(|slice| slice.as_ref().map(|slice| slice.share.clone()));
     // Outside the scheduler there are no other clusters to protect.
     let Some(share) = share else { return work() };
-    let done = loop {
+    let output = loop {
         let finished = share.scheduler.offload_finished.notified();
         if let Some(_permit) = share.try_acquire_offload() {
             drop(CURRENT_SLICE.take());
-            let since = Instant::now();
+            let started = Instant::now();
             let has_threads = Handle::try_current()
                 .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
-            let done = if has_threads { tokio::task::block_in_place(work) } else { work() };
-            share.charge(&mut share.scheduler.state.lock(), nanoseconds(since.elapsed()));
-            break done;
+            let output = if has_threads { tokio::task::block_in_place(work) } else { work() };
+            share.charge(&mut share.scheduler.state.lock(), nanoseconds(started.elapsed()));
+            break output;
         }
         finished.await;
     };
     // Yield, so that the caller continues with a permit.
     tokio::task::yield_now().await;
-    done
+    output
 }
 
-/// Permission to run one offloaded job. Only a running thread holds it, never a waiting future, because a
-/// future that is not polled would hold it forever. For the same reason there is no queue: the cluster with
-/// the least virtual runtime is polled first and finds it free.
+/// Permission to run one offloaded job. Only a running thread holds the permit, never a waiting future,
+/// because a future that is not polled would hold it forever. For the same reason there is no queue: the
+/// cluster with the least virtual runtime is polled first, so that cluster gets the free permit.
 struct OffloadPermit<'a> {
     /// The cluster's permit and one of the process-wide permits.
     permits: Option<(SemaphorePermit<'a>, SemaphorePermit<'a>)>,
@@ -281,24 +285,24 @@ impl Drop for OffloadPermit<'_> {
     }
 }
 
-fn nanoseconds(took: Duration) -> u64 {
-    u64::try_from(took.as_nanos()).unwrap_or(u64::MAX)
+fn nanoseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// One poll with a CPU permit. The permit is released on drop, so a panic cannot leak it.
 #[derive(Debug)]
 struct TimeSlice {
     share: TenantShare,
-    since: Instant,
+    started: Instant,
 }
 
 impl Drop for TimeSlice {
     fn drop(&mut self) {
-        let took = self.since.elapsed();
-        if took >= SLOW_POLL_THRESHOLD {
-            tracing::debug!(ms = took.as_millis(), "a cluster task ran for a long time without yielding");
+        let elapsed = self.started.elapsed();
+        if elapsed >= SLOW_POLL_THRESHOLD {
+            tracing::debug!(ms = elapsed.as_millis(), "a cluster task ran for a long time without yielding");
         }
-        self.share.release(nanoseconds(took));
+        self.share.release(nanoseconds(elapsed));
     }
 }
 
@@ -345,9 +349,9 @@ mod tests {
         }
         fn acquire(&mut self, share: usize, label: &'static str) -> bool {
             let waiter = self.shares[share].acquire();
-            let at_once = waiter.is_none();
+            let is_immediate = waiter.is_none();
             self.waiters.extend(waiter.map(|waiter| (label, waiter)));
-            at_once
+            is_immediate
         }
         /// Releases a permit of `share` and returns the labels of the waiters that were granted one.
         fn release(&mut self, share: usize, nanoseconds: u64) -> Vec<&'static str> {
@@ -382,20 +386,20 @@ mod tests {
     fn cpu_time_is_shared_equally() {
         let mut harness = SchedulerHarness::new(1, 2);
         assert!(harness.acquire(0, ""));
-        let mut had = [0u64; 2];
+        let mut cpu_time = [0u64; 2];
         let mut running = 0;
         for (share, label) in [(0, "a"), (0, "a"), (1, "b"), (1, "b")] {
             harness.acquire(share, label);
         }
         for _ in 0..1000 {
-            // The second computes ten times as long each time.
-            let took = if running == 0 { 100 } else { 1000 };
-            had[running] += took;
-            let next = harness.release(running, took);
+            // Each poll of the second share takes ten times as long as a poll of the first.
+            let cost = if running == 0 { 100 } else { 1000 };
+            cpu_time[running] += cost;
+            let next = harness.release(running, cost);
             harness.acquire(running, if running == 0 { "a" } else { "b" });
             running = usize::from(next == ["b"]);
         }
-        assert!(had[0].abs_diff(had[1]) <= 2000, "{had:?}");
+        assert!(cpu_time[0].abs_diff(cpu_time[1]) <= 2000, "{cpu_time:?}");
     }
 
     #[test]
@@ -408,7 +412,7 @@ mod tests {
         let (_, early) = harness.waiters.remove(0);
         harness.shares[1].abandon(&early);
         assert_eq!(harness.release(0, 1000), ["leaves late"]);
-        // It was granted, and is dropped before it runs.
+        // The waiter was granted a permit, but is dropped before it runs.
         assert_eq!(harness.release(1, 0), ["stays"]);
         assert!(harness.release(0, 0).is_empty());
         assert!(harness.acquire(1, ""), "the permit is free");

@@ -41,8 +41,8 @@ pub fn write_private(path: &Path, content: &[u8]) -> Result<()> {
 /// it was created by a rename.
 fn has_private_content(path: &Path, content: &[u8]) -> bool {
     let is_private = fs::symlink_metadata(path)
-        .is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o7777 == 0o600);
-    is_private && fs::read(path).is_ok_and(|found| found == content)
+        .is_ok_and(|existing| existing.is_file() && existing.permissions().mode() & 0o7777 == 0o600);
+    is_private && fs::read(path).is_ok_and(|existing| existing == content)
 }
 
 /// Ensures that `path` is a file that only its owner can read, creating it empty if needed. Use it for

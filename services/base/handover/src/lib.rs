@@ -75,11 +75,11 @@ impl HandoverReceiver {
     }
 }
 
-fn receive(from: &UnixStream) -> io::Result<OwnedFd> {
+fn receive(control: &UnixStream) -> io::Result<OwnedFd> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-    let mut carrier = [0; PLACEHOLDER_PAYLOAD.len()];
-    recvmsg(from, &mut [IoSliceMut::new(&mut carrier)], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
+    let mut payload = [0; PLACEHOLDER_PAYLOAD.len()];
+    recvmsg(control, &mut [IoSliceMut::new(&mut payload)], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
     let mut sockets = ancillary.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(sockets) => Some(sockets),
         _ => None,
@@ -155,14 +155,14 @@ impl HandoverSender {
     }
 }
 
-fn send(to: &UnixStream, client: &std::net::TcpStream) -> io::Result<()> {
+fn send(control: &UnixStream, client: &std::net::TcpStream) -> io::Result<()> {
     let sockets = [client.as_fd()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     if !ancillary.push(SendAncillaryMessage::ScmRights(&sockets)) {
         return Err(io::ErrorKind::StorageFull.into());
     }
-    sendmsg(to, &[IoSlice::new(PLACEHOLDER_PAYLOAD)], &mut ancillary, SendFlags::NOSIGNAL)?;
+    sendmsg(control, &[IoSlice::new(PLACEHOLDER_PAYLOAD)], &mut ancillary, SendFlags::NOSIGNAL)?;
     Ok(())
 }
 
@@ -211,27 +211,28 @@ mod tests {
         let client = TcpStream::connect(address).await.unwrap();
         let accepted = listener.accept().await.unwrap().0;
         let handover_listener = HandoverListener::bind(address).unwrap();
-        let giving = async { connect(address).await.unwrap().send_connection(accepted).await.unwrap() };
-        let taking = async { handover_listener.accept().await.unwrap().receive_connection().await.unwrap() };
-        let (given, taken) =
-            tokio::time::timeout(TEST_TIMEOUT, async { tokio::join!(giving, taking) }).await.unwrap();
-        (client, given, taken)
+        let sending = async { connect(address).await.unwrap().send_connection(accepted).await.unwrap() };
+        let receiving =
+            async { handover_listener.accept().await.unwrap().receive_connection().await.unwrap() };
+        let (sent, received) =
+            tokio::time::timeout(TEST_TIMEOUT, async { tokio::join!(sending, receiving) }).await.unwrap();
+        (client, sent, received)
     }
 
     #[tokio::test]
     async fn receiver_serves_client_and_sender_sees_close() {
-        let (mut client, mut given, mut taken) = hand_over().await;
+        let (mut client, mut sent, mut received) = hand_over().await;
         client.write_all(b"ask").await.unwrap();
         let mut request = [0; 3];
-        taken.read_exact(&mut request).await.unwrap();
-        taken.write_all(b"answer").await.unwrap();
+        received.read_exact(&mut request).await.unwrap();
+        received.write_all(b"answer").await.unwrap();
         assert!(
-            tokio::time::timeout(Duration::from_millis(50), given.closed()).await.is_err(),
+            tokio::time::timeout(Duration::from_millis(50), sent.closed()).await.is_err(),
             "the connection is still in use"
         );
-        drop(taken);
-        tokio::time::timeout(TEST_TIMEOUT, given.closed()).await.expect("the receiver closed the connection");
-        given.into_stream().unwrap().shutdown().await.unwrap();
+        drop(received);
+        tokio::time::timeout(TEST_TIMEOUT, sent.closed()).await.expect("the receiver closed the connection");
+        sent.into_stream().unwrap().shutdown().await.unwrap();
         let mut response = Vec::new();
         client.read_to_end(&mut response).await.unwrap();
         assert_eq!((&request, response.as_slice()), (b"ask", b"answer".as_slice()));
@@ -239,13 +240,13 @@ mod tests {
 
     #[tokio::test]
     async fn connection_survives_sender_drop_but_not_abort() {
-        let (mut client, given, mut taken) = hand_over().await;
-        drop(given);
-        taken.write_all(b"still here").await.unwrap();
+        let (mut client, sent, mut server_end) = hand_over().await;
+        drop(sent);
+        server_end.write_all(b"still here").await.unwrap();
         let mut received = [0; 10];
         client.read_exact(&mut received).await.unwrap();
-        let (mut client, given, _hangs) = self::hand_over().await;
-        given.abort();
+        let (mut client, sent, _hangs) = self::hand_over().await;
+        sent.abort();
         let read = tokio::time::timeout(TEST_TIMEOUT, client.read(&mut received)).await;
         assert_eq!(read.expect("it ended").unwrap(), 0);
     }

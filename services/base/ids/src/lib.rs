@@ -75,7 +75,7 @@ uuid_id!(
 );
 uuid_id!(
     /// Identifies a cluster: one control plane with its Raft group, CA and data key.
-    TenantId,
+    ClusterId,
     "cluster"
 );
 uuid_id!(
@@ -99,7 +99,7 @@ uuid_id!(
     "node pool"
 );
 
-impl TenantId {
+impl ClusterId {
     /// Returns the first DNS label of the cluster's address and TLS server name.
     ///
     /// The label is the letter `c` followed by the UUID without dashes, because some resolvers reject labels
@@ -108,10 +108,10 @@ impl TenantId {
         format!("c{}", self.0.simple())
     }
 
-    /// The inverse of [`TenantId::dns_label`].
-    pub fn from_dns_label(label: &str) -> Option<TenantId> {
+    /// The inverse of [`ClusterId::dns_label`].
+    pub fn from_dns_label(label: &str) -> Option<ClusterId> {
         let hex = label.strip_prefix('c')?;
-        (hex.len() == 32).then(|| Uuid::try_parse(hex).ok().map(TenantId)).flatten()
+        (hex.len() == 32).then(|| Uuid::try_parse(hex).ok().map(ClusterId)).flatten()
     }
 }
 
@@ -186,10 +186,10 @@ mod tests {
 
     #[test]
     fn dns_label_round_trips() {
-        let id = TenantId::generate();
-        assert_eq!(TenantId::from_dns_label(&id.dns_label()), Some(id));
+        let id = ClusterId::generate();
+        assert_eq!(ClusterId::from_dns_label(&id.dns_label()), Some(id));
         for label in ["", "c", "www", "c123", &id.to_string()] {
-            assert_eq!(TenantId::from_dns_label(label), None, "{label:?}");
+            assert_eq!(ClusterId::from_dns_label(label), None, "{label:?}");
         }
     }
 }

@@ -67,11 +67,11 @@ where
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
             let drain = async {
-                let mut left = DRAIN_BYTES;
+                let mut remaining = DRAIN_BYTES;
                 while let Some(Ok(frame)) = body.frame().await {
-                    let read = frame.data_ref().map_or(0, Bytes::len);
-                    match left.checked_sub(read) {
-                        Some(rest) => left = rest,
+                    let frame_bytes = frame.data_ref().map_or(0, Bytes::len);
+                    match remaining.checked_sub(frame_bytes) {
+                        Some(rest) => remaining = rest,
                         None => return,
                     }
                 }
@@ -107,7 +107,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn dropped_body_is_drained_up_to_the_limit() {
         let max = DRAIN_BYTES / 1024;
-        for (frames, taken, expected) in [
+        for (frames, consumed, expected) in [
             (7, 0, 7),
             (7, 3, 7),
             (7, 7, 7),
@@ -116,12 +116,12 @@ mod tests {
         ] {
             let read = Arc::new(AtomicUsize::new(0));
             let mut body = DrainOnDrop::new(counting_body(frames, &read));
-            for _ in 0..taken {
+            for _ in 0..consumed {
                 body.frame().await.unwrap().unwrap();
             }
             drop(body);
             tokio::time::sleep(DRAIN_TIMEOUT).await;
-            assert_eq!(read.load(Ordering::Relaxed), expected, "{taken} of {frames} taken");
+            assert_eq!(read.load(Ordering::Relaxed), expected, "{consumed} of {frames} taken");
         }
     }
 }

@@ -9,12 +9,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 #[derive(Debug)]
 pub struct KeyedLimiter<K: Eq + Hash + Clone> {
     max_per_key: usize,
-    held: Arc<Mutex<HashMap<K, usize>>>,
+    counts: Arc<Mutex<HashMap<K, usize>>>,
 }
 
 impl<K: Eq + Hash + Clone> Clone for KeyedLimiter<K> {
     fn clone(&self) -> KeyedLimiter<K> {
-        KeyedLimiter { max_per_key: self.max_per_key, held: self.held.clone() }
+        KeyedLimiter { max_per_key: self.max_per_key, counts: self.counts.clone() }
     }
 }
 
@@ -28,7 +28,7 @@ pub struct KeyedPermit<K: Eq + Hash + Clone> {
 impl<K: Eq + Hash + Clone> KeyedLimiter<K> {
     /// Creates a limiter that allows `max_per_key` permits per key at a time.
     pub fn new(max_per_key: usize) -> KeyedLimiter<K> {
-        KeyedLimiter { max_per_key, held: Arc::default() }
+        KeyedLimiter { max_per_key, counts: Arc::default() }
     }
 
     /// Acquires a permit for `key`. Returns `None` if the key is at its limit.
@@ -41,27 +41,27 @@ impl<K: Eq + Hash + Clone> KeyedLimiter<K> {
     pub fn try_acquire_up_to(&self, key: K, max: usize) -> Option<KeyedPermit<K>> {
         let max = max.min(self.max_per_key);
         // Updates cannot panic halfway, so a poisoned lock still holds consistent counts.
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = held.entry(key.clone()).or_insert(0);
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = counts.entry(key.clone()).or_insert(0);
         if *count >= max {
             if *count == 0 {
-                held.remove(&key);
+                counts.remove(&key);
             }
             return None;
         }
         *count += 1;
-        drop(held);
+        drop(counts);
         Some(KeyedPermit { limiter: self.clone(), key })
     }
 }
 
 impl<K: Eq + Hash + Clone> Drop for KeyedPermit<K> {
     fn drop(&mut self) {
-        let mut held = self.limiter.held.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(count) = held.get_mut(&self.key) {
+        let mut counts = self.limiter.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count) = counts.get_mut(&self.key) {
             *count -= 1;
             if *count == 0 {
-                held.remove(&self.key);
+                counts.remove(&self.key);
             }
         }
     }
@@ -73,16 +73,16 @@ mod tests {
 
     #[test]
     fn enforces_per_key_limit_and_removes_unused_keys() {
-        let shares = KeyedLimiter::new(2);
-        let first = shares.try_acquire("a");
-        let second = shares.try_acquire("a");
+        let limiter = KeyedLimiter::new(2);
+        let first = limiter.try_acquire("a");
+        let second = limiter.try_acquire("a");
         assert!(first.is_some() && second.is_some());
-        assert!(shares.try_acquire("a").is_none(), "a is at its limit");
-        let other = shares.try_acquire("b");
+        assert!(limiter.try_acquire("a").is_none(), "a is at its limit");
+        let other = limiter.try_acquire("b");
         assert!(other.is_some(), "b has its own limit");
         drop(first);
-        assert!(shares.try_acquire("a").is_some());
+        assert!(limiter.try_acquire("a").is_some());
         drop((second, other));
-        assert!(shares.held.lock().unwrap().is_empty());
+        assert!(limiter.counts.lock().unwrap().is_empty());
     }
 }

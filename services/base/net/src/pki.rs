@@ -70,7 +70,7 @@ pub struct CertificateAndKey {
 
 impl std::fmt::Debug for CertificateAndKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Issued").field("cert_pem", &self.cert_pem).finish_non_exhaustive()
+        f.debug_struct("CertificateAndKey").field("cert_pem", &self.cert_pem).finish_non_exhaustive()
     }
 }
 
@@ -95,7 +95,7 @@ impl Ca {
             KeyUsagePurpose::DigitalSignature,
             KeyUsagePurpose::KeyEncipherment,
         ];
-        valid_for(&mut params, SystemTime::now(), 10 * YEAR);
+        set_validity(&mut params, SystemTime::now(), 10 * YEAR);
         let cert_pem = params.self_signed(&key).map_err(PkiError::Generate)?.pem();
         let key_pem = key.serialize_pem();
         Ca::from_pem(&cert_pem, &key_pem)
@@ -107,13 +107,13 @@ impl Ca {
     /// Fails if either is invalid, or with `KeyMismatch` if they do not belong together.
     pub fn from_pem(cert_pem: &str, key_pem: &str) -> Result<Ca, PkiError> {
         let key = KeyPair::from_pem(key_pem).map_err(|cause| PkiError::CaKey { cause })?;
-        let public = key.subject_public_key_info();
+        let public_key = key.subject_public_key_info();
         let issuer = Issuer::from_ca_cert_pem(cert_pem, key)
             .map_err(|cause| PkiError::Input { input: "CA certificate", cause })?;
         let der = CertificateDer::from_pem_slice(cert_pem.as_bytes())
             .map_err(|cause| PkiError::Pem { input: "CA certificate", cause })?;
         let matches_key = x509_parser::parse_x509_certificate(&der)
-            .is_ok_and(|(_, certificate)| certificate.public_key().raw == public);
+            .is_ok_and(|(_, certificate)| certificate.public_key().raw == public_key);
         if !matches_key {
             return Err(PkiError::KeyMismatch);
         }
@@ -143,7 +143,8 @@ impl Ca {
         now: SystemTime,
     ) -> Result<CertificateAndKey, PkiError> {
         let key = KeyPair::generate().map_err(PkiError::Generate)?;
-        let cert = params(profile, now)?.signed_by(&key, &self.issuer).map_err(PkiError::Generate)?;
+        let cert =
+            certificate_params(profile, now)?.signed_by(&key, &self.issuer).map_err(PkiError::Generate)?;
         Ok(CertificateAndKey { cert_pem: self.finish_pem(&cert, profile)?, key_pem: key.serialize_pem() })
     }
 
@@ -169,19 +170,20 @@ impl Ca {
         let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
         let key = KeyPair::from_pem(&issued.key_pem).ok()?;
         // Issue a reference certificate, so that both can be compared in the same encoding.
-        let fresh = params(profile, SystemTime::now()).ok()?.signed_by(&key, &self.issuer).ok()?;
-        let (_, fresh) = x509_parser::parse_x509_certificate(fresh.der()).ok()?;
-        let until = std::time::SystemTime::now().checked_add(remaining)?;
-        let extensions = |one: &x509_parser::certificate::X509Certificate<'_>| -> Vec<(String, Vec<u8>)> {
-            one.extensions().iter().map(|one| (one.oid.to_id_string(), one.value.to_vec())).collect()
+        let reference =
+            certificate_params(profile, SystemTime::now()).ok()?.signed_by(&key, &self.issuer).ok()?;
+        let (_, reference) = x509_parser::parse_x509_certificate(reference.der()).ok()?;
+        let min_expiry = std::time::SystemTime::now().checked_add(remaining)?;
+        let extensions = |item: &x509_parser::certificate::X509Certificate<'_>| -> Vec<(String, Vec<u8>)> {
+            item.extensions().iter().map(|item| (item.oid.to_id_string(), item.value.to_vec())).collect()
         };
         Some(
-            certificate.issuer().as_raw() == fresh.issuer().as_raw()
-                && certificate.public_key().raw == fresh.public_key().raw
-                && certificate.subject().as_raw() == fresh.subject().as_raw()
+            certificate.issuer().as_raw() == reference.issuer().as_raw()
+                && certificate.public_key().raw == reference.public_key().raw
+                && certificate.subject().as_raw() == reference.subject().as_raw()
                 // The extensions hold the alternative names, the usages and the signing key's identifier.
-                && extensions(&certificate) == extensions(&fresh)
-                && expires_at(&issued.cert_pem)? >= until,
+                && extensions(&certificate) == extensions(&reference)
+                && expires_at(&issued.cert_pem)? >= min_expiry,
         )
     }
 
@@ -190,7 +192,7 @@ impl Ca {
     pub fn sign_csr(&self, csr_pem: &str, profile: &CertificateProfile) -> Result<String, PkiError> {
         let mut csr = CertificateSigningRequestParams::from_pem(csr_pem)
             .map_err(|cause| PkiError::Input { input: "certificate signing request", cause })?;
-        csr.params = params(profile, SystemTime::now())?;
+        csr.params = certificate_params(profile, SystemTime::now())?;
         let cert = csr.signed_by(&self.issuer).map_err(PkiError::Generate)?;
         self.finish_pem(&cert, profile)
     }
@@ -280,7 +282,7 @@ pub fn expires_at(pem: &str) -> Option<std::time::SystemTime> {
     std::time::UNIX_EPOCH.checked_add(Duration::from_secs(seconds))
 }
 
-fn params(profile: &CertificateProfile, now: SystemTime) -> Result<CertificateParams, PkiError> {
+fn certificate_params(profile: &CertificateProfile, now: SystemTime) -> Result<CertificateParams, PkiError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = distinguished_name(&profile.common_name, &profile.organizations);
     params.subject_alt_names = alt_names(profile)?;
@@ -293,7 +295,7 @@ fn params(profile: &CertificateProfile, now: SystemTime) -> Result<CertificatePa
     if profile.client {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
     }
-    valid_for(&mut params, now, profile.lifetime);
+    set_validity(&mut params, now, profile.lifetime);
     Ok(params)
 }
 
@@ -316,7 +318,7 @@ fn distinguished_name(common_name: &str, organizations: &[String]) -> Distinguis
     name
 }
 
-fn valid_for(params: &mut CertificateParams, now: SystemTime, lifetime: Duration) {
+fn set_validity(params: &mut CertificateParams, now: SystemTime, lifetime: Duration) {
     params.not_before = (now - BACKDATE).into();
     params.not_after = (now + lifetime).into();
 }

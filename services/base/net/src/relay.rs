@@ -41,13 +41,13 @@ where
     A: AsyncRead + AsyncWrite + Send + Unpin,
     B: AsyncRead + AsyncWrite + Send + Unpin,
 {
-    let (a_from, mut a_to) = tokio::io::split(a);
-    let (b_from, mut b_to) = tokio::io::split(b);
-    let (mut forth, mut back) =
-        (pin!(copy_one_way(a_from, &mut b_to)), pin!(copy_one_way(b_from, &mut a_to)));
+    let (a_reader, mut a_writer) = tokio::io::split(a);
+    let (b_reader, mut b_writer) = tokio::io::split(b);
+    let (mut a_to_b, mut b_to_a) =
+        (pin!(copy_one_way(a_reader, &mut b_writer)), pin!(copy_one_way(b_reader, &mut a_writer)));
     tokio::select! {
-        ended = &mut forth => finish_other_direction(ended?, back).await,
-        ended = &mut back => finish_other_direction(ended?, forth).await,
+        outcome = &mut a_to_b => finish_other_direction(outcome?, b_to_a).await,
+        outcome = &mut b_to_a => finish_other_direction(outcome?, a_to_b).await,
     }
 }
 
@@ -65,21 +65,21 @@ async fn finish_other_direction(
 }
 
 async fn copy_one_way<A: AsyncRead, B: AsyncWrite>(
-    mut from: ReadHalf<A>,
-    to: &mut WriteHalf<B>,
+    mut source: ReadHalf<A>,
+    sink: &mut WriteHalf<B>,
 ) -> io::Result<CopyOutcome> {
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
-        let len = from.read(&mut buffer).await?;
-        let written = async {
+        let len = source.read(&mut buffer).await?;
+        let write = async {
             if len == 0 {
-                return to.shutdown().await;
+                return sink.shutdown().await;
             }
-            to.write_all(&buffer[..len]).await?;
+            sink.write_all(&buffer[..len]).await?;
             // A buffering writer, such as TLS, may hold back the last bytes until it is flushed.
-            to.flush().await
+            sink.flush().await
         };
-        match tokio::time::timeout(WRITE_TIMEOUT, written).await {
+        match tokio::time::timeout(WRITE_TIMEOUT, write).await {
             Err(_) => return Err(write_timeout_error()),
             Ok(Err(_)) => return Ok(CopyOutcome::WriteFailed),
             Ok(Ok(())) if len == 0 => return Ok(CopyOutcome::SourceClosed),
@@ -133,15 +133,15 @@ mod tests {
     #[tokio::test]
     async fn response_arrives_after_request_write_fails() {
         let (client, mut server, relay) = relayed().await;
-        let (mut from, mut to) = client.into_split();
+        let (mut reader, mut writer) = client.into_split();
         let writing = tokio::spawn(async move {
-            let piece = vec![7; 64 * 1024];
-            while to.write_all(&piece).await.is_ok() {
+            let chunk = vec![7; 64 * 1024];
+            while writer.write_all(&chunk).await.is_ok() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         });
-        let mut few = [0; 10];
-        server.read_exact(&mut few).await.unwrap();
+        let mut prefix = [0; 10];
+        server.read_exact(&mut prefix).await.unwrap();
         let response = vec![42; 3 << 20];
         let responding = async {
             server.write_all(&response).await.unwrap();
@@ -154,7 +154,7 @@ mod tests {
         let reading = async {
             let mut buffer = vec![0; 4096];
             loop {
-                match from.read(&mut buffer).await {
+                match reader.read(&mut buffer).await {
                     Ok(0) | Err(_) => break,
                     Ok(len) => received.extend_from_slice(&buffer[..len]),
                 }
@@ -164,7 +164,7 @@ mod tests {
         };
         tokio::join!(responding, reading);
         assert_eq!(received.len(), response.len());
-        drop(from);
+        drop(reader);
         writing.abort();
         let _ = tokio::time::timeout(Duration::from_secs(5), relay).await.expect("the relay ends");
     }

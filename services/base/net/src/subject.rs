@@ -44,34 +44,38 @@ pub(crate) fn rewrite_csr(
     replace_and_sign(der, info.raw, info.subject.as_raw(), &encode_name(common_name, organizations), key)
 }
 
-/// Replaces `old` with `new` and signs again. `signed` must be a subslice of `whole`, and `old` a subslice of
+/// Replaces `old` with `new` and signs again. `signed` must be a subslice of `der`, and `old` a subslice of
 /// `signed`.
-fn replace_and_sign(whole: &[u8], signed: &[u8], old: &[u8], new: &[u8], key: &KeyPair) -> Option<Vec<u8>> {
+fn replace_and_sign(der: &[u8], signed: &[u8], old: &[u8], new: &[u8], key: &KeyPair) -> Option<Vec<u8>> {
     let offset = |outer: &[u8], inner: &[u8]| (inner.as_ptr() as usize).checked_sub(outer.as_ptr() as usize);
-    let content = contents(signed)?;
-    let at = offset(content, old)?;
-    let changed = [content.get(..at)?, new, content.get(at + old.len()..)?].concat();
-    let signed_again = wrap(SEQUENCE, &changed);
+    let content = element_content(signed)?;
+    let start = offset(content, old)?;
+    let changed = [content.get(..start)?, new, content.get(start + old.len()..)?].concat();
+    let signed_again = encode_element(SEQUENCE, &changed);
     let signature = key.sign(&signed_again).ok()?;
 
-    let after = whole.get(offset(whole, signed)? + signed.len()..)?;
-    let (_, algorithm_length) = length(after)?;
-    let algorithm = after.get(..algorithm_length)?;
+    let trailer = der.get(offset(der, signed)? + signed.len()..)?;
+    let (_, algorithm_length) = element_lengths(trailer)?;
+    let algorithm = trailer.get(..algorithm_length)?;
     // A bit string begins with the number of unused bits in its last byte.
-    let signature = wrap(BIT_STRING, &[&[0], signature.as_slice()].concat());
-    Some(wrap(SEQUENCE, &[signed_again.as_slice(), algorithm, &signature].concat()))
+    let signature = encode_element(BIT_STRING, &[&[0], signature.as_slice()].concat());
+    Some(encode_element(SEQUENCE, &[signed_again.as_slice(), algorithm, &signature].concat()))
 }
 
 fn encode_name(common_name: &str, organizations: &[String]) -> Vec<u8> {
     let attribute = |kind: &[u8], value: &str| {
-        wrap(SET, &wrap(SEQUENCE, &[kind, &wrap(UTF8_STRING, value.as_bytes())].concat()))
+        encode_element(
+            SET,
+            &encode_element(SEQUENCE, &[kind, &encode_element(UTF8_STRING, value.as_bytes())].concat()),
+        )
     };
-    let mut parts: Vec<u8> = organizations.iter().flat_map(|one| attribute(ORGANIZATION, one)).collect();
+    let mut parts: Vec<u8> =
+        organizations.iter().flat_map(|organization| attribute(ORGANIZATION, organization)).collect();
     parts.extend(attribute(COMMON_NAME, common_name));
-    wrap(SEQUENCE, &parts)
+    encode_element(SEQUENCE, &parts)
 }
 
-fn wrap(tag: u8, content: &[u8]) -> Vec<u8> {
+fn encode_element(tag: u8, content: &[u8]) -> Vec<u8> {
     let mut out = vec![tag];
     let length = content.len();
     if length < 0x80 {
@@ -87,21 +91,21 @@ fn wrap(tag: u8, content: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the header length and the total length of the first element in `der`.
-fn length(der: &[u8]) -> Option<(usize, usize)> {
-    let first = usize::from(*der.get(1)?);
-    if first < 0x80 {
-        return Some((2, 2 + first));
+fn element_lengths(der: &[u8]) -> Option<(usize, usize)> {
+    let length_byte = usize::from(*der.get(1)?);
+    if length_byte < 0x80 {
+        return Some((2, 2 + length_byte));
     }
-    let count = first & 0x7f;
+    let count = length_byte & 0x7f;
     let bytes = der.get(2..2 + count)?;
     let length =
         bytes.iter().try_fold(0usize, |sum, byte| sum.checked_mul(256)?.checked_add(usize::from(*byte)))?;
     Some((2 + count, (2 + count).checked_add(length)?))
 }
 
-fn contents(der: &[u8]) -> Option<&[u8]> {
-    let (header, whole) = length(der)?;
-    der.get(header..whole)
+fn element_content(der: &[u8]) -> Option<&[u8]> {
+    let (header_len, total_len) = element_lengths(der)?;
+    der.get(header_len..total_len)
 }
 
 #[cfg(test)]
@@ -114,8 +118,8 @@ mod tests {
     fn certificate_contains_all_organizations_and_verifies() {
         crate::tls::install_crypto_provider();
         let ca = Ca::generate("kubernetes").unwrap();
-        let many: Vec<String> = (0..40).map(|n| format!("group-{n}")).collect();
-        for organizations in [&many[..0], &many[..1], &many[..2], &many[..]] {
+        let groups: Vec<String> = (0..40).map(|n| format!("group-{n}")).collect();
+        for organizations in [&groups[..0], &groups[..1], &groups[..2], &groups[..]] {
             let profile = CertificateProfile {
                 common_name: "ann".to_owned(),
                 organizations: organizations.to_vec(),
@@ -128,8 +132,9 @@ mod tests {
                 let chain = certs_from_pem(&pem).unwrap();
                 let (_, parsed) = x509_parser::parse_x509_certificate(&chain[0]).unwrap();
                 let subject = parsed.subject();
-                let found: Vec<&str> = subject.iter_organization().map(|one| one.as_str().unwrap()).collect();
-                assert_eq!(found, organizations);
+                let actual: Vec<&str> =
+                    subject.iter_organization().map(|attribute| attribute.as_str().unwrap()).collect();
+                assert_eq!(actual, organizations);
                 assert_eq!(subject.iter_common_name().next().unwrap().as_str().unwrap(), "ann");
 
                 let mut roots = rustls::RootCertStore::empty();

@@ -51,7 +51,7 @@ pub fn server(
     let builder = ServerConfig::builder();
     let builder = match client_ca {
         Some((pem, auth)) => {
-            let verifier = WebPkiClientVerifier::builder(Arc::new(roots(pem)?));
+            let verifier = WebPkiClientVerifier::builder(Arc::new(root_store(pem)?));
             let verifier = match auth {
                 ClientAuth::Optional => verifier.allow_unauthenticated(),
                 ClientAuth::Required => verifier,
@@ -73,7 +73,7 @@ pub fn client(
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
     install_crypto_provider();
-    let builder = ClientConfig::builder().with_root_certificates(roots(ca_pem)?);
+    let builder = ClientConfig::builder().with_root_certificates(root_store(ca_pem)?);
     let mut config = match identity {
         Some(issued) => builder
             .with_client_auth_cert(certs_from_pem(&issued.cert_pem)?, key_from_pem(&issued.key_pem)?)?,
@@ -83,7 +83,7 @@ pub fn client(
     Ok(Arc::new(config))
 }
 
-fn roots(pem: &str) -> Result<RootCertStore, TlsError> {
+fn root_store(pem: &str) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for cert in certs_from_pem(pem)? {
         roots.add(cert)?;

@@ -58,13 +58,13 @@ struct HealthLoggingExporter {
 
 impl HealthLoggingExporter {
     fn record_result(&self, result: &OTelSdkResult) {
-        let now = if result.is_ok() { CollectorHealth::Available } else { CollectorHealth::Unavailable };
-        let before = {
+        let current = if result.is_ok() { CollectorHealth::Available } else { CollectorHealth::Unavailable };
+        let previous = {
             let mut health = self.health.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-            std::mem::replace(&mut *health, now)
+            std::mem::replace(&mut *health, current)
         };
         let endpoint = &self.endpoint;
-        match (before, result) {
+        match (previous, result) {
             (CollectorHealth::Unknown | CollectorHealth::Available, Err(error)) => tracing::warn!(
                 endpoint,
                 error = %base_error::chain(&error),

@@ -102,21 +102,25 @@ where
     let filter = EnvFilter::try_new(&options.filter).map_err(TelemetryError::Filter)?;
     // The SDK logs an error for every rejected batch. The `export` module logs the outage once instead.
     let filter = match "opentelemetry=off".parse() {
-        Ok(quiet) if !options.filter.contains("opentelemetry") => filter.add_directive(quiet),
+        Ok(directive) if !options.filter.contains("opentelemetry") => filter.add_directive(directive),
         _ => filter,
     };
     let use_color = std::io::IsTerminal::is_terminal(&std::io::stderr());
-    let lines = tracing_subscriber::fmt::layer().with_writer(log);
-    let lines = if options.json { lines.json().boxed() } else { lines.with_ansi(use_color).boxed() };
+    let log_layer = tracing_subscriber::fmt::layer().with_writer(log);
+    let log_layer =
+        if options.json { log_layer.json().boxed() } else { log_layer.with_ansi(use_color).boxed() };
     let provider = options
         .otlp_endpoint
         .as_deref()
         .map(|url| export::tracer_provider(&options.service, url))
         .transpose()?;
-    let spans = provider
+    let trace_layer = provider
         .as_ref()
         .map(|provider| tracing_opentelemetry::layer().with_tracer(provider.tracer("roadstead")));
-    Ok((tracing_subscriber::registry().with(filter).with(spans).with(lines), TelemetryGuard { provider }))
+    Ok((
+        tracing_subscriber::registry().with(filter).with(trace_layer).with(log_layer),
+        TelemetryGuard { provider },
+    ))
 }
 
 /// Encodes a registry's metrics in the text format that Prometheus scrapes.

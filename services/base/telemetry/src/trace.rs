@@ -41,14 +41,14 @@ pub fn continue_trace<'a>(span: &Span, header: impl Fn(&str) -> Option<&'a str>,
 /// low-cardinality span name such as `GET /api/v1/nodes/{:name}`. It is called only if the span is recorded.
 pub fn record_response(span: &Span, code: u16, name: impl FnOnce() -> String) {
     let context = span.context();
-    let recorded = context.span();
-    if !recorded.is_recording() {
+    let otel_span = context.span();
+    if !otel_span.is_recording() {
         return;
     }
-    recorded.update_name(name());
-    recorded.set_attribute(opentelemetry::KeyValue::new("http.response.status_code", i64::from(code)));
+    otel_span.update_name(name());
+    otel_span.set_attribute(opentelemetry::KeyValue::new("http.response.status_code", i64::from(code)));
     if code >= 500 {
-        recorded.set_status(Status::error(""));
+        otel_span.set_status(Status::error(""));
     }
 }
 

@@ -23,12 +23,12 @@ async fn spans_arrive_and_belong_to_their_callers_trace() {
         json: false,
         otlp_endpoint: Some(collector.endpoint()),
     };
-    let given = format!("00-{TRACE}-{SPAN}-01");
+    let caller_traceparent = format!("00-{TRACE}-{SPAN}-01");
     // Columns: `traceparent`, trust, status code, expected to join the caller's trace, expected to link to
     // it.
     let rows = [
-        (Some(&*given), CallerTrust::Trusted, 200, true, false),
-        (Some(&*given), CallerTrust::Untrusted, 200, false, true),
+        (Some(&*caller_traceparent), CallerTrust::Trusted, 200, true, false),
+        (Some(&*caller_traceparent), CallerTrust::Untrusted, 200, false, true),
         (None, CallerTrust::Trusted, 503, false, false),
         (Some("00-not-a-trace"), CallerTrust::Trusted, 200, false, false),
     ];
@@ -39,12 +39,13 @@ async fn spans_arrive_and_belong_to_their_callers_trace() {
 
         let spans = collector.take();
         let case = format!("{traceparent:?} {caller:?} {code}");
-        let request = &spans.iter().find(|one| one.span.name == "GET /api/v1/pods").expect(&case).span;
-        let store = &spans.iter().find(|one| one.span.name == "store").expect(&case).span;
+        let request =
+            &spans.iter().find(|exported| exported.span.name == "GET /api/v1/pods").expect(&case).span;
+        let store = &spans.iter().find(|exported| exported.span.name == "store").expect(&case).span;
         assert_eq!(spans.len(), 2, "{case}");
-        for one in &spans {
+        for exported in &spans {
             assert_eq!(
-                attribute_text(&one.resource, "service.name").as_deref(),
+                attribute_text(&exported.resource, "service.name").as_deref(),
                 Some("roadstead-test"),
                 "{case}"
             );

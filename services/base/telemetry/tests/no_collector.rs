@@ -44,8 +44,8 @@ async fn unavailable_collector_is_logged_once() {
     for number in 0..SPANS {
         tracing::info_span!("request", number).in_scope(|| ());
     }
-    let took = started.elapsed();
-    assert!(took < Duration::from_secs(1), "spans waited for the collector: {took:?}");
+    let elapsed = started.elapsed();
+    assert!(elapsed < Duration::from_secs(1), "spans waited for the collector: {elapsed:?}");
 
     // From here on, connections are refused. This second kind of outage must not be logged again.
     tokio::time::sleep(Duration::from_millis(2500)).await;
@@ -55,8 +55,8 @@ async fn unavailable_collector_is_logged_once() {
     }
     let started = Instant::now();
     tokio::task::spawn_blocking(move || drop(guard)).await.unwrap();
-    let took = started.elapsed();
-    assert!(took < Duration::from_secs(4), "shutdown waited for the collector: {took:?}");
+    let elapsed = started.elapsed();
+    assert!(elapsed < Duration::from_secs(4), "shutdown waited for the collector: {elapsed:?}");
 
     let output = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
     let lines: Vec<&str> = output.lines().collect();

@@ -112,7 +112,7 @@ pub struct TunnelClient {
 
 struct ClientInner {
     config: ClientConfig,
-    connect: Box<dyn TunnelConnector>,
+    connector: Box<dyn TunnelConnector>,
     allow: Box<dyn Fn(SocketAddr) -> bool + Send + Sync>,
     slots: Arc<Semaphore>,
     state: watch::Sender<TunnelState>,
@@ -143,7 +143,7 @@ impl TunnelClient {
         TunnelClient {
             shared: Arc::new(ClientInner {
                 config,
-                connect: Box::new(connect),
+                connector: Box::new(connect),
                 allow: Box::new(allow),
                 slots: Arc::new(Semaphore::new(MAX_STREAMS_PER_NODE)),
                 state: watch::Sender::new(TunnelState::Starting),
@@ -161,29 +161,29 @@ impl TunnelClient {
             while lingering.try_join_next().is_some() {}
             let attempt = tokio::select! {
                 () = stop.cancelled() => break,
-                attempt = self.attempt() => attempt,
+                attempt = self.connect_session() => attempt,
             };
-            let ended = match attempt {
+            let session_end = match attempt {
                 Ok(mut session) => {
                     self.shared.current.send_replace(Some(session.client.clone()));
                     self.shared.state.send_replace(TunnelState::Up);
                     info!("tunnel is up");
-                    let since = tokio::time::Instant::now();
-                    let ended = tokio::select! {
+                    let connected_at = tokio::time::Instant::now();
+                    let session_end = tokio::select! {
                         () = stop.cancelled() => break,
-                        ended = session.serve(&self.shared) => ended,
+                        session_end = session.serve(&self.shared) => session_end,
                     };
-                    if since.elapsed() >= BACKOFF_RESET_AFTER {
+                    if connected_at.elapsed() >= BACKOFF_RESET_AFTER {
                         backoff.reset();
                     }
-                    if !matches!(ended, SessionEnd::Broken(_)) {
+                    if !matches!(session_end, SessionEnd::Broken(_)) {
                         lingering.spawn(session.linger());
                     }
-                    ended
+                    session_end
                 }
                 Err(error) => SessionEnd::Broken(error.to_string()),
             };
-            let (reason, wait) = match ended {
+            let (reason, delay) = match session_end {
                 SessionEnd::Drained => {
                     ("the server requested a reconnect".to_owned(), jitter(backoff.next_delay()))
                 }
@@ -200,12 +200,12 @@ impl TunnelClient {
                 }
                 SessionEnd::Broken(reason) => (reason, jitter(backoff.next_delay())),
             };
-            warn!(%reason, retry_in_ms = wait.as_millis() as u64, "tunnel is down");
+            warn!(%reason, retry_in_ms = delay.as_millis() as u64, "tunnel is down");
             self.shared.current.send_replace(None);
             self.shared.state.send_replace(TunnelState::Down { reason });
             tokio::select! {
                 () = stop.cancelled() => break,
-                () = tokio::time::sleep(wait) => {}
+                () = tokio::time::sleep(delay) => {}
             }
         }
         self.shared.current.send_replace(None);
@@ -231,7 +231,7 @@ impl TunnelClient {
         let slot = self.shared.slots.clone().try_acquire_owned();
         let slot =
             slot.map_err(|_| io::Error::new(io::ErrorKind::ResourceBusy, "too many streams are open"))?;
-        let opened = open(client, StreamRpc::Dial, TARGET_HEADER, value, slot);
+        let opened = open_stream(client, StreamRpc::Dial, TARGET_HEADER, value, slot);
         tokio::time::timeout(DIAL_TIMEOUT, opened)
             .await
             .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the server"))?
@@ -242,7 +242,7 @@ impl TunnelClient {
         self.shared.state.subscribe()
     }
 
-    async fn attempt(&self) -> io::Result<TunnelSession> {
+    async fn connect_session(&self) -> io::Result<TunnelSession> {
         tokio::time::timeout(CONNECT_TIMEOUT, TunnelSession::start(&self.shared)).await.unwrap_or_else(|_| {
             Err(io::Error::new(
                 io::ErrorKind::TimedOut,
@@ -271,7 +271,7 @@ struct TunnelSession {
 
 impl TunnelSession {
     async fn start(shared: &ClientInner) -> io::Result<TunnelSession> {
-        let io = shared.connect.connect().await?;
+        let io = shared.connector.connect().await?;
         let (send, connection) = hyper::client::conn::http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -295,8 +295,8 @@ impl TunnelSession {
             .path_and_query("/")
             .build()
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let mut client =
-            GrpcClient::with_origin(Http2Connection { send }, origin).max_decoding_message_size(1 << 20);
+        let mut client = GrpcClient::with_origin(Http2Connection { sender: send }, origin)
+            .max_decoding_message_size(1 << 20);
 
         let (responses, outbound) = mpsc::channel(CONTROL_QUEUE);
         let hello =
@@ -334,8 +334,10 @@ impl TunnelSession {
                     let _ = self.responses.try_send(FromNode { message: Some(pong) });
                 }
                 Some(to_node::Message::Drain(_)) => return SessionEnd::Drained,
-                Some(to_node::Message::Superseded(by)) => {
-                    return SessionEnd::Superseded { by_us: by.by_instance == shared.config.instance };
+                Some(to_node::Message::Superseded(superseded)) => {
+                    return SessionEnd::Superseded {
+                        by_us: superseded.by_instance == shared.config.instance,
+                    };
                 }
                 // Messages from a newer server that this version does not know are safe to ignore.
                 Some(to_node::Message::Welcome(_)) | None => {}
@@ -366,7 +368,8 @@ async fn serve_stream(
             let _ = responses.send(FromNode { message: Some(from_node::Message::Refused(refused)) }).await;
         }
         Ok((local, slot)) => {
-            let opened = open(client, StreamRpc::Data, STREAM_ID_HEADER, MetadataValue::from(id), slot).await;
+            let opened =
+                open_stream(client, StreamRpc::Data, STREAM_ID_HEADER, MetadataValue::from(id), slot).await;
             let remote = match opened {
                 Ok(remote) => remote,
                 Err(error) => {
@@ -412,9 +415,9 @@ enum StreamRpc {
     Dial,
 }
 
-async fn open(
+async fn open_stream(
     mut client: GrpcClient,
-    call: StreamRpc,
+    rpc: StreamRpc,
     key: &'static str,
     value: MetadataValue<tonic::metadata::Ascii>,
     slot: OwnedSemaphorePermit,
@@ -422,7 +425,7 @@ async fn open(
     let (sender, receiver) = mpsc::channel::<Chunk>(CHUNKS_IN_FLIGHT);
     let mut request = Request::new(ReceiverStream::new(receiver));
     request.metadata_mut().insert(MetadataKey::from_static(key), value);
-    let response = match call {
+    let response = match rpc {
         StreamRpc::Data => client.data(request).await,
         StreamRpc::Dial => client.dial(request).await,
     };
@@ -452,7 +455,7 @@ fn status_to_io(status: tonic::Status) -> io::Error {
 /// A tower service bound to exactly one HTTP/2 connection, so that a stream never uses another one.
 #[derive(Clone)]
 struct Http2Connection {
-    send: hyper::client::conn::http2::SendRequest<tonic::body::Body>,
+    sender: hyper::client::conn::http2::SendRequest<tonic::body::Body>,
 }
 
 impl tower::Service<http::Request<tonic::body::Body>> for Http2Connection {
@@ -461,10 +464,10 @@ impl tower::Service<http::Request<tonic::body::Body>> for Http2Connection {
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, hyper::Error>> + Send>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), hyper::Error>> {
-        self.send.poll_ready(cx)
+        self.sender.poll_ready(cx)
     }
     fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
-        Box::pin(self.send.send_request(request))
+        Box::pin(self.sender.send_request(request))
     }
 }
 

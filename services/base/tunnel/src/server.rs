@@ -138,7 +138,7 @@ impl TunnelRegistry {
         let id = self.shared.next_stream.fetch_add(1, Ordering::Relaxed);
         let response = self.request_stream(node, address, id)?;
         // Remove the pending entry even if this future is canceled.
-        let _forget = PendingGuard { shared: &self.shared, id };
+        let _pending_guard = PendingGuard { shared: &self.shared, id };
         match tokio::time::timeout(OPEN_TIMEOUT, response).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(not_connected(node)),
@@ -159,8 +159,8 @@ impl TunnelRegistry {
             |problem: &str| io::Error::new(io::ErrorKind::ResourceBusy, format!("node {node} {problem}"));
         let (control, slots) = {
             let nodes = self.shared.nodes.lock();
-            let connected = nodes.get(node).ok_or_else(|| not_connected(node))?;
-            (connected.control.clone(), connected.slots.clone())
+            let connection = nodes.get(node).ok_or_else(|| not_connected(node))?;
+            (connection.control.clone(), connection.slots.clone())
         };
         let slot = slots.try_acquire_owned().map_err(|_| busy("has too many streams open"))?;
         let (reply, response) = oneshot::channel();
@@ -204,8 +204,8 @@ impl TunnelRegistry {
 
     /// Ends the control stream of one node, for instance because it was deleted.
     pub fn disconnect(&self, node: &str) {
-        if let Some(connected) = self.shared.nodes.lock().remove(node) {
-            connected.superseded.cancel();
+        if let Some(connection) = self.shared.nodes.lock().remove(node) {
+            connection.superseded.cancel();
             self.shared.notify_changed();
         }
     }
@@ -218,7 +218,7 @@ impl TunnelRegistry {
 
 impl std::fmt::Debug for TunnelRegistry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Registry").field("connected", &self.connected()).finish_non_exhaustive()
+        f.debug_struct("TunnelRegistry").field("connected", &self.connected()).finish_non_exhaustive()
     }
 }
 
@@ -241,12 +241,12 @@ impl RegistryInner {
     fn stream_permits(&self, node: &str) -> Arc<Semaphore> {
         let mut slots = self.slots.lock();
         slots.retain(|_, slots| slots.strong_count() > 0);
-        if let Some(known) = slots.get(node).and_then(Weak::upgrade) {
-            return known;
+        if let Some(existing) = slots.get(node).and_then(Weak::upgrade) {
+            return existing;
         }
-        let fresh = Arc::new(Semaphore::new(MAX_STREAMS_PER_NODE));
-        slots.insert(node.to_owned(), Arc::downgrade(&fresh));
-        fresh
+        let permits = Arc::new(Semaphore::new(MAX_STREAMS_PER_NODE));
+        slots.insert(node.to_owned(), Arc::downgrade(&permits));
+        permits
     }
 
     /// Removes and returns the pending stream `id`, if it was requested from `node`.
@@ -259,9 +259,9 @@ impl RegistryInner {
     }
 
     /// Registers a node's new connection and notifies the connection that it supersedes.
-    fn connect(&self, node: &str, connected: NodeConnection) {
-        let instance = connected.instance.clone();
-        if let Some(old) = self.nodes.lock().insert(node.to_owned(), connected) {
+    fn connect(&self, node: &str, connection: NodeConnection) {
+        let instance = connection.instance.clone();
+        if let Some(old) = self.nodes.lock().insert(node.to_owned(), connection) {
             if old.instance != instance {
                 warn!(node, old = %old.instance, new = %instance, "another machine or run took over this node's tunnel");
             }
@@ -273,9 +273,9 @@ impl RegistryInner {
         self.notify_changed();
     }
 
-    fn disconnected(&self, node: &str, generation: u64) {
+    fn remove_connection(&self, node: &str, generation: u64) {
         let mut nodes = self.nodes.lock();
-        if nodes.get(node).is_some_and(|now| now.generation == generation) {
+        if nodes.get(node).is_some_and(|connection| connection.generation == generation) {
             nodes.remove(node);
             drop(nodes);
             // Fail the pending requests for this node now instead of at their timeout.
@@ -303,12 +303,12 @@ impl<H: DialHandler> tunnel_server::Tunnel for TunnelEndpoint<H> {
         &self,
         request: Request<Streaming<FromNode>>,
     ) -> Result<Response<Self::ControlStream>, Status> {
-        let node = identity(&request)?;
+        let node = node_name(&request)?;
         let mut inbound = request.into_inner();
-        let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message())
+        let first_message = tokio::time::timeout(HELLO_TIMEOUT, inbound.message())
             .await
             .map_err(|_| Status::deadline_exceeded("timed out waiting for Hello"))??;
-        let Some(FromNode { message: Some(from_node::Message::Hello(hello)) }) = first else {
+        let Some(FromNode { message: Some(from_node::Message::Hello(hello)) }) = first_message else {
             return Err(Status::invalid_argument("the first message is not Hello"));
         };
         let instance = sanitize_text(&hello.instance);
@@ -336,14 +336,14 @@ impl<H: DialHandler> tunnel_server::Tunnel for TunnelEndpoint<H> {
                 () = superseded.cancelled() => "a newer connection took over",
                 reason = run_control_stream(&shared, &node, inbound, control) => reason,
             };
-            shared.disconnected(&node, generation);
+            shared.remove_connection(&node, generation);
             info!(%node, %instance, reason, "tunnel is down");
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(outbound))))
     }
 
     async fn data(&self, request: Request<Streaming<Chunk>>) -> Result<Response<Self::DataStream>, Status> {
-        let node = identity(&request)?;
+        let node = node_name(&request)?;
         let id = request
             .metadata()
             .get(STREAM_ID_HEADER)
@@ -353,7 +353,7 @@ impl<H: DialHandler> tunnel_server::Tunnel for TunnelEndpoint<H> {
             .shared
             .take_pending(&node, id)
             .ok_or_else(|| Status::not_found("no pending request for this stream"))?;
-        let (stream, outbound) = accept(request.into_inner(), Some(pending.slot));
+        let (stream, outbound) = accept_stream(request.into_inner(), Some(pending.slot));
         if pending.reply.send(Ok(stream)).is_err() {
             return Err(Status::cancelled("the request for this stream was canceled"));
         }
@@ -361,7 +361,7 @@ impl<H: DialHandler> tunnel_server::Tunnel for TunnelEndpoint<H> {
     }
 
     async fn dial(&self, request: Request<Streaming<Chunk>>) -> Result<Response<Self::DialStream>, Status> {
-        let node = identity(&request)?;
+        let node = node_name(&request)?;
         let target = request
             .metadata()
             .get(TARGET_HEADER)
@@ -373,11 +373,11 @@ impl<H: DialHandler> tunnel_server::Tunnel for TunnelEndpoint<H> {
             io::ErrorKind::PermissionDenied => Status::permission_denied(error.to_string()),
             _ => Status::unavailable(error.to_string()),
         })?;
-        let slots = self.shared.nodes.lock().get(&node).map(|connected| connected.slots.clone());
+        let slots = self.shared.nodes.lock().get(&node).map(|connection| connection.slots.clone());
         let slots = slots.ok_or_else(|| Status::failed_precondition("no control stream"))?;
         let slot =
             slots.try_acquire_owned().map_err(|_| Status::resource_exhausted("too many streams are open"))?;
-        let (stream, outbound) = accept(request.into_inner(), Some(slot));
+        let (stream, outbound) = accept_stream(request.into_inner(), Some(slot));
         self.dials.accept(&node, &target, stream);
         Ok(Response::new(outbound))
     }
@@ -423,7 +423,7 @@ async fn run_control_stream(
     }
 }
 
-fn accept(
+fn accept_stream(
     inbound: Streaming<Chunk>,
     slot: Option<OwnedSemaphorePermit>,
 ) -> (TunnelStream, ResponseStream<Chunk>) {
@@ -432,7 +432,7 @@ fn accept(
     (stream, Box::pin(ReceiverStream::new(receiver).map(Ok)))
 }
 
-fn identity<T>(request: &Request<T>) -> Result<String, Status> {
+fn node_name<T>(request: &Request<T>) -> Result<String, Status> {
     match request.extensions().get::<NodeIdentity>() {
         Some(NodeIdentity(name)) => Ok(name.clone()),
         None => Err(Status::unauthenticated("only nodes may open a tunnel")),

@@ -91,9 +91,9 @@ impl AsyncRead for TunnelStream {
     ) -> Poll<io::Result<()>> {
         loop {
             if !self.unread.is_empty() {
-                let take = self.unread.len().min(buf.remaining());
-                buf.put_slice(&self.unread[..take]);
-                self.unread.advance(take);
+                let len = self.unread.len().min(buf.remaining());
+                buf.put_slice(&self.unread[..len]);
+                self.unread.advance(len);
                 return Poll::Ready(Ok(()));
             }
             match self.reading {
@@ -121,10 +121,10 @@ impl AsyncWrite for TunnelStream {
             return Poll::Ready(Ok(0));
         }
         ready!(self.poll_reserve(cx))?;
-        let take = buf.len().min(CHUNK_BYTES);
-        let data = Bytes::copy_from_slice(&buf[..take]);
+        let len = buf.len().min(CHUNK_BYTES);
+        let data = Bytes::copy_from_slice(&buf[..len]);
         self.send(Chunk { data, end: false })?;
-        Poll::Ready(Ok(take))
+        Poll::Ready(Ok(len))
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {

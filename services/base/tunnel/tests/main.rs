@@ -38,7 +38,7 @@ impl TunnelFixture {
 
     /// Serves one connection of `node`; returns the node's end.
     fn accept<H: DialHandler + Clone>(&self, node: &str, dials: H) -> BoxedIo {
-        let (ours, theirs) = tokio::io::duplex(64 * 1024);
+        let (server_io, node_io) = tokio::io::duplex(64 * 1024);
         let identity = NodeIdentity(node.to_owned());
         let service = ServiceBuilder::new()
             .map_request(move |mut request: http::Request<hyper::body::Incoming>| {
@@ -52,11 +52,11 @@ impl TunnelFixture {
                 .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
                 .initial_stream_window_size(STREAM_WINDOW_BYTES)
                 .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-                .serve_connection(TokioIo::new(ours), TowerToHyperService::new(service))
+                .serve_connection(TokioIo::new(server_io), TowerToHyperService::new(service))
                 .await;
         });
         self.connections.lock().push(served.abort_handle());
-        Box::new(theirs)
+        Box::new(node_io)
     }
 
     fn abort_connections(&self) {
@@ -85,8 +85,8 @@ impl TunnelFixture {
         client
     }
 
-    async fn open(&self, to: SocketAddr) -> TunnelStream {
-        within("open", self.registry.open("n1", to)).await.unwrap()
+    async fn open(&self, address: SocketAddr) -> TunnelStream {
+        within("open", self.registry.open("n1", address)).await.unwrap()
     }
 }
 
@@ -121,7 +121,7 @@ async fn echo() -> SocketAddr {
 }
 
 fn pattern(seed: usize, len: usize) -> Vec<u8> {
-    (0..len).map(|at| ((at * 31 + seed * 7) % 251) as u8).collect()
+    (0..len).map(|index| ((index * 31 + seed * 7) % 251) as u8).collect()
 }
 
 async fn round_trip(stream: TunnelStream, sent: Vec<u8>) {
@@ -132,11 +132,11 @@ async fn round_trip(stream: TunnelStream, sent: Vec<u8>) {
         write.shutdown().await.unwrap();
         write
     });
-    let mut got = Vec::new();
-    within("reading the echo", read.read_to_end(&mut got)).await.unwrap();
+    let mut received = Vec::new();
+    within("reading the echo", read.read_to_end(&mut received)).await.unwrap();
     writer.await.unwrap();
-    assert_eq!(got.len(), expected.len());
-    assert!(got == expected, "the echoed bytes differ");
+    assert_eq!(received.len(), expected.len());
+    assert!(received == expected, "the echoed bytes differ");
 }
 
 #[tokio::test]
@@ -144,15 +144,15 @@ async fn many_streams_carry_their_own_bytes() {
     let fixture = TunnelFixture::new();
     fixture.node("n1", "a", NoDials).await;
     let address = echo().await;
-    let mut all = tokio::task::JoinSet::new();
+    let mut tasks = tokio::task::JoinSet::new();
     for seed in 0..300 {
         let fixture = fixture.clone();
         // Sizes range from empty to several times the window.
         let len = [0, 1, 1000, 40_000, 700_000][seed % 5];
-        all.spawn(async move { round_trip(fixture.open(address).await, pattern(seed, len)).await });
+        tasks.spawn(async move { round_trip(fixture.open(address).await, pattern(seed, len)).await });
     }
-    while let Some(done) = all.join_next().await {
-        done.unwrap();
+    while let Some(result) = tasks.join_next().await {
+        result.unwrap();
     }
     assert_eq!(fixture.registry.connected(), ["n1"]);
 }
@@ -162,13 +162,13 @@ async fn either_direction_may_end_first() {
     let fixture = TunnelFixture::new();
     fixture.node("n1", "a", NoDials).await;
 
-    let counts = serve(|mut stream| async move {
-        let mut all = Vec::new();
-        stream.read_to_end(&mut all).await.unwrap();
-        stream.write_all(format!("{} bytes", all.len()).as_bytes()).await.unwrap();
+    let counting_server = serve(|mut stream| async move {
+        let mut request = Vec::new();
+        stream.read_to_end(&mut request).await.unwrap();
+        stream.write_all(format!("{} bytes", request.len()).as_bytes()).await.unwrap();
     })
     .await;
-    let mut stream = fixture.open(counts).await;
+    let mut stream = fixture.open(counting_server).await;
     stream.write_all(&pattern(1, 100_000)).await.unwrap();
     stream.shutdown().await.unwrap();
     let mut output = String::new();
@@ -193,7 +193,7 @@ async fn either_direction_may_end_first() {
     assert_eq!(output, "bye");
     stream.write_all(b"but I go on").await.unwrap();
     stream.shutdown().await.unwrap();
-    assert_eq!(within("ours", received.recv()).await.unwrap(), "the peer receiving our data");
+    assert_eq!(within("the peer receiving our data", received.recv()).await.unwrap(), "but I go on");
 }
 
 #[tokio::test]
@@ -201,22 +201,22 @@ async fn dropped_stream_or_connection_closes_the_peer() {
     let fixture = TunnelFixture::new();
     fixture.node("n1", "a", NoDials).await;
     let (ended_tx, mut ended) = tokio::sync::mpsc::channel(1);
-    let holds = serve(move |mut stream| {
+    let holding_server = serve(move |mut stream| {
         let ended = ended_tx.clone();
         async move {
-            let mut one = [0; 1];
-            stream.read_exact(&mut one).await.unwrap();
-            let _ = ended.send(stream.read(&mut one).await.map_err(|error| error.kind())).await;
+            let mut byte = [0; 1];
+            stream.read_exact(&mut byte).await.unwrap();
+            let _ = ended.send(stream.read(&mut byte).await.map_err(|error| error.kind())).await;
         }
     })
     .await;
-    let mut stream = fixture.open(holds).await;
+    let mut stream = fixture.open(holding_server).await;
     stream.write_all(b"x").await.unwrap();
     drop(stream);
     // The node's socket must close promptly. The kind of close does not matter.
     within("the far socket to close", ended.recv()).await.unwrap().ok();
 
-    let mut stream = fixture.open(holds).await;
+    let mut stream = fixture.open(holding_server).await;
     fixture.abort_connections();
     let error = within("the reset", stream.read(&mut [0; 1])).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
@@ -251,8 +251,8 @@ async fn slow_reader_blocks_only_its_own_writer() {
     }
     round_trip(fixture.open(echo().await).await, pattern(3, 2_000_000)).await;
     // The stalled streams still work.
-    let mut some = vec![0; 1 << 20];
-    within("a stalled stream", stalled[0].read_exact(&mut some)).await.unwrap();
+    let mut buffer = vec![0; 1 << 20];
+    within("a stalled stream", stalled[0].read_exact(&mut buffer)).await.unwrap();
 }
 
 #[tokio::test]
@@ -331,14 +331,14 @@ async fn stream_limit_applies_across_reconnects() {
     let fixture = TunnelFixture::new();
     let _first = fixture.node("n1", "first", NoDials).await;
     let address = echo().await;
-    let mut held = Vec::new();
+    let mut streams = Vec::new();
     for _ in 0..MAX_STREAMS_PER_NODE {
-        held.push(fixture.open(address).await);
+        streams.push(fixture.open(address).await);
     }
     let _second = fixture.node("n1", "second", NoDials).await;
     let refused = within("the refusal", fixture.registry.open("n1", address)).await.unwrap_err();
     assert_eq!(refused.kind(), io::ErrorKind::ResourceBusy);
-    held.pop();
+    streams.pop();
     round_trip(fixture.open(address).await, pattern(1, 1000)).await;
     // Another node has its own limit.
     let _other = fixture.node("n2", "other", NoDials).await;
@@ -357,9 +357,9 @@ async fn drained_node_reconnects_and_keeps_its_streams() {
     within("the disconnect", state.wait_for(|state| *state != TunnelState::Up)).await.unwrap();
     within("the reconnect", state.wait_for(|state| *state == TunnelState::Up)).await.unwrap();
     old.write_all(b"still here").await.unwrap();
-    let mut got = [0; 10];
-    within("the old stream", old.read_exact(&mut got)).await.unwrap();
-    assert_eq!(&got, b"still here");
+    let mut received = [0; 10];
+    within("the old stream", old.read_exact(&mut received)).await.unwrap();
+    assert_eq!(&received, b"still here");
     round_trip(fixture.open(address).await, pattern(1, 1000)).await;
 }
 
@@ -422,8 +422,8 @@ async fn failed_dials_and_copies_do_not_leak() {
         for _ in 0..count {
             let dials =
                 futures::future::join_all((0..100).map(|_| fixture.registry.open("n1", closed_address)));
-            for dialled in dials.await {
-                assert_eq!(dialled.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+            for result in dials.await {
+                assert_eq!(result.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
             }
             // One copy is interrupted and one completes.
             fixture.open(echo).await.write_all(&file).await.unwrap();
@@ -449,9 +449,9 @@ async fn failed_dials_and_copies_do_not_leak() {
 #[tokio::test(start_paused = true)]
 async fn reconnects_use_jittered_backoff() {
     let dials = Arc::new(Mutex::new(Vec::new()));
-    let noted = dials.clone();
+    let recorded_dials = dials.clone();
     let connect = move || {
-        noted.lock().push(tokio::time::Instant::now());
+        recorded_dials.lock().push(tokio::time::Instant::now());
         async { Err::<BoxedIo, io::Error>(io::ErrorKind::ConnectionRefused.into()) }
     };
     let config = ClientConfig {
@@ -463,7 +463,7 @@ async fn reconnects_use_jittered_backoff() {
     assert!(
         tokio::time::timeout(Duration::from_secs(3600), client.run(CancellationToken::new())).await.is_err()
     );
-    let waits_s = Vec::from_iter(dials.lock().windows(2).map(|two| (two[1] - two[0]).as_secs()));
+    let waits_s = Vec::from_iter(dials.lock().windows(2).map(|pair| (pair[1] - pair[0]).as_secs()));
     let late = std::collections::BTreeSet::from_iter(&waits_s[10..]);
     assert!(
         waits_s[0] == 0 && late.len() > 10 && late.iter().all(|wait| (2..=20).contains(*wait)),

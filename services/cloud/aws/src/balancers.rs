@@ -19,7 +19,7 @@ use aws_sdk_elasticloadbalancingv2::types::{
     TargetHealthStateEnum, TargetTypeEnum,
 };
 use base_clock::Timestamp;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use cloud_interface::{
     ClientToken, CloudError, CloudLoadBalancer, HealthCheck, LoadBalancerSpec, LoadBalancerState,
     LoadBalancerTarget, Protocol, ResourceTags,
@@ -27,7 +27,7 @@ use cloud_interface::{
 
 use crate::AwsProvider;
 use crate::config::LoadBalancerScheme;
-use crate::errors::{SdkResultExt, code};
+use crate::errors::{SdkResultExt, error_code};
 use crate::machines::{from_tags, tag_filter, to_tags};
 use crate::names;
 
@@ -57,7 +57,7 @@ enum NlbProtocol {
 }
 
 impl NlbProtocol {
-    fn aws(self) -> ProtocolEnum {
+    fn to_aws_protocol(self) -> ProtocolEnum {
         match self {
             NlbProtocol::Tcp => ProtocolEnum::Tcp,
             NlbProtocol::Udp => ProtocolEnum::Udp,
@@ -92,15 +92,16 @@ fn listeners_for_nlb(spec: &LoadBalancerSpec) -> Result<Vec<NlbListener>, CloudE
         let nlb_listener = NlbListener { port: listener.port, protocol, node_port: listener.node_port };
         match nlb_listeners.get_mut(&listener.port) {
             None => drop(nlb_listeners.insert(listener.port, nlb_listener)),
-            Some(other)
-                if other.node_port == nlb_listener.node_port && other.protocol != nlb_listener.protocol =>
+            Some(existing)
+                if existing.node_port == nlb_listener.node_port
+                    && existing.protocol != nlb_listener.protocol =>
             {
-                other.protocol = NlbProtocol::Both;
+                existing.protocol = NlbProtocol::Both;
             }
-            Some(other) => {
+            Some(existing) => {
                 return Err(CloudError::Invalid(format!(
                     "port {} maps to both node ports {} and {}, but a Network Load Balancer supports only one",
-                    nlb_listener.port, other.node_port, nlb_listener.node_port
+                    nlb_listener.port, existing.node_port, nlb_listener.node_port
                 )));
             }
         }
@@ -145,7 +146,7 @@ fn is_cidr(text: &str) -> bool {
 struct BalancerSecurityGroup {
     group_id: String,
     name: String,
-    cluster: TenantId,
+    cluster: ClusterId,
     token: ClientToken,
     tags: ResourceTags,
     rules: BTreeSet<(String, u16, String)>,
@@ -168,7 +169,7 @@ impl AwsProvider {
             None => self.create_security_group(spec, &name, &tags).await?,
         };
         self.sync_rules(&security_group, &desired_rules).await?;
-        let nlb = match self.nlb(&name).await? {
+        let nlb = match self.find_nlb(&name).await? {
             Some(nlb) => nlb,
             None => self.create_nlb(&name, &security_group, &tags).await?,
         };
@@ -183,26 +184,26 @@ impl AwsProvider {
         }
         self.sync_listeners(arn, &groups).await?;
         // Do this after updating the listeners, because a target group that is in use cannot be deleted.
-        let kept: BTreeSet<&str> = groups.values().map(String::as_str).collect();
-        self.delete_target_groups(&name, &kept).await?;
-        Ok(balancer(&security_group, Some(&nlb)))
+        let arns_in_use: BTreeSet<&str> = groups.values().map(String::as_str).collect();
+        self.delete_target_groups(&name, &arns_in_use).await?;
+        Ok(to_cloud_balancer(&security_group, Some(&nlb)))
     }
 
-    pub(crate) async fn nlbs(&self, cluster: TenantId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
-        let mut found = Vec::new();
+    pub(crate) async fn list_nlbs(&self, cluster: ClusterId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
+        let mut balancers = Vec::new();
         for security_group in
             self.list_security_groups(vec![tag_filter(names::CLUSTER, &cluster.to_string())]).await?
         {
-            let nlb = self.nlb(&security_group.name).await?;
-            found.push(balancer(&security_group, nlb.as_ref()));
+            let nlb = self.find_nlb(&security_group.name).await?;
+            balancers.push(to_cloud_balancer(&security_group, nlb.as_ref()));
         }
-        Ok(found)
+        Ok(balancers)
     }
 
-    pub(crate) async fn delete_nlb(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+    pub(crate) async fn delete_nlb(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         let Some(security_group) = self.find_security_group(cluster, id).await? else { return Ok(()) };
         let _guard = self.locks.lock(cluster, security_group.token.as_str()).await;
-        if let Some(arn) = self.nlb(id).await?.as_ref().and_then(LoadBalancer::load_balancer_arn) {
+        if let Some(arn) = self.find_nlb(id).await?.as_ref().and_then(LoadBalancer::load_balancer_arn) {
             self.elb
                 .delete_load_balancer()
                 .load_balancer_arn(arn)
@@ -214,7 +215,7 @@ impl AwsProvider {
         // This fails until AWS has removed the NLB's network interfaces, which takes about a minute. The
         // caller retries.
         match self.ec2.delete_security_group().group_id(&security_group.group_id).send().await {
-            Err(error) if code(&error) == "InvalidGroup.NotFound" => Ok(()),
+            Err(error) if error_code(&error) == "InvalidGroup.NotFound" => Ok(()),
             result => result.or_cloud_error("failed to delete the load balancer's security group").map(drop),
         }
     }
@@ -229,7 +230,7 @@ impl AwsProvider {
 
     async fn find_security_group(
         &self,
-        cluster: TenantId,
+        cluster: ClusterId,
         name: &str,
     ) -> Result<Option<BalancerSecurityGroup>, CloudError> {
         let filters = vec![
@@ -246,24 +247,31 @@ impl AwsProvider {
         filters.push(Filter::builder().name("vpc-id").values(&self.vpc_id).build());
         let mut pages =
             self.ec2.describe_security_groups().set_filters(Some(filters)).into_paginator().send();
-        let mut found = Vec::new();
+        let mut security_groups = Vec::new();
         while let Some(page) = pages.next().await {
             let page = page.or_cloud_error("failed to list security groups")?;
             for group in page.security_groups() {
                 let tags = from_tags(group.tags());
-                let ours = || {
-                    let cluster: TenantId = tags.get(names::CLUSTER)?.parse().ok()?;
+                let parse_identity = || {
+                    let cluster: ClusterId = tags.get(names::CLUSTER)?.parse().ok()?;
                     let token: ClientToken = tags.get(names::TOKEN)?.parse().ok()?;
                     Some((group.group_id()?.to_owned(), group.group_name()?.to_owned(), cluster, token))
                 };
-                let Some((group_id, name, cluster, token)) = ours() else { continue };
+                let Some((group_id, name, cluster, token)) = parse_identity() else { continue };
                 if name == names::balancer(cluster, &token) {
                     let rules = rules_of(group.ip_permissions());
-                    found.push(BalancerSecurityGroup { group_id, name, cluster, token, tags, rules });
+                    security_groups.push(BalancerSecurityGroup {
+                        group_id,
+                        name,
+                        cluster,
+                        token,
+                        tags,
+                        rules,
+                    });
                 }
             }
         }
-        Ok(found)
+        Ok(security_groups)
     }
 
     async fn create_security_group(
@@ -289,7 +297,7 @@ impl AwsProvider {
         let group_id = match created {
             Ok(created) => created.group_id().unwrap_or_default().to_owned(),
             // An earlier call created the group but its response was lost, and the group is not listed yet.
-            Err(error) if code(&error) == "InvalidGroup.Duplicate" => {
+            Err(error) if error_code(&error) == "InvalidGroup.Duplicate" => {
                 return Err(CloudError::Unavailable(
                     "the load balancer's security group is not visible yet".to_owned(),
                 ));
@@ -320,14 +328,14 @@ impl AwsProvider {
         if !missing.is_empty() {
             let request = self.ec2.authorize_security_group_ingress().group_id(&security_group.group_id);
             match request.set_ip_permissions(Some(permissions(&missing))).send().await {
-                Err(error) if code(&error) == "InvalidPermission.Duplicate" => {}
+                Err(error) if error_code(&error) == "InvalidPermission.Duplicate" => {}
                 result => drop(result.or_cloud_error("failed to add security group rules")?),
             }
         }
         if !surplus.is_empty() {
             let request = self.ec2.revoke_security_group_ingress().group_id(&security_group.group_id);
             match request.set_ip_permissions(Some(permissions(&surplus))).send().await {
-                Err(error) if code(&error) == "InvalidPermission.NotFound" => {}
+                Err(error) if error_code(&error) == "InvalidPermission.NotFound" => {}
                 result => drop(result.or_cloud_error("failed to remove security group rules")?),
             }
         }
@@ -336,9 +344,9 @@ impl AwsProvider {
 
     // ---- the NLB ----
 
-    async fn nlb(&self, name: &str) -> Result<Option<LoadBalancer>, CloudError> {
+    async fn find_nlb(&self, name: &str) -> Result<Option<LoadBalancer>, CloudError> {
         match self.elb.describe_load_balancers().names(name).send().await {
-            Err(error) if code(&error) == "LoadBalancerNotFound" => Ok(None),
+            Err(error) if error_code(&error) == "LoadBalancerNotFound" => Ok(None),
             result => Ok(result
                 .or_cloud_error("failed to describe the load balancer")?
                 .load_balancers()
@@ -387,12 +395,13 @@ impl AwsProvider {
         desired: &BTreeMap<(u16, NlbProtocol), String>,
     ) -> Result<(), CloudError> {
         let mut pages = self.elb.describe_listeners().load_balancer_arn(balancer).into_paginator().send();
-        let mut kept = BTreeSet::new();
+        let mut existing = BTreeSet::new();
         while let Some(page) = pages.next().await {
             for listener in page.or_cloud_error("failed to list listeners")?.listeners() {
                 let Some(arn) = listener.listener_arn() else { continue };
                 let nlb_listener = desired.keys().find(|(port, protocol)| {
-                    listener.port() == Some(i32::from(*port)) && listener.protocol() == Some(&protocol.aws())
+                    listener.port() == Some(i32::from(*port))
+                        && listener.protocol() == Some(&protocol.to_aws_protocol())
                 });
                 let Some(nlb_listener) = nlb_listener else {
                     self.elb
@@ -403,26 +412,28 @@ impl AwsProvider {
                         .or_cloud_error("failed to delete a listener")?;
                     continue;
                 };
-                kept.insert(*nlb_listener);
+                existing.insert(*nlb_listener);
                 let current_group = listener.default_actions().first().and_then(Action::target_group_arn);
                 if current_group != Some(desired[nlb_listener].as_str()) {
                     let change = self
                         .elb
                         .modify_listener()
                         .listener_arn(arn)
-                        .default_actions(forward(&desired[nlb_listener]));
+                        .default_actions(forward_action(&desired[nlb_listener]));
                     change.send().await.or_cloud_error("failed to update a listener")?;
                 }
             }
         }
-        for (nlb_listener, group) in desired.iter().filter(|(nlb_listener, _)| !kept.contains(nlb_listener)) {
+        for (nlb_listener, group) in
+            desired.iter().filter(|(nlb_listener, _)| !existing.contains(nlb_listener))
+        {
             let (port, protocol) = *nlb_listener;
             self.elb
                 .create_listener()
                 .load_balancer_arn(balancer)
                 .port(i32::from(port))
-                .protocol(protocol.aws())
-                .default_actions(forward(group))
+                .protocol(protocol.to_aws_protocol())
+                .default_actions(forward_action(group))
                 .customize()
                 .config_override(no_retries())
                 .send()
@@ -444,7 +455,7 @@ impl AwsProvider {
     ) -> Result<String, CloudError> {
         let name = names::target_group(balancer, nlb_listener.protocol.letter(), nlb_listener.port);
         let check = NlbHealthCheck::clamped(check);
-        if let Some(group) = self.target_group(&name).await? {
+        if let Some(group) = self.find_target_group(&name).await? {
             let arn = group.target_group_arn().unwrap_or_default().to_owned();
             if !check.matches(&group) {
                 self.elb
@@ -467,7 +478,7 @@ impl AwsProvider {
             .elb
             .create_target_group()
             .name(&name)
-            .protocol(nlb_listener.protocol.aws())
+            .protocol(nlb_listener.protocol.to_aws_protocol())
             .port(i32::from(nlb_listener.node_port))
             .vpc_id(&self.vpc_id)
             .target_type(TargetTypeEnum::Ip)
@@ -487,9 +498,9 @@ impl AwsProvider {
             .ok_or_else(|| CloudError::Unavailable("the ELB response has no target group".to_owned()))
     }
 
-    async fn target_group(&self, name: &str) -> Result<Option<TargetGroup>, CloudError> {
+    async fn find_target_group(&self, name: &str) -> Result<Option<TargetGroup>, CloudError> {
         match self.elb.describe_target_groups().names(name).send().await {
-            Err(error) if code(&error) == "TargetGroupNotFound" => Ok(None),
+            Err(error) if error_code(&error) == "TargetGroupNotFound" => Ok(None),
             result => Ok(result
                 .or_cloud_error("failed to describe the target group")?
                 .target_groups()
@@ -523,21 +534,21 @@ impl AwsProvider {
             target.build()
         };
         for _ in 0..MAX_TARGET_SYNC_PASSES {
-            let registered = self.registered(group).await?;
+            let registered = self.registered_targets(group).await?;
             let missing: Vec<_> = desired.difference(&registered).map(describe).collect();
             for chunk in missing.chunks(MAX_TARGETS_PER_CALL) {
-                let call =
+                let request =
                     self.elb.register_targets().target_group_arn(group).set_targets(Some(chunk.to_vec()));
-                call.send().await.or_cloud_error("failed to register targets")?;
+                request.send().await.or_cloud_error("failed to register targets")?;
             }
             let surplus: Vec<_> = registered
                 .difference(&desired)
                 .map(|(address, port)| TargetDescription::builder().id(address).port(*port).build())
                 .collect();
             for chunk in surplus.chunks(MAX_TARGETS_PER_CALL) {
-                let call =
+                let request =
                     self.elb.deregister_targets().target_group_arn(group).set_targets(Some(chunk.to_vec()));
-                call.send().await.or_cloud_error("failed to deregister targets")?;
+                request.send().await.or_cloud_error("failed to deregister targets")?;
             }
             if surplus.is_empty() {
                 return Ok(());
@@ -546,7 +557,7 @@ impl AwsProvider {
         Err(CloudError::Unavailable("the load balancer's targets are still changing".to_owned()))
     }
 
-    async fn registered(&self, group: &str) -> Result<BTreeSet<(String, i32)>, CloudError> {
+    async fn registered_targets(&self, group: &str) -> Result<BTreeSet<(String, i32)>, CloudError> {
         let health = self
             .elb
             .describe_target_health()
@@ -554,26 +565,36 @@ impl AwsProvider {
             .send()
             .await
             .or_cloud_error("failed to list targets")?;
-        let is_leaving = |item: &TargetHealthDescription| {
-            item.target_health().and_then(|health| health.state()) == Some(&TargetHealthStateEnum::Draining)
+        let is_draining = |description: &TargetHealthDescription| {
+            description.target_health().and_then(|health| health.state())
+                == Some(&TargetHealthStateEnum::Draining)
         };
         Ok(health
             .target_health_descriptions()
             .iter()
-            .filter(|item| !is_leaving(item))
-            .filter_map(|item| Some((item.target()?.id()?.to_owned(), item.target()?.port()?)))
+            .filter(|description| !is_draining(description))
+            .filter_map(|description| {
+                Some((description.target()?.id()?.to_owned(), description.target()?.port()?))
+            })
             .collect())
     }
 
-    /// Deletes the load balancer's target groups whose ARN is not in `kept`, whether or not they are
+    /// Deletes the load balancer's target groups whose ARN is not in `arns_to_keep`, whether or not they are
     /// attached.
-    async fn delete_target_groups(&self, balancer: &str, kept: &BTreeSet<&str>) -> Result<(), CloudError> {
+    async fn delete_target_groups(
+        &self,
+        balancer: &str,
+        arns_to_keep: &BTreeSet<&str>,
+    ) -> Result<(), CloudError> {
         let prefix = format!("{balancer}-");
         let mut pages = self.elb.describe_target_groups().into_paginator().send();
         while let Some(page) = pages.next().await {
             for group in page.or_cloud_error("failed to list target groups")?.target_groups() {
-                let is_ours = group.target_group_name().is_some_and(|name| name.starts_with(&prefix));
-                let Some(arn) = group.target_group_arn().filter(|arn| is_ours && !kept.contains(arn)) else {
+                let belongs_to_balancer =
+                    group.target_group_name().is_some_and(|name| name.starts_with(&prefix));
+                let Some(arn) =
+                    group.target_group_arn().filter(|arn| belongs_to_balancer && !arns_to_keep.contains(arn))
+                else {
                     continue;
                 };
                 self.elb
@@ -637,7 +658,7 @@ fn no_retries() -> Builder {
     Builder::new().retry_config(RetryConfig::disabled())
 }
 
-fn forward(group: &str) -> Action {
+fn forward_action(group: &str) -> Action {
     Action::builder().r#type(ActionTypeEnum::Forward).target_group_arn(group).build()
 }
 
@@ -673,7 +694,10 @@ fn permissions(rules: &[&(String, u16, String)]) -> Vec<IpPermission> {
 /// Converts the AWS resources to the provider's model. A security group without an NLB is either being
 /// created or being deleted. Both are reported as `Deleting`, because a successful create call never ends
 /// between the two steps.
-fn balancer(security_group: &BalancerSecurityGroup, nlb: Option<&LoadBalancer>) -> CloudLoadBalancer {
+fn to_cloud_balancer(
+    security_group: &BalancerSecurityGroup,
+    nlb: Option<&LoadBalancer>,
+) -> CloudLoadBalancer {
     let code = nlb.and_then(|nlb| nlb.state()).and_then(|state| state.code());
     let state = match (nlb, code) {
         (None, _) => LoadBalancerState::Deleting,
@@ -709,7 +733,7 @@ mod tests {
 
     fn spec(listeners: &[(u16, Protocol, u16)]) -> LoadBalancerSpec {
         LoadBalancerSpec {
-            cluster: TenantId::generate(),
+            cluster: ClusterId::generate(),
             client_token: "t".parse().unwrap(),
             name: "default/web".to_owned(),
             listeners: listeners

@@ -100,7 +100,7 @@ impl AwsConfig {
     }
 
     /// Validates the configuration. The error is a message for the operator.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn validate(&self) -> Result<(), String> {
         let digest_is_valid =
             self.node_binary.sha256.len() == 64 && hex::decode(&self.node_binary.sha256).is_ok();
         // The URL is inserted into a shell script.

@@ -29,7 +29,7 @@ use aws_runtime::env_config::file::{EnvConfigFileKind, EnvConfigFiles};
 use aws_smithy_http_client::Builder;
 use aws_smithy_http_client::tls::{Provider, rustls_provider::CryptoMode};
 use base_clock::SharedClock;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use cloud_interface::{
     CloudError, CloudLoadBalancer, CloudProvider, LoadBalancerSpec, Machine, MachineSpec,
     ProviderCapabilities, ProviderDescription,
@@ -70,13 +70,13 @@ impl AwsProvider {
     /// `Invalid` if the configuration is invalid, a machine type does not exist, or the subnets are not in
     /// exactly one VPC. `Denied` or `Unavailable` if an AWS request fails.
     pub async fn connect(config: AwsConfig, clock: SharedClock) -> Result<AwsProvider, CloudError> {
-        config.check().map_err(CloudError::Invalid)?;
+        config.validate().map_err(CloudError::Invalid)?;
         let sdk = sdk_config(&config).await;
         let (ec2, elb) = (aws_sdk_ec2::Client::new(&sdk), aws_sdk_elasticloadbalancingv2::Client::new(&sdk));
         let description = ProviderDescription {
             name: "aws".to_owned(),
             capabilities: ProviderCapabilities { machines: true, balancers: true, udp: true },
-            machine_types: machines::types(&ec2, &config.machine_types).await?,
+            machine_types: machines::describe_machine_types(&ec2, &config.machine_types).await?,
             address_pools: Vec::new(),
             region: config.region.clone(),
         };
@@ -86,14 +86,14 @@ impl AwsProvider {
             .send()
             .await
             .or_cloud_error("failed to describe the configured subnets")?;
-        let mut networks: Vec<String> =
-            subnets.subnets().iter().filter_map(|item| item.vpc_id().map(ToOwned::to_owned)).collect();
-        networks.sort();
-        networks.dedup();
-        let [vpc_id] = &networks[..] else {
+        let mut vpc_ids: Vec<String> =
+            subnets.subnets().iter().filter_map(|subnet| subnet.vpc_id().map(ToOwned::to_owned)).collect();
+        vpc_ids.sort();
+        vpc_ids.dedup();
+        let [vpc_id] = &vpc_ids[..] else {
             return Err(CloudError::Invalid(format!(
                 "the subnets must be in one VPC, but are in {}",
-                networks.len()
+                vpc_ids.len()
             )));
         };
         Ok(AwsProvider {
@@ -144,20 +144,20 @@ impl CloudProvider for AwsProvider {
         let _guard = self.locks.lock(spec.cluster, spec.client_token.as_str()).await;
         self.create_instance(spec).await
     }
-    async fn list_machines(&self, cluster: TenantId) -> Result<Vec<Machine>, CloudError> {
-        self.instances(cluster).await
+    async fn list_machines(&self, cluster: ClusterId) -> Result<Vec<Machine>, CloudError> {
+        self.list_instances(cluster).await
     }
-    async fn delete_machine(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+    async fn delete_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         self.terminate_instance(cluster, id).await
     }
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         let _guard = self.locks.lock(spec.cluster, spec.client_token.as_str()).await;
         self.ensure_nlb(spec).await
     }
-    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
-        self.nlbs(cluster).await
+    async fn list_balancers(&self, cluster: ClusterId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
+        self.list_nlbs(cluster).await
     }
-    async fn delete_balancer(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+    async fn delete_balancer(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         self.delete_nlb(cluster, id).await
     }
 }

@@ -6,28 +6,28 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
-type LockKey = (TenantId, String);
+type LockKey = (ClusterId, String);
 
 #[derive(Clone, Default)]
 pub(crate) struct TokenLocks(Arc<Mutex<HashMap<LockKey, Weak<tokio::sync::Mutex<()>>>>>);
 
 impl TokenLocks {
     /// Waits for exclusive access to the cluster's `token`.
-    pub(crate) async fn lock(&self, cluster: TenantId, token: &str) -> OwnedMutexGuard<()> {
+    pub(crate) async fn lock(&self, cluster: ClusterId, token: &str) -> OwnedMutexGuard<()> {
         let mutex = {
-            let mut held = self.0.lock();
+            let mut locks = self.0.lock();
             // Drop unused entries, so that the table's size is bounded by the calls in progress.
-            held.retain(|_, mutex| mutex.strong_count() > 0);
+            locks.retain(|_, mutex| mutex.strong_count() > 0);
             let key = (cluster, token.to_owned());
-            match held.get(&key).and_then(Weak::upgrade) {
+            match locks.get(&key).and_then(Weak::upgrade) {
                 Some(mutex) => mutex,
                 None => {
                     let mutex = Arc::new(tokio::sync::Mutex::new(()));
-                    held.insert(key, Arc::downgrade(&mutex));
+                    locks.insert(key, Arc::downgrade(&mutex));
                     mutex
                 }
             }

@@ -12,7 +12,7 @@ use aws_sdk_ec2::types::{
     InstanceStateName, InstanceType, ResourceType, Tag, TagSpecification, VolumeType,
 };
 use base_clock::Timestamp;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use cloud_interface::{
@@ -20,7 +20,7 @@ use cloud_interface::{
 };
 
 use crate::AwsProvider;
-use crate::errors::{SdkResultExt, code};
+use crate::errors::{SdkResultExt, error_code};
 use crate::names;
 use crate::user_data;
 
@@ -28,15 +28,18 @@ use crate::user_data;
 const LIVE_STATES: [&str; 5] = ["pending", "running", "shutting-down", "stopping", "stopped"];
 
 /// Looks up the CPU and memory of the configured instance types in EC2.
-pub(crate) async fn types(ec2: &Client, names: &[String]) -> Result<Vec<MachineType>, CloudError> {
-    let found = ec2
+pub(crate) async fn describe_machine_types(
+    ec2: &Client,
+    names: &[String],
+) -> Result<Vec<MachineType>, CloudError> {
+    let response = ec2
         .describe_instance_types()
         .set_instance_types(Some(names.iter().map(|name| InstanceType::from(name.as_str())).collect()))
         .send()
         .await
         .or_cloud_error("failed to describe the configured machine types")?;
-    let size = |name: &String| {
-        let info = found
+    let machine_type_for = |name: &String| {
+        let info = response
             .instance_types()
             .iter()
             .find(|item| item.instance_type().map(InstanceType::as_str) == Some(name))?;
@@ -47,7 +50,7 @@ pub(crate) async fn types(ec2: &Client, names: &[String]) -> Result<Vec<MachineT
     names
         .iter()
         .map(|name| {
-            size(name).ok_or_else(|| {
+            machine_type_for(name).ok_or_else(|| {
                 CloudError::Invalid(format!("instance type {name:?} does not exist in this region"))
             })
         })
@@ -56,13 +59,13 @@ pub(crate) async fn types(ec2: &Client, names: &[String]) -> Result<Vec<MachineT
 
 impl AwsProvider {
     pub(crate) async fn create_instance(&self, spec: &MachineSpec) -> Result<Machine, CloudError> {
-        let kind = self.description.machine_type(&spec.machine_type).ok_or_else(|| {
-            let known: Vec<&str> =
+        let machine_type = self.description.machine_type(&spec.machine_type).ok_or_else(|| {
+            let available: Vec<&str> =
                 self.description.machine_types.iter().map(|item| item.name.as_str()).collect();
             CloudError::Invalid(format!(
                 "unknown machine type {:?}; available types: {}",
                 spec.machine_type,
-                known.join(", ")
+                available.join(", ")
             ))
         })?;
         let tags = names::tags(spec.cluster, &spec.client_token, &spec.name, &spec.name, &spec.tags)?;
@@ -72,18 +75,18 @@ impl AwsProvider {
             tag_filter(names::CLUSTER, &spec.cluster.to_string()),
             tag_filter(names::TOKEN, spec.client_token.as_str()),
         ];
-        if let Some(found) = self.find(filters.into()).await?.into_iter().next() {
-            return match found.name == spec.name && found.machine_type == kind.name {
-                true => Ok(found),
+        if let Some(existing) = self.find_machines(filters.into()).await?.into_iter().next() {
+            return match existing.name == spec.name && existing.machine_type == machine_type.name {
+                true => Ok(existing),
                 false => Err(CloudError::TokenUsed(format!(
                     "it belongs to machine {} of type {}",
-                    found.name, found.machine_type
+                    existing.name, existing.machine_type
                 ))),
             };
         }
         let mut last_error = CloudError::Unavailable("no subnet is configured".to_owned());
         for subnet in &self.config.subnet_ids {
-            match self.run_instance(spec, kind, subnet, &tags, &script).await {
+            match self.run_instance(spec, machine_type, subnet, &tags, &script).await {
                 Err(error @ CloudError::Exhausted(_)) => {
                     tracing::warn!(
                         cluster = %spec.cluster,
@@ -93,7 +96,7 @@ impl AwsProvider {
                     );
                     last_error = error;
                 }
-                done => return done,
+                result => return result,
             }
         }
         Err(last_error)
@@ -143,13 +146,13 @@ impl AwsProvider {
             .or_cloud_error("failed to create an instance")?;
         let instance = result.instances().first();
         instance
-            .and_then(|instance| self.machine(instance))
+            .and_then(|instance| self.machine_from_instance(instance))
             .ok_or_else(|| CloudError::Unavailable("the EC2 response has no instance".to_owned()))
     }
 
-    pub(crate) async fn instances(&self, cluster: TenantId) -> Result<Vec<Machine>, CloudError> {
-        let mut machines = self.find(vec![tag_filter(names::CLUSTER, &cluster.to_string())]).await?;
-        // Of instances with the same token, keep the oldest. `find` returns them oldest first.
+    pub(crate) async fn list_instances(&self, cluster: ClusterId) -> Result<Vec<Machine>, CloudError> {
+        let mut machines = self.find_machines(vec![tag_filter(names::CLUSTER, &cluster.to_string())]).await?;
+        // Of instances with the same token, keep the oldest. `find_machines` returns them oldest first.
         let mut seen: Vec<ClientToken> = Vec::new();
         for machine in &mut machines {
             if machine.state == MachineState::Deleting {
@@ -165,16 +168,16 @@ impl AwsProvider {
         Ok(machines)
     }
 
-    pub(crate) async fn terminate_instance(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+    pub(crate) async fn terminate_instance(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         // Any other ID is not an instance, and EC2 would reject it as malformed.
         if !id.starts_with("i-") {
             return Ok(());
         }
-        let own = [
+        let filters = [
             tag_filter(names::CLUSTER, &cluster.to_string()),
             Filter::builder().name("instance-id").values(id).build(),
         ];
-        match self.find(own.into()).await?.is_empty() {
+        match self.find_machines(filters.into()).await?.is_empty() {
             true => Ok(()),
             false => self.terminate(id).await,
         }
@@ -182,32 +185,33 @@ impl AwsProvider {
 
     async fn terminate(&self, id: &str) -> Result<(), CloudError> {
         match self.ec2.terminate_instances().instance_ids(id).send().await {
-            Err(error) if code(&error) == "InvalidInstanceID.NotFound" => Ok(()),
+            Err(error) if error_code(&error) == "InvalidInstanceID.NotFound" => Ok(()),
             result => result.or_cloud_error(&format!("failed to terminate {id}")).map(drop),
         }
     }
 
     /// Returns the machines that match `filters`, oldest first.
-    async fn find(&self, mut filters: Vec<Filter>) -> Result<Vec<Machine>, CloudError> {
+    async fn find_machines(&self, mut filters: Vec<Filter>) -> Result<Vec<Machine>, CloudError> {
         let states = LIVE_STATES.iter().map(|state| (*state).to_owned()).collect();
         filters.push(Filter::builder().name("instance-state-name").set_values(Some(states)).build());
         let mut pages = self.ec2.describe_instances().set_filters(Some(filters)).into_paginator().send();
-        let mut found = Vec::new();
+        let mut machines = Vec::new();
         while let Some(page) = pages.next().await {
             let page = page.or_cloud_error("failed to list instances")?;
             let instances = page.reservations().iter().flat_map(|reservation| reservation.instances());
-            found.extend(instances.filter_map(|instance| self.machine(instance)));
+            machines.extend(instances.filter_map(|instance| self.machine_from_instance(instance)));
         }
-        found.sort_by(|a, b| (a.created_at, &a.id).cmp(&(b.created_at, &b.id)));
-        Ok(found)
+        machines.sort_by(|a, b| (a.created_at, &a.id).cmp(&(b.created_at, &b.id)));
+        Ok(machines)
     }
 
     /// Converts an instance to a machine. Returns `None` if its tags are missing or invalid, for example
     /// after a manual edit.
-    fn machine(&self, instance: &Instance) -> Option<Machine> {
+    fn machine_from_instance(&self, instance: &Instance) -> Option<Machine> {
         let id = instance.instance_id()?.to_owned();
         let tags = from_tags(instance.tags());
-        let zone = instance.placement().and_then(|at| at.availability_zone()).unwrap_or_default().to_owned();
+        let zone =
+            instance.placement().and_then(|value| value.availability_zone()).unwrap_or_default().to_owned();
         let addresses: Vec<IpAddr> = [instance.private_ip_address(), instance.public_ip_address()]
             .into_iter()
             .flatten()
@@ -226,7 +230,9 @@ impl AwsProvider {
             zone,
             region: self.config.region.clone(),
             message: reason.to_owned(),
-            created_at: instance.launch_time().map_or(Timestamp::UNIX_EPOCH, |at| from_aws(*at)),
+            created_at: instance
+                .launch_time()
+                .map_or(Timestamp::UNIX_EPOCH, |value| timestamp_from_aws(*value)),
             tags: names::caller_tags(&tags),
             id,
         })
@@ -245,14 +251,14 @@ fn state_of(state: Option<&InstanceStateName>) -> MachineState {
 
 pub(crate) fn tag_filter(key: &str, value: &str) -> Filter {
     // EC2 treats `*`, `?` and `\` as wildcard syntax, so escape them.
-    let mut exact = String::new();
+    let mut escaped = String::new();
     for character in value.chars() {
         if "*?\\".contains(character) {
-            exact.push('\\');
+            escaped.push('\\');
         }
-        exact.push(character);
+        escaped.push(character);
     }
-    Filter::builder().name(format!("tag:{key}")).values(exact).build()
+    Filter::builder().name(format!("tag:{key}")).values(escaped).build()
 }
 
 pub(crate) fn to_tags(tags: &ResourceTags) -> Vec<Tag> {
@@ -264,8 +270,8 @@ pub(crate) fn from_tags(tags: &[Tag]) -> ResourceTags {
     tags.iter().filter_map(pair).collect()
 }
 
-pub(crate) fn from_aws(at: aws_sdk_ec2::primitives::DateTime) -> Timestamp {
-    at.to_millis().ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or(Timestamp::UNIX_EPOCH)
+pub(crate) fn timestamp_from_aws(time: aws_sdk_ec2::primitives::DateTime) -> Timestamp {
+    time.to_millis().ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
 #[cfg(test)]
@@ -274,21 +280,21 @@ mod tests {
 
     #[test]
     fn tag_filter_escapes_wildcards() {
-        for (given, sent) in [("plain", "plain"), ("a*b?", "a\\*b\\?"), ("\\", "\\\\")] {
-            assert_eq!(tag_filter("k", given).values(), [sent]);
+        for (value, sent) in [("plain", "plain"), ("a*b?", "a\\*b\\?"), ("\\", "\\\\")] {
+            assert_eq!(tag_filter("k", value).values(), [sent]);
         }
     }
 
     #[test]
     fn maps_instance_states() {
-        for (theirs, ours) in [
+        for (instance_state, expected) in [
             (Some(InstanceStateName::Pending), MachineState::Pending),
             (Some(InstanceStateName::Running), MachineState::Running),
             (Some(InstanceStateName::ShuttingDown), MachineState::Deleting),
             (Some(InstanceStateName::Stopped), MachineState::Failed),
             (None, MachineState::Pending),
         ] {
-            assert_eq!(state_of(theirs.as_ref()), ours, "{theirs:?}");
+            assert_eq!(state_of(instance_state.as_ref()), expected, "{instance_state:?}");
         }
     }
 }

@@ -52,7 +52,7 @@ async fn run(arguments: CliArgs) -> Result<()> {
     let tasks = TaskGroup::new();
     cloud_interface::serve(
         listener,
-        &identity.issued(),
+        &identity.certificate_and_key(),
         &identity.ca_pem,
         std::sync::Arc::new(cloud),
         &tasks,

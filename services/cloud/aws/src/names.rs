@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use cloud_interface::{ClientToken, CloudError, ResourceTags};
 use sha2::{Digest, Sha256};
 
@@ -20,14 +20,14 @@ const MAX_TAGS: usize = 50;
 
 /// Returns all tags of a resource: the caller's, and those by which the provider finds it.
 pub(crate) fn tags(
-    cluster: TenantId,
+    cluster: ClusterId,
     token: &ClientToken,
     name: &str,
     display_name: &str,
-    given: &ResourceTags,
+    requested_tags: &ResourceTags,
 ) -> Result<ResourceTags, CloudError> {
     let mut tags = BTreeMap::new();
-    for (key, value) in given {
+    for (key, value) in requested_tags {
         let reserved =
             ["aws:", "roadstead:"].iter().any(|prefix| key.to_ascii_lowercase().starts_with(prefix));
         if reserved || key == DISPLAY_NAME || key.is_empty() {
@@ -49,25 +49,29 @@ pub(crate) fn tags(
 }
 
 /// Returns a resource's tags without those that the provider added.
-pub(crate) fn caller_tags(found: &ResourceTags) -> ResourceTags {
-    let ours = |key: &str| key.starts_with("roadstead:") || key == DISPLAY_NAME;
-    found.iter().filter(|(key, _)| !ours(key)).map(|(key, value)| (key.clone(), value.clone())).collect()
+pub(crate) fn caller_tags(all_tags: &ResourceTags) -> ResourceTags {
+    let is_provider_tag = |key: &str| key.starts_with("roadstead:") || key == DISPLAY_NAME;
+    all_tags
+        .iter()
+        .filter(|(key, _)| !is_provider_tag(key))
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect()
 }
 
 /// Returns a deterministic EC2 client token of 64 ASCII characters. It includes the subnet, because EC2
 /// rejects different requests with the same token.
-pub(crate) fn run_token(cluster: TenantId, token: &ClientToken, subnet: &str) -> String {
+pub(crate) fn run_token(cluster: ClusterId, token: &ClientToken, subnet: &str) -> String {
     hex::encode(Sha256::digest(format!("{cluster}/{token}/{subnet}")))
 }
 
 /// Returns the name prefix of a cluster's load balancers. ELBv2 cannot list by tag.
-pub(crate) fn balancer_prefix(cluster: TenantId) -> String {
+pub(crate) fn balancer_prefix(cluster: ClusterId) -> String {
     format!("rs-{}-", &hex::encode(Sha256::digest(cluster.to_string()))[..10])
 }
 
 /// Returns the name of a load balancer and its security group. It uses 24 of the 32 characters that ELBv2
 /// allows, and leaves the rest for [`target_group`].
-pub(crate) fn balancer(cluster: TenantId, token: &ClientToken) -> String {
+pub(crate) fn balancer(cluster: ClusterId, token: &ClientToken) -> String {
     format!("{}{}", balancer_prefix(cluster), &hex::encode(Sha256::digest(token.as_str()))[..10])
 }
 
@@ -82,19 +86,19 @@ mod tests {
 
     #[test]
     fn names_fit_and_differ() {
-        let (one, two) = (TenantId::generate(), TenantId::generate());
+        let (cluster_a, cluster_b) = (ClusterId::generate(), ClusterId::generate());
         let (a, b): (ClientToken, ClientToken) = ("a".parse().unwrap(), "b".parse().unwrap());
-        assert!(target_group(&balancer(one, &a), 'b', u16::MAX).len() <= 32);
-        assert_ne!(balancer(one, &a), balancer(one, &b));
-        assert_ne!(balancer(one, &a), balancer(two, &a));
-        assert!(balancer(one, &a).starts_with(&balancer_prefix(one)));
-        assert_eq!(run_token(one, &a, "s").len(), 64);
-        assert_ne!(run_token(one, &a, "s"), run_token(one, &a, "t"));
+        assert!(target_group(&balancer(cluster_a, &a), 'b', u16::MAX).len() <= 32);
+        assert_ne!(balancer(cluster_a, &a), balancer(cluster_a, &b));
+        assert_ne!(balancer(cluster_a, &a), balancer(cluster_b, &a));
+        assert!(balancer(cluster_a, &a).starts_with(&balancer_prefix(cluster_a)));
+        assert_eq!(run_token(cluster_a, &a, "s").len(), 64);
+        assert_ne!(run_token(cluster_a, &a, "s"), run_token(cluster_a, &a, "t"));
     }
 
     #[test]
     fn rejects_reserved_and_oversized_tags() {
-        let cluster = TenantId::generate();
+        let cluster = ClusterId::generate();
         let token: ClientToken = "t".parse().unwrap();
         let long = "x".repeat(257);
         for (key, value, is_valid) in [
@@ -106,8 +110,8 @@ mod tests {
             ("", "x", false),
             ("team", long.as_str(), false),
         ] {
-            let given = BTreeMap::from([(key.to_owned(), value.to_owned())]);
-            assert_eq!(tags(cluster, &token, "n", "n", &given).is_ok(), is_valid, "{key}={value}");
+            let requested = BTreeMap::from([(key.to_owned(), value.to_owned())]);
+            assert_eq!(tags(cluster, &token, "n", "n", &requested).is_ok(), is_valid, "{key}={value}");
         }
         let many: ResourceTags = (0..50).map(|n| (format!("k{n}"), String::new())).collect();
         assert!(tags(cluster, &token, "n", "n", &many).is_err());

@@ -80,22 +80,22 @@ fn server(spec: &MachineSpec, config: &AwsConfig) -> Result<String, CloudError> 
 /// Quotes `text` as one argument for both the shell and systemd. Special characters such as `%` and line
 /// breaks are removed. Valid values never contain them.
 fn quote(text: &str) -> String {
-    let plain: String = text.chars().filter(|c| !c.is_control() && !"'%\\$`\"".contains(*c)).collect();
-    format!("'{plain}'")
+    let sanitized: String = text.chars().filter(|c| !c.is_control() && !"'%\\$`\"".contains(*c)).collect();
+    format!("'{sanitized}'")
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use base_ids::TenantId;
+    use base_ids::ClusterId;
     use cloud_interface::JoinParameters;
 
     use super::*;
 
     fn spec(token: &str, hashes: usize) -> MachineSpec {
         MachineSpec {
-            cluster: TenantId::generate(),
+            cluster: ClusterId::generate(),
             client_token: "t".parse().unwrap(),
             name: "workers-1".to_owned(),
             machine_type: String::new(),

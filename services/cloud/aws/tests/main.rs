@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_clock::SystemClock;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use cloud_aws::AwsProvider;
 use cloud_interface::suite::{self, SuiteHarness};
 use cloud_interface::{
@@ -29,7 +29,7 @@ fn join() -> JoinParameters {
     }
 }
 
-fn machine(cluster: TenantId, token: &str) -> MachineSpec {
+fn machine(cluster: ClusterId, token: &str) -> MachineSpec {
     MachineSpec {
         cluster,
         client_token: token.parse().unwrap(),
@@ -48,7 +48,7 @@ fn target(n: u8) -> LoadBalancerTarget {
     }
 }
 
-fn balancer(cluster: TenantId, token: &str) -> LoadBalancerSpec {
+fn balancer(cluster: ClusterId, token: &str) -> LoadBalancerSpec {
     LoadBalancerSpec {
         cluster,
         client_token: token.parse().unwrap(),
@@ -76,13 +76,13 @@ async fn provider(moto: &MotoServer) -> AwsProvider {
 #[tokio::test]
 async fn passes_provider_conformance_suite() {
     let moto = MotoServer::start().await.unwrap();
-    let mut bench = SuiteHarness::new(Arc::new(provider(&moto).await));
-    bench.join = join();
-    bench.targets = vec![target(10)];
+    let mut harness = SuiteHarness::new(Arc::new(provider(&moto).await));
+    harness.join = join();
+    harness.targets = vec![target(10)];
     // Moto responds in tens of milliseconds, but the machine may be busy with other tests.
-    bench.timeout = Duration::from_secs(30);
-    suite::machines(&bench).await;
-    suite::balancers(&bench).await;
+    harness.timeout = Duration::from_secs(30);
+    suite::machines(&harness).await;
+    suite::balancers(&harness).await;
     assert_eq!(
         moto.resource_counts().await,
         "instances 0, balancers 0, target groups 0, listeners 0, security groups 0"
@@ -93,7 +93,7 @@ async fn passes_provider_conformance_suite() {
 async fn instance_matches_its_spec() {
     let moto = MotoServer::start().await.unwrap();
     let aws = provider(&moto).await;
-    let cluster = TenantId::generate();
+    let cluster = ClusterId::generate();
     let created = aws.create_machine(&machine(cluster, "one")).await.unwrap();
     assert!(created.provider_id.starts_with("aws:///us-east-1"), "{}", created.provider_id);
     assert_eq!(created.tags, BTreeMap::from([("team".to_owned(), "blue".to_owned())]));
@@ -116,7 +116,7 @@ async fn instance_matches_its_spec() {
 async fn load_balancer_matches_its_spec_and_is_updated_in_place() {
     let moto = MotoServer::start().await.unwrap();
     let aws = provider(&moto).await;
-    let cluster = TenantId::generate();
+    let cluster = ClusterId::generate();
     let mut spec = balancer(cluster, "web");
     let created = aws.ensure_balancer(&spec).await.unwrap();
     let host = created.hostname.clone().expect("a name");
@@ -168,8 +168,8 @@ async fn load_balancer_matches_its_spec_and_is_updated_in_place() {
     ] {
         let mut wrong = balancer(cluster, "wrong");
         change(&mut wrong);
-        let refused = aws.ensure_balancer(&wrong).await;
-        assert!(matches!(refused, Err(CloudError::Invalid(_))), "{reason}: {refused:?}");
+        let result = aws.ensure_balancer(&wrong).await;
+        assert!(matches!(result, Err(CloudError::Invalid(_))), "{reason}: {result:?}");
     }
     assert_eq!(
         moto.resource_counts().await,
@@ -202,7 +202,7 @@ async fn retries_after_aws_failures_create_no_duplicates() {
         ("RunInstances", InjectedFault::error(400, "InsufficientInstanceCapacity"), 100, "exhausted"),
         ("RunInstances", InjectedFault::error(403, "UnauthorizedOperation"), 100, "denied"),
     ] {
-        let cluster = TenantId::generate();
+        let cluster = ClusterId::generate();
         let spec = machine(cluster, "one");
         moto.fail(action, fault.clone(), times);
         let actual = result_label(aws.create_machine(&spec).await.map(drop));
@@ -229,7 +229,7 @@ async fn retries_after_aws_failures_create_no_duplicates() {
             InjectedFault::error(503, "ServiceUnavailable"),
             InjectedFault::DropResponse,
         ] {
-            let cluster = TenantId::generate();
+            let cluster = ClusterId::generate();
             let spec = balancer(cluster, "web");
             moto.fail(action, fault.clone(), 100);
             let actual = result_label(aws.ensure_balancer(&spec).await.map(drop));
@@ -251,7 +251,7 @@ async fn retries_after_aws_failures_create_no_duplicates() {
     }
     for action in ["DeleteLoadBalancer", "DeleteTargetGroup", "DeleteSecurityGroup"] {
         for fault in [InjectedFault::error(400, "DependencyViolation"), InjectedFault::DropResponse] {
-            let cluster = TenantId::generate();
+            let cluster = ClusterId::generate();
             let created = aws.ensure_balancer(&balancer(cluster, "web")).await.unwrap();
             moto.fail(action, fault.clone(), 100);
             let actual = result_label(aws.delete_balancer(cluster, &created.id).await);
@@ -272,7 +272,7 @@ async fn retries_after_aws_failures_create_no_duplicates() {
 async fn duplicate_instance_is_terminated() {
     let moto = MotoServer::start().await.unwrap();
     let aws = provider(&moto).await;
-    let cluster = TenantId::generate();
+    let cluster = ClusterId::generate();
     let created = aws.create_machine(&machine(cluster, "one")).await.unwrap();
     moto.copy_instance(&created.id).await;
     assert_eq!(

@@ -35,15 +35,16 @@ pub(crate) async fn reconcile_service(context: &CloudContext, key: &str) -> JobO
     let result = match view.need() {
         BalancerNeed::Nothing => Ok(None),
         BalancerNeed::Cleanup => clean_up(context, &view, &mut events).await,
-        BalancerNeed::Balancer => ensure(context, &view, &mut events).await,
+        BalancerNeed::Balancer => ensure_balancer(context, &view, &mut events).await,
     };
     let regarding = regarding(&view);
-    let (again, failure) = match result {
-        Ok(again) => {
+    let (requeue_after, failure) = match result {
+        Ok(requeue_after) => {
             context.state.lock().balancer_errors.remove(key);
-            (again, None)
+            (requeue_after, None)
         }
-        // The Service was changed concurrently. The watch delivers the change and enqueues it again.
+        // The Service was changed or deleted concurrently. Retry after a short delay, which gives the watch
+        // time to deliver the change.
         Err(SyncError::Stale) => (Some(Duration::from_millis(100)), None),
         Err(SyncError::Reported(reason)) => {
             context.state.lock().balancer_errors.insert(key.to_owned(), reason.clone());
@@ -54,7 +55,7 @@ pub(crate) async fn reconcile_service(context: &CloudContext, key: &str) -> JobO
         Err(SyncError::Internal(reason)) => (None, Some(reason)),
     };
     let events = events.into_iter().map(|text| (regarding.clone(), text)).collect();
-    JobOutcome { requeue_after: again, events, failure, enqueue: Vec::new() }
+    JobOutcome { requeue_after, events, failure, enqueue: Vec::new() }
 }
 
 enum SyncError {
@@ -83,7 +84,11 @@ impl From<crate::LedgerError> for SyncError {
 
 type SyncResult = Result<Option<Duration>, SyncError>;
 
-async fn ensure(context: &CloudContext, view: &ServiceView, events: &mut Vec<EventText>) -> SyncResult {
+async fn ensure_balancer(
+    context: &CloudContext,
+    view: &ServiceView,
+    events: &mut Vec<EventText>,
+) -> SyncResult {
     let token = view
         .token()
         .ok_or_else(|| SyncError::Internal("the Service UID is not a valid client token".to_owned()))?;
@@ -100,22 +105,22 @@ async fn ensure(context: &CloudContext, view: &ServiceView, events: &mut Vec<Eve
     let cloud = context.cloud(&provider).map_err(SyncError::Reported)?;
     let targets = current_targets(context);
     let spec = view.spec(context.cluster, token.clone(), targets).map_err(SyncError::Reported)?;
-    let (applied, known) = {
+    let (applied, cached_balancer) = {
         let state = context.state.lock();
-        (state.applied.get(&view.key()).cloned(), state.balancers.get(&token).cloned())
+        (state.applied_specs.get(&view.key()).cloned(), state.balancers.get(&token).cloned())
     };
-    let is_settled = known.as_ref().is_some_and(|item| item.state == LoadBalancerState::Active);
-    if applied.as_ref() == Some(&spec) && is_settled {
+    let is_active = cached_balancer.as_ref().is_some_and(|item| item.state == LoadBalancerState::Active);
+    if applied.as_ref() == Some(&spec) && is_active {
         // The load balancer is unchanged, but the Service's status may need to be updated.
-        if let Some(balancer) = known {
-            publish(context, view, &balancer).await?;
+        if let Some(balancer) = cached_balancer {
+            update_service_status(context, view, &balancer).await?;
         }
         return Ok(None);
     }
-    let only_targets = applied
+    let only_targets_changed = applied
         .as_ref()
         .is_some_and(|item| LoadBalancerSpec { targets: spec.targets.clone(), ..item.clone() } == spec);
-    if !only_targets {
+    if !only_targets_changed {
         events.push(EventText::normal("EnsuringLoadBalancer", "Ensuring load balancer"));
     }
     if !view.has_finalizer() {
@@ -123,7 +128,7 @@ async fn ensure(context: &CloudContext, view: &ServiceView, events: &mut Vec<Eve
         // balancer may exist.
         let mut finalizers = view.finalizers.clone();
         finalizers.push(FINALIZER.to_owned());
-        patch(context, view, json!({"finalizers": finalizers}), None).await?;
+        patch_service(context, view, json!({"finalizers": finalizers}), None).await?;
     }
     let entry = match entry {
         Some(entry) => entry,
@@ -147,18 +152,18 @@ async fn ensure(context: &CloudContext, view: &ServiceView, events: &mut Vec<Eve
     }
     {
         let mut state = context.state.lock();
-        state.applied.insert(view.key(), spec);
+        state.applied_specs.insert(view.key(), spec);
         state.balancers.insert(balancer.client_token.clone(), balancer.clone());
     }
     if balancer.state != LoadBalancerState::Active {
         // The next reconcile calls the provider again, which also shows when the load balancer becomes
         // active.
-        context.state.lock().applied.remove(&view.key());
+        context.state.lock().applied_specs.remove(&view.key());
         return Ok(Some(POLL_INTERVAL));
     }
-    let fresh = context.state.lock().services.get(&view.key()).cloned();
-    publish(context, fresh.as_ref().unwrap_or(view), &balancer).await?;
-    events.push(match only_targets {
+    let latest_view = context.state.lock().services.get(&view.key()).cloned();
+    update_service_status(context, latest_view.as_ref().unwrap_or(view), &balancer).await?;
+    events.push(match only_targets_changed {
         true => EventText::normal("UpdatedLoadBalancer", "Updated load balancer with new hosts"),
         false => EventText::normal("EnsuredLoadBalancer", "Ensured load balancer"),
     });
@@ -178,7 +183,7 @@ async fn ensure_at_provider(
 
 fn current_targets(context: &CloudContext) -> Vec<LoadBalancerTarget> {
     let state = context.state.lock();
-    let leaving =
+    let is_being_deleted =
         |name: &str| state.entries.values().any(|entry| entry.is_deleting() && entry.name() == name);
     let ids: BTreeMap<&str, &str> = state
         .listings
@@ -187,11 +192,11 @@ fn current_targets(context: &CloudContext) -> Vec<LoadBalancerTarget> {
         .map(|machine| (machine.provider_id.as_str(), machine.id.as_str()))
         .collect();
     let machine_of = |node: &NodeView| Some((*ids.get(node.provider_id.as_deref()?)?).to_owned());
-    targets(&state.nodes, &leaving, &machine_of)
+    targets(&state.nodes, &is_being_deleted, &machine_of)
 }
 
 /// Writes the load balancer's addresses to the Service's status if they differ.
-async fn publish(
+async fn update_service_status(
     context: &CloudContext,
     view: &ServiceView,
     balancer: &CloudLoadBalancer,
@@ -201,12 +206,12 @@ async fn publish(
     if ingress(&view.balancer_status) == ingress(&status) {
         return Ok(());
     }
-    patch(context, view, Value::Null, Some(status)).await
+    patch_service(context, view, Value::Null, Some(status)).await
 }
 
 /// Patches the Service through the status subresource, as upstream does. This can also change finalizers, so
 /// the controller needs no write permission on Services themselves.
-async fn patch(
+async fn patch_service(
     context: &CloudContext,
     view: &ServiceView,
     metadata: Value,
@@ -230,11 +235,11 @@ async fn patch(
     let written = context.service_api.patch(&SERVICES, Some("status"), namespace, &view.name, patch).await?;
     // Later steps of this reconcile need the version that was just written.
     let mut state = context.state.lock();
-    if let Some(known) = state.services.get_mut(&view.key())
-        && known.uid == view.uid
-        && known.revision < written.header.revision
+    if let Some(cached) = state.services.get_mut(&view.key())
+        && cached.uid == view.uid
+        && cached.revision < written.header.revision
     {
-        *known = ServiceView::from_object(&written);
+        *cached = ServiceView::from_object(&written);
     }
     Ok(())
 }
@@ -250,7 +255,7 @@ async fn clean_up(context: &CloudContext, view: &ServiceView, events: &mut Vec<E
         if !entry.is_deleting() {
             events.push(EventText::normal("DeletingLoadBalancer", "Deleting load balancer"));
         }
-        let is_deleted = remove(context, &entry)
+        let is_deleted = advance_deletion(context, &entry)
             .await
             .map_err(|reason| SyncError::Reported(format!("failed to delete load balancer: {reason}")))?;
         if !is_deleted {
@@ -258,9 +263,9 @@ async fn clean_up(context: &CloudContext, view: &ServiceView, events: &mut Vec<E
         }
         events.push(EventText::normal("DeletedLoadBalancer", "Deleted load balancer"));
     }
-    context.state.lock().applied.remove(&view.key());
+    context.state.lock().applied_specs.remove(&view.key());
     let finalizers: Vec<&String> = view.finalizers.iter().filter(|item| *item != FINALIZER).collect();
-    patch(context, view, json!({"finalizers": finalizers}), Some(json!({}))).await?;
+    patch_service(context, view, json!({"finalizers": finalizers}), Some(json!({}))).await?;
     Ok(None)
 }
 
@@ -275,7 +280,7 @@ pub(crate) async fn reconcile_orphan(context: &CloudContext, token: &ClientToken
     if is_needed {
         return JobOutcome::done();
     }
-    match remove(context, &entry).await {
+    match advance_deletion(context, &entry).await {
         Ok(true) => JobOutcome::done(),
         Ok(false) => JobOutcome::requeue_after(POLL_INTERVAL),
         Err(reason) => JobOutcome::failed(reason),
@@ -283,19 +288,19 @@ pub(crate) async fn reconcile_orphan(context: &CloudContext, token: &ClientToken
 }
 
 /// Performs the next step of a deletion. Returns true once the ledger entry has been closed.
-async fn remove(context: &CloudContext, entry: &LedgerEntry) -> Result<bool, String> {
+async fn advance_deletion(context: &CloudContext, entry: &LedgerEntry) -> Result<bool, String> {
     let cloud = context.cloud(&entry.provider)?;
     let mut deleting = entry.as_deleting(context.now());
     if !entry.is_deleting() {
         context.put(deleting.clone()).await.map_err(|error| error.to_string())?;
     }
     let find = async || {
-        let at = context.now();
+        let listed_at = context.now();
         let listed = cloud.list_balancers(context.cluster).await.map_err(|error| error.to_string())?;
-        Ok::<_, String>((at, listed.into_iter().find(|item| item.client_token == entry.token)))
+        Ok::<_, String>((listed_at, listed.into_iter().find(|item| item.client_token == entry.token)))
     };
-    let (mut at, mut found) = find().await?;
-    if let Some(balancer) = &found {
+    let (mut listed_at, mut listed_balancer) = find().await?;
+    if let Some(balancer) = &listed_balancer {
         if deleting.id().is_none() {
             // The load balancer was created after all. Record its ID, so that its absence later proves its
             // deletion.
@@ -305,14 +310,14 @@ async fn remove(context: &CloudContext, entry: &LedgerEntry) -> Result<bool, Str
         if balancer.state != LoadBalancerState::Deleting {
             cloud.delete_balancer(context.cluster, &balancer.id).await.map_err(|error| error.to_string())?;
         }
-        (at, found) = find().await?;
+        (listed_at, listed_balancer) = find().await?;
     }
-    let settled = match &deleting.phase {
+    let settled_at = match &deleting.phase {
         LedgerPhase::Deleting { id: None, since } => *since + CALL_SETTLE_TIME,
         LedgerPhase::Deleting { since, .. } => *since,
         LedgerPhase::Intended | LedgerPhase::Created { .. } => return Ok(false),
     };
-    if found.is_some() || at < settled {
+    if listed_balancer.is_some() || listed_at < settled_at {
         return Ok(false);
     }
     context.close(&deleting).await.map_err(|error| error.to_string())?;

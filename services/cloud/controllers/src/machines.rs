@@ -39,9 +39,15 @@ pub(crate) async fn reconcile_pools(context: &CloudContext) -> JobOutcome {
     }
     // Requeue when the earliest pool backoff ends.
     let now = context.clock.monotonic();
-    let waits =
-        context.state.lock().pool_backoffs.values().map(|(until, _)| *until).filter(|at| *at > now).min();
-    outcome.requeue_after = waits.map(|until| until - now);
+    let earliest_backoff_end = context
+        .state
+        .lock()
+        .pool_backoffs
+        .values()
+        .map(|(until, _)| *until)
+        .filter(|backoff_end| *backoff_end > now)
+        .min();
+    outcome.requeue_after = earliest_backoff_end.map(|until| until - now);
     outcome
 }
 
@@ -151,13 +157,13 @@ pub(crate) async fn reconcile_machine(context: &CloudContext, token: &ClientToke
                 requeue()
             })
         }
-        MachineStep::Drain => drain(api, name).await.map(|found| {
+        MachineStep::Drain => drain(api, name).await.map(|drain_status| {
             let mut state = context.state.lock();
-            match found.blocked {
+            match drain_status.blocked {
                 Some(reason) => drop(state.drain_blockers.insert(token.clone(), reason)),
                 None => drop(state.drain_blockers.remove(token)),
             }
-            if found.remaining > 0 {
+            if drain_status.remaining > 0 {
                 return JobOutcome::requeue_after(DRAIN_POLL_INTERVAL);
             }
             state.drain_progress.insert(token.clone(), DrainProgress::Drained);
@@ -199,7 +205,8 @@ pub(crate) async fn reconcile_machine(context: &CloudContext, token: &ClientToke
     };
     match outcome {
         Ok(outcome) => outcome,
-        // The object was deleted concurrently. The watch delivers that and enqueues the key again.
+        // The Node was deleted concurrently. Retry after `DRAIN_POLL_INTERVAL`, which gives the watch time to
+        // deliver the deletion.
         Err(status) if status.is_not_found() => JobOutcome::requeue_after(DRAIN_POLL_INTERVAL),
         Err(status) => JobOutcome::failed(status.message),
     }
@@ -219,7 +226,7 @@ fn record_node_write(context: &CloudContext, node: &Object) {
 fn clear_pool_error(context: &CloudContext, entry: &LedgerEntry) {
     let LedgerResource::Machine { pool, .. } = &entry.resource else { return };
     let mut state = context.state.lock();
-    state.joins.remove(&entry.token);
+    state.join_parameters.remove(&entry.token);
     let now = context.clock.monotonic();
     if state.pool_backoffs.get(pool).is_none_or(|(until, _)| *until <= now) {
         state.pool_backoffs.remove(pool);
@@ -327,8 +334,8 @@ async fn join_parameters(
     pool: &NodePoolSpec,
 ) -> Result<JoinParameters, String> {
     let now = context.clock.monotonic();
-    let known = context.state.lock().joins.get(&entry.token).cloned();
-    if let Some((join, since)) = known
+    let cached = context.state.lock().join_parameters.get(&entry.token).cloned();
+    if let Some((join, since)) = cached
         && now < since + JOIN_TOKEN_REUSE_PERIOD
     {
         return Ok(join);
@@ -337,7 +344,7 @@ async fn join_parameters(
     let mut join = context.join_tokens.issue(entry.name(), &description).await?;
     join.labels = pool.labels.clone();
     join.taints = pool.taints.clone();
-    context.state.lock().joins.insert(entry.token.clone(), (join.clone(), now));
+    context.state.lock().join_parameters.insert(entry.token.clone(), (join.clone(), now));
     Ok(join)
 }
 
@@ -354,9 +361,9 @@ async fn drain(api: &SharedApi, node: &str) -> Result<DrainStatus, Status> {
     let fields = FieldSelector::parse(&format!("spec.nodeName={node}"))
         .map_err(|_| Status::internal("the node name is not valid in a field selector"))?;
     let pods = api.list(&PODS, ListOptions { fields, ..ListOptions::default() }).await?.items;
-    let mut found = DrainStatus { remaining: 0, blocked: None };
+    let mut drain_status = DrainStatus { remaining: 0, blocked: None };
     for pod in pods.iter().filter(|pod| needs_eviction(pod)) {
-        found.remaining += 1;
+        drain_status.remaining += 1;
         if pod.header.deleting_since.is_some() {
             continue;
         }
@@ -372,12 +379,14 @@ async fn drain(api: &SharedApi, node: &str) -> Result<DrainStatus, Status> {
         };
         match api.create(&PODS, eviction, options).await {
             Ok(_) => {}
-            Err(status) if status.is_not_found() => found.remaining -= 1,
+            Err(status) if status.is_not_found() => drain_status.remaining -= 1,
             // A disruption budget blocks the eviction. It is retried until the drain times out.
             Err(status) if status.code == 429 => {
                 let causes = status.details.as_ref().map(|details| details.causes.as_slice());
                 let reason = causes.and_then(<[_]>::first).map_or(&*status.message, |cause| &*cause.message);
-                found.blocked.get_or_insert_with(|| format!("cannot evict pod {namespace}/{name}: {reason}"));
+                drain_status
+                    .blocked
+                    .get_or_insert_with(|| format!("cannot evict pod {namespace}/{name}: {reason}"));
             }
             Err(status) => {
                 tracing::debug!(
@@ -389,15 +398,15 @@ async fn drain(api: &SharedApi, node: &str) -> Result<DrainStatus, Status> {
             }
         }
     }
-    Ok(found)
+    Ok(drain_status)
 }
 
 /// Returns false for DaemonSet pods, static pods and finished pods, like `kubectl drain --ignore-daemonsets`.
 fn needs_eviction(pod: &Object) -> bool {
-    let of_daemon_set = pod.controller().is_some_and(|owner| owner.kind == "DaemonSet");
+    let is_daemon_set_pod = pod.controller().is_some_and(|owner| owner.kind == "DaemonSet");
     let annotations = pod.field("metadata.annotations").unwrap_or_default();
     let phase = pod.field("status.phase").unwrap_or_default();
-    !of_daemon_set
+    !is_daemon_set_pod
         && annotations["kubernetes.io/config.mirror"].is_null()
         && phase != "Succeeded"
         && phase != "Failed"
@@ -417,9 +426,9 @@ fn random_name(length: usize) -> String {
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     let mut random = rand::rng();
     (0..length)
-        .map(|at| {
-            let from = if at == 0 { LETTERS } else { ALPHABET };
-            char::from(from[random.random_range(0..from.len())])
+        .map(|index| {
+            let characters = if index == 0 { LETTERS } else { ALPHABET };
+            char::from(characters[random.random_range(0..characters.len())])
         })
         .collect()
 }

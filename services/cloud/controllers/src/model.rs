@@ -44,7 +44,7 @@ impl ProviderRegistry {
     pub fn get(&self, name: &str) -> Option<&(String, SharedCloud)> {
         match name {
             "" => self.0.first(),
-            name => self.0.iter().find(|(item, _)| item == name),
+            name => self.0.iter().find(|(provider_name, _)| provider_name == name),
         }
     }
     /// Resolves the provider `name`, or the cluster's provider `fallback` if `name` is empty.

@@ -47,7 +47,7 @@ const LABEL_TYPE: &str = "node.kubernetes.io/instance-type";
 /// The cluster's machines at one provider, as of the last list call.
 #[derive(Debug, Clone)]
 pub(crate) struct MachineListing {
-    pub at: Timestamp,
+    pub listed_at: Timestamp,
     /// The scheme of the machines' provider IDs. Providers can share one, such as two regions of the same
     /// cloud.
     pub scheme: String,
@@ -83,7 +83,7 @@ pub(crate) enum PoolAction {
 }
 
 impl PlanInputs<'_> {
-    fn pool(&self, id: NodePoolId) -> Option<&NodePoolSpec> {
+    fn active_pool(&self, id: NodePoolId) -> Option<&NodePoolSpec> {
         self.pools.iter().find(|pool| pool.id == id && !pool.deleting && !self.draining)
     }
 
@@ -96,13 +96,13 @@ impl PlanInputs<'_> {
     /// Returns true if the provider's listing proves that the machine does not exist.
     fn is_absent(&self, entry: &LedgerEntry) -> bool {
         let Some(listing) = self.listings.get(&entry.provider) else { return false };
-        let settled = match &entry.phase {
+        let settled_at = match &entry.phase {
             LedgerPhase::Intended => return false,
             LedgerPhase::Created { at, .. } => *at + LIST_GRACE,
             LedgerPhase::Deleting { id: Some(_), since } => *since,
             LedgerPhase::Deleting { id: None, since } => *since + CALL_SETTLE_TIME,
         };
-        listing.at >= settled && self.machine(entry).is_none()
+        listing.listed_at >= settled_at && self.machine(entry).is_none()
     }
 
     fn is_joined(&self, entry: &LedgerEntry) -> bool {
@@ -110,8 +110,8 @@ impl PlanInputs<'_> {
     }
 
     /// Returns the reason why a created machine must be replaced, if there is one.
-    fn fault(&self, entry: &LedgerEntry) -> Option<String> {
-        let LedgerPhase::Created { at, .. } = &entry.phase else { return None };
+    fn replacement_reason(&self, entry: &LedgerEntry) -> Option<String> {
+        let LedgerPhase::Created { at: created_at, .. } = &entry.phase else { return None };
         if self.is_absent(entry) {
             return Some("the machine no longer exists at the provider".to_owned());
         }
@@ -119,8 +119,8 @@ impl PlanInputs<'_> {
         if machine.state == MachineState::Failed {
             return Some(format!("the machine failed: {}", machine.message));
         }
-        let unknown = !self.nodes.contains_key(entry.name());
-        if unknown && *at + JOIN_TIMEOUT < self.now {
+        let has_no_node = !self.nodes.contains_key(entry.name());
+        if has_no_node && *created_at + JOIN_TIMEOUT < self.now {
             let minutes = JOIN_TIMEOUT.as_secs() / 60;
             return Some(match machine.message.as_str() {
                 "" => format!("the machine did not join within {minutes} min"),
@@ -141,12 +141,12 @@ pub(crate) fn plan(observed: &PlanInputs<'_>) -> Vec<PoolAction> {
             .filter(|entry| !entry.is_deleting())
     };
     for pool in observed.pools {
-        if observed.pool(pool.id).is_none() {
+        if observed.active_pool(pool.id).is_none() {
             continue;
         }
         let mut live: Vec<&LedgerEntry> = Vec::new();
         for entry in machines(pool.id) {
-            match observed.fault(entry) {
+            match observed.replacement_reason(entry) {
                 Some(reason) => actions
                     .push(PoolAction::RemoveMachine { token: entry.token.clone(), failed: Some(reason) }),
                 None => live.push(entry),
@@ -168,13 +168,13 @@ pub(crate) fn plan(observed: &PlanInputs<'_>) -> Vec<PoolAction> {
             }
         } else if (observed.provider_of)(pool).is_some() && !(observed.is_in_backoff)(pool.id) {
             let in_flight = live.iter().filter(|entry| matches!(entry.phase, LedgerPhase::Intended)).count();
-            let begin = (size - live.len()).min(MAX_CONCURRENT_CREATES.saturating_sub(in_flight));
-            actions.extend((0..begin).map(|_| PoolAction::AddMachine { pool: pool.id }));
+            let create_count = (size - live.len()).min(MAX_CONCURRENT_CREATES.saturating_sub(in_flight));
+            actions.extend((0..create_count).map(|_| PoolAction::AddMachine { pool: pool.id }));
         }
     }
     for entry in observed.entries.values().filter(|entry| !entry.is_deleting()) {
         if let LedgerResource::Machine { pool, .. } = entry.resource
-            && observed.pool(pool).is_none()
+            && observed.active_pool(pool).is_none()
         {
             actions.push(PoolAction::RemoveMachine { token: entry.token.clone(), failed: None });
         }
@@ -186,7 +186,7 @@ pub(crate) fn plan(observed: &PlanInputs<'_>) -> Vec<PoolAction> {
                 continue;
             }
             let tagged_pool = machine.tags.get(TAG_POOL).and_then(|id| id.parse().ok());
-            let keep = tagged_pool.filter(|id| observed.pool(*id).is_some());
+            let keep = tagged_pool.filter(|id| observed.active_pool(*id).is_some());
             let machine = Box::new(machine.clone());
             actions.push(PoolAction::Adopt { machine, provider: provider.clone(), keep });
         }
@@ -194,12 +194,12 @@ pub(crate) fn plan(observed: &PlanInputs<'_>) -> Vec<PoolAction> {
         let same_scheme = || observed.listings.values().filter(|item| item.scheme == listing.scheme);
         for node in observed.nodes.values().filter(|node| !node.ready && !node.deleting) {
             let Some(id) = node.provider_id.as_deref().filter(|id| id.starts_with(&scheme)) else { continue };
-            let known =
+            let is_listed =
                 same_scheme().any(|item| item.machines.iter().any(|machine| machine.provider_id == id));
-            let settled = same_scheme().all(|item| item.at >= node.created + LIST_GRACE);
+            let is_past_grace = same_scheme().all(|item| item.listed_at >= node.created + LIST_GRACE);
             let delete = PoolAction::DeleteNode { name: node.name.clone() };
-            let ours = observed.entries.values().any(|entry| entry.name() == node.name);
-            if !known && !ours && settled && !actions.contains(&delete) {
+            let is_in_ledger = observed.entries.values().any(|entry| entry.name() == node.name);
+            if !is_listed && !is_in_ledger && is_past_grace && !actions.contains(&delete) {
                 actions.push(delete);
             }
         }
@@ -255,7 +255,9 @@ pub(crate) fn next_step(
         LedgerPhase::Intended => MachineStep::Create,
         LedgerPhase::Created { .. } => {
             let LedgerResource::Machine { pool, .. } = &entry.resource else { return MachineStep::Rest };
-            let (Some(pool), Some(node)) = (observed.pool(*pool), node) else { return MachineStep::Wait };
+            let (Some(pool), Some(node)) = (observed.active_pool(*pool), node) else {
+                return MachineStep::Wait;
+            };
             if let Some(machine) = observed.machine(entry)
                 && let Some(change) = node_patch(pool, machine, node)
             {
@@ -323,8 +325,8 @@ fn node_patch(pool: &NodePoolSpec, machine: &Machine, node: &NodeView) -> Option
             })
             .collect();
         if !missing.is_empty() {
-            let all: Vec<_> = node.taints.iter().chain(missing).collect();
-            change["spec"]["taints"] = serde_json::json!(all);
+            let taints: Vec<_> = node.taints.iter().chain(missing).collect();
+            change["spec"]["taints"] = serde_json::json!(taints);
         }
     }
     Some(change)
@@ -344,7 +346,7 @@ pub(crate) fn status(
             continue;
         }
         let machine = observed.machine(entry);
-        let step = match (&entry.phase, machine.map(|item| item.state)) {
+        let phase = match (&entry.phase, machine.map(|item| item.state)) {
             (LedgerPhase::Deleting { .. }, _) | (_, Some(MachineState::Deleting)) => MachinePhase::Deleting,
             (_, Some(MachineState::Failed)) => MachinePhase::Failed,
             (LedgerPhase::Created { .. }, _) if observed.is_joined(entry) => MachinePhase::Joined,
@@ -353,9 +355,9 @@ pub(crate) fn status(
             (LedgerPhase::Intended, _) => MachinePhase::Pending,
         };
         let mut message = machine.map(|item| item.message.clone()).unwrap_or_default();
-        if let (MachinePhase::Running, "", LedgerPhase::Created { at, .. }) =
-            (step, message.as_str(), &entry.phase)
-            && *at + SLOW_JOIN_THRESHOLD < observed.now
+        if let (MachinePhase::Running, "", LedgerPhase::Created { at: created_at, .. }) =
+            (phase, message.as_str(), &entry.phase)
+            && *created_at + SLOW_JOIN_THRESHOLD < observed.now
         {
             message = match observed.nodes.contains_key(name) {
                 true => "the machine has joined, but its node is not Ready".to_owned(),
@@ -368,9 +370,9 @@ pub(crate) fn status(
         machines.push(MachineStatus {
             id: entry.id().unwrap_or_default().to_owned(),
             name: name.clone(),
-            phase: step,
+            phase,
             address: machine.and_then(|item| item.addresses.first().copied()),
-            message: if step == MachinePhase::Joined { String::new() } else { message },
+            message: if phase == MachinePhase::Joined { String::new() } else { message },
         });
     }
     machines.sort_by(|item, other| item.name.cmp(&other.name));

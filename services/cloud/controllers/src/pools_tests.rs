@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base_clock::Timestamp;
-use base_ids::{NodePoolId, TenantId};
+use base_ids::{ClusterId, NodePoolId};
 use cloud_interface::{ClientToken, Machine, MachineState, Taint};
 
 use super::*;
@@ -41,7 +41,7 @@ fn pool_fixture(size: u32) -> PoolFixture {
     PoolFixture {
         pool,
         entries: BTreeMap::new(),
-        listing: MachineListing { at: at(0), scheme: "fake".to_owned(), machines: Vec::new() },
+        listing: MachineListing { listed_at: at(0), scheme: "fake".to_owned(), machines: Vec::new() },
         other: None,
         nodes: BTreeMap::new(),
         in_backoff: false,
@@ -93,7 +93,7 @@ impl PoolFixture {
     fn listed(mut self, name: &str, state: MachineState) -> PoolFixture {
         self.listing.machines.push(Machine {
             id: format!("m-{name}"),
-            cluster: TenantId::generate(),
+            cluster: ClusterId::generate(),
             client_token: name.parse().unwrap(),
             name: name.to_owned(),
             machine_type: "small".to_owned(),
@@ -120,8 +120,8 @@ impl PoolFixture {
     }
     /// Returns the listing of a provider with the given scheme and one machine that is already being deleted.
     fn listing_with(&self, name: &str, scheme: &str) -> MachineListing {
-        let there = pool_fixture(0).listed(name, MachineState::Deleting).listing;
-        MachineListing { scheme: scheme.to_owned(), ..there }
+        let listing = pool_fixture(0).listed(name, MachineState::Deleting).listing;
+        MachineListing { scheme: scheme.to_owned(), ..listing }
     }
     fn with(mut self, change: impl FnOnce(&mut PoolFixture)) -> PoolFixture {
         change(&mut self);
@@ -381,7 +381,7 @@ fn chooses_the_next_step_for_a_machine() {
 #[test]
 fn stale_listing_does_not_prove_absence() {
     let old = |mut fixture: PoolFixture| {
-        fixture.listing.at = at(30);
+        fixture.listing.listed_at = at(30);
         fixture
     };
     assert_eq!(old(pool_fixture(0).deleting("a", Some("m-a"), 10)).next("a", DrainProgress::Started), "wait");

@@ -12,7 +12,7 @@ use api_machinery::{Gvr, Object};
 use api_reconcile::{EventText, InvolvedObject, WorkQueue};
 use base_backoff::ExponentialBackoff;
 use base_clock::{SharedClock, Timestamp};
-use base_ids::{NodePoolId, TenantId};
+use base_ids::{ClusterId, NodePoolId};
 use cloud_interface::{
     ClientToken, CloudError, CloudLoadBalancer, JoinParameters, LoadBalancerSpec, SharedCloud,
 };
@@ -56,7 +56,7 @@ const RELIST_BACKOFF: ExponentialBackoff =
 
 /// The dependencies that a cell provides to one cluster's cloud controllers.
 pub struct CloudControllerConfig {
-    pub cluster: TenantId,
+    pub cluster: ClusterId,
     /// The API client for nodes and pods.
     pub api: SharedApi,
     /// The API client with the service controller's identity.
@@ -152,14 +152,14 @@ pub(crate) struct CloudState {
     /// For each pool in backoff: when it ends, and the number of failures.
     pub pool_backoffs: BTreeMap<NodePoolId, (Duration, u32)>,
     /// The join parameters of machines being created, so that retries share a join token.
-    pub joins: BTreeMap<ClientToken, (JoinParameters, Duration)>,
+    pub join_parameters: BTreeMap<ClientToken, (JoinParameters, Duration)>,
     /// Machines that are Ready nodes and whose join token has been revoked.
     pub joined: BTreeSet<ClientToken>,
     pub drain_progress: BTreeMap<ClientToken, DrainProgress>,
     /// The reason why a node's drain is blocked, by machine.
     pub drain_blockers: BTreeMap<ClientToken, String>,
     /// The last spec sent to the provider, by `namespace/name`.
-    pub applied: BTreeMap<String, LoadBalancerSpec>,
+    pub applied_specs: BTreeMap<String, LoadBalancerSpec>,
     pub balancers: BTreeMap<ClientToken, CloudLoadBalancer>,
     pub balancer_errors: BTreeMap<String, String>,
     pub provider_errors: BTreeMap<String, String>,
@@ -167,7 +167,7 @@ pub(crate) struct CloudState {
 
 /// The dependencies and state that all jobs share.
 pub(crate) struct CloudContext {
-    pub cluster: TenantId,
+    pub cluster: ClusterId,
     pub api: SharedApi,
     pub service_api: SharedApi,
     pub ledger: Arc<dyn CloudLedger>,
@@ -186,8 +186,10 @@ impl CloudContext {
         self.desired.borrow().clone()
     }
     pub(crate) fn cloud(&self, name: &str) -> Result<SharedCloud, String> {
-        let found = self.providers.0.iter().find(|(item, _)| item == name);
-        found.map(|(_, cloud)| cloud.clone()).ok_or_else(|| format!("this cell has no cloud provider {name}"))
+        let provider = self.providers.0.iter().find(|(provider_name, _)| provider_name == name);
+        provider
+            .map(|(_, cloud)| cloud.clone())
+            .ok_or_else(|| format!("this cell has no cloud provider {name}"))
     }
     pub(crate) async fn put(&self, entry: LedgerEntry) -> Result<(), LedgerError> {
         self.ledger.put(&entry).await?;
@@ -209,7 +211,8 @@ impl CloudContext {
         let desired = self.desired();
         let (now, mono) = (self.now(), self.clock.monotonic());
         let state = self.state.lock();
-        let held = |pool: NodePoolId| state.pool_backoffs.get(&pool).is_some_and(|(until, _)| *until > mono);
+        let is_in_backoff =
+            |pool: NodePoolId| state.pool_backoffs.get(&pool).is_some_and(|(until, _)| *until > mono);
         let provider_of = |pool: &NodePoolSpec| {
             self.providers.choose(&pool.provider, &desired.provider).ok().map(|(name, _)| name.clone())
         };
@@ -218,7 +221,7 @@ impl CloudContext {
             entries: &state.entries,
             listings: &state.listings,
             nodes: &state.nodes,
-            is_in_backoff: &held,
+            is_in_backoff: &is_in_backoff,
             provider_of: &provider_of,
             draining: state.draining,
             now,
@@ -230,7 +233,7 @@ impl CloudContext {
 impl CloudState {
     fn forget(&mut self, token: &ClientToken) {
         self.entries.remove(token);
-        self.joins.remove(token);
+        self.join_parameters.remove(token);
         self.joined.remove(token);
         self.drain_progress.remove(token);
         self.drain_blockers.remove(token);
@@ -278,7 +281,7 @@ pub async fn run(config: CloudControllerConfig, stop: CancellationToken) {
         () = stop.cancelled() => return,
         () = read_ledger(&context) => {}
     }
-    let mut this = CloudRunner {
+    let mut runner = CloudRunner {
         shared: context.clone(),
         queue: WorkQueue::new(BACKOFF),
         jobs: FuturesUnordered::new(),
@@ -289,21 +292,21 @@ pub async fn run(config: CloudControllerConfig, stop: CancellationToken) {
     };
     let mut desired = desired;
     if !context.providers.0.is_empty() {
-        this.services = Some(list_and_watch(context.service_api.clone(), SERVICES));
+        runner.services = Some(list_and_watch(context.service_api.clone(), SERVICES));
     }
-    this.enqueue_all();
+    runner.enqueue_all();
     loop {
         // Yield, so that a cluster whose jobs never wait does not starve other tasks on the thread.
         tokio::task::consume_budget().await;
-        if this.nodes.is_none() && context.state.lock().needs_node_watch(&desired.borrow()) {
-            this.nodes = Some(list_and_watch(context.api.clone(), NODES));
+        if runner.nodes.is_none() && context.state.lock().needs_node_watch(&desired.borrow()) {
+            runner.nodes = Some(list_and_watch(context.api.clone(), NODES));
         }
-        let wake_at = this.dispatch();
-        this.publish(&control.status);
+        let wake_at = runner.dispatch();
+        runner.publish_status(&control.status);
         let now = context.clock.monotonic();
         let sleep = async {
             match wake_at {
-                Some(at) => tokio::time::sleep(at.saturating_sub(now)).await,
+                Some(deadline) => tokio::time::sleep(deadline.saturating_sub(now)).await,
                 None => std::future::pending().await,
             }
         };
@@ -311,14 +314,14 @@ pub async fn run(config: CloudControllerConfig, stop: CancellationToken) {
             biased;
             () = stop.cancelled() => return,
             // Process watch events first, because a job based on stale state may have to be repeated.
-            Some(update) = next_of(&mut this.services) => this.handle_service_update(update),
-            Some(update) = next_of(&mut this.nodes) => this.handle_node_update(update),
-            () = this.recorder.next(), if !this.recorder.is_idle() => {}
-            Some((key, outcome)) = this.jobs.next(), if !this.jobs.is_empty() => this.finish(key, outcome),
-            Ok(()) = desired.changed() => this.enqueue_all(),
+            Some(update) = next_update(&mut runner.services) => runner.handle_service_update(update),
+            Some(update) = next_update(&mut runner.nodes) => runner.handle_node_update(update),
+            () = runner.recorder.next(), if !runner.recorder.is_idle() => {}
+            Some((key, outcome)) = runner.jobs.next(), if !runner.jobs.is_empty() => runner.finish(key, outcome),
+            Ok(()) = desired.changed() => runner.enqueue_all(),
             Ok(()) = drain.changed() => {
                 read_ledger(&context).await;
-                this.enqueue_all();
+                runner.enqueue_all();
             }
             () = sleep => {}
         }
@@ -351,7 +354,7 @@ async fn read_ledger(context: &CloudContext) {
 
 type OptionalWatch = Option<BoxStream<'static, WatchUpdate>>;
 
-async fn next_of(watch: &mut OptionalWatch) -> Option<WatchUpdate> {
+async fn next_update(watch: &mut OptionalWatch) -> Option<WatchUpdate> {
     match watch {
         Some(stream) => stream.next().await,
         None => std::future::pending().await,
@@ -393,8 +396,8 @@ impl CloudRunner {
 
     fn providers_in_use(&self) -> BTreeSet<String> {
         self.shared.with_inputs(|observed, state| {
-            let of_pools = observed.pools.iter().filter_map(|pool| (observed.provider_of)(pool));
-            of_pools.chain(state.entries.values().map(|entry| entry.provider.clone())).collect()
+            let pool_providers = observed.pools.iter().filter_map(|pool| (observed.provider_of)(pool));
+            pool_providers.chain(state.entries.values().map(|entry| entry.provider.clone())).collect()
         })
     }
 
@@ -402,7 +405,7 @@ impl CloudRunner {
         let mut keys = Vec::new();
         {
             let mut state = self.shared.state.lock();
-            let mut take = |state: &mut CloudState, object: &Object| {
+            let mut apply_service = |state: &mut CloudState, object: &Object| {
                 let view = ServiceView::from_object(object);
                 let key = view.key();
                 if view.need() == BalancerNeed::Nothing {
@@ -417,20 +420,20 @@ impl CloudRunner {
             };
             match update {
                 WatchUpdate::Listed(items) => {
-                    let before = std::mem::take(&mut state.services);
-                    items.iter().for_each(|object| take(&mut state, object));
+                    let previous = std::mem::take(&mut state.services);
+                    items.iter().for_each(|object| apply_service(&mut state, object));
                     state.services_synced = true;
-                    let deleted = before.iter().filter(|(key, _)| !state.services.contains_key(*key));
+                    let deleted = previous.iter().filter(|(key, _)| !state.services.contains_key(*key));
                     keys.extend(deleted.filter_map(|(_, view)| view.token()).map(WorkKey::Orphan));
                     keys.extend(state.entries.values().map(key_of));
                 }
                 WatchUpdate::Event(WatchEvent::Added(object) | WatchEvent::Modified(object)) => {
-                    take(&mut state, &object);
+                    apply_service(&mut state, &object);
                 }
                 WatchUpdate::Event(WatchEvent::Deleted(object)) => {
                     let view = ServiceView::from_object(&object);
                     state.services.remove(&view.key());
-                    state.applied.remove(&view.key());
+                    state.applied_specs.remove(&view.key());
                     state.balancer_errors.remove(&view.key());
                     keys.extend(view.token().map(WorkKey::Orphan));
                 }
@@ -448,10 +451,10 @@ impl CloudRunner {
             match update {
                 WatchUpdate::Listed(items) => {
                     let views = items.iter().map(|object| NodeView::from_object(object));
-                    let fresh: BTreeMap<String, NodeView> =
+                    let listed_nodes: BTreeMap<String, NodeView> =
                         views.map(|item| (item.name.clone(), item)).collect();
-                    let before = std::mem::replace(&mut state.nodes, fresh);
-                    changed.extend(before.into_keys());
+                    let previous = std::mem::replace(&mut state.nodes, listed_nodes);
+                    changed.extend(previous.into_keys());
                     changed.extend(state.nodes.keys().cloned());
                     keys.extend(state.services.keys().cloned().map(WorkKey::Service));
                     keys.extend(state.entries.values().map(key_of));
@@ -478,8 +481,8 @@ impl CloudRunner {
             if !changed.is_empty() {
                 keys.push(WorkKey::Pools);
                 keys.extend(state.services.keys().cloned().map(WorkKey::Service));
-                let concerned = state.entries.values().filter(|entry| changed.contains(entry.name()));
-                keys.extend(concerned.map(key_of));
+                let affected = state.entries.values().filter(|entry| changed.contains(entry.name()));
+                keys.extend(affected.map(key_of));
             }
         }
         keys.into_iter().for_each(|key| self.queue.add(key));
@@ -488,11 +491,11 @@ impl CloudRunner {
     /// Starts jobs for the ready keys. Returns the time at which the next delayed key is due.
     fn dispatch(&mut self) -> Option<Duration> {
         // Do not plan until the initial lists have completed.
-        let (nodes, services) = {
+        let (nodes_ready, services_ready) = {
             let state = self.shared.state.lock();
             (state.nodes_synced || self.nodes.is_none(), state.services_synced || self.services.is_none())
         };
-        if !nodes || !services {
+        if !nodes_ready || !services_ready {
             return None;
         }
         let now = self.shared.clock.monotonic();
@@ -507,7 +510,7 @@ impl CloudRunner {
                 .boxed(),
             );
         }
-        if self.jobs.len() < MAX_CONCURRENT_JOBS { self.queue.next_at() } else { None }
+        if self.jobs.len() < MAX_CONCURRENT_JOBS { self.queue.next_due_time() } else { None }
     }
 
     fn finish(&mut self, key: WorkKey, outcome: JobOutcome) {
@@ -531,7 +534,7 @@ impl CloudRunner {
         self.queue.done(&key);
     }
 
-    fn publish(&self, to: &watch::Sender<CloudStatus>) {
+    fn publish_status(&self, sender: &watch::Sender<CloudStatus>) {
         let status = self.shared.with_inputs(|observed, state| {
             let problem =
                 |pool: &NodePoolSpec| match (observed.provider_of)(pool) {
@@ -551,38 +554,39 @@ impl CloudRunner {
                 .map(|pool| pools::status(observed, pool, problem(pool).as_ref()))
                 .collect();
             for machine in pools.iter_mut().flat_map(|pool| &mut pool.machines) {
-                let named = |(token, _): &(&ClientToken, &String)| {
+                let is_for_machine = |(token, _): &(&ClientToken, &String)| {
                     state.entries.get(*token).is_some_and(|entry| entry.name() == machine.name)
                 };
                 if let (true, Some((_, reason))) =
-                    (machine.message.is_empty(), state.drain_blockers.iter().find(named))
+                    (machine.message.is_empty(), state.drain_blockers.iter().find(is_for_machine))
                 {
                     machine.message.clone_from(reason);
                 }
             }
             let balancers = state.entries.values().filter_map(|entry| {
                 let LedgerResource::Balancer { service, .. } = &entry.resource else { return None };
-                let known = state.balancers.get(&entry.token);
+                let current = state.balancers.get(&entry.token);
                 Some(BalancerStatus {
                     id: entry.id().unwrap_or_default().to_owned(),
                     service: service.clone(),
-                    addresses: known.map(|item| item.addresses.clone()).unwrap_or_default(),
-                    hostname: known.and_then(|item| item.hostname.clone()),
+                    addresses: current.map(|item| item.addresses.clone()).unwrap_or_default(),
+                    hostname: current.and_then(|item| item.hostname.clone()),
                     message: state.balancer_errors.get(service).cloned().unwrap_or_default(),
                 })
             });
-            let problems = state.entries.values().find_map(|item| state.provider_errors.get(&item.provider));
+            let provider_error =
+                state.entries.values().find_map(|item| state.provider_errors.get(&item.provider));
             CloudStatus {
                 pools,
                 balancers: balancers.collect(),
                 draining: state.draining,
                 remaining: state.entries.len(),
-                message: problems.cloned().unwrap_or_default(),
+                message: provider_error.cloned().unwrap_or_default(),
             }
         });
-        to.send_if_modified(|known| {
-            let changed = *known != status;
-            *known = status;
+        sender.send_if_modified(|current| {
+            let changed = *current != status;
+            *current = status;
             changed
         });
     }
@@ -607,14 +611,14 @@ async fn reconcile(context: &CloudContext, key: &WorkKey) -> JobOutcome {
 
 /// Lists the cluster's resources at a provider, and enqueues the keys that may be affected.
 async fn poll_provider(context: &CloudContext, name: &str) -> JobOutcome {
-    let interesting = context.with_inputs(|observed, state| {
+    let entries_if_in_use = context.with_inputs(|observed, state| {
         let entries: Vec<LedgerEntry> =
             state.entries.values().filter(|entry| entry.provider == name).cloned().collect();
-        let of_pools =
+        let is_used_by_pool =
             observed.pools.iter().any(|pool| (observed.provider_of)(pool).as_deref() == Some(name));
-        (of_pools || !entries.is_empty()).then_some(entries)
+        (is_used_by_pool || !entries.is_empty()).then_some(entries)
     });
-    let Some(entries) = interesting else {
+    let Some(entries) = entries_if_in_use else {
         let mut state = context.state.lock();
         state.listings.remove(name);
         state.provider_errors.remove(name);
@@ -624,8 +628,8 @@ async fn poll_provider(context: &CloudContext, name: &str) -> JobOutcome {
         Ok(cloud) => cloud,
         Err(reason) => return record_provider_error(context, name, reason),
     };
-    let known = context.state.lock().schemes.get(name).cloned();
-    let scheme = match known {
+    let cached_scheme = context.state.lock().schemes.get(name).cloned();
+    let scheme = match cached_scheme {
         Some(scheme) => scheme,
         None => match cloud.describe().await {
             Ok(description) => description.name,
@@ -634,7 +638,7 @@ async fn poll_provider(context: &CloudContext, name: &str) -> JobOutcome {
     };
     // Take the time before listing, because resources created during the call may be missing from the
     // response.
-    let at = context.now();
+    let listed_at = context.now();
     let machines = match cloud.list_machines(context.cluster).await {
         Ok(machines) => machines,
         Err(error) => return record_provider_error(context, name, provider_error_message(name, &error)),
@@ -653,18 +657,18 @@ async fn poll_provider(context: &CloudContext, name: &str) -> JobOutcome {
     let mut state = context.state.lock();
     state.provider_errors.remove(name);
     state.schemes.insert(name.to_owned(), scheme.clone());
-    state.listings.insert(name.to_owned(), MachineListing { at, scheme, machines });
+    state.listings.insert(name.to_owned(), MachineListing { listed_at, scheme, machines });
     for entry in &entries {
         match &entry.resource {
             LedgerResource::Machine { .. } => enqueue.push(key_of(entry)),
             LedgerResource::Balancer { service, .. } => {
-                let found = balancers.iter().find(|item| item.client_token == entry.token);
-                match found {
+                let listed = balancers.iter().find(|item| item.client_token == entry.token);
+                match listed {
                     Some(balancer) => drop(state.balancers.insert(entry.token.clone(), balancer.clone())),
                     // The load balancer was deleted externally, so create it again.
-                    None if !entry.is_deleting() && entry.created_at < at => {
+                    None if !entry.is_deleting() && entry.created_at < listed_at => {
                         state.balancers.remove(&entry.token);
-                        state.applied.remove(service);
+                        state.applied_specs.remove(service);
                         enqueue.push(WorkKey::Service(service.clone()));
                     }
                     None => drop(state.balancers.remove(&entry.token)),
@@ -677,10 +681,10 @@ async fn poll_provider(context: &CloudContext, name: &str) -> JobOutcome {
     }
     drop(state);
     let in_progress = context.with_inputs(|observed, state| {
-        let pools = pools::plan(observed)
+        let has_pool_actions = pools::plan(observed)
             .iter()
             .any(|action| !matches!(action, pools::PoolAction::DeleteNode { .. }));
-        pools
+        has_pool_actions
             || state
                 .entries
                 .values()
@@ -722,11 +726,11 @@ enum WatchState {
 /// Lists and watches one resource indefinitely.
 fn list_and_watch(api: SharedApi, resource: Gvr) -> BoxStream<'static, WatchUpdate> {
     let start = WatchState::List { failures: 0 };
-    let step = move |mut at: WatchState| {
+    let step = move |mut state: WatchState| {
         let (api, resource) = (api.clone(), resource.clone());
         async move {
             loop {
-                at = match at {
+                state = match state {
                     WatchState::List { failures } => {
                         match api.list(&resource, ListOptions::default()).await {
                             Ok(list) => {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use api_machinery::Object;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use cloud_interface::{
     ClientToken, CloudLoadBalancer, HealthCheck, LoadBalancerListener, LoadBalancerSpec, LoadBalancerTarget,
     Protocol, ResourceTags,
@@ -77,8 +77,8 @@ impl ServiceView {
     /// Returns the action that the Service requires. One with a `loadBalancerClass` belongs to another
     /// controller.
     pub(crate) fn need(&self) -> BalancerNeed {
-        let wants = self.spec["type"] == "LoadBalancer" && self.spec["loadBalancerClass"].is_null();
-        match (wants && !self.deleting, self.has_finalizer()) {
+        let wants_balancer = self.spec["type"] == "LoadBalancer" && self.spec["loadBalancerClass"].is_null();
+        match (wants_balancer && !self.deleting, self.has_finalizer()) {
             (true, _) => BalancerNeed::Balancer,
             (false, true) => BalancerNeed::Cleanup,
             (false, false) => BalancerNeed::Nothing,
@@ -93,17 +93,17 @@ impl ServiceView {
     /// Returns the desired load balancer. The error is a message for the Service's owner.
     pub(crate) fn spec(
         &self,
-        cluster: TenantId,
+        cluster: ClusterId,
         token: ClientToken,
         targets: Vec<LoadBalancerTarget>,
     ) -> Result<LoadBalancerSpec, String> {
         let mut listeners = Vec::new();
         for port in self.spec["ports"].as_array().into_iter().flatten() {
             let number = |field: &str| port[field].as_u64().and_then(|item| u16::try_from(item).ok());
-            let Some(listen) = number("port").filter(|port| *port > 0) else { continue };
+            let Some(listen_port) = number("port").filter(|port| *port > 0) else { continue };
             let Some(node_port) = number("nodePort").filter(|port| *port > 0) else {
                 return Err(format!(
-                    "port {listen} has no node port, which this provider's load balancers require: set \
+                    "port {listen_port} has no node port, which this provider's load balancers require: set \
                      allocateLoadBalancerNodePorts or nodePort"
                 ));
             };
@@ -112,14 +112,14 @@ impl ServiceView {
                 Some("TCP") | None => Protocol::Tcp,
                 Some(other) => return Err(format!("load balancers support only TCP and UDP, not {other}")),
             };
-            listeners.push(LoadBalancerListener { port: listen, protocol, node_port });
+            listeners.push(LoadBalancerListener { port: listen_port, protocol, node_port });
         }
         if listeners.is_empty() {
             return Err("requested load balancer with no ports".to_owned());
         }
-        let local = self.spec["externalTrafficPolicy"] == "Local";
+        let is_local_policy = self.spec["externalTrafficPolicy"] == "Local";
         let health_port = self.spec["healthCheckNodePort"].as_u64().and_then(|item| u16::try_from(item).ok());
-        let (port, http_path) = match health_port.filter(|port| local && *port > 0) {
+        let (port, http_path) = match health_port.filter(|port| is_local_policy && *port > 0) {
             // Every node serves this port, and responds with 200 only if it has an endpoint of the Service.
             Some(port) => (port, Some("/healthz".to_owned())),
             None => {
@@ -178,18 +178,18 @@ impl ServiceView {
     }
 }
 
-/// Returns the nodes to which a load balancer sends traffic. `leaving` is true for nodes whose machines are
-/// being deleted.
+/// Returns the nodes to which a load balancer sends traffic. `is_being_deleted` is true for nodes whose
+/// machines are being deleted.
 pub(crate) fn targets(
     nodes: &BTreeMap<String, NodeView>,
-    leaving: &dyn Fn(&str) -> bool,
+    is_being_deleted: &dyn Fn(&str) -> bool,
     machine_of: &dyn Fn(&NodeView) -> Option<String>,
 ) -> Vec<LoadBalancerTarget> {
-    let fits = |node: &&NodeView| {
+    let is_eligible = |node: &&NodeView| {
         !node.deleting
             && !node.labels.contains_key(EXCLUDE_LABEL)
             && !node.taints.iter().any(|taint| taint.key == TO_BE_DELETED)
-            && !leaving(&node.name)
+            && !is_being_deleted(&node.name)
     };
     let target = |node: &NodeView| {
         Some(LoadBalancerTarget {
@@ -198,7 +198,7 @@ pub(crate) fn targets(
             machine_id: machine_of(node),
         })
     };
-    nodes.values().filter(fits).filter_map(target).collect()
+    nodes.values().filter(is_eligible).filter_map(target).collect()
 }
 
 /// Returns the Service's `status.loadBalancer`. Traffic to the address from inside the cluster may be handled

@@ -66,7 +66,7 @@ fn decides_which_services_need_a_load_balancer() {
 #[test]
 fn derives_load_balancer_spec_from_service() {
     let summarize =
-        |view: &ServiceView| match view.spec(TenantId::generate(), view.token().unwrap(), Vec::new()) {
+        |view: &ServiceView| match view.spec(ClusterId::generate(), view.token().unwrap(), Vec::new()) {
             Err(reason) => format!("no: {reason}"),
             Ok(spec) => {
                 let ports: Vec<String> = spec
@@ -188,7 +188,7 @@ fn selects_target_nodes() {
         let mut item = node("a");
         change(&mut item);
         let nodes = BTreeMap::from([(item.name.clone(), item)]);
-        let found = targets(&nodes, &|name| name == "leaving", &|node| node.provider_id.clone());
-        assert_eq!(found.len(), usize::from(*expected), "{description}");
+        let selected = targets(&nodes, &|name| name == "leaving", &|node| node.provider_id.clone());
+        assert_eq!(selected.len(), usize::from(*expected), "{description}");
     }
 }

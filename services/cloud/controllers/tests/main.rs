@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use api_machinery::Gvr;
 use async_trait::async_trait;
 use base_clock::{SharedClock, SystemClock};
-use base_ids::{NodePoolId, TenantId};
+use base_ids::{ClusterId, NodePoolId};
 use cloud_controllers::{
     CloudControllerConfig, CloudControllerHandle, CloudLedger, CloudStatus, DeletedResource,
     DesiredCloudState, JoinTokens, LedgerEntry, LedgerError, LedgerPhase, MachinePhase, NodePoolSpec,
@@ -31,7 +31,7 @@ const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 #[derive(Default)]
 struct MemoryLedger {
     entries: Mutex<BTreeMap<ClientToken, LedgerEntry>>,
-    lines: Mutex<Vec<DeletedResource>>,
+    receipt_lines: Mutex<Vec<DeletedResource>>,
     draining: Mutex<bool>,
     /// Only the leader of this term may write.
     term: Mutex<u32>,
@@ -66,7 +66,7 @@ impl CloudLedger for TermLedger {
     async fn close(&self, token: &ClientToken, line: &DeletedResource) -> Result<(), LedgerError> {
         self.check()?;
         self.0.entries.lock().remove(token);
-        self.0.lines.lock().push(line.clone());
+        self.0.receipt_lines.lock().push(line.clone());
         Ok(())
     }
 }
@@ -89,7 +89,7 @@ impl JoinTokens for FakeJoinTokens {
 
 /// A cluster whose leader can be killed and replaced.
 struct TestCluster {
-    id: TenantId,
+    id: ClusterId,
     cloud: FakeProvider,
     api: FakeApi,
     ledger: Arc<MemoryLedger>,
@@ -104,7 +104,7 @@ impl TestCluster {
     fn new() -> TestCluster {
         let clock = SystemClock::shared();
         let mut cluster = TestCluster {
-            id: TenantId::generate(),
+            id: ClusterId::generate(),
             cloud: FakeProvider::new(),
             api: FakeApi::new(clock.clone()),
             ledger: Arc::default(),
@@ -234,9 +234,9 @@ impl TestCluster {
         self.control.status().borrow().clone()
     }
 
-    async fn until(&self, description: &str, mut holds: impl FnMut(&TestCluster) -> bool) {
+    async fn until(&self, description: &str, mut condition: impl FnMut(&TestCluster) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(20);
-        while !holds(self) {
+        while !condition(self) {
             self.boot();
             assert!(
                 Instant::now() < deadline,
@@ -256,7 +256,7 @@ impl TestCluster {
             let machines: Vec<MachinePhase> =
                 status.pools.iter().flat_map(|pool| &pool.machines).map(|item| item.phase).collect();
             machines.len() == count
-                && machines.iter().all(|step| *step == MachinePhase::Joined)
+                && machines.iter().all(|phase| *phase == MachinePhase::Joined)
                 && cluster.cloud.machines().len() == count
                 && cluster.ledger.entries.lock().len() == count
         })
@@ -270,7 +270,7 @@ async fn pool_scales_up_down_and_is_deleted() {
     let id = cluster.pool(3);
     cluster.until_joined(3).await;
     for machine in cluster.cloud.machines() {
-        assert_eq!(cluster.cloud.join_of(&machine.name).unwrap().labels["team"], "blue");
+        assert_eq!(cluster.cloud.join_parameters_of(&machine.name).unwrap().labels["team"], "blue");
         cluster
             .until("the node has its provider ID and labels", |cluster| {
                 let node = cluster.api.read(&NODES, "", &machine.name).unwrap_or_default();
@@ -324,7 +324,7 @@ async fn pool_scales_up_down_and_is_deleted() {
             cluster.cloud.machines().is_empty() && cluster.ledger.entries.lock().is_empty()
         })
         .await;
-    assert_eq!(cluster.ledger.lines.lock().len(), 3, "each has a line in the receipt");
+    assert_eq!(cluster.ledger.receipt_lines.lock().len(), 3, "each has a line in the receipt");
 }
 
 /// Kills the leader at every step of creating and deleting a machine.
@@ -342,11 +342,11 @@ async fn leader_crash_leaks_and_duplicates_no_machine() {
         if size == 0 {
             cluster.until_joined(1).await;
         }
-        let held = cluster.cloud.hold(call, after);
+        let held_call = cluster.cloud.hold(call, after);
         cluster.resize(id, size);
         let mut reached = false;
         tokio::select! {
-            () = held.reached() => reached = true,
+            () = held_call.reached() => reached = true,
             // The node must be deleted first.
             () = cluster.until(description, |_| false) => {}
         }
@@ -366,15 +366,15 @@ async fn leader_crash_leaks_and_duplicates_no_machine() {
 #[tokio::test]
 async fn unneeded_machine_created_before_crash_is_deleted() {
     let mut cluster = TestCluster::new();
-    let held = cluster.cloud.hold(ProviderCall::CreateMachine, true);
+    let held_call = cluster.cloud.hold(ProviderCall::CreateMachine, true);
     let id = cluster.pool(1);
-    held.reached().await;
+    held_call.reached().await;
     cluster.kill().await;
     assert_eq!(cluster.cloud.machines().len(), 1);
     cluster.resize(id, 0);
     cluster.start_leader();
     cluster.until_joined(0).await;
-    assert_eq!(cluster.ledger.lines.lock().len(), 1);
+    assert_eq!(cluster.ledger.receipt_lines.lock().len(), 1);
 }
 
 #[tokio::test]
@@ -399,12 +399,12 @@ async fn machines_missing_from_ledger_are_adopted_or_deleted() {
 async fn provider_errors_are_reported_and_retried() {
     let cluster = TestCluster::new();
     cluster.cloud.fail(ProviderCall::CreateMachine, CloudError::Exhausted("no more today".to_owned()));
-    let held = cluster.cloud.hold(ProviderCall::CreateMachine, false);
+    let held_call = cluster.cloud.hold(ProviderCall::CreateMachine, false);
     let id = cluster.pool(1);
-    held.reached().await;
+    held_call.reached().await;
     let pool = cluster.status().pools.remove(0);
     assert_eq!((pool.message.as_str(), pool.refused), ("quota or capacity exhausted: no more today", false));
-    held.release();
+    held_call.release();
     cluster.until_joined(1).await;
     cluster.until("the error is cleared", |cluster| cluster.status().pools[0].message.is_empty()).await;
 
@@ -426,12 +426,12 @@ async fn provider_errors_are_reported_and_retried() {
     for _ in 0..3 {
         cluster.cloud.fail(ProviderCall::ListMachines, CloudError::Unavailable("nobody there".to_owned()));
     }
-    let held = cluster.cloud.hold(ProviderCall::ListMachines, false);
+    let held_call = cluster.cloud.hold(ProviderCall::ListMachines, false);
     cluster.resize(id, 4);
-    held.reached().await;
+    held_call.reached().await;
     let message = cluster.status().pools.remove(0).message;
     assert!(message.contains("nobody there"), "{message:?}");
-    held.release();
+    held_call.release();
     cluster.until_joined(4).await;
     cluster.until("the error is cleared", |cluster| cluster.status().pools[0].message.is_empty()).await;
 }
@@ -501,7 +501,7 @@ async fn service_load_balancer_is_created_updated_and_deleted() {
                 && cluster.address("web").is_none()
         })
         .await;
-    assert_eq!(cluster.ledger.lines.lock()[0].kind, "load-balancer");
+    assert_eq!(cluster.ledger.receipt_lines.lock()[0].kind, "load-balancer");
 
     // Change the type back.
     let mut changed = cluster.api.read(&SERVICES, "default", "web").unwrap();
@@ -536,9 +536,9 @@ async fn leader_crash_leaks_and_duplicates_no_load_balancer() {
         ("after it was created", ProviderCall::EnsureBalancer, true),
     ] {
         let mut cluster = TestCluster::new();
-        let held = cluster.cloud.hold(call, after);
+        let held_call = cluster.cloud.hold(call, after);
         cluster.service("web", "LoadBalancer");
-        held.reached().await;
+        held_call.reached().await;
         cluster.fail_over().await;
         cluster.until(description, |cluster| cluster.address("web").is_some()).await;
         assert_eq!(cluster.cloud.balancers().len(), 1, "{description}");
@@ -547,10 +547,10 @@ async fn leader_crash_leaks_and_duplicates_no_load_balancer() {
         let mut cluster = TestCluster::new();
         cluster.service("web", "LoadBalancer");
         cluster.until("an address", |cluster| cluster.address("web").is_some()).await;
-        let held = cluster.cloud.hold(ProviderCall::DeleteBalancer, after);
+        let held_call = cluster.cloud.hold(ProviderCall::DeleteBalancer, after);
         // A user has also removed the finalizer, so the Service is deleted immediately.
         cluster.api.remove(&SERVICES, "default", "web");
-        held.reached().await;
+        held_call.reached().await;
         cluster.fail_over().await;
         cluster
             .until(description, |cluster| {
@@ -571,10 +571,10 @@ async fn draining_cluster_deletes_everything_and_creates_nothing() {
         })
         .await;
     // Also kill the leader in the middle of the drain.
-    let held = cluster.cloud.hold(ProviderCall::DeleteMachine, true);
+    let held_call = cluster.cloud.hold(ProviderCall::DeleteMachine, true);
     *cluster.ledger.draining.lock() = true;
     cluster.control.drain();
-    held.reached().await;
+    held_call.reached().await;
     cluster.fail_over().await;
     cluster
         .until("drained", |cluster| {
@@ -583,7 +583,7 @@ async fn draining_cluster_deletes_everything_and_creates_nothing() {
         })
         .await;
     assert!(cluster.cloud.machines().is_empty() && cluster.cloud.balancers().is_empty());
-    assert_eq!(cluster.ledger.lines.lock().len(), 3);
+    assert_eq!(cluster.ledger.receipt_lines.lock().len(), 3);
     let (machines, balancers) =
         (cluster.cloud.count(ProviderCall::CreateMachine), cluster.cloud.count(ProviderCall::EnsureBalancer));
     cluster.service("late", "LoadBalancer");
@@ -608,14 +608,14 @@ async fn cluster_without_cloud_resources_makes_no_calls() {
 #[tokio::test]
 async fn a_deposed_leader_writes_nothing() {
     let mut cluster = TestCluster::new();
-    let held = cluster.cloud.hold(ProviderCall::CreateMachine, true);
+    let held_call = cluster.cloud.hold(ProviderCall::CreateMachine, true);
     cluster.pool(1);
-    held.reached().await;
+    held_call.reached().await;
     // Depose the leader without stopping it.
     let deposed = cluster.leader.take();
     cluster.start_leader();
     cluster.until_joined(1).await;
-    held.release();
+    held_call.release();
     tokio::time::sleep(Duration::from_millis(200)).await;
     cluster.until_joined(1).await;
     let entries = cluster.ledger.entries.lock().clone();

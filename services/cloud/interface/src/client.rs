@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::pki::CertificateAndKey;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
@@ -75,13 +75,13 @@ impl CloudProvider for RemoteProvider {
         response.into_inner().machine.ok_or_else(empty_response)?.try_into().map_err(malformed_response)
     }
 
-    async fn list_machines(&self, cluster: TenantId) -> Result<Vec<Machine>, CloudError> {
+    async fn list_machines(&self, cluster: ClusterId) -> Result<Vec<Machine>, CloudError> {
         let request = proto::ListMachinesRequest { cluster_id: cluster.to_string() };
         let response = self.client.clone().list_machines(request).await?.into_inner();
         response.machines.into_iter().map(|item| item.try_into().map_err(malformed_response)).collect()
     }
 
-    async fn delete_machine(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+    async fn delete_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         let request = proto::DeleteMachineRequest { cluster_id: cluster.to_string(), id: id.to_owned() };
         self.client.clone().delete_machine(request).await?;
         Ok(())
@@ -93,13 +93,13 @@ impl CloudProvider for RemoteProvider {
         response.into_inner().load_balancer.ok_or_else(empty_response)?.try_into().map_err(malformed_response)
     }
 
-    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
+    async fn list_balancers(&self, cluster: ClusterId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
         let request = proto::ListLoadBalancersRequest { cluster_id: cluster.to_string() };
         let response = self.client.clone().list_load_balancers(request).await?.into_inner();
         response.load_balancers.into_iter().map(|item| item.try_into().map_err(malformed_response)).collect()
     }
 
-    async fn delete_balancer(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+    async fn delete_balancer(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         let request = proto::DeleteLoadBalancerRequest { cluster_id: cluster.to_string(), id: id.to_owned() };
         self.client.clone().delete_load_balancer(request).await?;
         Ok(())

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use base_clock::Timestamp;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 
 use crate::model::*;
 use crate::{CloudError, proto};
@@ -26,11 +26,11 @@ fn parse<T: FromStr>(description: &str, input: &str) -> ParseResult<T> {
     input.parse().map_err(|_| CloudError::Invalid(format!("invalid {description} {input:?}")))
 }
 
-pub(crate) fn cluster(input: &str) -> ParseResult<TenantId> {
+pub(crate) fn parse_cluster_id(input: &str) -> ParseResult<ClusterId> {
     parse("cluster id", input)
 }
 
-fn tags(input: impl IntoIterator<Item = (String, String)>) -> ParseResult<ResourceTags> {
+fn parse_tags(input: impl IntoIterator<Item = (String, String)>) -> ParseResult<ResourceTags> {
     let tags: ResourceTags = input.into_iter().collect();
     let is_valid = tags.len() <= MAX_TAGS
         && tags.iter().all(|(key, value)| key.len() <= MAX_TAG_LEN && value.len() <= MAX_TAG_LEN);
@@ -41,7 +41,7 @@ fn tags(input: impl IntoIterator<Item = (String, String)>) -> ParseResult<Resour
 }
 
 /// Validates a DNS label. The value is used as a Node name, as a host name and in paths.
-fn label(input: String) -> ParseResult<String> {
+fn parse_dns_label(input: String) -> ParseResult<String> {
     let bytes = input.as_bytes();
     let is_valid = (1..=63).contains(&bytes.len())
         && bytes.iter().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || *b == b'-')
@@ -50,7 +50,7 @@ fn label(input: String) -> ParseResult<String> {
     if is_valid { Ok(input) } else { Err(CloudError::Invalid(format!("{input:?} is not a DNS label"))) }
 }
 
-fn port(input: u32) -> ParseResult<u16> {
+fn parse_port(input: u32) -> ParseResult<u16> {
     match u16::try_from(input) {
         Ok(port) if port > 0 => Ok(port),
         _ => Err(CloudError::Invalid(format!("{input} is not a port"))),
@@ -58,7 +58,7 @@ fn port(input: u32) -> ParseResult<u16> {
 }
 
 /// Validates a CIDR such as `10.0.0.0/8` or `fd00::/8`.
-pub(crate) fn cidr(input: &str) -> ParseResult<()> {
+pub(crate) fn validate_cidr(input: &str) -> ParseResult<()> {
     let is_valid = input.split_once('/').is_some_and(|(address, prefix)| {
         let max = match address.parse() {
             Ok(IpAddr::V4(_)) => 32,
@@ -70,7 +70,7 @@ pub(crate) fn cidr(input: &str) -> ParseResult<()> {
     if is_valid { Ok(()) } else { Err(CloudError::Invalid(format!("{input:?} is not a CIDR"))) }
 }
 
-fn timestamp(unix_ms: i64) -> ParseResult<Timestamp> {
+fn parse_timestamp(unix_ms: i64) -> ParseResult<Timestamp> {
     Timestamp::from_millisecond(unix_ms)
         .map_err(|_| CloudError::Unavailable(format!("{unix_ms} is not a valid timestamp")))
 }
@@ -163,9 +163,9 @@ impl TryFrom<proto::CreateMachineRequest> for MachineSpec {
             value.join.ok_or_else(|| CloudError::Invalid("the join parameters are missing".to_owned()))?;
         let servers: ParseResult<Vec<_>> = join.servers.iter().map(|item| parse("server", item)).collect();
         Ok(MachineSpec {
-            cluster: cluster(&value.cluster_id)?,
+            cluster: parse_cluster_id(&value.cluster_id)?,
             client_token: value.client_token.parse()?,
-            name: label(value.name)?,
+            name: parse_dns_label(value.name)?,
             machine_type: value.machine_type,
             join: JoinParameters {
                 servers: servers?,
@@ -175,7 +175,7 @@ impl TryFrom<proto::CreateMachineRequest> for MachineSpec {
                 labels: join.labels.into_iter().collect(),
                 taints: join.taints.into_iter().map(Into::into).collect(),
             },
-            tags: tags(value.tags)?,
+            tags: parse_tags(value.tags)?,
         })
     }
 }
@@ -220,7 +220,7 @@ impl TryFrom<proto::Machine> for Machine {
             value.addresses.iter().map(|item| parse("address", item)).collect();
         Ok(Machine {
             id: value.id,
-            cluster: cluster(&value.cluster_id)?,
+            cluster: parse_cluster_id(&value.cluster_id)?,
             client_token: value.client_token.parse()?,
             name: value.name,
             machine_type: value.machine_type,
@@ -230,7 +230,7 @@ impl TryFrom<proto::Machine> for Machine {
             zone: value.zone,
             region: value.region,
             message: value.message,
-            created_at: timestamp(value.created_unix_ms)?,
+            created_at: parse_timestamp(value.created_unix_ms)?,
             tags: value.tags.into_iter().collect(),
         })
     }
@@ -296,11 +296,14 @@ impl TryFrom<proto::EnsureLoadBalancerRequest> for LoadBalancerSpec {
                     return Err(invalid("a listener's protocol must be TCP or UDP"));
                 }
             };
-            let listener =
-                LoadBalancerListener { port: port(item.port)?, protocol, node_port: port(item.node_port)? };
-            let taken =
+            let listener = LoadBalancerListener {
+                port: parse_port(item.port)?,
+                protocol,
+                node_port: parse_port(item.node_port)?,
+            };
+            let is_duplicate =
                 |other: &LoadBalancerListener| (other.port, other.protocol) == (listener.port, protocol);
-            if listeners.iter().any(taken) {
+            if listeners.iter().any(is_duplicate) {
                 return Err(CloudError::Invalid(format!("two listeners on port {}", item.port)));
             }
             listeners.push(listener);
@@ -313,7 +316,7 @@ impl TryFrom<proto::EnsureLoadBalancerRequest> for LoadBalancerSpec {
             })
         };
         let targets: ParseResult<Vec<_>> = value.targets.into_iter().map(target).collect();
-        value.source_ranges.iter().try_for_each(|range| cidr(range))?;
+        value.source_ranges.iter().try_for_each(|range| validate_cidr(range))?;
         if check.interval_ms == 0 || check.timeout_ms == 0 {
             return Err(invalid("the health check's interval and timeout must be greater than zero"));
         }
@@ -322,21 +325,21 @@ impl TryFrom<proto::EnsureLoadBalancerRequest> for LoadBalancerSpec {
         }
         let requested = Some(&value.wanted_address).filter(|text| !text.is_empty());
         Ok(LoadBalancerSpec {
-            cluster: cluster(&value.cluster_id)?,
+            cluster: parse_cluster_id(&value.cluster_id)?,
             client_token: value.client_token.parse()?,
             name: value.name,
             listeners,
             targets: targets?,
             source_ranges: value.source_ranges,
             health_check: HealthCheck {
-                port: port(check.port)?,
+                port: parse_port(check.port)?,
                 http_path: Some(check.http_path).filter(|path| !path.is_empty()),
                 interval_ms: check.interval_ms,
                 timeout_ms: check.timeout_ms,
                 unhealthy_after: check.unhealthy_after.max(1),
                 healthy_after: check.healthy_after.max(1),
             },
-            tags: tags(value.tags)?,
+            tags: parse_tags(value.tags)?,
             requested_address: requested.map(|text| parse("requested address", text)).transpose()?,
         })
     }
@@ -379,14 +382,14 @@ impl TryFrom<proto::LoadBalancer> for CloudLoadBalancer {
             value.addresses.iter().map(|item| parse("address", item)).collect();
         Ok(CloudLoadBalancer {
             id: value.id,
-            cluster: cluster(&value.cluster_id)?,
+            cluster: parse_cluster_id(&value.cluster_id)?,
             client_token: value.client_token.parse()?,
             name: value.name,
             state,
             addresses: addresses?,
             hostname: Some(value.hostname).filter(|name| !name.is_empty()),
             message: value.message,
-            created_at: timestamp(value.created_unix_ms)?,
+            created_at: parse_timestamp(value.created_unix_ms)?,
             tags: value.tags.into_iter().collect(),
         })
     }
@@ -398,7 +401,7 @@ mod tests {
 
     fn balancer() -> proto::EnsureLoadBalancerRequest {
         proto::EnsureLoadBalancerRequest {
-            cluster_id: TenantId::generate().to_string(),
+            cluster_id: ClusterId::generate().to_string(),
             client_token: "a-1".to_owned(),
             listeners: vec![proto::Listener { port: 80, protocol: 1, node_port: 30080 }],
             health_check: Some(proto::HealthCheck {
@@ -453,7 +456,7 @@ mod tests {
     fn machines_have_names_that_are_safe_in_paths() {
         for (name, is_valid) in [("pool-a-1", true), ("1a", true), ("", false), ("..", false), ("A", false)] {
             let request = proto::CreateMachineRequest {
-                cluster_id: TenantId::generate().to_string(),
+                cluster_id: ClusterId::generate().to_string(),
                 client_token: "t".to_owned(),
                 name: name.to_owned(),
                 join: Some(proto::Join::default()),

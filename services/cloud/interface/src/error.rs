@@ -36,7 +36,7 @@ impl CloudError {
     }
     /// Returns true if the failed call certainly created nothing. After [`CloudError::Unavailable`], the
     /// outcome is unknown.
-    pub fn is_certain(&self) -> bool {
+    pub fn is_outcome_certain(&self) -> bool {
         !matches!(self, CloudError::Unavailable(_))
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use base_clock::Timestamp;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -39,7 +39,7 @@ pub struct FakeProvider {
 struct FakeState {
     machines: BTreeMap<String, Machine>,
     balancers: BTreeMap<String, (LoadBalancerSpec, CloudLoadBalancer)>,
-    created: u32,
+    created_count: u32,
     quota: Option<usize>,
     boots_slowly: bool,
     faults: VecDeque<(ProviderCall, InjectedFault)>,
@@ -110,7 +110,7 @@ impl FakeProvider {
         self.state.lock().calls.clone()
     }
     pub fn count(&self, call: ProviderCall) -> usize {
-        self.state.lock().calls.iter().filter(|(item, _)| *item == call).count()
+        self.state.lock().calls.iter().filter(|(recorded, _)| *recorded == call).count()
     }
     pub fn machines(&self) -> Vec<Machine> {
         self.state.lock().machines.values().cloned().collect()
@@ -118,7 +118,7 @@ impl FakeProvider {
     pub fn balancers(&self) -> Vec<(LoadBalancerSpec, CloudLoadBalancer)> {
         self.state.lock().balancers.values().cloned().collect()
     }
-    pub fn join_of(&self, machine_name: &str) -> Option<JoinParameters> {
+    pub fn join_parameters_of(&self, machine_name: &str) -> Option<JoinParameters> {
         self.state.lock().joins.get(machine_name).cloned()
     }
     /// Simulates an external change of a machine's state.
@@ -141,34 +141,34 @@ impl FakeProvider {
         &self,
         call: ProviderCall,
         subject: &str,
-        act: impl FnOnce(&mut FakeState) -> Result<T, CloudError>,
+        effect: impl FnOnce(&mut FakeState) -> Result<T, CloudError>,
     ) -> Result<T, CloudError> {
         let fault = {
             let mut state = self.state.lock();
             state.calls.push((call, subject.to_owned()));
-            let at = state.faults.iter().position(|(item, _)| *item == call);
-            at.and_then(|at| state.faults.remove(at)).map(|(_, fault)| fault)
+            let index = state.faults.iter().position(|(item, _)| *item == call);
+            index.and_then(|index| state.faults.remove(index)).map(|(_, fault)| fault)
         };
-        let stop = async |reached: &Semaphore, go: &Semaphore| {
+        let pause = async |reached: &Semaphore, go: &Semaphore| {
             reached.add_permits(1);
             if let Ok(permit) = go.acquire().await {
                 permit.forget();
             }
         };
         match fault {
-            None => act(&mut self.state.lock()),
+            None => effect(&mut self.state.lock()),
             Some(InjectedFault::Fail(error)) => Err(error),
             Some(InjectedFault::LoseResponse) => {
-                act(&mut self.state.lock())?;
+                effect(&mut self.state.lock())?;
                 Err(CloudError::Unavailable("the connection broke".to_owned()))
             }
             Some(InjectedFault::Hold { after: false, reached, go }) => {
-                stop(&reached, &go).await;
-                act(&mut self.state.lock())
+                pause(&reached, &go).await;
+                effect(&mut self.state.lock())
             }
             Some(InjectedFault::Hold { after: true, reached, go }) => {
-                let outcome = act(&mut self.state.lock());
-                stop(&reached, &go).await;
+                let outcome = effect(&mut self.state.lock());
+                pause(&reached, &go).await;
                 outcome
             }
         }
@@ -178,7 +178,7 @@ impl FakeProvider {
 #[async_trait]
 impl CloudProvider for FakeProvider {
     async fn describe(&self) -> Result<ProviderDescription, CloudError> {
-        let kind = |name: &str, cpu_millis, memory_bytes| MachineType {
+        let machine_type = |name: &str, cpu_millis, memory_bytes| MachineType {
             name: name.to_owned(),
             cpu_millis,
             memory_bytes,
@@ -187,7 +187,10 @@ impl CloudProvider for FakeProvider {
             Ok(ProviderDescription {
                 name: "fake".to_owned(),
                 capabilities: ProviderCapabilities { machines: true, balancers: true, udp: true },
-                machine_types: vec![kind("small", 1000, 1 << 30), kind("large", 8000, 16 << 30)],
+                machine_types: vec![
+                    machine_type("small", 1000, 1 << 30),
+                    machine_type("large", 8000, 16 << 30),
+                ],
                 address_pools: vec!["198.51.100.0/24".to_owned()],
                 region: "nowhere".to_owned(),
             })
@@ -197,14 +200,14 @@ impl CloudProvider for FakeProvider {
 
     async fn create_machine(&self, spec: &MachineSpec) -> Result<Machine, CloudError> {
         self.run_call(ProviderCall::CreateMachine, spec.client_token.as_str(), |state| {
-            let same =
+            let has_same_token =
                 |item: &&Machine| item.cluster == spec.cluster && item.client_token == spec.client_token;
-            if let Some(found) = state.machines.values().find(same) {
-                let fits = found.name == spec.name
-                    && (spec.machine_type.is_empty() || found.machine_type == spec.machine_type);
-                return match fits {
-                    true => Ok(found.clone()),
-                    false => Err(CloudError::TokenUsed(format!("it belongs to machine {}", found.id))),
+            if let Some(existing) = state.machines.values().find(has_same_token) {
+                let matches_spec = existing.name == spec.name
+                    && (spec.machine_type.is_empty() || existing.machine_type == spec.machine_type);
+                return match matches_spec {
+                    true => Ok(existing.clone()),
+                    false => Err(CloudError::TokenUsed(format!("it belongs to machine {}", existing.id))),
                 };
             }
             let machine_type = match spec.machine_type.as_str() {
@@ -215,9 +218,9 @@ impl CloudProvider for FakeProvider {
             if state.quota.is_some_and(|max| state.machines.len() >= max) {
                 return Err(CloudError::Exhausted("the machine quota is reached".to_owned()));
             }
-            state.created += 1;
-            let id = format!("m-{:04}", state.created);
-            let [.., high, low] = state.created.to_be_bytes();
+            state.created_count += 1;
+            let id = format!("m-{:04}", state.created_count);
+            let [.., high, low] = state.created_count.to_be_bytes();
             let machine = Machine {
                 provider_id: format!("fake:///{id}"),
                 id: id.clone(),
@@ -240,14 +243,14 @@ impl CloudProvider for FakeProvider {
         .await
     }
 
-    async fn list_machines(&self, cluster: TenantId) -> Result<Vec<Machine>, CloudError> {
+    async fn list_machines(&self, cluster: ClusterId) -> Result<Vec<Machine>, CloudError> {
         self.run_call(ProviderCall::ListMachines, "", |state| {
             Ok(state.machines.values().filter(|item| item.cluster == cluster).cloned().collect())
         })
         .await
     }
 
-    async fn delete_machine(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+    async fn delete_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         self.run_call(ProviderCall::DeleteMachine, id, |state| {
             if state.machines.get(id).is_some_and(|item| item.cluster == cluster) {
                 state.machines.remove(id);
@@ -259,17 +262,18 @@ impl CloudProvider for FakeProvider {
 
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         self.run_call(ProviderCall::EnsureBalancer, spec.client_token.as_str(), |state| {
-            let same = |(item, _): &&mut (LoadBalancerSpec, CloudLoadBalancer)| {
+            let has_same_token = |(item, _): &&mut (LoadBalancerSpec, CloudLoadBalancer)| {
                 item.cluster == spec.cluster && item.client_token == spec.client_token
             };
-            if let Some((described, balancer)) = state.balancers.values_mut().find(same) {
-                *described = spec.clone();
+            if let Some((stored_spec, balancer)) = state.balancers.values_mut().find(has_same_token) {
+                *stored_spec = spec.clone();
                 return Ok(balancer.clone());
             }
-            state.created += 1;
-            let id = format!("lb-{:04}", state.created);
-            let last = state.created.to_be_bytes()[3];
-            let address = spec.requested_address.unwrap_or(IpAddr::V4(Ipv4Addr::new(198, 51, 100, last)));
+            state.created_count += 1;
+            let id = format!("lb-{:04}", state.created_count);
+            let last_octet = state.created_count.to_be_bytes()[3];
+            let address =
+                spec.requested_address.unwrap_or(IpAddr::V4(Ipv4Addr::new(198, 51, 100, last_octet)));
             let balancer = CloudLoadBalancer {
                 id: id.clone(),
                 cluster: spec.cluster,
@@ -288,15 +292,15 @@ impl CloudProvider for FakeProvider {
         .await
     }
 
-    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
+    async fn list_balancers(&self, cluster: ClusterId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
         self.run_call(ProviderCall::ListBalancers, "", |state| {
-            let own = state.balancers.values().filter(|(spec, _)| spec.cluster == cluster);
-            Ok(own.map(|(_, balancer)| balancer.clone()).collect())
+            let cluster_balancers = state.balancers.values().filter(|(spec, _)| spec.cluster == cluster);
+            Ok(cluster_balancers.map(|(_, balancer)| balancer.clone()).collect())
         })
         .await
     }
 
-    async fn delete_balancer(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+    async fn delete_balancer(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         self.run_call(ProviderCall::DeleteBalancer, id, |state| {
             if state.balancers.get(id).is_some_and(|(spec, _)| spec.cluster == cluster) {
                 state.balancers.remove(id);

@@ -26,7 +26,7 @@ pub struct ProviderIdentity {
 }
 
 impl ProviderIdentity {
-    pub fn issued(&self) -> CertificateAndKey {
+    pub fn certificate_and_key(&self) -> CertificateAndKey {
         CertificateAndKey { cert_pem: self.cert_pem.clone(), key_pem: self.key_pem.clone() }
     }
 }

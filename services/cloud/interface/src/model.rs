@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use base_clock::Timestamp;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use crate::CloudError;
@@ -37,17 +37,17 @@ pub trait CloudProvider: Send + Sync + 'static {
     /// machine type, `Exhausted` if a quota is reached.
     async fn create_machine(&self, spec: &MachineSpec) -> Result<Machine, CloudError>;
     /// Returns all machines of the cluster that are not fully deleted.
-    async fn list_machines(&self, cluster: TenantId) -> Result<Vec<Machine>, CloudError>;
+    async fn list_machines(&self, cluster: ClusterId) -> Result<Vec<Machine>, CloudError>;
     /// Starts deleting a machine. Succeeds without effect if it does not exist or belongs to another cluster.
-    async fn delete_machine(&self, cluster: TenantId, id: &str) -> Result<(), CloudError>;
+    async fn delete_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError>;
 
     /// Creates the load balancer with this cluster and client token, or updates it to match `spec`.
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError>;
     /// Returns all load balancers of the cluster that are not fully deleted.
-    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<CloudLoadBalancer>, CloudError>;
+    async fn list_balancers(&self, cluster: ClusterId) -> Result<Vec<CloudLoadBalancer>, CloudError>;
     /// Starts deleting a load balancer. Succeeds without effect if it does not exist or belongs to another
     /// cluster.
-    async fn delete_balancer(&self, cluster: TenantId, id: &str) -> Result<(), CloudError>;
+    async fn delete_balancer(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError>;
 }
 
 /// A provider's name, capabilities and machine types.
@@ -131,7 +131,7 @@ impl fmt::Display for ClientToken {
 /// The specification of a machine to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineSpec {
-    pub cluster: TenantId,
+    pub cluster: ClusterId,
     pub client_token: ClientToken,
     /// The name of the machine's Node. Must be a DNS label.
     pub name: String,
@@ -180,7 +180,7 @@ pub struct Taint {
 pub struct Machine {
     /// Unique within the provider.
     pub id: String,
-    pub cluster: TenantId,
+    pub cluster: ClusterId,
     pub client_token: ClientToken,
     pub name: String,
     pub machine_type: String,
@@ -210,7 +210,7 @@ pub enum MachineState {
 /// The desired state of a load balancer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadBalancerSpec {
-    pub cluster: TenantId,
+    pub cluster: ClusterId,
     pub client_token: ClientToken,
     /// A display name, such as `default/web`.
     pub name: String,
@@ -266,7 +266,7 @@ pub struct HealthCheck {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CloudLoadBalancer {
     pub id: String,
-    pub cluster: TenantId,
+    pub cluster: ClusterId,
     pub client_token: ClientToken,
     pub name: String,
     pub state: LoadBalancerState,

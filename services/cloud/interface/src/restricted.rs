@@ -1,7 +1,7 @@
 //! Restricts a cloud provider for organizations that may not create machines with it.
 
 use async_trait::async_trait;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 
 use crate::{
     CloudError, CloudLoadBalancer, CloudProvider, LoadBalancerSpec, Machine, MachineSpec,
@@ -22,11 +22,11 @@ impl CloudProvider for WithoutNewMachines {
         Err(CloudError::Unsupported(reason.to_owned()))
     }
 
-    async fn list_machines(&self, cluster: TenantId) -> Result<Vec<Machine>, CloudError> {
+    async fn list_machines(&self, cluster: ClusterId) -> Result<Vec<Machine>, CloudError> {
         self.0.list_machines(cluster).await
     }
 
-    async fn delete_machine(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+    async fn delete_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         self.0.delete_machine(cluster, id).await
     }
 
@@ -34,11 +34,11 @@ impl CloudProvider for WithoutNewMachines {
         self.0.ensure_balancer(spec).await
     }
 
-    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
+    async fn list_balancers(&self, cluster: ClusterId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
         self.0.list_balancers(cluster).await
     }
 
-    async fn delete_balancer(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+    async fn delete_balancer(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         self.0.delete_balancer(cluster, id).await
     }
 }

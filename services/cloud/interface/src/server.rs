@@ -40,8 +40,8 @@ pub fn serve(
     let stop = tasks.stopping();
     tasks.spawn_graceful(async move {
         let incoming = TcpListenerStream::new(listener);
-        let until = async move { stop.cancelled().await };
-        if let Err(error) = server.serve_with_incoming_shutdown(incoming, until).await {
+        let shutdown = async move { stop.cancelled().await };
+        if let Err(error) = server.serve_with_incoming_shutdown(incoming, shutdown).await {
             tracing::error!(error = %base_error::chain(&error), "failed to serve the provider's gRPC API");
         }
     });
@@ -86,7 +86,7 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::ListMachinesRequest>,
     ) -> Result<Response<proto::ListMachinesResponse>, Status> {
-        let cluster = convert::cluster(&request.into_inner().cluster_id)?;
+        let cluster = convert::parse_cluster_id(&request.into_inner().cluster_id)?;
         let machines = self.0.list_machines(cluster).await?.into_iter().map(Into::into).collect();
         Ok(Response::new(proto::ListMachinesResponse { machines }))
     }
@@ -96,7 +96,7 @@ impl Provider for ProviderService {
         request: Request<proto::DeleteMachineRequest>,
     ) -> Result<Response<proto::DeleteMachineResponse>, Status> {
         let request = request.into_inner();
-        self.0.delete_machine(convert::cluster(&request.cluster_id)?, &request.id).await?;
+        self.0.delete_machine(convert::parse_cluster_id(&request.cluster_id)?, &request.id).await?;
         Ok(Response::new(proto::DeleteMachineResponse {}))
     }
 
@@ -113,7 +113,7 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::ListLoadBalancersRequest>,
     ) -> Result<Response<proto::ListLoadBalancersResponse>, Status> {
-        let cluster = convert::cluster(&request.into_inner().cluster_id)?;
+        let cluster = convert::parse_cluster_id(&request.into_inner().cluster_id)?;
         let load_balancers = self.0.list_balancers(cluster).await?.into_iter().map(Into::into).collect();
         Ok(Response::new(proto::ListLoadBalancersResponse { load_balancers }))
     }
@@ -123,7 +123,7 @@ impl Provider for ProviderService {
         request: Request<proto::DeleteLoadBalancerRequest>,
     ) -> Result<Response<proto::DeleteLoadBalancerResponse>, Status> {
         let request = request.into_inner();
-        self.0.delete_balancer(convert::cluster(&request.cluster_id)?, &request.id).await?;
+        self.0.delete_balancer(convert::parse_cluster_id(&request.cluster_id)?, &request.id).await?;
         Ok(Response::new(proto::DeleteLoadBalancerResponse {}))
     }
 }

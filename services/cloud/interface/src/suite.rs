@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 
 use crate::CloudError;
 use crate::model::*;
@@ -34,7 +34,7 @@ impl SuiteHarness {
         }
     }
 
-    fn machine(&self, cluster: TenantId, token: &str, name: &str) -> MachineSpec {
+    fn machine(&self, cluster: ClusterId, token: &str, name: &str) -> MachineSpec {
         MachineSpec {
             cluster,
             client_token: token.parse().expect("a token of the suite"),
@@ -45,7 +45,7 @@ impl SuiteHarness {
         }
     }
 
-    fn balancer(&self, cluster: TenantId, token: &str) -> LoadBalancerSpec {
+    fn balancer(&self, cluster: ClusterId, token: &str) -> LoadBalancerSpec {
         LoadBalancerSpec {
             cluster,
             client_token: token.parse().expect("a token of the suite"),
@@ -74,17 +74,17 @@ impl SuiteHarness {
         let deadline = Instant::now() + self.timeout;
         loop {
             match check().await {
-                Ok(found) => return found,
+                Ok(value) => return value,
                 Err(reason) if Instant::now() > deadline => panic!("{description}: {reason}"),
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }
     }
 
-    async fn wait_until_machine_deleted(&self, cluster: TenantId, id: &str) {
+    async fn wait_until_machine_deleted(&self, cluster: ClusterId, id: &str) {
         self.until("a deleted machine disappears from the list", async || {
-            let left = self.cloud.list_machines(cluster).await.map_err(|error| error.to_string())?;
-            match left.iter().find(|item| item.id == id) {
+            let remaining = self.cloud.list_machines(cluster).await.map_err(|error| error.to_string())?;
+            match remaining.iter().find(|item| item.id == id) {
                 None => Ok(()),
                 Some(item) => Err(format!("{item:?} is still there")),
             }
@@ -95,7 +95,7 @@ impl SuiteHarness {
 
 /// Returns a token that no earlier run has used.
 fn unique_token() -> String {
-    format!("suite-{}", TenantId::generate())
+    format!("suite-{}", ClusterId::generate())
 }
 
 pub async fn describes_itself(harness: &SuiteHarness) {
@@ -105,8 +105,11 @@ pub async fn describes_itself(harness: &SuiteHarness) {
         !description.capabilities.machines || !description.machine_types.is_empty(),
         "machines have types"
     );
-    for kind in &description.machine_types {
-        assert!(kind.cpu_millis > 0 && kind.memory_bytes > 0, "{kind:?} must have CPU and memory");
+    for machine_type in &description.machine_types {
+        assert!(
+            machine_type.cpu_millis > 0 && machine_type.memory_bytes > 0,
+            "{machine_type:?} must have CPU and memory"
+        );
     }
 }
 
@@ -114,18 +117,21 @@ pub async fn describes_itself(harness: &SuiteHarness) {
 pub async fn machines(harness: &SuiteHarness) {
     describes_itself(harness).await;
     let cloud = &harness.cloud;
-    let (ours, theirs) = (TenantId::generate(), TenantId::generate());
-    assert_eq!(cloud.list_machines(ours).await.expect("list"), [], "a fresh cluster has none");
+    let (cluster_a, cluster_b) = (ClusterId::generate(), ClusterId::generate());
+    assert_eq!(cloud.list_machines(cluster_a).await.expect("list"), [], "a fresh cluster has none");
 
     // Repeated and concurrent calls with the same token create one machine.
     let token = unique_token();
-    let spec = harness.machine(ours, &token, "suite-a");
+    let spec = harness.machine(cluster_a, &token, "suite-a");
     let (first, second) = tokio::join!(cloud.create_machine(&spec), cloud.create_machine(&spec));
     let (first, second) = (first.expect("create"), second.expect("create at the same time"));
     assert_eq!(first.id, second.id, "one token creates one machine");
-    let again = cloud.create_machine(&spec).await.expect("create again");
-    assert_eq!(again.id, first.id, "one token creates one machine");
-    assert_eq!((again.cluster, again.client_token.as_str(), again.name.as_str()), (ours, &*token, "suite-a"));
+    let repeated = cloud.create_machine(&spec).await.expect("create again");
+    assert_eq!(repeated.id, first.id, "one token creates one machine");
+    assert_eq!(
+        (repeated.cluster, repeated.client_token.as_str(), repeated.name.as_str()),
+        (cluster_a, &*token, "suite-a")
+    );
     let scheme = cloud.describe().await.expect("describe").name;
     assert!(
         first.provider_id.starts_with(&format!("{scheme}://")),
@@ -134,34 +140,34 @@ pub async fn machines(harness: &SuiteHarness) {
     );
 
     // The machine is listed with its token and tags, and only for its own cluster.
-    let listed = cloud.list_machines(ours).await.expect("list");
+    let listed = cloud.list_machines(cluster_a).await.expect("list");
     assert_eq!(listed.len(), 1, "{listed:?}");
     assert_eq!(listed[0].client_token.as_str(), token);
     assert_eq!(listed[0].provider_id, first.provider_id);
     assert_eq!(listed[0].tags.get("suite"), Some(&token));
-    assert_eq!(cloud.list_machines(theirs).await.expect("list"), [], "another cluster does not see it");
+    assert_eq!(cloud.list_machines(cluster_b).await.expect("list"), [], "another cluster does not see it");
 
     // The same token in another cluster is another machine.
-    let other = cloud.create_machine(&harness.machine(theirs, &token, "suite-a")).await.expect("create");
+    let other = cloud.create_machine(&harness.machine(cluster_b, &token, "suite-a")).await.expect("create");
     assert_ne!(other.id, first.id, "tokens are scoped to a cluster");
 
     // A token cannot be reused for a different machine.
-    let changed = cloud.create_machine(&harness.machine(ours, &token, "suite-b")).await;
+    let changed = cloud.create_machine(&harness.machine(cluster_a, &token, "suite-b")).await;
     assert!(matches!(changed, Err(CloudError::TokenUsed(_))), "{changed:?}");
 
     // An unknown machine type is a permanent error and creates nothing.
-    let mut wrong = harness.machine(ours, &unique_token(), "suite-c");
-    wrong.machine_type = "no-such-type".to_owned();
-    let refused = cloud.create_machine(&wrong).await;
-    assert!(matches!(refused, Err(CloudError::Invalid(_))), "{refused:?}");
-    assert_eq!(cloud.list_machines(ours).await.expect("list").len(), 1, "nothing was created");
+    let mut invalid_spec = harness.machine(cluster_a, &unique_token(), "suite-c");
+    invalid_spec.machine_type = "no-such-type".to_owned();
+    let result = cloud.create_machine(&invalid_spec).await;
+    assert!(matches!(result, Err(CloudError::Invalid(_))), "{result:?}");
+    assert_eq!(cloud.list_machines(cluster_a).await.expect("list").len(), 1, "nothing was created");
 
     // The machine reaches the running state and has an address.
     harness
         .until("a machine runs", async || {
-            let machines = cloud.list_machines(ours).await.map_err(|error| error.to_string())?;
-            let found = machines.iter().find(|first| first.client_token.as_str() == token);
-            match found {
+            let machines = cloud.list_machines(cluster_a).await.map_err(|error| error.to_string())?;
+            let machine = machines.iter().find(|first| first.client_token.as_str() == token);
+            match machine {
                 Some(first) if first.state == MachineState::Running && !first.addresses.is_empty() => Ok(()),
                 other => Err(format!("{other:?}")),
             }
@@ -170,43 +176,46 @@ pub async fn machines(harness: &SuiteHarness) {
 
     // Deleting another cluster's machine has no effect. Deleting a machine twice, or one that does not exist,
     // succeeds.
-    cloud.delete_machine(theirs, &first.id).await.expect("deleting another cluster's machine has no effect");
-    assert_eq!(cloud.list_machines(ours).await.expect("list").len(), 1, "still there");
-    cloud.delete_machine(ours, &first.id).await.expect("delete");
-    cloud.delete_machine(ours, &first.id).await.expect("delete again");
-    harness.wait_until_machine_deleted(ours, &first.id).await;
-    cloud.delete_machine(ours, &first.id).await.expect("delete an already deleted machine");
-    cloud.delete_machine(theirs, &other.id).await.expect("delete");
-    harness.wait_until_machine_deleted(theirs, &other.id).await;
+    cloud
+        .delete_machine(cluster_b, &first.id)
+        .await
+        .expect("deleting another cluster's machine has no effect");
+    assert_eq!(cloud.list_machines(cluster_a).await.expect("list").len(), 1, "still there");
+    cloud.delete_machine(cluster_a, &first.id).await.expect("delete");
+    cloud.delete_machine(cluster_a, &first.id).await.expect("delete again");
+    harness.wait_until_machine_deleted(cluster_a, &first.id).await;
+    cloud.delete_machine(cluster_a, &first.id).await.expect("delete an already deleted machine");
+    cloud.delete_machine(cluster_b, &other.id).await.expect("delete");
+    harness.wait_until_machine_deleted(cluster_b, &other.id).await;
 }
 
 /// Tests all guarantees about load balancers.
 pub async fn balancers(harness: &SuiteHarness) {
     let cloud = &harness.cloud;
-    let (ours, theirs) = (TenantId::generate(), TenantId::generate());
-    assert_eq!(cloud.list_balancers(ours).await.expect("list"), [], "a fresh cluster has none");
+    let (cluster_a, cluster_b) = (ClusterId::generate(), ClusterId::generate());
+    assert_eq!(cloud.list_balancers(cluster_a).await.expect("list"), [], "a fresh cluster has none");
 
     let token = unique_token();
-    let mut spec = harness.balancer(ours, &token);
+    let mut spec = harness.balancer(cluster_a, &token);
     let (first, second) = tokio::join!(cloud.ensure_balancer(&spec), cloud.ensure_balancer(&spec));
     let (first, second) = (first.expect("ensure"), second.expect("ensure at the same time"));
     assert_eq!(first.id, second.id, "one token creates one balancer");
 
     let ready = harness
         .until("a balancer is active and has an address or a name", async || {
-            let found = cloud.list_balancers(ours).await.map_err(|error| error.to_string())?;
-            let [found] = &found[..] else { return Err(format!("{found:?}")) };
-            let reachable = !found.addresses.is_empty() || found.hostname.is_some();
-            match found.state == LoadBalancerState::Active && reachable {
-                true => Ok(found.clone()),
-                false => Err(format!("{found:?}")),
+            let listed = cloud.list_balancers(cluster_a).await.map_err(|error| error.to_string())?;
+            let [listed] = &listed[..] else { return Err(format!("{listed:?}")) };
+            let reachable = !listed.addresses.is_empty() || listed.hostname.is_some();
+            match listed.state == LoadBalancerState::Active && reachable {
+                true => Ok(listed.clone()),
+                false => Err(format!("{listed:?}")),
             }
         })
         .await;
     assert_eq!(ready.id, first.id);
     assert_eq!(ready.client_token.as_str(), token);
     assert_eq!(ready.tags.get("suite"), Some(&token));
-    assert_eq!(cloud.list_balancers(theirs).await.expect("list"), [], "another cluster does not see it");
+    assert_eq!(cloud.list_balancers(cluster_b).await.expect("list"), [], "another cluster does not see it");
 
     // An update keeps the load balancer's ID and address.
     spec.listeners = vec![
@@ -218,30 +227,30 @@ pub async fn balancers(harness: &SuiteHarness) {
     let changed = cloud.ensure_balancer(&spec).await.expect("change");
     assert_eq!(changed.id, first.id, "an update keeps the ID");
     let address_of = |first: &CloudLoadBalancer| (first.addresses.clone(), first.hostname.clone());
-    let after = cloud.list_balancers(ours).await.expect("list");
+    let after = cloud.list_balancers(cluster_a).await.expect("list");
     assert_eq!(
         after.iter().map(address_of).collect::<Vec<_>>(),
         [address_of(&ready)],
         "an update keeps the address"
     );
 
-    let other = cloud.ensure_balancer(&harness.balancer(theirs, &token)).await.expect("ensure");
+    let other = cloud.ensure_balancer(&harness.balancer(cluster_b, &token)).await.expect("ensure");
     assert_ne!(other.id, first.id, "tokens are scoped to a cluster");
 
     cloud
-        .delete_balancer(theirs, &first.id)
+        .delete_balancer(cluster_b, &first.id)
         .await
         .expect("deleting another cluster's load balancer has no effect");
-    assert_eq!(cloud.list_balancers(ours).await.expect("list").len(), 1, "still there");
-    for (cluster, id) in [(ours, &first.id), (ours, &first.id), (theirs, &other.id)] {
+    assert_eq!(cloud.list_balancers(cluster_a).await.expect("list").len(), 1, "still there");
+    for (cluster, id) in [(cluster_a, &first.id), (cluster_a, &first.id), (cluster_b, &other.id)] {
         cloud.delete_balancer(cluster, id).await.expect("delete, or delete again");
     }
-    for cluster in [ours, theirs] {
+    for cluster in [cluster_a, cluster_b] {
         harness
             .until("a deleted load balancer disappears from the list", async || {
                 match cloud.list_balancers(cluster).await.map_err(|error| error.to_string())?.as_slice() {
                     [] => Ok(()),
-                    left => Err(format!("{left:?}")),
+                    remaining => Err(format!("{remaining:?}")),
                 }
             })
             .await;

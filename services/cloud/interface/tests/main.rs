@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::pki::{Ca, CertificateAndKey, CertificateProfile, YEAR};
 use base_net::tasks::TaskGroup;
 use cloud_interface::fake::{FakeProvider, ProviderCall};
@@ -70,7 +70,7 @@ async fn rejects_untrusted_callers_and_reports_unavailable_provider() {
     assert_eq!(fake.count(ProviderCall::Describe), 1);
 
     fake.fail(ProviderCall::ListMachines, CloudError::Exhausted("enough".to_owned()));
-    let error = remote.list_machines(TenantId::generate()).await.unwrap_err();
+    let error = remote.list_machines(ClusterId::generate()).await.unwrap_err();
     assert_eq!(error, CloudError::Exhausted("enough".to_owned()));
 
     tasks.stop(std::time::Duration::from_secs(5)).await;

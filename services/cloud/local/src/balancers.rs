@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use base_clock::SharedClock;
 use base_files::write_private;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
 use cloud_interface::{CloudError, CloudLoadBalancer, LoadBalancerSpec, LoadBalancerState};
 use node_network::Subnet;
@@ -90,16 +90,19 @@ impl BalancerManager {
     async fn retry_pending(self: Arc<Self>) {
         loop {
             let mut running = self.running.lock().await;
-            let mut waiting = false;
-            for item in running.values_mut() {
-                let [address] = item.record.balancer.addresses[..] else { continue };
-                if item.record.balancer.state == LoadBalancerState::Pending {
-                    set_state(&mut item.record.balancer, item.proxy.apply(address, &item.record.spec).await);
-                    waiting |= item.record.balancer.state == LoadBalancerState::Pending;
+            let mut has_pending = false;
+            for balancer in running.values_mut() {
+                let [address] = balancer.record.balancer.addresses[..] else { continue };
+                if balancer.record.balancer.state == LoadBalancerState::Pending {
+                    set_state(
+                        &mut balancer.record.balancer,
+                        balancer.proxy.apply(address, &balancer.record.spec).await,
+                    );
+                    has_pending |= balancer.record.balancer.state == LoadBalancerState::Pending;
                 }
             }
             drop(running);
-            if !waiting {
+            if !has_pending {
                 return;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -108,16 +111,16 @@ impl BalancerManager {
 
     /// Closes all listeners. The records are kept.
     pub(crate) async fn stop(&self) {
-        for item in std::mem::take(&mut *self.running.lock().await).into_values() {
-            item.proxy.stop().await;
+        for balancer in std::mem::take(&mut *self.running.lock().await).into_values() {
+            balancer.proxy.stop().await;
         }
     }
 
     pub(crate) async fn ensure(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         let id = resource_id("lb", spec.cluster, &spec.client_token);
         let mut running = self.running.lock().await;
-        let (balancer, fresh) = match running.get(&id) {
-            Some(item) => (item.record.balancer.clone(), false),
+        let (balancer, is_new) = match running.get(&id) {
+            Some(entry) => (entry.record.balancer.clone(), false),
             None => {
                 if running.len() >= MAX_LOAD_BALANCERS {
                     return Err(CloudError::Exhausted(format!(
@@ -146,34 +149,35 @@ impl BalancerManager {
         let [address] = record.balancer.addresses[..] else {
             return Err(CloudError::Unavailable("the load balancer has no address".to_owned()));
         };
-        let same = running.get(&id).is_some_and(|item| {
-            item.record.spec == *spec && item.record.balancer.state == LoadBalancerState::Active
+        let is_unchanged = running.get(&id).is_some_and(|entry| {
+            entry.record.spec == *spec && entry.record.balancer.state == LoadBalancerState::Active
         });
-        if same {
+        if is_unchanged {
             return Ok(record.balancer);
         }
         // Write the record first, because a listener without a record could never be deleted.
         self.write(&record)?;
-        let mut item = match (fresh, running.remove(&id)) {
-            (false, Some(item)) => item,
+        let mut entry = match (is_new, running.remove(&id)) {
+            (false, Some(entry)) => entry,
             _ => RunningBalancer { record: record.clone(), proxy: L4Proxy::new(&self.tasks) },
         };
-        set_state(&mut record.balancer, item.proxy.apply(address, spec).await);
-        item.record = record.clone();
-        running.insert(id, item);
+        set_state(&mut record.balancer, entry.proxy.apply(address, spec).await);
+        entry.record = record.clone();
+        running.insert(id, entry);
         match record.balancer.state {
             LoadBalancerState::Active => Ok(record.balancer),
             _ => Err(CloudError::Unavailable(record.balancer.message)),
         }
     }
 
-    pub(crate) async fn list(&self, cluster: TenantId) -> Vec<CloudLoadBalancer> {
+    pub(crate) async fn list(&self, cluster: ClusterId) -> Vec<CloudLoadBalancer> {
         let running = self.running.lock().await;
-        let own = running.values().map(|item| &item.record.balancer).filter(|item| item.cluster == cluster);
-        own.cloned().collect()
+        let cluster_balancers =
+            running.values().map(|item| &item.record.balancer).filter(|item| item.cluster == cluster);
+        cluster_balancers.cloned().collect()
     }
 
-    pub(crate) async fn delete(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+    pub(crate) async fn delete(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         let mut running = self.running.lock().await;
         if running.get(id).is_none_or(|item| item.record.balancer.cluster != cluster) {
             return Ok(());
@@ -198,18 +202,18 @@ impl BalancerManager {
         running: &BTreeMap<String, RunningBalancer>,
         requested: Option<IpAddr>,
     ) -> Result<IpAddr, CloudError> {
-        let taken =
+        let is_in_use =
             |address: &IpAddr| running.values().any(|item| item.record.balancer.addresses.contains(address));
         if let Some(requested) = requested {
             return match self.pool.contains(requested) {
                 false => Err(CloudError::Invalid(format!("{requested} is not in {}", self.pool))),
-                true if taken(&requested) => {
+                true if is_in_use(&requested) => {
                     Err(CloudError::Exhausted(format!("{requested} is already in use")))
                 }
                 true => Ok(requested),
             };
         }
-        let free = (1..).map_while(|offset| self.pool.nth(offset)).find(|address| !taken(address));
+        let free = (1..).map_while(|offset| self.pool.address_at(offset)).find(|address| !is_in_use(address));
         free.ok_or_else(|| CloudError::Exhausted(format!("all addresses in {} are in use", self.pool)))
     }
 

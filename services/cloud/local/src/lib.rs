@@ -19,7 +19,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use base_clock::SharedClock;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
 use cloud_interface::{
     CloudError, CloudLoadBalancer, CloudProvider, LoadBalancerSpec, Machine, MachineSpec, MachineType,
@@ -153,12 +153,12 @@ impl LocalProvider {
     }
 
     fn machines(&self) -> Result<&Arc<MachineManager>, CloudError> {
-        let without = || {
+        let unsupported = || {
             CloudError::Unsupported(
                 "machines need root and containerd, which this provider was started without".to_owned(),
             )
         };
-        self.machines.as_ref().ok_or_else(without)
+        self.machines.as_ref().ok_or_else(unsupported)
     }
 
     /// Stops all machines and load balancers cleanly, so that the next start has nothing to clean up.
@@ -178,10 +178,10 @@ impl CloudProvider for LocalProvider {
     async fn create_machine(&self, spec: &MachineSpec) -> Result<Machine, CloudError> {
         self.machines()?.create(spec)
     }
-    async fn list_machines(&self, cluster: TenantId) -> Result<Vec<Machine>, CloudError> {
+    async fn list_machines(&self, cluster: ClusterId) -> Result<Vec<Machine>, CloudError> {
         Ok(self.machines.as_ref().map(|machines| machines.list(cluster)).unwrap_or_default())
     }
-    async fn delete_machine(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+    async fn delete_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         match &self.machines {
             Some(machines) => machines.delete(cluster, id),
             None => Ok(()),
@@ -190,17 +190,17 @@ impl CloudProvider for LocalProvider {
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         self.balancers.ensure(spec).await
     }
-    async fn list_balancers(&self, cluster: TenantId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
+    async fn list_balancers(&self, cluster: ClusterId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
         Ok(self.balancers.list(cluster).await)
     }
-    async fn delete_balancer(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+    async fn delete_balancer(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         self.balancers.delete(cluster, id).await
     }
 }
 
 /// Returns a short ID that is safe in paths and names. It is deterministic, so a crash in the middle of a
 /// creation cannot result in a duplicate.
-pub(crate) fn resource_id(kind: &str, cluster: TenantId, token: &cloud_interface::ClientToken) -> String {
+pub(crate) fn resource_id(kind: &str, cluster: ClusterId, token: &cloud_interface::ClientToken) -> String {
     use sha2::{Digest, Sha256};
     let digest = Sha256::digest(format!("{cluster}/{token}").as_bytes());
     format!("{kind}-{}", hex::encode(&digest[..6]))

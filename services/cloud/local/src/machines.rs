@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use base_child::{ChildHealth, ChildSpec};
 use base_clock::SharedClock;
 use base_files::write_private;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
 use cloud_interface::{CloudError, JoinParameters, Machine, MachineSpec, MachineState, MachineType};
 use node_agent::{BootstrapConfig, TaintConfig};
@@ -67,7 +67,7 @@ pub(crate) struct MachineManager {
     host: HostNetwork,
     clock: SharedClock,
     slots: Mutex<BTreeMap<String, MachineSlot>>,
-    starting: Semaphore,
+    start_permits: Semaphore,
     tasks: TaskGroup,
 }
 
@@ -98,7 +98,7 @@ impl MachineManager {
             }
         }
         let machines = Arc::new(MachineManager {
-            starting: Semaphore::new(MAX_CONCURRENT_STARTS),
+            start_permits: Semaphore::new(MAX_CONCURRENT_STARTS),
             slots: Mutex::new(slots),
             tasks: tasks.child(),
             settings,
@@ -109,15 +109,15 @@ impl MachineManager {
         for number in FIRST_NODE_NUMBER..MAX_NODES {
             machines.host.remove_node(number).await?;
         }
-        let found: Vec<(String, bool)> = {
+        let recorded: Vec<(String, bool)> = {
             let slots = machines.slots.lock();
             slots.iter().map(|(id, slot)| (id.clone(), slot.record.deleting)).collect()
         };
-        for (id, deleting) in found {
+        for (id, deleting) in recorded {
             if deleting && let Some(slot) = machines.slots.lock().get(&id) {
                 slot.delete.cancel();
             }
-            machines.clone().run(id);
+            machines.clone().spawn_machine_task(id);
         }
         Ok(machines)
     }
@@ -130,26 +130,26 @@ impl MachineManager {
         let id = resource_id("m", spec.cluster, &spec.client_token);
         let mut slots = self.slots.lock();
         if let Some(MachineSlot { record: MachineRecord { machine, .. }, .. }) = slots.get(&id) {
-            let fits = machine.name == spec.name
+            let matches_spec = machine.name == spec.name
                 && (spec.machine_type.is_empty() || machine.machine_type == spec.machine_type);
-            return match fits {
+            return match matches_spec {
                 true => Ok(machine.clone()),
                 false => Err(CloudError::TokenUsed(format!("it belongs to machine {}", machine.name))),
             };
         }
         let Some(machine_type) = requested_type else {
             let names: Vec<&str> = self.settings.types.iter().map(|item| item.name.as_str()).collect();
-            let given = &spec.machine_type;
+            let type_name = &spec.machine_type;
             return Err(CloudError::Invalid(format!(
-                "unknown machine type {given:?}; available types: {names:?}"
+                "unknown machine type {type_name:?}; available types: {names:?}"
             )));
         };
         if slots.len() >= usize::from(self.settings.max_machines) {
             let max = self.settings.max_machines;
             return Err(CloudError::Exhausted(format!("this provider supports at most {max} machines")));
         }
-        let taken = |number: &u8| slots.values().any(|slot| slot.record.number == *number);
-        let number = (FIRST_NODE_NUMBER..MAX_NODES).find(|number| !taken(number));
+        let is_in_use = |number: &u8| slots.values().any(|slot| slot.record.number == *number);
+        let number = (FIRST_NODE_NUMBER..MAX_NODES).find(|number| !is_in_use(number));
         let number =
             number.ok_or_else(|| CloudError::Exhausted("the bridge has no free addresses".to_owned()))?;
         let address = self.host.node_address(number).map_err(unavailable)?;
@@ -177,17 +177,18 @@ impl MachineManager {
         let machine = record.machine.clone();
         slots.insert(id.clone(), MachineSlot { record, delete: CancellationToken::new() });
         drop(slots);
-        self.clone().run(id);
+        self.clone().spawn_machine_task(id);
         Ok(machine)
     }
 
-    pub(crate) fn list(&self, cluster: TenantId) -> Vec<Machine> {
+    pub(crate) fn list(&self, cluster: ClusterId) -> Vec<Machine> {
         let slots = self.slots.lock();
-        let own = slots.values().map(|slot| &slot.record.machine).filter(|item| item.cluster == cluster);
-        own.cloned().collect()
+        let cluster_machines =
+            slots.values().map(|slot| &slot.record.machine).filter(|item| item.cluster == cluster);
+        cluster_machines.cloned().collect()
     }
 
-    pub(crate) fn delete(&self, cluster: TenantId, id: &str) -> Result<(), CloudError> {
+    pub(crate) fn delete(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         let mut slots = self.slots.lock();
         let Some(slot) = slots.get_mut(id).filter(|slot| slot.record.machine.cluster == cluster) else {
             return Ok(());
@@ -227,18 +228,18 @@ impl MachineManager {
     }
 
     /// Spawns the task that keeps the machine running until it is deleted or the provider stops.
-    fn run(self: Arc<Self>, id: String) {
+    fn spawn_machine_task(self: Arc<Self>, id: String) {
         let Some(delete) = self.slots.lock().get(&id).map(|slot| slot.delete.clone()) else { return };
         let stop = self.tasks.stopping();
         let tasks = self.tasks.clone();
         tasks.spawn_graceful(async move {
-            let own = self.tasks.child();
+            let machine_tasks = self.tasks.child();
             tokio::select! {
                 () = delete.cancelled() => {}
                 () = stop.cancelled() => {}
-                () = self.supervise(&id, &own) => {}
+                () = self.supervise(&id, &machine_tasks) => {}
             }
-            own.stop(NODE_EXIT_TIMEOUT).await;
+            machine_tasks.stop(NODE_EXIT_TIMEOUT).await;
             while let Err(error) = self.tear_down(&id, delete.is_cancelled()).await {
                 tracing::warn!(
                     machine = id,
@@ -258,18 +259,18 @@ impl MachineManager {
     async fn supervise(&self, id: &str, tasks: &TaskGroup) {
         loop {
             // The semaphore is never closed.
-            let slot = self.starting.acquire().await.ok();
+            let permit = self.start_permits.acquire().await.ok();
             match self.start(id, tasks).await {
                 Ok(mut health) => {
                     let ready =
                         async { health.wait_for(|health| *health == ChildHealth::Ready).await.map(drop) };
                     let _ = tokio::time::timeout(START_PERMIT_TIMEOUT, ready).await;
-                    drop(slot);
+                    drop(permit);
                     self.report_health(id, health).await;
                     return std::future::pending().await;
                 }
                 Err(error) => {
-                    drop(slot);
+                    drop(permit);
                     self.set_status(id, None, &format!("failed to start the machine: {error:#}"));
                     tracing::warn!(
                         machine = id,
@@ -313,13 +314,13 @@ impl MachineManager {
         // Remove leftovers of an earlier failed attempt.
         node_local::clear(&self.host, record.number, id).await?;
         let PreparedNode { program, arguments, .. } = node.prepare(&self.host, &self.settings.binary).await?;
-        let recipe = ChildSpec {
+        let child_spec = ChildSpec {
             name: format!("machine {}", record.machine.name),
             program,
             arguments,
             log: self.directory(id).join("node.log"),
         };
-        let health = recipe.keep_trying(READY_TIMEOUT, tasks);
+        let health = child_spec.keep_trying(READY_TIMEOUT, tasks);
         self.set_status(id, Some(MachineState::Running), "");
         Ok(health)
     }

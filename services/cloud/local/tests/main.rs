@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use base_clock::SystemClock;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
 use cloud_interface::suite::{self, SuiteHarness};
 use cloud_interface::{
@@ -48,18 +48,18 @@ async fn balancers_only(data: &Path, pool: &str, tasks: &TaskGroup) -> LocalProv
 /// received text.
 async fn server(address: &str) -> (SocketAddr, tokio::task::JoinHandle<()>) {
     let listener = TcpListener::bind(address).await.unwrap();
-    let at = listener.local_addr().unwrap();
+    let local_address = listener.local_addr().unwrap();
     let task = tokio::spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
             tokio::spawn(async move {
                 let mut received = String::new();
                 stream.read_to_string(&mut received).await.unwrap();
-                let _ = stream.write_all(format!("{} {received}", at.ip()).as_bytes()).await;
+                let _ = stream.write_all(format!("{} {received}", local_address.ip()).as_bytes()).await;
             });
         }
     });
-    (at, task)
+    (local_address, task)
 }
 
 async fn send_request(to: SocketAddr, message: &str) -> std::io::Result<String> {
@@ -76,7 +76,7 @@ fn target(address: IpAddr) -> LoadBalancerTarget {
 }
 
 fn spec(
-    cluster: TenantId,
+    cluster: ClusterId,
     listener: LoadBalancerListener,
     targets: Vec<LoadBalancerTarget>,
 ) -> LoadBalancerSpec {
@@ -122,7 +122,7 @@ async fn connections_are_balanced_and_survive_updates() {
     let local = balancers_only(data.path(), "127.78.2.0/24", &tasks).await;
     let (first, first_task) = server("127.78.2.201:0").await;
     let (second, _task) = server(&format!("127.78.2.202:{}", first.port())).await;
-    let cluster = TenantId::generate();
+    let cluster = ClusterId::generate();
     let mut desired = spec(cluster, tcp(8080, first.port()), vec![target(first.ip()), target(second.ip())]);
     let balancer = local.ensure_balancer(&desired).await.unwrap();
     let web = address(&balancer, 8080);
@@ -184,7 +184,7 @@ async fn connections_are_balanced_and_survive_updates() {
 async fn a_restart_keeps_addresses_and_ports() {
     let data = tempfile::tempdir().unwrap();
     let (server_at, _task) = server("127.78.3.201:0").await;
-    let cluster = TenantId::generate();
+    let cluster = ClusterId::generate();
     let mut desired = spec(cluster, tcp(8080, server_at.port()), vec![target(server_at.ip())]);
     let mut assignments = Vec::new();
     for run in 0..2 {
@@ -196,16 +196,16 @@ async fn a_restart_keeps_addresses_and_ports() {
                 local.ensure_balancer(&desired).await.unwrap();
             }
         }
-        let mut found = local.list_balancers(cluster).await.unwrap();
-        found.sort_by_key(|item| item.client_token.clone());
-        for item in &found {
+        let mut balancers = local.list_balancers(cluster).await.unwrap();
+        balancers.sort_by_key(|item| item.client_token.clone());
+        for item in &balancers {
             assert_eq!(
                 send_request(address(item, 8080), "x").await.unwrap(),
                 format!("{} x", server_at.ip())
             );
         }
         assignments
-            .push(found.iter().map(|item| (item.id.clone(), item.addresses.clone())).collect::<Vec<_>>());
+            .push(balancers.iter().map(|item| (item.id.clone(), item.addresses.clone())).collect::<Vec<_>>());
         local.stop().await;
         tasks.stop(TIMEOUT).await;
     }
@@ -220,7 +220,7 @@ async fn a_restart_keeps_addresses_and_ports() {
 async fn allocates_unique_addresses_from_the_pool() {
     let (data, tasks) = (tempfile::tempdir().unwrap(), TaskGroup::new());
     let local = balancers_only(data.path(), "127.78.4.0/30", &tasks).await;
-    let mut desired = spec(TenantId::generate(), tcp(8080, 1), Vec::new());
+    let mut desired = spec(ClusterId::generate(), tcp(8080, 1), Vec::new());
     let mut ensure = async |token: &str, address: Option<&str>| {
         desired.client_token = token.parse().unwrap();
         desired.requested_address = address.map(|text| text.parse().unwrap());
@@ -239,7 +239,7 @@ async fn reports_port_in_use_and_serves_it_once_free() {
     let (data, tasks) = (tempfile::tempdir().unwrap(), TaskGroup::new());
     let local = balancers_only(data.path(), "127.78.5.0/24", &tasks).await;
     let occupier = TcpListener::bind("127.78.5.1:8080").await.unwrap();
-    let cluster = TenantId::generate();
+    let cluster = ClusterId::generate();
     let desired = spec(cluster, tcp(8080, 1), Vec::new());
     let error = local.ensure_balancer(&desired).await.unwrap_err();
     assert!(error.to_string().contains("127.78.5.1:8080"), "{error}");
@@ -265,7 +265,7 @@ async fn forwards_datagrams_in_both_directions() {
     });
     // The same port can serve both TCP and UDP.
     let udp = LoadBalancerListener { port: 5353, protocol: Protocol::Udp, node_port };
-    let mut desired = spec(TenantId::generate(), udp, vec![target(echo_at)]);
+    let mut desired = spec(ClusterId::generate(), udp, vec![target(echo_at)]);
     desired.listeners.push(tcp(5353, node_port));
     let balancer = local.ensure_balancer(&desired).await.unwrap();
     let (first, second) = tokio::join!(UdpSocket::bind("127.0.0.1:0"), UdpSocket::bind("127.0.0.1:0"));
@@ -304,7 +304,7 @@ async fn unhealthy_target_gets_no_connections() {
         });
     }
     let mut desired =
-        spec(TenantId::generate(), tcp(8080, first.port()), vec![target(first.ip()), target(second.ip())]);
+        spec(ClusterId::generate(), tcp(8080, first.port()), vec![target(first.ip()), target(second.ip())]);
     desired.health_check.port = health_port;
     desired.health_check.http_path = Some("/healthz".to_owned());
     let web = address(&local.ensure_balancer(&desired).await.unwrap(), 8080);
@@ -320,7 +320,7 @@ async fn unhealthy_target_gets_no_connections() {
 /// The machines run a script instead of the node agent, but their namespaces and network are real.
 #[tokio::test]
 async fn machines_pass_conformance_suite_and_leave_nothing() {
-    assert!(rustix_is_root(), "this test creates network namespaces: run it as root");
+    assert!(is_root(), "this test creates network namespaces: run it as root");
     let data = tempfile::tempdir().unwrap();
     let bridge = HostNetwork::create(&RunId::from_data_dir(data.path()), DEFAULT_RANGE.parse().unwrap())
         .await
@@ -342,7 +342,7 @@ async fn machines_pass_conformance_suite_and_leave_nothing() {
     assert_eq!(namespaces(&name).await, 0, "after the suite");
 
     // A restarted provider finds its machines again, and they count toward its limit.
-    let cluster = TenantId::generate();
+    let cluster = ClusterId::generate();
     let machine_spec = |token: &str| MachineSpec {
         cluster,
         client_token: token.parse().unwrap(),
@@ -351,8 +351,8 @@ async fn machines_pass_conformance_suite_and_leave_nothing() {
         join: Default::default(),
         tags: [("pool".to_owned(), "p".to_owned())].into(),
     };
-    let (kept, removed) = (machine_spec("kept"), machine_spec("gone"));
-    let before = local.create_machine(&kept).await.unwrap();
+    let (retained, removed) = (machine_spec("kept"), machine_spec("gone"));
+    let before = local.create_machine(&retained).await.unwrap();
     let to_delete = local.create_machine(&removed).await.unwrap();
     until_running(&local, cluster, 2).await;
     assert_eq!(namespaces(&name).await, 2);
@@ -370,12 +370,12 @@ async fn machines_pass_conformance_suite_and_leave_nothing() {
         (&after[0].id, &after[0].addresses, &after[0].tags, after[0].created_at),
         (&before.id, &before.addresses, &before.tags, before.created_at)
     );
-    assert_eq!(local.create_machine(&kept).await.unwrap().id, before.id);
+    assert_eq!(local.create_machine(&retained).await.unwrap().id, before.id);
     for number in 0..3 {
         local.create_machine(&machine_spec(&format!("more-{number}"))).await.unwrap();
     }
-    let refused = local.create_machine(&machine_spec("too-many")).await;
-    assert!(matches!(refused, Err(CloudError::Exhausted(_))), "{refused:?}");
+    let result = local.create_machine(&machine_spec("too-many")).await;
+    assert!(matches!(result, Err(CloudError::Exhausted(_))), "{result:?}");
     for machine in local.list_machines(cluster).await.unwrap() {
         local.delete_machine(cluster, &machine.id).await.unwrap();
     }
@@ -390,7 +390,7 @@ async fn machines_pass_conformance_suite_and_leave_nothing() {
     bridge.remove().await.unwrap();
 }
 
-fn rustix_is_root() -> bool {
+fn is_root() -> bool {
     std::os::unix::fs::MetadataExt::uid(&std::fs::metadata("/proc/self").unwrap()) == 0
 }
 
@@ -398,7 +398,7 @@ async fn namespaces(prefix: &str) -> usize {
     run("ip", &["netns", "list"], None).await.unwrap().lines().filter(|line| line.starts_with(prefix)).count()
 }
 
-async fn until_running(local: &LocalProvider, cluster: TenantId, count: usize) -> Vec<Machine> {
+async fn until_running(local: &LocalProvider, cluster: ClusterId, count: usize) -> Vec<Machine> {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
         let machines = local.list_machines(cluster).await.unwrap();

@@ -34,10 +34,10 @@ impl BackupBench {
         let fleet = TestFleet::start_binary(binary, FleetOptions::default())?;
         let (manager, api) = (fleet.client()?, ApiClient::new(&fleet.kubeconfig()?)?);
         let demo: Slug = "demo".parse()?;
-        let empty = create(&api, "first".to_owned()).await?;
+        let empty_revision = create(&api, "first".to_owned()).await?;
 
         // Each write comes right after a flush, so it has the worst-case lag.
-        let follow = async {
+        let measure_lag = async {
             let mut lags = Histogram::<u64>::new(3)?;
             for number in 0..self.forks {
                 let revision = create(&api, format!("followed-{number}")).await?;
@@ -47,7 +47,7 @@ impl BackupBench {
                     .await?
                     .windows
                     .iter()
-                    .all(|one| one.last.revision < revision)
+                    .all(|window| window.last.revision < revision)
                 {
                     ensure!(
                         written.elapsed() < Duration::from_secs(60),
@@ -61,7 +61,8 @@ impl BackupBench {
         };
         let fill =
             stream::iter(0..self.backup_objects).map(|number| create(&api, format!("filler-{number}")));
-        let (lags, _) = tokio::try_join!(follow, fill.buffer_unordered(IN_FLIGHT).try_collect::<Vec<_>>())?;
+        let (lags, _) =
+            tokio::try_join!(measure_lag, fill.buffer_unordered(IN_FLIGHT).try_collect::<Vec<_>>())?;
 
         let mut forks = Histogram::<u64>::new(3)?;
         for number in 0..self.forks {
@@ -80,11 +81,13 @@ impl BackupBench {
             forks.record(micros(started.elapsed()))?;
         }
 
-        let to = |revision| RestoreCluster { point: RestoreTarget::Revision(revision), with_rbac: false };
-        let full = manager.restore(&demo, &demo, &to(empty)).await?.previous_revision;
+        let restore_request =
+            |revision| RestoreCluster { point: RestoreTarget::Revision(revision), with_rbac: false };
+        let full_revision =
+            manager.restore(&demo, &demo, &restore_request(empty_revision)).await?.previous_revision;
         let started = Instant::now();
-        let written = manager.restore(&demo, &demo, &to(full)).await?.written;
-        let restored = micros(started.elapsed());
+        let written = manager.restore(&demo, &demo, &restore_request(full_revision)).await?.written;
+        let restore_micros = micros(started.elapsed());
 
         let fork = format!(
             "fork of {} ConfigMaps of 1 KiB to its first read, {} times",
@@ -98,7 +101,7 @@ impl BackupBench {
             ),
             ResultRow::new(format!("{fork}, p50"), millis(forks.value_at_quantile(0.5)), "under 1 s"),
             ResultRow::new(format!("{fork}, slowest"), millis(forks.max()), "under 1 s"),
-            ResultRow::new(format!("restore of {written} objects"), millis(restored), ""),
+            ResultRow::new(format!("restore of {written} objects"), millis(restore_micros), ""),
         ])
     }
 }

@@ -69,17 +69,17 @@ pub async fn machines(fleet: &TestFleet) -> Result<Vec<ResultRow>> {
     let started = Instant::now();
     let pool = client.create_node_pool(&demo, &demo, &request).await?;
     loop {
-        let now = client.node_pool(&demo, &demo, pool.id).await?;
-        if now.ready == MACHINES && now.state == NodePoolState::Ready {
-            let took = millis(micros(started.elapsed()));
+        let current = client.node_pool(&demo, &demo, pool.id).await?;
+        if current.ready == MACHINES && current.state == NodePoolState::Ready {
+            let elapsed = millis(micros(started.elapsed()));
             return Ok(vec![ResultRow::new(
                 format!("pool of {MACHINES} to Ready nodes"),
-                took,
+                elapsed,
                 "under 10 s",
             )]);
         }
         if started.elapsed() > TIMEOUT {
-            bail!("not Ready within {TIMEOUT:?}: {now:?}; logs:\n{}", fleet.logs());
+            bail!("not Ready within {TIMEOUT:?}: {current:?}; logs:\n{}", fleet.logs());
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

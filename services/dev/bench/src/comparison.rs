@@ -27,10 +27,10 @@ const MAX_DELETE_ATTEMPTS: usize = 20;
 
 struct ServerResults {
     writes: WriteStats,
-    bytes_each: f64,
+    bytes_per_object: f64,
     lists: ListStats,
-    watched: WatchStats,
-    defined: CrdStats,
+    watches: WatchStats,
+    crds: CrdStats,
 }
 
 /// Benchmarks both servers and returns rows with one value for each.
@@ -39,97 +39,116 @@ pub async fn compare(
     other: &ServerUnderTest,
     arguments: &BenchArgs,
 ) -> Result<Vec<ComparisonRow>> {
-    let ours = ServerUnderTest::cluster(fleet, fleet.kubeconfig()?)?;
-    let ours = measure(&ours, arguments).await.context("failed to benchmark Roadstead")?;
-    let measured = measure(other, arguments).await.context("failed to benchmark the other server")?;
+    let roadstead = ServerUnderTest::cluster(fleet, fleet.kubeconfig()?)?;
+    let roadstead = measure(&roadstead, arguments).await.context("failed to benchmark Roadstead")?;
+    let other_results = measure(other, arguments).await.context("failed to benchmark the other server")?;
     clean_up(other).await?;
-    Ok(pairs(&ours, &measured, arguments))
+    Ok(comparison_rows(&roadstead, &other_results, arguments))
 }
 
 async fn measure(server: &ServerUnderTest, arguments: &BenchArgs) -> Result<ServerResults> {
     server.client()?.create("/api/v1/namespaces", &json!({"metadata": {"name": NAMESPACE}})).await?;
-    let watched = load::watchers(server, NAMESPACE, arguments.watchers, arguments.events).await?;
-    let defined = load::definitions(server, NAMESPACE, arguments.definitions).await?;
+    let watches = load::watchers(server, NAMESPACE, arguments.watchers, arguments.events).await?;
+    let crds = load::definitions(server, NAMESPACE, arguments.definitions).await?;
     tokio::time::sleep(SETTLE_TIME).await;
     let before = server.memory_bytes()?;
     let writes = load::writes(server, NAMESPACE, arguments.writes).await?;
     tokio::time::sleep(SETTLE_TIME).await;
-    let bytes_each = server.memory_bytes()?.saturating_sub(before) as f64 / arguments.writes as f64;
+    let bytes_per_object = server.memory_bytes()?.saturating_sub(before) as f64 / arguments.writes as f64;
     let lists = load::lists(server, NAMESPACE, arguments.pods).await?;
-    Ok(ServerResults { writes, bytes_each, lists, watched, defined })
+    Ok(ServerResults { writes, bytes_per_object, lists, watches, crds })
 }
 
-fn pairs(ours: &ServerResults, other: &ServerResults, arguments: &BenchArgs) -> Vec<ComparisonRow> {
-    let percentile = |of: fn(&ServerResults) -> &hdrhistogram::Histogram<u64>, part: f64| {
-        [ours, other].map(|one| of(one).value_at_quantile(part) as f64 / 1000.0)
+fn comparison_rows(
+    roadstead: &ServerResults,
+    other: &ServerResults,
+    arguments: &BenchArgs,
+) -> Vec<ComparisonRow> {
+    let percentile = |select: fn(&ServerResults) -> &hdrhistogram::Histogram<u64>, quantile: f64| {
+        [roadstead, other].map(|results| select(results).value_at_quantile(quantile) as f64 / 1000.0)
     };
-    let each = |of: fn(&ServerResults) -> f64| [of(ours), of(other)];
+    let for_both = |select: fn(&ServerResults) -> f64| [select(roadstead), select(other)];
     let creates =
-        format!("creates of 1 KiB ConfigMaps, {} in flight, {}", load::IN_FLIGHT, ours.writes.count);
-    let list = format!("list of {} pods ({:.1} MB)", arguments.pods, ours.lists.bytes as f64 / 1e6);
+        format!("creates of 1 KiB ConfigMaps, {} in flight, {}", load::IN_FLIGHT, roadstead.writes.count);
+    let list = format!("list of {} pods ({:.1} MB)", arguments.pods, roadstead.lists.bytes as f64 / 1e6);
     let watch = format!("write to receipt, {} watchers x {} events", arguments.watchers, arguments.events);
     vec![
         ComparisonRow::higher_is_better(
             format!("{creates}, per CPU second"),
             "",
-            each(|one| one.writes.per_cpu_second()),
+            for_both(|results| results.writes.per_cpu_second()),
             "3 times",
         ),
-        ComparisonRow::higher_is_better("the same, per second", "", each(|one| one.writes.per_second()), ""),
-        ComparisonRow::lower_is_better("the same, p50", "ms", percentile(|one| &one.writes.times, 0.5), ""),
+        ComparisonRow::higher_is_better(
+            "the same, per second",
+            "",
+            for_both(|results| results.writes.per_second()),
+            "",
+        ),
+        ComparisonRow::lower_is_better(
+            "the same, p50",
+            "ms",
+            percentile(|results| &results.writes.latencies, 0.5),
+            "",
+        ),
         ComparisonRow::lower_is_better(
             "the same, p99",
             "ms",
-            percentile(|one| &one.writes.times, 0.99),
+            percentile(|results| &results.writes.latencies, 0.99),
             "no worse",
         ),
-        ComparisonRow::lower_is_better("memory per object", "bytes", each(|one| one.bytes_each), ""),
+        ComparisonRow::lower_is_better(
+            "memory per object",
+            "bytes",
+            for_both(|results| results.bytes_per_object),
+            "",
+        ),
         ComparisonRow::lower_is_better(
             format!("{list}, p50"),
             "ms",
-            percentile(|one| &one.lists.whole, 0.5),
+            percentile(|results| &results.lists.full_response, 0.5),
             "10 times",
         ),
         ComparisonRow::lower_is_better(
             "the same, to the first byte",
             "ms",
-            percentile(|one| &one.lists.first_byte, 0.5),
+            percentile(|results| &results.lists.first_byte, 0.5),
             "",
         ),
         ComparisonRow::lower_is_better(
             "the same, CPU",
             "ms",
-            each(|one| one.lists.cpu_seconds_each * 1000.0),
+            for_both(|results| results.lists.cpu_seconds_per_list * 1000.0),
             "",
         ),
         ComparisonRow::lower_is_better(
             "the same as protobuf, p50",
             "ms",
-            percentile(|one| &one.lists.protobuf, 0.5),
+            percentile(|results| &results.lists.protobuf, 0.5),
             "",
         ),
         ComparisonRow::lower_is_better(
             format!("{watch}, p50"),
             "ms",
-            percentile(|one| &one.watched.times, 0.5),
+            percentile(|results| &results.watches.latencies, 0.5),
             "",
         ),
         ComparisonRow::lower_is_better(
             "the same, p99",
             "ms",
-            percentile(|one| &one.watched.times, 0.99),
+            percentile(|results| &results.watches.latencies, 0.99),
             "4 times",
         ),
         ComparisonRow::lower_is_better(
             "the same, CPU per received event",
             "µs",
-            each(|one| one.watched.cpu_micros_each),
+            for_both(|results| results.watches.cpu_micros_per_event),
             "",
         ),
         ComparisonRow::lower_is_better(
             format!("CRD creation to first custom resource, p50 of {}", arguments.definitions),
             "ms",
-            percentile(|one| &one.defined.usable, 0.5),
+            percentile(|results| &results.crds.usable, 0.5),
             "",
         ),
     ]
@@ -152,7 +171,7 @@ async fn clean_up(other: &ServerUnderTest) -> Result<()> {
         }
     }
     api.call(Method::DELETE, &namespace, None).await?;
-    let nothing_left = json!({"metadata": {"name": NAMESPACE}, "spec": {"finalizers": []}});
-    api.call(Method::PUT, &format!("{namespace}/finalize"), Some(&nothing_left)).await?;
+    let without_finalizers = json!({"metadata": {"name": NAMESPACE}, "spec": {"finalizers": []}});
+    api.call(Method::PUT, &format!("{namespace}/finalize"), Some(&without_finalizers)).await?;
     Ok(())
 }

@@ -10,32 +10,32 @@ use crate::table::ResultRow;
 
 /// Measures in Chromium with `tests/console/first-paint.mjs`, and reads file sizes from the build output.
 pub fn run(fleet: &TestFleet, sources: &Path) -> Result<Vec<ResultRow>> {
-    let measured = Command::new("node")
+    let output = Command::new("node")
         .arg(sources.join("tests/console/first-paint.mjs"))
         .env("CONSOLE_URL", format!("https://{}", fleet.manager))
         .output()
         .context("failed to start node")?;
-    ensure!(measured.status.success(), "{}", String::from_utf8_lossy(&measured.stderr));
-    let report: serde_json::Value = serde_json::from_slice(&measured.stdout)?;
-    let figure = |name: &str| report[name].as_u64().with_context(|| format!("no {name} in {report}"));
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+    let metric = |name: &str| report[name].as_u64().with_context(|| format!("no {name} in {report}"));
     let dist = sources.join("services/fleet/console/web/dist/assets");
-    let (plain, gzip, brotli) =
+    let (uncompressed, gzip, brotli) =
         (total_bytes(&dist, "")?, total_bytes(&dist, ".gz")?, total_bytes(&dist, ".br")?);
     let kib = |bytes: u64| format!("{} KiB", bytes / 1024);
     Ok(vec![
         ResultRow::new(
             "console: first paint, nothing cached, median",
-            format!("{} ms", figure("first_paint_ms")?),
+            format!("{} ms", metric("first_paint_ms")?),
             "500 ms",
         ),
         ResultRow::new(
             "console: bytes transferred for the first page",
-            kib(figure("transferred_bytes")?),
+            kib(metric("transferred_bytes")?),
             "150 KiB",
         ),
         ResultRow::new(
             "console: total size, plain / gzip / brotli",
-            format!("{} / {} / {}", kib(plain), kib(gzip), kib(brotli)),
+            format!("{} / {} / {}", kib(uncompressed), kib(gzip), kib(brotli)),
             "250 KiB in brotli",
         ),
     ])
@@ -49,10 +49,10 @@ fn total_bytes(dir: &Path, suffix: &str) -> Result<u64> {
         let name = entry.file_name().to_string_lossy().into_owned();
         let has_suffix = [".js", ".css"].iter().any(|kind| name.ends_with(&format!("{kind}{suffix}")));
         // Files of a few hundred bytes have no compressed version and are sent uncompressed.
-        let has_none = !suffix.is_empty()
+        let lacks_compressed_version = !suffix.is_empty()
             && [".js", ".css"].iter().any(|kind| name.ends_with(kind))
             && !dir.join(format!("{name}{suffix}")).exists();
-        if has_suffix || has_none {
+        if has_suffix || lacks_compressed_version {
             bytes += entry.metadata()?.len();
         }
     }

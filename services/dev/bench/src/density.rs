@@ -86,13 +86,13 @@ impl DensityBench {
         bench.fleet.kill()?;
         let started = Instant::now();
         bench.fleet.restart()?;
-        let (all, woken) = (format!("{count} hibernated clusters"), sample.len());
+        let (label, woken) = (format!("{count} hibernated clusters"), sample.len());
         let wake = format!("wake by a list on a new connection, {woken} in a row");
         Ok(vec![
-            ResultRow::new(format!("{all}, the cell's memory"), mebibytes(resident), "10,000 under 2 GiB"),
-            ResultRow::new(format!("{all}, the cell's CPU"), format!("{cpu:.0} ms/s"), ""),
+            ResultRow::new(format!("{label}, the cell's memory"), mebibytes(resident), "10,000 under 2 GiB"),
+            ResultRow::new(format!("{label}, the cell's CPU"), format!("{cpu:.0} ms/s"), ""),
             ResultRow::new(
-                format!("{all}, fleet ready after kill -9"),
+                format!("{label}, fleet ready after kill -9"),
                 millis(micros(started.elapsed())),
                 "",
             ),
@@ -123,7 +123,7 @@ impl DensityBench {
         let bench =
             DensityFleet::start(binary, self.heartbeating_replicas, if is_active { "0" } else { "2s" }, "0")
                 .await?;
-        let empty = bench.memory("cell")?;
+        let baseline_bytes = bench.memory("cell")?;
         bench.create(count).await?;
         let configs = bench.kubeconfigs(0..count).await?;
         let clients: Vec<ApiClient> = configs.iter().map(ApiClient::new).collect::<Result<_>>()?;
@@ -134,11 +134,15 @@ impl DensityBench {
             tokio::time::sleep(LEASE_RENEW_INTERVAL + SETTLE_TIME).await;
             bench.wait_for_all(Some(activity)).await?;
             let cpu = bench.cpu_ms_per_second(LEASE_RENEW_INTERVAL).await? / count as f64;
-            let fresh = bench.memory("cell")?;
-            let each = fresh.saturating_sub(empty) / count as u64;
+            let current_bytes = bench.memory("cell")?;
+            let bytes_per_cluster = current_bytes.saturating_sub(baseline_bytes) / count as u64;
             let label = format!("{count} {} clusters, a node's Lease and watches in each", activity.as_str());
             let mut rows = vec![
-                ResultRow::new(format!("{label}, memory each"), format!("{} KiB", each >> 10), "under 1 MiB"),
+                ResultRow::new(
+                    format!("{label}, memory each"),
+                    format!("{} KiB", bytes_per_cluster >> 10),
+                    "under 1 MiB",
+                ),
                 ResultRow::new(format!("{label}, CPU each"), format!("{cpu:.2} ms/s"), "under 1 ms/s"),
             ];
             if is_active && self.aged {
@@ -154,8 +158,13 @@ impl DensityBench {
                     ),
                 ] {
                     tokio::time::sleep(pause).await;
-                    let each = bench.memory("cell")?.saturating_sub(empty) / count as u64;
-                    rows.push(ResultRow::new(label, format!("{} KiB", each >> 10), "under 1 MiB"));
+                    let bytes_per_cluster =
+                        bench.memory("cell")?.saturating_sub(baseline_bytes) / count as u64;
+                    rows.push(ResultRow::new(
+                        label,
+                        format!("{} KiB", bytes_per_cluster >> 10),
+                        "under 1 MiB",
+                    ));
                 }
             }
             Ok(rows)
@@ -168,7 +177,7 @@ impl DensityBench {
 
     pub async fn churn(&self, binary: &Path) -> Result<Vec<ResultRow>> {
         let bench = DensityFleet::start(binary, 1, "1s", "1s").await?;
-        let (mut after, mut took) = (Vec::new(), Duration::ZERO);
+        let (mut memory_per_round, mut took) = (Vec::new(), Duration::ZERO);
         // The first, small round loads the data that all clusters share.
         for count in [self.churned.min(100), self.churned, self.churned] {
             let started = Instant::now();
@@ -177,12 +186,12 @@ impl DensityBench {
             took = started.elapsed();
             tokio::time::sleep(SETTLE_TIME).await;
             let manager = subject::proc_status_bytes(bench.fleet.pid()?.as_raw(), "RssAnon:")?;
-            after.push([bench.memory("cell")?, bench.memory("gateway")?, manager]);
+            memory_per_round.push([bench.memory("cell")?, bench.memory("gateway")?, manager]);
         }
         let label = format!("{} clusters created and deleted", self.churned);
         let mut rows = vec![ResultRow::new(&label, format!("{:.0} s", took.as_secs_f64()), "")];
-        for (at, process) in ["cell", "gateway", "manager"].into_iter().enumerate() {
-            let figures: Vec<String> = after.iter().map(|round| mebibytes(round[at])).collect();
+        for (index, process) in ["cell", "gateway", "manager"].into_iter().enumerate() {
+            let figures: Vec<String> = memory_per_round.iter().map(|round| mebibytes(round[index])).collect();
             let label = format!("{label}, the {process}'s memory: before, after round 1, after round 2");
             rows.push(ResultRow::new(label, figures.join(", "), "back within 10 %"));
         }
@@ -265,7 +274,9 @@ impl DensityFleet {
             let clusters = manager.clusters(&self.org).await?;
             match clusters.iter().filter(|cluster| Some(cluster.activity) != activity).count() {
                 0 => return Ok(()),
-                left => ensure!(started.elapsed() < TIMEOUT, "{left} clusters are not {activity:?}"),
+                remaining => {
+                    ensure!(started.elapsed() < TIMEOUT, "{remaining} clusters are not {activity:?}")
+                }
             }
         }
     }
@@ -281,19 +292,19 @@ impl DensityFleet {
         )
     }
 
-    async fn cpu_ms_per_second(&self, over: Duration) -> Result<f64> {
+    async fn cpu_ms_per_second(&self, window: Duration) -> Result<f64> {
         let (before, started) = (cell::cpu_ticks(&self.fleet)?, Instant::now());
-        tokio::time::sleep(over).await;
+        tokio::time::sleep(window).await;
         Ok((cell::cpu_ticks(&self.fleet)? - before) as f64 * 10.0 / started.elapsed().as_secs_f64())
     }
 }
 
 async fn for_each_cluster<T>(
     numbers: impl Iterator<Item = usize>,
-    call: impl AsyncFn(Slug) -> Result<T>,
+    action: impl AsyncFn(Slug) -> Result<T>,
 ) -> Result<Vec<T>> {
-    let call = &call;
-    let calls = numbers.map(|number| async move { call(format!("c{number}").parse()?).await });
+    let action = &action;
+    let calls = numbers.map(|number| async move { action(format!("c{number}").parse()?).await });
     stream::iter(calls).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect().await
 }
 
@@ -323,8 +334,8 @@ async fn age_cluster(api: &ApiClient) -> Result<()> {
 }
 
 async fn renew(api: &ApiClient, lease: &mut Value, number: u32) -> Result<()> {
-    let at = format!("2026-01-01T00:00:00.{number:06}Z");
-    lease["spec"] = json!({"holderIdentity": "n", "leaseDurationSeconds": 40, "renewTime": at});
+    let renew_time = format!("2026-01-01T00:00:00.{number:06}Z");
+    lease["spec"] = json!({"holderIdentity": "n", "leaseDurationSeconds": 40, "renewTime": renew_time});
     let path = format!("{LEASES}/{}", lease["metadata"]["name"].as_str().context("no name")?);
     let (code, renewed) = api.call(Method::PUT, &path, Some(lease)).await?;
     ensure!(code == 200, "{code} {renewed}");

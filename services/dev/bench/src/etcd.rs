@@ -32,10 +32,10 @@ impl EtcdProcess {
     /// Starts etcd and waits until it accepts writes.
     pub async fn start(program: &Path) -> Result<EtcdProcess> {
         let directory = tempfile::tempdir()?;
-        let clients = format!("http://{}", dev_testkit::free_port()?);
+        let client_url = format!("http://{}", dev_testkit::free_port()?);
         let mut command = dev_testkit::command_with_death_signal(program, Signal::SIGKILL);
         command.arg("--data-dir").arg(directory.path()).stdout(Stdio::null()).stderr(Stdio::null());
-        command.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
+        command.args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]);
         // Otherwise etcd logs a warning for each request over 100 ms, which would affect the measurement.
         command.args([
             "--log-level",
@@ -43,7 +43,7 @@ impl EtcdProcess {
             "--listen-peer-urls",
             &format!("http://{}", dev_testkit::free_port()?),
         ]);
-        let channel = Endpoint::from_shared(clients)?.connect_lazy();
+        let channel = Endpoint::from_shared(client_url)?.connect_lazy();
         let etcd = EtcdProcess { child: dev_testkit::spawn_child(command)?, channel, _directory: directory };
         let started = Instant::now();
         while let Err(error) = etcd.put("ready".to_owned(), Vec::new()).await {

@@ -43,11 +43,12 @@ impl FailoverBench {
     /// kubeconfig and TLS.
     pub async fn first_writes(&self, binary: &Path) -> Result<Vec<ResultRow>> {
         let (fleet, concurrency) = (start(binary).await?, self.concurrent_creates);
-        let took = |created: Vec<(ApiClient, Duration)>| {
-            created.into_iter().map(|(_, took)| took).collect::<Vec<_>>()
+        let durations = |created: Vec<(ApiClient, Duration)>| {
+            created.into_iter().map(|(_, durations)| durations).collect::<Vec<_>>()
         };
-        let mut sequential = took(create(&fleet, "alone", SEQUENTIAL_CREATES.min(concurrency), 1).await?);
-        let mut concurrent = took(create(&fleet, "together", concurrency, concurrency).await?);
+        let mut sequential =
+            durations(create(&fleet, "alone", SEQUENTIAL_CREATES.min(concurrency), 1).await?);
+        let mut concurrent = durations(create(&fleet, "together", concurrency, concurrency).await?);
         let label = "create to first write, 3 replicas";
         Ok(vec![
             ResultRow::new(
@@ -79,10 +80,10 @@ impl FailoverBench {
         let manager = fleet.client()?;
         let others: [Slug; 2] = ["cell-2".parse()?, "cell-3".parse()?];
         try_join_all(others.iter().map(|cell| manager.set_cell_state(cell, CellState::Draining))).await?;
-        let began = Instant::now();
+        let started = Instant::now();
         while manager.cells().await?.first().is_none_or(|cell| (cell.leaders as usize) < groups) {
             ensure!(
-                began.elapsed() < TIMEOUT,
+                started.elapsed() < TIMEOUT,
                 "cell-1 did not become the leader of all groups: {:?}",
                 manager.cells().await?
             );
@@ -101,9 +102,10 @@ impl FailoverBench {
         let killed = Instant::now();
         ensure!(std::process::Command::new("kill").args(["-9", &cell.to_string()]).status()?.success());
         let mut pauses = try_join_all(clusters.iter().map(|(api, _)| write(api, killed))).await?;
-        let fate = if restarts { "restarts" } else { "stays down" };
-        let label =
-            format!("kill -9 of the cell that leads {groups} groups and {fate}, to each group's next write");
+        let outcome = if restarts { "restarts" } else { "stays down" };
+        let label = format!(
+            "kill -9 of the cell that leads {groups} groups and {outcome}, to each group's next write"
+        );
         Ok(vec![
             ResultRow::new(format!("{label}, p50"), percentile(&mut pauses, 50), "under 1 s"),
             ResultRow::new(format!("{label}, p99"), percentile(&mut pauses, 99), "under 3 s"),
@@ -126,21 +128,21 @@ async fn create(
     concurrency: usize,
 ) -> Result<Vec<(ApiClient, Duration)>> {
     let (manager, org): (_, Slug) = (fleet.client()?, ORGANIZATION.parse()?);
-    let one = async |number: usize| {
+    let create_cluster = async |number: usize| {
         let request = CreateCluster {
             replicas: Some(3),
             ..CreateCluster::named(format!("{prefix}-{number}").parse()?)
         };
-        let began = Instant::now();
+        let started = Instant::now();
         let cluster = manager.create_cluster(&org, &request).await?;
         if let Some(operation) = cluster.operation {
             manager.wait_for_operation(&org, operation, TIMEOUT, |_| {}).await?;
         }
         let api =
             ApiClient::new(&Kubeconfig::parse(&manager.kubeconfig(&org, cluster.id).await?.kubeconfig)?)?;
-        write(&api, began).await.map(|took| (api, took))
+        write(&api, started).await.map(|took| (api, took))
     };
-    stream::iter(0..count).map(one).buffer_unordered(concurrency).try_collect().await
+    stream::iter(0..count).map(create_cluster).buffer_unordered(concurrency).try_collect().await
 }
 
 /// Retries a write until it succeeds, and returns the time elapsed since `since`.

@@ -25,14 +25,14 @@ const SERVICE_ACCOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct WriteStats {
     pub count: usize,
-    pub took: Duration,
+    pub elapsed: Duration,
     pub cpu_seconds: f64,
-    pub times: Histogram<u64>,
+    pub latencies: Histogram<u64>,
 }
 
 impl WriteStats {
     pub fn per_second(&self) -> f64 {
-        self.count as f64 / self.took.as_secs_f64()
+        self.count as f64 / self.elapsed.as_secs_f64()
     }
     pub fn per_cpu_second(&self) -> f64 {
         self.count as f64 / self.cpu_seconds.max(0.01)
@@ -46,7 +46,7 @@ pub async fn writes(server: &ServerUnderTest, namespace: &str, count: usize) -> 
     let payload = "x".repeat(1024);
     let cpu_before = server.cpu_ticks()?;
     let started = Instant::now();
-    let all: Vec<u64> = stream::iter(0..count)
+    let samples: Vec<u64> = stream::iter(0..count)
         .map(|number| {
             let (api, path, payload) = (&api, &path, &payload);
             async move {
@@ -59,22 +59,22 @@ pub async fn writes(server: &ServerUnderTest, namespace: &str, count: usize) -> 
         .buffer_unordered(IN_FLIGHT)
         .try_collect()
         .await?;
-    let took = started.elapsed();
+    let elapsed = started.elapsed();
     let cpu_seconds = (server.cpu_ticks()? - cpu_before) as f64 / 100.0;
     let mut times = Histogram::<u64>::new(3)?;
-    for time in all {
+    for time in samples {
         times.record(time)?;
     }
-    Ok(WriteStats { count, took, cpu_seconds, times })
+    Ok(WriteStats { count, elapsed, cpu_seconds, latencies: times })
 }
 
 pub struct ListStats {
     pub bytes: usize,
     pub first_byte: Histogram<u64>,
-    pub whole: Histogram<u64>,
+    pub full_response: Histogram<u64>,
     /// Times for the whole list in protobuf, which Go's typed clients request.
     pub protobuf: Histogram<u64>,
-    pub cpu_seconds_each: f64,
+    pub cpu_seconds_per_list: f64,
 }
 
 /// Creates `pods` pods and lists them repeatedly without pagination, in JSON and in protobuf.
@@ -98,7 +98,7 @@ pub async fn lists(server: &ServerUnderTest, namespace: &str, pods: usize) -> Re
         .buffer_unordered(IN_FLIGHT)
         .try_for_each(|_| std::future::ready(Ok(())))
         .await?;
-    let (mut first_byte, mut whole) = (Histogram::<u64>::new(3)?, Histogram::<u64>::new(3)?);
+    let (mut first_byte, mut full_response) = (Histogram::<u64>::new(3)?, Histogram::<u64>::new(3)?);
     let mut bytes = 0;
     let cpu_before = server.cpu_ticks()?;
     for _ in 0..LISTS {
@@ -112,9 +112,9 @@ pub async fn lists(server: &ServerUnderTest, namespace: &str, pods: usize) -> Re
             }
             bytes += chunk.len();
         }
-        whole.record(micros(started.elapsed()))?;
+        full_response.record(micros(started.elapsed()))?;
     }
-    let cpu_seconds_each = (server.cpu_ticks()? - cpu_before) as f64 / 100.0 / f64::from(LISTS);
+    let cpu_seconds_per_list = (server.cpu_ticks()? - cpu_before) as f64 / 100.0 / f64::from(LISTS);
     let mut protobuf = Histogram::<u64>::new(3)?;
     for _ in 0..LISTS {
         let started = Instant::now();
@@ -123,13 +123,13 @@ pub async fn lists(server: &ServerUnderTest, namespace: &str, pods: usize) -> Re
         while response.chunk().await?.is_some() {}
         protobuf.record(micros(started.elapsed()))?;
     }
-    Ok(ListStats { bytes, first_byte, whole, protobuf, cpu_seconds_each })
+    Ok(ListStats { bytes, first_byte, full_response, protobuf, cpu_seconds_per_list })
 }
 
 pub struct WatchStats {
-    pub times: Histogram<u64>,
+    pub latencies: Histogram<u64>,
     /// CPU time of the server's processes per event delivered to one watcher.
-    pub cpu_micros_each: f64,
+    pub cpu_micros_per_event: f64,
 }
 
 /// Measures the time from sending a write until each watcher reads its event. Every watcher has its own
@@ -142,12 +142,13 @@ pub async fn watchers(
 ) -> Result<WatchStats> {
     let api = server.client()?;
     let path = format!("/api/v1/namespaces/{namespace}/configmaps");
-    let from = api.get(&format!("{path}?limit=1")).await?;
-    let from = from["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.to_owned();
+    let resource_version = api.get(&format!("{path}?limit=1")).await?;
+    let resource_version =
+        resource_version["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.to_owned();
     let origin = Instant::now();
     let mut readers = Vec::new();
     for _ in 0..watchers {
-        let response = watch(&server.client()?, &path, &from).await?;
+        let response = watch(&server.client()?, &path, &resource_version).await?;
         readers.push(tokio::spawn(delays(response, events, origin)));
     }
     let cpu_before = server.cpu_ticks()?;
@@ -155,8 +156,8 @@ pub async fn watchers(
     let mut pace = tokio::time::interval(EVENT_INTERVAL);
     for number in 0..events {
         pace.tick().await;
-        let at = micros(origin.elapsed());
-        let body = json!({"metadata": {"name": format!("e{number}")}, "data": {"at": format!("{at};"), "x": payload}});
+        let written_micros = micros(origin.elapsed());
+        let body = json!({"metadata": {"name": format!("e{number}")}, "data": {"at": format!("{written_micros};"), "x": payload}});
         api.create(&path, &body).await?;
     }
     let mut times = Histogram::<u64>::new(3)?;
@@ -166,8 +167,8 @@ pub async fn watchers(
         }
     }
     ensure!(times.len() == (watchers * events) as u64, "received {} events", times.len());
-    let cpu_micros_each = (server.cpu_ticks()? - cpu_before) as f64 * 10_000.0 / times.len() as f64;
-    Ok(WatchStats { times, cpu_micros_each })
+    let cpu_micros_per_event = (server.cpu_ticks()? - cpu_before) as f64 * 10_000.0 / times.len() as f64;
+    Ok(WatchStats { latencies: times, cpu_micros_per_event })
 }
 
 pub struct CrdStats {
@@ -197,7 +198,7 @@ pub async fn definitions(server: &ServerUnderTest, namespace: &str, count: usize
             "metadata": {"name": "first"}, "spec": {}});
         let started = Instant::now();
         api.create(DEFINITIONS, &definition).await?;
-        let first = poll_until_found(
+        let first_create = poll_until_found(
             &api,
             Method::POST,
             format!("/apis/{group}/v1/namespaces/{namespace}/benches"),
@@ -206,8 +207,8 @@ pub async fn definitions(server: &ServerUnderTest, namespace: &str, count: usize
         let discovery = poll_until_found(&api, Method::GET, format!("/apis/{group}/v1"), &Value::Null);
         let openapi =
             poll_until_found(&api, Method::GET, format!("/openapi/v3/apis/{group}/v1"), &Value::Null);
-        let (first, discovery, openapi) = tokio::try_join!(first, discovery, openapi)?;
-        usable.record(micros(first - started))?;
+        let (first_create, discovery, openapi) = tokio::try_join!(first_create, discovery, openapi)?;
+        usable.record(micros(first_create - started))?;
         published.record(micros(discovery.max(openapi) - started))?;
         let (code, body) = api.call(Method::DELETE, &format!("{DEFINITIONS}/benches.{group}"), None).await?;
         ensure!(code == 200, "failed to delete a CRD: {code} {body}");
@@ -229,8 +230,8 @@ async fn poll_until_found(api: &ApiClient, method: Method, path: String, body: &
     }
 }
 
-pub async fn watch(api: &ApiClient, path: &str, from: &str) -> Result<Response> {
-    let path = format!("{path}?watch=true&timeoutSeconds=3600&resourceVersion={from}");
+pub async fn watch(api: &ApiClient, path: &str, resource_version: &str) -> Result<Response> {
+    let path = format!("{path}?watch=true&timeoutSeconds=3600&resourceVersion={resource_version}");
     let request = api.request(Method::GET, &path).timeout(Duration::from_secs(3600));
     let response = request.send().await?;
     ensure!(response.status() == 200, "watch: {}", response.status());
@@ -240,15 +241,15 @@ pub async fn watch(api: &ApiClient, path: &str, from: &str) -> Result<Response> 
 /// Returns the delay in microseconds between the write and the receipt of each event.
 async fn delays(mut response: Response, events: usize, origin: Instant) -> Result<Vec<u64>> {
     let mut delays = Vec::with_capacity(events);
-    let mut rest = Vec::new();
+    let mut buffer = Vec::new();
     while delays.len() < events {
         let chunk = response.chunk().await?.context("the watch ended early")?;
         let now = micros(origin.elapsed());
-        rest.extend_from_slice(&chunk);
-        while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = rest.drain(..=end).collect();
+        buffer.extend_from_slice(&chunk);
+        while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = buffer.drain(..=end).collect();
             // Skip events from other writers: a new namespace gets a ConfigMap with the cluster's CA.
-            delays.extend(written_at(&line).map(|at| now.saturating_sub(at)));
+            delays.extend(written_at(&line).map(|written_micros| now.saturating_sub(written_micros)));
         }
     }
     Ok(delays)

@@ -120,7 +120,7 @@ struct BenchArgs {
 
 impl BenchArgs {
     fn is_selected(&self, section: &str) -> bool {
-        self.only.is_empty() || self.only.iter().any(|one| one == section)
+        self.only.is_empty() || self.only.iter().any(|selected| selected == section)
     }
 }
 
@@ -141,9 +141,9 @@ struct BenchResults {
 }
 
 impl BenchResults {
-    fn record(&mut self, label: &'static str, found: Result<Vec<ResultRow>>) {
-        match found.context(label) {
-            Ok(found) => self.rows.extend(found),
+    fn record(&mut self, label: &'static str, result: Result<Vec<ResultRow>>) {
+        match result.context(label) {
+            Ok(result) => self.rows.extend(result),
             Err(error) => self.errors.push(error),
         }
     }
@@ -152,7 +152,7 @@ impl BenchResults {
 fn main() -> Result<()> {
     let arguments = BenchArgs::parse();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let mut measured = BenchResults::default();
+    let mut results = BenchResults::default();
     if let (Some(url), Some(token)) = (&arguments.beside, &arguments.token) {
         let fleet = TestFleet::start_binary(
             &arguments.binary,
@@ -167,90 +167,90 @@ fn main() -> Result<()> {
             &arguments.binary,
             FleetOptions { demo: true, ..FleetOptions::default() },
         )?;
-        runtime.block_on(measure(&fleet, &arguments, &mut measured));
+        runtime.block_on(measure_cell(&fleet, &arguments, &mut results));
         if let Some(sources) = &arguments.sources {
-            measured.record("console", console::run(&fleet, sources));
+            results.record("console", console::run(&fleet, sources));
         }
     }
     if arguments.is_selected("replicas") {
         let options = FleetOptions { cells: 3, demo: false, ..FleetOptions::default() };
         let fleet = TestFleet::start_binary(&arguments.binary, options)?;
-        runtime.block_on(measure_replicas(&fleet, &arguments, &mut measured));
+        runtime.block_on(measure_replicas(&fleet, &arguments, &mut results));
     }
     if arguments.is_selected("first-write") {
-        measured.record("first write", runtime.block_on(arguments.failover.first_writes(&arguments.binary)));
+        results.record("first write", runtime.block_on(arguments.failover.first_writes(&arguments.binary)));
     }
     if arguments.is_selected("failover") {
-        measured.record("failover", runtime.block_on(arguments.failover.killed_leader(&arguments.binary)));
+        results.record("failover", runtime.block_on(arguments.failover.killed_leader(&arguments.binary)));
     }
     if arguments.is_selected("hibernated") {
-        measured.record("hibernated", runtime.block_on(arguments.density.hibernated(&arguments.binary)));
+        results.record("hibernated", runtime.block_on(arguments.density.hibernated(&arguments.binary)));
     }
     if arguments.is_selected("heartbeats") {
-        measured.record("heartbeats", runtime.block_on(arguments.density.heartbeats(&arguments.binary)));
+        results.record("heartbeats", runtime.block_on(arguments.density.heartbeats(&arguments.binary)));
     }
     if arguments.is_selected("churn") {
-        measured.record("churn", runtime.block_on(arguments.density.churn(&arguments.binary)));
+        results.record("churn", runtime.block_on(arguments.density.churn(&arguments.binary)));
     }
     if arguments.is_selected("backup") {
-        measured.record("backup", runtime.block_on(arguments.backup.run(&arguments.binary)));
+        results.record("backup", runtime.block_on(arguments.backup.run(&arguments.binary)));
     }
     if arguments.is_selected("scheduling") {
-        measured.record("scheduling", runtime.block_on(arguments.scheduling.run(&arguments.binary)));
+        results.record("scheduling", runtime.block_on(arguments.scheduling.run(&arguments.binary)));
     }
     if arguments.is_selected("deployment") {
-        measured.record("deployment", runtime.block_on(arguments.workloads.deployment(&arguments.binary)));
+        results.record("deployment", runtime.block_on(arguments.workloads.deployment(&arguments.binary)));
     }
     if arguments.is_selected("namespace") {
-        measured.record("namespace", runtime.block_on(arguments.workloads.namespace(&arguments.binary)));
+        results.record("namespace", runtime.block_on(arguments.workloads.namespace(&arguments.binary)));
     }
     if arguments.is_selected("idle") {
-        measured.record("idle", runtime.block_on(arguments.density.idle(&arguments.binary)));
+        results.record("idle", runtime.block_on(arguments.density.idle(&arguments.binary)));
     }
     if arguments.is_selected("node") && dev_testkit::is_root() {
-        measured.record("node", runtime.block_on(arguments.node.run(&arguments.binary)));
+        results.record("node", runtime.block_on(arguments.node.run(&arguments.binary)));
     }
     if arguments.is_selected("services") && dev_testkit::is_root() {
-        measured.record("Services", arguments.services.run());
+        results.record("Services", arguments.services.run());
     }
     if arguments.is_selected("puts") {
-        measured.record("puts", runtime.block_on(arguments.store.puts()));
+        results.record("puts", runtime.block_on(arguments.store.puts()));
     }
     if arguments.is_selected("groups") {
-        measured.record("groups", runtime.block_on(arguments.store.groups()));
+        results.record("groups", runtime.block_on(arguments.store.groups()));
     }
     if arguments.is_selected("restart") {
-        measured.record("restart", runtime.block_on(arguments.store.restart(&arguments.binary)));
+        results.record("restart", runtime.block_on(arguments.store.restart(&arguments.binary)));
     }
-    print(&measured.rows);
-    match measured.errors.is_empty() {
+    print(&results.rows);
+    match results.errors.is_empty() {
         true => Ok(()),
         false => bail!(
             "failed to measure: {}",
-            measured.errors.iter().map(|one| format!("{one:#}")).collect::<Vec<_>>().join("; ")
+            results.errors.iter().map(|error| format!("{error:#}")).collect::<Vec<_>>().join("; ")
         ),
     }
 }
 
 /// Runs the benchmarks for one cell with many clusters. Each one runs while the data of all earlier ones is
 /// still present.
-async fn measure(fleet: &TestFleet, arguments: &BenchArgs, measured: &mut BenchResults) {
-    measured.record("clusters", rows::clusters(fleet, arguments.clusters).await);
-    measured.record("writes", rows::writes(fleet, arguments.writes).await);
-    measured.record("list", rows::list(fleet, arguments.pods).await);
-    measured.record("objects", server::objects(fleet, arguments.objects).await);
-    measured.record("watchers", server::watchers(fleet, arguments.watchers, arguments.events).await);
-    measured.record("definitions", server::definitions(fleet, arguments.definitions).await);
-    measured.record("idle watches", server::idle_watches(fleet).await);
-    measured.record("large lists", server::large_lists(fleet).await);
+async fn measure_cell(fleet: &TestFleet, arguments: &BenchArgs, results: &mut BenchResults) {
+    results.record("clusters", rows::clusters(fleet, arguments.clusters).await);
+    results.record("writes", rows::writes(fleet, arguments.writes).await);
+    results.record("list", rows::list(fleet, arguments.pods).await);
+    results.record("objects", server::objects(fleet, arguments.objects).await);
+    results.record("watchers", server::watchers(fleet, arguments.watchers, arguments.events).await);
+    results.record("definitions", server::definitions(fleet, arguments.definitions).await);
+    results.record("idle watches", server::idle_watches(fleet).await);
+    results.record("large lists", server::large_lists(fleet).await);
     if dev_testkit::is_root() {
-        measured.record("load balancers", cloud::load_balancers(fleet).await);
-        measured.record("machines", cloud::machines(fleet).await);
+        results.record("load balancers", cloud::load_balancers(fleet).await);
+        results.record("machines", cloud::machines(fleet).await);
     }
 }
 
-async fn measure_replicas(fleet: &TestFleet, arguments: &BenchArgs, measured: &mut BenchResults) {
+async fn measure_replicas(fleet: &TestFleet, arguments: &BenchArgs, results: &mut BenchResults) {
     let (clusters, writes) = (arguments.clusters.min(50), arguments.writes.min(5_000));
-    measured.record("replicas", replicas::one_and_three(fleet, clusters, writes).await);
-    measured.record("killed cells", replicas::kill(fleet, arguments.kills).await);
+    results.record("replicas", replicas::one_and_three(fleet, clusters, writes).await);
+    results.record("killed cells", replicas::kill(fleet, arguments.kills).await);
 }

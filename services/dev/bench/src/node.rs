@@ -42,9 +42,9 @@ impl NodeBench {
     pub async fn run(&self, binary: &Path) -> Result<Vec<ResultRow>> {
         let fleet = TestFleet::start_binary(binary, FleetOptions { nodes: 1, ..FleetOptions::default() })?;
         let api = ApiClient::new(&fleet.kubeconfig()?)?;
-        let steady = start(&api, "steady", self.node_steady, Duration::from_millis(500)).await?;
-        let began = Instant::now();
-        start(&api, "burst", self.node_burst, Duration::ZERO).await?;
+        let steady = start_pods(&api, "steady", self.node_steady, Duration::from_millis(500)).await?;
+        let started = Instant::now();
+        start_pods(&api, "burst", self.node_burst, Duration::ZERO).await?;
         let mut rows = vec![
             ResultRow::new(
                 format!("pod create to Running, {} at 2/s, p50", self.node_steady),
@@ -54,7 +54,7 @@ impl NodeBench {
             ResultRow::new("the same, p99", millis(steady.value_at_quantile(0.99)), "500 ms"),
             ResultRow::new(
                 format!("{} pods at once to Running", self.node_burst),
-                millis(micros(began.elapsed())),
+                millis(micros(started.elapsed())),
                 "under 4 s",
             ),
         ];
@@ -116,11 +116,11 @@ impl NodeBench {
         let mut times = [Histogram::<u64>::new(3)?, Histogram::new(3)?];
         for _ in 0..self.node_execs {
             for ((address, url), times) in routes.iter().zip(&mut times) {
-                let began = Instant::now();
+                let started = Instant::now();
                 tokio::time::timeout(Duration::from_secs(30), exec(&tls, address, url, token))
                     .await?
                     .context(url.clone())?;
-                times.record(micros(began.elapsed()))?;
+                times.record(micros(started.elapsed()))?;
             }
         }
         let [direct, tunneled] = times.map(|times| times.value_at_quantile(0.5));
@@ -137,17 +137,22 @@ impl NodeBench {
 
 /// Creates one pod per `interval`. Returns the times from each request until a watch reports the pod as
 /// Running.
-async fn start(api: &ApiClient, prefix: &str, count: usize, interval: Duration) -> Result<Histogram<u64>> {
+async fn start_pods(
+    api: &ApiClient,
+    prefix: &str,
+    count: usize,
+    interval: Duration,
+) -> Result<Histogram<u64>> {
     let watch = api.request(reqwest::Method::GET, &format!("{PODS}?watch=true&labelSelector=set={prefix}"));
     let mut watch =
         watch.timeout(interval * count as u32 + Duration::from_secs(120)).send().await?.error_for_status()?;
     let creates = (0..count).map(|number| async move {
         tokio::time::sleep(interval * number as u32).await;
-        let (name, began) = (format!("{prefix}-{number}"), Instant::now());
+        let (name, started) = (format!("{prefix}-{number}"), Instant::now());
         let spec = json!({ "containers": [{ "name": "main", "image": "roadstead.local/demo:1" }] });
         api.create(PODS, &json!({ "metadata": { "name": name, "labels": { "set": prefix } }, "spec": spec }))
             .await?;
-        anyhow::Ok((name, began))
+        anyhow::Ok((name, started))
     });
     let watch_running = async {
         let (mut running, mut buffer) = (HashMap::new(), Vec::new());
@@ -165,8 +170,8 @@ async fn start(api: &ApiClient, prefix: &str, count: usize, interval: Duration) 
     };
     let (created, running) = tokio::try_join!(futures::future::try_join_all(creates), watch_running)?;
     let mut times = Histogram::new(3)?;
-    for (name, began) in created {
-        times.record(micros(running[&name] - began))?;
+    for (name, started) in created {
+        times.record(micros(running[&name] - started))?;
     }
     Ok(times)
 }

@@ -26,7 +26,7 @@ pub async fn one_and_three(fleet: &TestFleet, clusters: usize, writes: usize) ->
     let mut rows = Vec::new();
     for replicas in [1, 3] {
         let mut created = Histogram::<u64>::new(3)?;
-        let mut last = None;
+        let mut last_client = None;
         for number in 0..clusters {
             let name: Slug = format!("r{replicas}-{number}").parse()?;
             let started = Instant::now();
@@ -36,10 +36,10 @@ pub async fn one_and_three(fleet: &TestFleet, clusters: usize, writes: usize) ->
             let api = ApiClient::new(&config)?;
             api.get("/api/v1/namespaces").await?;
             created.record(micros(started.elapsed()))?;
-            last = Some(api);
+            last_client = Some(api);
         }
-        let api = last.context("no cluster was created")?;
-        let (one, many, rate) = write(&api, writes).await?;
+        let api = last_client.context("no cluster was created")?;
+        let (sequential, concurrent, rate) = write(&api, writes).await?;
         let target = if replicas == 3 { "p50 under 100 ms" } else { "under 50 ms" };
         let label = format!("create to usable kubeconfig, {replicas} replicas, {clusters} clusters");
         rows.extend([
@@ -47,12 +47,12 @@ pub async fn one_and_three(fleet: &TestFleet, clusters: usize, writes: usize) ->
             ResultRow::new(format!("{label}, p99"), millis(created.value_at_quantile(0.99)), ""),
             ResultRow::new(
                 format!("write of 1 KiB, one at a time, {replicas} replicas, p50"),
-                millis(one.value_at_quantile(0.5)),
+                millis(sequential.value_at_quantile(0.5)),
                 "",
             ),
             ResultRow::new(
                 format!("write of 1 KiB, {IN_FLIGHT} in flight, {replicas} replicas, p50"),
-                millis(many.value_at_quantile(0.5)),
+                millis(concurrent.value_at_quantile(0.5)),
                 "",
             ),
             ResultRow::new(
@@ -73,9 +73,9 @@ async fn write(api: &ApiClient, count: usize) -> Result<(Histogram<u64>, Histogr
         api.create(CONFIG_MAPS, &body).await?;
         Ok::<_, anyhow::Error>(micros(started.elapsed()))
     };
-    let (mut one, mut many) = (Histogram::new(3)?, Histogram::new(3)?);
+    let (mut sequential, mut concurrent) = (Histogram::new(3)?, Histogram::new(3)?);
     for number in 0..count / 10 {
-        one.record(timed(format!("one-{number}")).await?)?;
+        sequential.record(timed(format!("one-{number}")).await?)?;
     }
     let started = Instant::now();
     let times: Vec<u64> = stream::iter(0..count)
@@ -85,9 +85,9 @@ async fn write(api: &ApiClient, count: usize) -> Result<(Histogram<u64>, Histogr
         .await?;
     let rate = count as f64 / started.elapsed().as_secs_f64();
     for time in times {
-        many.record(time)?;
+        concurrent.record(time)?;
     }
-    Ok((one, many, rate))
+    Ok((sequential, concurrent, rate))
 }
 
 /// Measures the time from `kill -9` of a cell to the first successful write through the gateway. Kills each

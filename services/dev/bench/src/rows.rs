@@ -36,7 +36,7 @@ pub async fn clusters(fleet: &TestFleet, count: usize) -> Result<Vec<ResultRow>>
         times.record(micros(started.elapsed()))?;
     }
     tokio::time::sleep(SETTLE_TIME).await;
-    let each = resident_bytes(fleet)?.saturating_sub(before) / count as u64;
+    let bytes_per_cluster = resident_bytes(fleet)?.saturating_sub(before) / count as u64;
     let cpu_before = cpu_ticks(fleet)?;
     tokio::time::sleep(SETTLE_TIME).await;
     let idle = (cpu_ticks(fleet)? - cpu_before) as f64 / SETTLE_TIME.as_secs_f64();
@@ -49,7 +49,7 @@ pub async fn clusters(fleet: &TestFleet, count: usize) -> Result<Vec<ResultRow>>
         ResultRow::new("the same, p99", millis(times.value_at_quantile(0.99)), ""),
         ResultRow::new(
             format!("memory of the cell per idle cluster, over {count}"),
-            format!("{:.0} KiB", each as f64 / 1024.0),
+            format!("{:.0} KiB", bytes_per_cluster as f64 / 1024.0),
             "under 1 MiB",
         ),
         ResultRow::new(
@@ -62,21 +62,21 @@ pub async fn clusters(fleet: &TestFleet, count: usize) -> Result<Vec<ResultRow>>
 
 /// Measures creates of 1 KiB ConfigMaps. Each is on disk before it is acknowledged.
 pub async fn writes(fleet: &TestFleet, count: usize) -> Result<Vec<ResultRow>> {
-    let found =
+    let stats =
         load::writes(&ServerUnderTest::cluster(fleet, fleet.kubeconfig()?)?, "default", count).await?;
     Ok(vec![
         ResultRow::new(
             format!("creates of 1 KiB ConfigMaps, {IN_FLIGHT} in flight, fsynced, {count}"),
-            format!("{:.0}/s", found.per_second()),
+            format!("{:.0}/s", stats.per_second()),
             "",
         ),
         ResultRow::new(
             "the same, per second of the cell's and the gateway's CPU",
-            format!("{:.0}", found.per_cpu_second()),
+            format!("{:.0}", stats.per_cpu_second()),
             "3 times kube-apiserver's",
         ),
-        ResultRow::new("the same, p50", millis(found.times.value_at_quantile(0.5)), ""),
-        ResultRow::new("the same, p99", millis(found.times.value_at_quantile(0.99)), ""),
+        ResultRow::new("the same, p50", millis(stats.latencies.value_at_quantile(0.5)), ""),
+        ResultRow::new("the same, p99", millis(stats.latencies.value_at_quantile(0.99)), ""),
     ])
 }
 
@@ -84,20 +84,20 @@ pub async fn writes(fleet: &TestFleet, count: usize) -> Result<Vec<ResultRow>> {
 pub async fn list(fleet: &TestFleet, count: usize) -> Result<Vec<ResultRow>> {
     let subject = ServerUnderTest::cluster(fleet, fleet.kubeconfig()?)?;
     subject.client()?.create("/api/v1/namespaces", &json!({"metadata": {"name": "many"}})).await?;
-    let found = load::lists(&subject, "many", count).await?;
-    let mib = found.bytes as f64 / f64::from(1 << 20);
+    let stats = load::lists(&subject, "many", count).await?;
+    let mib = stats.bytes as f64 / f64::from(1 << 20);
     Ok(vec![
         ResultRow::new(
-            format!("list of {count} pods ({mib:.1} MiB of JSON), p50 of {}", found.whole.len()),
-            millis(found.whole.value_at_quantile(0.5)),
+            format!("list of {count} pods ({mib:.1} MiB of JSON), p50 of {}", stats.full_response.len()),
+            millis(stats.full_response.value_at_quantile(0.5)),
             "10 times quicker than kube-apiserver",
         ),
         ResultRow::new(
             "the same, to the first byte",
-            millis(found.first_byte.value_at_quantile(0.5)),
+            millis(stats.first_byte.value_at_quantile(0.5)),
             "under 5 ms",
         ),
-        ResultRow::new("the same as protobuf, p50", millis(found.protobuf.value_at_quantile(0.5)), ""),
+        ResultRow::new("the same as protobuf, p50", millis(stats.protobuf.value_at_quantile(0.5)), ""),
     ])
 }
 

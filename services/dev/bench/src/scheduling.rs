@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 use crate::at_least_one;
 use crate::load::IN_FLIGHT;
-use crate::server::cluster;
+use crate::server::create_cluster;
 use crate::subject::cpu_ticks;
 use crate::table::ResultRow;
 
@@ -62,9 +62,9 @@ enum SchedulingWorkload {
 
 impl SchedulingBench {
     pub async fn run(&self, binary: &Path) -> Result<Vec<ResultRow>> {
-        let named = &self.scheduled_workloads;
+        let selected = &self.scheduled_workloads;
         let mut rows = Vec::new();
-        for workload in if named.is_empty() { SchedulingWorkload::value_variants() } else { named } {
+        for workload in if selected.is_empty() { SchedulingWorkload::value_variants() } else { selected } {
             let measured = workload.measure(binary, self.scheduled).await;
             rows.extend(measured.with_context(|| format!("{workload:?}"))?);
         }
@@ -77,7 +77,7 @@ impl SchedulingWorkload {
         let fleet = TestFleet::start_binary(binary, FleetOptions { demo: false, ..FleetOptions::default() })?;
         let cells = fleet.children("cell")?;
         let ticks = || cells.iter().map(|pid| cpu_ticks(*pid)).sum::<Result<u64>>();
-        let api = cluster(&fleet, "scheduling").await?;
+        let api = create_cluster(&fleet, "scheduling").await?;
         let class = json!({"metadata": {"name": "high"}, "value": 1000});
         api.create("/apis/scheduling.k8s.io/v1/priorityclasses", &class).await?;
 
@@ -87,14 +87,15 @@ impl SchedulingWorkload {
         // Create the nodes as late as possible. They send no heartbeats and are marked unreachable in under a
         // minute.
         add_nodes(&api, count).await?;
-        let (each, cpu) = match self {
+        let (pods_per_node, cpu) = match self {
             SchedulingWorkload::Preemption => (4, "900m"),
             SchedulingWorkload::Displacement => (1, "3"),
             _ => (0, ""),
         };
-        let resident =
-            |at: usize| pod(&format!("low{at}"), cpu, json!({"nodeName": format!("n{}", at % count)}));
-        create_all(&api, PODS, (0..each * count).map(resident)).await?;
+        let resident = |index: usize| {
+            pod(&format!("low{index}"), cpu, json!({"nodeName": format!("n{}", index % count)}))
+        };
+        create_all(&api, PODS, (0..pods_per_node * count).map(resident)).await?;
 
         let before = ticks_when_idle(ticks).await?;
         let took = tokio::select! {
@@ -162,8 +163,8 @@ impl SchedulingWorkload {
             SchedulingWorkload::MixedChurn => (1000, "9"),
             _ => return Ok(()),
         };
-        let mut beat = tokio::time::interval(Duration::from_millis(every_ms));
-        beat.tick().await;
+        let mut ticker = tokio::time::interval(Duration::from_millis(every_ms));
+        ticker.tick().await;
         for round in 0..u32::MAX {
             let name = format!("churn{round}");
             api.create(PODS, &pod(&name, cpu, json!({"priorityClassName": "high"}))).await?;
@@ -171,12 +172,12 @@ impl SchedulingWorkload {
                 api.create(NODES, &node(&name, 0, "0")).await?;
                 let spec = json!({"selector": {"app": "churn"}, "ports": [{"port": 80}]});
                 api.create(SERVICES, &json!({"metadata": {"name": name}, "spec": spec})).await?;
-                beat.tick().await;
+                ticker.tick().await;
                 for path in [PODS, NODES, SERVICES] {
                     api.call(Method::DELETE, &format!("{path}/{name}"), None).await?;
                 }
             }
-            beat.tick().await;
+            ticker.tick().await;
         }
         Ok(())
     }
@@ -196,9 +197,10 @@ async fn ticks_when_idle(ticks: impl Fn() -> Result<u64>) -> Result<u64> {
 
 /// Adds the scheduler profile for the held pods, and returns the time until all of them are bound.
 async fn release_pods(api: &ApiClient, count: usize, acknowledged: bool) -> Result<Duration> {
-    let from = api.get(&format!("{PODS}?limit=1")).await?;
-    let from = from["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
-    let path = format!("{PODS}?watch=true&labelSelector=app%3Dweb&resourceVersion={from}");
+    let resource_version = api.get(&format!("{PODS}?limit=1")).await?;
+    let resource_version =
+        resource_version["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
+    let path = format!("{PODS}?watch=true&labelSelector=app%3Dweb&resourceVersion={resource_version}");
     let events = api.request(Method::GET, &path).timeout(TIMEOUT).send().await?.error_for_status()?;
     let configuration = json!({"apiVersion": "kubescheduler.config.k8s.io/v1", "kind": "KubeSchedulerConfiguration",
         "profiles": [{"schedulerName": "default-scheduler"}, {"schedulerName": HELD_SCHEDULER_NAME}]});
@@ -210,7 +212,7 @@ async fn release_pods(api: &ApiClient, count: usize, acknowledged: bool) -> Resu
     let started = Instant::now();
     api.create("/api/v1/namespaces/kube-system/configmaps", &map).await?;
     tokio::select! {
-        all = watch_bindings(events, count, bound) => all.map(|()| started.elapsed()),
+        result = watch_bindings(events, count, bound) => result.map(|()| started.elapsed()),
         Err(error) = kubelets, if acknowledged => Err(error),
     }
 }
@@ -241,20 +243,20 @@ async fn watch_bindings(
     count: usize,
     bound: UnboundedSender<String>,
 ) -> Result<()> {
-    let (mut rest, mut bound_names) = (Vec::new(), HashSet::new());
+    let (mut buffer, mut bound_names) = (Vec::new(), HashSet::new());
     while bound_names.len() < count {
         let Ok(Some(chunk)) = events.chunk().await else {
             bail!("{} pods of {count} were bound", bound_names.len())
         };
-        rest.extend_from_slice(&chunk);
-        let Some(end) = rest.iter().rposition(|byte| *byte == b'\n') else { continue };
-        for event in serde_json::Deserializer::from_slice(&rest[..end]).into_iter::<PodWatchEvent>() {
+        buffer.extend_from_slice(&chunk);
+        let Some(end) = buffer.iter().rposition(|byte| *byte == b'\n') else { continue };
+        for event in serde_json::Deserializer::from_slice(&buffer[..end]).into_iter::<PodWatchEvent>() {
             let Pod { metadata, spec } = event.context("the watch sent an object that is not a pod")?.object;
             if spec.node_name.is_some() && bound_names.insert(metadata.name.clone()) {
                 bound.unbounded_send(metadata.name)?;
             }
         }
-        rest.drain(..=end);
+        buffer.drain(..=end);
     }
     Ok(())
 }

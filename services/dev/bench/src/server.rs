@@ -27,7 +27,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 /// Measures the memory per object and the time to scan all objects.
 pub async fn objects(fleet: &TestFleet, count: usize) -> Result<Vec<ResultRow>> {
-    let api = cluster(fleet, "objects").await?;
+    let api = create_cluster(fleet, "objects").await?;
     let before = resident_bytes(fleet)?;
     let payload = "x".repeat(1024);
     create_all(&api, CONFIG_MAPS, count, |number| {
@@ -36,21 +36,21 @@ pub async fn objects(fleet: &TestFleet, count: usize) -> Result<Vec<ResultRow>> 
     })
     .await?;
     tokio::time::sleep(SETTLE_TIME).await;
-    let each = resident_bytes(fleet)?.saturating_sub(before) as f64 / count as f64;
+    let bytes_per_object = resident_bytes(fleet)?.saturating_sub(before) as f64 / count as f64;
     let json_bytes =
         api.request(Method::GET, &format!("{CONFIG_MAPS}/o0")).send().await?.bytes().await?.len();
     let mut times = Histogram::<u64>::new(3)?;
     for _ in 0..20 {
         let started = Instant::now();
-        let found = api.get(&format!("{CONFIG_MAPS}?labelSelector=shard%3Dnone")).await?;
-        ensure!(found["items"].as_array().is_some_and(Vec::is_empty), "{found}");
+        let list = api.get(&format!("{CONFIG_MAPS}?labelSelector=shard%3Dnone")).await?;
+        ensure!(list["items"].as_array().is_some_and(Vec::is_empty), "{list}");
         times.record(micros(started.elapsed()))?;
     }
     let allowed = json_bytes as f64 * 1.5 + 300.0;
     Ok(vec![
         ResultRow::new(
             format!("memory per ConfigMap of {json_bytes} bytes of JSON, over {count}, history included"),
-            format!("{each:.0} bytes"),
+            format!("{bytes_per_object:.0} bytes"),
             format!("under {allowed:.0} bytes (1.5 times the JSON + 300)"),
         ),
         ResultRow::new(
@@ -64,36 +64,40 @@ pub async fn objects(fleet: &TestFleet, count: usize) -> Result<Vec<ResultRow>> 
 /// Measures the delivery of every event to every watcher. See [`load::watchers`].
 pub async fn watchers(fleet: &TestFleet, watchers: usize, events: usize) -> Result<Vec<ResultRow>> {
     let subject = ServerUnderTest::cluster(fleet, cluster_config(fleet, "watchers").await?)?;
-    let found = load::watchers(&subject, "default", watchers, events).await?;
+    let stats = load::watchers(&subject, "default", watchers, events).await?;
     Ok(vec![
         ResultRow::new(
             format!("write to receipt, {watchers} watchers x {events} events, p50"),
-            millis(found.times.value_at_quantile(0.5)),
+            millis(stats.latencies.value_at_quantile(0.5)),
             "",
         ),
         ResultRow::new(
             "the same, p99",
-            millis(found.times.value_at_quantile(0.99)),
+            millis(stats.latencies.value_at_quantile(0.99)),
             "a quarter of kube-apiserver's",
         ),
-        ResultRow::new("the same, CPU per received event", format!("{:.0} µs", found.cpu_micros_each), ""),
+        ResultRow::new(
+            "the same, CPU per received event",
+            format!("{:.0} µs", stats.cpu_micros_per_event),
+            "",
+        ),
     ])
 }
 
 /// Measures the time until a CustomResourceDefinition is usable. See [`load::definitions`].
 pub async fn definitions(fleet: &TestFleet, count: usize) -> Result<Vec<ResultRow>> {
     let subject = ServerUnderTest::cluster(fleet, cluster_config(fleet, "definitions").await?)?;
-    let found = load::definitions(&subject, "default", count).await?;
+    let stats = load::definitions(&subject, "default", count).await?;
     Ok(vec![
         ResultRow::new(
             format!("CRD creation to first custom resource, p50 of {count}"),
-            millis(found.usable.value_at_quantile(0.5)),
+            millis(stats.usable.value_at_quantile(0.5)),
             "under 100 ms",
         ),
-        ResultRow::new("the same, p99", millis(found.usable.value_at_quantile(0.99)), "under 100 ms"),
+        ResultRow::new("the same, p99", millis(stats.usable.value_at_quantile(0.99)), "under 100 ms"),
         ResultRow::new(
             "CRD creation to publication in discovery and OpenAPI, p99",
-            millis(found.published.value_at_quantile(0.99)),
+            millis(stats.published.value_at_quantile(0.99)),
             "under 100 ms",
         ),
     ])
@@ -105,22 +109,23 @@ pub async fn idle_watches(fleet: &TestFleet) -> Result<Vec<ResultRow>> {
     const WATCHES_PER_CONNECTION: usize = 90;
     let config = cluster_config(fleet, "idle").await?;
     let clients: Vec<ApiClient> = (0..CONNECTIONS).map(|_| ApiClient::new(&config)).collect::<Result<_>>()?;
-    let mut from = String::new();
+    let mut resource_version = String::new();
     for api in &clients {
         let list = api.get(CONFIG_MAPS).await?;
-        from = list["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.to_owned();
+        resource_version =
+            list["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.to_owned();
     }
     tokio::time::sleep(SETTLE_TIME).await;
     let before = resident_bytes(fleet)?;
-    let mut open = Vec::new();
+    let mut watches = Vec::new();
     for number in 0..CONNECTIONS * WATCHES_PER_CONNECTION {
-        open.push(load::watch(&clients[number % CONNECTIONS], CONFIG_MAPS, &from).await?);
+        watches.push(load::watch(&clients[number % CONNECTIONS], CONFIG_MAPS, &resource_version).await?);
     }
     tokio::time::sleep(SETTLE_TIME).await;
-    let each = resident_bytes(fleet)?.saturating_sub(before) as f64 / open.len() as f64;
+    let bytes_per_watch = resident_bytes(fleet)?.saturating_sub(before) as f64 / watches.len() as f64;
     Ok(vec![ResultRow::new(
-        format!("memory of an idle watch, over {} on {CONNECTIONS} connections", open.len()),
-        format!("{:.1} KiB", each / 1024.0),
+        format!("memory of an idle watch, over {} on {CONNECTIONS} connections", watches.len()),
+        format!("{:.1} KiB", bytes_per_watch / 1024.0),
         "under 10 KiB",
     )])
 }
@@ -129,7 +134,7 @@ pub async fn idle_watches(fleet: &TestFleet) -> Result<Vec<ResultRow>> {
 pub async fn large_lists(fleet: &TestFleet) -> Result<Vec<ResultRow>> {
     const LISTS: usize = 64;
     const SECRETS: usize = 100;
-    let api = cluster(fleet, "large").await?;
+    let api = create_cluster(fleet, "large").await?;
     let path = "/api/v1/namespaces/default/secrets";
     // Secret data is base64-encoded in the API.
     let value = "QUJD".repeat(250_000);
@@ -169,7 +174,7 @@ pub async fn large_lists(fleet: &TestFleet) -> Result<Vec<ResultRow>> {
 }
 
 /// Creates a separate cluster for one measurement.
-pub(crate) async fn cluster(fleet: &TestFleet, name: &str) -> Result<ApiClient> {
+pub(crate) async fn create_cluster(fleet: &TestFleet, name: &str) -> Result<ApiClient> {
     ApiClient::new(&cluster_config(fleet, name).await?)
 }
 

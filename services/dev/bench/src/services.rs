@@ -40,18 +40,18 @@ impl ServiceProxyBench {
     fn changes(&self) -> Result<Vec<ResultRow>> {
         let (node, count) = (NetnsHost::create(), self.services_synced);
         let (proxy, _running, first_sync) = start(&node, count)?;
-        let mut flips = Vec::new();
+        let mut latencies = Vec::new();
         node.block_on(async {
             for round in 0..self.services_samples {
                 let changed = from_value(slice(round / 2 % count, round % 2 == 1))?;
                 let started = Instant::now();
                 proxy.update_slice(&changed);
                 timeout(TEST_TIMEOUT, proxy.synced()).await?;
-                flips.push(started.elapsed());
+                latencies.push(started.elapsed());
             }
             anyhow::Ok(())
         })?;
-        let [p50, p99] = [50, 99].map(|share| percentile_us(&mut flips, share) / 1000.0);
+        let [p50, p99] = [50, 99].map(|percent| percentile_us(&mut latencies, percent) / 1000.0);
         Ok(vec![
             ResultRow::new(
                 format!("{count} Services of 2 endpoints, first sync"),
@@ -70,13 +70,14 @@ impl ServiceProxyBench {
     /// so connection tracking counts as a cost of the Service. The two paths alternate, so that both run
     /// under the same load.
     fn first_packet(&self) -> Result<ResultRow> {
-        let (bare, served, count) = (NetworkPath::new()?, NetworkPath::new()?, self.services_dialled);
-        let _running = start(&served.node, count)?;
+        let (direct_path, proxied_path, count) =
+            (NetworkPath::new()?, NetworkPath::new()?, self.services_dialled);
+        let _running = start(&proxied_path.node, count)?;
         let (mut direct, mut proxied) = (Vec::new(), Vec::new());
         let numbers: Vec<usize> = (0..self.services_samples).map(|round| round * 7919 % count).collect();
         for batch in numbers.chunks(100) {
-            direct.extend(bare.connect(batch.iter().map(|number| (endpoint(*number, 0), 8080)))?);
-            proxied.extend(served.connect(batch.iter().map(|number| (cluster_ip(*number), 80)))?);
+            direct.extend(direct_path.connect(batch.iter().map(|number| (endpoint(*number, 0), 8080)))?);
+            proxied.extend(proxied_path.connect(batch.iter().map(|number| (cluster_ip(*number), 80)))?);
         }
         let (direct, proxied) = (percentile_us(&mut direct, 50), percentile_us(&mut proxied, 50));
         let label =
@@ -160,8 +161,8 @@ fn cluster_ip(number: usize) -> Ipv4Addr {
     Ipv4Addr::from_bits(Ipv4Addr::new(10, 96, 0, 1).to_bits() + number as u32)
 }
 
-fn endpoint(number: usize, which: u32) -> Ipv4Addr {
-    Ipv4Addr::from_bits(Ipv4Addr::new(10, 128, 0, 1).to_bits() + 2 * number as u32 + which)
+fn endpoint(number: usize, index: u32) -> Ipv4Addr {
+    Ipv4Addr::from_bits(Ipv4Addr::new(10, 128, 0, 1).to_bits() + 2 * number as u32 + index)
 }
 
 fn percentile_us(times: &mut [Duration], percent: usize) -> f64 {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -67,10 +67,14 @@ impl StoreBench {
         for in_flight in [IN_FLIGHT, MANY_IN_FLIGHT] {
             let load = PutLoad { puts: self.puts, in_flight, offered: None };
             let label = format!("{} puts of 1 KiB, {in_flight} in flight", self.puts);
-            let show =
+            let format_rates =
                 |rates: &PutRates| format!("{:.0}/s, {:.0}/CPU-s", rates.per_second, rates.per_cpu_second);
-            let (ours, _) = measure_groups(1, load).await?;
-            rows.push(ResultRow::new(format!("{label}, one group, in process"), show(&ours), ""));
+            let (store_rates, _) = measure_groups(1, load).await?;
+            rows.push(ResultRow::new(
+                format!("{label}, one group, in process"),
+                format_rates(&store_rates),
+                "",
+            ));
             let Some(program) = &self.etcd else { continue };
             let etcd = Arc::new(EtcdProcess::start(program).await?);
             let pid = etcd.pid();
@@ -80,13 +84,13 @@ impl StoreBench {
                     etcd.put(format!("/registry/things/{}", number % KEYS), vec![b'x'; VALUE_BYTES]).await
                 }
             };
-            let theirs = load.run(pid, put).await?;
+            let etcd_rates = load.run(pid, put).await?;
             let ratios = format!(
                 "{:.1}×, {:.1}× per CPU-s",
-                ours.per_second / theirs.per_second,
-                ours.per_cpu_second / theirs.per_cpu_second
+                store_rates.per_second / etcd_rates.per_second,
+                store_rates.per_cpu_second / etcd_rates.per_cpu_second
             );
-            rows.push(ResultRow::new(format!("{label}, etcd, over gRPC"), show(&theirs), ""));
+            rows.push(ResultRow::new(format!("{label}, etcd, over gRPC"), format_rates(&etcd_rates), ""));
             rows.push(ResultRow::new(format!("{label}, ratio to etcd"), ratios, "1×, 2× per CPU-s"));
         }
         Ok(rows)
@@ -139,8 +143,12 @@ impl StoreBench {
             .await?;
         let took = killed.elapsed();
         for path in [PODS, MAPS] {
-            let more = api.get(&format!("{path}?limit=1")).await?["metadata"]["remainingItemCount"].as_u64();
-            ensure!(more.unwrap_or(0) + 1 >= count as u64, "{path} has lost objects: {more:?} of {count}");
+            let remaining =
+                api.get(&format!("{path}?limit=1")).await?["metadata"]["remainingItemCount"].as_u64();
+            ensure!(
+                remaining.unwrap_or(0) + 1 >= count as u64,
+                "{path} has lost objects: {remaining:?} of {count}"
+            );
         }
         let label = format!("kill -9 to the next write, {count} pods and {count} ConfigMaps");
         Ok(vec![ResultRow::new(label, format!("{:.2} s", took.as_secs_f64()), "under 3 s")])
@@ -155,7 +163,7 @@ async fn measure_groups(count: usize, load: PutLoad) -> Result<(PutRates, f64)> 
     let host = RaftHost::open(directory.path(), config).await?;
     let mut groups = Vec::new();
     for _ in 0..count {
-        groups.push(host.create(TenantId::generate(), WriteCommand::default()).await?);
+        groups.push(host.create(ClusterId::generate(), WriteCommand::default()).await?);
     }
     let groups: Arc<[RaftGroup]> = groups.into();
     let put = move |number: usize| {

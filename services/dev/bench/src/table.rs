@@ -46,8 +46,8 @@ impl ComparisonRow {
             let digits = if value < 100.0 { 1 } else { 0 };
             format!("{value:.digits$} {}", self.unit).trim_end().to_owned()
         };
-        let [ours, other] = self.values.map(format_value);
-        [self.label.clone(), ours, other, format!("{:.1}", self.factor), self.target.to_owned()]
+        let [roadstead, other] = self.values.map(format_value);
+        [self.label.clone(), roadstead, other, format!("{:.1}", self.factor), self.target.to_owned()]
     }
 }
 

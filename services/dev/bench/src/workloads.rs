@@ -13,7 +13,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::load::IN_FLIGHT;
-use crate::server::{cluster, create_all};
+use crate::server::{create_all, create_cluster};
 use crate::table::ResultRow;
 use crate::{at_least_one, cell};
 
@@ -36,14 +36,19 @@ pub struct WorkloadsBench {
 impl WorkloadsBench {
     pub async fn deployment(&self, binary: &Path) -> Result<Vec<ResultRow>> {
         let fleet = TestFleet::start_binary(binary, FleetOptions { demo: false, ..FleetOptions::default() })?;
-        let (api, count) = (cluster(&fleet, "scaled").await?, self.scaled);
+        let (api, count) = (create_cluster(&fleet, "scaled").await?, self.scaled);
         let (nodes, amounts) = (count.div_ceil(PODS_PER_NODE), json!({"cpu": "8", "pods": "110"}));
-        let named = |number: usize| json!({"name": format!("n{number}")});
+        let node_metadata = |number: usize| json!({"name": format!("n{number}")});
         let status = json!({"capacity": amounts, "allocatable": amounts,
             "conditions": [{"type": "Ready", "status": "True"}]});
-        create_all(&api, "/api/v1/nodes", nodes, |at| json!({"metadata": named(at), "status": status}))
-            .await?;
-        create_all(&api, LEASES, nodes, |at| json!({"metadata": named(at)})).await?;
+        create_all(
+            &api,
+            "/api/v1/nodes",
+            nodes,
+            |index| json!({"metadata": node_metadata(index), "status": status}),
+        )
+        .await?;
+        create_all(&api, LEASES, nodes, |index| json!({"metadata": node_metadata(index)})).await?;
         let labels = json!({"app": "web"});
         let deployment = json!({"metadata": {"name": "web"}, "spec": {
             "replicas": 0, "selector": {"matchLabels": labels},
@@ -64,9 +69,9 @@ impl WorkloadsBench {
 
     pub async fn namespace(&self, binary: &Path) -> Result<Vec<ResultRow>> {
         let fleet = TestFleet::start_binary(binary, FleetOptions { demo: false, ..FleetOptions::default() })?;
-        let (api, path) = (cluster(&fleet, "purged").await?, "/api/v1/namespaces/full");
+        let (api, path) = (create_cluster(&fleet, "purged").await?, "/api/v1/namespaces/full");
         api.create("/api/v1/namespaces", &json!({"metadata": {"name": "full"}})).await?;
-        let each = self.purged.div_ceil(4);
+        let objects_per_kind = self.purged.div_ceil(4);
         for (resource, body) in [
             ("configmaps", json!({"data": {"key": "x".repeat(256)}})),
             ("secrets", json!({"stringData": {"key": "x".repeat(256)}})),
@@ -81,13 +86,14 @@ impl WorkloadsBench {
                 object["metadata"] = json!({"name": format!("o{number}")});
                 object
             };
-            create_all(&api, &format!("{path}/{resource}"), each, object).await?;
+            create_all(&api, &format!("{path}/{resource}"), objects_per_kind, object).await?;
         }
         let delete =
             async { Ok(api.request(Method::DELETE, path).send().await?.error_for_status().map(drop)?) };
         let value =
             timed(&fleet, delete, async || Ok(api.call(Method::GET, path, None).await?.0 == 404)).await?;
-        let label = format!("namespace with {} pods, Secrets, ConfigMaps and accounts deleted", each * 4);
+        let label =
+            format!("namespace with {} pods, Secrets, ConfigMaps and accounts deleted", objects_per_kind * 4);
         Ok(vec![ResultRow::new(label, value, "10,000 under 5 s")])
     }
 }
@@ -114,13 +120,13 @@ async fn run_pods(api: &ApiClient) -> Result<()> {
     let status = json!({"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}});
     loop {
         let events = api.request(Method::GET, &path).timeout(TIMEOUT).send().await?.error_for_status()?;
-        let mut rest = Vec::new();
+        let mut buffer = Vec::new();
         let lines = events.bytes_stream().map_ok(|chunk| {
-            rest.extend_from_slice(&chunk);
-            let end = rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+            buffer.extend_from_slice(&chunk);
+            let end = buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index + 1);
             let lines: Vec<_> =
-                rest[..end].split_inclusive(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
-            rest.drain(..end);
+                buffer[..end].split_inclusive(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
+            buffer.drain(..end);
             stream::iter(lines).map(anyhow::Ok)
         });
         let run = async |line: Vec<u8>| {

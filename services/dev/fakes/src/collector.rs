@@ -57,9 +57,9 @@ impl TraceService for TestCollector {
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
         let mut received = self.received.lock().unwrap();
-        for of_process in request.into_inner().resource_spans {
-            let resource = of_process.resource.map(|resource| resource.attributes).unwrap_or_default();
-            for span in of_process.scope_spans.into_iter().flat_map(|scope| scope.spans) {
+        for resource_spans in request.into_inner().resource_spans {
+            let resource = resource_spans.resource.map(|resource| resource.attributes).unwrap_or_default();
+            for span in resource_spans.scope_spans.into_iter().flat_map(|scope| scope.spans) {
                 received.push(ReceivedSpan { resource: resource.clone(), span });
             }
         }
@@ -69,8 +69,8 @@ impl TraceService for TestCollector {
 
 /// An attribute's value as text.
 pub fn attribute_text(attributes: &[KeyValue], key: &str) -> Option<String> {
-    let found = attributes.iter().find(|attribute| attribute.key == key)?;
-    match found.value.as_ref()?.value.as_ref()? {
+    let matching = attributes.iter().find(|attribute| attribute.key == key)?;
+    match matching.value.as_ref()?.value.as_ref()? {
         Value::StringValue(text) => Some(text.clone()),
         Value::IntValue(number) => Some(number.to_string()),
         _ => None,

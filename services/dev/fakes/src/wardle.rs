@@ -86,8 +86,8 @@ impl FlunderApi {
 
     fn handle(&self, mut request: Request<Bytes>) -> Response<Bytes> {
         let header_values = |name: &str| {
-            let all = request.headers().get_all(name).iter().filter_map(|value| value.to_str().ok());
-            all.map(str::to_owned).collect::<Vec<_>>()
+            let values = request.headers().get_all(name).iter().filter_map(|value| value.to_str().ok());
+            values.map(str::to_owned).collect::<Vec<_>>()
         };
         let (users, groups) = (header_values("x-remote-user"), header_values("x-remote-group"));
         let [user] = users.as_slice() else { return status(401, "missing X-Remote-User header") };
@@ -172,8 +172,9 @@ impl FlunderStore {
             object["metadata"]["uid"] = uuid::Uuid::new_v4().to_string().into();
             object["metadata"]["creationTimestamp"] = "2026-11-30T00:00:00Z".into();
         }
-        let held = object["metadata"]["finalizers"].as_array().is_some_and(|all| !all.is_empty());
-        let deleted = !object["metadata"]["deletionTimestamp"].is_null() && !held;
+        let has_finalizers =
+            object["metadata"]["finalizers"].as_array().is_some_and(|finalizers| !finalizers.is_empty());
+        let deleted = !object["metadata"]["deletionTimestamp"].is_null() && !has_finalizers;
         let kind = match (deleted, self.objects.contains_key(&key)) {
             (true, _) => "DELETED",
             (_, true) => "MODIFIED",
@@ -195,8 +196,9 @@ impl FlunderStore {
             let events = self.events.iter().filter(|(revision, _)| *revision > after.unwrap_or(0));
             return Response::new(events.map(|(_, event)| format!("{event}\n")).collect::<String>().into());
         }
-        let items =
-            self.objects.iter().filter(|((of, _), _)| namespace.is_none_or(|namespace| namespace == of));
+        let items = self.objects.iter().filter(|((object_namespace, _), _)| {
+            namespace.is_none_or(|namespace| namespace == object_namespace)
+        });
         let items: Vec<&Value> = items.map(|(_, object)| object).collect();
         json_response(&json!({"kind": "FlunderList", "apiVersion": VERSION,
             "metadata": {"resourceVersion": self.revision.to_string()}, "items": items}))
@@ -234,13 +236,13 @@ fn status(code: u16, message: &str) -> Response<Bytes> {
     response
 }
 
-fn merge(into: &mut Value, patch: &Value) {
-    let Some(patch) = patch.as_object() else { return into.clone_from(patch) };
+fn merge(target: &mut Value, patch: &Value) {
+    let Some(patch) = patch.as_object() else { return target.clone_from(patch) };
     for (key, value) in patch {
         match value {
-            Value::Null => drop(into.as_object_mut().and_then(|into| into.remove(key))),
-            value if value.is_object() => merge(&mut into[key], value),
-            value => into[key] = value.clone(),
+            Value::Null => drop(target.as_object_mut().and_then(|target| target.remove(key))),
+            value if value.is_object() => merge(&mut target[key], value),
+            value => target[key] = value.clone(),
         }
     }
 }

@@ -7,7 +7,12 @@ use crate::ClusterHistory;
 pub(crate) fn check(history: &ClusterHistory) -> Result<(), String> {
     let states = history.states();
     for write in history.acknowledged() {
-        if !history.committed.iter().zip(&states).any(|(event, before)| write.explains(event, before)) {
+        if !history
+            .committed
+            .iter()
+            .zip(&states)
+            .any(|(event, state_before)| write.may_have_caused(event, state_before))
+        {
             return Err(format!("{write:?} is lost"));
         }
     }

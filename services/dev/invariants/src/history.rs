@@ -122,15 +122,15 @@ impl ClusterHistory {
 
     /// Returns the writes that were acknowledged to their clients.
     pub fn acknowledged(&self) -> impl Iterator<Item = &ClientOperation> {
-        self.operations
-            .iter()
-            .filter(|one| matches!(one.response, ClientResponse::Put { .. } | ClientResponse::Deleted))
+        self.operations.iter().filter(|operation| {
+            matches!(operation.response, ClientResponse::Put { .. } | ClientResponse::Deleted)
+        })
     }
 
     /// Returns the revision at which clients last observed `key`, or `None` if it was absent. A precondition
     /// based on it is likely to hold.
     pub fn last_seen(&self, key: HistoryKey) -> Option<u64> {
-        self.operations.iter().rev().find_map(|one| match (one.request, &one.response) {
+        self.operations.iter().rev().find_map(|operation| match (operation.request, &operation.response) {
             (ClientRequest::Put { key: written_key, .. }, ClientResponse::Put { revision })
                 if written_key == key =>
             {
@@ -180,7 +180,7 @@ impl ClientRequest {
 
 impl ClientOperation {
     /// Returns true if this operation can have caused `event`, which was applied to the state `before`.
-    pub(crate) fn explains(&self, event: &MutationEvent, before: &KeyValueState) -> bool {
+    pub(crate) fn may_have_caused(&self, event: &MutationEvent, before: &KeyValueState) -> bool {
         let matches_request = match self.request {
             ClientRequest::Put { key, value, .. } => key == event.key && Some(value) == event.value,
             ClientRequest::Delete { key, .. } => key == event.key && event.value.is_none(),

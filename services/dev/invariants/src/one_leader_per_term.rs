@@ -4,9 +4,11 @@
 use crate::ClusterHistory;
 
 pub(crate) fn check(history: &ClusterHistory) -> Result<(), String> {
-    for ((term, one), (next, other)) in history.leaders.iter().zip(history.leaders.iter().skip(1)) {
-        if term == next {
-            return Err(format!("{one} and {other} both led term {term}"));
+    for ((term, leader), (next_term, next_leader)) in
+        history.leaders.iter().zip(history.leaders.iter().skip(1))
+    {
+        if term == next_term {
+            return Err(format!("{leader} and {next_leader} both led term {term}"));
         }
     }
     Ok(())

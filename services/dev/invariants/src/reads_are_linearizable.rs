@@ -17,20 +17,20 @@ pub(crate) fn check(history: &ClusterHistory) -> Result<(), String> {
     let writes = positions_of_writes(history, &states)?;
     // Positions of the operations placed so far, keyed by response time.
     let mut running: BTreeMap<u64, usize> = BTreeMap::new();
-    let mut floor = 0;
+    let mut min_position = 0;
     for (number, operation) in history.operations.iter().enumerate() {
-        while let Some(done) = running.first_entry().filter(|first| *first.key() < operation.invoked) {
-            floor = done.remove().max(floor);
+        while let Some(completed) = running.first_entry().filter(|first| *first.key() < operation.invoked) {
+            min_position = completed.remove().max(min_position);
         }
         let position = match (writes.get(&number), &operation.response) {
-            (Some(&position), _) => (position > floor).then_some(position),
+            (Some(&position), _) => (position > min_position).then_some(position),
             (None, ClientResponse::Refused | ClientResponse::Unknown) => continue,
-            (None, _) => (floor.div_ceil(2)..states.len())
-                .find(|events| observes(history, operation, *events, &states[*events]))
+            (None, _) => (min_position.div_ceil(2)..states.len())
+                .find(|events| is_response_consistent(history, operation, *events, &states[*events]))
                 .map(|events| 2 * events),
         };
         let Some(position) = position else {
-            let observed = history.committed[..floor.div_ceil(2)].last();
+            let observed = history.committed[..min_position.div_ceil(2)].last();
             return Err(format!(
                 "{operation:?} cannot be linearized after {observed:?}, which a client had already observed"
             ));
@@ -49,8 +49,12 @@ fn positions_of_writes(
     for (index, (event, before)) in history.committed.iter().zip(states).enumerate() {
         // Several clients may have tried the same delete. Choose the one that was acknowledged, or else the
         // first.
-        let causes = history.operations.iter().enumerate().filter(|(_, one)| one.explains(event, before));
-        let Some((number, cause)) = causes.min_by_key(|(_, one)| one.completed) else {
+        let causes = history
+            .operations
+            .iter()
+            .enumerate()
+            .filter(|(_, candidate)| candidate.may_have_caused(event, before));
+        let Some((number, cause)) = causes.min_by_key(|(_, candidate)| candidate.completed) else {
             return Err(format!("no request that may have succeeded explains {event:?}"));
         };
         if positions.insert(number, 2 * index + 1).is_some() {
@@ -62,16 +66,17 @@ fn positions_of_writes(
 
 /// Returns true if an operation without effect would get its recorded response in `state`, the state after
 /// `events` events.
-fn observes(
+fn is_response_consistent(
     history: &ClusterHistory,
     operation: &ClientOperation,
     events: usize,
     state: &KeyValueState,
 ) -> bool {
     match (operation.request, &operation.response) {
-        (ClientRequest::Get { key }, ClientResponse::Got(found)) => state.get(&key) == found.as_ref(),
-        (ClientRequest::List, ClientResponse::Listed { revision, state: found }) => {
-            found == state && history.committed.partition_point(|event| event.revision <= *revision) == events
+        (ClientRequest::Get { key }, ClientResponse::Got(returned)) => state.get(&key) == returned.as_ref(),
+        (ClientRequest::List, ClientResponse::Listed { revision, state: returned }) => {
+            returned == state
+                && history.committed.partition_point(|event| event.revision <= *revision) == events
         }
         (write, ClientResponse::Conflict) => !write.succeeds_in(state),
         _ => false,

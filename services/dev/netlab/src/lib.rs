@@ -28,11 +28,11 @@ static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
 
 /// Returns true if the process runs as root. Otherwise prints a notice that the test is skipped.
 pub fn is_available() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
+    let is_root = nix::unistd::geteuid().is_root();
+    if !is_root {
         eprintln!("skipped: needs root");
     }
-    root
+    is_root
 }
 
 /// Polls `condition` every 10 ms until it returns true. Panics with `description` after [`TEST_TIMEOUT`].
@@ -75,11 +75,11 @@ impl NetnsHost {
 
     /// Runs `work` in the namespace. Threads, processes and sockets that it creates stay in the namespace.
     pub fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let inside = || {
+        let run_in_namespace = || {
             setns(&self.0, CloneFlags::CLONE_NEWNET).unwrap();
             work()
         };
-        std::thread::scope(|scope| scope.spawn(inside).join().unwrap())
+        std::thread::scope(|scope| scope.spawn(run_in_namespace).join().unwrap())
     }
 
     /// Runs `work` in the namespace on a new runtime.
@@ -110,18 +110,18 @@ impl NetnsHost {
     /// Creates a host that is connected to this one through the new interface `link`, with the routes that
     /// the `ptp` plug-in gives a pod. Each pair in `addresses` is an address of the new host and its gateway.
     pub fn attach(&self, link: &str, addresses: &[(&str, &str)]) -> NetnsHost {
-        let other = NetnsHost::create();
-        self.sh(&format!("ip link add {link} up type veth peer name eth0 netns {}", other.path()));
-        other.sh("ip link set eth0 up");
+        let peer = NetnsHost::create();
+        self.sh(&format!("ip link add {link} up type veth peer name eth0 netns {}", peer.path()));
+        peer.sh("ip link set eth0 up");
         for (address, gateway) in addresses {
             self.sh(&format!(
                 "ip addr add {gateway} dev {link} nodad; ip route replace {address} dev {link}"
             ));
-            other.sh(&format!(
+            peer.sh(&format!(
                 "ip addr add {address} dev eth0 nodad; ip route add {gateway} dev eth0; ip route add default via {gateway}"
             ));
         }
-        other
+        peer
     }
 
     /// Serves `port` over TCP and UDP. Each response contains `name` and the client's address.
@@ -143,15 +143,15 @@ impl NetnsHost {
 
     /// Sends a request to `10.0.0.1:80`, `udp 10.0.0.1:53`, or `udp 10.0.0.1:53 from 4000` (with a fixed
     /// source port). Returns the response, `refused` or `dropped`.
-    pub fn request(&self, to: &str, timeout: Duration) -> String {
-        let response = self.enter(|| match to.strip_prefix("udp ") {
-            None => request_tcp(to.parse().unwrap(), timeout),
-            Some(to) => {
-                let (to, port) = match to.split_once(" from ") {
-                    Some((to, port)) => (to, port.parse().unwrap()),
-                    None => (to, NEXT_PORT.fetch_add(1, Ordering::Relaxed)),
+    pub fn request(&self, target: &str, timeout: Duration) -> String {
+        let response = self.enter(|| match target.strip_prefix("udp ") {
+            None => request_tcp(target.parse().unwrap(), timeout),
+            Some(target) => {
+                let (target, port) = match target.split_once(" from ") {
+                    Some((target, port)) => (target, port.parse().unwrap()),
+                    None => (target, NEXT_PORT.fetch_add(1, Ordering::Relaxed)),
                 };
-                request_udp(to.parse().unwrap(), port, timeout)
+                request_udp(target.parse().unwrap(), port, timeout)
             }
         });
         response.unwrap_or_else(|error| match error.kind() {
@@ -164,24 +164,24 @@ impl NetnsHost {
     /// Asserts the result of [`NetnsHost::request`]. If `expected` is only a server name, any client address
     /// matches.
     #[track_caller]
-    pub fn expect(&self, to: &str, expected: &str) {
+    pub fn expect(&self, target: &str, expected: &str) {
         let response =
-            self.request(to, if expected == "dropped" { NO_RESPONSE_TIMEOUT } else { TEST_TIMEOUT });
+            self.request(target, if expected == "dropped" { NO_RESPONSE_TIMEOUT } else { TEST_TIMEOUT });
         let is_match = response == expected || response.starts_with(&format!("{expected} "));
-        assert!(is_match, "{to}: got {response:?}, expected {expected:?}");
+        assert!(is_match, "{target}: got {response:?}, expected {expected:?}");
     }
 
     /// Repeats the request until the response starts with `expected`.
     #[track_caller]
-    pub fn expect_eventually(&self, to: &str, expected: &str) {
-        wait_until(&format!("{to} responds with {expected:?}"), || {
-            self.request(to, NO_RESPONSE_TIMEOUT).starts_with(expected)
+    pub fn expect_eventually(&self, target: &str, expected: &str) {
+        wait_until(&format!("{target} responds with {expected:?}"), || {
+            self.request(target, NO_RESPONSE_TIMEOUT).starts_with(expected)
         });
     }
 }
 
-fn request_tcp(to: SocketAddr, timeout: Duration) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&to, timeout)?;
+fn request_tcp(target: SocketAddr, timeout: Duration) -> io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&target, timeout)?;
     stream.set_read_timeout(Some(TEST_TIMEOUT))?;
     stream.shutdown(std::net::Shutdown::Write)?;
     let mut response = String::new();
@@ -189,11 +189,11 @@ fn request_tcp(to: SocketAddr, timeout: Duration) -> io::Result<String> {
     Ok(response)
 }
 
-fn request_udp(to: SocketAddr, port: u16, timeout: Duration) -> io::Result<String> {
-    let any = if to.is_ipv4() { IpAddr::from([0u8; 4]) } else { IpAddr::from([0u8; 16]) };
-    let socket = UdpSocket::bind((any, port))?;
+fn request_udp(target: SocketAddr, port: u16, timeout: Duration) -> io::Result<String> {
+    let wildcard = if target.is_ipv4() { IpAddr::from([0u8; 4]) } else { IpAddr::from([0u8; 16]) };
+    let socket = UdpSocket::bind((wildcard, port))?;
     socket.set_read_timeout(Some(NO_RESPONSE_TIMEOUT))?;
-    socket.connect(to)?;
+    socket.connect(target)?;
     let (started, mut buffer) = (Instant::now(), [0; 64]);
     loop {
         socket.send(b"?")?;

@@ -184,7 +184,7 @@ impl SimulatedMachine {
 }
 
 impl CellProcess {
-    fn run(&self, jump_ms: u64, for_ms: u64) {
+    fn run(&self, jump_ms: u64, duration_ms: u64) {
         let calls = {
             let mut network = self.cell.world.network.lock();
             network.responsive[self.cell.number] = Some(self.cell.boot);
@@ -203,7 +203,7 @@ impl CellProcess {
             if jump_ms > 0 {
                 tokio::time::advance(Duration::from_millis(jump_ms)).await;
             }
-            tokio::time::sleep(Duration::from_millis(for_ms)).await;
+            tokio::time::sleep(Duration::from_millis(duration_ms)).await;
         });
     }
 }

@@ -33,12 +33,12 @@ pub fn random_request(history: &ClusterHistory, cell: usize) -> ClientRequest {
         (5 | 6, Some(revision)) => put(WritePrecondition::At(revision), None),
         (4..=6, None) => put(WritePrecondition::Absent, None),
         (7, _) => {
-            let led = history
+            let leader_terms = history
                 .leaders
                 .iter()
                 .rev()
                 .filter(|(_, leader)| leader.starts_with(&format!("cell {cell}")));
-            put(WritePrecondition::Any, led.map(|(term, _)| *term).nth(random::pick(&[0, 0, 1])))
+            put(WritePrecondition::Any, leader_terms.map(|(term, _)| *term).nth(random::pick(&[0, 0, 1])))
         }
         _ => put(WritePrecondition::Any, None),
     }
@@ -133,10 +133,10 @@ pub async fn record_events(cell: Rc<SimulatedCell>, cluster: usize, group: RaftG
             Ok(batch) => {
                 for event in batch {
                     after = event.revision;
-                    let known = cell.world.clusters[cluster].events.borrow_mut().insert(after, event);
+                    let previous = cell.world.clusters[cluster].events.borrow_mut().insert(after, event);
                     assert!(
-                        known.is_none_or(|known| known == event),
-                        "cluster {cluster}: violated: applied events never change: cell {} has {event:?} instead of {known:?}",
+                        previous.is_none_or(|previous| previous == event),
+                        "cluster {cluster}: violated: applied events never change: cell {} has {event:?} instead of {previous:?}",
                         cell.number
                     );
                 }
@@ -149,7 +149,7 @@ pub async fn record_events(cell: Rc<SimulatedCell>, cluster: usize, group: RaftG
 
 async fn next_events(group: &RaftGroup, after: u64) -> Result<Vec<MutationEvent>, ReadError> {
     let batch = group.space().watch(COLLECTION, Revision(after))?.next().await?;
-    Ok(batch.events.iter().map(|one| event(one)).collect())
+    Ok(batch.events.iter().map(|store_event| to_mutation_event(store_event)).collect())
 }
 
 /// Records each term in which the replica reports itself as the leader, and the revisions that it applies.
@@ -198,7 +198,7 @@ fn decode(entry: &StoredEntry) -> (HistoryKey, VersionedValue) {
     )
 }
 
-fn event(event: &store_mvcc::StoreEvent) -> MutationEvent {
+fn to_mutation_event(event: &store_mvcc::StoreEvent) -> MutationEvent {
     let (key, version) = decode(&event.entry);
     MutationEvent {
         revision: event.revision.0,

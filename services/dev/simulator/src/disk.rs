@@ -36,11 +36,11 @@ pub enum DiskFault {
 struct DiskState {
     directories: BTreeMap<&'static str, DirectoryState>,
     /// The scheduled fault, and the number of calls that succeed before it.
-    planned: Option<(usize, DiskFault)>,
+    scheduled_fault: Option<(usize, DiskFault)>,
     /// The fault that terminated the process. Its remaining tasks cannot change the disk or send messages.
     crashed: Option<DiskFault>,
     full: bool,
-    lying: bool,
+    ignores_syncs: bool,
 }
 
 type DirectoryEntries = BTreeMap<String, Arc<Mutex<Inode>>>;
@@ -49,7 +49,7 @@ type DirectoryEntries = BTreeMap<String, Arc<Mutex<Inode>>>;
 struct DirectoryState {
     cached: DirectoryEntries,
     /// The entries before each change since the last sync.
-    earlier: Vec<DirectoryEntries>,
+    unsynced_versions: Vec<DirectoryEntries>,
 }
 
 #[derive(Default)]
@@ -65,7 +65,7 @@ struct Inode {
 impl SimulatedDisk {
     /// Makes later syncs of files that are already on the disk succeed without writing anything.
     pub fn ignore_syncs(&self) {
-        self.0.lock().lying = true;
+        self.0.lock().ignores_syncs = true;
     }
 
     pub fn directory(&self, name: &'static str) -> Arc<dyn FileSystem> {
@@ -73,7 +73,7 @@ impl SimulatedDisk {
     }
 
     pub fn schedule_fault(&self, after_calls: usize, fault: DiskFault) {
-        self.0.lock().planned = Some((after_calls, fault));
+        self.0.lock().scheduled_fault = Some((after_calls, fault));
     }
 
     pub fn set_full(&self, full: bool) {
@@ -82,7 +82,7 @@ impl SimulatedDisk {
 
     pub fn heal(&self) {
         let mut device = self.0.lock();
-        (device.planned, device.full) = (None, false);
+        (device.scheduled_fault, device.full) = (None, false);
     }
 
     pub fn crash_cause(&self) -> Option<DiskFault> {
@@ -94,15 +94,15 @@ impl SimulatedDisk {
     }
 
     pub fn lose_power(&self) {
-        let written_in_four = random::pick(&[0, 0, 2, 3]);
+        let write_chance_in_four = random::pick(&[0, 0, 2, 3]);
         for directory in self.0.lock().directories.values_mut() {
-            let changes = random::below(directory.earlier.len() + 1);
-            if let Some(names) = directory.earlier.drain(..).nth(changes) {
+            let changes = random::below(directory.unsynced_versions.len() + 1);
+            if let Some(names) = directory.unsynced_versions.drain(..).nth(changes) {
                 directory.cached = names;
             }
             for inode in directory.cached.values() {
                 let mut inode = inode.lock();
-                inode.write_back(|| random::below(4) < written_in_four);
+                inode.write_back(|| random::below(4) < write_chance_in_four);
                 inode.cached = inode.durable.clone();
             }
         }
@@ -132,13 +132,13 @@ impl SimulatedDisk {
 impl DiskState {
     /// Triggers the scheduled fault if it is due. Runs before every call that modifies the disk.
     fn check_fault(&mut self) -> io::Result<()> {
-        match self.planned.take() {
+        match self.scheduled_fault.take() {
             Some((0, DiskFault::Error)) => {
                 tracing::info!("injecting a disk error");
                 return Err(io::Error::other("simulated I/O error"));
             }
             Some((0, fault)) => self.crashed = self.crashed.or(Some(fault)),
-            Some((calls, fault)) => self.planned = Some((calls - 1, fault)),
+            Some((calls, fault)) => self.scheduled_fault = Some((calls - 1, fault)),
             None => {}
         }
         if self.crashed.is_some() { Err(io::Error::other("the process has ended")) } else { Ok(()) }
@@ -180,7 +180,7 @@ impl OpenDirectory {
         let mut device = self.disk.0.lock();
         device.check_fault()?;
         let directory = device.directories.entry(self.name).or_default();
-        directory.earlier.push(directory.cached.clone());
+        directory.unsynced_versions.push(directory.cached.clone());
         change(&mut directory.cached).map(drop).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 }
@@ -219,7 +219,7 @@ impl FileSystem for OpenDirectory {
         tracing::trace!(directory = self.name, "sync");
         let mut device = self.disk.0.lock();
         device.check_fault()?;
-        device.directories.entry(self.name).or_default().earlier.clear();
+        device.directories.entry(self.name).or_default().unsynced_versions.clear();
         Ok(())
     }
 
@@ -234,9 +234,9 @@ struct OpenFile {
 }
 
 impl StorageFile for OpenFile {
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let inode = self.inode.lock();
-        io::Read::read(&mut inode.cached.get(offset as usize..).unwrap_or_default(), into)
+        io::Read::read(&mut inode.cached.get(offset as usize..).unwrap_or_default(), buffer)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
@@ -263,8 +263,8 @@ impl StorageFile for OpenFile {
     fn sync(&self) -> io::Result<()> {
         let (mut device, mut inode) = (self.disk.0.lock(), self.inode.lock());
         let outcome = device.check_fault();
-        let lies = device.lying && !inode.durable.is_empty();
-        if device.crashed.is_none() && !lies {
+        let ignores_sync = device.ignores_syncs && !inode.durable.is_empty();
+        if device.crashed.is_none() && !ignores_sync {
             inode.write_back(|| outcome.is_ok() || random::one_in(2));
             if outcome.is_ok() {
                 inode.last_synced_write = inode.last_write;

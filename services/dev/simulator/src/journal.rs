@@ -54,9 +54,9 @@ pub fn summary() -> String {
 
 /// Prints traces to standard error, with the true time and the cell.
 pub fn init_tracing(targets: Targets) {
-    let prefix: fn(&mut Writer<'_>) -> fmt::Result = |to| match *RUNNING.lock() {
-        Some(cell) => write!(to, "{:6} cell {cell}", now_ms()),
-        None => write!(to, "{:6}       ", now_ms()),
+    let prefix: fn(&mut Writer<'_>) -> fmt::Result = |writer| match *RUNNING.lock() {
+        Some(cell) => write!(writer, "{:6} cell {cell}", now_ms()),
+        None => write!(writer, "{:6}       ", now_ms()),
     };
     let lines =
         tracing_subscriber::fmt::layer().with_ansi(false).with_timer(prefix).with_writer(std::io::stderr);

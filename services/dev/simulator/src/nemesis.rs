@@ -26,21 +26,25 @@ type Fault = (&'static str, fn(FaultTarget<'_>));
 const LEADER_FAULT_COUNT: usize = 5;
 
 const FAULTS: [Fault; 22] = [
-    ("kill", |at| crash(at, DiskFault::Kill)),
-    ("power-loss", |at| crash(at, DiskFault::PowerLoss)),
-    ("blackout", |at| at.machines.iter_mut().for_each(|machine| machine.terminate(DiskFault::PowerLoss))),
+    ("kill", |target| crash(target, DiskFault::Kill)),
+    ("power-loss", |target| crash(target, DiskFault::PowerLoss)),
+    ("blackout", |target| {
+        target.machines.iter_mut().for_each(|machine| machine.terminate(DiskFault::PowerLoss))
+    }),
     ("pause", pause),
     ("partition", partition),
-    ("clock-jump", |at| at.machines[at.cell].clock_jump_ms += random::pick(&[300, 5_000, 3_600_000])),
-    ("clock-drift", |at| at.machines[at.cell].clock_rate = random::within(2..5)),
-    ("cut-link", |at| at.world.network.lock().cut.extend([(at.cell, random::below(CELLS))])),
-    ("reset", |at| (0..CELLS).for_each(|other| at.world.network.lock().reset(at.cell, other))),
-    ("delay", |at| at.world.network.lock().delay_ms[at.cell] = random::pick(&[20, 100, 500])),
-    ("slow-disk", |at| at.machines[at.cell].disk_latency_ms = random::pick(&[20, 100, 700])),
-    ("full-disk", |at| failing_disk(at).set_full(true)),
-    ("disk-error", |at| failing_disk(at).schedule_fault(random::below(12), DiskFault::Error)),
-    ("bit-flip", |at| damage(at).disk.flip_bit()),
-    ("wipe", |at| damage(at).disk.wipe()),
+    ("clock-jump", |target| {
+        target.machines[target.cell].clock_jump_ms += random::pick(&[300, 5_000, 3_600_000])
+    }),
+    ("clock-drift", |target| target.machines[target.cell].clock_rate = random::within(2..5)),
+    ("cut-link", |target| target.world.network.lock().cut.extend([(target.cell, random::below(CELLS))])),
+    ("reset", |target| (0..CELLS).for_each(|other| target.world.network.lock().reset(target.cell, other))),
+    ("delay", |target| target.world.network.lock().delay_ms[target.cell] = random::pick(&[20, 100, 500])),
+    ("slow-disk", |target| target.machines[target.cell].disk_latency_ms = random::pick(&[20, 100, 700])),
+    ("full-disk", |target| failing_disk(target).set_full(true)),
+    ("disk-error", |target| failing_disk(target).schedule_fault(random::below(12), DiskFault::Error)),
+    ("bit-flip", |target| damage(target).disk.flip_bit()),
+    ("wipe", |target| damage(target).disk.wipe()),
     ("checkpoint", checkpoint),
     ("neighbor", noisy_neighbor),
     ("close", close),
@@ -90,14 +94,14 @@ impl FaultInjector {
         self.next_ms =
             now_ms() + random::within(0..random::pick(&[30, self.max_interval_ms, self.max_interval_ms]));
         let cluster = random::below(world.clusters.len());
-        let leads = |machine: &SimulatedMachine| {
+        let is_leader = |machine: &SimulatedMachine| {
             machine
                 .cell()
                 .and_then(|cell| cell.group(cluster))
                 .is_some_and(|group| group.leader_term().is_some())
         };
-        let any = random::pick(&world.clusters[cluster].placement.borrow().staying);
-        let cell = machines.iter().position(leads).filter(|_| random::one_in(2)).unwrap_or(any);
+        let random_cell = random::pick(&world.clusters[cluster].placement.borrow().staying);
+        let cell = machines.iter().position(is_leader).filter(|_| random::one_in(2)).unwrap_or(random_cell);
         let (name, inject) = random::pick(&self.faults);
         tracing::info!(cluster, cell, "{name}");
         journal::count(name);
@@ -116,43 +120,44 @@ pub fn heal(world: &SimulationState, machine: &mut SimulatedMachine) {
     network.cut.retain(|(from, to)| *from != machine.number && *to != machine.number);
 }
 
-fn crash(at: FaultTarget<'_>, cause: DiskFault) {
+fn crash(target: FaultTarget<'_>, cause: DiskFault) {
     if random::one_in(3) {
-        return at.machines[at.cell].terminate(cause);
+        return target.machines[target.cell].terminate(cause);
     }
-    at.machines[at.cell].disk.schedule_fault(random::below(16), cause);
+    target.machines[target.cell].disk.schedule_fault(random::below(16), cause);
     // Start an operation with many disk calls, so that the crash interrupts it.
-    random::pick::<fn(FaultTarget<'_>)>(&[checkpoint, rotate_data_key, noisy_neighbor, |_| {}])(at);
+    random::pick::<fn(FaultTarget<'_>)>(&[checkpoint, rotate_data_key, noisy_neighbor, |_| {}])(target);
 }
 
 /// Simulates SIGSTOP, or a frozen virtual machine whose clock does not advance during the freeze.
-fn pause(at: FaultTarget<'_>) {
-    let (machine, for_ms) = (&mut at.machines[at.cell], random::within(100..3_000));
-    machine.idle_until_ms = now_ms() + for_ms;
-    machine.clock_jump_ms += random::pick(&[0, for_ms, 30_000]);
+fn pause(target: FaultTarget<'_>) {
+    let (machine, duration_ms) = (&mut target.machines[target.cell], random::within(100..3_000));
+    machine.idle_until_ms = now_ms() + duration_ms;
+    machine.clock_jump_ms += random::pick(&[0, duration_ms, 30_000]);
 }
 
-fn partition(at: FaultTarget<'_>) {
-    let side = [at.cell, random::pick(&[at.cell, random::below(CELLS)])];
+fn partition(target: FaultTarget<'_>) {
+    let side = [target.cell, random::pick(&[target.cell, random::below(CELLS)])];
     for other in (0..CELLS).filter(|other| !side.contains(other)) {
-        at.world.network.lock().cut.extend(side.iter().flat_map(|cell| [(*cell, other), (other, *cell)]));
+        target.world.network.lock().cut.extend(side.iter().flat_map(|cell| [(*cell, other), (other, *cell)]));
     }
 }
 
-fn failing_disk(at: FaultTarget<'_>) -> &SimulatedDisk {
-    at.world.short_of_space.set(true);
-    &at.machines[at.cell].disk
+fn failing_disk(target: FaultTarget<'_>) -> &SimulatedDisk {
+    target.world.short_of_space.set(true);
+    &target.machines[target.cell].disk
 }
 
-fn damage(at: FaultTarget<'_>) -> &mut SimulatedMachine {
-    at.world.damaged.set(true);
-    at.machines[UNRELIABLE_CELL].terminate(DiskFault::PowerLoss);
-    &mut at.machines[UNRELIABLE_CELL]
+fn damage(target: FaultTarget<'_>) -> &mut SimulatedMachine {
+    target.world.damaged.set(true);
+    target.machines[UNRELIABLE_CELL].terminate(DiskFault::PowerLoss);
+    &mut target.machines[UNRELIABLE_CELL]
 }
 
-fn checkpoint(at: FaultTarget<'_>) {
-    for machine in at.machines.iter().filter(|machine| machine.number == at.cell || random::one_in(3)) {
-        for id in at.world.clusters.iter().map(|cluster| cluster.id) {
+fn checkpoint(target: FaultTarget<'_>) {
+    for machine in target.machines.iter().filter(|machine| machine.number == target.cell || random::one_in(3))
+    {
+        for id in target.world.clusters.iter().map(|cluster| cluster.id) {
             machine.spawn(async move |cell| cell.host.checkpoint(id).await);
         }
     }
@@ -160,9 +165,9 @@ fn checkpoint(at: FaultTarget<'_>) {
 
 /// Creates a cluster, fills segments of the shared log with its writes, and deletes it. The entries of the
 /// other clusters must then be copied forward.
-fn noisy_neighbor(at: FaultTarget<'_>) {
-    let id = base_ids::TenantId::from_uuid(uuid::Uuid::from_u64_pair(1, random::within(0..u64::MAX)));
-    at.machines[at.cell].spawn(async move |cell| {
+fn noisy_neighbor(target: FaultTarget<'_>) {
+    let id = base_ids::ClusterId::from_uuid(uuid::Uuid::from_u64_pair(1, random::within(0..u64::MAX)));
+    target.machines[target.cell].spawn(async move |cell| {
         let group = cell.host.create(id, store_mvcc::WriteCommand::default()).await?;
         for value in 0..random::within(1..30) {
             group.write(clients::put(0, value, WritePrecondition::Any, 6_000)).await?;
@@ -182,8 +187,8 @@ fn close(FaultTarget { world, machines, cluster, cell }: FaultTarget<'_>) {
     });
 }
 
-fn move_replicas(at: FaultTarget<'_>) {
-    let mut placement = at.world.clusters[at.cluster].placement.borrow_mut();
+fn move_replicas(target: FaultTarget<'_>) {
+    let mut placement = target.world.clusters[target.cluster].placement.borrow_mut();
     if placement.is_settled() {
         let staying = choose_cells(random::pick(&[1, 3, 3, 5]));
         placement.leaving =
@@ -195,18 +200,18 @@ fn move_replicas(at: FaultTarget<'_>) {
 }
 
 fn transfer_leadership(FaultTarget { world, machines, cluster, cell }: FaultTarget<'_>) {
-    let to = cell_id(random::pick(&world.clusters[cluster].placement.borrow().staying));
-    machines[cell].spawn(async move |cell| cell.group(cluster)?.transfer_leadership(to).await.ok());
+    let new_leader = cell_id(random::pick(&world.clusters[cluster].placement.borrow().staying));
+    machines[cell].spawn(async move |cell| cell.group(cluster)?.transfer_leadership(new_leader).await.ok());
 }
 
-fn rotate_data_key(at: FaultTarget<'_>) {
-    let id = at.world.clusters[at.cluster].id;
-    at.machines[at.cell]
+fn rotate_data_key(target: FaultTarget<'_>) {
+    let id = target.world.clusters[target.cluster].id;
+    target.machines[target.cell]
         .spawn(async move |cell| cell.host.rotate_key(id).await.map(|_| journal::count("rotated")));
 }
 
-fn rotate_key_encryption_key(at: FaultTarget<'_>) {
-    at.world.key_provider.rotate();
-    let id = at.world.clusters[at.cluster].id;
-    at.machines[at.cell].spawn(async move |cell| cell.host.rewrap_key(id).await);
+fn rotate_key_encryption_key(target: FaultTarget<'_>) {
+    target.world.key_provider.rotate();
+    let id = target.world.clusters[target.cluster].id;
+    target.machines[target.cell].spawn(async move |cell| cell.host.rewrap_key(id).await);
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -54,14 +54,14 @@ struct Packet {
     from: usize,
     call: u64,
     /// For a request, the boot ID of the destination process and the Raft group. `None` for a response.
-    request: Option<(u64, TenantId)>,
+    request: Option<(u64, ClusterId)>,
     bytes: Bytes,
 }
 
 /// A request that has arrived.
 pub struct IncomingCall {
     pub from: usize,
-    pub tenant: TenantId,
+    pub tenant: ClusterId,
     pub message: Bytes,
     number: u64,
 }
@@ -71,10 +71,10 @@ impl SimulatedNetwork {
     pub fn poll(&mut self, cell: usize) -> Vec<IncomingCall> {
         let now_ms = now_ms();
         for (other, link) in self.links[cell].iter_mut().enumerate() {
-            let cut = self.cut.contains(&(cell, other)) || self.cut.contains(&(other, cell));
-            let remote_boot = self.responsive[other].filter(|_| !cut);
+            let is_cut = self.cut.contains(&(cell, other)) || self.cut.contains(&(other, cell));
+            let remote_boot = self.responsive[other].filter(|_| !is_cut);
             match (link.boot, remote_boot) {
-                (Some(known), Some(boot)) if known != boot => link.reset(),
+                (Some(connected_boot), Some(boot)) if connected_boot != boot => link.reset(),
                 (Some(_), None) if now_ms > link.last_contact_ms + IDLE_TIMEOUT_MS => link.reset(),
                 (_, Some(_)) if now_ms >= link.redial_ms => {
                     (link.boot, link.last_contact_ms) = (remote_boot, now_ms)
@@ -83,9 +83,9 @@ impl SimulatedNetwork {
             }
         }
         let mut calls = Vec::new();
-        let arrives =
+        let has_arrived =
             |packet: &mut Packet| packet.due_ms <= now_ms && !self.cut.contains(&(packet.from, cell));
-        for Packet { from, call, request, bytes, .. } in self.in_flight[cell].extract_if(.., arrives) {
+        for Packet { from, call, request, bytes, .. } in self.in_flight[cell].extract_if(.., has_arrived) {
             journal::record((from, cell, &bytes));
             match request {
                 Some((boot, tenant)) if Some(boot) == self.responsive[cell] => {
@@ -150,7 +150,7 @@ impl PeerTransport for SimulatedTransport {
     fn call(
         &self,
         cell: CellId,
-        tenant: TenantId,
+        tenant: ClusterId,
         bytes: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let (mut network, from, to) = (self.network.lock(), self.cell, cell_number(cell));

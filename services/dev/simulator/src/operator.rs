@@ -30,20 +30,20 @@ pub async fn reconcile_loop(cell: Rc<SimulatedCell>, cluster: usize) {
 async fn reconcile(cell: &Rc<SimulatedCell>, cluster: usize) -> Result<()> {
     let (id, placement) = (cell.world.clusters[cluster].id, &cell.world.clusters[cluster].placement);
     let desired = placement.borrow().clone();
-    let leaves = desired.leaving.contains(&cell.number);
-    if !leaves && !desired.staying.contains(&cell.number) {
+    let is_leaving = desired.leaving.contains(&cell.number);
+    if !is_leaving && !desired.staying.contains(&cell.number) {
         return Ok(());
     }
     cell.host.set_assigned_cells(
         id,
-        AssignedCells { staying: ids(&desired.staying), leaving: ids(&desired.leaving) },
+        AssignedCells { staying: cell_ids(&desired.staying), leaving: cell_ids(&desired.leaving) },
     );
-    if leaves && !desired.changing {
+    if is_leaving && !desired.changing {
         cell.groups.borrow_mut().remove(&cluster);
         placement.borrow_mut().holders.remove(&cell.number);
         match cell.host.delete(id).await {
             Ok(()) | Err(HostError::Unknown(_)) => {
-                placement.borrow_mut().leaving.retain(|one| *one != cell.number)
+                placement.borrow_mut().leaving.retain(|number| *number != cell.number)
             }
             Err(error) => return Err(error.into()),
         }
@@ -51,17 +51,17 @@ async fn reconcile(cell: &Rc<SimulatedCell>, cluster: usize) -> Result<()> {
     }
     let group = ensure_replica(cell, cluster, &desired).await?;
     placement.borrow_mut().holders.insert(cell.number);
-    let before = cell.groups.borrow_mut().insert(cluster, group.clone());
-    if before.is_none_or(|before| !Arc::ptr_eq(before.space(), group.space())) {
+    let previous = cell.groups.borrow_mut().insert(cluster, group.clone());
+    if previous.is_none_or(|previous| !Arc::ptr_eq(previous.space(), group.space())) {
         tokio::task::spawn_local(clients::record_events(cell.clone(), cluster, group.clone()));
         tokio::task::spawn_local(clients::observe(cell.clone(), cluster, group.clone()));
     }
     // Like the manager, read the membership version only while this placement is still current.
     let is_current = || cell.is_alive() && placement.borrow().generation == desired.generation;
     if desired.changing && group.leader_term().is_some() && is_current() {
-        group.set_voters(group.membership().version, &ids(&desired.staying)).await?;
+        group.set_voters(group.membership().version, &cell_ids(&desired.staying)).await?;
         if is_current() {
-            group.remove_learners(group.membership().version, &ids(&desired.staying)).await?;
+            group.remove_learners(group.membership().version, &cell_ids(&desired.staying)).await?;
         }
         if is_current() {
             tracing::info!(cluster, "moved");
@@ -78,15 +78,15 @@ async fn ensure_replica(
     cluster: usize,
     desired: &ReplicaPlacement,
 ) -> Result<RaftGroup> {
-    let (id, host, held) =
+    let (id, host, had_replica) =
         (cell.world.clusters[cluster].id, &cell.host, desired.holders.contains(&cell.number));
-    if desired.generation == 0 && !held {
+    if desired.generation == 0 && !had_replica {
         return Ok(match desired.staying[..] {
             [_] => host.create(id, WriteCommand::default()).await?,
             [first, ..] if first == cell.number => {
-                host.create_replicated(id, &ids(&desired.staying), WriteCommand::default()).await?
+                host.create_replicated(id, &cell_ids(&desired.staying), WriteCommand::default()).await?
             }
-            _ => host.join(id, &ids(&desired.staying)).await?,
+            _ => host.join(id, &cell_ids(&desired.staying)).await?,
         });
     }
     let removed = host.removed_replicas().into_iter().find(|(tenant, _)| *tenant == id);
@@ -100,17 +100,17 @@ async fn ensure_replica(
         (None, Err(error)) => format!("{error:?}"),
     };
     assert!(
-        !held || !cell.is_alive() || cell.world.may_be_damaged(cell.number),
+        !had_replica || !cell.is_alive() || cell.world.may_be_damaged(cell.number),
         "violated: synced data stays readable: cell {} lost its replica of cluster {cluster}: {reason}",
         cell.number
     );
     tracing::debug!(cluster, reason, "joining");
     cell.groups.borrow_mut().remove(&cluster);
-    let mut peers = ids(&[&desired.staying[..], &desired.leaving].concat());
+    let mut peers = cell_ids(&[&desired.staying[..], &desired.leaving].concat());
     peers.retain(|peer| *peer != cell_id(cell.number));
     let group = host.join_as_learner(id, &peers).await?;
     tracing::info!(cluster, reason, "joined");
-    journal::count(if held { "rebuilt" } else { "joined" });
+    journal::count(if had_replica { "rebuilt" } else { "joined" });
     Ok(group)
 }
 
@@ -119,6 +119,6 @@ fn is_transient(error: &HostError) -> bool {
     matches!(error, HostError::Io { .. } | HostError::Key { .. } | HostError::Log(LogError::Io { .. }))
 }
 
-fn ids(cells: &[usize]) -> Vec<CellId> {
+fn cell_ids(cells: &[usize]) -> Vec<CellId> {
     cells.iter().copied().map(cell_id).collect()
 }

@@ -32,8 +32,8 @@ pub fn one_in(times: usize) -> bool {
     below(times) == 0
 }
 
-pub fn pick<T: Copy>(among: &[T]) -> T {
-    among[below(among.len())]
+pub fn pick<T: Copy>(choices: &[T]) -> T {
+    choices[below(choices.len())]
 }
 
 pub fn millis(range: Range<u64>) -> Duration {

@@ -189,10 +189,10 @@ impl Simulation {
         &mut self,
         cluster: usize,
         description: &str,
-        mut holds: impl FnMut(&Simulation) -> bool,
+        mut condition: impl FnMut(&Simulation) -> bool,
     ) -> Result<()> {
         let deadline_ms = now_ms() + RECOVERY_TIMEOUT_MS;
-        while !holds(self) {
+        while !condition(self) {
             if now_ms() > deadline_ms {
                 bail!(
                     "cluster {cluster}: violated: a healed cluster recovers: timed out waiting until {description}{}",

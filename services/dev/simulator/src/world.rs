@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use dev_invariants::{ClusterHistory, MutationEvent};
 use parking_lot::Mutex;
 use store_raft::{HostConfig, KeyProvider, UnwrappedKey};
@@ -37,7 +37,7 @@ pub struct SimulationState {
 }
 
 pub struct SimulatedCluster {
-    pub id: TenantId,
+    pub id: ClusterId,
     pub placement: RefCell<ReplicaPlacement>,
     pub history: RefCell<ClusterHistory>,
     /// Events by revision, as last applied by any replica.
@@ -71,7 +71,7 @@ impl SimulationState {
         config.retained_entries = random::pick(&[0, 0, 5, 2_000]);
         config.key_provider = Some(key_provider.clone());
         let cluster = |(number, replicas): (u64, usize)| SimulatedCluster {
-            id: TenantId::from_uuid(Uuid::from_u64_pair(number << 60, random::within(0..u64::MAX))),
+            id: ClusterId::from_uuid(Uuid::from_u64_pair(number << 60, random::within(0..u64::MAX))),
             placement: RefCell::new(ReplicaPlacement {
                 staying: choose_cells(replicas),
                 ..ReplicaPlacement::default()
@@ -127,11 +127,11 @@ impl FakeKms {
 }
 
 impl KeyProvider for FakeKms {
-    fn wrap(&self, _: TenantId, key: &[u8]) -> io::Result<Vec<u8>> {
+    fn wrap(&self, _: ClusterId, key: &[u8]) -> io::Result<Vec<u8>> {
         Ok([&[self.version.load(Ordering::Relaxed)], key].concat().repeat(2))
     }
 
-    fn unwrap(&self, _: TenantId, wrapped: &[u8]) -> io::Result<UnwrappedKey> {
+    fn unwrap(&self, _: ClusterId, wrapped: &[u8]) -> io::Result<UnwrappedKey> {
         match wrapped.split_at(wrapped.len() / 2) {
             (first @ [version, key @ ..], second) if first == second => Ok(UnwrappedKey {
                 key: key.to_vec(),

@@ -8,9 +8,9 @@ const SEEDS: u64 = 40;
 
 /// Runs the simulator. Returns true if all seeds passed, and the output.
 fn simulate(arguments: &str) -> (bool, String) {
-    let ran = Command::new(env!("CARGO_BIN_EXE_dev-simulator")).args(arguments.split(' ')).output();
-    let ran = ran.expect("the simulator starts");
-    (ran.status.success(), String::from_utf8_lossy(&ran.stdout).into_owned())
+    let output = Command::new(env!("CARGO_BIN_EXE_dev-simulator")).args(arguments.split(' ')).output();
+    let output = output.expect("the simulator starts");
+    (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[test]

@@ -19,9 +19,9 @@ struct TypeDoc {
 }
 
 /// Returns the description table and the number of fields without a description.
-pub fn text(joined: &MessageTable) -> Result<(String, usize)> {
+pub fn render_table(joined: &MessageTable) -> Result<(String, usize)> {
     let mut docs = BTreeMap::new();
-    walk(&source()?, &mut docs)?;
+    walk(&k8s_openapi_source_dir()?, &mut docs)?;
     // The Rust structs omit `apiVersion` and `kind`. Take their descriptions from `DeleteOptions`, which has
     // both.
     let common: BTreeMap<&str, String> = ["apiversion", "kind"]
@@ -31,16 +31,16 @@ pub fn text(joined: &MessageTable) -> Result<(String, usize)> {
             Some((field, delete_options.fields.get(field)?.clone()))
         })
         .collect();
-    let none = TypeDoc::default();
+    let empty_doc = TypeDoc::default();
     let mut out = String::new();
     let mut missing = 0;
     for (name, message) in &joined.messages {
-        let doc = docs.get(name.as_str()).unwrap_or(&none);
+        let doc = docs.get(name.as_str()).unwrap_or(&empty_doc);
         out.push_str(&format!("{name}\t{}\n", escape(&doc.text)));
         for json in &message.json {
-            let plain: String =
+            let normalized: String =
                 json.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect();
-            match doc.fields.get(&plain).or_else(|| common.get(plain.as_str())) {
+            match doc.fields.get(&normalized).or_else(|| common.get(normalized.as_str())) {
                 Some(text) => out.push_str(&format!(" {json}\t{}\n", escape(text))),
                 None => missing += 1,
             }
@@ -64,7 +64,7 @@ fn escape(text: &str) -> String {
 }
 
 /// Returns the `src/v1_36` directory of `k8s-openapi` in cargo's cache.
-fn source() -> Result<PathBuf> {
+fn k8s_openapi_source_dir() -> Result<PathBuf> {
     let metadata = cargo_metadata::MetadataCommand::new().exec().context("failed to run cargo metadata")?;
     let package = metadata.packages.iter().find(|package| package.name.as_str() == "k8s-openapi");
     let package = package.context("k8s-openapi is not in the lock file")?;
@@ -93,7 +93,7 @@ fn parse(text: &str, docs: &mut BTreeMap<String, TypeDoc>) {
     };
     let mut doc = TypeDoc::default();
     let mut comment: Vec<&str> = Vec::new();
-    let mut inside = false;
+    let mut in_body = false;
     for line in text.lines().skip(1) {
         let line = line.trim();
         if let Some(doc_line) = line.strip_prefix("///") {
@@ -101,18 +101,18 @@ fn parse(text: &str, docs: &mut BTreeMap<String, TypeDoc>) {
         } else if line.starts_with("pub struct ") || line.starts_with("pub enum ") {
             doc.text = comment.join("\n");
             comment.clear();
-            inside = line.ends_with('{');
-            if !inside {
+            in_body = line.ends_with('{');
+            if !in_body {
                 break;
             }
-        } else if line == "}" && inside {
+        } else if line == "}" && in_body {
             break;
         } else if let Some((field, _)) =
-            line.strip_prefix("pub ").filter(|_| inside).and_then(|line| line.split_once(": "))
+            line.strip_prefix("pub ").filter(|_| in_body).and_then(|line| line.split_once(": "))
         {
-            let plain: String =
+            let normalized: String =
                 field.trim_start_matches("r#").chars().filter(char::is_ascii_alphanumeric).collect();
-            doc.fields.insert(plain, comment.join("\n"));
+            doc.fields.insert(normalized, comment.join("\n"));
             comment.clear();
         }
     }

@@ -41,19 +41,19 @@ pub fn read(root: &Path) -> Result<GoTypes> {
 }
 
 impl GoTypes {
-    /// Returns the table of pointer fields, limited to the fields for which `has` returns true.
-    pub fn optional(&self, has: impl Fn(&str, &str) -> bool) -> String {
+    /// Returns the table of pointer fields, limited to the fields for which `has_field` returns true.
+    pub fn optional_fields_table(&self, has_field: impl Fn(&str, &str) -> bool) -> String {
         let scalar = |typ: &str| SCALARS.contains(&typ) || self.scalars.contains(unqualified(typ));
         let suffix_for = |_: &str, typ: &str| typ.strip_prefix('*').is_some_and(scalar).then(String::new);
-        self.table(OPTIONAL_HEADER, has, suffix_for)
+        self.table(OPTIONAL_HEADER, has_field, suffix_for)
     }
 
-    /// Returns the table of type names, limited to the fields for which `has` returns true.
-    pub fn named(&self, has: impl Fn(&str, &str) -> bool) -> String {
+    /// Returns the table of type names, limited to the fields for which `has_field` returns true.
+    pub fn named_types_table(&self, has_field: impl Fn(&str, &str) -> bool) -> String {
         let is_named = |typ: &str| {
             self.scalars.contains(unqualified(typ)) || self.collections.contains(unqualified(typ))
         };
-        self.table(NAMED_HEADER, has, |message, typ| {
+        self.table(NAMED_HEADER, has_field, |message, typ| {
             let typ = typ.trim_start_matches('*');
             let (key, item) = match typ.strip_prefix("map[").and_then(|rest| rest.split_once(']')) {
                 Some((key, item)) => (Some(key), item),
@@ -73,12 +73,12 @@ impl GoTypes {
     fn table(
         &self,
         header: &str,
-        has: impl Fn(&str, &str) -> bool,
+        has_field: impl Fn(&str, &str) -> bool,
         suffix_for: impl Fn(&str, &str) -> Option<String>,
     ) -> String {
         let mut out = header.to_owned();
         for (message, fields) in &self.fields {
-            let entries = fields.iter().filter(|(json, _)| has(message, json));
+            let entries = fields.iter().filter(|(json, _)| has_field(message, json));
             let entries: BTreeSet<String> = entries
                 .filter_map(|(json, typ)| Some(format!("{json}{}", suffix_for(message, typ)?)))
                 .collect();
@@ -97,12 +97,12 @@ fn unqualified(typ: &str) -> &str {
 /// Returns the type name as Go prints it in errors: qualified with its package name, not with the file's
 /// import alias.
 fn go_type_name(message: &str, typ: &str) -> String {
-    let own = message.rsplit('.').nth(1).unwrap_or_default();
+    let own_package = message.rsplit('.').nth(1).unwrap_or_default();
     match typ.split_once('.') {
         None if SCALARS.contains(&typ) => typ.to_owned(),
-        None => format!("{own}.{typ}"),
+        None => format!("{own_package}.{typ}"),
         Some((package, name)) => {
-            let version = package.find("v1").map_or(package, |at| &package[at..]);
+            let version = package.find("v1").map_or(package, |index| &package[index..]);
             format!("{version}.{name}")
         }
     }
@@ -147,15 +147,16 @@ fn parse(text: &str, package: Option<&str>, source: &mut GoTypes) {
         } else if line == "}" {
             message = None;
         } else if let Some(message) = &message
-            && let Some(field) = field(line)
+            && let Some(field) = parse_field(line)
         {
             source.fields.entry(message.clone()).or_default().push(field);
         }
     }
 }
 
-/// ``Name *Type `json:"name,omitempty" protobuf:"…"` ``
-fn field(line: &str) -> Option<(String, String)> {
+/// Parses a struct field such as ``Name *Type `json:"name,omitempty" protobuf:"…"` `` into its JSON name and
+/// Go type.
+fn parse_field(line: &str) -> Option<(String, String)> {
     let mut tokens = line.split_whitespace();
     let (_, typ) = (tokens.next().filter(|word| !word.starts_with("//"))?, tokens.next()?);
     let tags = line.split_once('`')?.1;
@@ -182,12 +183,15 @@ mod tests {
         let mut source = GoTypes::default();
         parse(go, Some("io.k8s.api.x.v1"), &mut source);
         let lines = |text: String| text.lines().filter(|line| !line.starts_with('#')).collect::<String>();
-        let all = |_: &str, _: &str| true;
-        assert_eq!(lines(source.optional(all)), "io.k8s.api.x.v1.Spec most policy replicas");
+        let any_field = |_: &str, _: &str| true;
         assert_eq!(
-            lines(source.named(all)),
+            lines(source.optional_fields_table(any_field)),
+            "io.k8s.api.x.v1.Spec most policy replicas"
+        );
+        assert_eq!(
+            lines(source.named_types_table(any_field)),
             "io.k8s.api.x.v1.Spec all=[]v1.Policy by=map[string]v1.Policy list=v1.ResourceList policy=v1.Policy"
         );
-        assert_eq!(lines(source.named(|_, field| field == "min")), "");
+        assert_eq!(lines(source.named_types_table(|_, field| field == "min")), "");
     }
 }

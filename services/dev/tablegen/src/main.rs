@@ -49,18 +49,18 @@ fn main() -> Result<()> {
     for line in &joined.warnings {
         eprintln!("{line}");
     }
-    let resources = resources::text(&args.discovery, &joined)?;
-    let (descriptions, missing) = docs::text(&joined)?;
+    let resources = resources::render_table(&args.discovery, &joined)?;
+    let (descriptions, missing) = docs::render_table(&joined)?;
     eprintln!("{missing} descriptions missing");
 
     let go = go_types::read(&args.protos)?;
-    let has = |message: &str, field: &str| joined.has_field(message, field);
+    let has_field = |message: &str, field: &str| joined.has_field(message, field);
 
     let kinds = args.out.join("kinds/data");
     write(&kinds.join("messages.txt"), joined.text().as_bytes())?;
     write(&kinds.join("resources.txt"), resources.as_bytes())?;
-    write(&kinds.join("optional.txt"), go.optional(has).as_bytes())?;
-    write(&kinds.join("named.txt"), go.named(has).as_bytes())?;
+    write(&kinds.join("optional.txt"), go.optional_fields_table(has_field).as_bytes())?;
+    write(&kinds.join("named.txt"), go.named_types_table(has_field).as_bytes())?;
     write(&args.out.join("schema/data/descriptions.txt.gz"), &docs::compress(&descriptions)?)
 }
 

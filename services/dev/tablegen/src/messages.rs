@@ -73,13 +73,13 @@ impl MessageTable {
     }
     /// Returns true if the message has a field with this JSON name.
     pub fn has_field(&self, message: &str, json: &str) -> bool {
-        let named = |field: &String| field.split(' ').next() == Some(json);
-        self.messages.get(message).is_some_and(|message| message.fields.iter().any(named))
+        let has_name = |field: &String| field.split(' ').next() == Some(json);
+        self.messages.get(message).is_some_and(|message| message.fields.iter().any(has_name))
     }
     /// Returns the name of the message for this `group/version/Kind`.
     pub fn message_for_kind(&self, kind: &str) -> Option<&str> {
-        let has = |message: &MessageEntry| message.flags.iter().any(|flag| flag == kind);
-        self.messages.iter().find(|(_, message)| has(message)).map(|(name, _)| name.as_str())
+        let has_kind = |message: &MessageEntry| message.flags.iter().any(|flag| flag == kind);
+        self.messages.iter().find(|(_, message)| has_kind(message)).map(|(name, _)| name.as_str())
     }
 }
 
@@ -87,11 +87,11 @@ pub fn join(schemas: &SchemaMap, protos: &ProtoMessages) -> MessageTable {
     let mut joined = MessageTable { messages: BTreeMap::new(), warnings: Vec::new() };
     for (name, schema) in schemas {
         if special_type(name).is_none() {
-            joined.message(name, schema, protos);
+            joined.add_message(name, schema, protos);
         }
     }
     for (name, kind) in PROTO_ONLY {
-        joined.proto_only(name, protos);
+        joined.add_proto_only_message(name, protos);
         if let Some((message, kind)) = joined.messages.get_mut(name).zip(kind) {
             message.flags.push(kind.to_owned());
             message.fields.splice(0..0, ["apiVersion 0 string".to_owned(), "kind 0 string".to_owned()]);
@@ -113,7 +113,7 @@ pub fn join(schemas: &SchemaMap, protos: &ProtoMessages) -> MessageTable {
 }
 
 impl MessageTable {
-    fn message(&mut self, name: &str, schema: &OpenApiSchema, protos: &ProtoMessages) {
+    fn add_message(&mut self, name: &str, schema: &OpenApiSchema, protos: &ProtoMessages) {
         let mut message = MessageEntry::default();
         if schema.value["x-kubernetes-map-type"] == "atomic" {
             message.flags.push("atomic".to_owned());
@@ -122,8 +122,8 @@ impl MessageTable {
             message.flags.push(format!("union={union}"));
         }
         message.flags.extend(schema.kinds.iter().cloned());
-        let none = serde_json::Map::new();
-        let properties = schema.value["properties"].as_object().unwrap_or(&none);
+        let no_properties = serde_json::Map::new();
+        let properties = schema.value["properties"].as_object().unwrap_or(&no_properties);
         let required: BTreeSet<&str> =
             schema.value["required"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
         let proto = protos.get(name);
@@ -140,14 +140,14 @@ impl MessageTable {
             proto.iter().partition(|field| unmatched.contains_key(&normalize_name(&field.name)));
         for field in named {
             if let Some((json, value)) = unmatched.remove(&normalize_name(&field.name)) {
-                let line = line(json, field.number, value, Some(field), required.contains(json));
+                let line = field_line(json, field.number, value, Some(field), required.contains(json));
                 lines.push((field.number, line));
             }
         }
         for field in inline {
             // Messages that embed the same struct can require different fields, so each gets its own copy.
             let inner_name = format!("{name}.{}", field.name);
-            if self.inline(&inner_name, field, &mut unmatched, &required, protos) {
+            if self.add_inline_message(&inner_name, field, &mut unmatched, &required, protos) {
                 lines.push((field.number, format!("- {} {inner_name}", field.number)));
             } else {
                 self.warnings.push(format!("{name}: {} is not in JSON", field.name));
@@ -157,7 +157,7 @@ impl MessageTable {
             if !["apiVersion", "kind"].contains(&json) && !proto.is_empty() {
                 self.warnings.push(format!("{name}: {json} has no number"));
             }
-            lines.push((0, line(json, 0, value, None, required.contains(json))));
+            lines.push((0, field_line(json, 0, value, None, required.contains(json))));
         }
         lines.sort_by_key(|(number, _)| *number);
         message.fields = lines.into_iter().map(|(_, line)| line).collect();
@@ -167,7 +167,7 @@ impl MessageTable {
 
     /// Adds the message for a struct that JSON flattens into its parent. Returns false if none of its fields
     /// is in `unmatched`.
-    fn inline(
+    fn add_inline_message(
         &mut self,
         name: &str,
         field: &ProtoField,
@@ -178,22 +178,28 @@ impl MessageTable {
         let mut message = MessageEntry::default();
         for inner in protos.get(&field.typ).into_iter().flatten() {
             if let Some((json, value)) = unmatched.remove(&normalize_name(&inner.name)) {
-                message.fields.push(line(json, inner.number, value, Some(inner), required.contains(json)));
+                message.fields.push(field_line(
+                    json,
+                    inner.number,
+                    value,
+                    Some(inner),
+                    required.contains(json),
+                ));
                 continue;
             }
-            let deeper = format!("{name}.{}", inner.name);
-            if self.inline(&deeper, inner, unmatched, required, protos) {
-                message.fields.push(format!("- {} {deeper}", inner.number));
+            let nested_name = format!("{name}.{}", inner.name);
+            if self.add_inline_message(&nested_name, inner, unmatched, required, protos) {
+                message.fields.push(format!("- {} {nested_name}", inner.number));
             }
         }
-        let found = !message.fields.is_empty();
-        if found {
+        let has_fields = !message.fields.is_empty();
+        if has_fields {
             self.messages.insert(name.to_owned(), message);
         }
-        found
+        has_fields
     }
 
-    fn proto_only(&mut self, name: &str, protos: &ProtoMessages) {
+    fn add_proto_only_message(&mut self, name: &str, protos: &ProtoMessages) {
         let Some(proto) = protos.get(name) else {
             self.warnings.push(format!("{name}: no protobuf message"));
             return;
@@ -218,7 +224,7 @@ fn normalize_name(name: &str) -> String {
     name.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect()
 }
 
-fn line(json: &str, number: u32, value: &Value, proto: Option<&ProtoField>, required: bool) -> String {
+fn field_line(json: &str, number: u32, value: &Value, proto: Option<&ProtoField>, required: bool) -> String {
     let mut out = format!("{json} {number} {}", field_type(value, proto));
     let mut flag = |text: &str| {
         out.push(' ');
@@ -245,7 +251,9 @@ fn line(json: &str, number: u32, value: &Value, proto: Option<&ProtoField>, requ
     if let Some(key) = value["x-kubernetes-patch-merge-key"].as_str() {
         flag(&format!("key={key}"));
     }
-    for strategy in value["x-kubernetes-patch-strategy"].as_str().into_iter().flat_map(|all| all.split(',')) {
+    for strategy in
+        value["x-kubernetes-patch-strategy"].as_str().into_iter().flat_map(|strategies| strategies.split(','))
+    {
         flag(if strategy == "retainKeys" { "retain-keys" } else { strategy });
     }
     match &value["default"] {
@@ -371,7 +379,7 @@ mod tests {
             "io.k8s.api.x.v1.Volume.source.inner",
             " deep 9 int64",
         ] {
-            assert!(text.lines().any(|one| one == line), "{line:?} is not in\n{text}");
+            assert!(text.lines().any(|actual| actual == line), "{line:?} is not in\n{text}");
         }
         assert!(joined.warnings.iter().any(|remark| remark.ends_with("Volume: new has no number")));
         assert_eq!(joined.message_for_kind("x/v1/Volume"), Some("io.k8s.api.x.v1.Volume"));

@@ -18,7 +18,7 @@ pub struct OpenApiSchema {
 }
 
 pub fn read(dir: &Path) -> Result<SchemaMap> {
-    let mut all = SchemaMap::new();
+    let mut schema_map = SchemaMap::new();
     let entries = std::fs::read_dir(dir).with_context(|| format!("failed to read {}", dir.display()))?;
     let mut paths: Vec<_> = entries.filter_map(|entry| Some(entry.ok()?.path())).collect();
     paths.sort();
@@ -27,7 +27,7 @@ pub fn read(dir: &Path) -> Result<SchemaMap> {
         let document: Value = serde_json::from_str(&text).with_context(|| path.display().to_string())?;
         let schemas = document.pointer("/components/schemas").and_then(Value::as_object);
         for (name, value) in schemas.into_iter().flatten() {
-            let schema = all
+            let schema = schema_map
                 .entry(name.clone())
                 .or_insert_with(|| OpenApiSchema { value: value.clone(), kinds: Vec::new() });
             for gvk in value["x-kubernetes-group-version-kind"].as_array().into_iter().flatten() {
@@ -39,5 +39,5 @@ pub fn read(dir: &Path) -> Result<SchemaMap> {
             }
         }
     }
-    Ok(all)
+    Ok(schema_map)
 }

@@ -30,28 +30,28 @@ pub fn package_of(text: &str) -> Option<String> {
 }
 
 pub fn read(root: &Path) -> Result<ProtoMessages> {
-    let mut all = ProtoMessages::new();
+    let mut messages = ProtoMessages::new();
     for part in SOURCE_DIRS {
-        walk(&root.join(part), &mut all)?;
+        walk(&root.join(part), &mut messages)?;
     }
-    Ok(all)
+    Ok(messages)
 }
 
-fn walk(dir: &Path, all: &mut ProtoMessages) -> Result<()> {
+fn walk(dir: &Path, messages: &mut ProtoMessages) -> Result<()> {
     let entries = std::fs::read_dir(dir).with_context(|| format!("failed to read {}", dir.display()))?;
     for entry in entries {
         let path = entry.with_context(|| format!("failed to read {}", dir.display()))?.path();
         if path.is_dir() {
-            walk(&path, all)?;
+            walk(&path, messages)?;
         } else if path.file_name().is_some_and(|name| name == "generated.proto") {
             let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-            parse(&text, all);
+            parse(&text, messages);
         }
     }
     Ok(())
 }
 
-fn parse(text: &str, all: &mut ProtoMessages) {
+fn parse(text: &str, messages: &mut ProtoMessages) {
     let mut package = String::new();
     let mut message: Option<String> = None;
     for line in text.lines().map(str::trim) {
@@ -60,26 +60,26 @@ fn parse(text: &str, all: &mut ProtoMessages) {
         } else if let Some(name) = line.strip_prefix("message ") {
             let name = name.trim_end_matches(" {").trim_end_matches(" {}");
             let name = format!("{package}.{name}");
-            all.insert(name.clone(), Vec::new());
+            messages.insert(name.clone(), Vec::new());
             message = Some(name);
         } else if line == "}" {
             message = None;
-        } else if let Some(fields) = message.as_ref().and_then(|name| all.get_mut(name)) {
-            fields.extend(field(line, &package));
+        } else if let Some(fields) = message.as_ref().and_then(|name| messages.get_mut(name)) {
+            fields.extend(parse_field(line, &package));
         }
     }
 }
 
 /// `optional string name = 1;`, `repeated .k8s.io.X y = 2;`, `map<string, T> z = 3;`
-fn field(line: &str, package: &str) -> Option<ProtoField> {
-    let (left, number) = line.strip_suffix(';')?.split_once(" = ")?;
+fn parse_field(line: &str, package: &str) -> Option<ProtoField> {
+    let (declaration, number) = line.strip_suffix(';')?.split_once(" = ")?;
     let number = number.parse().ok()?;
-    if let Some(map) = left.strip_prefix("map<string, ") {
+    if let Some(map) = declaration.strip_prefix("map<string, ") {
         let (value, name) = map.split_once("> ")?;
-        let typ = typ(value, package);
+        let typ = qualified_type_name(value, package);
         return Some(ProtoField { name: name.to_owned(), number, typ, repeated: false, map: true });
     }
-    let mut tokens = left.split(' ');
+    let mut tokens = declaration.split(' ');
     let (label, value, name) = (tokens.next()?, tokens.next()?, tokens.next()?);
     let repeated = match label {
         "repeated" => true,
@@ -87,10 +87,16 @@ fn field(line: &str, package: &str) -> Option<ProtoField> {
         // A comment.
         _ => return None,
     };
-    Some(ProtoField { name: name.to_owned(), number, typ: typ(value, package), repeated, map: false })
+    Some(ProtoField {
+        name: name.to_owned(),
+        number,
+        typ: qualified_type_name(value, package),
+        repeated,
+        map: false,
+    })
 }
 
-fn typ(text: &str, package: &str) -> String {
+fn qualified_type_name(text: &str, package: &str) -> String {
     if text.starts_with(|first: char| first.is_ascii_lowercase()) && !text.contains('.') {
         return text.to_owned();
     }
@@ -117,9 +123,9 @@ mod tests {
         let text = "package k8s.io.kube_aggregator.pkg.v1;\n\nmessage A {\n  // a comment = 9;\n  \
             optional string name = 1;\n  repeated .k8s.io.api.core.v1.Pod pods = 2;\n  \
             map<string, B> more = 3;\n}\n\nmessage B {\n}\n";
-        let mut all = ProtoMessages::new();
-        parse(text, &mut all);
-        let shown: Vec<String> = all["io.k8s.kube-aggregator.pkg.v1.A"]
+        let mut messages = ProtoMessages::new();
+        parse(text, &mut messages);
+        let actual: Vec<String> = messages["io.k8s.kube-aggregator.pkg.v1.A"]
             .iter()
             .map(|field| {
                 let label = if field.map {
@@ -133,13 +139,13 @@ mod tests {
             })
             .collect();
         assert_eq!(
-            shown,
+            actual,
             [
                 "name 1 string",
                 "pods 2 list io.k8s.api.core.v1.Pod",
                 "more 3 map io.k8s.kube-aggregator.pkg.v1.B",
             ]
         );
-        assert!(all["io.k8s.kube-aggregator.pkg.v1.B"].is_empty());
+        assert!(messages["io.k8s.kube-aggregator.pkg.v1.B"].is_empty());
     }
 }

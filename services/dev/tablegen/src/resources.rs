@@ -10,11 +10,11 @@ use crate::messages::MessageTable;
 /// Storage versions of resources that are served in several versions: the version in upstream's
 /// `storageVersionHash`, or a newer one with the same shape. All other resources are stored in the first
 /// version that discovery lists.
-const STORAGE: [(&str, &str, &str); 2] =
+const STORAGE_VERSIONS: [(&str, &str, &str); 2] =
     [("events.k8s.io", "events", "/v1"), ("autoscaling", "horizontalpodautoscalers", "autoscaling/v2")];
 
 /// The version that upstream uses for `storageVersionHash`, where it differs from our storage version.
-const HASHED: [(&str, &str); 3] = [
+const HASHED_VERSIONS: [(&str, &str); 3] = [
     ("mutatingadmissionpolicies", "admissionregistration.k8s.io/v1beta1"),
     ("mutatingadmissionpolicybindings", "admissionregistration.k8s.io/v1beta1"),
     ("customresourcedefinitions", "apiextensions.k8s.io/v1beta1"),
@@ -26,7 +26,7 @@ fn is_served(version: &str) -> bool {
 }
 
 /// Returns the table of resources that are served by default, even if the source server had more enabled.
-pub fn text(dir: &Path, joined: &MessageTable) -> Result<String> {
+pub fn render_table(dir: &Path, joined: &MessageTable) -> Result<String> {
     let mut out = String::from(
         "# Written by services/dev/tablegen. PLURAL KIND GROUP/VERSION MESSAGE n|c key=value..., then subresources: NAME KIND GROUP/VERSION VERBS.\n",
     );
@@ -48,7 +48,8 @@ pub fn text(dir: &Path, joined: &MessageTable) -> Result<String> {
         };
         let list = read(&dir.join(file))?;
         let resources = list["resources"].as_array().context("no resources")?;
-        for resource in resources.iter().filter(|one| !one["name"].as_str().unwrap_or_default().contains('/'))
+        for resource in
+            resources.iter().filter(|entry| !entry["name"].as_str().unwrap_or_default().contains('/'))
         {
             let name = str_of(resource, "name")?;
             let kind = str_of(resource, "kind")?;
@@ -65,19 +66,22 @@ pub fn text(dir: &Path, joined: &MessageTable) -> Result<String> {
             add_property("verbs", &comma_separated(&resource["verbs"]));
             add_property("short", &comma_separated(&resource["shortNames"]));
             add_property("categories", &comma_separated(&resource["categories"]));
-            let named = STORAGE.iter().find(|(g, r, _)| g == group && *r == name);
-            let first = stored.iter().find(|(g, r, _)| g == group && *r == name);
-            let at = named
-                .map(|(_, _, at)| (*at).to_owned())
-                .or_else(|| first.map(|(_, _, at)| at.clone()))
+            let explicit = STORAGE_VERSIONS.iter().find(|(g, r, _)| g == group && *r == name);
+            let first_listed = stored.iter().find(|(g, r, _)| g == group && *r == name);
+            let group_version = explicit
+                .map(|(_, _, group_version)| (*group_version).to_owned())
+                .or_else(|| first_listed.map(|(_, _, group_version)| group_version.clone()))
                 .unwrap_or_else(|| format!("{group}/{version}"));
-            stored.push((group.clone(), name.clone(), at.clone()));
-            if at != format!("{group}/{version}") {
-                add_property("storage", &at);
+            stored.push((group.clone(), name.clone(), group_version.clone()));
+            if group_version != format!("{group}/{version}") {
+                add_property("storage", &group_version);
             }
             if resource["storageVersionHash"].is_string() {
-                let other = HASHED.iter().find(|(hashed, _)| *hashed == name).map(|(_, at)| *at);
-                add_property("hash", other.unwrap_or(&at));
+                let alternative = HASHED_VERSIONS
+                    .iter()
+                    .find(|(hashed, _)| *hashed == name)
+                    .map(|(_, group_version)| *group_version);
+                add_property("hash", alternative.unwrap_or(&group_version));
             }
             out.push('\n');
             for sub in resources {
@@ -85,15 +89,16 @@ pub fn text(dir: &Path, joined: &MessageTable) -> Result<String> {
                 let Some((_, short)) = full.split_once('/').filter(|(parent, _)| *parent == name) else {
                     continue;
                 };
-                let own = |key: &str, other: &str| sub[key].as_str().unwrap_or(other).to_owned();
+                let field_or =
+                    |key: &str, alternative: &str| sub[key].as_str().unwrap_or(alternative).to_owned();
                 // A subresource with its own version also has its own group. A missing group then means the
                 // core group.
-                let at = match sub["version"].as_str() {
-                    Some(version) => format!("{}/{version}", own("group", "")),
+                let group_version = match sub["version"].as_str() {
+                    Some(version) => format!("{}/{version}", field_or("group", "")),
                     None => format!("{group}/{version}"),
                 };
                 out.push_str(&format!(
-                    " {short} {} {at} {}\n",
+                    " {short} {} {group_version} {}\n",
                     str_of(sub, "kind")?,
                     comma_separated(&sub["verbs"])
                 ));

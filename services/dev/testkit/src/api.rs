@@ -76,16 +76,16 @@ impl ApiClient {
         Ok(ApiClient { http: builder.build()?, base: url.to_owned() })
     }
 
-    fn build(config: &Kubeconfig, certificate: bool) -> Result<ApiClient> {
+    fn build(config: &Kubeconfig, with_certificate: bool) -> Result<ApiClient> {
         base_net::tls::install_crypto_provider();
         let mut builder = reqwest::Client::builder()
             .tls_certs_only([reqwest::Certificate::from_pem(config.ca_pem.as_bytes())?])
             // Use the server name for TLS, but connect to the gateway's address.
             .resolve(&config.server_name, config.address)
             .timeout(Duration::from_secs(60));
-        if certificate {
-            let both = format!("{}{}", config.cert_pem, config.key_pem);
-            builder = builder.identity(reqwest::Identity::from_pem(both.as_bytes())?);
+        if with_certificate {
+            let identity_pem = format!("{}{}", config.cert_pem, config.key_pem);
+            builder = builder.identity(reqwest::Identity::from_pem(identity_pem.as_bytes())?);
         }
         let base = format!("https://{}:{}", config.server_name, config.address.port());
         Ok(ApiClient { http: builder.build()?, base })

@@ -153,8 +153,8 @@ impl TestFleet {
         let deadline = Instant::now() + READY_TIMEOUT;
         self.startup_output.clear();
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match receiver.recv_timeout(left) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match receiver.recv_timeout(remaining) {
                 Ok(line) => {
                     let ready = line.starts_with("ready in ");
                     self.startup_output.push(line);
@@ -252,7 +252,7 @@ impl TestFleet {
         let children = process::children_of(self.pid()?.as_raw())?;
         Ok(children
             .into_iter()
-            .filter(|pid| process::command_line_of(*pid).iter().any(|one| one == arg))
+            .filter(|pid| process::command_line_of(*pid).iter().any(|argument| argument == arg))
             .collect())
     }
 
@@ -282,13 +282,13 @@ impl TestFleet {
 
     /// Kills `up`, the cells, the gateway and the local cloud provider with SIGKILL.
     pub fn kill(&mut self) -> Result<()> {
-        let mut all = self.children("cell")?;
-        all.extend(self.children("gateway")?);
-        all.extend(self.children("cloud-local")?);
+        let mut child_pids = self.children("cell")?;
+        child_pids.extend(self.children("gateway")?);
+        child_pids.extend(self.children("cloud-local")?);
         let Some(mut child) = self.child.take() else { return Ok(()) };
         child.kill()?;
         child.wait()?;
-        for pid in all {
+        for pid in child_pids {
             // The process may have exited with its parent.
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
@@ -298,9 +298,9 @@ impl TestFleet {
     /// Adds the demo cluster's nodes, pods and events, and the fleet's logs, to an error.
     pub fn with_diagnostics<T>(&self, result: Result<T>) -> Result<T> {
         result.map_err(|error| {
-            let result_of_get = self.kubectl().run("get nodes,pods,events -A -o wide");
+            let listing = self.kubectl().run("get nodes,pods,events -A -o wide");
             let cluster_state =
-                result_of_get.map_or_else(|error| error.to_string(), |output| output.stdout + &output.stderr);
+                listing.map_or_else(|error| error.to_string(), |output| output.stdout + &output.stderr);
             error.context(format!("{cluster_state}\n{}", self.logs()))
         })
     }
@@ -308,11 +308,11 @@ impl TestFleet {
     /// Returns the last 30 lines of every log, for the message of a failing test.
     pub fn logs(&self) -> String {
         let mut text = String::new();
-        let within = |dir| {
-            std::fs::read_dir(self.data().join(dir)).into_iter().flatten().flatten().map(|one| one.path())
+        let files_in = |dir| {
+            std::fs::read_dir(self.data().join(dir)).into_iter().flatten().flatten().map(|entry| entry.path())
         };
-        let machine_logs = within("cloud-local/machines").map(|machine| machine.join("node.log"));
-        for file in within("logs").chain(machine_logs) {
+        let machine_logs = files_in("cloud-local/machines").map(|machine| machine.join("node.log"));
+        for file in files_in("logs").chain(machine_logs) {
             let log = std::fs::read_to_string(&file).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             let tail = &lines[lines.len().saturating_sub(30)..];

@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 
 /// The children of a process.
 pub fn children_of(parent: i32) -> Result<Vec<i32>> {
-    let mut found = Vec::new();
+    let mut children = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
         let name = entry?.file_name();
         let Some(pid) = name.to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
@@ -19,10 +19,10 @@ pub fn children_of(parent: i32) -> Result<Vec<i32>> {
         // The command name, in parentheses, may contain spaces.
         let ppid = stat.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').nth(1)?.parse::<i32>().ok());
         if ppid == Some(parent) {
-            found.push(pid);
+            children.push(pid);
         }
     }
-    Ok(found)
+    Ok(children)
 }
 
 /// Returns the command-line arguments of a process. The result is empty text if the process has exited.

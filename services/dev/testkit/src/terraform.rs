@@ -109,11 +109,11 @@ impl TerraformWorkspace {
 
     /// Runs `terraform` with `args`. A non-zero exit status is not an error.
     pub fn run(&self, args: &[&str]) -> Result<CommandOutput> {
-        let mut limited = Command::new("timeout");
-        limited.args(["--verbose", "--foreground", "--signal=INT", "--kill-after=10s", RUN_TIMEOUT]);
-        limited.arg(&self.binary);
+        let mut with_timeout = Command::new("timeout");
+        with_timeout.args(["--verbose", "--foreground", "--signal=INT", "--kill-after=10s", RUN_TIMEOUT]);
+        with_timeout.arg(&self.binary);
         let output = self
-            .configure(limited, args)
+            .configure(with_timeout, args)
             .output()
             .with_context(|| format!("failed to start {}", self.binary.display()))?;
         Ok(CommandOutput {
@@ -163,7 +163,7 @@ impl TerraformWorkspace {
     pub fn plan(&self) -> Result<Vec<String>> {
         self.ok(&["plan", "-out=plan.bin", "-no-color"])?;
         let plan: Value = serde_json::from_str(&self.ok(&["show", "-json", "plan.bin"])?)?;
-        let mut found = Vec::new();
+        let mut planned = Vec::new();
         for (list, prefix) in [("resource_changes", ""), ("output_changes", "output.")] {
             let changes: Vec<(String, &Value)> = match plan.get(list) {
                 Some(Value::Array(items)) => items
@@ -177,20 +177,21 @@ impl TerraformWorkspace {
                 let actions: Vec<&str> =
                     change["actions"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
                 if actions != ["no-op"] && actions != ["read"] {
-                    found.push(format!("{prefix}{address}: {}", actions.join("+")));
+                    planned.push(format!("{prefix}{address}: {}", actions.join("+")));
                 }
             }
         }
-        found.sort();
-        Ok(found)
+        planned.sort();
+        Ok(planned)
     }
 
     /// Returns the attributes of each resource in the state, by address.
     pub fn state(&self) -> Result<BTreeMap<String, Value>> {
-        let shown: Value = serde_json::from_str(&self.ok(&["show", "-json"])?)?;
-        let resources = shown.pointer("/values/root_module/resources").and_then(Value::as_array);
-        let entry =
-            |one: &Value| (one["address"].as_str().unwrap_or_default().to_owned(), one["values"].clone());
+        let state: Value = serde_json::from_str(&self.ok(&["show", "-json"])?)?;
+        let resources = state.pointer("/values/root_module/resources").and_then(Value::as_array);
+        let entry = |resource: &Value| {
+            (resource["address"].as_str().unwrap_or_default().to_owned(), resource["values"].clone())
+        };
         Ok(resources.into_iter().flatten().map(entry).collect())
     }
 

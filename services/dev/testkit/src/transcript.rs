@@ -87,8 +87,8 @@ impl Transcript {
         for line in text.lines() {
             match entries.last_mut() {
                 Some(entry) if entry.line.starts_with("$ ") && !starts_entry(line) => {
-                    if let Some(named) = parse_version_line(line, versions) {
-                        selected = named;
+                    if let Some(flags) = parse_version_line(line, versions) {
+                        selected = flags;
                         continue;
                     }
                     for (output, _) in
@@ -116,23 +116,25 @@ impl Transcript {
     /// Returns the commands whose actual output differs from the expectation for `version`, each with both
     /// outputs.
     pub fn differences(&self, version: &str, actual: &[String]) -> Vec<String> {
-        let Some(at) = self.versions.iter().position(|one| one == version) else { return Vec::new() };
+        let Some(index) = self.versions.iter().position(|candidate| candidate == version) else {
+            return Vec::new();
+        };
         let commands = self.entries.iter().filter(|entry| entry.line.starts_with("$ "));
         commands
             .zip(actual)
-            .filter(|(entry, actual)| entry.outputs[at] != **actual)
+            .filter(|(entry, actual)| entry.outputs[index] != **actual)
             .map(|(entry, actual)| {
-                format!("{}\nexpected:\n{}actual:\n{actual}", entry.line, entry.outputs[at])
+                format!("{}\nexpected:\n{}actual:\n{actual}", entry.line, entry.outputs[index])
             })
             .collect()
     }
 
     /// Stores `actual` as the expected output for `version`.
     pub fn record(&mut self, version: &str, actual: &[String]) {
-        let Some(at) = self.versions.iter().position(|one| one == version) else { return };
+        let Some(index) = self.versions.iter().position(|candidate| candidate == version) else { return };
         let commands = self.entries.iter_mut().filter(|entry| entry.line.starts_with("$ "));
         for (entry, actual) in commands.zip(actual) {
-            entry.outputs[at].clone_from(actual);
+            entry.outputs[index].clone_from(actual);
         }
     }
 }
@@ -141,17 +143,19 @@ impl Display for Transcript {
     fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
         for entry in &self.entries {
             writeln!(out, "{}", entry.line)?;
-            let mut different: Vec<&String> = Vec::new();
+            let mut distinct: Vec<&String> = Vec::new();
             for output in &entry.outputs {
-                if !different.contains(&output) {
-                    different.push(output);
+                if !distinct.contains(&output) {
+                    distinct.push(output);
                 }
             }
-            for output in &different {
-                if different.len() > 1 {
+            for output in &distinct {
+                if distinct.len() > 1 {
                     let pairs = self.versions.iter().zip(&entry.outputs);
-                    let selected: Vec<&str> =
-                        pairs.filter(|(_, one)| one == output).map(|(version, _)| version.as_str()).collect();
+                    let selected: Vec<&str> = pairs
+                        .filter(|(_, candidate)| candidate == output)
+                        .map(|(version, _)| version.as_str())
+                        .collect();
                     writeln!(out, "[{}]", selected.join(" "))?;
                 }
                 write!(out, "{output}")?;
@@ -169,8 +173,8 @@ fn starts_entry(line: &str) -> bool {
 /// Parses a line such as `[1.20 1.32]` into one flag per version. Returns `None` for other lines.
 fn parse_version_line(line: &str, versions: &[&str]) -> Option<Vec<bool>> {
     let names: Vec<&str> = line.strip_prefix('[')?.strip_suffix(']')?.split(' ').collect();
-    let is_one = |name: &&str| versions.contains(name);
-    names.iter().all(is_one).then(|| versions.iter().map(|version| names.contains(version)).collect())
+    let is_version = |name: &&str| versions.contains(name);
+    names.iter().all(is_version).then(|| versions.iter().map(|version| names.contains(version)).collect())
 }
 
 /// Runs transcripts in a given directory and environment, and masks their output.
@@ -191,8 +195,8 @@ impl TranscriptRunner {
         extra_masks: &[(String, &str)],
     ) -> Result<TranscriptRunner> {
         let extra_masks = extra_masks.iter().map(|(text, mask)| (regex::escape(text), *mask));
-        let all = extra_masks.chain(MASKS.iter().map(|(pattern, mask)| ((*pattern).to_owned(), *mask)));
-        let masks = all.map(|(pattern, mask)| Ok((Regex::new(&pattern)?, mask.to_owned())));
+        let patterns = extra_masks.chain(MASKS.iter().map(|(pattern, mask)| ((*pattern).to_owned(), *mask)));
+        let masks = patterns.map(|(pattern, mask)| Ok((Regex::new(&pattern)?, mask.to_owned())));
         Ok(TranscriptRunner { dir, env, masks: masks.collect::<Result<_>>()? })
     }
 
@@ -268,8 +272,8 @@ $ third
         Transcript::parse(SCRIPT, &["a", "b", "c"])
     }
 
-    fn outputs(of: [&str; 3]) -> Vec<String> {
-        of.map(str::to_owned).to_vec()
+    fn outputs(texts: [&str; 3]) -> Vec<String> {
+        texts.map(str::to_owned).to_vec()
     }
 
     #[test]
@@ -280,20 +284,20 @@ $ third
 
     #[test]
     fn each_version_has_its_own_output() {
-        let of_b = outputs(["same\n\n[exit 1]\n", "other\n", ""]);
-        assert_eq!(script().differences("b", &of_b), [""; 0]);
-        assert_eq!(script().differences("a", &of_b), ["$ second\nexpected:\none\nactual:\nother\n"]);
+        let outputs_b = outputs(["same\n\n[exit 1]\n", "other\n", ""]);
+        assert_eq!(script().differences("b", &outputs_b), [""; 0]);
+        assert_eq!(script().differences("a", &outputs_b), ["$ second\nexpected:\none\nactual:\nother\n"]);
         let mut script = script();
-        script.record("a", &of_b);
+        script.record("a", &outputs_b);
         assert!(script.to_string().contains("$ second\n[a b]\nother\n[c]\none\n"), "{script}");
-        script.record("c", &of_b);
+        script.record("c", &outputs_b);
         assert!(script.to_string().contains("$ second\nother\n#"), "{script}");
     }
 
     #[test]
     fn masks_values_that_differ_between_runs() -> Result<()> {
-        let own = [("/tmp/x.1".to_owned(), "DIR")];
-        let runner = TranscriptRunner::new(PathBuf::new(), Vec::new(), &own)?;
+        let extra_masks = [("/tmp/x.1".to_owned(), "DIR")];
+        let runner = TranscriptRunner::new(PathBuf::new(), Vec::new(), &extra_masks)?;
         for (line, expected) in [
             (
                 "made   ClusterIP   10.0.0.7   <none>   80/TCP   12s",

@@ -12,11 +12,11 @@ pub fn cargo() -> Command {
 
 /// Prints a command and runs it to completion. The error names the command and its exit status.
 pub fn run(command: &mut Command) -> Result<()> {
-    let shown = show(command);
-    eprintln!("xtask: {shown}");
-    let status = command.status().with_context(|| format!("failed to start `{shown}`"))?;
+    let command_line = format_command(command);
+    eprintln!("xtask: {command_line}");
+    let status = command.status().with_context(|| format!("failed to start `{command_line}`"))?;
     if !status.success() {
-        bail!("`{shown}` exited with {status}");
+        bail!("`{command_line}` exited with {status}");
     }
     Ok(())
 }
@@ -24,11 +24,11 @@ pub fn run(command: &mut Command) -> Result<()> {
 /// Replaces this process with the program, so that it handles Ctrl-C and sets the exit code. Returns only on
 /// failure.
 pub fn replace_self(command: &mut Command) -> anyhow::Error {
-    let shown = show(command);
-    anyhow!(command.exec()).context(format!("failed to start `{shown}`"))
+    let command_line = format_command(command);
+    anyhow!(command.exec()).context(format!("failed to start `{command_line}`"))
 }
 
-fn show(command: &Command) -> String {
+fn format_command(command: &Command) -> String {
     let mut parts = vec![command.get_program().to_string_lossy().into_owned()];
     parts.extend(command.get_args().map(|argument| argument.to_string_lossy().into_owned()));
     parts.join(" ")

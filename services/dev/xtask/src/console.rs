@@ -16,7 +16,7 @@ use crate::command::run;
 use crate::python;
 
 /// Returns true if Vite 8 supports this Node.js version: 20.19 or later within 20, or 22.12 or later.
-fn new_enough((major, minor): (u32, u32)) -> bool {
+fn is_supported_version((major, minor): (u32, u32)) -> bool {
     match major {
         20 => minor >= 19,
         22 => minor >= 12,
@@ -51,13 +51,14 @@ pub struct Node {
 impl Node {
     /// Returns the machine's Node.js if it is new enough. Otherwise downloads one on first use.
     pub fn find(target: &Path) -> Result<Node> {
-        let own = Node { bin_dir: None, version: version(None).unwrap_or_default() };
-        if parse(&own.version).is_some_and(new_enough) && own.command("npm").arg("--version").output().is_ok()
+        let system_node = Node { bin_dir: None, version: version(None).unwrap_or_default() };
+        if parse_version(&system_node.version).is_some_and(is_supported_version)
+            && system_node.command("npm").arg("--version").output().is_ok()
         {
-            return Ok(own);
+            return Ok(system_node);
         }
-        let found = if own.version.is_empty() { "no Node" } else { own.version.as_str() };
-        eprintln!("xtask: found {found}, but Node.js 20.19 is required; installing it from PyPI");
+        let installed = if system_node.version.is_empty() { "no Node" } else { system_node.version.as_str() };
+        eprintln!("xtask: found {installed}, but Node.js 20.19 is required; installing it from PyPI");
         let dir = python::tool(target, "node", NODE_PINS)
             .context("failed to install Node.js from PyPI; install Node.js 20.19 manually")?;
         let version = version(Some(&dir))?;
@@ -90,7 +91,7 @@ fn version(dir: Option<&Path>) -> Result<String> {
 }
 
 /// Parses the major and minor version from a string such as `v20.20.2`.
-fn parse(version: &str) -> Option<(u32, u32)> {
+fn parse_version(version: &str) -> Option<(u32, u32)> {
     let mut numbers = version.strip_prefix('v')?.split('.').map(|part| part.parse().ok());
     Some((numbers.next()??, numbers.next()??))
 }
@@ -146,7 +147,7 @@ fn install(node: &Node, dir: &Path) -> Result<()> {
 /// Returns a digest of the names and contents of the console's sources, including the OpenAPI document.
 fn digest_sources(root: &Path) -> Result<u64> {
     let mut files = vec![root.join(OPENAPI)];
-    collect(&root.join(WEB), &mut files)?;
+    collect_source_files(&root.join(WEB), &mut files)?;
     files.sort();
     let mut hasher = DefaultHasher::new();
     for file in files {
@@ -156,7 +157,7 @@ fn digest_sources(root: &Path) -> Result<u64> {
     Ok(hasher.finish())
 }
 
-fn collect(dir: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
+fn collect_source_files(dir: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
     if !dir.is_dir() {
         bail!("{} is missing from the sources", dir.display());
     }
@@ -166,7 +167,7 @@ fn collect(dir: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
             files.push(path);
         } else if path.file_name().and_then(|name| name.to_str()).is_some_and(|name| !OUTPUTS.contains(&name))
         {
-            collect(&path, files)?;
+            collect_source_files(&path, files)?;
         }
     }
     Ok(())
@@ -205,7 +206,7 @@ mod tests {
             ("", false),
             ("20.19.0", false),
         ] {
-            assert_eq!(parse(version).is_some_and(new_enough), expected, "{version:?}");
+            assert_eq!(parse_version(version).is_some_and(is_supported_version), expected, "{version:?}");
         }
     }
 }

@@ -56,7 +56,7 @@ fn anchors(markdown: &str) -> impl Iterator<Item = String> {
 }
 
 /// Returns true if the file that `link` names exists and has the heading that the link names, if any.
-fn resolves(page: &Path, link: &str) -> bool {
+fn link_resolves(page: &Path, link: &str) -> bool {
     let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
     let target = if path.is_empty() { page.to_owned() } else { page.parent().unwrap().join(path) };
     if anchor.is_empty() {
@@ -73,7 +73,7 @@ fn links_and_source_paths_exist() {
     let mut broken = Vec::new();
     for page in pages {
         let text = fs::read_to_string(&page).unwrap();
-        let links = relative_links(&text).filter(|link| !resolves(&page, link));
+        let links = relative_links(&text).filter(|link| !link_resolves(&page, link));
         let paths = source_paths(&text).filter(|path| !root.join(path).exists());
         broken.extend(links.chain(paths).map(|target| format!("{}: {target}", page.display())));
     }

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail};
 use cargo_metadata::{DependencyKind, MetadataCommand};
 
 /// The planes that each plane may depend on, in addition to itself.
-const ALLOWED: &[(&str, &[&str])] = &[
+const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("base", &[]),
     ("api", &["base"]),
     ("store", &["base"]),
@@ -19,7 +19,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
 ];
 
 /// Packages that connect planes, with the extra planes that they may depend on.
-const JOINS: &[(&str, &[&str])] = &[
+const BRIDGE_PACKAGES: &[(&str, &[&str])] = &[
     ("fleet-cell", &["tenant", "store"]),
     // Its machines are local nodes.
     ("cloud-local", &["node"]),
@@ -50,11 +50,12 @@ pub fn check() -> Result<()> {
                 continue;
             }
             let Some(path) = &dependency.path else { continue };
-            let Some(used) = plane_of(&path.as_std_path().join("Cargo.toml")) else { continue };
-            if !is_allowed(&package.name, &plane, &used)
+            let Some(used_plane) = plane_of(&path.as_std_path().join("Cargo.toml")) else { continue };
+            if !is_allowed(&package.name, &plane, &used_plane)
                 && !EXCEPTIONS.contains(&(package.name.as_str(), dependency.name.as_str()))
             {
-                violations.push(format!("{} ({plane}) uses {} ({used})", package.name, dependency.name));
+                violations
+                    .push(format!("{} ({plane}) uses {} ({used_plane})", package.name, dependency.name));
             }
         }
     }
@@ -65,11 +66,11 @@ pub fn check() -> Result<()> {
     Ok(())
 }
 
-fn is_allowed(package: &str, plane: &str, used: &str) -> bool {
+fn is_allowed(package: &str, plane: &str, used_plane: &str) -> bool {
     let in_table = |table: &[(&str, &[&str])], name: &str| {
-        table.iter().any(|(one, uses)| *one == name && uses.contains(&used))
+        table.iter().any(|(entry_name, uses)| *entry_name == name && uses.contains(&used_plane))
     };
-    plane == used || in_table(ALLOWED, plane) || in_table(JOINS, package)
+    plane == used_plane || in_table(ALLOWED_DEPENDENCIES, plane) || in_table(BRIDGE_PACKAGES, package)
 }
 
 #[cfg(test)]
@@ -78,7 +79,7 @@ mod tests {
 
     #[test]
     fn dependencies_point_to_lower_planes() {
-        for (package, plane, used, expected) in [
+        for (package, plane, used_plane, expected) in [
             ("store-raft", "store", "base", true),
             ("store-raft", "store", "store", true),
             ("store-raft", "store", "api", false),
@@ -90,7 +91,7 @@ mod tests {
             ("terraform-provider-roadstead", "terraform", "fleet", true),
             ("terraform-provider-roadstead", "terraform", "tenant", false),
         ] {
-            assert_eq!(is_allowed(package, plane, used), expected, "{package} -> {used}");
+            assert_eq!(is_allowed(package, plane, used_plane), expected, "{package} -> {used_plane}");
         }
     }
 }

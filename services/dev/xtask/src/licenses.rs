@@ -39,7 +39,7 @@ pub fn check() -> Result<()> {
             violations.push(format!("{}: banned ({reason})", package.name));
         }
         let license = package.license.as_deref().unwrap_or("none stated");
-        if !accepted(license) {
+        if !is_accepted(license) {
             violations.push(format!("{} {}: {license}", package.name, package.version));
         }
     }
@@ -51,30 +51,30 @@ pub fn check() -> Result<()> {
 }
 
 /// Evaluates an SPDX expression: OR needs one side, AND both.
-fn accepted(expression: &str) -> bool {
+fn is_accepted(expression: &str) -> bool {
     // The old notation for OR.
     let expression = expression.replace('/', " OR ");
-    split(&expression, " OR ").into_iter().any(|choice| {
-        split(choice, " AND ").into_iter().all(|part| {
+    split_top_level(&expression, " OR ").into_iter().any(|choice| {
+        split_top_level(choice, " AND ").into_iter().all(|part| {
             let part = part.trim();
             match part.strip_prefix('(').and_then(|rest| rest.strip_suffix(')')) {
-                Some(inner) => accepted(inner),
+                Some(inner) => is_accepted(inner),
                 None => ACCEPTED.contains(&part),
             }
         })
     })
 }
 
-/// Splits at `at` outside parentheses.
-fn split<'a>(text: &'a str, at: &str) -> Vec<&'a str> {
+/// Splits `text` at each `separator` that is outside parentheses.
+fn split_top_level<'a>(text: &'a str, separator: &str) -> Vec<&'a str> {
     let (mut parts, mut depth, mut start) = (Vec::new(), 0usize, 0);
     for (index, c) in text.char_indices() {
         match c {
             '(' => depth += 1,
             ')' => depth = depth.saturating_sub(1),
-            _ if depth == 0 && index >= start && text[index..].starts_with(at) => {
+            _ if depth == 0 && index >= start && text[index..].starts_with(separator) => {
                 parts.push(&text[start..index]);
-                start = index + at.len();
+                start = index + separator.len();
             }
             _ => {}
         }
@@ -101,7 +101,7 @@ mod tests {
             ("Apache-2.0 WITH LLVM-exception OR Apache-2.0", true),
             ("none stated", false),
         ] {
-            assert_eq!(accepted(expression), expected, "{expression}");
+            assert_eq!(is_accepted(expression), expected, "{expression}");
         }
     }
 }

@@ -104,7 +104,7 @@ fn execute(task: XtaskCommand) -> Result<()> {
         XtaskCommand::Audit { arguments } => audit::check(&target_dir()?, &arguments),
         XtaskCommand::Packages => {
             install_test_tools()?;
-            browser_tests().map(drop)
+            prepare_browser_tests().map(drop)
         }
         XtaskCommand::Console => build_console().map(drop),
         XtaskCommand::Terraform => {
@@ -113,7 +113,7 @@ fn execute(task: XtaskCommand) -> Result<()> {
         }
         XtaskCommand::Bench { arguments } => {
             packages::install_for_tests()?;
-            let node = browser_tests();
+            let node = prepare_browser_tests();
             run(cargo().args(["build", "--release", "--package", "roadstead", "--package", "dev-bench"]))?;
             let release = target_dir()?.join("release");
             let mut bench = std::process::Command::new(release.join("dev-bench"));
@@ -204,7 +204,7 @@ fn timed<T>(stage: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
 }
 
 /// Builds the console and installs the npm packages of the browser tests.
-fn browser_tests() -> Result<console::Node> {
+fn prepare_browser_tests() -> Result<console::Node> {
     let node = build_console()?;
     console::install_tests(&root()?, &node)?;
     Ok(node)

@@ -67,9 +67,9 @@ pub fn install_for_python() -> Result<()> {
     install(&[("/usr/share/doc/python3-venv", "python3-venv")])
 }
 
-fn install(needs: &[RequiredPackage]) -> Result<()> {
+fn install(required: &[RequiredPackage]) -> Result<()> {
     let missing: Vec<&str> =
-        needs.iter().filter(|(file, _)| !Path::new(file).exists()).map(|(_, package)| *package).collect();
+        required.iter().filter(|(file, _)| !Path::new(file).exists()).map(|(_, package)| *package).collect();
     if missing.is_empty() {
         return Ok(());
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_handover::{HandoverListener, HandoverReceiver};
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::tls::UNRECOGNIZED_NAME;
 use rustls::server::Acceptor;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -41,11 +41,11 @@ pub(crate) async fn run(listener: TcpListener, handover: Option<HandoverListener
         };
         match accepted {
             Ok(accepted) => {
-                let serving = shared.clone();
+                let task_state = shared.clone();
                 shared.tasks.spawn(async move {
                     let served = match accepted {
-                        AcceptedConnection::Dialed(stream) => serve_dialed(stream, &serving).await,
-                        AcceptedConnection::HandedOver(offer) => serve_handed_over(offer, &serving).await,
+                        AcceptedConnection::Dialed(stream) => serve_dialed(stream, &task_state).await,
+                        AcceptedConnection::HandedOver(offer) => serve_handed_over(offer, &task_state).await,
                     };
                     if let Err(error) = served {
                         tracing::debug!(error = %base_error::chain(&error), "connection ended");
@@ -104,14 +104,14 @@ where
         Err(_) => return Err(timed_out()),
     };
     let hello = start.client_hello();
-    let id = hello.server_name().and_then(|name| name.split('.').next()).and_then(TenantId::from_dns_label);
-    let found = match id {
-        Some(id) => tokio::time::timeout(HANDSHAKE_TIMEOUT, frontend::tls(shared, id))
+    let id = hello.server_name().and_then(|name| name.split('.').next()).and_then(ClusterId::from_dns_label);
+    let tls_and_frontend = match id {
+        Some(id) => tokio::time::timeout(HANDSHAKE_TIMEOUT, frontend::tls_config_for_cluster(shared, id))
             .await
             .map_err(|_| timed_out())?,
         None => None,
     };
-    let Some((id, (tls, front))) = id.zip(found) else {
+    let Some((id, (tls, frontend))) = id.zip(tls_and_frontend) else {
         // Send the same alert whether the cluster never existed or was deleted.
         let mut stream = start.io;
         stream.write_all(&UNRECOGNIZED_NAME).await?;
@@ -119,7 +119,7 @@ where
     };
     let stream =
         tokio::time::timeout(HANDSHAKE_TIMEOUT, start.into_stream(tls)).await.map_err(|_| timed_out())??;
-    let peer = stream
+    let peer_certificates = stream
         .get_ref()
         .1
         .peer_certificates()
@@ -127,6 +127,6 @@ where
         .iter()
         .map(|certificate| certificate.clone().into_owned())
         .collect();
-    front.serve(shared.clone(), id, stream, peer).await;
+    frontend.serve(shared.clone(), id, stream, peer_certificates).await;
     Ok(())
 }

@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use base_ids::{CellId, Slug, TenantId};
+use base_ids::{CellId, ClusterId, Slug};
 use fleet_model::ClusterSpec;
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 /// stored one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterAssignment {
-    pub cluster: TenantId,
+    pub cluster: ClusterId,
     pub name: Slug,
     pub organization: Slug,
     pub kubernetes_version: String,
@@ -103,17 +103,17 @@ impl AssignmentStore {
 
     /// Reads all assignments. A file that cannot be parsed is logged and skipped.
     pub(crate) fn load(&self) -> Result<Vec<ClusterAssignment>, AssignmentError> {
-        let io = |path: &Path| {
+        let io_error = |path: &Path| {
             let path = path.to_owned();
             move |source| AssignmentError::Io { path, source }
         };
         let (dir, mut assignments) = (self.dir.as_path(), Vec::new());
-        for file in fs::read_dir(dir).map_err(io(dir))? {
-            let path = file.map_err(io(dir))?.path();
+        for file in fs::read_dir(dir).map_err(io_error(dir))? {
+            let path = file.map_err(io_error(dir))?.path();
             if path.extension().is_none_or(|extension| extension != "json") {
                 continue;
             }
-            let bytes = fs::read(&path).map_err(io(&path))?;
+            let bytes = fs::read(&path).map_err(io_error(&path))?;
             match serde_json::from_slice::<ClusterAssignment>(&bytes) {
                 Ok(assignment) => assignments.push(assignment),
                 // A damaged cluster must not affect the others (`docs/architecture.md`).
@@ -132,20 +132,20 @@ impl AssignmentStore {
     /// this fsync.
     pub(crate) async fn put(&self, assignment: &ClusterAssignment) -> Result<(), AssignmentError> {
         let written = assignment.clone();
-        self.change(assignment.cluster, move |path| {
-            let fresh = path.with_extension("new");
-            let mut file = File::create(&fresh)?;
+        self.change_file(assignment.cluster, move |path| {
+            let temp_path = path.with_extension("new");
+            let mut file = File::create(&temp_path)?;
             file.write_all(&serde_json::to_vec(&written)?)?;
             file.sync_all()?;
-            fs::rename(&fresh, path)
+            fs::rename(&temp_path, path)
         })
         .await
     }
 
-    pub(crate) async fn remove(&self, id: TenantId) -> Result<(), AssignmentError> {
+    pub(crate) async fn remove(&self, id: ClusterId) -> Result<(), AssignmentError> {
         // The removal must be durable too. The manager does not repeat it, and a file that reappeared would
         // cause an error at every start because its data is deleted.
-        self.change(id, |path| match fs::remove_file(path) {
+        self.change_file(id, |path| match fs::remove_file(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
             removed => removed,
         })
@@ -153,16 +153,16 @@ impl AssignmentStore {
     }
 
     /// Applies `change` to a cluster's file and syncs the directory, on a blocking thread.
-    async fn change(
+    async fn change_file(
         &self,
-        id: TenantId,
+        id: ClusterId,
         change: impl FnOnce(&Path) -> std::io::Result<()> + Send + 'static,
     ) -> Result<(), AssignmentError> {
         let path = self.dir.join(format!("{id}.json"));
         let (file, dir) = (path.clone(), self.dir.clone());
-        let done =
+        let task =
             tokio::task::spawn_blocking(move || change(&file).and_then(|()| File::open(dir)?.sync_all()));
-        done.await
+        task.await
             .unwrap_or_else(|error| Err(error.into()))
             .map_err(|source| AssignmentError::Io { path, source })
     }
@@ -174,7 +174,7 @@ pub(crate) mod tests {
 
     pub(crate) fn assignment() -> ClusterAssignment {
         ClusterAssignment {
-            cluster: TenantId::generate(),
+            cluster: ClusterId::generate(),
             name: "demo".parse().unwrap(),
             organization: "acme".parse().unwrap(),
             kubernetes_version: "v1.36.0".to_owned(),
@@ -195,12 +195,12 @@ pub(crate) mod tests {
     async fn assignments_survive_a_restart_and_a_half_written_file_does_not_count() {
         let dir = tempfile::tempdir().unwrap();
         let (kept, removed) = (assignment(), assignment());
-        let first = AssignmentStore::open(dir.path()).unwrap();
-        first.put(&kept).await.unwrap();
-        first.put(&removed).await.unwrap();
-        first.remove(removed.cluster).await.unwrap();
-        first.remove(removed.cluster).await.unwrap();
-        fs::write(dir.path().join(format!("{}.new", TenantId::generate())), b"{").unwrap();
+        let store = AssignmentStore::open(dir.path()).unwrap();
+        store.put(&kept).await.unwrap();
+        store.put(&removed).await.unwrap();
+        store.remove(removed.cluster).await.unwrap();
+        store.remove(removed.cluster).await.unwrap();
+        fs::write(dir.path().join(format!("{}.new", ClusterId::generate())), b"{").unwrap();
         assert_eq!(AssignmentStore::open(dir.path()).unwrap().load().unwrap(), vec![kept]);
     }
 
@@ -219,9 +219,9 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn damaged_file_affects_only_its_cluster() {
         let dir = tempfile::tempdir().unwrap();
-        let fine = assignment();
-        AssignmentStore::open(dir.path()).unwrap().put(&fine).await.unwrap();
-        fs::write(dir.path().join(format!("{}.json", TenantId::generate())), b"{").unwrap();
-        assert_eq!(AssignmentStore::open(dir.path()).unwrap().load().unwrap(), vec![fine]);
+        let intact = assignment();
+        AssignmentStore::open(dir.path()).unwrap().put(&intact).await.unwrap();
+        fs::write(dir.path().join(format!("{}.json", ClusterId::generate())), b"{").unwrap();
+        assert_eq!(AssignmentStore::open(dir.path()).unwrap().load().unwrap(), vec![intact]);
     }
 }

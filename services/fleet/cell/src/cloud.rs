@@ -115,9 +115,9 @@ impl ProviderConfig {
     /// Returns a message if an entry is invalid or if two entries share a name or an address. The ledger
     /// identifies a provider only by name, and a provider with two names would receive every request twice.
     pub fn check_all(providers: &[ProviderConfig]) -> Result<(), String> {
-        for (nth, provider) in providers.iter().enumerate() {
+        for (index, provider) in providers.iter().enumerate() {
             provider.check()?;
-            for other in &providers[..nth] {
+            for other in &providers[..index] {
                 if other.name == provider.name {
                     return Err(format!("there are two providers named {}", provider.name));
                 }
@@ -138,7 +138,9 @@ pub(crate) struct CloudProviders {
     providers: ProviderRegistry,
     /// The organizations that may create machines, for each provider that restricts them.
     machine_allow_lists: HashMap<String, Vec<Slug>>,
-    known: Mutex<Vec<(String, Option<ProviderDescription>, String)>>,
+    /// For each provider: its name, its last known description, and the last error (empty while it is
+    /// healthy).
+    statuses: Mutex<Vec<(String, Option<ProviderDescription>, String)>>,
 }
 
 impl CloudProviders {
@@ -148,7 +150,7 @@ impl CloudProviders {
             let remote = RemoteProvider::new(provider.address, &config.ca_pem, &config.identity())?;
             providers.push((provider.name.clone(), Arc::new(remote) as _));
         }
-        let known =
+        let statuses =
             config.providers.iter().map(|one| (one.name.clone(), None, "not contacted yet".to_owned()));
         let machine_allow_lists = config
             .providers
@@ -156,7 +158,7 @@ impl CloudProviders {
             .filter_map(|provider| Some((provider.name.clone(), provider.machines_only_for.clone()?)))
             .collect();
         Ok(CloudProviders {
-            known: Mutex::new(known.collect()),
+            statuses: Mutex::new(statuses.collect()),
             providers: ProviderRegistry(providers),
             machine_allow_lists,
         })
@@ -180,10 +182,10 @@ impl CloudProviders {
         }
         loop {
             let mut all_healthy = true;
-            for (at, (_, cloud)) in self.providers.0.iter().enumerate() {
-                let response = cloud.describe().await;
+            for (index, (_, provider)) in self.providers.0.iter().enumerate() {
+                let response = provider.describe().await;
                 all_healthy &= response.is_ok();
-                if let Some((_, description, problem)) = self.known.lock().get_mut(at) {
+                if let Some((_, description, problem)) = self.statuses.lock().get_mut(index) {
                     match response {
                         Ok(latest) => (*description, *problem) = (Some(latest), String::new()),
                         Err(error) => *problem = error.to_string(),
@@ -195,22 +197,22 @@ impl CloudProviders {
     }
 
     pub(crate) fn report(&self) -> Vec<ProviderReport> {
-        let known = self.known.lock();
-        let reports = known.iter().map(|(name, description, problem)| {
-            let types = description.iter().flat_map(|one| &one.machine_types);
+        let statuses = self.statuses.lock();
+        let reports = statuses.iter().map(|(name, description, problem)| {
+            let machine_types = description.iter().flat_map(|entry| &entry.machine_types);
             ProviderReport {
                 name: name.clone(),
                 problem: problem.clone(),
                 machines_only_for: self.machine_allow_lists.get(name).map(|allowed| {
                     fleet_rpc::OrganizationList { names: allowed.iter().map(ToString::to_string).collect() }
                 }),
-                machines: description.as_ref().is_some_and(|one| one.capabilities.machines),
-                load_balancers: description.as_ref().is_some_and(|one| one.capabilities.balancers),
-                machine_types: types
-                    .map(|one| fleet_rpc::MachineType {
-                        name: one.name.clone(),
-                        cpu_millis: one.cpu_millis,
-                        memory_bytes: one.memory_bytes,
+                machines: description.as_ref().is_some_and(|entry| entry.capabilities.machines),
+                load_balancers: description.as_ref().is_some_and(|entry| entry.capabilities.balancers),
+                machine_types: machine_types
+                    .map(|entry| fleet_rpc::MachineType {
+                        name: entry.name.clone(),
+                        cpu_millis: entry.cpu_millis,
+                        memory_bytes: entry.memory_bytes,
                     })
                     .collect(),
             }
@@ -238,9 +240,9 @@ impl CloudControllerState {
     /// Passes a changed assignment to the controllers.
     pub(crate) fn reassign(&self, assignment: &ClusterAssignment) {
         let desired = desired_state(assignment);
-        self.desired.send_if_modified(|known| {
-            let changed = *known != desired;
-            *known = desired;
+        self.desired.send_if_modified(|current| {
+            let changed = *current != desired;
+            *current = desired;
             changed
         });
     }
@@ -252,7 +254,7 @@ impl CloudControllerState {
         term: Term,
         stop: CancellationToken,
     ) {
-        let provider = UserInfo {
+        let cloud_user = UserInfo {
             name: "roadstead:cloud".to_owned(),
             groups: vec![UserInfo::MASTERS.to_owned(), UserInfo::AUTHENTICATED.to_owned()],
             ..UserInfo::default()
@@ -261,7 +263,7 @@ impl CloudControllerState {
         let cloud_state = hosted.cloud_state();
         let config = cloud_controllers::CloudControllerConfig {
             cluster: hosted.id(),
-            api: hosted.plane().client(provider, Some(term)),
+            api: hosted.plane().client(cloud_user, Some(term)),
             service_api: hosted.plane().client(service_controller, Some(term)),
             ledger: Arc::new(RaftLedger { group: hosted.group().clone(), clock: clock.clone(), term }),
             providers: cloud_state.clouds.providers_for(&hosted.assignment().organization),
@@ -291,12 +293,12 @@ impl CloudControllerState {
                 .balancers
                 .iter()
                 .take(MAX_REPORTED_LOAD_BALANCERS)
-                .map(|one| LoadBalancerReport {
-                    id: one.id.clone(),
-                    service: one.service.clone(),
-                    addresses: one.addresses.iter().map(ToString::to_string).collect(),
-                    hostname: one.hostname.clone().unwrap_or_default(),
-                    message: truncate_message(&one.message),
+                .map(|balancer| LoadBalancerReport {
+                    id: balancer.id.clone(),
+                    service: balancer.service.clone(),
+                    addresses: balancer.addresses.iter().map(ToString::to_string).collect(),
+                    hostname: balancer.hostname.clone().unwrap_or_default(),
+                    message: truncate_message(&balancer.message),
                 })
                 .collect(),
             draining: status.draining,
@@ -314,7 +316,7 @@ impl CloudControllerState {
         let ledger = RaftLedger { group: group.clone(), clock: clock.clone(), term };
         let (_, draining) = ledger.load().await?;
         if !draining {
-            ledger.write(vec![put(StoreKey::new(COLLECTION, DRAINING_KEY), b"true")]).await?;
+            ledger.write(vec![put_op(StoreKey::new(COLLECTION, DRAINING_KEY), b"true")]).await?;
         }
         self.control.drain();
         let mut status = self.control.status();
@@ -323,12 +325,16 @@ impl CloudControllerState {
         let (entries, _) = ledger.load().await?;
         let message = truncate_message(&status.borrow().message);
         // The ledger is authoritative. The controllers' status may lag behind it.
-        let left = match (entries.len(), is_drained) {
+        let remaining = match (entries.len(), is_drained) {
             (0, true) => 0,
-            (left, _) => u32::try_from(left).unwrap_or(u32::MAX).max(1),
+            (remaining, _) => u32::try_from(remaining).unwrap_or(u32::MAX).max(1),
         };
-        let resources = if left == 0 { ledger.receipt_lines() } else { Vec::new() };
-        Ok(DrainClusterResponse { left, message, resources: resources.into_iter().map(resource).collect() })
+        let resources = if remaining == 0 { ledger.receipt_lines() } else { Vec::new() };
+        Ok(DrainClusterResponse {
+            left: remaining,
+            message,
+            resources: resources.into_iter().map(to_cloud_resource).collect(),
+        })
     }
 }
 
@@ -342,12 +348,12 @@ fn pool_report(status: &cloud_controllers::PoolStatus) -> NodePoolReport {
         machines: status
             .machines
             .iter()
-            .map(|one| MachineReport {
-                id: one.id.clone(),
-                name: one.name.clone(),
-                state: one.phase.as_str().to_owned(),
-                address: one.address.map(|address| address.to_string()).unwrap_or_default(),
-                message: truncate_message(&one.message),
+            .map(|machine| MachineReport {
+                id: machine.id.clone(),
+                name: machine.name.clone(),
+                state: machine.phase.as_str().to_owned(),
+                address: machine.address.map(|address| address.to_string()).unwrap_or_default(),
+                message: truncate_message(&machine.message),
             })
             .collect(),
         message: truncate_message(&status.message),
@@ -355,7 +361,7 @@ fn pool_report(status: &cloud_controllers::PoolStatus) -> NodePoolReport {
     }
 }
 
-fn resource(line: DeletedResource) -> CloudResource {
+fn to_cloud_resource(line: DeletedResource) -> CloudResource {
     CloudResource {
         kind: line.kind,
         id: line.id,
@@ -374,7 +380,7 @@ struct RaftLedger {
     term: Term,
 }
 
-fn put(key: StoreKey, body: &[u8]) -> WriteOp {
+fn put_op(key: StoreKey, body: &[u8]) -> WriteOp {
     let value = StoredValue { body: Bytes::copy_from_slice(body), stamp: Bytes::new() };
     WriteOp::Put { key, value, expect: KeyPrecondition::Any, expires_at_ms: None, shared: false }
 }
@@ -399,8 +405,9 @@ impl RaftLedger {
         let write = |ops| {
             self.group.write(WriteCommand { ops, fence: Some(self.term), at_ms, ..WriteCommand::default() })
         };
-        let draining = StoreKey::new(COLLECTION, DRAINING_KEY);
-        let is_draining = space.get(&draining).is_some() || ops.iter().any(|op| *op.key() == draining);
+        let draining_key = StoreKey::new(COLLECTION, DRAINING_KEY);
+        let is_draining =
+            space.get(&draining_key).is_some() || ops.iter().any(|op| *op.key() == draining_key);
         match write(ops.clone()).await {
             Err(WriteError::Rejected(ApplyError::OverQuota { .. } | ApplyError::OverKeyQuota { .. }))
                 if is_draining => {}
@@ -430,16 +437,16 @@ impl CloudLedger for RaftLedger {
         let snapshot = self.group.space().snapshot(COLLECTION);
         let mut entries = Vec::new();
         for entry in snapshot.range(ENTRY_PREFIX, None) {
-            let read = serde_json::from_slice(&entry.value.body);
+            let parsed = serde_json::from_slice(&entry.value.body);
             // Skipping a corrupt entry would leak its cloud resource.
-            entries.push(read.map_err(|error| LedgerError(format!("{}: {error}", entry.key)))?);
+            entries.push(parsed.map_err(|error| LedgerError(format!("{}: {error}", entry.key)))?);
         }
         let draining = snapshot.range(DRAINING_KEY, None).next().is_some();
         Ok((entries, draining))
     }
 
     async fn put(&self, entry: &LedgerEntry) -> Result<(), LedgerError> {
-        self.write(vec![put(entry_key(&entry.token), &encode(entry)?)]).await
+        self.write(vec![put_op(entry_key(&entry.token), &encode(entry)?)]).await
     }
 
     async fn discard(&self, token: &ClientToken) -> Result<(), LedgerError> {
@@ -452,12 +459,12 @@ impl CloudLedger for RaftLedger {
         let mut ops = vec![WriteOp::Delete { key: entry_key(token), expect: KeyPrecondition::Any }];
         // A resource that was never created gets no receipt line.
         if !line.id.is_empty() {
-            ops.push(put(StoreKey::new(COLLECTION, name), &encode(line)?));
+            ops.push(put_op(StoreKey::new(COLLECTION, name), &encode(line)?));
         }
         let snapshot = self.group.space().snapshot(COLLECTION);
-        let lines = snapshot.range(DELETED_PREFIX, None).count();
+        let line_count = snapshot.range(DELETED_PREFIX, None).count();
         let surplus =
-            snapshot.range(DELETED_PREFIX, None).take((lines + 1).saturating_sub(MAX_RECEIPT_LINES));
+            snapshot.range(DELETED_PREFIX, None).take((line_count + 1).saturating_sub(MAX_RECEIPT_LINES));
         ops.extend(
             surplus.map(|entry| WriteOp::Delete { key: entry.key.clone(), expect: KeyPrecondition::Any }),
         );
@@ -502,13 +509,13 @@ mod tests {
 
     use super::*;
 
-    fn entry(token: &str, at: Timestamp) -> LedgerEntry {
+    fn entry(token: &str, created_at: Timestamp) -> LedgerEntry {
         LedgerEntry {
             token: token.parse().unwrap(),
             provider: "local".to_owned(),
             resource: LedgerResource::Balancer { uid: token.to_owned(), service: format!("default/{token}") },
-            phase: LedgerPhase::Created { id: format!("lb-{token}"), at },
-            created_at: at,
+            phase: LedgerPhase::Created { id: format!("lb-{token}"), at: created_at },
+            created_at,
         }
     }
 
@@ -528,7 +535,7 @@ mod tests {
             let output = text.parse::<ProviderConfig>().map_or_else(|reason| reason, |_| "fine".to_owned());
             assert!(output.starts_with(expected), "{text}: {output}");
         }
-        let all = |texts: &[&str]| -> Vec<ProviderConfig> {
+        let parse_all = |texts: &[&str]| -> Vec<ProviderConfig> {
             texts.iter().map(|text| text.parse().unwrap()).collect()
         };
         for (texts, expected) in [
@@ -536,7 +543,11 @@ mod tests {
             (["a=127.0.0.1:1", "a=127.0.0.1:2"], Err("there are two providers named a")),
             (["a=127.0.0.1:1", "b=127.0.0.1:1"], Err("a and b are both at 127.0.0.1:1")),
         ] {
-            assert_eq!(ProviderConfig::check_all(&all(&texts)), expected.map_err(str::to_owned), "{texts:?}");
+            assert_eq!(
+                ProviderConfig::check_all(&parse_all(&texts)),
+                expected.map_err(str::to_owned),
+                "{texts:?}"
+            );
         }
     }
 
@@ -546,14 +557,14 @@ mod tests {
         let term = group.leader_term().unwrap();
         let clock = SystemClock::shared();
         let ledger = RaftLedger { group: group.clone(), clock: clock.clone(), term };
-        let (one, two) = (entry("one", clock.now()), entry("two", clock.now()));
-        ledger.put(&one).await.unwrap();
-        ledger.put(&two).await.unwrap();
-        ledger.put(&two.as_deleting(clock.now())).await.unwrap();
+        let (first, second) = (entry("one", clock.now()), entry("two", clock.now()));
+        ledger.put(&first).await.unwrap();
+        ledger.put(&second).await.unwrap();
+        ledger.put(&second.as_deleting(clock.now())).await.unwrap();
         assert_eq!(ledger.load().await.unwrap().0.len(), 2);
 
         let deposed = RaftLedger { group: group.clone(), clock: clock.clone(), term: Term(term.0 + 1) };
-        let error = deposed.put(&one).await.unwrap_err();
+        let error = deposed.put(&first).await.unwrap_err();
         assert!(error.to_string().contains("term"), "{error}");
 
         let line = DeletedResource {
@@ -561,18 +572,18 @@ mod tests {
             id: "lb-two".to_owned(),
             name: "default/two".to_owned(),
             provider: "local".to_owned(),
-            created_at: two.created_at,
+            created_at: second.created_at,
             deleted_at: clock.now(),
         };
-        ledger.close(&two.token, &line).await.unwrap();
+        ledger.close(&second.token, &line).await.unwrap();
         ledger.discard(&"never".parse().unwrap()).await.unwrap();
-        assert_eq!(ledger.load().await.unwrap(), (vec![one], false));
+        assert_eq!(ledger.load().await.unwrap(), (vec![first], false));
         assert_eq!(ledger.receipt_lines(), std::slice::from_ref(&line));
 
-        for at in 0..MAX_RECEIPT_LINES as i64 {
-            let deleted_at = line.deleted_at + Duration::from_millis(at as u64 + 1);
-            let line = DeletedResource { id: format!("lb-{at}"), deleted_at, ..line.clone() };
-            ledger.close(&format!("t{at}").parse().unwrap(), &line).await.unwrap();
+        for index in 0..MAX_RECEIPT_LINES as i64 {
+            let deleted_at = line.deleted_at + Duration::from_millis(index as u64 + 1);
+            let line = DeletedResource { id: format!("lb-{index}"), deleted_at, ..line.clone() };
+            ledger.close(&format!("t{index}").parse().unwrap(), &line).await.unwrap();
         }
         let lines = ledger.receipt_lines();
         assert_eq!(

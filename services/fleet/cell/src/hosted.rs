@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use base_clock::SharedClock;
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use base_net::tasks::TaskGroup;
 use futures::FutureExt;
 use rustix::io::Errno;
@@ -31,7 +31,7 @@ use crate::backup::{ClusterBackupState, HistoryMount};
 use crate::cloud::CloudControllerState;
 use crate::signer::ClusterSigner;
 use crate::stagger::StartStagger;
-use crate::tunnels::{TunnelDialer, TunnelMount, announce};
+use crate::tunnels::{TunnelDialer, TunnelMount, announce_tunnels};
 
 /// The collection that holds a cluster's private keys. The API does not expose it.
 pub(crate) const KEYS_COLLECTION: &str = "_keys";
@@ -134,7 +134,7 @@ const BOOTSTRAP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(crate) struct HostedCluster {
     /// The manager's latest assignment. Tasks that act on it subscribe to this channel.
     assignment: watch::Sender<ClusterAssignment>,
-    id: TenantId,
+    id: ClusterId,
     group: RaftGroup,
     plane: Arc<ControlPlane>,
     tunnels: base_tunnel::TunnelRegistry,
@@ -171,9 +171,9 @@ impl HostedCluster {
             TunnelMount::new(&tunnels, late_plane.clone(), group.space().clone(), tasks.clone());
         let addresses: Vec<IpAddr> =
             assignment.gateway_addresses.iter().map(|address| address.ip()).collect();
-        let front = cell.frontend_for(id);
+        let frontend = cell.frontend_for(id);
         let plane = ControlPlane::start_with_share(
-            front.share.clone(),
+            frontend.share.clone(),
             tenant_apiserver::ControlPlaneConfig {
                 tenant: id,
                 group: group.clone(),
@@ -197,10 +197,10 @@ impl HostedCluster {
         let _ = late_plane.set(Arc::downgrade(&plane));
         let cloud_state = CloudControllerState::new(cell.clouds.clone(), &assignment);
         let assignment = watch::Sender::new(assignment);
-        tasks.spawn(announce(group.clone(), id, tunnels.clone(), cell.peers.clone()));
+        tasks.spawn(announce_tunnels(group.clone(), id, tunnels.clone(), cell.peers.clone()));
         let hosted = Arc::new(HostedCluster {
             assignment,
-            frontend: front,
+            frontend,
             backup: Arc::new(ClusterBackupState::new()),
             activity: UsageTracker::new(),
             activity_config: cell.activity,
@@ -226,7 +226,7 @@ impl HostedCluster {
         Ok(hosted)
     }
 
-    pub(crate) fn id(&self) -> TenantId {
+    pub(crate) fn id(&self) -> ClusterId {
         self.id
     }
     /// Returns the latest assignment from the manager.
@@ -301,8 +301,10 @@ impl HostedCluster {
 }
 
 pub(crate) fn revocations(assignment: &ClusterAssignment) -> impl Iterator<Item = UserRevocation> + '_ {
-    let revocation =
-        |one: &CredentialRevocation| UserRevocation { user: one.user.clone(), before_ms: one.before_ms };
+    let revocation = |revoked: &CredentialRevocation| UserRevocation {
+        user: revoked.user.clone(),
+        before_ms: revoked.before_ms,
+    };
     assignment.revocations.iter().map(revocation)
 }
 
@@ -317,13 +319,13 @@ pub(crate) async fn create_replica(
     }
     let id = assignment.cluster;
     let cells: Vec<CellId> = assignment.replicas.iter().map(|replica| replica.cell).collect();
-    match cells.iter().position(|one| *one == cell.id) {
+    match cells.iter().position(|cell_id| *cell_id == cell.id) {
         None if !cells.is_empty() => return Err(ReplicaError::NotAReplica),
         None | Some(0) => {}
         Some(_) => return Ok(cell.host.join(id, &cells).await?),
     }
     let pki = ClusterPki::generate()?;
-    let first = bootstrap::command(&bootstrap::BootstrapOptions {
+    let first_command = bootstrap::command(&bootstrap::BootstrapOptions {
         now: cell.clock.now(),
         keys: pki.to_entries(),
         client_ca_pem: pki.ca_pem().to_owned(),
@@ -332,9 +334,9 @@ pub(crate) async fn create_replica(
         dual_stack: assignment.spec.dual_stack,
     })?;
     Ok(if cells.len() > 1 {
-        cell.host.create_replicated(id, &cells, first).await?
+        cell.host.create_replicated(id, &cells, first_command).await?
     } else {
-        cell.host.create(id, first).await?
+        cell.host.create(id, first_command).await?
     })
 }
 
@@ -363,14 +365,14 @@ async fn run_leader_loops(
     let mut leadership = hosted.group.leadership();
     let mut running: Option<(Term, CancellationToken, TaskGroup)> = None;
     loop {
-        let leads = *leadership.borrow_and_update();
+        let leader_term = *leadership.borrow_and_update();
         // Check the gate after leadership: by then a leader has applied the record of any restore that its
         // predecessor left unfinished.
-        let is_open = hosted.backup.gate.is_open(hosted.group.space());
-        let term = leads.filter(|_| is_open);
+        let is_gate_open = hosted.backup.gate.is_open(hosted.group.space());
+        let term = leader_term.filter(|_| is_gate_open);
         if running.as_ref().map(|(term, ..)| *term) != term {
             if let Some((term, stop, loops)) = running.take() {
-                if leads != Some(term) {
+                if leader_term != Some(term) {
                     tracing::info!(tenant = %hosted.id(), term = term.0, "leadership lost");
                 }
                 stop.cancel();
@@ -380,7 +382,7 @@ async fn run_leader_loops(
                 if hosted.group.cells().len() > 1 {
                     stagger.wait_for_turn().await;
                 }
-                if *leadership.borrow() != leads || !hosted.backup.gate.is_open(hosted.group.space()) {
+                if *leadership.borrow() != leader_term || !hosted.backup.gate.is_open(hosted.group.space()) {
                     continue;
                 }
                 tracing::debug!(tenant = %hosted.id(), term = term.0, "became leader");
@@ -389,7 +391,7 @@ async fn run_leader_loops(
         }
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { return },
-            () = hosted.backup.gate.changed(is_open) => {}
+            () = hosted.backup.gate.changed(is_gate_open) => {}
         }
     }
 }
@@ -403,7 +405,7 @@ fn start_loops(
     let loops = hosted.tasks.child();
     let stop = loops.stopping();
     let plane = hosted.plane.clone();
-    let (aggregation, roles) = (plane.clone(), plane.clone());
+    let (aggregation_plane, rbac_plane) = (plane.clone(), plane.clone());
     let api_for = move |component: &str| plane.client(tenant_controllers::identity(component), Some(term));
     let pki = hosted.plane.pki().clone();
     let config = tenant_controllers::ControllerManagerConfig {
@@ -416,14 +418,14 @@ fn start_loops(
         token_signer: Some(Arc::new(move |account, secret| pki.issuer().sign_legacy(account, secret).ok())),
         ..tenant_controllers::ControllerManagerConfig::new(holder, hosted.plane.pki().ca_pem())
     };
-    let scheduler = tenant_scheduler::SchedulerOptions { holder: holder.to_owned() };
+    let scheduler_options = tenant_scheduler::SchedulerOptions { holder: holder.to_owned() };
     let share_owner = hosted.plane.clone();
     let (id, clock) = (hosted.id(), clock.clone());
     loops.spawn(share_owner.with_cpu_share(restart_on_panic(id, "roles", move || {
-        tenant_apiserver::reconcile_rbac(roles.clone(), term)
+        tenant_apiserver::reconcile_rbac(rbac_plane.clone(), term)
     })));
     loops.spawn(share_owner.with_cpu_share(restart_on_panic(id, "aggregation", move || {
-        tenant_apiserver::keep_availability(aggregation.clone(), term)
+        tenant_apiserver::keep_availability(aggregation_plane.clone(), term)
     })));
     loops.spawn(share_owner.with_cpu_share(restart_on_panic(id, "cloud", {
         let (hosted, clock, stop) = (hosted.clone(), clock.clone(), stop.clone());
@@ -432,21 +434,21 @@ fn start_loops(
     let start_active = {
         let (loops, share_owner, clock) = (loops.clone(), share_owner.clone(), clock.clone());
         move |pending_timers| {
-            let active = loops.child();
-            active.spawn(share_owner.with_cpu_share(restart_on_panic(id, "scheduler", {
-                let (api_for, clock, stop) = (api_for.clone(), clock.clone(), active.stopping());
-                let config = scheduler.clone();
+            let active_tasks = loops.child();
+            active_tasks.spawn(share_owner.with_cpu_share(restart_on_panic(id, "scheduler", {
+                let (api_for, clock, stop) = (api_for.clone(), clock.clone(), active_tasks.stopping());
+                let config = scheduler_options.clone();
                 move || Scheduler::run(api_for("kube-scheduler"), clock.clone(), config.clone(), stop.clone())
             })));
-            active.spawn(share_owner.with_cpu_share(restart_on_panic(id, "controllers", {
-                let (api_for, clock, stop) = (api_for.clone(), clock.clone(), active.stopping());
+            active_tasks.spawn(share_owner.with_cpu_share(restart_on_panic(id, "controllers", {
+                let (api_for, clock, stop) = (api_for.clone(), clock.clone(), active_tasks.stopping());
                 let config = tenant_controllers::ControllerManagerConfig {
                     pending_work: pending_timers,
                     ..config.clone()
                 };
                 move || ControllerManager::run(api_for.clone(), clock.clone(), config.clone(), stop.clone())
             })));
-            active
+            active_tasks
         }
     };
     loops.spawn(share_owner.with_cpu_share(idle::run(hosted.clone(), clock, start_active)));
@@ -459,7 +461,7 @@ const PANIC_RESTART_DELAY: Duration = Duration::from_secs(5);
 /// Runs one of the leader's control loops until it returns, which happens when the term ends. A loop that
 /// panics is restarted. This is safe because loops keep no state across runs, and necessary because another
 /// replica may never become leader.
-async fn restart_on_panic<F: Future<Output = ()>>(cluster: TenantId, name: &str, run: impl Fn() -> F) {
+async fn restart_on_panic<F: Future<Output = ()>>(cluster: ClusterId, name: &str, run: impl Fn() -> F) {
     while AssertUnwindSafe(run()).catch_unwind().await.is_err() {
         tracing::error!(tenant = %cluster, name, "leader control loop panicked; restarting it");
         tokio::time::sleep(PANIC_RESTART_DELAY).await;
@@ -499,7 +501,7 @@ mod tests {
             tokio::task::yield_now().await;
             assert!(runs.fetch_add(1, Ordering::Relaxed) >= 2, "simulated bug");
         };
-        restart_on_panic(TenantId::generate(), "test", run).await;
+        restart_on_panic(ClusterId::generate(), "test", run).await;
         assert_eq!(runs.load(Ordering::Relaxed), 3, "a loop that returns is not restarted");
     }
 }

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use store_mvcc::{ReadError, Revision, StoredEntry};
@@ -97,9 +97,9 @@ impl CellInspector {
     /// Describes every replica. Each is read completely, which verifies every checksum and authentication
     /// tag.
     pub fn replicas(&self) -> Vec<ReplicaInfo> {
-        let describe = |cluster: TenantId| {
+        let describe = |cluster: ClusterId| {
             let mut info = ReplicaInfo { cluster: cluster.to_string(), ..ReplicaInfo::default() };
-            info.problem = self.fill_in(cluster, &mut info).err().map(|error| error.full_message());
+            info.problem = self.fill_replica_info(cluster, &mut info).err().map(|error| error.full_message());
             info
         };
         self.0.tenants().into_iter().map(describe).collect()
@@ -109,7 +109,7 @@ impl CellInspector {
     /// history.
     pub fn keys(
         &self,
-        cluster: TenantId,
+        cluster: ClusterId,
         prefix: &str,
         revision: Option<u64>,
     ) -> Result<Vec<KeyInfo>, InspectError> {
@@ -125,7 +125,7 @@ impl CellInspector {
 
     /// Returns the body stored under `key`. It lacks `kind`, `uid` and the other fields that are added when
     /// the object is served.
-    pub fn value(&self, cluster: TenantId, key: &str, revision: Option<u64>) -> Result<Bytes, InspectError> {
+    pub fn value(&self, cluster: ClusterId, key: &str, revision: Option<u64>) -> Result<Bytes, InspectError> {
         match self.entries(cluster, key, revision)?.iter().find(|entry| entry.key.to_string() == key) {
             Some(entry) if &*entry.key.collection == KEYS_COLLECTION => Err(InspectError::Private),
             Some(entry) => Ok(entry.value.body.clone()),
@@ -133,7 +133,7 @@ impl CellInspector {
         }
     }
 
-    fn fill_in(&self, cluster: TenantId, info: &mut ReplicaInfo) -> Result<(), ReplicaError> {
+    fn fill_replica_info(&self, cluster: ClusterId, info: &mut ReplicaInfo) -> Result<(), ReplicaError> {
         let on_disk = self.0.disk_usage(cluster)?;
         (info.log_entries, info.log_bytes) = (on_disk.log_entries, on_disk.log_bytes);
         (info.last_index, info.checkpoint_bytes) = (on_disk.last_index, on_disk.checkpoint_bytes);
@@ -152,28 +152,31 @@ impl CellInspector {
 
     fn entries(
         &self,
-        cluster: TenantId,
+        cluster: ClusterId,
         prefix: &str,
         revision: Option<u64>,
     ) -> Result<Vec<Arc<StoredEntry>>, InspectError> {
         let space = self.0.replay(cluster)?.space;
-        let at = revision.map_or(space.revision(), Revision);
+        let read_revision = revision.map_or(space.revision(), Revision);
         // Include collections that appear only in the history: one that is empty now may have had entries
         // then.
         let mut collections: Vec<Arc<str>> =
             space.image().outline().entries.iter().map(|(_, entry)| entry.key.collection.clone()).collect();
         collections.dedup();
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         for collection in collections {
-            let own = format!("/registry/{collection}/");
-            let Some(names) = prefix.strip_prefix(&own).or(own.starts_with(prefix).then_some("")) else {
+            let collection_prefix = format!("/registry/{collection}/");
+            let Some(name_prefix) = prefix
+                .strip_prefix(&collection_prefix)
+                .or(collection_prefix.starts_with(prefix).then_some(""))
+            else {
                 continue;
             };
             let snapshot = space
-                .snapshot_at(&collection, at)
-                .map_err(|source| InspectError::Revision { collection: own, source })?;
-            found.extend(snapshot.range(names, None).cloned());
+                .snapshot_at(&collection, read_revision)
+                .map_err(|source| InspectError::Revision { collection: collection_prefix, source })?;
+            entries.extend(snapshot.range(name_prefix, None).cloned());
         }
-        Ok(found)
+        Ok(entries)
     }
 }

@@ -44,7 +44,9 @@ pub(crate) async fn create(
     description: &str,
 ) -> Result<CreateJoinTokenResponse, Status> {
     let token = BootstrapToken::generate();
-    put(hosted, &token, now + lifetime.min(MAX_LIFETIME), description).await.map_err(unavailable)?;
+    create_secret(hosted, &token, now + lifetime.min(MAX_LIFETIME), description)
+        .await
+        .map_err(unavailable)?;
     token_response(hosted, &token)
 }
 
@@ -57,7 +59,9 @@ pub(crate) async fn create_for_node(
     description: &str,
 ) -> Result<CreateJoinTokenResponse, Status> {
     let token = BootstrapToken { node, ..BootstrapToken::generate() };
-    put(hosted, &token, now + lifetime.min(MAX_LIFETIME), description).await.map_err(unavailable)?;
+    create_secret(hosted, &token, now + lifetime.min(MAX_LIFETIME), description)
+        .await
+        .map_err(unavailable)?;
     token_response(hosted, &token)
 }
 
@@ -70,13 +74,13 @@ pub(crate) async fn create_idempotent(
     description: &str,
     request: &str,
 ) -> Result<CreateJoinTokenResponse, Status> {
-    crate::kubeadm::publish(&as_manager(hosted), &hosted.assignment()).await;
+    crate::kubeadm::publish(&manager_client(hosted), &hosted.assignment()).await;
     let Some(id) = token_id_for_request(request) else {
         return create(hosted, now, lifetime, description).await;
     };
     let token = BootstrapToken { id, request, ..BootstrapToken::generate() };
     let expires = now + lifetime.min(MAX_LIFETIME);
-    match put(hosted, &token, expires, description).await {
+    match create_secret(hosted, &token, expires, description).await {
         Ok(()) => return token_response(hosted, &token),
         Err(status) if status.is_already_exists() => {}
         Err(status) => return Err(unavailable(status)),
@@ -86,7 +90,7 @@ pub(crate) async fn create_idempotent(
         return create(hosted, now, lifetime, description).await;
     }
     delete(hosted, &token.id).await?;
-    put(hosted, &token, expires, description).await.map_err(unavailable)?;
+    create_secret(hosted, &token, expires, description).await.map_err(unavailable)?;
     token_response(hosted, &token)
 }
 
@@ -111,7 +115,7 @@ impl BootstrapToken<'_> {
 }
 
 /// Writes the Secret of a token.
-async fn put(
+async fn create_secret(
     hosted: &HostedCluster,
     token: &BootstrapToken<'_>,
     expires: Timestamp,
@@ -141,7 +145,7 @@ async fn put(
     }
     let document = Document::from_value(value).unwrap_or_default();
     let options = CreateOptions { namespace: Some(NAMESPACE.to_owned()), ..CreateOptions::default() };
-    as_manager(hosted).create(&Gvr::core("secrets"), document, options).await.map(drop)
+    manager_client(hosted).create(&Gvr::core("secrets"), document, options).await.map(drop)
 }
 
 fn token_response(
@@ -160,7 +164,7 @@ fn token_response(
 /// Returns true if the token was created for `request`.
 async fn belongs_to_request(hosted: &HostedCluster, id: &str, request: &str) -> Result<bool, Status> {
     let name = format!("{NAME_PREFIX}{id}");
-    match as_manager(hosted).get(&Gvr::core("secrets"), Some(NAMESPACE), &name).await {
+    match manager_client(hosted).get(&Gvr::core("secrets"), Some(NAMESPACE), &name).await {
         Ok(object) => {
             let metadata = object.field("metadata").unwrap_or_default();
             Ok(metadata["annotations"][REQUEST_ID_ANNOTATION] == request)
@@ -178,22 +182,22 @@ fn unavailable(status: api_machinery::Status) -> Status {
 /// Lists the tokens, sorted by ID. Secrets that are not valid bootstrap tokens are skipped.
 pub(crate) async fn list(hosted: &HostedCluster) -> Result<Vec<JoinTokenInfo>, Status> {
     let mut tokens: Vec<JoinTokenInfo> =
-        secrets(hosted).await?.iter().filter_map(|object| info(object)).collect();
-    tokens.sort_by(|one, other| one.id.cmp(&other.id));
+        list_token_secrets(hosted).await?.iter().filter_map(|object| parse_token_info(object)).collect();
+    tokens.sort_by(|a, b| a.id.cmp(&b.id));
     Ok(tokens)
 }
 
 /// Lists the Secrets of the bootstrap token type.
-async fn secrets(hosted: &HostedCluster) -> Result<Vec<Arc<Object>>, Status> {
+async fn list_token_secrets(hosted: &HostedCluster) -> Result<Vec<Arc<Object>>, Status> {
     let fields = FieldSelector::parse(&format!("type={SECRET_TYPE}"))
         .map_err(|error| Status::internal(error.to_string()))?;
     let options = ListOptions { namespace: Some(NAMESPACE.to_owned()), fields, ..ListOptions::default() };
-    Ok(as_manager(hosted).list(&Gvr::core("secrets"), options).await.map_err(unavailable)?.items)
+    Ok(manager_client(hosted).list(&Gvr::core("secrets"), options).await.map_err(unavailable)?.items)
 }
 
 /// Deletes every token that [`create_for_node`] created for `node`.
 pub(crate) async fn delete_for_node(hosted: &HostedCluster, node: &str) -> Result<(), Status> {
-    for secret in secrets(hosted).await? {
+    for secret in list_token_secrets(hosted).await? {
         let metadata = secret.field("metadata").unwrap_or_default();
         if metadata["annotations"][TOKEN_NODE_ANNOTATION] == node
             && let Some(id) = secret.header.name.strip_prefix(NAME_PREFIX)
@@ -211,7 +215,7 @@ pub(crate) async fn delete(hosted: &HostedCluster, id: &str) -> Result<bool, Sta
         return Ok(false);
     }
     let name = format!("{NAME_PREFIX}{id}");
-    let deleted = as_manager(hosted)
+    let deleted = manager_client(hosted)
         .delete(&Gvr::core("secrets"), Some(NAMESPACE), &name, DeleteOptions::default())
         .await;
     match deleted {
@@ -221,7 +225,7 @@ pub(crate) async fn delete(hosted: &HostedCluster, id: &str) -> Result<bool, Sta
     }
 }
 
-fn info(object: &Object) -> Option<JoinTokenInfo> {
+fn parse_token_info(object: &Object) -> Option<JoinTokenInfo> {
     let data = object.field("data")?;
     let text = |name: &str| {
         let encoded = data.get(name)?.as_str()?;
@@ -232,12 +236,12 @@ fn info(object: &Object) -> Option<JoinTokenInfo> {
     Some(JoinTokenInfo {
         id: text("token-id")?,
         description: text("description").unwrap_or_default(),
-        expires_at_seconds: expires.map_or(0, |at| at.as_second()),
+        expires_at_seconds: expires.map_or(0, |time| time.as_second()),
     })
 }
 
 /// Returns an API client with the manager's identity, which appears in the audit log.
-fn as_manager(hosted: &HostedCluster) -> SharedApi {
+fn manager_client(hosted: &HostedCluster) -> SharedApi {
     let manager = UserInfo {
         name: "roadstead:manager".to_owned(),
         groups: vec![UserInfo::MASTERS.to_owned(), UserInfo::AUTHENTICATED.to_owned()],
@@ -252,12 +256,12 @@ const ALPHABET: &[u8] = b"abcdefghijklmnopqrstuvwxyz0123456789";
 /// Derives a token ID from a request ID (a UUID). The result is deterministic.
 fn token_id_for_request(request: &str) -> Option<String> {
     // The low half of a UUIDv7 is random; the high half is a clock.
-    let (_, mut rest) = request.parse::<uuid::Uuid>().ok()?.as_u64_pair();
+    let (_, mut remaining_bits) = request.parse::<uuid::Uuid>().ok()?.as_u64_pair();
     let mut id = String::with_capacity(ID_CHARS);
     for _ in 0..ID_CHARS {
-        let letter = usize::try_from(rest % ALPHABET.len() as u64).ok()?;
-        id.push(char::from(ALPHABET[letter]));
-        rest /= ALPHABET.len() as u64;
+        let index = usize::try_from(remaining_bits % ALPHABET.len() as u64).ok()?;
+        id.push(char::from(ALPHABET[index]));
+        remaining_bits /= ALPHABET.len() as u64;
     }
     Some(id)
 }
@@ -275,9 +279,9 @@ mod tests {
 
     #[test]
     fn token_id_is_deterministic_for_request() {
-        let one = "0190163d-8694-739b-aea5-966c26f8ad91";
-        let id = token_id_for_request(one).unwrap_or_default();
-        assert_eq!(Some(id.clone()), token_id_for_request(one));
+        let request_id = "0190163d-8694-739b-aea5-966c26f8ad91";
+        let id = token_id_for_request(request_id).unwrap_or_default();
+        assert_eq!(Some(id.clone()), token_id_for_request(request_id));
         assert!(id.len() == ID_CHARS && id.bytes().all(|byte| ALPHABET.contains(&byte)), "{id}");
         assert_ne!(Some(id), token_id_for_request("0190163d-8694-739b-aea5-966c26f8ad92"));
         assert_eq!((token_id_for_request(""), token_id_for_request("x")), (None, None));

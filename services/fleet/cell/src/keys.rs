@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use fleet_rpc::RewrapKeysResponse;
 use futures::stream::{self, StreamExt};
 use store_kms::KmsKeyProvider;
@@ -48,14 +48,14 @@ pub(crate) fn load_key_provider(
     file: &Path,
     plugin: Option<&Path>,
 ) -> Result<Arc<dyn KeyProvider>, CellError> {
-    let unusable = |path: &Path, source| CellError::KeyEncryptionKey { path: path.to_owned(), source };
-    let (socket, former) = match (plugin, KeyFile::read(file)) {
+    let key_error = |path: &Path, source| CellError::KeyEncryptionKey { path: path.to_owned(), source };
+    let (socket, fallback_keys) = match (plugin, KeyFile::read(file)) {
         (None, Ok(keys)) => return Ok(Arc::new(keys)),
         (Some(socket), Ok(keys)) => (socket, Some(keys)),
         (Some(socket), Err(error)) if error.kind() == io::ErrorKind::NotFound => (socket, None),
-        (_, Err(error)) => return Err(unusable(file, error)),
+        (_, Err(error)) => return Err(key_error(file, error)),
     };
-    Ok(Arc::new(KmsKeyProvider::new(socket, former).map_err(|error| unusable(socket, error))?))
+    Ok(Arc::new(KmsKeyProvider::new(socket, fallback_keys).map_err(|error| key_error(socket, error))?))
 }
 
 /// If `error` is caused by a missing key, returns a message that names the key and the remedy.
@@ -74,22 +74,24 @@ pub(crate) fn missing_key_message(error: &ReplicaError) -> Option<String> {
 }
 
 /// Builds the gRPC status that reports a missing key to the manager.
-pub(crate) fn unavailable(reason: String) -> Status {
+pub(crate) fn key_unavailable_status(reason: String) -> Status {
     let mut status = Status::unavailable(reason);
     status.metadata_mut().insert(fleet_rpc::KEY_UNAVAILABLE, MetadataValue::from_static("true"));
     status
 }
 
 /// Periodically reopens clusters whose key is available again. Never returns.
-pub(crate) async fn retry(cell: Arc<CellState>) {
+pub(crate) async fn retry_missing_keys(cell: Arc<CellState>) {
     loop {
         tokio::time::sleep(RETRY_INTERVAL).await;
-        let awaited = cell.replicas.ids_where(|state| state.missing_key().is_some());
-        stream::iter(awaited).for_each_concurrent(MAX_CONCURRENT_OPENS, |id| reopen(&cell, id)).await;
+        let waiting_clusters = cell.replicas.ids_where(|state| state.missing_key().is_some());
+        stream::iter(waiting_clusters)
+            .for_each_concurrent(MAX_CONCURRENT_OPENS, |id| reopen(&cell, id))
+            .await;
     }
 }
 
-async fn reopen(cell: &CellState, id: TenantId) {
+async fn reopen(cell: &CellState, id: ClusterId) {
     let cluster_lock = cell.cluster_lock(id);
     let _guard = cluster_lock.lock().await;
     if cell.replicas.state(id).missing_key().is_none() {
@@ -108,32 +110,32 @@ async fn reopen(cell: &CellState, id: TenantId) {
 
 /// Rewraps one batch of data keys with the newest key-encryption key, in cluster ID order. It does not wake
 /// hibernated clusters.
-pub(crate) async fn rewrap(cell: &CellState, after: Option<TenantId>) -> Result<RewrapKeysResponse, Status> {
+pub(crate) async fn rewrap(cell: &CellState, after: Option<ClusterId>) -> Result<RewrapKeysResponse, Status> {
     let (key_provider, started) = (cell.key_provider.clone(), Instant::now());
     let refreshed =
         tokio::task::spawn_blocking(move || key_provider.refresh()).await.map_err(io::Error::other);
-    refreshed.flatten().map_err(|error| unavailable(error.to_string()))?;
-    let tenants: Vec<TenantId> = cell.host.tenants().into_iter().filter(|id| Some(*id) > after).collect();
-    let mut done = RewrapKeysResponse::default();
+    refreshed.flatten().map_err(|error| key_unavailable_status(error.to_string()))?;
+    let tenants: Vec<ClusterId> = cell.host.tenants().into_iter().filter(|id| Some(*id) > after).collect();
+    let mut response = RewrapKeysResponse::default();
     if let Err(error) = cell.backups.refresh_keys().await {
-        done.problems.push(format!("failed to refresh the backup key: {error}"));
+        response.problems.push(format!("failed to refresh the backup key: {error}"));
     }
     for batch in tenants.chunks(MAX_CONCURRENT_OPENS) {
         let rewraps: Vec<_> = batch.iter().map(|id| cell.host.rewrap_key(*id)).collect();
         for (id, outcome) in batch.iter().zip(futures::future::join_all(rewraps).await) {
             match outcome {
-                Ok(true) => done.rewrapped += 1,
-                Ok(false) => done.current += 1,
+                Ok(true) => response.rewrapped += 1,
+                Ok(false) => response.current += 1,
                 // The cluster was deleted in the meantime.
                 Err(_) if !cell.host.has_replica(*id) => {}
-                Err(error) => done.problems.push(ReplicaError::from(error).full_message()),
+                Err(error) => response.problems.push(ReplicaError::from(error).full_message()),
             }
         }
-        done.problems.extend(cell.backups.rewrap(batch).await);
+        response.problems.extend(cell.backups.rewrap(batch).await);
         if started.elapsed() > REWRAP_TIME_BUDGET {
-            done.continue_after = batch.last().map(ToString::to_string);
+            response.continue_after = batch.last().map(ToString::to_string);
             break;
         }
     }
-    Ok(done)
+    Ok(response)
 }

@@ -34,20 +34,22 @@ pub(crate) async fn publish(api: &SharedApi, assignment: &ClusterAssignment) {
          networking:\n  dnsDomain: cluster.local\n  serviceSubnet: {services}\n\
          dns:\n  disabled: true\nproxy:\n  disabled: true\n"
     );
-    let maps = Gvr::core("configmaps");
+    let config_maps = Gvr::core("configmaps");
     for (name, data) in [
         ("kubeadm-config", json!({"ClusterConfiguration": cluster})),
         ("kubelet-config", json!({"kubelet": KUBELET_CONFIG})),
     ] {
-        match api.get(&maps, Some(NAMESPACE), name).await {
+        match api.get(&config_maps, Some(NAMESPACE), name).await {
             Ok(_) => continue,
             Err(status) if status.is_not_found() => {}
             // Creating the token will fail too and report the cause.
             Err(_) => return,
         }
-        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data});
+        let config_map =
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data});
         let options = CreateOptions { namespace: Some(NAMESPACE.to_owned()), ..CreateOptions::default() };
-        if let Err(status) = api.create(&maps, Document::from_value(map).unwrap_or_default(), options).await
+        if let Err(status) =
+            api.create(&config_maps, Document::from_value(config_map).unwrap_or_default(), options).await
             && !status.is_already_exists()
         {
             tracing::warn!(

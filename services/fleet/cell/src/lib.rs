@@ -37,7 +37,7 @@ use std::time::Duration;
 
 use base_clock::SharedClock;
 use base_handover::HandoverListener;
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use base_net::pki::CertificateAndKey;
 use base_net::tasks::TaskGroup;
 use futures::stream::{self, StreamExt};
@@ -182,7 +182,7 @@ pub(crate) struct CellState {
     pub(crate) wake_limits: activity::WakeLimits,
     /// Per-cluster locks that serialize operations on a cluster. [`CellState::prune_cluster_locks`] removes
     /// unused entries.
-    cluster_locks: parking_lot::Mutex<HashMap<TenantId, Arc<Mutex<()>>>>,
+    cluster_locks: parking_lot::Mutex<HashMap<ClusterId, Arc<Mutex<()>>>>,
     pub(crate) tasks: TaskGroup,
 }
 
@@ -262,7 +262,7 @@ impl Cell {
         tasks.spawn(accept::run(api, handover, shared.clone()));
         tasks.spawn(sweep_expired(shared.clone()));
         tasks.spawn(compress_history(shared.clone()));
-        tasks.spawn(keys::retry(shared.clone()));
+        tasks.spawn(keys::retry_missing_keys(shared.clone()));
         tasks.spawn(backup::run(shared.clone()));
         tasks.spawn(membership::repair(shared.clone()));
         tasks.spawn(activity::idle::compress_unused(shared.clone()));
@@ -309,7 +309,7 @@ impl CellState {
     }
 
     /// Returns the cluster if it is open. [`CellState::get_or_wake`] also handles hibernated clusters.
-    pub(crate) fn cluster(&self, id: TenantId) -> Option<Arc<HostedCluster>> {
+    pub(crate) fn cluster(&self, id: ClusterId) -> Option<Arc<HostedCluster>> {
         self.replicas.state(id).open().cloned()
     }
 
@@ -317,15 +317,15 @@ impl CellState {
     /// silently replace a cluster whose data was lost. The manager repeats any creation that a crash
     /// interrupted.
     async fn open_all(self: Arc<CellState>) {
-        let held: HashSet<TenantId> = self.host.tenants().into_iter().collect();
+        let has_data: HashSet<ClusterId> = self.host.tenants().into_iter().collect();
         stream::iter(self.replicas.assignments())
             .filter(|assignment| std::future::ready(!self.is_hibernated(assignment.cluster)))
             .for_each_concurrent(MAX_CONCURRENT_OPENS, |assignment| {
                 let shared = self.clone();
-                let held = held.contains(&assignment.cluster);
+                let has_data = has_data.contains(&assignment.cluster);
                 async move {
                     let id = assignment.cluster;
-                    if !held {
+                    if !has_data {
                         let error = ReplicaError::NoData { store: shared.store.clone() };
                         tracing::error!(
                             tenant = %id,
@@ -382,7 +382,7 @@ impl CellState {
             return Ok(hosted);
         }
         // A replica that is still being created also ignores stale assignments.
-        let newer = self.replicas.assignment(id).filter(|known| known.generation > assignment.generation);
+        let newer = self.replicas.assignment(id).filter(|stored| stored.generation > assignment.generation);
         let assignment = newer.unwrap_or(assignment);
         // Persist the assignment first: a Raft group without an assignment would never be found again.
         self.store_assignment(&assignment).await?;
@@ -413,14 +413,14 @@ impl CellState {
     }
 
     /// Deletes the cluster and its data. Succeeds if the cluster does not exist.
-    pub(crate) async fn remove(&self, id: TenantId) -> Result<(), ReplicaError> {
+    pub(crate) async fn remove(&self, id: ClusterId) -> Result<(), ReplicaError> {
         let cluster_lock = self.cluster_lock(id);
         let _guard = cluster_lock.lock().await;
         self.remove_locked(id).await
     }
 
     /// Like `remove`, for a caller that holds the cluster lock.
-    async fn remove_locked(&self, id: TenantId) -> Result<(), ReplicaError> {
+    async fn remove_locked(&self, id: ClusterId) -> Result<(), ReplicaError> {
         if let Some(hosted) = self.replicas.close(id) {
             hosted.stop(STOP_TIMEOUT).await;
         }
@@ -436,7 +436,7 @@ impl CellState {
 
     /// Records a failure to open a cluster if it needs repair by peers or the operator. Other errors are
     /// transient or are returned to the caller.
-    fn record_open_failure(&self, id: TenantId, error: &ReplicaError) {
+    fn record_open_failure(&self, id: ClusterId, error: &ReplicaError) {
         let message = error.full_message();
         let event = if let Some(reason) = keys::missing_key_message(error) {
             ReplicaEvent::KeyMissing(reason)
@@ -461,7 +461,7 @@ impl CellState {
         self.replicas.apply(id, event);
     }
 
-    fn cluster_lock(&self, id: TenantId) -> Arc<Mutex<()>> {
+    fn cluster_lock(&self, id: ClusterId) -> Arc<Mutex<()>> {
         self.cluster_locks.lock().entry(id).or_default().clone()
     }
 
@@ -501,7 +501,7 @@ async fn sweep_expired(shared: Arc<CellState>) {
 async fn compress_history(shared: Arc<CellState>) {
     loop {
         tokio::time::sleep(HISTORY_COMPRESSION_INTERVAL).await;
-        let spaces: Vec<_> = shared
+        let key_spaces: Vec<_> = shared
             .replicas
             .open_clusters()
             .iter()
@@ -509,7 +509,10 @@ async fn compress_history(shared: Arc<CellState>) {
             .collect();
         let now_ms = shared.clock.now().as_millisecond();
         let compress = move || {
-            spaces.iter().filter_map(|space| Some(space.upgrade()?.compress_history(now_ms))).sum::<usize>()
+            key_spaces
+                .iter()
+                .filter_map(|space| Some(space.upgrade()?.compress_history(now_ms)))
+                .sum::<usize>()
         };
         if let Ok(events @ 1..) = tokio::task::spawn_blocking(compress).await {
             tracing::debug!(events, "compressed event history");

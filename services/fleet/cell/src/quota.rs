@@ -18,12 +18,12 @@ pub(crate) async fn handle(
     };
     group.read_index().await.map_err(to_status)?;
     let space = group.space();
-    let before = space.quota();
+    let current_quota = space.quota();
     let quota = StorageQuota {
-        bytes: request.quota_bytes.unwrap_or(before.bytes),
-        keys: request.quota_keys.unwrap_or(before.keys),
+        bytes: request.quota_bytes.unwrap_or(current_quota.bytes),
+        keys: request.quota_keys.unwrap_or(current_quota.keys),
     };
-    if quota != before {
+    if quota != current_quota {
         group
             .write(WriteCommand { ops: vec![quota.to_op()], at_ms, ..WriteCommand::default() })
             .await

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use base_ids::{Slug, TenantId};
+use base_ids::{ClusterId, Slug};
 use base_net::tasks::TaskGroup;
 use cloud_controllers::NodePoolSpec;
 use fleet_model::ClusterSpec;
@@ -81,8 +81,8 @@ pub(crate) fn serve(
 /// Rejects callers other than managers. Cells and gateways have certificates from the same CA.
 fn managers_only(request: Request<()>) -> Result<Request<()>, Status> {
     let certificates = request.peer_certs();
-    let first = certificates.as_ref().and_then(|chain| chain.first());
-    let name = first.and_then(|der| {
+    let leaf_certificate = certificates.as_ref().and_then(|chain| chain.first());
+    let name = leaf_certificate.and_then(|der| {
         let (_, certificate) = x509_parser::certificate::X509Certificate::from_der(der).ok()?;
         let name = certificate.subject().iter_common_name().next()?.as_str().ok()?.to_owned();
         Some(name)
@@ -97,10 +97,10 @@ struct CellService(Arc<CellState>);
 
 impl CellService {
     async fn hosted(&self, id: &str) -> Result<Arc<HostedCluster>, Status> {
-        let id = cluster_id(id)?;
+        let id = parse_cluster_id(id)?;
         self.0.get_or_wake(id).await.map_err(to_status)?.ok_or_else(|| match self.0.replicas.state(id) {
             ReplicaState::Damaged { status, .. } => status,
-            ReplicaState::AwaitingKey { message, .. } => keys::unavailable(message),
+            ReplicaState::AwaitingKey { message, .. } => keys::key_unavailable_status(message),
             _ => Status::not_found("this cell does not serve that cluster"),
         })
     }
@@ -116,7 +116,7 @@ impl Cell for CellService {
             .into_inner()
             .assignment
             .ok_or_else(|| Status::invalid_argument("assignment is required"))?;
-        let assignment = parse(assignment)?;
+        let assignment = parse_assignment(assignment)?;
         let cell = self.0.clone();
         let assigned = run_to_completion(async move {
             match cell.assign_hibernated(&assignment).await? {
@@ -131,7 +131,7 @@ impl Cell for CellService {
         &self,
         request: Request<RemoveClusterRequest>,
     ) -> Result<Response<RemoveClusterResponse>, Status> {
-        let id = cluster_id(&request.into_inner().cluster_id)?;
+        let id = parse_cluster_id(&request.into_inner().cluster_id)?;
         let cell = self.0.clone();
         run_to_completion(async move { cell.remove(id).await }).await?;
         Ok(Response::new(RemoveClusterResponse {}))
@@ -205,13 +205,13 @@ impl Cell for CellService {
         let pki = hosted.plane().pki();
         let seconds = i64::try_from(request.lifetime_seconds).unwrap_or(i64::MAX);
         let now = self.0.clock.now();
-        let (token, ends) =
+        let (token, expires_at) =
             tenant_auth::issue_user_token(pki.issuer(), &request.user, &request.groups, now, seconds)
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(IssueTokenResponse {
             token,
             ca_pem: pki.ca_pem().to_owned(),
-            expires_at_seconds: ends.as_second(),
+            expires_at_seconds: expires_at.as_second(),
         }))
     }
 
@@ -226,8 +226,8 @@ impl Cell for CellService {
         let _awake = hosted.keep_awake();
         // Abandon any unfinished restore. The draining controller would otherwise wait for it, possibly
         // forever.
-        let given_up = backup::give_up_restore(hosted.group(), term, self.0.clock.now()).await;
-        given_up.map_err(|error| Status::unavailable(error.to_string()))?;
+        let abandoned = backup::give_up_restore(hosted.group(), term, self.0.clock.now()).await;
+        abandoned.map_err(|error| Status::unavailable(error.to_string()))?;
         hosted.allow_loops();
         let drained = hosted.cloud_state().drain(hosted.group(), &self.0.clock, term).await;
         drained.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
@@ -237,7 +237,7 @@ impl Cell for CellService {
         &self,
         request: Request<ListRestorePointsRequest>,
     ) -> Result<Response<ListRestorePointsResponse>, Status> {
-        backup::handlers::list(&self.0, cluster_id(&request.into_inner().cluster_id)?)
+        backup::handlers::list(&self.0, parse_cluster_id(&request.into_inner().cluster_id)?)
             .await
             .map(Response::new)
     }
@@ -247,9 +247,14 @@ impl Cell for CellService {
         request: Request<VerifyRestorePointRequest>,
     ) -> Result<Response<BackupPoint>, Status> {
         let request = request.into_inner();
-        backup::handlers::verify(&self.0, cluster_id(&request.cluster_id)?, request.point, request.for_fork)
-            .await
-            .map(Response::new)
+        backup::handlers::verify(
+            &self.0,
+            parse_cluster_id(&request.cluster_id)?,
+            request.point,
+            request.for_fork,
+        )
+        .await
+        .map(Response::new)
     }
 
     async fn restore_cluster(
@@ -266,7 +271,7 @@ impl Cell for CellService {
         request: Request<DestroyBackupRequest>,
     ) -> Result<Response<DestroyBackupResponse>, Status> {
         let destroyed =
-            backup::handlers::destroy(&self.0, cluster_id(&request.into_inner().cluster_id)?).await?;
+            backup::handlers::destroy(&self.0, parse_cluster_id(&request.into_inner().cluster_id)?).await?;
         Ok(Response::new(DestroyBackupResponse { destroyed }))
     }
 
@@ -319,34 +324,35 @@ impl Cell for CellService {
         &self,
         request: Request<RewrapKeysRequest>,
     ) -> Result<Response<RewrapKeysResponse>, Status> {
-        let after = request.into_inner().after.as_deref().map(cluster_id).transpose()?;
+        let after = request.into_inner().after.as_deref().map(parse_cluster_id).transpose()?;
         keys::rewrap(&self.0, after).await.map(Response::new)
     }
 
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
-        let named = request.into_inner().cluster_ids;
-        let only: HashSet<TenantId> = named.iter().filter_map(|id| id.parse().ok()).collect();
-        let selected = self
-            .0
-            .replicas
-            .select(|id, replica| (named.is_empty() || only.contains(&id)).then(|| replica.clone()));
+        let requested_ids = request.into_inner().cluster_ids;
+        let selected_ids: HashSet<ClusterId> =
+            requested_ids.iter().filter_map(|id| id.parse().ok()).collect();
+        let selected = self.0.replicas.select(|id, replica| {
+            (requested_ids.is_empty() || selected_ids.contains(&id)).then(|| replica.clone())
+        });
         Ok(Response::new(ReportResponse {
-            clusters: selected.iter().flat_map(reports).collect(),
+            clusters: selected.iter().flat_map(replica_reports).collect(),
             providers: self.0.clouds.report(),
         }))
     }
 }
 
-/// Returns a replica's reports: its figures if it is open or hibernated, and then one report per problem.
-fn reports(replica: &LocalReplica) -> impl Iterator<Item = ClusterReport> {
+/// Returns a replica's reports: its revision and usage if it is open or hibernated, and then one report per
+/// problem.
+fn replica_reports(replica: &LocalReplica) -> impl Iterator<Item = ClusterReport> {
     let LocalReplica { assignment, state } = replica;
-    let figures = match state {
+    let usage_report = match state {
         ReplicaState::Open(hosted) => Some(open_report(hosted)),
         ReplicaState::Damaged { .. } => None,
         _ => state.hibernated().map(|cluster| cluster.report(assignment)),
     };
     let problems = state.damage().map(Status::message).into_iter().chain(state.missing_key());
-    figures.into_iter().chain(problems.map(|problem| ClusterReport {
+    usage_report.into_iter().chain(problems.map(|problem| ClusterReport {
         cluster_id: assignment.cluster.to_string(),
         problem: problem.to_owned(),
         ..ClusterReport::default()
@@ -383,19 +389,19 @@ fn issued_at(unix_ms: i64) -> SystemTime {
     match u64::try_from(unix_ms) {
         Ok(0) | Err(_) => now,
         Ok(unix_ms) => {
-            let given = SystemTime::UNIX_EPOCH + Duration::from_millis(unix_ms);
-            given.clamp(now - base_net::pki::BACKDATE, now + base_net::pki::BACKDATE)
+            let requested_time = SystemTime::UNIX_EPOCH + Duration::from_millis(unix_ms);
+            requested_time.clamp(now - base_net::pki::BACKDATE, now + base_net::pki::BACKDATE)
         }
     }
 }
 
-fn parse(given: fleet_rpc::Assignment) -> Result<ClusterAssignment, Status> {
+fn parse_assignment(proto: fleet_rpc::Assignment) -> Result<ClusterAssignment, Status> {
     let invalid = |error: &dyn std::fmt::Display| Status::invalid_argument(error.to_string());
-    let replica = |given: &fleet_rpc::Replica| -> Result<AssignedReplica, Status> {
+    let parse_replica = |proto: &fleet_rpc::Replica| -> Result<AssignedReplica, Status> {
         Ok(AssignedReplica {
-            cell: given.cell_id.parse().map_err(|error: base_ids::ParseIdError| invalid(&error))?,
-            address: given.cell_address.parse().map_err(|error| invalid(&error))?,
-            role: match given.role() {
+            cell: proto.cell_id.parse().map_err(|error: base_ids::ParseIdError| invalid(&error))?,
+            address: proto.cell_address.parse().map_err(|error| invalid(&error))?,
+            role: match proto.role() {
                 fleet_rpc::replica::Role::Member => ReplicaRole::Member,
                 fleet_rpc::replica::Role::Joining => ReplicaRole::Joining,
                 fleet_rpc::replica::Role::Leaving => ReplicaRole::Leaving,
@@ -403,51 +409,57 @@ fn parse(given: fleet_rpc::Assignment) -> Result<ClusterAssignment, Status> {
         })
     };
     Ok(ClusterAssignment {
-        cluster: cluster_id(&given.cluster_id)?,
-        name: given.name.parse().map_err(|error| invalid(&error))?,
-        organization: given.organization.parse().map_err(|error| invalid(&error))?,
-        kubernetes_version: given.kubernetes_version,
-        spec: ClusterSpec::from_json(&given.spec_json, given.legacy_dual_stack)
+        cluster: parse_cluster_id(&proto.cluster_id)?,
+        name: proto.name.parse().map_err(|error| invalid(&error))?,
+        organization: proto.organization.parse().map_err(|error| invalid(&error))?,
+        kubernetes_version: proto.kubernetes_version,
+        spec: ClusterSpec::from_json(&proto.spec_json, proto.legacy_dual_stack)
             .map_err(|error| invalid(&error))?,
-        server_name: given.server_name,
-        gateway_addresses: given
+        server_name: proto.server_name,
+        gateway_addresses: proto
             .gateway_addresses
             .iter()
             .map(|address| address.parse().map_err(|error| invalid(&error)))
             .collect::<Result<_, _>>()?,
-        generation: given.generation,
-        replicas: given.replicas.iter().map(replica).collect::<Result<_, _>>()?,
-        may_create: given.founding,
-        hibernated: given.hibernated,
-        revocations: given
+        generation: proto.generation,
+        replicas: proto.replicas.iter().map(parse_replica).collect::<Result<_, _>>()?,
+        may_create: proto.founding,
+        hibernated: proto.hibernated,
+        revocations: proto
             .revocations
             .into_iter()
-            .map(|one| CredentialRevocation { user: one.user, before_ms: one.before_unix_ms })
+            .map(|revocation| CredentialRevocation {
+                user: revocation.user,
+                before_ms: revocation.before_unix_ms,
+            })
             .collect(),
-        provider: given.provider,
-        node_pools: given.node_pools.into_iter().map(pool).collect::<Result<_, _>>()?,
+        provider: proto.provider,
+        node_pools: proto.node_pools.into_iter().map(parse_node_pool).collect::<Result<_, _>>()?,
     })
 }
 
-fn pool(given: fleet_rpc::NodePool) -> Result<NodePoolSpec, Status> {
+fn parse_node_pool(proto: fleet_rpc::NodePool) -> Result<NodePoolSpec, Status> {
     let invalid = |error: base_ids::ParseIdError| Status::invalid_argument(error.to_string());
     // Validate the name, because it becomes part of machine names.
-    let name: Slug = given.name.parse().map_err(invalid)?;
-    let taint =
-        |one: fleet_rpc::Taint| cloud_interface::Taint { key: one.key, value: one.value, effect: one.effect };
+    let name: Slug = proto.name.parse().map_err(invalid)?;
+    let to_taint = |proto_taint: fleet_rpc::Taint| cloud_interface::Taint {
+        key: proto_taint.key,
+        value: proto_taint.value,
+        effect: proto_taint.effect,
+    };
     Ok(NodePoolSpec {
-        id: given.id.parse().map_err(invalid)?,
+        id: proto.id.parse().map_err(invalid)?,
         name: name.to_string(),
-        size: given.size,
-        machine_type: given.machine_type,
-        labels: given.labels.into_iter().collect(),
-        taints: given.taints.into_iter().map(taint).collect(),
-        deleting: given.deleting,
-        provider: given.provider,
+        size: proto.size,
+        machine_type: proto.machine_type,
+        labels: proto.labels.into_iter().collect(),
+        taints: proto.taints.into_iter().map(to_taint).collect(),
+        deleting: proto.deleting,
+        provider: proto.provider,
     })
 }
 
-fn cluster_id(text: &str) -> Result<TenantId, Status> {
+fn parse_cluster_id(text: &str) -> Result<ClusterId, Status> {
     text.parse().map_err(|error: base_ids::ParseIdError| Status::invalid_argument(error.to_string()))
 }
 
@@ -466,7 +478,7 @@ fn to_status(error: ReplicaError) -> Status {
     tracing::error!(error = %base_error::chain(&error), "failed to handle manager request");
     // Include the whole error chain: the operator reads this message on the manager, without the cell's log.
     if let Some(reason) = keys::missing_key_message(&error) {
-        return keys::unavailable(reason);
+        return keys::key_unavailable_status(reason);
     }
     if error.is_damage() {
         return Status::data_loss(format!("{}; {}", error.full_message(), ReplicaError::RECOVERY_ADVICE));

@@ -48,22 +48,22 @@ fn matches_host(pattern: &str, host: &str) -> bool {
 
 impl CertificateSigner for ClusterSigner {
     fn sign(&self, request_pem: &str, profile: &SignProfile) -> Result<String, SignError> {
-        let bad = |reason: &str| SignError::BadRequest(reason.to_owned());
+        let bad_request = |reason: &str| SignError::BadRequest(reason.to_owned());
         let (_, pem) =
-            x509_parser::pem::parse_x509_pem(request_pem.as_bytes()).map_err(|_| bad("not PEM"))?;
+            x509_parser::pem::parse_x509_pem(request_pem.as_bytes()).map_err(|_| bad_request("not PEM"))?;
         let (_, request) = X509CertificationRequest::from_der(&pem.contents)
-            .map_err(|_| bad("not a certificate request"))?;
+            .map_err(|_| bad_request("not a certificate request"))?;
         let subject = &request.certification_request_info.subject;
         let text = |value: &x509_parser::x509::AttributeTypeAndValue<'_>| value.as_str().map(str::to_owned);
         let common_name = match subject.iter_common_name().next().map(text) {
             Some(Ok(name)) => name,
-            _ => return Err(bad("no common name")),
+            _ => return Err(bad_request("no common name")),
         };
         let organizations = subject
             .iter_organization()
             .map(text)
             .collect::<Result<_, _>>()
-            .map_err(|_| bad("an organization is not valid text"))?;
+            .map_err(|_| bad_request("an organization is not valid text"))?;
         let mut requested = CertificateProfile {
             common_name,
             organizations,
@@ -77,11 +77,12 @@ impl CertificateSigner for ClusterSigner {
             for name in &names.general_names {
                 match name {
                     GeneralName::DNSName(name) => requested.dns_names.push((*name).to_owned()),
-                    GeneralName::IPAddress(bytes) => requested
-                        .ip_addresses
-                        .push(ip(bytes).ok_or_else(|| bad("an IP address has an invalid length"))?),
+                    GeneralName::IPAddress(bytes) => requested.ip_addresses.push(
+                        parse_ip_address(bytes)
+                            .ok_or_else(|| bad_request("an IP address has an invalid length"))?,
+                    ),
                     _ => {
-                        return Err(bad(
+                        return Err(bad_request(
                             "a subject alternative name is neither a DNS name nor an IP address",
                         ));
                     }
@@ -89,7 +90,7 @@ impl CertificateSigner for ClusterSigner {
             }
         }
         if self.names_api_server(&requested) {
-            return Err(bad("the request contains a name or address of the API server"));
+            return Err(bad_request("the request contains a name or address of the API server"));
         }
         self.ca.sign_csr(request_pem, &requested).map_err(|error| match error {
             PkiError::Input { .. } | PkiError::Pem { .. } | PkiError::Subject => {
@@ -102,7 +103,7 @@ impl CertificateSigner for ClusterSigner {
     }
 }
 
-fn ip(bytes: &[u8]) -> Option<std::net::IpAddr> {
+fn parse_ip_address(bytes: &[u8]) -> Option<std::net::IpAddr> {
     match bytes.len() {
         4 => <[u8; 4]>::try_from(bytes).ok().map(Into::into),
         16 => <[u8; 16]>::try_from(bytes).ok().map(Into::into),

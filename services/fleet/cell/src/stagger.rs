@@ -24,7 +24,7 @@ const MAX_BURST_WAIT: Duration = Duration::from_secs(3);
 #[derive(Default)]
 pub(crate) struct StartStagger {
     /// Earliest time of the next start.
-    next: Mutex<Option<Instant>>,
+    next_start: Mutex<Option<Instant>>,
     /// Arrival time of the latest leader. Each waiting leader holds one receiver.
     arrivals: watch::Sender<Option<Instant>>,
 }
@@ -35,7 +35,7 @@ impl StartStagger {
     pub(crate) async fn wait_for_turn(&self) {
         let (mut arrivals, arrived) = (self.arrivals.subscribe(), Instant::now());
         self.arrivals.send_replace(Some(arrived));
-        let mut next = self.next.lock().await;
+        let mut next_start = self.next_start.lock().await;
         while self.arrivals.receiver_count() >= BURST_THRESHOLD {
             let until = (arrivals.borrow_and_update().unwrap_or(arrived) + QUIET_PERIOD)
                 .min(arrived + MAX_BURST_WAIT);
@@ -44,10 +44,10 @@ impl StartStagger {
             }
             tokio::time::sleep_until(until).await;
         }
-        if let Some(at) = next.filter(|at| *at > Instant::now()) {
-            tokio::time::sleep_until(at).await;
+        if let Some(start_at) = next_start.filter(|start_at| *start_at > Instant::now()) {
+            tokio::time::sleep_until(start_at).await;
         }
-        *next = Some(Instant::now() + START_INTERVAL);
+        *next_start = Some(Instant::now() + START_INTERVAL);
     }
 }
 

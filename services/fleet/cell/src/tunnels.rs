@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Once, OnceLock, Weak};
 
 use async_trait::async_trait;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
 use base_tunnel::{DialHandler, NodeIdentity, SERVICE_NAME, TunnelRegistry, TunnelService, TunnelStream};
 use store_mvcc::{EventKind, KeySpace, ReadError, StoreKey};
@@ -26,7 +26,7 @@ const NODES: &str = "nodes";
 
 /// Dials nodes through their tunnel, which may end at this cell or at another cell of the cluster.
 pub(crate) struct TunnelDialer {
-    pub(crate) cluster: TenantId,
+    pub(crate) cluster: ClusterId,
     pub(crate) group: RaftGroup,
     pub(crate) registry: TunnelRegistry,
     pub(crate) peers: Arc<PeerNetwork>,
@@ -53,9 +53,9 @@ impl NodeDialer for TunnelDialer {
 
 /// Announces the nodes whose tunnel ends here to the cluster's other cells, for as long as the cluster is
 /// served.
-pub(crate) async fn announce(
+pub(crate) async fn announce_tunnels(
     group: RaftGroup,
-    cluster: TenantId,
+    cluster: ClusterId,
     registry: TunnelRegistry,
     peers: Arc<PeerNetwork>,
 ) {
@@ -133,7 +133,7 @@ async fn watch_node_deletions(
 
 #[async_trait]
 impl MountedService for TunnelMount {
-    fn claims(&self, path: &str) -> bool {
+    fn handles_path(&self, path: &str) -> bool {
         path.strip_prefix('/')
             .and_then(|rest| rest.strip_prefix(SERVICE_NAME))
             .is_some_and(|rest| rest.starts_with('/'))
@@ -210,7 +210,7 @@ mod tests {
         write(&group, vec![put("a"), put("b"), put("c")]).await;
         let disconnected = Arc::new(Mutex::new(Vec::new()));
         let (space, notified) = (group.space().clone(), disconnected.clone());
-        let following = tokio::spawn(async move {
+        let watch_task = tokio::spawn(async move {
             let connected = || vec!["b".to_owned(), "c".to_owned()];
             watch_node_deletions(&space, connected, |node| notified.lock().push(node.to_owned())).await;
         });
@@ -226,6 +226,6 @@ mod tests {
         settle().await;
         assert_eq!(*disconnected.lock(), ["b"], "a missed deletion is found by the resync");
         group.close().await;
-        following.await.unwrap();
+        watch_task.await.unwrap();
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use base_clock::SystemClock;
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use base_net::pki::{Ca, CertificateAndKey, CertificateProfile, YEAR};
 use base_net::tasks::TaskGroup;
 use fleet_cell::{Cell, CellConfig, certificate_name};
@@ -28,12 +28,12 @@ async fn start_cell() -> TestCell {
     let ca = Ca::generate("fleet").unwrap();
     let (id, dir, tasks) = (CellId::generate(), tempfile::tempdir().unwrap(), TaskGroup::new());
     let identity = identity(&ca, "cell", &[&certificate_name(id)]);
-    let any = "127.0.0.1:0".parse().unwrap();
+    let any_port = "127.0.0.1:0".parse().unwrap();
     let config = CellConfig {
         id,
         data_dir: dir.path().to_owned(),
-        rpc_listen: any,
-        api_listen: any,
+        rpc_listen: any_port,
+        api_listen: any_port,
         any_port_if_taken: true,
         egress: Default::default(),
         key_encryption_key: None,
@@ -49,8 +49,8 @@ async fn start_cell() -> TestCell {
     TestCell { ca, cell, id, tasks, _dir: dir }
 }
 
-fn identity(ca: &Ca, name: &str, more: &[&str]) -> CertificateAndKey {
-    let names = [name, "localhost"].into_iter().chain(more.iter().copied());
+fn identity(ca: &Ca, name: &str, extra_names: &[&str]) -> CertificateAndKey {
+    let names = [name, "localhost"].into_iter().chain(extra_names.iter().copied());
     ca.issue(&CertificateProfile {
         common_name: name.to_owned(),
         dns_names: names.map(str::to_owned).collect(),
@@ -146,8 +146,8 @@ async fn peer_certificate_must_match_announced_cell_id() {
     let mut client = fixture.client(&identity(&fixture.ca, "cell", &[&name])).await.unwrap();
     assert_eq!(first_response(&mut client, PeerFrame::default()).await.err(), Some(Code::InvalidArgument));
     // A certificate from another CA fails the handshake.
-    let strange = Ca::generate("another fleet").unwrap();
-    let credentials = identity(&strange, "cell", &[&name]);
+    let foreign_ca = Ca::generate("another fleet").unwrap();
+    let credentials = identity(&foreign_ca, "cell", &[&name]);
     let refused = match fixture.client(&credentials).await {
         Err(_) => true,
         Ok(mut client) => first_response(&mut client, hello(&other.to_string())).await.is_err(),
@@ -166,7 +166,7 @@ async fn cell_without_replica_cannot_access_cluster() {
     frames.send(hello(&other.to_string())).await.unwrap();
     let mut inbound = client.exchange(ReceiverStream::new(outbound)).await.unwrap().into_inner();
     inbound.message().await.unwrap().expect("its Hello");
-    let cluster_id: bytes::Bytes = TenantId::generate().as_uuid().as_bytes().to_vec().into();
+    let cluster_id: bytes::Bytes = ClusterId::generate().as_uuid().as_bytes().to_vec().into();
     let call = |id, cluster_id, message: &'static [u8]| PeerCall { id, cluster_id, message: message.into() };
     let calls = vec![
         // A read-index request for a cluster that this cell does not host.

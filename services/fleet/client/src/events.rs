@@ -40,9 +40,9 @@ impl ManagerClient {
             .get(format!("{}/api/v1/organizations/{org}/events", self.server))
             .header("accept", "text/event-stream")
             .bearer_auth(&self.token);
-        let response = request.send().await.map_err(|cause| self.unreachable(cause))?;
+        let response = request.send().await.map_err(|cause| self.connection_error(cause))?;
         if !response.status().is_success() {
-            return Err(self.problem(response).await);
+            return Err(self.problem_error(response).await);
         }
         let bytes = response.bytes_stream().boxed();
         let state = (bytes, SseParser::default(), false);
@@ -50,19 +50,19 @@ impl ManagerClient {
             if ended {
                 return None;
             }
-            let item = next(&mut bytes, &mut parser).await?;
+            let item = next_event(&mut bytes, &mut parser).await?;
             let ended = item.is_err();
             Some((item, (bytes, parser, ended)))
         }))
     }
 }
 
-async fn next(
+async fn next_event(
     bytes: &mut (impl Stream<Item = reqwest::Result<Bytes>> + Unpin),
     parser: &mut SseParser,
 ) -> Option<Result<OrganizationEvent, EventsError>> {
     loop {
-        match parser.message() {
+        match parser.next_message() {
             Ok(Some(event)) => return Some(Ok(event)),
             Ok(None) => {}
             Err(error) => return Some(Err(error)),
@@ -71,7 +71,7 @@ async fn next(
             Err(_) => return Some(Err(EventsError::TimedOut)),
             Ok(None) => return None,
             Ok(Some(Err(error))) => return Some(Err(EventsError::Broken(error))),
-            Ok(Some(Ok(more))) => parser.pending.extend_from_slice(&more),
+            Ok(Some(Ok(chunk))) => parser.pending.extend_from_slice(&chunk),
         }
     }
 }
@@ -84,8 +84,8 @@ struct SseParser {
 }
 
 impl SseParser {
-    fn message(&mut self) -> Result<Option<OrganizationEvent>, EventsError> {
-        while let Some(end) = self.pending.windows(2).position(|two| two == b"\n\n") {
+    fn next_message(&mut self) -> Result<Option<OrganizationEvent>, EventsError> {
+        while let Some(end) = self.pending.windows(2).position(|pair| pair == b"\n\n") {
             let message: Vec<u8> = self.pending.drain(..end + 2).collect();
             let text = String::from_utf8_lossy(&message);
             let (mut name, mut data) = (String::new(), String::new());
@@ -123,7 +123,7 @@ mod tests {
             let mut names = Vec::new();
             for piece in sent.as_bytes().chunks(size) {
                 parser.pending.extend_from_slice(piece);
-                while let Some(event) = parser.message().unwrap() {
+                while let Some(event) = parser.next_message().unwrap() {
                     names.push(event.name());
                 }
             }

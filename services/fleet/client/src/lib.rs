@@ -93,11 +93,11 @@ fn refused_certificate(error: &reqwest::Error) -> Option<rustls::CertificateErro
     while let Some(error) = cause {
         // `io::Error::source` skips the wrapped error, so inspect that explicitly.
         let inner = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
-        let found = match inner {
+        let tls_error = match inner {
             Some(inner) => inner.downcast_ref::<rustls::Error>(),
             None => error.downcast_ref::<rustls::Error>(),
         };
-        if let Some(rustls::Error::InvalidCertificate(reason)) = found {
+        if let Some(rustls::Error::InvalidCertificate(reason)) = tls_error {
             return Some(reason.clone());
         }
         cause = match inner {
@@ -113,8 +113,8 @@ fn refused_certificate(error: &reqwest::Error) -> Option<rustls::CertificateErro
 /// # Errors
 /// Returns [`ClientError::Ca`] or [`ClientError::NoCertificate`].
 pub fn check_ca(pem: &str) -> Result<(), ClientError> {
-    let found = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).map_err(ClientError::Ca)?;
-    if found.is_empty() { Err(ClientError::NoCertificate) } else { Ok(()) }
+    let certificates = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).map_err(ClientError::Ca)?;
+    if certificates.is_empty() { Err(ClientError::NoCertificate) } else { Ok(()) }
 }
 
 impl ClientError {
@@ -148,7 +148,7 @@ pub struct ManagerClient {
     server: String,
     token: String,
     /// The origin of the CA certificate, for error messages.
-    ca: String,
+    ca_source: String,
     /// The idempotency key for POST requests. If `None`, each request generates a new key.
     idempotency_key: Option<String>,
 }
@@ -168,12 +168,18 @@ impl ManagerClient {
             .build()
             .map_err(ClientError::Ca)?;
         let (server, token) = (server.trim_end_matches('/').to_owned(), token.trim().to_owned());
-        Ok(ManagerClient { http, server, token, ca: "the given PEM data".to_owned(), idempotency_key: None })
+        Ok(ManagerClient {
+            http,
+            server,
+            token,
+            ca_source: "the given PEM data".to_owned(),
+            idempotency_key: None,
+        })
     }
 
     /// Sets the origin of the CA certificate, such as a file path, for use in error messages.
     pub fn with_ca_source(self, source: &str) -> ManagerClient {
-        ManagerClient { ca: source.to_owned(), ..self }
+        ManagerClient { ca_source: source.to_owned(), ..self }
     }
 
     pub fn server(&self) -> &str {
@@ -187,7 +193,7 @@ impl ManagerClient {
     /// # Errors
     /// Fails unless `key` is 1 to 128 printable ASCII characters.
     pub fn with_idempotency_key(&self, key: &str) -> Result<ManagerClient, ClientError> {
-        check_key(key)?;
+        check_idempotency_key(key)?;
         Ok(ManagerClient { idempotency_key: Some(key.to_owned()), ..self.clone() })
     }
 
@@ -282,7 +288,7 @@ impl ManagerClient {
     ) -> Result<reqwest::Response, ClientError> {
         let key = (method == Method::POST)
             .then(|| self.idempotency_key.clone().unwrap_or_else(|| OperationId::generate().to_string()));
-        let (mut tries, began) = (1, Instant::now());
+        let (mut attempts, started) = (1, Instant::now());
         loop {
             let mut request =
                 self.http.request(method.clone(), format!("{}{path}", self.server)).timeout(REQUEST_TIMEOUT);
@@ -304,29 +310,29 @@ impl ManagerClient {
                         && response.status() == StatusCode::CONFLICT
                         && response.headers().contains_key("retry-after") =>
                 {
-                    if began.elapsed() > IN_PROGRESS_TIMEOUT {
+                    if started.elapsed() > IN_PROGRESS_TIMEOUT {
                         return Err(ClientError::InProgress { server: self.server.clone() });
                     }
                 }
-                Ok(response) => return Err(self.problem(response).await),
-                Err(cause) if tries < MAX_ATTEMPTS && !cause.is_connect() && !cause.is_timeout() => {
-                    tries += 1
+                Ok(response) => return Err(self.problem_error(response).await),
+                Err(cause) if attempts < MAX_ATTEMPTS && !cause.is_connect() && !cause.is_timeout() => {
+                    attempts += 1
                 }
-                Err(cause) => return Err(self.unreachable(cause)),
+                Err(cause) => return Err(self.connection_error(cause)),
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    fn unreachable(&self, cause: reqwest::Error) -> ClientError {
+    fn connection_error(&self, cause: reqwest::Error) -> ClientError {
         let server = self.server.clone();
         match refused_certificate(&cause) {
-            Some(reason) => ClientError::Untrusted { server, ca: self.ca.clone(), cause: reason },
+            Some(reason) => ClientError::Untrusted { server, ca: self.ca_source.clone(), cause: reason },
             None => ClientError::Unreachable { server, cause },
         }
     }
 
-    async fn problem(&self, response: reqwest::Response) -> ClientError {
+    async fn problem_error(&self, response: reqwest::Response) -> ClientError {
         match response.json::<Problem>().await {
             Ok(problem) => ClientError::Problem(problem),
             Err(cause) => ClientError::InvalidResponse { server: self.server.clone(), cause },
@@ -334,7 +340,7 @@ impl ManagerClient {
     }
 }
 
-fn check_key(key: &str) -> Result<(), ClientError> {
+fn check_idempotency_key(key: &str) -> Result<(), ClientError> {
     if key.is_empty() || key.len() > 128 || !key.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
         return Err(ClientError::InvalidIdempotencyKey { given: key.to_owned() });
     }
@@ -361,8 +367,8 @@ mod tests {
 
     #[test]
     fn encodes_reserved_characters() {
-        for (given, expected) in [("a1_-~", "a1_-~"), ("../x?y", "%2E%2E%2Fx%3Fy"), ("ä", "%C3%A4")] {
-            assert_eq!(encode_segment(given), expected);
+        for (input, expected) in [("a1_-~", "a1_-~"), ("../x?y", "%2E%2E%2Fx%3Fy"), ("ä", "%C3%A4")] {
+            assert_eq!(encode_segment(input), expected);
         }
     }
 
@@ -381,8 +387,8 @@ mod tests {
 
     #[test]
     fn keys_are_printable() {
-        for (key, fine) in [("tf-1", true), ("", false), ("a\nb", false), (&*"k".repeat(129), false)] {
-            assert_eq!(check_key(key).is_ok(), fine, "{key:?}");
+        for (key, is_valid) in [("tf-1", true), ("", false), ("a\nb", false), (&*"k".repeat(129), false)] {
+            assert_eq!(check_idempotency_key(key).is_ok(), is_valid, "{key:?}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Endpoints for clusters, node pools, operations and receipts.
 
-use base_ids::{OperationId, Slug, TenantId};
+use base_ids::{ClusterId, OperationId, Slug};
 use fleet_model::{
     Cluster, ClusterRef, CreateCluster, CreateJoinToken, CreateKubeconfig, CreateNodePool, Hibernation,
     JoinToken, JoinTokenInfo, Kubeconfig, MachineType, NodePool, NodePoolRef, Operation, OperationState,
@@ -136,8 +136,8 @@ impl ManagerClient {
 
     /// Lists the organization's operations, newest first.
     pub async fn operations(&self, org: &Slug, state: Option<OperationState>) -> Result<Vec<Operation>> {
-        let only = state.map(|state| format!("?state={}", state.as_str())).unwrap_or_default();
-        self.all_pages(&format!("/api/v1/organizations/{org}/operations{only}")).await
+        let state_query = state.map(|state| format!("?state={}", state.as_str())).unwrap_or_default();
+        self.all_pages(&format!("/api/v1/organizations/{org}/operations{state_query}")).await
     }
     pub async fn operation(&self, org: &Slug, id: OperationId) -> Result<Operation> {
         self.get(&format!("/api/v1/organizations/{org}/operations/{id}")).await
@@ -149,7 +149,7 @@ impl ManagerClient {
     pub async fn receipts(&self, org: &Slug) -> Result<Vec<Receipt>> {
         self.all_pages(&format!("/api/v1/organizations/{org}/receipts")).await
     }
-    pub async fn receipt(&self, org: &Slug, cluster: TenantId) -> Result<Receipt> {
+    pub async fn receipt(&self, org: &Slug, cluster: ClusterId) -> Result<Receipt> {
         self.get(&format!("/api/v1/organizations/{org}/receipts/{cluster}")).await
     }
 }

@@ -37,16 +37,16 @@ impl ManagerClient {
     /// Rewraps all data keys on a cell with the newest key-encryption key, using as many requests as
     /// necessary.
     pub async fn rewrap_keys(&self, cell: &Slug) -> Result<RewrapKeysResult> {
-        let (mut all, mut request) = (RewrapKeysResult::default(), RewrapKeys::default());
+        let (mut total, mut request) = (RewrapKeysResult::default(), RewrapKeys::default());
         loop {
-            let step: RewrapKeysResult =
+            let batch: RewrapKeysResult =
                 self.post(&format!("/api/v1/cells/{cell}/rewrap"), Some(&request)).await?;
-            all.rewrapped += step.rewrapped;
-            all.current += step.current;
-            all.problems.extend(step.problems);
-            request.after = step.continue_after;
+            total.rewrapped += batch.rewrapped;
+            total.current += batch.current;
+            total.problems.extend(batch.problems);
+            request.after = batch.continue_after;
             if request.after.is_none() {
-                return Ok(all);
+                return Ok(total);
             }
         }
     }

@@ -27,7 +27,7 @@ impl ManagerClient {
         timeout: Duration,
         mut on_progress: impl FnMut(&Operation),
     ) -> Result<Operation, ClientError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut delays = POLL_BACKOFF.delays();
         let mut last: Option<Operation> = None;
         loop {
@@ -42,13 +42,16 @@ impl ManagerClient {
                         OperationState::Running => last = Some(operation),
                     }
                 }
-                Err(error) if is_transient(&error) && begun.elapsed() < timeout => {}
+                Err(error) if is_transient(&error) && started.elapsed() < timeout => {}
                 Err(error) => return Err(error),
             }
-            if begun.elapsed() >= timeout
+            if started.elapsed() >= timeout
                 && let Some(operation) = last
             {
-                return Err(ClientError::StillRunning { operation, waited_ms: begun.elapsed().as_millis() });
+                return Err(ClientError::StillRunning {
+                    operation,
+                    waited_ms: started.elapsed().as_millis(),
+                });
             }
             tokio::time::sleep(delays.next_delay()).await;
         }

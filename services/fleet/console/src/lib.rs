@@ -76,11 +76,14 @@ pub fn respond(method: &Method, path: &str, headers: &HeaderMap) -> Response<Bod
     let mut response = match lookup(FILES, method, path) {
         FileLookup::File(file) => serve(file, method, headers),
         FileLookup::NotBuilt => {
-            plain(StatusCode::SERVICE_UNAVAILABLE, "text/html; charset=utf-8", NOT_BUILT_PAGE)
+            text_response(StatusCode::SERVICE_UNAVAILABLE, "text/html; charset=utf-8", NOT_BUILT_PAGE)
         }
-        FileLookup::Missing => plain(StatusCode::NOT_FOUND, "text/plain", "no such file; reload the page\n"),
+        FileLookup::Missing => {
+            text_response(StatusCode::NOT_FOUND, "text/plain", "no such file; reload the page\n")
+        }
         FileLookup::MethodNotAllowed => {
-            let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "text/plain", "only GET and HEAD\n");
+            let mut response =
+                text_response(StatusCode::METHOD_NOT_ALLOWED, "text/plain", "only GET and HEAD\n");
             response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
             response
         }
@@ -113,9 +116,9 @@ fn lookup<'a>(files: &'a [EmbeddedFile], method: &Method, path: &str) -> FileLoo
 }
 
 fn serve(file: &'static EmbeddedFile, method: &Method, headers: &HeaderMap) -> Response<Body> {
-    let known = headers.get_all(header::IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
+    let client_etags = headers.get_all(header::IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
     // Use weak comparison, as RFC 9110 requires for this header.
-    let is_known = known
+    let is_not_modified = client_etags
         .flat_map(|value| value.split(','))
         .any(|tag| tag.trim().trim_start_matches("W/") == file.etag || tag.trim() == "*");
     let cache = if file.path.starts_with(HASHED_PREFIX) {
@@ -125,35 +128,36 @@ fn serve(file: &'static EmbeddedFile, method: &Method, headers: &HeaderMap) -> R
         "no-cache"
     };
     let accepted = headers.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
-    let (encoding, body) = encode(file, accepted.unwrap_or_default());
+    let (encoding, body) = select_encoding(file, accepted.unwrap_or_default());
     let mut response = Response::new(Body::empty());
-    if is_known {
+    if is_not_modified {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
     } else {
-        let fields = response.headers_mut();
-        fields.insert(header::CONTENT_TYPE, HeaderValue::from_static(file.content_type));
-        fields.insert(header::CONTENT_LENGTH, HeaderValue::from(body.len()));
+        let response_headers = response.headers_mut();
+        response_headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(file.content_type));
+        response_headers.insert(header::CONTENT_LENGTH, HeaderValue::from(body.len()));
         if let Some(encoding) = encoding {
-            fields.insert(header::CONTENT_ENCODING, HeaderValue::from_static(encoding));
+            response_headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static(encoding));
         }
         if method == Method::GET {
             *response.body_mut() = Body::from(body);
         }
     }
-    let fields = response.headers_mut();
-    fields.insert(header::ETAG, HeaderValue::from_static(file.etag));
-    fields.insert(header::CACHE_CONTROL, HeaderValue::from_static(cache));
-    fields.insert(header::VARY, HeaderValue::from_static("accept-encoding"));
+    let response_headers = response.headers_mut();
+    response_headers.insert(header::ETAG, HeaderValue::from_static(file.etag));
+    response_headers.insert(header::CACHE_CONTROL, HeaderValue::from_static(cache));
+    response_headers.insert(header::VARY, HeaderValue::from_static("accept-encoding"));
     response
 }
 
 /// Selects the smallest encoding that `accepted` (an `Accept-Encoding` value) allows.
-fn encode(file: &EmbeddedFile, accepted: &str) -> (Option<&'static str>, &'static [u8]) {
+fn select_encoding(file: &EmbeddedFile, accepted: &str) -> (Option<&'static str>, &'static [u8]) {
     let accepts = |coding: &str| {
         accepted.split(',').any(|item| {
             let mut parts = item.split(';').map(str::trim);
-            let named = parts.next().is_some_and(|name| name.eq_ignore_ascii_case(coding));
-            named && !parts.any(|one| one.strip_prefix("q=").is_some_and(|q| q.parse() == Ok(0.0)))
+            let is_match = parts.next().is_some_and(|name| name.eq_ignore_ascii_case(coding));
+            is_match
+                && !parts.any(|parameter| parameter.strip_prefix("q=").is_some_and(|q| q.parse() == Ok(0.0)))
         })
     };
     match (file.brotli, file.gzip) {
@@ -163,7 +167,7 @@ fn encode(file: &EmbeddedFile, accepted: &str) -> (Option<&'static str>, &'stati
     }
 }
 
-fn plain(status: StatusCode, content_type: &'static str, text: &'static str) -> Response<Body> {
+fn text_response(status: StatusCode, content_type: &'static str, text: &'static str) -> Response<Body> {
     let mut response = Response::new(Body::from(text));
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
@@ -202,13 +206,13 @@ mod tests {
             (false, Method::GET, "/", "not built"),
         ] {
             let files: &[EmbeddedFile] = if built { &[SCRIPT, PAGE] } else { &[] };
-            let got = match lookup(files, &method, path) {
+            let actual = match lookup(files, &method, path) {
                 FileLookup::File(file) => file.path,
                 FileLookup::NotBuilt => "not built",
                 FileLookup::Missing => "missing",
                 FileLookup::MethodNotAllowed => "no reading",
             };
-            assert_eq!(got, expected, "{method} {path}");
+            assert_eq!(actual, expected, "{method} {path}");
         }
     }
 
@@ -222,10 +226,10 @@ mod tests {
             ("BR; q=1.0", Some("br")),
             ("identity", None),
         ] {
-            assert_eq!(encode(&SCRIPT, accepted).0, expected, "{accepted}");
+            assert_eq!(select_encoding(&SCRIPT, accepted).0, expected, "{accepted}");
         }
         let bare = EmbeddedFile { gzip: None, brotli: None, ..SCRIPT };
-        assert_eq!(encode(&bare, "br, gzip"), (None, &b"plain"[..]));
+        assert_eq!(select_encoding(&bare, "br, gzip"), (None, &b"plain"[..]));
     }
 
     #[tokio::test]
@@ -245,8 +249,8 @@ mod tests {
             let response = serve(&ROWS[file], &Method::GET, &headers);
             assert_eq!(response.status(), status, "{sent:?}");
             assert_eq!(response.headers()[header::CACHE_CONTROL], cache);
-            let got = response.into_body().collect().await.expect("bytes in memory").to_bytes();
-            assert_eq!(got, body, "{sent:?}");
+            let actual = response.into_body().collect().await.expect("bytes in memory").to_bytes();
+            assert_eq!(actual, body, "{sent:?}");
         }
     }
 

@@ -35,32 +35,32 @@ pub(crate) struct BackendHealth(Arc<Mutex<HashMap<SocketAddr, BackendState>>>);
 struct BackendState {
     down: bool,
     /// Closes the connections to this cell when canceled. It is then replaced for later connections.
-    cut: CancellationToken,
+    disconnect: CancellationToken,
 }
 
 impl BackendHealth {
     /// Returns `addresses` in the order to try them: unchanged, except that cells marked down come last.
     pub(crate) fn healthy_first(&self, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
-        let known = self.0.lock();
+        let states = self.0.lock();
         let mut addresses = addresses.to_vec();
-        addresses.sort_by_key(|address| known.get(address).is_some_and(|backend| backend.down));
+        addresses.sort_by_key(|address| states.get(address).is_some_and(|backend| backend.down));
         addresses
     }
 
     /// Returns a token that is canceled when the cell is marked down.
     pub(crate) fn down_token(&self, address: SocketAddr) -> CancellationToken {
-        self.0.lock().entry(address).or_default().cut.clone()
+        self.0.lock().entry(address).or_default().disconnect.clone()
     }
 
     pub(crate) fn set_alive(&self, address: SocketAddr, alive: bool) {
-        let mut known = self.0.lock();
-        let backend = known.entry(address).or_default();
+        let mut states = self.0.lock();
+        let backend = states.entry(address).or_default();
         if alive == backend.down {
             tracing::info!(%address, alive, "cell health changed");
         }
         backend.down = !alive;
         if !alive {
-            std::mem::take(&mut backend.cut).cancel();
+            std::mem::take(&mut backend.disconnect).cancel();
         }
     }
 }
@@ -69,7 +69,7 @@ impl BackendHealth {
 pub(crate) async fn watch(routes: RouteTable, backends: BackendHealth) {
     let mut watched: HashMap<SocketAddr, tokio::task::AbortHandle> = HashMap::new();
     let mut table = routes.subscribe();
-    let mut watching = tokio::task::JoinSet::new();
+    let mut probe_tasks = tokio::task::JoinSet::new();
     loop {
         let desired: HashSet<SocketAddr> = table.borrow_and_update().values().flatten().copied().collect();
         watched.retain(|address, task| {
@@ -82,9 +82,9 @@ pub(crate) async fn watch(routes: RouteTable, backends: BackendHealth) {
         });
         for address in desired {
             let backends = backends.clone();
-            watched.entry(address).or_insert_with(|| watching.spawn(probe_loop(address, backends)));
+            watched.entry(address).or_insert_with(|| probe_tasks.spawn(probe_loop(address, backends)));
         }
-        while watching.try_join_next().is_some() {}
+        while probe_tasks.try_join_next().is_some() {}
         routes.debounce().await;
         if table.changed().await.is_err() {
             return;
@@ -151,12 +151,12 @@ mod tests {
                 let _ = stream.read(&mut [0; 64]).await;
             }
         });
-        let back = async {
+        let recovered = async {
             while backends.0.lock()[&address].down {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(5), back).await.expect("found again");
+        tokio::time::timeout(Duration::from_secs(5), recovered).await.expect("found again");
         server_task.abort();
         watching.abort();
     }

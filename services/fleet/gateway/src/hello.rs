@@ -31,23 +31,23 @@ pub struct ParsedHello {
 
 /// Returns the server name if the ClientHello has arrived in one piece, as nearly all do. The bytes stay
 /// unread, so the socket can be handed over.
-pub async fn peek(at: &TcpStream) -> Option<String> {
+pub async fn peek(stream: &TcpStream) -> Option<String> {
     let mut bytes = vec![0; MAX_HELLO_BYTES];
-    let peeked = at.peek(&mut bytes).await.ok()?;
+    let peeked = stream.peek(&mut bytes).await.ok()?;
     let mut peeked = Cursor::new(&bytes[..peeked]);
     let mut acceptor = Acceptor::default();
     while !peeked.get_ref()[peeked.position() as usize..].is_empty() {
         acceptor.read_tls(&mut peeked).ok()?;
     }
-    name_in(&acceptor.accept().ok()??).ok()
+    server_name_of(&acceptor.accept().ok()??).ok()
 }
 
-fn name_in(accepted: &Accepted) -> Result<String, HelloError> {
+fn server_name_of(accepted: &Accepted) -> Result<String, HelloError> {
     accepted.client_hello().server_name().map(str::to_ascii_lowercase).ok_or(HelloError::NoName)
 }
 
 /// Reads until the ClientHello is complete. Never writes to the connection.
-pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> Result<ParsedHello, HelloError> {
+pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> Result<ParsedHello, HelloError> {
     let mut bytes = Vec::with_capacity(2048);
     let mut acceptor = Acceptor::default();
     loop {
@@ -55,16 +55,16 @@ pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> Result<ParsedHello, He
         if offset >= MAX_HELLO_BYTES {
             return Err(HelloError::TooLong);
         }
-        let read = from.read_buf(&mut bytes).await.map_err(HelloError::Ended)?;
+        let read = reader.read_buf(&mut bytes).await.map_err(HelloError::Ended)?;
         if read == 0 {
             return Err(HelloError::Ended(std::io::ErrorKind::UnexpectedEof.into()));
         }
-        let mut fresh = Cursor::new(&bytes[offset..]);
-        while fresh.position() < read as u64 {
-            acceptor.read_tls(&mut fresh).map_err(HelloError::Ended)?;
+        let mut new_bytes = Cursor::new(&bytes[offset..]);
+        while new_bytes.position() < read as u64 {
+            acceptor.read_tls(&mut new_bytes).map_err(HelloError::Ended)?;
         }
         match acceptor.accept() {
-            Ok(Some(accepted)) => return Ok(ParsedHello { server_name: name_in(&accepted)?, bytes }),
+            Ok(Some(accepted)) => return Ok(ParsedHello { server_name: server_name_of(&accepted)?, bytes }),
             Ok(None) => {}
             Err((error, _alert)) => return Err(HelloError::Invalid(error)),
         }
@@ -104,9 +104,9 @@ pub(crate) mod tests {
             (client_hello("10.0.0.1"), "NoName"),
             (client_hello("c1.roadstead.local")[..40].to_vec(), "Ended"),
         ] {
-            let got = read(&mut sent.as_slice()).await.map(|hello| hello.server_name);
-            let credential = format!("{got:?}");
-            assert!(credential.contains(expected), "{credential} should be {expected}");
+            let actual = read(&mut sent.as_slice()).await.map(|hello| hello.server_name);
+            let actual_text = format!("{actual:?}");
+            assert!(actual_text.contains(expected), "{actual_text} should be {expected}");
         }
     }
 

@@ -130,8 +130,8 @@ fn listen(address: SocketAddr, free_bind: bool) -> std::io::Result<TcpListener> 
 pub async fn run(config: GatewayConfig, tasks: &TaskGroup) -> Result<(), GatewayError> {
     let routes = RouteTable::load(&config.state_file)?;
     let mut listeners = Vec::new();
-    for (nth, &address) in config.listen.iter().enumerate() {
-        let listener = listen(address, nth > 0).map_err(|cause| GatewayError::Listen { address, cause })?;
+    for (index, &address) in config.listen.iter().enumerate() {
+        let listener = listen(address, index > 0).map_err(|cause| GatewayError::Listen { address, cause })?;
         listeners.push(listener);
     }
     let synced = CancellationToken::new();
@@ -163,7 +163,7 @@ struct ConnectionLimits {
 
 impl ConnectionLimits {
     /// Takes a connection slot for the cluster `name`, or returns `None` if it is at its limit.
-    fn share(&self, name: &str) -> Option<KeyedPermit<String>> {
+    fn try_acquire_cluster_slot(&self, name: &str) -> Option<KeyedPermit<String>> {
         let limit = self.slots.available_permits() / FREE_SLOTS_DIVISOR;
         self.per_cluster.try_acquire_up_to(name.to_owned(), limit.max(MIN_CONNECTIONS_PER_CLUSTER))
     }
@@ -256,20 +256,22 @@ async fn route(
     };
     // The connection names an existing cluster. From now on it counts against that cluster's limit.
     drop(pending);
-    let Some(_share) = limits.share(&name) else { return Err(RoutingError::TooManyConnections(name)) };
+    let Some(_cluster_slot) = limits.try_acquire_cluster_slot(&name) else {
+        return Err(RoutingError::TooManyConnections(name));
+    };
     let (address, transport) = connect(&name, &addresses, backends, hello.bytes.is_empty()).await?;
     // Never cut connections to a cluster's only cell: it may only be slow, and there is no alternative.
     let down = if addresses.len() == 1 { CancellationToken::new() } else { backends.down_token(address) };
     match transport {
-        BackendConnection::Handover(hand) => {
-            let mut given = hand.send_connection(client).await?;
+        BackendConnection::Handover(sender) => {
+            let mut handed_over = sender.send_connection(client).await?;
             tokio::select! {
-                () = given.closed() => {
-                    close_gracefully(given.into_stream()?).await;
+                () = handed_over.closed() => {
+                    close_gracefully(handed_over.into_stream()?).await;
                     Ok(())
                 }
                 () = down.cancelled() => {
-                    given.abort();
+                    handed_over.abort();
                     Err(RoutingError::CellDown { name, address })
                 }
             }
@@ -302,23 +304,23 @@ fn set_socket_options(stream: &TcpStream) -> std::io::Result<()> {
 async fn proxy(mut client: TcpStream, mut cell: TcpStream) -> std::io::Result<()> {
     let (mut from_client, mut to_client) = client.split();
     let (mut from_cell, mut to_cell) = cell.split();
-    let up = async {
+    let client_to_cell = async {
         tokio::io::copy(&mut from_client, &mut to_cell).await?;
         to_cell.shutdown().await
     };
-    let down = async {
+    let cell_to_client = async {
         tokio::io::copy(&mut from_cell, &mut to_client).await?;
         to_client.shutdown().await
     };
-    tokio::pin!(up, down);
+    tokio::pin!(client_to_cell, cell_to_client);
     tokio::select! {
-        ended = &mut down => {
+        ended = &mut cell_to_client => {
             ended?;
-            tokio::time::timeout(LINGER_TIMEOUT, up).await.unwrap_or(Ok(()))
+            tokio::time::timeout(LINGER_TIMEOUT, client_to_cell).await.unwrap_or(Ok(()))
         }
-        ended = &mut up => {
+        ended = &mut client_to_cell => {
             ended?;
-            down.await
+            cell_to_client.await
         }
     }
 }
@@ -326,12 +328,12 @@ async fn proxy(mut client: TcpStream, mut cell: TcpStream) -> std::io::Result<()
 /// Closes a connection after its cell has finished with it. Remaining client data is read and discarded,
 /// because unread data would turn the close into a reset that could discard the response.
 async fn close_gracefully(mut client: TcpStream) {
-    let rest = async {
+    let drain = async {
         client.shutdown().await?;
         tokio::io::copy(&mut client, &mut tokio::io::sink()).await
     };
     // An error only means that the client has disconnected.
-    let _ = tokio::time::timeout(LINGER_TIMEOUT, rest).await;
+    let _ = tokio::time::timeout(LINGER_TIMEOUT, drain).await;
 }
 
 /// The way in which a connection is passed to a cell.
@@ -347,20 +349,20 @@ async fn connect(
     backends: &BackendHealth,
     unread: bool,
 ) -> Result<(SocketAddr, BackendConnection), RoutingError> {
-    let mut last = std::io::Error::other("the route has no addresses");
+    let mut last_error = std::io::Error::other("the route has no addresses");
     for address in backends.healthy_first(addresses) {
-        if unread && let Ok(hand) = base_handover::connect(address).await {
-            return Ok((address, BackendConnection::Handover(hand)));
+        if unread && let Ok(sender) = base_handover::connect(address).await {
+            return Ok((address, BackendConnection::Handover(sender)));
         }
         match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => return Ok((address, BackendConnection::Proxied(stream))),
-            Ok(Err(error)) => last = error,
-            Err(_) => last = std::io::Error::new(std::io::ErrorKind::TimedOut, "connect timed out"),
+            Ok(Err(error)) => last_error = error,
+            Err(_) => last_error = std::io::Error::new(std::io::ErrorKind::TimedOut, "connect timed out"),
         }
         // Mark it down for later connections. The health check probes it again shortly.
         backends.set_alive(address, false);
     }
-    Err(RoutingError::NoCell { name: name.to_owned(), cause: last })
+    Err(RoutingError::NoCell { name: name.to_owned(), cause: last_error })
 }
 
 #[cfg(test)]
@@ -375,11 +377,11 @@ mod tests {
     #[tokio::test]
     async fn binds_address_that_does_not_exist_yet() {
         // TEST-NET-1 is not assigned to any machine.
-        let elsewhere: SocketAddr = "192.0.2.1:0".parse().unwrap();
-        assert!(listen(elsewhere, false).is_err(), "the address for users must exist");
-        listen(elsewhere, true).unwrap();
-        let taken = listen("127.0.0.1:0".parse().unwrap(), true).unwrap();
-        assert!(listen(taken.local_addr().unwrap(), true).is_err(), "a port that is taken is still taken");
+        let unassigned_address: SocketAddr = "192.0.2.1:0".parse().unwrap();
+        assert!(listen(unassigned_address, false).is_err(), "the address for users must exist");
+        listen(unassigned_address, true).unwrap();
+        let listener = listen("127.0.0.1:0".parse().unwrap(), true).unwrap();
+        assert!(listen(listener.local_addr().unwrap(), true).is_err(), "a port that is taken is still taken");
     }
 
     #[tokio::test]
@@ -460,15 +462,16 @@ mod tests {
         };
         let tasks = TaskGroup::new();
         tasks.spawn(accept_all(listener, routes, BackendHealth::default(), limits.clone(), tasks.clone()));
-        let mut held = Vec::new();
+        let mut idle_connections = Vec::new();
         for _ in 0..2 {
-            held.push(TcpStream::connect(address).await.unwrap());
+            idle_connections.push(TcpStream::connect(address).await.unwrap());
         }
         // The third connection from one address evicts the first immediately, without waiting for the
         // ClientHello timeout.
         let mut third = TcpStream::connect(address).await.unwrap();
-        let gone = tokio::time::timeout(Duration::from_secs(2), held[0].read(&mut [0; 1])).await;
-        assert!(matches!(gone, Ok(Ok(0) | Err(_))), "{gone:?}");
+        let read_result =
+            tokio::time::timeout(Duration::from_secs(2), idle_connections[0].read(&mut [0; 1])).await;
+        assert!(matches!(read_result, Ok(Ok(0) | Err(_))), "{read_result:?}");
         // A client that sends a ClientHello gets a response despite the pending connections. Here it is the
         // alert for an unknown name.
         third.write_all(&hello::tests::client_hello("none.roadstead.local")).await.unwrap();
@@ -501,14 +504,14 @@ mod tests {
 
         let mut client = TcpStream::connect(gateway).await.unwrap();
         client.write_all(&hello).await.unwrap();
-        let taken =
+        let handed_over =
             tokio::time::timeout(SOON, async { handover.accept().await?.receive_connection().await }).await;
-        let mut taken = taken.expect("it was handed over").unwrap();
-        taken.read_exact(&mut received).await.unwrap();
+        let mut handed_over = handed_over.expect("it was handed over").unwrap();
+        handed_over.read_exact(&mut received).await.unwrap();
         assert_eq!(received, hello, "the ClientHello was not consumed");
         assert_eq!(limits.slots.available_permits(), 6, "one accepts, one is being served");
-        taken.write_all(b"bye").await.unwrap();
-        drop(taken);
+        handed_over.write_all(b"bye").await.unwrap();
+        drop(handed_over);
         let mut last = Vec::new();
         tokio::time::timeout(SOON, client.read_to_end(&mut last)).await.expect("it ended").unwrap();
         assert_eq!(last, b"bye");
@@ -534,10 +537,10 @@ mod tests {
             pending: PendingConnections::new(1, 1),
             per_cluster: KeyedLimiter::new(SLOTS / FREE_SLOTS_DIVISOR),
         };
-        let mut held = Vec::new();
+        let mut permits = Vec::new();
         let mut take = |name: &str| {
-            let Some(share) = limits.share(name) else { return false };
-            held.push((limits.slots.clone().try_acquire_owned().expect("a slot"), share));
+            let Some(share) = limits.try_acquire_cluster_slot(name) else { return false };
+            permits.push((limits.slots.clone().try_acquire_owned().expect("a slot"), share));
             true
         };
         // With a fixed eighth each, eight clusters would take all slots.

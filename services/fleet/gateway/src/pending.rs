@@ -21,9 +21,9 @@ pub struct PendingConnections {
 
 #[derive(Debug, Default)]
 struct PendingTable {
-    next: u64,
+    next_number: u64,
     /// Oldest first.
-    all: BTreeMap<u64, (IpAddr, CancellationToken)>,
+    by_number: BTreeMap<u64, (IpAddr, CancellationToken)>,
     by_address: HashMap<IpAddr, BTreeSet<u64>>,
 }
 
@@ -45,16 +45,21 @@ impl PendingConnections {
     pub fn enter(&self, address: IpAddr) -> PendingConnection {
         let evicted = CancellationToken::new();
         let mut table = self.table.lock();
-        let number = table.next;
-        table.next += 1;
-        table.all.insert(number, (address, evicted.clone()));
+        let number = table.next_number;
+        table.next_number += 1;
+        table.by_number.insert(number, (address, evicted.clone()));
         table.by_address.entry(address).or_default().insert(number);
-        let own = table.by_address.get(&address).filter(|own| own.len() > self.max_per_address);
-        if let Some(oldest) = own.and_then(|own| own.first().copied()) {
+        let address_connections = table
+            .by_address
+            .get(&address)
+            .filter(|address_connections| address_connections.len() > self.max_per_address);
+        if let Some(oldest) =
+            address_connections.and_then(|address_connections| address_connections.first().copied())
+        {
             table.evict(oldest);
         }
-        if table.all.len() > self.max_total
-            && let Some(oldest) = table.all.keys().next().copied()
+        if table.by_number.len() > self.max_total
+            && let Some(oldest) = table.by_number.keys().next().copied()
         {
             table.evict(oldest);
         }
@@ -64,17 +69,17 @@ impl PendingConnections {
 
 impl PendingTable {
     fn evict(&mut self, number: u64) {
-        if let Some((_, evicted)) = self.all.get(&number) {
+        if let Some((_, evicted)) = self.by_number.get(&number) {
             evicted.cancel();
         }
         self.remove(number);
     }
 
     fn remove(&mut self, number: u64) {
-        let Some((address, _)) = self.all.remove(&number) else { return };
-        if let Some(own) = self.by_address.get_mut(&address) {
-            own.remove(&number);
-            if own.is_empty() {
+        let Some((address, _)) = self.by_number.remove(&number) else { return };
+        if let Some(address_connections) = self.by_address.get_mut(&address) {
+            address_connections.remove(&number);
+            if address_connections.is_empty() {
                 self.by_address.remove(&address);
             }
         }
@@ -98,15 +103,15 @@ impl Drop for PendingConnection {
 mod tests {
     use super::*;
 
-    fn evicted_indexes(held: &[PendingConnection]) -> Vec<usize> {
-        (0..held.len()).filter(|at| held[*at].evicted.is_cancelled()).collect()
+    fn evicted_indexes(guards: &[PendingConnection]) -> Vec<usize> {
+        (0..guards.len()).filter(|index| guards[*index].evicted.is_cancelled()).collect()
     }
 
     #[test]
     fn evicts_oldest_connection() {
         let connections = PendingConnections::new(2, 4);
         let ip = |last: u8| IpAddr::from([192, 0, 2, last]);
-        let mut held = Vec::new();
+        let mut guards = Vec::new();
         for (address, expected) in [
             (1, &[][..]),
             (2, &[]),
@@ -117,15 +122,15 @@ mod tests {
             // The fifth in total evicts the oldest overall.
             (4, &[0, 1]),
         ] {
-            held.push(connections.enter(ip(address)));
-            assert_eq!(evicted_indexes(&held), expected, "after one of {address}");
+            guards.push(connections.enter(ip(address)));
+            assert_eq!(evicted_indexes(&guards), expected, "after one of {address}");
         }
         // A routed connection frees its slot.
-        drop(held.remove(5));
-        held.push(connections.enter(ip(5)));
-        assert_eq!(evicted_indexes(&held), [0, 1]);
-        drop(held);
+        drop(guards.remove(5));
+        guards.push(connections.enter(ip(5)));
+        assert_eq!(evicted_indexes(&guards), [0, 1]);
+        drop(guards);
         let table = connections.table.lock();
-        assert!(table.all.is_empty() && table.by_address.is_empty(), "{table:?}");
+        assert!(table.by_number.is_empty() && table.by_address.is_empty(), "{table:?}");
     }
 }

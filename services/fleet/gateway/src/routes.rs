@@ -61,8 +61,8 @@ impl RouteTable {
     /// Returns the addresses for `name`, waiting up to `timeout` if the name is not in the table yet.
     pub async fn wait_for(&self, name: &str, timeout: Duration) -> Option<Vec<SocketAddr>> {
         let mut table = self.table.subscribe();
-        let known = table.wait_for(|table| table.contains_key(name));
-        let table = tokio::time::timeout(timeout, known).await.ok()?.ok()?;
+        let route_added = table.wait_for(|table| table.contains_key(name));
+        let table = tokio::time::timeout(timeout, route_added).await.ok()?.ok()?;
         table.get(name).cloned()
     }
 
@@ -96,12 +96,12 @@ impl RouteTable {
 
     fn save(&self, path: &Path) -> std::io::Result<()> {
         let bytes = serde_json::to_vec(&*self.table.borrow())?;
-        let fresh = path.with_extension("new");
-        let mut file = std::fs::File::create(&fresh)?;
+        let temp_path = path.with_extension("new");
+        let mut file = std::fs::File::create(&temp_path)?;
         file.write_all(&bytes)?;
         // Sync before renaming, or a power failure could leave an empty file.
         file.sync_all()?;
-        std::fs::rename(&fresh, path)
+        std::fs::rename(&temp_path, path)
     }
 }
 
@@ -114,8 +114,8 @@ pub(crate) async fn follow(config: GatewayConfig, routes: RouteTable, synced: Ca
 async fn keep_saved(path: &Path, routes: &RouteTable) {
     let mut table = routes.subscribe();
     while table.changed().await.is_ok() {
-        let (saving, to) = (routes.clone(), path.to_owned());
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || saving.save(&to)).await {
+        let (routes_to_save, target_path) = (routes.clone(), path.to_owned());
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || routes_to_save.save(&target_path)).await {
             tracing::warn!(
                 error = %base_error::chain(&error),
                 file = %path.display(),
@@ -128,7 +128,7 @@ async fn keep_saved(path: &Path, routes: &RouteTable) {
 
 async fn keep_current(config: &GatewayConfig, routes: &RouteTable, synced: &CancellationToken) {
     loop {
-        match stream(config, routes, synced).await {
+        match receive_routes(config, routes, synced).await {
             Ok(()) => tracing::info!("the manager closed the route stream"),
             Err(error) => {
                 tracing::debug!(
@@ -142,7 +142,7 @@ async fn keep_current(config: &GatewayConfig, routes: &RouteTable, synced: &Canc
     }
 }
 
-async fn stream(
+async fn receive_routes(
     config: &GatewayConfig,
     routes: &RouteTable,
     synced: &CancellationToken,
@@ -189,15 +189,15 @@ mod tests {
     async fn saved_table_is_loaded_and_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("routes.json");
-        let known = async |routes: RouteTable| routes.wait_for("c1", Duration::ZERO).await;
+        let lookup = async |routes: RouteTable| routes.wait_for("c1", Duration::ZERO).await;
         let routes = RouteTable::load(&path).unwrap();
-        assert_eq!(known(routes.clone()).await, None);
+        assert_eq!(lookup(routes.clone()).await, None);
         let address = SocketAddr::from(([127, 0, 0, 1], 7));
         routes.replace(HashMap::from([("c1".to_owned(), vec![address])]));
         routes.save(&path).unwrap();
-        assert_eq!(known(RouteTable::load(&path).unwrap()).await, Some(vec![address]));
+        assert_eq!(lookup(RouteTable::load(&path).unwrap()).await, Some(vec![address]));
         std::fs::write(&path, b"{\"c1\": [").unwrap();
-        assert_eq!(known(RouteTable::load(&path).unwrap()).await, None);
+        assert_eq!(lookup(RouteTable::load(&path).unwrap()).await, None);
         // An unreadable file is an error, because it may hold a valid table.
         assert!(matches!(RouteTable::load(dir.path()), Err(RouteError::Read { .. })));
     }

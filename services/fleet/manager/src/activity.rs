@@ -47,8 +47,8 @@ impl ActivityTracker {
             });
             // Only a leader becomes idle, and replicas hibernate one at a time. Mixed states therefore count
             // as idle.
-            let together = |one, other| if one == other { one } else { ActivityState::Idle };
-            cluster.activity = replicas.reduce(together).unwrap_or_default();
+            let combine = |a, b| if a == b { a } else { ActivityState::Idle };
+            cluster.activity = replicas.reduce(combine).unwrap_or_default();
         }
         cluster
     }

@@ -17,8 +17,8 @@ use crate::lifecycle::driver::DriveError;
 
 /// Returns the cluster's cells, in the order in which they were added.
 pub(crate) async fn cells(state: &ManagerState, cluster: &Cluster) -> Result<Vec<CellRow>, DriveError> {
-    let known = state.db.cells().await?;
-    let row = |id: &CellId| known.iter().find(|cell| cell.id == *id).cloned().ok_or(DriveError::NoCell);
+    let all_cells = state.db.cells().await?;
+    let row = |id: &CellId| all_cells.iter().find(|cell| cell.id == *id).cloned().ok_or(DriveError::NoCell);
     let cells: Vec<CellRow> = cluster.cells.iter().map(row).collect::<Result<_, _>>()?;
     if cells.is_empty() { Err(DriveError::NoCell) } else { Ok(cells) }
 }
@@ -33,10 +33,10 @@ pub(crate) async fn assign(
 ) -> Result<(), DriveError> {
     let cells = cells(state, cluster).await?;
     assignment.founding = may_create;
-    let roles = if may_create { None } else { state.db.placement(cluster.id).await? };
-    let role = |cell: &CellId| match &roles {
-        Some(now) if now.replicas.joining.contains(cell) => Role::Joining,
-        Some(now) if !now.replicas.members.contains(cell) => Role::Leaving,
+    let placement = if may_create { None } else { state.db.placement(cluster.id).await? };
+    let role = |cell: &CellId| match &placement {
+        Some(current) if current.replicas.joining.contains(cell) => Role::Joining,
+        Some(current) if !current.replicas.members.contains(cell) => Role::Leaving,
         _ => Role::Member,
     };
     assignment.replicas = cells

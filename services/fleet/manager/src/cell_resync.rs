@@ -8,7 +8,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use base_ids::{CellId, Slug, TenantId};
+use base_ids::{CellId, ClusterId, Slug};
 use fleet_rpc::ReportRequest;
 use futures::stream::{self, StreamExt};
 
@@ -24,7 +24,7 @@ const MAX_IMMEDIATE_RESENDS: usize = 200;
 /// A cluster that one of its cells cannot serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnservedCluster {
-    pub cluster: TenantId,
+    pub cluster: ClusterId,
     pub organization: Slug,
     pub name: Slug,
     /// The cell's error message, which names the file and the remedy.
@@ -32,18 +32,19 @@ pub struct UnservedCluster {
 }
 
 /// The clusters on a cell, each with its error message. The message is empty if the cluster is open.
-type CellInventory = HashMap<TenantId, String>;
+type CellInventory = HashMap<ClusterId, String>;
 
 pub(crate) async fn resync(
     state: &Arc<ManagerState>,
     id: CellId,
     name: &Slug,
 ) -> Result<Vec<UnservedCluster>, ManagerError> {
-    let known: BTreeSet<TenantId> = state.db.clusters_of_cell(id).await?.into_iter().collect();
-    let Some(held) = fetch_inventory(state, id).await? else { return Ok(Vec::new()) };
+    let expected: BTreeSet<ClusterId> = state.db.clusters_of_cell(id).await?.into_iter().collect();
+    let Some(inventory) = fetch_inventory(state, id).await? else { return Ok(Vec::new()) };
     let stale = state.db.stale_replicas(None).await?;
-    let is_stale = |cluster: TenantId| stale.iter().any(|one| (one.cluster, one.cell) == (cluster, id));
-    let unknown_clusters = held.keys().filter(|id| !known.contains(id) && !is_stale(**id)).count();
+    let is_stale =
+        |cluster: ClusterId| stale.iter().any(|entry| (entry.cluster, entry.cell) == (cluster, id));
+    let unknown_clusters = inventory.keys().filter(|id| !expected.contains(id) && !is_stale(**id)).count();
     if unknown_clusters > 0 {
         tracing::error!(
             cell = %name,
@@ -52,16 +53,18 @@ pub(crate) async fn resync(
             state.config.database
         );
     }
-    let lost: Vec<TenantId> = known.iter().filter(|id| !held.contains_key(id)).copied().collect();
-    let held = if lost.is_empty() {
-        held
+    let lost: Vec<ClusterId> = expected.iter().filter(|id| !inventory.contains_key(id)).copied().collect();
+    let inventory = if lost.is_empty() {
+        inventory
     } else {
         resend_assignments(state, &lost).await?;
-        let Some(held) = fetch_inventory(state, id).await? else { return Ok(Vec::new()) };
-        held
+        let Some(inventory) = fetch_inventory(state, id).await? else { return Ok(Vec::new()) };
+        inventory
     };
     let mut unserved = Vec::new();
-    for (id, detail) in held.into_iter().filter(|(id, detail)| !detail.is_empty() && known.contains(id)) {
+    for (id, detail) in
+        inventory.into_iter().filter(|(id, detail)| !detail.is_empty() && expected.contains(id))
+    {
         let Some(row) = state.db.cluster_row(id).await? else { continue };
         let cluster = row.cluster;
         unserved.push(UnservedCluster {
@@ -71,7 +74,7 @@ pub(crate) async fn resync(
             reason: detail,
         });
     }
-    unserved.sort_by_key(|one| one.cluster);
+    unserved.sort_by_key(|entry| entry.cluster);
     Ok(unserved)
 }
 
@@ -82,14 +85,20 @@ async fn fetch_inventory(state: &ManagerState, id: CellId) -> Result<Option<Cell
         return Ok(None);
     };
     let clusters = report.into_inner().clusters.into_iter();
-    Ok(Some(clusters.filter_map(|one| Some((one.cluster_id.parse().ok()?, one.problem))).collect()))
+    Ok(Some(
+        clusters
+            .filter_map(|cluster_report| {
+                Some((cluster_report.cluster_id.parse().ok()?, cluster_report.problem))
+            })
+            .collect(),
+    ))
 }
 
 /// Resends lost assignments. Clusters that were never confirmed are left to the driver, which may create
 /// them.
-async fn resend_assignments(state: &Arc<ManagerState>, lost: &[TenantId]) -> Result<(), DbError> {
+async fn resend_assignments(state: &Arc<ManagerState>, lost: &[ClusterId]) -> Result<(), DbError> {
     for id in lost {
-        state.db.assign_again(*id).await?;
+        state.db.request_reassignment(*id).await?;
     }
     stream::iter(lost.iter().take(MAX_IMMEDIATE_RESENDS).copied())
         .for_each_concurrent(MAX_CONCURRENT_RESENDS, |id| async move {

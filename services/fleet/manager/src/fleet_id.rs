@@ -22,13 +22,13 @@ pub struct DatabaseOwner {
 /// Fails if the database cannot be opened or migrated.
 pub async fn database_owner(url: &DatabaseUrl) -> Result<DatabaseOwner, DbError> {
     let db = ManagerDb::open(url).await?;
-    let found = async {
+    let owner = async {
         let cells = db.cells().await?.into_iter().map(|cell| cell.id).collect();
-        Ok(DatabaseOwner { fleet: db.fleet().await?, cells })
+        Ok(DatabaseOwner { fleet: db.fleet_id().await?, cells })
     };
-    let found = found.await;
+    let owner = owner.await;
     db.close().await;
-    found
+    owner
 }
 
 /// Records `fleet` as the database's owner unless it already has one. Returns the resulting owner.

@@ -72,7 +72,9 @@ pub async fn verify_and_claim_database(
     let database = match database_url {
         // Do not open a missing database. A rejected start would leave files behind that obstruct restoring a
         // copy.
-        DatabaseUrl::Sqlite(path) if is_empty(path) => DatabaseOwner { fleet: None, cells: Vec::new() },
+        DatabaseUrl::Sqlite(path) if is_missing_or_empty(path) => {
+            DatabaseOwner { fleet: None, cells: Vec::new() }
+        }
         _ => database_owner(database_url).await.context("failed to read the database")?,
     };
     let decision = match check_ownership(&data_dir, &database, &directory.root, &database_url.to_string()) {
@@ -170,8 +172,9 @@ impl DataDirState {
             let config: serde_json::Value = serde_json::from_str(&config).unwrap_or_default();
             data_dir.cells.extend(config["id"].as_str().and_then(|id| id.parse::<CellId>().ok()));
             let assigned = std::fs::read_dir(dir.join("assignments")).into_iter().flatten().flatten();
-            data_dir.clusters +=
-                assigned.filter(|file| file.path().extension().is_some_and(|end| end == "json")).count();
+            data_dir.clusters += assigned
+                .filter(|file| file.path().extension().is_some_and(|extension| extension == "json"))
+                .count();
         }
         Ok(data_dir)
     }
@@ -183,8 +186,8 @@ impl FleetRecord {
     }
 }
 
-fn is_empty(path: &Path) -> bool {
-    std::fs::metadata(path).map_or(true, |found| found.len() == 0)
+fn is_missing_or_empty(path: &Path) -> bool {
+    std::fs::metadata(path).map_or(true, |metadata| metadata.len() == 0)
 }
 
 #[cfg(test)]
@@ -193,7 +196,7 @@ mod tests {
 
     #[test]
     fn accepts_only_matching_database() {
-        let (ours, theirs) = (FleetId::generate(), FleetId::generate());
+        let (our_fleet, other_fleet) = (FleetId::generate(), FleetId::generate());
         let (cell, other) = (CellId::generate(), CellId::generate());
         let record = |fleet, claimed| Some(FleetRecord { fleet, database: "OLD".to_owned(), claimed });
         let data_dir =
@@ -203,24 +206,39 @@ mod tests {
             ("everything is new", data_dir(None, &[], 0), database(None, &[]), Ok("a new fleet")),
             (
                 "normal restart",
-                data_dir(record(ours, true), &[cell], 1),
-                database(Some(ours), &[cell]),
+                data_dir(record(our_fleet, true), &[cell], 1),
+                database(Some(our_fleet), &[cell]),
                 Ok("same"),
             ),
-            ("moved", data_dir(record(ours, true), &[cell], 1), database(Some(ours), &[]), Ok("same")),
+            (
+                "moved",
+                data_dir(record(our_fleet, true), &[cell], 1),
+                database(Some(our_fleet), &[]),
+                Ok("same"),
+            ),
             ("older release", data_dir(None, &[cell], 3), database(None, &[cell]), Ok("a new fleet")),
-            ("record lost", data_dir(None, &[cell], 3), database(Some(ours), &[cell]), Ok("same")),
-            ("interrupted start", data_dir(record(ours, false), &[], 0), database(None, &[]), Ok("claimed")),
-            ("old backup", data_dir(record(ours, true), &[cell], 1), database(None, &[cell]), Ok("claimed")),
+            ("record lost", data_dir(None, &[cell], 3), database(Some(our_fleet), &[cell]), Ok("same")),
+            (
+                "interrupted start",
+                data_dir(record(our_fleet, false), &[], 0),
+                database(None, &[]),
+                Ok("claimed"),
+            ),
+            (
+                "old backup",
+                data_dir(record(our_fleet, true), &[cell], 1),
+                database(None, &[cell]),
+                Ok("claimed"),
+            ),
             (
                 "another fleet's",
-                data_dir(record(ours, true), &[cell], 1),
-                database(Some(theirs), &[other]),
+                data_dir(record(our_fleet, true), &[cell], 1),
+                database(Some(other_fleet), &[other]),
                 Err("whose database is OLD, and NEW is the database of another fleet"),
             ),
             (
                 "an empty one",
-                data_dir(record(ours, true), &[cell], 1),
+                data_dir(record(our_fleet, true), &[cell], 1),
                 database(None, &[]),
                 Err("NEW has no record of the fleet in /data, whose database is OLD"),
             ),
@@ -233,7 +251,7 @@ mod tests {
             (
                 "a new directory with another fleet's database",
                 data_dir(None, &[], 0),
-                database(Some(theirs), &[other]),
+                database(Some(other_fleet), &[other]),
                 Err(
                     "NEW is the database of another fleet, which has its own cells; /data is not its data directory",
                 ),
@@ -247,11 +265,11 @@ mod tests {
         ] {
             let actual = match check_ownership(&data_dir, &database, Path::new("/data"), "NEW") {
                 OwnershipDecision::Same(fleet) => {
-                    assert_eq!(fleet, ours, "{case}");
+                    assert_eq!(fleet, our_fleet, "{case}");
                     Ok("same")
                 }
                 OwnershipDecision::Claim(fleet) => {
-                    assert_eq!(fleet, ours, "{case}");
+                    assert_eq!(fleet, our_fleet, "{case}");
                     Ok("claimed")
                 }
                 OwnershipDecision::NewFleet => Ok("a new fleet"),

@@ -116,16 +116,16 @@ pub(crate) struct ManagerState {
     pub(crate) changes: lifecycle::changes::ChangeNotifier,
     /// Allows one driver run per cluster at a time in this manager. A concurrent run in another manager is
     /// redundant but harmless.
-    pub(crate) cluster_locks: lifecycle::keyed_semaphore::KeyedSemaphore<base_ids::TenantId>,
+    pub(crate) cluster_locks: lifecycle::keyed_semaphore::KeyedSemaphore<base_ids::ClusterId>,
     pub(crate) deletions: lifecycle::keyed_semaphore::KeyedSemaphore<base_ids::OrgId>,
     pub(crate) replication: replication::ReplicationState,
     pub(crate) providers: lifecycle::reports::ProviderCatalog,
     pub(crate) receipts: lifecycle::receipts::ReceiptSigner,
-    pub(crate) links: proxy::ClusterConnections,
+    pub(crate) cluster_connections: proxy::ClusterConnections,
     pub(crate) tokens: proxy::TokenCache,
     /// Limits on concurrent event streams and proxied requests. Requests beyond a limit are rejected.
-    pub(crate) streams: Arc<Semaphore>,
-    pub(crate) proxied: Arc<Semaphore>,
+    pub(crate) event_stream_permits: Arc<Semaphore>,
+    pub(crate) proxy_permits: Arc<Semaphore>,
     pub(crate) tasks: TaskGroup,
 }
 
@@ -176,10 +176,10 @@ impl Manager {
             replication: replication::ReplicationState::default(),
             providers: lifecycle::reports::ProviderCatalog::default(),
             receipts,
-            links: proxy::ClusterConnections::default(),
+            cluster_connections: proxy::ClusterConnections::default(),
             tokens: proxy::TokenCache::default(),
-            streams: Arc::new(Semaphore::new(MAX_EVENT_STREAMS)),
-            proxied: Arc::new(Semaphore::new(MAX_PROXIED_REQUESTS)),
+            event_stream_permits: Arc::new(Semaphore::new(MAX_EVENT_STREAMS)),
+            proxy_permits: Arc::new(Semaphore::new(MAX_PROXIED_REQUESTS)),
             tasks: tasks.clone(),
             config,
         });
@@ -192,10 +192,10 @@ impl Manager {
         tasks.spawn(replication::maintenance::run(state.clone()));
         tasks.spawn(observe::run(state.clone()));
         tasks.spawn(delete_expired_rows(state.clone()));
-        let (closing, stop) = (state.clone(), tasks.stopping());
+        let (closing_state, stop) = (state.clone(), tasks.stopping());
         tasks.spawn_graceful(async move {
             stop.cancelled().await;
-            closing.db.close().await;
+            closing_state.db.close().await;
         });
         Ok(Manager { state, rest_address, rpc_address })
     }
@@ -281,8 +281,8 @@ const OPERATION_RETENTION: Duration = Duration::from_secs(90 * 24 * 3600);
 async fn delete_expired_rows(state: Arc<ManagerState>) {
     loop {
         let now = state.now();
-        let operations = now.saturating_sub(OPERATION_RETENTION).unwrap_or(now);
-        if let Err(error) = state.db.delete_old_operations(operations).await {
+        let operations_before = now.saturating_sub(OPERATION_RETENTION).unwrap_or(now);
+        if let Err(error) = state.db.delete_old_operations(operations_before).await {
             tracing::warn!(error = %base_error::chain(&error), "failed to delete old operations");
         }
         let responses_before = now.saturating_sub(http::idempotency::KEY_RETENTION).unwrap_or(now);

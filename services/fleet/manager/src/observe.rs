@@ -12,7 +12,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use fleet_model::{Cluster, ClusterState};
 use fleet_rpc::{HealthRequest, HealthResponse};
 use futures::future::join_all;
@@ -31,11 +31,11 @@ pub(crate) struct ObservedFleet(RwLock<FleetSnapshot>);
 
 #[derive(Debug, Default, PartialEq)]
 struct FleetSnapshot {
-    cells: HashMap<CellId, bool>,
+    reachable: HashMap<CellId, bool>,
     /// Each leader is stored with its term, because a deposed leader may still report itself as leader.
-    leaders: HashMap<TenantId, (u64, CellId)>,
+    leaders: HashMap<ClusterId, (u64, CellId)>,
     full: HashSet<CellId>,
-    unreadable: HashMap<(TenantId, CellId), ReplicaOutage>,
+    unreadable: HashMap<(ClusterId, CellId), ReplicaOutage>,
 }
 
 /// The reason why a replica is not serving.
@@ -49,7 +49,7 @@ pub(crate) enum ReplicaOutage {
 impl ObservedFleet {
     /// A cell that has not been polled yet counts as reachable.
     pub(crate) fn is_reachable(&self, cell: CellId) -> bool {
-        self.0.read().cells.get(&cell).copied().unwrap_or(true)
+        self.0.read().reachable.get(&cell).copied().unwrap_or(true)
     }
 
     pub(crate) fn is_full(&self, cell: CellId) -> bool {
@@ -61,7 +61,7 @@ impl ObservedFleet {
         if self.is_full(cell.id) { 0 } else { cell.capacity }
     }
 
-    pub(crate) fn outage(&self, cluster: TenantId, cell: CellId) -> Option<ReplicaOutage> {
+    pub(crate) fn outage(&self, cluster: ClusterId, cell: CellId) -> Option<ReplicaOutage> {
         if !self.is_reachable(cell) {
             return Some(ReplicaOutage::Unreachable);
         }
@@ -69,17 +69,17 @@ impl ObservedFleet {
     }
 
     /// Returns the reason why a ready cluster cannot serve. The message is safe to show to the tenant.
-    pub(crate) fn unavailable(&self, cluster: &Cluster) -> Option<&'static str> {
+    pub(crate) fn unavailable_reason(&self, cluster: &Cluster) -> Option<&'static str> {
         let outages: Vec<ReplicaOutage> =
             cluster.cells.iter().filter_map(|cell| self.outage(cluster.id, *cell)).collect();
-        let all = outages.len() == cluster.cells.len();
+        let all_down = outages.len() == cluster.cells.len();
         // During a change, only the Raft group knows the current voters.
         let no_quorum = cluster.operation.is_none() && outages.len() * 2 >= cluster.cells.len();
-        if cluster.state != ClusterState::Ready || !(all || no_quorum) {
+        if cluster.state != ClusterState::Ready || !(all_down || no_quorum) {
             None
         } else if outages.contains(&ReplicaOutage::NoKey) {
             Some("the cluster's encryption key is not available")
-        } else if !all {
+        } else if !all_down {
             Some("the cluster has no quorum: most of its replicas are unreachable or damaged")
         } else if outages.contains(&ReplicaOutage::Unreachable) {
             Some("no cell that has the cluster's data is reachable")
@@ -88,18 +88,18 @@ impl ObservedFleet {
         }
     }
 
-    pub(crate) fn leader(&self, cluster: TenantId) -> Option<CellId> {
+    pub(crate) fn leader(&self, cluster: ClusterId) -> Option<CellId> {
         self.0.read().leaders.get(&cluster).map(|(_, cell)| *cell)
     }
 
     /// Returns the number of multi-replica clusters that the cell leads.
     pub(crate) fn leaders_on(&self, cell: CellId) -> u32 {
-        let led = self.0.read().leaders.values().filter(|(_, leader)| *leader == cell).count();
-        u32::try_from(led).unwrap_or(u32::MAX)
+        let count = self.0.read().leaders.values().filter(|(_, leader)| *leader == cell).count();
+        u32::try_from(count).unwrap_or(u32::MAX)
     }
 
     /// Returns `cells` in the order to try them: the leader, then reachable cells, then the rest.
-    pub(crate) fn by_preference(&self, cluster: TenantId, cells: &[CellId]) -> Vec<CellId> {
+    pub(crate) fn by_preference(&self, cluster: ClusterId, cells: &[CellId]) -> Vec<CellId> {
         let leader = self.leader(cluster);
         let mut cells = cells.to_vec();
         cells.sort_by_key(|cell| (!self.is_reachable(*cell), Some(*cell) != leader));
@@ -108,24 +108,24 @@ impl ObservedFleet {
 
     /// Replaces the snapshot. Returns true if it changed.
     fn replace(&self, fleet: FleetSnapshot) -> bool {
-        let mut known = self.0.write();
-        let changed = *known != fleet;
-        *known = fleet;
+        let mut current = self.0.write();
+        let changed = *current != fleet;
+        *current = fleet;
         changed
     }
 }
 
 /// Adds the availability and activity state reported by the cells to `cluster`.
 pub(crate) fn with_status(state: &ManagerState, mut cluster: Cluster) -> Cluster {
-    cluster.unavailable = state.observed.unavailable(&cluster).map(str::to_owned);
+    cluster.unavailable = state.observed.unavailable_reason(&cluster).map(str::to_owned);
     state.activity.with_activity(cluster)
 }
 
 pub(crate) async fn run(state: Arc<ManagerState>) {
-    let mut rounds = tokio::time::interval(POLL_INTERVAL);
-    rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        rounds.tick().await;
+        ticks.tick().await;
         refresh(&state).await;
     }
 }
@@ -143,9 +143,9 @@ pub(crate) async fn refresh(state: &ManagerState) {
     let responses = join_all(cells.iter().map(|cell| poll_health(state, cell))).await;
     let mut fleet = FleetSnapshot::default();
     for (cell, health) in cells.iter().zip(responses) {
-        fleet.cells.insert(cell.id, health.is_some());
+        fleet.reachable.insert(cell.id, health.is_some());
         let Some(health) = health else {
-            let was_reachable = state.observed.0.read().cells.get(&cell.id) == Some(&true);
+            let was_reachable = state.observed.0.read().reachable.get(&cell.id) == Some(&true);
             if was_reachable && !state.tasks.stopping().is_cancelled() {
                 tracing::warn!(cell = %cell.name, "cell is unreachable");
             }
@@ -201,11 +201,11 @@ mod tests {
     #[test]
     fn the_leader_comes_first_and_the_dead_last() {
         let cells: Vec<CellId> = (0..3).map(|_| CellId::generate()).collect();
-        let (led, other) = (TenantId::generate(), TenantId::generate());
+        let (led, other) = (ClusterId::generate(), ClusterId::generate());
         let observed = ObservedFleet::default();
         assert_eq!(observed.by_preference(led, &cells), cells, "nothing known: replica numbers decide");
         let fleet = |dead: Option<usize>, leader: usize| FleetSnapshot {
-            cells: cells.iter().enumerate().map(|(n, cell)| (*cell, Some(n) != dead)).collect(),
+            reachable: cells.iter().enumerate().map(|(n, cell)| (*cell, Some(n) != dead)).collect(),
             leaders: HashMap::from([(led, (7, cells[leader]))]),
             ..FleetSnapshot::default()
         };

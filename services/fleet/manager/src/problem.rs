@@ -78,8 +78,8 @@ impl FieldErrors {
     }
 
     /// Records errors found inside the field at the JSON pointer `field`.
-    pub(crate) fn add_nested(&mut self, field: &str, found: Vec<FieldProblem>) {
-        self.0.extend(found.into_iter().map(|one| one.nested_under(field)));
+    pub(crate) fn add_nested(&mut self, field: &str, problems: Vec<FieldProblem>) {
+        self.0.extend(problems.into_iter().map(|problem| problem.nested_under(field)));
     }
 
     /// Returns an error if any was recorded.

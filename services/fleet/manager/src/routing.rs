@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use base_net::tasks::TaskGroup;
 use fleet_model::server_name;
 use fleet_rpc::routing_server::{Routing, RoutingServer};
@@ -36,7 +36,8 @@ struct VersionedRoutes {
     routes: BTreeMap<String, Vec<String>>,
     /// Incremented on every change.
     version: usize,
-    /// Server names of the most recent changes, newest first.
+    /// The server name of the route that each recent version changed, newest first. A gateway that is `n`
+    /// versions behind needs only the routes of the first `n` names.
     changed: VecDeque<String>,
 }
 
@@ -47,7 +48,7 @@ impl RoutePublisher {
             .borrow()
             .routes
             .get(server_name)
-            .map(|found| crate::proxy::addresses(found))
+            .map(|addresses| crate::proxy::parse_addresses(addresses))
             .unwrap_or_default()
     }
 
@@ -75,13 +76,17 @@ impl VersionedRoutes {
         self.changed.truncate(MAX_CHANGE_HISTORY);
     }
 
-    /// Returns the update for a gateway that has version `known`: the changes since then, or the whole table.
-    fn since(&self, known: Option<usize>) -> RouteTable {
+    /// Returns the update for a gateway that has `gateway_version`: the changes since then, or the whole
+    /// table.
+    fn update_since(&self, gateway_version: Option<usize>) -> RouteTable {
         let route = |name: &String| Route {
             server_name: name.clone(),
             addresses: self.routes.get(name).cloned().unwrap_or_default(),
         };
-        match known.map(|known| self.version - known).filter(|behind| *behind <= self.changed.len()) {
+        match gateway_version
+            .map(|gateway_version| self.version - gateway_version)
+            .filter(|behind| *behind <= self.changed.len())
+        {
             Some(behind) => {
                 RouteTable { routes: self.changed.iter().take(behind).map(route).collect(), partial: true }
             }
@@ -93,7 +98,7 @@ impl VersionedRoutes {
 /// Reads the whole table from the database and publishes the differences.
 pub(crate) async fn publish(state: &ManagerState) -> Result<(), DbError> {
     let _guard = state.routes.publish_lock.lock().await;
-    let mut routes = routes_of(state, state.db.routes().await?);
+    let mut routes = build_routes(state, state.db.routes().await?);
     for name in state.routes.table.borrow().routes.keys() {
         routes.entry(name.clone()).or_default();
     }
@@ -102,16 +107,16 @@ pub(crate) async fn publish(state: &ManagerState) -> Result<(), DbError> {
 }
 
 /// Like `publish`, for one cluster. Its cost does not grow with the fleet.
-pub(crate) async fn publish_one(state: &ManagerState, id: TenantId) -> Result<(), DbError> {
+pub(crate) async fn publish_one(state: &ManagerState, id: ClusterId) -> Result<(), DbError> {
     let _guard = state.routes.publish_lock.lock().await;
-    let mut routes = routes_of(state, state.db.routes_of(id).await?);
+    let mut routes = build_routes(state, state.db.cluster_routes(id).await?);
     routes.entry(server_name(&id)).or_default();
     state.routes.set(routes);
     Ok(())
 }
 
-fn routes_of(state: &ManagerState, rows: Vec<RouteRow>) -> BTreeMap<String, Vec<String>> {
-    let mut replicas: BTreeMap<TenantId, Vec<RouteRow>> = BTreeMap::new();
+fn build_routes(state: &ManagerState, rows: Vec<RouteRow>) -> BTreeMap<String, Vec<String>> {
+    let mut replicas: BTreeMap<ClusterId, Vec<RouteRow>> = BTreeMap::new();
     for row in rows {
         replicas.entry(row.cluster).or_default().push(row);
     }
@@ -163,12 +168,13 @@ impl Routing for RoutingService {
         let takes_partial = request.into_inner().takes_partial;
         let mut tables = self.0.routes.table.subscribe();
         tables.mark_changed();
-        let stream = stream::unfold((tables, None), move |(mut tables, known)| async move {
+        let stream = stream::unfold((tables, None), move |(mut tables, gateway_version)| async move {
             tables.changed().await.ok()?;
             let table = tables.borrow_and_update();
-            let (message, known) = (table.since(known), takes_partial.then_some(table.version));
+            let (message, gateway_version) =
+                (table.update_since(gateway_version), takes_partial.then_some(table.version));
             drop(table);
-            Some((Ok(message), (tables, known)))
+            Some((Ok(message), (tables, gateway_version)))
         });
         Ok(Response::new(stream.boxed()))
     }
@@ -187,10 +193,12 @@ mod tests {
         table.set("c1".to_owned(), vec!["a".to_owned()]);
         table.set("c2".to_owned(), Vec::new());
         let removed = Route { server_name: "c2".to_owned(), addresses: Vec::new() };
-        assert_eq!(table.since(Some(1000)), RouteTable { routes: vec![removed], partial: true });
-        for (known, partial, routes) in [(None, false, 999), (Some(5), false, 999), (Some(990), true, 11)] {
-            let message = table.since(known);
-            assert_eq!((message.partial, message.routes.len()), (partial, routes), "{known:?}");
+        assert_eq!(table.update_since(Some(1000)), RouteTable { routes: vec![removed], partial: true });
+        for (gateway_version, partial, routes) in
+            [(None, false, 999), (Some(5), false, 999), (Some(990), true, 11)]
+        {
+            let message = table.update_since(gateway_version);
+            assert_eq!((message.partial, message.routes.len()), (partial, routes), "{gateway_version:?}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Types for clusters, kubeconfigs, join tokens and deletion receipts.
 
-use base_ids::{CellId, OperationId, Slug, TenantId};
+use base_ids::{CellId, ClusterId, OperationId, Slug};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -39,7 +39,7 @@ impl ClusterState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Cluster {
     #[schema(value_type = String, format = "uuid")]
-    pub id: TenantId,
+    pub id: ClusterId,
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub organization: Slug,
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
@@ -212,7 +212,7 @@ pub struct Version {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Receipt {
     #[schema(value_type = String, format = "uuid")]
-    pub cluster: TenantId,
+    pub cluster: ClusterId,
     #[schema(value_type = String)]
     pub name: Slug,
     #[schema(value_type = String)]

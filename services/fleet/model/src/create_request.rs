@@ -43,14 +43,14 @@ impl<'de> Visitor<'de> for RequestVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<CreateCluster, A::Error> {
-        let mut own = OwnFields::default();
-        let spec = ClusterSpec::deserialize(SpecFields { map, own: &mut own, names: &[] })?;
+        let mut own_fields = OwnFields::default();
+        let spec = ClusterSpec::deserialize(SpecFields { map, own_fields: &mut own_fields, names: &[] })?;
         Ok(CreateCluster {
-            name: own.name.ok_or_else(|| A::Error::missing_field("name"))?,
-            kubernetes_version: own.kubernetes_version.flatten(),
-            replicas: own.replicas.flatten(),
-            provider: own.provider.flatten(),
-            labels: own.labels.unwrap_or_default(),
+            name: own_fields.name.ok_or_else(|| A::Error::missing_field("name"))?,
+            kubernetes_version: own_fields.kubernetes_version.flatten(),
+            replicas: own_fields.replicas.flatten(),
+            provider: own_fields.provider.flatten(),
+            labels: own_fields.labels.unwrap_or_default(),
             spec,
         })
     }
@@ -59,8 +59,9 @@ impl<'de> Visitor<'de> for RequestVisitor {
 /// A view of a request that contains only the fields of the specification.
 struct SpecFields<'a, A> {
     map: A,
-    own: &'a mut OwnFields,
-    /// The specification's field names, as its derived code announces them.
+    own_fields: &'a mut OwnFields,
+    /// The field names of [`ClusterSpec`]. Serde's derived `Deserialize` implementation passes them to
+    /// `deserialize_struct`, and the list is empty until that call.
     names: &'static [&'static str],
 }
 
@@ -90,20 +91,20 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for SpecFields<'_, A> {
     type Error = A::Error;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, A::Error> {
-        let SpecFields { map, own, names } = self;
+        let SpecFields { map, own_fields, names } = self;
         while let Some(key) = map.next_key::<String>()? {
             match key.as_str() {
-                "name" => read_once(map, &key, &mut own.name)?,
-                "kubernetes_version" => read_once(map, &key, &mut own.kubernetes_version)?,
-                "replicas" => read_once(map, &key, &mut own.replicas)?,
-                "provider" => read_once(map, &key, &mut own.provider)?,
-                "labels" => read_once(map, &key, &mut own.labels)?,
+                "name" => read_once(map, &key, &mut own_fields.name)?,
+                "kubernetes_version" => read_once(map, &key, &mut own_fields.kubernetes_version)?,
+                "replicas" => read_once(map, &key, &mut own_fields.replicas)?,
+                "provider" => read_once(map, &key, &mut own_fields.provider)?,
+                "labels" => read_once(map, &key, &mut own_fields.labels)?,
                 name if names.contains(&name) => return seed.deserialize(name.into_deserializer()).map(Some),
                 // The manager parses this message, so it has the same format as serde's.
                 name => {
-                    let known = [OWN_FIELDS.as_slice(), *names].concat().join("`, `");
+                    let expected_fields = [OWN_FIELDS.as_slice(), *names].concat().join("`, `");
                     return Err(A::Error::custom(format!(
-                        "unknown field `{name}`, expected one of `{known}`"
+                        "unknown field `{name}`, expected one of `{expected_fields}`"
                     )));
                 }
             }

@@ -35,10 +35,10 @@ impl EmailAddress {
 
 impl FromStr for EmailAddress {
     type Err = ParseEmailError;
-    fn from_str(given: &str) -> Result<EmailAddress, ParseEmailError> {
+    fn from_str(text: &str) -> Result<EmailAddress, ParseEmailError> {
         // Truncate the input in the error, because invalid input may be very long.
-        let invalid = || ParseEmailError(given.chars().take(60).collect());
-        let (local, domain) = given.rsplit_once('@').ok_or_else(invalid)?;
+        let invalid = || ParseEmailError(text.chars().take(60).collect());
+        let (local, domain) = text.rsplit_once('@').ok_or_else(invalid)?;
         let is_local = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-/=?^_`{|}~.".contains(&byte);
         let is_label = |label: &str| {
             let bytes = label.as_bytes();
@@ -47,20 +47,20 @@ impl FromStr for EmailAddress {
                 && bytes[0] != b'-'
                 && bytes[bytes.len() - 1] != b'-'
         };
-        let is_valid = given.len() <= MAX_EMAIL_BYTES
+        let is_valid = text.len() <= MAX_EMAIL_BYTES
             && !local.is_empty()
             && local.bytes().all(is_local)
             && !local.starts_with('.')
             && !local.ends_with('.')
             && !local.contains("..")
             && domain.split('.').all(is_label);
-        if is_valid { Ok(EmailAddress(given.to_ascii_lowercase())) } else { Err(invalid()) }
+        if is_valid { Ok(EmailAddress(text.to_ascii_lowercase())) } else { Err(invalid()) }
     }
 }
 impl TryFrom<String> for EmailAddress {
     type Error = ParseEmailError;
-    fn try_from(given: String) -> Result<EmailAddress, ParseEmailError> {
-        given.parse()
+    fn try_from(text: String) -> Result<EmailAddress, ParseEmailError> {
+        text.parse()
     }
 }
 impl From<EmailAddress> for String {
@@ -224,7 +224,7 @@ mod tests {
     fn accepts_only_valid_ascii_addresses() {
         let long_local = format!("{}@example.com", "a".repeat(65));
         let long = format!("a@{}", ["b".repeat(60).as_str(); 5].join("."));
-        for (given, expected) in [
+        for (text, expected) in [
             ("ann@example.com", Some("ann@example.com")),
             ("Ann@Example.COM", Some("ann@example.com")),
             ("admin@roadstead.local", Some("admin@roadstead.local")),
@@ -247,8 +247,8 @@ mod tests {
             (&long_local, Some(&long_local)),
             (&long, None),
         ] {
-            let got = given.parse::<EmailAddress>().ok();
-            assert_eq!(got.as_ref().map(EmailAddress::as_str), expected, "{given:?}");
+            let actual = text.parse::<EmailAddress>().ok();
+            assert_eq!(actual.as_ref().map(EmailAddress::as_str), expected, "{text:?}");
         }
     }
 

@@ -27,11 +27,11 @@ pub fn check_labels(labels: &Labels) -> Vec<FieldProblem> {
     labels
         .iter()
         .filter_map(|(key, value)| {
-            let fault = match check_key(key) {
+            let detail = match check_key(key) {
                 Err(reason) => reason,
                 Ok(()) => format!("label {key:?}: {}", check_value(value).err()?),
             };
-            Some(FieldProblem::new(pointer_step(key), fault))
+            Some(FieldProblem::new(pointer_step(key), detail))
         })
         .collect()
 }
@@ -76,14 +76,14 @@ fn is_valid_name_part(text: &str) -> bool {
 }
 
 fn is_subdomain(text: &str) -> bool {
-    let part_is_fine = |part: &str| {
-        let fine = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let is_valid_label = |part: &str| {
+        let is_alphanumeric = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
         let bytes = part.as_bytes();
-        bytes.first().is_some_and(fine)
-            && bytes.last().is_some_and(fine)
-            && bytes.iter().all(|byte| fine(byte) || *byte == b'-')
+        bytes.first().is_some_and(is_alphanumeric)
+            && bytes.last().is_some_and(is_alphanumeric)
+            && bytes.iter().all(|byte| is_alphanumeric(byte) || *byte == b'-')
     };
-    text.len() <= 253 && text.split('.').all(part_is_fine)
+    text.len() <= 253 && text.split('.').all(is_valid_label)
 }
 
 /// The `labels` member of a merge patch.
@@ -141,8 +141,8 @@ impl Serialize for LabelsPatch {
 
 impl<'de> Deserialize<'de> for LabelsPatch {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<LabelsPatch, D::Error> {
-        let given: Option<BTreeMap<String, Option<String>>> = Deserialize::deserialize(deserializer)?;
-        Ok(given.map_or(LabelsPatch::Clear, LabelsPatch::Merge))
+        let changes: Option<BTreeMap<String, Option<String>>> = Deserialize::deserialize(deserializer)?;
+        Ok(changes.map_or(LabelsPatch::Clear, LabelsPatch::Merge))
     }
 }
 
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn validates_kubernetes_label_syntax() {
         let (long, too_long) = ("a".repeat(63), "a".repeat(64));
-        for (key, fine) in [
+        for (key, is_valid) in [
             ("team", true),
             ("example.com/team", true),
             ("A_b.c-1", true),
@@ -176,12 +176,12 @@ mod tests {
             ("te am", false),
             ("té", false),
         ] {
-            assert_eq!(check_key(key).is_ok(), fine, "{key:?}");
+            assert_eq!(check_key(key).is_ok(), is_valid, "{key:?}");
         }
-        for (value, fine) in
+        for (value, is_valid) in
             [("", true), ("v1.2_3-x", true), (&long, true), (&too_long, false), (".x", false), ("a/b", false)]
         {
-            assert_eq!(check_value(value).is_ok(), fine, "{value:?}");
+            assert_eq!(check_value(value).is_ok(), is_valid, "{value:?}");
         }
     }
 
@@ -189,10 +189,10 @@ mod tests {
     fn every_label_that_is_wrong_is_named() {
         let labels = [("a/b/c", "1"), ("fine", "1"), ("team", "a/b")];
         let labels: Labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-        let found = check_labels(&labels);
-        let fields: Vec<&str> = found.iter().map(|one| one.field.as_str()).collect();
+        let problems = check_labels(&labels);
+        let fields: Vec<&str> = problems.iter().map(|problem| problem.field.as_str()).collect();
         assert_eq!(fields, ["/a~1b~1c", "/team"]);
-        assert!(found[1].detail.starts_with("label \"team\": value \"a/b\""), "{}", found[1].detail);
+        assert!(problems[1].detail.starts_with("label \"team\": value \"a/b\""), "{}", problems[1].detail);
         let many: Labels = (0..65).map(|n| (format!("l{n}"), String::new())).collect();
         assert_eq!(check_labels(&many), [FieldProblem::new("", "65 labels exceed the maximum of 64")]);
     }
@@ -210,9 +210,9 @@ mod tests {
             let mut labels = old.clone();
             parsed.labels.apply(&mut labels);
             assert_eq!(serde_json::to_string(&labels).unwrap(), expected, "{patch}");
-            let again: UpdateCluster =
+            let round_tripped: UpdateCluster =
                 serde_json::from_str(&serde_json::to_string(&parsed).unwrap()).unwrap();
-            assert_eq!(again, parsed, "{patch}");
+            assert_eq!(round_tripped, parsed, "{patch}");
             let mut other = old.clone();
             LabelsPatch::between(&old, &labels).apply(&mut other);
             assert_eq!(other, labels, "{patch}");

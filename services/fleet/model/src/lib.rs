@@ -39,7 +39,7 @@ pub use identity::{
     Membership, SecretString, Session, UpdateMember, User,
 };
 
-use base_ids::{CellId, OrgId, Slug, TenantId};
+use base_ids::{CellId, ClusterId, OrgId, Slug};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -52,7 +52,7 @@ pub const DEFAULT_VERSION: &str = "v1.36.0";
 pub const CLUSTER_DOMAIN: &str = "roadstead.local";
 
 /// Returns a cluster's TLS server name, `<id label>.roadstead.local`. Gateways and cells route by it.
-pub fn server_name(cluster: &TenantId) -> String {
+pub fn server_name(cluster: &ClusterId) -> String {
     format!("{}.{CLUSTER_DOMAIN}", cluster.dns_label())
 }
 
@@ -114,7 +114,7 @@ pub struct ApiToken {
     /// ID of the cluster to which the token is limited, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
-    pub cluster: Option<TenantId>,
+    pub cluster: Option<ClusterId>,
     /// Email address of the user who created the token, directly or through another token. The token never
     /// has more permissions than this user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -157,24 +157,24 @@ pub struct CreateToken {
 
 /// Deserializes an optional integer and also accepts `2.0`, which JSON Schema counts as an integer and some
 /// clients send.
-pub(crate) fn whole_number<'de, D, T>(from: D) -> Result<Option<T>, D::Error>
+pub(crate) fn whole_number<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
 where
     D: serde::Deserializer<'de>,
     T: TryFrom<u32>,
 {
-    Option::<f64>::deserialize(from)?.map(whole).transpose()
+    Option::<f64>::deserialize(deserializer)?.map(to_whole_number).transpose()
 }
 
 /// Like [`whole_number`], for a required field.
-pub(crate) fn required_whole_number<'de, D, T>(from: D) -> Result<T, D::Error>
+pub(crate) fn required_whole_number<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: serde::Deserializer<'de>,
     T: TryFrom<u32>,
 {
-    whole(f64::deserialize(from)?)
+    to_whole_number(f64::deserialize(deserializer)?)
 }
 
-fn whole<T: TryFrom<u32>, E: serde::de::Error>(number: f64) -> Result<T, E> {
+fn to_whole_number<T: TryFrom<u32>, E: serde::de::Error>(number: f64) -> Result<T, E> {
     if number.fract() != 0.0 || !(0.0..=f64::from(u32::MAX)).contains(&number) {
         return Err(E::custom(format!("{number} is not a whole number from 0 to {}", u32::MAX)));
     }
@@ -183,20 +183,20 @@ fn whole<T: TryFrom<u32>, E: serde::de::Error>(number: f64) -> Result<T, E> {
 
 /// Deserializes a list whose items must be JSON objects. By default, serde also accepts an array of field
 /// values for a struct, which this API does not document.
-pub(crate) fn objects<'de, D, T>(from: D) -> Result<Vec<T>, D::Error>
+pub(crate) fn objects<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: serde::Deserializer<'de>,
     T: Deserialize<'de>,
 {
-    let all = Vec::<ObjectOnly<T>>::deserialize(from)?;
-    Ok(all.into_iter().map(|one| one.0).collect())
+    let items = Vec::<ObjectOnly<T>>::deserialize(deserializer)?;
+    Ok(items.into_iter().map(|item| item.0).collect())
 }
 
 struct ObjectOnly<T>(T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for ObjectOnly<T> {
-    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<ObjectOnly<T>, D::Error> {
-        from.deserialize_map(ObjectVisitor(std::marker::PhantomData)).map(ObjectOnly)
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<ObjectOnly<T>, D::Error> {
+        deserializer.deserialize_map(ObjectVisitor(std::marker::PhantomData)).map(ObjectOnly)
     }
 }
 

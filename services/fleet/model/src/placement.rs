@@ -47,8 +47,9 @@ pub fn place(cells: &[CandidateCell], replicas: u8) -> Result<Vec<CellId>, Place
         return Err(PlacementError::TooFewCells { replicas, cells: cells.len() });
     }
     let has_room = |cell: &&CandidateCell| cell.clusters < cell.capacity;
-    let mut fit: Vec<&CandidateCell> = cells.iter().filter(|cell| cell.reachable).filter(has_room).collect();
-    if fit.len() < needed {
+    let mut eligible: Vec<&CandidateCell> =
+        cells.iter().filter(|cell| cell.reachable).filter(has_room).collect();
+    if eligible.len() < needed {
         return Err(PlacementError::NoRoom {
             replicas,
             cells: cells.len(),
@@ -56,8 +57,8 @@ pub fn place(cells: &[CandidateCell], replicas: u8) -> Result<Vec<CellId>, Place
             full: cells.iter().filter(|cell| cell.reachable && !has_room(cell)).count(),
         });
     }
-    fit.sort_by_key(|cell| (cell.clusters, cell.id));
-    Ok(fit.into_iter().take(needed).map(|cell| cell.id).collect())
+    eligible.sort_by_key(|cell| (cell.clusters, cell.id));
+    Ok(eligible.into_iter().take(needed).map(|cell| cell.id).collect())
 }
 
 #[cfg(test)]

@@ -129,12 +129,12 @@ impl std::str::FromStr for Taint {
     type Err = String;
     /// Parses `key=value:Effect` or `key:Effect`, the syntax of `kubectl taint`.
     fn from_str(text: &str) -> Result<Taint, String> {
-        let form = || {
+        let syntax_error = || {
             format!("invalid taint {text:?}: expected a form such as key=value:NoSchedule or key:NoExecute")
         };
-        let (rest, effect) = text.rsplit_once(':').ok_or_else(form)?;
+        let (rest, effect) = text.rsplit_once(':').ok_or_else(syntax_error)?;
         let (key, value) = rest.split_once('=').unwrap_or((rest, ""));
-        let effect = TaintEffect::parse(effect).ok_or_else(form)?;
+        let effect = TaintEffect::parse(effect).ok_or_else(syntax_error)?;
         let taint = Taint { key: key.to_owned(), value: value.to_owned(), effect };
         check_taint(&taint).map_err(|problem| problem.detail)?;
         Ok(taint)
@@ -156,9 +156,9 @@ pub fn check_taints(taints: &[Taint]) -> Vec<FieldProblem> {
             format!("{} taints exceed the maximum of {MAX_TAINTS}", taints.len()),
         )];
     }
-    let fault = |nth: usize, taint: &Taint| {
+    let check_one = |index: usize, taint: &Taint| {
         check_taint(taint)?;
-        if taints[..nth].iter().any(|other| other.key == taint.key && other.effect == taint.effect) {
+        if taints[..index].iter().any(|other| other.key == taint.key && other.effect == taint.effect) {
             let (key, effect) = (&taint.key, taint.effect.as_str());
             return Err(FieldProblem::new("", format!("duplicate taint {key:?} with effect {effect}")));
         }
@@ -167,7 +167,7 @@ pub fn check_taints(taints: &[Taint]) -> Vec<FieldProblem> {
     taints
         .iter()
         .enumerate()
-        .filter_map(|(nth, taint)| Some(fault(nth, taint).err()?.nested_under(&format!("/{nth}"))))
+        .filter_map(|(index, taint)| Some(check_one(index, taint).err()?.nested_under(&format!("/{index}"))))
         .collect()
 }
 
@@ -267,7 +267,7 @@ mod tests {
             let actual = check_taints(&taints).first().map_or_else(|| "fine".to_owned(), ToString::to_string);
             assert_eq!(actual, expected);
         }
-        for (text, fine) in [
+        for (text, is_valid) in [
             ("gpu=nvidia:NoSchedule", true),
             ("example.com/gpu:NoExecute", true),
             ("gpu:nosuch", false),
@@ -275,7 +275,7 @@ mod tests {
             ("a b=1:NoSchedule", false),
             ("gpu=-x:NoSchedule", false),
         ] {
-            assert_eq!(text.parse::<Taint>().is_ok(), fine, "{text}");
+            assert_eq!(text.parse::<Taint>().is_ok(), is_valid, "{text}");
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use base_ids::{NodePoolId, ParseIdError, Slug, TenantId};
+use base_ids::{ClusterId, NodePoolId, ParseIdError, Slug};
 
 macro_rules! reference {
     ($(#[$doc:meta])* $name:ident, $id:ident) => {
@@ -59,7 +59,7 @@ macro_rules! reference {
 reference!(
     /// The name or ID of a cluster within an organization.
     ClusterRef,
-    TenantId
+    ClusterId
 );
 reference!(
     /// The name or ID of a node pool within a cluster.
@@ -69,7 +69,7 @@ reference!(
 
 /// Returns true if `text` is an ID in canonical form: lowercase, with dashes.
 pub fn looks_like_id(text: &str) -> bool {
-    text.len() == 36 && text.parse::<TenantId>().is_ok_and(|id| id.to_string() == text)
+    text.len() == 36 && text.parse::<ClusterId>().is_ok_and(|id| id.to_string() == text)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use base_ids::{CellId, Slug, TenantId};
+use base_ids::{CellId, ClusterId, Slug};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -47,7 +47,9 @@ impl CellState {
         }
     }
     pub fn parse(text: &str) -> Option<CellState> {
-        [CellState::Active, CellState::Draining, CellState::Lost].into_iter().find(|one| one.as_str() == text)
+        [CellState::Active, CellState::Draining, CellState::Lost]
+            .into_iter()
+            .find(|state| state.as_str() == text)
     }
 }
 
@@ -187,39 +189,40 @@ pub fn plan_move(
         return Err(PlanError::NoReplicaOnSource);
     }
     check_quorum(replicas, fleet)?;
-    let found = free_cells(replicas, fleet).into_iter().find(|cell| to.is_none_or(|to| to == *cell));
-    let none =
+    let target = free_cells(replicas, fleet).into_iter().find(|cell| to.is_none_or(|to| to == *cell));
+    let no_target_error =
         if to.is_some() { PlanError::UnsuitableTarget } else { PlanError::NoRoom { needed: 1, found: 0 } };
-    Ok(MembershipChange { join: vec![found.ok_or(none)?], leave: vec![from] })
+    Ok(MembershipChange { join: vec![target.ok_or(no_target_error)?], leave: vec![from] })
 }
 
 /// A transfer of one cluster's leadership from one cell to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderTransfer {
-    pub cluster: TenantId,
+    pub cluster: ClusterId,
     pub from: CellId,
     pub to: CellId,
 }
 
 /// Returns the transfers that move leaders off evacuating cells and balance them across the others.
-pub fn balance(clusters: &[(TenantId, ClusterReplicas)], fleet: &ObservedCells) -> Vec<LeaderTransfer> {
-    let fit = fleet.iter().filter(|(_, cell)| cell.reachable && !cell.evacuating);
-    let mut led: BTreeMap<CellId, usize> = fit.map(|(id, _)| (*id, 0)).collect();
+pub fn balance(clusters: &[(ClusterId, ClusterReplicas)], fleet: &ObservedCells) -> Vec<LeaderTransfer> {
+    let eligible = fleet.iter().filter(|(_, cell)| cell.reachable && !cell.evacuating);
+    let mut leader_counts: BTreeMap<CellId, usize> = eligible.map(|(id, _)| (*id, 0)).collect();
     let mut leaders: Vec<_> = clusters
         .iter()
         .filter_map(|(cluster, replicas)| Some((*cluster, replicas.leader?, replicas)))
         .collect();
     for (_, leader, _) in &leaders {
-        led.entry(*leader).and_modify(|count| *count += 1);
+        leader_counts.entry(*leader).and_modify(|count| *count += 1);
     }
-    leaders.sort_by_key(|(_, leader, _)| Reverse(led.get(leader).copied().unwrap_or(usize::MAX)));
+    leaders.sort_by_key(|(_, leader, _)| Reverse(leader_counts.get(leader).copied().unwrap_or(usize::MAX)));
     let mut transfers = Vec::new();
     for (cluster, from, replicas) in leaders {
-        let idlest = replicas.members.iter().filter_map(|cell| Some((*led.get(cell)?, *cell))).min();
-        let Some((fewest, to)) = idlest else { continue };
-        if led.get(&from).is_none_or(|here| *here > fewest + LEADER_SLACK) {
-            led.entry(from).and_modify(|count| *count -= 1);
-            led.insert(to, fewest + 1);
+        let least_loaded =
+            replicas.members.iter().filter_map(|cell| Some((*leader_counts.get(cell)?, *cell))).min();
+        let Some((fewest, to)) = least_loaded else { continue };
+        if leader_counts.get(&from).is_none_or(|source_count| *source_count > fewest + LEADER_SLACK) {
+            leader_counts.entry(from).and_modify(|count| *count -= 1);
+            leader_counts.insert(to, fewest + 1);
             transfers.push(LeaderTransfer { cluster, from, to });
         }
     }
@@ -239,11 +242,11 @@ fn check_quorum(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Result<(),
 
 /// Returns the cells that can take a replica of this cluster, least loaded first.
 fn free_cells(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Vec<CellId> {
-    let taken = [&replicas.members, &replicas.joining, &replicas.leaving, &replicas.excluded];
+    let unavailable = [&replicas.members, &replicas.joining, &replicas.leaving, &replicas.excluded];
     let mut free: Vec<(u32, CellId)> = fleet
         .iter()
         .filter(|(_, cell)| cell.reachable && !cell.evacuating && cell.replicas < cell.capacity)
-        .filter(|(id, _)| !taken.iter().any(|cells| cells.contains(id)))
+        .filter(|(id, _)| !unavailable.iter().any(|cells| cells.contains(id)))
         .map(|(id, cell)| (cell.replicas, *id))
         .collect();
     free.sort_unstable();
@@ -272,16 +275,17 @@ mod tests {
     /// One letter per cell: `m` member, `M` leader, `j` joining, `l` leaving, `b` excluded, `u` unreadable
     /// member.
     fn replicas(cells: &str, desired: u8) -> ClusterReplicas {
-        let with =
-            |letters: &str| cells.match_indices(|one| letters.contains(one)).map(|(at, _)| id(at)).collect();
+        let cells_with = |letters: &str| {
+            cells.match_indices(|letter| letters.contains(letter)).map(|(index, _)| id(index)).collect()
+        };
         let leader = cells.find('M').map(id);
         ClusterReplicas {
             desired,
-            members: with("mMu"),
-            unreadable: with("u"),
-            joining: with("j"),
-            leaving: with("l"),
-            excluded: with("b"),
+            members: cells_with("mMu"),
+            unreadable: cells_with("u"),
+            joining: cells_with("j"),
+            leaving: cells_with("l"),
+            excluded: cells_with("b"),
             leader,
         }
     }
@@ -297,13 +301,13 @@ mod tests {
         };
         change.map_or_else(
             |error| format!("{error:?}"),
-            |change| (0..5).map(|at| sign(&change, id(at))).collect(),
+            |change| (0..5).map(|index| sign(&change, id(index))).collect(),
         )
     }
 
     #[test]
     fn plans_desired_replicas_on_remaining_cells() {
-        for (cells, now, desired, change) in [
+        for (cells, layout, desired, change) in [
             (".....", "Mmm..", 3, "....."),
             (".f...", "M.b..", 3, "...++"),
             (".....", "Mmm..", 5, "...++"),
@@ -320,9 +324,9 @@ mod tests {
             ("...x.", "lMmj.", 3, "...-+"),
         ] {
             assert_eq!(
-                render(plan(&replicas(now, desired), &fleet(cells))),
+                render(plan(&replicas(layout, desired), &fleet(cells))),
                 change,
-                "{cells} {now} {desired}"
+                "{cells} {layout} {desired}"
             );
         }
     }
@@ -353,12 +357,17 @@ mod tests {
             ("ddd", 30, [30, 0, 0]),
         ] {
             let mut clusters: Vec<_> =
-                (0..count).map(|_| (TenantId::generate(), replicas("Mmm", 3))).collect();
+                (0..count).map(|_| (ClusterId::generate(), replicas("Mmm", 3))).collect();
             for transfer in balance(&clusters, &fleet(cells)) {
                 clusters.iter_mut().find(|(id, _)| *id == transfer.cluster).unwrap().1.leader =
                     Some(transfer.to);
             }
-            let led = |index| clusters.iter().filter(|(_, one)| one.leader == Some(id(index))).count();
+            let led = |index| {
+                clusters
+                    .iter()
+                    .filter(|(_, cluster_replicas)| cluster_replicas.leader == Some(id(index)))
+                    .count()
+            };
             assert_eq!([0, 1, 2].map(led), expected, "{cells}");
             assert_eq!(balance(&clusters, &fleet(cells)), []);
         }

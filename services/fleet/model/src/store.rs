@@ -1,6 +1,6 @@
 //! Types for a cluster's storage usage, quota and encryption keys.
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -53,7 +53,7 @@ pub struct RewrapKeys {
     /// The `continue_after` value from the previous response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
-    pub after: Option<TenantId>,
+    pub after: Option<ClusterId>,
 }
 
 /// The result of rewrapping one batch of data keys.
@@ -67,5 +67,5 @@ pub struct RewrapKeysResult {
     /// Present if more keys remain. Pass it as `after` in the next request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
-    pub continue_after: Option<TenantId>,
+    pub continue_after: Option<ClusterId>,
 }

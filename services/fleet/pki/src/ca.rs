@@ -64,14 +64,14 @@ mod tests {
         let load = |in_use| load_or_create_ca(&files[0], &files[1], in_use);
         let first = load(false).unwrap();
         assert_eq!(load(false).unwrap().cert_pem(), first.cert_pem());
-        let whole = files.clone().map(|file| fs::read(file).unwrap());
-        let stranger = Ca::generate("stranger").unwrap();
+        let originals = files.clone().map(|file| fs::read(file).unwrap());
+        let other_ca = Ca::generate("stranger").unwrap();
         for (file, content, expected) in [
             (0, None, "fleet-ca.pem is missing"),
             (1, None, "fleet-ca.key is missing"),
             (0, Some("x"), "fleet-ca.pem is damaged"),
             (1, Some("x"), "fleet-ca.key is damaged"),
-            (1, Some(stranger.key_pem()), "fleet-ca.pem with its key is damaged"),
+            (1, Some(other_ca.key_pem()), "fleet-ca.pem with its key is damaged"),
         ] {
             match content {
                 Some(content) => fs::write(&files[file], content).unwrap(),
@@ -79,8 +79,12 @@ mod tests {
             }
             let reason = load(true).unwrap_err().to_string();
             assert!(reason.contains(expected), "{expected}: {reason}");
-            assert_eq!(fs::read(&files[1 - file]).unwrap(), whole[1 - file], "the other one is untouched");
-            fs::write(&files[file], &whole[file]).unwrap();
+            assert_eq!(
+                fs::read(&files[1 - file]).unwrap(),
+                originals[1 - file],
+                "the other one is untouched"
+            );
+            fs::write(&files[file], &originals[file]).unwrap();
         }
         assert_eq!(load(true).unwrap().cert_pem(), first.cert_pem());
     }

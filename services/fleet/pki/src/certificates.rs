@@ -37,12 +37,13 @@ pub fn external_provider_profile(address: SocketAddr) -> CertificateProfile {
     }
 }
 
-/// Returns the profile of a server and client certificate for `name` and the additional DNS names in `more`.
-fn profile(name: &str, more: Vec<String>, address: Option<SocketAddr>) -> CertificateProfile {
+/// Returns the profile of a server and client certificate for `name` and the additional DNS names in
+/// `extra_names`.
+fn profile(name: &str, extra_names: Vec<String>, address: Option<SocketAddr>) -> CertificateProfile {
     CertificateProfile {
         common_name: name.to_owned(),
         organizations: vec!["roadstead".to_owned()],
-        dns_names: [name.to_owned(), "localhost".to_owned()].into_iter().chain(more).collect(),
+        dns_names: [name.to_owned(), "localhost".to_owned()].into_iter().chain(extra_names).collect(),
         ip_addresses: address.map(|address| address.ip()).into_iter().collect(),
         server: true,
         client: true,

@@ -30,14 +30,14 @@ const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Rotates the client certificate. Never returns.
 pub async fn rotate_client_certificate(
     config: NodeConfig,
-    membership: NodeCredentials,
+    credentials: NodeCredentials,
     identity: Arc<RotatingIdentity>,
     client: kube::Client,
 ) {
-    let mut current = membership;
+    let mut current = credentials;
     loop {
         wait_until_due(&current.client).await;
-        let profile = CertificateProfile { client: true, ..join::profile(&config.name) };
+        let profile = CertificateProfile { client: true, ..join::node_cert_profile(&config.name) };
         let issued = request_with_retry(&client, &profile, CLIENT_SIGNER, "client auth").await;
         let next = NodeCredentials { ca_pem: current.ca_pem.clone(), client: issued };
         // Use it before storing it, so that this process keeps working even if the disk is full.
@@ -62,7 +62,7 @@ pub async fn rotate_serving_certificate(
     serving: watch::Sender<Option<CertificateAndKey>>,
 ) {
     let path = config.data_dir.join("pki/serving.pem");
-    let mut current = load(&path, address);
+    let mut current = load_serving_certificate(&path, address);
     if let Some(issued) = &current {
         serving.send_replace(Some(issued.clone()));
     }
@@ -74,7 +74,7 @@ pub async fn rotate_serving_certificate(
             dns_names: vec![config.name.clone()],
             ip_addresses: vec![address],
             server: true,
-            ..join::profile(&config.name)
+            ..join::node_cert_profile(&config.name)
         };
         let issued = request_with_retry(&client, &profile, SERVING_SIGNER, "server auth").await;
         if let Err(error) = crate::config::write_private(&path, &join::join_pem(&issued)) {
@@ -87,21 +87,22 @@ pub async fn rotate_serving_certificate(
 }
 
 /// Loads the stored serving certificate, if it has not expired and is valid for `address`.
-fn load(path: &PathBuf, address: IpAddr) -> Option<CertificateAndKey> {
+fn load_serving_certificate(path: &PathBuf, address: IpAddr) -> Option<CertificateAndKey> {
     use x509_parser::prelude::GeneralName;
     let issued = join::split_pem(&std::fs::read_to_string(path).ok()?)?;
     let bytes = match address {
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets().to_vec(),
     };
-    let named = join::with_certificate(&issued.cert_pem, |certificate| {
+    let covers_address = join::with_certificate(&issued.cert_pem, |certificate| {
         let names = certificate.subject_alternative_name().map_err(|error| error.to_string())?;
         let mut names = names.iter().flat_map(|names| &names.value.general_names);
         Ok(names.any(|name| matches!(name, GeneralName::IPAddress(ip) if *ip == bytes)))
     });
-    let named = named.unwrap_or(false);
-    let alive = join::validity(&issued.cert_pem).is_ok_and(|(_, until)| until > Timestamp::now());
-    (named && alive).then_some(issued)
+    let covers_address = covers_address.unwrap_or(false);
+    let is_unexpired =
+        join::validity(&issued.cert_pem).is_ok_and(|(_, not_after)| not_after > Timestamp::now());
+    (covers_address && is_unexpired).then_some(issued)
 }
 
 /// Requests a certificate, retrying until one is issued.
@@ -114,7 +115,7 @@ async fn request_with_retry(
     let mut delays = RETRY_BACKOFF.delays();
     loop {
         let delay = delays.next_delay();
-        match join::request(client, profile, signer, usage).await {
+        match join::request_certificate(client, profile, signer, usage).await {
             Ok(issued) => return issued,
             Err(error) => {
                 warn!(
@@ -130,13 +131,13 @@ async fn request_with_retry(
 }
 
 async fn wait_until_due(issued: &CertificateAndKey) {
-    let Ok((from, until)) = join::validity(&issued.cert_pem) else { return };
-    let due = rotation_deadline(from, until, rand::random());
+    let Ok((not_before, not_after)) = join::validity(&issued.cert_pem) else { return };
+    let due = rotation_deadline(not_before, not_after, rand::random());
     loop {
-        let left = due.as_second() - Timestamp::now().as_second();
-        match u64::try_from(left) {
-            Ok(left) if left > 0 => {
-                tokio::time::sleep(Duration::from_secs(left).min(DEADLINE_CHECK_INTERVAL)).await
+        let remaining_s = due.as_second() - Timestamp::now().as_second();
+        match u64::try_from(remaining_s) {
+            Ok(remaining_s) if remaining_s > 0 => {
+                tokio::time::sleep(Duration::from_secs(remaining_s).min(DEADLINE_CHECK_INTERVAL)).await
             }
             Ok(_) | Err(_) => return,
         }
@@ -144,10 +145,10 @@ async fn wait_until_due(issued: &CertificateAndKey) {
 }
 
 /// Returns the time at which to rotate a certificate. `jitter` is a random number in `0..1`.
-fn rotation_deadline(from: Timestamp, until: Timestamp, jitter: f64) -> Timestamp {
-    let life = (until.as_second() - from.as_second()).max(0) as f64;
-    let part = RENEW_FROM + (RENEW_UNTIL - RENEW_FROM) * jitter.clamp(0.0, 1.0);
-    Timestamp::from_second(from.as_second() + (life * part) as i64).unwrap_or(until)
+fn rotation_deadline(not_before: Timestamp, not_after: Timestamp, jitter: f64) -> Timestamp {
+    let lifetime_s = (not_after.as_second() - not_before.as_second()).max(0) as f64;
+    let fraction = RENEW_FROM + (RENEW_UNTIL - RENEW_FROM) * jitter.clamp(0.0, 1.0);
+    Timestamp::from_second(not_before.as_second() + (lifetime_s * fraction) as i64).unwrap_or(not_after)
 }
 
 #[cfg(test)]
@@ -171,33 +172,36 @@ mod tests {
             client: true,
             server: true,
             lifetime: YEAR,
-            ..join::profile("n1")
+            ..join::node_cert_profile("n1")
         }
     }
 
     /// An API server that signs every CSR immediately, and responds to other requests with the caller's
     /// certificate.
     async fn signer(listener: tokio::net::TcpListener, ca: Arc<Ca>) {
-        let (own, mut roots) = (ca.issue(&profile()).unwrap(), rustls::RootCertStore::empty());
+        let (server_identity, mut roots) = (ca.issue(&profile()).unwrap(), rustls::RootCertStore::empty());
         roots.add(ca.cert_der().unwrap()).unwrap();
         let mut tls = rustls::ServerConfig::builder()
             .with_client_cert_verifier(
                 rustls::server::WebPkiClientVerifier::builder(roots.into()).build().unwrap(),
             )
-            .with_single_cert(certs_from_pem(&own.cert_pem).unwrap(), key_from_pem(&own.key_pem).unwrap())
+            .with_single_cert(
+                certs_from_pem(&server_identity.cert_pem).unwrap(),
+                key_from_pem(&server_identity.key_pem).unwrap(),
+            )
             .unwrap();
         tls.alpn_protocols = vec![b"h2".to_vec()];
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls));
         let signed = Arc::new(parking_lot::Mutex::new(HashMap::<String, String>::new()));
         loop {
             let Ok(stream) = acceptor.accept(listener.accept().await.unwrap().0).await else { continue };
-            let known = (
+            let state = (
                 ca.clone(),
                 signed.clone(),
                 hex::encode(&stream.get_ref().1.peer_certificates().unwrap()[0]),
             );
             let service = hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
-                let (ca, signed, shown) = known.clone();
+                let (ca, signed, client_cert_hex) = state.clone();
                 async move {
                     let mut name = request.uri().path().rsplit('/').next().unwrap().to_owned();
                     let body = http_body_util::BodyExt::collect(request).await?.to_bytes();
@@ -208,7 +212,9 @@ mod tests {
                         name = csr.metadata.name.clone().unwrap();
                         signed.lock().insert(name.clone(), serde_json::to_string(&csr).unwrap());
                     }
-                    hyper::Result::Ok(http::Response::new(signed.lock().get(&name).cloned().unwrap_or(shown)))
+                    hyper::Result::Ok(http::Response::new(
+                        signed.lock().get(&name).cloned().unwrap_or(client_cert_hex),
+                    ))
                 }
             });
             let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
@@ -224,8 +230,8 @@ mod tests {
         let config = NodeConfig::new("n1", dir.path(), format!("https://{}", listener.local_addr().unwrap()));
         tokio::spawn(signer(listener, ca.clone()));
         let old = ca.issue_at(&profile(), SystemTime::now() - YEAR.mul_f64(0.95)).unwrap();
-        let membership = NodeCredentials { ca_pem: ca.cert_pem().to_owned(), client: old.clone() };
-        membership.store(&config).unwrap();
+        let credentials = NodeCredentials { ca_pem: ca.cert_pem().to_owned(), client: old.clone() };
+        credentials.store(&config).unwrap();
         let stored = dir.path().join("pki/serving.pem");
         std::fs::write(&stored, join::join_pem(&old)).unwrap();
         let identity = Arc::new(RotatingIdentity::default());
@@ -235,18 +241,19 @@ mod tests {
             .unwrap()
             .client(None)
             .unwrap();
-        let shown = async || client.request_text(http::Request::new(Vec::new())).await.unwrap();
-        let before = shown().await;
+        let presented_certificate =
+            async || client.request_text(http::Request::new(Vec::new())).await.unwrap();
+        let before = presented_certificate().await;
 
-        let (serving_to, mut serving) = watch::channel(None);
-        tokio::spawn(rotate_serving_certificate(config.clone(), ADDRESS, client.clone(), serving_to));
-        tokio::spawn(rotate_client_certificate(config, membership, identity, client.clone()));
+        let (serving_tx, mut serving) = watch::channel(None);
+        tokio::spawn(rotate_serving_certificate(config.clone(), ADDRESS, client.clone(), serving_tx));
+        tokio::spawn(rotate_client_certificate(config, credentials, identity, client.clone()));
         let renewed = async {
-            while shown().await == before {
+            while presented_certificate().await == before {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            let is_new = |now: &Option<CertificateAndKey>| {
-                now.as_ref().is_some_and(|now| now.key_pem.trim() != old.key_pem.trim())
+            let is_new = |current: &Option<CertificateAndKey>| {
+                current.as_ref().is_some_and(|current| current.key_pem.trim() != old.key_pem.trim())
             };
             serving.wait_for(is_new).await.unwrap().clone().unwrap()
         };
@@ -256,11 +263,11 @@ mod tests {
 
     #[test]
     fn certificates_are_replaced_late_in_their_life() {
-        let at = |second| Timestamp::from_second(second).unwrap();
+        let timestamp = |second| Timestamp::from_second(second).unwrap();
         for (from, until, jitter, expected) in
             [(0, 1000, 0.0, 700), (0, 1000, 1.0, 900), (500, 1500, 0.5, 1300), (1000, 1000, 0.5, 1000)]
         {
-            assert_eq!(rotation_deadline(at(from), at(until), jitter), at(expected));
+            assert_eq!(rotation_deadline(timestamp(from), timestamp(until), jitter), timestamp(expected));
         }
     }
 }

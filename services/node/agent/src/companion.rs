@@ -93,9 +93,9 @@ pub async fn companion(
         let client = connector.client(None)?;
         let (address, port) = wait_for_kubelet_endpoint(&client, &config.name).await;
         config.kubelet_port = port;
-        config.node_ipv6 = network::dual_stack::second_address(&config, &connector, address).await?;
-        let api_at = tunnel::start(&config, &connector, &client, address, &tasks).await?;
-        network::start(&config, &connector, address, api_at, &run::resolvers(&config), &tasks).await?;
+        config.node_ipv6 = network::dual_stack::ipv6_node_address(&config, &connector, address).await?;
+        let api_listener = tunnel::start(&config, &connector, &client, address, &tasks).await?;
+        network::start(&config, &connector, address, api_listener, &run::resolvers(&config), &tasks).await?;
         on_ready(&config.name);
         std::future::pending().await
     };
@@ -117,7 +117,7 @@ fn write_companion_files(config: &NodeConfig, kubeconfig: &Path) -> Result<(), A
 }
 
 /// Returns a client with the credentials of the kubelet that this companion ran with.
-pub(crate) fn kubelets_client(config: &NodeConfig) -> Result<kube::Client, AgentError> {
+pub(crate) fn client_from_kubelet_credentials(config: &NodeConfig) -> Result<kube::Client, AgentError> {
     let link = config.data_dir.join(KUBECONFIG_LINK);
     let kubelet = KubeletCredentials::read(&link.read_link().unwrap_or(link))?;
     let identity = Arc::new(RotatingIdentity::default());
@@ -129,12 +129,12 @@ pub(crate) fn kubelets_client(config: &NodeConfig) -> Result<kube::Client, Agent
 async fn wait_for_kubelet_endpoint(client: &kube::Client, name: &str) -> (IpAddr, u16) {
     let endpoint = |node: Node| {
         let status = node.status?;
-        let address = status.addresses?.into_iter().find(|one| one.type_ == "InternalIP")?.address;
+        let address = status.addresses?.into_iter().find(|entry| entry.type_ == "InternalIP")?.address;
         Some((address.parse().ok()?, status.daemon_endpoints?.kubelet_endpoint?.port.try_into().ok()?))
     };
     loop {
         match Api::<Node>::all(client.clone()).get_opt(name).await.map(|node| node.and_then(endpoint)) {
-            Ok(Some(found)) => return found,
+            Ok(Some(address_and_port)) => return address_and_port,
             Ok(None) => info!(node = name, "waiting for the kubelet to register with an InternalIP"),
             Err(error) => warn!(error = %base_error::chain(&error), "failed to get the Node"),
         }
@@ -145,7 +145,9 @@ async fn wait_for_kubelet_endpoint(client: &kube::Client, name: &str) -> (IpAddr
 async fn reload_certificate(kubeconfig: PathBuf, identity: Arc<RotatingIdentity>) {
     loop {
         tokio::time::sleep(CERT_RELOAD_INTERVAL).await;
-        if let Err(error) = KubeletCredentials::read(&kubeconfig).and_then(|now| identity.set(&now.client)) {
+        if let Err(error) =
+            KubeletCredentials::read(&kubeconfig).and_then(|reloaded| identity.set(&reloaded.client))
+        {
             warn!(
                 error = %base_error::chain(&error),
                 "failed to reload the kubelet's certificate; keeping the previous one"
@@ -175,8 +177,8 @@ impl KubeletCredentials {
         let missing = |subject| AgentError::Kubeconfig { path: path.to_owned(), subject };
         let file: Value = serde_yaml::from_str(&read(path)?).map_err(|_| missing("YAML"))?;
         let entry = |kind: &'static str, name: &Value| {
-            let mut all = file[format!("{kind}s")].as_array().into_iter().flatten();
-            all.find(|one| one["name"] == *name).map(|one| &one[kind]).ok_or_else(|| missing(kind))
+            let mut entries = file[format!("{kind}s")].as_array().into_iter().flatten();
+            entries.find(|item| item["name"] == *name).map(|item| &item[kind]).ok_or_else(|| missing(kind))
         };
         let pem = |section: &Value, key: &'static str| match section[format!("{key}-data")].as_str() {
             Some(data) => {
@@ -221,9 +223,9 @@ mod tests {
                  users: [{{name: c, user: {{client-key: current.pem, {user}}}}}]"
             );
             std::fs::write(&path, text).unwrap();
-            let got = KubeletCredentials::read(&path)
+            let actual = KubeletCredentials::read(&path)
                 .map_or_else(|error| error.to_string(), |read| read.client.cert_pem);
-            assert!(got.contains(expected), "{user}: {got}");
+            assert!(actual.contains(expected), "{user}: {actual}");
         }
     }
 }

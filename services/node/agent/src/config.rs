@@ -272,16 +272,16 @@ pub(crate) fn write_private(path: &Path, text: &str) -> io::Result<()> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir)?;
     }
-    let draft = path.with_extension("draft");
+    let temp_path = path.with_extension("draft");
     // A temporary file left by a killed process may have other permissions.
-    match std::fs::remove_file(&draft) {
+    match std::fs::remove_file(&temp_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
+    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    std::fs::rename(&draft, path)
+    std::fs::rename(&temp_path, path)
 }
 
 /// An error from joining, running or leaving. Each message is one line that states the problem and, where

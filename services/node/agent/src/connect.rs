@@ -50,16 +50,16 @@ impl ServerTarget {
     }
 
     fn parse(server: &str, tls_server_name: Option<&str>) -> Result<ServerTarget, AgentError> {
-        let bad = || AgentError::Server { given: server.to_owned() };
-        let uri: Uri = server.trim_end_matches('/').parse().map_err(|_| bad())?;
+        let invalid_server = || AgentError::Server { given: server.to_owned() };
+        let uri: Uri = server.trim_end_matches('/').parse().map_err(|_| invalid_server())?;
         if uri.scheme_str() != Some("https") {
-            return Err(bad());
+            return Err(invalid_server());
         }
-        let host = uri.host().ok_or_else(bad)?.trim_matches(['[', ']']).to_owned();
+        let host = uri.host().ok_or_else(invalid_server)?.trim_matches(['[', ']']).to_owned();
         let port = uri.port_u16().unwrap_or(443);
-        let named = tls_server_name.unwrap_or(&host).to_owned();
-        let name = ServerName::try_from(named.clone())
-            .map_err(|_| AgentError::Server { given: format!("{server} (TLS name {named})") })?;
+        let tls_name = tls_server_name.unwrap_or(&host).to_owned();
+        let name = ServerName::try_from(tls_name.clone())
+            .map_err(|_| AgentError::Server { given: format!("{server} (TLS name {tls_name})") })?;
         Ok(ServerTarget { uri, host, port, name, proxy: None })
     }
 
@@ -76,11 +76,11 @@ impl ServerTarget {
     /// a node can start while the server is unreachable.
     pub async fn local_address(&self) -> io::Result<IpAddr> {
         if let Some(proxy) = &self.proxy {
-            let address = source_for(proxy.host()).await?;
+            let address = source_address_for(proxy.host()).await?;
             // A proxy on this machine does not show how others reach it, so use the default route.
-            return if address.is_loopback() { source_for("192.0.2.1").await } else { Ok(address) };
+            return if address.is_loopback() { source_address_for("192.0.2.1").await } else { Ok(address) };
         }
-        source_for(&self.host).await
+        source_address_for(&self.host).await
     }
 
     async fn connect(&self) -> io::Result<TcpStream> {
@@ -92,13 +92,13 @@ impl ServerTarget {
 }
 
 /// Connecting a UDP socket chooses its source address and sends nothing.
-async fn source_for(host: &str) -> io::Result<IpAddr> {
-    let source = |to: SocketAddr| {
-        let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
-        socket.connect(to).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+async fn source_address_for(host: &str) -> io::Result<IpAddr> {
+    let source = |destination: SocketAddr| {
+        let socket = UdpSocket::bind(if destination.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+        socket.connect(destination).and_then(|()| socket.local_addr()).ok().map(|local| local.ip())
     };
-    let found = tokio::net::lookup_host((host, 443)).await?.find_map(source);
-    found.ok_or_else(|| io::ErrorKind::NetworkUnreachable.into())
+    let address = tokio::net::lookup_host((host, 443)).await?.find_map(source);
+    address.ok_or_else(|| io::ErrorKind::NetworkUnreachable.into())
 }
 
 /// A replaceable client certificate. Requests made after a replacement use the new one.
@@ -215,10 +215,10 @@ impl ApiConnector {
         // A connection keeps the certificate that it was opened with, and heartbeats would keep it open until
         // that expires. Each certificate therefore gets a new pool. Watches on old connections run until they
         // end.
-        let (connector, mut pool, mut made_for) = (self.clone(), self.pool(), 0);
+        let (connector, mut pool, mut pool_generation) = (self.clone(), self.pool(), 0);
         let http = tower::service_fn(move |request| {
             let generation = connector.identity.generation.load(Ordering::SeqCst);
-            if std::mem::replace(&mut made_for, generation) != generation {
+            if std::mem::replace(&mut pool_generation, generation) != generation {
                 pool = connector.pool();
             }
             pool.request(request)
@@ -226,7 +226,7 @@ impl ApiConnector {
         let base = self.target.uri.clone();
         let service = ServiceBuilder::new()
             .map_request(move |mut request: Request<Body>| {
-                *request.uri_mut() = absolute(&base, request.uri());
+                *request.uri_mut() = absolute_uri(&base, request.uri());
                 if let Some((name, value)) = &header {
                     request.headers_mut().insert(name.clone(), value.clone());
                 }
@@ -249,7 +249,7 @@ impl ApiConnector {
     }
 }
 
-fn absolute(base: &Uri, relative: &Uri) -> Uri {
+fn absolute_uri(base: &Uri, relative: &Uri) -> Uri {
     let mut parts = relative.clone().into_parts();
     parts.scheme = base.scheme().cloned();
     parts.authority = base.authority().cloned();

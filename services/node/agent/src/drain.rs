@@ -29,40 +29,40 @@ enum DrainAction {
 
 /// Returns once no pod is left that could run elsewhere. The node's kubelet must be running.
 pub async fn drain(client: &kube::Client, node: &str, timeout: Duration) -> Result<(), AgentError> {
-    let failed = |subject| move |cause| AgentError::Api { subject, cause };
+    let api_error = |subject| move |cause| AgentError::Api { subject, cause };
     let (pods, nodes) = (Api::<Pod>::all(client.clone()), Api::<Node>::all(client.clone()));
-    let here = ListParams::default().fields(&format!("spec.nodeName={node}"));
-    let began = Instant::now();
+    let on_this_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
+    let started = Instant::now();
     let mut cordoned = false;
     loop {
-        let listed = pods.list(&here).await;
-        let listed = listed.map_err(failed("listing this node's pods (--no-drain skips this)"))?;
+        let listed = pods.list(&on_this_node).await;
+        let listed = listed.map_err(api_error("listing this node's pods (--no-drain skips this)"))?;
         if let Some(bare) = listed.iter().find(|pod| drain_action(pod) == DrainAction::Refuse) {
             return Err(AgentError::BarePod { pod: full_name(bare) });
         }
         if !cordoned {
             match nodes.cordon(node).await {
                 Err(kube::Error::Api(status)) if status.code == 404 => {}
-                other => drop(other.map_err(failed("cordoning this node"))?),
+                other => drop(other.map_err(api_error("cordoning this node"))?),
             }
             cordoned = true;
             continue; // a pod may have been added since the list
         }
-        let mut staying = None;
+        let mut remaining_pod = None;
         for pod in &listed {
             let reason = match drain_action(pod) {
                 DrainAction::Ignore | DrainAction::Refuse => continue,
                 DrainAction::Evict => evict(client, pod).await.err(),
                 DrainAction::Await => None,
             };
-            if reason.is_some() || staying.is_none() {
-                staying =
+            if reason.is_some() || remaining_pod.is_none() {
+                remaining_pod =
                     Some((full_name(pod), reason.unwrap_or_else(|| "it is still terminating".to_owned())));
             }
         }
-        match staying {
+        match remaining_pod {
             None => return Ok(()),
-            Some((pod, reason)) if began.elapsed() >= timeout => {
+            Some((pod, reason)) if started.elapsed() >= timeout => {
                 return Err(AgentError::NotDrained { pod, reason });
             }
             Some(_) => tokio::time::sleep(POLL_INTERVAL).await,

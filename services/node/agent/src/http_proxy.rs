@@ -21,7 +21,8 @@ use crate::config::AgentError;
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct HttpProxy {
-    given: String,
+    #[serde(rename = "given")]
+    url: String,
     address: Uri,
     authorization: Option<HeaderValue>,
 }
@@ -52,27 +53,27 @@ impl HttpProxy {
 impl FromStr for HttpProxy {
     type Err = AgentError;
 
-    fn from_str(given: &str) -> Result<HttpProxy, AgentError> {
+    fn from_str(url: &str) -> Result<HttpProxy, AgentError> {
         // hyper exposes its proxy address parser only through matching a server URL.
-        let parsed = Matcher::builder().all(given).build().intercept(&Uri::from_static("https://any"));
+        let parsed = Matcher::builder().all(url).build().intercept(&Uri::from_static("https://any"));
         let parsed = parsed.filter(|parsed| parsed.uri().scheme_str() == Some("http"));
         let parsed = parsed.ok_or(AgentError::InvalidProxy)?;
         let (address, authorization) = (parsed.uri().clone(), parsed.basic_auth().cloned());
-        Ok(HttpProxy { given: given.to_owned(), address, authorization })
+        Ok(HttpProxy { url: url.to_owned(), address, authorization })
     }
 }
 
 impl TryFrom<String> for HttpProxy {
     type Error = AgentError;
 
-    fn try_from(given: String) -> Result<HttpProxy, AgentError> {
-        given.parse()
+    fn try_from(url: String) -> Result<HttpProxy, AgentError> {
+        url.parse()
     }
 }
 
 impl From<HttpProxy> for String {
     fn from(proxy: HttpProxy) -> String {
-        proxy.given
+        proxy.url
     }
 }
 
@@ -95,15 +96,15 @@ mod tests {
 
     #[test]
     fn a_proxy_is_printed_without_its_password() {
-        for (given, printed) in [
+        for (url, printed) in [
             ("http://proxy:3128", Some("http://proxy:3128/")),
             ("proxy:3128", Some("http://proxy:3128/")),
             ("http://ann:secret@proxy:3128", Some("http://proxy:3128/")),
             ("socks5://proxy:1080", None),
             ("", None),
         ] {
-            let parsed = given.parse::<HttpProxy>().ok().map(|proxy| format!("{proxy:?}"));
-            assert_eq!(parsed.as_deref(), printed, "{given}");
+            let parsed = url.parse::<HttpProxy>().ok().map(|proxy| format!("{proxy:?}"));
+            assert_eq!(parsed.as_deref(), printed, "{url}");
         }
     }
 }

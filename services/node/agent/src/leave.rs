@@ -67,7 +67,7 @@ pub async fn leave(data_dir: &Path, drain_within: Option<Duration>) -> Result<St
     removed?;
     run::clean_up_previous_run(&config).await;
     cgroups::cleanup(&config.cgroup_root()).await;
-    network::clean().await?;
+    network::clean_up().await?;
     if let Ok(former) = read_joined_config(data_dir, companion::COMPANION_CONFIG_FILE) {
         remove_companions_files(&former)?;
     }
@@ -79,10 +79,10 @@ pub async fn leave(data_dir: &Path, drain_within: Option<Duration>) -> Result<St
 async fn leave_as_companion(data_dir: &Path, drain_within: Option<Duration>) -> Result<String, AgentError> {
     let config = read_joined_config(data_dir, companion::COMPANION_CONFIG_FILE)?;
     if let Some(timeout) = drain_within {
-        drain::drain(&companion::kubelets_client(&config)?, &config.name, timeout).await?;
+        drain::drain(&companion::client_from_kubelet_credentials(&config)?, &config.name, timeout).await?;
     }
     let _lock = stop_agent(&config).await?;
-    network::clean().await?;
+    network::clean_up().await?;
     remove_companions_files(&config)?;
     Ok(config.name)
 }
@@ -122,16 +122,16 @@ async fn drain_with_agent(config: &NodeConfig, timeout: Duration) -> Result<(), 
 
 /// Stops the running agent with SIGTERM and takes its lock.
 async fn stop_agent(config: &NodeConfig) -> Result<DataDirLock, AgentError> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         match DataDirLock::acquire(&config.data_dir) {
-            Err(AgentError::Running { pid, .. }) if began.elapsed() < AGENT_STOP_TIMEOUT => {
+            Err(AgentError::Running { pid, .. }) if started.elapsed() < AGENT_STOP_TIMEOUT => {
                 if let Some(pid) = pid {
                     let _ = kill_process(pid, Signal::TERM); // it may have exited already
                 }
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
-            taken => return taken,
+            result => return result,
         }
     }
 }

@@ -18,20 +18,20 @@ impl ResolvConf {
     pub fn from_host(keep_loopback: bool) -> ResolvConf {
         let read =
             |path: &str| std::fs::read_to_string(Path::new(path)).ok().map(|text| ResolvConf::parse(&text));
-        let mut first = read("/etc/resolv.conf").unwrap_or_default();
-        if first.servers.iter().all(IpAddr::is_loopback)
-            && let Some(behind) = read("/run/systemd/resolve/resolv.conf")
+        let mut conf = read("/etc/resolv.conf").unwrap_or_default();
+        if conf.servers.iter().all(IpAddr::is_loopback)
+            && let Some(upstream_conf) = read("/run/systemd/resolve/resolv.conf")
         {
-            first = behind;
+            conf = upstream_conf;
         }
         if !keep_loopback {
-            first.servers.retain(|server| !server.is_loopback());
+            conf.servers.retain(|server| !server.is_loopback());
         }
-        first
+        conf
     }
 
     pub fn parse(text: &str) -> ResolvConf {
-        let mut found = ResolvConf::default();
+        let mut conf = ResolvConf::default();
         for line in text.lines() {
             let mut words = line.split(['#', ';']).next().unwrap_or_default().split_whitespace();
             let rest =
@@ -39,17 +39,16 @@ impl ResolvConf {
             match words.next() {
                 // A scope (`%eth0`) is meaningless in another namespace.
                 Some("nameserver") => {
-                    found
-                        .servers
+                    conf.servers
                         .extend(words.next().and_then(|word| word.split('%').next()?.parse::<IpAddr>().ok()));
                 }
                 // The last line wins, as in the C library.
-                Some("search" | "domain") => found.search = rest(&mut words),
-                Some("options") => found.options.extend(rest(&mut words)),
+                Some("search" | "domain") => conf.search = rest(&mut words),
+                Some("options") => conf.options.extend(rest(&mut words)),
                 _ => {}
             }
         }
-        found
+        conf
     }
 
     /// Formats the configuration as a `resolv.conf` for pods.

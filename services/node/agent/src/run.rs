@@ -155,19 +155,19 @@ impl NodeAgent {
                 cause: Box::new(cause),
             })?,
         };
-        let second = network::dual_stack::second_address(&config, &connector, address);
-        let (second, ()) = tokio::join!(second, warn_of_skew(&client, &target));
-        config.node_ipv6 = second?;
+        let ipv6_address = network::dual_stack::ipv6_node_address(&config, &connector, address);
+        let (ipv6_address, ()) = tokio::join!(ipv6_address, warn_of_skew(&client, &target));
+        config.node_ipv6 = ipv6_address?;
 
-        let api_at = tunnel::start(&config, &connector, &client, address, tasks).await?;
-        let network = network::start(&config, &connector, address, api_at, &resolvers, tasks).await?;
+        let api_listener = tunnel::start(&config, &connector, &client, address, tasks).await?;
+        let network = network::start(&config, &connector, address, api_listener, &resolvers, tasks).await?;
 
-        let (serving_to, serving) = watch::channel(None);
+        let (serving_tx, serving) = watch::channel(None);
         tasks.spawn(certificates::rotate_serving_certificate(
             config.clone(),
             address,
             client.clone(),
-            serving_to,
+            serving_tx,
         ));
         tasks.spawn(certificates::rotate_client_certificate(
             config.clone(),
@@ -184,7 +184,8 @@ impl NodeAgent {
         })?;
         let settings =
             kubelet_config(&config, &credentials, client, &containerd, address, resolv_conf, serving);
-        let settings = node_kubelet::KubeletConfig { on_addresses: network.on_addresses(), ..settings };
+        let settings =
+            node_kubelet::KubeletConfig { pod_address_hook: network.pod_address_hook(), ..settings };
         let kubelet = Kubelet::run(settings, tasks).await?;
         Ok(NodeAgent { config, address, kubelet, containerd })
     }
@@ -208,7 +209,7 @@ impl NodeAgent {
         tasks.stop(COMPONENT_STOP_TIMEOUT).await;
         clean_up_previous_run(&self.config).await;
         cgroups::cleanup(&self.config.cgroup_root()).await;
-        if let Err(error) = network::clean().await {
+        if let Err(error) = network::clean_up().await {
             warn!(error = %base_error::chain(&error), "failed to remove some network rules");
         }
     }
@@ -319,11 +320,11 @@ fn kubelet_config(
 ) -> node_kubelet::KubeletConfig {
     let capacity = match &config.capacity {
         None => NodeCapacity::detect(&config.data_dir),
-        Some(given) => NodeCapacity {
-            cpu_millis: given.cpu_millis,
-            memory_bytes: given.memory_bytes,
-            ephemeral_storage_bytes: given.ephemeral_storage_bytes,
-            pods: given.pods,
+        Some(configured) => NodeCapacity {
+            cpu_millis: configured.cpu_millis,
+            memory_bytes: configured.memory_bytes,
+            ephemeral_storage_bytes: configured.ephemeral_storage_bytes,
+            pods: configured.pods,
         },
     };
     let taints = config.taints.iter().map(|taint| Taint {
@@ -347,7 +348,7 @@ fn kubelet_config(
         taints: taints.collect(),
         pods: config.pods.clone().unwrap_or_default(),
         machine: config.machine.clone().unwrap_or_default(),
-        on_addresses: None,
+        pod_address_hook: None,
         serving: ServingConfig {
             listen: SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), config.kubelet_port),
             identity,

@@ -59,31 +59,31 @@ pub async fn start(
         let connector = connector.clone();
         async move { connector.connect_h2().await }
     };
-    let allow = move |to| is_allowed(to, address, &config, &host_pods.state());
+    let allow = move |destination| is_allowed(destination, address, &config, &host_pods.state());
     let tunnel = TunnelClient::new(settings, connect, allow);
     let (running, stopping) = (tunnel.clone(), tasks.stopping());
     tasks.spawn_graceful(async move { running.run(stopping).await });
 
     let subject = "the Service kubernetes";
     let api = listen(subject, address, API_PORT, TcpListener::bind).await?;
-    let api_at = api.local_addr();
+    let api_listener = api.local_addr();
     tasks.spawn(serve_api(api, tunnel));
-    api_at.map_err(|cause| AgentError::Listen { subject, address: (address, 0).into(), cause })
+    api_listener.map_err(|cause| AgentError::Listen { subject, address: (address, 0).into(), cause })
 }
 
-/// Returns true if the API server may connect to `to`. Only the kubelet, pods and Services are allowed, and
-/// nothing else on the machine or its network. A host-network pod, such as many webhooks, is reachable only
-/// on the ports it declares.
-fn is_allowed(to: SocketAddr, node: IpAddr, config: &NodeConfig, host_pods: &[Arc<Pod>]) -> bool {
-    let (ip, port) = (to.ip(), to.port());
+/// Returns true if the API server may connect to `destination`. Only the kubelet, pods and Services are
+/// allowed, and nothing else on the machine or its network. A host-network pod, such as many webhooks, is
+/// reachable only on the ports it declares.
+fn is_allowed(destination: SocketAddr, node: IpAddr, config: &NodeConfig, host_pods: &[Arc<Pod>]) -> bool {
+    let (ip, port) = (destination.ip(), destination.port());
     if ip == node || Some(ip) == config.node_ipv6 {
-        return port == config.kubelet_port || host_pods.iter().any(|pod| declares(pod, port));
+        return port == config.kubelet_port || host_pods.iter().any(|pod| declares_tcp_port(pod, port));
     }
     (ip == Ipv4Addr::LOCALHOST && port == config.kubelet_port)
         || config.cluster.ranges().iter().any(|range| range.contains(ip))
 }
 
-fn declares(pod: &Pod, port: u16) -> bool {
+fn declares_tcp_port(pod: &Pod, port: u16) -> bool {
     let Some(spec) = &pod.spec else { return false };
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     containers.flat_map(|container| container.ports.iter().flatten()).any(|declared| {
@@ -95,9 +95,9 @@ fn declares(pod: &Pod, port: u16) -> bool {
 /// Relays pods' connections to the `kubernetes` Service unchanged. TLS is terminated by the API server.
 async fn serve_api(listener: TcpListener, tunnel: TunnelClient) {
     let slots = FairSlotPool::new(MAX_API_CONNECTIONS);
-    let mut warned: Option<Instant> = None;
+    let mut last_warning: Option<Instant> = None;
     loop {
-        let (stream, from) = match listener.accept().await {
+        let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 warn!(
@@ -108,10 +108,10 @@ async fn serve_api(listener: TcpListener, tunnel: TunnelClient) {
                 continue;
             }
         };
-        let Some(slot) = slots.try_acquire(from.ip()) else {
-            if warned.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
-                warned = Some(Instant::now());
-                warn!(pod = %from.ip(), "a pod has reached its limit of connections to the Service kubernetes");
+        let Some(slot) = slots.try_acquire(peer.ip()) else {
+            if last_warning.is_none_or(|warned_at| warned_at.elapsed() > WARN_INTERVAL) {
+                last_warning = Some(Instant::now());
+                warn!(pod = %peer.ip(), "a pod has reached its limit of connections to the Service kubernetes");
             }
             continue;
         };

@@ -38,12 +38,12 @@ impl CsiDriver {
     pub async fn query(root: &Path, name: &str, endpoint: &Path) -> Result<CsiDriver, CsiError> {
         let socket = translate_stock_path(root, endpoint);
         let connection = PluginConnection::open(&socket)?;
-        let mut client = connection.node();
+        let mut client = connection.node_client();
         let info =
             client.node_get_info(Empty {}).await.map_err(CsiError::for_call("NodeGetInfo"))?.into_inner();
         let response = client.node_get_capabilities(Empty {}).await;
         let offered = response.map_err(CsiError::for_call("NodeGetCapabilities"))?.into_inner().capabilities;
-        let capabilities = offered.iter().filter_map(|one| Some(one.rpc?.r#type())).collect();
+        let capabilities = offered.iter().filter_map(|capability| Some(capability.rpc?.r#type())).collect();
         let mapped_root = (socket != endpoint).then(|| root.to_owned());
         Ok(CsiDriver { name: name.to_owned(), info, capabilities, socket, mapped_root })
     }
@@ -59,8 +59,11 @@ impl CsiDriver {
 
     /// Translates a host path to the path inside the driver's container.
     pub fn container_path(&self, path: &Path) -> String {
-        let below = self.mapped_root.as_ref().and_then(|root| path.strip_prefix(root).ok());
-        below.map_or_else(|| path.to_owned(), |below| Path::new(STOCK_ROOT).join(below)).display().to_string()
+        let relative = self.mapped_root.as_ref().and_then(|root| path.strip_prefix(root).ok());
+        relative
+            .map_or_else(|| path.to_owned(), |relative| Path::new(STOCK_ROOT).join(relative))
+            .display()
+            .to_string()
     }
 }
 
@@ -82,7 +85,7 @@ impl PluginConnection {
     }
 
     /// Returns a CSI node client, which is only usable while `self` is alive.
-    pub(crate) fn node(&self) -> NodeClient<Channel> {
+    pub(crate) fn node_client(&self) -> NodeClient<Channel> {
         NodeClient::new(self.channel())
     }
 }

@@ -74,7 +74,7 @@ pub struct CsiManager {
     announced_to: tokio::sync::Mutex<Option<String>>,
     /// The last `status.volumesInUse` that the API server accepted. The lock is held during a write, to keep
     /// writes in order.
-    reported: tokio::sync::Mutex<Option<Vec<String>>>,
+    reported_in_use: tokio::sync::Mutex<Option<Vec<String>>>,
 }
 
 impl CsiManager {
@@ -103,13 +103,13 @@ impl CsiManager {
             sources,
             drivers: Mutex::default(),
             announced_to: tokio::sync::Mutex::default(),
-            reported: tokio::sync::Mutex::default(),
+            reported_in_use: tokio::sync::Mutex::default(),
         })
     }
 
     fn driver(&self, name: &str) -> Result<Arc<CsiDriver>, CsiError> {
-        let found = self.drivers.lock().values().find(|driver| driver.name == name).cloned();
-        found.ok_or_else(|| CsiError::NotRegistered(name.to_owned()))
+        let registered = self.drivers.lock().values().find(|driver| driver.name == name).cloned();
+        registered.ok_or_else(|| CsiError::NotRegistered(name.to_owned()))
     }
 }
 

@@ -32,23 +32,23 @@ impl CsiManager {
         }
         let (name, params) = (&self.node_name, PostParams::default());
         let csi_nodes = Api::<CSINode>::all(self.client.clone());
-        let known = csi_nodes.get_opt(name).await?;
-        if known.is_none() && entries.is_empty() {
+        let existing = csi_nodes.get_opt(name).await?;
+        if existing.is_none() && entries.is_empty() {
             return Ok(());
         }
         let node = self.label_node(&entries, labels).await?;
-        let mut csi_node = known.clone().unwrap_or_default();
+        let mut csi_node = existing.clone().unwrap_or_default();
         csi_node.metadata.name = Some(name.clone());
         csi_node.metadata.owner_references = Some(node.owner_ref(&()).into_iter().collect());
         // Entries are immutable, so a changed entry is removed and added again.
-        let before = csi_node.spec.drivers.len();
+        let previous_count = csi_node.spec.drivers.len();
         csi_node.spec.drivers.retain(|entry| entries.get(&entry.name) == Some(entry));
-        if csi_node.spec.drivers.len() < before {
+        if csi_node.spec.drivers.len() < previous_count {
             csi_node = csi_nodes.replace(name, &params, &csi_node).await?;
         }
         csi_node.spec.drivers = entries.into_values().collect();
-        match known {
-            Some(known) if known == csi_node => {}
+        match existing {
+            Some(existing) if existing == csi_node => {}
             Some(_) => drop(csi_nodes.replace(name, &params, &csi_node).await?),
             None => drop(csi_nodes.create(&params, &csi_node).await?),
         }
@@ -77,7 +77,7 @@ impl CsiManager {
 
     /// Sets `status.volumesInUse` to the recorded volumes. A volume that is listed there is not detached.
     pub(crate) async fn report_in_use(&self) -> Result<(), CsiError> {
-        let mut reported = self.reported.lock().await;
+        let mut reported = self.reported_in_use.lock().await;
         let in_use = self.records.in_use();
         if reported.as_ref() == Some(&in_use) {
             return Ok(());

@@ -106,16 +106,16 @@ impl CsiManager {
             volume_id: record.volume_handle,
             volume_path: driver.container_path(target),
         };
-        let response = driver.connect()?.node().node_get_volume_stats(request).await;
+        let response = driver.connect()?.node_client().node_get_volume_stats(request).await;
         Ok(response.map_err(CsiError::for_call("NodeGetVolumeStats"))?.into_inner().usage)
     }
 
     /// Unpublishes all of a pod's volumes. A failure does not block the other volumes. [`CsiManager::run`]
     /// updates `volumesInUse` afterwards.
     pub(crate) async fn tear_down(&self, pod_uid: &str) -> Result<(), CsiError> {
-        let all = self.pod_csi_dir(pod_uid);
+        let csi_dir = self.pod_csi_dir(pod_uid);
         let mut outcome = Ok(());
-        for dir in list_dir(&all).map_err(CsiError::for_file(&all))? {
+        for dir in list_dir(&csi_dir).map_err(CsiError::for_file(&csi_dir))? {
             outcome = outcome.and(self.unpublish_volume(&dir).await);
         }
         outcome
@@ -135,14 +135,20 @@ impl CsiManager {
             volume_id: volume_id.clone(),
             target_path: driver.container_path(&target),
         };
-        ignore_not_found("NodeUnpublishVolume", connection.node().node_unpublish_volume(request).await)?;
+        ignore_not_found(
+            "NodeUnpublishVolume",
+            connection.node_client().node_unpublish_volume(request).await,
+        )?;
         remove_mount_point(&target)?;
         if let Some(staging) =
             self.staging_path(&driver, &record).filter(|_| self.records.user_count(&record) == 1)
         {
             let request =
                 NodeUnstageVolumeRequest { volume_id, staging_target_path: driver.container_path(&staging) };
-            ignore_not_found("NodeUnstageVolume", connection.node().node_unstage_volume(request).await)?;
+            ignore_not_found(
+                "NodeUnstageVolume",
+                connection.node_client().node_unstage_volume(request).await,
+            )?;
             staging.ancestors().take(2).try_for_each(remove_mount_point)?;
         }
         self.records.remove(dir)
@@ -183,7 +189,9 @@ impl<'a> VolumePublication<'a> {
         let deadline = Instant::now() + ATTACH_TIMEOUT;
         loop {
             let status = match attachments.get(name).await {
-                Ok(found) => found.status.filter(|_| found.metadata.deletion_timestamp.is_none()),
+                Ok(attachment) => {
+                    attachment.status.filter(|_| attachment.metadata.deletion_timestamp.is_none())
+                }
                 // The node authorizer returns 403 for an attachment that does not exist.
                 Err(kube::Error::Api(response)) if matches!(response.code, 403 | 404) => None,
                 Err(error) => return Err(error.into()),
@@ -217,7 +225,7 @@ impl<'a> VolumePublication<'a> {
             secrets: self.secrets(source.node_stage_secret_ref.as_ref()).await?,
             volume_context: source.volume_attributes.clone().unwrap_or_default(),
         };
-        let response = self.driver.connect()?.node().node_stage_volume(request).await;
+        let response = self.driver.connect()?.node_client().node_stage_volume(request).await;
         response.map(drop).map_err(CsiError::for_call("NodeStageVolume"))
     }
 
@@ -235,10 +243,10 @@ impl<'a> VolumePublication<'a> {
         };
         if let Some(tokens) = self.tokens().await? {
             let in_secrets = self.spec.service_account_token_in_secrets == Some(true);
-            let place = if in_secrets { &mut request.secrets } else { &mut request.volume_context };
-            place.insert(SERVICE_ACCOUNT_TOKENS_KEY.to_owned(), tokens);
+            let destination = if in_secrets { &mut request.secrets } else { &mut request.volume_context };
+            destination.insert(SERVICE_ACCOUNT_TOKENS_KEY.to_owned(), tokens);
         }
-        let response = self.driver.connect()?.node().node_publish_volume(request).await;
+        let response = self.driver.connect()?.node_client().node_publish_volume(request).await;
         response.map(drop).map_err(CsiError::for_call("NodePublishVolume"))
     }
 
@@ -259,13 +267,13 @@ impl<'a> VolumePublication<'a> {
             volume_capability: Some(self.volume.capability(&self.driver.capabilities)),
             secrets: self.secrets(self.volume.source.node_expand_secret_ref.as_ref()).await?,
         };
-        let response = self.driver.connect()?.node().node_expand_volume(request).await;
+        let response = self.driver.connect()?.node_client().node_expand_volume(request).await;
         response.map_err(CsiError::for_call("NodeExpandVolume"))?;
 
         let claim = &bound.claim;
         let mut conditions =
             claim.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-        conditions.retain(|one| !RESIZE_CONDITIONS.contains(&one.type_.as_str()));
+        conditions.retain(|condition| !RESIZE_CONDITIONS.contains(&condition.type_.as_str()));
         let patch = json!({
             "metadata": { "resourceVersion": claim.resource_version() },
             "status": { "capacity": { "storage": size }, "conditions": conditions, "allocatedResourceStatuses": null },

@@ -50,8 +50,8 @@ impl PublicationRecord {
 
     /// Returns the staging path, which all pods share.
     pub fn staging_path(&self, root: &Path) -> PathBuf {
-        let of_driver = root.join("plugins/kubernetes.io/csi").join(&self.driver_name);
-        of_driver.join(digest(&[&self.volume_handle])).join("globalmount")
+        let driver_dir = root.join("plugins/kubernetes.io/csi").join(&self.driver_name);
+        driver_dir.join(digest(&[&self.volume_handle])).join("globalmount")
     }
 }
 
@@ -93,12 +93,12 @@ impl PublicationRecords {
 
     pub fn add(&self, dir: &Path, record: &PublicationRecord) -> Result<(), CsiError> {
         match self.get(dir) {
-            Some(known) if known == *record => return Ok(()),
+            Some(existing) if existing == *record => return Ok(()),
             // An inline volume that is named like one of the pod's PersistentVolumes.
-            Some(known) if known.unique_name() != record.unique_name() => {
+            Some(existing) if existing.unique_name() != record.unique_name() => {
                 return Err(CsiError::FailedPrecondition(format!(
                     "the volume's directory is already used by {}",
-                    known.unique_name()
+                    existing.unique_name()
                 )));
             }
             _ => {}
@@ -126,13 +126,13 @@ impl PublicationRecords {
 
     /// Returns the number of pods that use this volume.
     pub fn user_count(&self, record: &PublicationRecord) -> usize {
-        self.by_dir.lock().values().filter(|one| one.unique_name() == record.unique_name()).count()
+        self.by_dir.lock().values().filter(|other| other.unique_name() == record.unique_name()).count()
     }
 
     /// Returns the unique names of the attached volumes that are used by a pod.
     pub fn in_use(&self) -> Vec<String> {
         let records = self.by_dir.lock();
-        let attached = records.values().filter(|one| one.attachment.is_some());
+        let attached = records.values().filter(|record| record.attachment.is_some());
         attached.map(PublicationRecord::unique_name).collect::<BTreeSet<_>>().into_iter().collect()
     }
 }

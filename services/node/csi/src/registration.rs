@@ -53,22 +53,22 @@ struct RegistrationSocket {
 impl CsiManager {
     /// Registers and deregisters drivers, and reports them and their volumes to the API server. Never
     /// returns.
-    pub async fn run(self: Arc<CsiManager>, others: Arc<dyn PluginHandler>) {
-        let mut known: BTreeMap<PathBuf, RegistrationSocket> = BTreeMap::new();
+    pub async fn run(self: Arc<CsiManager>, other_plugins: Arc<dyn PluginHandler>) {
+        let mut tracked: BTreeMap<PathBuf, RegistrationSocket> = BTreeMap::new();
         loop {
-            let found = sockets(&self.root.join(REGISTRY_DIR));
-            for (path, mut socket) in std::mem::take(&mut known) {
-                if found.get(&path) == Some(&socket.modified) {
-                    known.insert(path, socket);
+            let discovered = find_sockets(&self.root.join(REGISTRY_DIR));
+            for (path, mut socket) in std::mem::take(&mut tracked) {
+                if discovered.get(&path) == Some(&socket.modified) {
+                    tracked.insert(path, socket);
                 } else {
                     socket.task.shutdown().await;
-                    self.deregister(&path, &*others).await;
+                    self.deregister(&path, &*other_plugins).await;
                 }
             }
-            for (path, modified) in found {
-                known.entry(path).or_insert_with_key(|path| {
+            for (path, modified) in discovered {
+                tracked.entry(path).or_insert_with_key(|path| {
                     let mut task = JoinSet::new();
-                    task.spawn(self.clone().register_with_retry(path.clone(), others.clone()));
+                    task.spawn(self.clone().register_with_retry(path.clone(), other_plugins.clone()));
                     RegistrationSocket { modified, task }
                 });
             }
@@ -82,22 +82,27 @@ impl CsiManager {
         }
     }
 
-    async fn register_with_retry(self: Arc<CsiManager>, socket: PathBuf, others: Arc<dyn PluginHandler>) {
+    async fn register_with_retry(
+        self: Arc<CsiManager>,
+        socket: PathBuf,
+        other_plugins: Arc<dyn PluginHandler>,
+    ) {
         let mut delays = ExponentialBackoff { initial: SCAN_INTERVAL, max: MAX_BACKOFF }.delays();
         loop {
-            let error = match tokio::time::timeout(REGISTER_TIMEOUT, self.register(&socket, &*others)).await {
-                Ok(Ok(())) => return,
-                Ok(Err(error)) => base_error::chain(&error).to_string(),
-                Err(late) => late.to_string(),
-            };
+            let error =
+                match tokio::time::timeout(REGISTER_TIMEOUT, self.register(&socket, &*other_plugins)).await {
+                    Ok(Ok(())) => return,
+                    Ok(Err(error)) => base_error::chain(&error).to_string(),
+                    Err(elapsed) => elapsed.to_string(),
+                };
             tracing::warn!(socket = %socket.display(), error, "failed to register plug-in");
-            self.deregister(&socket, &*others).await;
+            self.deregister(&socket, &*other_plugins).await;
             tokio::time::sleep(delays.next_delay()).await;
         }
     }
 
-    async fn deregister(&self, socket: &Path, others: &dyn PluginHandler) {
-        others.remove(socket);
+    async fn deregister(&self, socket: &Path, other_plugins: &dyn PluginHandler) {
+        other_plugins.remove(socket);
         let mut announced_to = self.announced_to.lock().await;
         if self.drivers.lock().remove(socket).is_some() {
             *announced_to = None;
@@ -108,7 +113,7 @@ impl CsiManager {
         let Some(node) = self.node.borrow().clone() else { return Ok(()) };
         let mut announced_to = self.announced_to.lock().await;
         if *announced_to != node.metadata.uid {
-            *self.reported.lock().await = None;
+            *self.reported_in_use.lock().await = None;
             self.announce_drivers().await?;
             announced_to.clone_from(&node.metadata.uid);
         }
@@ -116,13 +121,14 @@ impl CsiManager {
         self.report_in_use().await
     }
 
-    async fn register(&self, socket: &Path, others: &dyn PluginHandler) -> Result<(), CsiError> {
+    async fn register(&self, socket: &Path, other_plugins: &dyn PluginHandler) -> Result<(), CsiError> {
         let connection = PluginConnection::open(socket)?;
         let mut plugin = RegistrationClient::new(connection.channel());
         let info = plugin.get_info(InfoRequest {}).await.map_err(CsiError::for_call("GetInfo"))?.into_inner();
         let added = async {
             let endpoint = if info.endpoint.is_empty() { socket } else { Path::new(&info.endpoint) };
-            if let Some(added) = others.add(socket, &info, translate_stock_path(&self.root, endpoint)) {
+            if let Some(added) = other_plugins.add(socket, &info, translate_stock_path(&self.root, endpoint))
+            {
                 return added.map_err(CsiError::FailedPrecondition);
             }
             validate_plugin(&info).map_err(CsiError::FailedPrecondition)?;
@@ -148,22 +154,22 @@ impl CsiManager {
 }
 
 /// Finds the sockets below `top`. Skips hidden entries and does not follow symlinks.
-fn sockets(top: &Path) -> BTreeMap<PathBuf, SystemTime> {
-    let (mut found, mut dirs, mut left) =
+fn find_sockets(top: &Path) -> BTreeMap<PathBuf, SystemTime> {
+    let (mut sockets, mut dirs, mut remaining) =
         (BTreeMap::new(), VecDeque::from([top.to_owned()]), MAX_SCAN_ENTRIES);
     while let Some(dir) = dirs.pop_front() {
-        for entry in std::fs::read_dir(dir).into_iter().flatten().flatten().take(left) {
-            left -= 1;
+        for entry in std::fs::read_dir(dir).into_iter().flatten().flatten().take(remaining) {
+            remaining -= 1;
             let hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
             let Some(meta) = entry.metadata().ok().filter(|_| !hidden) else { continue };
             if meta.is_dir() {
                 dirs.push_back(entry.path());
             } else if meta.file_type().is_socket() {
-                found.extend(meta.modified().map(|modified| (entry.path(), modified)));
+                sockets.extend(meta.modified().map(|modified| (entry.path(), modified)));
             }
         }
     }
-    found
+    sockets
 }
 
 /// Checks that the plug-in is a supported CSI driver. The name is validated because it is used as a directory
@@ -176,7 +182,7 @@ fn validate_plugin(info: &PluginInfo) -> Result<(), String> {
     if !name.starts_with(|first: char| first.is_ascii_alphanumeric()) || name.contains('/') {
         return Err(format!("invalid driver name {name:?}"));
     }
-    if !info.supported_versions.iter().any(|one| one.trim_start_matches('v').starts_with("1.")) {
+    if !info.supported_versions.iter().any(|version| version.trim_start_matches('v').starts_with("1.")) {
         return Err(format!("driver {name} does not support CSI version 1.x"));
     }
     Ok(())

@@ -91,16 +91,16 @@ impl CsiVolume {
         })
     }
 
-    pub fn capability(&self, offered: &[Capability]) -> VolumeCapability {
-        let counts_writers = offered.contains(&Capability::SingleNodeMultiWriter);
+    pub fn capability(&self, driver_capabilities: &[Capability]) -> VolumeCapability {
+        let supports_multi_writer = driver_capabilities.contains(&Capability::SingleNodeMultiWriter);
         let mode = match self.access_modes.first().map(String::as_str) {
             Some("ReadOnlyMany") => Mode::MultiNodeReaderOnly,
             Some("ReadWriteMany") => Mode::MultiNodeMultiWriter,
-            Some("ReadWriteOncePod") if counts_writers => Mode::SingleNodeSingleWriter,
-            _ if counts_writers => Mode::SingleNodeMultiWriter,
+            Some("ReadWriteOncePod") if supports_multi_writer => Mode::SingleNodeSingleWriter,
+            _ if supports_multi_writer => Mode::SingleNodeMultiWriter,
             _ => Mode::SingleNodeWriter,
         };
-        let group = self.fs_group.filter(|_| offered.contains(&Capability::VolumeMountGroup));
+        let group = self.fs_group.filter(|_| driver_capabilities.contains(&Capability::VolumeMountGroup));
         let mount = MountVolume {
             fs_type: self.source.fs_type.clone().unwrap_or_default(),
             mount_flags: self.mount_options.clone(),
@@ -118,7 +118,7 @@ impl CsiVolume {
 
     /// Returns true if the kubelet must apply `fsGroup`. This follows `fsGroupPolicy` (KEP-1682), unless the
     /// driver applies the group itself (KEP-2317).
-    pub fn needs_fs_group(&self, spec: &CSIDriverSpec, offered: &[Capability]) -> bool {
+    pub fn needs_fs_group(&self, spec: &CSIDriverSpec, driver_capabilities: &[Capability]) -> bool {
         let by_policy = match spec.fs_group_policy.as_deref() {
             Some("None") => false,
             Some("File") => true,
@@ -127,7 +127,7 @@ impl CsiVolume {
                     && self.access_modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"))
             }
         };
-        by_policy && !self.block && !offered.contains(&Capability::VolumeMountGroup)
+        by_policy && !self.block && !driver_capabilities.contains(&Capability::VolumeMountGroup)
     }
 
     /// Returns the volume context: the volume's attributes, overlaid with pod information if the driver sets
@@ -135,7 +135,7 @@ impl CsiVolume {
     pub fn context(&self, pod: &Pod, spec: &CSIDriverSpec) -> BTreeMap<String, String> {
         let mut context = self.source.volume_attributes.clone().unwrap_or_default();
         if spec.pod_info_on_mount == Some(true) {
-            let facts = [
+            let pod_info = [
                 ("pod.name", pod.metadata.name.clone()),
                 ("pod.namespace", pod.metadata.namespace.clone()),
                 ("pod.uid", pod.metadata.uid.clone()),
@@ -143,7 +143,7 @@ impl CsiVolume {
                 ("ephemeral", Some((self.lifecycle == LifecycleMode::Ephemeral).to_string())),
             ];
             context.extend(
-                facts.map(|(key, value)| (format!("csi.storage.k8s.io/{key}"), value.unwrap_or_default())),
+                pod_info.map(|(key, value)| (format!("csi.storage.k8s.io/{key}"), value.unwrap_or_default())),
             );
         }
         context
@@ -154,13 +154,13 @@ impl CsiVolume {
 /// must finish the resize.
 pub(crate) fn pending_size(bound: &BoundClaim) -> Option<&Quantity> {
     let status = bound.claim.status.as_ref()?;
-    let state = status.allocated_resource_statuses.as_ref().and_then(|all| all.get("storage"));
-    let handed_over = state
+    let state = status.allocated_resource_statuses.as_ref().and_then(|statuses| statuses.get("storage"));
+    let awaits_node_resize = state
         .is_some_and(|state| state == "NodeResizePending" || state == "NodeResizeInProgress")
-        || status.conditions.iter().flatten().any(|one| one.type_ == "FileSystemResizePending");
+        || status.conditions.iter().flatten().any(|condition| condition.type_ == "FileSystemResizePending");
     let size = bound.volume.spec.as_ref()?.capacity.as_ref()?.get("storage")?;
-    let has = status.capacity.as_ref()?.get("storage")?;
-    (handed_over && quantity::value(size) > quantity::value(has)).then_some(size)
+    let current_size = status.capacity.as_ref()?.get("storage")?;
+    (awaits_node_resize && quantity::value(size) > quantity::value(current_size)).then_some(size)
 }
 
 #[cfg(test)]
@@ -233,15 +233,14 @@ mod tests {
 
     #[test]
     fn file_system_is_expanded_after_its_volume() {
-        for (has, state, grows) in [
+        for (current_size, state, grows) in [
             ("1Gi", "NodeResizePending", true),
             ("1Gi", "NodeResizeInProgress", true),
             ("1Gi", "ControllerResizeInProgress", false),
             ("2048Mi", "NodeResizePending", false),
         ] {
-            let status =
-                json!({ "capacity": { "storage": has }, "allocatedResourceStatuses": { "storage": state } });
-            assert_eq!(pending_size(&bound("", "", status)).is_some(), grows, "{has} {state}");
+            let status = json!({ "capacity": { "storage": current_size }, "allocatedResourceStatuses": { "storage": state } });
+            assert_eq!(pending_size(&bound("", "", status)).is_some(), grows, "{current_size} {state}");
         }
     }
 }

@@ -86,7 +86,8 @@ impl DraManager {
     /// # Errors
     /// Fails if none of `services` is supported.
     pub fn add(&self, registration: &Path, name: &str, endpoint: PathBuf, services: &[String]) -> Result<()> {
-        let service = SERVICES.into_iter().find(|known| services.iter().any(|one| one == known));
+        let service =
+            SERVICES.into_iter().find(|supported| services.iter().any(|offered| offered == supported));
         let service = service.with_context(|| format!("driver {name} supports none of {SERVICES:?}"))?;
         let operation_lock = self.driver(name).map(|older| older.operation_lock).unwrap_or_default();
         self.registered.lock().push(DraDriver {
@@ -101,7 +102,7 @@ impl DraManager {
 
     /// Removes the driver that registered on the socket `registration`, if there is one.
     pub fn remove(self: &Arc<Self>, registration: &Path) {
-        for removed in self.registered.lock().extract_if(.., |one| one.registration == registration) {
+        for removed in self.registered.lock().extract_if(.., |driver| driver.registration == registration) {
             self.tasks.spawn(self.clone().wipe_slices(removed.name));
         }
     }
@@ -117,10 +118,11 @@ impl DraManager {
         for name in claim_names(pod)? {
             let api = Api::<ResourceClaim>::namespaced(self.client.clone(), namespace);
             let read = async { anyhow::Ok(tokio::time::timeout(CLAIM_READ_TIMEOUT, api.get(name)).await??) };
-            let found = read.await.with_context(|| format!("failed to read ResourceClaim {name}"))?;
-            let status = found.status.unwrap_or_default();
+            let resource_claim =
+                read.await.with_context(|| format!("failed to read ResourceClaim {name}"))?;
+            let status = resource_claim.status.unwrap_or_default();
             ensure!(
-                status.reserved_for.iter().flatten().any(|one| one.uid == uid),
+                status.reserved_for.iter().flatten().any(|entry| entry.uid == uid),
                 "ResourceClaim {name} is not reserved for this pod"
             );
             let allocation =
@@ -128,10 +130,10 @@ impl DraManager {
             let results = allocation.devices.and_then(|devices| devices.results).unwrap_or_default();
             let claim = Claim {
                 namespace: namespace.to_owned(),
-                uid: found.metadata.uid.unwrap_or_default(),
+                uid: resource_claim.metadata.uid.unwrap_or_default(),
                 name: name.to_owned(),
             };
-            for driver in BTreeSet::from_iter(results.into_iter().map(|one| one.driver)) {
+            for driver in BTreeSet::from_iter(results.into_iter().map(|entry| entry.driver)) {
                 let claim_use =
                     ClaimUse { pod: uid.to_owned(), driver, claim: claim.clone(), devices: Vec::new() };
                 self.prepare_one(claim_use).await.with_context(|| format!("ResourceClaim {name}"))?;
@@ -142,21 +144,24 @@ impl DraManager {
 
     /// Returns the CDI names of the prepared devices that this container requests.
     pub fn cdi_devices(&self, pod: &Pod, container: &Container) -> BTreeSet<String> {
-        let claims = container.resources.iter().flat_map(|all| all.claims.iter().flatten());
-        let mut requested = Vec::from_iter(claims.filter_map(|one| {
-            Some((claim_name(pod, &one.name)??, one.request.as_deref().unwrap_or_default()))
+        let claims = container.resources.iter().flat_map(|resources| resources.claims.iter().flatten());
+        let mut requested = Vec::from_iter(claims.filter_map(|entry| {
+            Some((claim_name(pod, &entry.name)??, entry.request.as_deref().unwrap_or_default()))
         }));
         if let Some(extended) =
             pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref())
         {
-            let own = extended.request_mappings.iter().filter(|one| one.container_name == container.name);
-            requested
-                .extend(own.map(|one| (extended.resource_claim_name.as_str(), one.request_name.as_str())));
+            let mappings =
+                extended.request_mappings.iter().filter(|entry| entry.container_name == container.name);
+            requested.extend(
+                mappings.map(|entry| (extended.resource_claim_name.as_str(), entry.request_name.as_str())),
+            );
         }
         let mut names = BTreeSet::new();
-        for used in self.uses.read().iter().filter(|one| pod.metadata.uid.as_ref() == Some(&one.pod)) {
-            for (_, request) in requested.iter().filter(|(claim, _)| *claim == used.claim.name) {
-                let devices = used.devices.iter().filter(|device| matches_request(device, request));
+        for claim_use in self.uses.read().iter().filter(|entry| pod.metadata.uid.as_ref() == Some(&entry.pod))
+        {
+            for (_, request) in requested.iter().filter(|(claim, _)| *claim == claim_use.claim.name) {
+                let devices = claim_use.devices.iter().filter(|device| matches_request(device, request));
                 names.extend(devices.flat_map(|device| device.cdi_device_ids.clone()));
             }
         }
@@ -166,25 +171,26 @@ impl DraManager {
     /// Releases a pod's claims, and unprepares those that no other pod uses. All of its containers must have
     /// stopped.
     pub async fn unprepare(&self, pod_uid: &str) -> Result<()> {
-        let own = Vec::from_iter(self.uses.read().iter().filter(|one| one.pod == pod_uid).cloned());
-        for used in own {
-            let driver = self.driver(&used.driver)?;
+        let pod_uses = Vec::from_iter(self.uses.read().iter().filter(|entry| entry.pod == pod_uid).cloned());
+        for claim_use in pod_uses {
+            let driver = self.driver(&claim_use.driver)?;
             let _guard = driver.operation_lock.lock().await;
             let is_shared =
-                self.uses.read().iter().any(|other| other.is_same_claim(&used) && other.pod != pod_uid);
+                self.uses.read().iter().any(|other| other.is_same_claim(&claim_use) && other.pod != pod_uid);
             if !is_shared {
-                let all: UnpreparedClaims = driver.call("NodeUnprepareResources", &used.claim).await?;
-                let error = claim_result(all.by_uid, &used.claim)?.error;
+                let response: UnpreparedClaims =
+                    driver.call("NodeUnprepareResources", &claim_use.claim).await?;
+                let error = claim_result(response.by_uid, &claim_use.claim)?.error;
                 ensure!(error.is_empty(), "NodeUnprepareResources: {error}");
             }
-            self.uses.update(|uses| uses.retain(|other| *other != used))?;
+            self.uses.update(|uses| uses.retain(|other| *other != claim_use))?;
         }
         Ok(())
     }
 
     /// Returns the UIDs of the pods that have claims to unprepare.
     pub fn pods(&self) -> BTreeSet<String> {
-        self.uses.read().iter().map(|one| one.pod.clone()).collect()
+        self.uses.read().iter().map(|claim_use| claim_use.pod.clone()).collect()
     }
 
     async fn prepare_one(&self, claim_use: ClaimUse) -> Result<()> {
@@ -197,22 +203,24 @@ impl DraManager {
             })
         };
         record(Vec::new())?;
-        let all: PreparedClaims = driver.call("NodePrepareResources", &claim_use.claim).await?;
-        let prepared = claim_result(all.by_uid, &claim_use.claim)?;
+        let response: PreparedClaims = driver.call("NodePrepareResources", &claim_use.claim).await?;
+        let prepared = claim_result(response.by_uid, &claim_use.claim)?;
         ensure!(prepared.error.is_empty(), "NodePrepareResources: {}", prepared.error);
         record(prepared.devices)
     }
 
     async fn wipe_slices(self: Arc<Self>, driver: String) {
         let slices = Api::<ResourceSlice>::all(self.client.clone());
-        let own =
+        let selector =
             ListParams::default().fields(&format!("spec.nodeName={},spec.driver={driver}", self.node_name));
         loop {
             tokio::time::sleep(SLICE_WIPE_DELAY).await;
             if self.driver(&driver).is_ok() {
                 return;
             }
-            let Err(error) = slices.delete_collection(&DeleteParams::default(), &own).await else { return };
+            let Err(error) = slices.delete_collection(&DeleteParams::default(), &selector).await else {
+                return;
+            };
             tracing::warn!(
                 driver,
                 error = %base_error::chain(&error),
@@ -222,8 +230,8 @@ impl DraManager {
     }
 
     fn driver(&self, name: &str) -> Result<DraDriver> {
-        let found = self.registered.lock().iter().rfind(|one| one.name == name).cloned();
-        found.with_context(|| format!("DRA driver {name} is not registered"))
+        let latest = self.registered.lock().iter().rfind(|driver| driver.name == name).cloned();
+        latest.with_context(|| format!("DRA driver {name} is not registered"))
     }
 }
 
@@ -260,7 +268,8 @@ fn claim_result<T>(mut by_uid: BTreeMap<String, T>, claim: &Claim) -> Result<T> 
 /// resources (KEP-5004).
 fn claim_names(pod: &Pod) -> Result<BTreeSet<&str>> {
     let extended = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
-    let mut names = BTreeSet::from_iter(extended.map(|one| one.resource_claim_name.as_str()));
+    let mut names =
+        BTreeSet::from_iter(extended.map(|claim_status| claim_status.resource_claim_name.as_str()));
     for entry in pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten()) {
         names.extend(
             claim_name(pod, &entry.name)
@@ -273,13 +282,19 @@ fn claim_names(pod: &Pod) -> Result<BTreeSet<&str>> {
 /// Returns the name of the ResourceClaim for an entry of `spec.resourceClaims`. `None` means that it is not
 /// known yet, and `Some(None)` that the entry needs no claim.
 fn claim_name<'a>(pod: &'a Pod, entry: &str) -> Option<Option<&'a str>> {
-    let stated = pod.spec.as_ref()?.resource_claims.as_ref()?.iter().find(|one| one.name == entry)?;
-    if let Some(name) = &stated.resource_claim_name {
+    let spec_entry =
+        pod.spec.as_ref()?.resource_claims.as_ref()?.iter().find(|candidate| candidate.name == entry)?;
+    if let Some(name) = &spec_entry.resource_claim_name {
         return Some(Some(name));
     }
-    let modified =
-        pod.status.as_ref()?.resource_claim_statuses.as_ref()?.iter().find(|one| one.name == entry)?;
-    Some(modified.resource_claim_name.as_deref())
+    let status_entry = pod
+        .status
+        .as_ref()?
+        .resource_claim_statuses
+        .as_ref()?
+        .iter()
+        .find(|candidate| candidate.name == entry)?;
+    Some(status_entry.resource_claim_name.as_deref())
 }
 
 /// Returns true if `device` was allocated for `request`. An empty request matches the whole claim. A driver

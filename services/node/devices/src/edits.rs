@@ -27,32 +27,32 @@ const MAX_SPEC_BYTES: u64 = 4 << 20;
 /// `root` is the kubelet's directory.
 pub fn apply(allocation: Allocation, root: &Path, config: &mut ContainerConfig) {
     for (key, value) in allocation.envs {
-        if config.envs.iter().all(|own| own.key != key) {
+        if config.envs.iter().all(|existing| existing.key != key) {
             config.envs.push(KeyValue { key, value: value.into_bytes() });
         }
     }
-    for one in allocation.mounts {
-        if config.mounts.iter().all(|own| own.container_path != one.container_path) {
-            let host_path = translate_stock_path(root, Path::new(&one.host_path)).display().to_string();
+    for item in allocation.mounts {
+        if config.mounts.iter().all(|existing| existing.container_path != item.container_path) {
+            let host_path = translate_stock_path(root, Path::new(&item.host_path)).display().to_string();
             config.mounts.push(Mount {
-                container_path: one.container_path,
+                container_path: item.container_path,
                 host_path,
-                readonly: one.read_only,
+                readonly: item.read_only,
                 ..Mount::default()
             });
         }
     }
-    for one in allocation.devices {
+    for item in allocation.devices {
         add_device(
             config,
             Device {
-                container_path: one.container_path,
-                host_path: one.host_path,
-                permissions: one.permissions,
+                container_path: item.container_path,
+                host_path: item.host_path,
+                permissions: item.permissions,
             },
         );
     }
-    config.cdi_devices.extend(allocation.cdi_devices.into_iter().map(|one| CdiDevice { name: one.name }));
+    config.cdi_devices.extend(allocation.cdi_devices.into_iter().map(|item| CdiDevice { name: item.name }));
     for (key, value) in allocation.annotations {
         // The older way to name CDI devices.
         if key.starts_with("cdi.k8s.io/") {
@@ -65,7 +65,7 @@ pub fn apply(allocation: Allocation, root: &Path, config: &mut ContainerConfig) 
 
 /// Returns true if this version of containerd supports CDI devices in a container's configuration.
 pub fn supports_cdi(version: &str) -> bool {
-    let numbers = version.trim_start_matches('v').split(|one: char| !one.is_ascii_digit());
+    let numbers = version.trim_start_matches('v').split(|character: char| !character.is_ascii_digit());
     numbers.map_while(|number| number.parse::<u32>().ok()).ge([1, 7, 2])
 }
 
@@ -74,7 +74,7 @@ pub fn supports_cdi(version: &str) -> bool {
 /// # Errors
 /// Fails if a device is not defined, or needs an edit that the CRI cannot express.
 pub fn resolve_cdi(dirs: &[impl AsRef<Path>], config: &mut ContainerConfig) -> Result<()> {
-    let mut unresolved = BTreeSet::from_iter(config.cdi_devices.drain(..).map(|one| one.name));
+    let mut unresolved = BTreeSet::from_iter(config.cdi_devices.drain(..).map(|cdi_device| cdi_device.name));
     for file in dirs.iter().flat_map(fs::read_dir).flatten().flatten() {
         let Some(CdiSpec { kind, mut devices, container_edits }) = read_spec(&file.path()) else { continue };
         devices.retain(|device| unresolved.remove(&format!("{kind}={}", device.name)));
@@ -136,7 +136,7 @@ impl ContainerEdits {
             bail!("unsupported container edit: {other}");
         }
         for (key, value) in self.env.iter().filter_map(|pair| pair.split_once('=')) {
-            config.envs.retain(|own| own.key != key);
+            config.envs.retain(|existing| existing.key != key);
             config.envs.push(KeyValue { key: key.to_owned(), value: value.into() });
         }
         for DeviceNode { path, host_path, permissions } in self.device_nodes {
@@ -151,29 +151,35 @@ impl ContainerEdits {
             );
         }
         for SpecMount { host_path, container_path, options } in self.mounts {
-            let has = |option: &str| options.iter().any(|one| one == option);
-            let is_plain =
-                |one: &String| ["bind", "rbind", "ro", "rw", "private", "rprivate"].contains(&one.as_str());
+            let has_option = |option: &str| options.iter().any(|candidate| candidate == option);
+            let is_supported_option = |candidate: &String| {
+                ["bind", "rbind", "ro", "rw", "private", "rprivate"].contains(&candidate.as_str())
+            };
             ensure!(
-                (has("bind") || has("rbind")) && options.iter().all(is_plain),
+                (has_option("bind") || has_option("rbind")) && options.iter().all(is_supported_option),
                 "{container_path} is not a plain bind mount"
             );
-            config.mounts.retain(|own| own.container_path != container_path);
-            config.mounts.push(Mount { container_path, host_path, readonly: has("ro"), ..Mount::default() });
+            config.mounts.retain(|existing| existing.container_path != container_path);
+            config.mounts.push(Mount {
+                container_path,
+                host_path,
+                readonly: has_option("ro"),
+                ..Mount::default()
+            });
         }
         Ok(())
     }
 }
 
 fn add_device(config: &mut ContainerConfig, device: Device) {
-    if config.devices.iter().all(|own| own.container_path != device.container_path) {
+    if config.devices.iter().all(|existing| existing.container_path != device.container_path) {
         config.devices.push(device);
     }
 }
 
 /// Reads a specification. An invalid file is skipped, so that it does not break other vendors' devices.
 fn read_spec(path: &Path) -> Option<CdiSpec> {
-    path.extension().filter(|ending| *ending == "json" || *ending == "yaml")?;
+    path.extension().filter(|extension| *extension == "json" || *extension == "yaml")?;
     path.metadata().ok().filter(|file| file.is_file() && file.len() <= MAX_SPEC_BYTES)?;
     let spec = serde_yaml::from_slice(&fs::read(path).ok()?);
     spec.inspect_err(|error| {
@@ -221,11 +227,11 @@ mod tests {
                 cdi_devices: vec![CdiDevice { name: "a.com/gpu=one".into() }],
                 ..Default::default()
             };
-            let found = resolve_cdi(&[&dir], &mut config).map(|()| {
-                let read_only = Vec::from_iter(config.mounts.iter().map(|one| one.readonly));
+            let actual = resolve_cdi(&[&dir], &mut config).map(|()| {
+                let read_only = Vec::from_iter(config.mounts.iter().map(|mount| mount.readonly));
                 format!("{} variables, {} files, {read_only:?}", config.envs.len(), config.devices.len())
             });
-            assert_eq!(found.unwrap_or_else(|error| error.root_cause().to_string()), expected);
+            assert_eq!(actual.unwrap_or_else(|error| error.root_cause().to_string()), expected);
         }
     }
 }

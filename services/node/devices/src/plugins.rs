@@ -69,28 +69,28 @@ impl DevicePluginManager {
     /// Starts watching the plug-in at `socket`, replacing any earlier plug-in of the same resource.
     pub fn add(self: &Arc<Self>, resource: &str, socket: PathBuf, versions: &[String]) -> Result<()> {
         ensure!(
-            versions.iter().any(|one| one == "v1beta1"),
+            versions.iter().any(|version| version == "v1beta1"),
             "only version v1beta1 of the device plug-in API is supported"
         );
-        ensure!(is_extended(resource), "the ResourceName {resource:?} is invalid");
+        ensure!(is_extended_resource(resource), "the ResourceName {resource:?} is invalid");
         ensure!(self.has_resource(resource) || self.names.read().len() < MAX_RESOURCES, "too many resources");
         self.names.update(|names| names.extend([resource.to_owned()]))?;
         let (watcher, replaced) = oneshot::channel();
-        self.update(resource, |known| known.watcher = Some(watcher));
+        self.update(resource, |state| state.watcher = Some(watcher));
         let (plugins, resource) = (self.clone(), resource.to_owned());
         self.tasks.spawn(async move {
-            let life = async {
+            let watch_then_expire = async {
                 let error =
                     plugins.watch_plugin(&resource, &socket).await.err().map(|error| format!("{error:#}"));
                 tracing::warn!(resource, error, "device plug-in disconnected");
-                plugins.update(&resource, |known| known.healthy = None);
+                plugins.update(&resource, |state| state.healthy = None);
                 tokio::time::sleep(CAPACITY_GRACE_PERIOD).await;
-                plugins.update(&resource, |known| known.capacity = 0);
+                plugins.update(&resource, |state| state.capacity = 0);
             };
             tokio::select! {
                 biased;
                 _ = replaced => {}
-                () = life => {}
+                () = watch_then_expire => {}
             }
         });
         Ok(())
@@ -103,8 +103,8 @@ impl DevicePluginManager {
 
     /// Returns (name, capacity, allocatable) for each resource.
     pub fn counts(&self) -> Vec<(String, usize, usize)> {
-        let count = |(name, one): (&String, &DeviceResource)| {
-            (name.clone(), one.capacity, one.healthy.as_ref().map_or(0, BTreeMap::len))
+        let count = |(name, resource): (&String, &DeviceResource)| {
+            (name.clone(), resource.capacity, resource.healthy.as_ref().map_or(0, BTreeMap::len))
         };
         self.resources.borrow().iter().map(count).collect()
     }
@@ -115,17 +115,17 @@ impl DevicePluginManager {
     }
 
     /// Returns the healthy devices of these resources. Waits up to 30 seconds for disconnected plug-ins.
-    pub async fn healthy(&self, resources: &[&String]) -> DeviceTopology {
-        let healthy_in = |all: &BTreeMap<String, DeviceResource>| -> DeviceTopology {
+    pub async fn healthy_devices(&self, resources: &[&String]) -> DeviceTopology {
+        let healthy_in = |states: &BTreeMap<String, DeviceResource>| -> DeviceTopology {
             resources
                 .iter()
-                .filter_map(|&name| Some((name.clone(), all.get(name)?.healthy.clone()?)))
+                .filter_map(|&name| Some((name.clone(), states.get(name)?.healthy.clone()?)))
                 .collect()
         };
         // A plug-in that has not reconnected by the timeout contributes no devices.
         let _ = tokio::time::timeout(
             RECONNECT_TIMEOUT,
-            self.changes().wait_for(|all| healthy_in(all).len() == resources.len()),
+            self.changes().wait_for(|states| healthy_in(states).len() == resources.len()),
         )
         .await;
         healthy_in(&self.resources.borrow())
@@ -133,7 +133,7 @@ impl DevicePluginManager {
 
     /// Returns the `count` devices that the plug-in prefers: all of `must_include` and some of `others`.
     /// Empty if it has no preference.
-    pub async fn preferred(
+    pub async fn preferred_devices(
         &self,
         resource: &str,
         count: usize,
@@ -184,41 +184,45 @@ impl DevicePluginManager {
     }
 
     async fn watch_plugin(&self, resource: &str, socket: &Path) -> Result<()> {
-        let mut dialled = dial(socket).await;
+        let mut dial_result = dial(socket).await;
         for _ in 1..MAX_DIAL_ATTEMPTS {
-            if dialled.is_ok() {
+            if dial_result.is_ok() {
                 break;
             }
             tokio::time::sleep(DIAL_INTERVAL).await;
-            dialled = dial(socket).await;
+            dial_result = dial(socket).await;
         }
-        let (connection, options) = dialled?;
+        let (connection, options) = dial_result?;
         let mut client = DevicePluginClient::new(connection.channel());
         let mut lists = client.list_and_watch(Empty {}).await?.into_inner();
         while let Some(list) = lists.message().await? {
-            let capacity = BTreeSet::from_iter(list.devices.iter().map(|one| &one.id)).len();
-            let placed = |one: Device| {
-                let nodes = one.topology.unwrap_or_default().nodes;
-                (one.id, nodes.iter().filter_map(|node| node.id.try_into().ok()).collect())
+            let capacity = BTreeSet::from_iter(list.devices.iter().map(|device| &device.id)).len();
+            let with_numa_nodes = |device: Device| {
+                let nodes = device.topology.unwrap_or_default().nodes;
+                (device.id, nodes.iter().filter_map(|node| node.id.try_into().ok()).collect())
             };
-            self.update(resource, |known| {
-                known.capacity = capacity;
-                known.healthy = Some(
-                    list.devices.into_iter().filter(|one| one.health == "Healthy").map(placed).collect(),
+            self.update(resource, |state| {
+                state.capacity = capacity;
+                state.healthy = Some(
+                    list.devices
+                        .into_iter()
+                        .filter(|device| device.health == "Healthy")
+                        .map(with_numa_nodes)
+                        .collect(),
                 );
-                known.plugin = Some((socket.to_owned(), options));
+                state.plugin = Some((socket.to_owned(), options));
             });
         }
         Ok(())
     }
 
     fn plugin(&self, resource: &str) -> Result<(PathBuf, Options)> {
-        let plugin = self.resources.borrow().get(resource).and_then(|known| known.plugin.clone());
+        let plugin = self.resources.borrow().get(resource).and_then(|state| state.plugin.clone());
         plugin.with_context(|| format!("no device plug-in is registered for {resource}"))
     }
 
     fn update(&self, resource: &str, change: impl FnOnce(&mut DeviceResource)) {
-        self.resources.send_modify(|all| change(all.entry(resource.to_owned()).or_default()));
+        self.resources.send_modify(|states| change(states.entry(resource.to_owned()).or_default()));
     }
 }
 
@@ -232,17 +236,17 @@ async fn dial(socket: &Path) -> Result<(PluginConnection, Options)> {
 
 /// Returns true for a qualified name outside the `kubernetes.io` domain, so that no plug-in can provide
 /// `cpu`.
-fn is_extended(resource: &str) -> bool {
-    let is_word = |word: &str, longest: usize| {
-        let is_plain = |one: char| one.is_ascii_alphanumeric();
-        word.len() <= longest
-            && word.starts_with(is_plain)
-            && word.ends_with(is_plain)
-            && word.chars().all(|one| is_plain(one) || "-_.".contains(one))
+fn is_extended_resource(resource: &str) -> bool {
+    let is_valid_part = |part: &str, max_len: usize| {
+        let is_alphanumeric = |character: char| character.is_ascii_alphanumeric();
+        part.len() <= max_len
+            && part.starts_with(is_alphanumeric)
+            && part.ends_with(is_alphanumeric)
+            && part.chars().all(|character| is_alphanumeric(character) || "-_.".contains(character))
     };
     resource.split_once('/').is_some_and(|(domain, name)| {
-        is_word(domain, 244)
-            && is_word(name, 63)
+        is_valid_part(domain, 244)
+            && is_valid_part(name, 63)
             && !domain.ends_with("kubernetes.io")
             && !domain.starts_with("requests.")
     })
@@ -252,9 +256,9 @@ fn is_extended(resource: &str) -> bool {
 mod tests {
     #[test]
     fn plugins_offer_extended_resources_only() {
-        assert!(super::is_extended("nvidia.com/mig-1g.5gb"));
+        assert!(super::is_extended_resource("nvidia.com/mig-1g.5gb"));
         for name in ["cpu", "kubernetes.io/gpu", "requests.a.com/gpu", "a.com/", "a.com/b/c"] {
-            assert!(!super::is_extended(name), "{name}");
+            assert!(!super::is_extended_resource(name), "{name}");
         }
     }
 }

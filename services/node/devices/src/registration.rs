@@ -68,7 +68,7 @@ pub(crate) async fn serve(mut bind_result: io::Result<UnixListener>, plugins: Ar
         bind_result = listen(&plugins.dir);
     };
     let incoming = stream::poll_fn(|context| listener.poll_accept(context).map(Some));
-    let one = |accepted: io::Result<(UnixStream, _)>| async {
+    let handle_connection = |accepted: io::Result<(UnixStream, _)>| async {
         match accepted {
             Ok((socket, _)) => drop(
                 tokio::time::timeout(CONNECTION_TIMEOUT, serve_connection(socket, plugins.clone())).await,
@@ -77,15 +77,15 @@ pub(crate) async fn serve(mut bind_result: io::Result<UnixListener>, plugins: Ar
             Err(_) => tokio::time::sleep(Duration::from_secs(1)).await,
         }
     };
-    incoming.for_each_concurrent(MAX_CONNECTIONS, one).await;
+    incoming.for_each_concurrent(MAX_CONNECTIONS, handle_connection).await;
 }
 
 /// Serves one connection until either side closes it.
 async fn serve_connection(mut socket: UnixStream, plugins: Arc<DevicePluginManager>) {
-    let (near, far) = tokio::io::duplex(4096);
+    let (proxy_end, server_end) = tokio::io::duplex(4096);
     let ((from_plugin, mut to_plugin), (mut from_server, to_server)) =
-        (socket.split(), tokio::io::split(near));
-    let incoming = stream::iter([io::Result::Ok(far)]).chain(stream::pending());
+        (socket.split(), tokio::io::split(proxy_end));
+    let incoming = stream::iter([io::Result::Ok(server_end)]).chain(stream::pending());
     let server = tonic::transport::Server::builder()
         .serve_with_incoming(RegistrationServer::new(RegistrationService(plugins)), incoming);
     tokio::select! {
@@ -101,18 +101,19 @@ async fn replace_headers(
 ) -> io::Result<()> {
     tokio::io::copy(&mut (&mut from).take(PREFACE_BYTES), &mut to).await?;
     loop {
-        let mut head = [0; 9];
-        from.read_exact(&mut head).await?;
-        let [high, middle, low, kind, flags, stream @ ..] = head;
+        let mut frame_header = [0; 9];
+        from.read_exact(&mut frame_header).await?;
+        let [high, middle, low, kind, flags, stream @ ..] = frame_header;
         let mut payload = (&mut from).take(u32::from_be_bytes([0, high, middle, low]).into());
         if kind == HEADERS {
-            let head = [0, 0, REGISTER_HEADERS.len() as u8, HEADERS, (flags & END_STREAM) | END_HEADERS];
-            to.write_all(&[&head[..], &stream, REGISTER_HEADERS].concat()).await?;
+            let frame_header =
+                [0, 0, REGISTER_HEADERS.len() as u8, HEADERS, (flags & END_STREAM) | END_HEADERS];
+            to.write_all(&[&frame_header[..], &stream, REGISTER_HEADERS].concat()).await?;
         }
         if matches!(kind, HEADERS | CONTINUATION) {
             tokio::io::copy(&mut payload, &mut tokio::io::sink()).await?;
         } else {
-            tokio::io::copy(&mut AsyncReadExt::chain(&head[..], payload), &mut to).await?;
+            tokio::io::copy(&mut AsyncReadExt::chain(&frame_header[..], payload), &mut to).await?;
         }
     }
 }

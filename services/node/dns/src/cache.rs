@@ -34,16 +34,16 @@ pub(crate) struct ResponseCache {
 
 struct CacheEntry {
     message: Box<[u8]>,
-    stored: Instant,
-    seconds: u32,
+    stored_at: Instant,
+    ttl_seconds: u32,
 }
 
 impl ResponseCache {
     /// Returns the cached response, with every TTL set to the entry's remaining lifetime.
     pub fn get(&self, question: &QueryKey, now: Instant) -> Option<Message> {
         let entry = self.young.get(question).or_else(|| self.old.get(question))?;
-        let age = u32::try_from(now.duration_since(entry.stored).as_secs()).ok()?;
-        let remaining = entry.seconds.checked_sub(age).filter(|remaining| *remaining > 0)?;
+        let age = u32::try_from(now.duration_since(entry.stored_at).as_secs()).ok()?;
+        let remaining = entry.ttl_seconds.checked_sub(age).filter(|remaining| *remaining > 0)?;
         let mut response = Message::from_vec(&entry.message).ok()?;
         for record in
             response.answers.iter_mut().chain(&mut response.authorities).chain(&mut response.additionals)
@@ -61,7 +61,8 @@ impl ResponseCache {
             self.young_bytes = 0;
         }
         self.young_bytes += message.len() + ENTRY_BYTES;
-        self.young.insert(question, CacheEntry { message: message.into(), stored: now, seconds });
+        self.young
+            .insert(question, CacheEntry { message: message.into(), stored_at: now, ttl_seconds: seconds });
     }
 }
 
@@ -132,9 +133,9 @@ mod tests {
     #[test]
     fn oldest_responses_are_evicted() {
         let (mut cache, now) = (ResponseCache::default(), Instant::now());
-        for at in 0..10_000 {
+        for index in 0..10_000 {
             cache.put(
-                question(&format!("n{at}.")),
+                question(&format!("n{index}.")),
                 &make_response(ResponseCode::NoError, Some(10), None),
                 30,
                 now,

@@ -59,7 +59,7 @@ impl QueryForwarder {
             return Some(response);
         }
         let _slot = self.slots.try_acquire(client)?;
-        let query = query(&question).to_vec().ok()?;
+        let query = build_query(&question).to_vec().ok()?;
         let mut resolvers = self.settings.resolvers_for(&question.name).unwrap_or(&self.resolvers).to_vec();
         resolvers.sort_by_cached_key(|resolver| {
             self.last_failure
@@ -85,7 +85,7 @@ impl QueryForwarder {
     }
 }
 
-fn query(question: &QueryKey) -> Message {
+fn build_query(question: &QueryKey) -> Message {
     // Use a new random ID, because an attacker near the client may know the client's ID.
     let mut query = Message::new(rand::random(), MessageType::Query, OpCode::Query);
     query.metadata.recursion_desired = true;
@@ -109,11 +109,11 @@ async fn exchange(resolver: SocketAddr, query: &[u8]) -> io::Result<Message> {
 }
 
 async fn query_udp(resolver: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
-    let any: IpAddr = match resolver {
+    let unspecified: IpAddr = match resolver {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let socket = UdpSocket::bind((any, 0)).await?;
+    let socket = UdpSocket::bind((unspecified, 0)).await?;
     socket.connect(resolver).await?;
     socket.send(question).await?;
     let mut buffer = vec![0; MAX_UDP_RESPONSE_BYTES];
@@ -152,14 +152,14 @@ fn matches_query(response: &[u8], question: &[u8]) -> bool {
 
 /// Returns the offset at which the first question of a message ends.
 fn question_end(message: &[u8]) -> Option<usize> {
-    let mut at = HEADER_BYTES;
+    let mut offset = HEADER_BYTES;
     loop {
-        let len = usize::from(*message.get(at)?);
+        let len = usize::from(*message.get(offset)?);
         match len {
             0 => break,
-            1..=63 => at += 1 + len,
+            1..=63 => offset += 1 + len,
             _ => return None, // name compression is not allowed in a question
         }
     }
-    (message.len() >= at + 5).then_some(at + 5)
+    (message.len() >= offset + 5).then_some(offset + 5)
 }

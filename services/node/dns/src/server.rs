@@ -195,9 +195,11 @@ impl DnsServer {
         for depth in 0..MAX_CNAME_DEPTH {
             // An ExternalName Service exists even if its target fails to resolve, as in CoreDNS.
             let unless_alias = |code| if depth == 0 { code } else { ResponseCode::NoError };
-            let complete = self.is_synced();
+            let is_synced = self.is_synced();
             let result = match settings.hosts.get(&question.name) {
-                Some(addresses) => zone::addresses(&question.name, addresses.iter().copied(), question.kind),
+                Some(addresses) => {
+                    zone::address_records(&question.name, addresses.iter().copied(), question.kind)
+                }
                 None => self.shared.zone.read().lookup(&question.name, question.kind),
             };
             response.metadata.authoritative |= result != LookupResult::NotAuthoritative;
@@ -213,7 +215,7 @@ impl DnsServer {
                     return unless_alias(result.metadata.response_code);
                 }
                 // The client would cache NXDOMAIN. SERVFAIL makes it retry.
-                _ if !complete => return ResponseCode::ServFail,
+                _ if !is_synced => return ResponseCode::ServFail,
                 LookupResult::NoSuchName | LookupResult::NoData => {
                     response.add_authority(with_ttl(self.shared.zone.read().soa()));
                     return unless_alias(if result == LookupResult::NoData {

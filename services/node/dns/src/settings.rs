@@ -43,15 +43,17 @@ impl Default for DnsSettings {
 }
 
 impl DnsSettings {
-    /// Parses the ConfigMap's `data`. `own` is the address of the cluster DNS Service, which must not be a
-    /// forwarding target.
+    /// Parses the ConfigMap's `data`. `cluster_dns_ip` is the address of the cluster DNS Service, which must
+    /// not be a forwarding target.
     ///
     /// # Errors
     /// Returns a one-line message that starts with the invalid key.
-    pub fn parse(data: &BTreeMap<String, String>, own: IpAddr) -> Result<DnsSettings, String> {
+    pub fn parse(data: &BTreeMap<String, String>, cluster_dns_ip: IpAddr) -> Result<DnsSettings, String> {
         let mut settings = DnsSettings::default();
         for (key, text) in data.iter().filter(|(_, text)| !text.trim().is_empty()) {
-            settings.read(key, text.trim(), own).map_err(|reason| format!("{key}: {reason}"))?;
+            settings
+                .apply_entry(key, text.trim(), cluster_dns_ip)
+                .map_err(|reason| format!("{key}: {reason}"))?;
         }
         Ok(settings)
     }
@@ -65,9 +67,15 @@ impl DnsSettings {
         }
     }
 
-    fn read(&mut self, key: &str, text: &str, own: IpAddr) -> Result<(), Box<dyn std::error::Error>> {
-        let servers =
-            |list: Vec<String>| list.iter().map(|one| server(one, own)).collect::<Result<Vec<_>, _>>();
+    fn apply_entry(
+        &mut self,
+        key: &str,
+        text: &str,
+        cluster_dns_ip: IpAddr,
+    ) -> Result<(), Box<dyn std::error::Error>> {
+        let servers = |list: Vec<String>| {
+            list.iter().map(|entry| parse_resolver(entry, cluster_dns_ip)).collect::<Result<Vec<_>, _>>()
+        };
         let seconds = || {
             text.parse()
                 .ok()
@@ -100,9 +108,9 @@ impl DnsSettings {
     }
 }
 
-fn server(text: &str, own: IpAddr) -> Result<SocketAddr, String> {
+fn parse_resolver(text: &str, cluster_dns_ip: IpAddr) -> Result<SocketAddr, String> {
     match text.parse().or_else(|_| text.parse().map(|address| SocketAddr::new(address, 53))) {
-        Ok(server) if server.ip() == own => Err(format!("{text} is the cluster's DNS itself")),
+        Ok(server) if server.ip() == cluster_dns_ip => Err(format!("{text} is the cluster's DNS itself")),
         parsed => parsed.map_err(|_| format!("{text:?} is not an address")),
     }
 }

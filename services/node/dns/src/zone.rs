@@ -84,7 +84,7 @@ struct ServiceRecords {
     addresses: Vec<IpAddr>,
     hosts: BTreeMap<String, BTreeSet<IpAddr>>,
     /// Each port with the host labels of its SRV targets. An empty list means the Service itself.
-    services: Vec<(NamedPort, Vec<String>)>,
+    srv_ports: Vec<(NamedPort, Vec<String>)>,
     alias: Option<String>,
     reverse: Vec<(IpAddr, String)>,
 }
@@ -94,7 +94,7 @@ impl ClusterZone {
     /// pod CIDRs.
     pub fn new(domain: &str, ranges: Vec<Subnet>) -> ClusterZone {
         let domain: Vec<String> = domain.trim_matches('.').split('.').map(str::to_ascii_lowercase).collect();
-        let origin = name(&domain.join("."));
+        let origin = absolute_name(&domain.join("."));
         ClusterZone {
             domain,
             origin,
@@ -109,7 +109,7 @@ impl ClusterZone {
     }
 
     pub fn update_service(&mut self, service: &Service) {
-        let Some(key) = key_of(service.metadata.namespace.as_deref(), service.metadata.name.as_deref())
+        let Some(key) = service_key(service.metadata.namespace.as_deref(), service.metadata.name.as_deref())
         else {
             return;
         };
@@ -139,7 +139,7 @@ impl ClusterZone {
     }
 
     pub fn update_slice(&mut self, slice: &EndpointSlice) {
-        let (Some(key), Some(name)) = (service_of(slice), slice.metadata.name.clone()) else { return };
+        let (Some(key), Some(name)) = (slice_service_key(slice), slice.metadata.name.clone()) else { return };
         let info = SliceInfo::from_slice(slice);
         let slices = self.slices.entry(key.clone()).or_default();
         if slices.get(&name) != Some(&info) {
@@ -149,7 +149,9 @@ impl ClusterZone {
     }
 
     pub fn remove_slice(&mut self, slice: &EndpointSlice) {
-        let (Some(key), Some(name)) = (service_of(slice), slice.metadata.name.as_ref()) else { return };
+        let (Some(key), Some(name)) = (slice_service_key(slice), slice.metadata.name.as_ref()) else {
+            return;
+        };
         if let Some(slices) = self.slices.get_mut(&key)
             && slices.remove(name).is_some()
         {
@@ -186,23 +188,23 @@ impl ClusterZone {
         let Some(split) = labels.len().checked_sub(self.domain.len()) else {
             return LookupResult::NotAuthoritative;
         };
-        let (inside, domain) = labels.split_at(split);
+        let (relative, domain) = labels.split_at(split);
         if domain != self.domain {
             return LookupResult::NotAuthoritative;
         }
-        let inside: Vec<&str> = inside.iter().map(String::as_str).collect();
-        match inside.as_slice() {
+        let relative: Vec<&str> = relative.iter().map(String::as_str).collect();
+        match relative.as_slice() {
             [] => self.lookup_apex(query_name, record_type),
             ["dns-version"] => match record_type {
                 RecordType::TXT => {
-                    records(query_name, [RData::TXT(TXT::new(vec![SPECIFICATION.to_owned()]))])
+                    records_result(query_name, [RData::TXT(TXT::new(vec![SPECIFICATION.to_owned()]))])
                 }
                 _ => LookupResult::NoData,
             },
             ["svc" | "pod"] | [_, "pod"] => LookupResult::NoData,
-            [namespace, "svc"] => self.exists(self.namespaces.contains_key(*namespace)),
-            [dashed, _namespace, "pod"] => match undashed(dashed) {
-                Some(address) => addresses(query_name, [address], record_type),
+            [namespace, "svc"] => self.negative_result(self.namespaces.contains_key(*namespace)),
+            [dashed, _namespace, "pod"] => match parse_dashed_label(dashed) {
+                Some(address) => address_records(query_name, [address], record_type),
                 None => LookupResult::NoSuchName,
             },
             [rest @ .., service, namespace, "svc"] => {
@@ -224,14 +226,14 @@ impl ClusterZone {
         Record::from_rdata(self.origin.clone(), TTL_SECONDS, RData::SOA(soa))
     }
 
-    fn exists(&self, exists: bool) -> LookupResult {
+    fn negative_result(&self, exists: bool) -> LookupResult {
         if exists { LookupResult::NoData } else { LookupResult::NoSuchName }
     }
 
     fn lookup_apex(&self, query_name: &Name, record_type: RecordType) -> LookupResult {
         match record_type {
             RecordType::SOA => LookupResult::Records { answers: vec![self.soa()], additionals: Vec::new() },
-            RecordType::NS => records(query_name, [RData::NS(NS(self.qualified_name("ns.dns")))]),
+            RecordType::NS => records_result(query_name, [RData::NS(NS(self.qualified_name("ns.dns")))]),
             _ => LookupResult::NoData,
         }
     }
@@ -241,48 +243,52 @@ impl ClusterZone {
         query_name: &Name,
         key: &ServiceKey,
         entry: &ServiceRecords,
-        rest: &[&str],
+        prefix_labels: &[&str],
         record_type: RecordType,
     ) -> LookupResult {
         if let Some(alias) = &entry.alias {
-            if !rest.is_empty() {
+            if !prefix_labels.is_empty() {
                 return LookupResult::NoSuchName;
             }
-            let target = name(alias);
+            let target = absolute_name(alias);
             let data = RData::CNAME(hickory_proto::rr::rdata::CNAME(target.clone()));
             let cname = Box::new(Record::from_rdata(query_name.clone(), TTL_SECONDS, data));
             return LookupResult::Alias { cname, target };
         }
-        match rest {
+        match prefix_labels {
             // A headless Service without ready endpoints does not exist (section 2.4.1 of the specification).
             _ if entry.addresses.is_empty() => LookupResult::NoSuchName,
-            [] if record_type == RecordType::SRV => self.srv(query_name, key, entry, |_| true),
-            [] => addresses(query_name, entry.addresses.iter().copied(), record_type),
+            [] if record_type == RecordType::SRV => self.lookup_srv(query_name, key, entry, |_| true),
+            [] => address_records(query_name, entry.addresses.iter().copied(), record_type),
             [port, protocol] if port.starts_with('_') && protocol.starts_with('_') => {
                 let (port, protocol) = (&port[1..], &protocol[1..]);
-                let matches = |one: &NamedPort| one.name == port && one.protocol == protocol;
-                if !entry.services.iter().any(|(one, _)| matches(one)) {
+                let matches =
+                    |named_port: &NamedPort| named_port.name == port && named_port.protocol == protocol;
+                if !entry.srv_ports.iter().any(|(named_port, _)| matches(named_port)) {
                     return LookupResult::NoSuchName;
                 }
                 match record_type {
-                    RecordType::SRV => self.srv(query_name, key, entry, matches),
+                    RecordType::SRV => self.lookup_srv(query_name, key, entry, matches),
                     _ => LookupResult::NoData,
                 }
             }
             // The parent of an existing SRV name also exists (RFC 8020).
             [protocol] if protocol.starts_with('_') => {
-                let known = entry.services.iter().any(|(one, _)| one.protocol == protocol[1..]);
-                self.exists(known)
+                let has_protocol =
+                    entry.srv_ports.iter().any(|(named_port, _)| named_port.protocol == protocol[1..]);
+                self.negative_result(has_protocol)
             }
             [host] => match entry.hosts.get(*host) {
-                Some(found) => addresses(query_name, found.iter().copied(), record_type),
+                Some(host_addresses) => {
+                    address_records(query_name, host_addresses.iter().copied(), record_type)
+                }
                 None => LookupResult::NoSuchName,
             },
             _ => LookupResult::NoSuchName,
         }
     }
 
-    fn srv(
+    fn lookup_srv(
         &self,
         query_name: &Name,
         key: &ServiceKey,
@@ -292,24 +298,29 @@ impl ClusterZone {
         let service = format!("{}.{}.svc", key.1, key.0);
         let mut answers = Vec::new();
         let mut additionals = Vec::new();
-        let mut mentioned = HashSet::new();
-        let mut mention = |target: &Name, address: IpAddr| {
-            if mentioned.insert((target.clone(), address)) {
-                additionals.push(Record::from_rdata(target.clone(), TTL_SECONDS, data_of(address)));
+        let mut added = HashSet::new();
+        let mut add_additional = |target: &Name, address: IpAddr| {
+            if added.insert((target.clone(), address)) {
+                additionals.push(Record::from_rdata(target.clone(), TTL_SECONDS, address_rdata(address)));
             }
         };
-        for (port, hosts) in entry.services.iter().filter(|(port, _)| include_port(port)) {
+        for (port, hosts) in entry.srv_ports.iter().filter(|(port, _)| include_port(port)) {
             let targets: Vec<Name> = match hosts.as_slice() {
                 [] => {
                     let target = self.qualified_name(&service);
-                    entry.addresses.iter().for_each(|address| mention(&target, *address));
+                    entry.addresses.iter().for_each(|address| add_additional(&target, *address));
                     vec![target]
                 }
                 hosts => hosts
                     .iter()
                     .map(|host| {
                         let target = self.qualified_name(&format!("{host}.{service}"));
-                        entry.hosts.get(host).into_iter().flatten().for_each(|ip| mention(&target, *ip));
+                        entry
+                            .hosts
+                            .get(host)
+                            .into_iter()
+                            .flatten()
+                            .for_each(|ip| add_additional(&target, *ip));
                         target
                     })
                     .collect(),
@@ -325,9 +336,10 @@ impl ClusterZone {
 
     fn lookup_reverse(&self, query_name: &Name, address: IpAddr, record_type: RecordType) -> LookupResult {
         match self.reverse.get(&address) {
-            Some(names) if record_type == RecordType::PTR => {
-                records(query_name, names.iter().map(|found| RData::PTR(PTR(self.qualified_name(found)))))
-            }
+            Some(names) if record_type == RecordType::PTR => records_result(
+                query_name,
+                names.iter().map(|relative_name| RData::PTR(PTR(self.qualified_name(relative_name)))),
+            ),
             Some(_) => LookupResult::NoData,
             None if self.ranges.iter().any(|range| range.contains(address)) => LookupResult::NoSuchName,
             None => LookupResult::NotAuthoritative,
@@ -335,17 +347,17 @@ impl ClusterZone {
     }
 
     fn qualified_name(&self, relative: &str) -> Name {
-        name(&format!("{relative}.{}", self.domain.join(".")))
+        absolute_name(&format!("{relative}.{}", self.domain.join(".")))
     }
 
     /// Rebuilds the records of the Service `key` from its current state.
     fn rebuild(&mut self, key: ServiceKey) {
         let empty = BTreeMap::new();
         let slices = self.slices.get(&key).unwrap_or(&empty);
-        let next =
+        let new_entry =
             self.services.get(&key).map(|service| ServiceRecords::build(&key, service, slices.values()));
-        let last = self.entries.remove(&key);
-        for (address, host) in last.iter().flat_map(|entry| &entry.reverse) {
+        let old_entry = self.entries.remove(&key);
+        for (address, host) in old_entry.iter().flat_map(|entry| &entry.reverse) {
             if let Some(names) = self.reverse.get_mut(address) {
                 names.remove(host);
                 if names.is_empty() {
@@ -353,10 +365,10 @@ impl ClusterZone {
                 }
             }
         }
-        for (address, host) in next.iter().flat_map(|entry| &entry.reverse) {
+        for (address, host) in new_entry.iter().flat_map(|entry| &entry.reverse) {
             self.reverse.entry(*address).or_default().insert(host.clone());
         }
-        match (&last, &next) {
+        match (&old_entry, &new_entry) {
             (None, Some(_)) => *self.namespaces.entry(key.0.clone()).or_default() += 1,
             (Some(_), None) => {
                 if let Some(count) = self.namespaces.get_mut(&key.0) {
@@ -368,7 +380,7 @@ impl ClusterZone {
             }
             (None, None) | (Some(_), Some(_)) => {}
         }
-        if let Some(entry) = next {
+        if let Some(entry) = new_entry {
             self.entries.insert(key, entry);
         }
         self.serial = self.serial.wrapping_add(1).max(1);
@@ -405,11 +417,11 @@ impl ServiceRecords {
         }
         if headless {
             entry.addresses = endpoints.into_iter().collect();
-            entry.services =
+            entry.srv_ports =
                 hosts_by_port.into_iter().map(|(port, hosts)| (port, hosts.into_iter().collect())).collect();
         } else {
             entry.addresses = service.cluster_ips.clone();
-            entry.services = service.ports.iter().map(|port| (port.clone(), Vec::new())).collect();
+            entry.srv_ports = service.ports.iter().map(|port| (port.clone(), Vec::new())).collect();
             entry.reverse.extend(service.cluster_ips.iter().map(|address| (*address, path.clone())));
         }
         entry
@@ -448,7 +460,8 @@ impl SliceInfo {
             }
             for address in endpoint.addresses.iter().filter_map(|address| address.parse().ok()) {
                 let host = endpoint.hostname.clone().filter(|host| !host.is_empty());
-                endpoints.push((host.unwrap_or_else(|| dashed(address)).to_ascii_lowercase(), address));
+                endpoints
+                    .push((host.unwrap_or_else(|| to_dashed_label(address)).to_ascii_lowercase(), address));
             }
         }
         SliceInfo { ports: ports.collect(), endpoints }
@@ -465,30 +478,30 @@ impl NamedPort {
     }
 }
 
-fn key_of(namespace: Option<&str>, name: Option<&str>) -> Option<ServiceKey> {
+fn service_key(namespace: Option<&str>, name: Option<&str>) -> Option<ServiceKey> {
     Some((namespace?.to_owned(), name?.to_owned()))
 }
 
-fn service_of(slice: &EndpointSlice) -> Option<ServiceKey> {
+fn slice_service_key(slice: &EndpointSlice) -> Option<ServiceKey> {
     let service = slice.metadata.labels.as_ref()?.get("kubernetes.io/service-name")?;
-    key_of(slice.metadata.namespace.as_deref(), Some(service))
+    service_key(slice.metadata.namespace.as_deref(), Some(service))
 }
 
-pub(crate) fn addresses(
+pub(crate) fn address_records(
     query_name: &Name,
-    all: impl IntoIterator<Item = IpAddr>,
+    candidates: impl IntoIterator<Item = IpAddr>,
     record_type: RecordType,
 ) -> LookupResult {
-    let fits = |address: &IpAddr| match record_type {
+    let matches_type = |address: &IpAddr| match record_type {
         RecordType::A => address.is_ipv4(),
         RecordType::AAAA => address.is_ipv6(),
         RecordType::ANY => true,
         _ => false,
     };
-    records(query_name, all.into_iter().filter(fits).map(data_of))
+    records_result(query_name, candidates.into_iter().filter(matches_type).map(address_rdata))
 }
 
-fn records(query_name: &Name, data: impl IntoIterator<Item = RData>) -> LookupResult {
+fn records_result(query_name: &Name, data: impl IntoIterator<Item = RData>) -> LookupResult {
     let record = |data| Record::from_rdata(query_name.clone(), TTL_SECONDS, data);
     let answers: Vec<Record> = data.into_iter().map(record).collect();
     if answers.is_empty() {
@@ -498,7 +511,7 @@ fn records(query_name: &Name, data: impl IntoIterator<Item = RData>) -> LookupRe
     }
 }
 
-fn data_of(address: IpAddr) -> RData {
+fn address_rdata(address: IpAddr) -> RData {
     match address {
         IpAddr::V4(address) => RData::A(A(address)),
         IpAddr::V6(address) => RData::AAAA(AAAA(address)),
@@ -506,13 +519,13 @@ fn data_of(address: IpAddr) -> RData {
 }
 
 /// Parses an absolute name. An invalid name becomes the root, which as a target means "not available".
-fn name(text: &str) -> Name {
+fn absolute_name(text: &str) -> Name {
     let mut parsed = Name::from_ascii(text.trim_end_matches('.')).unwrap_or_else(|_| Name::root());
     parsed.set_fqdn(true);
     parsed
 }
 
-fn dashed(address: IpAddr) -> String {
+fn to_dashed_label(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => address.to_string().replace('.', "-"),
         // Use the uncompressed form, because a label cannot start or end with a dash.
@@ -520,7 +533,7 @@ fn dashed(address: IpAddr) -> String {
     }
 }
 
-fn undashed(label: &str) -> Option<IpAddr> {
+fn parse_dashed_label(label: &str) -> Option<IpAddr> {
     let as_v4 = || label.replace('-', ".").parse::<Ipv4Addr>().ok().map(IpAddr::V4);
     let as_v6 = || label.replace('-', ":").parse::<Ipv6Addr>().ok().map(IpAddr::V6);
     as_v4().or_else(as_v6)

@@ -26,7 +26,7 @@ fn slice(service: &str, endpoints: Value) -> EndpointSlice {
     .unwrap()
 }
 
-fn fill(dns: &DnsServer) {
+fn add_test_records(dns: &DnsServer) {
     let http = json!([{"name": "http", "port": 80, "protocol": "TCP"}]);
     dns.update_service(&service("web", json!({"clusterIP": "10.96.0.5", "ports": http})));
     dns.update_service(&service("dual", json!({"clusterIPs": ["10.96.0.6", "fd00::6"], "ports": http})));
@@ -44,9 +44,9 @@ fn fill(dns: &DnsServer) {
         {"addresses": ["10.244.1.4"], "hostname": "db-2", "conditions": {"ready": false}},
     ]);
     dns.update_slice(&slice("db", db));
-    let all = |names: &[&str]| names.iter().map(|name| ("shop".to_owned(), (*name).to_owned())).collect();
-    dns.services_synced(&all(&["web", "dual", "db", "idle", "out", "inside"]));
-    dns.slices_synced(&all(&["web-1", "db-1"]));
+    let keys = |names: &[&str]| names.iter().map(|name| ("shop".to_owned(), (*name).to_owned())).collect();
+    dns.services_synced(&keys(&["web", "dual", "db", "idle", "out", "inside"]));
+    dns.slices_synced(&keys(&["web-1", "db-1"]));
 }
 
 /// Starts a server on loopback with the given upstream resolvers.
@@ -99,9 +99,9 @@ async fn over_tcp(server: SocketAddr, question: &Message) -> Message {
 /// Formats the response code and the sorted record data, such as `NOERROR | 10.96.0.5`.
 fn summarize(response: &Message) -> String {
     let data = |records: &[Record]| {
-        let mut all: Vec<String> = records.iter().map(|record| record.data.to_string()).collect();
-        all.sort();
-        all
+        let mut sorted: Vec<String> = records.iter().map(|record| record.data.to_string()).collect();
+        sorted.sort();
+        sorted
     };
     let code = match response.metadata.response_code {
         ResponseCode::NoError => "NOERROR",
@@ -117,7 +117,7 @@ fn summarize(response: &Message) -> String {
 async fn responses_follow_the_specification() {
     use RecordType::{A, AAAA, CNAME, MX, NS, PTR, SOA, SRV, TXT};
     let (dns, server) = start(Vec::new()).await;
-    fill(&dns);
+    add_test_records(&dns);
     for (name, kind, expected) in [
         ("web.shop.svc.cluster.local.", A, "NOERROR | 10.96.0.5"),
         ("WEB.Shop.svc.Cluster.LOCAL.", A, "NOERROR | 10.96.0.5"),
@@ -196,13 +196,13 @@ async fn responses_follow_the_specification() {
 #[tokio::test]
 async fn srv_responses_include_addresses() {
     let (dns, server) = start(Vec::new()).await;
-    fill(&dns);
+    add_test_records(&dns);
     let response = over_udp(server, &query("_http._tcp.db.shop.svc.cluster.local.", RecordType::SRV)).await;
-    let mut found: Vec<String> =
+    let mut additionals: Vec<String> =
         response.additionals.iter().map(|record| format!("{} {}", record.name, record.data)).collect();
-    found.sort();
+    additionals.sort();
     assert_eq!(
-        found,
+        additionals,
         ["10-244-1-3.db.shop.svc.cluster.local. 10.244.1.3", "db-0.db.shop.svc.cluster.local. 10.244.1.2"]
     );
 }
@@ -211,13 +211,13 @@ async fn srv_responses_include_addresses() {
 async fn changes_apply_immediately_and_unsynced_zone_returns_servfail() {
     let (dns, server) = start(Vec::new()).await;
     let web = query("web.shop.svc.cluster.local.", RecordType::A);
-    let back = query("5.0.96.10.in-addr.arpa.", RecordType::PTR);
+    let reverse = query("5.0.96.10.in-addr.arpa.", RecordType::PTR);
     assert_eq!(summarize(&over_udp(server, &web).await), "SERVFAIL");
-    fill(&dns);
+    add_test_records(&dns);
     assert_eq!(summarize(&over_udp(server, &web).await), "NOERROR | 10.96.0.5");
     dns.update_service(&service("web", json!({"clusterIP": "10.96.0.99"})));
     assert_eq!(summarize(&over_udp(server, &web).await), "NOERROR | 10.96.0.99");
-    assert_eq!(summarize(&over_udp(server, &back).await), "NXDOMAIN");
+    assert_eq!(summarize(&over_udp(server, &reverse).await), "NXDOMAIN");
     dns.remove_service("shop", "web");
     assert_eq!(summarize(&over_udp(server, &web).await), "NXDOMAIN");
     let db = query("db.shop.svc.cluster.local.", RecordType::A);
@@ -233,23 +233,25 @@ async fn changes_apply_immediately_and_unsynced_zone_returns_servfail() {
 #[tokio::test]
 async fn long_responses_are_truncated_over_udp_but_not_tcp() {
     let (dns, server) = start(Vec::new()).await;
-    fill(&dns);
-    let many: Vec<Value> = (0..200).map(|at| json!({"addresses": [format!("10.244.9.{at}")]})).collect();
+    add_test_records(&dns);
+    let many: Vec<Value> =
+        (0..200).map(|index| json!({"addresses": [format!("10.244.9.{index}")]})).collect();
     dns.update_slice(&slice("idle", many.into()));
     let mut question = query("idle.shop.svc.cluster.local.", RecordType::A);
-    let cut = over_udp(server, &question).await;
-    assert!(cut.metadata.truncation && (20..30).contains(&cut.answers.len()));
+    let truncated = over_udp(server, &question).await;
+    assert!(truncated.metadata.truncation && (20..30).contains(&truncated.answers.len()));
     assert_eq!(over_tcp(server, &question).await.answers.len(), 200);
 
-    let some: Vec<Value> = (0..50).map(|at| json!({"addresses": [format!("10.244.9.{at}")]})).collect();
-    dns.update_slice(&slice("idle", some.into()));
+    let fewer: Vec<Value> =
+        (0..50).map(|index| json!({"addresses": [format!("10.244.9.{index}")]})).collect();
+    dns.update_slice(&slice("idle", fewer.into()));
     assert!(over_udp(server, &question).await.metadata.truncation);
     let mut edns = Edns::new();
     edns.set_max_payload(4096);
     question.set_edns(edns);
-    let whole = over_udp(server, &question).await;
-    assert_eq!((whole.answers.len(), whole.metadata.truncation), (50, false));
-    assert!(whole.edns.is_some());
+    let complete = over_udp(server, &question).await;
+    assert_eq!((complete.answers.len(), complete.metadata.truncation), (50, false));
+    assert!(complete.edns.is_some());
 }
 
 /// Starts a fake upstream resolver that knows only `www.example.org`.
@@ -262,10 +264,10 @@ async fn fake_upstream() -> SocketAddr {
             let request = Message::from_vec(&buffer[..len]).unwrap();
             let mut response = Message::response(request.metadata.id, OpCode::Query);
             response.add_queries(request.queries.clone());
-            let known = Name::from_ascii("www.example.org.").unwrap();
-            if request.queries[0].name() == &known {
+            let known_name = Name::from_ascii("www.example.org.").unwrap();
+            if request.queries[0].name() == &known_name {
                 let data = hickory_proto::rr::RData::A(hickory_proto::rr::rdata::A([192, 0, 2, 80].into()));
-                response.add_answer(Record::from_rdata(known, 60, data));
+                response.add_answer(Record::from_rdata(known_name, 60, data));
             } else {
                 response.metadata.response_code = ResponseCode::NXDomain;
             }
@@ -283,7 +285,7 @@ async fn fake_upstream() -> SocketAddr {
 async fn external_names_are_forwarded() {
     let dead = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let (dns, server) = start(vec![dead.local_addr().unwrap(), fake_upstream().await]).await;
-    fill(&dns);
+    add_test_records(&dns);
     for (name, expected) in [
         ("www.example.org.", "NOERROR | 192.0.2.80"),
         ("none.example.org.", "NXDOMAIN"),
@@ -299,15 +301,15 @@ async fn external_names_are_forwarded() {
 #[tokio::test]
 async fn malformed_messages_get_an_error_or_no_response() {
     let (dns, server) = start(Vec::new()).await;
-    fill(&dns);
+    add_test_records(&dns);
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.connect(server).await.unwrap();
     for malformed in [&[][..], &[1], &[0x12, 0x34, 0x80, 0, 0, 1], &[0xff; 600]] {
         socket.send(malformed).await.unwrap();
     }
     // A query that is truncated inside its name.
-    let whole = query("web.shop.svc.cluster.local.", RecordType::A).to_vec().unwrap();
-    socket.send(&whole[..20]).await.unwrap();
+    let encoded = query("web.shop.svc.cluster.local.", RecordType::A).to_vec().unwrap();
+    socket.send(&encoded[..20]).await.unwrap();
     let mut buffer = [0; 512];
     let len = tokio::time::timeout(std::time::Duration::from_secs(5), socket.recv(&mut buffer))
         .await
@@ -315,21 +317,21 @@ async fn malformed_messages_get_an_error_or_no_response() {
         .unwrap();
     let response = Message::from_vec(&buffer[..len]).unwrap();
     assert_eq!((response.metadata.id, response.metadata.response_code), (4711, ResponseCode::FormErr));
-    let two = {
+    let two_questions = {
         let mut message = query("web.shop.svc.cluster.local.", RecordType::A);
         message.add_query(message.queries[0].clone());
         message
     };
-    assert_eq!(over_udp(server, &two).await.metadata.response_code, ResponseCode::FormErr);
+    assert_eq!(over_udp(server, &two_questions).await.metadata.response_code, ResponseCode::FormErr);
     let mut update = query("web.shop.svc.cluster.local.", RecordType::A);
     update.metadata.op_code = OpCode::Status;
     assert_eq!(over_udp(server, &update).await.metadata.response_code, ResponseCode::NotImp);
 }
 
-/// Starts a server for `domain` with the records from `fill`.
+/// Starts a server for `domain` with the records from `add_test_records`.
 async fn resolver(domain: &str) -> (DnsServer, SocketAddr) {
     let (dns, address) = start_for(domain, Vec::new()).await;
-    fill(&dns);
+    add_test_records(&dns);
     (dns, address)
 }
 
@@ -364,7 +366,7 @@ async fn settings_control_resolvers_ttl_and_caching() {
     assert_eq!(ask("web.shop.svc.cluster.local.").await.answers[0].ttl, 17);
     upstream_dns.update_slice(&slice(
         "idle",
-        (0..200).map(|at| json!({"addresses": [format!("10.244.9.{at}")]})).collect(),
+        (0..200).map(|index| json!({"addresses": [format!("10.244.9.{index}")]})).collect(),
     ));
     assert_eq!(
         ask("idle.shop.svc.org.").await.answers.len(),
@@ -396,18 +398,18 @@ fn invalid_settings_are_reported_by_key() {
 async fn one_client_cannot_use_all_query_slots() {
     let dead = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let (dns, server) = start(vec![fake_upstream().await]).await;
-    fill(&dns);
+    add_test_records(&dns);
     let stubs = json!({"slow.test": [dead.local_addr().unwrap()]}).to_string();
     dns.configure(
         DnsSettings::parse(&[("stubDomains".to_owned(), stubs)].into(), [10, 96, 0, 10].into()).unwrap(),
     );
     let greedy = UdpSocket::bind("127.0.0.2:0").await.unwrap();
     let mut connections = Vec::new();
-    for at in 0..300 {
+    for index in 0..300 {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
         connections.push(socket.connect(server).await.unwrap());
-        let question = query(&format!("n{at}.slow.test."), RecordType::A);
+        let question = query(&format!("n{index}.slow.test."), RecordType::A);
         greedy.send_to(&question.to_vec().unwrap(), server).await.unwrap();
     }
     assert_eq!(

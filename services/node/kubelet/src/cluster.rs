@@ -1,7 +1,9 @@
-//! The cluster as this node reads it: services and its own Node by watch, all else when a pod needs it.
+//! Gives the kubelet access to API objects. Services and this node's Node are watched. Other objects are read
+//! from the API server when a pod needs them.
 //!
-//! A node may read only what its pods refer to, one object at a time, so there is no list to watch. ConfigMaps and
-//! Secrets are not cached: a pod must see every change that was made before the pod was created.
+//! A node may read only the objects that its pods refer to, one at a time, so it cannot watch a list of them.
+//! ConfigMaps and Secrets are not cached: a pod must see every change that was made before the pod was
+//! created.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -77,11 +79,11 @@ impl ClusterCache {
 
     /// Watches the Node with this name. Never returns.
     pub async fn watch_node(self: Arc<ClusterCache>, name: String) {
-        let own = watcher::Config::default().fields(&format!("metadata.name={name}"));
-        let versions = watcher(Api::<Node>::all(self.client.clone()), own).default_backoff();
-        let mut versions = versions.applied_objects().boxed();
-        while let Some(version) = versions.next().await {
-            match version {
+        let config = watcher::Config::default().fields(&format!("metadata.name={name}"));
+        let updates = watcher(Api::<Node>::all(self.client.clone()), config).default_backoff();
+        let mut updates = updates.applied_objects().boxed();
+        while let Some(update) = updates.next().await {
+            match update {
                 Ok(node) => drop(self.node.send_replace(Some(Arc::new(node)))),
                 Err(error) => tracing::debug!(
                     error = %base_error::chain(&error),
@@ -126,25 +128,25 @@ impl ClusterCache {
             + std::fmt::Debug
             + serde::de::DeserializeOwned,
     {
-        let found = Api::<K>::namespaced(self.client.clone(), namespace).get_opt(name).await;
-        Ok(found.map_err(|error| base_error::chain(&error).to_string())?.map(Arc::new))
+        let response = Api::<K>::namespaced(self.client.clone(), namespace).get_opt(name).await;
+        Ok(response.map_err(|error| base_error::chain(&error).to_string())?.map(Arc::new))
     }
 }
 
 #[async_trait]
 impl VolumeSources for ClusterCache {
     async fn config_map(&self, namespace: &str, name: &str) -> Result<Option<ConfigMap>, String> {
-        Ok(self.get_config_map(namespace, name).await?.map(|found| (*found).clone()))
+        Ok(self.get_config_map(namespace, name).await?.map(|config_map| (*config_map).clone()))
     }
 
     async fn secret(&self, namespace: &str, name: &str) -> Result<Option<Secret>, String> {
-        Ok(self.get_secret(namespace, name).await?.map(|found| (*found).clone()))
+        Ok(self.get_secret(namespace, name).await?.map(|secret| (*secret).clone()))
     }
 
     async fn token(&self, params: &TokenParams) -> Result<ServiceAccountToken, String> {
         let now = self.clock.now();
-        let known = self.tokens.lock().get(params).cloned();
-        if let Some(token) = known.as_ref().filter(|token| !token.is_stale(now)) {
+        let cached = self.tokens.lock().get(params).cloned();
+        if let Some(token) = cached.as_ref().filter(|token| !token.is_stale(now)) {
             return Ok(token.clone());
         }
         match self.request_token(params, now).await {
@@ -153,27 +155,28 @@ impl VolumeSources for ClusterCache {
                 Ok(token)
             }
             // Keep using an old token that is still valid instead of failing the pod.
-            Err(_) if known.as_ref().is_some_and(|token| now < token.expires) => {
-                known.ok_or_else(String::new)
+            Err(_) if cached.as_ref().is_some_and(|token| now < token.expires) => {
+                cached.ok_or_else(String::new)
             }
             Err(reason) => Err(reason),
         }
     }
 
     async fn claim(&self, namespace: &str, name: &str) -> Result<PersistentVolumeClaim, String> {
-        let found = Api::namespaced(self.client.clone(), namespace).get(name).await;
-        found.map_err(|error| format!("failed to fetch PVC from API server: {error}"))
+        let response = Api::namespaced(self.client.clone(), namespace).get(name).await;
+        response.map_err(|error| format!("failed to fetch PVC from API server: {error}"))
     }
 
     async fn persistent_volume(&self, name: &str) -> Result<PersistentVolume, String> {
-        let found = Api::<PersistentVolume>::all(self.client.clone()).get(name).await;
-        let volume = found.map_err(|error| format!("failed to fetch PV {name} from API server: {error}"))?;
+        let response = Api::<PersistentVolume>::all(self.client.clone()).get(name).await;
+        let volume =
+            response.map_err(|error| format!("failed to fetch PV {name} from API server: {error}"))?;
         // Without this check, a manually bound pod would find an empty directory instead of its data.
         if let Some(required) =
             volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.clone())
         {
             let node = self.node.borrow().clone().ok_or("the Node is not known yet")?;
-            if !selects(required, &node) {
+            if !selector_matches_node(required, &node) {
                 return Err(format!("this node does not match the node affinity of PV {name}"));
             }
         }
@@ -219,7 +222,7 @@ impl ClusterCache {
 }
 
 /// Returns true if `selector` matches `node`, using the scheduler's rule for required node affinity.
-fn selects(selector: NodeSelector, node: &Node) -> bool {
+fn selector_matches_node(selector: NodeSelector, node: &Node) -> bool {
     let mut pod = Pod::default();
     let affinity = pod.spec.get_or_insert_default().affinity.get_or_insert_default();
     affinity.node_affinity.get_or_insert_default().required_during_scheduling_ignored_during_execution =

@@ -41,7 +41,7 @@ pub struct KubeletConfig {
     pub taints: Vec<Taint>,
     pub pods: PodSettings,
     pub machine: crate::MachineConfig,
-    pub on_addresses: Option<PodAddressHook>,
+    pub pod_address_hook: Option<PodAddressHook>,
     pub serving: ServingConfig,
     pub clock: SharedClock,
 }

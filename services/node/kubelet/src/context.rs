@@ -39,13 +39,13 @@ pub struct KubeletContext {
     pub unused_images: parking_lot::Mutex<UnusedImages>,
     pub sandbox_settings: SandboxSettings,
     pub tasks: TaskGroup,
-    pub runtime: RuntimeFeatures,
+    pub runtime_features: RuntimeFeatures,
     pub ledger: AllocationLedger,
     pub image_access: ImageAccess,
     pub credential_providers: Vec<CredentialProvider>,
     /// Limit the number of concurrent image pulls and sandbox creations.
-    pub pulls: Semaphore,
-    pub sandbox_starts: Semaphore,
+    pub pull_permits: Semaphore,
+    pub sandbox_start_permits: Semaphore,
 }
 
 /// Maximum number of concurrent sandbox creations. More would only compete for CPU and hit containerd's own

@@ -58,8 +58,8 @@ pub struct EventRecorder {
 
 impl EventRecorder {
     pub fn start(client: Client, node: String, clock: SharedClock, tasks: &TaskGroup) -> EventRecorder {
-        let (queue, waiting) = mpsc::channel(QUEUE_CAPACITY);
-        tasks.spawn(write(client, node, clock, waiting));
+        let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        tasks.spawn(write_events(client, node, clock, receiver));
         EventRecorder { queue, dropped: std::sync::Arc::default() }
     }
 
@@ -108,12 +108,17 @@ impl EventRecorder {
     }
 }
 
-async fn write(client: Client, node: String, clock: SharedClock, mut waiting: mpsc::Receiver<EventKey>) {
-    let mut known: HashMap<EventKey, RecordedEvent> = HashMap::new();
-    while let Some(key) = waiting.recv().await {
+async fn write_events(
+    client: Client,
+    node: String,
+    clock: SharedClock,
+    mut receiver: mpsc::Receiver<EventKey>,
+) {
+    let mut recorded: HashMap<EventKey, RecordedEvent> = HashMap::new();
+    while let Some(key) = receiver.recv().await {
         let now = clock.monotonic();
         let events = Api::<Event>::namespaced(client.clone(), &key.namespace);
-        if let Some(event) = known.get_mut(&key) {
+        if let Some(event) = recorded.get_mut(&key) {
             event.count = event.count.saturating_add(1);
             if now.saturating_sub(event.last_sent) < MIN_REPEAT_INTERVAL {
                 continue;
@@ -127,14 +132,14 @@ async fn write(client: Client, node: String, clock: SharedClock, mut waiting: mp
                 continue;
             }
         }
-        let event = event(&key, &node, clock.now());
+        let event = build_event(&key, &node, clock.now());
         let name = event.metadata.name.clone().unwrap_or_default();
         match events.create(&PostParams::default(), &event).await {
             Ok(_) => {
-                if known.len() >= MAX_TRACKED_EVENTS {
-                    known.clear();
+                if recorded.len() >= MAX_TRACKED_EVENTS {
+                    recorded.clear();
                 }
-                known.insert(key, RecordedEvent { name, count: 1, last_sent: now });
+                recorded.insert(key, RecordedEvent { name, count: 1, last_sent: now });
             }
             // Not retried: a terminating namespace rejects events, and losing one during an API server outage
             // is acceptable.
@@ -147,10 +152,10 @@ async fn write(client: Client, node: String, clock: SharedClock, mut waiting: mp
     }
 }
 
-fn event(key: &EventKey, node: &str, now: jiff::Timestamp) -> Event {
+fn build_event(key: &EventKey, node: &str, now: jiff::Timestamp) -> Event {
     let [api_version, kind, name, uid, field_path] = key.involved_object.clone();
-    let some = |text: String| Some(text).filter(|text| !text.is_empty());
-    let at = Time(truncate_to_seconds(now));
+    let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
+    let timestamp = Time(truncate_to_seconds(now));
     Event {
         metadata: ObjectMeta {
             name: Some(format!("{name}.{:x}", now.as_nanosecond())),
@@ -158,17 +163,17 @@ fn event(key: &EventKey, node: &str, now: jiff::Timestamp) -> Event {
             ..ObjectMeta::default()
         },
         involved_object: ObjectReference {
-            api_version: some(api_version),
-            kind: some(kind),
-            name: some(name),
+            api_version: non_empty(api_version),
+            kind: non_empty(kind),
+            name: non_empty(name),
             namespace: if key.involved_object[1] == "Pod" { Some(key.namespace.clone()) } else { None },
-            uid: some(uid),
-            field_path: some(field_path),
+            uid: non_empty(uid),
+            field_path: non_empty(field_path),
             resource_version: None,
         },
         count: Some(1),
-        first_timestamp: Some(at.clone()),
-        last_timestamp: Some(at),
+        first_timestamp: Some(timestamp.clone()),
+        last_timestamp: Some(timestamp),
         reason: Some(key.reason.clone()),
         message: Some(key.message.clone()),
         type_: Some(format!("{:?}", key.kind)),

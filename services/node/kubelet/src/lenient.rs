@@ -29,8 +29,8 @@ impl<K> WithoutConditions<K> {
 }
 
 impl<'de, K: DeserializeOwned> Deserialize<'de> for WithoutConditions<K> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let mut object = Value::deserialize(from)?;
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut object = Value::deserialize(deserializer)?;
         if let Some(Value::Object(status)) = object.get_mut("status") {
             status.remove("conditions");
         }

@@ -118,16 +118,16 @@ impl Kubelet {
         // the root.
         std::fs::set_permissions(&config.root_dir, Permissions::from_mode(0o750))
             .map_err(|cause| KubeletError::Path { path: config.root_dir.clone(), cause })?;
-        let unusable = |cause| KubeletError::Runtime { socket: config.cri_socket.clone(), cause };
-        let cri = CriClient::connect(&config.cri_socket).map_err(unusable)?;
-        let runtime = cri.features().await.map_err(unusable)?;
+        let runtime_error = |cause| KubeletError::Runtime { socket: config.cri_socket.clone(), cause };
+        let cri = CriClient::connect(&config.cri_socket).map_err(runtime_error)?;
+        let runtime = cri.features().await.map_err(runtime_error)?;
         let path = config.root_dir.join("image-pulls.json");
         let image_access = images::access::ImageAccess::open(path.clone())
             .map_err(|cause| KubeletError::Path { path, cause })?;
-        image_access.keep_only(&cri.list_images().await.map_err(unusable)?);
+        image_access.keep_only(&cri.list_images().await.map_err(runtime_error)?);
         let cgroups = CgroupManager::detect(&config.cgroup_root).map_err(KubeletError::Cgroups)?;
         // This fails while pods of an earlier run use more than the limit. Eviction handles those.
-        if let Err(error) = cgroups.limit_all_pods(&config.machine.for_pods(&config.capacity)) {
+        if let Err(error) = cgroups.limit_all_pods(&config.machine.capacity_for_pods(&config.capacity)) {
             tracing::warn!(
                 error = %base_error::chain(&error),
                 "failed to limit the pods cgroup to the node's allocatable"
@@ -175,12 +175,12 @@ impl Kubelet {
                 resolv_conf,
             },
             tasks: tasks.clone(),
-            runtime,
+            runtime_features: runtime,
             ledger: Default::default(),
             image_access,
             credential_providers,
-            pulls: Semaphore::new(config.pods.max_parallel_image_pulls.get()),
-            sandbox_starts: Semaphore::new(context::MAX_CONCURRENT_SANDBOX_STARTS),
+            pull_permits: Semaphore::new(config.pods.max_parallel_image_pulls.get()),
+            sandbox_start_permits: Semaphore::new(context::MAX_CONCURRENT_SANDBOX_STARTS),
             config,
         });
 
@@ -195,9 +195,9 @@ impl Kubelet {
         tasks.spawn(eviction::run(kubelet.clone(), pods.clone()));
         tasks.spawn(gc::run(kubelet.clone(), pods.clone()));
         tasks.spawn(gc::rotate_logs(kubelet.clone(), pods.clone()));
-        let (ready_to, ready) = watch::channel(false);
+        let (ready_tx, ready) = watch::channel(false);
         tasks.spawn(node::run_lease_renewal(kubelet.clone(), uid));
-        tasks.spawn(node::run_status_updates(kubelet.clone(), address.port(), ready_to));
+        tasks.spawn(node::run_status_updates(kubelet.clone(), address.port(), ready_tx));
         let name = &kubelet.config.node_name;
         kubelet.events.node(name, events::EventType::Normal, "Starting", "Starting kubelet.");
         Ok(Kubelet { context: kubelet, pods, tasks, address, ready })
@@ -239,9 +239,9 @@ impl Kubelet {
         let cri = &self.context.cri;
         let grace_s = i64::try_from(grace.as_secs()).unwrap_or(i64::MAX);
         let containers = cri.list_containers(HashMap::new()).await?;
-        futures::future::join_all(containers.iter().map(|one| async {
-            if let Err(error) = cri.stop_container(&one.id, grace_s).await {
-                tracing::warn!(id = one.id, error = %base_error::chain(&error), "failed to stop container");
+        futures::future::join_all(containers.iter().map(|item| async {
+            if let Err(error) = cri.stop_container(&item.id, grace_s).await {
+                tracing::warn!(id = item.id, error = %base_error::chain(&error), "failed to stop container");
             }
         }))
         .await;
@@ -249,7 +249,7 @@ impl Kubelet {
         let stopped =
             futures::future::join_all(sandboxes.iter().map(|sandbox| cri.stop_pod_sandbox(&sandbox.id)))
                 .await;
-        let uids = sandboxes.iter().filter_map(|one| one.labels.get(lifecycle::observed::label::POD_UID));
+        let uids = sandboxes.iter().filter_map(|item| item.labels.get(lifecycle::observed::label::POD_UID));
         for uid in uids {
             if let Err(error) = self.context.volumes.tear_down(uid) {
                 tracing::warn!(uid, error = %base_error::chain(&error), "failed to tear down volumes");

@@ -33,7 +33,7 @@ pub fn link(root: &Path, pod: &Pod, container: &str, attempt: u32, id: &str) -> 
     let path = root.join(LINKS_DIR).join(format!("{stem:.STEM_BYTES$}.log"));
     // The target is relative, so that it resolves both on the host and inside a collector's container.
     let target = log_dir(Path::new("../pods"), pod).join(log_path(container, attempt));
-    if !fs::read_link(&path).is_ok_and(|found| found == target) {
+    if !fs::read_link(&path).is_ok_and(|current_target| current_target == target) {
         // A truncated name may equal that of the previous container.
         let _ = fs::remove_file(&path);
         if let Err(error) = std::os::unix::fs::symlink(target, &path) {
@@ -51,8 +51,13 @@ pub fn link(root: &Path, pod: &Pod, container: &str, attempt: u32, id: &str) -> 
 pub fn sync_links(root: &Path, pods: &PodManager) -> io::Result<()> {
     // Keep the links of running containers, whose logs are briefly missing during rotation.
     let mut running = HashSet::new();
-    for (pod, view) in pods.all() {
-        running.extend(view.observed.running().map(|one| link(root, &pod, &one.name, one.attempt, &one.id)));
+    for (pod, snapshot) in pods.all() {
+        running.extend(
+            snapshot
+                .observed
+                .running()
+                .map(|instance| link(root, &pod, &instance.name, instance.attempt, &instance.id)),
+        );
     }
     let links = fs::read_dir(root.join(LINKS_DIR))?.flatten().map(|entry| entry.path());
     links.filter(|path| !running.contains(path) && !path.exists()).try_for_each(fs::remove_file)
@@ -67,18 +72,19 @@ pub fn add_mounts(root: &Path, start: &ContainerStart<'_>, mounts: &mut Vec<Moun
         if source != Path::new(STOCK_LOGS) || volume_mount.sub_path_expr.is_some() {
             continue;
         }
-        let at = Path::new("/").join(&volume_mount.mount_path);
-        let outer = mounts.iter().find(|one| Path::new(&one.container_path) == at);
+        let mount_path = Path::new("/").join(&volume_mount.mount_path);
+        let parent_mount = mounts.iter().find(|mount| Path::new(&mount.container_path) == mount_path);
         // Below a bidirectional mount, these mounts would propagate to the host and outlive the container.
-        let outer = outer.filter(|one| one.propagation() != MountPropagation::PropagationBidirectional);
-        let Some(readonly) = outer.map(|one| one.readonly) else { continue };
+        let parent_mount =
+            parent_mount.filter(|mount| mount.propagation() != MountPropagation::PropagationBidirectional);
+        let Some(readonly) = parent_mount.map(|mount| mount.readonly) else { continue };
         for dir in LOG_DIRS {
-            let (source, at) = (source.join(dir), at.join(dir));
-            if mounts.iter().all(|one| Path::new(&one.container_path) != at) {
+            let (source, mount_path) = (source.join(dir), mount_path.join(dir));
+            if mounts.iter().all(|mount| Path::new(&mount.container_path) != mount_path) {
                 // The runtime cannot make a mount point in a read-only mount.
                 fs::create_dir_all(&source)?;
                 let host_path = translate_stock_path(root, &source).display().to_string();
-                let container_path = at.display().to_string();
+                let container_path = mount_path.display().to_string();
                 mounts.push(Mount { container_path, host_path, readonly, ..Mount::default() });
             }
         }

@@ -70,44 +70,46 @@ pub struct LogCursor {
 /// Returns the stdout and stderr that a container has written after the cursor. Returns nothing if the log is
 /// larger than `limit` bytes, because this is only meant for short sessions.
 pub async fn read_after(cursor: &LogCursor, limit: u64) -> [Vec<u8>; 2] {
-    let LogCursor { path, offset: from } = cursor;
-    let mut out = [Vec::new(), Vec::new()];
-    let small = tokio::fs::metadata(path).await.is_ok_and(|file| file.len() <= limit);
-    let Ok(log) = (if small { tokio::fs::read(path).await } else { Ok(Vec::new()) }) else { return out };
-    let log = usize::try_from(*from).ok().and_then(|from| log.get(from..)).unwrap_or_default();
+    let LogCursor { path, offset } = cursor;
+    let mut output = [Vec::new(), Vec::new()];
+    let is_within_limit = tokio::fs::metadata(path).await.is_ok_and(|file| file.len() <= limit);
+    let Ok(log) = (if is_within_limit { tokio::fs::read(path).await } else { Ok(Vec::new()) }) else {
+        return output;
+    };
+    let log = usize::try_from(*offset).ok().and_then(|offset| log.get(offset..)).unwrap_or_default();
     for line in log.split(|byte| *byte == b'\n').filter_map(parse) {
-        let to = &mut out[usize::from(line.stream == "stderr")];
-        to.extend_from_slice(line.text);
+        let stream_output = &mut output[usize::from(line.stream == "stderr")];
+        stream_output.extend_from_slice(line.text);
         if line.full {
-            to.push(b'\n');
+            stream_output.push(b'\n');
         }
     }
-    out
+    output
 }
 
-/// Streams the selected part of the log at `path` to `to`. When following, it stops once `more` returns
-/// false. Returns the file offset up to which the log was read.
+/// Streams the selected part of the log at `path` to `sender`. When following, it stops once `may_grow`
+/// returns false. Returns the file offset up to which the log was read.
 ///
 /// Returns 0 if the receiver was dropped or the byte limit was reached.
 pub async fn read(
     path: &Path,
     options: &LogOptions,
-    more: impl Fn() -> bool,
-    to: &mpsc::Sender<bytes::Bytes>,
+    may_grow: impl Fn() -> bool,
+    sender: &mpsc::Sender<bytes::Bytes>,
 ) -> io::Result<u64> {
     let mut file = File::open(path).await?;
     if let Some(lines) = options.tail_lines {
-        let at = start_of_tail(&mut file, lines).await?;
-        file.seek(SeekFrom::Start(at)).await?;
+        let tail_offset = start_of_tail(&mut file, lines).await?;
+        file.seek(SeekFrom::Start(tail_offset)).await?;
     }
-    let mut left = options.limit_bytes.unwrap_or(usize::MAX);
+    let mut bytes_left = options.limit_bytes.unwrap_or(usize::MAX);
     // The file may grow while it is read. Without `follow`, return no more than the requested lines.
     let mut lines_left = options.tail_lines.filter(|_| !options.follow).unwrap_or(usize::MAX);
     let mut reader = BufReader::new(file);
     let (mut line, mut continued) = (Vec::new(), false);
     loop {
         // Check before reading, so that everything written up to this point is read below.
-        let more_to_come = options.follow && more();
+        let more_to_come = options.follow && may_grow();
         let was_rotated = options.follow && is_replaced(path, reader.get_ref()).await;
         while lines_left > 0 {
             let complete = next_line(&mut reader, &mut line).await?;
@@ -116,9 +118,9 @@ pub async fn read(
             }
             lines_left -= 1;
             if let Some(mut out) = render(&line, options, &mut continued) {
-                out.truncate(left);
-                left -= out.len();
-                if to.send(out.into()).await.is_err() || left == 0 {
+                out.truncate(bytes_left);
+                bytes_left -= out.len();
+                if sender.send(out.into()).await.is_err() || bytes_left == 0 {
                     return Ok(0);
                 }
             }
@@ -133,7 +135,7 @@ pub async fn read(
             return Ok(reader.stream_position().await?.saturating_sub(line.len() as u64));
         }
         tokio::select! {
-            () = to.closed() => return Ok(0),
+            () = sender.closed() => return Ok(0),
             () = tokio::time::sleep(FOLLOW_POLL_INTERVAL) => {}
         }
     }
@@ -142,8 +144,8 @@ pub async fn read(
 /// Appends the rest of a line to `line`. Returns false if the file ends first; the partial line stays in
 /// `line`.
 async fn next_line(reader: &mut (impl AsyncBufRead + Unpin), line: &mut Vec<u8>) -> io::Result<bool> {
-    let room = (MAX_LINE_BYTES.saturating_sub(line.len())).max(1) as u64;
-    reader.take(room).read_until(b'\n', line).await?;
+    let max_bytes = (MAX_LINE_BYTES.saturating_sub(line.len())).max(1) as u64;
+    reader.take(max_bytes).read_until(b'\n', line).await?;
     if line.last() == Some(&b'\n') {
         line.pop();
         return Ok(true);
@@ -182,18 +184,18 @@ async fn start_of_tail(file: &mut File, lines: usize) -> io::Result<u64> {
         return Ok(length);
     }
     let mut end = length;
-    let mut found = 0;
+    let mut newline_count = 0;
     while end > 0 {
         let start = end.saturating_sub(TAIL_CHUNK_BYTES);
         file.seek(SeekFrom::Start(start)).await?;
-        let mut piece = Vec::new();
-        (&mut *file).take(end - start).read_to_end(&mut piece).await?;
-        for (at, byte) in piece.iter().enumerate().rev() {
-            let position = start + at as u64;
+        let mut chunk = Vec::new();
+        (&mut *file).take(end - start).read_to_end(&mut chunk).await?;
+        for (index, byte) in chunk.iter().enumerate().rev() {
+            let position = start + index as u64;
             // The file's final newline does not start a new line.
             if *byte == b'\n' && position + 1 < length {
-                found += 1;
-                if found == lines {
+                newline_count += 1;
+                if newline_count == lines {
                     return Ok(position + 1);
                 }
             }
@@ -207,23 +209,23 @@ async fn start_of_tail(file: &mut File, lines: usize) -> io::Result<u64> {
 async fn is_replaced(path: &Path, open: &File) -> bool {
     use std::os::unix::fs::MetadataExt;
     match (tokio::fs::metadata(path).await, open.metadata().await) {
-        (Ok(there), Ok(here)) => there.ino() != here.ino(),
+        (Ok(path_metadata), Ok(open_metadata)) => path_metadata.ino() != open_metadata.ino(),
         _ => false,
     }
 }
 
 /// Returns the last lines of a log as plain text, limited to the last `limit` bytes.
 pub async fn tail(path: &Path, lines: usize, limit: usize) -> String {
-    let (to, mut from) = mpsc::channel(lines.max(1) + 1);
+    let (sender, mut receiver) = mpsc::channel(lines.max(1) + 1);
     let options = LogOptions { tail_lines: Some(lines), ..LogOptions::default() };
-    let reading = read(path, &options, || false, &to);
+    let reading = read(path, &options, || false, &sender);
     // The channel can hold all requested lines, so reading does not block.
     if let Err(error) = reading.await {
         tracing::debug!(path = %path.display(), error = %base_error::chain(&error), "failed to read log");
     }
-    drop(to);
+    drop(sender);
     let mut text = Vec::new();
-    while let Some(line) = from.recv().await {
+    while let Some(line) = receiver.recv().await {
         text.extend_from_slice(&line);
     }
     let start = text.len().saturating_sub(limit);
@@ -242,19 +244,19 @@ pub fn rotate(path: &Path, now: Timestamp) -> io::Result<Option<PathBuf>> {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
         return Ok(None);
     };
-    let moved = dir.join(format!("{name}.{}", now.strftime("%Y%m%d-%H%M%S")));
-    std::fs::rename(path, &moved)?;
+    let rotated_path = dir.join(format!("{name}.{}", now.strftime("%Y%m%d-%H%M%S")));
+    std::fs::rename(path, &rotated_path)?;
     let prefix = format!("{name}.");
     let entries = std::fs::read_dir(dir)?.filter_map(Result::ok).map(|entry| entry.path());
-    let rotated = |path: &PathBuf| {
+    let is_rotated = |path: &PathBuf| {
         path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with(&prefix))
     };
-    let mut old: Vec<PathBuf> = entries.filter(rotated).collect();
-    old.sort();
-    for path in old.iter().rev().skip(MAX_ROTATED_FILES) {
+    let mut rotated_files: Vec<PathBuf> = entries.filter(is_rotated).collect();
+    rotated_files.sort();
+    for path in rotated_files.iter().rev().skip(MAX_ROTATED_FILES) {
         std::fs::remove_file(path)?;
     }
-    Ok(Some(moved))
+    Ok(Some(rotated_path))
 }
 
 #[cfg(test)]
@@ -272,14 +274,14 @@ mod tests {
     async fn check(log: &str, options: LogOptions, expected: &str) {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), log).unwrap();
-        let (to, mut from) = mpsc::channel(100);
-        read(file.path(), &options, || false, &to).await.unwrap();
-        drop(to);
-        let mut found = Vec::new();
-        while let Some(piece) = from.recv().await {
-            found.extend_from_slice(&piece);
+        let (sender, mut receiver) = mpsc::channel(100);
+        read(file.path(), &options, || false, &sender).await.unwrap();
+        drop(sender);
+        let mut actual = Vec::new();
+        while let Some(piece) = receiver.recv().await {
+            actual.extend_from_slice(&piece);
         }
-        assert_eq!(String::from_utf8_lossy(&found), expected, "{options:?}");
+        assert_eq!(String::from_utf8_lossy(&actual), expected, "{options:?}");
     }
 
     #[tokio::test]
@@ -289,15 +291,15 @@ mod tests {
         const LINES: &str = "2026-11-30T21:00:00Z stdout P one \n2026-11-30T21:00:00Z stdout F two\n\
                              2026-11-30T21:00:00Z stderr F oh no\n2026-11-30T21:00:00Z stdo";
         std::fs::write(&path, LINES).unwrap();
-        let whole = LogCursor { path: path.clone(), offset: 0 };
-        assert_eq!(read_after(&whole, 1024).await, [b"one two\n".to_vec(), b"oh no\n".to_vec()]);
+        let from_start = LogCursor { path: path.clone(), offset: 0 };
+        assert_eq!(read_after(&from_start, 1024).await, [b"one two\n".to_vec(), b"oh no\n".to_vec()]);
         let nothing: [Vec<u8>; 2] = Default::default();
-        assert_eq!(read_after(&whole, 10).await, nothing, "too large");
+        assert_eq!(read_after(&from_start, 10).await, nothing, "too large");
         assert_eq!(read_after(&LogCursor { path: dir.path().join("none"), offset: 0 }, 1024).await, nothing);
 
         // After a read, the cursor gives the following output, including lines that were incomplete.
-        let (to, mut lines) = mpsc::channel(10);
-        let from = read(&path, &LogOptions::default(), || false, &to).await.unwrap();
+        let (sender, mut lines) = mpsc::channel(10);
+        let from = read(&path, &LogOptions::default(), || false, &sender).await.unwrap();
         assert_eq!(lines.recv().await.as_deref(), Some(&b"one "[..]));
         let cursor = LogCursor { path: path.clone(), offset: from };
         assert_eq!(read_after(&cursor, 1024).await, nothing);
@@ -312,20 +314,20 @@ mod tests {
 
     #[tokio::test]
     async fn read_applies_log_options() {
-        let all = LogOptions::default();
+        let defaults = LogOptions::default();
         let tail = |lines| LogOptions { tail_lines: Some(lines), ..LogOptions::default() };
-        check(LOG, all.clone(), "one\ntwo\nthree\n\na b  c\n").await;
-        check("", all.clone(), "").await;
+        check(LOG, defaults.clone(), "one\ntwo\nthree\n\na b  c\n").await;
+        check("", defaults.clone(), "").await;
         check("", tail(3), "").await;
         check(LOG, tail(0), "").await;
         check(LOG, tail(1), "a b  c\n").await;
         check(LOG, tail(2), "\na b  c\n").await;
         check(LOG, tail(100), "one\ntwo\nthree\n\na b  c\n").await;
-        check(LOG, LogOptions { stream: Some("stderr".into()), ..all.clone() }, "two\n").await;
-        check(LOG, LogOptions { limit_bytes: Some(5), ..all.clone() }, "one\nt").await;
+        check(LOG, LogOptions { stream: Some("stderr".into()), ..defaults.clone() }, "two\n").await;
+        check(LOG, LogOptions { limit_bytes: Some(5), ..defaults.clone() }, "one\nt").await;
         check(
             LOG,
-            LogOptions { since: Some("2026-11-30T21:00:03Z".parse().unwrap()), ..all.clone() },
+            LogOptions { since: Some("2026-11-30T21:00:03Z".parse().unwrap()), ..defaults.clone() },
             "\na b  c\n",
         )
         .await;
@@ -345,13 +347,13 @@ mod tests {
             io::Write::write_all(&mut file, line.repeat(5).as_bytes()).unwrap();
             let path = file.path().to_owned();
             // The channel holds one line, so the reader cannot have finished when the first line arrives.
-            let (to, mut from) = mpsc::channel(1);
+            let (sender, mut receiver) = mpsc::channel(1);
             let options = LogOptions { follow, tail_lines: Some(3), ..LogOptions::default() };
-            let reader = tokio::spawn(async move { read(&path, &options, || false, &to).await });
-            from.recv().await.unwrap();
+            let reader = tokio::spawn(async move { read(&path, &options, || false, &sender).await });
+            receiver.recv().await.unwrap();
             io::Write::write_all(&mut file, line.as_bytes()).unwrap();
             let mut lines = 1;
-            while from.recv().await.is_some() {
+            while receiver.recv().await.is_some() {
                 lines += 1;
             }
             assert_eq!(lines, expected, "follow: {follow}");
@@ -364,19 +366,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("0.log");
         std::fs::write(&path, "2026-11-30T21:00:00Z stdout F one\n").unwrap();
-        let (to, mut from) = mpsc::channel(10);
+        let (sender, mut receiver) = mpsc::channel(10);
         let reader = tokio::spawn({
             let path = path.clone();
-            async move { read(&path, &LogOptions { follow: true, ..LogOptions::default() }, || true, &to).await }
+            async move {
+                read(&path, &LogOptions { follow: true, ..LogOptions::default() }, || true, &sender).await
+            }
         });
-        assert_eq!(from.recv().await.unwrap(), "one\n");
+        assert_eq!(receiver.recv().await.unwrap(), "one\n");
         let mut old = std::fs::File::options().append(true).open(&path).unwrap();
         std::io::Write::write_all(&mut old, b"2026-11-30T21:00:00Z stdout F last\n").unwrap();
         std::fs::rename(&path, dir.path().join("0.log.1")).unwrap();
         std::fs::write(&path, "2026-11-30T21:00:01Z stdout F two\n").unwrap();
-        assert_eq!(from.recv().await.unwrap(), "last\n");
-        assert_eq!(from.recv().await.unwrap(), "two\n");
-        drop(from);
+        assert_eq!(receiver.recv().await.unwrap(), "last\n");
+        assert_eq!(receiver.recv().await.unwrap(), "two\n");
+        drop(receiver);
         reader.await.unwrap().unwrap();
     }
 

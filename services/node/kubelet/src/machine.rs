@@ -133,12 +133,12 @@ impl MachineConfig {
     /// Returns the duration of each shutdown stage, by its lowest priority. Empty if graceful shutdown is
     /// disabled.
     pub(crate) fn shutdown_periods(&self) -> BTreeMap<i32, SignedDuration> {
-        let (all, critical) = (self.shutdown_grace_period, self.shutdown_grace_period_critical_pods);
-        if all.is_positive() {
-            return [(0, all - critical), (CRITICAL_PRIORITY, critical)].into();
+        let (total, critical) = (self.shutdown_grace_period, self.shutdown_grace_period_critical_pods);
+        if total.is_positive() {
+            return [(0, total - critical), (CRITICAL_PRIORITY, critical)].into();
         }
-        let stage = |one: &PriorityPeriod| {
-            (one.priority, SignedDuration::from_secs(one.shutdown_grace_period_seconds.into()))
+        let stage = |period: &PriorityPeriod| {
+            (period.priority, SignedDuration::from_secs(period.shutdown_grace_period_seconds.into()))
         };
         self.shutdown_grace_period_by_pod_priority.iter().map(stage).collect()
     }
@@ -149,31 +149,31 @@ impl MachineConfig {
     }
 
     /// Returns the limits of all pods together: capacity minus reserved resources.
-    pub(crate) fn for_pods(&self, capacity: &NodeCapacity) -> NodeCapacity {
+    pub(crate) fn capacity_for_pods(&self, capacity: &NodeCapacity) -> NodeCapacity {
         let SystemReserved { cpu, memory, ephemeral_storage } = &self.system_reserved;
         let cpu = match self.pinning.reserved_system_cpus.len() as u64 {
             0 => cpu.as_ref().and_then(quantity::milli).map_or(0, i64::unsigned_abs),
-            named => named * 1000,
+            reserved_count => reserved_count * 1000,
         };
-        let less = |all: u64, reserved: &Option<ThresholdValue>| {
-            all.saturating_sub(reserved.map_or(0, |reserved| reserved.resolve(all)))
+        let minus_reserved = |total: u64, reserved: &Option<ThresholdValue>| {
+            total.saturating_sub(reserved.map_or(0, |reserved| reserved.resolve(total)))
         };
         NodeCapacity {
             cpu_millis: capacity.cpu_millis.saturating_sub(cpu),
-            memory_bytes: less(capacity.memory_bytes, memory),
-            ephemeral_storage_bytes: less(capacity.ephemeral_storage_bytes, ephemeral_storage),
+            memory_bytes: minus_reserved(capacity.memory_bytes, memory),
+            ephemeral_storage_bytes: minus_reserved(capacity.ephemeral_storage_bytes, ephemeral_storage),
             pods: capacity.pods,
         }
     }
 
     /// Returns the node's allocatable: the resources that pods can request and use without being evicted.
     pub(crate) fn allocatable(&self, capacity: &NodeCapacity) -> NodeCapacity {
-        let mut left = self.for_pods(capacity);
+        let mut allocatable = self.capacity_for_pods(capacity);
         let memory = self.hard_threshold(EvictionSignal::Memory, capacity.memory_bytes);
         let disk = self.hard_threshold(EvictionSignal::NodeFs, capacity.ephemeral_storage_bytes);
-        left.memory_bytes = left.memory_bytes.saturating_sub(memory);
-        left.ephemeral_storage_bytes = left.ephemeral_storage_bytes.saturating_sub(disk);
-        left
+        allocatable.memory_bytes = allocatable.memory_bytes.saturating_sub(memory);
+        allocatable.ephemeral_storage_bytes = allocatable.ephemeral_storage_bytes.saturating_sub(disk);
+        allocatable
     }
 
     /// Returns a signal's thresholds for the given total `capacity`, the hard one first.
@@ -245,9 +245,13 @@ mod tests {
                 ephemeral_storage_bytes: disk_gib << 30,
                 pods: 110,
             };
-            let left = from_value::<MachineConfig>(config.clone()).unwrap().allocatable(&capacity);
+            let allocatable = from_value::<MachineConfig>(config.clone()).unwrap().allocatable(&capacity);
             assert_eq!(
-                (left.cpu_millis, left.memory_bytes >> 20, left.ephemeral_storage_bytes >> 30),
+                (
+                    allocatable.cpu_millis,
+                    allocatable.memory_bytes >> 20,
+                    allocatable.ephemeral_storage_bytes >> 30
+                ),
                 expected,
                 "{config}"
             );
@@ -256,9 +260,9 @@ mod tests {
 
     #[test]
     fn image_gc_runs_between_two_watermarks() {
-        let own = json!({ "imageGCHighThresholdPercent": 70, "imageGCLowThresholdPercent": 60 });
+        let explicit = json!({ "imageGCHighThresholdPercent": 70, "imageGCLowThresholdPercent": 60 });
         for (config, disk_gib, free_mib) in
-            [(json!({}), 25, (3840, 5120)), (json!({}), 250, (7680, 10240)), (own, 250, (76800, 102400))]
+            [(json!({}), 25, (3840, 5120)), (json!({}), 250, (7680, 10240)), (explicit, 250, (76800, 102400))]
         {
             let (low_watermark, target) =
                 from_value::<MachineConfig>(config).unwrap().image_gc_bytes(disk_gib << 30);
@@ -268,7 +272,7 @@ mod tests {
 
     #[test]
     fn rejects_invalid_configuration() {
-        for (config, fine) in [
+        for (config, is_valid) in [
             (json!(MachineConfig::default()), true),
             (json!({ "evictionHard": { "memory.free": "1Gi" } }), false),
             (json!({ "evictionHard": { "memory.available": "101%" } }), false),
@@ -282,7 +286,7 @@ mod tests {
             (json!({ "shutdownGracePeriod": "1m30s", "shutdownGracePeriodCriticalPods": "10s" }), true),
         ] {
             let read = from_value::<MachineConfig>(config.clone());
-            assert_eq!(read.is_ok_and(|read| read.validate().is_ok()), fine, "{config}");
+            assert_eq!(read.is_ok_and(|read| read.validate().is_ok()), is_valid, "{config}");
         }
     }
 }

@@ -66,14 +66,17 @@ async fn try_register(nodes: &Api<Node>, config: &KubeletConfig) -> Result<Strin
     let name = &config.node_name;
     let labels = labels(config);
     let annotations = BTreeMap::from([(MANAGED_ATTACH.to_owned(), "true".to_owned())]);
-    if let Some(known) = nodes.get_opt(name).await? {
-        let current = known.metadata.labels.clone().unwrap_or_default();
-        let is_annotated = known.metadata.annotations.is_some_and(|all| all.contains_key(MANAGED_ATTACH));
+    if let Some(existing) = nodes.get_opt(name).await? {
+        let current = existing.metadata.labels.clone().unwrap_or_default();
+        let is_annotated = existing
+            .metadata
+            .annotations
+            .is_some_and(|existing_annotations| existing_annotations.contains_key(MANAGED_ATTACH));
         if !is_annotated || labels.iter().any(|(key, value)| current.get(key) != Some(value)) {
             let patch = json!({ "metadata": { "labels": labels, "annotations": annotations } });
             nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
         }
-        return Ok(known.metadata.uid.unwrap_or_default());
+        return Ok(existing.metadata.uid.unwrap_or_default());
     }
     let node = Node {
         metadata: ObjectMeta {
@@ -89,7 +92,7 @@ async fn try_register(nodes: &Api<Node>, config: &KubeletConfig) -> Result<Strin
         ..Node::default()
     };
     match nodes.create(&PostParams::default(), &node).await {
-        Ok(made) => Ok(made.metadata.uid.unwrap_or_default()),
+        Ok(created) => Ok(created.metadata.uid.unwrap_or_default()),
         // The Node was created concurrently, which can only have been by this kubelet before a restart.
         Err(kube::Error::Api(response)) if response.code == 409 => {
             Ok(nodes.get(name).await?.metadata.uid.unwrap_or_default())
@@ -102,10 +105,11 @@ async fn try_register(nodes: &Api<Node>, config: &KubeletConfig) -> Result<Strin
 /// The `present` list is therefore replaced as a whole, keeping the types that other components report.
 fn status_patch(status: &NodeStatus, present: Option<Vec<NodeAddress>>) -> serde_json::Value {
     let mut patch = json!({ "status": status });
-    if let (Some(own), Some(present)) = (&status.addresses, present) {
-        let others = present.iter().filter(|one| own.iter().all(|own| own.type_ != one.type_));
-        let all = own.iter().chain(others).map(|one| json!(one));
-        patch["status"]["addresses"] = all.chain([json!({ "$patch": "replace" })]).collect();
+    if let (Some(reported), Some(present)) = (&status.addresses, present) {
+        let others =
+            present.iter().filter(|address| reported.iter().all(|reported| reported.type_ != address.type_));
+        let merged = reported.iter().chain(others).map(|address| json!(address));
+        patch["status"]["addresses"] = merged.chain([json!({ "$patch": "replace" })]).collect();
     }
     patch
 }
@@ -118,18 +122,18 @@ pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16,
     let (mut pressure, node) = (kubelet.pressure.subscribe(), kubelet.cluster.node());
     loop {
         // The node controller overwrote the status while this node was unreachable.
-        if node.borrow().as_ref().and_then(|node| condition(node.status.as_ref()?, "Ready"))
+        if node.borrow().as_ref().and_then(|node| condition_status(node.status.as_ref()?, "Ready"))
             == Some("Unknown")
         {
             reported = None;
         }
         let now = kubelet.config.clock.now();
         let mut status = current_status(&kubelet, kubelet_port, now).await;
-        keep_transitions(&mut status, reported.as_ref().map(|(status, _)| status));
-        let is_ready = condition(&status, "Ready") == Some("True");
-        let at = kubelet.config.clock.monotonic();
-        let due = reported.as_ref().is_none_or(|(old, since)| {
-            at.saturating_sub(*since) >= STATUS_REPORT_INTERVAL
+        keep_transition_times(&mut status, reported.as_ref().map(|(status, _)| status));
+        let is_ready = condition_status(&status, "Ready") == Some("True");
+        let monotonic_now = kubelet.config.clock.monotonic();
+        let due = reported.as_ref().is_none_or(|(old, reported_at)| {
+            monotonic_now.saturating_sub(*reported_at) >= STATUS_REPORT_INTERVAL
                 || without_heartbeats(old) != without_heartbeats(&status)
         });
         if due {
@@ -137,23 +141,24 @@ pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16,
                 node.borrow().as_ref().and_then(|node| node.status.as_ref()?.addresses.clone());
             if reported.is_none() || addresses.is_none() {
                 // A restarted kubelet must not move the times of conditions that did not change.
-                if let Ok(known) = nodes.get(&kubelet.config.node_name).await {
-                    keep_transitions(&mut status, known.status.as_ref());
-                    addresses = known.status.and_then(|known| known.addresses);
+                if let Ok(existing) = nodes.get(&kubelet.config.node_name).await {
+                    keep_transition_times(&mut status, existing.status.as_ref());
+                    addresses = existing.status.and_then(|existing| existing.addresses);
                 }
             }
             let patch = Patch::Strategic(status_patch(&status, addresses));
             match nodes.patch_status(&kubelet.config.node_name, &PatchParams::default(), &patch).await {
                 Ok(_) => {
-                    let was =
-                        reported.as_ref().and_then(|(old, _)| condition(old, "Ready").map(str::to_owned));
-                    if was.as_deref() != condition(&status, "Ready") {
+                    let previous_ready = reported
+                        .as_ref()
+                        .and_then(|(old, _)| condition_status(old, "Ready").map(str::to_owned));
+                    if previous_ready.as_deref() != condition_status(&status, "Ready") {
                         let reason = if is_ready { "NodeReady" } else { "NodeNotReady" };
                         let message = format!("Node {} status is now: {reason}", kubelet.config.node_name);
                         kubelet.events.node(&kubelet.config.node_name, EventType::Normal, reason, message);
                     }
                     ready.send_replace(is_ready);
-                    reported = Some((status, at));
+                    reported = Some((status, monotonic_now));
                 }
                 Err(kube::Error::Api(response)) if response.code == 404 => {
                     tracing::warn!("the Node object was deleted; registering again");
@@ -165,10 +170,10 @@ pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16,
                 }
             }
         }
-        let pause =
+        let delay =
             if is_ready && reported.is_some() { STATUS_UPDATE_INTERVAL } else { FAST_STATUS_UPDATE_INTERVAL };
         tokio::select! {
-            _ = tokio::time::timeout(pause, pressure.changed()) => {}
+            _ = tokio::time::timeout(delay, pressure.changed()) => {}
             // Debounce, because a plug-in can send device lists at any rate.
             Ok(()) = devices.changed() => tokio::time::sleep(FAST_STATUS_UPDATE_INTERVAL).await,
         }
@@ -209,7 +214,7 @@ pub async fn run_lease_renewal(kubelet: Arc<KubeletContext>, node_uid: String) {
             };
             leases.create(&PostParams::default(), &lease).await.map(drop)
         };
-        let pause = match result {
+        let delay = match result {
             Ok(()) => {
                 exists = true;
                 LEASE_RENEW_INTERVAL
@@ -227,7 +232,7 @@ pub async fn run_lease_renewal(kubelet: Arc<KubeletContext>, node_uid: String) {
                 LEASE_RETRY_DELAY
             }
         };
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }
 
@@ -256,8 +261,8 @@ async fn current_status(kubelet: &KubeletContext, kubelet_port: u16, now: Timest
     let huge_pages = &kubelet.hardware.huge_pages;
     let (mut capacity, mut allocatable) =
         (resources(&config.capacity, huge_pages), allocatable(config, huge_pages));
-    for (name, all, healthy) in kubelet.hardware.plugins.counts() {
-        capacity.insert(name.clone(), Quantity(all.to_string()));
+    for (name, total, healthy) in kubelet.hardware.plugins.counts() {
+        capacity.insert(name.clone(), Quantity(total.to_string()));
         allocatable.insert(name, Quantity(healthy.to_string()));
     }
     NodeStatus {
@@ -284,9 +289,9 @@ async fn current_status(kubelet: &KubeletContext, kubelet_port: u16, now: Timest
         }),
         declared_features: Some(DECLARED_FEATURES.map(str::to_owned).to_vec()),
         features: Some(NodeFeatures {
-            supplemental_groups_policy: Some(kubelet.runtime.supplemental_groups_policy),
+            supplemental_groups_policy: Some(kubelet.runtime_features.supplemental_groups_policy),
         }),
-        runtime_handlers: Some(runtime_handlers(&kubelet.runtime)),
+        runtime_handlers: Some(runtime_handlers(&kubelet.runtime_features)),
         ..NodeStatus::default()
     }
 }
@@ -321,20 +326,22 @@ struct MachineInfo {
 
 impl MachineInfo {
     fn read(config: &KubeletConfig) -> MachineInfo {
-        let line =
+        let read_trimmed =
             |path: &str| std::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default();
-        let os_release = line("/etc/os-release");
-        let os_image =
-            os_release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME=")).unwrap_or("Linux");
+        let os_release = read_trimmed("/etc/os-release");
+        let os_image = os_release
+            .lines()
+            .find_map(|read_trimmed| read_trimmed.strip_prefix("PRETTY_NAME="))
+            .unwrap_or("Linux");
         MachineInfo {
             // Several nodes may share a machine, and each needs its own ID that is stable across restarts.
             id: uuid::Uuid::new_v5(
                 &uuid::Uuid::NAMESPACE_OID,
-                format!("{}/{}", line("/etc/machine-id"), config.node_name).as_bytes(),
+                format!("{}/{}", read_trimmed("/etc/machine-id"), config.node_name).as_bytes(),
             )
             .to_string(),
-            boot_id: line("/proc/sys/kernel/random/boot_id"),
-            kernel: line("/proc/sys/kernel/osrelease"),
+            boot_id: read_trimmed("/proc/sys/kernel/random/boot_id"),
+            kernel: read_trimmed("/proc/sys/kernel/osrelease"),
             os_image: os_image.trim_matches('"').to_owned(),
         }
     }
@@ -344,14 +351,17 @@ impl MachineInfo {
 fn readiness(conditions: &[RuntimeCondition]) -> Result<(), String> {
     let missing: Vec<String> = conditions
         .iter()
-        .filter(|one| !one.status)
-        .map(|one| {
-            let summary = if one.r#type == "NetworkReady" {
+        .filter(|condition| !condition.status)
+        .map(|condition| {
+            let summary = if condition.r#type == "NetworkReady" {
                 "container runtime network not ready"
             } else {
                 "container runtime not ready"
             };
-            format!("{summary}: {}=false reason:{} message:{}", one.r#type, one.reason, one.message)
+            format!(
+                "{summary}: {}=false reason:{} message:{}",
+                condition.r#type, condition.reason, condition.message
+            )
         })
         .collect();
     if missing.is_empty() { Ok(()) } else { Err(missing.join(", ")) }
@@ -390,11 +400,11 @@ fn node_conditions(
         ),
         ready,
     ];
-    let at = Time(truncate_to_seconds(now));
+    let timestamp = Time(truncate_to_seconds(now));
     rows.into_iter()
         .map(|(kind, status, reason, message)| NodeCondition {
-            last_heartbeat_time: Some(at.clone()),
-            last_transition_time: Some(at.clone()),
+            last_heartbeat_time: Some(timestamp.clone()),
+            last_transition_time: Some(timestamp.clone()),
             message: Some(message),
             reason: Some(reason),
             status: status.to_owned(),
@@ -403,25 +413,31 @@ fn node_conditions(
         .collect()
 }
 
-fn condition<'a>(status: &'a NodeStatus, kind: &str) -> Option<&'a str> {
-    status.conditions.iter().flatten().find(|one| one.type_ == kind).map(|one| one.status.as_str())
+fn condition_status<'a>(status: &'a NodeStatus, kind: &str) -> Option<&'a str> {
+    status
+        .conditions
+        .iter()
+        .flatten()
+        .find(|condition| condition.type_ == kind)
+        .map(|condition| condition.status.as_str())
 }
 
-fn keep_transitions(status: &mut NodeStatus, old: Option<&NodeStatus>) {
-    for one in status.conditions.iter_mut().flatten() {
-        let before =
-            old.and_then(|old| old.conditions.iter().flatten().find(|before| before.type_ == one.type_));
-        if let Some(before) = before.filter(|before| before.status == one.status) {
-            one.last_transition_time = before.last_transition_time.clone();
+fn keep_transition_times(status: &mut NodeStatus, old: Option<&NodeStatus>) {
+    for condition in status.conditions.iter_mut().flatten() {
+        let previous = old.and_then(|old| {
+            old.conditions.iter().flatten().find(|previous| previous.type_ == condition.type_)
+        });
+        if let Some(previous) = previous.filter(|previous| previous.status == condition.status) {
+            condition.last_transition_time = previous.last_transition_time.clone();
         }
     }
 }
 
 fn without_heartbeats(status: &NodeStatus) -> NodeStatus {
     let mut status = status.clone();
-    for one in status.conditions.iter_mut().flatten() {
-        one.last_heartbeat_time = None;
-        one.last_transition_time = None;
+    for condition in status.conditions.iter_mut().flatten() {
+        condition.last_heartbeat_time = None;
+        condition.last_transition_time = None;
     }
     status
 }
@@ -445,9 +461,10 @@ fn resources(capacity: &NodeCapacity, huge_pages: &[HugePages]) -> BTreeMap<Stri
 
 /// Returns the node's allocatable resources, which are also the default for unset container limits.
 pub fn allocatable(config: &KubeletConfig, huge_pages: &[HugePages]) -> BTreeMap<String, Quantity> {
-    let mut left = config.machine.allocatable(&config.capacity);
-    left.memory_bytes = left.memory_bytes.saturating_sub(huge_pages.iter().map(|size| size.bytes).sum());
-    resources(&left, huge_pages)
+    let mut allocatable = config.machine.allocatable(&config.capacity);
+    allocatable.memory_bytes =
+        allocatable.memory_bytes.saturating_sub(huge_pages.iter().map(|size| size.bytes).sum());
+    resources(&allocatable, huge_pages)
 }
 
 fn image_list(mut images: Vec<Image>) -> Vec<ContainerImage> {
@@ -461,7 +478,7 @@ fn image_list(mut images: Vec<Image>) -> Vec<ContainerImage> {
 
 fn labels(config: &KubeletConfig) -> BTreeMap<String, String> {
     let arch = node_runtime::images::architecture();
-    let own = [
+    let built_in = [
         ("kubernetes.io/hostname", config.node_name.as_str()),
         ("kubernetes.io/os", "linux"),
         ("kubernetes.io/arch", arch),
@@ -469,7 +486,7 @@ fn labels(config: &KubeletConfig) -> BTreeMap<String, String> {
         ("beta.kubernetes.io/arch", arch),
     ];
     let mut labels = config.labels.clone();
-    labels.extend(own.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    labels.extend(built_in.map(|(key, value)| (key.to_owned(), value.to_owned())));
     labels
 }
 

@@ -54,35 +54,39 @@ impl PodExt for Pod {
     }
     fn all_containers(&self) -> Vec<(ContainerRole, Container)> {
         let Some(spec) = &self.spec else { return Vec::new() };
-        let ephemeral = spec.ephemeral_containers.iter().flatten().map(|one| {
+        let ephemeral = spec.ephemeral_containers.iter().flatten().map(|source| {
             let container = Container {
-                args: one.args.clone(),
-                command: one.command.clone(),
-                env: one.env.clone(),
-                env_from: one.env_from.clone(),
-                image: one.image.clone(),
-                image_pull_policy: one.image_pull_policy.clone(),
-                name: one.name.clone(),
-                resources: one.resources.clone(),
-                security_context: one.security_context.clone(),
-                stdin: one.stdin,
-                stdin_once: one.stdin_once,
-                termination_message_path: one.termination_message_path.clone(),
-                termination_message_policy: one.termination_message_policy.clone(),
-                tty: one.tty,
-                volume_mounts: one.volume_mounts.clone(),
-                working_dir: one.working_dir.clone(),
+                args: source.args.clone(),
+                command: source.command.clone(),
+                env: source.env.clone(),
+                env_from: source.env_from.clone(),
+                image: source.image.clone(),
+                image_pull_policy: source.image_pull_policy.clone(),
+                name: source.name.clone(),
+                resources: source.resources.clone(),
+                security_context: source.security_context.clone(),
+                stdin: source.stdin,
+                stdin_once: source.stdin_once,
+                termination_message_path: source.termination_message_path.clone(),
+                termination_message_policy: source.termination_message_policy.clone(),
+                tty: source.tty,
+                volume_mounts: source.volume_mounts.clone(),
+                working_dir: source.working_dir.clone(),
                 ..Container::default()
             };
             (ContainerRole::Ephemeral, container)
         });
-        self.containers().map(|(role, one)| (role, one.clone())).chain(ephemeral).collect()
+        self.containers().map(|(role, source)| (role, source.clone())).chain(ephemeral).collect()
     }
     fn containers(&self) -> impl Iterator<Item = (ContainerRole, &Container)> {
         PodView::from(self).containers()
     }
     fn is_static(&self) -> bool {
-        let source = self.metadata.annotations.as_ref().and_then(|all| all.get(CONFIG_SOURCE_ANNOTATION));
+        let source = self
+            .metadata
+            .annotations
+            .as_ref()
+            .and_then(|annotations| annotations.get(CONFIG_SOURCE_ANNOTATION));
         self.metadata.resource_version.is_none() && source.is_some_and(|source| source == "file")
     }
     fn is_critical(&self) -> bool {

@@ -16,11 +16,11 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 pub fn open(root: &Path, path: &str) -> io::Result<File> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let root = rustix::fs::open(root, flags, Mode::empty())?;
-    let found = File::from(openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT)?);
-    if !found.metadata()?.is_file() {
+    let path_fd = File::from(openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT)?);
+    if !path_fd.metadata()?.is_file() {
         return Err(io::Error::other("not a regular file"));
     }
     // Without `NONBLOCK`, the open would wait for a file lease held by the pod.
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    Ok(rustix::fs::open(format!("/proc/self/fd/{}", found.as_raw_fd()), flags, Mode::empty())?.into())
+    Ok(rustix::fs::open(format!("/proc/self/fd/{}", path_fd.as_raw_fd()), flags, Mode::empty())?.into())
 }

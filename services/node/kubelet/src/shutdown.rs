@@ -34,24 +34,30 @@ pub async fn run(kubelet: &KubeletContext, pods: &PodManager) {
         "Shutdown manager detected shutdown event",
     );
     for (priority, period) in &periods {
-        let left = || {
-            let all = pods.all().into_iter().map(|(pod, _)| pod);
-            all.filter(|pod| stage(&periods, pod) == Some(*priority) && !pod.is_terminal())
+        let remaining = || {
+            let all_pods = pods.all().into_iter().map(|(pod, _)| pod);
+            all_pods
+                .filter(|pod| stage(&periods, pod) == Some(*priority) && !pod.is_terminal())
                 .collect::<Vec<_>>()
         };
-        let ends = left().into_iter().map(|pod| async move {
-            let end = PodTermination::new(
+        let terminations = remaining().into_iter().map(|pod| async move {
+            let termination = PodTermination::new(
                 "Terminated",
                 "Pod was terminated in response to imminent node shutdown.",
             );
             let grace_s = Some(pod.grace_s().min(period.as_secs()).max(1));
-            terminate_and_wait(kubelet, pods, &pod, PodTermination { grace_s, disruption: true, ..end })
-                .await;
+            terminate_and_wait(
+                kubelet,
+                pods,
+                &pod,
+                PodTermination { grace_s, disruption: true, ..termination },
+            )
+            .await;
         });
-        let ends = futures::future::join_all(ends);
+        let terminations = futures::future::join_all(terminations);
         let reported = async {
-            ends.await;
-            while left().iter().any(|pod| !pod.is_static()) {
+            terminations.await;
+            while remaining().iter().any(|pod| !pod.is_static()) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
@@ -64,8 +70,8 @@ pub async fn run(kubelet: &KubeletContext, pods: &PodManager) {
 /// Returns the highest stage at or below the pod's priority, or else the lowest stage. Static pods count as
 /// critical.
 fn stage(periods: &BTreeMap<i32, SignedDuration>, pod: &Pod) -> Option<i32> {
-    let own = pod.spec().and_then(|spec| spec.priority).unwrap_or(0);
-    let priority = if pod.is_critical() { own.max(CRITICAL_PRIORITY) } else { own };
+    let spec_priority = pod.spec().and_then(|spec| spec.priority).unwrap_or(0);
+    let priority = if pod.is_critical() { spec_priority.max(CRITICAL_PRIORITY) } else { spec_priority };
     periods.range(..=priority).next_back().or(periods.first_key_value()).map(|(stage, _)| *stage)
 }
 

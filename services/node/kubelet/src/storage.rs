@@ -31,7 +31,7 @@ const INTERVALS_PER_CSI_CHECK: u32 = 6;
 pub async fn delete_local_paths(kubelet: Arc<KubeletContext>) {
     let mut node = kubelet.cluster.node();
     loop {
-        let requested = node.borrow_and_update().as_deref().map(deletions).unwrap_or_default();
+        let requested = node.borrow_and_update().as_deref().map(requested_deletions).unwrap_or_default();
         let mut all_done = true;
         for name in requested {
             all_done &= delete(&kubelet, name).await;
@@ -44,7 +44,7 @@ pub async fn delete_local_paths(kubelet: Arc<KubeletContext>) {
     }
 }
 
-fn deletions(node: &Node) -> Vec<String> {
+fn requested_deletions(node: &Node) -> Vec<String> {
     let requested = node.metadata.annotations.iter().flatten().filter(|(_, value)| *value == "delete");
     requested.filter_map(|(key, _)| Some(key.strip_prefix(DELETION_ANNOTATION_PREFIX)?.to_owned())).collect()
 }

@@ -99,7 +99,8 @@ impl LocalNode {
         let config_file = self.dir.join("run.yaml");
         config.write(&config_file)?;
         let (program, arguments) = launch::command_line(&node_network, binary, &config_file);
-        let arguments = arguments.into_iter().map(|word| word.to_string_lossy().into_owned()).collect();
+        let arguments =
+            arguments.into_iter().map(|argument| argument.to_string_lossy().into_owned()).collect();
         Ok(PreparedNode { program, arguments, address })
     }
 }

@@ -64,16 +64,16 @@ fn prepare_in(hierarchy: &Path, cgroup: &str) -> Result<(), CgroupError> {
             }
             _ => {}
         }
-        let failed = |path: PathBuf| move |cause| CgroupError { path, cause };
+        let error_for = |path: PathBuf| move |cause| CgroupError { path, cause };
         if parent.join("cgroup.subtree_control").exists() && parent.join("cgroup.controllers").exists() {
-            delegate_controllers(&parent).map_err(failed(parent.clone()))?;
+            delegate_controllers(&parent).map_err(error_for(parent.clone()))?;
         }
         for file in ["cpuset.cpus", "cpuset.mems"] {
-            let (ours, theirs) = (current.join(file), parent.join(file));
-            let is_v1 = ours.exists() && current.join("cgroup.clone_children").exists();
-            if is_v1 && std::fs::read_to_string(&ours).is_ok_and(|now| now.trim().is_empty()) {
-                let inherited = std::fs::read_to_string(&theirs).map_err(failed(theirs))?;
-                std::fs::write(&ours, inherited.trim()).map_err(failed(ours))?;
+            let (child_file, parent_file) = (current.join(file), parent.join(file));
+            let is_v1 = child_file.exists() && current.join("cgroup.clone_children").exists();
+            if is_v1 && std::fs::read_to_string(&child_file).is_ok_and(|content| content.trim().is_empty()) {
+                let inherited = std::fs::read_to_string(&parent_file).map_err(error_for(parent_file))?;
+                std::fs::write(&child_file, inherited.trim()).map_err(error_for(child_file))?;
             }
         }
     }
@@ -131,8 +131,8 @@ pub async fn cleanup(cgroup: &str) {
 }
 
 fn collect_pids(dir: &Path, pids: &mut Vec<i32>) {
-    let listed = std::fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
-    pids.extend(listed.lines().filter_map(|pid| pid.parse::<i32>().ok()).filter(|pid| *pid > 1));
+    let procs = std::fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
+    pids.extend(procs.lines().filter_map(|pid| pid.parse::<i32>().ok()).filter(|pid| *pid > 1));
     for child in children(dir) {
         collect_pids(&child, pids);
     }

@@ -57,16 +57,16 @@ pub fn check_plugins(bin_dir: &Path) -> Result<(), CniError> {
 pub fn write(config: &CniConfig) -> Result<(), CniError> {
     check_plugins(&config.bin_dir)?;
     let path = config.conf_dir.join(FILE);
-    let failed = |cause| CniError::Write { path: path.clone(), cause };
+    let write_error = |cause| CniError::Write { path: path.clone(), cause };
     let text = render(config);
-    if std::fs::read_to_string(&path).is_ok_and(|now| now == text) {
+    if std::fs::read_to_string(&path).is_ok_and(|existing| existing == text) {
         return Ok(());
     }
-    std::fs::create_dir_all(&config.conf_dir).map_err(failed)?;
-    std::fs::create_dir_all(&config.state_dir).map_err(failed)?;
-    let draft = config.conf_dir.join(".roadstead.draft");
-    std::fs::write(&draft, text).map_err(failed)?;
-    std::fs::rename(&draft, &path).map_err(failed)
+    std::fs::create_dir_all(&config.conf_dir).map_err(write_error)?;
+    std::fs::create_dir_all(&config.state_dir).map_err(write_error)?;
+    let temp_path = config.conf_dir.join(".roadstead.draft");
+    std::fs::write(&temp_path, text).map_err(write_error)?;
+    std::fs::rename(&temp_path, &path).map_err(write_error)
 }
 
 /// Returns the path of the file that [`write()`] creates.
@@ -84,15 +84,16 @@ pub fn check_conf_dir(conf_dir: &Path) -> Result<(), CniError> {
         matches!(kind, Some("conf" | "conflist" | "json"))
     });
     files.sort();
-    let Some(first) = files.into_iter().next() else { return Ok(()) };
-    let broken = |reason: String| CniError::Invalid { path: first.clone(), reason };
-    let text = std::fs::read_to_string(&first).map_err(|error| broken(error.to_string()))?;
-    let parsed: serde_json::Value = serde_json::from_str(&text).map_err(|error| broken(error.to_string()))?;
+    let Some(first_file) = files.into_iter().next() else { return Ok(()) };
+    let invalid_error = |reason: String| CniError::Invalid { path: first_file.clone(), reason };
+    let text = std::fs::read_to_string(&first_file).map_err(|error| invalid_error(error.to_string()))?;
+    let parsed: serde_json::Value =
+        serde_json::from_str(&text).map_err(|error| invalid_error(error.to_string()))?;
     let has_plugins = parsed["plugins"].as_array().is_some_and(|list| !list.is_empty());
     if has_plugins || parsed["type"].is_string() {
         Ok(())
     } else {
-        Err(broken("it lists no plug-ins".to_owned()))
+        Err(invalid_error("it lists no plug-ins".to_owned()))
     }
 }
 

@@ -49,15 +49,15 @@ pub async fn run(program: &str, arguments: &[&str], input: Option<&str>) -> Resu
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true);
-    let start = |cause: io::Error| match cause.kind() {
+    let start_error = |cause: io::Error| match cause.kind() {
         io::ErrorKind::NotFound => {
             CommandError::Missing { program: program.to_owned(), package: package_of(program) }
         }
         _ => CommandError::Start { program: program.to_owned(), cause },
     };
-    let mut child = command.spawn().map_err(start)?;
+    let mut child = command.spawn().map_err(start_error)?;
     let stdin = child.stdin.take();
-    let feed = async {
+    let write_stdin = async {
         if let (Some(mut stdin), Some(text)) = (stdin, input) {
             // If the command stops reading, its standard error explains the failure better than this write
             // error.
@@ -66,7 +66,7 @@ pub async fn run(program: &str, arguments: &[&str], input: Option<&str>) -> Resu
     };
     // Write and read concurrently. A command that prints an error for every line would otherwise fill its
     // output pipe before it has read all input.
-    let output = tokio::join!(feed, child.wait_with_output()).1.map_err(start)?;
+    let output = tokio::join!(write_stdin, child.wait_with_output()).1.map_err(start_error)?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }

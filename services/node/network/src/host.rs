@@ -74,7 +74,7 @@ impl HostNetwork {
         cleanup(run_id).await?;
         let used: Vec<Subnet> = netlink::links().await?.iter().flat_map(|link| link.subnets()).collect();
         let subnet = choose_subnet(range, run_id, &used).ok_or(HostError::NoRange { range })?;
-        let (Some(IpAddr::V4(gateway)), bridge) = (subnet.nth(1), bridge_name(run_id)) else {
+        let (Some(IpAddr::V4(gateway)), bridge) = (subnet.address_at(1), bridge_name(run_id)) else {
             return Err(HostError::NoRange { range });
         };
         let network = HostNetwork { run: run_id.clone(), subnet, gateway };
@@ -97,11 +97,11 @@ impl HostNetwork {
         let bridge = bridge_name(run_id);
         let links = netlink::links().await?;
         let mut addresses = links.iter().filter(|link| link.name == bridge).flat_map(|link| &link.addresses);
-        let own = addresses.find_map(|one| match one.local {
-            IpAddr::V4(gateway) => Some((gateway, one.subnet)),
+        let bridge_address = addresses.find_map(|address| match address.local {
+            IpAddr::V4(gateway) => Some((gateway, address.subnet)),
             IpAddr::V6(_) => None,
         });
-        let (gateway, subnet) = own.ok_or(HostError::NoBridge { bridge })?;
+        let (gateway, subnet) = bridge_address.ok_or(HostError::NoBridge { bridge })?;
         Ok(HostNetwork { run: run_id.clone(), subnet, gateway })
     }
 
@@ -118,7 +118,7 @@ impl HostNetwork {
 
     /// Returns the address of node number `index`, which does not need to exist yet.
     pub fn node_address(&self, index: u8) -> Result<Ipv4Addr, HostError> {
-        match self.subnet.nth(FIRST_NODE_OFFSET + u32::from(index)) {
+        match self.subnet.address_at(FIRST_NODE_OFFSET + u32::from(index)) {
             Some(IpAddr::V4(address)) if index < MAX_NODES => Ok(address),
             _ => Err(HostError::TooManyNodes { index }),
         }
@@ -129,7 +129,7 @@ impl HostNetwork {
     pub async fn add_node(&self, index: u8) -> Result<NodeNetwork, HostError> {
         let address = self.node_address(index)?;
         let (netns, bridge) = (netns_name(&self.run, index), bridge_name(&self.run));
-        let link = format!("{}v{index}", prefix(&self.run));
+        let link = format!("{}v{index}", interface_prefix(&self.run));
         let [a, b, c, d] = address.octets();
         // Derive the MAC from the IP address, so that neighbor caches stay valid when a node is recreated.
         let mac = format!("02:52:{a:02x}:{b:02x}:{c:02x}:{d:02x}");
@@ -185,7 +185,7 @@ impl HostNetwork {
 /// Removes all resources of the run: the processes in its namespaces and cgroups, the namespaces, the bridge
 /// and the nftables rules. Succeeds if there is nothing to remove.
 pub async fn cleanup(run_id: &RunId) -> Result<(), HostError> {
-    let name_prefix = format!("{}n", prefix(run_id));
+    let name_prefix = format!("{}n", interface_prefix(run_id));
     for line in run("ip", &["netns", "list"], None).await?.lines() {
         let name = line.split_whitespace().next().unwrap_or_default();
         if name.strip_prefix(&name_prefix).is_some_and(|rest| rest.parse::<u8>().is_ok()) {
@@ -232,14 +232,14 @@ async fn remove_netns(netns: &str) -> Result<(), HostError> {
 }
 
 /// Returns the prefix of interface names, which are limited to 15 bytes: `rs` + 6 + `v` + 3.
-fn prefix(run_id: &RunId) -> String {
+fn interface_prefix(run_id: &RunId) -> String {
     format!("rs{run_id}")
 }
 fn bridge_name(run_id: &RunId) -> String {
-    format!("{}br0", prefix(run_id))
+    format!("{}br0", interface_prefix(run_id))
 }
 fn netns_name(run_id: &RunId, index: u8) -> String {
-    format!("{}n{index}", prefix(run_id))
+    format!("{}n{index}", interface_prefix(run_id))
 }
 fn table_name(run_id: &RunId) -> String {
     format!("roadstead-{run_id}")
@@ -248,10 +248,10 @@ fn table_name(run_id: &RunId) -> String {
 /// Returns the first free /24. The search starts at an offset derived from the run ID, so a restart gets the
 /// same subnet.
 fn choose_subnet(range: Subnet, run_id: &RunId, used: &[Subnet]) -> Option<Subnet> {
-    let parts: Vec<Subnet> = range.subnets(24).collect();
-    let start = usize::from_str_radix(run_id.as_str(), 16).unwrap_or(0) % parts.len().max(1);
-    let rotated = parts[start..].iter().chain(&parts[..start]);
-    rotated.copied().find(|part| !used.iter().any(|used| used.overlaps(part)))
+    let candidates: Vec<Subnet> = range.subnets(24).collect();
+    let start = usize::from_str_radix(run_id.as_str(), 16).unwrap_or(0) % candidates.len().max(1);
+    let rotated = candidates[start..].iter().chain(&candidates[..start]);
+    rotated.copied().find(|candidate| !used.iter().any(|used| used.overlaps(candidate)))
 }
 
 #[cfg(test)]
@@ -270,15 +270,15 @@ mod tests {
             (nets(&["172.31.0.0/16"]), None),
             (nets(&["10.0.0.0/8"]), Some("172.31.241.0/24")),
         ] {
-            let found = choose_subnet(range, &run_id, &used).map(|subnet| subnet.to_string());
-            assert_eq!(found.as_deref(), chosen, "{used:?}");
+            let actual = choose_subnet(range, &run_id, &used).map(|subnet| subnet.to_string());
+            assert_eq!(actual.as_deref(), chosen, "{used:?}");
         }
     }
 
     #[test]
     fn interface_names_fit_in_15_bytes() {
         let run_id = RunId("abcdef".to_owned());
-        assert!(format!("{}v{MAX_NODES}", prefix(&run_id)).len() <= 15);
+        assert!(format!("{}v{MAX_NODES}", interface_prefix(&run_id)).len() <= 15);
         assert!(bridge_name(&run_id).len() <= 15);
     }
 }

@@ -62,9 +62,9 @@ pub async fn spawn_node(
     config: impl FnOnce(&NodeNetwork) -> io::Result<PathBuf>,
 ) -> Result<LaunchedNode, LaunchError> {
     let network = host.add_node(index).await.map_err(|cause| LaunchError::Network { index, cause })?;
-    let opened = |cause| LaunchError::Log { path: log.to_path_buf(), cause };
-    let out = File::options().create(true).append(true).open(log).map_err(opened)?;
-    let err = out.try_clone().map_err(opened)?;
+    let log_error = |cause| LaunchError::Log { path: log.to_path_buf(), cause };
+    let out = File::options().create(true).append(true).open(log).map_err(log_error)?;
+    let err = out.try_clone().map_err(log_error)?;
     let config = config(&network).map_err(LaunchError::Start)?;
     let (program, arguments) = command_line(&network, binary, &config);
     let child = Command::new(program)

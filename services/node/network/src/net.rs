@@ -87,14 +87,14 @@ impl Subnet {
     pub fn outermost(ranges: impl IntoIterator<Item = Subnet>) -> Vec<Subnet> {
         let mut ranges = Vec::from_iter(ranges);
         ranges.sort();
-        ranges.dedup_by(|next, kept| kept.covers(next));
+        ranges.dedup_by(|next, previous| previous.covers(next));
         ranges
     }
     pub fn overlaps(&self, other: &Subnet) -> bool {
         self.contains(other.base) || other.contains(self.base)
     }
     /// Returns the address at `offset` from the start of the range, or `None` if it is outside the range.
-    pub fn nth(&self, offset: u32) -> Option<IpAddr> {
+    pub fn address_at(&self, offset: u32) -> Option<IpAddr> {
         let address = match self.base {
             IpAddr::V4(base) => IpAddr::V4(Ipv4Addr::from(u32::from(base).checked_add(offset)?)),
             IpAddr::V6(base) => IpAddr::V6(Ipv6Addr::from(u128::from(base).checked_add(offset.into())?)),
@@ -103,21 +103,24 @@ impl Subnet {
     }
     /// Splits this range into all subranges of length `prefix`, in order.
     pub fn subnets(&self, prefix: u8) -> impl Iterator<Item = Subnet> + use<> {
-        let (base, own) = (self.base, self.prefix);
+        let (base, parent_prefix) = (self.base, self.prefix);
         let (bits, count) = match base {
-            IpAddr::V4(_) => (32u8, 1u64 << prefix.clamp(own, 32).saturating_sub(own)),
-            IpAddr::V6(_) => (128u8, 1u64 << prefix.clamp(own, 128).saturating_sub(own).min(32)),
+            IpAddr::V4(_) => (32u8, 1u64 << prefix.clamp(parent_prefix, 32).saturating_sub(parent_prefix)),
+            IpAddr::V6(_) => {
+                (128u8, 1u64 << prefix.clamp(parent_prefix, 128).saturating_sub(parent_prefix).min(32))
+            }
         };
-        let step = u128::from(1u8) << (u32::from(bits) - u32::from(prefix.clamp(own, bits))).min(127);
-        (0..count).filter_map(move |at| {
-            let offset = step.checked_mul(at.into())?;
+        let step =
+            u128::from(1u8) << (u32::from(bits) - u32::from(prefix.clamp(parent_prefix, bits))).min(127);
+        (0..count).filter_map(move |index| {
+            let offset = step.checked_mul(index.into())?;
             let address = match base {
                 IpAddr::V4(base) => {
                     IpAddr::V4(Ipv4Addr::from(u32::from(base).checked_add(u32::try_from(offset).ok()?)?))
                 }
                 IpAddr::V6(base) => IpAddr::V6(Ipv6Addr::from(u128::from(base).checked_add(offset)?)),
             };
-            Subnet::new(address, prefix.clamp(own, bits))
+            Subnet::new(address, prefix.clamp(parent_prefix, bits))
         })
     }
 }
@@ -200,7 +203,7 @@ mod tests {
         let parts: Vec<String> = range.subnets(24).map(|part| part.to_string()).collect();
         assert_eq!(parts.len(), 16);
         assert_eq!(parts[15], "172.31.255.0/24");
-        assert_eq!(range.nth(1).unwrap().to_string(), "172.31.240.1");
-        assert_eq!(range.nth(4096), None);
+        assert_eq!(range.address_at(1).unwrap().to_string(), "172.31.240.1");
+        assert_eq!(range.address_at(4096), None);
     }
 }

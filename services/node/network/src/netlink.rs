@@ -62,11 +62,16 @@ impl NetworkLink {
     /// Returns the lowest stable global IPv6 address, so that every start picks the same one. Temporary
     /// addresses (RFC 8981) expire within days.
     pub fn stable_ipv6(&self) -> Option<IpAddr> {
-        self.addresses.iter().filter(|one| one.is_stable).map(|one| one.local).filter(IpAddr::is_ipv6).min()
+        self.addresses
+            .iter()
+            .filter(|address| address.is_stable)
+            .map(|address| address.local)
+            .filter(IpAddr::is_ipv6)
+            .min()
     }
 
     pub fn subnets(&self) -> Vec<Subnet> {
-        self.addresses.iter().map(|one| one.subnet).collect()
+        self.addresses.iter().map(|address| address.subnet).collect()
     }
 }
 
@@ -91,7 +96,9 @@ pub(crate) async fn routes(protocol: u8) -> Result<Vec<KernelRoute>, CommandErro
 /// Returns the permanent neighbor entries of the link with index `link`, from IP address to MAC address.
 pub(crate) async fn permanent_neighbors(link: u32) -> Result<BTreeMap<IpAddr, String>, CommandError> {
     let mut messages = dump(|handle| handle.neighbours().get().execute()).await?;
-    messages.retain(|one| one.header.ifindex == link && one.header.state == NeighbourState::Permanent);
+    messages.retain(|message| {
+        message.header.ifindex == link && message.header.state == NeighbourState::Permanent
+    });
     Ok(messages.iter().filter_map(parse_neighbor).collect())
 }
 
@@ -99,7 +106,7 @@ pub(crate) async fn permanent_neighbors(link: u32) -> Result<BTreeMap<IpAddr, St
 pub(crate) async fn vxlan_remotes(link: u32) -> Result<BTreeMap<String, IpAddr>, CommandError> {
     let messages =
         dump(|handle| handle.neighbours().get().set_address_family(AddressFamily::Bridge).execute()).await?;
-    let entries = messages.iter().filter(|one| one.header.ifindex == link).filter_map(parse_neighbor);
+    let entries = messages.iter().filter(|message| message.header.ifindex == link).filter_map(parse_neighbor);
     Ok(entries.map(|(remote, mac)| (mac, remote)).collect())
 }
 

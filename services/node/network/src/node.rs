@@ -33,7 +33,7 @@ pub enum NodeNetworkError {
     Command(#[from] CommandError),
 }
 
-fn system(operation: impl Into<String>) -> impl FnOnce(io::Error) -> NodeNetworkError {
+fn system_error(operation: impl Into<String>) -> impl FnOnce(io::Error) -> NodeNetworkError {
     let operation = operation.into();
     move |cause| NodeNetworkError::System { operation, cause }
 }
@@ -60,16 +60,17 @@ pub fn isolate(name: &str, cache_dir: &Path) -> Result<(), NodeNetworkError> {
     // child processes, so that mounts with Bidirectional propagation are visible to other pods.
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)
         .and_then(|()| mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SHARED, none))
-        .map_err(|errno| system("change the mount propagation of /")(errno.into()))?;
+        .map_err(|errno| system_error("change the mount propagation of /")(errno.into()))?;
     mount(Some("tmpfs"), "/run", Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some("mode=755"))
-        .map_err(|errno| system("mount a private /run")(errno.into()))?;
-    std::fs::create_dir_all("/run/lock").map_err(system("create /run/lock"))?;
-    std::fs::create_dir_all("/run/netns").map_err(system("create /run/netns"))?;
-    std::fs::create_dir_all("/var/lib/cni").map_err(system("create /var/lib/cni"))?;
-    std::fs::create_dir_all(cache_dir).map_err(system(format!("create {}", cache_dir.display())))?;
+        .map_err(|errno| system_error("mount a private /run")(errno.into()))?;
+    std::fs::create_dir_all("/run/lock").map_err(system_error("create /run/lock"))?;
+    std::fs::create_dir_all("/run/netns").map_err(system_error("create /run/netns"))?;
+    std::fs::create_dir_all("/var/lib/cni").map_err(system_error("create /var/lib/cni"))?;
+    std::fs::create_dir_all(cache_dir).map_err(system_error(format!("create {}", cache_dir.display())))?;
     mount(Some(cache_dir), "/var/lib/cni", none, MsFlags::MS_BIND, none)
-        .map_err(|errno| system("bind-mount /var/lib/cni")(errno.into()))?;
-    rustix::system::sethostname(name.as_bytes()).map_err(|errno| system("set the host name")(errno.into()))
+        .map_err(|errno| system_error("bind-mount /var/lib/cni")(errno.into()))?;
+    rustix::system::sethostname(name.as_bytes())
+        .map_err(|errno| system_error("set the host name")(errno.into()))
 }
 
 /// Returns true if this process has different mount and UTS namespaces than its parent.
@@ -81,7 +82,7 @@ fn has_own_namespaces() -> bool {
     let Some(parent) = parent else { return false };
     let namespace = |pid: &str, kind: &str| std::fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok();
     ["mnt", "uts"].into_iter().all(|kind| match (namespace("self", kind), namespace(&parent, kind)) {
-        (Some(ours), Some(parents)) => ours != parents,
+        (Some(own_namespace), Some(parent_namespace)) => own_namespace != parent_namespace,
         (_, _) => false,
     })
 }
@@ -90,7 +91,7 @@ fn has_own_namespaces() -> bool {
 /// missing feature is reported at startup and not with the first Service.
 pub async fn prepare() -> Result<(), NodeNetworkError> {
     for (key, value) in [("net/ipv4/ip_forward", "1"), ("net/ipv4/conf/all/rp_filter", "2")] {
-        std::fs::write(format!("/proc/sys/{key}"), value).map_err(system(format!("set {key}")))?;
+        std::fs::write(format!("/proc/sys/{key}"), value).map_err(system_error(format!("set {key}")))?;
     }
     require_features(&FEATURES).await
 }
@@ -102,8 +103,8 @@ async fn require_features(features: &[(&'static str, &str)]) -> Result<(), NodeN
     if nft::check(&(commands.join("\n") + "\n")).await.is_ok() {
         return Ok(());
     }
-    for (at, (option, _)) in features.iter().enumerate() {
-        match nft::check(&(commands[..=at].join("\n") + "\n")).await {
+    for (index, (option, _)) in features.iter().enumerate() {
+        match nft::check(&(commands[..=index].join("\n") + "\n")).await {
             Err(CommandError::Failed { message, .. }) => {
                 return Err(NodeNetworkError::MissingFeature { option, message });
             }

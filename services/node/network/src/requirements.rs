@@ -35,8 +35,8 @@ pub fn check() -> Result<(), PrerequisiteError> {
 }
 
 fn check_programs(path: &str) -> Result<(), PrerequisiteError> {
-    let found = |program: &str| std::env::split_paths(path).any(|dir| is_program(&dir.join(program)));
-    match PROGRAMS.into_iter().find(|(program, _)| !found(program)) {
+    let is_installed = |program: &str| std::env::split_paths(path).any(|dir| is_program(&dir.join(program)));
+    match PROGRAMS.into_iter().find(|(program, _)| !is_installed(program)) {
         Some((program, package)) => Err(PrerequisiteError::Missing { program, package }),
         None => Ok(()),
     }

@@ -22,24 +22,24 @@ pub struct SlotPermit {
 #[derive(Debug)]
 struct PoolState {
     free: usize,
-    held: HashMap<IpAddr, usize>,
+    slots_by_client: HashMap<IpAddr, usize>,
 }
 
 impl FairSlotPool {
     /// Creates a pool with `slots` free slots.
     pub fn new(slots: usize) -> FairSlotPool {
-        FairSlotPool(Arc::new(Mutex::new(PoolState { free: slots, held: HashMap::new() })))
+        FairSlotPool(Arc::new(Mutex::new(PoolState { free: slots, slots_by_client: HashMap::new() })))
     }
 
     /// Acquires a slot, or returns `None` if `client` already holds at least as many slots as are free.
     pub fn try_acquire(&self, client: IpAddr) -> Option<SlotPermit> {
         let mut state = self.lock();
-        let held = state.held.get(&client).copied().unwrap_or(0);
-        if held >= state.free {
+        let client_slots = state.slots_by_client.get(&client).copied().unwrap_or(0);
+        if client_slots >= state.free {
             return None;
         }
         state.free -= 1;
-        state.held.insert(client, held + 1);
+        state.slots_by_client.insert(client, client_slots + 1);
         Some(SlotPermit { pool: self.clone(), client })
     }
 
@@ -52,8 +52,8 @@ impl Drop for SlotPermit {
     fn drop(&mut self) {
         let mut state = self.pool.lock();
         state.free += 1;
-        if let Some(held @ 2..) = state.held.remove(&self.client) {
-            state.held.insert(self.client, held - 1);
+        if let Some(client_slots @ 2..) = state.slots_by_client.remove(&self.client) {
+            state.slots_by_client.insert(self.client, client_slots - 1);
         }
     }
 }
@@ -64,12 +64,12 @@ mod tests {
 
     #[test]
     fn each_greedy_client_gets_half_of_the_free_slots() {
-        let shares = FairSlotPool::new(16);
+        let pool = FairSlotPool::new(16);
         for _ in 0..2 {
-            let all =
-                |client| Vec::from_iter(std::iter::from_fn(|| shares.try_acquire([10, 0, 0, client].into())));
-            assert_eq!([1, 2, 3, 4, 5, 6].map(all).map(|slots| slots.len()), [8, 4, 2, 1, 1, 0]);
-            assert!(shares.lock().held.is_empty());
+            let acquire_all =
+                |client| Vec::from_iter(std::iter::from_fn(|| pool.try_acquire([10, 0, 0, client].into())));
+            assert_eq!([1, 2, 3, 4, 5, 6].map(acquire_all).map(|slots| slots.len()), [8, 4, 2, 1, 1, 0]);
+            assert!(pool.lock().slots_by_client.is_empty());
         }
     }
 }

@@ -106,9 +106,9 @@ impl<'a> PodAllocator<'a> {
             free.remove(grant);
             memory_sets.insert(grant.memory_nodes.clone());
         }
-        if machine.settings.has(CpuOption::FullPcpusOnly) {
-            let whole = machine.topology.cores.iter().filter(|core| core.is_subset(&free.cpus));
-            free.cpus = whole.flat_map(|core| core.iter().copied()).collect();
+        if machine.settings.has_cpu_option(CpuOption::FullPcpusOnly) {
+            let free_cores = machine.topology.cores.iter().filter(|core| core.is_subset(&free.cpus));
+            free.cpus = free_cores.flat_map(|core| core.iter().copied()).collect();
         }
         PodAllocator { machine, devices, free, reusable: ResourcePool::default(), memory_sets }
     }
@@ -127,41 +127,44 @@ impl<'a> PodAllocator<'a> {
     /// Returns `TopologyAffinity` if the topology policy accepts no such set.
     pub fn align(&self, request: &ExclusiveRequest) -> Result<IdSet, AllocationError> {
         let policy = self.machine.settings.topology_manager_policy;
-        let is_placed = |name: &str| {
-            self.devices.get(name).is_some_and(|all| all.values().any(|nodes| !nodes.is_empty()))
+        let has_numa_affinity = |name: &str| {
+            self.devices.get(name).is_some_and(|by_id| by_id.values().any(|nodes| !nodes.is_empty()))
         };
-        let devices = request.devices.iter().filter(|(name, _)| is_placed(name));
-        let mut parts =
+        let devices = request.devices.iter().filter(|(name, _)| has_numa_affinity(name));
+        let mut requested =
             Vec::from_iter(devices.map(|(name, count)| (ResourceKind::Devices(name), *count as u64)));
-        parts.extend(request.memory.iter().map(|(name, bytes)| (ResourceKind::Memory(name), *bytes)));
-        parts.extend((request.cpus > 0).then_some((ResourceKind::Cpus, request.cpus as u64)));
-        if policy == TopologyPolicy::None || parts.is_empty() {
+        requested.extend(request.memory.iter().map(|(name, bytes)| (ResourceKind::Memory(name), *bytes)));
+        requested.extend((request.cpus > 0).then_some((ResourceKind::Cpus, request.cpus as u64)));
+        if policy == TopologyPolicy::None || requested.is_empty() {
             return Ok(IdSet::default());
         }
-        let (sets, all) = (self.machine.node_sets(), ResourcePool::all(self.machine, self.devices));
+        let (sets, by_id) = (self.machine.node_sets(), ResourcePool::all(self.machine, self.devices));
         let fits = |nodes: &&IdSet| {
-            parts.iter().all(|&(part, amount)| self.has_free(part, amount, nodes))
+            requested.iter().all(|&(kind, amount)| self.has_free(kind, amount, nodes))
                 && (request.memory.is_empty() || self.may_pin_memory(nodes))
         };
         // Do not prefer reusing memory if the set is then so large that the policy rejects it.
         let width = |nodes: &IdSet| (policy != TopologyPolicy::BestEffort).then_some(nodes.len());
-        let found = sets
+        let best = sets
             .iter()
             .filter(fits)
             .min_by_key(|nodes| (width(nodes), Reverse(self.reused_bytes(request, nodes))));
         // Upstream's "preferred": no requested resource would fit on fewer nodes of an empty machine.
         let is_preferred = |nodes: &&IdSet| {
             let mut narrower = sets.iter().take_while(|set| set.len() < nodes.len());
-            !narrower
-                .any(|set| parts.iter().any(|&(part, amount)| all.within(self.machine, part, set) >= amount))
+            !narrower.any(|set| {
+                requested
+                    .iter()
+                    .any(|&(kind, amount)| by_id.amount_on_nodes(self.machine, kind, set) >= amount)
+            })
         };
         match policy {
-            TopologyPolicy::None | TopologyPolicy::BestEffort => Ok(found.cloned().unwrap_or_default()),
+            TopologyPolicy::None | TopologyPolicy::BestEffort => Ok(best.cloned().unwrap_or_default()),
             TopologyPolicy::Restricted => {
-                found.filter(is_preferred).cloned().ok_or(AllocationError::TopologyAffinity)
+                best.filter(is_preferred).cloned().ok_or(AllocationError::TopologyAffinity)
             }
             TopologyPolicy::SingleNumaNode => {
-                found.filter(|nodes| nodes.len() == 1).cloned().ok_or(AllocationError::TopologyAffinity)
+                best.filter(|nodes| nodes.len() == 1).cloned().ok_or(AllocationError::TopologyAffinity)
             }
         }
     }
@@ -170,9 +173,9 @@ impl<'a> PodAllocator<'a> {
     /// which the rest is chosen.
     pub fn candidates(&self, resource: &str, count: usize, nodes: &IdSet) -> (Vec<String>, Vec<String>) {
         let mut ranks = BTreeMap::<_, Vec<String>>::new();
-        for (id, own) in self.free.devices.get(resource).into_iter().flatten() {
-            let is_reusable = self.reusable.devices.get(resource).is_some_and(|all| all.contains_key(id));
-            ranks.entry((!is_reusable, !is_near(own, nodes))).or_default().push(id.clone());
+        for (id, device_nodes) in self.free.devices.get(resource).into_iter().flatten() {
+            let is_reusable = self.reusable.devices.get(resource).is_some_and(|by_id| by_id.contains_key(id));
+            ranks.entry((!is_reusable, !is_near(device_nodes, nodes))).or_default().push(id.clone());
         }
         let mut must_include = Vec::new();
         for rank in ranks.into_values() {
@@ -200,8 +203,9 @@ impl<'a> PodAllocator<'a> {
             ExclusiveGrant { cpus: self.choose_cpus(request.cpus, nodes)?, ..ExclusiveGrant::default() };
         for (resource, &count) in &request.devices {
             let (mut ids, mut others) = self.candidates(resource, count, nodes);
-            others
-                .sort_by_cached_key(|id| !preferred.get(resource).is_some_and(|wished| wished.contains(id)));
+            others.sort_by_cached_key(|id| {
+                !preferred.get(resource).is_some_and(|preferred_ids| preferred_ids.contains(id))
+            });
             ids.extend(others);
             if ids.len() < count {
                 return Err(AllocationError::Failed(format!(
@@ -219,8 +223,8 @@ impl<'a> PodAllocator<'a> {
         if is_init {
             self.reusable.cpus.extend(grant.cpus.iter());
             for (resource, ids) in &grant.devices {
-                let placed = ids.iter().map(|id| (id.clone(), self.devices[resource][id].clone()));
-                self.reusable.devices.entry(resource.clone()).or_default().extend(placed);
+                let with_numa_nodes = ids.iter().map(|id| (id.clone(), self.devices[resource][id].clone()));
+                self.reusable.devices.entry(resource.clone()).or_default().extend(with_numa_nodes);
             }
         } else {
             self.free.remove(&grant);
@@ -236,14 +240,16 @@ impl<'a> PodAllocator<'a> {
 
     fn choose_cpus(&self, count: usize, nodes: &IdSet) -> Result<IdSet, AllocationError> {
         let (topology, free, reusable) = (&self.machine.topology, &self.free.cpus, &self.reusable.cpus);
-        let (near, mut cpus) = (topology.cpus_of(nodes), IdSet::default());
-        for from in [&(reusable & &near), reusable, &(free & &near), free] {
-            let more = topology.take_packed(&(from - &cpus), count - cpus.len());
-            cpus.extend(more.iter());
+        let (local_cpus, mut cpus) = (topology.cpus_of(nodes), IdSet::default());
+        for pool in [&(reusable & &local_cpus), reusable, &(free & &local_cpus), free] {
+            let additional = topology.take_packed(&(pool - &cpus), count - cpus.len());
+            cpus.extend(additional.iter());
         }
         let splits_core =
             topology.cores.iter().any(|core| !core.is_subset(&cpus) && !core.is_disjoint(&cpus));
-        if self.machine.settings.has(CpuOption::FullPcpusOnly) && (splits_core || cpus.len() < count) {
+        if self.machine.settings.has_cpu_option(CpuOption::FullPcpusOnly)
+            && (splits_core || cpus.len() < count)
+        {
             return Err(AllocationError::SmtAlignment(count));
         }
         if cpus.len() < count {
@@ -258,23 +264,25 @@ impl<'a> PodAllocator<'a> {
     fn choose_memory_nodes(
         &self,
         request: &ExclusiveRequest,
-        near: &IdSet,
+        preferred_nodes: &IdSet,
     ) -> Result<IdSet, AllocationError> {
         let fits = |nodes: &IdSet| {
-            let has = |(name, bytes): (&String, &u64)| {
-                self.free.within(self.machine, ResourceKind::Memory(name), nodes) >= *bytes
+            let has_enough = |(name, bytes): (&String, &u64)| {
+                self.free.amount_on_nodes(self.machine, ResourceKind::Memory(name), nodes) >= *bytes
             };
-            self.may_pin_memory(nodes) && request.memory.iter().all(has)
+            self.may_pin_memory(nodes) && request.memory.iter().all(has_enough)
         };
-        let rank = |nodes: &IdSet| (!nodes.is_superset(near), Reverse(self.reused_bytes(request, nodes)));
-        let found = self.machine.node_sets().into_iter().filter(fits).min_by_key(rank);
-        found.ok_or_else(|| AllocationError::Failed("no set of NUMA nodes having enough memory free".into()))
+        let rank =
+            |nodes: &IdSet| (!nodes.is_superset(preferred_nodes), Reverse(self.reused_bytes(request, nodes)));
+        let best = self.machine.node_sets().into_iter().filter(fits).min_by_key(rank);
+        best.ok_or_else(|| AllocationError::Failed("no set of NUMA nodes having enough memory free".into()))
     }
 
     /// Returns the bytes of `request` that the pod's init containers already hold on `nodes`.
     fn reused_bytes(&self, request: &ExclusiveRequest, nodes: &IdSet) -> u64 {
-        let held = |name: &str| self.reusable.within(self.machine, ResourceKind::Memory(name), nodes);
-        request.memory.iter().map(|(name, bytes)| held(name).min(*bytes)).sum()
+        let reusable_bytes =
+            |name: &str| self.reusable.amount_on_nodes(self.machine, ResourceKind::Memory(name), nodes);
+        request.memory.iter().map(|(name, bytes)| reusable_bytes(name).min(*bytes)).sum()
     }
 
     /// Allocates memory, and returns the additional bytes that the pod now holds, by NUMA node.
@@ -285,28 +293,29 @@ impl<'a> PodAllocator<'a> {
         nodes: &IdSet,
         is_init: bool,
     ) -> BTreeMap<u16, u64> {
-        let mut more = BTreeMap::new();
+        let mut additional = BTreeMap::new();
         for &node in nodes.iter() {
-            let (free, reusable) = (self.free.bytes(resource, node), self.reusable.bytes(resource, node));
-            let part = bytes.min(*free);
-            bytes -= part;
-            more.insert(node, part.saturating_sub(*reusable));
+            let (free, reusable) =
+                (self.free.bytes_mut(resource, node), self.reusable.bytes_mut(resource, node));
+            let node_bytes = bytes.min(*free);
+            bytes -= node_bytes;
+            additional.insert(node, node_bytes.saturating_sub(*reusable));
             (*free, *reusable) = if is_init {
-                (*free, part.max(*reusable))
+                (*free, node_bytes.max(*reusable))
             } else {
-                (*free - part, reusable.saturating_sub(part))
+                (*free - node_bytes, reusable.saturating_sub(node_bytes))
             };
         }
-        more
+        additional
     }
 
     /// Returns true if `nodes` have `amount` free, and using them would not skip CPUs or devices that init
     /// containers hold on other nodes.
-    fn has_free(&self, part: ResourceKind<'_>, amount: u64, nodes: &IdSet) -> bool {
-        let everywhere = self.machine.topology.nodes.keys().copied().collect();
-        let reusable = |nodes| self.reusable.within(self.machine, part, nodes).min(amount);
-        self.free.within(self.machine, part, nodes) >= amount
-            && (matches!(part, ResourceKind::Memory(_)) || reusable(nodes) == reusable(&everywhere))
+    fn has_free(&self, kind: ResourceKind<'_>, amount: u64, nodes: &IdSet) -> bool {
+        let all_nodes = self.machine.topology.nodes.keys().copied().collect();
+        let reusable = |nodes| self.reusable.amount_on_nodes(self.machine, kind, nodes).min(amount);
+        self.free.amount_on_nodes(self.machine, kind, nodes) >= amount
+            && (matches!(kind, ResourceKind::Memory(_)) || reusable(nodes) == reusable(&all_nodes))
     }
 
     fn may_pin_memory(&self, nodes: &IdSet) -> bool {
@@ -323,16 +332,19 @@ impl ResourcePool {
         }
     }
 
-    fn within(&self, machine: &PinningMachine, part: ResourceKind<'_>, nodes: &IdSet) -> u64 {
-        match part {
+    fn amount_on_nodes(&self, machine: &PinningMachine, kind: ResourceKind<'_>, nodes: &IdSet) -> u64 {
+        match kind {
             ResourceKind::Cpus => (&self.cpus & &machine.topology.cpus_of(nodes)).len() as u64,
             ResourceKind::Memory(name) => {
                 nodes.iter().filter_map(|node| self.memory.get(name)?.get(node)).sum()
             }
-            ResourceKind::Devices(name) => {
-                self.devices.get(name).into_iter().flatten().filter(|(_, own)| is_near(own, nodes)).count()
-                    as u64
-            }
+            ResourceKind::Devices(name) => self
+                .devices
+                .get(name)
+                .into_iter()
+                .flatten()
+                .filter(|(_, device_nodes)| is_near(device_nodes, nodes))
+                .count() as u64,
         }
     }
 
@@ -343,13 +355,13 @@ impl ResourcePool {
         }
         for (resource, nodes) in &grant.memory {
             for (&node, &bytes) in nodes {
-                let left = self.bytes(resource, node);
-                *left = left.saturating_sub(bytes);
+                let remaining = self.bytes_mut(resource, node);
+                *remaining = remaining.saturating_sub(bytes);
             }
         }
     }
 
-    fn bytes(&mut self, resource: &str, node: u16) -> &mut u64 {
+    fn bytes_mut(&mut self, resource: &str, node: u16) -> &mut u64 {
         self.memory.entry(resource.to_owned()).or_default().entry(node).or_default()
     }
 }

@@ -31,7 +31,7 @@ impl FromStr for IdSet {
 impl fmt::Display for IdSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ids = Vec::from_iter(self.iter().copied());
-        let ranges = ids.chunk_by(|one, next| one + 1 == *next).map(|run| match run {
+        let ranges = ids.chunk_by(|id, next| id + 1 == *next).map(|run| match run {
             [first, .., last] => format!("{first}-{last}"),
             _ => run[0].to_string(),
         });

@@ -93,14 +93,14 @@ impl PinningSettings {
 
     /// Returns true if any allocation depends on the machine's topology.
     pub fn needs_topology(&self) -> bool {
-        self.pins_cpus() || self.chooses_nodes()
+        self.pins_cpus() || self.selects_numa_nodes()
     }
 
-    pub(crate) fn has(&self, option: CpuOption) -> bool {
+    pub(crate) fn has_cpu_option(&self, option: CpuOption) -> bool {
         self.cpu_manager_policy_options.get(&option).is_some_and(|value| value == "true")
     }
 
-    fn chooses_nodes(&self) -> bool {
+    fn selects_numa_nodes(&self) -> bool {
         self.pins_memory() || self.topology_manager_policy != TopologyPolicy::None
     }
 }
@@ -120,7 +120,7 @@ impl PinningMachine {
         if settings.cpu_manager_policy_options.values().any(|value| value.parse::<bool>().is_err()) {
             return Err("values of cpuManagerPolicyOptions must be \"true\" or \"false\"".into());
         }
-        if settings.chooses_nodes() && topology.nodes.len() > MAX_NUMA_NODES {
+        if settings.selects_numa_nodes() && topology.nodes.len() > MAX_NUMA_NODES {
             return Err(format!("memory and topology managers support {MAX_NUMA_NODES} NUMA nodes at most"));
         }
         let (cpus, mut reserved_cpus) = (topology.cpus(), settings.reserved_system_cpus.clone());
@@ -137,13 +137,15 @@ impl PinningMachine {
         for ReservedMemory { numa_node, limits } in &settings.reserved_memory {
             for (resource, text) in limits {
                 let bytes = Quantity::parse(text).ok().and_then(|amount| u64::try_from(amount.value()).ok());
-                let there = topology.memory.get_mut(resource).and_then(|nodes| nodes.get_mut(numa_node));
-                let Some((bytes, there)) = bytes.zip(there).filter(|(bytes, there)| bytes <= there) else {
+                let available = topology.memory.get_mut(resource).and_then(|nodes| nodes.get_mut(numa_node));
+                let Some((bytes, available)) =
+                    bytes.zip(available).filter(|(bytes, available)| bytes <= available)
+                else {
                     return Err(format!(
                         "reservedMemory: NUMA node {numa_node} does not have {text} of {resource}"
                     ));
                 };
-                *there -= bytes;
+                *available -= bytes;
                 reserved_bytes += if resource == "memory" { bytes } else { 0 };
             }
         }
@@ -161,7 +163,7 @@ impl PinningMachine {
     pub fn shared_pool<'a>(&self, grants: impl Iterator<Item = &'a ExclusiveGrant>) -> IdSet {
         let mut pool =
             grants.fold(&self.topology.cpus() - &self.reserved_cpus, |pool, grant| &pool - &grant.cpus);
-        if pool.is_empty() || !self.settings.has(CpuOption::StrictCpuReservation) {
+        if pool.is_empty() || !self.settings.has_cpu_option(CpuOption::StrictCpuReservation) {
             pool.extend(self.reserved_cpus.iter());
         }
         pool
@@ -171,7 +173,7 @@ impl PinningMachine {
     pub(crate) fn node_sets(&self) -> Vec<IdSet> {
         let nodes = || self.topology.nodes.keys().enumerate();
         let set = |bits: usize| {
-            nodes().filter(|(place, _)| bits >> place & 1 == 1).map(|(_, node)| *node).collect()
+            nodes().filter(|(index, _)| bits >> index & 1 == 1).map(|(_, node)| *node).collect()
         };
         let mut sets: Vec<IdSet> = (1..1 << nodes().len()).map(set).collect();
         sets.sort_by_key(|set| set.len());

@@ -29,7 +29,7 @@ fn machine(settings: Value, reserved_cpu_millis: u64) -> Result<PinningMachine, 
 
 /// `cpus/memory/gpus`
 fn parse_request(text: &str) -> ExclusiveRequest {
-    let amount = |place| text.split('/').nth(place).and_then(|one| one.parse::<usize>().ok());
+    let amount = |index| text.split('/').nth(index).and_then(|field| field.parse::<usize>().ok());
     ExclusiveRequest {
         cpus: amount(0).unwrap_or(0),
         memory: amount(1).map(|bytes| ("memory".into(), bytes as u64)).into_iter().collect(),
@@ -42,26 +42,27 @@ fn parse_request(text: &str) -> ExclusiveRequest {
 fn check(settings: Value, pods: &[(&str, &str)]) {
     let machine = machine(settings, 500).unwrap();
     let gpus = [("a", "0"), ("b", "1"), ("c", "1")].map(|(id, node)| (id.to_owned(), ids(node)));
-    let (devices, mut held) = (DeviceTopology::from([("gpu".into(), gpus.into())]), Vec::new());
+    let (devices, mut admitted) = (DeviceTopology::from([("gpu".into(), gpus.into())]), Vec::new());
     for (pod, expected) in pods {
-        let mut allocator = PodAllocator::new(&machine, &devices, held.iter());
+        let mut allocator = PodAllocator::new(&machine, &devices, admitted.iter());
         let grants = pod.split(' ').map(|container| {
-            let need = parse_request(container.trim_start_matches("init:"));
+            let request = parse_request(container.trim_start_matches("init:"));
             allocator.allocate(
-                &need,
-                &allocator.align(&need)?,
+                &request,
+                &allocator.align(&request)?,
                 &BTreeMap::new(),
                 container.starts_with("init:"),
             )
         });
         let grants: Result<Vec<ExclusiveGrant>, AllocationError> = grants.collect();
-        let shown = |one: &ExclusiveGrant| {
-            let gpus: String = one.devices.values().flatten().cloned().collect();
-            format!("{}/{}/{gpus}", one.cpus, one.memory_nodes).trim_end_matches('/').to_owned()
+        let format_grant = |grant: &ExclusiveGrant| {
+            let gpus: String = grant.devices.values().flatten().cloned().collect();
+            format!("{}/{}/{gpus}", grant.cpus, grant.memory_nodes).trim_end_matches('/').to_owned()
         };
-        let found = grants.as_ref().map(|all| Vec::from_iter(all.iter().map(shown)).join(" "));
-        assert_eq!(found.as_deref().unwrap_or_else(|rejection| rejection.reason()), *expected, "{pod}");
-        held.extend(grants.unwrap_or_default());
+        let actual =
+            grants.as_ref().map(|pod_grants| Vec::from_iter(pod_grants.iter().map(format_grant)).join(" "));
+        assert_eq!(actual.as_deref().unwrap_or_else(|rejection| rejection.reason()), *expected, "{pod}");
+        admitted.extend(grants.unwrap_or_default());
     }
 }
 
@@ -71,8 +72,8 @@ const MISALIGNED: &str = "TopologyAffinityError";
 #[test]
 fn cpus_are_taken_in_the_largest_whole_pieces() {
     check(json!({}), &[("2", "1,7"), ("1", "6"), ("6", "3-5,9-11"), ("3", INSUFFICIENT), ("1 1", "2 8")]);
-    let whole = json!({ "cpuManagerPolicyOptions": { "full-pcpus-only": "true" } });
-    check(whole, &[("1", "SMTAlignmentError"), ("10", "1-5,7-11"), ("2", "SMTAlignmentError")]);
+    let full_cores = json!({ "cpuManagerPolicyOptions": { "full-pcpus-only": "true" } });
+    check(full_cores, &[("1", "SMTAlignmentError"), ("10", "1-5,7-11"), ("2", "SMTAlignmentError")]);
 }
 
 #[test]
@@ -130,12 +131,13 @@ fn topology_policy_limits_numa_spread() {
 
 #[test]
 fn the_shared_pool_is_the_rest_and_never_empty() {
-    for (strict, taken, pool) in [("false", "1-3", "0,4-11"), ("true", "1-3", "4-11"), ("true", "1-11", "0")]
+    for (strict, exclusive, pool) in
+        [("false", "1-3", "0,4-11"), ("true", "1-3", "4-11"), ("true", "1-11", "0")]
     {
         let machine =
             machine(json!({ "cpuManagerPolicyOptions": { "strict-cpu-reservation": strict } }), 1).unwrap();
         let mut grant = ExclusiveGrant::default();
-        grant.cpus = ids(taken);
+        grant.cpus = ids(exclusive);
         assert_eq!(machine.shared_pool([grant].iter()), ids(pool));
     }
 }

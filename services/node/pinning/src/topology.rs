@@ -79,21 +79,23 @@ impl MachineTopology {
         ];
         // A socket may hold several NUMA nodes, or the other way round.
         levels[..2].sort_by_key(Vec::len);
-        let mut taken = IdSet::default();
+        let mut chosen = IdSet::default();
         for (depth, level) in levels.iter().enumerate() {
-            let left = free - &taken;
-            let mut whole: Vec<_> = level.iter().filter(|piece| piece.is_subset(&left)).collect();
-            whole.sort_by_cached_key(|piece| {
-                let around = levels[..depth].iter().flatten().filter(|larger| piece.is_subset(larger));
-                Vec::from_iter(around.map(|larger| (larger.intersection(&left).count(), larger.first())))
+            let remaining = free - &chosen;
+            let mut free_groups: Vec<_> = level.iter().filter(|group| group.is_subset(&remaining)).collect();
+            free_groups.sort_by_cached_key(|group| {
+                let enclosing = levels[..depth].iter().flatten().filter(|larger| group.is_subset(larger));
+                Vec::from_iter(
+                    enclosing.map(|larger| (larger.intersection(&remaining).count(), larger.first())),
+                )
             });
-            for piece in whole {
-                if taken.len() + piece.len() <= count {
-                    taken.extend(piece.iter());
+            for group in free_groups {
+                if chosen.len() + group.len() <= count {
+                    chosen.extend(group.iter());
                 }
             }
         }
-        taken
+        chosen
     }
 }
 
@@ -101,14 +103,14 @@ impl HugePages {
     /// Reads all page sizes from a directory like `/sys/kernel/mm/hugepages`. Empty if the kernel has no huge
     /// pages.
     pub fn read(dir: &Path) -> Vec<HugePages> {
-        let one = |entry: fs::DirEntry| {
+        let read_entry = |entry: fs::DirEntry| {
             let page_kib: u64 =
                 entry.file_name().to_str()?.strip_prefix("hugepages-")?.strip_suffix("kB")?.parse().ok()?;
             let pages: u64 =
                 fs::read_to_string(entry.path().join("nr_hugepages")).ok()?.trim().parse().ok()?;
             Some(HugePages { page_kib, bytes: (pages * page_kib) << 10 })
         };
-        fs::read_dir(dir).into_iter().flatten().flatten().filter_map(one).collect()
+        fs::read_dir(dir).into_iter().flatten().flatten().filter_map(read_entry).collect()
     }
 
     /// Returns the resource name that pods request, such as `hugepages-2Mi`.

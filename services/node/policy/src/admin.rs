@@ -107,15 +107,15 @@ impl AdminPolicy {
 }
 
 impl AdminRule {
-    fn parse(given: &Value, peers: &str) -> Option<AdminRule> {
-        let action = RuleAction::deserialize(&given["action"]).unwrap_or_default();
+    fn parse(value: &Value, peers_field: &str) -> Option<AdminRule> {
+        let action = RuleAction::deserialize(&value["action"]).unwrap_or_default();
         let mut rule = AdminRule { action, ..AdminRule::default() };
-        if items(&given[peers]).all(|peer| rule.add_peer(peer).is_some())
-            && items(&given["ports"]).all(|port| rule.add_port(port).is_some())
+        if items(&value[peers_field]).all(|peer| rule.add_peer(peer).is_some())
+            && items(&value["ports"]).all(|port| rule.add_port(port).is_some())
         {
             return Some(rule);
         }
-        let networks = ["0.0.0.0/0", "::/0"].iter().filter_map(|all| all.parse().ok()).collect();
+        let networks = ["0.0.0.0/0", "::/0"].iter().filter_map(|cidr| cidr.parse().ok()).collect();
         (action != RuleAction::Allow).then(|| AdminRule {
             action: RuleAction::Deny,
             networks,
@@ -123,13 +123,13 @@ impl AdminRule {
         })
     }
 
-    fn add_peer(&mut self, given: &Value) -> Option<()> {
+    fn add_peer(&mut self, value: &Value) -> Option<()> {
         let pods = |namespaces: StrictSelector, pod_selector| NetworkPolicyPeer {
             namespace_selector: Some(namespaces.0),
             pod_selector,
             ip_block: None,
         };
-        match PeerSpec::deserialize(given).ok()? {
+        match PeerSpec::deserialize(value).ok()? {
             PeerSpec::Namespaces(selector) => self.pods.push(pods(selector, None)),
             PeerSpec::Pods { namespace_selector, pod_selector } => {
                 self.pods.push(pods(namespace_selector, Some(pod_selector.0)))
@@ -140,13 +140,13 @@ impl AdminRule {
         Some(())
     }
 
-    fn add_port(&mut self, given: &Value) -> Option<()> {
+    fn add_port(&mut self, value: &Value) -> Option<()> {
         let range = |protocol, start: u16, end: u16| NetworkPolicyPort {
             protocol,
             port: Some(IntOrString::Int(start.into())),
             end_port: Some(end.into()),
         };
-        match PortSpec::deserialize(given).ok()? {
+        match PortSpec::deserialize(value).ok()? {
             PortSpec::Number { protocol, port } => self.ports.push(range(protocol, port, port)),
             PortSpec::Range { protocol, start, end } => self.ports.push(range(protocol, start, end)),
             // A named port has no protocol here, so it matches any protocol that the pod declares for it.
@@ -166,10 +166,11 @@ impl TryFrom<serde_json::Map<String, Value>> for StrictSelector {
     type Error = &'static str;
 
     fn try_from(fields: serde_json::Map<String, Value>) -> Result<StrictSelector, &'static str> {
-        let known = fields.keys().all(|key| key == "matchLabels" || key == "matchExpressions");
+        let has_only_known_fields =
+            fields.keys().all(|key| key == "matchLabels" || key == "matchExpressions");
         serde_json::from_value(fields.into())
             .ok()
-            .filter(|_| known)
+            .filter(|_| has_only_known_fields)
             .map(StrictSelector)
             .ok_or("invalid label selector")
     }

@@ -70,10 +70,10 @@ impl PolicyEnforcer {
     pub async fn run(&self) {
         let mut generation = self.generation.subscribe();
         let mut current: Option<Ruleset> = None;
-        let mut check = tokio::time::interval(CHECK_INTERVAL);
-        check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut table_check = tokio::time::interval(CHECK_INTERVAL);
+        table_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            let count = *generation.borrow_and_update();
+            let observed_generation = *generation.borrow_and_update();
             let desired = compile(&self.cluster.lock());
             if let Some(desired) = desired {
                 if let Err(error) = nft::apply(&desired.transaction(current.as_ref())).await {
@@ -84,12 +84,12 @@ impl PolicyEnforcer {
                     continue;
                 }
                 current = Some(desired);
-                self.applied.send_replace(count);
+                self.applied.send_replace(observed_generation);
             }
             loop {
                 tokio::select! {
                     _ = generation.changed() => break,
-                    _ = check.tick(), if current.as_ref().is_some_and(|table| !table.is_empty()) => {}
+                    _ = table_check.tick(), if current.as_ref().is_some_and(|table| !table.is_empty()) => {}
                 }
                 if !nft::has_chain(TABLE, PolicyChain::Forward.name()).await {
                     warn!("NetworkPolicy rules were removed externally; rebuilding them");

@@ -113,8 +113,9 @@ impl PolicyInputs {
     }
 
     pub(crate) fn add_sandbox(&mut self, pod: LocalPod) {
-        self.sandboxes
-            .retain(|old| old.uid != pod.uid && !old.addresses.iter().any(|one| pod.addresses.contains(one)));
+        self.sandboxes.retain(|old| {
+            old.uid != pod.uid && !old.addresses.iter().any(|address| pod.addresses.contains(address))
+        });
         if self.sandboxes.len() == MAX_SANDBOXES {
             self.sandboxes.remove(0);
         }
@@ -175,7 +176,7 @@ impl PodGroup {
         let meta = Some(&slice.metadata).filter(|meta| meta.namespace.as_deref() == Some("kube-system"))?;
         let identity = serde_json::from_str(meta.annotations.as_ref()?.get(IDENTITY_ANNOTATION)?).ok()?;
         let addresses =
-            slice.endpoints.iter().flatten().filter_map(|one| one.addresses.first()?.parse().ok());
+            slice.endpoints.iter().flatten().filter_map(|endpoint| endpoint.addresses.first()?.parse().ok());
         Some(PodGroup { identity, addresses: addresses.collect() })
     }
 }
@@ -208,7 +209,7 @@ impl PodIdentity {
     /// Returns the numbers of the ports with this name and protocol.
     pub(crate) fn ports_named(&self, name: &str, protocol: &str) -> Vec<u16> {
         let named = self.ports.iter().filter(|port| port.name.as_deref() == Some(name));
-        let fitting = named.filter(|port| port.protocol.as_deref().unwrap_or("TCP") == protocol);
-        fitting.filter_map(|port| port.container_port.try_into().ok()).collect()
+        let matching = named.filter(|port| port.protocol.as_deref().unwrap_or("TCP") == protocol);
+        matching.filter_map(|port| port.container_port.try_into().ok()).collect()
     }
 }

@@ -58,7 +58,7 @@ pub(crate) struct NftSet {
 }
 
 impl Ruleset {
-    pub fn rule(&mut self, chain: PolicyChain, rule: impl Into<String>) {
+    pub fn add_rule(&mut self, chain: PolicyChain, rule: impl Into<String>) {
         self.rules.push((chain, rule.into()));
     }
 
@@ -72,21 +72,22 @@ impl Ruleset {
         match current {
             Some(current) if current == self => String::new(),
             _ if self.is_empty() => nft::delete_table(TABLE),
-            Some(current) if !current.is_empty() => self.difference(current),
-            _ => empty_chains() + &self.difference(&Ruleset::default()),
+            Some(current) if !current.is_empty() => self.diff_script(current),
+            _ => empty_chains() + &self.diff_script(&Ruleset::default()),
         }
     }
 
-    fn difference(&self, current: &Ruleset) -> String {
-        let (mut text, none) = (String::new(), BTreeSet::new());
+    fn diff_script(&self, current: &Ruleset) -> String {
+        let (mut text, no_elements) = (String::new(), BTreeSet::new());
         for (name, set) in &self.sets {
-            let before = current.sets.get(name).map(|set| &set.elements);
-            if before.is_none() {
+            let existing = current.sets.get(name).map(|set| &set.elements);
+            if existing.is_none() {
                 text += &format!("add set inet {TABLE} {name} {{ type {}; }}\n", set.types);
             }
-            let before = before.unwrap_or(&none);
-            text += &nft::elements("delete", TABLE, name, &Vec::from_iter(before.difference(&set.elements)));
-            text += &nft::elements("add", TABLE, name, &Vec::from_iter(set.elements.difference(before)));
+            let existing = existing.unwrap_or(&no_elements);
+            text +=
+                &nft::elements("delete", TABLE, name, &Vec::from_iter(existing.difference(&set.elements)));
+            text += &nft::elements("add", TABLE, name, &Vec::from_iter(set.elements.difference(existing)));
         }
         if self.rules != current.rules {
             text += &format!("flush table inet {TABLE}\n");

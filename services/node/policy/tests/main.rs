@@ -51,10 +51,11 @@ impl PolicyLab {
             for name in ["x", "y", "kube-system"] {
                 cluster.namespaces.set(key("", name), from_value(json!({"ns": name})).ok());
             }
-            for (at, namespace) in ["x", "x", "y"].into_iter().enumerate() {
-                cluster
-                    .pods
-                    .set(key(namespace, HOSTS[at].0), LocalPod::from_pod(&pod(namespace, HOSTS[at].0, at)));
+            for (index, namespace) in ["x", "x", "y"].into_iter().enumerate() {
+                cluster.pods.set(
+                    key(namespace, HOSTS[index].0),
+                    LocalPod::from_pod(&pod(namespace, HOSTS[index].0, index)),
+                );
             }
             cluster.groups.set(key("", "r"), group("kube-system", 3));
             // A user who can write slices in x claims that the external host is `r`.
@@ -80,20 +81,20 @@ impl PolicyLab {
     }
 
     /// Replaces all NetworkPolicies with these, in namespace x.
-    fn policies(&self, specs: &[Value]) {
+    fn set_policies(&self, specs: &[Value]) {
         self.update(|cluster| {
             cluster.policies.mark_synced(&HashSet::new());
-            for (at, spec) in specs.iter().enumerate() {
-                cluster.policies.set(key("x", &at.to_string()), Some(from_value(spec.clone()).unwrap()));
+            for (index, spec) in specs.iter().enumerate() {
+                cluster.policies.set(key("x", &index.to_string()), Some(from_value(spec.clone()).unwrap()));
             }
         });
     }
 
     /// Replaces all admin policies with these. A spec without a priority is the baseline policy. Also
     /// registers `o` as a node.
-    fn admin(&self, specs: &[Value]) {
+    fn set_admin_policies(&self, specs: &[Value]) {
         self.update(|cluster| {
-            cluster.cluster_cidrs = ["10.244.0.0/16", "fd00::/30"].map(|all| all.parse().unwrap()).into();
+            cluster.cluster_cidrs = ["10.244.0.0/16", "fd00::/30"].map(|cidr| cidr.parse().unwrap()).into();
             cluster.nodes.mark_synced(&HashSet::new());
             for (name, addresses, pod_cidrs) in
                 [("o", addresses(4), vec![]), ("own", vec![], cluster.pod_cidrs.clone())]
@@ -103,10 +104,10 @@ impl PolicyLab {
             }
             cluster.admin.policies.mark_synced(&HashSet::new());
             cluster.baseline.policies.mark_synced(&HashSet::new());
-            for (at, spec) in specs.iter().enumerate() {
+            for (index, spec) in specs.iter().enumerate() {
                 let tier =
                     if spec["priority"].is_null() { &mut cluster.baseline } else { &mut cluster.admin };
-                tier.policies.set(key("", &at.to_string()), AdminPolicy::from_spec(spec));
+                tier.policies.set(key("", &index.to_string()), AdminPolicy::from_spec(spec));
             }
         });
     }
@@ -232,26 +233,26 @@ fn policies_allow_only_matching_traffic() {
         (vec![from_a(json!({"to": block("fd00::/16", &["fd00:2::/64"])}))], "a>o/v6 a!r a!o/v4"),
         (vec![from_a(json!({})), deny(&["Ingress"])], "a!b a>c"),
     ] {
-        lab.policies(&specs);
+        lab.set_policies(&specs);
         lab.expect(claims);
         tables.insert(lab.node.sh("nft -j list tables"));
     }
     assert_eq!(tables.len(), 1, "an incremental update failed and the table was rebuilt");
     let names = json!([{"port": "admin"}, {"port": "web"}, {"port": "zabbix"}]);
-    lab.policies(&[to_a(
+    lab.set_policies(&[to_a(
         json!({"from": [{"podSelector": is_b}, {"namespaceSelector": in_y}], "ports": names}),
     )]);
     lab.expect("b>a r>a b!a:81 o!a");
     let rules = lab.node.sh("nft list ruleset").matches(" return ").count();
     assert_eq!(rules, 4, "expected one rule per peer and family, regardless of the number of named ports");
-    lab.policies(&[]);
+    lab.set_policies(&[]);
     assert_eq!(lab.node.sh("nft list ruleset"), "");
 }
 
 #[test]
 fn unknown_pod_is_blocked_and_reused_address_inherits_nothing() {
     let Some(lab) = PolicyLab::start() else { return };
-    lab.policies(&[to_a(
+    lab.set_policies(&[to_a(
         json!({"from": [{"podSelector": label("pod", "b")}, {"namespaceSelector": label("ns", "z")}]}),
     )]);
     lab.expect("b>a c!a c>o r!a");
@@ -291,7 +292,7 @@ fn services_and_spoofed_addresses_do_not_bypass_policies() {
     lab.node.sh("nft 'add table ip service; add chain ip service to { type nat hook prerouting priority dstnat; }
         add chain ip service from { type nat hook postrouting priority srcnat; }
         add rule ip service to ip daddr 10.96.0.5 dnat to 10.244.1.2; add rule ip service from ct status dnat masquerade'");
-    lab.policies(&[to_a(json!({"from": [{"podSelector": label("pod", "b")}]}))]);
+    lab.set_policies(&[to_a(json!({"from": [{"podSelector": label("pod", "b")}]}))]);
     for (from, expected) in [(a, "a"), (b, "a"), (c, "dropped")] {
         from.expect("10.96.0.5:80", expected);
     }
@@ -336,7 +337,7 @@ fn node_dns_is_subject_to_policies_for_kube_dns_pods() {
         (from_a(json!({"to": [{"ipBlock": {"cidr": "10.96.0.10/32"}}]})), "node"),
         (from_a(json!({"to": [{"ipBlock": {"cidr": "0.0.0.0/0", "except": ["10.0.0.0/8"]}}]})), "dropped"),
     ] {
-        lab.policies(&[spec]);
+        lab.set_policies(&[spec]);
         lab.hosts[0].expect("udp 10.244.1.1:10053", expected);
         lab.hosts[0].expect("10.244.1.1:10053", "node");
     }
@@ -356,49 +357,65 @@ fn admin_policy_for_a(priority: Option<u32>, direction: &str, rules: &[(&str, &V
 #[test]
 fn admin_policies_apply_first_and_baseline_last() {
     let Some(lab) = PolicyLab::start() else { return };
-    let (all, in_y, b) = (&json!({"namespaces": {}}), &json!({"namespaces": label("ns", "y")}), &pods("b"));
+    let (all_namespaces, in_y, b) =
+        (&json!({"namespaces": {}}), &json!({"namespaces": label("ns", "y")}), &pods("b"));
     let (anywhere, unknown) =
         (&json!({"networks": ["0.0.0.0/0", "::/0"]}), &json!({"namespaces": {"sameLabels": []}}));
-    let inward = |priority, rules: &[_]| admin_policy_for_a(Some(priority), "ingress", rules);
-    let outward = |rules: &[(&str, &Value)]| admin_policy_for_a(Some(1), "egress", rules);
+    let ingress_policy = |priority, rules: &[_]| admin_policy_for_a(Some(priority), "ingress", rules);
+    let egress_policy = |rules: &[(&str, &Value)]| admin_policy_for_a(Some(1), "egress", rules);
     let baseline = |rules: &[_]| admin_policy_for_a(None, "ingress", rules);
     let port = |port: Value| {
-        let mut spec = inward(1, &[("Deny", all)]);
+        let mut spec = ingress_policy(1, &[("Deny", all_namespaces)]);
         spec["ingress"][0]["ports"] = json!([port]);
         spec
     };
     let (open, closed) = (Some(to_a(json!({}))), Some(deny(&["Ingress"])));
     lab.expect("b>a c>a r>a o>a");
     for (admin, network_policies, claims) in [
-        (vec![inward(1, &[("Deny", in_y)])], &open, "c!a r!a b>a o>a a>c c>b"),
-        (vec![inward(1, &[("Allow", in_y)])], &closed, "c>a r>a b!a c!b"),
-        (vec![inward(1, &[("Allow", b), ("Deny", all)])], &None, "b>a c!a"),
-        (vec![inward(9, &[("Allow", all)]), inward(2, &[("Deny", b)])], &None, "b!a c>a"),
-        (vec![inward(1, &[("Pass", b), ("Deny", all)])], &None, "b>a c!a"),
-        (vec![inward(1, &[("Pass", b), ("Allow", all)])], &closed, "b!a c>a"),
-        (vec![inward(1, &[("Pass", b), ("Allow", all)]), baseline(&[("Deny", all)])], &None, "b!a c>a"),
-        (vec![baseline(&[("Allow", b), ("Deny", all)])], &None, "b>a r!a o>a"),
-        (vec![baseline(&[("Deny", all)])], &open, "b>a"),
-        (vec![baseline(&[("Allow", all)])], &closed, "b!a"),
+        (vec![ingress_policy(1, &[("Deny", in_y)])], &open, "c!a r!a b>a o>a a>c c>b"),
+        (vec![ingress_policy(1, &[("Allow", in_y)])], &closed, "c>a r>a b!a c!b"),
+        (vec![ingress_policy(1, &[("Allow", b), ("Deny", all_namespaces)])], &None, "b>a c!a"),
+        (
+            vec![ingress_policy(9, &[("Allow", all_namespaces)]), ingress_policy(2, &[("Deny", b)])],
+            &None,
+            "b!a c>a",
+        ),
+        (vec![ingress_policy(1, &[("Pass", b), ("Deny", all_namespaces)])], &None, "b>a c!a"),
+        (vec![ingress_policy(1, &[("Pass", b), ("Allow", all_namespaces)])], &closed, "b!a c>a"),
+        (
+            vec![
+                ingress_policy(1, &[("Pass", b), ("Allow", all_namespaces)]),
+                baseline(&[("Deny", all_namespaces)]),
+            ],
+            &None,
+            "b!a c>a",
+        ),
+        (vec![baseline(&[("Allow", b), ("Deny", all_namespaces)])], &None, "b>a r!a o>a"),
+        (vec![baseline(&[("Deny", all_namespaces)])], &open, "b>a"),
+        (vec![baseline(&[("Allow", all_namespaces)])], &closed, "b!a"),
         (vec![port(json!({"portNumber": {"protocol": "UDP", "port": 80}}))], &None, "b!a/udp b>a b>a:81/udp"),
         (vec![port(json!({"portRange": {"start": 70, "end": 80}}))], &None, "b!a b>a:81"),
         (vec![port(json!({"namedPort": "web"}))], &None, "b!a b>a:81 b>a/udp"),
-        (vec![outward(&[("Allow", all), ("Deny", anywhere)])], &closed, "a>r a>c a!b a!o b>o"),
-        (vec![outward(&[("Deny", &json!({"nodes": label("node", "o")}))])], &None, "a!o a>r o>a"),
-        (vec![inward(1, &[("Allow", unknown)])], &closed, "b!a"),
-        (vec![inward(1, &[("Pass", unknown)])], &open, "b!a o!a"),
+        (
+            vec![egress_policy(&[("Allow", all_namespaces), ("Deny", anywhere)])],
+            &closed,
+            "a>r a>c a!b a!o b>o",
+        ),
+        (vec![egress_policy(&[("Deny", &json!({"nodes": label("node", "o")}))])], &None, "a!o a>r o>a"),
+        (vec![ingress_policy(1, &[("Allow", unknown)])], &closed, "b!a"),
+        (vec![ingress_policy(1, &[("Pass", unknown)])], &open, "b!a o!a"),
     ] {
-        lab.admin(&admin);
-        lab.policies(network_policies.as_slice());
+        lab.set_admin_policies(&admin);
+        lab.set_policies(network_policies.as_slice());
         lab.expect(claims);
     }
     // A pod that is not known yet cannot bypass a Deny rule.
-    lab.admin(&[inward(1, &[("Deny", in_y)])]);
+    lab.set_admin_policies(&[ingress_policy(1, &[("Deny", in_y)])]);
     lab.update(|cluster| cluster.groups.set(key("", "r"), None));
     lab.update(|cluster| cluster.namespaces.set(key("", "y"), None));
     lab.expect("r!a c!o b>a o>a");
-    lab.policies(&[]);
-    lab.admin(&[]);
+    lab.set_policies(&[]);
+    lab.set_admin_policies(&[]);
     assert_eq!(lab.node.sh("nft list ruleset"), "");
 }
 
@@ -426,7 +443,7 @@ fn admin_policy_can_block_pod_from_its_own_node() {
             (vec![("Allow", &pods("dns")), ("Deny", anywhere)], "node", "dropped"),
             (vec![("Deny", &pods("dns"))], "dropped", "node"),
         ] {
-            lab.admin(&[admin_policy_for_a(priority, "egress", &rules)]);
+            lab.set_admin_policies(&[admin_policy_for_a(priority, "egress", &rules)]);
             lab.hosts[0].expect("udp 10.244.1.1:10053", dns);
             lab.hosts[0].expect("10.244.1.1:10053", node);
             lab.node.expect("10.244.1.2:80", "a");

@@ -43,7 +43,7 @@ pub struct LocalService {
     pub port: u16,
     pub protocol: Protocol,
     /// The local listener. It must be an address of this node, but not a loopback address.
-    pub to: SocketAddr,
+    pub listener: SocketAddr,
 }
 
 /// The named maps and sets of the proxy's table.
@@ -189,16 +189,16 @@ pub fn compile_local(local: &LocalService) -> ServiceRules {
     let proto = local.protocol.as_str();
     let digest = Sha256::digest(format!("{} {proto} {}", local.address, local.port));
     let chain = format!("own-{}", hex::encode(&digest[..6]));
-    let rule = format!("meta l4proto {proto} dnat {} to {}", family.keyword(), local.to);
+    let rule = format!("meta l4proto {proto} dnat {} to {}", family.keyword(), local.listener);
     let key = format!("{} . {proto} . {}", local.address, local.port);
     let mut compiled = ServiceRules::default();
     compiled.elements.insert((NftMap::ServiceIps, family, key), format!("goto {chain}"));
     compiled.chains.insert(chain, vec![rule]);
-    let listener = format!("{} . {proto} . {}", local.to.ip(), local.to.port());
+    let listener = format!("{} . {proto} . {}", local.listener.ip(), local.listener.port());
     compiled.elements.insert((NftMap::Listeners, family, listener), String::new());
     if local.protocol == Protocol::Udp {
         let target = UdpTarget { family, address: Some(local.address), port: local.port };
-        compiled.udp_targets.insert(target, [local.to].into());
+        compiled.udp_targets.insert(target, [local.listener].into());
     }
     compiled
 }
@@ -223,36 +223,46 @@ impl SelectedEndpoints {
         family: IpFamily,
         zone: Option<&String>,
     ) -> SelectedEndpoints {
-        let mut all = Vec::new();
+        let mut candidates = Vec::new();
         for slice in slices {
             for target in
-                slice.ports.iter().filter(|one| one.name == port.name && one.protocol == port.protocol)
+                slice.ports.iter().filter(|entry| entry.name == port.name && entry.protocol == port.protocol)
             {
-                let serving =
-                    slice.endpoints.iter().filter(|one| one.ready || (one.serving && one.terminating));
-                let serving = serving.filter(|one| IpFamily::from_address(one.address) == family);
-                all.extend(serving.map(|one| (SocketAddr::new(one.address, target.port), one)));
+                let serving = slice
+                    .endpoints
+                    .iter()
+                    .filter(|entry| entry.ready || (entry.serving && entry.terminating));
+                let serving = serving.filter(|entry| IpFamily::from_address(entry.address) == family);
+                candidates.extend(serving.map(|entry| (SocketAddr::new(entry.address, target.port), entry)));
             }
         }
         type Test<'a> = &'a dyn Fn(&EndpointModel) -> bool;
         // Finds the first predicate that matches at least one endpoint, and returns its matches.
-        let best = |tests: &[Test<'_>]| -> BTreeSet<SocketAddr> {
-            let test = tests.iter().find(|test| all.iter().any(|(_, one)| test(one)));
-            all.iter().filter(|(_, one)| test.is_some_and(|test| test(one))).map(|(to, _)| *to).collect()
+        let first_matching = |predicates: &[Test<'_>]| -> BTreeSet<SocketAddr> {
+            let predicate =
+                predicates.iter().find(|predicate| candidates.iter().any(|(_, entry)| predicate(entry)));
+            candidates
+                .iter()
+                .filter(|(_, entry)| predicate.is_some_and(|predicate| predicate(entry)))
+                .map(|(address, _)| *address)
+                .collect()
         };
         // Ignore hints unless all ready endpoints have them. Partial hints are still being added or removed.
-        let by_node = all.iter().all(|(_, one)| !one.ready || one.for_this_node.is_some());
-        let zone = zone.filter(|_| all.iter().all(|(_, one)| !one.ready || !one.for_zones.is_empty()));
+        let by_node = candidates.iter().all(|(_, entry)| !entry.ready || entry.for_this_node.is_some());
+        let zone =
+            zone.filter(|_| candidates.iter().all(|(_, entry)| !entry.ready || !entry.for_zones.is_empty()));
         SelectedEndpoints {
-            cluster: best(&[
-                &|one| one.ready && by_node && one.for_this_node == Some(true),
-                &|one| one.ready && zone.is_some_and(|zone| one.for_zones.contains(zone)),
-                &|one| one.ready,
+            cluster: first_matching(&[
+                &|entry| entry.ready && by_node && entry.for_this_node == Some(true),
+                &|entry| entry.ready && zone.is_some_and(|zone| entry.for_zones.contains(zone)),
+                &|entry| entry.ready,
                 &|_| true,
             ]),
-            local: best(&[&|one| one.ready && one.local == Some(true), &|one| one.local == Some(true)]),
-            serving: best(&[&|_| true]),
-            hairpin: best(&[&|one| one.local != Some(false)]),
+            local: first_matching(&[&|entry| entry.ready && entry.local == Some(true), &|entry| {
+                entry.local == Some(true)
+            }]),
+            serving: first_matching(&[&|_| true]),
+            hairpin: first_matching(&[&|entry| entry.local != Some(false)]),
         }
     }
 }
@@ -308,10 +318,10 @@ impl PortCompiler<'_> {
             if !ips.is_empty() || self.port.node_port.is_some() {
                 let chain = self.external_chain(endpoints, compiled);
                 let entry = self.load_balancer_entry(&chain, compiled);
-                let none = BTreeSet::new();
-                self.route_ips(&self.external_ips, &chain, &none, compiled);
-                self.route_ips(&self.load_balancer_ips, &entry, &none, compiled);
-                self.route_node_port(&chain, &none, compiled);
+                let no_endpoints = BTreeSet::new();
+                self.route_ips(&self.external_ips, &chain, &no_endpoints, compiled);
+                self.route_ips(&self.load_balancer_ips, &entry, &no_endpoints, compiled);
+                self.route_node_port(&chain, &no_endpoints, compiled);
             }
         } else {
             let all_endpoints = &endpoints.cluster;
@@ -370,9 +380,9 @@ impl PortCompiler<'_> {
         endpoints: &BTreeSet<SocketAddr>,
         compiled: &mut ServiceRules,
     ) {
-        for (at, to) in endpoints.iter().enumerate() {
-            let value = format!("{} . {}", to.ip(), to.port());
-            compiled.elements.insert((map, self.family, format!("{key} . {at}")), value);
+        for (index, endpoint) in endpoints.iter().enumerate() {
+            let value = format!("{} . {}", endpoint.ip(), endpoint.port());
+            compiled.elements.insert((map, self.family, format!("{key} . {index}")), value);
         }
     }
 
@@ -384,10 +394,10 @@ impl PortCompiler<'_> {
             format!("{keyword} daddr . meta l4proto . th dport . ct mark map @endpoints-{family}");
         let (name, marks, map) = match entry {
             EntryPoint::Internal => ("ip", self.mark_non_pod_sources(), by_address),
-            EntryPoint::External => ("ext-ip", Some(mark()), by_address),
+            EntryPoint::External => ("ext-ip", Some(masquerade_mark_rule()), by_address),
             EntryPoint::NodePort => {
                 let by_port = format!("meta l4proto . th dport . ct mark map @port-endpoints-{family}");
-                ("port", Some(mark()), by_port)
+                ("port", Some(masquerade_mark_rule()), by_port)
             }
         };
         let chain = format!("{name}-{proto}-{count}-{family}");
@@ -406,7 +416,7 @@ impl PortCompiler<'_> {
     /// Adds the Service's own chains for its cluster IPs, and returns the entry chain.
     fn internal_chain(&self, endpoints: &BTreeSet<SocketAddr>, compiled: &mut ServiceRules) -> String {
         let target = if self.service.internal_local { self.local_chain() } else { self.cluster_chain() };
-        self.balance(&target, endpoints, compiled);
+        self.add_load_balancing_chain(&target, endpoints, compiled);
         let chain = format!("int-{}", self.id);
         let rules = self.mark_non_pod_sources().into_iter().chain([format!("goto {target}")]).collect();
         compiled.chains.insert(chain.clone(), rules);
@@ -415,13 +425,13 @@ impl PortCompiler<'_> {
 
     /// Adds the Service's own chains for external traffic, and returns the entry chain.
     fn external_chain(&self, endpoints: &SelectedEndpoints, compiled: &mut ServiceRules) -> String {
-        self.balance(&self.cluster_chain(), &endpoints.cluster, compiled);
-        let local = self.service.external_local && !endpoints.local.is_empty();
-        if local {
-            self.balance(&self.local_chain(), &endpoints.local, compiled);
+        self.add_load_balancing_chain(&self.cluster_chain(), &endpoints.cluster, compiled);
+        let uses_local_endpoints = self.service.external_local && !endpoints.local.is_empty();
+        if uses_local_endpoints {
+            self.add_load_balancing_chain(&self.local_chain(), &endpoints.local, compiled);
         }
         let chain = format!("ext-{}", self.id);
-        let local_chain = local.then(|| self.local_chain());
+        let local_chain = uses_local_endpoints.then(|| self.local_chain());
         let rules = self.external_rules(&self.cluster_chain(), local_chain.as_deref());
         compiled.chains.insert(chain.clone(), rules);
         chain
@@ -436,20 +446,21 @@ impl PortCompiler<'_> {
     /// Returns the rule that marks non-pod sources for masquerading, because a pod on another node cannot
     /// reply to them directly.
     fn mark_non_pod_sources(&self) -> Option<String> {
-        self.pods().map(|pods| format!("{} saddr != {pods} {}", self.family.keyword(), mark()))
+        self.pod_cidr_set()
+            .map(|pods| format!("{} saddr != {pods} {}", self.family.keyword(), masquerade_mark_rule()))
     }
 
     fn external_rules(&self, cluster_chain: &str, local_chain: Option<&str>) -> Vec<String> {
         if !self.service.external_local {
-            return vec![mark(), format!("goto {cluster_chain}")];
+            return vec![masquerade_mark_rule(), format!("goto {cluster_chain}")];
         }
         // Traffic from pods and from this node is not external, so the policy does not apply and any endpoint
         // may be used.
         let mut rules = Vec::new();
-        if let Some(pods) = self.pods() {
+        if let Some(pods) = self.pod_cidr_set() {
             rules.push(format!("{} saddr {pods} goto {cluster_chain}", self.family.keyword()));
         }
-        rules.push(format!("fib saddr type local {}", mark()));
+        rules.push(format!("fib saddr type local {}", masquerade_mark_rule()));
         rules.push(format!("fib saddr type local goto {cluster_chain}"));
         rules.push(local_chain.map_or_else(|| "drop".to_owned(), |chain| format!("goto {chain}")));
         rules
@@ -462,29 +473,35 @@ impl PortCompiler<'_> {
         else {
             return chain.to_owned();
         };
-        let own = ranges.iter().filter(|range| range.is_ipv4() == (self.family == IpFamily::V4));
-        let own: Vec<String> = Subnet::outermost(own.copied()).iter().map(Subnet::to_string).collect();
-        let keep_out = if own.is_empty() {
+        let family_ranges = ranges.iter().filter(|range| range.is_ipv4() == (self.family == IpFamily::V4));
+        let family_ranges: Vec<String> =
+            Subnet::outermost(family_ranges.copied()).iter().map(Subnet::to_string).collect();
+        let drop_rule = if family_ranges.is_empty() {
             "drop".to_owned() // all ranges are of the other family, so no source is allowed
         } else {
-            format!("{} saddr != {{ {} }} drop", self.family.keyword(), own.join(", "))
+            format!("{} saddr != {{ {} }} drop", self.family.keyword(), family_ranges.join(", "))
         };
         let entry = format!("lb-{}", self.id);
-        compiled.chains.insert(entry.clone(), vec![keep_out, format!("goto {chain}")]);
+        compiled.chains.insert(entry.clone(), vec![drop_rule, format!("goto {chain}")]);
         entry
     }
 
     /// Fills `chain` with the rules that pick one of `endpoints`, which must not be empty.
-    fn balance(&self, chain: &str, endpoints: &BTreeSet<SocketAddr>, compiled: &mut ServiceRules) {
+    fn add_load_balancing_chain(
+        &self,
+        chain: &str,
+        endpoints: &BTreeSet<SocketAddr>,
+        compiled: &mut ServiceRules,
+    ) {
         let (proto, keyword) = (self.port.protocol.as_str(), self.family.keyword());
-        let translate = |to: &SocketAddr| format!("meta l4proto {proto} dnat {keyword} to {to}");
+        let translate = |endpoint: &SocketAddr| format!("meta l4proto {proto} dnat {keyword} to {endpoint}");
         let rules = match (self.service.affinity_seconds, endpoints.len()) {
             (None, 1) => endpoints.iter().map(translate).collect(),
             (None, count) => {
                 let choices: Vec<String> = endpoints
                     .iter()
                     .enumerate()
-                    .map(|(at, to)| format!("{at} : {} . {}", to.ip(), to.port()))
+                    .map(|(index, endpoint)| format!("{index} : {} . {}", endpoint.ip(), endpoint.port()))
                     .collect();
                 vec![format!(
                     "meta l4proto {proto} dnat {keyword} to numgen random mod {count} map {{ {} }}",
@@ -494,22 +511,22 @@ impl PortCompiler<'_> {
             (Some(seconds), count) => {
                 let mut rules = Vec::new();
                 let mut choices = Vec::new();
-                for (at, to) in endpoints.iter().enumerate() {
-                    let digest = Sha256::digest(to.to_string());
+                for (index, endpoint) in endpoints.iter().enumerate() {
+                    let digest = Sha256::digest(endpoint.to_string());
                     // One set per endpoint and port. The `svc-` and `loc-` chains share it, so a client keeps
                     // its endpoint under both policies. The timeout is part of the name because a set's
                     // timeout cannot be changed.
-                    let own = format!("{}-{}-{seconds}", self.id, hex::encode(&digest[..4]));
-                    let (set, endpoint_chain) = (format!("aff-{own}"), format!("ep-{own}"));
+                    let suffix = format!("{}-{}-{seconds}", self.id, hex::encode(&digest[..4]));
+                    let (set, endpoint_chain) = (format!("aff-{suffix}"), format!("ep-{suffix}"));
                     let declaration = format!(
                         "type {}; flags dynamic,timeout; timeout {seconds}s;",
                         self.family.address_type()
                     );
-                    let remember = format!("update @{set} {{ {keyword} saddr }}");
+                    let update_rule = format!("update @{set} {{ {keyword} saddr }}");
                     rules.push(format!("{keyword} saddr @{set} goto {endpoint_chain}"));
-                    choices.push(format!("{at} : goto {endpoint_chain}"));
+                    choices.push(format!("{index} : goto {endpoint_chain}"));
                     compiled.sets.insert(set, declaration);
-                    compiled.chains.insert(endpoint_chain, vec![remember, translate(to)]);
+                    compiled.chains.insert(endpoint_chain, vec![update_rule, translate(endpoint)]);
                 }
                 rules.push(format!("numgen random mod {count} vmap {{ {} }}", choices.join(", ")));
                 rules
@@ -539,14 +556,14 @@ impl PortCompiler<'_> {
         format!("{} . {port}", self.port.protocol.as_str())
     }
     /// Returns the cluster's pod CIDRs as an anonymous set.
-    fn pods(&self) -> Option<String> {
-        let own = self.node.pod_cidrs.iter().filter(|cidr| cidr.is_ipv4() == (self.family == IpFamily::V4));
-        let own: Vec<String> = own.map(Subnet::to_string).collect();
-        (!own.is_empty()).then(|| format!("{{ {} }}", own.join(", ")))
+    fn pod_cidr_set(&self) -> Option<String> {
+        let cidrs = self.node.pod_cidrs.iter().filter(|cidr| cidr.is_ipv4() == (self.family == IpFamily::V4));
+        let cidrs: Vec<String> = cidrs.map(Subnet::to_string).collect();
+        (!cidrs.is_empty()).then(|| format!("{{ {} }}", cidrs.join(", ")))
     }
 }
 
-fn mark() -> String {
+fn masquerade_mark_rule() -> String {
     format!("meta mark set meta mark or {MASQUERADE_MARK}")
 }
 
@@ -554,8 +571,8 @@ fn mark() -> String {
 /// readability.
 fn service_port_id(key: &ServiceKey, port: &ServicePort, family: IpFamily) -> String {
     let proto = port.protocol.as_str();
-    let exact = format!("{key} {} {proto} {} {family:?}", port.name, port.port);
-    let digest = Sha256::digest(exact);
+    let identity = format!("{key} {} {proto} {} {family:?}", port.name, port.port);
+    let digest = Sha256::digest(identity);
     // Chain names are limited to these characters and to 128 bytes. The hash keeps truncated names unique.
     let readable: String = key
         .to_string()

@@ -44,15 +44,15 @@ impl HealthServers {
         self.ports.retain(|port, _| desired.contains_key(port));
         let already_logged = std::mem::take(&mut self.failed_ports);
         for (port, health) in desired {
-            if let Some(known) = self.ports.get(&port) {
-                known.send_replace(health);
+            if let Some(status_sender) = self.ports.get(&port) {
+                status_sender.send_replace(health);
                 continue;
             }
             // The IPv6 wildcard address accepts both families. IPv4 is the fallback for machines without
             // IPv6.
-            let any: [SocketAddr; 2] =
+            let wildcard_addresses: [SocketAddr; 2] =
                 [(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()];
-            match TcpListener::bind(&any[..]).await {
+            match TcpListener::bind(&wildcard_addresses[..]).await {
                 Ok(listener) => {
                     let (sender, health) = watch::channel(health);
                     tokio::spawn(serve(listener, health));
@@ -113,7 +113,7 @@ async fn reply(mut stream: TcpStream, health: &HealthStatus) -> std::io::Result<
 }
 
 fn render_response(health: &HealthStatus, request: &[u8]) -> String {
-    let (ok, weight, body) = match health {
+    let (is_ok, weight, body) = match health {
         HealthStatus::Service { service: ServiceKey { namespace, name }, endpoints, healthy } => {
             // Names of Services are DNS labels: nothing in them needs escaping.
             let service = format!(r#"{{"namespace":"{namespace}","name":"{name}"}}"#);
@@ -123,11 +123,11 @@ fn render_response(health: &HealthStatus, request: &[u8]) -> String {
             (*healthy && *endpoints > 0, format!("X-Load-Balancing-Endpoint-Weight: {endpoints}\r\n"), body)
         }
         HealthStatus::Node { healthy, eligible } => {
-            let ok = *healthy && (*eligible || request.starts_with(b"GET /livez"));
-            (ok, String::new(), format!(r#"{{"healthy":{healthy},"nodeEligible":{eligible}}}"#))
+            let is_ok = *healthy && (*eligible || request.starts_with(b"GET /livez"));
+            (is_ok, String::new(), format!(r#"{{"healthy":{healthy},"nodeEligible":{eligible}}}"#))
         }
     };
-    let status = if ok { "200 OK" } else { "503 Service Unavailable" };
+    let status = if is_ok { "200 OK" } else { "503 Service Unavailable" };
     format!(
         "HTTP/1.1 {status}\r\nContent-Type: application/json\r\nX-Content-Type-Options: nosniff\r\n\
          {weight}Content-Length: {}\r\nConnection: close\r\n\r\n{body}",
@@ -177,12 +177,12 @@ mod tests {
 
     #[tokio::test]
     async fn retries_a_port_that_is_in_use() {
-        let taken = TcpListener::bind("0.0.0.0:0").await.unwrap();
-        let port = taken.local_addr().unwrap().port();
+        let port_holder = TcpListener::bind("0.0.0.0:0").await.unwrap();
+        let port = port_holder.local_addr().unwrap().port();
         let desired = || BTreeMap::from([(port, web(1))]);
         let mut servers = HealthServers::default();
         assert!(!servers.sync(desired()).await);
-        drop(taken);
+        drop(port_holder);
         assert!(servers.sync(desired()).await);
         assert!(get_health(port).await.unwrap().starts_with("HTTP/1.1 200"));
     }

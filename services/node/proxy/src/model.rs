@@ -49,8 +49,8 @@ impl Protocol {
         }
     }
     /// Returns `None` for an unknown protocol. A missing value means TCP.
-    fn parse(given: Option<&str>) -> Option<Protocol> {
-        match given {
+    fn parse(name: Option<&str>) -> Option<Protocol> {
+        match name {
             None | Some("TCP" | "") => Some(Protocol::Tcp),
             Some("UDP") => Some(Protocol::Udp),
             Some("SCTP") => Some(Protocol::Sctp),
@@ -98,8 +98,8 @@ impl ServiceModel {
         if spec.type_.as_deref() == Some("ExternalName") || has_label(PROXY_NAME) || has_label(HEADLESS) {
             return None;
         }
-        let listed = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
-        let mut cluster_ips: Vec<IpAddr> = listed.filter_map(|ip| ip.parse().ok()).collect();
+        let raw_ips = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
+        let mut cluster_ips: Vec<IpAddr> = raw_ips.filter_map(|ip| ip.parse().ok()).collect();
         cluster_ips.sort();
         cluster_ips.dedup();
         if cluster_ips.is_empty() {
@@ -200,7 +200,7 @@ impl SliceModel {
             endpoints.push(EndpointModel {
                 address,
                 local: endpoint.node_name.as_ref().map(|name| name == node),
-                for_this_node: nodes.map(|nodes| nodes.iter().any(|one| one.name == node)),
+                for_this_node: nodes.map(|nodes| nodes.iter().any(|hint| hint.name == node)),
                 for_zones: zones.map(|zone| zone.name.clone()).collect(),
                 ready,
                 serving,

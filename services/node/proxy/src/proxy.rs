@@ -66,19 +66,19 @@ struct ProxyModel {
 }
 
 impl ServiceProxy {
-    /// Creates a proxy for the nftables table `table` (family `inet`). `own` lists the Services that this
-    /// node serves itself. Nothing is applied until [`ServiceProxy::run`] is called.
+    /// Creates a proxy for the nftables table `table` (family `inet`). `local_services` lists the Services
+    /// that this node serves itself. Nothing is applied until [`ServiceProxy::run`] is called.
     pub fn new(
         table: &str,
         node_name: &str,
         config: ProxyNodeConfig,
-        own: Vec<LocalService>,
+        local_services: Vec<LocalService>,
     ) -> ServiceProxy {
         ServiceProxy {
             shared: Arc::new(ProxyState {
                 table: table.to_owned(),
                 node_name: node_name.to_owned(),
-                local_services: own,
+                local_services,
                 model: Mutex::new(ProxyModel { config, ..ProxyModel::default() }),
                 wake: Notify::new(),
                 applied: watch::Sender::new(None),
@@ -97,12 +97,12 @@ impl ServiceProxy {
             ServiceModel::from_service(service)
         };
         let mut model = self.shared.model.lock();
-        let same = match (&next, model.services.get(&key)) {
-            (Some(next), Some(last)) => next == last,
+        let is_unchanged = match (&next, model.services.get(&key)) {
+            (Some(next), Some(previous)) => next == previous,
             (None, None) => true,
             (Some(_), None) | (None, Some(_)) => false,
         };
-        if same {
+        if is_unchanged {
             return; // metadata and conditions change often
         }
         match next {
@@ -168,9 +168,9 @@ impl ServiceProxy {
         let mut guard = self.shared.model.lock();
         let model = &mut *guard;
         for (key, slices) in &mut model.slices {
-            let before = slices.len();
+            let previous_len = slices.len();
             slices.retain(|name, _| present.contains(&(key.namespace.clone(), name.clone())));
-            if slices.len() != before {
+            if slices.len() != previous_len {
                 model.dirty.insert(key.clone());
             }
         }
@@ -218,24 +218,26 @@ impl ServiceProxy {
     async fn sync_loop(&self) {
         let table = &self.shared.table;
         let mut rules = RuleTable::new(table, self.shared.model.lock().config.service_cidrs.clone());
-        let own = self.shared.local_services.iter().enumerate();
+        let local = self.shared.local_services.iter().enumerate();
         // The empty namespace sorts first, so local Services win when another Service claims the same
         // address.
         rules.update(
-            own.map(|(at, own)| (ServiceKey::new("", format!("{at}")), Some(compile_local(own)))).collect(),
+            local
+                .map(|(index, local)| (ServiceKey::new("", format!("{index}")), Some(compile_local(local))))
+                .collect(),
         );
         // The table of an earlier run stays in place until the new one is complete.
         let mut in_kernel = !nft::has_chain(table, "services").await && self.rebuild(&rules).await;
-        let mut check = tokio::time::interval_at(
+        let mut table_check = tokio::time::interval_at(
             tokio::time::Instant::now() + TABLE_CHECK_INTERVAL,
             TABLE_CHECK_INTERVAL,
         );
-        check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        table_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut health_servers, mut netlink) = (HealthServers::default(), None);
         loop {
             tokio::select! {
                 () = self.shared.wake.notified() => {}
-                _ = check.tick() => {
+                _ = table_check.tick() => {
                     if in_kernel && !nft::has_chain(table, "services").await {
                         warn!(table, "the Service rules were removed externally; rebuilding them");
                         in_kernel = false;
@@ -282,12 +284,12 @@ impl ServiceProxy {
     }
 
     async fn rebuild(&self, rules: &RuleTable) -> bool {
-        let built = nft::apply(&rules.full_script()).await;
-        match &built {
+        let result = nft::apply(&rules.full_script()).await;
+        match &result {
             Ok(()) => self.queue_conntrack_cleanup(rules.udp_targets()),
             Err(error) => warn!(error = %base_error::chain(&error), "failed to apply the Service rules"),
         }
-        built.is_ok()
+        result.is_ok()
     }
 
     fn queue_conntrack_cleanup(&self, udp_targets: UdpTargets) {
@@ -340,8 +342,9 @@ impl ProxyModel {
             self.health_checks.remove(&key);
             if let Some(port) = service.and_then(|service| service.health_port) {
                 let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);
-                let here = endpoints.filter(|one| one.ready && one.local == Some(true));
-                let addresses: HashSet<_> = here.map(|one| one.address).collect();
+                let local_endpoints =
+                    endpoints.filter(|endpoint| endpoint.ready && endpoint.local == Some(true));
+                let addresses: HashSet<_> = local_endpoints.map(|endpoint| endpoint.address).collect();
                 self.health_checks.insert(key.clone(), (port, addresses.len()));
             }
             let rules = service.map(|service| compile(&key, service, &slices, &self.config));

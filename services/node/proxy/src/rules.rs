@@ -80,17 +80,17 @@ impl RuleTable {
         let mut touched: BTreeMap<ElementKey, Option<String>> = BTreeMap::new();
         for (key, next) in changes {
             let mut next = next.unwrap_or_default();
-            let last = self.services.remove(&key).unwrap_or_default();
-            preserve_endpoint_indexes(&last, &mut next);
-            collect_changed_udp_targets(&last.udp_targets, &next.udp_targets, &mut change.udp_targets);
-            change.script.chains_and_sets(&self.table, &last, &next);
+            let previous = self.services.remove(&key).unwrap_or_default();
+            preserve_endpoint_indexes(&previous, &mut next);
+            collect_changed_udp_targets(&previous.udp_targets, &next.udp_targets, &mut change.udp_targets);
+            change.script.diff_chains_and_sets(&self.table, &previous, &next);
             self.register_shared_chains(&mut next, &mut change.script);
-            let removed = last.elements.keys().filter(|element| !next.elements.contains_key(element));
+            let removed = previous.elements.keys().filter(|element| !next.elements.contains_key(element));
             let new =
-                next.elements.iter().filter(|(element, value)| last.elements.get(element) != Some(value));
+                next.elements.iter().filter(|(element, value)| previous.elements.get(element) != Some(value));
             for element in removed.chain(new.map(|(element, _)| element)) {
                 let claims = self.claims.entry(element.clone()).or_insert_with(|| Vec::with_capacity(1));
-                touched.entry(element.clone()).or_insert_with(|| winner(claims).cloned());
+                touched.entry(element.clone()).or_insert_with(|| winning_value(claims).cloned());
                 claims.retain(|(owner, _)| *owner != key);
                 claims.extend(next.elements.get(element).map(|value| (key.clone(), value.clone())));
                 if claims.is_empty() {
@@ -103,7 +103,7 @@ impl RuleTable {
         }
         let mut additions = Vec::new();
         for (element, before) in touched {
-            let after = self.claims.get(&element).and_then(|claims| winner(claims));
+            let after = self.claims.get(&element).and_then(|claims| winning_value(claims));
             if before.as_ref() == after {
                 continue;
             }
@@ -121,7 +121,7 @@ impl RuleTable {
         for (chain, rules) in std::mem::take(&mut compiled.shared) {
             let number = self.shared.len();
             self.shared.entry(chain).or_insert_with_key(|chain| {
-                script.shared_chain(&self.table, chain, number, &rules);
+                script.add_shared_chain(&self.table, chain, number, &rules);
                 (number, rules)
             });
         }
@@ -141,12 +141,12 @@ impl RuleTable {
     pub fn full_script(&self) -> String {
         let mut script = NftScript::default();
         for (chain, (number, rules)) in &self.shared {
-            script.shared_chain(&self.table, chain, *number, rules);
+            script.add_shared_chain(&self.table, chain, *number, rules);
         }
         for compiled in self.services.values() {
-            script.chains_and_sets(&self.table, &ServiceRules::default(), compiled);
+            script.diff_chains_and_sets(&self.table, &ServiceRules::default(), compiled);
         }
-        let elements = self.claims.iter().map(|(element, claims)| (element, winner(claims)));
+        let elements = self.claims.iter().map(|(element, claims)| (element, winning_value(claims)));
         base_script(&self.table, &self.service_cidrs) + &script.finish(&self.table, elements)
     }
 
@@ -158,38 +158,42 @@ impl RuleTable {
     }
 }
 
-fn winner(claims: &[(ServiceKey, String)]) -> Option<&String> {
+fn winning_value(claims: &[(ServiceKey, String)]) -> Option<&String> {
     claims.iter().min().map(|(_, value)| value)
 }
 
 /// Renumbers the endpoints of `next` so that unchanged endpoints keep their index. Indexes have no gaps, so
 /// the last endpoint takes the index of a removed one.
-fn preserve_endpoint_indexes(last: &ServiceRules, next: &mut ServiceRules) {
-    if last.elements.is_empty() {
+fn preserve_endpoint_indexes(previous: &ServiceRules, next: &mut ServiceRules) {
+    if previous.elements.is_empty() {
         return;
     }
     let mut destinations: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (element, value) in &mut next.elements {
         if let (NftMap::Endpoints | NftMap::PortEndpoints, family, key) = element {
             let destination = key.rsplit_once(" . ").map(|(destination, _number)| destination);
-            destinations.entry((family, destination)).or_default().push((last.elements.get(element), value));
+            destinations
+                .entry((family, destination))
+                .or_default()
+                .push((previous.elements.get(element), value));
         }
     }
-    for places in destinations.into_values() {
-        let mut unplaced: BTreeSet<String> = places.iter().map(|(_, value)| String::clone(value)).collect();
+    for slots in destinations.into_values() {
+        let mut unplaced: BTreeSet<String> = slots.iter().map(|(_, value)| String::clone(value)).collect();
         let mut free = Vec::new();
-        for (before, place) in places {
+        for (before, slot) in slots {
             match before.and_then(|before| unplaced.take(before)) {
-                Some(existing) => *place = existing,
-                None => free.push(place),
+                Some(existing) => *slot = existing,
+                None => free.push(slot),
             }
         }
-        free.into_iter().zip(unplaced).for_each(|(place, endpoint)| *place = endpoint);
+        free.into_iter().zip(unplaced).for_each(|(slot, endpoint)| *slot = endpoint);
     }
 }
 
-fn collect_changed_udp_targets(last: &UdpTargets, next: &UdpTargets, changed: &mut UdpTargets) {
-    for target in last.keys().chain(next.keys()).filter(|target| last.get(target) != next.get(target)) {
+fn collect_changed_udp_targets(previous: &UdpTargets, next: &UdpTargets, changed: &mut UdpTargets) {
+    for target in previous.keys().chain(next.keys()).filter(|target| previous.get(target) != next.get(target))
+    {
         changed.entry(target.clone()).or_default().extend(next.get(target).into_iter().flatten());
     }
 }
@@ -205,15 +209,15 @@ struct NftScript {
 }
 
 impl NftScript {
-    fn chains_and_sets(&mut self, table: &str, last: &ServiceRules, next: &ServiceRules) {
+    fn diff_chains_and_sets(&mut self, table: &str, previous: &ServiceRules, next: &ServiceRules) {
         for (set, declaration) in &next.sets {
             // Sets with the same name are identical, because all immutable properties are part of the name.
-            if !last.sets.contains_key(set) {
+            if !previous.sets.contains_key(set) {
                 self.declare += &format!("add set inet {table} {set} {{ {declaration} }}\n");
             }
         }
         for (chain, rules) in &next.chains {
-            match last.chains.get(chain) {
+            match previous.chains.get(chain) {
                 Some(before) if before == rules => continue,
                 Some(_) => self.fill += &format!("flush chain inet {table} {chain}\n"),
                 None => self.declare += &format!("add chain inet {table} {chain}\n"),
@@ -222,15 +226,15 @@ impl NftScript {
                 self.fill += &format!("add rule inet {table} {chain} {rule}\n");
             }
         }
-        for chain in last.chains.keys().filter(|chain| !next.chains.contains_key(*chain)) {
+        for chain in previous.chains.keys().filter(|chain| !next.chains.contains_key(*chain)) {
             self.drop_chain(table, chain);
         }
-        for set in last.sets.keys().filter(|set| !next.sets.contains_key(*set)) {
+        for set in previous.sets.keys().filter(|set| !next.sets.contains_key(*set)) {
             self.remove += &format!("delete set inet {table} {set}\n");
         }
     }
 
-    fn shared_chain(&mut self, table: &str, chain: &str, number: usize, rules: &[String]) {
+    fn add_shared_chain(&mut self, table: &str, chain: &str, number: usize, rules: &[String]) {
         self.fill += &format!("add element inet {table} shared-chains {{ {number} : goto {chain} }}\n");
         self.declare += &format!("add chain inet {table} {chain}\n");
         for rule in rules {

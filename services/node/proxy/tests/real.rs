@@ -77,7 +77,7 @@ fn proxy() -> ServiceProxy {
         "services",
         "here",
         config,
-        vec![LocalService { address, port: 443, protocol: Protocol::Tcp, to }],
+        vec![LocalService { address, port: 443, protocol: Protocol::Tcp, listener: to }],
     )
 }
 
@@ -205,7 +205,7 @@ fn traffic_policies_ranges_and_hints_choose_the_endpoints() {
 
     let zone = |name: &str| json!({"forZones": [{"name": name}]});
     let node = |name: &str, zone: &str| json!({"forNodes": [{"name": name}], "forZones": [{"name": zone}]});
-    for (of_a, of_b, own, names) in [
+    for (hints_a, hints_b, node_zone, names) in [
         (zone("x"), zone("y"), "x", "a"),
         (zone("x"), zone("y"), "y", "b"),
         (zone("x"), zone("y"), "z", "a b"),
@@ -215,9 +215,9 @@ fn traffic_policies_ranges_and_hints_choose_the_endpoints() {
     ] {
         lab.apply_web(
             json!({}),
-            &[with(local_endpoint(A), "hints", of_a), with(local_endpoint(B), "hints", of_b)],
+            &[with(local_endpoint(A), "hints", hints_a), with(local_endpoint(B), "hints", hints_b)],
         );
-        lab.proxy.update_node(Some(own), false);
+        lab.proxy.update_node(Some(node_zone), false);
         lab.wait_synced();
         assert_eq!(reached_endpoints(outside, WEB), names);
     }

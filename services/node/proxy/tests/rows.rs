@@ -14,17 +14,17 @@ fn node_config() -> ProxyNodeConfig {
 }
 
 fn service(spec: Value) -> ServiceModel {
-    let mut whole = json!({
+    let mut object = json!({
         "metadata": {"namespace": "ns", "name": "web"},
         "spec": {"clusterIP": "10.96.0.5", "ports": [{"port": 80, "targetPort": 8080}]},
     });
     for (key, value) in spec.as_object().unwrap() {
         match key.as_str() {
-            "status" => whole["status"] = value.clone(),
-            key => whole["spec"][key] = value.clone(),
+            "status" => object["status"] = value.clone(),
+            key => object["spec"][key] = value.clone(),
         }
     }
-    let typed: Service = serde_json::from_value(whole).unwrap();
+    let typed: Service = serde_json::from_value(object).unwrap();
     ServiceModel::from_service(&typed).unwrap()
 }
 
@@ -61,7 +61,7 @@ fn compile_web(spec: Value, endpoints: &[&str]) -> ServiceRules {
 /// Traces a packet through the chains and returns them without their hashes. For a shared chain, returns its
 /// name and its endpoints.
 fn trace_packet(compiled: &ServiceRules, map: NftMap, key: &str) -> String {
-    let short = |text: &str| {
+    let strip_hashes = |text: &str| {
         let tokens = text.split(' ').map(|word| match word.split_once('-') {
             Some((kind @ ("svc" | "loc" | "int" | "ext" | "lb" | "ep" | "aff" | "@aff"), rest))
                 if rest.contains('/') =>
@@ -72,21 +72,22 @@ fn trace_packet(compiled: &ServiceRules, map: NftMap, key: &str) -> String {
         });
         tokens.collect::<Vec<_>>().join(" ")
     };
-    let found = compiled.elements.iter().find(|((of, _, element), _)| *of == map && element == key);
-    let Some((_, verdict)) = found else { return "nothing".to_owned() };
-    let mut steps = vec![short(verdict)];
+    let entry =
+        compiled.elements.iter().find(|((element_map, _, element), _)| *element_map == map && element == key);
+    let Some((_, verdict)) = entry else { return "nothing".to_owned() };
+    let mut steps = vec![strip_hashes(verdict)];
     let mut next = verdict.strip_prefix("goto ").map(str::to_owned);
     while let Some(chain) = next.take() {
         if compiled.shared.contains_key(&chain) {
-            let drawn = compiled.elements.iter().filter(|((of, _, element), _)| {
-                matches!(of, NftMap::Endpoints | NftMap::PortEndpoints)
+            let endpoints = compiled.elements.iter().filter(|((element_map, _, element), _)| {
+                matches!(element_map, NftMap::Endpoints | NftMap::PortEndpoints)
                     && element.starts_with(&format!("{key} . "))
             });
-            steps.push(drawn.map(|(_, value)| value.replace(" . ", ":")).collect::<Vec<_>>().join(" "));
+            steps.push(endpoints.map(|(_, value)| value.replace(" . ", ":")).collect::<Vec<_>>().join(" "));
             break;
         }
         let Some(rules) = compiled.chains.get(&chain) else { break };
-        steps.push(rules.iter().map(|rule| short(rule)).collect::<Vec<_>>().join("; "));
+        steps.push(rules.iter().map(|rule| strip_hashes(rule)).collect::<Vec<_>>().join("; "));
         let jumps = rules.iter().rev().find_map(|rule| Some(rule.split_once("goto ")?.1.to_owned()));
         next = jumps.filter(|to| !to.contains(' '));
     }
@@ -100,7 +101,7 @@ fn compiles_each_service_type_to_the_expected_chains() {
     use NftMap::{RefusedIps, RefusedNodePorts, ServiceIps, ServiceNodePorts};
     let cluster = "10.96.0.5 . tcp . 80";
     let masked = format!("ip saddr != {{ 10.244.0.0/16 }} {MARK}");
-    let one = "meta l4proto tcp dnat ip to 10.244.1.2:8080";
+    let single_dnat = "meta l4proto tcp dnat ip to 10.244.1.2:8080";
     let ip_one = || "goto ip-tcp-1-4 | 10.244.1.2:8080".to_owned();
     let node_port = json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 30080}]});
     let local_node_port =
@@ -141,7 +142,7 @@ fn compiles_each_service_type_to_the_expected_chains() {
             ServiceNodePorts,
             "tcp . 30080",
             format!(
-                "goto ext | {from_pods}; fib saddr type local {MARK}; fib saddr type local goto svc; goto loc | {one}"
+                "goto ext | {from_pods}; fib saddr type local {MARK}; fib saddr type local goto svc; goto loc | {single_dnat}"
             ),
         ),
         (
@@ -195,7 +196,7 @@ fn compiles_each_service_type_to_the_expected_chains() {
 
 #[test]
 fn ignores_services_without_cluster_ip_or_for_another_proxy() {
-    for (whole, ours) in [
+    for (object, is_handled) in [
         (json!({"metadata": {}, "spec": {"clusterIP": "10.96.0.5"}}), true),
         (json!({"metadata": {}, "spec": {"clusterIP": "None"}}), false),
         (json!({"metadata": {}, "spec": {"type": "ExternalName", "externalName": "example.org"}}), false),
@@ -205,8 +206,8 @@ fn ignores_services_without_cluster_ip_or_for_another_proxy() {
         ),
         (json!({"metadata": {}, "spec": {"clusterIP": "not an address"}}), false),
     ] {
-        let typed: Service = serde_json::from_value(whole.clone()).unwrap();
-        assert_eq!(ServiceModel::from_service(&typed).is_some(), ours, "{whole}");
+        let typed: Service = serde_json::from_value(object.clone()).unwrap();
+        assert_eq!(ServiceModel::from_service(&typed).is_some(), is_handled, "{object}");
     }
 }
 
@@ -214,7 +215,7 @@ fn key(name: &str) -> ServiceKey {
     ServiceKey::new("ns", name)
 }
 
-fn named(name: &str, ip: &str, endpoints: &[&str]) -> (ServiceKey, Option<ServiceRules>) {
+fn compile_named(name: &str, ip: &str, endpoints: &[&str]) -> (ServiceKey, Option<ServiceRules>) {
     let spec = json!({"clusterIP": ip});
     (key(name), Some(compile(&key(name), &service(spec), &[&slice(endpoints)], &node_config())))
 }
@@ -223,16 +224,19 @@ fn named(name: &str, ip: &str, endpoints: &[&str]) -> (ServiceKey, Option<Servic
 fn a_changed_endpoint_touches_one_chain() {
     let mut rules = RuleTable::new("t", Vec::new());
     rules.update(
-        (0..50).map(|at| named(&format!("s{at}"), &format!("10.96.1.{at}"), &["10.244.1.2"])).collect(),
+        (0..50)
+            .map(|index| compile_named(&format!("s{index}"), &format!("10.96.1.{index}"), &["10.244.1.2"]))
+            .collect(),
     );
     assert_eq!(
-        rules.update(vec![named("s7", "10.96.1.7", &["10.244.1.2"])]).transaction("t"),
+        rules.update(vec![compile_named("s7", "10.96.1.7", &["10.244.1.2"])]).transaction("t"),
         "",
         "nothing changed"
     );
 
-    let change =
-        rules.update(vec![named("s7", "10.96.1.7", &["10.244.1.2", "10.244.2.2@here"])]).transaction("t");
+    let change = rules
+        .update(vec![compile_named("s7", "10.96.1.7", &["10.244.1.2", "10.244.2.2@here"])])
+        .transaction("t");
     let lines: Vec<&str> =
         change.lines().filter(|line| !line.contains(" chain ") && !line.contains(" rule ")).collect();
     let expected = [
@@ -244,7 +248,7 @@ fn a_changed_endpoint_touches_one_chain() {
     ];
     assert_eq!(lines, expected, "{change}");
 
-    let change = rules.update(vec![named("s7", "10.96.1.7", &[])]).transaction("t");
+    let change = rules.update(vec![compile_named("s7", "10.96.1.7", &[])]).transaction("t");
     let refused = "add element inet t refused-ips-4 { 10.96.1.7 . tcp . 80 : goto refuse }";
     assert!(change.contains(refused), "{change}");
     assert!(change.contains("delete element inet t shared-ips-4 { 10.96.1.7 . tcp . 80 }"), "{change}");
@@ -254,10 +258,10 @@ fn a_changed_endpoint_touches_one_chain() {
 #[test]
 fn address_claimed_twice_passes_to_the_second_service() {
     let mut rules = RuleTable::new("t", Vec::new());
-    rules.update(vec![named("a", "10.96.1.1", &["10.244.1.2"])]);
+    rules.update(vec![compile_named("a", "10.96.1.1", &["10.244.1.2"])]);
     assert!(
         !rules
-            .update(vec![named("b", "10.96.1.1", &["10.244.1.3"])])
+            .update(vec![compile_named("b", "10.96.1.1", &["10.244.1.3"])])
             .transaction("t")
             .contains("element inet t shared-ips-4")
     );
@@ -276,14 +280,14 @@ fn address_claimed_twice_passes_to_the_second_service() {
 #[test]
 fn local_services_take_precedence() {
     let mut rules = RuleTable::new("t", Vec::new());
-    let own = LocalService {
+    let local_service = LocalService {
         address: "10.96.0.1".parse().unwrap(),
         port: 80,
         protocol: node_proxy::model::Protocol::Tcp,
-        to: "172.31.240.10:7443".parse().unwrap(),
+        listener: "172.31.240.10:7443".parse().unwrap(),
     };
-    rules.update(vec![named("kubernetes", "10.96.0.1", &["192.0.2.1"])]);
-    rules.update(vec![(ServiceKey::new("", "0"), Some(node_proxy::compile::compile_local(&own)))]);
+    rules.update(vec![compile_named("kubernetes", "10.96.0.1", &["192.0.2.1"])]);
+    rules.update(vec![(ServiceKey::new("", "0"), Some(node_proxy::compile::compile_local(&local_service)))]);
     let table = rules.full_script();
     let line = table.lines().find(|line| line.contains("service-ips-4 { 10.96.0.1")).unwrap();
     assert!(line.contains("goto own-"), "{line}");
@@ -291,16 +295,19 @@ fn local_services_take_precedence() {
 
 #[test]
 fn adding_or_removing_one_endpoint_does_not_renumber_the_others() {
-    let addresses: Vec<String> = (1..=200).map(|at| format!("10.244.1.{at}")).collect();
-    let all: Vec<&str> = addresses.iter().map(String::as_str).collect();
+    let addresses: Vec<String> = (1..=200).map(|index| format!("10.244.1.{index}")).collect();
+    let all_endpoints: Vec<&str> = addresses.iter().map(String::as_str).collect();
     let mut rules = RuleTable::new("t", Vec::new());
-    rules.update(vec![named("other", "10.96.1.2", &all[1..]), named("big", "10.96.1.1", &all)]);
+    rules.update(vec![
+        compile_named("other", "10.96.1.2", &all_endpoints[1..]),
+        compile_named("big", "10.96.1.1", &all_endpoints),
+    ]);
     // Two edits change the endpoint count. The others add or delete the endpoint and move the last one into
     // its index.
-    for (endpoints, edits) in [(&all[1..], 5), (&all[..], 3), (&all[..], 0)] {
-        let change = rules.update(vec![named("big", "10.96.1.1", endpoints)]);
+    for (endpoints, edits) in [(&all_endpoints[1..], 5), (&all_endpoints[..], 3), (&all_endpoints[..], 0)] {
+        let change = rules.update(vec![compile_named("big", "10.96.1.1", endpoints)]);
         assert_eq!(change.only_edits().map(<[_]>::len), Some(edits), "{}", change.transaction("t"));
     }
     let table = rules.full_script();
-    assert!(all[1..].iter().all(|address| table.matches(&format!(": {address} . ")).count() == 2));
+    assert!(all_endpoints[1..].iter().all(|address| table.matches(&format!(": {address} . ")).count() == 2));
 }

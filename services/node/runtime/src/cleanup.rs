@@ -14,8 +14,8 @@ use nix::unistd::Pid;
 
 use crate::CriClient;
 
-/// Interval between scans for stray shims. A shim must be found twice, because a sandbox that is being
-/// created is not listed either.
+/// Interval between scans for stray shims. A shim is killed only if two consecutive scans find it, because
+/// the CRI also does not list a sandbox that is still being created.
 const STRAY_SCAN_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Maximum time to wait for a killed containerd to exit.
@@ -118,11 +118,11 @@ fn mounts_below(table: &str, dir: &Path) -> Vec<String> {
 
 /// Decodes the octal escapes that mountinfo uses for whitespace and backslashes.
 fn unescape(field: &str) -> String {
-    let mut plain = field.to_owned();
+    let mut decoded = field.to_owned();
     for (escaped, character) in [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")] {
-        plain = plain.replace(escaped, character);
+        decoded = decoded.replace(escaped, character);
     }
-    plain
+    decoded
 }
 
 /// Finds containerd processes whose configuration file names `socket`. Zombies are skipped because they have
@@ -133,7 +133,7 @@ fn find_daemons(socket: &Path) -> io::Result<Vec<Pid>> {
         let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let Some(file) = config_path(&command) else { continue };
         let text = std::fs::read_to_string(file).unwrap_or_default();
-        if serves(&text, socket) {
+        if config_names_socket(&text, socket) {
             daemons.push(pid);
         }
     }
@@ -145,13 +145,13 @@ fn config_path(command: &[u8]) -> Option<&Path> {
     let mut args = command.split(|byte| *byte == 0);
     let name = Path::new(std::str::from_utf8(args.next()?).ok()?);
     name.ends_with("containerd").then_some(())?;
-    args.find(|word| *word == b"--config")?;
+    args.find(|arg| *arg == b"--config")?;
     Some(Path::new(std::str::from_utf8(args.next()?).ok()?))
 }
 
-fn serves(configuration: &str, socket: &Path) -> bool {
+fn config_names_socket(configuration: &str, socket: &Path) -> bool {
     let line = format!("address = {}", serde_json::Value::from(socket.display().to_string()));
-    configuration.lines().any(|have| have.trim() == line)
+    configuration.lines().any(|config_line| config_line.trim() == line)
 }
 
 /// Returns the PID and sandbox ID of each shim that reports to `socket`.
@@ -162,9 +162,9 @@ fn find_shims(socket: &Path) -> io::Result<Vec<(Pid, String)>> {
         let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let arguments: Vec<&[u8]> = command.split(|byte| *byte == 0).collect();
         let is_shim = arguments.first().is_some_and(|name| name.ends_with(b"containerd-shim-runc-v2"));
-        let after = |flag: &[u8]| arguments.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1]);
-        if is_shim && after(b"-address") == Some(address.as_bytes()) {
-            shims.push((pid, String::from_utf8_lossy(after(b"-id").unwrap_or_default()).into_owned()));
+        let flag_value = |flag: &[u8]| arguments.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1]);
+        if is_shim && flag_value(b"-address") == Some(address.as_bytes()) {
+            shims.push((pid, String::from_utf8_lossy(flag_value(b"-id").unwrap_or_default()).into_owned()));
         }
     }
     Ok(shims)
@@ -208,9 +208,9 @@ mod tests {
             assert_eq!(config_path(command), file.map(Path::new), "{}", String::from_utf8_lossy(command));
         }
         let text = "[grpc]\n  address = \"/run/n1/c.sock\"\n";
-        assert!(serves(text, Path::new("/run/n1/c.sock")));
-        assert!(!serves(text, Path::new("/run/n1/c")));
-        assert!(!serves("", Path::new("/run/n1/c.sock")));
+        assert!(config_names_socket(text, Path::new("/run/n1/c.sock")));
+        assert!(!config_names_socket(text, Path::new("/run/n1/c")));
+        assert!(!config_names_socket("", Path::new("/run/n1/c.sock")));
     }
 
     #[test]

@@ -75,7 +75,7 @@ pub struct CriClient {
     pub(crate) channel: Channel,
 }
 
-fn request<T>(message: T, timeout: Duration) -> Request<T> {
+fn request_with_timeout<T>(message: T, timeout: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(timeout);
     request
@@ -86,7 +86,7 @@ macro_rules! call {
     ($client:expr, $name:ident, $message:expr, $timeout:expr) => {{
         let timeout = $timeout;
         let mut client = $client.clone();
-        let call = client.$name(request($message, timeout));
+        let call = client.$name(request_with_timeout($message, timeout));
         // The deadline is sent to the server, but a hung runtime does not enforce it.
         match tokio::time::timeout(timeout + Duration::from_secs(5), call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
@@ -137,9 +137,9 @@ impl CriClient {
     pub async fn features(&self) -> Result<RuntimeFeatures, CriError> {
         let status = call!(self.runtime, status, StatusRequest { verbose: false }, CALL_TIMEOUT)?;
         let supports_user_namespaces =
-            |handler: &RuntimeHandler| handler.features.is_some_and(|has| has.user_namespaces);
+            |handler: &RuntimeHandler| handler.features.is_some_and(|features| features.user_namespaces);
         // containerd names the directory after the plug-in: `io.containerd.snapshotter.v1.overlayfs`.
-        let images =
+        let image_fs =
             self.image_fs_info().await?.into_iter().find_map(|usage| usage.fs_id).unwrap_or_default();
         let mut handlers: Vec<String> = status.runtime_handlers.iter().map(|one| one.name.clone()).collect();
         handlers.sort();
@@ -151,8 +151,10 @@ impl CriClient {
                 .filter(supports_user_namespaces)
                 .map(|one| one.name)
                 .collect(),
-            supplemental_groups_policy: status.features.is_some_and(|has| has.supplemental_groups_policy),
-            snapshotter: images.mountpoint.rsplit('.').next().unwrap_or_default().to_owned(),
+            supplemental_groups_policy: status
+                .features
+                .is_some_and(|features| features.supplemental_groups_policy),
+            snapshotter: image_fs.mountpoint.rsplit('.').next().unwrap_or_default().to_owned(),
         })
     }
 
@@ -171,7 +173,7 @@ impl CriClient {
 
     pub async fn remove_pod_sandbox(&self, id: &str) -> Result<(), CriError> {
         let message = RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        self.after_removal(call!(self.runtime, remove_pod_sandbox, message, CALL_TIMEOUT).map(drop)).await
+        self.finish_removal(call!(self.runtime, remove_pod_sandbox, message, CALL_TIMEOUT).map(drop)).await
     }
 
     pub async fn pod_sandbox_status(&self, id: &str) -> Result<PodSandboxStatus, CriError> {
@@ -219,10 +221,12 @@ impl CriClient {
 
     pub async fn remove_container(&self, id: &str) -> Result<(), CriError> {
         let message = RemoveContainerRequest { container_id: id.to_owned() };
-        self.after_removal(call!(self.runtime, remove_container, message, CALL_TIMEOUT).map(drop)).await
+        self.finish_removal(call!(self.runtime, remove_container, message, CALL_TIMEOUT).map(drop)).await
     }
 
-    async fn after_removal(&self, response: Result<(), CriError>) -> Result<(), CriError> {
+    /// Handles the result of a removal: kills an orphaned task that blocked it, and treats "not found" as
+    /// success.
+    async fn finish_removal(&self, response: Result<(), CriError>) -> Result<(), CriError> {
         if let Err(error) = &response {
             self.kill_orphaned_task(error).await;
         }
@@ -295,13 +299,13 @@ impl CriClient {
 
     /// Returns the image with this name or ID, or `None` if it is not on the node.
     pub async fn image_status(&self, image: &str) -> Result<Option<Image>, CriError> {
-        let message = ImageStatusRequest { image: Some(spec(image)), verbose: false };
+        let message = ImageStatusRequest { image: Some(image_spec(image)), verbose: false };
         Ok(call!(self.images, image_status, message, CALL_TIMEOUT)?.image)
     }
 
     /// The name of the snapshot that holds all layers of an image.
     pub(crate) async fn chain_id(&self, image: &str) -> Result<String, CriError> {
-        let message = ImageStatusRequest { image: Some(spec(image)), verbose: true };
+        let message = ImageStatusRequest { image: Some(image_spec(image)), verbose: true };
         let response = call!(self.images, image_status, message, CALL_TIMEOUT)?;
         let info = response.info.get("info").and_then(|text| text.parse::<serde_json::Value>().ok());
         info.and_then(|info| info["chainID"].as_str().map(str::to_owned))
@@ -310,12 +314,12 @@ impl CriClient {
 
     /// Pulls an image from its registry, and returns the reference to start containers from.
     pub async fn pull_image(&self, image: &str, auth: Option<AuthConfig>) -> Result<String, CriError> {
-        let message = PullImageRequest { image: Some(spec(image)), auth, sandbox_config: None };
+        let message = PullImageRequest { image: Some(image_spec(image)), auth, sandbox_config: None };
         Ok(call!(self.images, pull_image, message, PULL_TIMEOUT)?.image_ref)
     }
 
     pub async fn remove_image(&self, image: &str) -> Result<(), CriError> {
-        let message = RemoveImageRequest { image: Some(spec(image)) };
+        let message = RemoveImageRequest { image: Some(image_spec(image)) };
         ignore_not_found(call!(self.images, remove_image, message, CALL_TIMEOUT).map(drop))
     }
 
@@ -324,7 +328,7 @@ impl CriClient {
     }
 }
 
-fn spec(image: &str) -> ImageSpec {
+fn image_spec(image: &str) -> ImageSpec {
     ImageSpec { image: image.to_owned(), ..ImageSpec::default() }
 }
 

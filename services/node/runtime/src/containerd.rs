@@ -26,8 +26,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum time for the containerd of a killed agent to roll back that agent's calls. The full timeout
-/// elapses if a container was created but never started.
+/// Maximum time to wait for a containerd left by a killed agent to roll back that agent's unfinished calls.
+/// The full timeout elapses if a container was created but never started.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Delay before containerd is restarted, so that a broken installation does not cause a busy loop.
@@ -35,7 +35,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Runtimes other than runc that a RuntimeClass may name if they are installed, as (handler, program, shim
 /// type).
-const HANDLERS: [(&str, &str, &str); 5] = [
+const OPTIONAL_RUNTIME_HANDLERS: [(&str, &str, &str); 5] = [
     ("crun", "crun", RUNC_SHIM),
     ("youki", "youki", RUNC_SHIM),
     ("nvidia", "nvidia-container-runtime", RUNC_SHIM),
@@ -138,20 +138,20 @@ impl Containerd {
         let mut child = spawn(&config)?;
         wait_ready(&config, &mut child).await?;
         let stop = tasks.stopping().child_token();
-        let (running, ended) = watch::channel(());
+        let (exited_tx, exited_rx) = watch::channel(());
         let supervised = supervise(child, config.clone(), stop.clone());
         tasks.spawn_graceful(async move {
             supervised.await;
-            drop(running);
+            drop(exited_tx);
         });
         let mut importer = ImageImporter::new(&config.socket, &config.images_dir, capabilities.snapshotter());
         importer.import_new().await;
-        let importing = stop.clone().run_until_cancelled_owned(importer.run());
-        tasks.spawn(async move { importing.await.unwrap_or_default() });
-        let sweeping =
+        let import_task = stop.clone().run_until_cancelled_owned(importer.run());
+        tasks.spawn(async move { import_task.await.unwrap_or_default() });
+        let shim_cleanup_task =
             stop.clone().run_until_cancelled_owned(crate::cleanup::kill_stray_shims(config.socket.clone()));
-        tasks.spawn(async move { sweeping.await.unwrap_or_default() });
-        Ok(Containerd { socket: config.socket, stop, exited: ended })
+        tasks.spawn(async move { shim_cleanup_task.await.unwrap_or_default() });
+        Ok(Containerd { socket: config.socket, stop, exited: exited_rx })
     }
 
     pub fn socket(&self) -> &Path {
@@ -161,8 +161,8 @@ impl Containerd {
     /// Stops the daemon. Containers keep running.
     pub async fn stop(&self) {
         self.stop.cancel();
-        let mut ended = self.exited.clone();
-        while ended.changed().await.is_ok() {}
+        let mut exited = self.exited.clone();
+        while exited.changed().await.is_ok() {}
     }
 }
 
@@ -198,8 +198,8 @@ fn has_sys_resource(status: &str) -> bool {
 /// Tries an overlay mount under `root`. Some filesystems cannot be an upper layer, such as overlayfs itself
 /// in nested containers.
 fn try_overlay(root: &Path) -> io::Result<()> {
-    let trial = tempfile::tempdir_in(root)?;
-    let dirs = ["lower", "upper", "work", "merged"].map(|name| trial.path().join(name));
+    let probe_dir = tempfile::tempdir_in(root)?;
+    let dirs = ["lower", "upper", "work", "merged"].map(|name| probe_dir.path().join(name));
     for dir in &dirs {
         std::fs::create_dir(dir)?;
     }
@@ -277,20 +277,21 @@ disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshot
         socket = quoted(&config.socket),
         opt = quoted(&config.root.join("opt")),
         architecture = crate::images::architecture(),
-        handlers = handlers(&config.search_path),
+        handlers = render_handler_sections(&config.search_path),
         registries = quoted(&config.config_file.with_file_name("certs.d")),
         restrict = capabilities.restrict_oom_score_adj,
-        // Its profile loader needs apparmor_parser, which a minimal machine lacks.
+        // containerd loads AppArmor profiles with apparmor_parser, which a minimal machine lacks.
         no_apparmor = !Path::new("/sbin/apparmor_parser").exists(),
         cni_bin = quoted(&config.cni_bin_dir),
         cni_conf = quoted(&config.cni_conf_dir),
     )
 }
 
-/// Returns the `config.toml` sections for the [`HANDLERS`] that are installed on this machine.
-fn handlers(search_path: &str) -> String {
+/// Returns the `config.toml` sections for the [`OPTIONAL_RUNTIME_HANDLERS`] that are installed on this
+/// machine.
+fn render_handler_sections(search_path: &str) -> String {
     let mut text = String::new();
-    for (name, program, shim) in HANDLERS {
+    for (name, program, shim) in OPTIONAL_RUNTIME_HANDLERS {
         if !std::env::split_paths(search_path).any(|dir| dir.join(program).is_file()) {
             continue;
         }
@@ -306,12 +307,12 @@ fn handlers(search_path: &str) -> String {
 fn spawn(config: &ContainerdConfig) -> Result<Child, ContainerdError> {
     let log = std::fs::OpenOptions::new().create(true).append(true).open(&config.log_file);
     let log = log.map_err(|cause| ContainerdError::Path { path: config.log_file.clone(), cause })?;
-    let errors =
+    let stderr_log =
         log.try_clone().map_err(|cause| ContainerdError::Path { path: config.log_file.clone(), cause })?;
     let mut command = Command::new("containerd");
     // The shims look for runc in `PATH`, and the user's own `PATH` may not include it.
     command.arg("--config").arg(&config.config_file).env("PATH", &config.search_path);
-    command.stdin(Stdio::null()).stdout(log).stderr(errors);
+    command.stdin(Stdio::null()).stdout(log).stderr(stderr_log);
     // Use a separate process group, so that Ctrl-C reaches only the agent, which shuts down in order.
     command.process_group(0);
     command.spawn().map_err(ContainerdError::Spawn)
@@ -327,7 +328,7 @@ async fn wait_until_settled(socket: &Path) -> Result<(), CriError> {
         // Sleep first, because a sandbox that is being rolled back does not appear in any list.
         tokio::time::sleep(Duration::from_millis(500)).await;
         let containers = cri.list_containers(HashMap::new()).await?;
-        if containers.iter().all(|one| one.state() != ContainerState::ContainerCreated) {
+        if containers.iter().all(|container| container.state() != ContainerState::ContainerCreated) {
             return Ok(());
         }
     }
@@ -371,7 +372,7 @@ async fn supervise(mut child: Child, config: ContainerdConfig, stopping: Cancell
                 () = tokio::time::sleep(RESTART_DELAY) => {}
             }
             match spawn(&config) {
-                Ok(started) => break child = started,
+                Ok(new_child) => break child = new_child,
                 Err(error) => tracing::warn!(
                     error = %base_error::chain(&error),
                     "failed to start containerd; retrying"
@@ -406,13 +407,13 @@ mod tests {
 
     #[test]
     fn detects_cap_sys_resource_in_bit_24() {
-        for (status, has) in [
+        for (status, expected) in [
             ("Name:\tx\nCapEff:\t000001ffffffffff\n", true),
             ("Name:\tx\nCapEff:\t000001fffeffffff\n", false),
             ("Name:\tx\nCapEff:\t0000000000000000\n", false),
             ("", false),
         ] {
-            assert_eq!(has_sys_resource(status), has, "{status:?}");
+            assert_eq!(has_sys_resource(status), expected, "{status:?}");
         }
     }
 
@@ -441,7 +442,7 @@ mod tests {
             (unrestricted, r#"conf_dir = "/data/cni""#),
         ] {
             let text = render_config(&config, capabilities);
-            assert!(text.lines().any(|have| have.trim() == line), "{line} in {text}");
+            assert!(text.lines().any(|config_line| config_line.trim() == line), "{line} in {text}");
         }
     }
 }

@@ -81,7 +81,7 @@ pub fn pause() -> io::Result<ImageArchive> {
     let mut layer = LayerBuilder::new();
     layer.file("pause", PAUSE_BINARY, 0o755)?;
     let config = json!({ "Entrypoint": ["/pause"], "User": "65535:65535", "WorkingDir": "/" });
-    assemble(PAUSE_IMAGE, layer, config)
+    build_oci_archive(PAUSE_IMAGE, layer, config)
 }
 
 /// Builds `roadstead.local/demo:<version>` from a static busybox: a shell with the usual tools and a small
@@ -130,16 +130,16 @@ pub fn demo(version: u32, busybox: &[u8], applets: &[String]) -> io::Result<Imag
         "WorkingDir": "/",
         "ExposedPorts": { "8080/tcp": {} },
     });
-    assemble(&format!("roadstead.local/demo:{version}"), layer, config)
+    build_oci_archive(&format!("roadstead.local/demo:{version}"), layer, config)
 }
 
 /// [`demo`] from this machine's [`BUSYBOX`].
 pub async fn demo_from_host_busybox(version: u32) -> io::Result<ImageArchive> {
-    let missing = |cause: io::Error| {
+    let with_install_hint = |cause: io::Error| {
         io::Error::new(cause.kind(), format!("{BUSYBOX}: {cause} (install Debian's busybox-static)"))
     };
-    let binary = tokio::fs::read(BUSYBOX).await.map_err(missing)?;
-    let listing = Command::new(BUSYBOX).arg("--list").output().await.map_err(missing)?;
+    let binary = tokio::fs::read(BUSYBOX).await.map_err(with_install_hint)?;
+    let listing = Command::new(BUSYBOX).arg("--list").output().await.map_err(with_install_hint)?;
     let applets: Vec<String> = String::from_utf8_lossy(&listing.stdout).lines().map(str::to_owned).collect();
     if !listing.status.success() || applets.is_empty() {
         return Err(io::Error::other(format!("{BUSYBOX} --list returned no applets")));
@@ -183,15 +183,19 @@ fn header(kind: tar::EntryType, mode: u32, size: usize) -> tar::Header {
 }
 
 /// An OCI image layout with one image of one layer, under the name `reference`.
-fn assemble(reference: &str, layer: LayerBuilder, config: serde_json::Value) -> io::Result<ImageArchive> {
+fn build_oci_archive(
+    reference: &str,
+    layer: LayerBuilder,
+    config: serde_json::Value,
+) -> io::Result<ImageArchive> {
     let mut blobs = Vec::new();
-    let mut add = |bytes: Vec<u8>| {
+    let mut add_blob = |bytes: Vec<u8>| {
         let digest = hex::encode(Sha256::digest(&bytes));
         let size = bytes.len();
         blobs.push((digest.clone(), bytes));
         (format!("sha256:{digest}"), size)
     };
-    let (layer_digest, layer_size) = add(layer.tar.into_inner()?);
+    let (layer_digest, layer_size) = add_blob(layer.tar.into_inner()?);
     let image = json!({
         "created": "1970-01-01T00:00:00Z",
         "architecture": architecture(),
@@ -199,7 +203,7 @@ fn assemble(reference: &str, layer: LayerBuilder, config: serde_json::Value) -> 
         "config": config,
         "rootfs": { "type": "layers", "diff_ids": [layer_digest] },
     });
-    let (config_digest, config_size) = add(serde_json::to_vec(&image)?);
+    let (config_digest, config_size) = add_blob(serde_json::to_vec(&image)?);
     let manifest = json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.manifest.v1+json",
@@ -214,7 +218,7 @@ fn assemble(reference: &str, layer: LayerBuilder, config: serde_json::Value) -> 
             "size": layer_size,
         }],
     });
-    let (manifest_digest, manifest_size) = add(serde_json::to_vec(&manifest)?);
+    let (manifest_digest, manifest_size) = add_blob(serde_json::to_vec(&manifest)?);
     let index = json!({
         "schemaVersion": 2,
         "manifests": [{
@@ -257,8 +261,8 @@ mod tests {
     fn archive_is_deterministic_and_digests_match() {
         let applets = ["sh", "wget", "sh", "busybox"].map(str::to_owned);
         let first = demo(1, b"not really busybox", &applets).unwrap();
-        let again = demo(1, b"not really busybox", &applets).unwrap();
-        assert_eq!(first.tar, again.tar);
+        let second = demo(1, b"not really busybox", &applets).unwrap();
+        assert_eq!(first.tar, second.tar);
         assert_ne!(first.tar, demo(2, b"not really busybox", &applets).unwrap().tar);
         for (archive, reference, file) in
             [(first, "roadstead.local/demo:1", "demo-1.tar"), (pause().unwrap(), PAUSE_IMAGE, "pause-1.tar")]

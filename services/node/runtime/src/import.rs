@@ -44,9 +44,9 @@ impl ImageImporter {
 
     /// Imports new files in name order. A failed import does not block the others.
     pub async fn import_new(&mut self) {
-        let found = self.list();
-        self.processed.retain(|version| found.contains(version));
-        for version in &found - &self.processed {
+        let archives = self.list_archives();
+        self.processed.retain(|version| archives.contains(version));
+        for version in &archives - &self.processed {
             if let Err(reason) = self.import(&version.0).await {
                 tracing::warn!(file = %version.0.display(), reason, "failed to import image archive");
                 if !self.is_containerd_reachable().await {
@@ -57,14 +57,17 @@ impl ImageImporter {
         }
     }
 
-    fn list(&self) -> BTreeSet<FileVersion> {
+    fn list_archives(&self) -> BTreeSet<FileVersion> {
         let paths = std::fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
         let version = |path: PathBuf| {
             // Reading a FIFO would block the import, and with it the node's startup.
             let file = path.metadata().ok().filter(std::fs::Metadata::is_file)?;
             Some((path, file.len(), file.modified().ok()?))
         };
-        paths.filter(|path| path.extension().is_some_and(|end| end == "tar")).filter_map(version).collect()
+        paths
+            .filter(|path| path.extension().is_some_and(|extension| extension == "tar"))
+            .filter_map(version)
+            .collect()
     }
 
     /// Imports one file with containerd's `ctr`. The error is a single line.
@@ -97,7 +100,7 @@ mod tests {
         std::fs::write(&file, "").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
         assert!(std::process::Command::new("mkfifo").arg(pipe).status().unwrap().success());
-        let found = ImageImporter::new(Path::new(""), dir.path(), "native").list();
-        assert_eq!(found.into_iter().map(|version| version.0).collect::<Vec<_>>(), [file, link]);
+        let archives = ImageImporter::new(Path::new(""), dir.path(), "native").list_archives();
+        assert_eq!(archives.into_iter().map(|version| version.0).collect::<Vec<_>>(), [file, link]);
     }
 }

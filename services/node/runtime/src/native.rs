@@ -70,7 +70,7 @@ impl CriClient {
     /// Mounts the files of `image` read-only at the directory `target`. An existing view keeps the image it
     /// was created from.
     pub async fn mount_image(&self, image: &str, view: &ImageView, target: &Path) -> io::Result<()> {
-        let mounts = self.view(image, view).await.map_err(io::Error::other)?;
+        let mounts = self.get_or_create_view(image, view).await.map_err(io::Error::other)?;
         let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         for wire::Mount { r#type: kind, source, options } in mounts {
             if kind == "bind" {
@@ -98,26 +98,28 @@ impl CriClient {
     pub(crate) async fn kill_orphaned_task(&self, removal: &CriError) {
         let Some((_, rest)) = removal.message.split_once("cannot delete running task ") else { return };
         let container_id: String = rest.chars().take_while(char::is_ascii_hexdigit).collect();
-        let task = || in_namespace(wire::TaskRequest { container_id: container_id.clone() });
+        let task_request = || namespaced_request(wire::TaskRequest { container_id: container_id.clone() });
         let mut tasks = wire::tasks_client::TasksClient::new(self.channel.clone());
         let kill = wire::KillRequest { container_id: container_id.clone(), signal: 9, all: true };
         // Kill and wait both fail if the task has already exited. The result of the deletion shows whether it
         // has.
-        if tasks.kill(in_namespace(kill)).await.is_ok() {
-            let _ = tokio::time::timeout(KILL_TIMEOUT, tasks.wait(task())).await;
+        if tasks.kill(namespaced_request(kill)).await.is_ok() {
+            let _ = tokio::time::timeout(KILL_TIMEOUT, tasks.wait(task_request())).await;
         }
-        let outcome = tasks.delete(task()).await.map(drop);
+        let outcome = tasks.delete(task_request()).await.map(drop);
         tracing::info!(container_id, ?outcome, "killing the task left by an interrupted container start");
     }
 
-    async fn view(&self, image: &str, view: &ImageView) -> Result<Vec<wire::Mount>, CriError> {
+    async fn get_or_create_view(&self, image: &str, view: &ImageView) -> Result<Vec<wire::Mount>, CriError> {
         let ImageView { snapshotter, key } = view.clone();
         let mut snapshots = wire::snapshots_client::SnapshotsClient::new(self.channel.clone());
-        let existing = wire::MountsRequest { snapshotter: snapshotter.clone(), key: key.clone() };
-        let response = match snapshots.mounts(in_namespace(existing)).await {
+        let mounts_request = wire::MountsRequest { snapshotter: snapshotter.clone(), key: key.clone() };
+        let response = match snapshots.mounts(namespaced_request(mounts_request)).await {
             Err(status) if status.code() == Code::NotFound => {
                 let parent = self.chain_id(image).await?;
-                snapshots.view(in_namespace(wire::ViewSnapshotRequest { snapshotter, key, parent })).await
+                snapshots
+                    .view(namespaced_request(wire::ViewSnapshotRequest { snapshotter, key, parent }))
+                    .await
             }
             response => response,
         };
@@ -136,7 +138,7 @@ fn mount_data(options: &[String]) -> io::Result<String> {
     }
 }
 
-fn in_namespace<T>(message: T) -> Request<T> {
+fn namespaced_request<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(CALL_TIMEOUT);
     request.metadata_mut().insert("containerd-namespace", MetadataValue::from_static(NAMESPACE));

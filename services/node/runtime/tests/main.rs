@@ -102,11 +102,11 @@ async fn on_containerd() {
     let outcome = run_container_lifecycle(&cri, dir).await;
     containerd.stop().await;
     // Clean up as after a killed agent: the second sandbox's shim outlives its containerd.
-    let swept =
+    let killed =
         clean_up_runtime(&dir.join("containerd.sock"), &[&dir.join("state"), &dir.join("root")]).await;
     remove_cgroups();
     outcome.unwrap();
-    assert!(swept.unwrap() >= 2, "the shim and the sandbox's pause process");
+    assert!(killed.unwrap() >= 2, "the shim and the sandbox's pause process");
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
     assert!(!mounts.contains(&dir.display().to_string()), "no mount is left behind");
     assert!(tasks.stop(Duration::from_secs(5)).await);

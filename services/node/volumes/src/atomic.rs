@@ -42,20 +42,20 @@ pub fn write(dir: &Path, files: &FileProjections, gid: Option<u32>, now: Timesta
         return Ok(false);
     }
     let name = format!("..{}.{}", now.strftime("%Y_%m_%d_%H_%M_%S"), now.subsec_nanosecond().unsigned_abs());
-    let fresh = dir.join(&name);
-    fs::create_dir(&fresh)?;
+    let new_data_dir = dir.join(&name);
+    fs::create_dir(&new_data_dir)?;
     // A half-written directory is never read, but would waste space.
-    if let Err(error) = write_files(&fresh, files, gid) {
-        let _ = fs::remove_dir_all(&fresh);
+    if let Err(error) = write_files(&new_data_dir, files, gid) {
+        let _ = fs::remove_dir_all(&new_data_dir);
         return Err(error);
     }
-    let next = dir.join(DATA_TMP);
-    match fs::remove_file(&next) {
+    let temp_link = dir.join(DATA_TMP);
+    match fs::remove_file(&temp_link) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    symlink(&name, &next)?;
-    fs::rename(&next, dir.join(DATA))?;
+    symlink(&name, &temp_link)?;
+    fs::rename(&temp_link, dir.join(DATA))?;
     link_names(dir, files)?;
     if let Some(current) = current {
         fs::remove_dir_all(dir.join(current))?;
@@ -65,24 +65,24 @@ pub fn write(dir: &Path, files: &FileProjections, gid: Option<u32>, now: Timesta
 
 /// Requires a relative path without `..` components. Names that start with `..` are reserved for this module.
 fn check_path(path: &str) -> io::Result<()> {
-    let plain = |component: Component<'_>| matches!(component, Component::Normal(_));
-    let fine = !path.is_empty() && !path.starts_with("..") && Path::new(path).components().all(plain);
-    if fine {
+    let is_normal = |component: Component<'_>| matches!(component, Component::Normal(_));
+    let is_valid = !path.is_empty() && !path.starts_with("..") && Path::new(path).components().all(is_normal);
+    if is_valid {
         Ok(())
     } else {
         Err(io::Error::other(format!("invalid path for a file in a volume: {path:?}")))
     }
 }
 
-fn matches_content(data: &Path, files: &FileProjections) -> bool {
-    let same = |(path, file): (&String, &FileProjection)| {
-        let path = data.join(path);
+fn matches_content(data_dir: &Path, files: &FileProjections) -> bool {
+    let file_matches = |(path, file): (&String, &FileProjection)| {
+        let path = data_dir.join(path);
         let mode = fs::metadata(&path).map(|meta| meta.permissions().mode() & 0o777);
         // `fsGroup` adds permission bits, so only require the requested bits to be set.
         mode.is_ok_and(|mode| mode & file.mode == file.mode & 0o777)
-            && fs::read(&path).is_ok_and(|have| have == file.data)
+            && fs::read(&path).is_ok_and(|content| content == file.data)
     };
-    files.iter().all(same) && count_files(data) == files.len()
+    files.iter().all(file_matches) && count_files(data_dir) == files.len()
 }
 
 fn count_files(dir: &Path) -> usize {
@@ -90,10 +90,10 @@ fn count_files(dir: &Path) -> usize {
     entries.map(|entry| if entry.path().is_dir() { count_files(&entry.path()) } else { 1 }).sum()
 }
 
-fn write_files(fresh: &Path, files: &FileProjections, gid: Option<u32>) -> io::Result<()> {
-    fs::set_permissions(fresh, Permissions::from_mode(0o755))?;
+fn write_files(data_dir: &Path, files: &FileProjections, gid: Option<u32>) -> io::Result<()> {
+    fs::set_permissions(data_dir, Permissions::from_mode(0o755))?;
     for (path, file) in files {
-        let path = fresh.join(path);
+        let path = data_dir.join(path);
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent)?;
         }
@@ -120,8 +120,8 @@ fn link_names(dir: &Path, files: &FileProjections) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
-        let ours = name.to_str().is_none_or(|name| name.starts_with("..") || desired.contains(name));
-        if !ours && entry.file_type()?.is_symlink() {
+        let should_keep = name.to_str().is_none_or(|name| name.starts_with("..") || desired.contains(name));
+        if !should_keep && entry.file_type()?.is_symlink() {
             fs::remove_file(entry.path())?;
         }
     }
@@ -138,36 +138,36 @@ mod tests {
     }
 
     fn listing(dir: &Path) -> Vec<String> {
-        let mut found = Vec::new();
+        let mut lines = Vec::new();
         for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
             let name = entry.file_name().into_string().unwrap();
             if name.starts_with("..") {
                 continue;
             }
             if entry.path().is_dir() {
-                found.extend(listing(&entry.path()).into_iter().map(|below| format!("{name}/{below}")));
+                lines.extend(listing(&entry.path()).into_iter().map(|below| format!("{name}/{below}")));
             } else {
-                found.push(format!("{name}={}", fs::read_to_string(entry.path()).unwrap()));
+                lines.push(format!("{name}={}", fs::read_to_string(entry.path()).unwrap()));
             }
         }
-        found.sort();
-        found
+        lines.sort();
+        lines
     }
 
     #[test]
     fn directory_contains_exactly_the_last_write() {
         let dir = tempfile::tempdir().unwrap();
         let now: Timestamp = "2026-11-30T21:05:48.5Z".parse().unwrap();
-        for (second, rows, shown, changed) in [
+        for (second, rows, expected, changed) in [
             (1, vec![("a", "1"), ("d/b", "2")], vec!["a=1", "d/b=2"], true),
             (2, vec![("a", "1"), ("d/b", "2")], vec!["a=1", "d/b=2"], false),
             (3, vec![("a", "3")], vec!["a=3"], true),
             (4, vec![("a", "3"), ("c", "")], vec!["a=3", "c="], true),
             (5, vec![], vec![], true),
         ] {
-            let at = now + jiff::SignedDuration::from_secs(second);
-            assert_eq!(write(dir.path(), &files(&rows), None, at).unwrap(), changed, "{second}");
-            assert_eq!(listing(dir.path()), shown, "{second}");
+            let write_time = now + jiff::SignedDuration::from_secs(second);
+            assert_eq!(write(dir.path(), &files(&rows), None, write_time).unwrap(), changed, "{second}");
+            assert_eq!(listing(dir.path()), expected, "{second}");
         }
         let leftovers = fs::read_dir(dir.path()).unwrap().count();
         assert_eq!(leftovers, 2, "only ..data and its target directory remain");

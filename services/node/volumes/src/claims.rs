@@ -74,7 +74,8 @@ impl BoundClaim {
     }
 
     pub(crate) fn backing(&self) -> VolumeBacking<'_> {
-        let provisioner = self.volume.metadata.annotations.as_ref().and_then(|all| all.get(PROVISIONED_BY));
+        let provisioner =
+            self.volume.metadata.annotations.as_ref().and_then(|annotations| annotations.get(PROVISIONED_BY));
         let Some(spec) = &self.volume.spec else { return VolumeBacking::Unsupported };
         match (&spec.host_path, &spec.local, &spec.csi) {
             (Some(_), ..) if provisioner.is_some_and(|name| name == LOCAL_PATH) => VolumeBacking::LocalPath,
@@ -90,11 +91,11 @@ impl BoundClaim {
 /// ephemeral volume is found by a name that any user could have taken, so it must be controlled by `owner`.
 fn volume_name<'a>(claim: &'a PersistentVolumeClaim, owner: Option<&Pod>) -> Result<&'a str, &'static str> {
     let meta = &claim.metadata;
-    let controller = meta.owner_references.iter().flatten().find(|one| one.controller == Some(true));
-    if owner.is_some_and(|pod| controller.map(|one| &one.uid) != pod.metadata.uid.as_ref()) {
+    let controller = meta.owner_references.iter().flatten().find(|entry| entry.controller == Some(true));
+    if owner.is_some_and(|pod| controller.map(|entry| &entry.uid) != pod.metadata.uid.as_ref()) {
         return Err("PVC was not created for this pod (pod is not owner)");
     }
-    let is_protected = meta.finalizers.iter().flatten().any(|one| one == "kubernetes.io/pvc-protection");
+    let is_protected = meta.finalizers.iter().flatten().any(|entry| entry == "kubernetes.io/pvc-protection");
     if meta.deletion_timestamp.is_some() && !is_protected {
         return Err("PVC is being deleted");
     }

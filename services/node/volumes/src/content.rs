@@ -21,7 +21,7 @@ const TOKEN_LIFETIME_MIN_S: i64 = 600;
 const DEFAULT_MODE: i32 = 0o644;
 
 /// Returns the files of a volume, or `None` if this kind of volume has no content from the API.
-pub(crate) async fn files(
+pub(crate) async fn volume_files(
     pod: &Pod,
     volume: &Volume,
     sources: &dyn VolumeSources,
@@ -31,21 +31,21 @@ pub(crate) async fn files(
     if let Some(source) = &volume.config_map {
         let optional = source.optional.unwrap_or(false);
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
-        let values = config_map(sources, namespace, &source.name, optional).await?;
+        let values = read_config_map(sources, namespace, &source.name, optional).await?;
         add_keys(&mut files, values, source.items.as_deref(), mode, optional, MISSING_CONFIG_KEY)?;
     } else if let Some(source) = &volume.secret {
         let name = source.secret_name.as_deref().unwrap_or_default();
         let optional = source.optional.unwrap_or(false);
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
-        let values = secret(sources, namespace, name, optional).await?;
+        let values = read_secret(sources, namespace, name, optional).await?;
         add_keys(&mut files, values, source.items.as_deref(), mode, optional, MISSING_SECRET_KEY)?;
     } else if let Some(source) = &volume.downward_api {
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
-        downward(&mut files, pod, source.items.as_deref().unwrap_or_default(), mode, sources)?;
+        add_downward_api_items(&mut files, pod, source.items.as_deref().unwrap_or_default(), mode, sources)?;
     } else if let Some(source) = &volume.projected {
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
         for projection in source.sources.as_deref().unwrap_or_default() {
-            projected(&mut files, pod, projection, mode, sources).await?;
+            add_projection(&mut files, pod, projection, mode, sources).await?;
         }
     } else {
         return Ok(None);
@@ -53,7 +53,7 @@ pub(crate) async fn files(
     Ok(Some(files))
 }
 
-async fn projected(
+async fn add_projection(
     files: &mut FileProjections,
     pod: &Pod,
     projection: &VolumeProjection,
@@ -63,22 +63,22 @@ async fn projected(
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     if let Some(source) = &projection.config_map {
         let optional = source.optional.unwrap_or(false);
-        let values = config_map(sources, namespace, &source.name, optional).await?;
+        let values = read_config_map(sources, namespace, &source.name, optional).await?;
         add_keys(files, values, source.items.as_deref(), mode, optional, MISSING_CONFIG_KEY)
     } else if let Some(source) = &projection.secret {
         let optional = source.optional.unwrap_or(false);
-        let values = secret(sources, namespace, &source.name, optional).await?;
+        let values = read_secret(sources, namespace, &source.name, optional).await?;
         add_keys(files, values, source.items.as_deref(), mode, optional, MISSING_SECRET_KEY)
     } else if let Some(source) = &projection.downward_api {
-        downward(files, pod, source.items.as_deref().unwrap_or_default(), mode, sources)
+        add_downward_api_items(files, pod, source.items.as_deref().unwrap_or_default(), mode, sources)
     } else if let Some(source) = &projection.service_account_token {
-        token(files, pod, source, mode, sources).await
+        add_token(files, pod, source, mode, sources).await
     } else {
         Err("a projected source of this kind is not supported on this node".to_owned())
     }
 }
 
-async fn token(
+async fn add_token(
     files: &mut FileProjections,
     pod: &Pod,
     source: &ServiceAccountTokenProjection,
@@ -111,8 +111,13 @@ fn common_user(pod: &Pod) -> Option<u32> {
     let spec = pod.spec.as_ref()?;
     let default = spec.security_context.as_ref().and_then(|context| context.run_as_user);
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
-    let users =
-        containers.map(|one| one.security_context.as_ref().and_then(|own| own.run_as_user).or(default));
+    let users = containers.map(|container| {
+        container
+            .security_context
+            .as_ref()
+            .and_then(|container_context| container_context.run_as_user)
+            .or(default)
+    });
     let mut users: Vec<Option<i64>> = users.collect();
     users.dedup();
     match users.as_slice() {
@@ -127,40 +132,40 @@ const MISSING_SECRET_KEY: &str = "references non-existent secret key";
 
 type SourceData = Option<BTreeMap<String, Vec<u8>>>;
 
-async fn config_map(
+async fn read_config_map(
     sources: &dyn VolumeSources,
     namespace: &str,
     name: &str,
     optional: bool,
 ) -> Result<SourceData, String> {
     match sources.config_map(namespace, name).await? {
-        Some(found) => Ok(Some(config_map_values(found))),
+        Some(config_map) => Ok(Some(config_map_values(config_map))),
         None if optional => Ok(None),
         None => Err(format!("configmap \"{name}\" not found")),
     }
 }
 
-async fn secret(
+async fn read_secret(
     sources: &dyn VolumeSources,
     namespace: &str,
     name: &str,
     optional: bool,
 ) -> Result<SourceData, String> {
     match sources.secret(namespace, name).await? {
-        Some(found) => Ok(Some(secret_values(found))),
+        Some(secret) => Ok(Some(secret_values(secret))),
         None if optional => Ok(None),
         None => Err(format!("secret \"{name}\" not found")),
     }
 }
 
-fn config_map_values(found: ConfigMap) -> BTreeMap<String, Vec<u8>> {
-    let text = found.data.into_iter().flatten().map(|(key, value)| (key, value.into_bytes()));
-    let binary = found.binary_data.into_iter().flatten().map(|(key, ByteString(value))| (key, value));
+fn config_map_values(config_map: ConfigMap) -> BTreeMap<String, Vec<u8>> {
+    let text = config_map.data.into_iter().flatten().map(|(key, value)| (key, value.into_bytes()));
+    let binary = config_map.binary_data.into_iter().flatten().map(|(key, ByteString(value))| (key, value));
     text.chain(binary).collect()
 }
 
-fn secret_values(found: Secret) -> BTreeMap<String, Vec<u8>> {
-    found.data.into_iter().flatten().map(|(key, ByteString(value))| (key, value)).collect()
+fn secret_values(secret: Secret) -> BTreeMap<String, Vec<u8>> {
+    secret.data.into_iter().flatten().map(|(key, ByteString(value))| (key, value)).collect()
 }
 
 /// Adds a file for every key, or only for the keys in `items`, at the paths given there.
@@ -170,12 +175,12 @@ fn add_keys(
     items: Option<&[KeyToPath]>,
     mode: i32,
     optional: bool,
-    missing: &str,
+    missing_key_message: &str,
 ) -> Result<(), String> {
     let Some(values) = values else { return Ok(()) };
     let Some(items) = items.filter(|items| !items.is_empty()) else {
-        let plain = |(key, data)| (key, FileProjection { data, mode: mode_bits(mode), uid: None });
-        files.extend(values.into_iter().map(plain));
+        let to_file = |(key, data)| (key, FileProjection { data, mode: mode_bits(mode), uid: None });
+        files.extend(values.into_iter().map(to_file));
         return Ok(());
     };
     for item in items {
@@ -185,13 +190,13 @@ fn add_keys(
                 files.insert(item.path.clone(), FileProjection { data: data.clone(), mode, uid: None });
             }
             None if optional => {}
-            None => return Err(format!("{missing}: {}", item.key)),
+            None => return Err(format!("{missing_key_message}: {}", item.key)),
         }
     }
     Ok(())
 }
 
-fn downward(
+fn add_downward_api_items(
     files: &mut FileProjections,
     pod: &Pod,
     items: &[DownwardAPIVolumeFile],

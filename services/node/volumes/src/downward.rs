@@ -24,7 +24,7 @@ pub struct PodAddresses {
 pub fn field(pod: &Pod, path: &str, addresses: Option<&PodAddresses>) -> Result<String, String> {
     let meta = &pod.metadata;
     let text = |value: &Option<String>| Ok(value.clone().unwrap_or_default());
-    if let Some((map, key)) = subscript(path) {
+    if let Some((map, key)) = split_subscript(path) {
         let map = match map {
             "metadata.labels" => &meta.labels,
             "metadata.annotations" => &meta.annotations,
@@ -37,8 +37,8 @@ pub fn field(pod: &Pod, path: &str, addresses: Option<&PodAddresses>) -> Result<
         ("metadata.name", _) => text(&meta.name),
         ("metadata.namespace", _) => text(&meta.namespace),
         ("metadata.uid", _) => text(&meta.uid),
-        ("metadata.labels", _) => Ok(lines(meta.labels.as_ref())),
-        ("metadata.annotations", _) => Ok(lines(meta.annotations.as_ref())),
+        ("metadata.labels", _) => Ok(format_map(meta.labels.as_ref())),
+        ("metadata.annotations", _) => Ok(format_map(meta.annotations.as_ref())),
         ("spec.nodeName", Some(_)) => text(&spec.and_then(|spec| spec.node_name.clone())),
         ("spec.serviceAccountName", Some(_)) => {
             text(&spec.and_then(|spec| spec.service_account_name.clone()))
@@ -68,12 +68,16 @@ pub fn resource(
         .resource
         .split_once('.')
         .ok_or_else(|| format!("unsupported resource: {}", selector.resource))?;
-    let set = container.resources.as_ref();
+    let requirements = container.resources.as_ref();
     let value = match kind {
-        "limits" => set.and_then(|set| set.limits.as_ref()?.get(resource)).or_else(|| {
-            allocatable.get(resource).filter(|_| matches!(resource, "cpu" | "memory" | "ephemeral-storage"))
-        }),
-        "requests" => set.and_then(|set| set.requests.as_ref()?.get(resource)),
+        "limits" => {
+            requirements.and_then(|requirements| requirements.limits.as_ref()?.get(resource)).or_else(|| {
+                allocatable
+                    .get(resource)
+                    .filter(|_| matches!(resource, "cpu" | "memory" | "ephemeral-storage"))
+            })
+        }
+        "requests" => requirements.and_then(|requirements| requirements.requests.as_ref()?.get(resource)),
         _ => return Err(format!("unsupported resource: {}", selector.resource)),
     };
     let value = value.map_or(Some(0), quantity::milli).unwrap_or(0);
@@ -85,19 +89,19 @@ pub fn resource(
 
 fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     let spec = pod.spec.as_ref();
-    let inits = spec.and_then(|spec| spec.init_containers.as_ref());
-    let mains = spec.map(|spec| &spec.containers);
-    mains.into_iter().flatten().chain(inits.into_iter().flatten())
+    let init_containers = spec.and_then(|spec| spec.init_containers.as_ref());
+    let app_containers = spec.map(|spec| &spec.containers);
+    app_containers.into_iter().flatten().chain(init_containers.into_iter().flatten())
 }
 
 /// Splits `metadata.labels['app']` into the map's path and the key.
-fn subscript(path: &str) -> Option<(&str, &str)> {
+fn split_subscript(path: &str) -> Option<(&str, &str)> {
     let (map, rest) = path.split_once("['")?;
     Some((map, rest.strip_suffix("']")?))
 }
 
 /// Formats a map with one `key="value"` per line. Values are quoted as Go strings.
-fn lines(map: Option<&BTreeMap<String, String>>) -> String {
+fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
     let lines = map.into_iter().flatten().map(|(key, value)| format!("{key}={}", quoted(value)));
     lines.collect::<Vec<_>>().join("\n")
 }
@@ -113,7 +117,7 @@ fn quoted(value: &str) -> String {
             '\t' => quoted.push_str("\\t"),
             '\r' => quoted.push_str("\\r"),
             control if control.is_control() => quoted.push_str(&format!("\\x{:02x}", u32::from(control))),
-            plain => quoted.push(plain),
+            printable => quoted.push(printable),
         }
     }
     quoted.push('"');
@@ -176,8 +180,8 @@ mod tests {
                 divisor: divisor.map(|divisor| Quantity(divisor.to_owned())),
                 resource: resource_name.to_owned(),
             };
-            let found = resource(&pod(), Some("main"), &selector, &allocatable);
-            assert_eq!(found.as_deref(), Ok(value), "{resource_name} / {divisor:?}");
+            let actual = resource(&pod(), Some("main"), &selector, &allocatable);
+            assert_eq!(actual.as_deref(), Ok(value), "{resource_name} / {divisor:?}");
         }
     }
 }

@@ -20,13 +20,13 @@ pub const LOG_DIRS: [&str; 2] = ["pods", "containers"];
 /// Translates a path of a stock node to this node: [`STOCK_ROOT`] maps to `root`, this kubelet's directory,
 /// and the stock [`LOG_DIRS`] map to those in `<root>/logs`. Other paths are unchanged.
 pub fn translate_stock_path(root: &Path, path: &Path) -> PathBuf {
-    if let Ok(below) = path.strip_prefix(STOCK_LOGS)
-        && LOG_DIRS.iter().any(|dir| below.starts_with(dir))
+    if let Ok(relative) = path.strip_prefix(STOCK_LOGS)
+        && LOG_DIRS.iter().any(|dir| relative.starts_with(dir))
     {
-        return root.join("logs").join(below);
+        return root.join("logs").join(relative);
     }
     match path.strip_prefix(STOCK_ROOT) {
-        Ok(below) if !path.starts_with(root) => root.join(below),
+        Ok(relative) if !path.starts_with(root) => root.join(relative),
         _ => path.to_owned(),
     }
 }
@@ -43,10 +43,12 @@ pub(crate) fn translate_stock_sub_path(
     if Path::new(sub_path).is_absolute() || translate_stock_path(root, &path) == path {
         return None;
     }
-    [(STOCK_LOGS, root.join("logs")), (STOCK_ROOT, root.to_owned())].into_iter().find_map(|(stock, ours)| {
-        let below = path.strip_prefix(stock).ok()?.to_str()?;
-        Path::new(stock).starts_with(volume).then(|| (ours, below.to_owned()))
-    })
+    [(STOCK_LOGS, root.join("logs")), (STOCK_ROOT, root.to_owned())].into_iter().find_map(
+        |(stock, local_dir)| {
+            let relative = path.strip_prefix(stock).ok()?.to_str()?;
+            Path::new(stock).starts_with(volume).then(|| (local_dir, relative.to_owned()))
+        },
+    )
 }
 
 /// Returns the volume's path on this node after checking its hostPath type. Creates the path if the type
@@ -57,32 +59,36 @@ pub(crate) fn resolve_and_check(
     source: &HostPathVolumeSource,
 ) -> Result<PathBuf, VolumeError> {
     let path = translate_stock_path(root, Path::new(&source.path));
-    let refuse =
+    let type_error =
         |reason| Err(VolumeError::HostPath { volume: volume.to_owned(), path: source.path.clone(), reason });
-    let found = fs::metadata(&path).map(|meta| meta.file_type());
-    let is = |predicate: fn(&fs::FileType) -> bool| found.as_ref().is_ok_and(predicate);
+    let file_type = fs::metadata(&path).map(|meta| meta.file_type());
+    let has_type = |predicate: fn(&fs::FileType) -> bool| file_type.as_ref().is_ok_and(predicate);
     match source.type_.as_deref().unwrap_or_default() {
         // No type: a missing path is created as a directory, which upstream leaves to the runtime.
-        "" if found.is_err() => {
+        "" if file_type.is_err() => {
             fs::create_dir_all(&path).map_err(file_error(volume, "failed to create directory"))?
         }
         "" => {}
-        "DirectoryOrCreate" if found.is_err() => {
+        "DirectoryOrCreate" if file_type.is_err() => {
             fs::create_dir_all(&path).map_err(file_error(volume, "failed to create directory"))?;
         }
-        "FileOrCreate" if found.is_err() => {
+        "FileOrCreate" if file_type.is_err() => {
             fs::write(&path, b"").map_err(file_error(volume, "failed to create file"))?;
         }
-        "DirectoryOrCreate" | "Directory" if !is(fs::FileType::is_dir) => {
-            return refuse("is not a directory");
+        "DirectoryOrCreate" | "Directory" if !has_type(fs::FileType::is_dir) => {
+            return type_error("is not a directory");
         }
-        "FileOrCreate" | "File" if !is(fs::FileType::is_file) => return refuse("is not a file"),
-        "Socket" if !is(FileTypeExt::is_socket) => return refuse("is not a socket file"),
-        "CharDevice" if !is(FileTypeExt::is_char_device) => return refuse("is not a character device"),
-        "BlockDevice" if !is(FileTypeExt::is_block_device) => return refuse("is not a block device"),
+        "FileOrCreate" | "File" if !has_type(fs::FileType::is_file) => return type_error("is not a file"),
+        "Socket" if !has_type(FileTypeExt::is_socket) => return type_error("is not a socket file"),
+        "CharDevice" if !has_type(FileTypeExt::is_char_device) => {
+            return type_error("is not a character device");
+        }
+        "BlockDevice" if !has_type(FileTypeExt::is_block_device) => {
+            return type_error("is not a block device");
+        }
         "DirectoryOrCreate" | "Directory" | "FileOrCreate" | "File" | "Socket" | "CharDevice"
         | "BlockDevice" => {}
-        _ => return refuse("has an unknown hostPath type"),
+        _ => return type_error("has an unknown hostPath type"),
     }
     Ok(path)
 }
@@ -105,10 +111,10 @@ mod tests {
             ("/var/log", "/var/log/pods", None),
             ("/k/pods/a/scratch", "/var/lib/kubelet", None),
         ] {
-            let found = translate_stock_sub_path(Path::new("/k"), Path::new(volume), sub_path);
+            let actual = translate_stock_sub_path(Path::new("/k"), Path::new(volume), sub_path);
             assert_eq!(
-                found,
-                expected.map(|(ours, below)| (ours.into(), below.into())),
+                actual,
+                expected.map(|(local_dir, below)| (local_dir.into(), below.into())),
                 "{volume} {sub_path}"
             );
         }

@@ -9,11 +9,11 @@ use k8s_openapi::api::core::v1::Pod;
 /// medium must name one.
 pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<i64, String> {
     let bytes = |size: &str| Quantity::parse(size).ok().map(|size| size.value());
-    let sets = pod.spec.iter().flat_map(|spec| {
+    let requirements = pod.spec.iter().flat_map(|spec| {
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-        containers.flat_map(|one| &one.resources).chain(&spec.resources)
+        containers.flat_map(|container| &container.resources).chain(&spec.resources)
     });
-    let limits = sets.flat_map(|set| set.limits.iter().flatten());
+    let limits = requirements.flat_map(|resources| resources.limits.iter().flatten());
     let mut sizes =
         BTreeSet::from_iter(limits.filter_map(|(name, _)| bytes(name.strip_prefix("hugepages-")?)));
     sizes.retain(|size| {
@@ -32,11 +32,11 @@ mod tests {
 
     #[test]
     fn page_size_must_be_requested_by_pod() {
-        let (one, both) =
+        let (single_size, both) =
             (json!({ "hugepages-2Mi": "2Mi" }), json!({ "hugepages-2Mi": "2Mi", "hugepages-1Gi": "1Gi" }));
         for (limits, medium, size) in [
-            (&one, "HugePages", Some(2 << 20)),
-            (&one, "HugePages-1Gi", None),
+            (&single_size, "HugePages", Some(2 << 20)),
+            (&single_size, "HugePages-1Gi", None),
             (&both, "HugePages", None),
             (&both, "HugePages-1Gi", Some(1 << 30)),
         ] {

@@ -122,16 +122,17 @@ impl VolumeManager {
     ) -> Result<PodVolumes, VolumeErrors> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let dir = self.pod_dir(uid);
-        let fresh = || PodVolumes { root: self.root.clone(), pod_dir: dir.clone(), volumes: BTreeMap::new() };
-        let mut mounted = self.mounted(uid).unwrap_or_else(fresh);
+        let empty_volumes =
+            || PodVolumes { root: self.root.clone(), pod_dir: dir.clone(), volumes: BTreeMap::new() };
+        let mut mounted = self.mounted(uid).unwrap_or_else(empty_volumes);
         let mut errors = Vec::new();
         let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
         for volume in volumes {
             if volume.image.is_some() {
                 continue;
             }
-            let one = set_up::VolumeSetUp { volumes: self, pod_dir: &dir, pod, volume, sources };
-            match one.run(mounted.volumes.get(&volume.name), now).await {
+            let set_up_step = set_up::VolumeSetUp { volumes: self, pod_dir: &dir, pod, volume, sources };
+            match set_up_step.run(mounted.volumes.get(&volume.name), now).await {
                 Ok(ready) => drop(mounted.volumes.insert(volume.name.clone(), ready)),
                 Err(error) => errors.push(error),
             }
@@ -149,7 +150,7 @@ impl VolumeManager {
     /// Calls [`VolumeManager::tear_down`], then unpublishes the pod's CSI volumes.
     pub async fn release(&self, uid: &str) -> io::Result<()> {
         let (volumes, owned_uid) = (self.clone(), uid.to_owned());
-        blocking(move || volumes.tear_down(&owned_uid)).await?;
+        run_blocking(move || volumes.tear_down(&owned_uid)).await?;
         match &self.drivers {
             Some(drivers) => drivers.unpublish(uid).await.map_err(io::Error::other),
             None => Ok(()),
@@ -162,17 +163,18 @@ impl VolumeManager {
     pub fn tear_down(&self, uid: &str) -> io::Result<()> {
         let dir = self.pods.join(validate_segment(uid)?);
         self.by_pod.lock().remove(uid);
-        let csi = dir.join(CSI_DIR);
+        let csi_dir = dir.join(CSI_DIR);
         for point in mounts::mounted_below(&dir)? {
             // It may have been unmounted together with its parent mount.
-            if !point.starts_with(&csi) && mounts::is_mounted(&point)? {
+            if !point.starts_with(&csi_dir) && mounts::is_mounted(&point)? {
                 mounts::unmount(&point)?;
             }
         }
-        let kinds = fs::read_dir(dir.join("volumes")).into_iter().flatten().flatten();
-        let kinds = kinds.map(|kind| kind.path()).filter(|kind| *kind != csi);
-        let others = ["volume-subpaths", "volume-state"].map(|part| dir.join(part));
-        kinds.chain(others).try_for_each(|part| remove_tree(&part))
+        let plugin_dirs = fs::read_dir(dir.join("volumes")).into_iter().flatten().flatten();
+        let plugin_dirs =
+            plugin_dirs.map(|plugin_dir| plugin_dir.path()).filter(|plugin_dir| *plugin_dir != csi_dir);
+        let state_dirs = ["volume-subpaths", "volume-state"].map(|subdir| dir.join(subdir));
+        plugin_dirs.chain(state_dirs).try_for_each(|subdir| remove_tree(&subdir))
     }
 
     /// Calls [`VolumeManager::tear_down`], then deletes the pod's directory.
@@ -228,13 +230,13 @@ fn validate_segment(name: &str) -> io::Result<&str> {
 }
 
 /// Runs `work` on a blocking thread. Used for work that grows with the number of files in a volume.
-async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+async fn run_blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
     tokio::task::spawn_blocking(work).await?
 }
 
-fn file_error(volume: &str, doing: &str) -> impl FnOnce(io::Error) -> VolumeError + use<> {
-    let (volume, doing) = (volume.to_owned(), doing.to_owned());
-    move |cause| VolumeError::File { volume, doing, cause }
+fn file_error(volume: &str, operation: &str) -> impl FnOnce(io::Error) -> VolumeError + use<> {
+    let (volume, operation) = (volume.to_owned(), operation.to_owned());
+    move |cause| VolumeError::File { volume, doing: operation, cause }
 }
 
 #[cfg(test)]

@@ -68,12 +68,13 @@ impl PodVolumes {
         }
         let target =
             self.pod_dir.join("volume-subpaths").join(volume).join(container).join(index.to_string());
-        let failed = || file_error(volume, &format!("failed to mount subPath {sub_path:?}"));
-        let (within, part) = host_path::translate_stock_sub_path(&self.root, volume_path, sub_path)
-            .unwrap_or_else(|| (volume_path.clone(), sub_path.to_owned()));
-        subpath::bind(&within, &part, &target).map_err(failed())?;
+        let mount_error = || file_error(volume, &format!("failed to mount subPath {sub_path:?}"));
+        let (base_dir, relative_path) =
+            host_path::translate_stock_sub_path(&self.root, volume_path, sub_path)
+                .unwrap_or_else(|| (volume_path.clone(), sub_path.to_owned()));
+        subpath::bind(&base_dir, &relative_path, &target).map_err(mount_error())?;
         if !request.bidirectional {
-            mounts::make_rslave(&target).map_err(failed())?;
+            mounts::make_rslave(&target).map_err(mount_error())?;
         }
         if request.recursive_read_only {
             mounts::make_read_only(&target)

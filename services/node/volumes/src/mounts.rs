@@ -13,10 +13,10 @@ use rustix::io::Errno;
 pub fn is_mounted(path: &Path) -> io::Result<bool> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(true) };
     let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let entered = open(Path::new(".").join(parent), flags, Mode::empty()).and_then(|parent| {
+    let open_result = open(Path::new(".").join(parent), flags, Mode::empty()).and_then(|parent| {
         openat2(parent, name, flags | OFlags::NOFOLLOW, Mode::empty(), ResolveFlags::NO_XDEV)
     });
-    match entered {
+    match open_result {
         Err(Errno::XDEV) => Ok(true),
         Ok(_) | Err(Errno::NOENT) => Ok(false),
         Err(error) => Err(error.into()),
@@ -27,9 +27,10 @@ pub fn is_mounted(path: &Path) -> io::Result<bool> {
 pub fn mounted_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let table = fs::read("/proc/self/mountinfo")?;
     let table = String::from_utf8_lossy(&table);
-    let mut below: Vec<PathBuf> = parse_mount_points(&table).filter(|point| point.starts_with(dir)).collect();
-    below.sort();
-    Ok(below)
+    let mut mount_points: Vec<PathBuf> =
+        parse_mount_points(&table).filter(|point| point.starts_with(dir)).collect();
+    mount_points.sort();
+    Ok(mount_points)
 }
 
 /// Mounts a tmpfs of `size` bytes. Without a size, the limit is half of the machine's memory.
@@ -65,11 +66,11 @@ pub fn make_read_only(path: &Path) -> io::Result<()> {
     // Stop propagation first, because a mount that propagated in later would be writable.
     change_mount_flags(path, MsFlags::MS_PRIVATE | MsFlags::MS_REC)?;
     for point in mounted_below(path)? {
-        let has = statvfs(&point)?.flags();
+        let current_flags = statvfs(&point)?.flags();
         let mut flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY;
-        flags.set(MsFlags::MS_NOSUID, has.contains(FsFlags::ST_NOSUID));
-        flags.set(MsFlags::MS_NODEV, has.contains(FsFlags::ST_NODEV));
-        flags.set(MsFlags::MS_NOEXEC, has.contains(FsFlags::ST_NOEXEC));
+        flags.set(MsFlags::MS_NOSUID, current_flags.contains(FsFlags::ST_NOSUID));
+        flags.set(MsFlags::MS_NODEV, current_flags.contains(FsFlags::ST_NODEV));
+        flags.set(MsFlags::MS_NOEXEC, current_flags.contains(FsFlags::ST_NOEXEC));
         change_mount_flags(&point, flags)?;
     }
     Ok(())

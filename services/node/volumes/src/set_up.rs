@@ -30,30 +30,37 @@ pub(crate) struct VolumeSetUp<'a> {
 }
 
 impl VolumeSetUp<'_> {
-    /// Sets up the volume. `known` is the result of an earlier call; if it is set, only content from the API
-    /// is updated.
-    pub async fn run(&self, known: Option<&ReadyVolume>, now: Timestamp) -> Result<ReadyVolume, VolumeError> {
+    /// Sets up the volume. `existing` is the result of an earlier call; if it is set, only content from the
+    /// API is updated.
+    pub async fn run(
+        &self,
+        existing: Option<&ReadyVolume>,
+        now: Timestamp,
+    ) -> Result<ReadyVolume, VolumeError> {
         let VolumeSetUp { pod, volume, sources, .. } = *self;
         if let Some(files) =
-            content::files(pod, volume, sources).await.map_err(|reason| self.source_error(reason))?
+            content::volume_files(pod, volume, sources).await.map_err(|reason| self.source_error(reason))?
         {
-            return self.content(&files, now).map_err(file_error(&volume.name, "failed to write files"));
+            return self
+                .write_content(&files, now)
+                .map_err(file_error(&volume.name, "failed to write files"));
         }
-        if let Some(known) = known {
-            return Ok(known.clone());
+        if let Some(existing) = existing {
+            return Ok(existing.clone());
         }
         let marker = self.pod_dir.join(PREPARED_DIR).join(&volume.name);
         if let Some(source) = &volume.host_path {
-            return host_path::resolve_and_check(&self.volumes.root, &volume.name, source).map(writable);
+            return host_path::resolve_and_check(&self.volumes.root, &volume.name, source)
+                .map(writable_volume);
         }
         if let Some(source) = &volume.empty_dir {
-            return self.empty_dir(source, marker).await;
+            return self.set_up_empty_dir(source, marker).await;
         }
         if let Some(source) = &volume.csi {
-            return self.csi(CsiSource::Inline { name: &volume.name, source }, marker).await;
+            return self.set_up_csi(CsiSource::Inline { name: &volume.name, source }, marker).await;
         }
         match BoundClaim::read(pod, volume, sources).await.map_err(|reason| self.source_error(reason))? {
-            Some(bound) => self.claim(&bound).await,
+            Some(bound) => self.set_up_claim(&bound).await,
             None if volume.nfs.is_some() => Err(self.unsupported("nfs")),
             None if volume.iscsi.is_some() => Err(self.unsupported("iscsi")),
             None => Err(self.unsupported("in-tree driver")),
@@ -62,7 +69,7 @@ impl VolumeSetUp<'_> {
 
     /// Writes a volume with content from the API. It is always read-only, because the kubelet writes here as
     /// root and must not follow a symlink created by a container.
-    fn content(&self, files: &atomic::FileProjections, now: Timestamp) -> io::Result<ReadyVolume> {
+    fn write_content(&self, files: &atomic::FileProjections, now: Timestamp) -> io::Result<ReadyVolume> {
         let kind = match self.volume {
             Volume { config_map: Some(_), .. } => "configmap",
             Volume { secret: Some(_), .. } => "secret",
@@ -77,10 +84,10 @@ impl VolumeSetUp<'_> {
         }
         fs::set_permissions(&path, Permissions::from_mode(0o777))?;
         atomic::write(&path, files, self.fs_group(), now)?;
-        Ok(ReadyVolume { read_only: true, ..writable(path) })
+        Ok(ReadyVolume { read_only: true, ..writable_volume(path) })
     }
 
-    async fn empty_dir(
+    async fn set_up_empty_dir(
         &self,
         source: &EmptyDirVolumeSource,
         marker: PathBuf,
@@ -95,7 +102,7 @@ impl VolumeSetUp<'_> {
             medium => return Err(self.source_error(format!("unknown storage medium {medium:?}"))),
         };
         let path = self.path("empty-dir");
-        let make = || -> io::Result<()> {
+        let create = || -> io::Result<()> {
             create_world_writable_dir(&path)?;
             // After a reboot the directory exists but is no longer mounted.
             if in_memory && !mounts::is_mounted(&path)? {
@@ -114,29 +121,33 @@ impl VolumeSetUp<'_> {
             }
             Ok(())
         };
-        make().map_err(file_error(&self.volume.name, "failed to create emptyDir"))?;
-        self.apply_fs_group(writable(path), true, marker).await
+        create().map_err(file_error(&self.volume.name, "failed to create emptyDir"))?;
+        self.apply_fs_group(writable_volume(path), true, marker).await
     }
 
-    async fn claim(&self, bound: &BoundClaim) -> Result<ReadyVolume, VolumeError> {
+    async fn set_up_claim(&self, bound: &BoundClaim) -> Result<ReadyVolume, VolumeError> {
         let name = &self.volume.name;
         let marker = self.pod_dir.join(CLAIMED_DIR).join(bound.name());
         let (block, claim) = (bound.is_block(), bound.claim.metadata.name.clone());
         let (path, needs_fs_group) = match bound.backing() {
             VolumeBacking::Csi => {
-                return Ok(ReadyVolume { block, claim, ..self.csi(CsiSource::Claim(bound), marker).await? });
+                return Ok(ReadyVolume {
+                    block,
+                    claim,
+                    ..self.set_up_csi(CsiSource::Claim(bound), marker).await?
+                });
             }
             VolumeBacking::LocalPath => {
                 let path = self.volumes.local_path(bound.name());
-                let made = path.and_then(|path| create_world_writable_dir(&path).map(|()| path));
-                (made.map_err(file_error(name, "failed to create directory"))?, true)
+                let created = path.and_then(|path| create_world_writable_dir(&path).map(|()| path));
+                (created.map_err(file_error(name, "failed to create directory"))?, true)
             }
             VolumeBacking::HostPath(source) => {
                 (host_path::resolve_and_check(&self.volumes.root, name, source)?, false)
             }
             VolumeBacking::Local(path) => {
-                let found = fs::metadata(path).map_err(file_error(name, &format!("path {path:?}")))?;
-                if found.file_type().is_block_device() && !block {
+                let metadata = fs::metadata(path).map_err(file_error(name, &format!("path {path:?}")))?;
+                if metadata.file_type().is_block_device() && !block {
                     return Err(self.unsupported("unmounted local"));
                 }
                 (path.into(), !block)
@@ -147,11 +158,12 @@ impl VolumeSetUp<'_> {
         self.apply_fs_group(ready, needs_fs_group, marker).await
     }
 
-    async fn csi(&self, source: CsiSource<'_>, marker: PathBuf) -> Result<ReadyVolume, VolumeError> {
+    async fn set_up_csi(&self, source: CsiSource<'_>, marker: PathBuf) -> Result<ReadyVolume, VolumeError> {
         let drivers = self.volumes.drivers.as_ref().ok_or_else(|| self.unsupported("csi"))?;
         let published =
             drivers.publish(self.pod, source).await.map_err(|reason| self.source_error(reason))?;
-        let ready = ReadyVolume { read_only: published.read_only, csi: true, ..writable(published.path) };
+        let ready =
+            ReadyVolume { read_only: published.read_only, csi: true, ..writable_volume(published.path) };
         self.apply_fs_group(ready, published.needs_fs_group, marker).await
     }
 
@@ -164,12 +176,13 @@ impl VolumeSetUp<'_> {
         marker: PathBuf,
     ) -> Result<ReadyVolume, VolumeError> {
         let gid = self.fs_group().filter(|_| needs_fs_group && !ready.read_only);
-        let policy = match self.security().and_then(|context| context.fs_group_change_policy.as_deref()) {
-            Some("OnRootMismatch") => FsGroupChangePolicy::OnRootMismatch,
-            _ => FsGroupChangePolicy::Always,
-        };
+        let policy =
+            match self.security_context().and_then(|context| context.fs_group_change_policy.as_deref()) {
+                Some("OnRootMismatch") => FsGroupChangePolicy::OnRootMismatch,
+                _ => FsGroupChangePolicy::Always,
+            };
         let path = ready.path.clone();
-        let owned = crate::blocking(move || {
+        let ownership_change = crate::run_blocking(move || {
             if marker.exists() {
                 return Ok(());
             }
@@ -179,7 +192,7 @@ impl VolumeSetUp<'_> {
             marker.parent().map_or(Ok(()), fs::create_dir_all)?;
             fs::write(marker, b"")
         });
-        owned.await.map_err(file_error(&self.volume.name, "failed to apply fsGroup"))?;
+        ownership_change.await.map_err(file_error(&self.volume.name, "failed to apply fsGroup"))?;
         Ok(ready)
     }
 
@@ -187,12 +200,12 @@ impl VolumeSetUp<'_> {
         self.pod_dir.join(format!("volumes/kubernetes.io~{kind}")).join(&self.volume.name)
     }
 
-    fn security(&self) -> Option<&PodSecurityContext> {
+    fn security_context(&self) -> Option<&PodSecurityContext> {
         self.pod.spec.as_ref()?.security_context.as_ref()
     }
 
     fn fs_group(&self) -> Option<u32> {
-        u32::try_from(self.security()?.fs_group?).ok()
+        u32::try_from(self.security_context()?.fs_group?).ok()
     }
 
     fn source_error(&self, reason: String) -> VolumeError {
@@ -204,7 +217,7 @@ impl VolumeSetUp<'_> {
     }
 }
 
-fn writable(path: PathBuf) -> ReadyVolume {
+fn writable_volume(path: PathBuf) -> ReadyVolume {
     ReadyVolume { path, ..ReadyVolume::default() }
 }
 
@@ -215,9 +228,9 @@ fn create_world_writable_dir(path: &Path) -> io::Result<()> {
         return Ok(());
     }
     // Volume names cannot contain a tilde.
-    let fresh = path.with_added_extension("~new");
-    fs::create_dir_all(&fresh)?;
-    fs::set_permissions(&fresh, Permissions::from_mode(0o777))?;
+    let temp_dir = path.with_added_extension("~new");
+    fs::create_dir_all(&temp_dir)?;
+    fs::set_permissions(&temp_dir, Permissions::from_mode(0o777))?;
     let (cwd, flags) = (rustix::fs::CWD, rustix::fs::RenameFlags::NOREPLACE);
-    Ok(rustix::fs::renameat_with(cwd, &fresh, cwd, path, flags)?)
+    Ok(rustix::fs::renameat_with(cwd, &temp_dir, cwd, path, flags)?)
 }

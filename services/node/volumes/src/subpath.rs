@@ -24,16 +24,16 @@ pub fn bind(volume: &Path, sub_path: &str, target: &Path) -> io::Result<()> {
         fs::remove_dir(target).or_else(|_| fs::remove_file(target))?;
     }
     let root = openat(CWD, volume, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-    let found = if sub_path.is_empty() { root } else { open_or_create(&root, sub_path)? };
+    let source_fd = if sub_path.is_empty() { root } else { open_or_create(&root, sub_path)? };
     if let Some(parent) = target.parent() {
         fs::create_dir_all(parent)?;
     }
-    if FileType::from_raw_mode(fstat(&found)?.st_mode) == FileType::Directory {
+    if FileType::from_raw_mode(fstat(&source_fd)?.st_mode) == FileType::Directory {
         fs::create_dir_all(target)?;
     } else if !target.exists() {
         fs::write(target, b"")?;
     }
-    let source = format!("/proc/self/fd/{}", found.as_raw_fd());
+    let source = format!("/proc/self/fd/{}", source_fd.as_raw_fd());
     mounts::bind(Path::new(&source), target)
 }
 
@@ -70,9 +70,9 @@ fn open_or_create(root: &OwnedFd, sub_path: &str) -> io::Result<OwnedFd> {
 
 /// Gives a new directory the volume's mode regardless of the umask, because the container may run as another
 /// user. Keeps the setgid bit inherited from the parent.
-fn copy_volume_mode(made: &OwnedFd, volume_mode: u32) -> io::Result<()> {
-    let path = format!("/proc/self/fd/{}", made.as_raw_fd());
-    let inherited = fstat(made)?.st_mode & 0o2000;
+fn copy_volume_mode(new_dir: &OwnedFd, volume_mode: u32) -> io::Result<()> {
+    let path = format!("/proc/self/fd/{}", new_dir.as_raw_fd());
+    let inherited = fstat(new_dir)?.st_mode & 0o2000;
     fs::set_permissions(path, fs::Permissions::from_mode(volume_mode & 0o777 | inherited))
 }
 
@@ -96,7 +96,7 @@ mod tests {
         symlink("/etc", volume.path().join("absolute")).unwrap();
         symlink("../..", volume.path().join("upwards")).unwrap();
         let root = openat(CWD, volume.path(), OFlags::PATH | OFlags::DIRECTORY, Mode::empty()).unwrap();
-        for (sub_path, fine) in [
+        for (sub_path, is_allowed) in [
             ("in/file", true),
             ("fine", true),
             ("new/folder", true),
@@ -107,7 +107,7 @@ mod tests {
             ("../x", false),
             ("/etc", false),
         ] {
-            assert_eq!(open_or_create(&root, sub_path).is_ok(), fine, "{sub_path}");
+            assert_eq!(open_or_create(&root, sub_path).is_ok(), is_allowed, "{sub_path}");
         }
         assert!(volume.path().join("new/folder").is_dir());
     }
@@ -119,9 +119,9 @@ mod tests {
             fs::set_permissions(volume.path(), fs::Permissions::from_mode(mode)).unwrap();
             let root = openat(CWD, volume.path(), OFlags::PATH | OFlags::DIRECTORY, Mode::empty()).unwrap();
             open_or_create(&root, &format!("{mode}/b")).unwrap();
-            for made in [format!("{mode}"), format!("{mode}/b")] {
-                let found = fs::metadata(volume.path().join(&made)).unwrap().permissions().mode() & 0o777;
-                assert_eq!(found, mode, "{made}");
+            for created in [format!("{mode}"), format!("{mode}/b")] {
+                let actual = fs::metadata(volume.path().join(&created)).unwrap().permissions().mode() & 0o777;
+                assert_eq!(actual, mode, "{created}");
             }
         }
     }

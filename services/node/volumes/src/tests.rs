@@ -15,13 +15,13 @@ struct FakeCluster {
 #[async_trait]
 impl VolumeSources for FakeCluster {
     async fn config_map(&self, namespace: &str, name: &str) -> Result<Option<ConfigMap>, String> {
-        let found =
+        let config_map =
             json!({ "data": { "greeting": self.greeting, "other": "o" }, "binaryData": { "bin": "AAE=" } });
-        Ok((namespace == "blue" && name == "words").then(|| serde_json::from_value(found).unwrap()))
+        Ok((namespace == "blue" && name == "words").then(|| serde_json::from_value(config_map).unwrap()))
     }
     async fn secret(&self, namespace: &str, name: &str) -> Result<Option<Secret>, String> {
-        let found = json!({ "data": { "password": "c2VjcmV0" } });
-        Ok((namespace == "blue" && name == "keys").then(|| serde_json::from_value(found).unwrap()))
+        let secret = json!({ "data": { "password": "c2VjcmV0" } });
+        Ok((namespace == "blue" && name == "keys").then(|| serde_json::from_value(secret).unwrap()))
     }
     async fn token(&self, request: &TokenParams) -> Result<ServiceAccountToken, String> {
         let token = format!("{}/{}/{}", request.service_account, request.pod_uid, request.lifetime_s);
@@ -29,15 +29,15 @@ impl VolumeSources for FakeCluster {
     }
     async fn claim(&self, _: &str, name: &str) -> Result<PersistentVolumeClaim, String> {
         let meta = json!({ "name": name, "uid": name });
-        let found =
+        let claim =
             json!({ "metadata": meta, "spec": { "volumeName": name }, "status": { "phase": "Bound" } });
-        Ok(serde_json::from_value(found).unwrap())
+        Ok(serde_json::from_value(claim).unwrap())
     }
     async fn persistent_volume(&self, name: &str) -> Result<PersistentVolume, String> {
-        let made_by = json!({ "pv.kubernetes.io/provisioned-by": "roadstead.dev/local-path" });
+        let annotations = json!({ "pv.kubernetes.io/provisioned-by": "roadstead.dev/local-path" });
         let spec = json!({ "claimRef": { "uid": "data" }, "hostPath": { "path": "/nowhere" } });
-        let found = json!({ "metadata": { "name": name, "annotations": made_by }, "spec": spec });
-        Ok(serde_json::from_value(found).unwrap())
+        let volume = json!({ "metadata": { "name": name, "annotations": annotations }, "spec": spec });
+        Ok(serde_json::from_value(volume).unwrap())
     }
     fn allocatable(&self) -> BTreeMap<String, Quantity> {
         BTreeMap::from([("memory".to_owned(), Quantity("1Gi".to_owned()))])
@@ -141,15 +141,15 @@ async fn volumes_contain_the_requested_files() {
         let volumes = VolumeManager::new(root.path());
         let pod = pod(volume.clone(), security);
         let now = Timestamp::UNIX_EPOCH;
-        let found = volumes.set_up(&pod, &FakeCluster { greeting: "hi" }, now).await;
-        let found = found.map(|mounted| listing(&mounted.path(request("v", "")).unwrap()));
-        let found = found.map_err(|error| error.to_string());
+        let actual = volumes.set_up(&pod, &FakeCluster { greeting: "hi" }, now).await;
+        let actual = actual.map(|mounted| listing(&mounted.path(request("v", "")).unwrap()));
+        let actual = actual.map_err(|error| error.to_string());
         let expected =
             expected.map(|rows| rows.into_iter().map(str::to_owned).collect()).map_err(str::to_owned);
-        assert_eq!(found, expected, "{volume}");
+        assert_eq!(actual, expected, "{volume}");
         volumes.tear_down("u1").unwrap();
-        let left = fs::read_dir(volumes.pod_dir("u1").join("volumes")).into_iter().flatten();
-        assert_eq!(left.count(), 0, "{volume}");
+        let remaining = fs::read_dir(volumes.pod_dir("u1").join("volumes")).into_iter().flatten();
+        assert_eq!(remaining.count(), 0, "{volume}");
         volumes.remove("u1").unwrap();
         assert!(mounts::mounted_below(root.path()).unwrap().is_empty(), "{volume}");
         assert!(!volumes.pod_dir("u1").exists(), "{volume}");
@@ -168,11 +168,11 @@ async fn content_is_updated_and_sub_path_is_remounted() {
     for (second, greeting) in [(0, "hi"), (1, "hello")] {
         let now = Timestamp::from_second(second).unwrap();
         let mounted = volumes.set_up(&pod, &FakeCluster { greeting }, now).await.unwrap();
-        let whole = mounted.path(request("v", "")).unwrap();
-        assert_eq!(fs::read_to_string(whole.join("greeting")).unwrap(), greeting);
+        let volume_path = mounted.path(request("v", "")).unwrap();
+        assert_eq!(fs::read_to_string(volume_path.join("greeting")).unwrap(), greeting);
         // A restarted container sees the current content of the subPath.
-        let part = mounted.path(request("v", "greeting")).unwrap();
-        assert_eq!(fs::read_to_string(part).unwrap(), greeting);
+        let file_path = mounted.path(request("v", "greeting")).unwrap();
+        assert_eq!(fs::read_to_string(file_path).unwrap(), greeting);
         assert!(mounted.path(request("v", "../../x")).is_err());
         assert!(mounted.path(request("w", "")).is_err());
     }
@@ -187,9 +187,10 @@ async fn content_is_updated_and_sub_path_is_remounted() {
 
 #[test]
 fn tokens_become_stale_before_they_expire() {
-    let at = |s: i64| Timestamp::from_second(s).unwrap();
-    let hour = ServiceAccountToken { token: String::new(), issued: at(0), expires: at(3600) };
-    let year = ServiceAccountToken { token: String::new(), issued: at(0), expires: at(365 * 86400) };
+    let timestamp = |s: i64| Timestamp::from_second(s).unwrap();
+    let hour = ServiceAccountToken { token: String::new(), issued: timestamp(0), expires: timestamp(3600) };
+    let year =
+        ServiceAccountToken { token: String::new(), issued: timestamp(0), expires: timestamp(365 * 86400) };
     for (token, now, stale) in [
         (&hour, 0, false),
         (&hour, 2880, false),
@@ -197,7 +198,7 @@ fn tokens_become_stale_before_they_expire() {
         (&year, 86400, false),
         (&year, 86401, true),
     ] {
-        assert_eq!(token.is_stale(at(now)), stale, "{now}");
+        assert_eq!(token.is_stale(timestamp(now)), stale, "{now}");
     }
 }
 

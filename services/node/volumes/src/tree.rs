@@ -47,21 +47,21 @@ pub(crate) enum FsGroupChangePolicy {
 /// # Errors
 /// Returns `ResourceBusy` if the tree contains a mount. Nothing is removed through a mount.
 pub fn remove_tree(path: &Path) -> io::Result<()> {
-    let busy =
+    let busy_error =
         || io::Error::new(io::ErrorKind::ResourceBusy, format!("{} contains a mount point", path.display()));
     let root = match open(path, OPEN_DIR_FLAGS | OFlags::NOFOLLOW, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(()),
         other => other?,
     };
     if crate::mounts::is_mounted(path)? {
-        return Err(busy());
+        return Err(busy_error());
     }
-    let mut again = true;
-    while std::mem::take(&mut again) {
+    let mut needs_another_pass = true;
+    while std::mem::take(&mut needs_another_pass) {
         walk(&root, |parent, name, entry| match entry {
-            WalkEntry::Mount => Err(busy()),
+            WalkEntry::Mount => Err(busy_error()),
             WalkEntry::TooDeep(stat) => {
-                again = true;
+                needs_another_pass = true;
                 Ok(renameat(parent, name, &root, format!(".removing-{}", stat.st_ino))?)
             }
             WalkEntry::Open(_, stat) => {
@@ -75,9 +75,9 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
 
 /// Measures a tree like `du -x`: counts allocated blocks, counts hard-linked files once, and skips mounts.
 pub fn disk_usage(path: &Path) -> io::Result<DiskUsage> {
-    let (mut usage, mut linked) = (DiskUsage::default(), HashSet::new());
+    let (mut usage, mut hard_linked_inodes) = (DiskUsage::default(), HashSet::new());
     let mut count = |stat: &Stat| {
-        if stat.st_nlink < 2 || is_dir(stat) || linked.insert(stat.st_ino) {
+        if stat.st_nlink < 2 || is_dir(stat) || hard_linked_inodes.insert(stat.st_ino) {
             usage.bytes += u64::try_from(stat.st_blocks).unwrap_or(0) * 512;
             usage.inodes += 1;
         }
@@ -105,34 +105,34 @@ pub fn disk_usage(path: &Path) -> io::Result<DiskUsage> {
 /// Calls `count` for every entry below a directory without keeping the ancestors open. Returns to a parent
 /// through `..`, and fails if that is no longer the same directory.
 fn count_deep(parent: BorrowedFd<'_>, name: &CStr, count: &mut impl FnMut(&Stat)) -> io::Result<()> {
-    let step = |from: BorrowedFd<'_>, name: &CStr, flags: OFlags| {
+    let open_entry = |from: BorrowedFd<'_>, name: &CStr, flags: OFlags| {
         openat2(from, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_XDEV)
     };
-    let mut above = Vec::new();
-    let mut here = Dir::new(step(parent, name, OPEN_DIR_FLAGS)?)?;
+    let mut ancestors = Vec::new();
+    let mut current_dir = Dir::new(open_entry(parent, name, OPEN_DIR_FLAGS)?)?;
     loop {
-        let Some(entry) = here.next().transpose()? else {
-            let Some((inode, offset)) = above.pop() else { return Ok(()) };
-            here = Dir::new(step(here.fd()?, c"..", OPEN_DIR_FLAGS)?)?;
-            if here.stat()?.st_ino != inode {
+        let Some(entry) = current_dir.next().transpose()? else {
+            let Some((inode, offset)) = ancestors.pop() else { return Ok(()) };
+            current_dir = Dir::new(open_entry(current_dir.fd()?, c"..", OPEN_DIR_FLAGS)?)?;
+            if current_dir.stat()?.st_ino != inode {
                 return Err(io::Error::other("a directory was moved during the walk"));
             }
-            here.seek(offset)?;
+            current_dir.seek(offset)?;
             continue;
         };
         let name = entry.file_name();
         if name == c"." || name == c".." {
             continue;
         }
-        let fd = match step(here.fd()?, name, OFlags::PATH) {
+        let fd = match open_entry(current_dir.fd()?, name, OFlags::PATH) {
             Err(Errno::NOENT | Errno::XDEV) => continue,
             other => other?,
         };
         let stat = fstat(&fd)?;
         count(&stat);
-        if is_dir(&stat) && above.len() < MAX_COUNTED_DEPTH {
-            above.push((here.stat()?.st_ino, entry.offset()));
-            here = Dir::new(step(fd.as_fd(), c".", OPEN_DIR_FLAGS)?)?;
+        if is_dir(&stat) && ancestors.len() < MAX_COUNTED_DEPTH {
+            ancestors.push((current_dir.stat()?.st_ino, entry.offset()));
+            current_dir = Dir::new(open_entry(fd.as_fd(), c".", OPEN_DIR_FLAGS)?)?;
         }
     }
 }
@@ -143,11 +143,14 @@ fn count_deep(parent: BorrowedFd<'_>, name: &CStr, count: &mut impl FnMut(&Stat)
 /// The root is changed last, so that `OnRootMismatch` resumes an interrupted change.
 pub(crate) fn set_group_ownership(path: &Path, gid: u32, policy: FsGroupChangePolicy) -> io::Result<()> {
     let root = open(path, OPEN_DIR_FLAGS, Mode::empty())?;
-    let top = fstat(&root)?;
-    if policy == FsGroupChangePolicy::OnRootMismatch && top.st_gid == gid && top.st_mode & 0o2770 == 0o2770 {
+    let root_stat = fstat(&root)?;
+    if policy == FsGroupChangePolicy::OnRootMismatch
+        && root_stat.st_gid == gid
+        && root_stat.st_mode & 0o2770 == 0o2770
+    {
         return Ok(());
     }
-    let give = |fd: BorrowedFd<'_>, stat: &Stat| -> io::Result<()> {
+    let change_group = |fd: BorrowedFd<'_>, stat: &Stat| -> io::Result<()> {
         chownat(fd, "", None, Some(Gid::from_raw(gid)), AtFlags::EMPTY_PATH)?;
         if FileType::from_raw_mode(stat.st_mode) == FileType::Symlink {
             return Ok(());
@@ -160,7 +163,7 @@ pub(crate) fn set_group_ownership(path: &Path, gid: u32, policy: FsGroupChangePo
         // A file that cannot be changed (immutable, or on a server that squashes root) must not block the
         // pod.
         if let WalkEntry::Open(fd, stat) = entry
-            && let Err(error) = give(fd, stat)
+            && let Err(error) = change_group(fd, stat)
         {
             tracing::debug!(
                 volume = %path.display(),
@@ -171,7 +174,7 @@ pub(crate) fn set_group_ownership(path: &Path, gid: u32, policy: FsGroupChangePo
         }
         Ok(())
     })?;
-    if let Err(error) = give(root.as_fd(), &top) {
+    if let Err(error) = change_group(root.as_fd(), &root_stat) {
         tracing::warn!(
             volume = %path.display(),
             error = %base_error::chain(&error),
@@ -195,13 +198,13 @@ fn walk(
     mut visit: impl FnMut(BorrowedFd<'_>, &CStr, WalkEntry<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
     let enter = |fd: &OwnedFd| Dir::new(openat(fd, ".", OPEN_DIR_FLAGS, Mode::empty())?);
-    let mut above: Vec<(Dir, CString)> = Vec::new();
-    let mut here = enter(root)?;
+    let mut ancestors: Vec<(Dir, CString)> = Vec::new();
+    let mut current_dir = enter(root)?;
     loop {
-        let Some(entry) = here.next().transpose()? else {
-            let Some((parent, name)) = above.pop() else { return Ok(()) };
-            visit(parent.fd()?, &name, WalkEntry::Open(here.fd()?, &here.stat()?))?;
-            here = parent;
+        let Some(entry) = current_dir.next().transpose()? else {
+            let Some((parent, name)) = ancestors.pop() else { return Ok(()) };
+            visit(parent.fd()?, &name, WalkEntry::Open(current_dir.fd()?, &current_dir.stat()?))?;
+            current_dir = parent;
             continue;
         };
         let name = entry.file_name();
@@ -209,21 +212,21 @@ fn walk(
             continue;
         }
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let fd = match openat2(here.fd()?, name, flags, Mode::empty(), ResolveFlags::NO_XDEV) {
+        let fd = match openat2(current_dir.fd()?, name, flags, Mode::empty(), ResolveFlags::NO_XDEV) {
             Err(Errno::NOENT) => continue,
             Err(Errno::XDEV) => {
-                visit(here.fd()?, name, WalkEntry::Mount)?;
+                visit(current_dir.fd()?, name, WalkEntry::Mount)?;
                 continue;
             }
             other => other?,
         };
         let stat = fstat(&fd)?;
         if !is_dir(&stat) {
-            visit(here.fd()?, name, WalkEntry::Open(fd.as_fd(), &stat))?;
-        } else if above.len() < MAX_OPEN_DEPTH {
-            above.push((std::mem::replace(&mut here, enter(&fd)?), name.to_owned()));
+            visit(current_dir.fd()?, name, WalkEntry::Open(fd.as_fd(), &stat))?;
+        } else if ancestors.len() < MAX_OPEN_DEPTH {
+            ancestors.push((std::mem::replace(&mut current_dir, enter(&fd)?), name.to_owned()));
         } else {
-            visit(here.fd()?, name, WalkEntry::TooDeep(&stat))?;
+            visit(current_dir.fd()?, name, WalkEntry::TooDeep(&stat))?;
         }
     }
 }
@@ -297,7 +300,7 @@ mod tests {
     #[test]
     fn group_ownership_follows_change_policy() {
         let gid = nix::unistd::getegid().as_raw();
-        for (top, policy, expected) in [
+        for (root_mode, policy, expected) in [
             (0o755, FsGroupChangePolicy::Always, 0o660),
             (0o2775, FsGroupChangePolicy::Always, 0o660),
             (0o775, FsGroupChangePolicy::OnRootMismatch, 0o660),
@@ -307,11 +310,11 @@ mod tests {
             let inside = tempfile::NamedTempFile::new_in(volume.path()).unwrap();
             let outside = tempfile::NamedTempFile::new().unwrap();
             symlink(outside.path(), volume.path().join("link")).unwrap();
-            fs::set_permissions(volume.path(), Permissions::from_mode(top)).unwrap();
+            fs::set_permissions(volume.path(), Permissions::from_mode(root_mode)).unwrap();
             set_group_ownership(volume.path(), gid, policy).unwrap();
             let modes = [volume.path(), inside.path(), outside.path()]
                 .map(|path| fs::metadata(path).unwrap().mode() & 0o7777);
-            assert_eq!(modes, [0o2775, expected, 0o600], "{top:o} {policy:?}");
+            assert_eq!(modes, [0o2775, expected, 0o600], "{root_mode:o} {policy:?}");
         }
     }
 }

@@ -124,7 +124,7 @@ async fn listen(address: SocketAddr, any_port_if_taken: bool) -> Result<TcpListe
 
 /// Waits for SIGTERM or SIGINT.
 pub async fn stop_signal() -> Result<()> {
-    StopSignals::listen()?.first().await;
+    StopSignals::listen()?.recv().await;
     Ok(())
 }
 
@@ -142,7 +142,7 @@ impl StopSignals {
         })
     }
 
-    pub async fn first(&mut self) {
+    pub async fn recv(&mut self) {
         tokio::select! {
             _ = self.term.recv() => {}
             _ = self.interrupt.recv() => {}
@@ -174,8 +174,8 @@ pub async fn node(command: NodeCommand) -> Result<()> {
             };
             (node_agent::join(options).await?, true)
         }
-        NodeCommand::Leave(given) => return leave(given).await,
-        NodeCommand::Companion(given) => return companion(given).await,
+        NodeCommand::Leave(args) => return leave(args).await,
+        NodeCommand::Companion(args) => return companion(args).await,
     };
     let stop = stop_on_signal(config.stop_with_parent);
     let name = config.name.clone();
@@ -198,22 +198,22 @@ pub async fn node(command: NodeCommand) -> Result<()> {
     Ok(node_agent::run(config, stop, ready).await?)
 }
 
-async fn leave(given: LeaveArgs) -> Result<()> {
-    let name = node_agent::leave(&given.data, (!given.no_drain).then_some(given.timeout)).await?;
+async fn leave(args: LeaveArgs) -> Result<()> {
+    let name = node_agent::leave(&args.data, (!args.no_drain).then_some(args.timeout)).await?;
     Ok(writeln!(
         std::io::stdout(),
         "node {name} has left; run `kubectl delete node {name}` to remove its Node object"
     )?)
 }
 
-async fn companion(given: CompanionArgs) -> Result<()> {
+async fn companion(args: CompanionArgs) -> Result<()> {
     let options = CompanionOptions {
-        kubeconfig: given.kubeconfig,
-        data_dir: given.data,
-        cni_conf_dir: given.cni_conf_dir,
-        cni_bin_dir: given.cni_bin_dir,
-        services: !given.no_services,
-        proxy: given.proxy,
+        kubeconfig: args.kubeconfig,
+        data_dir: args.data,
+        cni_conf_dir: args.cni_conf_dir,
+        cni_bin_dir: args.cni_bin_dir,
+        services: !args.no_services,
+        proxy: args.proxy,
     };
     let ready = |name: &str| {
         if let Err(error) = writeln!(std::io::stdout(), "the companion of node {name} is ready") {

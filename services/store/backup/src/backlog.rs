@@ -52,16 +52,16 @@ impl BackupBacklog {
     pub fn collect(&self, space: &KeySpace) -> Option<u64> {
         let mut state = self.state.lock();
         if space.revision() != state.changes.through {
-            let new = match space.changes(state.changes.through, self.is_backed_up) {
-                Some(new) => new,
-                // A new leader's history may be compressed. Leave decompression to a flush, and request one
-                // immediately.
+            let new_changes = match space.changes(state.changes.through, self.is_backed_up) {
+                Some(new_changes) => new_changes,
+                // On a new leader, the history may be compressed. Leave decompression to a flush, and report
+                // the maximum size so that the caller flushes immediately.
                 None if state.flushed.is_none() => return Some(MAX_BYTES),
                 // The latest writes were compressed immediately because their timestamps were far in the
                 // past.
                 None => space.export(state.changes.through, self.is_backed_up).0,
             };
-            state.extend(new);
+            state.extend(new_changes);
         }
         if state.bytes > MAX_BYTES {
             let through = state.changes.through;
@@ -86,8 +86,8 @@ impl BackupBacklog {
 
     pub(crate) fn capture(&self, space: &KeySpace) -> FlushInput {
         let mut state = self.state.lock();
-        let (new, snapshots) = space.export(state.changes.through, self.is_backed_up);
-        state.extend(new);
+        let (new_changes, snapshots) = space.export(state.changes.through, self.is_backed_up);
+        state.extend(new_changes);
         let rewound_from = state.rewound_from.take();
         FlushInput { changes: state.changes.clone(), snapshots, flushed: state.flushed, rewound_from }
     }
@@ -100,13 +100,13 @@ impl BackupBacklog {
 }
 
 impl BacklogState {
-    fn extend(&mut self, new: ChangeSet) {
-        if new.after != self.changes.through {
-            self.drop_through(new.after);
+    fn extend(&mut self, new_changes: ChangeSet) {
+        if new_changes.after != self.changes.through {
+            self.drop_through(new_changes.after);
         }
-        self.bytes += new.events.iter().map(|event| cost(event)).sum::<u64>();
-        self.changes.events.extend(new.events);
-        self.changes.through = new.through;
+        self.bytes += new_changes.events.iter().map(|event| event_bytes(event)).sum::<u64>();
+        self.changes.events.extend(new_changes.events);
+        self.changes.through = new_changes.through;
     }
 
     fn drop_through(&mut self, revision: Revision) {
@@ -115,10 +115,10 @@ impl BacklogState {
         changes.events.shrink_to_fit();
         changes.after = changes.after.max(revision);
         changes.through = changes.through.max(revision);
-        self.bytes = changes.events.iter().map(|event| cost(event)).sum();
+        self.bytes = changes.events.iter().map(|event| event_bytes(event)).sum();
     }
 }
 
-fn cost(event: &StoreEvent) -> u64 {
+fn event_bytes(event: &StoreEvent) -> u64 {
     event.entry.cost()
 }

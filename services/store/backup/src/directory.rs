@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 
 use crate::{ObjectStore, PutCondition};
 
@@ -34,7 +34,7 @@ impl DirectoryStore {
     /// Runs `work` on a tenant's directory and adds the path to any error.
     fn with_tenant_dir<T>(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         work: impl FnOnce(&Path) -> io::Result<T>,
     ) -> io::Result<T> {
         let directory = self.root.join(tenant.to_string());
@@ -62,13 +62,13 @@ impl DirectoryStore {
 }
 
 impl ObjectStore for DirectoryStore {
-    fn get(&self, tenant: TenantId, name: &str) -> io::Result<Option<Vec<u8>>> {
+    fn get(&self, tenant: ClusterId, name: &str) -> io::Result<Option<Vec<u8>>> {
         self.with_tenant_dir(tenant, |directory| self.ignore_not_found(fs::read(directory.join(name))))
     }
 
     fn put(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         name: &str,
         bytes: &[u8],
         condition: PutCondition<'_>,
@@ -85,10 +85,10 @@ impl ObjectStore for DirectoryStore {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error),
             }
-            let locked = File::open(directory)?;
+            let directory_lock = File::open(directory)?;
             // Do not wait for the lock: its holder may be a stopped process, and other tenants need this
             // thread.
-            locked.try_lock()?;
+            directory_lock.try_lock()?;
             let condition_holds = match condition {
                 PutCondition::Any => true,
                 PutCondition::Absent => !path.try_exists()?,
@@ -107,13 +107,13 @@ impl ObjectStore for DirectoryStore {
                 file.write_all(bytes)?;
                 file.sync_data()?;
                 fs::rename(&temp_path, &path)?;
-                locked.sync_all()?;
+                directory_lock.sync_all()?;
             }
             Ok(condition_holds)
         })
     }
 
-    fn list(&self, tenant: TenantId) -> io::Result<Vec<String>> {
+    fn list(&self, tenant: ClusterId) -> io::Result<Vec<String>> {
         self.with_tenant_dir(tenant, |directory| {
             let mut names = Vec::new();
             for file in self.ignore_not_found(fs::read_dir(directory))?.into_iter().flatten() {
@@ -123,16 +123,16 @@ impl ObjectStore for DirectoryStore {
         })
     }
 
-    fn delete(&self, tenant: TenantId, name: &str) -> io::Result<()> {
+    fn delete(&self, tenant: ClusterId, name: &str) -> io::Result<()> {
         self.with_tenant_dir(tenant, |directory| {
             self.ignore_not_found(fs::remove_file(directory.join(name))).map(drop)
         })
     }
 
-    fn destroy(&self, tenant: TenantId, secret: &str) -> io::Result<()> {
+    fn destroy(&self, tenant: ClusterId, secret_name: &str) -> io::Result<()> {
         self.with_tenant_dir(tenant, |directory| {
             if let Some(mut file) =
-                self.ignore_not_found(OpenOptions::new().write(true).open(directory.join(secret)))?
+                self.ignore_not_found(OpenOptions::new().write(true).open(directory.join(secret_name)))?
             {
                 let length = file.metadata()?.len();
                 io::copy(&mut io::Read::take(io::repeat(0), length), &mut file)?;

@@ -8,7 +8,7 @@
 use std::io;
 
 use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use parking_lot::Mutex;
 use store_raft::UnwrappedKey;
 
@@ -22,10 +22,10 @@ const FORMAT: u8 = 1;
 /// A tenant's part of the object store, together with its backup key.
 pub(crate) struct EncryptedStore<'a> {
     objects: &'a dyn ObjectStore,
-    tenant: TenantId,
+    tenant: ClusterId,
     key: RandomizedNonceKey,
     /// The encrypted manifest as it was read. A commit replaces it by compare-and-swap.
-    version: Option<Vec<u8>>,
+    encrypted_manifest: Option<Vec<u8>>,
 }
 
 /// Caches a writer's backup key, wrapped and in plaintext, so that a flush needs no KMS call and works during
@@ -40,15 +40,15 @@ impl BackupStore {
     }
 
     /// Ensures that the tenant's backup key, if there is one, is wrapped by the newest key-encryption key.
-    pub fn rewrap(&self, tenant: TenantId) -> Result<(), BackupError> {
+    pub fn rewrap(&self, tenant: ClusterId) -> Result<(), BackupError> {
         while let Some(wrapped) =
             self.objects.get(tenant, KEY_OBJECT).map_err(BackupError::from_object_store)?
             && let UnwrappedKey { key, stale: true } = self.unwrap_key(tenant, &wrapped)?
         {
-            let fresh = self.key_provider.wrap(tenant, &key).map_err(BackupError::KeyService)?;
+            let rewrapped = self.key_provider.wrap(tenant, &key).map_err(BackupError::KeyService)?;
             if self
                 .objects
-                .put(tenant, KEY_OBJECT, &fresh, PutCondition::Matches(&wrapped))
+                .put(tenant, KEY_OBJECT, &rewrapped, PutCondition::Matches(&wrapped))
                 .map_err(BackupError::from_object_store)?
             {
                 break;
@@ -60,22 +60,23 @@ impl BackupStore {
     /// Opens a tenant's backup. Returns `None` if the tenant has none.
     pub(crate) fn open(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
     ) -> Result<Option<(EncryptedStore<'_>, BackupManifest)>, BackupError> {
         self.open_with(tenant, &KeyCache::default())
     }
 
     fn open_with(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         cache: &KeyCache,
     ) -> Result<Option<(EncryptedStore<'_>, BackupManifest)>, BackupError> {
         let get = |name| self.objects.get(tenant, name).map_err(BackupError::from_object_store);
-        // Read the manifest first, because the key is written first.
-        let (version, wrapped) = match (get(MANIFEST_OBJECT)?, get(KEY_OBJECT)?) {
+        // Read the manifest before the key. The key is written first, so a manifest without a key then means
+        // damage and not a concurrent creation.
+        let (encrypted_manifest, wrapped) = match (get(MANIFEST_OBJECT)?, get(KEY_OBJECT)?) {
             (None, None) => return Ok(None),
             (Some(_), None) => return Err(BackupError::damaged(KEY_OBJECT, "is missing")),
-            (version, Some(wrapped)) => (version, wrapped),
+            (encrypted_manifest, Some(wrapped)) => (encrypted_manifest, wrapped),
         };
         let cached = cache.0.lock().clone().filter(|(cached, _)| *cached == wrapped);
         let key = match cached {
@@ -85,8 +86,8 @@ impl BackupStore {
         *cache.0.lock() = Some((wrapped, key.clone()));
         let key = RandomizedNonceKey::new(&AES_256_GCM_SIV, &key)
             .map_err(|_| BackupError::damaged(KEY_OBJECT, "is not a valid key"))?;
-        let store = EncryptedStore { objects: &*self.objects, tenant, key, version };
-        let manifest = match &store.version {
+        let store = EncryptedStore { objects: &*self.objects, tenant, key, encrypted_manifest };
+        let manifest = match &store.encrypted_manifest {
             Some(bytes) => BackupManifest::decode(&store.decrypt(MANIFEST_OBJECT, bytes.clone())?)
                 .map_err(|_| BackupError::damaged(MANIFEST_OBJECT, "cannot be decoded"))?,
             // An empty manifest is committed before any data is written, so that the loss of a manifest is
@@ -102,11 +103,11 @@ impl BackupStore {
     /// Opens a tenant's backup, creating the key and an empty manifest if they do not exist.
     pub(crate) fn open_or_create(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         cache: &KeyCache,
     ) -> Result<(EncryptedStore<'_>, BackupManifest), BackupError> {
         let (mut store, manifest) = match self.open_with(tenant, cache)? {
-            Some(found) => found,
+            Some(opened) => opened,
             None => {
                 let mut key = [0; 32];
                 aws_lc_rs::rand::fill(&mut key).map_err(random_error)?;
@@ -118,13 +119,13 @@ impl BackupStore {
                 self.open_with(tenant, cache)?.ok_or(BackupError::Conflict)?
             }
         };
-        if store.version.is_none() {
+        if store.encrypted_manifest.is_none() {
             store.commit(&manifest)?;
         }
         Ok((store, manifest))
     }
 
-    fn unwrap_key(&self, tenant: TenantId, wrapped: &[u8]) -> Result<UnwrappedKey, BackupError> {
+    fn unwrap_key(&self, tenant: ClusterId, wrapped: &[u8]) -> Result<UnwrappedKey, BackupError> {
         self.key_provider.unwrap(tenant, wrapped).map_err(|error| match error.kind() {
             io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData => BackupError::UnknownKey(error),
             _ => BackupError::KeyService(error),
@@ -135,8 +136,8 @@ impl BackupStore {
 impl EncryptedStore<'_> {
     /// Reads and decrypts an object that the manifest references. A missing object counts as damage.
     pub(crate) fn get(&self, name: &str) -> Result<Vec<u8>, BackupError> {
-        let found = self.objects.get(self.tenant, name).map_err(BackupError::from_object_store)?;
-        self.decrypt(name, found.ok_or_else(|| BackupError::damaged(name, "is missing"))?)
+        let encrypted = self.objects.get(self.tenant, name).map_err(BackupError::from_object_store)?;
+        self.decrypt(name, encrypted.ok_or_else(|| BackupError::damaged(name, "is missing"))?)
     }
 
     pub(crate) fn put(&self, name: &str, plaintext: &[u8]) -> Result<(), BackupError> {
@@ -150,7 +151,8 @@ impl EncryptedStore<'_> {
     /// Replaces the manifest. Fails with `Conflict` if another writer has replaced it since it was read.
     pub(crate) fn commit(&mut self, manifest: &BackupManifest) -> Result<(), BackupError> {
         let encrypted = self.encrypt(MANIFEST_OBJECT, &manifest.encode())?;
-        let condition = self.version.as_deref().map_or(PutCondition::Absent, PutCondition::Matches);
+        let condition =
+            self.encrypted_manifest.as_deref().map_or(PutCondition::Absent, PutCondition::Matches);
         if !self
             .objects
             .put(self.tenant, MANIFEST_OBJECT, &encrypted, condition)
@@ -158,7 +160,7 @@ impl EncryptedStore<'_> {
         {
             return Err(BackupError::Conflict);
         }
-        self.version = Some(encrypted);
+        self.encrypted_manifest = Some(encrypted);
         Ok(())
     }
 
@@ -181,15 +183,15 @@ impl EncryptedStore<'_> {
     }
 
     fn decrypt(&self, name: &str, mut encrypted: Vec<u8>) -> Result<Vec<u8>, BackupError> {
-        let altered = || BackupError::damaged(name, "was altered or truncated");
-        let (head, bytes) = encrypted.split_at_mut_checked(1 + NONCE_LEN).ok_or_else(altered)?;
+        let altered_error = || BackupError::damaged(name, "was altered or truncated");
+        let (head, bytes) = encrypted.split_at_mut_checked(1 + NONCE_LEN).ok_or_else(altered_error)?;
         if head[0] != FORMAT {
             return Err(BackupError::Format { object: name.to_owned(), found: head[0] });
         }
-        let nonce = Nonce::try_assume_unique_for_key(&head[1..]).map_err(|_| altered())?;
+        let nonce = Nonce::try_assume_unique_for_key(&head[1..]).map_err(|_| altered_error())?;
         let compressed =
-            self.key.open_in_place(nonce, self.associated_data(name), bytes).map_err(|_| altered())?;
-        lz4_flex::decompress_size_prepended(compressed).map_err(|_| altered())
+            self.key.open_in_place(nonce, self.associated_data(name), bytes).map_err(|_| altered_error())?;
+        lz4_flex::decompress_size_prepended(compressed).map_err(|_| altered_error())
     }
 
     fn associated_data(&self, name: &str) -> Aad<String> {

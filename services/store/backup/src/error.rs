@@ -63,11 +63,12 @@ impl BackupError {
 const MAX_LISTED_WINDOWS: usize = 3;
 
 fn format_windows(windows: &[RestoreWindow]) -> String {
-    let earlier = windows.len().saturating_sub(MAX_LISTED_WINDOWS);
-    let newest = windows[earlier..].iter().map(RestoreWindow::to_string).collect::<Vec<_>>().join(" and ");
-    match earlier {
+    let earlier_count = windows.len().saturating_sub(MAX_LISTED_WINDOWS);
+    let newest =
+        windows[earlier_count..].iter().map(RestoreWindow::to_string).collect::<Vec<_>>().join(" and ");
+    match earlier_count {
         _ if windows.is_empty() => "no data of this cluster".to_owned(),
         0 => newest,
-        _ => format!("{newest}, and {earlier} earlier windows"),
+        _ => format!("{newest}, and {earlier_count} earlier windows"),
     }
 }

@@ -68,7 +68,7 @@ pub(crate) struct BackupGeneration {
     pub(crate) first: TimedRevision,
     pub(crate) last: TimedRevision,
     /// True if this generation starts with the state in which the previous one ends.
-    pub(crate) continues: bool,
+    pub(crate) continues_previous: bool,
     pub(crate) snapshot_parts: u64,
     pub(crate) snapshot_bytes: u64,
     /// ID of the newest segment, or 0 if there is none. A segment's name contains the ID of its predecessor.
@@ -81,7 +81,7 @@ impl BackupManifest {
         let mut windows: Vec<RestoreWindow> = Vec::new();
         for generation in &self.generations {
             match windows.last_mut() {
-                Some(window) if generation.continues => window.last = generation.last,
+                Some(window) if generation.continues_previous => window.last = generation.last,
                 _ => windows.push(RestoreWindow { first: generation.first, last: generation.last }),
             }
         }
@@ -92,15 +92,18 @@ impl BackupManifest {
     pub(crate) fn locate(&self, point: RestorePoint) -> Option<&BackupGeneration> {
         let newest = self.generations.last()?;
         self.generations.iter().rev().find(|candidate| {
-            let has = |revision| (candidate.first.revision..=candidate.last.revision).contains(&revision);
+            let contains_revision =
+                |revision| (candidate.first.revision..=candidate.last.revision).contains(&revision);
             match point {
                 RestorePoint::Latest => true,
-                RestorePoint::Revision(revision) => has(revision),
+                RestorePoint::Revision(revision) => contains_revision(revision),
                 RestorePoint::Time(at_ms) => {
                     candidate.first.at_ms <= at_ms
                         && (at_ms <= candidate.last.at_ms || candidate.id == newest.id)
                 }
-                RestorePoint::Exact { generation, revision } => candidate.id == generation && has(revision),
+                RestorePoint::Exact { generation, revision } => {
+                    candidate.id == generation && contains_revision(revision)
+                }
             }
         })
     }
@@ -125,7 +128,7 @@ impl BackupManifest {
         for generation in &self.generations {
             generation.first.write(&mut writer);
             generation.last.write(&mut writer);
-            writer.byte(u8::from(generation.continues));
+            writer.byte(u8::from(generation.continues_previous));
             for number in [
                 generation.id,
                 generation.snapshot_parts,
@@ -149,7 +152,7 @@ impl BackupManifest {
             generations.push(BackupGeneration {
                 first: TimedRevision::read(&mut reader)?,
                 last: TimedRevision::read(&mut reader)?,
-                continues: reader.byte()? != 0,
+                continues_previous: reader.byte()? != 0,
                 id: reader.varint()?,
                 snapshot_parts: reader.varint()?,
                 snapshot_bytes: reader.varint()?,
@@ -159,7 +162,7 @@ impl BackupManifest {
         }
         let (digest, tail, needs_snapshot) =
             (reader.varint()?, reader.slice()?.to_vec(), reader.byte()? != 0);
-        reader.end()?;
+        reader.expect_end()?;
         Ok(BackupManifest { generations, digest, tail, needs_snapshot })
     }
 }
@@ -202,7 +205,7 @@ impl fmt::Display for RestorePoint {
             RestorePoint::Revision(revision) | RestorePoint::Exact { revision, .. } => {
                 write!(f, "revision {revision}")
             }
-            RestorePoint::Time(at_ms) => time(*at_ms).fmt(f),
+            RestorePoint::Time(at_ms) => timestamp_from_ms(*at_ms).fmt(f),
         }
     }
 }
@@ -210,11 +213,11 @@ impl fmt::Display for RestorePoint {
 impl fmt::Display for RestoreWindow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let RestoreWindow { first, last } = self;
-        let (from, to) = (time(first.at_ms), time(last.at_ms));
+        let (from, to) = (timestamp_from_ms(first.at_ms), timestamp_from_ms(last.at_ms));
         write!(f, "revisions {} to {} ({from} to {to})", first.revision, last.revision)
     }
 }
 
-fn time(at_ms: i64) -> jiff::Timestamp {
+fn timestamp_from_ms(at_ms: i64) -> jiff::Timestamp {
     jiff::Timestamp::from_millisecond(at_ms).unwrap_or(jiff::Timestamp::MAX)
 }

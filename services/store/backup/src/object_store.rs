@@ -2,7 +2,7 @@
 
 use std::{fmt, io};
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 
 /// The precondition of a put on the current content of the object.
 #[derive(Clone, Copy, Debug)]
@@ -21,21 +21,21 @@ pub enum PutCondition<'a> {
 /// report that an object is absent.
 pub trait ObjectStore: fmt::Debug + Send + Sync {
     /// Returns the content of an object, or `None` if it does not exist.
-    fn get(&self, tenant: TenantId, name: &str) -> io::Result<Option<Vec<u8>>>;
+    fn get(&self, tenant: ClusterId, name: &str) -> io::Result<Option<Vec<u8>>>;
     /// Writes an object atomically. The write is durable when the call returns. Returns false if `condition`
     /// did not hold.
     fn put(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         name: &str,
         bytes: &[u8],
         condition: PutCondition<'_>,
     ) -> io::Result<bool>;
     /// Returns the names of a tenant's objects, in any order.
-    fn list(&self, tenant: TenantId) -> io::Result<Vec<String>>;
+    fn list(&self, tenant: ClusterId) -> io::Result<Vec<String>>;
     /// Deletes an object. Succeeds if the object does not exist.
-    fn delete(&self, tenant: TenantId, name: &str) -> io::Result<()>;
-    /// Deletes all of a tenant's objects. The object named `secret` is erased first, as thoroughly as the
-    /// store allows.
-    fn destroy(&self, tenant: TenantId, secret: &str) -> io::Result<()>;
+    fn delete(&self, tenant: ClusterId, name: &str) -> io::Result<()>;
+    /// Deletes all of a tenant's objects. The object named by `secret_name` is erased first, as thoroughly as
+    /// the store allows.
+    fn destroy(&self, tenant: ClusterId, secret_name: &str) -> io::Result<()>;
 }

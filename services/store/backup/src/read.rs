@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::ops::ControlFlow;
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use store_mvcc::{EntryMap, Revision, StoreKey, StoredEntry, WireReader};
 
 use crate::encryption::EncryptedStore;
@@ -24,7 +24,7 @@ pub struct RestoredState {
 impl BackupStore {
     /// Returns the restorable ranges of history, oldest first. There is more than one window if the history
     /// has gaps.
-    pub fn windows(&self, tenant: TenantId) -> Result<Vec<RestoreWindow>, BackupError> {
+    pub fn windows(&self, tenant: ClusterId) -> Result<Vec<RestoreWindow>, BackupError> {
         Ok(self.open(tenant)?.map(|(_, manifest)| manifest.windows()).unwrap_or_default())
     }
 
@@ -34,23 +34,24 @@ impl BackupStore {
     /// # Errors
     /// `UnknownPoint` if no window contains `point`; `Damaged` or `Format` if a required object is
     /// unreadable; `UnknownKey`, `KeyService` or `Unreachable` if the key or the object store is unavailable.
-    pub fn read(&self, tenant: TenantId, point: RestorePoint) -> Result<RestoredState, BackupError> {
-        let unknown = |held| BackupError::UnknownPoint { requested: point, held };
-        let (mut store, manifest) = self.open(tenant)?.ok_or_else(|| unknown(Vec::new()))?;
-        let generation = manifest.locate(point).ok_or_else(|| unknown(manifest.windows()))?;
+    pub fn read(&self, tenant: ClusterId, point: RestorePoint) -> Result<RestoredState, BackupError> {
+        let unknown_point_error = |windows| BackupError::UnknownPoint { requested: point, held: windows };
+        let (mut store, manifest) = self.open(tenant)?.ok_or_else(|| unknown_point_error(Vec::new()))?;
+        let generation = manifest.locate(point).ok_or_else(|| unknown_point_error(manifest.windows()))?;
         let (revision, until_ms) = match point {
             RestorePoint::Latest => (generation.last.revision, i64::MAX),
             RestorePoint::Revision(revision) | RestorePoint::Exact { revision, .. } => (revision, i64::MAX),
             RestorePoint::Time(at_ms) => (generation.last.revision, at_ms),
         };
-        let at = TimedRevision { revision, at_ms: generation.first.at_ms };
-        let mut restored = RestoredState { generation: generation.id, at, entries: EntryMap::new() };
-        let replayed = replay(&store, &manifest, generation, |BackupRecord { at, key, entry }| {
-            if at.revision > revision || at.at_ms > until_ms {
-                restored.at.revision = revision.min(previous_revision(at.revision));
+        let position = TimedRevision { revision, at_ms: generation.first.at_ms };
+        let mut restored =
+            RestoredState { generation: generation.id, at: position, entries: EntryMap::new() };
+        let replayed = replay(&store, &manifest, generation, |BackupRecord { at: position, key, entry }| {
+            if position.revision > revision || position.at_ms > until_ms {
+                restored.at.revision = revision.min(previous_revision(position.revision));
                 return ControlFlow::Break(());
             }
-            restored.at.at_ms = restored.at.at_ms.max(at.at_ms);
+            restored.at.at_ms = restored.at.at_ms.max(position.at_ms);
             match entry {
                 Some(entry) => restored.entries.insert(key, entry),
                 None => restored.entries.remove(&key),
@@ -71,23 +72,24 @@ impl BackupStore {
     /// has no such state.
     pub fn last_point_with_entry(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         key: &StoreKey,
         predicate: impl Fn(&StoredEntry) -> bool,
     ) -> Result<Option<RestorePoint>, BackupError> {
         let Some((store, manifest)) = self.open(tenant)? else { return Ok(None) };
         for generation in manifest.generations.iter().rev() {
-            let mut last = None;
+            let mut last_revision = None;
             replay(&store, &manifest, generation, |record| {
                 if record.key == *key {
-                    last = match record.entry {
+                    last_revision = match record.entry {
                         Some(entry) if predicate(&entry) => Some(generation.last.revision),
-                        _ => last.map(|last| previous_revision(record.at.revision).min(last)),
+                        _ => last_revision
+                            .map(|last_revision| previous_revision(record.at.revision).min(last_revision)),
                     };
                 }
                 ControlFlow::Continue(())
             })?;
-            if let Some(revision) = last {
+            if let Some(revision) = last_revision {
                 return Ok(Some(RestorePoint::Exact { generation: generation.id, revision }));
             }
         }
@@ -103,7 +105,7 @@ fn replay(
     mut visit: impl FnMut(BackupRecord) -> ControlFlow<()>,
 ) -> Result<(), BackupError> {
     let parts = (0..generation.snapshot_parts).map(|number| generation.part_name(number));
-    let objects = parts.chain(segments(store, generation)?).map(|name| (store.get(&name), name));
+    let objects = parts.chain(segment_names(store, generation)?).map(|name| (store.get(&name), name));
     let is_newest = manifest.generations.last() == Some(generation);
     let tail = is_newest.then(|| (Ok(manifest.tail.clone()), "manifest".to_owned()));
     for (records, name) in objects.chain(tail) {
@@ -122,14 +124,19 @@ fn replay(
 
 /// Returns the names of a generation's segments, oldest first. Uncommitted segments are not part of the
 /// chain.
-fn segments(store: &EncryptedStore<'_>, generation: &BackupGeneration) -> Result<Vec<String>, BackupError> {
-    let listed = store.list()?;
-    let mut links: HashMap<&str, &str> = listed.iter().filter_map(|name| name.rsplit_once('.')).collect();
+fn segment_names(
+    store: &EncryptedStore<'_>,
+    generation: &BackupGeneration,
+) -> Result<Vec<String>, BackupError> {
+    let object_names = store.list()?;
+    let mut previous_by_prefix: HashMap<&str, &str> =
+        object_names.iter().filter_map(|name| name.rsplit_once('.')).collect();
     let mut names = Vec::new();
     let mut id = generation.last_segment;
     while id != 0 {
         let prefix = generation.segment_prefix(id);
-        let previous = links.remove(prefix.as_str()).and_then(|text| u64::from_str_radix(text, 16).ok());
+        let previous =
+            previous_by_prefix.remove(prefix.as_str()).and_then(|text| u64::from_str_radix(text, 16).ok());
         let previous = previous.ok_or_else(|| BackupError::damaged(&prefix, "is missing"))?;
         names.push(generation.segment_name(id, previous));
         id = previous;

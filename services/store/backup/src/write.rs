@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use store_mvcc::{KeySpace, Revision, StoreEvent, StoredEntry};
 
 use crate::backlog::FlushInput;
@@ -37,21 +37,22 @@ impl BackupStore {
     /// the new changes.
     pub fn flush(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         backlog: &BackupBacklog,
         space: &KeySpace,
         now_ms: i64,
     ) -> Result<Revision, BackupError> {
-        let (store, before) = self.open_or_create(tenant, &backlog.key_cache)?;
+        let (store, original_manifest) = self.open_or_create(tenant, &backlog.key_cache)?;
         let input = backlog.capture(space);
-        let mut flush = PendingFlush { store, manifest: before.clone(), written: Vec::new(), now_ms };
+        let mut flush =
+            PendingFlush { store, manifest: original_manifest.clone(), written: Vec::new(), now_ms };
         if let Err(error) = flush.write(&input, self.retention.age_ms / GENERATIONS_PER_RETENTION) {
             // Delete the new objects, or every retry would use more of a nearly full store. `prune` removes
             // any that remain.
             let _ = flush.written.iter().try_for_each(|name| flush.store.delete(name));
             return Err(error);
         }
-        if flush.manifest != before {
+        if flush.manifest != original_manifest {
             flush.store.commit(&flush.manifest)?;
         }
         backlog.mark_flushed(input.changes.through, flush.manifest.digest);
@@ -63,7 +64,7 @@ impl BackupStore {
 
     /// Deletes expired generations and those that a crash left incomplete. A flush prunes automatically; call
     /// this for tenants that write nothing.
-    pub fn prune(&self, tenant: TenantId, now_ms: i64) -> Result<(), BackupError> {
+    pub fn prune(&self, tenant: ClusterId, now_ms: i64) -> Result<(), BackupError> {
         let Some((mut store, mut manifest)) = self.open(tenant)? else { return Ok(()) };
         let expired = manifest.expired_count(self.retention, now_ms);
         manifest.generations.drain(..expired);
@@ -83,7 +84,7 @@ impl BackupStore {
 
     /// Destroys the tenant's backup key and then all objects encrypted with it. Succeeds if the tenant has no
     /// backup.
-    pub fn destroy(&self, tenant: TenantId) -> Result<(), BackupError> {
+    pub fn destroy(&self, tenant: ClusterId) -> Result<(), BackupError> {
         self.objects.destroy(tenant, KEY_OBJECT).map_err(BackupError::from_object_store)
     }
 }
@@ -97,16 +98,16 @@ struct PendingFlush<'a> {
 }
 
 impl PendingFlush<'_> {
-    fn write(&mut self, input: &FlushInput, generation_ms: i64) -> Result<(), BackupError> {
+    fn write(&mut self, input: &FlushInput, max_generation_age_ms: i64) -> Result<(), BackupError> {
         let changes = &input.changes;
         let mut generation = match self.manifest.generations.pop() {
-            None => self.snapshot(input, input.earliest(self.now_ms))?,
-            Some(newest) => match self.restart_point(input, newest.last)? {
+            None => self.start_generation(input, input.earliest_restorable(self.now_ms))?,
+            Some(newest) => match self.new_generation_start(input, newest.last)? {
                 None => newest,
                 Some(first) => {
                     let at_ms = first.at_ms.max(newest.last.at_ms);
-                    self.close(newest)?;
-                    self.snapshot(input, TimedRevision { at_ms, ..first })?
+                    self.close_generation(newest)?;
+                    self.start_generation(input, TimedRevision { at_ms, ..first })?
                 }
             },
         };
@@ -116,26 +117,26 @@ impl PendingFlush<'_> {
         generation.last.revision = changes.through;
         if self.manifest.needs_snapshot
             || generation.log_bytes > SNAPSHOT_AFTER_LOG_BYTES.max(2 * generation.snapshot_bytes)
-            || generation.last.at_ms - generation.first.at_ms > generation_ms
+            || generation.last.at_ms - generation.first.at_ms > max_generation_age_ms
         {
             let last = generation.last;
-            self.close(generation)?;
-            generation = BackupGeneration { continues: true, ..self.snapshot(input, last)? };
+            self.close_generation(generation)?;
+            generation = BackupGeneration { continues_previous: true, ..self.start_generation(input, last)? };
         }
-        self.spill(&mut generation, MAX_TAIL_BYTES)?;
+        self.spill_tail(&mut generation, MAX_TAIL_BYTES)?;
         self.manifest.generations.push(generation);
         Ok(())
     }
 
     /// Returns the start of a new generation if the log that ends at `last` cannot be continued.
-    fn restart_point(
+    fn new_generation_start(
         &self,
         input: &FlushInput,
         last: TimedRevision,
     ) -> Result<Option<TimedRevision>, BackupError> {
         let changes = &input.changes;
         if last.revision < changes.after {
-            return Ok(Some(input.earliest(self.now_ms)));
+            return Ok(Some(input.earliest_restorable(self.now_ms)));
         }
         if last.revision > changes.through && input.rewound_from != Some(last.revision) {
             return Err(BackupError::Ahead(last.revision));
@@ -149,7 +150,7 @@ impl PendingFlush<'_> {
     }
 
     /// Starts a generation with a snapshot of the state at `first`.
-    fn snapshot(
+    fn start_generation(
         &mut self,
         input: &FlushInput,
         first: TimedRevision,
@@ -185,17 +186,17 @@ impl PendingFlush<'_> {
         generation.log_bytes += record.len() as u64;
         self.manifest.tail.extend(record);
         self.manifest.digest = self.manifest.digest.wrapping_add(record::digest_change(event));
-        self.spill(generation, TARGET_OBJECT_BYTES)
+        self.spill_tail(generation, TARGET_OBJECT_BYTES)
     }
 
-    fn close(&mut self, mut generation: BackupGeneration) -> Result<(), BackupError> {
-        self.spill(&mut generation, 0)?;
+    fn close_generation(&mut self, mut generation: BackupGeneration) -> Result<(), BackupError> {
+        self.spill_tail(&mut generation, 0)?;
         self.manifest.generations.push(generation);
         Ok(())
     }
 
     /// Moves the manifest's tail into a new segment if it is longer than `max_bytes`.
-    fn spill(&mut self, generation: &mut BackupGeneration, max_bytes: usize) -> Result<(), BackupError> {
+    fn spill_tail(&mut self, generation: &mut BackupGeneration, max_bytes: usize) -> Result<(), BackupError> {
         if self.manifest.tail.len() > max_bytes {
             let (id, records) = (random_id(), std::mem::take(&mut self.manifest.tail));
             self.put(generation.segment_name(id, generation.last_segment), &records)?;
@@ -225,7 +226,7 @@ impl FlushInput {
     /// Returns the oldest state that can be rebuilt and has a timestamp: the state after the first command
     /// for which there are events. For a new tenant that command is the bootstrap, which must not be restored
     /// partially.
-    fn earliest(&self, now_ms: i64) -> TimedRevision {
+    fn earliest_restorable(&self, now_ms: i64) -> TimedRevision {
         let mut commands = self.changes.events.chunk_by(|a, b| a.at_ms == b.at_ms);
         match commands.next().and_then(<[_]>::last) {
             Some(event) => TimedRevision { revision: event.revision, at_ms: event.at_ms.min(now_ms) },

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::{fs, io};
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use store_backup::{
@@ -25,7 +25,7 @@ const FOREVER: RetentionPolicy = RetentionPolicy { age_ms: i64::MAX, bytes: u64:
 /// A key space and its backup. Every write advances the clock by one second.
 struct TestFixture {
     dir: TempDir,
-    tenant: TenantId,
+    tenant: ClusterId,
     backups: BackupStore,
     backlog: BackupBacklog,
     space: KeySpace,
@@ -43,7 +43,7 @@ impl TestFixture {
             retention,
         );
         let (backlog, space) = (BackupBacklog::new(is_backed_up), KeySpace::new(KeySpaceLimits::default()));
-        TestFixture { dir, tenant: TenantId::generate(), backups, backlog, space, now_ms: 0 }
+        TestFixture { dir, tenant: ClusterId::generate(), backups, backlog, space, now_ms: 0 }
     }
 
     /// Returns a fixture whose backup has a snapshot, two segments and a tail.
@@ -102,21 +102,21 @@ impl TestFixture {
 
     fn windows(&self) -> Vec<(u64, u64)> {
         let windows = self.backups.windows(self.tenant).unwrap();
-        windows.iter().map(|one| (one.first.revision.0, one.last.revision.0)).collect()
+        windows.iter().map(|window| (window.first.revision.0, window.last.revision.0)).collect()
     }
 
-    fn files(&self, with: &str) -> Vec<PathBuf> {
+    fn files(&self, name_part: &str) -> Vec<PathBuf> {
         let directory = self.path("bucket").join(self.tenant.to_string());
         let names = self.bucket(0).list(self.tenant).unwrap();
-        names.iter().filter(|name| name.contains(with)).map(|name| directory.join(name)).collect()
+        names.iter().filter(|name| name.contains(name_part)).map(|name| directory.join(name)).collect()
     }
 }
 
 type Row = (StoreKey, StoredValue, Revision, Revision);
 
 fn rows(entries: &EntryMap) -> Vec<Row> {
-    let entries = entries.values().filter(|one| is_backed_up(&one.key.collection));
-    entries.map(|one| (one.key.clone(), one.value.clone(), one.created, one.modified)).collect()
+    let entries = entries.values().filter(|entry| is_backed_up(&entry.key.collection));
+    entries.map(|entry| (entry.key.clone(), entry.value.clone(), entry.created, entry.modified)).collect()
 }
 
 fn is_backed_up(collection: &str) -> bool {
@@ -132,12 +132,12 @@ struct FailingStore {
 }
 
 impl ObjectStore for FailingStore {
-    fn get(&self, tenant: TenantId, name: &str) -> io::Result<Option<Vec<u8>>> {
+    fn get(&self, tenant: ClusterId, name: &str) -> io::Result<Option<Vec<u8>>> {
         self.inner.get(tenant, name)
     }
     fn put(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         name: &str,
         bytes: &[u8],
         condition: PutCondition<'_>,
@@ -150,14 +150,14 @@ impl ObjectStore for FailingStore {
         }
         Err(io::ErrorKind::TimedOut.into())
     }
-    fn list(&self, tenant: TenantId) -> io::Result<Vec<String>> {
+    fn list(&self, tenant: ClusterId) -> io::Result<Vec<String>> {
         self.inner.list(tenant)
     }
-    fn delete(&self, _: TenantId, _: &str) -> io::Result<()> {
+    fn delete(&self, _: ClusterId, _: &str) -> io::Result<()> {
         Err(io::ErrorKind::TimedOut.into())
     }
-    fn destroy(&self, tenant: TenantId, secret: &str) -> io::Result<()> {
-        self.inner.destroy(tenant, secret)
+    fn destroy(&self, tenant: ClusterId, secret_name: &str) -> io::Result<()> {
+        self.inner.destroy(tenant, secret_name)
     }
 }
 
@@ -224,7 +224,7 @@ fn backs_up_compressed_history_and_new_leader_defers_it_to_flush() {
     for is_new_leader in [false, true] {
         let mut fixture = TestFixture::filled();
         fixture.put("a", "in between");
-        let (revision, then) = (fixture.space.revision(), fixture.current_state());
+        let (revision, earlier_state) = (fixture.space.revision(), fixture.current_state());
         fixture.put("a", "last");
         assert_eq!(fixture.space.compress_history(i64::MAX), 5);
         if is_new_leader {
@@ -232,7 +232,7 @@ fn backs_up_compressed_history_and_new_leader_defers_it_to_flush() {
         }
         assert_eq!(fixture.backlog.collect(&fixture.space).unwrap() > 100 << 20, is_new_leader);
         fixture.flush().unwrap();
-        assert_eq!(fixture.read(RestorePoint::Revision(revision)), then);
+        assert_eq!(fixture.read(RestorePoint::Revision(revision)), earlier_state);
         assert_eq!(fixture.backlog.collect(&fixture.space), None);
     }
 }
@@ -286,24 +286,25 @@ fn objects_are_encrypted_and_damage_is_reported() {
     let files = fixture.files("");
     assert_eq!(files.len(), 5, "{files:?}");
     for file in &files {
-        let whole = fs::read(file).unwrap();
-        assert!(!whole.windows(12).any(|bytes| bytes == b"confidential"), "{file:?}");
-        let mut flipped = whole.clone();
-        flipped[whole.len() / 2] ^= 1;
+        let original = fs::read(file).unwrap();
+        assert!(!original.windows(12).any(|bytes| bytes == b"confidential"), "{file:?}");
+        let mut flipped = original.clone();
+        flipped[original.len() / 2] ^= 1;
         let other = fixture.files(".log.").into_iter().find(|other| other != file).unwrap();
         let expected = if file.ends_with("key") {
             "a key that this fleet does not have"
         } else {
             "altered or truncated"
         };
-        for bytes in [flipped, whole[..whole.len() - 1].to_vec(), Vec::new(), fs::read(other).unwrap()] {
+        for bytes in [flipped, original[..original.len() - 1].to_vec(), Vec::new(), fs::read(other).unwrap()]
+        {
             fs::write(file, bytes).unwrap();
             let message = fixture.read(RestorePoint::Latest).unwrap_err();
             assert!(message.ends_with(expected), "{file:?}: {message}");
         }
         fs::remove_file(file).unwrap();
         assert!(fixture.read(RestorePoint::Latest).unwrap_err().ends_with("is missing"), "{file:?}");
-        fs::write(file, whole).unwrap();
+        fs::write(file, original).unwrap();
         assert_eq!(fixture.read(RestorePoint::Latest), fixture.current_state());
     }
 }
@@ -394,7 +395,7 @@ fn the_last_state_with_a_key_is_found_across_generations() {
 #[test]
 fn destroy_overwrites_key_and_leaves_other_tenants_intact() {
     let fixture = TestFixture::filled();
-    let other = TenantId::generate();
+    let other = ClusterId::generate();
     fixture.backups.flush(other, &BackupBacklog::new(is_backed_up), &fixture.space, fixture.now_ms).unwrap();
     fs::hard_link(&fixture.files("key")[0], fixture.path("same-blocks")).unwrap();
     fixture.backups.destroy(fixture.tenant).unwrap();

@@ -12,7 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use parking_lot::Mutex;
 use prost::Message;
 use store_raft::{KeyFile, KeyProvider, UnwrappedKey};
@@ -55,7 +55,7 @@ pub struct KmsKeyProvider {
     runtime: Handle,
     _shutdown: oneshot::Sender<()>,
     previous_key_file: Option<KeyFile>,
-    newest_key: Mutex<Option<(String, Instant)>>,
+    cached_key_id: Mutex<Option<(String, Instant)>>,
     timed_out_at: Mutex<Option<Instant>>,
 }
 
@@ -81,36 +81,37 @@ impl KmsKeyProvider {
             runtime: handle,
             _shutdown: shutdown,
             previous_key_file,
-            newest_key: Mutex::default(),
+            cached_key_id: Mutex::default(),
             timed_out_at: Mutex::default(),
         })
     }
 
-    fn decrypt(&self, tenant: TenantId, wrapped: EncryptResponse) -> io::Result<Vec<u8>> {
+    fn decrypt(&self, tenant: ClusterId, wrapped: EncryptResponse) -> io::Result<Vec<u8>> {
         let EncryptResponse { ciphertext, key_id, annotations } = wrapped;
         let operation = format!("decrypt with key {key_id:?}");
-        let request = DecryptRequest { ciphertext, uid: uid(), key_id, annotations };
+        let request = DecryptRequest { ciphertext, uid: new_request_uid(), key_id, annotations };
         let response = self.call(&operation, |mut client| async move { client.decrypt(request).await })?;
         let key = response.plaintext.strip_prefix(tenant.as_uuid().as_bytes());
         key.map(<[u8]>::to_vec)
-            .ok_or_else(|| self.failure(&operation, "the result is not a key of this cluster"))
+            .ok_or_else(|| self.plugin_error(&operation, "the result is not a key of this cluster"))
     }
 
     /// Returns the last known ID of the newest key. A failed status call is ignored, so that clusters still
     /// open as long as the plug-in can decrypt.
-    fn newest_key(&self) -> Option<String> {
-        if self.newest_key.lock().as_ref().is_none_or(|(_, at)| at.elapsed() > KEY_ID_TTL) {
+    fn newest_key_id(&self) -> Option<String> {
+        if self.cached_key_id.lock().as_ref().is_none_or(|(_, fetched_at)| fetched_at.elapsed() > KEY_ID_TTL)
+        {
             let _ = self.refresh();
         }
-        self.newest_key.lock().as_ref().map(|(id, _)| id.clone())
+        self.cached_key_id.lock().as_ref().map(|(id, _)| id.clone())
     }
 
     fn call<T: Send + 'static, F>(&self, operation: &str, call: impl FnOnce(Client) -> F) -> io::Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>> + Send + 'static,
     {
-        let timeout_error = || self.failure(operation, &format!("no response within {TIMEOUT:?}"));
-        if self.timed_out_at.lock().is_some_and(|at| at.elapsed() < TIMEOUT) {
+        let timeout_error = || self.plugin_error(operation, &format!("no response within {TIMEOUT:?}"));
+        if self.timed_out_at.lock().is_some_and(|timed_out_at| timed_out_at.elapsed() < TIMEOUT) {
             return Err(timeout_error());
         }
         let (sender, response) = std::sync::mpsc::sync_channel(1);
@@ -121,57 +122,60 @@ impl KmsKeyProvider {
             *self.timed_out_at.lock() = Some(Instant::now());
             return Err(timeout_error());
         };
-        response.map(Response::into_inner).map_err(|status| self.failure(operation, status.message()))
+        response.map(Response::into_inner).map_err(|status| self.plugin_error(operation, status.message()))
     }
 
-    fn failure(&self, operation: &str, reason: &str) -> io::Error {
+    fn plugin_error(&self, operation: &str, reason: &str) -> io::Error {
         io::Error::other(format!("the KMS plug-in at {} cannot {operation}: {reason}", self.socket.display()))
     }
 }
 
 impl KeyProvider for KmsKeyProvider {
-    fn wrap(&self, tenant: TenantId, key: &[u8]) -> io::Result<Vec<u8>> {
+    fn wrap(&self, tenant: ClusterId, key: &[u8]) -> io::Result<Vec<u8>> {
         // The protocol has no associated data, so the tenant ID is included in the plaintext.
-        let request = EncryptRequest { plaintext: [tenant.as_uuid().as_bytes(), key].concat(), uid: uid() };
+        let request =
+            EncryptRequest { plaintext: [tenant.as_uuid().as_bytes(), key].concat(), uid: new_request_uid() };
         let wrapped = self.call("encrypt", |mut client| async move { client.encrypt(request).await })?;
         // Verify by decrypting: the result becomes the only copy, and a policy may allow encryption but deny
         // decryption.
         if wrapped.key_id.is_empty() || self.decrypt(tenant, wrapped.clone())? != key {
-            return Err(self.failure("encrypt", "the result has no key ID or decrypts to different data"));
+            return Err(
+                self.plugin_error("encrypt", "the result has no key ID or decrypts to different data")
+            );
         }
         // Never wrap with an old key: the operator destroys it once rewrapping is reported as complete.
-        let is_old = || self.newest_key().is_some_and(|newest| newest != wrapped.key_id);
-        if is_old() && self.refresh().is_ok() && is_old() {
-            return Err(self.failure("encrypt", "it used a different key than its status reports"));
+        let used_old_key = || self.newest_key_id().is_some_and(|newest| newest != wrapped.key_id);
+        if used_old_key() && self.refresh().is_ok() && used_old_key() {
+            return Err(self.plugin_error("encrypt", "it used a different key than its status reports"));
         }
         Ok([PREFIX, &wrapped.encode_to_vec()].concat())
     }
 
-    fn unwrap(&self, tenant: TenantId, wrapped: &[u8]) -> io::Result<UnwrappedKey> {
+    fn unwrap(&self, tenant: ClusterId, wrapped: &[u8]) -> io::Result<UnwrappedKey> {
         let Some(response) = wrapped.strip_prefix(PREFIX) else {
-            let missing =
+            let no_key_file_error =
                 || io::Error::other("the data key is wrapped by a key file, but no key file is configured");
             return Ok(UnwrappedKey {
                 stale: true,
-                ..self.previous_key_file.as_ref().ok_or_else(missing)?.unwrap(tenant, wrapped)?
+                ..self.previous_key_file.as_ref().ok_or_else(no_key_file_error)?.unwrap(tenant, wrapped)?
             });
         };
         let response = EncryptResponse::decode(response).map_err(io::Error::other)?;
         let key = self.decrypt(tenant, response.clone())?;
-        Ok(UnwrappedKey { key, stale: self.newest_key().is_some_and(|newest| newest != response.key_id) })
+        Ok(UnwrappedKey { key, stale: self.newest_key_id().is_some_and(|newest| newest != response.key_id) })
     }
 
     fn refresh(&self) -> io::Result<()> {
         let status =
             self.call("be used", |mut client| async move { client.status(StatusRequest {}).await })?;
-        let id = key_id(status).map_err(|reason| self.failure("be used", &reason))?;
-        *self.newest_key.lock() = Some((id, Instant::now()));
+        let id = key_id_from_status(status).map_err(|reason| self.plugin_error("be used", &reason))?;
+        *self.cached_key_id.lock() = Some((id, Instant::now()));
         Ok(())
     }
 }
 
 /// Returns the key ID of a healthy plug-in, or a description of the problem.
-fn key_id(status: StatusResponse) -> Result<String, String> {
+fn key_id_from_status(status: StatusResponse) -> Result<String, String> {
     match (status.version.as_str(), status.healthz.as_str()) {
         ("v2" | "v2beta1", "ok") if status.key_id.is_empty() => Err("it reports no key ID".to_owned()),
         ("v2" | "v2beta1", "ok") => Ok(status.key_id),
@@ -180,7 +184,7 @@ fn key_id(status: StatusResponse) -> Result<String, String> {
     }
 }
 
-fn uid() -> String {
+fn new_request_uid() -> String {
     uuid::Uuid::new_v4().to_string()
 }
 
@@ -197,12 +201,12 @@ mod tests {
             ("v2", "sealed", "k1", Err("its health is \"sealed\"")),
             ("v1beta1", "ok", "k1", Err("its API version is \"v1beta1\", not v2")),
         ] {
-            let found = key_id(StatusResponse {
+            let actual = key_id_from_status(StatusResponse {
                 version: version.into(),
                 healthz: healthz.into(),
                 key_id: id.into(),
             });
-            assert_eq!(found.as_deref().map_err(String::as_str), expected);
+            assert_eq!(actual.as_deref().map_err(String::as_str), expected);
         }
     }
 
@@ -213,7 +217,7 @@ mod tests {
         let _silent = std::os::unix::net::UnixListener::bind(&socket).expect("a socket");
         let (kms, started) = (KmsKeyProvider::new(&socket, None).expect("a client"), Instant::now());
         for _ in 0..20 {
-            let error = kms.wrap(TenantId::generate(), &[0; 32]).expect_err("the plug-in does not respond");
+            let error = kms.wrap(ClusterId::generate(), &[0; 32]).expect_err("the plug-in does not respond");
             assert!(error.to_string().contains("kms.sock cannot encrypt: no response"), "{error}");
         }
         assert!(started.elapsed() < TIMEOUT * 10);

@@ -49,11 +49,11 @@ impl DamagedFrame {
 /// Returns the offsets and groups of the bad frames that exactly fill `gap`, or `None` if their lengths do
 /// not add up.
 pub(crate) fn attribute_frames(gap: &[u8]) -> Option<Vec<(usize, GroupId)>> {
-    let (mut owners, mut at) = (Vec::new(), 0);
-    while at < gap.len() {
-        let (group, size) = frame::peek_unverified(&gap[at..])?;
-        owners.push((at, group));
-        at += size;
+    let (mut owners, mut offset) = (Vec::new(), 0);
+    while offset < gap.len() {
+        let (group, size) = frame::peek_unverified(&gap[offset..])?;
+        owners.push((offset, group));
+        offset += size;
     }
-    (at == gap.len() && at > 0).then_some(owners)
+    (offset == gap.len() && offset > 0).then_some(owners)
 }

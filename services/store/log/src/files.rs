@@ -125,9 +125,9 @@ fn acquire_lock(lock: fs::File, directory: &Path, operation: FlockOperation) -> 
 impl FileSystem for OsFiles {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for item in fs::read_dir(&self.directory)? {
+        for entry in fs::read_dir(&self.directory)? {
             // The store never creates names that are not UTF-8.
-            if let Ok(name) = item?.file_name().into_string()
+            if let Ok(name) = entry?.file_name().into_string()
                 && name != LOCK_FILE
             {
                 names.push(name);
@@ -185,16 +185,16 @@ struct OsFile(fs::File);
 
 impl StorageFile for OsFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut done = 0;
-        while done < buffer.len() {
-            match self.0.read_at(&mut buffer[done..], offset + done as u64) {
+        let mut total_read = 0;
+        while total_read < buffer.len() {
+            match self.0.read_at(&mut buffer[total_read..], offset + total_read as u64) {
                 Ok(0) => break,
-                Ok(read) => done += read,
+                Ok(bytes_read) => total_read += bytes_read,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(done)
+        Ok(total_read)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {

@@ -91,7 +91,7 @@ pub(crate) struct FrameHeader {
 }
 
 /// Returns the size in bytes of a frame with a body of `length` bytes.
-pub(crate) const fn size_of(length: usize) -> usize {
+pub(crate) const fn frame_size(length: usize) -> usize {
     (HEADER_BYTES + length).next_multiple_of(ALIGN)
 }
 
@@ -111,7 +111,7 @@ pub(crate) fn write(buffer: &mut Vec<u8>, seed: u32, header: &FrameHeader, body:
     buffer.extend_from_slice(body);
     let sum = checksum(seed, &buffer[start..]);
     buffer[start + 4..start + 8].copy_from_slice(&sum.to_le_bytes());
-    buffer.resize(start + size_of(body.len()), 0);
+    buffer.resize(start + frame_size(body.len()), 0);
 }
 
 fn checksum(seed: u32, frame: &[u8]) -> u32 {
@@ -128,7 +128,7 @@ pub(crate) const UNKNOWN_KIND: &str = "a frame of unknown kind";
 pub(crate) fn peek_unverified(bytes: &[u8]) -> Option<(GroupId, usize)> {
     let header = bytes.get(..HEADER_BYTES).filter(|header| header[8..10] == MAGIC.to_le_bytes())?;
     let length = u32::from_le_bytes(*header.first_chunk()?);
-    Some((GroupId(*header[24..].first_chunk()?), size_of(length as usize)))
+    Some((GroupId(*header[24..].first_chunk()?), frame_size(length as usize)))
 }
 
 /// Parses the frame at the start of `bytes`. The error describes why there is no valid frame.
@@ -136,8 +136,10 @@ pub(crate) fn read(bytes: &[u8], seed: u32) -> Result<(FrameHeader, &[u8]), &'st
     if bytes.len() < HEADER_BYTES {
         return Err("too few bytes for a frame");
     }
-    let u32_at = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
-    let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
+    let u32_at =
+        |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"));
+    let u64_at =
+        |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"));
     if u16::from_le_bytes([bytes[8], bytes[9]]) != MAGIC {
         return Err("no frame");
     }
@@ -164,11 +166,11 @@ pub(crate) fn read(bytes: &[u8], seed: u32) -> Result<(FrameHeader, &[u8]), &'st
 /// Finds valid frames at any aligned offset in `bytes`. Used to distinguish a torn tail from damage.
 pub(crate) fn scan(bytes: &[u8], seed: u32) -> impl Iterator<Item = (usize, FrameHeader)> + '_ {
     let magic = MAGIC.to_le_bytes();
-    (0..bytes.len().saturating_sub(HEADER_BYTES - 1)).step_by(ALIGN).filter_map(move |at| {
-        if bytes[at + 8..at + 10] != magic {
+    (0..bytes.len().saturating_sub(HEADER_BYTES - 1)).step_by(ALIGN).filter_map(move |offset| {
+        if bytes[offset + 8..offset + 10] != magic {
             return None;
         }
-        read(&bytes[at..], seed).ok().map(|(header, _)| (at, header))
+        read(&bytes[offset..], seed).ok().map(|(header, _)| (offset, header))
     })
 }
 
@@ -193,13 +195,13 @@ mod tests {
             let body: Vec<u8> = (0..length).map(|i| i as u8).collect();
             let mut bytes = Vec::new();
             write(&mut bytes, 42, &header(), &body);
-            assert_eq!(bytes.len(), size_of(length));
+            assert_eq!(bytes.len(), frame_size(length));
             assert_eq!(read(&bytes, 42), Ok((header(), &body[..])));
             assert!(read(&bytes, 43).is_err(), "another segment's frame");
             for bit in 0..(HEADER_BYTES + length) * 8 {
-                let mut bad = bytes.clone();
-                bad[bit / 8] ^= 1 << (bit % 8);
-                assert!(read(&bad, 42).is_err(), "bit {bit} of a frame with {length} bytes");
+                let mut corrupted = bytes.clone();
+                corrupted[bit / 8] ^= 1 << (bit % 8);
+                assert!(read(&corrupted, 42).is_err(), "bit {bit} of a frame with {length} bytes");
             }
             for cut in 0..HEADER_BYTES + length {
                 assert!(read(&bytes[..cut], 42).is_err(), "cut at {cut}");

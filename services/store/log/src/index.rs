@@ -61,28 +61,28 @@ pub(crate) struct IndexedRecord {
 #[derive(Clone, Debug)]
 pub(crate) struct MetadataRecord {
     pub(crate) value: Bytes,
-    pub(crate) slot: IndexedRecord,
+    pub(crate) indexed: IndexedRecord,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct GroupIndex {
-    pub(crate) first: u64,
+    pub(crate) first_index: u64,
     pub(crate) entries: VecDeque<IndexedRecord>,
     pub(crate) bytes: u64,
     pub(crate) purged: Option<(LogPosition, IndexedRecord)>,
     pub(crate) metadata: BTreeMap<u8, MetadataRecord>,
     /// Bodies of entries that are not on disk yet, by ticket.
-    pub(crate) queued: HashMap<u64, Bytes>,
+    pub(crate) queued_bodies: HashMap<u64, Bytes>,
     /// The first entry that was missing during recovery.
     pub(crate) first_missing: Option<u64>,
 }
 
 impl GroupIndex {
     pub(crate) fn state(&self) -> GroupState {
-        let last = self
-            .entries
-            .back()
-            .map(|slot| LogPosition { term: slot.term, index: self.first + self.entries.len() as u64 - 1 });
+        let last = self.entries.back().map(|record| LogPosition {
+            term: record.term,
+            index: self.first_index + self.entries.len() as u64 - 1,
+        });
         GroupState {
             purged: self.purged.map(|(position, _)| position),
             last,
@@ -91,12 +91,12 @@ impl GroupIndex {
         }
     }
 
-    pub(crate) fn slot(&self, index: u64) -> Option<&IndexedRecord> {
-        self.entries.get(usize::try_from(index.checked_sub(self.first)?).ok()?)
+    pub(crate) fn entry_record(&self, index: u64) -> Option<&IndexedRecord> {
+        self.entries.get(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
     }
 
-    pub(crate) fn slot_mut(&mut self, index: u64) -> Option<&mut IndexedRecord> {
-        self.entries.get_mut(usize::try_from(index.checked_sub(self.first)?).ok()?)
+    pub(crate) fn entry_record_mut(&mut self, index: u64) -> Option<&mut IndexedRecord> {
+        self.entries.get_mut(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
     }
 }
 
@@ -110,15 +110,17 @@ pub(crate) struct LogIndex {
 
 impl LogIndex {
     pub(crate) fn group(&self, group: GroupId) -> Result<Option<&GroupIndex>, LogError> {
-        let found = self.groups.get(&group);
-        if let Some(record) = found.and_then(|found| found.metadata.get(&damage::METADATA_SLOT)) {
+        let group_index = self.groups.get(&group);
+        if let Some(record) =
+            group_index.and_then(|group_index| group_index.metadata.get(&damage::METADATA_SLOT))
+        {
             return Err(DamagedFrame::decode(&record.value).into_error());
         }
-        match found {
+        match group_index {
             Some(GroupIndex { first_missing: Some(index), .. }) => {
                 Err(LogError::MissingEntry { group, index: *index })
             }
-            found => Ok(found),
+            group_index => Ok(group_index),
         }
     }
 
@@ -127,26 +129,26 @@ impl LogIndex {
         self.last_ticket
     }
 
-    fn mark_dead(&self, slot: &IndexedRecord) {
-        if let RecordLocation::Disk { segment, .. } = slot.location
+    fn mark_dead(&self, record: &IndexedRecord) {
+        if let RecordLocation::Disk { segment, .. } = record.location
             && let Some(segment) = self.segments.get(&segment)
         {
-            segment.sub_live(slot.size as usize);
+            segment.sub_live(record.size as usize);
         }
     }
 
-    fn mark_all_dead(&self, slots: impl IntoIterator<Item = IndexedRecord>) {
-        slots.into_iter().for_each(|slot| self.mark_dead(&slot));
+    fn mark_all_dead(&self, records: impl IntoIterator<Item = IndexedRecord>) {
+        records.into_iter().for_each(|record| self.mark_dead(&record));
     }
 
     /// Queues an entry after the newest one and returns its ticket. The caller has checked that the index is
     /// contiguous.
     pub(crate) fn append(&mut self, id: GroupId, position: LogPosition, body: Bytes) -> u64 {
         let ticket = self.next_ticket();
-        let size = frame::size_of(body.len());
+        let size = frame::frame_size(body.len());
         let group = self.groups.entry(id).or_default();
         if group.entries.is_empty() {
-            group.first = position.index;
+            group.first_index = position.index;
         }
         group.bytes += size as u64;
         group.entries.push_back(IndexedRecord {
@@ -154,26 +156,30 @@ impl LogIndex {
             location: RecordLocation::Queued(ticket),
             size: size as u32,
         });
-        group.queued.insert(ticket, body);
+        group.queued_bodies.insert(ticket, body);
         ticket
     }
 
     pub(crate) fn set_metadata(&mut self, id: GroupId, metadata_slot: u8, value: Bytes) -> u64 {
         let ticket = self.next_ticket();
-        let size = frame::size_of(value.len()) as u32;
-        let slot = IndexedRecord { term: 0, location: RecordLocation::Queued(ticket), size };
-        let old =
-            self.groups.entry(id).or_default().metadata.insert(metadata_slot, MetadataRecord { value, slot });
-        self.mark_all_dead(old.map(|record| record.slot));
+        let size = frame::frame_size(value.len()) as u32;
+        let indexed = IndexedRecord { term: 0, location: RecordLocation::Queued(ticket), size };
+        let old = self
+            .groups
+            .entry(id)
+            .or_default()
+            .metadata
+            .insert(metadata_slot, MetadataRecord { value, indexed });
+        self.mark_all_dead(old.map(|record| record.indexed));
         ticket
     }
 
     /// Drops entries from `from` on.
     pub(crate) fn truncate(&mut self, id: GroupId, from: u64) {
         let Some(group) = self.groups.get_mut(&id) else { return };
-        let keep = usize::try_from(from.saturating_sub(group.first)).unwrap_or(usize::MAX);
+        let keep_count = usize::try_from(from.saturating_sub(group.first_index)).unwrap_or(usize::MAX);
         let mut removed = Vec::new();
-        while group.entries.len() > keep {
+        while group.entries.len() > keep_count {
             removed.extend(group.entries.pop_back());
         }
         group.account_for_removed(&removed);
@@ -185,22 +191,22 @@ impl LogIndex {
         let ticket = self.next_ticket();
         let group = self.groups.entry(id).or_default();
         let mut removed = Vec::new();
-        while group.first <= to.index
-            && let Some(slot) = group.entries.pop_front()
+        while group.first_index <= to.index
+            && let Some(record) = group.entries.pop_front()
         {
-            group.first += 1;
-            removed.push(slot);
+            group.first_index += 1;
+            removed.push(record);
         }
         group.account_for_removed(&removed);
         // Release unused capacity, because there are many idle groups.
         group.entries.shrink_to(group.entries.len() * 2);
-        let slot = IndexedRecord {
+        let record = IndexedRecord {
             term: to.term,
             location: RecordLocation::Queued(ticket),
-            size: frame::size_of(0) as u32,
+            size: frame::frame_size(0) as u32,
         };
-        let old = group.purged.replace((to, slot));
-        removed.extend(old.map(|(_, slot)| slot));
+        let old = group.purged.replace((to, record));
+        removed.extend(old.map(|(_, record)| record));
         self.mark_all_dead(removed);
         ticket
     }
@@ -209,8 +215,8 @@ impl LogIndex {
         let Some(group) = self.groups.remove(&id) else { return };
         self.groups.shrink_to(self.groups.len() * 2);
         self.mark_all_dead(group.entries.iter().copied());
-        self.mark_all_dead(group.metadata.values().map(|record| record.slot));
-        self.mark_all_dead(group.purged.map(|(_, slot)| slot));
+        self.mark_all_dead(group.metadata.values().map(|metadata| metadata.indexed));
+        self.mark_all_dead(group.purged.map(|(_, indexed)| indexed));
     }
 
     /// Records where the writer stored a record. Does nothing if the record was deleted or replaced in the
@@ -224,21 +230,21 @@ impl LogIndex {
         offset: u32,
     ) {
         let Some(group) = self.groups.get_mut(&id) else { return };
-        let slot = match record_id {
-            RecordId::Entry(index) => group.slot_mut(index),
+        let indexed = match record_id {
+            RecordId::Entry(index) => group.entry_record_mut(index),
             RecordId::Metadata(metadata_slot) => {
-                group.metadata.get_mut(&metadata_slot).map(|record| &mut record.slot)
+                group.metadata.get_mut(&metadata_slot).map(|record| &mut record.indexed)
             }
-            RecordId::Purge => group.purged.as_mut().map(|(_, slot)| slot),
+            RecordId::Purge => group.purged.as_mut().map(|(_, indexed)| indexed),
         };
-        let live_size = slot.filter(|slot| slot.location == old_location).map(|slot| {
-            slot.location = RecordLocation::Disk { segment: segment.number, offset };
-            slot.size
+        let live_size = indexed.filter(|indexed| indexed.location == old_location).map(|indexed| {
+            indexed.location = RecordLocation::Disk { segment: segment.number, offset };
+            indexed.size
         });
         if let RecordLocation::Queued(ticket) = old_location {
-            group.queued.remove(&ticket);
-            if group.queued.is_empty() {
-                group.queued.shrink_to_fit();
+            group.queued_bodies.remove(&ticket);
+            if group.queued_bodies.is_empty() {
+                group.queued_bodies.shrink_to_fit();
             }
         }
         if let Some(size) = live_size {
@@ -252,16 +258,16 @@ impl LogIndex {
     }
 
     /// Returns all live records in a segment. They must be copied forward before the file can be freed.
-    pub(crate) fn live_in(&self, segment: u32) -> Vec<LiveRecord> {
-        let is_in_segment = |slot: &IndexedRecord| matches!(slot.location, RecordLocation::Disk { segment: at, .. } if at == segment);
+    pub(crate) fn live_records_in(&self, segment: u32) -> Vec<LiveRecord> {
+        let is_in_segment = |indexed: &IndexedRecord| matches!(indexed.location, RecordLocation::Disk { segment: number, .. } if number == segment);
         let mut live = Vec::new();
         for (id, group) in &self.groups {
-            let mut add_if_in_segment = |record_id, slot: &IndexedRecord, index, value: Option<&Bytes>| {
-                if is_in_segment(slot) {
+            let mut add_if_in_segment = |record_id, indexed: &IndexedRecord, index, value: Option<&Bytes>| {
+                if is_in_segment(indexed) {
                     live.push(LiveRecord {
                         group: *id,
                         record_id,
-                        slot: *slot,
+                        indexed: *indexed,
                         index,
                         value: value.cloned(),
                     });
@@ -270,16 +276,16 @@ impl LogIndex {
             for (metadata_slot, record) in &group.metadata {
                 add_if_in_segment(
                     RecordId::Metadata(*metadata_slot),
-                    &record.slot,
+                    &record.indexed,
                     u64::from(*metadata_slot),
                     Some(&record.value),
                 );
             }
-            if let Some((position, slot)) = &group.purged {
-                add_if_in_segment(RecordId::Purge, slot, position.index, Some(&Bytes::new()));
+            if let Some((position, indexed)) = &group.purged {
+                add_if_in_segment(RecordId::Purge, indexed, position.index, Some(&Bytes::new()));
             }
-            for (index, slot) in (group.first..).zip(&group.entries) {
-                add_if_in_segment(RecordId::Entry(index), slot, index, None);
+            for (index, indexed) in (group.first_index..).zip(&group.entries) {
+                add_if_in_segment(RecordId::Entry(index), indexed, index, None);
             }
         }
         live
@@ -292,10 +298,10 @@ impl LogIndex {
 
 impl GroupIndex {
     fn account_for_removed(&mut self, removed: &[IndexedRecord]) {
-        for slot in removed {
-            self.bytes -= u64::from(slot.size);
-            if let RecordLocation::Queued(ticket) = slot.location {
-                self.queued.remove(&ticket);
+        for record in removed {
+            self.bytes -= u64::from(record.size);
+            if let RecordLocation::Queued(ticket) = record.location {
+                self.queued_bodies.remove(&ticket);
             }
         }
     }
@@ -313,7 +319,7 @@ pub(crate) enum RecordId {
 pub(crate) struct LiveRecord {
     pub(crate) group: GroupId,
     pub(crate) record_id: RecordId,
-    pub(crate) slot: IndexedRecord,
+    pub(crate) indexed: IndexedRecord,
     pub(crate) index: u64,
     pub(crate) value: Option<Bytes>,
 }

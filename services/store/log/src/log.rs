@@ -13,12 +13,12 @@ use crate::damage;
 use crate::files::FileSystem;
 use crate::frame::{self, FrameKind, GroupId};
 use crate::index::{GroupState, LogIndex, LogPosition, RecordId, RecordLocation};
-use crate::pace::{self, SyncLatency, WriterWaiter};
 use crate::queue::WriteQueue;
 use crate::recover::{self, LogTail};
 use crate::reserve::DiskReserve;
 use crate::segment::LogSegment;
 use crate::writer::{self, LogWriter};
+use crate::writer_waiter::{self, SyncLatency, WriterWaiter};
 use crate::{DiskFailure, LogError};
 
 /// Size settings of the log.
@@ -71,7 +71,7 @@ pub enum SyncUrgency {
 /// [`WriteAheadLog::report_space_shortage`].
 #[derive(Clone)]
 pub struct SpaceShortageGuard {
-    _counted: Arc<()>,
+    _shortage_ref: Arc<()>,
 }
 
 /// Statistics of the log. Counters start at zero when it is opened.
@@ -126,7 +126,7 @@ pub(crate) struct LogInner {
     pub(crate) config: LogConfig,
     pub(crate) reserve: DiskReserve,
     /// Every [`SpaceShortageGuard`] holds a clone.
-    pub(crate) shortages: Arc<()>,
+    pub(crate) shortage_refs: Arc<()>,
 }
 
 impl LogInner {
@@ -145,7 +145,7 @@ impl LogInner {
                 error = %base_error::chain(&damage.into_error()),
                 "the log of one group is damaged"
             );
-            let frames = vec![index_change(&mut state.index, group, marker)];
+            let frames = vec![apply_to_index(&mut state.index, group, marker)];
             state.queue.push(group, WriteRequest { frames, done: None });
         }
         let shared = LogInner {
@@ -153,7 +153,7 @@ impl LogInner {
             waiter,
             failure: watch::Sender::new(None),
             config,
-            shortages: Arc::default(),
+            shortage_refs: Arc::default(),
             reserve: DiskReserve::load(files, u64::from(config.segment_bytes)),
         };
         Ok((Arc::new(shared), recovered.tail))
@@ -185,12 +185,12 @@ impl WriteAheadLog {
     pub fn open(files: Arc<dyn FileSystem>, config: LogConfig) -> Result<WriteAheadLog, LogError> {
         let (shared, tail) = LogInner::recover(&files, config, WriterWaiter::thread())?;
         let writer = LogWriter::new(shared.clone(), files, tail)?;
-        let watched = shared.clone();
+        let panic_state = shared.clone();
         let handle = std::thread::Builder::new()
             .name("store-log".into())
             .spawn(move || {
-                let _guard = FailOnPanic(watched);
-                pace::run_on_this_thread(writer.run());
+                let _guard = FailOnPanic(panic_state);
+                writer_waiter::run_on_this_thread(writer.run());
             })
             .map_err(|error| LogError::io("start the writer of", "the log", error))?;
         let thread = WriterThread { shared: shared.clone(), handle: Mutex::new(Some(handle)) };
@@ -263,9 +263,9 @@ impl WriteAheadLog {
         if state.closing {
             return Err(LogError::Closed);
         }
-        self.check(&state.index, group, &changes)?;
+        self.validate_changes(&state.index, group, &changes)?;
         let frames =
-            changes.into_iter().map(|change| index_change(&mut state.index, group, change)).collect();
+            changes.into_iter().map(|change| apply_to_index(&mut state.index, group, change)).collect();
         // If an urgent write is queued, the writer has already been woken.
         let needs_wake = !state.urgent;
         state.queue.push(group, WriteRequest { frames, done: Some(Box::new(done)) });
@@ -289,20 +289,26 @@ impl WriteAheadLog {
 
     /// Waits until every readable entry of the group is durable. Usually returns immediately.
     pub async fn wait_synced(&self, group: GroupId) -> Result<(), LogError> {
-        let queued =
-            self.shared.state.lock().index.groups.get(&group).is_some_and(|found| !found.queued.is_empty());
-        if queued { self.commit(group, Vec::new()).await } else { Ok(()) }
+        let has_queued = self
+            .shared
+            .state
+            .lock()
+            .index
+            .groups
+            .get(&group)
+            .is_some_and(|group_index| !group_index.queued_bodies.is_empty());
+        if has_queued { self.commit(group, Vec::new()).await } else { Ok(()) }
     }
 
     /// Returns the stored entries with indexes in `range`, in order and without gaps.
     pub fn read(&self, group: GroupId, range: Range<u64>) -> Result<Vec<LogRecord>, LogError> {
         let mut records = Vec::new();
-        let mut next = range.start;
+        let mut next_index = range.start;
         loop {
-            let located = self.locate_entries(group, next..range.end)?;
+            let located = self.locate_entries(group, next_index..range.end)?;
             let Some((first, _, _)) = located.first() else { return Ok(records) };
             // A concurrent purge may have removed entries. Stop here rather than return a gap.
-            if !records.is_empty() && first.index != next {
+            if !records.is_empty() && first.index != next_index {
                 return Ok(records);
             }
             for (position, source, location) in located {
@@ -321,7 +327,7 @@ impl WriteAheadLog {
                         }
                     },
                 };
-                next = position.index + 1;
+                next_index = position.index + 1;
                 records.push(LogRecord { position, body });
             }
         }
@@ -342,7 +348,7 @@ impl WriteAheadLog {
     /// it can reuse segments, and would accumulate more data than any checkpoint could write.
     #[must_use]
     pub fn report_space_shortage(&self) -> SpaceShortageGuard {
-        let shortage = SpaceShortageGuard { _counted: self.shared.shortages.clone() };
+        let shortage = SpaceShortageGuard { _shortage_ref: self.shared.shortage_refs.clone() };
         self.shared.state.lock().short_of_space = true;
         self.shared.waiter.wake();
         shortage
@@ -387,13 +393,18 @@ impl WriteAheadLog {
         self.thread.stop();
     }
 
-    fn check(&self, index: &LogIndex, group: GroupId, changes: &[LogChange]) -> Result<(), LogError> {
+    fn validate_changes(
+        &self,
+        index: &LogIndex,
+        group: GroupId,
+        changes: &[LogChange],
+    ) -> Result<(), LogError> {
         let limit = self.max_record_bytes();
         let mut state = match changes.first() {
             Some(LogChange::Remove) => GroupState::default(),
             _ => index.group(group)?.map(|group| group.state()).unwrap_or_default(),
         };
-        let mut first = index.groups.get(&group).map_or(0, |group| group.first);
+        let mut first_index = index.groups.get(&group).map_or(0, |group| group.first_index);
         for change in changes {
             match change {
                 LogChange::Append(LogRecord { position, body }) => {
@@ -405,7 +416,7 @@ impl WriteAheadLog {
                         return Err(LogError::UnexpectedIndex { group, expected, given: position.index });
                     }
                     if state.last.is_none() {
-                        first = position.index;
+                        first_index = position.index;
                     }
                     state.last = Some(*position);
                 }
@@ -417,8 +428,8 @@ impl WriteAheadLog {
                 LogChange::TruncateFrom(from) => {
                     // The term is irrelevant for the next expected index.
                     state.last = state.last.and_then(|last| match from.checked_sub(1) {
-                        Some(before) if before >= first => {
-                            Some(LogPosition { index: last.index.min(before), ..last })
+                        Some(last_kept) if last_kept >= first_index => {
+                            Some(LogPosition { index: last.index.min(last_kept), ..last })
                         }
                         _ => None,
                     });
@@ -439,14 +450,14 @@ impl WriteAheadLog {
         range: Range<u64>,
     ) -> Result<Vec<(LogPosition, EntrySource, RecordLocation)>, LogError> {
         let state = self.shared.state.lock();
-        let Some(found) = state.index.group(group)? else { return Ok(Vec::new()) };
-        let from = range.start.max(found.first);
-        let to = range.end.min(found.first + found.entries.len() as u64);
+        let Some(group_index) = state.index.group(group)? else { return Ok(Vec::new()) };
+        let from = range.start.max(group_index.first_index);
+        let to = range.end.min(group_index.first_index + group_index.entries.len() as u64);
         let mut located = Vec::with_capacity(to.saturating_sub(from) as usize);
         for index in from..to {
-            let Some(slot) = found.slot(index) else { break };
-            let source = match slot.location {
-                RecordLocation::Queued(ticket) => match found.queued.get(&ticket) {
+            let Some(record) = group_index.entry_record(index) else { break };
+            let source = match record.location {
+                RecordLocation::Queued(ticket) => match group_index.queued_bodies.get(&ticket) {
                     Some(body) => EntrySource::Memory(body.clone()),
                     None => break,
                 },
@@ -455,7 +466,7 @@ impl WriteAheadLog {
                     None => break,
                 },
             };
-            located.push((LogPosition { term: slot.term, index }, source, slot.location));
+            located.push((LogPosition { term: record.term, index }, source, record.location));
         }
         Ok(located)
     }
@@ -466,8 +477,15 @@ enum EntrySource {
     Disk(Arc<LogSegment>, u32),
 }
 
-fn index_change(index: &mut LogIndex, group: GroupId, change: LogChange) -> PendingFrame {
-    let pending = |kind, term, at, body, record| PendingFrame { kind, group, term, index: at, body, record };
+fn apply_to_index(index: &mut LogIndex, group: GroupId, change: LogChange) -> PendingFrame {
+    let pending = |kind, term, frame_index, body, record| PendingFrame {
+        kind,
+        group,
+        term,
+        index: frame_index,
+        body,
+        record,
+    };
     match change {
         LogChange::Append(LogRecord { position, body }) => {
             let ticket = index.append(group, position, body.clone());
@@ -507,19 +525,19 @@ pub(crate) fn read_entry(
         offset: u64::from(offset),
         reason: reason.to_owned(),
     };
-    let io = |error| LogError::io("read", &segment.path, error);
+    let read_error = |error| LogError::io("read", &segment.path, error);
     let offset_bytes = u64::from(offset);
     let mut head = [0; frame::HEADER_BYTES];
-    if segment.file.read_at(offset_bytes, &mut head).map_err(io)? < frame::HEADER_BYTES {
+    if segment.file.read_at(offset_bytes, &mut head).map_err(read_error)? < frame::HEADER_BYTES {
         return Err(corrupt("the frame is truncated"));
     }
     let length = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
-    let max_length = segment.file.length().map_err(io)?.saturating_sub(offset_bytes);
+    let max_length = segment.file.length().map_err(read_error)?.saturating_sub(offset_bytes);
     if (frame::HEADER_BYTES + length) as u64 > max_length {
         return Err(corrupt("a frame longer than its segment"));
     }
     let mut bytes = vec![0; frame::HEADER_BYTES + length];
-    if segment.file.read_at(offset_bytes, &mut bytes).map_err(io)? < bytes.len() {
+    if segment.file.read_at(offset_bytes, &mut bytes).map_err(read_error)? < bytes.len() {
         return Err(corrupt("the frame is truncated"));
     }
     let (header, body) = frame::read(&bytes, segment.seed).map_err(corrupt)?;

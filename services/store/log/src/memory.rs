@@ -71,33 +71,33 @@ impl MemoryFiles {
     /// Returns a copy of the disk as it would be after a power loss now. `self` is unchanged.
     pub fn crash(&self, crash: CrashMode) -> MemoryFiles {
         let disk = self.disk.lock();
-        let mut after = MemoryDisk::default();
+        let mut crashed_disk = MemoryDisk::default();
         for (name, content) in &disk.files {
             let content = content.lock();
             let mut durable = content.durable.clone();
-            let mut passed = 0;
-            for (at, bytes) in &content.pending {
+            let mut byte_number = 0;
+            for (position, bytes) in &content.pending {
                 for (offset, byte) in bytes.iter().enumerate() {
                     let survives = match crash {
                         CrashMode::Lost => false,
                         CrashMode::Kept => true,
-                        CrashMode::Torn { bytes } => passed < bytes,
-                        CrashMode::Reordered { bytes } => passed >= bytes,
+                        CrashMode::Torn { bytes } => byte_number < bytes,
+                        CrashMode::Reordered { bytes } => byte_number >= bytes,
                     };
-                    passed += 1;
+                    byte_number += 1;
                     if survives {
-                        let at = at + offset;
-                        if durable.len() <= at {
-                            durable.resize(at + 1, 0);
+                        let position = position + offset;
+                        if durable.len() <= position {
+                            durable.resize(position + 1, 0);
                         }
-                        durable[at] = *byte;
+                        durable[position] = *byte;
                     }
                 }
             }
             let content = FileContent { current: durable.clone(), durable, pending: Vec::new() };
-            after.files.insert(name.clone(), Arc::new(Mutex::new(content)));
+            crashed_disk.files.insert(name.clone(), Arc::new(Mutex::new(content)));
         }
-        MemoryFiles { disk: Arc::new(Mutex::new(after)) }
+        MemoryFiles { disk: Arc::new(Mutex::new(crashed_disk)) }
     }
 
     /// Silently changes a file's bytes, as a failing disk does.
@@ -169,15 +169,15 @@ struct MemoryFile {
 impl StorageFile for MemoryFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let content = self.content.lock();
-        let from = content.current.get(offset as usize..).unwrap_or_default();
-        let length = from.len().min(buffer.len());
-        buffer[..length].copy_from_slice(&from[..length]);
+        let available = content.current.get(offset as usize..).unwrap_or_default();
+        let length = available.len().min(buffer.len());
+        buffer[..length].copy_from_slice(&available[..length]);
         Ok(length)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let short = self.disk.lock().faults.short_writes;
-        let written = short.map_or(bytes.len(), |max| max.min(bytes.len()));
+        let write_limit = self.disk.lock().faults.short_writes;
+        let written = write_limit.map_or(bytes.len(), |max| max.min(bytes.len()));
         let mut content = self.content.lock();
         let end = offset as usize + written;
         if content.current.len() < end {

@@ -18,8 +18,8 @@ const MAX_GROUP_BYTES: usize = 512 << 10;
 
 #[derive(Default)]
 pub(crate) struct WriteQueue {
-    waiting: HashMap<GroupId, VecDeque<WriteRequest>>,
-    /// The groups in `waiting`, in round-robin order.
+    requests_by_group: HashMap<GroupId, VecDeque<WriteRequest>>,
+    /// The groups in `requests_by_group`, in round-robin order.
     round_robin: VecDeque<GroupId>,
     /// The only group in the last batch, if it contained exactly one.
     last_sole_group: Option<GroupId>,
@@ -32,12 +32,12 @@ impl WriteQueue {
         self.round_robin.is_empty()
     }
 
-    pub(crate) fn push(&mut self, group: GroupId, work: WriteRequest) {
-        let waiting = self.waiting.entry(group).or_default();
+    pub(crate) fn push(&mut self, group: GroupId, request: WriteRequest) {
+        let waiting = self.requests_by_group.entry(group).or_default();
         if waiting.is_empty() {
             self.round_robin.push_back(group);
         }
-        waiting.push_back(work);
+        waiting.push_back(request);
     }
 
     /// Returns true if it is worth waiting for the next batch to fill: several groups are writing and there
@@ -52,10 +52,10 @@ impl WriteQueue {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for _ in 0..self.round_robin.len() {
             let Some(group) = self.round_robin.pop_front() else { break };
-            let mut waiting = self.waiting.remove(&group).unwrap_or_default();
+            let mut waiting = self.requests_by_group.remove(&group).unwrap_or_default();
             bytes += take_group_share(&mut waiting, &mut batch);
             if !waiting.is_empty() {
-                self.waiting.insert(group, waiting);
+                self.requests_by_group.insert(group, waiting);
                 self.round_robin.push_back(group);
             }
             if bytes >= MAX_BATCH_BYTES {
@@ -77,17 +77,20 @@ impl WriteQueue {
 fn take_group_share(waiting: &mut VecDeque<WriteRequest>, batch: &mut Vec<WriteRequest>) -> usize {
     let mut bytes = 0;
     while bytes < MAX_GROUP_BYTES
-        && let Some(mut work) = waiting.pop_front()
+        && let Some(mut request) = waiting.pop_front()
     {
-        let mut taken = 0;
-        while taken < work.frames.len() && bytes < MAX_GROUP_BYTES {
-            bytes += frame::size_of(work.frames[taken].body.len());
-            taken += 1;
+        let mut frame_count = 0;
+        while frame_count < request.frames.len() && bytes < MAX_GROUP_BYTES {
+            bytes += frame::frame_size(request.frames[frame_count].body.len());
+            frame_count += 1;
         }
-        if taken < work.frames.len() {
-            waiting.push_front(WriteRequest { frames: work.frames.split_off(taken), done: work.done.take() });
+        if frame_count < request.frames.len() {
+            waiting.push_front(WriteRequest {
+                frames: request.frames.split_off(frame_count),
+                done: request.done.take(),
+            });
         }
-        batch.push(work);
+        batch.push(request);
     }
     bytes
 }
@@ -115,9 +118,9 @@ mod tests {
     fn check(queued: &[(char, u64)], expected: &[&str]) {
         let mut queue = WriteQueue::default();
         queued.iter().for_each(|(letter, frames)| push(&mut queue, *letter, *frames));
-        let show = |work: &WriteRequest| -> String {
-            let letters = work.frames.iter().map(|pending| char::from(pending.group.0[0]));
-            letters.chain(work.done.is_some().then_some('.')).collect()
+        let show = |request: &WriteRequest| -> String {
+            let letters = request.frames.iter().map(|pending| char::from(pending.group.0[0]));
+            letters.chain(request.done.is_some().then_some('.')).collect()
         };
         let batches: Vec<String> =
             queue.take_all().iter().map(|batch| batch.iter().map(show).collect()).collect();

@@ -47,9 +47,10 @@ pub(crate) fn recover(files: &dyn FileSystem, config: LogConfig) -> Result<Recov
     numbers.sort_unstable();
     let watermark = SyncWatermark::read(files);
     let before_a_gap = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]).map(|pair| &pair[0]);
-    let last_too_soon = numbers.last().filter(|last| watermark.is_some_and(|mark| mark.segment > **last));
-    if let Some(number) = before_a_gap.or(last_too_soon) {
-        let path = files.path(&segment::name(number + 1));
+    let last_before_watermark =
+        numbers.last().filter(|is_last| watermark.is_some_and(|mark| mark.segment > **is_last));
+    if let Some(number) = before_a_gap.or(last_before_watermark) {
+        let path = files.path(&segment::file_name(number + 1));
         return Err(LogError::Corrupt { path, offset: 0, reason: "the segment is missing".into() });
     }
     let mut replay = LogReplay { watermark, ..LogReplay::default() };
@@ -58,8 +59,8 @@ pub(crate) fn recover(files: &dyn FileSystem, config: LogConfig) -> Result<Recov
     for (position, number) in numbers.iter().enumerate() {
         let segment = Arc::new(LogSegment::open(files, *number)?);
         replay.index.segments.insert(*number, segment.clone());
-        let io = |error| LogError::io("read", &segment.path, error);
-        let length = usize::try_from(segment.file.length().map_err(io)?).unwrap_or(usize::MAX);
+        let read_error = |error| LogError::io("read", &segment.path, error);
+        let length = usize::try_from(segment.file.length().map_err(read_error)?).unwrap_or(usize::MAX);
         // Frame offsets have 32 bits, so a longer file cannot be a segment.
         if length > u32::MAX as usize {
             let (path, reason) =
@@ -74,17 +75,17 @@ pub(crate) fn recover(files: &dyn FileSystem, config: LogConfig) -> Result<Recov
             return Err(LogError::Corrupt { path: segment.path.clone(), offset: length as u64, reason });
         }
         bytes.resize(length, 0);
-        let read = segment.file.read_at(0, &mut bytes).map_err(io)?;
+        let read = segment.file.read_at(0, &mut bytes).map_err(read_error)?;
         bytes.truncate(read);
-        let last = position + 1 == numbers.len();
-        let (offset, sealed) = replay.replay_segment(&segment, &bytes, last)?;
+        let is_last = position + 1 == numbers.len();
+        let (offset, sealed) = replay.replay_segment(&segment, &bytes, is_last)?;
         tail = Some(LogTail { segment, offset, batch_start: replay.batch_start, sealed, next_batch: 0 });
     }
     let next_batch = replay.newest_batch + 1;
     if let Some(tail) = &mut tail {
         tail.next_batch = next_batch;
     }
-    let damaged = replay.damaged()?;
+    let damaged = replay.newly_damaged_groups()?;
     Ok(RecoveredLog { index: replay.finish(), tail, damaged })
 }
 
@@ -116,85 +117,95 @@ impl LogReplay {
         &mut self,
         segment: &LogSegment,
         bytes: &[u8],
-        last: bool,
+        is_last_segment: bool,
     ) -> Result<(u32, bool), LogError> {
-        let mut at = segment::HEADER_BYTES;
-        self.batch_start = at as u32;
+        let mut offset = segment::HEADER_BYTES;
+        self.batch_start = offset as u32;
         loop {
-            let read = frame::read(&bytes[at.min(bytes.len())..], segment.seed).and_then(|found| {
-                if found.0.batch < self.batch { Err("a frame older than its predecessor") } else { Ok(found) }
+            let read = frame::read(&bytes[offset.min(bytes.len())..], segment.seed).and_then(|parsed| {
+                if parsed.0.batch < self.batch {
+                    Err("a frame older than its predecessor")
+                } else {
+                    Ok(parsed)
+                }
             });
             let (header, body) = match read {
-                Ok(found) => found,
+                Ok(parsed) => parsed,
                 Err(reason) => {
-                    let Some(next) = self.skip_bad_frame(segment, bytes, at, last, reason)? else {
-                        return Ok((at as u32, false));
+                    let Some(next) = self.skip_bad_frame(segment, bytes, offset, is_last_segment, reason)?
+                    else {
+                        return Ok((offset as u32, false));
                     };
-                    at = next;
+                    offset = next;
                     continue;
                 }
             };
             (self.batch, self.batch_start) = (header.batch, header.batch_start);
             self.newest_batch = self.newest_batch.max(header.batch);
-            let size = frame::size_of(body.len());
+            let size = frame::frame_size(body.len());
             if header.kind == FrameKind::End {
-                return Ok(((at + size) as u32, true));
+                return Ok(((offset + size) as u32, true));
             }
-            let slot = IndexedRecord {
+            let indexed = IndexedRecord {
                 term: header.term,
-                location: RecordLocation::Disk { segment: segment.number, offset: at as u32 },
+                location: RecordLocation::Disk { segment: segment.number, offset: offset as u32 },
                 size: size as u32,
             };
-            self.apply(&header, slot, body);
-            at += size;
+            self.apply(&header, indexed, body);
+            offset += size;
         }
     }
 
-    /// Classifies the bad frame at `at`. Returns the offset at which reading continues, or `None` if the log
-    /// ends there.
+    /// Classifies the bad frame at `bad_offset`. Returns the offset at which reading continues, or `None` if
+    /// the log ends there.
     fn skip_bad_frame(
         &mut self,
         segment: &LogSegment,
         bytes: &[u8],
-        at: usize,
-        last: bool,
+        bad_offset: usize,
+        is_last_segment: bool,
         reason: &str,
     ) -> Result<Option<usize>, LogError> {
         let path = segment.path.clone();
         if reason == frame::UNKNOWN_KIND {
-            return Err(LogError::Format { path, detail: format!("{reason} at offset {at}") });
+            return Err(LogError::Format { path, detail: format!("{reason} at offset {bad_offset}") });
         }
-        let rest = &bytes[at.min(bytes.len())..];
-        let synced = |(_, header): (usize, frame::FrameHeader)| {
+        let rest = &bytes[bad_offset.min(bytes.len())..];
+        let proves_sync = |(_, header): (usize, frame::FrameHeader)| {
             self.newest_batch = self.newest_batch.max(header.batch);
-            header.batch_start as usize > at
+            header.batch_start as usize > bad_offset
         };
-        let is_followed = !last || frame::scan(rest, segment.seed).any(synced);
-        let synced_bytes = self.watermark.map_or(0, |mark| mark.synced_bytes_in(segment)).saturating_sub(at);
-        if !is_followed && synced_bytes == 0 {
+        let has_later_sync = !is_last_segment || frame::scan(rest, segment.seed).any(proves_sync);
+        let synced_bytes =
+            self.watermark.map_or(0, |mark| mark.synced_bytes_in(segment)).saturating_sub(bad_offset);
+        if !has_later_sync && synced_bytes == 0 {
             return Ok(None);
         }
         let next_frame = frame::scan(rest, segment.seed).next().map(|(offset, _)| offset);
         let to_watermark = Some(synced_bytes).filter(|bytes| (1..=rest.len()).contains(bytes));
         let gap = next_frame.into_iter().chain(to_watermark).min().unwrap_or(0);
         let Some(owners) = damage::attribute_frames(&rest[..gap]) else {
-            let proof = if last { "the watermark shows that it was synced" } else { "later segments exist" };
+            let proof = if is_last_segment {
+                "the watermark shows that it was synced"
+            } else {
+                "later segments exist"
+            };
             return Err(LogError::Corrupt {
                 path,
-                offset: at as u64,
+                offset: bad_offset as u64,
                 reason: format!("{reason}, and {proof}"),
             });
         };
         for (offset, group) in owners {
-            let damage = DamagedFrame { path: path.clone(), offset: (at + offset) as u64 };
+            let damage = DamagedFrame { path: path.clone(), offset: (bad_offset + offset) as u64 };
             self.groups.entry(group).or_default().damage.get_or_insert(damage);
         }
-        Ok(Some(at + gap))
+        Ok(Some(bad_offset + gap))
     }
 
     /// Returns the newly damaged groups. Fails if a group appears only in a bad frame, because the group ID
     /// itself is then corrupt.
-    fn damaged(&self) -> Result<Vec<(GroupId, DamagedFrame)>, LogError> {
+    fn newly_damaged_groups(&self) -> Result<Vec<(GroupId, DamagedFrame)>, LogError> {
         let mut damaged = Vec::new();
         for (group, replayed) in &self.groups {
             let Some(damage) = replayed.damage.clone() else { continue };
@@ -208,15 +219,15 @@ impl LogReplay {
         Ok(damaged)
     }
 
-    fn apply(&mut self, header: &frame::FrameHeader, slot: IndexedRecord, body: &[u8]) {
+    fn apply(&mut self, header: &frame::FrameHeader, indexed: IndexedRecord, body: &[u8]) {
         self.known_groups.insert(header.group);
         let replayed = self.groups.entry(header.group).or_default();
         match header.kind {
             FrameKind::Entry => {
-                replayed.entries.insert(header.index, slot);
+                replayed.entries.insert(header.index, indexed);
             }
             FrameKind::Metadata => {
-                let record = MetadataRecord { value: Bytes::copy_from_slice(body), slot };
+                let record = MetadataRecord { value: Bytes::copy_from_slice(body), indexed };
                 replayed.metadata.insert(header.index as u8, record);
             }
             FrameKind::Truncate => {
@@ -224,7 +235,7 @@ impl LogReplay {
             }
             FrameKind::Purge => {
                 replayed.entries = replayed.entries.split_off(&(header.index.saturating_add(1)));
-                replayed.purged = Some((LogPosition { term: header.term, index: header.index }, slot));
+                replayed.purged = Some((LogPosition { term: header.term, index: header.index }, indexed));
             }
             FrameKind::Remove => {
                 self.groups.remove(&header.group);
@@ -238,26 +249,26 @@ impl LogReplay {
             let purged = replayed.purged.map(|(position, _)| position);
             let first = purged.map_or(0, |position| position.index + 1);
             let mut group = GroupIndex {
-                first,
+                first_index: first,
                 purged: replayed.purged,
                 metadata: replayed.metadata,
                 ..GroupIndex::default()
             };
-            for (expected, (index, slot)) in (first..).zip(replayed.entries) {
+            for (expected, (index, indexed)) in (first..).zip(replayed.entries) {
                 if expected != index {
                     group.first_missing = Some(expected);
                     break;
                 }
-                group.bytes += u64::from(slot.size);
-                group.entries.push_back(slot);
+                group.bytes += u64::from(indexed.size);
+                group.entries.push_back(indexed);
             }
-            let metadata = group.metadata.values().map(|record| &record.slot);
-            let mark = group.purged.iter().map(|(_, slot)| slot);
-            for slot in group.entries.iter().chain(metadata).chain(mark) {
-                if let RecordLocation::Disk { segment, .. } = slot.location
+            let metadata = group.metadata.values().map(|record| &record.indexed);
+            let purge_marker = group.purged.iter().map(|(_, indexed)| indexed);
+            for indexed in group.entries.iter().chain(metadata).chain(purge_marker) {
+                if let RecordLocation::Disk { segment, .. } = indexed.location
                     && let Some(segment) = self.index.segments.get(&segment)
                 {
-                    segment.add_live(slot.size as usize);
+                    segment.add_live(indexed.size as usize);
                 }
             }
             self.index.groups.insert(id, group);

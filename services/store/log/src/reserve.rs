@@ -27,8 +27,8 @@ pub(crate) struct DiskReserve {
 impl DiskReserve {
     /// Loads the size of the existing reserve file.
     pub(crate) fn load(files: &Arc<dyn FileSystem>, target_bytes: u64) -> DiskReserve {
-        let found = files.open(RESERVE_FILE).and_then(|file| file.length()).ok();
-        let bytes = found.filter(|bytes| *bytes >= target_bytes / 2).unwrap_or(0).into();
+        let existing_bytes = files.open(RESERVE_FILE).and_then(|file| file.length()).ok();
+        let bytes = existing_bytes.filter(|bytes| *bytes >= target_bytes / 2).unwrap_or(0).into();
         DiskReserve { files: Arc::downgrade(files), target_bytes, bytes, allocating: Mutex::default() }
     }
 
@@ -58,11 +58,11 @@ impl DiskReserve {
     /// Grows the reserve as far as the disk allows, in steps of one eighth, starting at half the target size.
     pub(crate) fn refill(&self, _allocating: &MutexGuard<'_, ()>) {
         let Some(files) = self.files.upgrade().filter(|_| self.bytes() < self.target_bytes) else { return };
-        let fits = |bytes: &u64| files.create(RESERVE_FILE, *bytes).is_ok();
+        let try_reserve = |bytes: &u64| files.create(RESERVE_FILE, *bytes).is_ok();
         let mut sizes = (4..=8).rev().map(|eighths| self.target_bytes * eighths / 8);
         // Try the smallest size first. On a full disk this function is called repeatedly, and one attempt is
         // then enough.
-        let bytes = if fits(&(self.target_bytes / 2)) { sizes.find(fits) } else { None };
+        let bytes = if try_reserve(&(self.target_bytes / 2)) { sizes.find(try_reserve) } else { None };
         self.bytes.store(bytes.unwrap_or(0), Ordering::Relaxed);
     }
 }

@@ -32,17 +32,18 @@ impl LogSegment {
 
     /// Reads and checks the header of an existing segment.
     pub(crate) fn open(files: &dyn FileSystem, number: u32) -> Result<LogSegment, LogError> {
-        let name = name(number);
+        let name = file_name(number);
         let path = files.path(&name);
         let file = files.open(&name).map_err(|error| LogError::io("open", &path, error))?;
         let mut header = [0; HEADER_BYTES];
-        let read = file.read_at(0, &mut header).map_err(|error| LogError::io("read", &path, error))?;
+        let bytes_read = file.read_at(0, &mut header).map_err(|error| LogError::io("read", &path, error))?;
         let corrupt =
             |reason: &str| LogError::Corrupt { path: path.clone(), offset: 0, reason: reason.into() };
-        if read < HEADER_BYTES || header[..8] != MAGIC {
+        if bytes_read < HEADER_BYTES || header[..8] != MAGIC {
             return Err(corrupt("no segment header"));
         }
-        let u32_at = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes"));
+        let u32_at =
+            |offset: usize| u32::from_le_bytes(header[offset..offset + 4].try_into().expect("four bytes"));
         if crc32fast::hash(&header[..28]) != u32_at(28) {
             return Err(corrupt("checksum mismatch in the segment header"));
         }
@@ -109,7 +110,7 @@ impl SpareSegment {
     /// Renames the file to its segment name. From then on, a bad header counts as damage and not as an
     /// incomplete creation.
     pub(crate) fn activate(self, files: &dyn FileSystem) -> io::Result<LogSegment> {
-        let name = name(self.number);
+        let name = file_name(self.number);
         files.rename(SPARE_FILE, &name)?;
         files.sync_directory()?;
         Ok(LogSegment::new(self.number, self.salt, self.file, files.path(&name)))
@@ -120,7 +121,7 @@ impl SpareSegment {
 /// syncs cheaper than on a new file. The rename is durable on return, because the next step overwrites the
 /// file.
 pub(crate) fn keep_for_recycling(files: &dyn FileSystem, number: u32) -> io::Result<()> {
-    files.rename(&name(number), RECYCLED_FILE)?;
+    files.rename(&file_name(number), RECYCLED_FILE)?;
     files.sync_directory()
 }
 
@@ -130,7 +131,7 @@ pub(crate) fn remove_recycled(files: &dyn FileSystem) -> io::Result<()> {
     files.sync_directory()
 }
 
-pub(crate) fn name(number: u32) -> String {
+pub(crate) fn file_name(number: u32) -> String {
     format!("{number:010}.segment")
 }
 

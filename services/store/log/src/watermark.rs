@@ -28,7 +28,7 @@ impl SyncWatermark {
     pub(crate) fn read(files: &dyn FileSystem) -> Option<SyncWatermark> {
         let mut bytes = [0; ENCODED_BYTES];
         files.open(WATERMARK_FILE).ok()?.read_at(0, &mut bytes).ok()?;
-        let [segment, seed, offset] = [0, 1, 2].map(|at| u32::from_le_bytes(bytes.as_chunks().0[at]));
+        let [segment, seed, offset] = [0, 1, 2].map(|index| u32::from_le_bytes(bytes.as_chunks().0[index]));
         let mark = SyncWatermark { segment, seed, offset };
         (mark.encode() == bytes).then_some(mark)
     }

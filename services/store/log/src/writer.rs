@@ -34,7 +34,7 @@ const LAZY_SYNC_DELAY: Duration = Duration::from_secs(1);
 /// Number of segments that are kept even if they contain little live data. Freeing them would cost more than
 /// it gains.
 const SLACK_SEGMENTS: u64 = 4;
-const END_SIZE: usize = frame::size_of(0);
+const END_MARKER_BYTES: usize = frame::frame_size(0);
 
 pub(crate) struct LogWriter {
     shared: Arc<LogInner>,
@@ -47,14 +47,14 @@ pub(crate) struct LogWriter {
     /// Set to false when a live record is unreadable, because freeing its segment would make the loss
     /// permanent.
     gc_enabled: bool,
-    next_number: u32,
+    next_segment_number: u32,
     next_batch: u64,
     buffer: Vec<u8>,
     /// Number of frames in the buffer.
     frames: u64,
     lazy_since: Option<Instant>,
     /// The time at which the last batch was taken.
-    batch_at: Instant,
+    last_batch_at: Instant,
 }
 
 struct ActiveSegment {
@@ -85,17 +85,17 @@ impl LogWriter {
             has_recycled_file: false,
             gc_enabled: true,
             frames: 0,
-            next_number: 1,
+            next_segment_number: 1,
             next_batch: 1,
             buffer: Vec::new(),
             lazy_since: None,
-            batch_at: Instant::now(),
+            last_batch_at: Instant::now(),
         };
         if let Some(tail) = tail {
-            make_durable(&*writer.files, &tail)
+            make_tail_durable(&*writer.files, &tail)
                 .map_err(|error| LogError::io("sync", &tail.segment.path, error))?;
             writer.watermark.raise(&tail.segment, tail.offset);
-            writer.next_number = tail.segment.number + 1;
+            writer.next_segment_number = tail.segment.number + 1;
             writer.next_batch = tail.next_batch;
             if !tail.sealed {
                 writer.active = Some(ActiveSegment { segment: tail.segment, offset: tail.offset });
@@ -108,7 +108,7 @@ impl LogWriter {
         }
         if writer.active.is_none() {
             writer.ensure_spare();
-            writer.try_advance()?;
+            writer.activate_spare()?;
         }
         writer.ensure_spare();
         Ok(writer)
@@ -129,7 +129,7 @@ impl LogWriter {
         let failed = state.failed.clone();
         let queue = state.queue.take_all();
         drop(state);
-        for done in queue.into_iter().flatten().filter_map(|work| work.done) {
+        for done in queue.into_iter().flatten().filter_map(|request| request.done) {
             done(Err(failed.clone().map_or(LogError::Closed, LogError::Failed)));
         }
     }
@@ -166,24 +166,24 @@ impl LogWriter {
         let now = Instant::now();
         let mut due = if state.urgent { now } else { *self.lazy_since.get_or_insert(now) + LAZY_SYNC_DELAY };
         if state.queue.expects_more() {
-            due = due.max(self.batch_at + BATCH_INTERVAL);
+            due = due.max(self.last_batch_at + BATCH_INTERVAL);
         }
         if now < due && !state.closing {
             return ControlFlow::Continue(due - now);
         }
-        (self.batch_at, self.lazy_since) = (now, None);
+        (self.last_batch_at, self.lazy_since) = (now, None);
         ControlFlow::Break(Some(take_batch(&mut state)))
     }
 
     async fn write_batch(&mut self, batch: Vec<WriteRequest>) -> Result<(), Arc<DiskFailure>> {
-        let mut waiting: Vec<DoneCallback> = Vec::with_capacity(batch.len());
+        let mut callbacks: Vec<DoneCallback> = Vec::with_capacity(batch.len());
         let mut frames = Vec::with_capacity(batch.len());
-        for work in batch {
-            frames.extend(work.frames);
-            waiting.extend(work.done);
+        for request in batch {
+            frames.extend(request.frames);
+            callbacks.extend(request.done);
         }
         let result = self.write_frames(frames).await;
-        for done in waiting {
+        for done in callbacks {
             done(result.clone().map_err(LogError::Failed));
         }
         result
@@ -194,7 +194,7 @@ impl LogWriter {
         let mut batches = batches.into_iter();
         while let Some(batch) = batches.next() {
             if let Err(failure) = self.write_batch(batch).await {
-                for done in batches.flatten().filter_map(|work| work.done) {
+                for done in batches.flatten().filter_map(|request| request.done) {
                     done(Err(LogError::Failed(failure.clone())));
                 }
                 return Err(failure);
@@ -206,15 +206,15 @@ impl LogWriter {
     async fn write_frames(&mut self, frames: Vec<PendingFrame>) -> Result<(), Arc<DiskFailure>> {
         let mut written: WrittenRecords = Vec::with_capacity(frames.len());
         for pending in frames {
-            let size = frame::size_of(pending.body.len());
-            let room = match &self.active {
+            let size = frame::frame_size(pending.body.len());
+            let free_bytes = match &self.active {
                 Some(active) => {
                     let used = active.offset as usize + self.buffer.len();
-                    (self.shared.config.segment_bytes as usize).saturating_sub(used + END_SIZE)
+                    (self.shared.config.segment_bytes as usize).saturating_sub(used + END_MARKER_BYTES)
                 }
                 None => 0,
             };
-            if size > room {
+            if size > free_bytes {
                 self.rotate_segment(&mut written).await?;
             } else if self.buffer.len() >= MAX_BATCH_BYTES {
                 self.flush(&mut written).await?;
@@ -251,7 +251,7 @@ impl LogWriter {
                 Ok(()) => break,
                 // Some file systems allocate space only at this point. Nothing has been synced, so the same
                 // write can be retried while the callers keep waiting.
-                Err(error) if is_full(&error) && !self.shared.state.lock().closing => {
+                Err(error) if is_disk_full(&error) && !self.shared.state.lock().closing => {
                     self.shared.state.lock().short_of_space = true;
                     self.shared.waiter.sleep(FULL_DISK_RETRY_INTERVAL).await;
                 }
@@ -286,17 +286,17 @@ impl LogWriter {
         }
         loop {
             self.ensure_spare();
-            match self.try_advance() {
+            match self.activate_spare() {
                 Ok(()) if self.active.is_some() => return Ok(()),
                 Ok(()) => {}
                 Err(error) => {
-                    let path = self.files.path(&segment::name(self.next_number));
+                    let path = self.files.path(&segment::file_name(self.next_segment_number));
                     return Err(fail(&self.shared, path, 0, error.into_io()));
                 }
             }
             // Even the reserve is used up. Nothing can be acknowledged until space is available.
             if self.shared.state.lock().closing {
-                let path = self.files.path(&segment::name(self.next_number));
+                let path = self.files.path(&segment::file_name(self.next_segment_number));
                 return Err(fail(&self.shared, path, 0, io::ErrorKind::StorageFull.into()));
             }
             self.shared.waiter.sleep(FULL_DISK_RETRY_INTERVAL).await;
@@ -304,13 +304,13 @@ impl LogWriter {
     }
 
     /// Makes the spare the active segment, if there is one.
-    fn try_advance(&mut self) -> Result<(), LogError> {
+    fn activate_spare(&mut self) -> Result<(), LogError> {
         let Some(spare) = self.spare.take() else { return Ok(()) };
         let segment = spare.activate(&*self.files).map_err(|error| {
-            LogError::io("activate", self.files.path(&segment::name(self.next_number)), error)
+            LogError::io("activate", self.files.path(&segment::file_name(self.next_segment_number)), error)
         })?;
         let segment = Arc::new(segment);
-        self.next_number += 1;
+        self.next_segment_number += 1;
         self.shared.state.lock().index.segments.insert(segment.number, segment.clone());
         self.active = Some(ActiveSegment { segment, offset: segment::HEADER_BYTES as u32 });
         Ok(())
@@ -318,12 +318,13 @@ impl LogWriter {
 
     /// Preallocates the reserve and the next segment, so that a full disk is detected before a write fails.
     fn ensure_spare(&mut self) {
-        let found = self.preallocate();
+        let allocation = self.preallocate();
         let size = u64::from(self.shared.config.segment_bytes);
-        let left = self.active.as_ref().map_or(0, |active| size.saturating_sub(active.offset.into()));
+        let active_free_bytes =
+            self.active.as_ref().map_or(0, |active| size.saturating_sub(active.offset.into()));
         let mut state = self.shared.state.lock();
-        state.remaining_bytes = left + if self.spare.is_some() { size } else { 0 };
-        match (std::mem::replace(&mut state.short_of_space, found.is_err()), found) {
+        state.remaining_bytes = active_free_bytes + if self.spare.is_some() { size } else { 0 };
+        match (std::mem::replace(&mut state.short_of_space, allocation.is_err()), allocation) {
             (false, Err(error)) => {
                 tracing::warn!(
                     error = %base_error::chain(&error),
@@ -344,12 +345,14 @@ impl LogWriter {
         }
         if self.spare.is_none() {
             let size = u64::from(self.shared.config.segment_bytes);
-            let salt = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), self.next_number);
+            let salt =
+                std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), self.next_segment_number);
             let recycle = std::mem::take(&mut self.has_recycled_file);
-            self.spare = Some(SpareSegment::prepare(&*self.files, self.next_number, salt, size, recycle)?);
+            self.spare =
+                Some(SpareSegment::prepare(&*self.files, self.next_segment_number, salt, size, recycle)?);
             reserve.refill(&allocating);
         }
-        if reserve.bytes() > 0 && Arc::strong_count(&self.shared.shortages) == 1 {
+        if reserve.bytes() > 0 && Arc::strong_count(&self.shared.shortage_refs) == 1 {
             return Ok(());
         }
         // A spare exists, so the space of the recycled file is needed more elsewhere.
@@ -359,16 +362,16 @@ impl LogWriter {
         Err(io::ErrorKind::StorageFull.into())
     }
 
-    /// Frees the oldest segments while the log is much larger than its live data, or, on a full disk, while
-    /// it is larger at all.
+    /// Frees the oldest segments while the log is more than twice as large as its live data plus
+    /// `SLACK_SEGMENTS`. On a full disk, no slack is allowed.
     async fn collect_garbage(&mut self) -> Result<(), Arc<DiskFailure>> {
         loop {
             let (oldest, live_records, batches) = {
                 let mut state = self.shared.state.lock();
-                let Some(oldest) = self.worth_freeing(&state).filter(|_| self.gc_enabled) else {
+                let Some(oldest) = self.segment_to_free(&state).filter(|_| self.gc_enabled) else {
                     return Ok(());
                 };
-                let live = state.index.live_in(oldest.number);
+                let live = state.index.live_records_in(oldest.number);
                 // Write the queue first: a queued purge may have made records obsolete, and must be on disk
                 // before the file that holds them is deleted.
                 state.urgent = false;
@@ -376,7 +379,7 @@ impl LogWriter {
             };
             let mut copies = Vec::with_capacity(live_records.len());
             for live in live_records {
-                match self.copy(&oldest, live) {
+                match self.copy_forward_frame(&oldest, live) {
                     Ok(copy) => copies.extend(copy),
                     Err(error) => {
                         tracing::error!(
@@ -388,25 +391,25 @@ impl LogWriter {
                 }
             }
             self.write_batches(batches).await?;
-            let still_fits = {
+            let copies_still_fit = {
                 let state = self.shared.state.lock();
-                !state.short_of_space || self.worth_freeing(&state).is_some()
+                !state.short_of_space || self.segment_to_free(&state).is_some()
             };
             // Copies that no longer fit would wait for a spare segment and block all later writes.
-            if !self.gc_enabled || !still_fits {
+            if !self.gc_enabled || !copies_still_fit {
                 return Ok(());
             }
-            let copied: usize = copies.iter().map(|pending| frame::size_of(pending.body.len())).sum();
+            let copied: usize = copies.iter().map(|pending| frame::frame_size(pending.body.len())).sum();
             self.write_frames(copies).await?;
             let mut state = self.shared.state.lock();
             state.stats.copied_bytes += copied as u64;
             state.index.segments.remove(&oldest.number);
             drop(state);
-            self.release(oldest.number);
+            self.release_segment(oldest.number);
         }
     }
 
-    fn worth_freeing(&self, state: &LogState) -> Option<Arc<LogSegment>> {
+    fn segment_to_free(&self, state: &LogState) -> Option<Arc<LogSegment>> {
         let active = self.active.as_ref()?;
         let oldest =
             state.index.segments.values().next().filter(|segment| segment.number != active.segment.number)?;
@@ -414,21 +417,25 @@ impl LogWriter {
         let total = state.index.segments.len() as u64 * size;
         let live = oldest.live_bytes.load(Ordering::Relaxed);
         // Without a spare, the copies must fit into the active segment and leave space for deletes.
-        let (allowed, fits) = match state.short_of_space {
+        let (slack_segments, copies_fit) = match state.short_of_space {
             true => (0, live <= size.saturating_sub(u64::from(active.offset)) / 4),
             false => (SLACK_SEGMENTS, true),
         };
-        let bloated = total > 2 * state.index.live_bytes() + allowed * size;
-        (live == 0 || (bloated && fits)).then(|| oldest.clone())
+        let bloated = total > 2 * state.index.live_bytes() + slack_segments * size;
+        (live == 0 || (bloated && copies_fit)).then(|| oldest.clone())
     }
 
     /// Returns the frame that copies a record forward, or `None` if the record is no longer on disk.
-    fn copy(&self, from: &LogSegment, live: LiveRecord) -> Result<Option<PendingFrame>, LogError> {
-        let RecordLocation::Disk { offset, .. } = live.slot.location else { return Ok(None) };
+    fn copy_forward_frame(
+        &self,
+        segment: &LogSegment,
+        live: LiveRecord,
+    ) -> Result<Option<PendingFrame>, LogError> {
+        let RecordLocation::Disk { offset, .. } = live.indexed.location else { return Ok(None) };
         let (kind, body) = match live.record_id {
             RecordId::Entry(index) => {
-                let position = LogPosition { term: live.slot.term, index };
-                (FrameKind::Entry, read_entry(from, offset, live.group, position)?)
+                let position = LogPosition { term: live.indexed.term, index };
+                (FrameKind::Entry, read_entry(segment, offset, live.group, position)?)
             }
             RecordId::Metadata(_) => (FrameKind::Metadata, live.value.unwrap_or_default()),
             RecordId::Purge => (FrameKind::Purge, Bytes::new()),
@@ -436,16 +443,16 @@ impl LogWriter {
         Ok(Some(PendingFrame {
             kind,
             group: live.group,
-            term: live.slot.term,
+            term: live.indexed.term,
             index: live.index,
             body,
-            record: Some((live.record_id, live.slot.location)),
+            record: Some((live.record_id, live.indexed.location)),
         }))
     }
 
-    fn release(&mut self, number: u32) {
+    fn release_segment(&mut self, number: u32) {
         let released = if self.has_recycled_file {
-            self.files.remove(&segment::name(number)).and_then(|()| self.files.sync_directory())
+            self.files.remove(&segment::file_name(number)).and_then(|()| self.files.sync_directory())
         } else {
             segment::keep_for_recycling(&*self.files, number).map(|()| self.has_recycled_file = true)
         };
@@ -453,7 +460,7 @@ impl LogWriter {
             // The segment is harmlessly replayed at the next open, but no newer segment may be deleted before
             // it.
             self.gc_enabled = false;
-            let path = self.files.path(&segment::name(number));
+            let path = self.files.path(&segment::file_name(number));
             tracing::error!(
                 error = %base_error::chain(&error),
                 path = %path.display(),
@@ -466,13 +473,13 @@ impl LogWriter {
 /// Makes the last batch and its segment's name durable. They may exist only in the page cache, and later
 /// writes depend on them. A sync is not enough: after a failed fsync, Linux keeps the pages readable and
 /// marks them clean. So the batch is written again.
-fn make_durable(files: &dyn FileSystem, tail: &LogTail) -> io::Result<()> {
+fn make_tail_durable(files: &dyn FileSystem, tail: &LogTail) -> io::Result<()> {
     let (file, start) = (&tail.segment.file, u64::from(tail.batch_start));
     let mut batch = vec![0; tail.offset.saturating_sub(tail.batch_start) as usize];
     let read = file.read_at(start, &mut batch)?;
     match file.write_at(start, &batch[..read]) {
         // A full copy-on-write file system must not prevent the cell from serving reads.
-        Err(error) if is_full(&error) => {}
+        Err(error) if is_disk_full(&error) => {}
         written => written?,
     }
     file.sync()?;
@@ -503,6 +510,6 @@ fn take_batch(state: &mut LogState) -> Vec<WriteRequest> {
     batch
 }
 
-fn is_full(error: &io::Error) -> bool {
+fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

@@ -37,18 +37,19 @@ fn commit(log: &WriteAheadLog, group: GroupId, changes: Vec<LogChange>) -> Resul
 }
 
 /// Formats a group's content as `purged|term.index=body ...|metadata`.
-fn show(log: &WriteAheadLog, group: GroupId) -> String {
+fn format_group(log: &WriteAheadLog, group: GroupId) -> String {
     let state = log.state(group).expect("an intact group").unwrap_or_default();
     let entries = log.read(group, 0..u64::MAX).expect("readable");
     let entries: Vec<String> = entries
         .iter()
         .map(|record| {
             let body = String::from_utf8_lossy(&record.body);
-            let shown = if body.len() > 8 { format!("{}B", body.len()) } else { body.into_owned() };
-            format!("{}.{}={shown}", record.position.term, record.position.index)
+            let text = if body.len() > 8 { format!("{}B", body.len()) } else { body.into_owned() };
+            format!("{}.{}={text}", record.position.term, record.position.index)
         })
         .collect();
-    let purged = state.purged.map_or(String::new(), |at| format!("{}.{}", at.term, at.index));
+    let purged =
+        state.purged.map_or(String::new(), |position| format!("{}.{}", position.term, position.index));
     let metadata =
         log.metadata(group, 0).map_or(String::new(), |value| String::from_utf8_lossy(&value).into_owned());
     format!("{purged}|{}|{metadata}", entries.join(" "))
@@ -76,9 +77,9 @@ fn changes_take_effect_and_survive_a_restart() {
     for (row, (changes, expected)) in rows.into_iter().enumerate() {
         let log = open(&files);
         commit(&log, group(1), changes).expect("durable");
-        assert_eq!(show(&log, group(1)), expected, "row {row}");
+        assert_eq!(format_group(&log, group(1)), expected, "row {row}");
         log.close();
-        assert_eq!(show(&open(&files), group(1)), expected, "row {row}, reopened");
+        assert_eq!(format_group(&open(&files), group(1)), expected, "row {row}, reopened");
     }
 }
 
@@ -88,7 +89,7 @@ fn an_entry_that_leaves_a_gap_is_refused_before_anything_is_queued() {
     commit(&log, group(1), vec![entry(1, 0, b"a")]).expect("durable");
     let gap = log.submit(group(1), vec![entry(1, 1, b"b"), entry(1, 3, b"d")], SyncUrgency::Now, |_| {});
     assert!(matches!(gap, Err(LogError::UnexpectedIndex { expected: 2, given: 3, .. })), "{gap:?}");
-    assert_eq!(show(&log, group(1)), "|1.0=a|");
+    assert_eq!(format_group(&log, group(1)), "|1.0=a|");
     let huge = log.submit(group(1), vec![entry(1, 1, &[0; 3000])], SyncUrgency::Now, |_| {});
     assert!(matches!(huge, Err(LogError::TooLarge { .. })), "{huge:?}");
 }
@@ -118,14 +119,14 @@ fn torn_tail_is_truncated_and_overwritten() {
         // Old frames after the torn position must not be read as a continuation of the new ones.
         for round in 0..3 {
             let log = open(&after);
-            let held = show(&log, group(1));
-            assert!(held.starts_with("|1.0=a"), "{crash:?}, round {round}: {held}");
-            assert_eq!(show(&log, group(2)), "|1.0=b|", "{crash:?}");
+            let content = format_group(&log, group(1));
+            assert!(content.starts_with("|1.0=a"), "{crash:?}, round {round}: {content}");
+            assert_eq!(format_group(&log, group(2)), "|1.0=b|", "{crash:?}");
             commit(&log, group(1), vec![LogChange::TruncateFrom(1), entry(2, 1, b"new")]).expect("durable");
-            assert_eq!(show(&log, group(1)), "|1.0=a 2.1=new|", "{crash:?}");
+            assert_eq!(format_group(&log, group(1)), "|1.0=a 2.1=new|", "{crash:?}");
             log.close();
             after = after.crash(CrashMode::Lost);
-            assert_eq!(show(&open(&after), group(1)), "|1.0=a 2.1=new|", "{crash:?}, round {round}");
+            assert_eq!(format_group(&open(&after), group(1)), "|1.0=a 2.1=new|", "{crash:?}, round {round}");
         }
     }
 }
@@ -150,7 +151,7 @@ fn a_failed_sync_is_final_and_acknowledges_nothing() {
         let reported = failure.borrow().clone().expect("the failure is reported");
         assert!(reported.path.ends_with("0000000001.segment"), "{reported:?}");
         assert!(reported.offset > 64, "{reported:?}");
-        assert_eq!(show(&open(&files.crash(CrashMode::Lost)), group(1)), "|1.0=a|");
+        assert_eq!(format_group(&open(&files.crash(CrashMode::Lost)), group(1)), "|1.0=a|");
     }
 }
 
@@ -186,10 +187,10 @@ fn damage_before_the_tail_reports_its_location() {
     // Without any segment the log is new, regardless of other leftover files.
     names.iter().for_each(|name| files.remove(name).expect("removed"));
     let _new = open(&files);
-    assert_eq!(show(&open(&files.crash(CrashMode::Lost)), group(1)), "||");
+    assert_eq!(format_group(&open(&files.crash(CrashMode::Lost)), group(1)), "||");
 }
 
-const FIRST: &str = "0000000001.segment";
+const FIRST_SEGMENT: &str = "0000000001.segment";
 
 /// Returns a closed log with a 64-byte header and five 64-byte frames, of groups 1, 2, 1, 2, 2.
 fn two_groups() -> MemoryFiles {
@@ -208,7 +209,7 @@ fn flipped_bit_damages_only_its_group_unless_the_group_is_unidentifiable() {
     let files = two_groups();
     for bit in 0..64 * 8 {
         let damaged = files.crash(CrashMode::Kept);
-        damaged.corrupt(FIRST, |bytes| bytes[192 + bit / 8] ^= 1 << (bit % 8));
+        damaged.corrupt(FIRST_SEGMENT, |bytes| bytes[192 + bit / 8] ^= 1 << (bit % 8));
         let length_magic_or_group = matches!(bit / 8, 0..4 | 8..10 | 24..40);
         let opened = WriteAheadLog::open(Arc::new(damaged), CONFIG);
         assert_eq!(opened.is_err(), length_magic_or_group, "bit {bit}");
@@ -230,7 +231,7 @@ fn damage_to_acknowledged_end_is_not_treated_as_torn_tail() {
     // Two cases: a power loss after a clean shutdown, and a killed process.
     for (files, crash) in [(closed, CrashMode::Lost), (running, CrashMode::Kept)] {
         let flipped = files.crash(crash);
-        flipped.corrupt(FIRST, |bytes| bytes[380] ^= 1);
+        flipped.corrupt(FIRST_SEGMENT, |bytes| bytes[380] ^= 1);
         for index in 2..4 {
             let log = open(&flipped);
             let state = log.state(group(2));
@@ -239,11 +240,11 @@ fn damage_to_acknowledged_end_is_not_treated_as_torn_tail() {
             log.close();
         }
         let wiped = files.crash(crash);
-        wiped.corrupt(FIRST, |bytes| bytes[256..].fill(0));
+        wiped.corrupt(FIRST_SEGMENT, |bytes| bytes[256..].fill(0));
         let refused = WriteAheadLog::open(Arc::new(wiped.clone()), CONFIG).map(drop);
         assert!(matches!(refused, Err(LogError::Corrupt { offset: 256, .. })), "{refused:?}");
         wiped.remove("synced").expect("an operator accepts the loss");
-        assert_eq!(show(&open(&wiped), group(2)), "|1.0=8 bytes.|");
+        assert_eq!(format_group(&open(&wiped), group(2)), "|1.0=8 bytes.|");
     }
 }
 
@@ -251,20 +252,20 @@ fn damage_to_acknowledged_end_is_not_treated_as_torn_tail() {
 fn a_group_stays_damaged_until_it_is_removed() {
     for outlives_the_segment in [false, true] {
         let files = two_groups();
-        files.corrupt(FIRST, |bytes| bytes[250] ^= 1);
+        files.corrupt(FIRST_SEGMENT, |bytes| bytes[250] ^= 1);
         let log = open(&files);
         for index in 3..if outlives_the_segment { 100 } else { 4 } {
             let purge = LogChange::PurgeTo(LogPosition { term: 1, index });
             commit(&log, group(2), vec![entry(1, index, &[0; 1000]), purge]).expect("durable");
         }
         log.close();
-        assert_eq!(files.content(FIRST).is_none(), outlives_the_segment);
+        assert_eq!(files.content(FIRST_SEGMENT).is_none(), outlives_the_segment);
         let log = open(&files);
         let refused = commit(&log, group(1), vec![entry(1, 1, b"other")]);
         assert!(matches!(refused, Err(LogError::Corrupt { offset: 192, .. })), "{refused:?}");
         commit(&log, group(1), vec![LogChange::Remove, entry(2, 0, b"anew")]).expect("durable");
         log.close();
-        assert_eq!(show(&open(&files), group(1)), "|2.0=anew|");
+        assert_eq!(format_group(&open(&files), group(1)), "|2.0=anew|");
     }
 }
 
@@ -283,11 +284,11 @@ fn newer_format_is_rejected_and_left_unchanged() {
     };
     for change in [later_segment, later_frame] {
         let files = two_groups();
-        files.corrupt(FIRST, change);
-        let before = (files.list().expect("a list"), files.content(FIRST));
+        files.corrupt(FIRST_SEGMENT, change);
+        let before = (files.list().expect("a list"), files.content(FIRST_SEGMENT));
         let refused = WriteAheadLog::open(Arc::new(files.clone()), CONFIG).map(drop);
         assert!(matches!(refused, Err(LogError::Format { .. })), "{refused:?}");
-        assert_eq!((files.list().expect("a list"), files.content(FIRST)), before);
+        assert_eq!((files.list().expect("a list"), files.content(FIRST_SEGMENT)), before);
     }
 }
 
@@ -298,10 +299,10 @@ fn thousand_writes_cost_one_sync_for_any_number_of_groups() {
             .expect("open");
         // The writes arrive while the writer is busy with the previous batch.
         let gate = Arc::new(std::sync::Barrier::new(2));
-        let writers = gate.clone();
+        let writer_gate = gate.clone();
         let busy = move |_| {
-            writers.wait();
-            writers.wait();
+            writer_gate.wait();
+            writer_gate.wait();
         };
         log.submit(group(1), vec![entry(1, 0, b"first")], SyncUrgency::Now, busy).expect("queued");
         gate.wait();
@@ -384,7 +385,7 @@ fn full_disk_frees_obsolete_segments() {
         "a segment was freed, though the disk is as full as before: {:?}",
         log.stats()
     );
-    assert_eq!(show(&log, group(9)), "|1.0=quiet|");
+    assert_eq!(format_group(&log, group(9)), "|1.0=quiet|");
 }
 
 #[test]
@@ -406,8 +407,8 @@ fn old_segments_are_freed_and_live_records_are_copied_forward() {
         drop(log);
         open(&files)
     }] {
-        assert_eq!(show(&log, group(9)), "|1.0=quiet 1.1=one|vote");
-        assert_eq!(show(&log, group(8)), "2.5||");
+        assert_eq!(format_group(&log, group(9)), "|1.0=quiet 1.1=one|vote");
+        assert_eq!(format_group(&log, group(8)), "2.5||");
         assert_eq!(log.read(group(1), 0..u64::MAX).expect("readable").len(), 5);
     }
 }

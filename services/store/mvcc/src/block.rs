@@ -42,7 +42,7 @@ pub(crate) struct EventBlock {
 #[derive(Debug, Default)]
 struct DecompressedEvents {
     events: Vec<Arc<StoreEvent>>,
-    /// The result of [`references`] when no reader holds any of the events.
+    /// The result of [`count_references`] when no reader holds any of the events.
     base_references: usize,
 }
 
@@ -50,35 +50,37 @@ impl KeySpace {
     /// Compresses events that are at least ten seconds old at `now_ms`, if that frees enough memory. Returns
     /// the number of events compressed. This is CPU-intensive, but does not hold the lock while compressing.
     pub fn compress_history(&self, now_ms: i64) -> usize {
-        let (blocks, due): (Vec<_>, Vec<_>) = self.read(|state| {
-            let rings = || state.collections.values().map(|found| &found.ring);
+        let (blocks, compressible): (Vec<_>, Vec<_>) = self.read(|state| {
+            let rings = || state.collections.values().map(|collection| &collection.ring);
             (
                 rings().flat_map(EventRing::blocks).cloned().collect(),
                 rings().filter_map(|ring| compressible_events(ring, now_ms)).collect(),
             )
         });
         blocks.iter().for_each(|block| block.drop_unused_cache());
-        due.iter().map(|events| self.compress_events(events)).sum()
+        compressible.iter().map(|events| self.compress_events(events)).sum()
     }
 
     /// Stops if the ring has changed in the meantime. A ring that is written that fast evicts the events soon
     /// anyway.
     fn compress_events(&self, events: &[Arc<StoreEvent>]) -> usize {
-        let mut done = 0;
-        while let Some(block) = EventBlock::from_leading_events(&events[done..]) {
+        let mut compressed_count = 0;
+        while let Some(block) = EventBlock::from_leading_events(&events[compressed_count..]) {
             let (count, mut state) = (block.count, self.state.write());
-            let found = state.collections.get_mut(&block.collection);
-            if !found.is_some_and(|found| found.ring.replace(&events[done], block)) {
+            let collection = state.collections.get_mut(&block.collection);
+            if !collection.is_some_and(|collection| {
+                collection.ring.replace_with_block(&events[compressed_count], block)
+            }) {
                 break;
             }
-            done += count;
+            compressed_count += count;
         }
-        done
+        compressed_count
     }
 }
 
-/// Returns the events to compress, if that frees enough memory. It does not for creations: their entries are
-/// still live and would be stored twice.
+/// Returns the events to compress, or `None` if compression would free too little memory. Creation events
+/// free nothing, because their entries are still live and would be stored twice.
 fn compressible_events(ring: &EventRing, now_ms: i64) -> Option<Vec<Arc<StoreEvent>>> {
     let old_events =
         || ring.uncompressed().take_while(|event| event.at_ms <= now_ms.saturating_sub(COMPRESS_AFTER_MS));
@@ -96,7 +98,7 @@ fn freed_bytes(event: &Arc<StoreEvent>) -> usize {
 }
 
 /// Counts references to the events (held by watches) and to their entries (held by lists at past revisions).
-fn references(events: &[Arc<StoreEvent>]) -> usize {
+fn count_references(events: &[Arc<StoreEvent>]) -> usize {
     let entries = events.iter().flat_map(|event| event.previous.iter().chain([&event.entry]));
     events.iter().map(Arc::strong_count).chain(entries.map(Arc::strong_count)).sum()
 }
@@ -132,7 +134,7 @@ impl EventBlock {
         let mut decompressed = self.decompressed.lock();
         if decompressed.events.is_empty() {
             let events = self.decompress();
-            *decompressed = DecompressedEvents { base_references: references(&events), events };
+            *decompressed = DecompressedEvents { base_references: count_references(&events), events };
         }
         decompressed.events.clone()
     }
@@ -150,7 +152,8 @@ impl EventBlock {
 
     fn drop_unused_cache(&self) {
         let mut decompressed = self.decompressed.lock();
-        if self.compressed.is_some() && references(&decompressed.events) == decompressed.base_references {
+        if self.compressed.is_some() && count_references(&decompressed.events) == decompressed.base_references
+        {
             *decompressed = DecompressedEvents::default();
         }
     }

@@ -58,7 +58,7 @@ impl WriteCommand {
     /// The inverse of [`WriteCommand::encode`]. Safe to call with untrusted bytes.
     pub fn decode(input: &[u8]) -> Result<WriteCommand, DecodeError> {
         let mut input = WireReader::new(input);
-        input.version(COMMAND_FORMAT)?;
+        input.expect_format(COMMAND_FORMAT)?;
         let at_ms = input.signed()?;
         let flags = input.byte()?;
         if flags & !(FENCED | LEADS_TO_DELETE) != 0 {
@@ -70,7 +70,7 @@ impl WriteCommand {
         for _ in 0..count {
             ops.push(read_op(&mut input)?);
         }
-        input.end()?;
+        input.expect_end()?;
         Ok(WriteCommand { ops, fence, at_ms, leads_to_delete: flags & LEADS_TO_DELETE != 0 })
     }
 }
@@ -167,7 +167,7 @@ impl KeySpace {
                     entries: collection.entries.share(),
                     history: collection
                         .ring
-                        .after(collection.ring.complete_after, usize::MAX)
+                        .events_after(collection.ring.complete_after, usize::MAX)
                         .unwrap_or_default(),
                     complete_after: collection.ring.complete_after,
                 })
@@ -228,13 +228,13 @@ impl StoredEntry {
 impl KeySpaceImage {
     /// Encodes the image for a checkpoint.
     pub fn encode(&self) -> Vec<u8> {
-        let mut all = Vec::new();
+        let mut encoded = Vec::new();
         let written = self.write(|chunk| {
-            all.extend_from_slice(chunk);
+            encoded.extend_from_slice(chunk);
             Ok::<(), Infallible>(())
         });
         match written {
-            Ok(()) => all,
+            Ok(()) => encoded,
         }
     }
 
@@ -316,8 +316,8 @@ fn write_content<E>(
     // An entry's revision is unique, so it identifies the entry within the collection.
     let mut indexes: HashMap<Revision, u64> = HashMap::with_capacity(live.len());
     let mut table: Vec<&Arc<StoredEntry>> = Vec::with_capacity(live.len());
-    let mentioned = events.iter().flat_map(|event| [Some(&event.entry), event.previous.as_ref()]);
-    for entry in live.values().chain(mentioned.flatten()) {
+    let referenced = events.iter().flat_map(|event| [Some(&event.entry), event.previous.as_ref()]);
+    for entry in live.values().chain(referenced.flatten()) {
         indexes.entry(entry.modified).or_insert_with(|| {
             table.push(entry);
             table.len() as u64 - 1
@@ -345,7 +345,7 @@ fn write_content<E>(
 
 fn read_state(image: &[u8]) -> Result<KeySpaceState, DecodeError> {
     let mut reader = WireReader::new(image);
-    reader.version(IMAGE_FORMAT)?;
+    reader.expect_format(IMAGE_FORMAT)?;
     let mut state = KeySpaceState {
         revision: Revision(reader.varint()?),
         term: Term(reader.varint()?),
@@ -359,7 +359,7 @@ fn read_state(image: &[u8]) -> Result<KeySpaceState, DecodeError> {
             return Err(reader.invalid("duplicate collection"));
         }
     }
-    reader.end()?;
+    reader.expect_end()?;
     Ok(state)
 }
 
@@ -400,13 +400,13 @@ fn read_content(
     for _ in 0..count {
         table.push(Arc::new(read_entry(reader, name, newest)?));
     }
-    let live = reader.varint()?;
-    if live > table.len() as u64 {
+    let live_count = reader.varint()?;
+    if live_count > table.len() as u64 {
         return Err(reader.invalid("more live entries than entries"));
     }
     let count = reader.count(5)?;
     let mut events = Vec::with_capacity(count);
-    let mut last = complete_after;
+    let mut last_revision = complete_after;
     for _ in 0..count {
         let kind = match reader.byte()? {
             0 => EventKind::Put,
@@ -414,10 +414,10 @@ fn read_content(
             _ => return Err(reader.invalid("event kind")),
         };
         let revision = Revision(reader.varint()?);
-        if revision <= last || revision > newest {
+        if revision <= last_revision || revision > newest {
             return Err(reader.invalid("an event out of order"));
         }
-        last = revision;
+        last_revision = revision;
         let at_ms = reader.signed()?;
         let index = reader.varint()?;
         let entry = table_entry(reader, &table, index)?;
@@ -434,7 +434,7 @@ fn read_content(
             memo: MemoSlot::default(),
         }));
     }
-    table.truncate(live as usize);
+    table.truncate(live_count as usize);
     Ok(CollectionContent { live: table, events })
 }
 
@@ -443,8 +443,8 @@ fn table_entry(
     table: &[Arc<StoredEntry>],
     index: u64,
 ) -> Result<Arc<StoredEntry>, DecodeError> {
-    let found = usize::try_from(index).ok().and_then(|index| table.get(index));
-    found.cloned().ok_or_else(|| reader.invalid("an event of an unknown entry"))
+    let entry = usize::try_from(index).ok().and_then(|index| table.get(index));
+    entry.cloned().ok_or_else(|| reader.invalid("an event of an unknown entry"))
 }
 
 pub(crate) fn read_entry(

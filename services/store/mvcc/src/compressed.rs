@@ -68,8 +68,8 @@ impl KeySpace {
     /// number. This is CPU-intensive, but does not hold the lock while compressing.
     pub fn compress_unused(&self) -> usize {
         let unused: Vec<(Arc<str>, CompressibleEntries)> = self.read(|state| {
-            let all = state.collections.iter().map(|(name, found)| (name, &found.entries));
-            let unused = all.filter(|(_, entries)| !entries.used.swap(false, Ordering::Relaxed));
+            let collections = state.collections.iter().map(|(name, collection)| (name, &collection.entries));
+            let unused = collections.filter(|(_, entries)| !entries.used.swap(false, Ordering::Relaxed));
             unused.map(|(name, entries)| (name.clone(), entries.share())).collect()
         });
         let mut count = 0;
@@ -82,10 +82,10 @@ impl KeySpace {
             };
             let mut state = self.state.write();
             // A concurrent write would have copied the root node, because `map` shares it.
-            if let Some(found) = state.collections.get_mut(&name)
-                && found.entries.map.get().is_some_and(|now| now.ptr_eq(map))
+            if let Some(collection) = state.collections.get_mut(&name)
+                && collection.entries.map.get().is_some_and(|current| current.ptr_eq(map))
             {
-                found.entries =
+                collection.entries =
                     CompressibleEntries { compressed: Some(compressed), ..CompressibleEntries::default() };
                 count += 1;
             }

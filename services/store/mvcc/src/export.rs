@@ -24,7 +24,7 @@ impl KeySpace {
     /// the history reaches. It copies only pointers, and returns `None` if some events would have to be
     /// decompressed.
     pub fn changes(&self, after: Revision, include: fn(&str) -> bool) -> Option<ChangeSet> {
-        let captured = self.read(|state| changes(state, after, include));
+        let captured = self.read(|state| capture_changes(state, after, include));
         (!captured.ranges.iter().any(EventRange::has_blocks)).then(|| captured.decompress())
     }
 
@@ -33,11 +33,11 @@ impl KeySpace {
     pub fn export(&self, after: Revision, include: fn(&str) -> bool) -> (ChangeSet, Vec<CollectionSnapshot>) {
         let (changes, snapshots) = self.read(|state| {
             let collections = state.collections.iter().filter(|(name, _)| include(name));
-            let snapshots = collections.map(|(_, found)| CollectionSnapshot {
+            let snapshots = collections.map(|(_, collection)| CollectionSnapshot {
                 revision: state.revision,
-                entries: found.entries.clone(),
+                entries: collection.entries.clone(),
             });
-            (changes(state, after, include), snapshots.collect())
+            (capture_changes(state, after, include), snapshots.collect())
         });
         (changes.decompress(), snapshots)
     }
@@ -80,10 +80,11 @@ struct CapturedChanges {
     ranges: Vec<EventRange>,
 }
 
-fn changes(state: &KeySpaceState, after: Revision, include: fn(&str) -> bool) -> CapturedChanges {
-    let rings = || state.collections.iter().filter(|(name, _)| include(name)).map(|(_, found)| &found.ring);
+fn capture_changes(state: &KeySpaceState, after: Revision, include: fn(&str) -> bool) -> CapturedChanges {
+    let rings =
+        || state.collections.iter().filter(|(name, _)| include(name)).map(|(_, collection)| &collection.ring);
     let after = rings().map(|ring| ring.complete_after).fold(after.max(state.history_starts), Revision::max);
-    let ranges = rings().filter_map(|ring| ring.after(after, usize::MAX));
+    let ranges = rings().filter_map(|ring| ring.events_after(after, usize::MAX));
     CapturedChanges {
         after,
         through: state.revision,

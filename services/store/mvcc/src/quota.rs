@@ -38,7 +38,7 @@ pub(crate) struct UsageDelta {
     pub(crate) bytes: i128,
     pub(crate) keys: i128,
     /// True if the command names a key that does not exist.
-    pub(crate) adds: bool,
+    pub(crate) has_new_key: bool,
     pub(crate) leads_to_delete: bool,
 }
 
@@ -59,8 +59,11 @@ impl StorageQuota {
 
     /// Returns the alarms that are active at `usage`.
     pub fn alarms(self, usage: StorageUsage) -> QuotaAlarms {
-        let near = |used: u64, quota: u64| used >= quota - quota / ALARM_DIVISOR;
-        QuotaAlarms { bytes: near(usage.bytes, self.bytes), keys: near(usage.keys, self.keys) }
+        let is_near_quota = |used: u64, quota: u64| used >= quota - quota / ALARM_DIVISOR;
+        QuotaAlarms {
+            bytes: is_near_quota(usage.bytes, self.bytes),
+            keys: is_near_quota(usage.keys, self.keys),
+        }
     }
 
     pub(crate) fn decode(body: &[u8]) -> Option<StorageQuota> {
@@ -72,17 +75,18 @@ impl StorageQuota {
     /// are allowed even over quota. Otherwise cleanup would be impossible, because higher layers often mark
     /// an entry for deletion by updating it.
     pub(crate) fn admit(self, usage: StorageUsage, growth: &UsageDelta) -> Result<(), ApplyError> {
-        let over =
-            |used: u64, more: i128, limit: u64| more > 0 && i128::from(used) + more > i128::from(limit);
+        let exceeds = |used: u64, increase: i128, limit: u64| {
+            increase > 0 && i128::from(used) + increase > i128::from(limit)
+        };
         let reserve = match growth {
-            UsageDelta { adds: true, .. } => 0,
+            UsageDelta { has_new_key: true, .. } => 0,
             UsageDelta { leads_to_delete: true, bytes: ..=MAX_PRE_DELETE_GROWTH_BYTES, .. } => self.bytes,
             _ => self.bytes / UPDATE_RESERVE_DIVISOR,
         };
-        if over(usage.bytes, growth.bytes, self.bytes.saturating_add(reserve)) {
+        if exceeds(usage.bytes, growth.bytes, self.bytes.saturating_add(reserve)) {
             return Err(ApplyError::OverQuota { used: usage.bytes, quota: self.bytes });
         }
-        if over(usage.keys, growth.keys, self.keys) {
+        if exceeds(usage.keys, growth.keys, self.keys) {
             return Err(ApplyError::OverKeyQuota { used: usage.keys, quota: self.keys });
         }
         Ok(())

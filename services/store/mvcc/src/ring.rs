@@ -14,7 +14,7 @@ pub(crate) const EVENT_OVERHEAD: usize = 128;
 
 /// Maximum number of events evicted by age in one call. The events of a burst all expire together, and the
 /// next write must not pay for all of them.
-const MAX_AGED_PER_STEP: usize = 256;
+const MAX_EXPIRED_PER_STEP: usize = 256;
 
 #[derive(Debug, Default)]
 pub(crate) struct EventRing {
@@ -86,7 +86,7 @@ impl EventRing {
     }
 
     /// Returns true if an event older than `oldest_ms` can still be evicted.
-    pub(crate) fn has_aged(&self, oldest_ms: i64) -> bool {
+    pub(crate) fn has_expired_events(&self, oldest_ms: i64) -> bool {
         match self.blocks.front() {
             Some(block) => block.newest_ms < oldest_ms,
             None => self.events.len() > 1 && self.events[0].at_ms < oldest_ms,
@@ -101,11 +101,13 @@ impl EventRing {
         oldest_ms: i64,
         mut on_evict: impl FnMut(Arc<StoreEvent>),
     ) -> usize {
-        let before = self.count;
+        let initial_count = self.count;
         // The newest event always stays: a ring that cannot hold one event would end every watch.
         while self.count > 1 {
-            let over = self.bytes > limits.ring_bytes || self.count > limits.ring_events;
-            if !(over || (before - self.count < MAX_AGED_PER_STEP && self.has_aged(oldest_ms))) {
+            let is_over_limit = self.bytes > limits.ring_bytes || self.count > limits.ring_events;
+            if !(is_over_limit
+                || (initial_count - self.count < MAX_EXPIRED_PER_STEP && self.has_expired_events(oldest_ms)))
+            {
                 break;
             }
             if let Some(block) = self.blocks.pop_front() {
@@ -120,12 +122,12 @@ impl EventRing {
             }
         }
         self.shrink();
-        before - self.count
+        initial_count - self.count
     }
 
     /// Returns up to `limit` events with `revision > after`, plus the rest of a block that crosses the limit.
     /// Returns `None` if some were already evicted.
-    pub(crate) fn after(&self, after: Revision, mut limit: usize) -> Option<EventRange> {
+    pub(crate) fn events_after(&self, after: Revision, mut limit: usize) -> Option<EventRange> {
         if after < self.complete_after {
             return None;
         }
@@ -152,14 +154,14 @@ impl EventRing {
 
     /// Replaces events with their `block` if `first` is still the oldest uncompressed event. Returns true if
     /// it did.
-    pub(crate) fn replace(&mut self, first: &Arc<StoreEvent>, block: EventBlock) -> bool {
-        let fits = self.events.front().is_some_and(|oldest| Arc::ptr_eq(oldest, first));
-        if fits {
+    pub(crate) fn replace_with_block(&mut self, first: &Arc<StoreEvent>, block: EventBlock) -> bool {
+        let is_still_oldest = self.events.front().is_some_and(|oldest| Arc::ptr_eq(oldest, first));
+        if is_still_oldest {
             self.events.drain(..block.count);
             self.blocks.push_back(Arc::new(block));
             self.shrink();
         }
-        fits
+        is_still_oldest
     }
 
     fn shrink(&mut self) {

@@ -120,8 +120,8 @@ impl CollectionSnapshot {
         let end = prefix_end(prefix);
         let to = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         // The map does not accept a range that ends before it starts.
-        let beyond = after.zip(end.as_deref()).is_some_and(|(name, end)| name >= end);
-        let entries = (!beyond).then(|| self.entries.range::<_, str>((from, to)));
+        let starts_after_end = after.zip(end.as_deref()).is_some_and(|(name, end)| name >= end);
+        let entries = (!starts_after_end).then(|| self.entries.range::<_, str>((from, to)));
         entries.into_iter().flatten().map(|(_, entry)| entry)
     }
 }
@@ -159,10 +159,10 @@ impl KeySpace {
     pub fn apply(&self, term: Term, command: &WriteCommand) -> ApplyResult {
         let mut state = self.state.write();
         state.term = state.term.max(term);
-        if let Some(written) = command.fence
-            && written != term
+        if let Some(fence_term) = command.fence
+            && fence_term != term
         {
-            return Err(ApplyError::Fenced { written, now: term });
+            return Err(ApplyError::Fenced { written: fence_term, now: term });
         }
         state.check_preconditions(command)?;
         state.check_quota(command, state.quota(&self.limits))?;
@@ -206,25 +206,26 @@ impl KeySpace {
         CollectionSnapshot { revision: state.revision, entries }
     }
 
-    /// Returns one collection as it was at revision `at`, rebuilt by undoing later events.
+    /// Returns one collection as it was at `revision`, rebuilt by undoing later events.
     ///
     /// # Errors
-    /// `Compacted` if the history no longer reaches `at`, and `Future` if `at` is not applied yet.
-    pub fn snapshot_at(&self, collection: &str, at: Revision) -> Result<CollectionSnapshot, ReadError> {
+    /// `Compacted` if the history no longer reaches `revision`, and `Future` if `revision` is not applied
+    /// yet.
+    pub fn snapshot_at(&self, collection: &str, revision: Revision) -> Result<CollectionSnapshot, ReadError> {
         let state = self.state.read();
-        if at > state.revision {
-            return Err(ReadError::Future { requested: at, current: state.revision });
+        if revision > state.revision {
+            return Err(ReadError::Future { requested: revision, current: state.revision });
         }
-        let Some(found) = state.collections.get(collection) else {
+        let Some(collection_state) = state.collections.get(collection) else {
             return state
-                .check_history(at)
-                .map(|()| CollectionSnapshot { revision: at, entries: OrdMap::new() });
+                .check_history(revision)
+                .map(|()| CollectionSnapshot { revision, entries: OrdMap::new() });
         };
-        let mut entries = found.entries.clone();
-        let undo = found
-            .ring
-            .after(at, usize::MAX)
-            .ok_or(ReadError::Compacted { requested: at, oldest: found.ring.complete_after })?;
+        let mut entries = collection_state.entries.clone();
+        let undo = collection_state.ring.events_after(revision, usize::MAX).ok_or(ReadError::Compacted {
+            requested: revision,
+            oldest: collection_state.ring.complete_after,
+        })?;
         // Undo outside the lock, so that writes do not wait for a historical read.
         drop(state);
         for event in undo.shared_events().iter().rev() {
@@ -238,7 +239,7 @@ impl KeySpace {
                 None => entries.remove(name),
             };
         }
-        Ok(CollectionSnapshot { revision: at, entries })
+        Ok(CollectionSnapshot { revision, entries })
     }
 
     /// Starts a watch that yields the events of one collection after revision `after`.
@@ -258,11 +259,14 @@ impl KeySpace {
         if after > state.revision {
             return Err(ReadError::Future { requested: after, current: state.revision });
         }
-        let found = state.collection(collection);
-        if after < found.ring.complete_after {
-            return Err(ReadError::Compacted { requested: after, oldest: found.ring.complete_after });
+        let collection_state = state.collection_or_create(collection);
+        if after < collection_state.ring.complete_after {
+            return Err(ReadError::Compacted {
+                requested: after,
+                oldest: collection_state.ring.complete_after,
+            });
         }
-        let changed = found.changed.clone();
+        let changed = collection_state.changed.clone();
         Ok(CollectionWatch::new(self.clone(), collection.into(), after, changed))
     }
 
@@ -295,18 +299,21 @@ impl KeySpace {
     /// are not delayed.
     pub fn trim_history(&self, now_ms: i64) {
         let oldest_ms = now_ms.saturating_sub(self.limits.history_ms);
-        let mut aged: Vec<Arc<str>> = {
+        let mut to_trim: Vec<Arc<str>> = {
             let state = self.state.read();
-            let aged = state.collections.iter().filter(|(_, found)| found.ring.has_aged(oldest_ms));
-            aged.map(|(name, _)| name.clone()).collect()
+            let to_trim = state
+                .collections
+                .iter()
+                .filter(|(_, collection)| collection.ring.has_expired_events(oldest_ms));
+            to_trim.map(|(name, _)| name.clone()).collect()
         };
-        while let Some(name) = aged.last() {
+        while let Some(name) = to_trim.last() {
             let (mut evicted, mut dropped) = (Vec::new(), 0);
-            if let Some(found) = self.state.write().collections.get_mut(name) {
-                dropped = found.ring.trim(&self.limits, oldest_ms, |event| evicted.push(event));
+            if let Some(collection) = self.state.write().collections.get_mut(name) {
+                dropped = collection.ring.trim(&self.limits, oldest_ms, |event| evicted.push(event));
             }
             if dropped == 0 {
-                aged.pop();
+                to_trim.pop();
             }
         }
     }
@@ -325,14 +332,14 @@ impl KeySpace {
     }
 
     /// Replaces the whole state and wakes all watches, which then find their position in the new history.
-    pub(crate) fn replace(&self, mut new: KeySpaceState) {
+    pub(crate) fn replace(&self, mut new_state: KeySpaceState) {
         let mut state = self.state.write();
-        new.closed = state.closed;
+        new_state.closed = state.closed;
         // Collections that are watched but were never written may be missing from the image.
         for name in state.collections.keys() {
-            new.collection(name);
+            new_state.collection_or_create(name);
         }
-        let old = std::mem::replace(&mut *state, new);
+        let old = std::mem::replace(&mut *state, new_state);
         drop(state);
         for collection in old.collections.values() {
             collection.changed.notify_waiters();
@@ -341,7 +348,7 @@ impl KeySpace {
 }
 
 impl KeySpaceState {
-    fn collection(&mut self, name: &str) -> &mut CollectionState {
+    fn collection_or_create(&mut self, name: &str) -> &mut CollectionState {
         if !self.collections.contains_key(name) {
             let fresh = CollectionState {
                 ring: EventRing::starting_after(self.history_starts),
@@ -352,9 +359,9 @@ impl KeySpaceState {
         self.collections.get_mut(name).expect("inserted above")
     }
 
-    fn check_history(&self, at: Revision) -> Result<(), ReadError> {
-        if at < self.history_starts {
-            return Err(ReadError::Compacted { requested: at, oldest: self.history_starts });
+    fn check_history(&self, revision: Revision) -> Result<(), ReadError> {
+        if revision < self.history_starts {
+            return Err(ReadError::Compacted { requested: revision, oldest: self.history_starts });
         }
         Ok(())
     }
@@ -370,35 +377,35 @@ impl KeySpaceState {
             let (key, expect) = match op {
                 WriteOp::Put { key, expect, .. } | WriteOp::Delete { key, expect } => (key, expect),
             };
-            let found = self.find(key);
+            let existing = self.find(key);
             let satisfied = match expect {
                 KeyPrecondition::Any => true,
-                KeyPrecondition::Absent => found.is_none(),
-                KeyPrecondition::At(revision) => found.is_some_and(|entry| entry.modified == *revision),
+                KeyPrecondition::Absent => existing.is_none(),
+                KeyPrecondition::At(revision) => existing.is_some_and(|entry| entry.modified == *revision),
             };
             if !satisfied {
-                return Err(ApplyError::Conflict { op: index, key: key.clone(), found: found.cloned() });
+                return Err(ApplyError::Conflict { op: index, key: key.clone(), found: existing.cloned() });
             }
         }
         Ok(())
     }
 
     fn quota(&self, limits: &KeySpaceLimits) -> StorageQuota {
-        let own = self
+        let tenant_quota = self
             .collections
             .get(StorageQuota::COLLECTION)
-            .and_then(|found| found.entries.get(StorageQuota::NAME));
-        let own = own.and_then(|entry| StorageQuota::decode(&entry.value.body));
-        own.unwrap_or(StorageQuota { bytes: limits.quota_bytes, keys: limits.quota_keys })
+            .and_then(|collection| collection.entries.get(StorageQuota::NAME));
+        let tenant_quota = tenant_quota.and_then(|entry| StorageQuota::decode(&entry.value.body));
+        tenant_quota.unwrap_or(StorageQuota { bytes: limits.quota_bytes, keys: limits.quota_keys })
     }
 
     fn check_quota(&self, command: &WriteCommand, quota: StorageQuota) -> Result<(), ApplyError> {
         let mut growth = UsageDelta { leads_to_delete: command.leads_to_delete, ..UsageDelta::default() };
         for op in command.ops.iter().filter(|op| &*op.key().collection != StorageQuota::COLLECTION) {
-            let found = self.find(op.key());
-            growth.adds |= found.is_none();
-            growth.keys += i128::from(matches!(op, WriteOp::Put { .. })) - i128::from(found.is_some());
-            let before = found.map_or(0, |entry| entry_cost(&entry.key, &entry.value));
+            let existing = self.find(op.key());
+            growth.has_new_key |= existing.is_none();
+            growth.keys += i128::from(matches!(op, WriteOp::Put { .. })) - i128::from(existing.is_some());
+            let before = existing.map_or(0, |entry| entry_cost(&entry.key, &entry.value));
             let after = match op {
                 WriteOp::Put { key, value, .. } => entry_cost(key, value),
                 WriteOp::Delete { .. } => 0,
@@ -422,7 +429,7 @@ impl KeySpaceState {
                 } else {
                     StoredValue::copy_compact(&value.stamp, &value.body)
                 };
-                let collection_name = self.interned(&key.collection);
+                let collection_name = self.interned_name(&key.collection);
                 let entry = Arc::new(StoredEntry {
                     key: StoreKey { collection: collection_name, name: key.name.clone() },
                     value,
@@ -433,8 +440,8 @@ impl KeySpaceState {
                     memo: MemoSlot::default(),
                     mark: EntryMark::default(),
                 });
-                self.account(previous.as_ref(), Some(&entry));
-                let collection = self.collection(&key.collection);
+                self.update_usage_and_expiry(previous.as_ref(), Some(&entry));
+                let collection = self.collection_or_create(&key.collection);
                 collection.entries.insert(entry.key.name.clone(), entry.clone());
                 let event = StoreEvent {
                     kind: EventKind::Put,
@@ -454,8 +461,8 @@ impl KeySpaceState {
                 };
                 self.revision.0 += 1;
                 let revision = self.revision;
-                self.account(Some(&previous), None);
-                let collection = self.collection(&key.collection);
+                self.update_usage_and_expiry(Some(&previous), None);
+                let collection = self.collection_or_create(&key.collection);
                 collection.entries.remove(&key.name);
                 let event = StoreEvent {
                     kind: EventKind::Delete,
@@ -478,14 +485,18 @@ impl KeySpaceState {
         }
     }
 
-    fn interned(&mut self, collection: &str) -> Arc<str> {
+    fn interned_name(&mut self, collection: &str) -> Arc<str> {
         match self.collections.get_key_value(collection) {
             Some((name, _)) => name.clone(),
             None => intern::name(collection),
         }
     }
 
-    fn account(&mut self, before: Option<&Arc<StoredEntry>>, after: Option<&Arc<StoredEntry>>) {
+    fn update_usage_and_expiry(
+        &mut self,
+        before: Option<&Arc<StoredEntry>>,
+        after: Option<&Arc<StoredEntry>>,
+    ) {
         let cost =
             |entry: Option<&Arc<StoredEntry>>| entry.map_or(0, |entry| entry_cost(&entry.key, &entry.value));
         self.usage.bytes = (self.usage.bytes + cost(after)).saturating_sub(cost(before));

@@ -72,10 +72,10 @@ impl StoredValue {
     /// Copies stamp and body into one allocation of exactly their size. The source buffer may have spare
     /// capacity or be a slice of a larger one, and values are long-lived.
     pub(crate) fn copy_compact(stamp: &[u8], body: &[u8]) -> StoredValue {
-        let mut both = Vec::with_capacity(stamp.len() + body.len());
-        both.extend_from_slice(stamp);
-        both.extend_from_slice(body);
-        let mut body = Bytes::from(both);
+        let mut buffer = Vec::with_capacity(stamp.len() + body.len());
+        buffer.extend_from_slice(stamp);
+        buffer.extend_from_slice(body);
+        let mut body = Bytes::from(buffer);
         let stamp = body.split_to(stamp.len());
         StoredValue { body, stamp }
     }

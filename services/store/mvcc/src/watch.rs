@@ -66,16 +66,17 @@ impl CollectionWatch {
             if state.closed {
                 return Err(ReadError::Closed);
             }
-            let Some(found) = state.collections.get(&self.collection) else {
+            let Some(collection) = state.collections.get(&self.collection) else {
                 return Err(ReadError::Compacted { requested: self.cursor, oldest: state.history_starts });
             };
-            let range = found
-                .ring
-                .after(self.cursor, MAX_BATCH_EVENTS)
-                .ok_or(ReadError::Compacted { requested: self.cursor, oldest: found.ring.complete_after })?;
-            let cut_at = range.last().filter(|last| Some(*last) != found.ring.newest());
+            let range =
+                collection.ring.events_after(self.cursor, MAX_BATCH_EVENTS).ok_or(ReadError::Compacted {
+                    requested: self.cursor,
+                    oldest: collection.ring.complete_after,
+                })?;
+            let truncated_at = range.last().filter(|last| Some(*last) != collection.ring.newest());
             // A snapshot from a peer may have replaced the collection, and with it the notifier.
-            Ok((range, cut_at.unwrap_or(state.revision), found.changed.clone()))
+            Ok((range, truncated_at.unwrap_or(state.revision), collection.changed.clone()))
         })?;
         self.cursor = revision.max(self.cursor);
         self.changed = changed;

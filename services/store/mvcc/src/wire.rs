@@ -81,26 +81,26 @@ impl WireWriter {
 #[derive(Debug, Clone)]
 pub struct WireReader<'a> {
     input: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> WireReader<'a> {
     pub fn new(input: &'a [u8]) -> WireReader<'a> {
-        WireReader { input, at: 0 }
+        WireReader { input, offset: 0 }
     }
     pub fn remaining(&self) -> usize {
-        self.input.len() - self.at
+        self.input.len() - self.offset
     }
     pub fn invalid(&self, detail: &'static str) -> DecodeError {
-        DecodeError::Invalid { at: self.at, detail }
+        DecodeError::Invalid { at: self.offset, detail }
     }
     pub fn take(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
         if length > self.remaining() {
             return Err(DecodeError::Truncated { at: self.input.len() });
         }
-        let taken = &self.input[self.at..self.at + length];
-        self.at += length;
-        Ok(taken)
+        let bytes = &self.input[self.offset..self.offset + length];
+        self.offset += length;
+        Ok(bytes)
     }
     pub fn byte(&mut self) -> Result<u8, DecodeError> {
         Ok(self.take(1)?[0])
@@ -151,11 +151,11 @@ impl<'a> WireReader<'a> {
         let slice = self.slice()?;
         std::str::from_utf8(slice).map_err(|_| self.invalid("text that is not UTF-8"))
     }
-    pub fn version(&mut self, known: u8) -> Result<(), DecodeError> {
+    pub fn expect_format(&mut self, known: u8) -> Result<(), DecodeError> {
         let found = self.byte()?;
         if found == known { Ok(()) } else { Err(DecodeError::Version { found, known }) }
     }
-    pub fn end(&self) -> Result<(), DecodeError> {
+    pub fn expect_end(&self) -> Result<(), DecodeError> {
         if self.remaining() == 0 { Ok(()) } else { Err(self.invalid("bytes after the end")) }
     }
 }

@@ -35,7 +35,7 @@ fn write(space: &KeySpace, revisions: RangeInclusive<u64>, keys: u64) {
     }
 }
 
-fn written(limits: KeySpaceLimits, count: u64) -> Arc<KeySpace> {
+fn space_with_writes(limits: KeySpaceLimits, count: u64) -> Arc<KeySpace> {
     let space = Arc::new(KeySpace::new(limits));
     write(&space, 1..=count, 7);
     space
@@ -55,7 +55,7 @@ fn oldest(space: &Arc<KeySpace>) -> u64 {
 
 #[test]
 fn compressed_history_reads_the_same_as_uncompressed() {
-    let [space, twin] = [(); 2].map(|()| written(KeySpaceLimits::default(), 2_000));
+    let [space, twin] = [(); 2].map(|()| space_with_writes(KeySpaceLimits::default(), 2_000));
     assert_eq!(space.compress_history(25_000), 1_500, "all but the last ten seconds");
     for after in (0..2_000).step_by(93).chain(1_499..=1_501).chain([1_999, 2_000]).map(Revision) {
         let read = |space: &Arc<KeySpace>| {
@@ -67,15 +67,15 @@ fn compressed_history_reads_the_same_as_uncompressed() {
         assert_eq!(space.changes(after, |_| true).is_some(), after.0 >= 1_500);
     }
     assert_eq!(space.compress_history(LATER_MS), 499, "all but the newest");
-    let (mut image, mut twins) = (space.image(), twin.image());
-    assert!(image.encode() == twins.encode());
-    [&mut image, &mut twins].into_iter().for_each(|image| image.drop_history());
-    assert!(image.encode() == twins.encode());
+    let (mut image, mut twin_image) = (space.image(), twin.image());
+    assert!(image.encode() == twin_image.encode());
+    [&mut image, &mut twin_image].into_iter().for_each(|image| image.drop_history());
+    assert!(image.encode() == twin_image.encode());
 }
 
 #[test]
 fn old_versions_are_freed_and_their_readers_share_one_copy() {
-    let space = written(KeySpaceLimits::default(), 1_000);
+    let space = space_with_writes(KeySpaceLimits::default(), 1_000);
     let first = || space.watch("things", Revision(0)).unwrap().poll().unwrap().events.remove(0);
     let original = Arc::downgrade(&first().entry);
     space.compress_history(LATER_MS);
@@ -84,12 +84,12 @@ fn old_versions_are_freed_and_their_readers_share_one_copy() {
     let exported = Arc::downgrade(&space.export(Revision(0), |_| true).0.events[0]);
     assert!(exported.upgrade().is_none());
 
-    let held = first();
+    let event = first();
     space.compress_history(LATER_MS);
-    assert!(Arc::ptr_eq(&held, &first()));
-    let copy = Arc::downgrade(&held.entry);
+    assert!(Arc::ptr_eq(&event, &first()));
+    let copy = Arc::downgrade(&event.entry);
     let list = space.snapshot_at("things", Revision(1)).unwrap();
-    drop(held);
+    drop(event);
     space.compress_history(LATER_MS);
     assert!(Arc::ptr_eq(&list.entries["1"], &first().entry));
     drop(list);
@@ -139,7 +139,7 @@ fn compressed_history_ends_within_a_block_of_its_limits() {
         KeySpaceLimits { ring_bytes: 2 << 20, ..KeySpaceLimits::default() },
         KeySpaceLimits { history_ms: 20_000, ..KeySpaceLimits::default() },
     ] {
-        let both = [(); 2].map(|()| written(limits, 2_000));
+        let both = [(); 2].map(|()| space_with_writes(limits, 2_000));
         let [space, twin] = &both;
         assert_eq!(space.compress_history(LATER_MS), 1_999);
         both.iter().for_each(|space| write(space, 2_001..=3_200, 7));
@@ -154,7 +154,7 @@ fn compressed_history_ends_within_a_block_of_its_limits() {
 
 #[test]
 fn compression_concurrent_with_writes_leaves_no_gap() {
-    let space = written(KeySpaceLimits { ring_events: 3_000, ..KeySpaceLimits::default() }, 1_000);
+    let space = space_with_writes(KeySpaceLimits { ring_events: 3_000, ..KeySpaceLimits::default() }, 1_000);
     std::thread::scope(|threads| {
         let writer = threads.spawn(|| write(&space, 1_001..=30_000, 7));
         while !writer.is_finished() {

@@ -50,23 +50,23 @@ struct KeySpaceModel {
 
 impl KeySpaceModel {
     fn expectation(&self, change: &ModelChange) -> KeyPrecondition {
-        let found = self.entries.get(&(change.collection, change.name.to_string()));
+        let existing = self.entries.get(&(change.collection, change.name.to_string()));
         match change.expect {
             0 => KeyPrecondition::Any,
             1 => KeyPrecondition::Absent,
-            2 => KeyPrecondition::At(Revision(found.map_or(1, |(_, _, modified)| *modified))),
+            2 => KeyPrecondition::At(Revision(existing.map_or(1, |(_, _, modified)| *modified))),
             _ => KeyPrecondition::At(Revision(self.revision)),
         }
     }
 
     fn apply(&mut self, command: &[ModelChange], expects: &[KeyPrecondition]) -> bool {
         for (change, expect) in command.iter().zip(expects) {
-            let found = self.entries.get(&(change.collection, change.name.to_string()));
+            let existing = self.entries.get(&(change.collection, change.name.to_string()));
             let satisfied = match expect {
                 KeyPrecondition::Any => true,
-                KeyPrecondition::Absent => found.is_none(),
+                KeyPrecondition::Absent => existing.is_none(),
                 KeyPrecondition::At(revision) => {
-                    found.is_some_and(|(_, _, modified)| *modified == revision.0)
+                    existing.is_some_and(|(_, _, modified)| *modified == revision.0)
                 }
             };
             if !satisfied {
@@ -114,17 +114,17 @@ fn command(changes: &[ModelChange], expects: &[KeyPrecondition]) -> WriteCommand
 fn content(
     space: &KeySpace,
     collection: usize,
-    at: Option<u64>,
+    revision: Option<u64>,
 ) -> Option<BTreeMap<(usize, String), ModelEntry>> {
-    let snapshot = match at {
+    let snapshot = match revision {
         None => space.snapshot(COLLECTIONS[collection]),
-        Some(at) => space.snapshot_at(COLLECTIONS[collection], Revision(at)).ok()?,
+        Some(revision) => space.snapshot_at(COLLECTIONS[collection], Revision(revision)).ok()?,
     };
-    let held = snapshot.entries.values().map(|entry| {
-        let held = (entry.value.body.to_vec(), entry.created.0, entry.modified.0);
-        ((collection, entry.key.name.to_string()), held)
+    let fields = snapshot.entries.values().map(|entry| {
+        let fields = (entry.value.body.to_vec(), entry.created.0, entry.modified.0);
+        ((collection, entry.key.name.to_string()), fields)
     });
-    Some(held.collect())
+    Some(fields.collect())
 }
 
 fn check(space: &Arc<KeySpace>, model: &KeySpaceModel) {
@@ -132,8 +132,9 @@ fn check(space: &Arc<KeySpace>, model: &KeySpaceModel) {
     assert_eq!(space.usage().keys, model.entries.len() as u64);
     for (collection, collection_name) in COLLECTIONS.iter().enumerate() {
         let in_collection =
-            |all: &BTreeMap<(usize, String), ModelEntry>| -> BTreeMap<(usize, String), ModelEntry> {
-                all.iter()
+            |entries: &BTreeMap<(usize, String), ModelEntry>| -> BTreeMap<(usize, String), ModelEntry> {
+                entries
+                    .iter()
                     .filter(|((c, _), _)| *c == collection)
                     .map(|(k, v)| (k.clone(), v.clone()))
                     .collect()
@@ -145,12 +146,12 @@ fn check(space: &Arc<KeySpace>, model: &KeySpaceModel) {
                 assert_eq!(content, in_collection(state), "{collection_name} at {}", index + 1);
             }
         }
-        follow(space, collection, model);
+        check_watch(space, collection, model);
     }
 }
 
 /// Checks that a watch from the oldest available revision reproduces the history.
-fn follow(space: &Arc<KeySpace>, collection: usize, model: &KeySpaceModel) {
+fn check_watch(space: &Arc<KeySpace>, collection: usize, model: &KeySpaceModel) {
     let mut from = 0;
     let mut watch = loop {
         match space.watch(COLLECTIONS[collection], Revision(from)) {
@@ -158,21 +159,23 @@ fn follow(space: &Arc<KeySpace>, collection: usize, model: &KeySpaceModel) {
             Err(_) => from += 1,
         }
     };
-    let before = |at: u64| if at == 0 { BTreeMap::new() } else { model.history[at as usize - 1].clone() };
+    let state_at = |revision: u64| {
+        if revision == 0 { BTreeMap::new() } else { model.history[revision as usize - 1].clone() }
+    };
     let mut last = from;
     for event in watch.poll().expect("a batch").events {
         let key = (collection, event.entry.key.name.to_string());
-        let (was, is) = (before(event.revision.0 - 1), before(event.revision.0));
+        let (was, is) = (state_at(event.revision.0 - 1), state_at(event.revision.0));
         assert!(event.revision.0 > last);
         last = event.revision.0;
         match event.kind {
             EventKind::Put => {
-                assert_eq!(is.get(&key).map(|held| held.2), Some(event.revision.0));
-                assert_eq!(was.get(&key).map(|held| held.2), event.previous.as_ref().map(|e| e.modified.0));
+                assert_eq!(is.get(&key).map(|entry| entry.2), Some(event.revision.0));
+                assert_eq!(was.get(&key).map(|entry| entry.2), event.previous.as_ref().map(|e| e.modified.0));
             }
             EventKind::Delete => {
                 assert_eq!(is.get(&key), None);
-                assert_eq!(was.get(&key).map(|held| held.2), Some(event.entry.modified.0));
+                assert_eq!(was.get(&key).map(|entry| entry.2), Some(event.entry.modified.0));
             }
         }
     }

@@ -60,14 +60,14 @@ fn a_full_key_space_can_still_be_cleaned_up() {
         let key = StoreKey::new("pods", name);
         WriteOp::Put { key, value, expect: KeyPrecondition::Any, expires_at_ms: None, shared: false }
     };
-    let held = (0..).take_while(|number| write(put(name(*number), 1_000)).is_ok()).count();
+    let stored_count = (0..).take_while(|number| write(put(name(*number), 1_000)).is_ok()).count();
     assert!(space.usage().bytes > 98_000);
     // Mark the entries, as a graceful deletion does, and then delete them.
-    for number in 0..held {
-        assert!(write(put(name(number), 1_060)).is_ok(), "{number} of {held}");
+    for number in 0..stored_count {
+        assert!(write(put(name(number), 1_060)).is_ok(), "{number} of {stored_count}");
     }
     assert!(write(put(name(0), 10_000)).is_err(), "the reserve is limited");
-    let refused = (0..held).take_while(|number| {
+    let refused = (0..stored_count).take_while(|number| {
         let created = write(put("another".to_owned(), 1));
         let delete =
             WriteOp::Delete { key: StoreKey::new("pods", name(*number)), expect: KeyPrecondition::Any };
@@ -194,17 +194,17 @@ async fn watch_continues_across_an_installed_image() {
         put(space, "pods", "a", "1", 0);
     }
     let mut pods = behind.watch("pods", Revision(1)).expect("a watch");
-    let mut never = behind.watch("nothing", Revision(1)).expect("a watch of an empty collection");
+    let mut empty_watch = behind.watch("nothing", Revision(1)).expect("a watch of an empty collection");
     let waiting = tokio::spawn(async move { pods.next().await.map(|batch| batch.events.len()) });
     tokio::time::sleep(Duration::from_millis(5)).await;
     put(&ahead, "pods", "a", "2", 0);
     put(&ahead, "pods", "b", "1", 0);
     behind.install(&ahead.image().encode()).expect("encoded data decodes");
     assert_eq!(waiting.await.expect("it ends"), Ok(2));
-    assert_eq!(never.poll().expect("an empty collection is not compacted").events.len(), 0);
-    assert_eq!(never.cursor(), Revision(3));
+    assert_eq!(empty_watch.poll().expect("an empty collection is not compacted").events.len(), 0);
+    assert_eq!(empty_watch.cursor(), Revision(3));
     put(&behind, "nothing", "a", "1", 0);
-    assert_eq!(never.next().await.expect("an event").events.len(), 1);
+    assert_eq!(empty_watch.next().await.expect("an event").events.len(), 1);
 }
 
 #[test]
@@ -231,14 +231,14 @@ fn shared_bodies_are_held_once_and_stay_so_through_an_image() {
     let restored = KeySpace::restore(KeySpaceLimits::default(), &spaces[0].image().encode())
         .expect("encoded data decodes");
     let key = StoreKey::new("clusterroles", "admin");
-    let held = |space: &KeySpace| space.get(&key).expect("it was put").value.body.as_ptr();
-    let first = held(&spaces[0]);
-    assert!(spaces.iter().chain([&restored]).all(|space| held(space) == first));
+    let body_pointer = |space: &KeySpace| space.get(&key).expect("it was put").value.body.as_ptr();
+    let first = body_pointer(&spaces[0]);
+    assert!(spaces.iter().chain([&restored]).all(|space| body_pointer(space) == first));
 }
 
 #[test]
 fn write_leading_to_delete_may_exceed_lowered_quota_within_bounds() {
-    for (quota, more, leads_to_delete, taken) in [
+    for (quota, growth, leads_to_delete, is_accepted) in [
         (60_000, 100, true, true),
         (60_000, 100, false, false),
         (60_000, 5_000, true, false),
@@ -260,6 +260,6 @@ fn write_leading_to_delete_may_exceed_lowered_quota_within_bounds() {
         };
         write(put(100_000)).expect("there is room");
         write(StorageQuota { bytes: quota, keys: 10 }.to_op()).expect("no quota refuses this");
-        assert_eq!(write(put(100_000 + more)).is_ok(), taken, "{more} more under {quota}");
+        assert_eq!(write(put(100_000 + growth)).is_ok(), is_accepted, "{growth} more under {quota}");
     }
 }

@@ -6,22 +6,22 @@ use store_log::SyncLatency;
 use tokio::task::JoinHandle;
 
 thread_local! {
-    static INLINE: Cell<Option<SyncLatency>> = const { Cell::new(None) };
+    static INLINE_LATENCY: Cell<Option<SyncLatency>> = const { Cell::new(None) };
 }
 
 /// For the simulator: from now on, hosts on this thread run blocking work inline, with a delay of `latency`
 /// before and after it.
 pub fn run_inline(latency: SyncLatency) {
-    INLINE.set(Some(latency));
+    INLINE_LATENCY.set(Some(latency));
 }
 
 /// Like [`tokio::task::spawn_blocking`]. `work` must not wait for a task or for the log's writer.
 pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    let Some(latency) = INLINE.get() else { return tokio::task::spawn_blocking(work) };
+    let Some(latency) = INLINE_LATENCY.get() else { return tokio::task::spawn_blocking(work) };
     tokio::spawn(async move {
         tokio::time::sleep(latency()).await;
-        let done = work();
+        let result = work();
         tokio::time::sleep(latency()).await;
-        done
+        result
     })
 }

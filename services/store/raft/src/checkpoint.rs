@@ -19,7 +19,7 @@ use std::collections::HashSet;
 use std::io;
 use std::sync::Arc;
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use bytes::Bytes;
 use store_log::{FileSystem, LogPosition, StorageFile, WriteAheadLog};
 use store_mvcc::{DecodeError, KeySpaceImage, WireReader, WireWriter};
@@ -72,13 +72,13 @@ struct CheckpointFormat {
 }
 
 impl CheckpointFormat {
-    fn from_byte(found: u8) -> Result<CheckpointFormat, DecodeError> {
-        match found {
+    fn from_byte(byte: u8) -> Result<CheckpointFormat, DecodeError> {
+        match byte {
             PLAINTEXT_FORMAT => Ok(CheckpointFormat { encrypted: false, manifest: false }),
             ENCRYPTED_FORMAT => Ok(CheckpointFormat { encrypted: true, manifest: false }),
             PLAINTEXT_MANIFEST_FORMAT => Ok(CheckpointFormat { encrypted: false, manifest: true }),
             ENCRYPTED_MANIFEST_FORMAT => Ok(CheckpointFormat { encrypted: true, manifest: true }),
-            _ => Err(DecodeError::Version { found, known: ENCRYPTED_MANIFEST_FORMAT }),
+            _ => Err(DecodeError::Version { found: byte, known: ENCRYPTED_MANIFEST_FORMAT }),
         }
     }
 
@@ -104,7 +104,7 @@ pub(crate) struct Checkpoint {
 /// Encodes the fields before the image, with a placeholder for the checksum.
 fn encode_header(
     format: u8,
-    tenant: TenantId,
+    tenant: ClusterId,
     applied: LogPosition,
     membership: &StoredMembership,
 ) -> WireWriter {
@@ -120,7 +120,7 @@ fn encode_header(
 
 impl Checkpoint {
     /// Encodes the checkpoint for sending to a peer.
-    pub(crate) fn encode(&self, tenant: TenantId) -> Vec<u8> {
+    pub(crate) fn encode(&self, tenant: ClusterId) -> Vec<u8> {
         let mut writer = encode_header(PLAINTEXT_FORMAT, tenant, self.applied, &self.membership);
         if self.image.len() <= MAX_COMPRESSED_IMAGE_BYTES {
             writer.byte(DEFLATED);
@@ -136,7 +136,7 @@ impl Checkpoint {
     }
 
     /// Decodes a checkpoint received from a peer.
-    pub(crate) fn decode(tenant: TenantId, bytes: &Bytes) -> Result<Checkpoint, DecodeError> {
+    pub(crate) fn decode(tenant: ClusterId, bytes: &Bytes) -> Result<Checkpoint, DecodeError> {
         match Checkpoint::read(tenant, bytes, None)? {
             (_, CheckpointFormat { manifest: true, .. }) => {
                 Err(WireReader::new(bytes).invalid("a manifest without its parts"))
@@ -147,7 +147,7 @@ impl Checkpoint {
 
     /// Decodes one checkpoint file. If the format is a manifest format, `image` holds the manifest.
     fn read(
-        tenant: TenantId,
+        tenant: ClusterId,
         bytes: &Bytes,
         cipher: Option<&ReplicaCipher>,
     ) -> Result<(Checkpoint, CheckpointFormat), DecodeError> {
@@ -181,10 +181,10 @@ impl Checkpoint {
     }
 }
 
-/// Reads the image from the rest of `reader`, whose whole input is `all`.
-fn read_image(reader: &mut WireReader<'_>, all: &Bytes) -> Result<Bytes, DecodeError> {
+/// Reads the image from the rest of `reader`. `input` is the whole buffer that `reader` reads from.
+fn read_image(reader: &mut WireReader<'_>, input: &Bytes) -> Result<Bytes, DecodeError> {
     match reader.byte()? {
-        UNCOMPRESSED => Ok(all.slice(all.len() - reader.remaining()..)),
+        UNCOMPRESSED => Ok(input.slice(input.len() - reader.remaining()..)),
         DEFLATED => Ok(codec::inflate(reader)?.into()),
         _ => Err(reader.invalid("compression tag")),
     }
@@ -196,21 +196,21 @@ fn decrypt_chunks(
     cipher: &ReplicaCipher,
     applied: LogPosition,
 ) -> Result<Vec<u8>, DecodeError> {
-    let mut whole = Vec::with_capacity(reader.remaining());
+    let mut plaintext = Vec::with_capacity(reader.remaining());
     let mut chunk = Vec::with_capacity(CHUNK_BYTES + encryption::OVERHEAD);
     for number in 0.. {
         chunk.clear();
         chunk.extend_from_slice(reader.slice()?);
         let last = reader.remaining() == 0;
         let decrypted = cipher.decrypt(EncryptionContext::Checkpoint { applied, number, last }, &mut chunk);
-        whole.extend_from_slice(
+        plaintext.extend_from_slice(
             decrypted.ok_or_else(|| reader.invalid("a chunk is encrypted with another key"))?,
         );
         if last {
             break;
         }
     }
-    Ok(whole)
+    Ok(plaintext)
 }
 
 /// Stores the checkpoints and data keys of all tenants. A tenant's replica ensures that only one of its
@@ -242,7 +242,7 @@ impl CheckpointStore {
     /// Loads the data key of a tenant in `log`, or creates one if the tenant never had a key. Blocks.
     pub(crate) fn open_cipher(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         log: &WriteAheadLog,
     ) -> Result<Option<ReplicaCipher>, HostError> {
         if let Some(cipher) = self.keys.open(tenant)? {
@@ -254,16 +254,16 @@ impl CheckpointStore {
         if newest.iter().any(codec::is_encrypted)
             || self.format(tenant).is_some_and(|format| format.encrypted)
         {
-            return Err(self.keys.missing(tenant));
+            return Err(self.keys.missing_key_error(tenant));
         }
         self.keys.create(tenant, next_index)
     }
 
     /// Creates the data key of a new replica. Blocks.
-    pub(crate) fn create_cipher(&self, tenant: TenantId) -> Result<Option<ReplicaCipher>, HostError> {
+    pub(crate) fn create_cipher(&self, tenant: ClusterId) -> Result<Option<ReplicaCipher>, HostError> {
         // Remove any checkpoint left by the interrupted deletion of an earlier replica.
-        let path = self.files.path(&name(tenant));
-        if self.files.open(&name(tenant)).is_ok() {
+        let path = self.files.path(&checkpoint_file_name(tenant));
+        if self.files.open(&checkpoint_file_name(tenant)).is_ok() {
             self.remove(tenant).map_err(|source| HostError::Io { operation: "remove", path, source })?;
         }
         self.keys.create(tenant, 0)
@@ -273,7 +273,7 @@ impl CheckpointStore {
     pub(crate) fn save(
         &self,
         cipher: Option<&ReplicaCipher>,
-        tenant: TenantId,
+        tenant: ClusterId,
         checkpoint: &Checkpoint,
     ) -> io::Result<()> {
         self.replace(tenant, || {
@@ -296,7 +296,7 @@ impl CheckpointStore {
     pub(crate) fn save_image(
         &self,
         cipher: Option<&ReplicaCipher>,
-        tenant: TenantId,
+        tenant: ClusterId,
         applied: LogPosition,
         membership: &StoredMembership,
         image: &KeySpaceImage,
@@ -311,13 +311,14 @@ impl CheckpointStore {
                 Ok((file.finish()?, CheckpointManifest::default()))
             });
         }
-        let last = self.last_manifest(tenant, cipher);
-        if let Some(last) = &last {
+        let previous_manifest = self.last_manifest(tenant, cipher);
+        if let Some(previous_manifest) = &previous_manifest {
             // Remove parts left by a crash, because their space may be needed now.
-            self.parts.retain(tenant, |number| last.parts.contains_key(number))?;
+            self.parts.retain(tenant, |number| previous_manifest.parts.contains_key(number))?;
         }
         self.replace(tenant, || {
-            let manifest = self.parts.write(cipher, tenant, outline, last.unwrap_or_default(), mode)?;
+            let manifest =
+                self.parts.write(cipher, tenant, outline, previous_manifest.unwrap_or_default(), mode)?;
             let mut file = CheckpointWriter::begin(self, cipher, tenant, applied, membership, true)?;
             file.append(&manifest.encode())?;
             Ok((file.finish()?, manifest))
@@ -328,16 +329,16 @@ impl CheckpointStore {
     /// space that it used.
     fn replace(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         write: impl FnOnce() -> io::Result<(u64, CheckpointManifest)>,
     ) -> io::Result<u64> {
-        let before = self.parts.numbers(tenant);
+        let existing_parts = self.parts.numbers(tenant);
         let (bytes, manifest) = write().inspect_err(|_| {
             // Report the first error. Leftover files are removed next time.
             let _ = remove_file(&*self.files, &temp_name(tenant));
-            let _ = self.parts.retain(tenant, |number| before.contains(number));
+            let _ = self.parts.retain(tenant, |number| existing_parts.contains(number));
         })?;
-        self.files.rename(&temp_name(tenant), &name(tenant))?;
+        self.files.rename(&temp_name(tenant), &checkpoint_file_name(tenant))?;
         self.files.sync_directory()?;
         if let Err(error) = self.parts.retain(tenant, |number| manifest.parts.contains_key(number)) {
             tracing::warn!(
@@ -350,37 +351,44 @@ impl CheckpointStore {
     }
 
     /// Returns the manifest on disk, if the next checkpoint can build on it.
-    fn last_manifest(&self, tenant: TenantId, cipher: Option<&ReplicaCipher>) -> Option<CheckpointManifest> {
+    fn last_manifest(&self, tenant: ClusterId, cipher: Option<&ReplicaCipher>) -> Option<CheckpointManifest> {
         self.format(tenant).filter(|format| format.manifest && format.encrypted == cipher.is_some())?;
-        let bytes = read_file(&*self.files, &name(tenant)).ok()?;
+        let bytes = read_file(&*self.files, &checkpoint_file_name(tenant)).ok()?;
         CheckpointManifest::decode(&Checkpoint::read(tenant, &bytes.into(), cipher).ok()?.0.image).ok()
     }
 
-    fn format(&self, tenant: TenantId) -> Option<CheckpointFormat> {
+    fn format(&self, tenant: ClusterId) -> Option<CheckpointFormat> {
         let mut byte = [0];
-        self.files.open(&name(tenant)).ok()?.read_at(CONTENT_OFFSET as u64, &mut byte).ok()?;
+        self.files
+            .open(&checkpoint_file_name(tenant))
+            .ok()?
+            .read_at(CONTENT_OFFSET as u64, &mut byte)
+            .ok()?;
         CheckpointFormat::from_byte(byte[0]).ok()
     }
 
     /// Returns true if the next checkpoint can build on the tenant's current one. Blocks.
-    pub(crate) fn is_incremental(&self, tenant: TenantId) -> bool {
+    pub(crate) fn is_incremental(&self, tenant: ClusterId) -> bool {
         self.format(tenant).is_some_and(|format| format.manifest)
     }
 
     /// Returns the size of the tenant's checkpoint on disk. Blocks.
-    pub(crate) fn bytes(&self, tenant: TenantId) -> u64 {
-        let names = self.parts.numbers(tenant).into_iter().map(|number| parts::name(tenant, number));
-        names.chain([name(tenant)]).filter_map(|name| self.files.open(&name).ok()?.length().ok()).sum()
+    pub(crate) fn size_on_disk(&self, tenant: ClusterId) -> u64 {
+        let names = self.parts.numbers(tenant).into_iter().map(|number| parts::file_name(tenant, number));
+        names
+            .chain([checkpoint_file_name(tenant)])
+            .filter_map(|name| self.files.open(&name).ok()?.length().ok())
+            .sum()
     }
 
     /// Loads the tenant's checkpoint, or returns `None` if it never had one. Blocks.
     pub(crate) fn load(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         cipher: Option<&ReplicaCipher>,
     ) -> Result<Option<Checkpoint>, HostError> {
-        let path = self.files.path(&name(tenant));
-        let bytes = match read_file(&*self.files, &name(tenant)) {
+        let path = self.files.path(&checkpoint_file_name(tenant));
+        let bytes = match read_file(&*self.files, &checkpoint_file_name(tenant)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(HostError::Io { operation: "read", path, source }),
@@ -396,16 +404,16 @@ impl CheckpointStore {
     }
 
     /// Removes all of the tenant's files, starting with its data key.
-    pub(crate) fn remove(&self, tenant: TenantId) -> io::Result<()> {
+    pub(crate) fn remove(&self, tenant: ClusterId) -> io::Result<()> {
         self.keys.destroy(tenant)?;
-        remove_file(&*self.files, &name(tenant))?;
+        remove_file(&*self.files, &checkpoint_file_name(tenant))?;
         remove_file(&*self.files, &temp_name(tenant))?;
         self.parts.retain(tenant, |_| false)?;
         self.files.sync_directory()
     }
 
     /// Removes temporary files, and the files of all tenants that are not in `tenants`.
-    pub(crate) fn sweep(&self, tenants: &[TenantId]) -> io::Result<()> {
+    pub(crate) fn remove_orphaned_files(&self, tenants: &[ClusterId]) -> io::Result<()> {
         let files = self.files.list()?;
         // It is more likely that the log does not belong to these checkpoints than that every deletion was
         // interrupted. A destroyed key cannot be recovered, so delete nothing.
@@ -413,7 +421,7 @@ impl CheckpointStore {
             tracing::warn!("the log contains no cluster but checkpoints exist; keeping them");
             return Ok(());
         }
-        let tenants: HashSet<TenantId> = tenants.iter().copied().collect();
+        let tenants: HashSet<ClusterId> = tenants.iter().copied().collect();
         for tenant in self.parts.tenants() {
             self.parts.retain(tenant, |_| tenants.contains(&tenant))?;
         }
@@ -425,7 +433,7 @@ impl CheckpointStore {
                 continue;
             }
             let keep = match file.strip_suffix(".checkpoint") {
-                Some(stem) => stem.parse().is_ok_and(|tenant: TenantId| tenants.contains(&tenant)),
+                Some(stem) => stem.parse().is_ok_and(|tenant: ClusterId| tenants.contains(&tenant)),
                 // Leave files that the store did not create.
                 None => !file.ends_with(".unfinished"),
             };
@@ -456,7 +464,7 @@ impl CheckpointWriter<'_> {
     fn begin<'a>(
         store: &'a CheckpointStore,
         cipher: Option<&'a ReplicaCipher>,
-        tenant: TenantId,
+        tenant: ClusterId,
         applied: LogPosition,
         membership: &StoredMembership,
         manifest: bool,
@@ -482,28 +490,28 @@ impl CheckpointWriter<'_> {
 
     /// Appends the next bytes of the image.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let before = self.image_bytes;
+        let previous_bytes = self.image_bytes;
         self.image_bytes += bytes.len() as u64;
         if self.image_bytes <= MAX_COMPRESSED_IMAGE_BYTES as u64 {
             self.buffered.extend_from_slice(bytes);
             return Ok(());
         }
-        if before <= MAX_COMPRESSED_IMAGE_BYTES as u64 {
-            self.put(&[UNCOMPRESSED])?;
+        if previous_bytes <= MAX_COMPRESSED_IMAGE_BYTES as u64 {
+            self.write_payload(&[UNCOMPRESSED])?;
             let buffered = std::mem::take(&mut self.buffered);
-            self.put(&buffered)?;
+            self.write_payload(&buffered)?;
         }
-        self.put(bytes)
+        self.write_payload(bytes)
     }
 
-    fn put(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+    fn write_payload(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         if self.cipher.is_none() {
             return self.write(bytes);
         }
         while self.chunk.len() + bytes.len() > CHUNK_BYTES {
-            let (now, later) = bytes.split_at(CHUNK_BYTES - self.chunk.len());
-            self.chunk.extend_from_slice(now);
-            bytes = later;
+            let (head, rest) = bytes.split_at(CHUNK_BYTES - self.chunk.len());
+            self.chunk.extend_from_slice(head);
+            bytes = rest;
             self.write_chunk(false)?;
         }
         self.chunk.extend_from_slice(bytes);
@@ -538,7 +546,7 @@ impl CheckpointWriter<'_> {
             let mut compressed = WireWriter::with_capacity(self.buffered.len() / 2);
             compressed.byte(DEFLATED);
             codec::deflate(&mut compressed, &self.buffered);
-            self.put(&compressed.finish())?;
+            self.write_payload(&compressed.finish())?;
         }
         self.write_chunk(true)?;
         self.file.write_at(CHECKSUM_OFFSET as u64, &self.checksum.clone().finalize().to_le_bytes())?;
@@ -564,10 +572,10 @@ fn remove_file(files: &dyn FileSystem, name: &str) -> io::Result<()> {
     }
 }
 
-fn temp_name(tenant: TenantId) -> String {
+fn temp_name(tenant: ClusterId) -> String {
     format!("{tenant}.unfinished")
 }
 
-fn name(tenant: TenantId) -> String {
+fn checkpoint_file_name(tenant: ClusterId) -> String {
     format!("{tenant}.checkpoint")
 }

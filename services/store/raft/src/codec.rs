@@ -41,17 +41,17 @@ const MAX_DECOMPRESSED_BYTES: usize = 256 << 20;
 
 /// Encodes `command` as the body of a log entry.
 pub(crate) fn encode_command(command: &WriteCommand) -> Bytes {
-    let plain = command.encode();
-    if plain.len() >= MIN_COMPRESSED_BYTES {
-        let mut writer = WireWriter::with_capacity(plain.len() / 4);
+    let uncompressed = command.encode();
+    if uncompressed.len() >= MIN_COMPRESSED_BYTES {
+        let mut writer = WireWriter::with_capacity(uncompressed.len() / 4);
         writer.byte(COMMAND_LZ4);
-        writer.varint(plain.len() as u64);
-        writer.raw(&lz4_flex::compress(&plain));
+        writer.varint(uncompressed.len() as u64);
+        writer.raw(&lz4_flex::compress(&uncompressed));
         return writer.finish().into();
     }
-    let mut writer = WireWriter::with_capacity(plain.len() + 1);
+    let mut writer = WireWriter::with_capacity(uncompressed.len() + 1);
     writer.byte(COMMAND);
-    writer.raw(&plain);
+    writer.raw(&uncompressed);
     writer.finish().into()
 }
 
@@ -68,26 +68,26 @@ pub(crate) fn encode_payload(payload: &Payload) -> Bytes {
     }
 }
 
-pub(crate) fn decode_entry(at: LogPosition, body: &[u8]) -> Result<Entry, DecodeError> {
+pub(crate) fn decode_entry(entry_position: LogPosition, body: &[u8]) -> Result<Entry, DecodeError> {
     let mut reader = WireReader::new(body);
     let normal =
         |command| Payload::Normal(CommandProposal::new(Arc::new(command), Bytes::copy_from_slice(body)));
     let payload = match reader.byte()? {
         BLANK => {
-            reader.end()?;
+            reader.expect_end()?;
             Payload::Blank
         }
         COMMAND => normal(WriteCommand::decode(reader.take(reader.remaining())?)?),
         COMMAND_DEFLATED => normal(WriteCommand::decode(&inflate(&mut reader)?)?),
-        COMMAND_LZ4 => normal(WriteCommand::decode(&decompress(&mut reader)?)?),
+        COMMAND_LZ4 => normal(WriteCommand::decode(&decompress_lz4(&mut reader)?)?),
         MEMBERSHIP => {
             let membership = read_membership(&mut reader)?;
-            reader.end()?;
+            reader.expect_end()?;
             Payload::Membership(membership)
         }
         _ => return Err(reader.invalid("kind of entry")),
     };
-    Ok(Entry { log_id: log_id(at), payload })
+    Ok(Entry { log_id: log_id(entry_position), payload })
 }
 
 /// Encodes an entry for the disk, encrypted if there is a cipher.
@@ -96,11 +96,11 @@ pub(crate) fn encode_record(
     position: LogPosition,
     payload: &Payload,
 ) -> LogRecord {
-    let plain = encode_payload(payload);
-    let Some(cipher) = cipher else { return LogRecord { position, body: plain } };
-    let mut body = Vec::with_capacity(1 + plain.len() + encryption::OVERHEAD);
+    let plaintext = encode_payload(payload);
+    let Some(cipher) = cipher else { return LogRecord { position, body: plaintext } };
+    let mut body = Vec::with_capacity(1 + plaintext.len() + encryption::OVERHEAD);
     body.push(ENCRYPTED);
-    body.extend_from_slice(&plain);
+    body.extend_from_slice(&plaintext);
     cipher.encrypt(EncryptionContext::Entry(position), 1, &mut body);
     LogRecord { position, body: body.into() }
 }
@@ -120,12 +120,12 @@ pub(crate) fn record_in_transit(
     cipher: Option<&ReplicaCipher>,
     record: LogRecord,
 ) -> Result<Entry, DecodeError> {
-    decrypt_record(cipher, record, |at, body| match body.first() {
+    decrypt_record(cipher, record, |entry_position, body| match body.first() {
         Some(&(COMMAND | COMMAND_DEFLATED | COMMAND_LZ4)) => {
             let proposal = CommandProposal::in_transit(Bytes::copy_from_slice(body));
-            Ok(Entry { log_id: log_id(at), payload: Payload::Normal(proposal) })
+            Ok(Entry { log_id: log_id(entry_position), payload: Payload::Normal(proposal) })
         }
-        _ => decode_entry(at, body),
+        _ => decode_entry(entry_position, body),
     })
 }
 
@@ -146,8 +146,8 @@ fn decrypt_record(
     match (cipher, body.first()) {
         (Some(cipher), Some(&ENCRYPTED)) => {
             let mut encrypted = body[1..].to_vec();
-            let plain = cipher.decrypt(EncryptionContext::Entry(position), &mut encrypted);
-            decode(position, plain.ok_or_else(|| invalid("the entry is encrypted with another key"))?)
+            let plaintext = cipher.decrypt(EncryptionContext::Entry(position), &mut encrypted);
+            decode(position, plaintext.ok_or_else(|| invalid("the entry is encrypted with another key"))?)
         }
         (Some(cipher), _) if !cipher.allows_plaintext(position.index) => {
             Err(invalid("the entry is unexpectedly unencrypted"))
@@ -158,23 +158,25 @@ fn decrypt_record(
 }
 
 /// Reads a length and an LZ4 block from all remaining input.
-fn decompress(reader: &mut WireReader<'_>) -> Result<Vec<u8>, DecodeError> {
+fn decompress_lz4(reader: &mut WireReader<'_>) -> Result<Vec<u8>, DecodeError> {
     let length = reader.varint()?;
     let compressed = reader.take(reader.remaining())?;
     // LZ4 compresses by a factor of at most 255.
     if length > MAX_DECOMPRESSED_BYTES.min(compressed.len().saturating_mul(255)) as u64 {
         return Err(reader.invalid("the decompressed entry would be too large"));
     }
-    let plain = lz4_flex::decompress(compressed, length as usize).ok();
-    plain.filter(|plain| plain.len() as u64 == length).ok_or_else(|| reader.invalid("a compressed entry"))
+    let decompressed = lz4_flex::decompress(compressed, length as usize).ok();
+    decompressed
+        .filter(|decompressed| decompressed.len() as u64 == length)
+        .ok_or_else(|| reader.invalid("a compressed entry"))
 }
 
-/// Appends the length of `plain` and its compressed form.
-pub(crate) fn deflate(writer: &mut WireWriter, plain: &[u8]) {
-    writer.varint(plain.len() as u64);
-    let mut encoder = DeflateEncoder::new(Vec::with_capacity(plain.len() / 4), Compression::fast());
+/// Appends the length of `uncompressed` and its compressed form.
+pub(crate) fn deflate(writer: &mut WireWriter, uncompressed: &[u8]) {
+    writer.varint(uncompressed.len() as u64);
+    let mut encoder = DeflateEncoder::new(Vec::with_capacity(uncompressed.len() / 4), Compression::fast());
     // Writing to a vector cannot fail.
-    let compressed = encoder.write_all(plain).and_then(|()| encoder.finish()).unwrap_or_default();
+    let compressed = encoder.write_all(uncompressed).and_then(|()| encoder.finish()).unwrap_or_default();
     writer.raw(&compressed);
 }
 
@@ -187,10 +189,10 @@ pub(crate) fn inflate(reader: &mut WireReader<'_>) -> Result<Vec<u8>, DecodeErro
     let compressed = reader.take(reader.remaining())?;
     // Deflate compresses by a factor of at most 1032, which bounds the allocation if the stated length is
     // wrong.
-    let mut plain = Vec::with_capacity((length as usize).min(compressed.len().saturating_mul(1032)));
-    let read = DeflateDecoder::new(compressed).take(length + 1).read_to_end(&mut plain);
+    let mut decompressed = Vec::with_capacity((length as usize).min(compressed.len().saturating_mul(1032)));
+    let read = DeflateDecoder::new(compressed).take(length + 1).read_to_end(&mut decompressed);
     match read {
-        Ok(read) if read as u64 == length => Ok(plain),
+        Ok(read) if read as u64 == length => Ok(decompressed),
         _ => Err(reader.invalid("a compressed entry")),
     }
 }
@@ -206,10 +208,10 @@ pub(crate) fn encode_vote(vote: &Vote) -> Bytes {
 
 pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, DecodeError> {
     let mut reader = WireReader::new(bytes);
-    reader.version(VOTE_FORMAT)?;
+    reader.expect_format(VOTE_FORMAT)?;
     let leader_id = LeaderId { term: reader.varint()?, voted_for: reader.varint()? };
     let committed = reader.byte()? != 0;
-    reader.end()?;
+    reader.expect_end()?;
     Ok(Vote { leader_id, committed })
 }
 
@@ -238,8 +240,8 @@ pub(crate) fn write_stored_membership(writer: &mut WireWriter, stored: &StoredMe
 }
 
 pub(crate) fn read_stored_membership(reader: &mut WireReader<'_>) -> Result<StoredMembership, DecodeError> {
-    let at = read_position(reader)?;
-    Ok(StoredMembership::new(at.map(log_id), read_membership(reader)?))
+    let log_position = read_position(reader)?;
+    Ok(StoredMembership::new(log_position.map(log_id), read_membership(reader)?))
 }
 
 fn write_membership(writer: &mut WireWriter, membership: &Membership) {
@@ -259,7 +261,7 @@ fn write_membership(writer: &mut WireWriter, membership: &Membership) {
 }
 
 fn read_membership(reader: &mut WireReader<'_>) -> Result<Membership, DecodeError> {
-    reader.version(MEMBERSHIP_FORMAT)?;
+    reader.expect_format(MEMBERSHIP_FORMAT)?;
     let mut configs = Vec::new();
     for _ in 0..reader.count(1)? {
         let mut voters = BTreeSet::new();
@@ -316,7 +318,7 @@ mod tests {
 
     #[test]
     fn entries_round_trip() {
-        let at = LogPosition { term: 3, index: 9 };
+        let entry_position = LogPosition { term: 3, index: 9 };
         let payloads = [
             Payload::Blank,
             normal(WriteCommand::default()),
@@ -328,14 +330,14 @@ mod tests {
         ];
         for payload in payloads {
             let body = encode_payload(&payload);
-            let entry = decode_entry(at, &body).expect("encoded data decodes");
-            assert_eq!(position(&entry.log_id), at);
+            let entry = decode_entry(entry_position, &body).expect("encoded data decodes");
+            assert_eq!(position(&entry.log_id), entry_position);
             match (&entry.payload, &payload) {
-                (Payload::Normal(found), Payload::Normal(given)) => {
-                    assert_eq!(found.command(), given.command());
+                (Payload::Normal(actual), Payload::Normal(expected)) => {
+                    assert_eq!(actual.command(), expected.command());
                     assert!(body.len() < 40_000, "a long command is compressed: {} bytes", body.len());
                 }
-                (Payload::Membership(found), Payload::Membership(given)) => assert_eq!(found, given),
+                (Payload::Membership(actual), Payload::Membership(expected)) => assert_eq!(actual, expected),
                 (Payload::Blank, Payload::Blank) => {}
                 other => panic!("{other:?}"),
             }
@@ -348,19 +350,21 @@ mod tests {
         writer.byte(COMMAND_DEFLATED);
         deflate(&mut writer, &command(20_000).encode());
         let entry = decode_entry(LogPosition::default(), &writer.finish()).expect("the old format decodes");
-        assert!(matches!(entry.payload, Payload::Normal(found) if **found.command() == command(20_000)));
+        assert!(
+            matches!(entry.payload, Payload::Normal(proposal) if **proposal.command() == command(20_000))
+        );
     }
 
     #[test]
     fn damaged_or_foreign_checkpoint_is_rejected() {
-        let tenants = [1, 2].map(|number| base_ids::TenantId::from_uuid(uuid::Uuid::from_u128(number)));
+        let tenants = [1, 2].map(|number| base_ids::ClusterId::from_uuid(uuid::Uuid::from_u128(number)));
         for image in [vec![7; 100], vec![7; 2 << 20]].map(Bytes::from) {
             let applied = LogPosition { term: 2, index: 40 };
             let membership = StoredMembership::new(Some(log_id(applied)), membership());
             let checkpoint = Checkpoint { applied, membership: membership.clone(), image: image.clone() };
             let bytes = Bytes::from(checkpoint.encode(tenants[0]));
-            let found = Checkpoint::decode(tenants[0], &bytes).expect("encoded data decodes");
-            assert_eq!((found.applied, found.membership, found.image), (applied, membership, image));
+            let decoded = Checkpoint::decode(tenants[0], &bytes).expect("encoded data decodes");
+            assert_eq!((decoded.applied, decoded.membership, decoded.image), (applied, membership, image));
             assert!(Checkpoint::decode(tenants[1], &bytes).is_err(), "another cluster's");
             for offset in [0, 9, 13, 30, bytes.len() / 2, bytes.len() - 1] {
                 let mut bad = bytes.to_vec();

@@ -12,7 +12,7 @@ use std::collections::HashSet;
 use std::io;
 use std::sync::Arc;
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use parking_lot::{Condvar, Mutex};
 use store_log::{FileSystem, StorageFile};
 use store_mvcc::{DecodeError, WireReader, WireWriter};
@@ -29,26 +29,26 @@ pub(crate) struct DataKeys {
     key_provider: Option<Arc<dyn KeyProvider>>,
     /// Tenants whose key file is locked, so that rewrapping cannot restore a key that was concurrently
     /// destroyed or retired. The lock is per tenant because a key provider may take seconds.
-    busy: Mutex<HashSet<TenantId>>,
-    freed: Condvar,
+    locked_tenants: Mutex<HashSet<ClusterId>>,
+    unlocked: Condvar,
 }
 
-struct KeyFileGuard<'a>(&'a DataKeys, TenantId);
+struct KeyFileGuard<'a>(&'a DataKeys, ClusterId);
 
 impl Drop for KeyFileGuard<'_> {
     fn drop(&mut self) {
-        self.0.busy.lock().remove(&self.1);
-        self.0.freed.notify_all();
+        self.0.locked_tenants.lock().remove(&self.1);
+        self.0.unlocked.notify_all();
     }
 }
 
 impl DataKeys {
     pub(crate) fn new(files: Arc<dyn FileSystem>, key_provider: Option<Arc<dyn KeyProvider>>) -> DataKeys {
-        DataKeys { files, key_provider, busy: Mutex::default(), freed: Condvar::new() }
+        DataKeys { files, key_provider, locked_tenants: Mutex::default(), unlocked: Condvar::new() }
     }
 
     /// Loads the tenant's data key, or returns `None` if there is no key file.
-    pub(crate) fn open(&self, tenant: TenantId) -> Result<Option<ReplicaCipher>, HostError> {
+    pub(crate) fn open(&self, tenant: ClusterId) -> Result<Option<ReplicaCipher>, HostError> {
         let _guard = self.lock_tenant(tenant);
         let Some((plaintext_below, UnwrappedKey { key, stale })) = self.read(tenant)? else {
             return Ok(None);
@@ -63,14 +63,14 @@ impl DataKeys {
         }
         ReplicaCipher::new(tenant, key, plaintext_below)
             .map(Some)
-            .map_err(|source| self.unusable(tenant, source))
+            .map_err(|source| self.data_key_error(tenant, source))
     }
 
     /// Creates a new key, replacing any existing one. It is durable on return. Returns `None` if there is no
     /// key provider.
     pub(crate) fn create(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         plaintext_below: u64,
     ) -> Result<Option<ReplicaCipher>, HostError> {
         if self.key_provider.is_none() {
@@ -78,16 +78,16 @@ impl DataKeys {
         }
         let _guard = self.lock_tenant(tenant);
         let cipher = ReplicaCipher::new(tenant, encryption::new_key(), plaintext_below)
-            .map_err(|source| self.unusable(tenant, source))?;
+            .map_err(|source| self.data_key_error(tenant, source))?;
         self.write(tenant, &cipher.keys(), plaintext_below)?;
         Ok(Some(cipher))
     }
 
     /// Changes the keys of an open replica. The file is written first, so that no data is encrypted with a
     /// key that a crash would lose.
-    pub(crate) fn change(
+    pub(crate) fn change_keys(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         cipher: &ReplicaCipher,
         change: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), HostError> {
@@ -95,15 +95,15 @@ impl DataKeys {
         let mut keys = cipher.keys();
         change(&mut keys);
         self.write(tenant, &keys, cipher.plaintext_below)?;
-        cipher.set_keys(keys).map_err(|source| self.unusable(tenant, source))
+        cipher.set_keys(keys).map_err(|source| self.data_key_error(tenant, source))
     }
 
     /// Wraps the tenant's key with the newest key-encryption key if it uses an older one. Returns true if it
     /// did.
-    pub(crate) fn rewrap(&self, tenant: TenantId) -> Result<bool, HostError> {
+    pub(crate) fn rewrap(&self, tenant: ClusterId) -> Result<bool, HostError> {
         let _guard = self.lock_tenant(tenant);
         let (plaintext_below, UnwrappedKey { key, stale }) =
-            self.read(tenant)?.ok_or_else(|| self.missing(tenant))?;
+            self.read(tenant)?.ok_or_else(|| self.missing_key_error(tenant))?;
         if stale {
             self.write(tenant, &key, plaintext_below)?;
         }
@@ -111,9 +111,9 @@ impl DataKeys {
     }
 
     /// Erases the key, which makes any remaining data of a deleted cluster unreadable.
-    pub(crate) fn destroy(&self, tenant: TenantId) -> io::Result<()> {
+    pub(crate) fn destroy(&self, tenant: ClusterId) -> io::Result<()> {
         let _guard = self.lock_tenant(tenant);
-        for name in [name(tenant), temp_name(tenant)] {
+        for name in [key_file_name(tenant), temp_name(tenant)] {
             match self.files.open(&name) {
                 Ok(file) => erase(&*file).and_then(|()| self.files.remove(&name))?,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -124,66 +124,66 @@ impl DataKeys {
     }
 
     /// Returns the error for encrypted data without a key file.
-    pub(crate) fn missing(&self, tenant: TenantId) -> HostError {
-        self.unusable(tenant, io::Error::new(io::ErrorKind::NotFound, "the file is missing"))
+    pub(crate) fn missing_key_error(&self, tenant: ClusterId) -> HostError {
+        self.data_key_error(tenant, io::Error::new(io::ErrorKind::NotFound, "the file is missing"))
     }
 
-    fn unusable(&self, tenant: TenantId, source: io::Error) -> HostError {
-        HostError::DataKey { tenant, path: self.files.path(&name(tenant)), source }
+    fn data_key_error(&self, tenant: ClusterId, source: io::Error) -> HostError {
+        HostError::DataKey { tenant, path: self.files.path(&key_file_name(tenant)), source }
     }
 
-    fn lock_tenant(&self, tenant: TenantId) -> KeyFileGuard<'_> {
-        self.freed.wait_while(&mut self.busy.lock(), |busy| !busy.insert(tenant));
+    fn lock_tenant(&self, tenant: ClusterId) -> KeyFileGuard<'_> {
+        self.unlocked.wait_while(&mut self.locked_tenants.lock(), |busy| !busy.insert(tenant));
         KeyFileGuard(self, tenant)
     }
 
     fn call_provider<T>(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         call: impl FnOnce(&dyn KeyProvider) -> io::Result<T>,
     ) -> Result<T, HostError> {
         let key_provider = self.key_provider.as_deref().ok_or_else(|| io::Error::other("none is configured"));
         key_provider.and_then(call).map_err(|source| HostError::Key { tenant, source })
     }
 
-    fn read(&self, tenant: TenantId) -> Result<Option<(u64, UnwrappedKey)>, HostError> {
-        let bytes = match read_file(&*self.files, &name(tenant)) {
+    fn read(&self, tenant: ClusterId) -> Result<Option<(u64, UnwrappedKey)>, HostError> {
+        let bytes = match read_file(&*self.files, &key_file_name(tenant)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(self.unusable(tenant, source)),
+            Err(source) => return Err(self.data_key_error(tenant, source)),
         };
         let (plaintext_below, wrapped) =
-            decode(&bytes).map_err(|error| self.unusable(tenant, io::Error::other(error)))?;
+            decode(&bytes).map_err(|error| self.data_key_error(tenant, io::Error::other(error)))?;
         Ok(Some((
             plaintext_below,
             self.call_provider(tenant, |key_provider| key_provider.unwrap(tenant, wrapped))?,
         )))
     }
 
-    fn write(&self, tenant: TenantId, keys: &[u8], plaintext_below: u64) -> Result<(), HostError> {
+    fn write(&self, tenant: ClusterId, keys: &[u8], plaintext_below: u64) -> Result<(), HostError> {
         let bytes = encode(
             plaintext_below,
             &self.call_provider(tenant, |key_provider| key_provider.wrap(tenant, keys))?,
         );
         let replace = || {
-            let old = self.files.open(&name(tenant));
+            let old = self.files.open(&key_file_name(tenant));
             let file = self.files.create(&temp_name(tenant), 0)?;
             file.write_at(0, &bytes)?;
             file.sync()?;
-            self.files.rename(&temp_name(tenant), &name(tenant))?;
+            self.files.rename(&temp_name(tenant), &key_file_name(tenant))?;
             self.files.sync_directory()?;
             old.map_or(Ok(()), |old| erase(&*old))
         };
         replace().map_err(|source| HostError::Io {
             operation: "write",
-            path: self.files.path(&name(tenant)),
+            path: self.files.path(&key_file_name(tenant)),
             source,
         })
     }
 }
 
 /// Returns the tenant that a key file belongs to, or `None` for other files.
-pub(crate) fn tenant_of_key_file(file: &str) -> Option<TenantId> {
+pub(crate) fn tenant_of_key_file(file: &str) -> Option<ClusterId> {
     file.strip_suffix(".key")?.parse().ok()
 }
 
@@ -208,17 +208,17 @@ fn decode(bytes: &[u8]) -> Result<(u64, &[u8]), DecodeError> {
     if crc32fast::hash(&bytes[4..]).to_le_bytes() != checksum {
         return Err(reader.invalid("checksum mismatch"));
     }
-    reader.version(FORMAT)?;
+    reader.expect_format(FORMAT)?;
     let plaintext_below = reader.varint()?;
     let wrapped = reader.slice()?;
-    reader.end()?;
+    reader.expect_end()?;
     Ok((plaintext_below, wrapped))
 }
 
-fn name(tenant: TenantId) -> String {
+fn key_file_name(tenant: ClusterId) -> String {
     format!("{tenant}.key")
 }
 
-fn temp_name(tenant: TenantId) -> String {
+fn temp_name(tenant: ClusterId) -> String {
     format!("{tenant}.key.unfinished")
 }

@@ -6,11 +6,11 @@
 //! campaign in an order that all of them compute identically, which avoids split votes and spreads the new
 //! leaders over the cells.
 //!
-//! Not here: detecting that a leader has failed (`peers`).
+//! Not here: detecting that a leader has failed (`failure_detector`).
 
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use store_log::LogPosition;
@@ -25,7 +25,7 @@ use crate::types::{Metrics, ReplicaId, Vote, log_id};
 /// timeout. At a few milliseconds per batch, it still allows thousands per second.
 pub(crate) const MAX_CONCURRENT_ELECTIONS: usize = 32;
 /// Delay between the campaigns of consecutive voters in the election order.
-const HEAD_START: Duration = Duration::from_millis(100);
+const CAMPAIGN_DELAY_PER_RANK: Duration = Duration::from_millis(100);
 /// Maximum duration of a round of votes or pre-votes: the request timeout plus one sync before it.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for a successor to catch up, and again for it to take over. Writes are blocked during the second
@@ -35,28 +35,28 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 impl RaftMember {
     /// Starts an election after this replica's delay in the election order, unless a leader appears first.
     pub(crate) async fn campaign(&self) {
-        let Ok(_once) = self.campaigning.try_lock() else { return };
+        let Ok(_campaign_lock) = self.campaign_lock.try_lock() else { return };
         let Some(guard) = self.use_if_open() else { return };
         let (raft, tenant) = (&guard.0.raft, self.tenant());
         let Some(rank) = self.election_rank(raft) else { return };
-        let before = raft.metrics().borrow_watched().vote;
+        let initial_vote = raft.metrics().borrow_watched().vote;
         // A candidate that has this replica's vote may be about to win.
-        let has_voted = !before.committed && before.leader_id.voted_for != self.replica.id;
-        tokio::time::sleep(HEAD_START * rank + VOTE_TIMEOUT * u32::from(has_voted)).await;
+        let has_voted = !initial_vote.committed && initial_vote.leader_id.voted_for != self.replica.id;
+        tokio::time::sleep(CAMPAIGN_DELAY_PER_RANK * rank + VOTE_TIMEOUT * u32::from(has_voted)).await;
         let Ok(_permit) = self.elections.acquire().await else { return };
-        if raft.metrics().borrow_watched().vote != before || !self.expire_leader_lease(raft).await {
+        if raft.metrics().borrow_watched().vote != initial_vote || !self.expire_leader_lease(raft).await {
             return;
         }
         tracing::debug!(%tenant, me = self.replica.id, rank, "starting an election");
-        let voters = raft.metrics().borrow_watched().membership_config.voter_ids().count();
-        self.failure_detector.refusals.send_replace(0);
-        let mut refusals = self.failure_detector.refusals.subscribe();
+        let voter_count = raft.metrics().borrow_watched().membership_config.voter_ids().count();
+        self.failure_detector.refused_pre_votes.send_replace(0);
+        let mut refusals = self.failure_detector.refused_pre_votes.subscribe();
         if raft.trigger().elect(true).await.is_err() {
             return;
         }
         let is_candidate = tokio::select! {
-            is_candidate = wait_for_metrics(raft, VOTE_TIMEOUT, |metrics| metrics.vote != before) => is_candidate,
-            _ = refusals.wait_for(|refusals| refusals * 2 >= voters) => false,
+            is_candidate = wait_for_metrics(raft, VOTE_TIMEOUT, |metrics| metrics.vote != initial_vote) => is_candidate,
+            _ = refusals.wait_for(|refusals| refusals * 2 >= voter_count) => false,
         };
         if is_candidate {
             wait_for_metrics(raft, VOTE_TIMEOUT, |metrics| metrics.current_leader.is_some()).await;
@@ -73,8 +73,8 @@ impl RaftMember {
             return false;
         }
         // On a transfer request that names another replica, a follower only ends the lease.
-        let ended = TransferLeaderRequest::new(Vote::new_committed(term, leader), leader, None);
-        raft.handle_transfer_leader(ended).await.is_ok()
+        let transfer_request = TransferLeaderRequest::new(Vote::new_committed(term, leader), leader, None);
+        raft.handle_transfer_leader(transfer_request).await.is_ok()
     }
 
     /// Returns the number of voters that campaign before this one, or `None` if too few are reachable to
@@ -99,68 +99,72 @@ impl RaftMember {
         if !configs.all(|voters| voters.iter().filter(|id| is_reachable(id)).count() * 2 > voters.len()) {
             return None;
         }
-        let before = membership
+        let earlier_voters = membership
             .voter_ids()
             .filter(is_reachable)
             .filter(|id| election_order(tenant, *id) < election_order(tenant, me));
-        u32::try_from(before.count()).ok()
+        u32::try_from(earlier_voters.count()).ok()
     }
 
     /// See [`crate::RaftGroup::transfer_leadership`].
     pub(crate) async fn transfer_leadership(&self, to: CellId) -> Result<(), MembershipError> {
-        let _lock = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
+        let _lock = self.membership_change_lock.try_lock().map_err(|_| MembershipError::Busy)?;
         let guard = self.open().await.map_err(unavailable)?;
         self.transfer(&guard.0.raft, Some(to)).await
     }
 
     /// Transfers leadership to the voter on cell `to` or, if that is `None`, to the most up-to-date voter.
     pub(crate) async fn transfer(&self, raft: &Raft, to: Option<CellId>) -> Result<(), MembershipError> {
-        let before = raft.metrics().borrow_watched().clone();
-        if before.current_leader != Some(self.replica.id) {
+        let initial_metrics = raft.metrics().borrow_watched().clone();
+        if initial_metrics.current_leader != Some(self.replica.id) {
             return Err(MembershipError::NotLeader);
         }
         if to.is_some() && to == self.replica.cell_of(self.replica.id) {
             return Ok(());
         }
-        let peers = self.replica.peers().into_iter();
+        let peers = self.replica.other_voters().into_iter();
         let candidates = peers.filter(|(peer, cell)| {
             to.is_none_or(|to| to == *cell) && self.peer_status(*peer) != PeerStatus::Down
         });
         let no_candidate =
             || to.map_or_else(|| unavailable("no other voter is reachable"), MembershipError::NoReplica);
-        let (next, cell) = candidates
-            .max_by_key(|(peer, _)| (matched_index(&before, *peer), election_order(self.tenant(), *peer)))
+        let (successor, cell) = candidates
+            .max_by_key(|(peer, _)| {
+                (matched_index(&initial_metrics, *peer), election_order(self.tenant(), *peer))
+            })
             .ok_or_else(no_candidate)?;
         if !wait_for_metrics(raft, TRANSFER_TIMEOUT, |metrics| {
-            matched_index(metrics, next) >= before.last_log_index
+            matched_index(metrics, successor) >= initial_metrics.last_log_index
         })
         .await
         {
             return Err(MembershipError::Lagging(cell));
         }
         // Run in a separate task: if canceled halfway, it would leave a leader that accepts no writes.
-        tokio::spawn(step_down(raft.clone(), before.current_term, next)).await.map_err(unavailable)?
+        tokio::spawn(step_down(raft.clone(), initial_metrics.current_term, successor))
+            .await
+            .map_err(unavailable)?
     }
 }
 
-/// Ends the leadership of `term`, transferring it to `next` if that replica responds.
-async fn step_down(raft: Raft, term: u64, next: ReplicaId) -> Result<(), MembershipError> {
-    raft.trigger().transfer_leader(next).await.map_err(unavailable)?;
+/// Ends the leadership of `term`, transferring it to `successor` if that replica responds.
+async fn step_down(raft: Raft, term: u64, successor: ReplicaId) -> Result<(), MembershipError> {
+    raft.trigger().transfer_leader(successor).await.map_err(unavailable)?;
     let succeeded = |metrics: &Metrics| metrics.current_term > term && metrics.current_leader.is_some();
     if wait_for_metrics(&raft, TRANSFER_TIMEOUT, succeeded).await {
         return Ok(());
     }
     // openraft never cancels a transfer, and followers have no timers that would end it. So this replica
-    // moves to the next term, as if `next` had requested its vote. The response is discarded; a real request
-    // is still checked against the candidate's own log.
+    // moves to the next term, as if `successor` had requested its vote. The response is discarded; a real
+    // request is still checked against the candidate's own log.
     let newest_possible = log_id(LogPosition { term, index: u64::MAX / 2 });
-    let mut request = VoteRequest::new(Vote::new(term + 1, next), Some(newest_possible));
+    let mut request = VoteRequest::new(Vote::new(term + 1, successor), Some(newest_possible));
     request.leadership_transfer = true;
     raft.vote(request).await.map_err(unavailable)?;
     Err(unavailable("the successor did not take over in time"))
 }
 
 /// Returns a sort key for a group's replicas. It is the same on every cell and differs between groups.
-fn election_order(tenant: TenantId, replica: ReplicaId) -> u32 {
+fn election_order(tenant: ClusterId, replica: ReplicaId) -> u32 {
     crc32fast::hash(&[&replica.to_le_bytes()[..], tenant.as_uuid().as_bytes()].concat())
 }

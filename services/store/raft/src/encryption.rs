@@ -13,7 +13,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use parking_lot::RwLock;
 use store_log::LogPosition;
 use store_mvcc::WireWriter;
@@ -30,12 +30,12 @@ pub(crate) const OVERHEAD: usize = TAG_BYTES + NONCE_LEN;
 pub trait KeyProvider: fmt::Debug + Send + Sync {
     /// Encrypts `key` with the newest key-encryption key. The result can be unwrapped only for the same
     /// tenant.
-    fn wrap(&self, tenant: TenantId, key: &[u8]) -> io::Result<Vec<u8>>;
+    fn wrap(&self, tenant: ClusterId, key: &[u8]) -> io::Result<Vec<u8>>;
     /// The inverse of [`KeyProvider::wrap`].
     ///
     /// # Errors
     /// Fails if the key-encryption key is unavailable, which may be temporary.
-    fn unwrap(&self, tenant: TenantId, wrapped: &[u8]) -> io::Result<UnwrappedKey>;
+    fn unwrap(&self, tenant: ClusterId, wrapped: &[u8]) -> io::Result<UnwrappedKey>;
     /// Checks which key-encryption key is currently the newest.
     fn refresh(&self) -> io::Result<()> {
         Ok(())
@@ -51,7 +51,7 @@ pub struct UnwrappedKey {
 
 /// Encrypts and decrypts one replica's data on disk.
 pub(crate) struct ReplicaCipher {
-    tenant: TenantId,
+    tenant: ClusterId,
     keys: RwLock<CipherKeys>,
     /// The highest index of an entry encrypted since [`ReplicaCipher::take_highest_index`].
     highest_index: AtomicU64,
@@ -98,7 +98,7 @@ pub(crate) enum EncryptionContext {
 
 impl ReplicaCipher {
     /// Creates a cipher from one key, or from the new and the old key of a rotation.
-    pub(crate) fn new(tenant: TenantId, keys: Vec<u8>, plaintext_below: u64) -> io::Result<ReplicaCipher> {
+    pub(crate) fn new(tenant: ClusterId, keys: Vec<u8>, plaintext_below: u64) -> io::Result<ReplicaCipher> {
         Ok(ReplicaCipher {
             tenant,
             keys: RwLock::new(CipherKeys::new(keys)?),
@@ -155,7 +155,7 @@ impl ReplicaCipher {
             let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
             key.open_in_place(nonce, Aad::from(self.associated_data(context)), bytes)
                 .ok()
-                .map(|plain| plain.len())
+                .map(|plaintext| plaintext.len())
         };
         let keys = self.keys.read();
         // Keep a copy, because decrypting with the wrong key destroys the buffer.
@@ -208,8 +208,8 @@ impl AsMut<[u8]> for VecSuffix<'_> {
     }
 }
 impl<'a> Extend<&'a u8> for VecSuffix<'_> {
-    fn extend<T: IntoIterator<Item = &'a u8>>(&mut self, more: T) {
-        self.bytes.extend(more);
+    fn extend<T: IntoIterator<Item = &'a u8>>(&mut self, items: T) {
+        self.bytes.extend(items);
     }
 }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use store_log::LogError;
 use store_mvcc::{ApplyError, DecodeError};
 
@@ -38,32 +38,32 @@ pub enum HostError {
     #[error("failed to {operation} {path}")]
     Io { operation: &'static str, path: PathBuf, source: io::Error },
     #[error("cluster {0} has no replica here")]
-    Unknown(TenantId),
+    Unknown(ClusterId),
     #[error("cluster {0} already has a replica here")]
-    Exists(TenantId),
+    Exists(ClusterId),
     /// A founding replica can be created only once. This cell may join as a learner instead.
     #[error(
         "join refused: cluster {0} is already founded, so this cell's founding replica cannot be recreated"
     )]
-    AlreadyFounded(TenantId),
+    AlreadyFounded(ClusterId),
     /// Only this cluster is affected. Repair its files or rebuild its replica.
     #[error("{path} is not a checkpoint that this version can read")]
     Checkpoint { path: PathBuf, source: DecodeError },
     /// Nothing is damaged. The data is readable again once the key-encryption key is available.
     #[error("the key-encryption key for cluster {tenant} is not available")]
-    Key { tenant: TenantId, source: io::Error },
+    Key { tenant: ClusterId, source: io::Error },
     /// This replica's data is unreadable until the key file is restored. Other replicas have their own keys.
     #[error("the data key of cluster {tenant} cannot be read from {path}")]
-    DataKey { tenant: TenantId, path: PathBuf, source: io::Error },
+    DataKey { tenant: ClusterId, path: PathBuf, source: io::Error },
     /// Both keys stay in use and no data is lost. Rotating again completes the rotation.
     #[error("the old data key of cluster {tenant} is not retired yet")]
-    Rotation { tenant: TenantId, source: WriteError },
+    Rotation { tenant: ClusterId, source: WriteError },
     #[error("the log of cluster {tenant} is unreadable at index {index}: {reason}")]
-    Entry { tenant: TenantId, index: u64, reason: String },
+    Entry { tenant: ClusterId, index: u64, reason: String },
     #[error("failed to start Raft for cluster {tenant}: {reason}")]
-    Consensus { tenant: TenantId, reason: String },
+    Consensus { tenant: ClusterId, reason: String },
     #[error("the first command of cluster {tenant} was rejected")]
-    Bootstrap { tenant: TenantId, source: WriteError },
+    Bootstrap { tenant: ClusterId, source: WriteError },
     #[error("the host is closed")]
     Closed,
 }

@@ -144,7 +144,7 @@ impl RaftGroup {
 
     /// Returns the voters and learners according to the applied log.
     pub fn membership(&self) -> GroupMembers {
-        self.consensus().map(RaftMember::members).unwrap_or_default()
+        self.raft_member().map(RaftMember::members).unwrap_or_default()
     }
 
     /// Makes the replicas on `cells` the voters, by joint consensus, once the new ones have caught up. All
@@ -155,13 +155,13 @@ impl RaftGroup {
     /// `NotLeader` on a follower, `Busy` during another change, and `Stale` unless the membership is at
     /// `version`.
     pub async fn set_voters(&self, version: u64, cells: &[CellId]) -> Result<(), MembershipError> {
-        self.consensus()?.set_voters(version, cells).await
+        self.raft_member()?.set_voters(version, cells).await
     }
 
     /// Permanently removes the learners on cells that are not in `keep`. Fails like
     /// [`RaftGroup::set_voters`].
     pub async fn remove_learners(&self, version: u64, keep: &[CellId]) -> Result<(), MembershipError> {
-        self.consensus()?.remove_learners(version, keep).await
+        self.raft_member()?.remove_learners(version, keep).await
     }
 
     /// Transfers leadership to the voter on cell `to`. Writes wait during the transfer.
@@ -170,10 +170,10 @@ impl RaftGroup {
     /// If that voter is unreachable or lags, nothing changes. If it fails to take over, the group holds an
     /// election.
     pub async fn transfer_leadership(&self, to: CellId) -> Result<(), MembershipError> {
-        self.consensus()?.transfer_leadership(to).await
+        self.raft_member()?.transfer_leadership(to).await
     }
 
-    fn consensus(&self) -> Result<&RaftMember, MembershipError> {
+    fn raft_member(&self) -> Result<&RaftMember, MembershipError> {
         match &self.backend {
             GroupBackend::Member(member) => Ok(member),
             GroupBackend::Memory(_) => Err(MembershipError::NotLeader),

@@ -7,7 +7,7 @@
 //!
 //! Not here: the content of a stub, and the decision to hibernate (both in the cell).
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use openraft::async_runtime::WatchReceiver;
 use store_log::{LogChange, LogPosition, SyncUrgency};
 use store_mvcc::{DecodeError, WireReader, WireWriter};
@@ -27,7 +27,7 @@ struct StoredStub<'a> {
 
 impl RaftHost {
     /// Returns true if the tenant has a replica on this host, open or not.
-    pub fn has_replica(&self, tenant: TenantId) -> bool {
+    pub fn has_replica(&self, tenant: ClusterId) -> bool {
         // A damaged group may have lost its identity record.
         self.log.metadata(group_of(tenant), metadata::IDENTITY).is_some()
             || self.log.state(group_of(tenant)).is_err()
@@ -35,8 +35,8 @@ impl RaftHost {
 
     /// Returns true if an open group has no work in progress: its whole log is applied and, on the leader,
     /// replicated to all other replicas. Always false on a full disk, which has no space for a stub.
-    pub async fn is_settled(&self, tenant: TenantId) -> bool {
-        let Some(member) = self.opened(tenant) else { return false };
+    pub async fn is_settled(&self, tenant: ClusterId) -> bool {
+        let Some(member) = self.opened_member(tenant) else { return false };
         let end = self.log_end(tenant);
         if !self.log.is_accepting() || member.replica.applied() != end {
             return false;
@@ -57,8 +57,8 @@ impl RaftHost {
     ///
     /// # Errors
     /// An error means that no stub was stored. The group is closed in either case.
-    pub async fn hibernate(&self, tenant: TenantId, summary: &[u8], secret: &[u8]) -> Result<(), HostError> {
-        let member = self.opened(tenant).ok_or(HostError::Unknown(tenant))?;
+    pub async fn hibernate(&self, tenant: ClusterId, summary: &[u8], secret: &[u8]) -> Result<(), HostError> {
+        let member = self.opened_member(tenant).ok_or(HostError::Unknown(tenant))?;
         member.close_without_transfer().await;
         let end = self.log_end(tenant).ok_or(HostError::Unknown(tenant))?;
         let mut encrypted = secret.to_vec();
@@ -69,19 +69,19 @@ impl RaftHost {
         let change = LogChange::Metadata { slot: metadata::HIBERNATION_STUB, value };
         // Do not wait for the sync. If a crash loses the stub, the group is opened at startup.
         let queued = self.log.submit(group_of(tenant), vec![change], SyncUrgency::Now, |_| {});
-        self.forget_closed(tenant);
+        self.remove_closed_member(tenant);
         Ok(queued?)
     }
 
     /// Returns the plaintext part of the tenant's stub, or `None` if the tenant is not hibernated. Reads no
     /// file.
-    pub fn stub_summary(&self, tenant: TenantId) -> Option<Vec<u8>> {
+    pub fn stub_summary(&self, tenant: ClusterId) -> Option<Vec<u8>> {
         self.with_stub(tenant, |stored| stored.summary.to_vec())
     }
 
     /// Returns the decrypted secret part of the stub. Also returns `None` if it was altered or its key is
     /// unavailable.
-    pub async fn stub_secret(&self, tenant: TenantId) -> Option<Vec<u8>> {
+    pub async fn stub_secret(&self, tenant: ClusterId) -> Option<Vec<u8>> {
         let (end, mut encrypted) =
             self.with_stub(tenant, |stored| (stored.end, stored.encrypted.to_vec()))?;
         let (checkpoints, log) = (self.checkpoints.clone(), self.log.clone());
@@ -96,7 +96,7 @@ impl RaftHost {
 
     /// Removes the stub immediately. The returned future completes when the removal is durable or has failed,
     /// and may be dropped.
-    pub fn remove_stub(&self, tenant: TenantId) -> tokio::sync::oneshot::Receiver<()> {
+    pub fn remove_stub(&self, tenant: ClusterId) -> tokio::sync::oneshot::Receiver<()> {
         let (done, durable) = tokio::sync::oneshot::channel();
         if self.log.metadata(group_of(tenant), metadata::HIBERNATION_STUB).is_some() {
             let change = LogChange::Metadata { slot: metadata::HIBERNATION_STUB, value: bytes::Bytes::new() };
@@ -106,13 +106,13 @@ impl RaftHost {
         durable
     }
 
-    fn with_stub<T>(&self, tenant: TenantId, read: impl FnOnce(StoredStub<'_>) -> T) -> Option<T> {
+    fn with_stub<T>(&self, tenant: ClusterId, read: impl FnOnce(StoredStub<'_>) -> T) -> Option<T> {
         let bytes = self.log.metadata(group_of(tenant), metadata::HIBERNATION_STUB)?;
         let stored = StoredStub::decode(&bytes).ok()?;
         (self.log_end(tenant) == Some(stored.end)).then(|| read(stored))
     }
 
-    fn log_end(&self, tenant: TenantId) -> Option<LogPosition> {
+    fn log_end(&self, tenant: ClusterId) -> Option<LogPosition> {
         let state = self.log.state(group_of(tenant)).ok()??;
         state.last.or(state.purged)
     }
@@ -131,10 +131,10 @@ impl StoredStub<'_> {
 
     fn decode(bytes: &[u8]) -> Result<StoredStub<'_>, DecodeError> {
         let mut reader = WireReader::new(bytes);
-        reader.version(FORMAT)?;
+        reader.expect_format(FORMAT)?;
         let end = LogPosition { term: reader.varint()?, index: reader.varint()? };
         let stored = StoredStub { end, summary: reader.slice()?, encrypted: reader.slice()? };
-        reader.end()?;
+        reader.expect_end()?;
         Ok(stored)
     }
 }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use bytes::Bytes;
 use openraft::SnapshotPolicy;
 use parking_lot::Mutex;
@@ -43,7 +43,7 @@ pub struct HostConfig {
     /// A group without peers closes its Raft instance after it was unused for this long, and then writes
     /// without it.
     pub suspend_after: Duration,
-    /// It also closes the instance at the next pause after this many writes.
+    /// A group without peers also closes its Raft instance at the next pause after this many writes.
     pub suspend_after_writes: u64,
     /// A replica with peers reopens its Raft instance at the next pause after this many requests and
     /// messages, to release the memory of its channels.
@@ -91,7 +91,7 @@ pub struct RaftHost {
     pub(crate) log: WriteAheadLog,
     pub(crate) checkpoints: CheckpointStore,
     resources: HostResources,
-    slots: Mutex<HashMap<TenantId, MemberSlot>>,
+    slots: Mutex<HashMap<ClusterId, MemberSlot>>,
     /// Once set, no more groups are opened.
     closed: AtomicBool,
 }
@@ -102,7 +102,7 @@ impl RaftHost {
     /// Reads the whole log but opens no group; see [`RaftHost::open_group`].
     ///
     /// # Errors
-    /// [`HostError::WriteAheadLog`] if another process holds the lock or the log is damaged.
+    /// [`HostError::Log`] if another process holds the lock or the log is damaged.
     pub async fn open(directory: impl AsRef<Path>, config: HostConfig) -> Result<Arc<RaftHost>, HostError> {
         let directory = directory.as_ref().to_owned();
         let log_config = config.log;
@@ -163,9 +163,11 @@ impl RaftHost {
             log,
             checkpoints,
         });
-        let sweeping = host.clone();
-        let swept = crate::blocking::spawn(move || sweeping.checkpoints.sweep(&sweeping.tenants()));
-        match swept.await {
+        let cleanup_host = host.clone();
+        let cleanup = crate::blocking::spawn(move || {
+            cleanup_host.checkpoints.remove_orphaned_files(&cleanup_host.tenants())
+        });
+        match cleanup.await {
             Ok(Ok(())) => {}
             // Leftover files only waste space.
             Ok(Err(error)) => tracing::warn!(
@@ -187,9 +189,9 @@ impl RaftHost {
     }
 
     /// Returns all tenants that have a replica on this host, open or not.
-    pub fn tenants(&self) -> Vec<TenantId> {
-        let complete = |group: &store_log::GroupId| self.has_replica(tenant_of(*group));
-        self.log.groups().into_iter().filter(complete).map(tenant_of).collect()
+    pub fn tenants(&self) -> Vec<ClusterId> {
+        let has_replica = |group: &store_log::GroupId| self.has_replica(tenant_of(*group));
+        self.log.groups().into_iter().filter(has_replica).map(tenant_of).collect()
     }
 
     /// Creates a single-replica group whose first command is `bootstrap`. On success, the group and the
@@ -198,7 +200,7 @@ impl RaftHost {
     /// # Errors
     /// [`HostError::Exists`] if the tenant has a replica here, and [`HostError::Bootstrap`] if the command is
     /// rejected or the disk is full.
-    pub async fn create(&self, tenant: TenantId, bootstrap: WriteCommand) -> Result<RaftGroup, HostError> {
+    pub async fn create(&self, tenant: ClusterId, bootstrap: WriteCommand) -> Result<RaftGroup, HostError> {
         self.register_new(tenant, self.initialize_replica(tenant, &[self.config.cell], Some(bootstrap))).await
     }
 
@@ -208,7 +210,7 @@ impl RaftHost {
     /// On return, the group is durable on this cell. It accepts writes once a majority has joined.
     pub async fn create_replicated(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         cells: &[CellId],
         bootstrap: WriteCommand,
     ) -> Result<RaftGroup, HostError> {
@@ -218,14 +220,14 @@ impl RaftHost {
 
     /// Creates this cell's replica of a group that the first of `cells` founds. The replica is empty until
     /// the founder replicates to it.
-    pub async fn join(&self, tenant: TenantId, cells: &[CellId]) -> Result<RaftGroup, HostError> {
+    pub async fn join(&self, tenant: ClusterId, cells: &[CellId]) -> Result<RaftGroup, HostError> {
         self.check_not_founded(tenant, cells).await?;
         self.register_new(tenant, self.initialize_replica(tenant, cells, None)).await
     }
 
     async fn register_new(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         create: impl Future<Output = Result<Arc<RaftMember>, HostError>>,
     ) -> Result<RaftGroup, HostError> {
         let slot = {
@@ -245,7 +247,7 @@ impl RaftHost {
                 Ok(RaftGroup::from_member(member))
             }
             Err(error) => {
-                self.forget(tenant, &slot);
+                self.remove_slot(tenant, &slot);
                 Err(error)
             }
         }
@@ -272,20 +274,24 @@ impl RaftHost {
     /// command, so no leader can start without it, and it counts as committed from the beginning.
     async fn initialize_replica(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         cells: &[CellId],
         bootstrap: Option<WriteCommand>,
     ) -> Result<Arc<RaftMember>, HostError> {
-        let failed = |source| HostError::Bootstrap { tenant, source };
-        let consensus = |reason: String| HostError::Consensus { tenant, reason };
+        let bootstrap_error = |source| HostError::Bootstrap { tenant, source };
+        let consensus_error = |reason: String| HostError::Consensus { tenant, reason };
         if !self.log.is_accepting() {
-            return Err(failed(WriteError::NoSpace));
+            return Err(bootstrap_error(WriteError::NoSpace));
         }
-        let founds = bootstrap.is_some();
+        let is_founder = bootstrap.is_some();
         let cell_index = cells.iter().position(|cell| *cell == self.config.cell);
         let id = match cell_index {
-            Some(cell_index) if founds == (cell_index == 0) => FIRST_REPLICA + cell_index as u64,
-            _ => return Err(consensus("this cell has the wrong position in the list of cells".to_owned())),
+            Some(cell_index) if is_founder == (cell_index == 0) => FIRST_REPLICA + cell_index as u64,
+            _ => {
+                return Err(consensus_error(
+                    "this cell has the wrong position in the list of cells".to_owned(),
+                ));
+            }
         };
         let checkpoints = self.checkpoints.clone();
         let created = crate::blocking::spawn(move || checkpoints.create_cipher(tenant));
@@ -296,10 +302,10 @@ impl RaftHost {
             (FIRST_REPLICA..).zip(cells.iter().map(|cell| ReplicaLocation { cell: *cell })).collect();
         if locations.values().map(|location| location.cell).collect::<BTreeSet<_>>().len() != locations.len()
         {
-            return Err(consensus("two of its replicas would be on one cell".to_owned()));
+            return Err(consensus_error("two of its replicas would be on one cell".to_owned()));
         }
         let membership = Membership::new(vec![locations.keys().copied().collect()], locations)
-            .map_err(|error| consensus(error.to_string()))?;
+            .map_err(|error| consensus_error(error.to_string()))?;
         let mut payloads = vec![(0, Payload::Membership(membership))];
         let vote = match bootstrap {
             Some(bootstrap) => {
@@ -315,12 +321,14 @@ impl RaftHost {
         for (index, (term, payload)) in (0..).zip(payloads) {
             let position = LogPosition { term, index };
             let record = codec::encode_record(replica.cipher.as_ref(), position, &payload);
-            replica.seed(position, payload).map_err(|rejected| failed(rejected.into()))?;
+            replica
+                .apply_initial_entry(position, payload)
+                .map_err(|rejected| bootstrap_error(rejected.into()))?;
             changes.push(LogChange::Append(record));
         }
         changes.push(LogChange::Metadata { slot: metadata::IDENTITY, value: metadata::encode_identity(id) });
         self.log.commit(replica.group, changes).await?;
-        self.member(replica, founds)
+        self.new_member(replica, is_founder)
     }
 
     /// Opens the group of a tenant that has a replica on this host. All callers get the same group.
@@ -328,7 +336,7 @@ impl RaftHost {
     /// # Errors
     /// [`HostError::Unknown`] if there is no replica, [`HostError::Key`] or [`HostError::DataKey`] if a key
     /// is unavailable, and other variants if its data is damaged.
-    pub async fn open_group(&self, tenant: TenantId) -> Result<RaftGroup, HostError> {
+    pub async fn open_group(&self, tenant: ClusterId) -> Result<RaftGroup, HostError> {
         loop {
             if self.closed.load(Ordering::Acquire) {
                 return Err(HostError::Closed);
@@ -338,21 +346,21 @@ impl RaftHost {
                 Ok(member) if member.is_closed() => {
                     // A previous user closed it. Wait until the close completes, then open it again.
                     member.close().await;
-                    self.forget(tenant, &slot);
+                    self.remove_slot(tenant, &slot);
                 }
                 Ok(member) => {
                     self.open_raft_if_needed(member).await?;
                     return Ok(RaftGroup::from_member(member.clone()));
                 }
                 Err(error) => {
-                    self.forget(tenant, &slot);
+                    self.remove_slot(tenant, &slot);
                     return Err(error);
                 }
             }
         }
     }
 
-    async fn load(&self, tenant: TenantId) -> Result<Arc<RaftMember>, HostError> {
+    async fn load(&self, tenant: ClusterId) -> Result<Arc<RaftMember>, HostError> {
         let (limits, log, checkpoints) = (self.config.limits, self.log.clone(), self.checkpoints.clone());
         // The group may have just been closed with writes still queued, and a sole voter applies every entry
         // that it finds.
@@ -362,16 +370,16 @@ impl RaftHost {
             crate::storage::discard_outdated_log(&replica).map(|()| replica).map_err(HostError::from)
         });
         let replica = loaded.await.map_err(|_| HostError::Closed)??;
-        self.member(replica, false)
+        self.new_member(replica, false)
     }
 
-    fn member(&self, replica: LocalReplica, founder: bool) -> Result<Arc<RaftMember>, HostError> {
+    fn new_member(&self, replica: LocalReplica, founder: bool) -> Result<Arc<RaftMember>, HostError> {
         Ok(Arc::new(RaftMember::new(replica, self.resources.clone(), founder)?))
     }
 
     /// Handles a message for `tenant` from another cell and returns the encoded response. The transport must
     /// have verified that the sender is a cell of the same fleet. Errors are reported in the response.
-    pub async fn receive(&self, tenant: TenantId, from: CellId, message: &[u8]) -> Bytes {
+    pub async fn receive(&self, tenant: ClusterId, from: CellId, message: &[u8]) -> Bytes {
         let failed = |reason: String| PeerResponse::Failed { reason }.encode();
         let (address, request) = match PeerRequest::decode(message) {
             Ok(request) => request,
@@ -380,16 +388,18 @@ impl RaftHost {
         // Open a group that was not opened yet, but never reopen a closed one. Its owner closed it
         // deliberately, and a replica reopened during its deletion would keep running in memory without any
         // data on disk.
-        let member = match self.opened(tenant) {
+        let member = match self.opened_member(tenant) {
             Some(member) => member,
             // Do not occupy the slot, because the replica may be about to be created.
-            None if self.identity(tenant).is_none() => return failed(HostError::Unknown(tenant).to_string()),
+            None if self.replica_id(tenant).is_none() => {
+                return failed(HostError::Unknown(tenant).to_string());
+            }
             None if self.stub_summary(tenant).is_some() => return failed(WriteError::Closed.to_string()),
             None => {
                 if let Err(error) = self.open_group(tenant).await {
                     return failed(error.to_string());
                 }
-                let Some(member) = self.opened(tenant) else {
+                let Some(member) = self.opened_member(tenant) else {
                     return failed(HostError::Unknown(tenant).to_string());
                 };
                 member
@@ -403,16 +413,17 @@ impl RaftHost {
 
     /// Deletes a tenant's replica and all its data on disk. Also removes the files of an unknown tenant,
     /// because an earlier attempt may have failed before destroying the key.
-    pub async fn delete(&self, tenant: TenantId) -> Result<(), HostError> {
-        let (known, slot) = {
+    pub async fn delete(&self, tenant: ClusterId) -> Result<(), HostError> {
+        let (replica_exists, slot) = {
             let mut slots = self.slots.lock();
             // Include damaged groups, because deletion is the only way to remove them.
-            let known = slots.contains_key(&tenant) || !matches!(self.log.state(group_of(tenant)), Ok(None));
+            let replica_exists =
+                slots.contains_key(&tenant) || !matches!(self.log.state(group_of(tenant)), Ok(None));
             // Occupy the slot even if the group was never opened, so that an incoming message finds the
             // closed member.
-            (known, slots.entry(tenant).or_default().clone())
+            (replica_exists, slots.entry(tenant).or_default().clone())
         };
-        if known {
+        if replica_exists {
             // Wait for a group that is being opened. One that cannot be opened needs no closing.
             if let Ok(member) = slot.get_or_try_init(|| self.load(tenant)).await {
                 member.close().await;
@@ -423,10 +434,10 @@ impl RaftHost {
         }
         let checkpoints = self.checkpoints.clone();
         let removed = crate::blocking::spawn(move || checkpoints.remove(tenant)).await;
-        self.forget(tenant, &slot);
+        self.remove_slot(tenant, &slot);
         self.resources.registry.forget(tenant);
         match removed {
-            Ok(Ok(())) if known => Ok(()),
+            Ok(Ok(())) if replica_exists => Ok(()),
             Ok(Ok(())) => Err(HostError::Unknown(tenant)),
             Ok(Err(source)) => Err(HostError::Io {
                 operation: "remove the checkpoint in",
@@ -446,8 +457,8 @@ impl RaftHost {
 
     /// Writes a checkpoint of a tenant's state and shortens its log. The host does this automatically when it
     /// is worthwhile; call this to make the next start faster.
-    pub async fn checkpoint(&self, tenant: TenantId) -> Result<(), WriteError> {
-        match self.opened(tenant) {
+    pub async fn checkpoint(&self, tenant: ClusterId) -> Result<(), WriteError> {
+        match self.opened_member(tenant) {
             Some(member) => member.checkpoint().await,
             None => Err(WriteError::Closed),
         }
@@ -487,15 +498,15 @@ impl RaftHost {
         }
     }
 
-    fn forget(&self, tenant: TenantId, slot: &MemberSlot) {
+    fn remove_slot(&self, tenant: ClusterId, slot: &MemberSlot) {
         let mut slots = self.slots.lock();
-        if slots.get(&tenant).is_some_and(|found| Arc::ptr_eq(found, slot)) {
+        if slots.get(&tenant).is_some_and(|current| Arc::ptr_eq(current, slot)) {
             slots.remove(&tenant);
         }
     }
 
     /// Drops the tenant's member if it is closed.
-    pub(crate) fn forget_closed(&self, tenant: TenantId) {
+    pub(crate) fn remove_closed_member(&self, tenant: ClusterId) {
         let mut slots = self.slots.lock();
         if slots.get(&tenant).and_then(|slot| slot.get()).is_some_and(|member| member.is_closed()) {
             slots.remove(&tenant);
@@ -503,7 +514,7 @@ impl RaftHost {
     }
 
     /// Returns the tenant's member if it was opened. It may have been closed since.
-    pub(crate) fn opened(&self, tenant: TenantId) -> Option<Arc<RaftMember>> {
+    pub(crate) fn opened_member(&self, tenant: ClusterId) -> Option<Arc<RaftMember>> {
         self.slots.lock().get(&tenant).and_then(|slot| slot.get()).cloned()
     }
 
@@ -521,10 +532,10 @@ impl RaftHost {
 
 /// Periodically suspends or reopens unused Raft instances, until the host is dropped.
 async fn suspend_unused_loop(host: Weak<RaftHost>) {
-    let mut rounds = tokio::time::interval(SUSPEND_CHECK_INTERVAL);
-    rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut interval = tokio::time::interval(SUSPEND_CHECK_INTERVAL);
+    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        rounds.tick().await;
+        interval.tick().await;
         let Some(host) = host.upgrade() else { return };
         let (idle, writes) = (host.config.suspend_after, host.config.suspend_after_writes);
         for member in host.active_members() {

@@ -11,7 +11,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use parking_lot::RwLock;
 
 use crate::{KeyProvider, UnwrappedKey};
@@ -68,7 +68,7 @@ impl KeyFile {
 }
 
 impl KeyProvider for KeyFile {
-    fn wrap(&self, tenant: TenantId, key: &[u8]) -> io::Result<Vec<u8>> {
+    fn wrap(&self, tenant: ClusterId, key: &[u8]) -> io::Result<Vec<u8>> {
         let mut wrapped = key.to_vec();
         let nonce = self.keys.read()[0]
             .seal_in_place_append_tag(Aad::from(tenant.as_uuid().as_bytes()), &mut wrapped);
@@ -77,33 +77,33 @@ impl KeyProvider for KeyFile {
         Ok(wrapped)
     }
 
-    fn unwrap(&self, tenant: TenantId, wrapped: &[u8]) -> io::Result<UnwrappedKey> {
-        self.unwrap_with_loaded_keys(tenant, wrapped).or_else(|unknown| {
+    fn unwrap(&self, tenant: ClusterId, wrapped: &[u8]) -> io::Result<UnwrappedKey> {
+        self.unwrap_with_loaded_keys(tenant, wrapped).or_else(|first_error| {
             // The key may have been added to the file since it was read. If the file is unreadable, return
             // the first error.
-            self.refresh().map_err(|_| unknown)?;
+            self.refresh().map_err(|_| first_error)?;
             self.unwrap_with_loaded_keys(tenant, wrapped)
         })
     }
 
     fn refresh(&self) -> io::Result<()> {
-        let named =
+        let with_path =
             |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", self.path.display()));
-        *self.keys.write() = KeyFile::read(&self.path).map_err(named)?.keys.into_inner();
+        *self.keys.write() = KeyFile::read(&self.path).map_err(with_path)?.keys.into_inner();
         Ok(())
     }
 }
 
 impl KeyFile {
-    fn unwrap_with_loaded_keys(&self, tenant: TenantId, wrapped: &[u8]) -> io::Result<UnwrappedKey> {
-        let unknown = || {
+    fn unwrap_with_loaded_keys(&self, tenant: ClusterId, wrapped: &[u8]) -> io::Result<UnwrappedKey> {
+        let unknown_key_error = || {
             let text = format!("the data key is wrapped by a key that is not in {}", self.path.display());
             io::Error::new(io::ErrorKind::PermissionDenied, text)
         };
         let (ciphertext, nonce) =
-            wrapped.split_at_checked(wrapped.len().wrapping_sub(NONCE_LEN)).ok_or_else(unknown)?;
+            wrapped.split_at_checked(wrapped.len().wrapping_sub(NONCE_LEN)).ok_or_else(unknown_key_error)?;
         for (index, key) in self.keys.read().iter().enumerate() {
-            let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| unknown())?;
+            let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| unknown_key_error())?;
             let mut bytes = ciphertext.to_vec();
             if let Ok(plaintext) =
                 key.open_in_place(nonce, Aad::from(tenant.as_uuid().as_bytes()), &mut bytes)
@@ -111,6 +111,6 @@ impl KeyFile {
                 return Ok(UnwrappedKey { key: plaintext.to_vec(), stale: index > 0 });
             }
         }
-        Err(unknown())
+        Err(unknown_key_error())
     }
 }

@@ -11,15 +11,14 @@
 //!
 //! A group has a single replica ([`RaftHost::create`]) or one on each of several cells
 //! ([`RaftHost::create_replicated`], [`RaftHost::join`]). Any replica accepts reads and writes (`route`).
-//! Failure detection is between cells, not per group (`peers`), and uses the same interface as Raft messages
-//! ([`PeerTransport`], [`RaftHost::receive`]).
+//! Failure detection is between cells, not per group (`failure_detector`), and uses the same interface as
+//! Raft messages ([`PeerTransport`], [`RaftHost::receive`]).
 //!
 //! Replicas are added and removed at run time with [`RaftHost::join_as_learner`] and
 //! [`RaftGroup::set_voters`] (`membership`).
 //!
 //! Not here: the meaning of the stored bytes, and the placement of tenants on cells.
 
-mod admission;
 pub mod blocking;
 mod checkpoint;
 mod codec;
@@ -27,6 +26,7 @@ mod data_keys;
 mod election;
 mod encryption;
 mod error;
+mod failure_detector;
 mod group;
 mod hibernate;
 mod host;
@@ -37,10 +37,10 @@ mod message;
 mod metadata;
 mod network;
 mod offline;
-mod peers;
 mod reconfigure;
 mod replica;
 mod route;
+mod sender_check;
 mod storage;
 mod tick;
 mod transport;

@@ -14,17 +14,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::RwLock;
 use store_mvcc::{KeySpace, Term};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::Instant;
 
+use crate::failure_detector::{FailureDetector, GroupView, LeaderTerm};
 use crate::membership::MembershipRegistry;
 use crate::message::{MessageAddress, PeerRequest, PeerResponse};
 use crate::network::GroupNetwork;
-use crate::peers::{FailureDetector, GroupView, LeaderTerm};
 use crate::reconfigure::wait_for_metrics;
 use crate::replica::LocalReplica;
 use crate::route::{IncomingSnapshot, ReadIndexBatcher};
@@ -75,12 +75,12 @@ pub(crate) struct RaftMember {
     pub(crate) registry: Arc<MembershipRegistry>,
     pub(crate) elections: Arc<Semaphore>,
     /// Held while this replica campaigns or waits to campaign.
-    pub(crate) campaigning: Mutex<()>,
+    pub(crate) campaign_lock: Mutex<()>,
     /// Held during a membership change or a leadership transfer.
-    pub(crate) changing: Mutex<()>,
+    pub(crate) membership_change_lock: Mutex<()>,
     /// Limits this group's in-flight commands to [`MAX_GROUP_PERMITS`].
     pub(crate) group_in_flight: Semaphore,
-    open: RwLock<Option<Arc<OpenRaft>>>,
+    open_raft: RwLock<Option<Arc<OpenRaft>>>,
     /// Held exclusively while Raft is opened or closed, and in shared mode by writers that bypass Raft.
     raft_lock: tokio::sync::RwLock<()>,
     direct_writes: parking_lot::Mutex<Option<single_voter::DirectWrites>>,
@@ -90,9 +90,9 @@ pub(crate) struct RaftMember {
     founder: AtomicBool,
     leadership: watch::Sender<Option<Term>>,
     pub(crate) failure_detector: Arc<FailureDetector>,
-    pub(crate) reads: ReadIndexBatcher,
+    pub(crate) read_index_batcher: ReadIndexBatcher,
     /// The snapshot that is being received, if any.
-    pub(crate) receiving: Mutex<Option<IncomingSnapshot>>,
+    pub(crate) incoming_snapshot: Mutex<Option<IncomingSnapshot>>,
 }
 
 /// Bytes per permit of the limits on in-flight commands.
@@ -147,10 +147,10 @@ impl RaftMember {
         let tenant = replica.tenant;
         let unreadable = |error: std::io::Error| HostError::Consensus { tenant, reason: error.to_string() };
         let vote = replica.vote().map_err(unreadable)?;
-        let leads = vote.filter(|vote| {
+        let leader_vote = vote.filter(|vote| {
             vote.committed && vote.leader_id.voted_for == replica.id && replica.is_sole_voter()
         });
-        let (leadership, _) = watch::channel(leads.map(|vote| Term(vote.leader_id.term)));
+        let (leadership, _) = watch::channel(leader_vote.map(|vote| Term(vote.leader_id.term)));
         let salt = crc32fast::hash(&[tenant.as_uuid().as_bytes(), &replica.id.to_le_bytes()[..]].concat());
         Ok(RaftMember {
             replica: Arc::new(replica),
@@ -160,22 +160,22 @@ impl RaftMember {
             in_flight,
             registry,
             elections,
-            campaigning: Mutex::new(()),
-            changing: Mutex::new(()),
+            campaign_lock: Mutex::new(()),
+            membership_change_lock: Mutex::new(()),
             group_in_flight: Semaphore::new(MAX_GROUP_PERMITS),
-            open: RwLock::new(None),
+            open_raft: RwLock::new(None),
             raft_lock: tokio::sync::RwLock::new(()),
             direct_writes: parking_lot::Mutex::default(),
             closed: AtomicBool::new(false),
             founder: AtomicBool::new(founder),
             leadership,
             failure_detector: Arc::new(FailureDetector::new(salt)),
-            reads: ReadIndexBatcher::default(),
-            receiving: Mutex::default(),
+            read_index_batcher: ReadIndexBatcher::default(),
+            incoming_snapshot: Mutex::default(),
         })
     }
 
-    pub(crate) fn tenant(&self) -> TenantId {
+    pub(crate) fn tenant(&self) -> ClusterId {
         self.replica.tenant
     }
 
@@ -202,7 +202,7 @@ impl RaftMember {
         }
         let applied = self.replica.applied();
         if self.replica.saved_checkpoint().map(|saved| saved.applied) != applied {
-            let saved = storage::save(&self.replica).await;
+            let saved = storage::save_checkpoint(&self.replica).await;
             saved.map_err(|error| unavailable(format!("failed to write the checkpoint: {error}")))?;
         }
         self.shorten_log().await
@@ -215,7 +215,7 @@ impl RaftMember {
         }
         let (member, tenant) = (self.clone(), self.tenant());
         tokio::spawn(async move {
-            if let Err(error) = storage::save(&member.replica).await {
+            if let Err(error) = storage::save_checkpoint(&member.replica).await {
                 tracing::warn!(
                     %tenant,
                     error = %base_error::chain(&error),
@@ -250,9 +250,10 @@ impl RaftMember {
             }
         }
         let state = replica.log.state(replica.group).ok().flatten().unwrap_or_default();
-        let (is_single_voter, fitting) =
+        let (is_single_voter, max_entries_by_size) =
             (!self.has_peers(), MAX_RETAINED_BYTES * state.entries / state.bytes.max(1));
-        let retained = if is_single_voter { 0 } else { self.raft_configs.retained_entries.min(fitting) };
+        let retained =
+            if is_single_voter { 0 } else { self.raft_configs.retained_entries.min(max_entries_by_size) };
         let Some(up_to) = saved.index.checked_sub(retained) else { return Ok(()) };
         raft.trigger().purge_log(up_to).await.map_err(|fatal| unavailable(fatal.to_string()))?;
         // A leader with peers does not purge entries that it is sending, which may take long, so only a
@@ -266,7 +267,7 @@ impl RaftMember {
 
     /// Returns the Raft instance, opening it if necessary.
     pub(crate) async fn open(&self) -> Result<RaftGuard, WriteError> {
-        if let Some(open) = &*self.open.read() {
+        if let Some(open) = &*self.open_raft.read() {
             return Ok(RaftGuard::new(open));
         }
         let _raft_lock = self.raft_lock.write().await;
@@ -274,15 +275,15 @@ impl RaftMember {
             return Err(WriteError::Closed);
         }
         // Another task may have opened it while this one waited for the lock.
-        if let Some(open) = &*self.open.read() {
+        if let Some(open) = &*self.open_raft.read() {
             return Ok(RaftGuard::new(open));
         }
         // The founder flag is used only once. By a second opening, the group may have had other leaders.
-        self.start(self.founder.swap(false, Ordering::AcqRel)).await
+        self.start_raft(self.founder.swap(false, Ordering::AcqRel)).await
     }
 
     /// Opens Raft. The caller holds `raft_lock`. With `keep_leadership`, a leader with peers stays leader.
-    async fn start(&self, keep_leadership: bool) -> Result<RaftGuard, WriteError> {
+    async fn start_raft(&self, keep_leadership: bool) -> Result<RaftGuard, WriteError> {
         self.drain_direct_writes().await?;
         // Raft assumes that all entries in the log are durable and, for a sole voter, committed.
         self.replica
@@ -322,7 +323,7 @@ impl RaftMember {
         });
         let guard = RaftGuard::new(&open);
         self.active_groups.mark_opened(self.tenant());
-        *self.open.write() = Some(open);
+        *self.open_raft.write() = Some(open);
         if self.transport.is_some() {
             tokio::spawn(follow_leadership(
                 guard.0.raft.clone(),
@@ -336,8 +337,8 @@ impl RaftMember {
     }
 
     /// Discards a Raft instance that has stopped. The next user opens a new one.
-    pub(crate) fn discard(&self, broken: &Arc<OpenRaft>) {
-        let mut open = self.open.write();
+    pub(crate) fn discard_raft(&self, broken: &Arc<OpenRaft>) {
+        let mut open = self.open_raft.write();
         if open.as_ref().is_some_and(|open| Arc::ptr_eq(open, broken)) {
             *open = None;
             self.active_groups.mark_closed(self.tenant());
@@ -348,29 +349,29 @@ impl RaftMember {
     /// writes. Returns true if it is still open.
     pub(crate) async fn suspend_if_unused(&self, idle: Duration, writes: u64) -> bool {
         let _raft_lock = self.raft_lock.write().await;
-        let taken = {
-            let mut slot = self.open.write();
+        let open_raft = {
+            let mut slot = self.open_raft.write();
             let Some(open) = &*slot else { return false };
             // New users must go through the slot, which is locked here.
-            let is_due = |since| since >= idle || open.writes.load(Ordering::Relaxed) >= writes;
+            let is_due = |idle_time| idle_time >= idle || open.writes.load(Ordering::Relaxed) >= writes;
             let is_sole_leader = self.replica.is_sole_voter() && self.leader_term().is_some();
             if !(is_sole_leader && open.unused_for().is_some_and(is_due)) {
                 return true;
             }
             slot.take()
         };
-        self.shut_down_raft(taken).await;
+        self.shut_down_raft(open_raft).await;
         false
     }
 
     /// Returns the Raft instance if it is open. It may be closed concurrently.
-    pub(crate) fn peek(&self) -> Option<Arc<OpenRaft>> {
-        self.open.read().clone()
+    pub(crate) fn raft_if_open(&self) -> Option<Arc<OpenRaft>> {
+        self.open_raft.read().clone()
     }
 
     /// Returns the Raft instance if it is open, with a guard that keeps it open.
     pub(crate) fn use_if_open(&self) -> Option<RaftGuard> {
-        self.open.read().as_ref().map(RaftGuard::new)
+        self.open_raft.read().as_ref().map(RaftGuard::new)
     }
 
     /// Schedules this group for the host's next tick.
@@ -452,7 +453,7 @@ impl RaftMember {
 
     /// Returns the leader of the newest term that this replica has seen.
     pub(crate) fn current_leader(&self) -> Option<LeaderTerm> {
-        let open = self.peek()?;
+        let open = self.raft_if_open()?;
         self.view(&open.raft).leader
     }
 
@@ -475,7 +476,7 @@ impl RaftMember {
 
     /// Transfers leadership to a reachable peer, if this replica is the leader.
     async fn try_transfer_leadership(&self) {
-        let Some(open) = self.peek() else { return };
+        let Some(open) = self.raft_if_open() else { return };
         // A failure is harmless: the other replicas will detect that the leader has stopped.
         let _ = self.transfer(&open.raft, None).await;
     }
@@ -492,8 +493,8 @@ impl RaftMember {
         }
         self.closed.store(true, Ordering::Release);
         let _raft_lock = self.raft_lock.write().await;
-        let taken = self.open.write().take();
-        self.shut_down_raft(taken).await;
+        let open_raft = self.open_raft.write().take();
+        self.shut_down_raft(open_raft).await;
         // The caller relies on the state after the close, so no write may be acknowledged later.
         let _ = self.drain_direct_writes().await;
         self.replica.next_generation();
@@ -549,8 +550,8 @@ async fn follow_leadership(
     loop {
         let (leads, running) = {
             let current = metrics.borrow_and_update();
-            let caught_up = current.last_applied.as_ref().map(|id| id.committed_leader_id().term);
-            let leads = current.state.is_leader() && caught_up == Some(current.current_term);
+            let applied_term = current.last_applied.as_ref().map(|id| id.committed_leader_id().term);
+            let leads = current.state.is_leader() && applied_term == Some(current.current_term);
             (leads.then_some(Term(current.current_term)), current.running_state.is_ok())
         };
         // A replica without peers can gain leadership, as the last member of a shrinking group, but never

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use parking_lot::RwLock;
 
 use crate::HostError;
@@ -91,38 +91,38 @@ impl GroupMembers {
 /// group.
 #[derive(Default)]
 pub(crate) struct MembershipRegistry {
-    pub(crate) assignments: RwLock<HashMap<TenantId, AssignedCells>>,
+    pub(crate) assignments: RwLock<HashMap<ClusterId, AssignedCells>>,
     /// Replicas that must no longer take part in their group, with the reason.
-    pub(crate) removed: RwLock<HashMap<TenantId, (ReplicaId, String)>>,
+    pub(crate) removed: RwLock<HashMap<ClusterId, (ReplicaId, String)>>,
 }
 
 impl MembershipRegistry {
-    pub(crate) fn assigned_cells(&self, tenant: TenantId) -> AssignedCells {
+    pub(crate) fn assigned_cells(&self, tenant: ClusterId) -> AssignedCells {
         self.assignments.read().get(&tenant).cloned().unwrap_or_default()
     }
 
-    pub(crate) fn mark_removed(&self, tenant: TenantId, replica: ReplicaId, reason: &str) {
+    pub(crate) fn mark_removed(&self, tenant: ClusterId, replica: ReplicaId, reason: &str) {
         if self.removed.write().insert(tenant, (replica, reason.to_owned())).is_none() {
             tracing::warn!(%tenant, replica, reason, "this replica is no longer a member of its group");
         }
     }
 
-    pub(crate) fn is_removed(&self, tenant: TenantId, replica: ReplicaId) -> bool {
+    pub(crate) fn is_removed(&self, tenant: ClusterId, replica: ReplicaId) -> bool {
         self.removed.read().get(&tenant).is_some_and(|(removed, _)| *removed == replica)
     }
 
-    pub(crate) fn forget(&self, tenant: TenantId) {
+    pub(crate) fn forget(&self, tenant: ClusterId) {
         let mut assignments = self.assignments.write();
         assignments.remove(&tenant);
-        let left = assignments.len();
-        assignments.shrink_to(2 * left);
+        let remaining = assignments.len();
+        assignments.shrink_to(2 * remaining);
         drop(assignments);
         self.removed.write().remove(&tenant);
     }
 }
 
 pub(crate) fn version(stored: &StoredMembership) -> u64 {
-    stored.log_id().as_ref().map_or(0, |at| at.index())
+    stored.log_id().as_ref().map_or(0, |log_id| log_id.index())
 }
 
 fn epoch(stored: &StoredMembership) -> Option<u64> {
@@ -210,7 +210,9 @@ pub(crate) fn choose_voters(
 }
 
 /// Returns each replica that has a newer one on the same cell, paired with that newer replica.
-pub(crate) fn superseded(stored: &StoredMembership) -> impl Iterator<Item = (ReplicaId, ReplicaId)> + '_ {
+pub(crate) fn superseded_replicas(
+    stored: &StoredMembership,
+) -> impl Iterator<Item = (ReplicaId, ReplicaId)> + '_ {
     let nodes = || stored.membership().nodes();
     nodes().filter_map(move |(old, location)| {
         let newest = nodes().filter(|(_, other)| *other == location).map(|(id, _)| *id).max()?;
@@ -235,7 +237,7 @@ mod tests {
     /// (rebuilt) and 70 on cell 4.
     fn group() -> StoredMembership {
         let locations = [(1, 1), (2, 2), (50, 3), (60, 2), (70, 4)]
-            .map(|(id, on)| (id, ReplicaLocation { cell: cell(on) }));
+            .map(|(id, cell_number)| (id, ReplicaLocation { cell: cell(cell_number) }));
         let membership =
             Membership::new(vec![BTreeSet::from([1, 2, 50])], BTreeMap::from(locations)).unwrap();
         StoredMembership::new(Some(log_id(LogPosition { term: 1, index: 100 })), membership)
@@ -244,7 +246,7 @@ mod tests {
     #[test]
     fn replica_id_distinguishes_removed_from_unknown_senders() {
         let (next, recovered) = (next_replica_id(&group()), first_replica_id(1));
-        for (me, from, on, to, expected) in [
+        for (me, from, cell_number, to, expected) in [
             (1, 2, 2, 1, SenderStatus::Member),
             (1, 70, 4, 1, SenderStatus::Member),
             (1, 2, 3, 1, SenderStatus::Impostor),
@@ -258,7 +260,7 @@ mod tests {
             (recovered + 200, recovered, 1, recovered + 200, SenderStatus::Unknown),
         ] {
             assert_eq!(
-                classify_sender(me, &group(), cell(on), MessageAddress { from, to }),
+                classify_sender(me, &group(), cell(cell_number), MessageAddress { from, to }),
                 expected,
                 "{from} to {me}"
             );
@@ -276,8 +278,10 @@ mod tests {
             let cells: Vec<CellId> = cells.iter().copied().map(cell).collect();
             let actual = match choose_voters(&group(), &cells, |id| caught_up.contains(&id)) {
                 Ok(voters) => format!("{voters:?}"),
-                Err(MembershipError::Lagging(on)) => format!("{} lags", on.as_uuid().as_u128()),
-                Err(MembershipError::NoReplica(on)) => format!("none on {}", on.as_uuid().as_u128()),
+                Err(MembershipError::Lagging(cell_id)) => format!("{} lags", cell_id.as_uuid().as_u128()),
+                Err(MembershipError::NoReplica(cell_id)) => {
+                    format!("none on {}", cell_id.as_uuid().as_u128())
+                }
                 Err(other) => other.to_string(),
             };
             assert_eq!(actual, expected);
@@ -289,6 +293,6 @@ mod tests {
         check(&[2, 3, 4], &[1, 70], "2 lags");
         check(&[3], &[1, 2], "3 lags");
         check(&[1, 2, 5], &[1, 2], "none on 5");
-        assert_eq!(superseded(&group()).collect::<Vec<_>>(), [(2, 60)]);
+        assert_eq!(superseded_replicas(&group()).collect::<Vec<_>>(), [(2, 60)]);
     }
 }

@@ -89,10 +89,10 @@ pub(crate) enum PeerResponse {
     More,
     /// The command is committed at this position. Its result is the same on every replica.
     Written {
-        at: LogPosition,
+        position: LogPosition,
     },
     ReadAt {
-        at: Option<LogPosition>,
+        position: Option<LogPosition>,
     },
     /// The request had no effect, because this replica is not the leader.
     NotLeader,
@@ -101,7 +101,7 @@ pub(crate) enum PeerResponse {
     Described(GroupStatus),
     /// The admission is committed.
     Admitted {
-        number: ReplicaId,
+        replica_id: ReplicaId,
     },
     /// The sender was permanently removed from the group.
     Removed {
@@ -174,7 +174,7 @@ impl PeerRequest {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<(MessageAddress, PeerRequest), DecodeError> {
         let mut reader = WireReader::new(bytes);
-        reader.version(FORMAT)?;
+        reader.expect_format(FORMAT)?;
         let address = MessageAddress { from: reader.varint()?, to: reader.varint()? };
         let request = match reader.byte()? {
             1 => {
@@ -183,9 +183,9 @@ impl PeerRequest {
                 let leader_commit = read_log_id(&mut reader)?;
                 let mut entries = Vec::new();
                 for _ in 0..reader.count(4)? {
-                    let at = codec::read_position(&mut reader)?
+                    let entry_position = codec::read_position(&mut reader)?
                         .ok_or_else(|| reader.invalid("an entry without a position"))?;
-                    entries.push(codec::decode_entry(at, reader.slice()?)?);
+                    entries.push(codec::decode_entry(entry_position, reader.slice()?)?);
                 }
                 PeerRequest::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
             }
@@ -209,7 +209,7 @@ impl PeerRequest {
             }
             _ => return Err(reader.invalid("kind of request")),
         };
-        reader.end()?;
+        reader.expect_end()?;
         Ok((address, request))
     }
 }
@@ -220,9 +220,9 @@ impl PeerResponse {
         writer.byte(FORMAT);
         match self {
             PeerResponse::Append(AppendEntriesResponse::Success) => writer.byte(1),
-            PeerResponse::Append(AppendEntriesResponse::PartialSuccess(at)) => {
+            PeerResponse::Append(AppendEntriesResponse::PartialSuccess(log_position)) => {
                 writer.byte(2);
-                write_log_id(&mut writer, at.as_ref());
+                write_log_id(&mut writer, log_position.as_ref());
             }
             PeerResponse::Append(AppendEntriesResponse::Conflict) => writer.byte(3),
             PeerResponse::Append(AppendEntriesResponse::HigherVote(vote)) => {
@@ -248,13 +248,13 @@ impl PeerResponse {
                 writer.bytes(reason.as_bytes());
             }
             PeerResponse::More => writer.byte(9),
-            PeerResponse::Written { at } => {
+            PeerResponse::Written { position: log_position } => {
                 writer.byte(10);
-                codec::write_position(&mut writer, Some(*at));
+                codec::write_position(&mut writer, Some(*log_position));
             }
-            PeerResponse::ReadAt { at } => {
+            PeerResponse::ReadAt { position: log_position } => {
                 writer.byte(11);
-                codec::write_position(&mut writer, *at);
+                codec::write_position(&mut writer, *log_position);
             }
             PeerResponse::NotLeader => writer.byte(12),
             PeerResponse::NoSpace => writer.byte(13),
@@ -265,7 +265,7 @@ impl PeerResponse {
                 writer.byte(u8::from(group.is_leader));
                 writer.byte(u8::from(group.founded));
             }
-            PeerResponse::Admitted { number } => {
+            PeerResponse::Admitted { replica_id: number } => {
                 writer.byte(15);
                 writer.varint(*number);
             }
@@ -279,7 +279,7 @@ impl PeerResponse {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<PeerResponse, DecodeError> {
         let mut reader = WireReader::new(bytes);
-        reader.version(FORMAT)?;
+        reader.expect_format(FORMAT)?;
         let response = match reader.byte()? {
             1 => PeerResponse::Append(AppendEntriesResponse::Success),
             2 => PeerResponse::Append(AppendEntriesResponse::PartialSuccess(read_log_id(&mut reader)?)),
@@ -295,10 +295,10 @@ impl PeerResponse {
             8 => PeerResponse::Failed { reason: reader.text()?.to_owned() },
             9 => PeerResponse::More,
             10 => match codec::read_position(&mut reader)? {
-                Some(at) => PeerResponse::Written { at },
+                Some(log_position) => PeerResponse::Written { position: log_position },
                 None => return Err(reader.invalid("a write at no position")),
             },
-            11 => PeerResponse::ReadAt { at: codec::read_position(&mut reader)? },
+            11 => PeerResponse::ReadAt { position: codec::read_position(&mut reader)? },
             12 => PeerResponse::NotLeader,
             13 => PeerResponse::NoSpace,
             14 => PeerResponse::Described(GroupStatus {
@@ -307,11 +307,11 @@ impl PeerResponse {
                 is_leader: reader.byte()? != 0,
                 founded: reader.byte()? != 0,
             }),
-            15 => PeerResponse::Admitted { number: reader.varint()? },
+            15 => PeerResponse::Admitted { replica_id: reader.varint()? },
             16 => PeerResponse::Removed { reason: reader.text()?.to_owned() },
             _ => return Err(reader.invalid("kind of response")),
         };
-        reader.end()?;
+        reader.expect_end()?;
         Ok(response)
     }
 }
@@ -324,8 +324,8 @@ fn read_vote(reader: &mut WireReader<'_>) -> Result<Vote, DecodeError> {
     codec::decode_vote(reader.slice()?)
 }
 
-fn write_log_id(writer: &mut WireWriter, at: Option<&LogId>) {
-    codec::write_position(writer, at.map(position));
+fn write_log_id(writer: &mut WireWriter, id: Option<&LogId>) {
+    codec::write_position(writer, id.map(position));
 }
 
 fn read_log_id(reader: &mut WireReader<'_>) -> Result<Option<LogId>, DecodeError> {

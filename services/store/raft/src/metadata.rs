@@ -25,8 +25,8 @@ pub(crate) fn encode_identity(id: ReplicaId) -> Bytes {
 
 pub(crate) fn decode_identity(bytes: &[u8]) -> Result<ReplicaId, DecodeError> {
     let mut reader = WireReader::new(bytes);
-    reader.version(IDENTITY_FORMAT)?;
+    reader.expect_format(IDENTITY_FORMAT)?;
     let id = reader.varint()?;
-    reader.end()?;
+    reader.expect_end()?;
     Ok(id)
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base_backoff::ExponentialBackoff;
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use bytes::Bytes;
 use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -21,9 +21,9 @@ use openraft::raft::{
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use store_log::LogPosition;
 
+use crate::failure_detector::FailureDetector;
 use crate::membership::MembershipRegistry;
 use crate::message::{MessageAddress, PeerRequest, PeerResponse};
-use crate::peers::FailureDetector;
 use crate::storage::SnapshotSource;
 use crate::tick::ActiveGroups;
 use crate::transport::{PeerStatus, PeerTransport, TransportError};
@@ -32,7 +32,7 @@ use crate::types::{RaftTypes, ReplicaId, ReplicaLocation, position};
 /// Timeout for an append. It is long because the replica's disk may be busy, and an earlier retry would only
 /// add load.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
-const PART_TIMEOUT: Duration = Duration::from_secs(10);
+const SNAPSHOT_PART_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the last snapshot part, whose response is sent only after the state is on disk and in memory.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Size of one snapshot part. It is small compared to a connection's window, so that other groups are not
@@ -47,7 +47,7 @@ const DOWN_BACKOFF: Duration = Duration::from_secs(3);
 
 /// Creates the peer links of one group.
 pub(crate) struct GroupNetwork {
-    pub(crate) tenant: TenantId,
+    pub(crate) tenant: ClusterId,
     pub(crate) transport: Option<Arc<dyn PeerTransport>>,
     pub(crate) failure_detector: Arc<FailureDetector>,
     pub(crate) me: ReplicaId,
@@ -58,13 +58,13 @@ pub(crate) struct GroupNetwork {
 /// The client for one replica on another cell.
 #[derive(Clone)]
 pub(crate) struct PeerLink {
-    tenant: TenantId,
+    tenant: ClusterId,
     cell: CellId,
     transport: Option<Arc<dyn PeerTransport>>,
     failure_detector: Arc<FailureDetector>,
     address: MessageAddress,
     /// True once the replica was found to lack an entry of an earlier term.
-    lags: bool,
+    is_lagging: bool,
     registry: Arc<MembershipRegistry>,
     active_groups: Arc<ActiveGroups>,
 }
@@ -85,8 +85,8 @@ impl PeerLink {
         if self.registry.is_removed(self.tenant, self.address.from) {
             return Err(Unreachable::from_string("this replica is no longer a member").into());
         }
-        let call = transport.call(self.cell, self.tenant, request.encode(self.address));
-        let encoded = match tokio::time::timeout(timeout, call).await {
+        let pending_response = transport.call(self.cell, self.tenant, request.encode(self.address));
+        let encoded = match tokio::time::timeout(timeout, pending_response).await {
             Ok(Ok(encoded)) => encoded,
             Ok(Err(error @ TransportError::Unreachable { .. })) => {
                 return Err(Unreachable::new(&error).into());
@@ -106,7 +106,7 @@ impl PeerLink {
     }
 
     /// Returns the highest index that the replica has acknowledged in `term`, or 0 if there is none.
-    fn acknowledged(&self, term: u64) -> u64 {
+    fn acknowledged_index(&self, term: u64) -> u64 {
         let newest = self.failure_detector.acknowledged.lock().get(&self.address.to).copied();
         newest.filter(|newest| newest.term == term).map_or(0, |newest| newest.index)
     }
@@ -116,23 +116,25 @@ impl PeerLink {
         rpc: AppendEntriesRequest<RaftTypes>,
     ) -> Result<AppendEntriesResponse<RaftTypes>, RPCError<RaftTypes>> {
         let term = rpc.vote.leader_id.term;
-        let previous = rpc.prev_log_id.map_or(0, |at| at.index());
+        let previous = rpc.prev_log_id.map_or(0, |log_id| log_id.index());
         let index = rpc.entries.last().map_or(previous, |entry| entry.log_id.index());
-        let up_to = self.acknowledged(term);
+        let acknowledged_index = self.acknowledged_index(term);
         match self.call(PeerRequest::Append(rpc), APPEND_TIMEOUT).await? {
             PeerResponse::Append(AppendEntriesResponse::Success) => {
-                let mut all = self.failure_detector.acknowledged.lock();
-                let newest = all.entry(self.address.to).or_default();
+                let mut acknowledged = self.failure_detector.acknowledged.lock();
+                let newest = acknowledged.entry(self.address.to).or_default();
                 *newest = LogPosition { term, index }.max(*newest);
                 Ok(AppendEntriesResponse::Success)
             }
             // The replica's disk was rolled back, including its votes. It must be rebuilt under a new ID.
-            PeerResponse::Append(AppendEntriesResponse::Conflict) if (1..=up_to).contains(&previous) => {
+            PeerResponse::Append(AppendEntriesResponse::Conflict)
+                if (1..=acknowledged_index).contains(&previous) =>
+            {
                 self.call(PeerRequest::Reverted { index: previous }, APPEND_TIMEOUT).await?;
-                Err(unexpected().into())
+                Err(unexpected_response_error().into())
             }
             PeerResponse::Append(response) => Ok(response),
-            _ => Err(unexpected().into()),
+            _ => Err(unexpected_response_error().into()),
         }
     }
 
@@ -142,26 +144,26 @@ impl PeerLink {
         vote: VoteOf<RaftTypes>,
         checkpoint: Bytes,
     ) -> Result<VoteOf<RaftTypes>, RPCError<RaftTypes>> {
-        static NUMBERS: AtomicU64 = AtomicU64::new(1);
-        let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
+        static NEXT_SNAPSHOT_NUMBER: AtomicU64 = AtomicU64::new(1);
+        let number = NEXT_SNAPSHOT_NUMBER.fetch_add(1, Ordering::Relaxed);
         let total = checkpoint.len() as u64;
         let mut offset = 0;
         loop {
             let part = checkpoint.slice(offset..checkpoint.len().min(offset + PART_BYTES));
-            let at = offset as u64;
+            let part_offset = offset as u64;
             offset += part.len();
-            let timeout = if offset == checkpoint.len() { INSTALL_TIMEOUT } else { PART_TIMEOUT };
-            let request = PeerRequest::Snapshot { vote, number, offset: at, total, part };
+            let timeout = if offset == checkpoint.len() { INSTALL_TIMEOUT } else { SNAPSHOT_PART_TIMEOUT };
+            let request = PeerRequest::Snapshot { vote, number, offset: part_offset, total, part };
             match self.call(request, timeout).await? {
                 PeerResponse::More if offset < checkpoint.len() => {}
                 PeerResponse::Snapshot { vote } => return Ok(vote),
-                _ => return Err(unexpected().into()),
+                _ => return Err(unexpected_response_error().into()),
             }
         }
     }
 }
 
-fn unexpected() -> NetworkError<RaftTypes> {
+fn unexpected_response_error() -> NetworkError<RaftTypes> {
     NetworkError::from_string("the response does not match the request")
 }
 
@@ -175,7 +177,7 @@ impl RaftNetworkFactory<RaftTypes> for GroupNetwork {
             transport: self.transport.clone(),
             failure_detector: self.failure_detector.clone(),
             address: MessageAddress { from: self.me, to: target },
-            lags: false,
+            is_lagging: false,
             registry: self.registry.clone(),
             active_groups: self.active_groups.clone(),
         }
@@ -188,8 +190,12 @@ impl RaftNetworkV2<RaftTypes> for PeerLink {
     fn backoff(&self) -> Option<Backoff> {
         let (link, mut delays) = (self.clone(), UP_BACKOFF.delays());
         Some(Backoff::new(std::iter::repeat_with(move || {
-            if link.transport.as_ref().is_some_and(|cells| cells.peer_status(link.cell) == PeerStatus::Down) {
-                link.failure_detector.absent.lock().insert(link.address.to, link.cell);
+            if link
+                .transport
+                .as_ref()
+                .is_some_and(|transport| transport.peer_status(link.cell) == PeerStatus::Down)
+            {
+                link.failure_detector.down_replicas.lock().insert(link.address.to, link.cell);
                 link.active_groups.mark_dirty(link.tenant);
                 return DOWN_BACKOFF;
             }
@@ -206,16 +212,17 @@ impl RaftNetworkV2<RaftTypes> for PeerLink {
         // visits. The replica almost always has them already, and matching their last entry proves as much as
         // sending them.
         let term = rpc.vote.leader_id.term;
-        let acknowledged = self.acknowledged(term);
+        let acknowledged = self.acknowledged_index(term);
         let likely_present = rpc.entries.partition_point(|entry| {
-            let at = position(&entry.log_id);
-            (acknowledged > 0 && at.index <= acknowledged) || (at.term < term && !self.lags)
+            let entry_position = position(&entry.log_id);
+            (acknowledged > 0 && entry_position.index <= acknowledged)
+                || (entry_position.term < term && !self.is_lagging)
         });
         if let ([.., last], rest) = rpc.entries.split_at(likely_present) {
-            let short =
+            let shortened_request =
                 AppendEntriesRequest { prev_log_id: Some(last.log_id), entries: rest.to_vec(), ..rpc };
-            match self.append(short).await? {
-                AppendEntriesResponse::Conflict => self.lags = true,
+            match self.append(shortened_request).await? {
+                AppendEntriesResponse::Conflict => self.is_lagging = true,
                 response => return Ok(response),
             }
         }
@@ -229,7 +236,7 @@ impl RaftNetworkV2<RaftTypes> for PeerLink {
     ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
         match self.call(PeerRequest::Vote(rpc), option.hard_ttl()).await? {
             PeerResponse::Vote(response) => Ok(response),
-            _ => Err(unexpected().into()),
+            _ => Err(unexpected_response_error().into()),
         }
     }
 
@@ -241,11 +248,11 @@ impl RaftNetworkV2<RaftTypes> for PeerLink {
         let request = PeerRequest::PreVote { vote: rpc, deposed: self.failure_detector.is_deposed() };
         let result = self.call(request, option.hard_ttl()).await;
         if !matches!(&result, Ok(PeerResponse::Vote(response)) if response.vote_granted) {
-            self.failure_detector.refusals.send_modify(|refusals| *refusals += 1);
+            self.failure_detector.refused_pre_votes.send_modify(|refusals| *refusals += 1);
         }
         match result? {
             PeerResponse::Vote(response) => Ok(response),
-            _ => Err(unexpected().into()),
+            _ => Err(unexpected_response_error().into()),
         }
     }
 
@@ -284,7 +291,7 @@ impl RaftNetworkV2<RaftTypes> for PeerLink {
             PeerResponse::Transfer { accepted: true } => Ok(Ok(())),
             // The reason is not transmitted. The requesting leader stays leader either way.
             PeerResponse::Transfer { accepted: false } => Err(NetworkError::from_string("declined").into()),
-            _ => Err(unexpected().into()),
+            _ => Err(unexpected_response_error().into()),
         }
     }
 }

@@ -8,7 +8,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use store_log::{FileSystem, OsFiles, WriteAheadLog};
 use store_mvcc::{KeySpace, KeySpaceLimits};
 
@@ -26,7 +26,7 @@ pub struct OfflineHost {
     /// for them.
     unencrypted: CheckpointStore,
     limits: KeySpaceLimits,
-    _locked: Arc<dyn FileSystem>,
+    _log_lock: Arc<dyn FileSystem>,
 }
 
 /// The disk usage of a replica. It can be read without any key.
@@ -51,35 +51,35 @@ pub struct ReplayedReplica {
 impl OfflineHost {
     /// Reads the log. Fails if a running host has locked the directory.
     pub fn open(directory: &Path, config: &HostConfig) -> Result<OfflineHost, HostError> {
-        let locked: Arc<dyn FileSystem> = Arc::new(OsFiles::open_read_only(&directory.join("log"))?);
+        let log_files: Arc<dyn FileSystem> = Arc::new(OsFiles::open_read_only(&directory.join("log"))?);
         let files = Arc::new(OsFiles::open_read_only(&directory.join("checkpoints"))?);
         Ok(OfflineHost {
-            log: WriteAheadLog::open_read_only(&locked, config.log)?,
+            log: WriteAheadLog::open_read_only(&log_files, config.log)?,
             checkpoints: CheckpointStore::new(files.clone(), config.key_provider.clone())?,
             unencrypted: CheckpointStore::new(files, None)?,
             limits: config.limits,
-            _locked: locked,
+            _log_lock: log_files,
         })
     }
 
     /// Returns all tenants in the log, sorted.
-    pub fn tenants(&self) -> Vec<TenantId> {
+    pub fn tenants(&self) -> Vec<ClusterId> {
         self.log.groups().into_iter().map(tenant_of).collect()
     }
 
     /// Returns the sizes of a tenant's log and checkpoint. Fails if its log is damaged.
-    pub fn disk_usage(&self, tenant: TenantId) -> Result<ReplicaDiskUsage, HostError> {
+    pub fn disk_usage(&self, tenant: ClusterId) -> Result<ReplicaDiskUsage, HostError> {
         let state = self.log.state(group_of(tenant))?.ok_or(HostError::Unknown(tenant))?;
         Ok(ReplicaDiskUsage {
             log_entries: state.entries,
             log_bytes: state.bytes,
             last_index: state.next_index().saturating_sub(1),
-            checkpoint_bytes: self.checkpoints.bytes(tenant),
+            checkpoint_bytes: self.checkpoints.size_on_disk(tenant),
         })
     }
 
     /// Loads a tenant's checkpoint and log into memory. Fails in the same cases as opening its group.
-    pub fn replay(&self, tenant: TenantId) -> Result<ReplayedReplica, HostError> {
+    pub fn replay(&self, tenant: ClusterId) -> Result<ReplayedReplica, HostError> {
         let has_no_key = matches!(self.unencrypted.keys.open(tenant), Ok(None));
         let checkpoints = if has_no_key { &self.unencrypted } else { &self.checkpoints };
         let replica = LocalReplica::load(tenant, self.limits, self.log.clone(), checkpoints.clone())?;

@@ -44,11 +44,13 @@ impl RaftMember {
     /// Adds a learner on `cell` with a new replica ID, replacing any existing learner on that cell.
     pub(crate) async fn admit(&self, version: u64, cell: CellId) -> Result<ReplicaId, MembershipError> {
         let mut change = self.begin_change(version).await?;
-        let number = membership::next_replica_id(&change.base);
-        let earlier = change.learners(|_, on| on == cell);
-        let added = ChangeMembers::AddNodes(BTreeMap::from([(number, ReplicaLocation { cell })]));
-        change.commit(ChangeMembers::Batch(vec![ChangeMembers::RemoveNodes(earlier), added])).await?;
-        Ok(number)
+        let replica_id = membership::next_replica_id(&change.base);
+        let replaced_learners = change.learners(|_, learner_cell| learner_cell == cell);
+        let added = ChangeMembers::AddNodes(BTreeMap::from([(replica_id, ReplicaLocation { cell })]));
+        change
+            .commit(ChangeMembers::Batch(vec![ChangeMembers::RemoveNodes(replaced_learners), added]))
+            .await?;
+        Ok(replica_id)
     }
 
     /// See [`crate::RaftGroup::set_voters`].
@@ -59,15 +61,17 @@ impl RaftMember {
         // requests. A replica that acknowledges it is reachable and up to date.
         change.commit(ChangeMembers::AddVoterIds(BTreeSet::new())).await?;
         let (raft, base) = (change.guard.0.raft.clone(), change.base.clone());
-        let mark = Some(membership::version(&base));
+        let min_index = Some(membership::version(&base));
         let choose = |metrics: &Metrics| {
-            membership::choose_voters(&base, cells, |id| matched_index(metrics, id) >= mark)
+            membership::choose_voters(&base, cells, |id| matched_index(metrics, id) >= min_index)
         };
-        let rebuilt = |metrics: &Metrics| {
-            membership::superseded(&base).all(|(_, new)| matched_index(metrics, new) >= mark)
+        let rebuilt_caught_up = |metrics: &Metrics| {
+            membership::superseded_replicas(&base).all(|(_, new)| matched_index(metrics, new) >= min_index)
         };
-        wait_for_metrics(&raft, CATCH_UP_TIMEOUT, |metrics| choose(metrics).is_ok() && rebuilt(metrics))
-            .await;
+        wait_for_metrics(&raft, CATCH_UP_TIMEOUT, |metrics| {
+            choose(metrics).is_ok() && rebuilt_caught_up(metrics)
+        })
+        .await;
         let voters = choose(&raft.metrics().borrow_watched())?;
         if voters != base.voter_ids().collect() {
             change.commit(ChangeMembers::ReplaceAllVoters(voters.clone())).await?;
@@ -81,7 +85,7 @@ impl RaftMember {
     /// See [`crate::RaftGroup::remove_learners`].
     pub(crate) async fn remove_learners(&self, version: u64, keep: &[CellId]) -> Result<(), MembershipError> {
         let mut change = self.begin_change(version).await?;
-        let superseded = |id| membership::superseded(&change.base).any(|(old, _)| old == id);
+        let superseded = |id| membership::superseded_replicas(&change.base).any(|(old, _)| old == id);
         let removed = change.learners(|id, cell| !keep.contains(&cell) || superseded(id));
         if removed.contains(&self.replica.id) {
             self.transfer(&change.guard.0.raft, None).await?;
@@ -94,18 +98,18 @@ impl RaftMember {
     /// earlier leader, and replaces a lost replica with its rebuilt one. A group thus heals while the manager
     /// is unavailable.
     pub(crate) fn repair_membership_if_needed(self: &Arc<Self>, raft: &Raft) {
-        let due = self.replica.with_membership(|stored| {
+        let needs_repair = self.replica.with_membership(|stored| {
             let caught_up =
                 |id| matched_index(&raft.metrics().borrow_watched(), id) >= Some(membership::version(stored));
             stored.membership().get_joint_config().len() > 1
-                || membership::superseded(stored).any(|(_, new)| caught_up(new))
+                || membership::superseded_replicas(stored).any(|(_, new)| caught_up(new))
         });
-        if !due {
+        if !needs_repair {
             return;
         }
         // Keep ticking until the repair is done.
         self.mark_dirty();
-        if self.changing.try_lock().is_err() {
+        if self.membership_change_lock.try_lock().is_err() {
             return;
         }
         let member = self.clone();
@@ -138,12 +142,14 @@ impl RaftMember {
         if self.leader_term().is_none() {
             return Err(MembershipError::NotLeader);
         }
-        let lock = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
+        let lock = self.membership_change_lock.try_lock().map_err(|_| MembershipError::Busy)?;
         let guard = self.open().await.map_err(unavailable)?;
         let base = self.replica.with_membership(Clone::clone);
         match membership::version(&base) {
-            found if found == requested => Ok(MembershipChange { _lock: lock, member: self, guard, base }),
-            found => Err(MembershipError::Stale { requested, found }),
+            current if current == requested => {
+                Ok(MembershipChange { _lock: lock, member: self, guard, base })
+            }
+            current => Err(MembershipError::Stale { requested, found: current }),
         }
     }
 }
@@ -183,7 +189,7 @@ impl MembershipChange<'_> {
 
 /// Returns the index of the newest entry that this leader knows `replica` to have.
 pub(crate) fn matched_index(metrics: &Metrics, replica: ReplicaId) -> Option<u64> {
-    metrics.replication.as_ref()?.get(&replica)?.as_ref().map(|at| at.index())
+    metrics.replication.as_ref()?.get(&replica)?.as_ref().map(|log_id| log_id.index())
 }
 
 /// Waits until `condition` holds for Raft's metrics. Returns false after `timeout`.
@@ -193,7 +199,7 @@ pub(crate) async fn wait_for_metrics(
     condition: impl Fn(&Metrics) -> bool,
 ) -> bool {
     let mut metrics = raft.metrics();
-    let comes_true = async {
+    let wait_for_condition = async {
         while !condition(&metrics.borrow_and_update()) {
             if metrics.changed().await.is_err() {
                 return false;
@@ -201,7 +207,7 @@ pub(crate) async fn wait_for_metrics(
         }
         true
     };
-    tokio::time::timeout(timeout, comes_true).await.unwrap_or(false)
+    tokio::time::timeout(timeout, wait_for_condition).await.unwrap_or(false)
 }
 
 pub(crate) fn unavailable(reason: impl ToString) -> MembershipError {

@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use parking_lot::Mutex;
 use store_log::{GroupId, LogPosition, SpaceShortageGuard, WriteAheadLog};
 use store_mvcc::{ApplyError, ApplyResult, KeySpace, KeySpaceLimits, Term};
@@ -40,7 +40,7 @@ const OLD_ENTRY_AGE: Duration = Duration::from_secs(300);
 const CHECKPOINT_RETRY: Duration = Duration::from_secs(10);
 
 pub(crate) struct LocalReplica {
-    pub(crate) tenant: TenantId,
+    pub(crate) tenant: ClusterId,
     pub(crate) group: GroupId,
     pub(crate) id: ReplicaId,
     pub(crate) space: Arc<KeySpace>,
@@ -72,13 +72,13 @@ struct ApplyProgress {
     /// cannot apply entries.
     generation: u64,
     checkpoint: Option<SavedCheckpoint>,
-    entries_since: u64,
+    entries_since_checkpoint: u64,
     /// The time at which the first entry since the checkpoint was applied.
-    first_since: Option<Instant>,
-    bytes_since: u64,
+    first_unsaved_at: Option<Instant>,
+    bytes_since_checkpoint: u64,
     checkpointing: bool,
     /// The earliest time to retry after a failed checkpoint.
-    not_before: Option<Instant>,
+    retry_checkpoint_at: Option<Instant>,
     /// Held from a checkpoint that failed for lack of space until one succeeds.
     shortage: Option<SpaceShortageGuard>,
 }
@@ -89,7 +89,7 @@ const MAX_RETAINED_RESULTS: usize = 8192;
 
 #[derive(Default)]
 struct RecentResults {
-    waiting: usize,
+    waiter_count: usize,
     retained: VecDeque<(LogPosition, ApplyResult)>,
 }
 
@@ -99,20 +99,25 @@ pub(crate) struct ResultWaiter<'a>(&'a LocalReplica);
 impl Drop for ResultWaiter<'_> {
     fn drop(&mut self) {
         let mut results = self.0.results.lock();
-        results.waiting -= 1;
-        if results.waiting == 0 {
+        results.waiter_count -= 1;
+        if results.waiter_count == 0 {
             results.retained = VecDeque::new();
         }
     }
 }
 
 impl ResultWaiter<'_> {
-    /// Waits until the command at `at` is applied here and returns its result. Returns `None` if the result
-    /// is unknown because a snapshot skipped the entry.
-    pub(crate) async fn wait_for_result(&self, at: LogPosition) -> Option<ApplyResult> {
-        self.0.wait_applied(at.index).await;
+    /// Waits until the command at `target` is applied here and returns its result. Returns `None` if the
+    /// result is unknown because a snapshot skipped the entry.
+    pub(crate) async fn wait_for_result(&self, target: LogPosition) -> Option<ApplyResult> {
+        self.0.wait_applied(target.index).await;
         let results = self.0.results.lock();
-        results.retained.iter().rev().find(|(position, _)| *position == at).map(|(_, result)| result.clone())
+        results
+            .retained
+            .iter()
+            .rev()
+            .find(|(position, _)| *position == target)
+            .map(|(_, result)| result.clone())
     }
 }
 
@@ -127,7 +132,7 @@ pub(crate) struct SavedCheckpoint {
 impl LocalReplica {
     /// Creates a replica with no applied entries.
     pub(crate) fn empty(
-        tenant: TenantId,
+        tenant: ClusterId,
         id: ReplicaId,
         limits: KeySpaceLimits,
         log: WriteAheadLog,
@@ -153,7 +158,7 @@ impl LocalReplica {
 
     /// Loads the checkpoint and log of a group that exists on this host. Blocks.
     pub(crate) fn load(
-        tenant: TenantId,
+        tenant: ClusterId,
         limits: KeySpaceLimits,
         log: WriteAheadLog,
         checkpoints: CheckpointStore,
@@ -179,14 +184,14 @@ impl LocalReplica {
             let saved = SavedCheckpoint {
                 applied: checkpoint.applied,
                 membership: checkpoint.membership.clone(),
-                bytes: replica.checkpoints.bytes(tenant),
+                bytes: replica.checkpoints.size_on_disk(tenant),
             };
             let progress = replica.progress.get_mut();
             if saved.bytes > checkpoint::MAX_SINGLE_FILE_BYTES && !replica.checkpoints.is_incremental(tenant)
             {
                 // The next checkpoint must rewrite all of this, so schedule it early, while there is disk
                 // space.
-                progress.bytes_since = saved.bytes;
+                progress.bytes_since_checkpoint = saved.bytes;
             }
             progress.applied = Some(checkpoint.applied);
             progress.membership = checkpoint.membership;
@@ -200,13 +205,13 @@ impl LocalReplica {
     /// Applies the log entries after the checkpoint that are known to be committed.
     fn replay(&self) -> Result<(), HostError> {
         let state = self.log.state(self.group)?.unwrap_or_default();
-        let mut next = self.applied().map_or(0, |position| position.index + 1);
+        let mut next_index = self.applied().map_or(0, |position| position.index + 1);
         if let Some(purged) = state.purged
-            && next <= purged.index
+            && next_index <= purged.index
         {
             return Err(HostError::Entry {
                 tenant: self.tenant,
-                index: next,
+                index: next_index,
                 reason: format!(
                     "the log is purged up to {}, and no checkpoint covers those entries",
                     purged.index
@@ -216,25 +221,25 @@ impl LocalReplica {
         let end = state.next_index();
         // Without other members, every durable entry is committed. The membership may change during replay,
         // so check again after each membership entry.
-        while next < end {
+        while next_index < end {
             let committed = if self.is_sole_voter() {
                 end
             } else {
                 // The first entry, the initial membership, is always committed.
-                let known = self.saved_committed()?.map_or(0, |position| position.index + 1);
-                known.max(1).min(end)
+                let committed_end = self.saved_committed()?.map_or(0, |position| position.index + 1);
+                committed_end.max(1).min(end)
             };
-            let to = committed.min(next + REPLAY_BATCH_ENTRIES);
-            if to <= next {
+            let batch_end = committed.min(next_index + REPLAY_BATCH_ENTRIES);
+            if batch_end <= next_index {
                 break;
             }
-            for record in self.log.read(self.group, next..to)? {
+            for record in self.log.read(self.group, next_index..batch_end)? {
                 let index = record.position.index;
                 let entry = codec::decode_record(self.cipher.as_ref(), record).map_err(|error| {
                     HostError::Entry { tenant: self.tenant, index, reason: error.to_string() }
                 })?;
                 self.apply_locked(&mut self.progress.lock(), &entry);
-                next = index + 1;
+                next_index = index + 1;
                 if matches!(entry.payload, Payload::Membership(_)) {
                     break;
                 }
@@ -258,14 +263,14 @@ impl LocalReplica {
         if progress.generation != generation {
             return Err(io::Error::other("this Raft instance has been closed"));
         }
-        let at = position(&entry.log_id);
-        if progress.applied.is_some_and(|applied| at.index <= applied.index) {
+        let entry_position = position(&entry.log_id);
+        if progress.applied.is_some_and(|applied| entry_position.index <= applied.index) {
             return Ok(ApplyResponse(None));
         }
         let reply = self.apply_locked(&mut progress, entry);
         drop(progress);
         let mut recent = self.recent.lock();
-        while recent.front().is_some_and(|first| first.log_id.index() <= at.index) {
+        while recent.front().is_some_and(|first| first.log_id.index() <= entry_position.index) {
             recent.pop_front();
         }
         if recent.is_empty() {
@@ -275,8 +280,12 @@ impl LocalReplica {
     }
 
     /// Applies one of the initial entries of a new group.
-    pub(crate) fn seed(&self, at: LogPosition, payload: Payload) -> Result<(), ApplyError> {
-        let entry = Entry { log_id: log_id(at), payload };
+    pub(crate) fn apply_initial_entry(
+        &self,
+        entry_position: LogPosition,
+        payload: Payload,
+    ) -> Result<(), ApplyError> {
+        let entry = Entry { log_id: log_id(entry_position), payload };
         match self.apply_locked(&mut self.progress.lock(), &entry).0 {
             Some(Err(rejected)) => Err(rejected),
             _ => Ok(()),
@@ -284,38 +293,40 @@ impl LocalReplica {
     }
 
     fn apply_locked(&self, progress: &mut ApplyProgress, entry: &Entry) -> ApplyResponse {
-        let at = position(&entry.log_id);
+        let entry_position = position(&entry.log_id);
         let reply = match &entry.payload {
             Payload::Blank => None,
-            Payload::Normal(proposal) => Some(self.space.apply(Term(at.term), proposal.command())),
+            Payload::Normal(proposal) => {
+                Some(self.space.apply(Term(entry_position.term), proposal.command()))
+            }
             Payload::Membership(membership) => {
-                progress.membership = StoredMembership::new(Some(log_id(at)), membership.clone());
+                progress.membership = StoredMembership::new(Some(log_id(entry_position)), membership.clone());
                 None
             }
         };
-        progress.applied = Some(at);
-        progress.entries_since += 1;
-        progress.first_since.get_or_insert_with(Instant::now);
+        progress.applied = Some(entry_position);
+        progress.entries_since_checkpoint += 1;
+        progress.first_unsaved_at.get_or_insert_with(Instant::now);
         if let Payload::Normal(proposal) = &entry.payload {
-            progress.bytes_since +=
+            progress.bytes_since_checkpoint +=
                 proposal.command().ops.iter().map(|op| op.size_bytes() as u64).sum::<u64>();
         }
         if let Some(result) = &reply {
             let mut results = self.results.lock();
-            if results.waiting > 0 {
+            if results.waiter_count > 0 {
                 if results.retained.len() == MAX_RETAINED_RESULTS {
                     results.retained.pop_front();
                 }
-                results.retained.push_back((at, result.clone()));
+                results.retained.push_back((entry_position, result.clone()));
             }
         }
-        self.next_to_apply.send_replace(at.index + 1);
+        self.next_to_apply.send_replace(entry_position.index + 1);
         ApplyResponse(reply)
     }
 
     /// Starts retaining apply results. Call it before forwarding a command to the leader.
     pub(crate) fn retain_results(&self) -> ResultWaiter<'_> {
-        self.results.lock().waiting += 1;
+        self.results.lock().waiter_count += 1;
         ResultWaiter(self)
     }
 
@@ -336,7 +347,7 @@ impl LocalReplica {
     }
 
     /// Returns the other voters and their cells.
-    pub(crate) fn peers(&self) -> Vec<(ReplicaId, CellId)> {
+    pub(crate) fn other_voters(&self) -> Vec<(ReplicaId, CellId)> {
         let progress = self.progress.lock();
         let membership = progress.membership.membership();
         let voters = membership.voter_ids().filter(|voter| *voter != self.id);
@@ -405,7 +416,7 @@ impl LocalReplica {
     }
 
     /// Returns the entries with indexes in `from..to` if all of them are cached in memory.
-    pub(crate) fn recent(&self, from: u64, to: u64) -> Option<Vec<Entry>> {
+    pub(crate) fn cached_entries(&self, from: u64, to: u64) -> Option<Vec<Entry>> {
         let recent = self.recent.lock();
         let first = recent.front()?.log_id.index();
         let skip = usize::try_from(from.checked_sub(first)?).ok()?;
@@ -420,12 +431,16 @@ impl LocalReplica {
         let mut progress = self.progress.lock();
         let usage = self.space.usage();
         let byte_threshold = (usage.bytes / 8).clamp(MIN_CHECKPOINT_BYTES, MAX_CHECKPOINT_BYTES);
-        let is_old = progress.first_since.is_some_and(|at| at.elapsed() >= OLD_ENTRY_AGE);
+        let is_old = progress.first_unsaved_at.is_some_and(|instant| instant.elapsed() >= OLD_ENTRY_AGE);
         let min_entries = if is_old { CHECKPOINT_ENTRIES_WHEN_OLD } else { CHECKPOINT_ENTRIES };
         let entry_threshold = min_entries.max(usage.keys / KEYS_PER_ENTRY);
-        let due = (progress.bytes_since >= byte_threshold || progress.entries_since >= entry_threshold)
+        let due = (progress.bytes_since_checkpoint >= byte_threshold
+            || progress.entries_since_checkpoint >= entry_threshold)
             && self.log.is_accepting();
-        if !due || progress.checkpointing || progress.not_before.is_some_and(|at| Instant::now() < at) {
+        if !due
+            || progress.checkpointing
+            || progress.retry_checkpoint_at.is_some_and(|instant| Instant::now() < instant)
+        {
             return false;
         }
         progress.checkpointing = true;
@@ -440,7 +455,7 @@ impl LocalReplica {
 
     /// Returns an approximate upper bound on the bytes that the next checkpoint must write.
     pub(crate) fn unsaved_bytes(&self) -> u64 {
-        self.progress.lock().bytes_since
+        self.progress.lock().bytes_since_checkpoint
     }
 
     pub(crate) fn saved_checkpoint(&self) -> Option<SavedCheckpoint> {
@@ -488,7 +503,13 @@ impl LocalReplica {
             // Hold the lock so that the image and the position are consistent. Capturing is cheap.
             let progress = self.progress.lock();
             let (applied, image) = (progress.applied, self.space.image());
-            (applied, progress.membership.clone(), image, progress.entries_since, progress.bytes_since)
+            (
+                applied,
+                progress.membership.clone(),
+                image,
+                progress.entries_since_checkpoint,
+                progress.bytes_since_checkpoint,
+            )
         };
         let (Some(applied), membership, mut image, entries, bytes) = captured else {
             return Err(io::Error::other("nothing is applied yet"));
@@ -510,15 +531,15 @@ impl LocalReplica {
                 if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
                     progress.shortage = Some(self.log.report_space_shortage());
                 }
-                progress.not_before = Some(Instant::now() + CHECKPOINT_RETRY);
+                progress.retry_checkpoint_at = Some(Instant::now() + CHECKPOINT_RETRY);
                 return Err(error);
             }
         };
-        progress.not_before = None;
+        progress.retry_checkpoint_at = None;
         progress.shortage = None;
-        progress.entries_since = progress.entries_since.saturating_sub(entries);
-        progress.first_since = None;
-        progress.bytes_since = progress.bytes_since.saturating_sub(bytes);
+        progress.entries_since_checkpoint = progress.entries_since_checkpoint.saturating_sub(entries);
+        progress.first_unsaved_at = None;
+        progress.bytes_since_checkpoint = progress.bytes_since_checkpoint.saturating_sub(bytes);
         progress.checkpoint = Some(SavedCheckpoint { applied, membership, bytes: image_bytes });
         Ok(())
     }
@@ -549,21 +570,21 @@ impl LocalReplica {
         progress.checkpoint = Some(SavedCheckpoint {
             applied: checkpoint.applied,
             membership: checkpoint.membership.clone(),
-            bytes: self.checkpoints.bytes(self.tenant),
+            bytes: self.checkpoints.size_on_disk(self.tenant),
         });
-        progress.entries_since = 0;
-        progress.first_since = None;
+        progress.entries_since_checkpoint = 0;
+        progress.first_unsaved_at = None;
         // The installed checkpoint is a single file, which the next checkpoint cannot reuse.
-        progress.bytes_since = checkpoint.image.len() as u64;
+        progress.bytes_since_checkpoint = checkpoint.image.len() as u64;
         self.next_to_apply.send_replace(checkpoint.applied.index + 1);
         Ok(())
     }
 }
 
-pub(crate) fn group_of(tenant: TenantId) -> GroupId {
+pub(crate) fn group_of(tenant: ClusterId) -> GroupId {
     GroupId(*tenant.as_uuid().as_bytes())
 }
 
-pub(crate) fn tenant_of(group: GroupId) -> TenantId {
-    TenantId::from_uuid(uuid::Uuid::from_bytes(group.0))
+pub(crate) fn tenant_of(group: GroupId) -> ClusterId {
+    ClusterId::from_uuid(uuid::Uuid::from_bytes(group.0))
 }

@@ -8,7 +8,7 @@
 //! A command is resent only if it certainly had no effect: the leader was unreachable or reported that it is
 //! not the leader. If the result is unknown, the client gets an error that says so.
 //!
-//! Not here: tracking the leader and starting elections (`member`, `peers`).
+//! Not here: tracking the leader and starting elections (`member`, `failure_detector`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -103,7 +103,7 @@ impl RaftMember {
         let timeout_error = || unavailable("the write timed out".to_owned());
         if self.has_peers() {
             match tokio::time::timeout(QUORUM_TIMEOUT + LEADER_POLL_INTERVAL, &mut work).await {
-                Ok(done) => return Ok(done??),
+                Ok(result) => return Ok(result??),
                 Err(_) if !self.has_quorum() => {
                     return Err(unavailable(
                         "a majority of the cluster's replicas is unreachable".to_owned(),
@@ -120,19 +120,19 @@ impl RaftMember {
     /// a delete as long as space for deletes remains.
     pub(crate) fn disk_accepts(&self, command: &WriteCommand) -> bool {
         let log = &self.replica.log;
-        !grows(command) || log.is_accepting() || (command.leads_to_delete && !log.is_exhausted())
+        !adds_data(command) || log.is_accepting() || (command.leads_to_delete && !log.is_exhausted())
     }
 
     /// Acquires in-flight permits for the command. The group's own permits come first, so that waiting for
     /// them blocks no other group.
     async fn acquire_permits(&self, encoded: &Bytes) -> Result<[SemaphorePermit<'_>; 2], WriteError> {
         let permits = permit_count(encoded);
-        let own = self
+        let group_permits = self
             .group_in_flight
             .acquire_many(permits.min(MAX_GROUP_PERMITS as u32))
             .await
             .map_err(|_| WriteError::Closed)?;
-        Ok([own, self.in_flight.acquire_many(permits).await.map_err(|_| WriteError::Closed)?])
+        Ok([group_permits, self.in_flight.acquire_many(permits).await.map_err(|_| WriteError::Closed)?])
     }
 
     async fn route(
@@ -147,16 +147,16 @@ impl RaftMember {
         let deadline = Instant::now() + QUORUM_TIMEOUT;
         loop {
             let guard = self.open().await?;
-            let done = match self.leader(&guard.0.raft) {
+            let outcome = match self.leader_location(&guard.0.raft) {
                 LeaderLocation::Local => {
                     self.propose(command.clone(), encoded.clone()).await.map(|(_, result)| result)
                 }
                 LeaderLocation::Remote(leader) if !fenced => self.forward(leader, encoded.clone()).await,
                 LeaderLocation::Remote(_) | LeaderLocation::Unknown => Err(WriteError::NoLeader),
             };
-            match done {
+            match outcome {
                 Err(WriteError::NoLeader) if !fenced && self.has_peers() && Instant::now() < deadline => {}
-                done => return done,
+                outcome => return outcome,
             }
             self.wait_for_leader_change(&guard.0.raft, deadline).await;
         }
@@ -200,7 +200,7 @@ impl RaftMember {
             // The entry is in this log and possibly in others, so another leader may still commit it.
             Err(RaftError::APIError(other)) => Err(unavailable(other.to_string())),
             Err(RaftError::Fatal(fatal)) => {
-                self.discard(&guard.0);
+                self.discard_raft(&guard.0);
                 if self.is_closed() { Err(WriteError::Closed) } else { Err(unavailable(fatal.to_string())) }
             }
         }
@@ -209,8 +209,8 @@ impl RaftMember {
     /// Forwards a command to the leader and waits until it is applied here.
     async fn forward(&self, leader: ReplicaId, entry: Bytes) -> Result<ApplyResult, WriteError> {
         let waiter = self.replica.retain_results();
-        let at = match self.call_peer(leader, PeerRequest::Write { entry }).await {
-            Ok(PeerResponse::Written { at }) => at,
+        let log_position = match self.call_peer(leader, PeerRequest::Write { entry }).await {
+            Ok(PeerResponse::Written { position: log_position }) => log_position,
             Ok(PeerResponse::NotLeader) | Err(PeerCallError::NotSent) => return Err(WriteError::NoLeader),
             Ok(PeerResponse::NoSpace) => return Err(WriteError::NoSpace),
             Ok(PeerResponse::Failed { reason }) | Err(PeerCallError::Lost(reason)) => {
@@ -218,7 +218,7 @@ impl RaftMember {
             }
             Ok(_) => return Err(unavailable("the leader's response does not match the request".to_owned())),
         };
-        let result = waiter.wait_for_result(at).await;
+        let result = waiter.wait_for_result(log_position).await;
         result.ok_or_else(|| unavailable("the result of the write is unknown on this replica".to_owned()))
     }
 
@@ -231,8 +231,8 @@ impl RaftMember {
             return Ok(self.space().revision());
         }
         let work = async {
-            if let Some(at) = self.read_position().await? {
-                self.replica.wait_applied(at.index).await;
+            if let Some(log_position) = self.read_position().await? {
+                self.replica.wait_applied(log_position.index).await;
             }
             Ok(self.space().revision())
         };
@@ -243,21 +243,21 @@ impl RaftMember {
     /// Returns the position that a read starting now must observe.
     async fn read_position(self: &Arc<Self>) -> Result<Option<LogPosition>, WriteError> {
         let round = {
-            let mut next = self.reads.next.lock();
-            let join = next.get_or_insert_with(|| {
+            let mut next = self.read_index_batcher.next.lock();
+            let shared_round = next.get_or_insert_with(|| {
                 // Use a weak reference, because the member stores this future until it is polled.
-                let (member, round_lock) = (Arc::downgrade(self), self.reads.round_lock.clone());
+                let (member, round_lock) = (Arc::downgrade(self), self.read_index_batcher.round_lock.clone());
                 let round = async move {
                     let _guard = round_lock.lock().await;
                     let member = member.upgrade().ok_or(WriteError::Closed)?;
                     // Readers that arrive from now on need a new round, because this one may miss a write
                     // acknowledged to them.
-                    member.reads.next.lock().take();
+                    member.read_index_batcher.next.lock().take();
                     member.request_read_position().await
                 };
                 round.boxed().shared()
             });
-            join.clone()
+            shared_round.clone()
         };
         round.await
     }
@@ -266,11 +266,11 @@ impl RaftMember {
         let deadline = Instant::now() + QUORUM_TIMEOUT;
         loop {
             let guard = self.open().await?;
-            let response = match self.leader(&guard.0.raft) {
+            let response = match self.leader_location(&guard.0.raft) {
                 LeaderLocation::Local => self.confirm_leadership(&guard.0.raft).await,
                 LeaderLocation::Remote(leader) => {
                     match self.call_peer(leader, PeerRequest::ReadIndex).await {
-                        Ok(PeerResponse::ReadAt { at }) => Ok(at),
+                        Ok(PeerResponse::ReadAt { position: log_position }) => Ok(log_position),
                         _ => Err(WriteError::NoLeader),
                     }
                 }
@@ -295,7 +295,7 @@ impl RaftMember {
         }
     }
 
-    fn leader(&self, raft: &Raft) -> LeaderLocation {
+    fn leader_location(&self, raft: &Raft) -> LeaderLocation {
         if self.replica.is_sole_voter() {
             return LeaderLocation::Local;
         }
@@ -312,21 +312,21 @@ impl RaftMember {
     /// Waits until the leader changes, but at most for one poll interval.
     async fn wait_for_leader_change(&self, raft: &Raft, deadline: Instant) {
         let mut metrics = raft.metrics();
-        let before = metrics.borrow_and_update().current_leader;
-        let changes = async {
+        let previous_leader = metrics.borrow_and_update().current_leader;
+        let leader_changed = async {
             while metrics.changed().await.is_ok() {
-                if metrics.borrow_watched().current_leader != before {
+                if metrics.borrow_watched().current_leader != previous_leader {
                     return;
                 }
             }
             std::future::pending().await
         };
-        let pause = if matches!(self.leader(raft), LeaderLocation::Unknown) {
+        let pause = if matches!(self.leader_location(raft), LeaderLocation::Unknown) {
             ELECTION_POLL_INTERVAL
         } else {
             LEADER_POLL_INTERVAL
         };
-        let _ = tokio::time::timeout_at(deadline.min(Instant::now() + pause), changes).await;
+        let _ = tokio::time::timeout_at(deadline.min(Instant::now() + pause), leader_changed).await;
     }
 
     /// Handles a request from another replica.
@@ -348,8 +348,8 @@ impl RaftMember {
             PeerRequest::Append(append) => {
                 // A leader that has disk space must not use up the space that this full disk reserves for
                 // deletes.
-                let adds = |entry: &crate::types::Entry| matches!(&entry.payload, Payload::Normal(proposal) if grows(proposal.command()));
-                if append.entries.iter().any(adds) && self.replica.log.is_exhausted() {
+                let entry_adds_data = |entry: &crate::types::Entry| matches!(&entry.payload, Payload::Normal(proposal) if adds_data(proposal.command()));
+                if append.entries.iter().any(entry_adds_data) && self.replica.log.is_exhausted() {
                     return Err(WriteError::NoSpace.to_string());
                 }
                 let vote = append.vote;
@@ -380,7 +380,7 @@ impl RaftMember {
                         let checkpoint =
                             Checkpoint::decode(self.tenant(), &bytes).map_err(|error| error.to_string())?;
                         drop(bytes);
-                        let snapshot = storage::received(checkpoint);
+                        let snapshot = storage::received_snapshot(checkpoint);
                         let installed = raft.install_full_snapshot(vote, snapshot).await;
                         PeerResponse::Snapshot { vote: installed.map_err(|error| error.to_string())?.vote }
                     }
@@ -399,11 +399,13 @@ impl RaftMember {
                 return Err(reason);
             }
             PeerRequest::Write { entry } => self.propose_forwarded(raft, entry).await?,
-            PeerRequest::ReadIndex => match self.leader(raft) {
+            PeerRequest::ReadIndex => match self.leader_location(raft) {
                 // Use the batcher, so that requests from several replicas also share a round.
                 LeaderLocation::Local => match self.read_position().await {
-                    Ok(at) => PeerResponse::ReadAt { at },
-                    Err(WriteError::NoLeader) if !matches!(self.leader(raft), LeaderLocation::Local) => {
+                    Ok(log_position) => PeerResponse::ReadAt { position: log_position },
+                    Err(WriteError::NoLeader)
+                        if !matches!(self.leader_location(raft), LeaderLocation::Local) =>
+                    {
                         PeerResponse::NotLeader
                     }
                     // This replica leads but cannot confirm it right now. That is no reason to depose it.
@@ -415,7 +417,7 @@ impl RaftMember {
     }
 
     async fn propose_forwarded(self: &Arc<Self>, raft: &Raft, entry: Bytes) -> Result<PeerResponse, String> {
-        if !matches!(self.leader(raft), LeaderLocation::Local) {
+        if !matches!(self.leader_location(raft), LeaderLocation::Local) {
             return Ok(PeerResponse::NotLeader);
         }
         let placeholder = LogPosition { term: 0, index: 0 };
@@ -431,7 +433,7 @@ impl RaftMember {
         }
         let _permits = self.acquire_permits(&entry).await.map_err(|error| error.to_string())?;
         match self.propose(proposal.command().clone(), entry).await {
-            Ok((at, _)) => Ok(PeerResponse::Written { at }),
+            Ok((log_position, _)) => Ok(PeerResponse::Written { position: log_position }),
             Err(WriteError::NoLeader) => Ok(PeerResponse::NotLeader),
             Err(WriteError::NoSpace) => Ok(PeerResponse::NoSpace),
             Err(other) => Err(other.to_string()),
@@ -448,7 +450,7 @@ impl RaftMember {
     /// Discards a partial snapshot that has timed out. It may be as large as a cluster's whole state.
     pub(crate) fn discard_stalled_snapshot(&self, now: Instant) {
         // If the lock is held, a part is being added right now.
-        if let Ok(mut slot) = self.receiving.try_lock()
+        if let Ok(mut slot) = self.incoming_snapshot.try_lock()
             && slot.as_ref().is_some_and(|incoming| {
                 now.saturating_duration_since(incoming.last_part_at) > SNAPSHOT_PART_TIMEOUT
             })
@@ -469,7 +471,7 @@ impl RaftMember {
         if total > MAX_SNAPSHOT_BYTES {
             return Err(format!("a snapshot of {total} bytes exceeds the size limit"));
         }
-        let mut slot = self.receiving.lock().await;
+        let mut slot = self.incoming_snapshot.lock().await;
         if offset == 0 {
             *slot =
                 Some(IncomingSnapshot { vote, number, bytes: BytesMut::new(), last_part_at: Instant::now() });
@@ -494,7 +496,7 @@ impl RaftMember {
     }
 }
 
-fn grows(command: &WriteCommand) -> bool {
+fn adds_data(command: &WriteCommand) -> bool {
     command.ops.iter().any(|op| matches!(op, WriteOp::Put { .. }))
 }
 

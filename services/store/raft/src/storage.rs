@@ -46,7 +46,7 @@ impl LogStore {
         decode: fn(Option<&ReplicaCipher>, LogRecord) -> Result<Entry, DecodeError>,
     ) -> io::Result<Option<Entry>> {
         let LocalReplica { log, group, cipher, .. } = &*self.replica;
-        if let Some(mut recent) = self.replica.recent(index, index + 1) {
+        if let Some(mut recent) = self.replica.cached_entries(index, index + 1) {
             return Ok(recent.pop());
         }
         let record = log.read(*group, index..index + 1).map_err(LogError::into_io)?.pop();
@@ -62,8 +62,9 @@ impl LogStore {
 pub(crate) fn discard_outdated_log(replica: &LocalReplica) -> Result<(), LogError> {
     let Some(SavedCheckpoint { applied, .. }) = replica.saved_checkpoint() else { return Ok(()) };
     let (log, group) = (&replica.log, replica.group);
-    let found = log.read(group, applied.index..applied.index + 1)?.pop().map(|record| record.position);
-    if found.or(log.state(group)?.and_then(|state| state.purged)) == Some(applied) {
+    let logged_position =
+        log.read(group, applied.index..applied.index + 1)?.pop().map(|record| record.position);
+    if logged_position.or(log.state(group)?.and_then(|state| state.purged)) == Some(applied) {
         return Ok(());
     }
     log.submit(
@@ -79,8 +80,8 @@ impl RaftLogReader<RaftTypes> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let Range { start: from, end: to } = indexes(&range);
-        if let Some(entries) = self.replica.recent(from, to) {
+        let Range { start: from, end: to } = index_range(&range);
+        if let Some(entries) = self.replica.cached_entries(from, to) {
             return Ok(entries);
         }
         let records = self.replica.log.read(self.replica.group, from..to).map_err(LogError::into_io)?;
@@ -96,7 +97,7 @@ impl RaftLogReader<RaftTypes> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        futures::stream::iter(indexes(&range).map(move |index| {
+        futures::stream::iter(index_range(&range).map(move |index| {
             let missing = || io::Error::other(format!("entry {index} is not in the log"));
             self.entry(index, codec::decode_record)?.ok_or_else(missing)
         }))
@@ -123,7 +124,7 @@ impl RaftLogReader<RaftTypes> for LogStore {
     }
 }
 
-fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
+fn index_range(range: &impl RangeBounds<u64>) -> Range<u64> {
     let from = match range.start_bound() {
         Bound::Included(index) => *index,
         Bound::Excluded(index) => index.saturating_add(1),
@@ -262,7 +263,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
         let replica = self.replica.clone();
         let generation = self.generation;
         let expected = meta.last_log_id.as_ref().map(position);
-        blocking(move || {
+        run_blocking(move || {
             let checkpoint = snapshot.into_checkpoint()?;
             if Some(checkpoint.applied) != expected {
                 return Err(io::Error::other("the snapshot does not match the announced position"));
@@ -275,7 +276,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<SnapshotOf<RaftTypes, SnapshotSource>>, io::Error> {
-        Ok(self.replica.saved_checkpoint().map(|saved| stored(&self.replica, saved)))
+        Ok(self.replica.saved_checkpoint().map(|saved| stored_snapshot(&self.replica, saved)))
     }
 }
 
@@ -292,15 +293,18 @@ impl RaftSnapshotBuilder<RaftTypes> for CheckpointSnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<RaftTypes, SnapshotSource>, io::Error> {
         if self.replica.saved_checkpoint().is_none() {
-            save(&self.replica).await?;
+            save_checkpoint(&self.replica).await?;
         }
         let saved =
             self.replica.saved_checkpoint().ok_or_else(|| io::Error::other("the checkpoint is missing"))?;
-        Ok(stored(&self.replica, saved))
+        Ok(stored_snapshot(&self.replica, saved))
     }
 }
 
-fn stored(replica: &Arc<LocalReplica>, saved: SavedCheckpoint) -> SnapshotOf<RaftTypes, SnapshotSource> {
+fn stored_snapshot(
+    replica: &Arc<LocalReplica>,
+    saved: SavedCheckpoint,
+) -> SnapshotOf<RaftTypes, SnapshotSource> {
     let meta = SnapshotMetaOf::<RaftTypes> {
         last_log_id: Some(log_id(saved.applied)),
         last_membership: saved.membership,
@@ -309,7 +313,7 @@ fn stored(replica: &Arc<LocalReplica>, saved: SavedCheckpoint) -> SnapshotOf<Raf
 }
 
 /// Wraps a checkpoint received from a peer as a snapshot.
-pub(crate) fn received(checkpoint: Checkpoint) -> SnapshotOf<RaftTypes, SnapshotSource> {
+pub(crate) fn received_snapshot(checkpoint: Checkpoint) -> SnapshotOf<RaftTypes, SnapshotSource> {
     let meta = SnapshotMetaOf::<RaftTypes> {
         last_log_id: Some(log_id(checkpoint.applied)),
         last_membership: checkpoint.membership.clone(),
@@ -318,12 +322,12 @@ pub(crate) fn received(checkpoint: Checkpoint) -> SnapshotOf<RaftTypes, Snapshot
 }
 
 /// Writes a checkpoint of the current state.
-pub(crate) async fn save(replica: &Arc<LocalReplica>) -> io::Result<()> {
+pub(crate) async fn save_checkpoint(replica: &Arc<LocalReplica>) -> io::Result<()> {
     let replica = replica.clone();
-    blocking(move || replica.save()).await
+    run_blocking(move || replica.save()).await
 }
 
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     crate::blocking::spawn(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
@@ -331,7 +335,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
-    use base_ids::TenantId;
+    use base_ids::ClusterId;
     use store_log::memory::MemoryFiles;
     use store_log::{LogConfig, LogPosition, LogRecord, WriteAheadLog};
     use store_mvcc::KeySpaceLimits;
@@ -344,7 +348,7 @@ mod tests {
         let log =
             WriteAheadLog::open(Arc::new(MemoryFiles::new()), LogConfig { segment_bytes: 16 << 10 }).unwrap();
         let checkpoints = CheckpointStore::new(Arc::new(MemoryFiles::new()), None).unwrap();
-        LocalReplica::empty(TenantId::generate(), 1, KeySpaceLimits::default(), log, checkpoints, None)
+        LocalReplica::empty(ClusterId::generate(), 1, KeySpaceLimits::default(), log, checkpoints, None)
     }
 
     #[test]
@@ -352,7 +356,7 @@ mod tests {
         let checkpoint = LogPosition { term: 2, index: 2 };
         let rows: [(&[u64], bool); 4] =
             [(&[1, 1, 2, 2], true), (&[1, 1], false), (&[1, 3], false), (&[1, 1, 1, 1], false)];
-        for (terms, kept) in rows {
+        for (terms, is_kept) in rows {
             let replica = replica();
             let append = |(index, &term)| {
                 LogChange::Append(LogRecord { position: LogPosition { term, index }, body: "".into() })
@@ -361,13 +365,13 @@ mod tests {
                 .log
                 .submit(replica.group, (0..).zip(terms).map(append).collect(), SyncUrgency::Now, drop)
                 .unwrap();
-            replica.seed(checkpoint, Payload::Blank).unwrap();
+            replica.apply_initial_entry(checkpoint, Payload::Blank).unwrap();
             replica.save().unwrap();
             discard_outdated_log(&replica).unwrap();
             let state = replica.log.state(replica.group).unwrap().unwrap();
             assert_eq!(
                 (state.last.is_some(), state.purged),
-                (kept, (!kept).then_some(checkpoint)),
+                (is_kept, (!is_kept).then_some(checkpoint)),
                 "{terms:?}"
             );
         }
@@ -379,6 +383,6 @@ mod tests {
         let replica = replica();
         replica.cache_recent(&[10, 11].map(entry));
         replica.cache_recent(&[13, 14].map(entry));
-        assert_eq!(replica.recent(13, 14).unwrap()[0].log_id.index(), 13);
+        assert_eq!(replica.cached_entries(13, 14).unwrap()[0].log_id.index(), 13);
     }
 }

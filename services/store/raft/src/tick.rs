@@ -2,25 +2,25 @@
 //!
 //! Groups have no timers, so the host checks whether the leader is alive, a membership change is incomplete,
 //! or a checkpoint is due. Checking a thousand quiet groups twenty times per second took a tenth of a CPU. A
-//! tick therefore visits only groups that are marked dirty, and visits all groups when a cell that one
-//! depends on changes its status.
+//! tick therefore visits only groups that are marked dirty. It visits all groups when the status of a cell
+//! that any group depends on changes.
 //!
-//! Not here: the decisions (`peers`), and elections (`election`).
+//! Not here: the decisions (`failure_detector`), and elections (`election`).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::RaftHost;
+use crate::failure_detector::DetectorAction;
 use crate::member::{RETRY_PAUSE, Raft, RaftMember};
 use crate::message::PeerRequest;
-use crate::peers::DetectorAction;
 use crate::transport::{PeerStatus, PeerTransport};
 
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
@@ -34,21 +34,21 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct ActiveGroups {
     /// A count per tenant, because a closing member may overlap with its successor.
-    open: Mutex<HashMap<TenantId, u32>>,
-    dirty: Mutex<HashSet<TenantId>>,
+    open: Mutex<HashMap<ClusterId, u32>>,
+    dirty: Mutex<HashSet<ClusterId>>,
     reopen_count: AtomicU64,
 }
 
 impl ActiveGroups {
-    pub(crate) fn tenants(&self) -> Vec<TenantId> {
+    pub(crate) fn tenants(&self) -> Vec<ClusterId> {
         self.open.lock().keys().copied().collect()
     }
 
-    pub(crate) fn mark_opened(&self, tenant: TenantId) {
+    pub(crate) fn mark_opened(&self, tenant: ClusterId) {
         *self.open.lock().entry(tenant).or_default() += 1;
     }
 
-    pub(crate) fn mark_closed(&self, tenant: TenantId) {
+    pub(crate) fn mark_closed(&self, tenant: ClusterId) {
         let mut open = self.open.lock();
         match open.get_mut(&tenant) {
             Some(count) if *count > 1 => *count -= 1,
@@ -65,7 +65,7 @@ impl ActiveGroups {
     }
 
     /// Schedules the group for the next tick.
-    pub(crate) fn mark_dirty(&self, tenant: TenantId) {
+    pub(crate) fn mark_dirty(&self, tenant: ClusterId) {
         self.dirty.lock().insert(tenant);
     }
 }
@@ -79,11 +79,11 @@ pub(crate) async fn run(
     active_groups: Arc<ActiveGroups>,
     transport: Arc<dyn PeerTransport>,
 ) {
-    let mut rounds = tokio::time::interval(TICK_INTERVAL);
-    rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut interval = tokio::time::interval(TICK_INTERVAL);
+    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut assumed, mut next_full) = (AssumedStatuses::new(), Instant::now());
     loop {
-        rounds.tick().await;
+        interval.tick().await;
         let Some(host) = host.upgrade() else { return };
         let (now, mut due) = (Instant::now(), std::mem::take(&mut *active_groups.dirty.lock()));
         if now >= next_full || assumed.iter().any(|(cell, status)| transport.peer_status(*cell) != *status) {
@@ -91,7 +91,7 @@ pub(crate) async fn run(
             next_full = now + FULL_TICK_INTERVAL;
             due.extend(active_groups.tenants());
         }
-        for member in due.into_iter().filter_map(|tenant| host.opened(tenant)) {
+        for member in due.into_iter().filter_map(|tenant| host.opened_member(tenant)) {
             member.tick(now, &*transport, &mut assumed);
         }
     }
@@ -101,14 +101,14 @@ impl RaftMember {
     /// Checks this group once. It does not count as a use of Raft, or the instance would never be suspended.
     fn tick(self: &Arc<Self>, now: Instant, transport: &dyn PeerTransport, assumed: &mut AssumedStatuses) {
         // The campaign marks the group dirty when it ends.
-        if self.campaigning.try_lock().is_err() {
+        if self.campaign_lock.try_lock().is_err() {
             return;
         }
-        let Some(open) = self.peek() else { return };
+        let Some(open) = self.raft_if_open() else { return };
         // Any storage error stops Raft, even a temporary one such as a full disk during a snapshot.
         if open.raft.metrics().borrow_watched().running_state.is_err() {
             if now >= open.started + RETRY_PAUSE {
-                self.discard(&open);
+                self.discard_raft(&open);
                 let member = self.clone();
                 tokio::spawn(async move { member.open().await.map(drop) });
             }
@@ -158,7 +158,7 @@ impl RaftMember {
 
     /// Resets the replication backoff for replicas whose cells are up again.
     fn resume_replication(&self, raft: &Raft, transport: &dyn PeerTransport, assumed: &mut AssumedStatuses) {
-        self.failure_detector.absent.lock().retain(|&replica, &mut cell| {
+        self.failure_detector.down_replicas.lock().retain(|&replica, &mut cell| {
             let is_down = transport.peer_status(cell) == PeerStatus::Down;
             if is_down {
                 assumed.insert((cell, PeerStatus::Down));

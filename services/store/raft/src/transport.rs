@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
@@ -38,7 +38,7 @@ pub trait PeerTransport: fmt::Debug + Send + Sync + 'static {
     fn call(
         &self,
         to: CellId,
-        tenant: TenantId,
+        tenant: ClusterId,
         message: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>>;
 

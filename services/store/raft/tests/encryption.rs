@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use store_mvcc::{KeyPrecondition, StoreKey, StoredValue, WriteCommand, WriteOp};
 use store_raft::{HostConfig, HostError, KeyFile, RaftGroup, RaftHost};
 
@@ -28,23 +28,23 @@ async fn write(group: &RaftGroup, name: &str, bytes: usize) {
 
 /// Returns the files that contain the secret in plaintext.
 fn leaks(directory: &Path) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut paths = Vec::new();
     for part in ["log", "checkpoints"] {
         for file in std::fs::read_dir(directory.join(part)).expect("a directory") {
             let path = file.expect("a file").path();
             let bytes = std::fs::read(&path).expect("its bytes");
             if bytes.windows(SECRET.len()).any(|window| window == SECRET.as_bytes()) {
-                found.push(path.display().to_string());
+                paths.push(path.display().to_string());
             }
         }
     }
-    found
+    paths
 }
 
 /// One size that is compressed, and one that is encrypted in several chunks.
 const SIZES: [usize; 2] = [100, 2 << 20];
 
-async fn fill(host: &RaftHost, tenant: TenantId, bytes: usize) {
+async fn fill(host: &RaftHost, tenant: ClusterId, bytes: usize) {
     let group = host.create(tenant, WriteCommand::default()).await.expect("create");
     // Write before and after the checkpoint, so that both the checkpoint and the log are needed.
     for number in 0..4 {
@@ -54,7 +54,7 @@ async fn fill(host: &RaftHost, tenant: TenantId, bytes: usize) {
     write(&group, "after", 100).await;
 }
 
-async fn keys(host: &RaftHost, tenant: TenantId) -> Result<u64, HostError> {
+async fn key_count(host: &RaftHost, tenant: ClusterId) -> Result<u64, HostError> {
     Ok(host.open_group(tenant).await?.space().usage().keys)
 }
 
@@ -63,7 +63,7 @@ async fn nothing_is_read_without_the_key() {
     for bytes in SIZES {
         let directory = tempfile::tempdir().expect("a directory");
         let (store, key) = (directory.path().join("store"), directory.path().join("key"));
-        let tenant = TenantId::generate();
+        let tenant = ClusterId::generate();
         let host = RaftHost::open(&store, config(Some(&key))).await.expect("open");
         assert!(!RaftHost::is_encrypted(&store));
         fill(&host, tenant, bytes).await;
@@ -73,14 +73,14 @@ async fn nothing_is_read_without_the_key() {
         assert!(RaftHost::is_encrypted(&store));
 
         let host = RaftHost::open(&store, config(Some(&key))).await.expect("open again");
-        assert_eq!(keys(&host, tenant).await.expect("with its key"), 5, "{bytes} bytes");
+        assert_eq!(key_count(&host, tenant).await.expect("with its key"), 5, "{bytes} bytes");
         host.close().await;
         drop(host);
 
         for wrong in [Some(directory.path().join("another")), None] {
             let host =
                 RaftHost::open(&store, config(wrong.as_deref())).await.expect("the host itself needs no key");
-            let error = keys(&host, tenant).await.expect_err("another key, or none");
+            let error = key_count(&host, tenant).await.expect_err("another key, or none");
             assert!(matches!(error, HostError::Key { .. }), "{error:?}");
             host.close().await;
         }
@@ -91,7 +91,7 @@ async fn nothing_is_read_without_the_key() {
 async fn unencrypted_replica_is_encrypted_once_a_key_is_configured() {
     let directory = tempfile::tempdir().expect("a directory");
     let (store, key) = (directory.path().join("store"), directory.path().join("key"));
-    let tenant = TenantId::generate();
+    let tenant = ClusterId::generate();
     let host = RaftHost::open(&store, config(None)).await.expect("open");
     fill(&host, tenant, SIZES[1]).await;
     host.close().await;
@@ -100,24 +100,25 @@ async fn unencrypted_replica_is_encrypted_once_a_key_is_configured() {
 
     for round in 0..2 {
         let host = RaftHost::open(&store, config(Some(&key))).await.expect("open");
-        assert_eq!(keys(&host, tenant).await.expect("readable"), 5 + round);
+        assert_eq!(key_count(&host, tenant).await.expect("readable"), 5 + round);
         let group = host.open_group(tenant).await.expect("open");
         write(&group, &format!("sealed-{round}"), 100).await;
         host.close().await;
     }
     let host = RaftHost::open(&store, config(Some(&key))).await.expect("open");
-    assert_eq!(keys(&host, tenant).await.expect("readable"), 7);
+    assert_eq!(key_count(&host, tenant).await.expect("readable"), 7);
     host.checkpoint(tenant).await.expect("a checkpoint");
     host.close().await;
-    let open: Vec<_> = leaks(&store).into_iter().filter(|path| path.contains("checkpoints")).collect();
-    assert_eq!(open, Vec::<String>::new());
+    let plaintext_checkpoints: Vec<_> =
+        leaks(&store).into_iter().filter(|path| path.contains("checkpoints")).collect();
+    assert_eq!(plaintext_checkpoints, Vec::<String>::new());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn key_encryption_key_can_be_replaced() {
     let directory = tempfile::tempdir().expect("a directory");
     let (store, key) = (directory.path().join("store"), directory.path().join("key"));
-    let tenant = TenantId::generate();
+    let tenant = ClusterId::generate();
     let host = RaftHost::open(&store, config(Some(&key))).await.expect("open");
     fill(&host, tenant, 100).await;
     host.close().await;
@@ -129,7 +130,7 @@ async fn key_encryption_key_can_be_replaced() {
     for keys_now in [format!("{new}{old}"), new] {
         std::fs::write(&key, &keys_now).expect("written");
         let host = RaftHost::open(&store, config(Some(&key))).await.expect("open");
-        assert_eq!(keys(&host, tenant).await.expect("readable"), 5);
+        assert_eq!(key_count(&host, tenant).await.expect("readable"), 5);
         host.close().await;
     }
 }
@@ -138,7 +139,7 @@ async fn key_encryption_key_can_be_replaced() {
 async fn an_empty_log_destroys_no_keys() {
     let directory = tempfile::tempdir().expect("a directory");
     let (store, key) = (directory.path().join("store"), directory.path().join("key"));
-    let tenant = TenantId::generate();
+    let tenant = ClusterId::generate();
     let host = RaftHost::open(&store, config(Some(&key))).await.expect("open");
     fill(&host, tenant, 100).await;
     host.close().await;
@@ -150,7 +151,7 @@ async fn an_empty_log_destroys_no_keys() {
     std::fs::remove_dir_all(&log).expect("removed");
     std::fs::rename(&away, &log).expect("moved back");
     let host = RaftHost::open(&store, config(Some(&key))).await.expect("open");
-    assert_eq!(keys(&host, tenant).await.expect("readable"), 5);
+    assert_eq!(key_count(&host, tenant).await.expect("readable"), 5);
     host.close().await;
 }
 
@@ -158,33 +159,33 @@ async fn an_empty_log_destroys_no_keys() {
 async fn deleting_a_cluster_destroys_its_key() {
     let directory = tempfile::tempdir().expect("a directory");
     let (store, key) = (directory.path().join("store"), directory.path().join("key"));
-    let (deleted, remaining) = (TenantId::generate(), TenantId::generate());
+    let (deleted, remaining) = (ClusterId::generate(), ClusterId::generate());
     let host = RaftHost::open(&store, config(Some(&key))).await.expect("open");
     fill(&host, deleted, 100).await;
     fill(&host, remaining, 100).await;
-    let file = |tenant: TenantId| store.join("checkpoints").join(format!("{tenant}.key"));
-    assert!(file(deleted).exists());
+    let key_path = |tenant: ClusterId| store.join("checkpoints").join(format!("{tenant}.key"));
+    assert!(key_path(deleted).exists());
     host.delete(deleted).await.expect("deleted");
-    assert!(!file(deleted).exists() && file(remaining).exists());
+    assert!(!key_path(deleted).exists() && key_path(remaining).exists());
     // Repeat a deletion that failed halfway.
-    std::fs::copy(file(remaining), file(deleted)).expect("copied");
+    std::fs::copy(key_path(remaining), key_path(deleted)).expect("copied");
     assert!(matches!(host.delete(deleted).await, Err(HostError::Unknown(_))));
-    assert!(!file(deleted).exists());
+    assert!(!key_path(deleted).exists());
     host.close().await;
     drop(host);
     // A new replica must not use the leftover checkpoint of a deleted one.
-    let left = |tenant: TenantId| store.join("checkpoints").join(format!("{tenant}.checkpoint"));
+    let checkpoint_path = |tenant: ClusterId| store.join("checkpoints").join(format!("{tenant}.checkpoint"));
     let host = RaftHost::open(&store, config(Some(&key))).await.expect("open");
-    std::fs::copy(left(remaining), left(deleted)).expect("copied");
+    std::fs::copy(checkpoint_path(remaining), checkpoint_path(deleted)).expect("copied");
     host.create(deleted, WriteCommand::default()).await.expect("the group is recreated");
-    assert!(!left(deleted).exists());
+    assert!(!checkpoint_path(deleted).exists());
     host.delete(deleted).await.expect("deleted");
     host.close().await;
     drop(host);
     // Simulate a deletion that was interrupted before the key was destroyed.
-    std::fs::copy(file(remaining), file(deleted)).expect("copied");
+    std::fs::copy(key_path(remaining), key_path(deleted)).expect("copied");
     let host = RaftHost::open(&store, config(Some(&key))).await.expect("open");
-    assert!(!file(deleted).exists());
-    assert_eq!(keys(&host, remaining).await.expect("untouched"), 5);
+    assert!(!key_path(deleted).exists());
+    assert_eq!(key_count(&host, remaining).await.expect("untouched"), 5);
     host.close().await;
 }

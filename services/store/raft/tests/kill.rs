@@ -11,7 +11,7 @@ use std::process::{Command as Process, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use rand::Rng;
 use store_mvcc::{KeyPrecondition, StoreKey, StoredValue, WriteCommand, WriteOp};
 use store_raft::{HostConfig, KeyFile, RaftGroup, RaftHost};
@@ -35,8 +35,8 @@ fn config(directory: &Path) -> HostConfig {
     config
 }
 
-fn tenants() -> impl Iterator<Item = TenantId> {
-    (1..=TENANTS).map(|number| TenantId::from_uuid(uuid::Uuid::from_u128(number)))
+fn tenants() -> impl Iterator<Item = ClusterId> {
+    (1..=TENANTS).map(|number| ClusterId::from_uuid(uuid::Uuid::from_u128(number)))
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn kill_after_some(directory: &Path, round: usize, acknowledged: &mut BTreeSet<(
         .expect("a child");
     let kill_after = rand::rng().random_range(600..4000);
     let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
-    let mut taken = 0;
+    let mut ack_count = 0;
     let mut killed = false;
     // Keep reading after the kill: the lines in the pipe were acknowledged before it.
     for line in lines {
@@ -78,15 +78,15 @@ fn kill_after_some(directory: &Path, round: usize, acknowledged: &mut BTreeSet<(
         // The last line may be truncated.
         if let (Ok(tenant), Some(name)) = (tenant.parse(), name.strip_suffix('.')) {
             acknowledged.insert((tenant, name.to_owned()));
-            taken += 1;
+            ack_count += 1;
         }
-        if taken == kill_after && !killed {
+        if ack_count == kill_after && !killed {
             child.kill().expect("SIGKILL");
             killed = true;
         }
     }
     child.wait().expect("the child is gone");
-    assert!(killed, "the child ended by itself after {taken} writes");
+    assert!(killed, "the child ended by itself after {ack_count} writes");
 }
 
 fn verify(directory: &Path, acknowledged: &BTreeSet<(usize, String)>) {
@@ -97,8 +97,8 @@ fn verify(directory: &Path, acknowledged: &BTreeSet<(usize, String)>) {
             groups.push(host.open_group(tenant).await.expect("the group opens"));
         }
         for (tenant, name) in acknowledged {
-            let found = groups[*tenant].space().get(&StoreKey::new("configmaps", name.as_str()));
-            assert!(found.is_some(), "tenant {tenant}: {name} was acknowledged and is lost");
+            let entry = groups[*tenant].space().get(&StoreKey::new("configmaps", name.as_str()));
+            assert!(entry.is_some(), "tenant {tenant}: {name} was acknowledged and is lost");
         }
         for group in &groups {
             // Every write created one key, so equal counts mean that none was lost or applied twice.

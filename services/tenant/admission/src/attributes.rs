@@ -167,14 +167,14 @@ pub trait ClusterLookup: Send + Sync {
         name: Option<&str>,
         labels: &LabelSelector,
     ) -> Result<Vec<Document>, Status> {
-        let mut found = match name {
+        let mut objects = match name {
             Some(name) => self.get(gvr, namespace, name).into_iter().collect(),
             None => self.list(gvr, namespace),
         };
-        found.retain(|object| labels.matches(&object.header.labels));
-        let whole =
+        objects.retain(|object| labels.matches(&object.header.labels));
+        let to_document =
             |object: &Arc<Object>| object.to_document().map_err(|cause| Status::internal(cause.to_string()));
-        found.iter().map(whole).collect()
+        objects.iter().map(to_document).collect()
     }
     /// Returns the resource for this kind, and whether it is namespaced.
     fn resource_of(&self, kind: &Gvk) -> Option<(Gvr, bool)>;
@@ -186,7 +186,7 @@ pub trait ClusterLookup: Send + Sync {
     /// kinds.
     fn equivalents(&self, gvr: &Gvr) -> Vec<(Gvr, Gvk)>;
     /// Converts a document to another version of its kind. The source version is taken from its `apiVersion`.
-    async fn to_version(&self, document: Document, to: &Gvk) -> Result<Document, Status>;
+    async fn to_version(&self, document: Document, target: &Gvk) -> Result<Document, Status>;
     /// Normalizes a patched document of `gvr` like a request body: canonicalizes values, drops unknown fields
     /// and applies defaults.
     fn normalize(&self, gvr: &Gvr, document: &mut Document) -> Result<(), Status>;
@@ -226,9 +226,9 @@ impl WarningRecorder {
         if text.is_empty() || text.chars().any(char::is_control) {
             return;
         }
-        let mut all = self.0.lock();
-        if all.len() < MAX_WARNINGS && !all.contains(&text) {
-            all.push(text);
+        let mut warnings = self.0.lock();
+        if warnings.len() < MAX_WARNINGS && !warnings.contains(&text) {
+            warnings.push(text);
         }
     }
     /// Removes and returns the collected warnings.
@@ -247,9 +247,9 @@ const MAX_ANNOTATIONS: usize = 256;
 impl AuditAnnotations {
     /// Adds an annotation. As upstream, the first value for a key wins.
     pub fn add(&self, key: impl Into<String>, value: impl Into<String>) {
-        let mut all = self.0.lock();
-        if all.len() < MAX_ANNOTATIONS {
-            all.entry(key.into()).or_insert_with(|| value.into());
+        let mut annotations = self.0.lock();
+        if annotations.len() < MAX_ANNOTATIONS {
+            annotations.entry(key.into()).or_insert_with(|| value.into());
         }
     }
     /// Removes and returns the collected annotations.

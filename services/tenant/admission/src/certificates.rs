@@ -46,7 +46,7 @@ impl AdmissionPlugin for CertificateAdmission {
             }
             (AdmissionOperation::Update, "approval") => {
                 let signer = old.and_then(|old| old.get_str("spec.signerName")).unwrap_or_default();
-                if !permitted(attributes, "approve", signer) {
+                if !is_permitted(attributes, "approve", signer) {
                     let reason = format!("user not permitted to approve requests with signerName {signer:?}");
                     return Err(attributes.forbidden(reason));
                 }
@@ -55,13 +55,15 @@ impl AdmissionPlugin for CertificateAdmission {
                 let certificate = |document: Option<&Document>| {
                     document.and_then(|document| document.get("status.certificate")).cloned()
                 };
-                let conditions = |document: Option<&Document>| {
-                    let all = document.map(|document| document.get_array("status.conditions")).unwrap_or(&[]);
-                    all.iter().filter(|one| one["type"] == "Failed").count()
+                let failed_count = |document: Option<&Document>| {
+                    let condition_list =
+                        document.map(|document| document.get_array("status.conditions")).unwrap_or(&[]);
+                    condition_list.iter().filter(|condition| condition["type"] == "Failed").count()
                 };
-                if certificate(Some(new)) != certificate(old) || conditions(Some(new)) != conditions(old) {
+                if certificate(Some(new)) != certificate(old) || failed_count(Some(new)) != failed_count(old)
+                {
                     let signer = old.and_then(|old| old.get_str("spec.signerName")).unwrap_or_default();
-                    if !permitted(attributes, "sign", signer) {
+                    if !is_permitted(attributes, "sign", signer) {
                         let reason =
                             format!("user not permitted to sign requests with signerName {signer:?}");
                         return Err(attributes.forbidden(reason));
@@ -75,7 +77,7 @@ impl AdmissionPlugin for CertificateAdmission {
 }
 
 /// Returns true if the user has `verb` on the signer, or on all signers of its domain.
-fn permitted(attributes: &AdmissionAttributes<'_>, verb: &str, signer: &str) -> bool {
+fn is_permitted(attributes: &AdmissionAttributes<'_>, verb: &str, signer: &str) -> bool {
     let domain = signer.split_once('/').map_or(signer, |(domain, _)| domain);
     [signer.to_owned(), format!("{domain}/*")].into_iter().any(|name| {
         let target = AuthorizationTarget::Resource {

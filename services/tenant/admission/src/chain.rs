@@ -60,7 +60,7 @@ impl AdmissionChain {
     }
     /// Adds a plug-in just before ResourceQuota, which is always last because it charges for the final
     /// object.
-    pub fn with(mut self, plugin: Arc<dyn AdmissionPlugin>) -> AdmissionChain {
+    pub fn with_plugin(mut self, plugin: Arc<dyn AdmissionPlugin>) -> AdmissionChain {
         let before_quota = self.0.len().saturating_sub(1);
         self.0.insert(before_quota, plugin);
         self
@@ -80,7 +80,7 @@ impl AdmissionPlugin for AdmissionChain {
                 plugin.admit(attributes, object.as_deref_mut(), old).await?;
             }
             // If a webhook or policy changed the object, run all plug-ins once more on the result.
-            if !attributes.reinvocation.begin_second() {
+            if !attributes.reinvocation.begin_second_pass() {
                 return Ok(());
             }
         }
@@ -135,9 +135,9 @@ pub fn default_chain() -> AdmissionChain {
 /// positions.
 pub fn extended_chain(outbound: Arc<dyn Outbound>, metrics: &WebhookMetrics) -> AdmissionChain {
     default_chain()
-        .with(Arc::new(ParamAuthorization))
-        .with(Arc::new(MutatingAdmissionPolicy::default()))
-        .with(Arc::new(MutatingAdmissionWebhook::new(outbound.clone(), metrics.clone())))
-        .with(Arc::new(ValidatingAdmissionPolicy::default()))
-        .with(Arc::new(ValidatingAdmissionWebhook::new(outbound, metrics.clone())))
+        .with_plugin(Arc::new(ParamAuthorization))
+        .with_plugin(Arc::new(MutatingAdmissionPolicy::default()))
+        .with_plugin(Arc::new(MutatingAdmissionWebhook::new(outbound.clone(), metrics.clone())))
+        .with_plugin(Arc::new(ValidatingAdmissionPolicy::default()))
+        .with_plugin(Arc::new(ValidatingAdmissionWebhook::new(outbound, metrics.clone())))
 }

@@ -8,7 +8,7 @@ use crate::expression::{CelInput, EvaluationScope, OptionalDeclarations, PolicyV
 /// The conditions of one webhook or policy.
 #[derive(Debug, Default)]
 pub(crate) struct MatchConditions {
-    all: Vec<(String, Result<Program, String>)>,
+    conditions: Vec<(String, Result<Program, String>)>,
     /// True for `failurePolicy: Fail`.
     fails_closed: bool,
 }
@@ -22,19 +22,19 @@ impl MatchConditions {
         params: bool,
         variables: &PolicyVariables,
     ) -> MatchConditions {
-        let names = OptionalDeclarations { params, authorizer: true, patches: false };
-        let all = value.and_then(Value::as_array).into_iter().flatten();
-        let all = all
-            .map(|one| {
-                let source = one.get("expression").and_then(Value::as_str).unwrap_or_default();
-                (source.to_owned(), variables.compile(source, names, ResultType::Bool))
+        let declarations = OptionalDeclarations { params, authorizer: true, patches: false };
+        let conditions = value.and_then(Value::as_array).into_iter().flatten();
+        let conditions = conditions
+            .map(|condition| {
+                let source = condition.get("expression").and_then(Value::as_str).unwrap_or_default();
+                (source.to_owned(), variables.compile(source, declarations, ResultType::Bool))
             })
             .collect();
-        MatchConditions { all, fails_closed }
+        MatchConditions { conditions, fails_closed }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.conditions.is_empty()
     }
 
     /// Returns true if the webhook or policy applies to the request. An error rejects the request.
@@ -48,24 +48,24 @@ impl MatchConditions {
     ) -> Result<bool, String> {
         let mut budget = CostBudget::new(limits::MATCH_CONDITIONS_BUDGET);
         let scope = EvaluationScope::for_conditions(input, params, variables);
-        let mut problems: Vec<String> = Vec::new();
-        for (source, program) in &self.all {
+        let mut errors: Vec<String> = Vec::new();
+        for (source, program) in &self.conditions {
             match scope.eval(source, program, &mut budget) {
                 Ok(value) if value.as_bool() == Some(false) => return Ok(false),
                 Ok(_) => {}
                 Err(crate::expression::ExpressionError::BudgetExceeded) => {
-                    problems = vec![crate::expression::OUT_OF_BUDGET.to_owned()];
+                    errors = vec![crate::expression::OUT_OF_BUDGET.to_owned()];
                     break;
                 }
-                Err(error) => problems.push(error.to_string()),
+                Err(error) => errors.push(error.to_string()),
             }
         }
         let mut unique = std::collections::HashSet::new();
-        problems.retain(|problem| unique.insert(problem.clone()));
-        match &problems[..] {
+        errors.retain(|message| unique.insert(message.clone()));
+        match &errors[..] {
             [] => Ok(true),
             _ if !self.fails_closed => Ok(false),
-            [one] => Err(one.clone()),
+            [single] => Err(single.clone()),
             many => Err(format!("[{}]", many.join(", "))),
         }
     }

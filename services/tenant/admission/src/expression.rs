@@ -49,9 +49,9 @@ pub(crate) struct OptionalDeclarations {
 /// A policy's `variables`, in order. Each may refer to those before it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PolicyVariables {
-    all: Vec<PolicyVariable>,
-    /// The index in `all` of each `variables.name`. Only the object size limits their number, so a linear
-    /// search would be too slow.
+    entries: Vec<PolicyVariable>,
+    /// The index in `entries` of each `variables.name`. Only the size limit of the policy object bounds the
+    /// number of variables, so a linear search would be too slow.
     positions: HashMap<String, usize>,
     /// If true, `variables` is declared even when it is empty, so that an unknown name is reported as an
     /// undefined field.
@@ -77,22 +77,22 @@ impl PolicyVariables {
         &mut self,
         name: &str,
         source: &str,
-        names: OptionalDeclarations,
+        declarations: OptionalDeclarations,
     ) -> Result<(), String> {
-        let program = self.compile(source, names, ResultType::Any);
-        let problem = program.as_ref().err().cloned();
+        let program = self.compile(source, declarations, ResultType::Any);
+        let error = program.as_ref().err().cloned();
         self.push(name, program);
-        problem.map_or(Ok(()), Err)
+        error.map_or(Ok(()), Err)
     }
 
     fn push(&mut self, name: &str, program: Result<Program, String>) {
         let name = format!("variables.{name}");
-        self.positions.entry(name.clone()).or_insert(self.all.len());
-        self.all.push(PolicyVariable { name, program });
+        self.positions.entry(name.clone()).or_insert(self.entries.len());
+        self.entries.push(PolicyVariable { name, program });
     }
 
     /// Returns the variables that `source` may refer to: those whose name occurs in it as a word.
-    fn named_in(&self, source: &str) -> BTreeSet<usize> {
+    fn referenced_in(&self, source: &str) -> BTreeSet<usize> {
         let identifiers = source.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
         identifiers.filter_map(|word| self.positions.get(&format!("variables.{word}")).copied()).collect()
     }
@@ -103,10 +103,10 @@ impl PolicyVariables {
         &mut self,
         name: &str,
         source: &str,
-        names: OptionalDeclarations,
+        declarations: OptionalDeclarations,
         types: Option<(&Arc<DeclType>, Option<&Arc<DeclType>>)>,
     ) {
-        let program = self.compile_with(source, names, ResultType::Any, types);
+        let program = self.compile_with(source, declarations, ResultType::Any, types);
         self.push(name, program);
     }
 
@@ -114,10 +114,10 @@ impl PolicyVariables {
     pub(crate) fn compile(
         &self,
         source: &str,
-        names: OptionalDeclarations,
+        declarations: OptionalDeclarations,
         result_type: ResultType,
     ) -> Result<Program, String> {
-        self.compile_with(source, names, result_type, None)
+        self.compile_with(source, declarations, result_type, None)
     }
 
     /// Like `compile`, with optional types for `object`, `oldObject` and `params`, so that type errors are
@@ -125,7 +125,7 @@ impl PolicyVariables {
     pub(crate) fn compile_with(
         &self,
         source: &str,
-        names: OptionalDeclarations,
+        declarations: OptionalDeclarations,
         result_type: ResultType,
         types: Option<(&Arc<DeclType>, Option<&Arc<DeclType>>)>,
     ) -> Result<Program, String> {
@@ -140,26 +140,26 @@ impl PolicyVariables {
             }
             None => env = env.variable("object", Type::Dyn).variable("oldObject", Type::Dyn),
         }
-        if names.params {
+        if declarations.params {
             env = match types.and_then(|(_, params)| params) {
                 Some(params) => env.schema_variable("params", params.clone()),
                 None => env.variable("params", Type::Dyn),
             };
         }
-        if names.authorizer {
+        if declarations.authorizer {
             env = env.variable("authorizer", Type::Opaque("kubernetes.authorization.Authorizer")).variable(
                 "authorizer.requestResource",
                 Type::Opaque("kubernetes.authorization.ResourceCheck"),
             );
         }
-        if names.patches {
+        if declarations.patches {
             env = env.with_mutation();
         }
-        if self.declared || !self.all.is_empty() {
-            let nothing =
+        if self.declared || !self.entries.is_empty() {
+            let empty_type =
                 ObjectType { name: "kubernetes.variables".to_owned(), fields: BTreeMap::new(), open: false };
-            env = env.variable("variables", Type::Object(Arc::new(nothing)));
-            for variable in self.named_in(source).into_iter().map(|at| &self.all[at]) {
+            env = env.variable("variables", Type::Object(Arc::new(empty_type)));
+            for variable in self.referenced_in(source).into_iter().map(|index| &self.entries[index]) {
                 let ty = variable.program.as_ref().map_or(Type::Dyn, |program| program.output().clone());
                 env = env.variable(&variable.name, ty);
             }
@@ -167,7 +167,7 @@ impl PolicyVariables {
         let program = compile(&env, source)
             .map_err(|issues| format!("compilation failed: {}", join_issues(&issues)))?;
         let output = program.output();
-        let fits = match (result_type, output) {
+        let has_required_type = match (result_type, output) {
             (ResultType::Any, _)
             | (ResultType::Bool, Type::Bool)
             | (ResultType::String | ResultType::StringOrNull, Type::String)
@@ -178,10 +178,10 @@ impl PolicyVariables {
             }
             _ => false,
         };
-        if fits {
+        if has_required_type {
             return Ok(program);
         }
-        let must = match result_type {
+        let requirement = match result_type {
             ResultType::Bool => "must evaluate to bool",
             ResultType::String => "must evaluate to string",
             ResultType::StringOrNull => "must evaluate to one of [string null_type]",
@@ -189,20 +189,22 @@ impl PolicyVariables {
             ResultType::JsonPatch => "must evaluate to list(JSONPatch)",
             ResultType::Any => "must evaluate to any",
         };
-        Err(format!("{must} but got {}", output.declared_name()))
+        Err(format!("{requirement} but got {}", output.declared_name()))
     }
 }
 
-fn fields(all: impl IntoIterator<Item = (&'static str, Arc<DeclType>, bool)>) -> Vec<(String, DeclField)> {
-    all.into_iter().map(|(name, decl, required)| (name.to_owned(), DeclField { decl, required })).collect()
+fn decl_fields(
+    specs: impl IntoIterator<Item = (&'static str, Arc<DeclType>, bool)>,
+) -> Vec<(String, DeclField)> {
+    specs.into_iter().map(|(name, decl, required)| (name.to_owned(), DeclField { decl, required })).collect()
 }
 
 /// `kubernetes.AdmissionRequest`
 static REQUEST: LazyLock<Arc<DeclType>> = LazyLock::new(|| {
     let text = Arc::new(DeclType::string(None));
     let texts = |names: &[&'static str]| {
-        let all: Vec<_> = names.iter().map(|&name| (name, text.clone(), true)).collect();
-        fields(all)
+        let specs: Vec<_> = names.iter().map(|&name| (name, text.clone(), true)).collect();
+        decl_fields(specs)
     };
     let list = Arc::new(DeclType::list(DeclType::string(None), ListKind::Atomic, None));
     let kind =
@@ -213,14 +215,14 @@ static REQUEST: LazyLock<Arc<DeclType>> = LazyLock::new(|| {
         2,
     ));
     let extra = Arc::new(DeclType::map(DeclType::list(DeclType::string(None), ListKind::Atomic, None), None));
-    let user = fields([
+    let user = decl_fields([
         ("username", text.clone(), false),
         ("uid", text.clone(), false),
         ("groups", list, false),
         ("extra", extra, false),
     ]);
     let user = Arc::new(DeclType::object("kubernetes.UserInfo", user, 2));
-    let all = fields([
+    let specs = decl_fields([
         ("kind", kind.clone(), true),
         ("resource", resource.clone(), true),
         ("subResource", text.clone(), false),
@@ -234,7 +236,7 @@ static REQUEST: LazyLock<Arc<DeclType>> = LazyLock::new(|| {
         ("dryRun", Arc::new(DeclType::boolean()), false),
         ("options", Arc::new(DeclType::dynamic()), false),
     ]);
-    Arc::new(DeclType::object("kubernetes.AdmissionRequest", all, 2))
+    Arc::new(DeclType::object("kubernetes.AdmissionRequest", specs, 2))
 });
 
 /// `kubernetes.Namespace`, without `managedFields` and `ownerReferences`.
@@ -250,7 +252,7 @@ static NAMESPACE: LazyLock<Arc<DeclType>> = LazyLock::new(|| {
     let (number, texts) =
         (Arc::new(DeclType::integer()), DeclType::list(DeclType::string(None), ListKind::Atomic, None));
     let (texts, map) = (Arc::new(texts), Arc::new(DeclType::map(DeclType::string(None), None)));
-    let metadata = fields([
+    let metadata = decl_fields([
         ("name", text.clone(), true),
         ("generateName", text.clone(), true),
         ("namespace", text.clone(), true),
@@ -264,7 +266,7 @@ static NAMESPACE: LazyLock<Arc<DeclType>> = LazyLock::new(|| {
         ("resourceVersion", text.clone(), true),
         ("finalizers", texts.clone(), true),
     ]);
-    let condition = fields([
+    let condition = decl_fields([
         ("status", text.clone(), true),
         ("type", text.clone(), true),
         ("lastTransitionTime", time, true),
@@ -276,17 +278,21 @@ static NAMESPACE: LazyLock<Arc<DeclType>> = LazyLock::new(|| {
         ListKind::Atomic,
         None,
     );
-    let status = fields([("conditions", Arc::new(conditions), true), ("phase", text, true)]);
-    let all = fields([
+    let status = decl_fields([("conditions", Arc::new(conditions), true), ("phase", text, true)]);
+    let specs = decl_fields([
         ("metadata", Arc::new(DeclType::object("kubernetes.NamespaceMetadata", metadata, 2)), true),
         (
             "spec",
-            Arc::new(DeclType::object("kubernetes.NamespaceSpec", fields([("finalizers", texts, true)]), 2)),
+            Arc::new(DeclType::object(
+                "kubernetes.NamespaceSpec",
+                decl_fields([("finalizers", texts, true)]),
+                2,
+            )),
             true,
         ),
         ("status", Arc::new(DeclType::object("kubernetes.NamespaceStatus", status, 2)), true),
     ]);
-    Arc::new(DeclType::object("kubernetes.Namespace", all, 2))
+    Arc::new(DeclType::object("kubernetes.Namespace", specs, 2))
 });
 
 /// One request as CEL expressions see it. It is built once and shared by all expressions that use the same
@@ -314,9 +320,9 @@ impl CelInput {
     /// block other tenants.
     pub(crate) async fn run<T>(&self, work: impl Fn() -> T) -> T {
         self.inline_budget.store(MAX_INLINE_COST, Ordering::Relaxed);
-        let done = work();
+        let result = work();
         if self.inline_budget.swap(u64::MAX, Ordering::Relaxed) > 0 {
-            return done;
+            return result;
         }
         base_fair_cpu::offload(work).await
     }
@@ -325,9 +331,9 @@ impl CelInput {
         self.inline_budget.load(Ordering::Relaxed)
     }
     fn spend(&self, cost: u64) {
-        let left = self.remaining_budget();
-        if left < u64::MAX {
-            self.inline_budget.store(left.saturating_sub(cost), Ordering::Relaxed);
+        let remaining = self.remaining_budget();
+        if remaining < u64::MAX {
+            self.inline_budget.store(remaining.saturating_sub(cost), Ordering::Relaxed);
         }
     }
 
@@ -340,14 +346,14 @@ impl CelInput {
         old: Option<&Document>,
         namespace: Option<&Document>,
     ) -> CelInput {
-        let whole =
-            |document: Option<&Document>| document.map_or(Json::Null, |one| Json::Object(one.0.clone()));
+        let to_json =
+            |document: Option<&Document>| document.map_or(Json::Null, |inner| Json::Object(inner.0.clone()));
         CelInput {
-            object: whole(object),
-            old: whole(old),
-            request: request(attributes, matched),
+            object: to_json(object),
+            old: to_json(old),
+            request: request_variable(attributes, matched),
             original_request: (matched.gvr != *attributes.gvr).then(|| {
-                request(
+                request_variable(
                     attributes,
                     &MatchedResource { gvr: attributes.gvr.clone(), gvk: matched.gvk.clone() },
                 )
@@ -375,7 +381,7 @@ impl CelInput {
 }
 
 /// Returns the `request` variable: the AdmissionRequest without its objects, as upstream.
-fn request(attributes: &AdmissionAttributes<'_>, matched: &MatchedResource) -> Json {
+fn request_variable(attributes: &AdmissionAttributes<'_>, matched: &MatchedResource) -> Json {
     let kind =
         |gvk: &api_machinery::Gvk| json!({"group": gvk.group, "version": gvk.version, "kind": gvk.kind});
     let resource = |gvr: &api_machinery::Gvr| json!({"group": gvr.group, "version": gvr.version, "resource": gvr.resource});
@@ -418,17 +424,17 @@ struct UserAuthorizer {
 }
 
 impl CelAuthorizer for UserAuthorizer {
-    fn check(&self, question: &AuthzRequest) -> AuthzDecision {
+    fn check(&self, request: &AuthzRequest) -> AuthzDecision {
         let service_account;
-        let user = match &question.service_account {
+        let user = match &request.service_account {
             Some((namespace, name)) => {
                 service_account = UserInfo::service_account(namespace, name);
                 &service_account
             }
             None => &self.user,
         };
-        let mut access = RequestAttributes { verb: question.verb.clone(), ..RequestAttributes::default() };
-        match &question.target {
+        let mut access = RequestAttributes { verb: request.verb.clone(), ..RequestAttributes::default() };
+        match &request.target {
             AuthzTarget::Path(path) => access.target = AuthorizationTarget::Path(path.clone()),
             AuthzTarget::Resource(check) => {
                 access.fields = FieldSelector::parse(&check.field_selector).unwrap_or_default();
@@ -459,7 +465,7 @@ pub(crate) struct EvaluationScope<'a> {
     /// Cached values by index in `variables`. Each variable is evaluated at most once, on first use.
     values: RefCell<BTreeMap<usize, Option<Value<'a>>>>,
     /// True for match conditions, which see no `namespaceObject` and get the original request.
-    conditions: bool,
+    is_for_conditions: bool,
     /// The cost of evaluated variables that has not yet been charged to a budget.
     pending_cost: Cell<u64>,
     /// The error of a referenced variable that failed to compile or evaluate.
@@ -498,7 +504,7 @@ impl<'a> EvaluationScope<'a> {
             params,
             variables,
             values: RefCell::default(),
-            conditions: false,
+            is_for_conditions: false,
             pending_cost: Cell::new(0),
             variable_error: RefCell::default(),
         }
@@ -510,7 +516,7 @@ impl<'a> EvaluationScope<'a> {
         params: Option<&'a Json>,
         variables: &'a PolicyVariables,
     ) -> EvaluationScope<'a> {
-        EvaluationScope { conditions: true, ..EvaluationScope::new(input, params, variables) }
+        EvaluationScope { is_for_conditions: true, ..EvaluationScope::new(input, params, variables) }
     }
 
     /// Evaluates one compiled expression and charges its cost to `budget`. `source` is used in error
@@ -525,9 +531,9 @@ impl<'a> EvaluationScope<'a> {
             .as_ref()
             .map_err(|reason| ExpressionError::Failed(format!("compilation error: {reason}")))?;
         let max = budget.remaining.min(self.input.remaining_budget());
-        let mut own = CostBudget { remaining: max, per_call: budget.per_call };
-        let outcome = program.eval(self, &mut own);
-        let cost = (max - own.remaining).saturating_add(self.pending_cost.take());
+        let mut call_budget = CostBudget { remaining: max, per_call: budget.per_call };
+        let outcome = program.eval(self, &mut call_budget);
+        let cost = (max - call_budget.remaining).saturating_add(self.pending_cost.take());
         self.input.spend(cost);
         if cost > budget.remaining || matches!(outcome, Err(EvalError::BudgetExhausted)) {
             budget.remaining = 0;
@@ -542,51 +548,53 @@ impl<'a> EvaluationScope<'a> {
     }
 
     fn variable(&self, name: &str) -> Option<Value<'a>> {
-        let PolicyVariables { all, positions, .. } = self.variables;
+        let PolicyVariables { entries, positions, .. } = self.variables;
         let target = *positions.get(name)?;
-        if let Some(known) = self.values.borrow().get(&target) {
-            return known.clone();
+        if let Some(cached) = self.values.borrow().get(&target) {
+            return cached.clone();
         }
         // Evaluate dependencies first, so that a long chain of variables cannot cause deep recursion.
-        let (mut needed, mut left) = (BTreeSet::from([target]), vec![target]);
-        while let Some(at) = left.pop() {
-            let names = all[at].program.iter().flat_map(|program| program.names());
+        let (mut needed, mut pending) = (BTreeSet::from([target]), vec![target]);
+        while let Some(index) = pending.pop() {
+            let names = entries[index].program.iter().flat_map(|program| program.names());
             let earlier =
-                names.filter_map(|name| positions.get(name).copied()).filter(|position| *position < at);
-            left.extend(
+                names.filter_map(|name| positions.get(name).copied()).filter(|position| *position < index);
+            pending.extend(
                 earlier.filter(|position| {
                     !self.values.borrow().contains_key(position) && needed.insert(*position)
                 }),
             );
         }
-        for at in needed {
-            let value = self.evaluate(&all[at]);
-            self.values.borrow_mut().insert(at, value);
+        for index in needed {
+            let value = self.evaluate(&entries[index]);
+            self.values.borrow_mut().insert(index, value);
         }
         self.values.borrow().get(&target).cloned().flatten()
     }
 
     fn evaluate(&self, variable: &'a PolicyVariable) -> Option<Value<'a>> {
         let name = variable.name.trim_start_matches("variables.");
-        let note = |reason: String| {
+        let record_error = |reason: String| {
             self.variable_error.borrow_mut().get_or_insert(reason);
             None
         };
         let program = match &variable.program {
             Ok(program) => program,
-            Err(reason) => return note(format!("composited variable {name:?} fails to compile: {reason}")),
+            Err(reason) => {
+                return record_error(format!("composited variable {name:?} fails to compile: {reason}"));
+            }
         };
         // The number of variables is unbounded and their cost is charged only later, so subtract the pending
         // cost here.
-        let left = api_cel::limits::RUNTIME_BUDGET
+        let remaining = api_cel::limits::RUNTIME_BUDGET
             .min(self.input.remaining_budget())
             .saturating_sub(self.pending_cost.get());
-        let (outcome, cost) =
-            program.eval_with_cost(self, &mut CostBudget::new(api_cel::limits::PER_CALL_LIMIT.min(left)));
+        let (outcome, cost) = program
+            .eval_with_cost(self, &mut CostBudget::new(api_cel::limits::PER_CALL_LIMIT.min(remaining)));
         self.pending_cost.set(self.pending_cost.get().saturating_add(cost));
         match outcome {
             Ok(value) => Some(value),
-            Err(cause) => note(format!("composited variable {name:?} fails to evaluate: {cause}")),
+            Err(cause) => record_error(format!("composited variable {name:?} fails to evaluate: {cause}")),
         }
     }
 }
@@ -600,10 +608,10 @@ impl<'a> Activation<'a> for EvaluationScope<'a> {
             "object" => Some(Value::from_json(&input.object)),
             "oldObject" => Some(Value::from_json(&input.old)),
             "request" => {
-                let original = input.original_request.as_ref().filter(|_| self.conditions);
+                let original = input.original_request.as_ref().filter(|_| self.is_for_conditions);
                 Value::typed(original.unwrap_or(&input.request), &REQUEST).ok()
             }
-            "namespaceObject" if input.namespace.is_null() || self.conditions => Some(Value::Null),
+            "namespaceObject" if input.namespace.is_null() || self.is_for_conditions => Some(Value::Null),
             "namespaceObject" => Value::typed(&input.namespace, &NAMESPACE).ok(),
             "params" => Some(self.params.map_or(Value::Null, Value::from_json)),
             "authorizer" => Some(opaque(AuthorizerValue::new(user_authorizer()))),
@@ -696,7 +704,7 @@ mod tests {
         let no_names = OptionalDeclarations { params: false, authorizer: false, patches: false };
         let mut variables = PolicyVariables::default();
         variables.add("known", "1", ALL).unwrap();
-        for (source, names, result_type, expected) in [
+        for (source, declarations, result_type, expected) in [
             ("object.x == 1", ALL, ResultType::Bool, ""),
             ("'a'", ALL, ResultType::Bool, "must evaluate to bool but got string"),
             ("object.x", ALL, ResultType::Bool, "must evaluate to bool but got dyn"),
@@ -716,7 +724,7 @@ mod tests {
                 "compilation failed: ERROR: <input>:1:10: undefined field 'unknown'\n | variables.unknown == 1\n | .........^",
             ),
         ] {
-            let actual = variables.compile(source, names, result_type).err().unwrap_or_default();
+            let actual = variables.compile(source, declarations, result_type).err().unwrap_or_default();
             assert_eq!(actual, expected, "{source}");
         }
     }
@@ -731,7 +739,7 @@ mod tests {
         let nested = |depth: usize| {
             ["a", "b", "c", "d", "e"][..depth]
                 .iter()
-                .fold("true".to_owned(), |inner, one| format!("{ten}.all({one}, {inner})"))
+                .fold("true".to_owned(), |inner, variable| format!("{ten}.all({variable}, {inner})"))
         };
         for (as_variable, depth, rounds) in [(false, 1, 1), (false, 5, 2), (true, 1, 1), (true, 5, 2)] {
             let mut variables = PolicyVariables::default();
@@ -755,8 +763,8 @@ mod tests {
     fn long_variable_chain_does_not_recurse() {
         let mut variables = PolicyVariables::default();
         variables.add("v0", "1", ALL).unwrap();
-        for at in 1..400 {
-            variables.add(&format!("v{at}"), &format!("variables.v{} + 1", at - 1), ALL).unwrap();
+        for index in 1..400 {
+            variables.add(&format!("v{index}"), &format!("variables.v{} + 1", index - 1), ALL).unwrap();
         }
         let cluster = FakeCluster::default();
         let request = new_request(&cluster, AdmissionOperation::Create, "v1/pods", "", "ns", "x");
@@ -766,10 +774,10 @@ mod tests {
         let program = variables.compile("variables.v399 == 400", ALL, ResultType::Bool);
         let actual = scope.eval("", &program, &mut CostBudget::new(10_000_000)).unwrap();
         assert_eq!(actual.as_bool(), Some(true));
-        let mut little = CostBudget::new(100);
-        let again = EvaluationScope::new(&input, None, &variables);
+        let mut small_budget = CostBudget::new(100);
+        let fresh_scope = EvaluationScope::new(&input, None, &variables);
         assert_eq!(
-            again.eval("", &program, &mut little).unwrap_err(),
+            fresh_scope.eval("", &program, &mut small_budget).unwrap_err(),
             ExpressionError::BudgetExceeded,
             "the cost of variables is charged to the budget"
         );
@@ -779,12 +787,14 @@ mod tests {
     fn variables_cannot_exceed_the_policy_budget() {
         let ten = "[0, 1, 2, 3, 4, 5, 6, 7, 8, 9]";
         let letters = ["a", "b", "c", "d", "e"];
-        let heavy = letters.iter().fold("true".to_owned(), |inner, one| format!("{ten}.all({one}, {inner})"));
-        let names: Vec<String> = (0..200).map(|at| format!("v{at}")).collect();
+        let heavy = letters
+            .iter()
+            .fold("true".to_owned(), |inner, variable| format!("{ten}.all({variable}, {inner})"));
+        let names: Vec<String> = (0..200).map(|index| format!("v{index}")).collect();
         let mut variables = PolicyVariables::default();
         names.iter().for_each(|name| variables.add(name, &heavy, ALL).unwrap());
-        let all: Vec<String> = names.iter().map(|name| format!("variables.{name}")).collect();
-        let program = variables.compile(&all.join(" && "), ALL, ResultType::Bool);
+        let references: Vec<String> = names.iter().map(|name| format!("variables.{name}")).collect();
+        let program = variables.compile(&references.join(" && "), ALL, ResultType::Bool);
         let cluster = FakeCluster::default();
         let request = new_request(&cluster, AdmissionOperation::Create, "v1/pods", "", "ns", "x");
         let matched = MatchedResource { gvr: request.gvr.clone(), gvk: request.gvk.clone() };

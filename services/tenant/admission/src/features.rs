@@ -52,8 +52,10 @@ impl AdmissionPlugin for NodeDeclaredFeatureValidator {
             return Err(attributes.forbidden(format!("node {name:?} not found")));
         };
         let declared = node.field("status.declaredFeatures").unwrap_or_default();
-        let has = |feature: &str| declared.as_array().is_some_and(|all| all.iter().any(|one| one == feature));
-        needed.retain(|feature| !has(feature));
+        let is_declared = |feature: &str| {
+            declared.as_array().is_some_and(|features| features.iter().any(|item| item == feature))
+        };
+        needed.retain(|feature| !is_declared(feature));
         if needed.is_empty() {
             return Ok(Vec::new());
         }
@@ -71,10 +73,10 @@ mod tests {
     use super::*;
     use crate::testing::{FakeCluster, request};
 
-    fn pod(node: &str, whole: &str, first: &str, sidecar: &str) -> Document {
+    fn pod(node: &str, pod_level: &str, init: &str, sidecar: &str) -> Document {
         let cpu = |amount: &str| json!({"requests": {"cpu": amount}});
-        let spec = json!({"nodeName": node, "resources": cpu(whole), "containers": [{"name": "c"}],
-            "initContainers": [{"name": "i", "resources": cpu(first)},
+        let spec = json!({"nodeName": node, "resources": cpu(pod_level), "containers": [{"name": "c"}],
+            "initContainers": [{"name": "i", "resources": cpu(init)},
                 {"name": "s", "restartPolicy": "Always", "resources": cpu(sidecar)}]});
         Document::from_value(json!({"metadata": {"name": "p", "namespace": "d"}, "spec": spec}))
             .expect("a pod")
@@ -83,27 +85,27 @@ mod tests {
     #[tokio::test]
     async fn update_requires_the_node_to_declare_the_feature() {
         let mut cluster = FakeCluster::default();
-        let whole = "InPlacePodLevelResourcesVerticalScaling";
-        for (name, features) in [("old", json!([])), ("new", json!([whole]))] {
+        let pod_level = "InPlacePodLevelResourcesVerticalScaling";
+        for (name, features) in [("old", json!([])), ("new", json!([pod_level]))] {
             let node = json!({"metadata": {"name": name}, "status": {"declaredFeatures": features}});
             cluster.put("v1/nodes", node);
         }
-        let first = "InPlacePodVerticalScalingInitContainers";
-        let both = format!("{whole}, {first}");
+        let init = "InPlacePodVerticalScalingInitContainers";
+        let both = format!("{pod_level}, {init}");
         for (subresource, node, amounts, expected) in [
             ("resize", "old", ["1", "1", "1"], None),
             ("resize", "old", ["1", "1", "2"], None),
-            ("resize", "old", ["2", "1", "1"], Some((whole, "old"))),
+            ("resize", "old", ["2", "1", "1"], Some((pod_level, "old"))),
             ("resize", "old", ["2", "2", "1"], Some((&both, "old"))),
-            ("", "old", ["1", "2", "1"], Some((first, "old"))),
+            ("", "old", ["1", "2", "1"], Some((init, "old"))),
             ("status", "old", ["2", "2", "1"], None),
             ("resize", "new", ["2", "1", "1"], None),
-            ("resize", "new", ["2", "2", "1"], Some((first, "new"))),
+            ("resize", "new", ["2", "2", "1"], Some((init, "new"))),
             ("resize", "", ["2", "2", "1"], None),
         ] {
             let request = request(&cluster, AdmissionOperation::Update, "v1/pods", subresource, "d", "p");
-            let [whole, first, sidecar] = amounts;
-            let (new, old) = (pod(node, whole, first, sidecar), pod(node, "1", "1", "1"));
+            let [pod_level, init, sidecar] = amounts;
+            let (new, old) = (pod(node, pod_level, init, sidecar), pod(node, "1", "1", "1"));
             let result =
                 NodeDeclaredFeatureValidator.validate(&request.attributes(), Some(&new), Some(&old)).await;
             let expected = expected.map(|(features, node)| {

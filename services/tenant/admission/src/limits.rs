@@ -48,23 +48,23 @@ impl AdmissionPlugin for LimitRanger {
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
         let Some(new) = object else { return Ok(Vec::new()) };
-        let pods = attributes.is_resource_or_subresource("", "pods")
+        let is_pod = attributes.is_resource_or_subresource("", "pods")
             && ((attributes.subresource.is_empty() && attributes.operation == AdmissionOperation::Create)
                 || attributes.subresource == "resize");
-        let claims = attributes.is_resource("", "persistentvolumeclaims");
-        if !pods && !claims {
+        let is_claim = attributes.is_resource("", "persistentvolumeclaims");
+        if !is_pod && !is_claim {
             return Ok(Vec::new());
         }
         // A claim whose resources are unchanged was already admitted.
         let size = |claim: &Document| claim.get("spec.resources").cloned();
-        if claims && old.is_some_and(|old| size(old) == size(new)) {
+        if is_claim && old.is_some_and(|old| size(old) == size(new)) {
             return Ok(Vec::new());
         }
         let mut errors = Vec::new();
         for range in attributes.lookup.list(&RANGES, Some(attributes.namespace)) {
             let limits = range.field("spec.limits");
             for item in limits.iter().filter_map(Value::as_array).flatten() {
-                if pods {
+                if is_pod {
                     check_pod(item, new, &mut errors);
                 } else if item["type"] == "PersistentVolumeClaim" {
                     check_claim(item, new, &mut errors);
@@ -73,8 +73,8 @@ impl AdmissionPlugin for LimitRanger {
         }
         match &errors[..] {
             [] => Ok(Vec::new()),
-            [one] => Err(attributes.forbidden(one)),
-            more => Err(attributes.forbidden(format!("[{}]", more.join(", ")))),
+            [error] => Err(attributes.forbidden(error)),
+            multiple => Err(attributes.forbidden(format!("[{}]", multiple.join(", ")))),
         }
     }
 }
@@ -88,23 +88,23 @@ fn apply_defaults(pod: &mut Document, item: &Value) {
         for container in containers.iter_mut().filter_map(Value::as_object_mut) {
             let name = container.get("name").and_then(Value::as_str).unwrap_or_default().to_owned();
             let resources = container.entry("resources").or_insert_with(|| json!({}));
-            for (from, to, word) in
+            for (default_field, resource_field, noun) in
                 [("defaultRequest", "requests", "request"), ("default", "limits", "limit")]
             {
-                let defaults = item.get(from).and_then(Value::as_object).into_iter().flatten();
-                let mut set = Vec::new();
+                let defaults = item.get(default_field).and_then(Value::as_object).into_iter().flatten();
+                let mut defaulted = Vec::new();
                 for (resource, amount) in defaults {
-                    if resources.get(to).and_then(|all| all.get(resource)).is_none() {
-                        if !resources.get(to).is_some_and(Value::is_object) {
-                            resources[to] = json!({});
+                    if resources.get(resource_field).and_then(|existing| existing.get(resource)).is_none() {
+                        if !resources.get(resource_field).is_some_and(Value::is_object) {
+                            resources[resource_field] = json!({});
                         }
-                        resources[to][resource] = amount.clone();
-                        set.push(resource.clone());
+                        resources[resource_field][resource] = amount.clone();
+                        defaulted.push(resource.clone());
                     }
                 }
-                if !set.is_empty() {
-                    set.sort();
-                    applied.push(format!("{} {word} for {kind_name} {name}", set.join(", ")));
+                if !defaulted.is_empty() {
+                    defaulted.sort();
+                    applied.push(format!("{} {noun} for {kind_name} {name}", defaulted.join(", ")));
                 }
             }
         }
@@ -169,17 +169,17 @@ fn check_bounds(
         }
     }
     for (name, ratio) in amounts(item.get("maxLimitRequestRatio")) {
-        let start = format!("{name} max limit to request ratio per {kind} is {ratio}, but");
+        let prefix = format!("{name} max limit to request ratio per {kind} is {ratio}, but");
         match (
             requests.get(&name).filter(|amount| !amount.is_zero()),
             limits.get(&name).filter(|amount| !amount.is_zero()),
         ) {
-            (None, _) => errors.push(format!("{start} no request is specified or request is 0")),
-            (_, None) => errors.push(format!("{start} no limit is specified or limit is 0")),
+            (None, _) => errors.push(format!("{prefix} no request is specified or request is 0")),
+            (_, None) => errors.push(format!("{prefix} no limit is specified or limit is 0")),
             (Some(request), Some(limit)) => {
-                let found = limit.ratio(*request);
-                if found > ratio.ratio(Quantity::whole(1)) {
-                    errors.push(format!("{start} provided ratio is {found:.6}"));
+                let actual = limit.ratio(*request);
+                if actual > ratio.ratio(Quantity::whole(1)) {
+                    errors.push(format!("{prefix} provided ratio is {actual:.6}"));
                 }
             }
         }

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::attributes::{AdmissionAttributes, AdmissionOperation};
 
 const NAMESPACES: Gvr = Gvr::core("namespaces");
-const OWN_GROUP: &str = "admissionregistration.k8s.io";
+const ADMISSION_REGISTRATION_GROUP: &str = "admissionregistration.k8s.io";
 
 /// Returns true for requests that a tenant's webhooks and policies must never block.
 ///
@@ -22,7 +22,7 @@ const OWN_GROUP: &str = "admissionregistration.k8s.io";
 /// exempt, because missed heartbeats cause pod evictions. In-process control loops are exempt for their own
 /// Leases and for finalizing namespaces, which the cluster needs to keep working.
 pub(crate) fn is_exempt(attributes: &AdmissionAttributes<'_>) -> bool {
-    if &*attributes.gvk.group == OWN_GROUP {
+    if &*attributes.gvk.group == ADMISSION_REGISTRATION_GROUP {
         return [
             "ValidatingWebhookConfiguration",
             "MutatingWebhookConfiguration",
@@ -70,8 +70,8 @@ enum RuleScope {
 impl MatchRule {
     pub(crate) fn parse(value: &Value) -> MatchRule {
         let texts = |name: &str| -> Vec<String> {
-            let all = value.get(name).and_then(Value::as_array).into_iter().flatten();
-            all.filter_map(Value::as_str).map(str::to_owned).collect()
+            let items = value.get(name).and_then(Value::as_array).into_iter().flatten();
+            items.filter_map(Value::as_str).map(str::to_owned).collect()
         };
         let split = |text: String| match text.split_once('/') {
             Some((resource, subresource)) => (resource.to_owned(), subresource.to_owned()),
@@ -97,12 +97,14 @@ impl MatchRule {
 
     /// Returns true if the rule matches the request when its resource is taken to be `gvr`.
     fn matches(&self, attributes: &AdmissionAttributes<'_>, gvr: &Gvr) -> bool {
-        let has = |all: &[String], one: &str| all.iter().any(|each| each == "*" || each == one);
+        let matches_any = |patterns: &[String], value: &str| {
+            patterns.iter().any(|pattern| pattern == "*" || pattern == value)
+        };
         let in_namespace = *gvr != NAMESPACES && !attributes.effective_namespace().is_empty();
         (self.scope == RuleScope::All || in_namespace == (self.scope == RuleScope::Namespaced))
-            && has(&self.operations, attributes.operation.as_str())
-            && has(&self.groups, &gvr.group)
-            && has(&self.versions, &gvr.version)
+            && matches_any(&self.operations, attributes.operation.as_str())
+            && matches_any(&self.groups, &gvr.group)
+            && matches_any(&self.versions, &gvr.version)
             && self.resources.iter().any(|(resource, subresource)| {
                 (resource == "*" || *resource == gvr.resource)
                     && (subresource == "*" || subresource == attributes.subresource)
@@ -144,11 +146,11 @@ impl RequestMatcher {
         old: Option<&Document>,
     ) -> Result<Option<MatchedResource>, Status> {
         // Check the rules first: they are cheap and exclude most webhooks.
-        if self.find(&self.excluded, attributes).is_some() {
+        if self.match_rules(&self.excluded, attributes).is_some() {
             return Ok(None);
         }
-        let Some(matched) = self.find(&self.rules, attributes) else { return Ok(None) };
-        if !self.selects(attributes, object, old)? {
+        let Some(matched) = self.match_rules(&self.rules, attributes) else { return Ok(None) };
+        if !self.matches_selectors(attributes, object, old)? {
             return Ok(None);
         }
         Ok(Some(matched))
@@ -162,21 +164,22 @@ impl RequestMatcher {
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Option<MatchedResource>, Status> {
-        let fits =
-            self.find(&self.excluded, attributes).is_none() && self.selects(attributes, object, old)?;
-        Ok(fits.then(|| MatchedResource { gvr: attributes.gvr.clone(), gvk: attributes.gvk.clone() }))
+        let is_match = self.match_rules(&self.excluded, attributes).is_none()
+            && self.matches_selectors(attributes, object, old)?;
+        Ok(is_match.then(|| MatchedResource { gvr: attributes.gvr.clone(), gvk: attributes.gvk.clone() }))
     }
 
-    fn selects(
+    fn matches_selectors(
         &self,
         attributes: &AdmissionAttributes<'_>,
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<bool, Status> {
         if !self.objects.is_everything() {
-            let has_matching_labels = |one: Option<&Document>| {
-                one.filter(|one| one.0.contains_key("metadata"))
-                    .is_some_and(|one| self.objects.0.matches(&one.labels()))
+            let has_matching_labels = |document: Option<&Document>| {
+                document
+                    .filter(|document| document.0.contains_key("metadata"))
+                    .is_some_and(|document| self.objects.0.matches(&document.labels()))
             };
             if !has_matching_labels(object) && !has_matching_labels(old) {
                 return Ok(false);
@@ -188,39 +191,44 @@ impl RequestMatcher {
             // A namespace selector never excludes a cluster-scoped object.
             return Ok(true);
         }
-        let written = matches!(attributes.operation, AdmissionOperation::Create | AdmissionOperation::Update);
+        let is_write =
+            matches!(attributes.operation, AdmissionOperation::Create | AdmissionOperation::Update);
         let labels: BTreeMap<String, String> =
-            match object.filter(|_| is_namespace && attributes.subresource.is_empty() && written) {
+            match object.filter(|_| is_namespace && attributes.subresource.is_empty() && is_write) {
                 // Use the new labels; the store has only the old ones, if any.
                 Some(object) => object.labels(),
                 None => match attributes.lookup.get(&NAMESPACES, None, namespace) {
-                    Some(found) => found.header.labels.to_map(),
+                    Some(stored) => stored.header.labels.to_map(),
                     None => return Err(Status::not_found(&NAMESPACES, namespace)),
                 },
             };
         Ok(self.namespaces.0.matches(&labels))
     }
 
-    fn find(&self, rules: &[MatchRule], attributes: &AdmissionAttributes<'_>) -> Option<MatchedResource> {
+    fn match_rules(
+        &self,
+        rules: &[MatchRule],
+        attributes: &AdmissionAttributes<'_>,
+    ) -> Option<MatchedResource> {
         if rules.iter().any(|rule| rule.matches(attributes, attributes.gvr)) {
             return Some(MatchedResource { gvr: attributes.gvr.clone(), gvk: attributes.gvk.clone() });
         }
         if !self.equivalent || rules.is_empty() {
             return None;
         }
-        let others = attributes.lookup.equivalents(attributes.gvr);
-        let own_kind = others.iter().find(|(gvr, _)| gvr == attributes.gvr).map(|(_, gvk)| gvk);
+        let equivalents = attributes.lookup.equivalents(attributes.gvr);
+        let own_kind = equivalents.iter().find(|(gvr, _)| gvr == attributes.gvr).map(|(_, gvk)| gvk);
         // A subresource body of another kind (a Binding, a Scale) is the same in all versions.
-        let follows = own_kind == Some(attributes.gvk);
+        let is_versioned_body = own_kind == Some(attributes.gvk);
         // Earlier rules take precedence.
         rules.iter().find_map(|rule| {
-            let other = others
+            let other = equivalents
                 .iter()
                 .filter(|(gvr, _)| gvr != attributes.gvr)
                 .find(|(gvr, _)| rule.matches(attributes, gvr));
             other.map(|(gvr, gvk)| MatchedResource {
                 gvr: gvr.clone(),
-                gvk: if follows { gvk.clone() } else { attributes.gvk.clone() },
+                gvk: if is_versioned_body { gvk.clone() } else { attributes.gvk.clone() },
             })
         })
     }
@@ -234,8 +242,8 @@ impl MatchSelector {
     pub(crate) fn parse(value: Option<&Value>) -> MatchSelector {
         let mut requirements = Vec::new();
         let Some(value) = value else { return MatchSelector::default() };
-        let equal = value.get("matchLabels").and_then(Value::as_object).into_iter().flatten();
-        for (key, value) in equal {
+        let match_labels = value.get("matchLabels").and_then(Value::as_object).into_iter().flatten();
+        for (key, value) in match_labels {
             let value = value.as_str().unwrap_or_default().to_owned();
             requirements.push(LabelRequirement::In(key.clone(), vec![value]));
         }

@@ -37,10 +37,10 @@ impl AdmissionPlugin for NamespaceLifecycle {
         if &*attributes.gvr.resource == "localsubjectaccessreviews" {
             return Ok(());
         }
-        let Some(found) = attributes.lookup.get(&NAMESPACES, None, namespace) else {
+        let Some(stored) = attributes.lookup.get(&NAMESPACES, None, namespace) else {
             return Err(Status::not_found(&NAMESPACES, namespace));
         };
-        let is_terminating = found.header.deleting_since.is_some();
+        let is_terminating = stored.header.deleting_since.is_some();
         if attributes.operation == AdmissionOperation::Create && is_terminating {
             let reason = format!(
                 "unable to create new content in namespace {namespace} because it is being terminated"

@@ -21,18 +21,18 @@ impl AdmissionPlugin for DefaultIngressClass {
         object: Option<&mut Document>,
         _old: Option<&Document>,
     ) -> Result<(), Status> {
-        let fits = attributes.is_resource("networking.k8s.io", "ingresses")
+        let applies = attributes.is_resource("networking.k8s.io", "ingresses")
             && attributes.operation == AdmissionOperation::Create;
-        let Some(ingress) = object.filter(|_| fits) else { return Ok(()) };
+        let Some(ingress) = object.filter(|_| applies) else { return Ok(()) };
         if ingress.get("spec.ingressClassName").is_some()
             || ingress.annotation("kubernetes.io/ingress.class").is_some()
         {
             return Ok(());
         }
         let classes = attributes.lookup.list(&CLASSES, None);
-        let defaults = classes
-            .iter()
-            .filter(|class| class.field("metadata.annotations").is_some_and(|all| all[IS_DEFAULT] == "true"));
+        let defaults = classes.iter().filter(|class| {
+            class.field("metadata.annotations").is_some_and(|annotations| annotations[IS_DEFAULT] == "true")
+        });
         let newest = defaults.max_by(|a, b| {
             a.header.created.cmp(&b.header.created).then_with(|| b.header.name.cmp(&a.header.name))
         });

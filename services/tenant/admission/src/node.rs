@@ -29,8 +29,9 @@ impl AdmissionPlugin for TaintNodesByCondition {
         let taint = json!({"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"});
         let taints = node.object_mut("spec").entry("taints").or_insert_with(|| json!([]));
         if let Value::Array(taints) = taints {
-            let same = |one: &Value| one["key"] == taint["key"] && one["effect"] == taint["effect"];
-            if !taints.iter().any(same) {
+            let is_same_taint =
+                |other: &Value| other["key"] == taint["key"] && other["effect"] == taint["effect"];
+            if !taints.iter().any(is_same_taint) {
                 taints.push(taint);
             }
         }
@@ -42,7 +43,7 @@ impl AdmissionPlugin for TaintNodesByCondition {
 pub(crate) struct PodTopologyLabels;
 
 const NODES: Gvr = Gvr::core("nodes");
-const TOPOLOGY: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
+const TOPOLOGY_LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 
 #[async_trait]
 impl AdmissionPlugin for PodTopologyLabels {
@@ -62,7 +63,7 @@ impl AdmissionPlugin for PodTopologyLabels {
         };
         let Some(node) = node.filter(|node| !node.is_empty()) else { return Ok(()) };
         let Some(node) = attributes.lookup.get(&NODES, None, node) else { return Ok(()) };
-        for key in TOPOLOGY {
+        for key in TOPOLOGY_LABELS {
             if let Some(value) = node.header.labels.get(key) {
                 object.object_mut("metadata.labels").insert(key.to_owned(), value.into());
             }
@@ -76,8 +77,8 @@ pub(crate) struct NodeRestriction;
 
 const PODS: Gvr = Gvr::core("pods");
 const NODES_GROUP: &str = "system:nodes";
-const NODE_USER: &str = "system:node:";
-const MIRROR: &str = "kubernetes.io/config.mirror";
+const NODE_USER_PREFIX: &str = "system:node:";
+const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 #[async_trait]
 impl AdmissionPlugin for NodeRestriction {
@@ -90,7 +91,7 @@ impl AdmissionPlugin for NodeRestriction {
         if !attributes.user.is_in_group(NODES_GROUP) {
             return Ok(());
         }
-        let node = attributes.user.name.strip_prefix(NODE_USER).unwrap_or_default();
+        let node = attributes.user.name.strip_prefix(NODE_USER_PREFIX).unwrap_or_default();
         if node.is_empty() {
             let name = &attributes.user.name;
             return Err(attributes.forbidden(format!("could not determine node from user {name:?}")));
@@ -119,8 +120,8 @@ impl AdmissionPlugin for NodeRestriction {
             ("resource.k8s.io", "resourceslices") if attributes.operation == AdmissionOperation::Create => {
                 // The node authorizer checks changes to existing slices. Only admission can see the content
                 // of a new one.
-                let own = object.and_then(|slice| slice.get_str("spec.nodeName")) == Some(node);
-                if own {
+                let is_own_slice = object.and_then(|slice| slice.get_str("spec.nodeName")) == Some(node);
+                if is_own_slice {
                     return Ok(());
                 }
                 Err(attributes
@@ -143,7 +144,7 @@ impl AdmissionPlugin for NodeRestriction {
     }
 }
 
-fn bound_to(pod: &Document) -> &str {
+fn node_name_of(pod: &Document) -> &str {
     pod.get_str("spec.nodeName").unwrap_or_default()
 }
 
@@ -156,12 +157,12 @@ fn admit_pod(
     match (attributes.subresource, attributes.operation) {
         ("", AdmissionOperation::Create) => {
             let Some(pod) = object else { return Ok(()) };
-            if pod.annotation(MIRROR).is_none() {
+            if pod.annotation(MIRROR_ANNOTATION).is_none() {
                 return Err(attributes.forbidden(format!(
-                    "pod does not have {MIRROR:?} annotation, node {node:?} can only create mirror pods"
+                    "pod does not have {MIRROR_ANNOTATION:?} annotation, node {node:?} can only create mirror pods"
                 )));
             }
-            if bound_to(pod) != node {
+            if node_name_of(pod) != node {
                 return Err(attributes.forbidden(format!(
                     "node {node:?} can only create pods with spec.nodeName set to itself"
                 )));
@@ -195,7 +196,7 @@ fn admit_pod(
             Ok(())
         }
         ("", AdmissionOperation::Delete) => {
-            if old.is_some_and(|pod| bound_to(pod) != node) {
+            if old.is_some_and(|pod| node_name_of(pod) != node) {
                 return Err(attributes.forbidden(format!(
                     "node {node:?} can only delete pods with spec.nodeName set to itself"
                 )));
@@ -207,7 +208,7 @@ fn admit_pod(
             operation.as_str()
         ))),
         ("status", _) => {
-            if old.is_some_and(|pod| bound_to(pod) != node) {
+            if old.is_some_and(|pod| node_name_of(pod) != node) {
                 return Err(attributes.forbidden(format!(
                     "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
                 )));
@@ -276,8 +277,9 @@ fn referenced_resource(pod: &Document) -> Option<&'static str> {
     for list in ["spec.containers", "spec.initContainers", "spec.ephemeralContainers"] {
         for container in pod.get_array(list) {
             let items = |name: &str| container.get(name).and_then(Value::as_array).into_iter().flatten();
-            let all = items("envFrom").chain(items("env").filter_map(|one| one.get("valueFrom")));
-            for source in all {
+            let env_sources =
+                items("envFrom").chain(items("env").filter_map(|variable| variable.get("valueFrom")));
+            for source in env_sources {
                 for (kind, referenced) in [
                     ("secretRef", "secrets"),
                     ("secretKeyRef", "secrets"),
@@ -310,13 +312,15 @@ const KUBELET_LABELS: [&str; 11] = [
     "topology.kubernetes.io/zone",
 ];
 
-fn may_label(key: &str) -> bool {
+fn is_kubelet_label_allowed(key: &str) -> bool {
     let Some((domain, _)) = key.split_once('/') else { return true };
-    let system = |suffix: &str| domain == suffix || domain.ends_with(&format!(".{suffix}"));
-    if !system("kubernetes.io") && !system("k8s.io") {
+    let is_in_domain = |suffix: &str| domain == suffix || domain.ends_with(&format!(".{suffix}"));
+    if !is_in_domain("kubernetes.io") && !is_in_domain("k8s.io") {
         return true;
     }
-    KUBELET_LABELS.contains(&key) || system("kubelet.kubernetes.io") || system("node.kubernetes.io")
+    KUBELET_LABELS.contains(&key)
+        || is_in_domain("kubelet.kubernetes.io")
+        || is_in_domain("node.kubernetes.io")
 }
 
 fn admit_node(
@@ -344,16 +348,16 @@ fn admit_node(
         .keys()
         .chain(before.keys())
         .filter(|key| labels.get(*key) != before.get(*key))
-        .filter(|key| restricted(key) || !may_label(key))
+        .filter(|key| restricted(key) || !is_kubelet_label_allowed(key))
         .map(String::as_str)
         .collect();
     if !changed.is_empty() {
-        let all = changed.join(", ");
+        let label_list = changed.join(", ");
         return Err(attributes.forbidden(match attributes.operation {
             AdmissionOperation::Create => {
-                format!("node {node:?} is not allowed to set the following labels: {all}")
+                format!("node {node:?} is not allowed to set the following labels: {label_list}")
             }
-            _ => format!("is not allowed to modify labels: {all}"),
+            _ => format!("is not allowed to modify labels: {label_list}"),
         }));
     }
     if attributes.operation == AdmissionOperation::Update

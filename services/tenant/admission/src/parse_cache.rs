@@ -29,47 +29,48 @@ impl<T> ParseCache<T> {
     pub(crate) async fn get_or_parse(
         &self,
         objects: &[Arc<Object>],
-        make: impl Fn(&Object) -> T,
+        parse: impl Fn(&Object) -> T,
     ) -> Vec<Arc<T>> {
         if objects.is_empty() {
             self.0.lock().clear();
             return Vec::new();
         }
         let mut yield_timer = YieldTimer::new();
-        let mut all = Vec::with_capacity(objects.len());
+        let mut results = Vec::with_capacity(objects.len());
         for object in objects {
             let header = &object.header;
             let key: Box<str> = match &header.namespace {
                 Some(namespace) => format!("{namespace}/{}", header.name).into(),
                 None => header.name.clone(),
             };
-            if let Some(found) = self.cached(&key, header.revision) {
-                all.push(found);
+            if let Some(cached_value) = self.cached(&key, header.revision) {
+                results.push(cached_value);
                 continue;
             }
             // Parse outside the lock, because it can be slow. Concurrent requests may parse the same object
             // too, unless it was cached while they waited to be offloaded.
-            let make = || {
+            let parse = || {
                 self.cached(&key, header.revision).unwrap_or_else(|| {
-                    let made = Arc::new(make(object));
-                    self.0.lock().insert(key.clone(), (header.revision, made.clone()));
-                    made
+                    let parsed = Arc::new(parse(object));
+                    self.0.lock().insert(key.clone(), (header.revision, parsed.clone()));
+                    parsed
                 })
             };
-            let is_short = object.body().len() <= MAX_INLINE_BYTES;
-            all.push(if is_short { make() } else { base_fair_cpu::offload(make).await });
+            let is_small = object.body().len() <= MAX_INLINE_BYTES;
+            results.push(if is_small { parse() } else { base_fair_cpu::offload(parse).await });
             yield_timer.yield_if_due().await;
         }
         let mut cache = self.0.lock();
         if cache.len() > objects.len() {
-            let now: HashSet<u64> = objects.iter().map(|one| one.header.revision).collect();
-            cache.retain(|_, (revision, _)| now.contains(revision));
+            let current_revisions: HashSet<u64> =
+                objects.iter().map(|stored| stored.header.revision).collect();
+            cache.retain(|_, (revision, _)| current_revisions.contains(revision));
         }
         drop(cache);
-        all
+        results
     }
 
     fn cached(&self, key: &str, revision: u64) -> Option<Arc<T>> {
-        self.0.lock().get(key).filter(|known| known.0 == revision).map(|known| known.1.clone())
+        self.0.lock().get(key).filter(|entry| entry.0 == revision).map(|entry| entry.1.clone())
     }
 }

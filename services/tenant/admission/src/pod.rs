@@ -40,20 +40,20 @@ impl AdmissionPlugin for Priority {
         let (name, priority, policy) = if class.is_empty() {
             default_class(attributes)
         } else {
-            let Some(found) = attributes.lookup.get(&CLASSES, None, &class) else {
+            let Some(priority_class) = attributes.lookup.get(&CLASSES, None, &class) else {
                 return Err(attributes.forbidden(format!("no PriorityClass with name {class} was found")));
             };
-            (class, value_of(&found), policy_of(&found))
+            (class, priority_value(&priority_class), preemption_policy(&priority_class))
         };
-        if let Some(given) = pod.get_i64("spec.priority")
-            && given != priority
+        if let Some(specified) = pod.get_i64("spec.priority")
+            && specified != priority
         {
-            return Err(attributes.forbidden(format!("the integer value of priority ({given}) must not be provided in pod spec; priority admission controller computed {priority} from the given PriorityClass name")));
+            return Err(attributes.forbidden(format!("the integer value of priority ({specified}) must not be provided in pod spec; priority admission controller computed {priority} from the given PriorityClass name")));
         }
-        if let Some(given) = pod.get_str("spec.preemptionPolicy")
-            && given != policy
+        if let Some(specified) = pod.get_str("spec.preemptionPolicy")
+            && specified != policy
         {
-            return Err(attributes.forbidden(format!("the string value of PreemptionPolicy ({given}) must not be provided in pod spec; priority admission controller computed {policy} from the given PriorityClass name")));
+            return Err(attributes.forbidden(format!("the string value of PreemptionPolicy ({specified}) must not be provided in pod spec; priority admission controller computed {policy} from the given PriorityClass name")));
         }
         if !name.is_empty() {
             pod.set("spec.priorityClassName", name);
@@ -74,8 +74,9 @@ impl AdmissionPlugin for Priority {
             return Ok(Vec::new());
         };
         if class.get("globalDefault") == Some(&Value::Bool(true)) {
-            let other = attributes.lookup.list(&CLASSES, None).into_iter().find(|one| {
-                &*one.header.name != attributes.name && one.field("globalDefault") == Some(Value::Bool(true))
+            let other = attributes.lookup.list(&CLASSES, None).into_iter().find(|candidate| {
+                &*candidate.header.name != attributes.name
+                    && candidate.field("globalDefault") == Some(Value::Bool(true))
             });
             if let Some(other) = other {
                 let name = &other.header.name;
@@ -88,10 +89,10 @@ impl AdmissionPlugin for Priority {
     }
 }
 
-fn value_of(class: &api_machinery::Object) -> i64 {
+fn priority_value(class: &api_machinery::Object) -> i64 {
     class.field("value").and_then(|value| value.as_i64()).unwrap_or(0)
 }
-fn policy_of(class: &api_machinery::Object) -> String {
+fn preemption_policy(class: &api_machinery::Object) -> String {
     let policy = class.field("preemptionPolicy");
     policy
         .and_then(|policy| policy.as_str().map(str::to_owned))
@@ -101,10 +102,10 @@ fn policy_of(class: &api_machinery::Object) -> String {
 /// Returns the name, value and preemption policy of the default class. If there are several, the lowest value
 /// wins. Without one, the priority is 0.
 fn default_class(attributes: &AdmissionAttributes<'_>) -> (String, i64, String) {
-    let all = attributes.lookup.list(&CLASSES, None);
-    let defaults = all.iter().filter(|class| class.field("globalDefault") == Some(Value::Bool(true)));
-    match defaults.min_by_key(|class| value_of(class)) {
-        Some(class) => (class.header.name.to_string(), value_of(class), policy_of(class)),
+    let classes = attributes.lookup.list(&CLASSES, None);
+    let defaults = classes.iter().filter(|class| class.field("globalDefault") == Some(Value::Bool(true)));
+    match defaults.min_by_key(|class| priority_value(class)) {
+        Some(class) => (class.header.name.to_string(), priority_value(class), preemption_policy(class)),
         None => (String::new(), 0, "PreemptLowerPriority".to_owned()),
     }
 }
@@ -123,7 +124,7 @@ impl AdmissionPlugin for DefaultTolerationSeconds {
         _old: Option<&Document>,
     ) -> Result<(), Status> {
         let Some(pod) = object.filter(|_| attributes.is_resource("", "pods")) else { return Ok(()) };
-        let covered = |pod: &Document, taint: &str| {
+        let is_tolerated = |pod: &Document, taint: &str| {
             pod.get_array("spec.tolerations").iter().any(|toleration| {
                 let text = |name: &str| toleration.get(name).and_then(Value::as_str).unwrap_or_default();
                 (text("key") == taint || text("key").is_empty())
@@ -131,14 +132,14 @@ impl AdmissionPlugin for DefaultTolerationSeconds {
             })
         };
         for taint in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
-            if covered(pod, taint) {
+            if is_tolerated(pod, taint) {
                 continue;
             }
             let toleration = json!({"key": taint, "operator": "Exists", "effect": "NoExecute",
                 "tolerationSeconds": DEFAULT_TOLERATION_SECONDS});
-            let all = pod.object_mut("spec").entry("tolerations").or_insert_with(|| json!([]));
-            if let Value::Array(all) = all {
-                all.push(toleration);
+            let tolerations = pod.object_mut("spec").entry("tolerations").or_insert_with(|| json!([]));
+            if let Value::Array(tolerations) = tolerations {
+                tolerations.push(toleration);
             }
         }
         Ok(())
@@ -148,7 +149,7 @@ impl AdmissionPlugin for DefaultTolerationSeconds {
 /// Applies a RuntimeClass's overhead, node selector and tolerations to its pods.
 pub(crate) struct RuntimeClass;
 
-const RUNTIMES: Gvr = Gvr::new("node.k8s.io", "v1", "runtimeclasses");
+const RUNTIME_CLASSES: Gvr = Gvr::new("node.k8s.io", "v1", "runtimeclasses");
 
 #[async_trait]
 impl AdmissionPlugin for RuntimeClass {
@@ -165,19 +166,20 @@ impl AdmissionPlugin for RuntimeClass {
         };
         let name = pod.get_str("spec.runtimeClassName").unwrap_or_default().to_owned();
         if name.is_empty() {
-            if pod.get("spec.overhead").and_then(Value::as_object).is_some_and(|all| !all.is_empty()) {
+            if pod.get("spec.overhead").and_then(Value::as_object).is_some_and(|entries| !entries.is_empty())
+            {
                 return Err(attributes.forbidden(
                     "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead",
                 ));
             }
             return Ok(());
         }
-        let Some(class) = attributes.lookup.get(&RUNTIMES, None, &name) else {
+        let Some(class) = attributes.lookup.get(&RUNTIME_CLASSES, None, &name) else {
             return Err(attributes.forbidden(format!("pod rejected: RuntimeClass {name:?} not found")));
         };
         if let Some(overhead) = class.field("overhead.podFixed") {
             match pod.get("spec.overhead") {
-                Some(given) if *given != overhead => {
+                Some(specified) if *specified != overhead => {
                     return Err(attributes.forbidden(
                         "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead",
                     ));
@@ -188,19 +190,19 @@ impl AdmissionPlugin for RuntimeClass {
         if let Some(Value::Object(selector)) = class.field("scheduling.nodeSelector") {
             let node_selector = pod.object_mut("spec.nodeSelector");
             for (key, value) in selector {
-                if let Some(given) = node_selector.get(&key).filter(|given| **given != value) {
-                    let (ours, theirs) =
-                        (value.as_str().unwrap_or_default(), given.as_str().unwrap_or_default());
-                    return Err(attributes.forbidden(format!("conflict: runtimeClass.scheduling.nodeSelector[{key}] = {ours}; pod.spec.nodeSelector[{key}] = {theirs}")));
+                if let Some(specified) = node_selector.get(&key).filter(|specified| **specified != value) {
+                    let (class_value, pod_value) =
+                        (value.as_str().unwrap_or_default(), specified.as_str().unwrap_or_default());
+                    return Err(attributes.forbidden(format!("conflict: runtimeClass.scheduling.nodeSelector[{key}] = {class_value}; pod.spec.nodeSelector[{key}] = {pod_value}")));
                 }
                 node_selector.insert(key, value);
             }
         }
         if let Some(Value::Array(added)) = class.field("scheduling.tolerations") {
-            let all = pod.object_mut("spec").entry("tolerations").or_insert_with(|| json!([]));
-            if let Value::Array(all) = all {
-                let mut known: HashSet<Value> = all.iter().cloned().collect();
-                all.extend(added.into_iter().filter(|one| known.insert(one.clone())));
+            let entries = pod.object_mut("spec").entry("tolerations").or_insert_with(|| json!([]));
+            if let Value::Array(entries) = entries {
+                let mut present: HashSet<Value> = entries.iter().cloned().collect();
+                entries.extend(added.into_iter().filter(|toleration| present.insert(toleration.clone())));
             }
         }
         Ok(())

@@ -149,53 +149,62 @@ fn violations(spec: &Value, level: SecurityLevel) -> Vec<String> {
         list("initContainers").chain(list("containers")).chain(list("ephemeralContainers")).collect();
     let linux = spec.pointer("/os/name").and_then(Value::as_str) != Some("windows");
     let pod = PodSpecView { spec, containers, linux };
-    let mut found = Vec::new();
+    let mut messages = Vec::new();
     let mut report = |reason: &str, detail: Option<String>| {
         if let Some(detail) = detail {
-            found.push(format!("{reason} ({detail})"));
+            messages.push(format!("{reason} ({detail})"));
         }
     };
     if level >= SecurityLevel::Baseline {
         report("host namespaces", pod.host_namespaces());
         report(
             "privileged",
-            pod.containers_that(|one| flag(one, "/securityContext/privileged") == Some(true))
-                .map(|subjects| format!("{subjects} must not set securityContext.privileged=true")),
+            pod.describe_containers_where(|container| {
+                bool_at(container, "/securityContext/privileged") == Some(true)
+            })
+            .map(|subjects| format!("{subjects} must not set securityContext.privileged=true")),
         );
         if level == SecurityLevel::Baseline {
             report("non-default capabilities", pod.added_capabilities(&BASELINE_CAPABILITIES));
         }
-        report("hostPath volumes", pod.volumes_of(&["hostPath"]).map(|subjects| subjects.to_owned()));
+        report(
+            "hostPath volumes",
+            pod.describe_volumes_of_types(&["hostPath"]).map(|subjects| subjects.to_owned()),
+        );
         report("hostPort", pod.host_ports());
         report(
             "procMount",
-            pod.containers_that(|one| {
-                text(one, "/securityContext/procMount").is_some_and(|mount| mount != "Default")
+            pod.describe_containers_where(|container| {
+                string_at(container, "/securityContext/procMount").is_some_and(|mount| mount != "Default")
             })
             .map(|subjects| format!("{subjects} must not set securityContext.procMount to \"Unmasked\"")),
         );
         report("seLinuxOptions", pod.selinux());
         report(
             "forbidden AppArmor profile",
-            pod.profiles("appArmorProfile", &["RuntimeDefault", "Localhost"]).map(|(subjects, value)| {
-                format!("{subjects} must not set AppArmor profile type to {value:?}")
-            }),
+            pod.forbidden_profiles("appArmorProfile", &["RuntimeDefault", "Localhost"]).map(
+                |(subjects, value)| format!("{subjects} must not set AppArmor profile type to {value:?}"),
+            ),
         );
         if level == SecurityLevel::Baseline {
             report(
                 "seccompProfile",
-                pod.profiles("seccompProfile", &["RuntimeDefault", "Localhost"]).map(|(subjects, value)| {
-                    format!("{subjects} must not set securityContext.seccompProfile.type to {value:?}")
-                }),
+                pod.forbidden_profiles("seccompProfile", &["RuntimeDefault", "Localhost"]).map(
+                    |(subjects, value)| {
+                        format!("{subjects} must not set securityContext.seccompProfile.type to {value:?}")
+                    },
+                ),
             );
         }
         report("forbidden sysctls", pod.sysctls());
         report(
             "hostProcess",
-            pod.containers_that(|one| flag(one, "/securityContext/windowsOptions/hostProcess") == Some(true))
-                .map(|subjects| {
-                    format!("{subjects} must not set securityContext.windowsOptions.hostProcess=true")
-                }),
+            pod.describe_containers_where(|container| {
+                bool_at(container, "/securityContext/windowsOptions/hostProcess") == Some(true)
+            })
+            .map(|subjects| {
+                format!("{subjects} must not set securityContext.windowsOptions.hostProcess=true")
+            }),
         );
         report("probe or lifecycle host", pod.probe_hosts());
     }
@@ -203,8 +212,8 @@ fn violations(spec: &Value, level: SecurityLevel) -> Vec<String> {
         if pod.linux {
             report(
                 "allowPrivilegeEscalation != false",
-                pod.containers_that(|one| {
-                    flag(one, "/securityContext/allowPrivilegeEscalation") != Some(false)
+                pod.describe_containers_where(|container| {
+                    bool_at(container, "/securityContext/allowPrivilegeEscalation") != Some(false)
                 })
                 .map(|subjects| {
                     format!("{subjects} must set securityContext.allowPrivilegeEscalation=false")
@@ -219,7 +228,7 @@ fn violations(spec: &Value, level: SecurityLevel) -> Vec<String> {
             report("seccompProfile", pod.seccomp_missing());
         }
     }
-    found
+    messages
 }
 
 const BASELINE_CAPABILITIES: [&str; 13] = [
@@ -251,13 +260,13 @@ const SAFE_SYSCTLS: [&str; 10] = [
     "net.ipv4.tcp_syncookies",
 ];
 
-fn flag(value: &Value, pointer: &str) -> Option<bool> {
+fn bool_at(value: &Value, pointer: &str) -> Option<bool> {
     value.pointer(pointer)?.as_bool()
 }
-fn text<'a>(value: &'a Value, pointer: &str) -> Option<&'a str> {
+fn string_at<'a>(value: &'a Value, pointer: &str) -> Option<&'a str> {
     value.pointer(pointer)?.as_str()
 }
-fn name(value: &Value) -> &str {
+fn name_of(value: &Value) -> &str {
     value.get("name").and_then(Value::as_str).unwrap_or_default()
 }
 
@@ -269,14 +278,19 @@ fn quoted(names: &[&str]) -> String {
 fn describe_names(noun: &str, names: &[&str]) -> Option<String> {
     match names {
         [] => None,
-        [one] => Some(format!("{noun} {one:?}")),
-        more => Some(format!("{noun}s {}", quoted(more))),
+        [single] => Some(format!("{noun} {single:?}")),
+        multiple => Some(format!("{noun}s {}", quoted(multiple))),
     }
 }
 
 impl PodSpecView<'_> {
-    fn containers_that(&self, bad: impl Fn(&Value) -> bool) -> Option<String> {
-        let names: Vec<&str> = self.containers.iter().filter(|one| bad(one)).map(|one| name(one)).collect();
+    fn describe_containers_where(&self, violates: impl Fn(&Value) -> bool) -> Option<String> {
+        let names: Vec<&str> = self
+            .containers
+            .iter()
+            .filter(|container| violates(container))
+            .map(|container| name_of(container))
+            .collect();
         describe_names("container", &names)
     }
 
@@ -291,35 +305,35 @@ impl PodSpecView<'_> {
 
     fn forbidden_added_capabilities(&self, allowed: &[&str]) -> (Vec<&str>, Vec<String>) {
         let mut names = Vec::new();
-        let mut bad = std::collections::BTreeSet::new();
+        let mut forbidden = std::collections::BTreeSet::new();
         for container in &self.containers {
             let added = container.pointer("/securityContext/capabilities/add").and_then(Value::as_array);
-            let wrong: Vec<&str> = added
+            let disallowed: Vec<&str> = added
                 .into_iter()
                 .flatten()
                 .filter_map(Value::as_str)
-                .filter(|one| !allowed.contains(one))
+                .filter(|capability| !allowed.contains(capability))
                 .collect();
-            if !wrong.is_empty() {
-                names.push(name(container));
-                bad.extend(wrong.into_iter().map(str::to_owned));
+            if !disallowed.is_empty() {
+                names.push(name_of(container));
+                forbidden.extend(disallowed.into_iter().map(str::to_owned));
             }
         }
-        (names, bad.into_iter().collect())
+        (names, forbidden.into_iter().collect())
     }
 
     fn added_capabilities(&self, allowed: &[&str]) -> Option<String> {
-        let (names, bad) = self.forbidden_added_capabilities(allowed);
-        let bad: Vec<&str> = bad.iter().map(String::as_str).collect();
+        let (names, forbidden) = self.forbidden_added_capabilities(allowed);
+        let forbidden: Vec<&str> = forbidden.iter().map(String::as_str).collect();
         describe_names("container", &names).map(|subjects| {
-            format!("{subjects} must not include {} in securityContext.capabilities.add", quoted(&bad))
+            format!("{subjects} must not include {} in securityContext.capabilities.add", quoted(&forbidden))
         })
     }
 
     fn undropped_capabilities(&self) -> Option<String> {
-        let not_dropped = self.containers_that(|one| {
-            let dropped = one.pointer("/securityContext/capabilities/drop").and_then(Value::as_array);
-            !dropped.into_iter().flatten().any(|one| one == "ALL")
+        let not_dropped = self.describe_containers_where(|item| {
+            let dropped = item.pointer("/securityContext/capabilities/drop").and_then(Value::as_array);
+            !dropped.into_iter().flatten().any(|item| item == "ALL")
         });
         let mut details = Vec::new();
         details.extend(
@@ -334,11 +348,11 @@ impl PodSpecView<'_> {
         self.spec.get("volumes").and_then(Value::as_array).into_iter().flatten()
     }
 
-    fn volumes_of(&self, kinds: &[&str]) -> Option<String> {
+    fn describe_volumes_of_types(&self, kinds: &[&str]) -> Option<String> {
         let names: Vec<&str> = self
             .volumes()
             .filter(|volume| kinds.iter().any(|kind| volume.get(*kind).is_some()))
-            .map(name)
+            .map(name_of)
             .collect();
         describe_names("volume", &names)
     }
@@ -362,7 +376,7 @@ impl PodSpecView<'_> {
             for (kind, _) in
                 members.filter(|(kind, _)| *kind != "name" && !ALLOWED_VOLUME_TYPES.contains(&kind.as_str()))
             {
-                names.push(name(volume));
+                names.push(name_of(volume));
                 kinds.insert(kind.as_str());
             }
         }
@@ -377,12 +391,14 @@ impl PodSpecView<'_> {
         let mut names = Vec::new();
         let mut ports = std::collections::BTreeSet::new();
         for container in &self.containers {
-            let found = container.get("ports").and_then(Value::as_array).into_iter().flatten();
-            let found: Vec<i64> =
-                found.filter_map(|port| port.get("hostPort")?.as_i64()).filter(|port| *port != 0).collect();
-            if !found.is_empty() {
-                names.push(name(container));
-                ports.extend(found);
+            let container_ports = container.get("ports").and_then(Value::as_array).into_iter().flatten();
+            let container_ports: Vec<i64> = container_ports
+                .filter_map(|port| port.get("hostPort")?.as_i64())
+                .filter(|port| *port != 0)
+                .collect();
+            if !container_ports.is_empty() {
+                names.push(name_of(container));
+                ports.extend(container_ports);
             }
         }
         let verb = if names.len() == 1 { "uses" } else { "use" };
@@ -394,60 +410,69 @@ impl PodSpecView<'_> {
 
     /// Returns a description of the pod and containers whose profile type is not in `allowed`, and the first
     /// such type.
-    fn profiles(&self, kind: &str, allowed: &[&str]) -> Option<(String, String)> {
+    fn forbidden_profiles(&self, kind: &str, allowed: &[&str]) -> Option<(String, String)> {
         let pointer = format!("/securityContext/{kind}/type");
-        let wrong =
-            |value: &Value| text(value, &pointer).filter(|one| !allowed.contains(one)).map(str::to_owned);
+        let forbidden_type = |value: &Value| {
+            string_at(value, &pointer).filter(|item| !allowed.contains(item)).map(str::to_owned)
+        };
         let mut setters = Vec::new();
         let mut value = None;
-        if let Some(found) = wrong(self.spec) {
+        if let Some(profile_type) = forbidden_type(self.spec) {
             setters.push("pod".to_owned());
-            value = Some(found);
+            value = Some(profile_type);
         }
-        let names: Vec<&str> =
-            self.containers.iter().filter(|one| wrong(one).is_some()).map(|one| name(one)).collect();
+        let names: Vec<&str> = self
+            .containers
+            .iter()
+            .filter(|item| forbidden_type(item).is_some())
+            .map(|item| name_of(item))
+            .collect();
         setters.extend(describe_names("container", &names));
-        let value = value.or_else(|| self.containers.iter().find_map(|one| wrong(one)))?;
+        let value = value.or_else(|| self.containers.iter().find_map(|item| forbidden_type(item)))?;
         Some((setters.join(" and "), value))
     }
 
     fn selinux(&self) -> Option<String> {
         const TYPES: [&str; 5] =
             ["", "container_engine_t", "container_init_t", "container_kvm_t", "container_t"];
-        let wrong = |value: &Value| {
+        let forbidden_options = |value: &Value| {
             let options = value.pointer("/securityContext/seLinuxOptions")?;
             let get = |name: &str| options.get(name).and_then(Value::as_str).unwrap_or_default();
-            let mut bad = Vec::new();
+            let mut violations = Vec::new();
             if !TYPES.contains(&get("type")) {
-                bad.push(format!("type {:?}", get("type")));
+                violations.push(format!("type {:?}", get("type")));
             }
-            bad.extend(
+            violations.extend(
                 ["user", "role"]
                     .iter()
                     .filter(|name| !get(name).is_empty())
                     .map(|name| format!("{name} may not be set")),
             );
-            (!bad.is_empty()).then(|| bad.join("; "))
+            (!violations.is_empty()).then(|| violations.join("; "))
         };
         let mut setters = Vec::new();
-        let mut data = wrong(self.spec);
-        if data.is_some() {
+        let mut detail = forbidden_options(self.spec);
+        if detail.is_some() {
             setters.push("pod".to_owned());
         }
-        let names: Vec<&str> =
-            self.containers.iter().filter(|one| wrong(one).is_some()).map(|one| name(one)).collect();
+        let names: Vec<&str> = self
+            .containers
+            .iter()
+            .filter(|container| forbidden_options(container).is_some())
+            .map(|container| name_of(container))
+            .collect();
         setters.extend(describe_names("container", &names));
-        data = data.or_else(|| self.containers.iter().find_map(|one| wrong(one)));
-        data.map(|data| {
-            format!("{} set forbidden securityContext.seLinuxOptions: {data}", setters.join(" and "))
+        detail = detail.or_else(|| self.containers.iter().find_map(|container| forbidden_options(container)));
+        detail.map(|detail| {
+            format!("{} set forbidden securityContext.seLinuxOptions: {detail}", setters.join(" and "))
         })
     }
 
     fn sysctls(&self) -> Option<String> {
-        let all =
+        let sysctls =
             self.spec.pointer("/securityContext/sysctls").and_then(Value::as_array).into_iter().flatten();
-        let bad: Vec<&str> = all.map(name).filter(|name| !SAFE_SYSCTLS.contains(name)).collect();
-        (!bad.is_empty()).then(|| bad.join(", "))
+        let forbidden: Vec<&str> = sysctls.map(name_of).filter(|name| !SAFE_SYSCTLS.contains(name)).collect();
+        (!forbidden.is_empty()).then(|| forbidden.join(", "))
     }
 
     fn probe_hosts(&self) -> Option<String> {
@@ -461,15 +486,15 @@ impl PodSpecView<'_> {
                 "/lifecycle/postStart",
                 "/lifecycle/preStop",
             ];
-            let found: Vec<&str> = handlers
+            let container_hosts: Vec<&str> = handlers
                 .iter()
-                .flat_map(|at| ["httpGet", "tcpSocket"].map(|kind| format!("{at}/{kind}/host")))
-                .filter_map(|pointer| text(container, &pointer))
+                .flat_map(|handler| ["httpGet", "tcpSocket"].map(|kind| format!("{handler}/{kind}/host")))
+                .filter_map(|pointer| string_at(container, &pointer))
                 .filter(|host| !host.is_empty())
                 .collect();
-            if !found.is_empty() {
-                names.push(name(container));
-                hosts.extend(found);
+            if !container_hosts.is_empty() {
+                names.push(name_of(container));
+                hosts.extend(container_hosts);
             }
         }
         let verb = if names.len() == 1 { "uses" } else { "use" };
@@ -480,13 +505,13 @@ impl PodSpecView<'_> {
     }
 
     fn run_as_non_root(&self) -> Option<String> {
-        let non_root = |value: &Value| flag(value, "/securityContext/runAsNonRoot");
+        let non_root = |value: &Value| bool_at(value, "/securityContext/runAsNonRoot");
         let pod = non_root(self.spec);
         let mut setters = Vec::new();
         if pod == Some(false) {
             setters.push("pod".to_owned());
         }
-        setters.extend(self.containers_that(|one| non_root(one) == Some(false)));
+        setters.extend(self.describe_containers_where(|container| non_root(container) == Some(false)));
         if !setters.is_empty() {
             return Some(format!(
                 "{} must not set securityContext.runAsNonRoot=false",
@@ -496,29 +521,31 @@ impl PodSpecView<'_> {
         if pod == Some(true) {
             return None;
         }
-        self.containers_that(|one| non_root(one).is_none())
+        self.describe_containers_where(|container| non_root(container).is_none())
             .map(|subjects| format!("pod or {subjects} must set securityContext.runAsNonRoot=true"))
     }
 
     fn run_as_user_zero(&self) -> Option<String> {
-        let zero =
+        let runs_as_root =
             |value: &Value| value.pointer("/securityContext/runAsUser").and_then(Value::as_i64) == Some(0);
         let mut setters = Vec::new();
-        if zero(self.spec) {
+        if runs_as_root(self.spec) {
             setters.push("pod".to_owned());
         }
-        setters.extend(self.containers_that(zero));
+        setters.extend(self.describe_containers_where(runs_as_root));
         (!setters.is_empty()).then(|| format!("{} must not set runAsUser=0", setters.join(" and ")))
     }
 
     fn seccomp_missing(&self) -> Option<String> {
-        if let Some((subjects, value)) = self.profiles("seccompProfile", &["RuntimeDefault", "Localhost"]) {
+        if let Some((subjects, value)) =
+            self.forbidden_profiles("seccompProfile", &["RuntimeDefault", "Localhost"])
+        {
             return Some(format!("{subjects} must not set securityContext.seccompProfile.type to {value:?}"));
         }
-        if text(self.spec, "/securityContext/seccompProfile/type").is_some() {
+        if string_at(self.spec, "/securityContext/seccompProfile/type").is_some() {
             return None;
         }
-        self.containers_that(|one| text(one, "/securityContext/seccompProfile/type").is_none()).map(|subjects| {
+        self.describe_containers_where(|container| string_at(container, "/securityContext/seccompProfile/type").is_none()).map(|subjects| {
             format!("pod or {subjects} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"")
         })
     }
@@ -534,13 +561,13 @@ mod tests {
         let restricted = json!({"securityContext": {"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}},
             "containers": [{"name": "c", "securityContext": {"allowPrivilegeEscalation": false,
                 "capabilities": {"drop": ["ALL"]}}}]});
-        let plain = json!({"containers": [{"name": "c"}]});
+        let minimal = json!({"containers": [{"name": "c"}]});
         let none: Vec<&str> = Vec::new();
         for (spec, level, expected) in [
             (&restricted, SecurityLevel::Restricted, none.clone()),
-            (&plain, SecurityLevel::Baseline, none.clone()),
+            (&minimal, SecurityLevel::Baseline, none.clone()),
             (
-                &plain,
+                &minimal,
                 SecurityLevel::Restricted,
                 vec![
                     "allowPrivilegeEscalation != false (container \"c\" must set securityContext.allowPrivilegeEscalation=false)",

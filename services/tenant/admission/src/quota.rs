@@ -77,7 +77,7 @@ fn charge(
     let hard = amounts("spec.hard");
     let name = &quota.header.name;
     if group_resource == "pods" && attributes.operation == AdmissionOperation::Create {
-        must_specify(attributes, name, &hard, new)?;
+        check_required_resources(attributes, name, &hard, new)?;
     }
     let requested: ResourceList = increase
         .iter()
@@ -87,15 +87,15 @@ fn charge(
     if requested.is_empty() {
         return Ok(None);
     }
-    let known = quota.field("status.hard");
+    let status_hard = quota.field("status.hard");
     let used = amounts("status.used");
-    if known.is_none() {
+    if status_hard.is_none() {
         let names: Vec<&str> = requested.keys().map(String::as_str).collect();
         return Err(
             attributes.forbidden(format!("status unknown for quota: {name}, resources: {}", names.join(",")))
         );
     }
-    let over: Vec<&String> = requested
+    let exceeded: Vec<&String> = requested
         .iter()
         .filter(|(name, amount)| {
             let used = used.get(*name).copied().unwrap_or(Quantity::ZERO);
@@ -103,18 +103,18 @@ fn charge(
         })
         .map(|(name, _)| name)
         .collect();
-    if !over.is_empty() {
-        let show = |amounts: &ResourceList| {
-            let entries = over
+    if !exceeded.is_empty() {
+        let format_amounts = |amounts: &ResourceList| {
+            let entries = exceeded
                 .iter()
                 .map(|name| format!("{name}={}", amounts.get(*name).copied().unwrap_or(Quantity::ZERO)));
             entries.collect::<Vec<_>>().join(",")
         };
         return Err(attributes.forbidden(format!(
             "exceeded quota: {name}, requested: {}, used: {}, limited: {}",
-            show(&requested),
-            show(&used),
-            show(&hard)
+            format_amounts(&requested),
+            format_amounts(&used),
+            format_amounts(&hard)
         )));
     }
     if attributes.dry_run {
@@ -123,13 +123,13 @@ fn charge(
     let mut document = quota.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
     document.set("apiVersion", "v1");
     document.set("kind", "ResourceQuota");
-    let mut now: Map<String, Value> =
+    let mut new_used: Map<String, Value> =
         document.get("status.used").and_then(Value::as_object).cloned().unwrap_or_default();
     for (name, amount) in &requested {
         let used = used.get(name).copied().unwrap_or(Quantity::ZERO);
-        now.insert(name.clone(), used.plus(*amount).to_string().into());
+        new_used.insert(name.clone(), used.plus(*amount).to_string().into());
     }
-    document.set("status.used", now);
+    document.set("status.used", new_used);
     Ok(Some(SideWrite {
         gvr: QUOTAS,
         namespace: Some(attributes.namespace.to_owned()),
@@ -148,43 +148,47 @@ pub fn quota_usage(spec: &Value, gvr: &Gvr, object: &Document) -> BTreeMap<Strin
     if !in_scope(spec, object, &gvr.group_resource()) {
         return ResourceList::new();
     }
-    let mut all = object_usage(gvr, object);
-    all.retain(|name, _| spec["hard"].get(name).is_some());
-    all
+    let mut usage = object_usage(gvr, object);
+    usage.retain(|name, _| spec["hard"].get(name).is_some());
+    usage
 }
 
 /// Returns the usage of one object, keyed by quota resource name.
 fn object_usage(gvr: &Gvr, object: &Document) -> ResourceList {
     let one = Quantity::whole(1);
-    let mut all = ResourceList::new();
+    let mut usage = ResourceList::new();
     let generic = if gvr.group.is_empty() {
         format!("count/{}", gvr.resource)
     } else {
         format!("count/{}.{}", gvr.resource, gvr.group)
     };
-    all.insert(generic, one);
+    usage.insert(generic, one);
     if !gvr.group.is_empty() {
-        return all;
+        return usage;
     }
     match &*gvr.resource {
-        "pods" => add_pod_usage(object, &mut all),
+        "pods" => add_pod_usage(object, &mut usage),
         "services" => {
-            all.insert("services".to_owned(), one);
+            usage.insert("services".to_owned(), one);
             let ports =
                 Quantity::whole(i64::try_from(object.get_array("spec.ports").len()).unwrap_or(i64::MAX));
             match object.get_str("spec.type") {
                 Some("NodePort") => {
-                    all.insert("services.nodeports".to_owned(), ports);
+                    usage.insert("services.nodeports".to_owned(), ports);
                 }
                 Some("LoadBalancer") => {
-                    all.insert("services.loadbalancers".to_owned(), one);
+                    usage.insert("services.loadbalancers".to_owned(), one);
                     if object.get("spec.allocateLoadBalancerNodePorts") != Some(&Value::Bool(false)) {
-                        all.insert("services.nodeports".to_owned(), ports);
+                        usage.insert("services.nodeports".to_owned(), ports);
                     } else {
                         let ports = object.get_array("spec.ports").iter();
-                        let chosen = ports.map(|port| i64::from(port["nodePort"].as_i64() > Some(0))).sum();
-                        if chosen > 0 {
-                            all.insert("services.nodeports".to_owned(), Quantity::whole(chosen));
+                        let explicit_node_ports =
+                            ports.map(|port| i64::from(port["nodePort"].as_i64() > Some(0))).sum();
+                        if explicit_node_ports > 0 {
+                            usage.insert(
+                                "services.nodeports".to_owned(),
+                                Quantity::whole(explicit_node_ports),
+                            );
                         }
                     }
                 }
@@ -192,59 +196,59 @@ fn object_usage(gvr: &Gvr, object: &Document) -> ResourceList {
             }
         }
         "persistentvolumeclaims" => {
-            all.insert("persistentvolumeclaims".to_owned(), one);
+            usage.insert("persistentvolumeclaims".to_owned(), one);
             let size =
                 object.get("spec.resources.requests.storage").and_then(|size| Quantity::from_json(size).ok());
             let class = object.get_str("spec.storageClassName").unwrap_or_default();
-            let of_class = |rest: &str| format!("{class}.storageclass.storage.k8s.io/{rest}");
+            let class_resource = |rest: &str| format!("{class}.storageclass.storage.k8s.io/{rest}");
             if !class.is_empty() {
-                all.insert(of_class("persistentvolumeclaims"), one);
+                usage.insert(class_resource("persistentvolumeclaims"), one);
             }
             if let Some(size) = size {
-                all.insert("requests.storage".to_owned(), size);
+                usage.insert("requests.storage".to_owned(), size);
                 if !class.is_empty() {
-                    all.insert(of_class("requests.storage"), size);
+                    usage.insert(class_resource("requests.storage"), size);
                 }
             }
         }
         name @ ("configmaps" | "secrets" | "resourcequotas" | "replicationcontrollers") => {
-            all.insert(name.to_owned(), one);
+            usage.insert(name.to_owned(), one);
         }
         _ => {}
     }
-    all
+    usage
 }
 
-fn add_pod_usage(pod: &Document, all: &mut ResourceList) {
+fn add_pod_usage(pod: &Document, usage: &mut ResourceList) {
     // A terminated pod counts as an object but uses no compute resources.
     if matches!(pod.get_str("status.phase"), Some("Succeeded" | "Failed")) {
         return;
     }
-    all.insert("pods".to_owned(), Quantity::whole(1));
+    usage.insert("pods".to_owned(), Quantity::whole(1));
     for (name, amount) in PodView::from(pod).requests() {
         match &*name {
             "cpu" | "memory" | "ephemeral-storage" => {
-                all.insert(name.clone(), amount);
-                all.insert(format!("requests.{name}"), amount);
+                usage.insert(name.clone(), amount);
+                usage.insert(format!("requests.{name}"), amount);
             }
             _ if name.starts_with("hugepages-") => {
-                all.insert(name.clone(), amount);
-                all.insert(format!("requests.{name}"), amount);
+                usage.insert(name.clone(), amount);
+                usage.insert(format!("requests.{name}"), amount);
             }
             _ => {
-                all.insert(format!("requests.{name}"), amount);
+                usage.insert(format!("requests.{name}"), amount);
             }
         }
     }
     for (name, amount) in PodView::from(pod).limits() {
         if matches!(&*name, "cpu" | "memory" | "ephemeral-storage") {
-            all.insert(format!("limits.{name}"), amount);
+            usage.insert(format!("limits.{name}"), amount);
         }
     }
 }
 
 /// If a quota limits CPU or memory, every container must specify the corresponding request or limit.
-fn must_specify(
+fn check_required_resources(
     attributes: &AdmissionAttributes<'_>,
     quota: &str,
     hard: &ResourceList,
@@ -272,11 +276,11 @@ fn must_specify(
     if missing.is_empty() || pod.get("spec.resources").is_some() {
         return Ok(());
     }
-    let all: Vec<String> = missing
+    let descriptions: Vec<String> = missing
         .into_iter()
         .map(|(name, containers)| format!("{name} for: {}", containers.join(",")))
         .collect();
-    Err(attributes.forbidden(format!("failed quota: {quota}: must specify {}", all.join("; "))))
+    Err(attributes.forbidden(format!("failed quota: {quota}: must specify {}", descriptions.join("; "))))
 }
 
 /// Returns true if the object matches all of the quota's scopes. `VolumeAttributesClass` applies to claims;
@@ -290,9 +294,9 @@ fn in_scope(spec: &Value, new: &Document, group_resource: &str) -> bool {
         .filter_map(Value::as_str)
         .map(|scope| scope_matches(scope, "Exists", &[], new, group_resource));
     let selector = spec.pointer("/scopeSelector/matchExpressions");
-    let selected = selector.into_iter().filter_map(Value::as_array).flatten().map(|one| {
-        let text = |name: &str| one.get(name).and_then(Value::as_str).unwrap_or_default();
-        let values: Vec<&str> = one
+    let selected = selector.into_iter().filter_map(Value::as_array).flatten().map(|expression| {
+        let text = |name: &str| expression.get(name).and_then(Value::as_str).unwrap_or_default();
+        let values: Vec<&str> = expression
             .get("values")
             .and_then(Value::as_array)
             .into_iter()
@@ -301,7 +305,7 @@ fn in_scope(spec: &Value, new: &Document, group_resource: &str) -> bool {
             .collect();
         scope_matches(text("scopeName"), text("operator"), &values, new, group_resource)
     });
-    simple.chain(selected).all(|fits| fits)
+    simple.chain(selected).all(|is_match| is_match)
 }
 
 fn scope_matches(scope: &str, operator: &str, values: &[&str], new: &Document, group_resource: &str) -> bool {

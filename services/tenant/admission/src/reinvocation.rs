@@ -36,14 +36,14 @@ struct PluginState {
     /// The object after the plug-in last ran.
     output: Option<Document>,
     /// The IDs that were called and must be called again if the object changes.
-    called: HashSet<String>,
+    reinvocable: HashSet<String>,
     /// The IDs to call in the second pass.
     due: HashSet<String>,
 }
 
 impl ReinvocationContext {
     /// Starts the second pass and returns true if one is needed and has not run yet.
-    pub(crate) fn begin_second(&self) -> bool {
+    pub(crate) fn begin_second_pass(&self) -> bool {
         let mut state = self.0.lock();
         if state.is_second_pass || !state.needs_second_pass {
             return false;
@@ -51,7 +51,7 @@ impl ReinvocationContext {
         state.is_second_pass = true;
         true
     }
-    pub(crate) fn is_second(&self) -> bool {
+    pub(crate) fn is_second_pass(&self) -> bool {
         self.0.lock().is_second_pass
     }
 
@@ -66,7 +66,7 @@ impl ReinvocationContext {
         }
     }
     /// Returns true if `id` must be skipped. In the second pass, only due IDs are called.
-    pub(crate) fn skips(&self, plugin: MutatingPlugin, id: &str) -> bool {
+    pub(crate) fn should_skip(&self, plugin: MutatingPlugin, id: &str) -> bool {
         let mut state = self.0.lock();
         state.is_second_pass && !state.plugin_mut(plugin).due.contains(id)
     }
@@ -77,14 +77,14 @@ impl ReinvocationContext {
         state.needs_second_pass = true;
     }
     pub(crate) fn mark_reinvocable(&self, plugin: MutatingPlugin, id: &str) {
-        self.0.lock().plugin_mut(plugin).called.insert(id.to_owned());
+        self.0.lock().plugin_mut(plugin).reinvocable.insert(id.to_owned());
     }
     /// Call after a plug-in has run.
     pub(crate) fn leave(&self, plugin: MutatingPlugin, object: Option<&Document>) {
         let mut state = self.0.lock();
         let plugin_state = state.plugin_mut(plugin);
         // The output is needed only if something may be reinvoked.
-        if !plugin_state.called.is_empty() || !plugin_state.due.is_empty() {
+        if !plugin_state.reinvocable.is_empty() || !plugin_state.due.is_empty() {
             plugin_state.output = object.cloned();
         }
     }
@@ -101,7 +101,7 @@ impl ReinvocationState {
 
 impl PluginState {
     fn mark_all_due(&mut self) {
-        self.due.extend(self.called.drain());
+        self.due.extend(self.reinvocable.drain());
     }
 }
 
@@ -117,39 +117,39 @@ mod tests {
 
     #[test]
     fn reinvokes_only_webhooks_that_saw_an_older_object() {
-        let all = ReinvocationContext::default();
+        let context = ReinvocationContext::default();
         // First pass: a and then b change the object, and both allow reinvocation.
-        all.enter(MutatingPlugin::Webhooks, Some(&object(0)));
-        all.record_change(MutatingPlugin::Webhooks);
-        all.mark_reinvocable(MutatingPlugin::Webhooks, "a");
-        all.record_change(MutatingPlugin::Webhooks);
-        all.mark_reinvocable(MutatingPlugin::Webhooks, "b");
-        all.leave(MutatingPlugin::Webhooks, Some(&object(2)));
-        assert!(all.begin_second() && all.is_second());
+        context.enter(MutatingPlugin::Webhooks, Some(&object(0)));
+        context.record_change(MutatingPlugin::Webhooks);
+        context.mark_reinvocable(MutatingPlugin::Webhooks, "a");
+        context.record_change(MutatingPlugin::Webhooks);
+        context.mark_reinvocable(MutatingPlugin::Webhooks, "b");
+        context.leave(MutatingPlugin::Webhooks, Some(&object(2)));
+        assert!(context.begin_second_pass() && context.is_second_pass());
         // The object did not change between the passes, so b has already seen its final state.
-        all.enter(MutatingPlugin::Webhooks, Some(&object(2)));
-        assert!(!all.skips(MutatingPlugin::Webhooks, "a"));
-        assert!(all.skips(MutatingPlugin::Webhooks, "b"));
-        assert!(all.skips(MutatingPlugin::Webhooks, "never called"));
-        assert!(!all.begin_second(), "there is no third round");
+        context.enter(MutatingPlugin::Webhooks, Some(&object(2)));
+        assert!(!context.should_skip(MutatingPlugin::Webhooks, "a"));
+        assert!(context.should_skip(MutatingPlugin::Webhooks, "b"));
+        assert!(context.should_skip(MutatingPlugin::Webhooks, "never called"));
+        assert!(!context.begin_second_pass(), "there is no third round");
     }
 
     #[test]
     fn a_change_by_others_makes_all_due() {
-        let all = ReinvocationContext::default();
-        all.record_change(MutatingPlugin::Webhooks);
-        all.mark_reinvocable(MutatingPlugin::Webhooks, "a");
-        all.leave(MutatingPlugin::Webhooks, Some(&object(1)));
-        assert!(all.begin_second());
-        all.enter(MutatingPlugin::Webhooks, Some(&object(9)));
-        assert!(!all.skips(MutatingPlugin::Webhooks, "a"));
+        let context = ReinvocationContext::default();
+        context.record_change(MutatingPlugin::Webhooks);
+        context.mark_reinvocable(MutatingPlugin::Webhooks, "a");
+        context.leave(MutatingPlugin::Webhooks, Some(&object(1)));
+        assert!(context.begin_second_pass());
+        context.enter(MutatingPlugin::Webhooks, Some(&object(9)));
+        assert!(!context.should_skip(MutatingPlugin::Webhooks, "a"));
     }
 
     #[test]
     fn without_a_change_there_is_one_round() {
-        let all = ReinvocationContext::default();
-        all.mark_reinvocable(MutatingPlugin::Webhooks, "a");
-        assert!(!all.begin_second());
-        assert!(!all.skips(MutatingPlugin::Webhooks, "b"), "the first pass skips nothing");
+        let context = ReinvocationContext::default();
+        context.mark_reinvocable(MutatingPlugin::Webhooks, "a");
+        assert!(!context.begin_second_pass());
+        assert!(!context.should_skip(MutatingPlugin::Webhooks, "b"), "the first pass skips nothing");
     }
 }

@@ -40,33 +40,33 @@ impl AdmissionPlugin for PodResizeValidator {
             let cause = StatusCause { reason: reason.to_owned(), ..StatusCause::default() };
             Err(attributes.forbidden(message).with_cause(cause))
         };
-        if let Some(system) = node.header.labels.get(OS_LABEL)
-            && system != "linux"
+        if let Some(os) = node.header.labels.get(OS_LABEL)
+            && os != "linux"
         {
-            let message = format!("pod resize is only supported on linux nodes, node {name:?} is {system:?}");
+            let message = format!("pod resize is only supported on linux nodes, node {name:?} is {os:?}");
             return reject(message, "UnsupportedPlatform");
         }
         let allocatable = resources::amounts(node.field("status.allocatable").as_ref());
         let requested = PodView::from(pod).requests();
-        let amount = |of: &resources::ResourceList, resource: &str| {
-            of.get(resource).copied().unwrap_or(Quantity::ZERO)
+        let amount = |list: &resources::ResourceList, resource: &str| {
+            list.get(resource).copied().unwrap_or(Quantity::ZERO)
         };
         let (cpu, memory) = (
             (amount(&requested, "cpu"), amount(&allocatable, "cpu")),
             (amount(&requested, "memory"), amount(&allocatable, "memory")),
         );
-        let mut short = Vec::new();
+        let mut insufficient = Vec::new();
         if cpu.0 > cpu.1 {
-            short.push(format!("cpu, requested: {}, allocatable: {}", cpu.0.milli(), cpu.1.milli()));
+            insufficient.push(format!("cpu, requested: {}, allocatable: {}", cpu.0.milli(), cpu.1.milli()));
         }
         if memory.0 > memory.1 {
             let (requested, allocatable) = (memory.0.value(), memory.1.value());
-            short.push(format!("memory, requested: {requested}, allocatable: {allocatable}"));
+            insufficient.push(format!("memory, requested: {requested}, allocatable: {allocatable}"));
         }
-        if short.is_empty() {
+        if insufficient.is_empty() {
             return Ok(Vec::new());
         }
-        let message = format!("node didn't have enough allocatable resources: {}", short.join("; "));
+        let message = format!("node didn't have enough allocatable resources: {}", insufficient.join("; "));
         reject(message, "NodeCapacity")
     }
 }
@@ -145,8 +145,9 @@ mod tests {
         }
         // An update that leaves the spec unchanged is not a resize.
         let request = request(&cluster, AdmissionOperation::Update, "v1/pods", "resize", "d", "p");
-        let same = pod("small", "9", "9Gi");
-        let result = PodResizeValidator.validate(&request.attributes(), Some(&same), Some(&same)).await;
+        let unchanged = pod("small", "9", "9Gi");
+        let result =
+            PodResizeValidator.validate(&request.attributes(), Some(&unchanged), Some(&unchanged)).await;
         assert!(result.is_ok(), "unchanged");
     }
 }

@@ -17,9 +17,9 @@ use crate::chain::AdmissionPlugin;
 pub(crate) struct ServiceAccount;
 
 const ACCOUNTS: Gvr = Gvr::core("serviceaccounts");
-const DEFAULT: &str = "default";
+const DEFAULT_ACCOUNT: &str = "default";
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-const MIRROR: &str = "kubernetes.io/config.mirror";
+const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 /// As upstream, 3607 seconds instead of one hour. The odd value distinguishes injected tokens from explicitly
 /// requested ones.
 const TOKEN_SECONDS: i64 = 3607;
@@ -41,18 +41,18 @@ impl AdmissionPlugin for ServiceAccount {
         }) else {
             return Ok(());
         };
-        if pod.annotation(MIRROR).is_some() {
+        if pod.annotation(MIRROR_ANNOTATION).is_some() {
             return Ok(());
         }
         if pod.get_str("spec.serviceAccountName").is_none_or(str::is_empty) {
-            pod.set("spec.serviceAccountName", DEFAULT);
+            pod.set("spec.serviceAccountName", DEFAULT_ACCOUNT);
         }
-        let name = pod.get_str("spec.serviceAccountName").unwrap_or(DEFAULT).to_owned();
+        let name = pod.get_str("spec.serviceAccountName").unwrap_or(DEFAULT_ACCOUNT).to_owned();
         pod.set("spec.serviceAccount", name.as_str());
-        let account = account(attributes, &name).await?;
+        let account = find_account(attributes, &name).await?;
         let default_true = |object: Option<bool>| object.unwrap_or(true);
         let mounts = match pod.get("spec.automountServiceAccountToken").and_then(Value::as_bool) {
-            Some(own) => own,
+            Some(automount) => automount,
             None => {
                 default_true(account.field("automountServiceAccountToken").and_then(|value| value.as_bool()))
             }
@@ -80,7 +80,7 @@ impl AdmissionPlugin for ServiceAccount {
         }) else {
             return Ok(Vec::new());
         };
-        if pod.annotation(MIRROR).is_some() {
+        if pod.annotation(MIRROR_ANNOTATION).is_some() {
             if pod.get_str("spec.serviceAccountName").is_some_and(|name| !name.is_empty()) {
                 return Err(attributes.forbidden("a mirror pod may not reference service accounts"));
             }
@@ -99,14 +99,14 @@ impl AdmissionPlugin for ServiceAccount {
     }
 }
 
-async fn account(attributes: &AdmissionAttributes<'_>, name: &str) -> Result<Arc<Object>, Status> {
-    let tries = if name == DEFAULT { MAX_LOOKUP_ATTEMPTS } else { 1 };
+async fn find_account(attributes: &AdmissionAttributes<'_>, name: &str) -> Result<Arc<Object>, Status> {
+    let tries = if name == DEFAULT_ACCOUNT { MAX_LOOKUP_ATTEMPTS } else { 1 };
     for attempt in 0..tries {
         if attempt > 0 {
             tokio::time::sleep(LOOKUP_RETRY_INTERVAL).await;
         }
-        if let Some(found) = attributes.lookup.get(&ACCOUNTS, Some(attributes.namespace), name) {
-            return Ok(found);
+        if let Some(service_account) = attributes.lookup.get(&ACCOUNTS, Some(attributes.namespace), name) {
+            return Ok(service_account);
         }
     }
     Err(attributes.forbidden(format!(
@@ -117,11 +117,11 @@ async fn account(attributes: &AdmissionAttributes<'_>, name: &str) -> Result<Arc
 
 /// Adds the token volume, and mounts it in every container that has no mount at that path.
 fn mount_token(pod: &mut Document) {
-    let present = pod.get_array("spec.volumes").iter().find_map(|volume| {
+    let existing_volume = pod.get_array("spec.volumes").iter().find_map(|volume| {
         let name = volume.get("name")?.as_str()?;
         name.starts_with("kube-api-access-").then(|| name.to_owned())
     });
-    let name = present.clone().unwrap_or_else(|| format!("kube-api-access-{}", suffix()));
+    let name = existing_volume.clone().unwrap_or_else(|| format!("kube-api-access-{}", random_suffix()));
     let mount = json!({"name": name, "readOnly": true, "mountPath": MOUNT_PATH});
     let mut mounted = false;
     for list in ["spec.containers", "spec.initContainers"] {
@@ -129,13 +129,13 @@ fn mount_token(pod: &mut Document) {
         for container in containers.iter_mut().filter_map(Value::as_object_mut) {
             let mounts = container.entry("volumeMounts").or_insert_with(|| json!([]));
             let Value::Array(mounts) = mounts else { continue };
-            if !mounts.iter().any(|one| one["mountPath"] == MOUNT_PATH) {
+            if !mounts.iter().any(|existing| existing["mountPath"] == MOUNT_PATH) {
                 mounts.push(mount.clone());
                 mounted = true;
             }
         }
     }
-    if !mounted || present.is_some() {
+    if !mounted || existing_volume.is_some() {
         return;
     }
     let volume = json!({"name": name, "projected": {"defaultMode": 0o644, "sources": [
@@ -149,7 +149,7 @@ fn mount_token(pod: &mut Document) {
     }
 }
 
-fn suffix() -> String {
+fn random_suffix() -> String {
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     let mut rng = rand::rng();
     (0..5).map(|_| ALPHABET[rng.random_range(0..ALPHABET.len())] as char).collect()

@@ -37,7 +37,7 @@ impl AdmissionPlugin for StorageObjectInUseProtection {
         let Some(object) = object else { return Ok(()) };
         let finalizers = object.metadata_mut().entry("finalizers").or_insert_with(|| json!([]));
         if let Value::Array(finalizers) = finalizers
-            && !finalizers.iter().any(|one| one == finalizer)
+            && !finalizers.iter().any(|existing| existing == finalizer)
         {
             finalizers.push(finalizer.into());
         }
@@ -60,13 +60,13 @@ impl AdmissionPlugin for DefaultStorageClass {
         object: Option<&mut Document>,
         _old: Option<&Document>,
     ) -> Result<(), Status> {
-        let fits = attributes.is_resource("", "persistentvolumeclaims")
+        let applies = attributes.is_resource("", "persistentvolumeclaims")
             && attributes.operation == AdmissionOperation::Create;
-        let Some(claim) = object.filter(|_| fits) else { return Ok(()) };
+        let Some(claim) = object.filter(|_| applies) else { return Ok(()) };
         // An empty class name is an explicit choice: it disables dynamic provisioning.
-        let chosen = claim.get("spec.storageClassName").is_some()
+        let has_class = claim.get("spec.storageClassName").is_some()
             || claim.annotation("volume.beta.kubernetes.io/storage-class").is_some();
-        if chosen {
+        if has_class {
             return Ok(());
         }
         let classes = attributes.lookup.list(&CLASSES, None);
@@ -95,9 +95,9 @@ impl AdmissionPlugin for PersistentVolumeClaimResize {
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
-        let fits = attributes.is_resource("", "persistentvolumeclaims")
+        let applies = attributes.is_resource("", "persistentvolumeclaims")
             && attributes.operation == AdmissionOperation::Update;
-        let (Some(new), Some(old)) = (object.filter(|_| fits), old) else { return Ok(Vec::new()) };
+        let (Some(new), Some(old)) = (object.filter(|_| applies), old) else { return Ok(Vec::new()) };
         let size = |claim: &Document| {
             claim.get("spec.resources.requests.storage").and_then(|size| Quantity::from_json(size).ok())
         };
@@ -109,8 +109,8 @@ impl AdmissionPlugin for PersistentVolumeClaimResize {
             return Err(attributes.forbidden("Only bound persistent volume claims can be expanded"));
         }
         let class = class_of(new);
-        let same = !class.is_empty() && class == class_of(old);
-        let class = same.then(|| attributes.lookup.get(&CLASSES, None, class)).flatten();
+        let is_same_class = !class.is_empty() && class == class_of(old);
+        let class = is_same_class.then(|| attributes.lookup.get(&CLASSES, None, class)).flatten();
         if class.and_then(|class| class.field("allowVolumeExpansion")) != Some(Value::Bool(true)) {
             return Err(attributes.forbidden(
                 "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize",

@@ -33,11 +33,11 @@ pub(crate) fn gvr(text: &str) -> Gvr {
 }
 
 impl FakeCluster {
-    pub(crate) fn put(&mut self, of: &str, value: Value) {
+    pub(crate) fn put(&mut self, resource: &str, value: Value) {
         self.revision += 1;
         let mut document = Document::from_value(value).expect("an object");
         document.set("metadata.resourceVersion", self.revision.to_string());
-        let key = (of.to_owned(), document.namespace().to_owned(), document.name().to_owned());
+        let key = (resource.to_owned(), document.namespace().to_owned(), document.name().to_owned());
         self.objects.insert(key, Arc::new(Object::from_document(&document).expect("storable")));
     }
 }
@@ -56,14 +56,16 @@ impl Authorizer for AllowAnn {
 
 #[async_trait]
 impl ClusterLookup for FakeCluster {
-    fn get(&self, of: &Gvr, namespace: Option<&str>, name: &str) -> Option<Arc<Object>> {
-        let key = (of.to_string(), namespace.unwrap_or_default().to_owned(), name.to_owned());
+    fn get(&self, resource: &Gvr, namespace: Option<&str>, name: &str) -> Option<Arc<Object>> {
+        let key = (resource.to_string(), namespace.unwrap_or_default().to_owned(), name.to_owned());
         self.objects.get(&key).cloned()
     }
-    fn list(&self, of: &Gvr, namespace: Option<&str>) -> Vec<Arc<Object>> {
-        let of = of.to_string();
-        let fits = |key: &(String, String, String)| key.0 == of && namespace.is_none_or(|one| one == key.1);
-        self.objects.iter().filter(|(key, _)| fits(key)).map(|(_, object)| object.clone()).collect()
+    fn list(&self, resource: &Gvr, namespace: Option<&str>) -> Vec<Arc<Object>> {
+        let resource = resource.to_string();
+        let is_match = |key: &(String, String, String)| {
+            key.0 == resource && namespace.is_none_or(|expected| expected == key.1)
+        };
+        self.objects.iter().filter(|(key, _)| is_match(key)).map(|(_, object)| object.clone()).collect()
     }
     fn resource_of(&self, kind: &Gvk) -> Option<(Gvr, bool)> {
         kinds().by_kind(kind).map(|resource| (resource.gvr.clone(), resource.namespaced))
@@ -77,23 +79,23 @@ impl ClusterLookup for FakeCluster {
     fn now(&self) -> Timestamp {
         Timestamp::UNIX_EPOCH
     }
-    fn equivalents(&self, of: &Gvr) -> Vec<(Gvr, Gvk)> {
-        let Some(resource) = kinds().resource(of) else { return Vec::new() };
-        let same = kinds().resources().iter().filter(|one| one.collection == resource.collection);
-        same.map(|one| (one.gvr.clone(), one.gvk.clone())).collect()
+    fn equivalents(&self, requested: &Gvr) -> Vec<(Gvr, Gvk)> {
+        let Some(resource) = kinds().resource(requested) else { return Vec::new() };
+        let equivalent = kinds().resources().iter().filter(|other| other.collection == resource.collection);
+        equivalent.map(|other| (other.gvr.clone(), other.gvk.clone())).collect()
     }
-    async fn to_version(&self, mut document: Document, to: &Gvk) -> Result<Document, Status> {
-        document.set("apiVersion", to.api_version());
+    async fn to_version(&self, mut document: Document, target: &Gvk) -> Result<Document, Status> {
+        document.set("apiVersion", target.api_version());
         Ok(document)
     }
-    fn normalize(&self, of: &Gvr, document: &mut Document) -> Result<(), Status> {
-        if let Some(resource) = kinds().resource(of) {
+    fn normalize(&self, requested: &Gvr, document: &mut Document) -> Result<(), Status> {
+        if let Some(resource) = kinds().resource(requested) {
             defaults::apply(resource.message, document);
         }
         Ok(())
     }
-    fn merge(&self, of: &Gvr, live: &Document, config: &Document) -> Result<Document, String> {
-        let resource = kinds().resource(of).ok_or("unknown")?;
+    fn merge(&self, requested: &Gvr, live: &Document, config: &Document) -> Result<Document, String> {
+        let resource = kinds().resource(requested).ok_or("unknown")?;
         api_patch::merge(resource.message, None, live, config).map_err(|cause| cause.to_string())
     }
 }
@@ -117,12 +119,12 @@ pub(crate) struct TestRequest<'a> {
 pub(crate) fn request<'a>(
     lookup: &'a FakeCluster,
     operation: AdmissionOperation,
-    of: &str,
+    resource_path: &str,
     subresource: &str,
     namespace: &str,
     name: &str,
 ) -> TestRequest<'a> {
-    let gvr = gvr(of);
+    let gvr = gvr(resource_path);
     let gvk =
         kinds().resource(&gvr).map_or_else(|| Gvk::new("", "v1", "Unknown"), |resource| resource.gvk.clone());
     TestRequest {

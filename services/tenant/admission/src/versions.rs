@@ -37,15 +37,15 @@ pub(crate) async fn both_in_version(
 
 /// Rejects a mutation that changes `apiVersion` or `kind`, and restores them if it removed them. The registry
 /// checks the name, namespace and UID.
-pub(crate) fn keep_kind(new: &mut Document, old: &Document, by: &str) -> Result<(), Status> {
+pub(crate) fn keep_kind(new: &mut Document, old: &Document, mutator: &str) -> Result<(), Status> {
     for field in ["apiVersion", "kind"] {
         let text = |document: &Document| document.get_str(field).unwrap_or_default().to_owned();
-        let (is, was) = (text(new), text(old));
-        if is.is_empty() && !was.is_empty() {
-            new.set(field, was);
-        } else if is != was {
+        let (new_value, old_value) = (text(new), text(old));
+        if new_value.is_empty() && !old_value.is_empty() {
+            new.set(field, old_value);
+        } else if new_value != old_value {
             return Err(Status::internal(format!(
-                "{by} changed {field} from {was:?} to {is:?}, which is not allowed"
+                "{mutator} changed {field} from {old_value:?} to {new_value:?}, which is not allowed"
             )));
         }
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use base_clock::SystemClock;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE};
@@ -27,14 +27,14 @@ use tenant_registry::bootstrap;
 use tokio::runtime::{Builder, Handle};
 
 /// Number of connections that list continuously, and number of objects in each list.
-const FLOODING: usize = 64;
+const FLOODING_CONNECTIONS: usize = 64;
 const OBJECTS: usize = 1000;
 /// Number of measured reads, and the pause between them.
 const READS: usize = 1500;
 const PAUSE: Duration = Duration::from_millis(2);
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
-const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
+const CONFIGMAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
+const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 
 fn main() -> Result<()> {
     let server = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
@@ -45,16 +45,23 @@ fn main() -> Result<()> {
         let mut writer = connect(&flooded, server).await?;
         for number in 0..OBJECTS {
             let map = format!("{{\"metadata\":{{\"name\":\"m{number}\"}},\"data\":{{\"a\":\"1\"}}}}");
-            send(&mut writer, "POST", MAPS, "application/json", map).await?;
+            send(&mut writer, "POST", CONFIGMAPS_PATH, "application/json", map).await?;
         }
         println!("| small reads, {READS} of them | p50 | p99 | slowest |\n|---|---|---|---|");
         measure("in a quiet cluster, alone", &quiet, server).await?;
-        for _ in 0..FLOODING {
+        for _ in 0..FLOODING_CONNECTIONS {
             let mut connection = connect(&flooded, server).await?;
-            tokio::spawn(async move { while send(&mut connection, "GET", MAPS, TABLE, "").await.is_ok() {} });
+            tokio::spawn(async move {
+                while send(&mut connection, "GET", CONFIGMAPS_PATH, ACCEPT_TABLE, "").await.is_ok() {}
+            });
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
-        measure(&format!("the same, while {FLOODING} clients flood its neighbor"), &quiet, server).await?;
+        measure(
+            &format!("the same, while {FLOODING_CONNECTIONS} clients flood its neighbor"),
+            &quiet,
+            server,
+        )
+        .await?;
         measure("in the flooded cluster", &flooded, server).await
     })?;
     clients.shutdown_background();
@@ -64,15 +71,15 @@ fn main() -> Result<()> {
 
 async fn measure(label: &str, cluster: &Arc<ControlPlane>, server: &Handle) -> Result<()> {
     let mut connection = connect(cluster, server).await?;
-    let mut took = Vec::with_capacity(READS);
+    let mut latencies = Vec::with_capacity(READS);
     for _ in 0..READS {
         tokio::time::sleep(PAUSE).await;
         let begun = Instant::now();
         send(&mut connection, "GET", "/api/v1/namespaces/default", "application/json", "").await?;
-        took.push(begun.elapsed());
+        latencies.push(begun.elapsed());
     }
-    took.sort_unstable();
-    let ms = |at: usize| took[at].as_secs_f64() * 1000.0;
+    latencies.sort_unstable();
+    let ms = |index: usize| latencies[index].as_secs_f64() * 1000.0;
     let (p50, p99, max) = (ms(READS / 2), ms(READS * 99 / 100), ms(READS - 1));
     println!("| {label} | {p50:.2} ms | {p99:.2} ms | {max:.2} ms |");
     Ok(())
@@ -95,12 +102,12 @@ async fn send(
     connection: &mut SendRequest<Full<Bytes>>,
     method: &str,
     path: &str,
-    kind: &str,
+    media_type: &str,
     body: impl Into<Bytes>,
 ) -> Result<()> {
     let header = if method == "GET" { ACCEPT } else { CONTENT_TYPE };
     let request = http::Request::builder().method(method).uri(path).header("host", "kubernetes");
-    let request = request.header(header, kind).body(Full::new(body.into()))?;
+    let request = request.header(header, media_type).body(Full::new(body.into()))?;
     let response = connection.send_request(request).await?;
     anyhow::ensure!(response.status().is_success(), "{method} {path}: {}", response.status());
     let mut body = response.into_body();
@@ -114,7 +121,7 @@ async fn cluster() -> Result<Arc<ControlPlane>> {
     let clock = SystemClock::shared();
     let pki = ClusterPki::generate()?;
     let group = RaftGroup::in_memory(KeySpaceLimits::default());
-    let first = bootstrap::command(&bootstrap::BootstrapOptions {
+    let bootstrap_command = bootstrap::command(&bootstrap::BootstrapOptions {
         now: clock.now(),
         keys: pki.to_entries(),
         client_ca_pem: pki.ca_pem().to_owned(),
@@ -122,9 +129,9 @@ async fn cluster() -> Result<Arc<ControlPlane>> {
         defaults: policy::default_objects(),
         dual_stack: false,
     })?;
-    group.write(first).await?;
+    group.write(bootstrap_command).await?;
     Ok(ControlPlane::start(ControlPlaneConfig {
-        tenant: TenantId::generate(),
+        tenant: ClusterId::generate(),
         group,
         pki,
         clock,

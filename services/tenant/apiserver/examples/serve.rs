@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use base_clock::SystemClock;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
 use store_mvcc::{KeySpaceLimits, Term};
 use store_raft::RaftGroup;
@@ -31,11 +31,11 @@ async fn main() -> Result<()> {
     let dial_target = std::env::args().nth(2).map(|address| address.parse()).transpose()?;
     let allow = std::env::var("ROADSTEAD_EGRESS_ALLOW").unwrap_or_default();
     let allow = allow.split(',').filter(|entry| !entry.is_empty()).map(str::to_owned).collect();
-    let tenant = TenantId::generate();
+    let tenant = ClusterId::generate();
     let clock = SystemClock::shared();
     let pki = ClusterPki::generate()?;
     let group = RaftGroup::in_memory(KeySpaceLimits::default());
-    let first = bootstrap::command(&bootstrap::BootstrapOptions {
+    let bootstrap_command = bootstrap::command(&bootstrap::BootstrapOptions {
         now: clock.now(),
         keys: pki.to_entries(),
         client_ca_pem: pki.ca_pem().to_owned(),
@@ -43,7 +43,7 @@ async fn main() -> Result<()> {
         defaults: policy::default_objects(),
         dual_stack: false,
     })?;
-    group.write(first).await?;
+    group.write(bootstrap_command).await?;
     let server_name = format!("{}.roadstead.local", tenant.dns_label());
     let tasks = TaskGroup::new();
     let plane = ControlPlane::start(ControlPlaneConfig {

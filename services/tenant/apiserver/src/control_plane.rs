@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base_clock::SharedClock;
 use base_fair_cpu::{ScheduledFuture, TenantShare};
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
 use base_net::tls::{self, ClientAuth, TlsError};
 use store_mvcc::Term;
@@ -35,7 +35,7 @@ const LARGE_BODY_BUDGET_KIB: usize = 8 * 3 * 1024;
 
 /// The dependencies and settings that [`ControlPlane::start`] needs.
 pub struct ControlPlaneConfig {
-    pub tenant: TenantId,
+    pub tenant: ClusterId,
     /// The cluster's Raft group. It must already be bootstrapped (`tenant_registry::bootstrap`).
     pub group: RaftGroup,
     pub pki: ClusterPki,
@@ -69,12 +69,12 @@ pub enum StartError {
 /// background task of its own: the host passes connections to it. In-process components such as controllers
 /// use [`ControlPlane::client`].
 pub struct ControlPlane {
-    pub(crate) tenant: TenantId,
+    pub(crate) tenant: ClusterId,
     /// The tenant ID as a string, for spans and logs. Formatting a UUID on every request would be measurable.
     pub(crate) tenant_text: Arc<str>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) authenticator: Authenticator,
-    pub(crate) authority: Arc<ClusterAuthorizer>,
+    pub(crate) authorizer: Arc<ClusterAuthorizer>,
     pub(crate) pki: ClusterPki,
     pub(crate) clock: SharedClock,
     pub(crate) dialer: Option<Arc<dyn NodeDialer>>,
@@ -82,7 +82,7 @@ pub struct ControlPlane {
     /// Client for webhooks and other endpoints that the tenant configures.
     pub(crate) outbound: Arc<dyn Outbound>,
     pub(crate) mount: Option<Arc<dyn MountedService>>,
-    pub(crate) flow: FlowControl,
+    pub(crate) flow_control: FlowControl,
     /// Budget for large request bodies, in KiB. See `ApiRequest::read_body`.
     pub(crate) body_budget: Arc<Semaphore>,
     pub(crate) metrics: ApiServerMetrics,
@@ -90,9 +90,9 @@ pub struct ControlPlane {
     /// This cluster's share in the fair CPU scheduler.
     pub(crate) cpu_share: TenantShare,
     /// Client certificate presented to aggregated API servers. Issued on first use.
-    pub(crate) front_proxy: OnceLock<Arc<base_net::pki::CertificateAndKey>>,
+    pub(crate) front_proxy_identity: OnceLock<Arc<base_net::pki::CertificateAndKey>>,
     pub(crate) aggregated: AggregationState,
-    pub(crate) samples: ScrapeCache,
+    pub(crate) scrape_cache: ScrapeCache,
     /// TLS client configuration for kubelets. Built on first use.
     pub(crate) kubelet_tls: OnceLock<Arc<rustls::ClientConfig>>,
     tls: Arc<rustls::ServerConfig>,
@@ -128,8 +128,8 @@ impl ControlPlane {
         } = config;
         let tasks = tasks.child();
         let tls = serving_tls(&serving_identity(&pki, &dns_names, ip_addresses)?, &pki.client_ca_bundle())?;
-        let authority = Arc::new(ClusterAuthorizer::new(group.space().clone()));
-        let authorizer: SharedAuthorizer = authority.clone();
+        let cluster_authorizer = Arc::new(ClusterAuthorizer::new(group.space().clone()));
+        let authorizer: SharedAuthorizer = cluster_authorizer.clone();
         let services = Arc::new(ServiceDirectory(group.space().clone()));
         let loopback = LoopbackOutbound::new(ClusterOutbound::new(
             services,
@@ -143,7 +143,7 @@ impl ControlPlane {
             group.clone(),
             Arc::new(
                 tenant_admission::extended_chain(outbound.clone(), &metrics.webhooks)
-                    .with(Arc::new(RbacEscalationCheck::new(authority.clone()))),
+                    .with_plugin(Arc::new(RbacEscalationCheck::new(cluster_authorizer.clone()))),
             ),
             authorizer,
             clock.clone(),
@@ -156,21 +156,21 @@ impl ControlPlane {
             tenant_text: tenant.to_string().into(),
             registry,
             authenticator,
-            authority,
+            authorizer: cluster_authorizer,
             pki,
             clock,
             dialer,
             egress,
             outbound,
             mount,
-            flow: FlowControl::new(group.space().clone()),
+            flow_control: FlowControl::new(group.space().clone()),
             body_budget: Arc::new(Semaphore::new(LARGE_BODY_BUDGET_KIB)),
             metrics,
             tasks,
             cpu_share,
-            front_proxy: OnceLock::new(),
+            front_proxy_identity: OnceLock::new(),
             aggregated: AggregationState::default(),
-            samples: ScrapeCache::default(),
+            scrape_cache: ScrapeCache::default(),
             kubelet_tls: OnceLock::new(),
             tls,
         });
@@ -179,7 +179,7 @@ impl ControlPlane {
         Ok(plane)
     }
 
-    pub fn tenant(&self) -> TenantId {
+    pub fn tenant(&self) -> ClusterId {
         self.tenant
     }
 
@@ -193,8 +193,8 @@ impl ControlPlane {
     }
 
     /// Replaces the complete list of revocations. Matching certificates and tokens are rejected from now on.
-    pub fn revoke(&self, all: impl IntoIterator<Item = UserRevocation>) {
-        self.authenticator.revoke(all);
+    pub fn revoke(&self, revocations: impl IntoIterator<Item = UserRevocation>) {
+        self.authenticator.set_revocations(revocations);
     }
 
     pub fn registry(&self) -> &Arc<Registry> {
@@ -242,9 +242,9 @@ pub(crate) fn serving_identity(
     dns_names: &[String],
     mut ip_addresses: Vec<IpAddr>,
 ) -> Result<base_net::pki::CertificateAndKey, StartError> {
-    for own in [SERVICE_IP, IpAddr::V4(Ipv4Addr::LOCALHOST)] {
-        if !ip_addresses.contains(&own) {
-            ip_addresses.push(own);
+    for address in [SERVICE_IP, IpAddr::V4(Ipv4Addr::LOCALHOST)] {
+        if !ip_addresses.contains(&address) {
+            ip_addresses.push(address);
         }
     }
     pki.server_identity(dns_names, &ip_addresses).map_err(StartError::Identity)

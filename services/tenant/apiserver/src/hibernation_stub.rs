@@ -71,8 +71,9 @@ impl ControlPlane {
             ("/openid/v1/jwks", "application/jwk-set+json", Some(self.pki.issuer().jwks().to_string())),
             (CLUSTER_INFO, JSON, self.cluster_info()),
         ] {
-            let access = RequestInfo::parse(&Method::GET, path, &QueryParams::parse(None)).access();
-            if let (Some(body), Ok(())) = (body, self.authority.require(&anonymous, &access)) {
+            let access =
+                RequestInfo::parse(&Method::GET, path, &QueryParams::parse(None)).authorization_attributes();
+            if let (Some(body), Ok(())) = (body, self.authorizer.require(&anonymous, &access)) {
                 public.insert(path.to_owned(), (content_type.to_owned(), body));
             }
         }
@@ -89,7 +90,7 @@ impl ControlPlane {
     /// Returns true if the request has valid credentials for this cluster.
     pub fn authenticates(&self, peer: &PeerCertificates, request: &Request) -> bool {
         let credentials = RequestCredentials { peer_certificates: peer, headers: request.headers() };
-        !credentials.is_empty() && self.authenticator.authenticate(&credentials, &*self.authority).is_ok()
+        !credentials.is_empty() && self.authenticator.authenticate(&credentials, &*self.authorizer).is_ok()
     }
 
     fn cluster_info(&self) -> Option<String> {

@@ -60,11 +60,13 @@ impl ControlPlane {
         request: &mut Request,
         query: &QueryParams,
     ) -> Result<Revision, Status> {
-        self.authority
-            .require(&user, &RequestInfo::parse(&Method::GET, request.uri().path(), query).access())?;
-        let split = request.uri().path_and_query().and_then(|whole| {
-            let below = whole.as_str().strip_prefix(HISTORY_PREFIX)?;
-            let (revision, rest) = below.split_at(below.find('/')?);
+        self.authorizer.require(
+            &user,
+            &RequestInfo::parse(&Method::GET, request.uri().path(), query).authorization_attributes(),
+        )?;
+        let split = request.uri().path_and_query().and_then(|path_and_query| {
+            let suffix = path_and_query.as_str().strip_prefix(HISTORY_PREFIX)?;
+            let (revision, rest) = suffix.split_at(suffix.find('/')?);
             Some((Revision(revision.parse().ok()?), rest.parse().ok()?))
         });
         let (revision, uri) = split.ok_or_else(Status::no_route)?;
@@ -75,7 +77,7 @@ impl ControlPlane {
                 format!("this is a read-only view of revision {revision}: only get and list are served");
             return Err(Status::failure(405, StatusReason::MethodNotAllowed, message));
         }
-        self.authority.require(&user, &info.access())?;
+        self.authorizer.require(&user, &info.authorization_attributes())?;
         // Add the user to `system:masters` so that the RBAC rules of the historical revision have no effect.
         request
             .extensions_mut()

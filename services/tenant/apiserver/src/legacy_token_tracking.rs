@@ -18,13 +18,13 @@ const MAX_CONCURRENT_WRITES: usize = 8;
 pub fn start_tracking(plane: &Arc<ControlPlane>) {
     let weak = Arc::downgrade(plane);
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_WRITES));
-    plane.authenticator.on_legacy_token_use(move |used| {
+    plane.authenticator.on_legacy_token_use(move |token_use| {
         let (Some(plane), Ok(permit)) = (weak.upgrade(), permits.clone().try_acquire_owned()) else { return };
         let mut server = UserInfo::component("system:apiserver");
         server.groups.push(UserInfo::MASTERS.to_owned());
         let api = plane.client(server, None);
         plane.tasks.spawn(plane.with_cpu_share(async move {
-            let LegacyTokenUse { namespace, secret, day } = used;
+            let LegacyTokenUse { namespace, secret, day } = token_use;
             let patch = PatchRequest::Merge(json!({"metadata": {"labels": {LegacyTokenUse::LABEL: day}}}));
             if let Err(status) =
                 api.patch(&Gvr::core("secrets"), None, Some(&namespace), &secret, patch).await

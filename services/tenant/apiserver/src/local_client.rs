@@ -55,28 +55,30 @@ impl LocalClient {
     fn authorize(
         &self,
         verb: &str,
-        of: &Gvr,
-        place: RequestTarget<'_>,
+        gvr: &Gvr,
+        location: RequestTarget<'_>,
         fields: &FieldSelector,
     ) -> Result<(), Status> {
         // As over HTTP, a list or watch that selects one name is authorized for that name.
-        let name = if place.name.is_empty() { fields.single_name().unwrap_or_default() } else { place.name };
-        let target = AuthorizationTarget::Resource {
-            group: of.group.to_string(),
-            version: of.version.to_string(),
-            resource: of.resource.to_string(),
-            subresource: place.subresource.to_owned(),
-            namespace: place.namespace.unwrap_or_default().to_owned(),
+        let name =
+            if location.name.is_empty() { fields.single_name().unwrap_or_default() } else { location.name };
+        let authorization_target = AuthorizationTarget::Resource {
+            group: gvr.group.to_string(),
+            version: gvr.version.to_string(),
+            resource: gvr.resource.to_string(),
+            subresource: location.subresource.to_owned(),
+            namespace: location.namespace.unwrap_or_default().to_owned(),
             name: name.to_owned(),
         };
-        let access = RequestAttributes { verb: verb.to_owned(), target, fields: fields.clone() };
-        self.plane.authority.require(&self.user, &access)
+        let access =
+            RequestAttributes { verb: verb.to_owned(), target: authorization_target, fields: fields.clone() };
+        self.plane.authorizer.require(&self.user, &access)
     }
 
     /// Returns a client for the aggregated server that serves this resource, if any.
-    fn remote(&self, of: &Gvr) -> Option<RemoteClient<'_>> {
-        let to = aggregation::api_for_group_version(&self.plane, &of.group, &of.version)?;
-        Some(RemoteClient { plane: &self.plane, user: &self.user, to })
+    fn remote(&self, gvr: &Gvr) -> Option<RemoteClient<'_>> {
+        let api = aggregation::api_for_group_version(&self.plane, &gvr.group, &gvr.version)?;
+        Some(RemoteClient { plane: &self.plane, user: &self.user, api })
     }
 
     /// Sends a request through the HTTP pipeline. It is not fenced, so do not use it to write to the store.
@@ -104,7 +106,7 @@ impl LocalClient {
     }
 
     /// Converts a subresource's output to an object.
-    fn object(&self, of: &Gvr, output: RegistryResponse) -> Result<Arc<Object>, Status> {
+    fn output_to_object(&self, gvr: &Gvr, output: RegistryResponse) -> Result<Arc<Object>, Status> {
         match output {
             RegistryResponse::Object(object) => Ok(object),
             RegistryResponse::Document(document) => from_document(&document),
@@ -114,7 +116,7 @@ impl LocalClient {
                     document.set("metadata.name", details.name.clone());
                     document.set("metadata.uid", details.uid.clone());
                 }
-                document.set("apiVersion", of.api_version());
+                document.set("apiVersion", gvr.api_version());
                 from_document(&document)
             }
             RegistryResponse::Status(status) => Err(*status),
@@ -144,40 +146,45 @@ fn field_manager_for(user: &str) -> String {
 
 #[async_trait]
 impl ApiClient for LocalClient {
-    async fn get(&self, of: &Gvr, namespace: Option<&str>, name: &str) -> Result<Arc<Object>, Status> {
-        let place = RequestTarget { namespace, name, ..RequestTarget::default() };
-        self.authorize("get", of, place, &FieldSelector::default())?;
-        if let Some(remote) = self.remote(of) {
-            return remote.get(of, namespace, name).await;
+    async fn get(&self, gvr: &Gvr, namespace: Option<&str>, name: &str) -> Result<Arc<Object>, Status> {
+        let target = RequestTarget { namespace, name, ..RequestTarget::default() };
+        self.authorize("get", gvr, target, &FieldSelector::default())?;
+        if let Some(remote) = self.remote(gvr) {
+            return remote.get(gvr, namespace, name).await;
         }
-        self.plane.registry().get(&self.context(), of, namespace, name, &GetOptions::default()).await
+        self.plane.registry().get(&self.context(), gvr, namespace, name, &GetOptions::default()).await
     }
 
-    async fn list(&self, of: &Gvr, options: ListOptions) -> Result<ObjectList, Status> {
+    async fn list(&self, gvr: &Gvr, options: ListOptions) -> Result<ObjectList, Status> {
         let namespace = options.namespace.as_deref();
-        self.authorize("list", of, RequestTarget { namespace, ..RequestTarget::default() }, &options.fields)?;
-        if let Some(remote) = self.remote(of) {
-            return remote.list(of, &options).await;
+        self.authorize(
+            "list",
+            gvr,
+            RequestTarget { namespace, ..RequestTarget::default() },
+            &options.fields,
+        )?;
+        if let Some(remote) = self.remote(gvr) {
+            return remote.list(gvr, &options).await;
         }
         let list_options = tenant_registry::ListOptions {
             labels: options.labels.clone(),
             fields: options.fields.clone(),
             ..tenant_registry::ListOptions::default()
         };
-        let list = self.plane.registry().list(&self.context(), of, namespace, &list_options).await?;
+        let list = self.plane.registry().list(&self.context(), gvr, namespace, &list_options).await?;
         Ok(ObjectList { revision: list.revision, items: list.items })
     }
 
-    async fn watch(&self, of: &Gvr, options: WatchOptions) -> Result<WatchStream, Status> {
+    async fn watch(&self, gvr: &Gvr, options: WatchOptions) -> Result<WatchStream, Status> {
         let namespace = options.namespace.as_deref();
         self.authorize(
             "watch",
-            of,
+            gvr,
             RequestTarget { namespace, ..RequestTarget::default() },
             &options.fields,
         )?;
-        if let Some(remote) = self.remote(of) {
-            return remote.watch(of, &options).await;
+        if let Some(remote) = self.remote(gvr) {
+            return remote.watch(gvr, &options).await;
         }
         let watch_options = tenant_registry::WatchOptions {
             labels: options.labels.clone(),
@@ -187,7 +194,7 @@ impl ApiClient for LocalClient {
             allow_bookmarks: false,
             ..tenant_registry::WatchOptions::default()
         };
-        let watch = self.plane.registry().watch(&self.context(), of, namespace, &watch_options).await?;
+        let watch = self.plane.registry().watch(&self.context(), gvr, namespace, &watch_options).await?;
         let events = futures::stream::unfold(Some(watch), |watch| async move {
             let mut watch = watch?;
             match watch.next().await? {
@@ -210,7 +217,7 @@ impl ApiClient for LocalClient {
 
     async fn create(
         &self,
-        of: &Gvr,
+        gvr: &Gvr,
         object: Document,
         options: CreateOptions,
     ) -> Result<Arc<Object>, Status> {
@@ -218,28 +225,28 @@ impl ApiClient for LocalClient {
         let Some((name, subresource)) = &options.subresource else {
             self.authorize(
                 "create",
-                of,
+                gvr,
                 RequestTarget { namespace, ..RequestTarget::default() },
                 &FieldSelector::default(),
             )?;
-            if review::GROUPS.contains(&&*of.group) {
+            if review::GROUPS.contains(&&*gvr.group) {
                 let (plane, namespace) = (&self.plane, namespace.unwrap_or_default());
                 let result = review::evaluate(
-                    &of.resource,
+                    &gvr.resource,
                     &plane.authenticator,
-                    &plane.authority,
+                    &plane.authorizer,
                     &self.user,
                     namespace,
                     object,
                 );
                 return from_document(&result.ok_or_else(Status::no_route)??);
             }
-            let written = self.plane.registry().create(&self.context(), of, namespace, object).await?;
+            let written = self.plane.registry().create(&self.context(), gvr, namespace, object).await?;
             return Ok(written.object);
         };
         self.authorize(
             "create",
-            of,
+            gvr,
             RequestTarget { namespace, name, subresource },
             &FieldSelector::default(),
         )?;
@@ -252,85 +259,85 @@ impl ApiClient for LocalClient {
             return from_document(&issued);
         }
         let output =
-            registry.create_subresource(&self.context(), of, namespace, name, subresource, object).await?;
-        self.object(of, output)
+            registry.create_subresource(&self.context(), gvr, namespace, name, subresource, object).await?;
+        self.output_to_object(gvr, output)
     }
 
     async fn update(
         &self,
-        of: &Gvr,
+        gvr: &Gvr,
         subresource: Option<&str>,
         object: Document,
     ) -> Result<Arc<Object>, Status> {
         let (namespace, name) = (object.namespace().to_owned(), object.name().to_owned());
         let namespace = (!namespace.is_empty()).then_some(namespace.as_str());
-        let place = RequestTarget { namespace, name: &name, subresource: subresource.unwrap_or_default() };
-        self.authorize("update", of, place, &FieldSelector::default())?;
+        let target = RequestTarget { namespace, name: &name, subresource: subresource.unwrap_or_default() };
+        self.authorize("update", gvr, target, &FieldSelector::default())?;
         if let (Some("scale"), Some(namespace)) = (subresource, namespace)
-            && let Some(remote) = self.remote(of)
+            && let Some(remote) = self.remote(gvr)
         {
             let (namespace, name) = (encode(namespace), encode(&name));
-            let path = format!("{}/namespaces/{namespace}/{}/{name}/scale", remote.to.path(), of.resource);
+            let path = format!("{}/namespaces/{namespace}/{}/{name}/scale", remote.api.path(), gvr.resource);
             let sent = from_document(&object);
             self.request(Method::PUT, &path, object.into_value().to_string()).await?;
             return sent;
         }
         let registry = self.plane.registry();
         match subresource {
-            None => Ok(registry.update(&self.context(), of, namespace, &name, object).await?.object),
+            None => Ok(registry.update(&self.context(), gvr, namespace, &name, object).await?.object),
             Some(subresource) => {
                 let output = registry
-                    .update_subresource(&self.context(), of, namespace, &name, subresource, object)
+                    .update_subresource(&self.context(), gvr, namespace, &name, subresource, object)
                     .await?;
-                self.object(of, output)
+                self.output_to_object(gvr, output)
             }
         }
     }
 
     async fn patch(
         &self,
-        of: &Gvr,
+        gvr: &Gvr,
         subresource: Option<&str>,
         namespace: Option<&str>,
         name: &str,
         patch: PatchRequest,
     ) -> Result<Arc<Object>, Status> {
-        let place = RequestTarget { namespace, name, subresource: subresource.unwrap_or_default() };
-        self.authorize("patch", of, place, &FieldSelector::default())?;
+        let target = RequestTarget { namespace, name, subresource: subresource.unwrap_or_default() };
+        self.authorize("patch", gvr, target, &FieldSelector::default())?;
         if subresource.is_none()
-            && let Some(remote) = self.remote(of)
+            && let Some(remote) = self.remote(gvr)
         {
-            return remote.patch(of, namespace, name, &patch).await;
+            return remote.patch(gvr, namespace, name, &patch).await;
         }
         let registry = self.plane.registry();
         match subresource {
-            None => Ok(registry.patch(&self.context(), of, namespace, name, &patch).await?.object),
+            None => Ok(registry.patch(&self.context(), gvr, namespace, name, &patch).await?.object),
             Some(subresource) => {
                 let output = registry
-                    .patch_subresource(&self.context(), of, namespace, name, subresource, &patch)
+                    .patch_subresource(&self.context(), gvr, namespace, name, subresource, &patch)
                     .await?;
-                self.object(of, output)
+                self.output_to_object(gvr, output)
             }
         }
     }
 
     async fn delete(
         &self,
-        of: &Gvr,
+        gvr: &Gvr,
         namespace: Option<&str>,
         name: &str,
         options: DeleteOptions,
     ) -> Result<(), Status> {
         self.authorize(
             "delete",
-            of,
+            gvr,
             RequestTarget { namespace, name, ..RequestTarget::default() },
             &FieldSelector::default(),
         )?;
-        if let Some(remote) = self.remote(of) {
-            return remote.delete(of, namespace, name, &options).await;
+        if let Some(remote) = self.remote(gvr) {
+            return remote.delete(gvr, namespace, name, &options).await;
         }
-        self.plane.registry().delete(&self.context(), of, namespace, name, &options).await.map(drop)
+        self.plane.registry().delete(&self.context(), gvr, namespace, name, &options).await.map(drop)
     }
 
     async fn get_raw(&self, path: &str) -> Result<Arc<[u8]>, Status> {

@@ -53,41 +53,41 @@ impl LoopbackOutbound {
         request: http::Request<Bytes>,
         max_bytes: usize,
     ) -> Result<http::Response<Bytes>, OutboundError> {
-        let failed = |cause: String| OutboundError::Http(cause);
+        let http_error = |cause: String| OutboundError::Http(cause);
         let plane = self.plane.get().and_then(Weak::upgrade);
-        let plane = plane.ok_or_else(|| failed("the server is not running".to_owned()))?;
+        let plane = plane.ok_or_else(|| http_error("the server is not running".to_owned()))?;
         let identity =
             plane.pki().issue_client("system:apiserver", &[UserInfo::MASTERS], CERTIFICATE_LIFETIME);
-        let identity = identity.map_err(|cause| failed(cause.to_string()))?;
+        let identity = identity.map_err(|cause| http_error(cause.to_string()))?;
         let certificate = CertificateDer::from_pem_slice(identity.cert_pem.as_bytes());
-        let certificate = certificate.map_err(|cause| failed(cause.to_string()))?;
+        let certificate = certificate.map_err(|cause| http_error(cause.to_string()))?;
         let response = pipeline::handle(plane, Arc::new([certificate]), request.map(full)).await;
         let (parts, body) = response.into_parts();
         let body = Limited::new(body, max_bytes).collect().await.map_err(|cause| {
             match cause.downcast_ref::<LengthLimitError>() {
                 Some(_) => OutboundError::TooLarge(max_bytes),
-                None => failed(cause.to_string()),
+                None => http_error(cause.to_string()),
             }
         })?;
         Ok(http::Response::from_parts(parts, body.to_bytes()))
     }
 }
 
-/// Returns true if `to` is the cluster's own API server.
-pub fn is_loopback(to: &Destination) -> bool {
-    matches!(&to.location, DestinationLocation::Service { namespace, name, port: 443, .. } if namespace == "default" && name == "kubernetes")
+/// Returns true if `destination` is the cluster's own API server.
+pub fn is_loopback(destination: &Destination) -> bool {
+    matches!(&destination.location, DestinationLocation::Service { namespace, name, port: 443, .. } if namespace == "default" && name == "kubernetes")
 }
 
 #[async_trait]
 impl Outbound for LoopbackOutbound {
     async fn call(
         &self,
-        to: &Destination,
+        destination: &Destination,
         request: http::Request<Bytes>,
         limits: CallLimits,
     ) -> Result<http::Response<Bytes>, OutboundError> {
-        if !is_loopback(to) {
-            return self.delegate.call(to, request, limits).await;
+        if !is_loopback(destination) {
+            return self.delegate.call(destination, request, limits).await;
         }
         if IN_LOOPBACK_REQUEST.try_with(|()| ()).is_ok() {
             return Err(OutboundError::Http("nested loopback calls are not allowed".to_owned()));
@@ -98,9 +98,9 @@ impl Outbound for LoopbackOutbound {
 
     async fn connect(
         &self,
-        to: &Destination,
+        destination: &Destination,
         timeout: Duration,
     ) -> Result<OutboundConnection, OutboundError> {
-        self.delegate.connect(to, timeout).await
+        self.delegate.connect(destination, timeout).await
     }
 }

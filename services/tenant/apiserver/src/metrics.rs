@@ -26,12 +26,12 @@ use crate::flowcontrol::{FlowControl, estimate_bytes};
 use crate::request::info::RequestInfo;
 
 /// Upstream's buckets for `apiserver_request_duration_seconds`. `_sli_duration_seconds` omits the first two.
-const SECONDS: [f64; 23] = [
+const DURATION_BUCKETS: [f64; 23] = [
     0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 15.0,
     20.0, 30.0, 45.0, 60.0,
 ];
-const RESPONSE_BYTES: [f64; 7] = [1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
-const EVENT_BYTES: [f64; 8] = [1024.0, 2048.0, 4096.0, 8192.0, 16384.0, 32768.0, 65536.0, 131072.0];
+const RESPONSE_SIZE_BUCKETS: [f64; 7] = [1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
+const EVENT_SIZE_BUCKETS: [f64; 8] = [1024.0, 2048.0, 4096.0, 8192.0, 16384.0, 32768.0, 65536.0, 131072.0];
 
 /// Metric labels that describe a request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -101,7 +101,7 @@ type Histograms<L> = Family<L, Histogram, fn() -> Histogram>;
 pub struct ApiServerMetrics {
     requests: Family<((RequestLabels, DryRunLabel), OutcomeLabels), Counter>,
     durations: Histograms<(RequestLabels, DryRunLabel)>,
-    /// Without the time spent waiting for a seat.
+    /// Request durations without the time spent waiting for a flow control seat.
     sli_durations: Histograms<RequestLabels>,
     sizes: Histograms<RequestLabels>,
     terminated: Family<(RequestLabels, CodeLabel), Counter>,
@@ -112,8 +112,8 @@ pub struct ApiServerMetrics {
     watch_sizes: Histograms<WatchLabels>,
     panics: Counter,
     pub webhooks: WebhookMetrics,
-    /// Custom resources that have labels.
-    custom: Mutex<HashSet<(String, String, String)>>,
+    /// The custom resources that already appear as label values, as (group, version, resource).
+    labeled_custom_resources: Mutex<HashSet<(String, String, String)>>,
 }
 
 /// Maximum custom resources with their own labels. Series remain after a CRD is deleted.
@@ -125,7 +125,7 @@ pub struct CompletedRequest {
     pub code: u16,
     pub dry_run: &'static str,
     pub system_client: &'static str,
-    pub took: Duration,
+    pub duration: Duration,
     /// The part of the duration spent waiting for a seat.
     pub waited: Duration,
     pub long_running: bool,
@@ -135,58 +135,60 @@ impl ApiServerMetrics {
     pub fn new() -> ApiServerMetrics {
         ApiServerMetrics {
             requests: Family::default(),
-            durations: Family::new_with_constructor(|| Histogram::new(SECONDS)),
-            sli_durations: Family::new_with_constructor(|| Histogram::new(SECONDS.into_iter().skip(2))),
-            sizes: Family::new_with_constructor(|| Histogram::new(RESPONSE_BYTES)),
+            durations: Family::new_with_constructor(|| Histogram::new(DURATION_BUCKETS)),
+            sli_durations: Family::new_with_constructor(|| {
+                Histogram::new(DURATION_BUCKETS.into_iter().skip(2))
+            }),
+            sizes: Family::new_with_constructor(|| Histogram::new(RESPONSE_SIZE_BUCKETS)),
             terminated: Family::default(),
             inflight: Family::default(),
             waiting: Family::default(),
             long_running: Family::default(),
             watch_events: Family::default(),
-            watch_sizes: Family::new_with_constructor(|| Histogram::new(EVENT_BYTES)),
+            watch_sizes: Family::new_with_constructor(|| Histogram::new(EVENT_SIZE_BUCKETS)),
             panics: Counter::default(),
             webhooks: WebhookMetrics::default(),
-            custom: Mutex::default(),
+            labeled_custom_resources: Mutex::default(),
         }
     }
 
     /// Returns true if a served custom resource may be used as a label, and counts it toward the limit.
     pub fn admit_custom_label(&self, group: &str, version: &str, resource: &str) -> bool {
-        let mut custom = self.custom.lock();
+        let mut custom = self.labeled_custom_resources.lock();
         let key = (group.to_owned(), version.to_owned(), resource.to_owned());
         custom.contains(&key) || (custom.len() < MAX_CUSTOM_RESOURCES && custom.insert(key))
     }
 
     /// Records a completed request.
-    pub fn record_request(&self, labels: RequestLabels, answered: &CompletedRequest) {
-        let CompletedRequest { code, dry_run, system_client, took, waited, long_running } = *answered;
+    pub fn record_request(&self, labels: RequestLabels, completed: &CompletedRequest) {
+        let CompletedRequest { code, dry_run, system_client, duration, waited, long_running } = *completed;
         let dry_run = DryRunLabel { dry_run };
         if !long_running {
             if dry_run.dry_run.is_empty() {
-                let own = took.saturating_sub(waited).as_secs_f64();
-                self.sli_durations.get_or_create(&labels).observe(own);
+                let sli_seconds = duration.saturating_sub(waited).as_secs_f64();
+                self.sli_durations.get_or_create(&labels).observe(sli_seconds);
             }
-            self.durations.get_or_create(&(labels.clone(), dry_run)).observe(took.as_secs_f64());
+            self.durations.get_or_create(&(labels.clone(), dry_run)).observe(duration.as_secs_f64());
         }
         self.requests.get_or_create(&((labels, dry_run), OutcomeLabels { code, system_client })).inc();
     }
     /// Returns the response size histogram, to be updated after the last byte is sent.
-    pub fn sizes(&self, labels: &RequestLabels) -> Histogram {
+    pub fn response_size_histogram(&self, labels: &RequestLabels) -> Histogram {
         self.sizes.get_or_create(labels).clone()
     }
     /// Counts a request that the server terminated because of overload or a timeout.
-    pub fn terminated(&self, labels: RequestLabels, code: u16) {
+    pub fn record_termination(&self, labels: RequestLabels, code: u16) {
         self.terminated.get_or_create(&(labels, CodeLabel { code })).inc();
     }
     /// Counts a request as in flight until the guard is dropped.
     pub fn in_flight(&self, method: &Method) -> GaugeGuard {
-        GaugeGuard::up(self.inflight.get_or_create(&kind_of(method)).clone())
+        GaugeGuard::increment(self.inflight.get_or_create(&kind_of(method)).clone())
     }
     pub fn waiting(&self, method: &Method) -> GaugeGuard {
-        GaugeGuard::up(self.waiting.get_or_create(&kind_of(method)).clone())
+        GaugeGuard::increment(self.waiting.get_or_create(&kind_of(method)).clone())
     }
     pub fn long_running(&self, labels: &RequestLabels) -> GaugeGuard {
-        GaugeGuard::up(self.long_running.get_or_create(labels).clone())
+        GaugeGuard::increment(self.long_running.get_or_create(labels).clone())
     }
     pub fn watch_events(&self, group: &str, version: &str, resource: &str) -> WatchEventMetrics {
         let labels = WatchLabels {
@@ -199,7 +201,7 @@ impl ApiServerMetrics {
             sizes: self.watch_sizes.get_or_create(&labels).clone(),
         }
     }
-    pub fn panicked(&self) {
+    pub fn record_panic(&self) {
         self.panics.inc();
     }
 
@@ -213,29 +215,37 @@ impl ApiServerMetrics {
         // Build the registry per scrape: keeping one per idle cluster would cost more than it saves.
         let mut registry = Registry::default();
         registry.register("kubernetes_build_info", "Version of this API server", build_info());
-        let own = registry.sub_registry_with_prefix("apiserver");
-        own.register("request", "Requests by verb, resource and response code", self.requests.clone());
-        own.register("request_duration_seconds", "Response latency", self.durations.clone());
-        let without = "Response latency without the time that requests waited for a seat";
-        own.register("request_sli_duration_seconds", without, self.sli_durations.clone());
-        own.register("response_sizes", "Response sizes of read requests in bytes", self.sizes.clone());
-        own.register(
+        let apiserver = registry.sub_registry_with_prefix("apiserver");
+        apiserver.register("request", "Requests by verb, resource and response code", self.requests.clone());
+        apiserver.register("request_duration_seconds", "Response latency", self.durations.clone());
+        let sli_help = "Response latency without the time that requests waited for a seat";
+        apiserver.register("request_sli_duration_seconds", sli_help, self.sli_durations.clone());
+        apiserver.register("response_sizes", "Response sizes of read requests in bytes", self.sizes.clone());
+        apiserver.register(
             "request_terminations",
             "Requests that the server terminated in self-defense",
             self.terminated.clone(),
         );
-        own.register("current_inflight_requests", "Requests being worked on by kind", self.inflight.clone());
-        own.register("current_inqueue_requests", "Requests waiting for a seat by kind", self.waiting.clone());
-        own.register(
+        apiserver.register(
+            "current_inflight_requests",
+            "Requests being worked on by kind",
+            self.inflight.clone(),
+        );
+        apiserver.register(
+            "current_inqueue_requests",
+            "Requests waiting for a seat by kind",
+            self.waiting.clone(),
+        );
+        apiserver.register(
             "longrunning_requests",
             "Active watches and other long-running requests",
             self.long_running.clone(),
         );
-        own.register("watch_events", "Events sent in watches", self.watch_events.clone());
-        own.register("watch_events_sizes", "Bytes of events sent in watches", self.watch_sizes.clone());
-        own.register("request_panics", "Requests that ended in a panic", self.panics.clone());
-        self.webhooks.register(own);
-        expose_stored(own, objects);
+        apiserver.register("watch_events", "Events sent in watches", self.watch_events.clone());
+        apiserver.register("watch_events_sizes", "Bytes of events sent in watches", self.watch_sizes.clone());
+        apiserver.register("request_panics", "Requests that ended in a panic", self.panics.clone());
+        self.webhooks.register(apiserver);
+        expose_stored(apiserver, objects);
         flow.expose(&mut registry);
         let unavailable: Family<NameLabel, Gauge> = Family::default();
         for (name, available) in aggregated {
@@ -264,51 +274,55 @@ fn build_info() -> Family<[(&'static str, &'static str); 3], Gauge> {
 }
 
 /// Registers object counts and estimated sizes per resource, and storage usage and quota.
-fn expose_stored(own: &mut Registry, objects: &tenant_registry::Registry) {
+fn expose_stored(registry: &mut Registry, objects: &tenant_registry::Registry) {
     let space = objects.group().space();
     let counts: Family<StoredLabels, Gauge> = Family::default();
     let bytes: Family<StoredLabels, Gauge> = Family::default();
-    let old: Family<[(&'static str, String); 1], Gauge> = Family::default();
+    let deprecated_counts: Family<[(&'static str, String); 1], Gauge> = Family::default();
     let catalog = objects.crd_catalog();
-    let custom = catalog.served().iter().map(|one| one.info());
-    let mut seen = HashSet::new();
-    let stored = |one: &&ResourceInfo| one.storage_hash_gvk.is_some();
-    for one in kinds().resources().iter().filter(stored).chain(custom) {
-        if !seen.insert(&one.collection) {
+    let custom = catalog.served().iter().map(|info| info.info());
+    let mut seen_collections = HashSet::new();
+    let is_stored = |info: &&ResourceInfo| info.storage_hash_gvk.is_some();
+    for info in kinds().resources().iter().filter(is_stored).chain(custom) {
+        if !seen_collections.insert(&info.collection) {
             continue;
         }
-        let (group, resource) = (one.storage.group.to_string(), one.storage.resource.to_string());
-        let snapshot = space.snapshot(&one.collection);
+        let (group, resource) = (info.storage.group.to_string(), info.storage.resource.to_string());
+        let snapshot = space.snapshot(&info.collection);
         let count = i64::try_from(snapshot.entries.len()).unwrap_or(i64::MAX);
         let name = if group.is_empty() { resource.clone() } else { format!("{resource}.{group}") };
-        old.get_or_create(&[("resource", name)]).set(count);
+        deprecated_counts.get_or_create(&[("resource", name)]).set(count);
         let labels = StoredLabels { group, resource };
         counts.get_or_create(&labels).set(count);
-        let about = i64::try_from(estimate_bytes(&snapshot, None)).unwrap_or(i64::MAX);
-        bytes.get_or_create(&labels).set(about);
+        let estimated_bytes = i64::try_from(estimate_bytes(&snapshot, None)).unwrap_or(i64::MAX);
+        bytes.get_or_create(&labels).set(estimated_bytes);
     }
-    own.register("resource_objects", "Stored objects by resource", counts);
-    own.register("resource_size_estimate_bytes", "Estimated size of stored objects by resource", bytes);
-    own.register("storage_objects", "Stored objects; deprecated, see apiserver_resource_objects", old);
+    registry.register("resource_objects", "Stored objects by resource", counts);
+    registry.register("resource_size_estimate_bytes", "Estimated size of stored objects by resource", bytes);
+    registry.register(
+        "storage_objects",
+        "Stored objects; deprecated, see apiserver_resource_objects",
+        deprecated_counts,
+    );
     let size: Family<[(&'static str, &'static str); 1], Gauge> = Family::default();
     let used = i64::try_from(space.usage().bytes).unwrap_or(i64::MAX);
     size.get_or_create(&[("storage_cluster_id", "roadstead")]).set(used);
-    own.register("storage_size_bytes", "Bytes of the cluster's key space", size);
+    registry.register("storage_size_bytes", "Bytes of the cluster's key space", size);
     let quotas: Family<[(&'static str, &'static str); 1], Gauge> = Family::default();
     let alarms: Family<[(&'static str, &'static str); 1], Gauge> = Family::default();
-    let (quota, on) = (space.quota(), space.alarms());
-    for (unit, limit, on) in [("bytes", quota.bytes, on.bytes), ("keys", quota.keys, on.keys)] {
+    let (quota, active) = (space.quota(), space.alarms());
+    for (unit, limit, active) in [("bytes", quota.bytes, active.bytes), ("keys", quota.keys, active.keys)] {
         quotas.get_or_create(&[("unit", unit)]).set(i64::try_from(limit).unwrap_or(i64::MAX));
-        alarms.get_or_create(&[("unit", unit)]).set(i64::from(on));
+        alarms.get_or_create(&[("unit", unit)]).set(i64::from(active));
     }
-    own.register("storage_quota", "Storage quota of the cluster's key space", quotas);
-    own.register("storage_quota_alarm", "1 while nine tenths of the quota or more are used", alarms);
+    registry.register("storage_quota", "Storage quota of the cluster's key space", quotas);
+    registry.register("storage_quota_alarm", "1 while nine tenths of the quota or more are used", alarms);
 }
 
 /// The verb as upstream's metrics spell it.
 pub fn verb_label(info: &RequestInfo, method: &Method, content_type: Option<&str>) -> &'static str {
-    if let Some(at) = &info.resource {
-        if matches!(at.subresource.as_str(), "log" | "exec" | "attach" | "portforward" | "proxy") {
+    if let Some(target) = &info.resource {
+        if matches!(target.subresource.as_str(), "log" | "exec" | "attach" | "portforward" | "proxy") {
             return "CONNECT";
         }
         if info.verb == "watch" {
@@ -332,7 +346,7 @@ pub fn system_client(agent: Option<&str>) -> &'static str {
     let name = agent.and_then(|agent| agent.split_once('/')).map_or("", |(name, _)| name);
     ["kube-apiserver", "kube-controller-manager", "kube-scheduler"]
         .into_iter()
-        .find(|one| *one == name)
+        .find(|component| *component == name)
         .unwrap_or_default()
 }
 
@@ -344,7 +358,7 @@ pub struct WatchEventMetrics {
 }
 
 impl WatchEventMetrics {
-    pub fn sent(&self, bytes: usize) {
+    pub fn record_sent(&self, bytes: usize) {
         self.sent.inc();
         self.sizes.observe(bytes as f64);
     }
@@ -355,7 +369,7 @@ impl WatchEventMetrics {
 pub struct GaugeGuard(Gauge);
 
 impl GaugeGuard {
-    fn up(gauge: Gauge) -> GaugeGuard {
+    fn increment(gauge: Gauge) -> GaugeGuard {
         gauge.inc();
         GaugeGuard(gauge)
     }
@@ -372,7 +386,7 @@ mod tests {
     use crate::request::query::QueryParams;
 
     #[test]
-    fn verbs_are_spelt_as_upstream_spells_them() {
+    fn verb_labels_match_upstream() {
         for (method, url, content_type, expected) in [
             ("GET", "/api/v1/pods", None, "LIST cluster"),
             ("HEAD", "/api/v1/pods", None, "LIST cluster"),
@@ -392,8 +406,8 @@ mod tests {
             let (path, query) = url.split_once('?').map_or((url, None), |(path, query)| (path, Some(query)));
             let method = Method::from_bytes(method.as_bytes()).unwrap();
             let info = RequestInfo::parse(&method, path, &QueryParams::parse(query));
-            let got = format!("{} {}", verb_label(&info, &method, content_type), info.scope());
-            assert_eq!(got, expected, "{method} {url}");
+            let actual = format!("{} {}", verb_label(&info, &method, content_type), info.scope());
+            assert_eq!(actual, expected, "{method} {url}");
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::transport::body::{Request, Response};
 #[async_trait]
 pub trait MountedService: Send + Sync + 'static {
     /// Returns true if this service handles `path`. Called for every non-resource request.
-    fn claims(&self, path: &str) -> bool;
+    fn handles_path(&self, path: &str) -> bool;
     /// Handles a request. The service must authorize `user` itself. No flow control or timeout applies.
     async fn serve(&self, user: UserInfo, request: Request) -> Response;
 }

@@ -2,7 +2,8 @@
 //!
 //! The order is: request ID and tracing span, authentication, impersonation, flow control, authorization,
 //! routing to a handler or an aggregated API server. Flow control therefore classifies the impersonated user.
-//! Requests for a mounted service leave the chain before flow control.
+//! Requests for a mounted service leave the chain before flow control. The request timeout
+//! (`REQUEST_TIMEOUT`) is also enforced here.
 //!
 //! Errors are [`Status`] values and are encoded in one place at the end, where the common response headers,
 //! warnings and metrics are also added. A panic fails only its own request, with a 500.
@@ -39,7 +40,8 @@ use crate::request::query::{self, QueryParams};
 use crate::transport::body::{self, Request, Response, plain_response};
 use crate::transport::connection::PeerCertificates;
 
-/// Default and maximum timeout of requests that are not long-running. Matches upstream's `--request-timeout`.
+/// The API server's request timeout: the default and the maximum for requests that are not long-running.
+/// Matches upstream's `--request-timeout`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Handles one request. Errors and panics are converted to error responses.
@@ -50,13 +52,13 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     let info = RequestInfo::parse(request.method(), request.uri().path(), &query);
     let accept = Accept::parse(header_str(&request, &ACCEPT), &query, header_str(&request, &USER_AGENT));
     let gzip = header_str(&request, &ACCEPT_ENCODING).is_some_and(|value| {
-        value.split(',').any(|one| one.split(';').next().is_some_and(|name| name.trim() == "gzip"))
+        value.split(',').any(|encoding| encoding.split(';').next().is_some_and(|name| name.trim() == "gzip"))
     });
     let long_running = info.is_long_running();
-    let labels = labels(&plane, &info, &request);
+    let labels = request_labels(&plane, &info, &request);
     let dry_run = if query.non_empty("dryRun").is_some() { "All" } else { "" };
     let system_client = system_client(header_str(&request, &USER_AGENT));
-    let error_form = accept.choose_for_error();
+    let error_format = accept.choose_for_error();
     let span = tracing::info_span!(
         "request",
         tenant = %plane.tenant_text,
@@ -77,11 +79,11 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         request_id,
         warnings: warnings.clone(),
         annotations: annotations.clone(),
-        running: long_running.then(|| plane.metrics.long_running(&labels)),
+        long_running_guard: long_running.then(|| plane.metrics.long_running(&labels)),
     };
     let request_id = parsed.request_id.clone();
-    let mut classified = Classification::default();
-    let work = process(plane.clone(), peer, parsed, span.clone(), &mut classified);
+    let mut classification = Classification::default();
+    let work = process(plane.clone(), peer, parsed, span.clone(), &mut classification);
     let work = AssertUnwindSafe(work);
     let mut response = match work.catch_unwind().await {
         Ok(Ok(response)) => response,
@@ -91,22 +93,22 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
                     || tracing::info!(code = status.code, message = %status.message, "request failed"),
                 );
             }
-            encode::status(&status, error_form)
+            encode::status(&status, error_format)
         }
         Err(panic) => {
-            plane.metrics.panicked();
+            plane.metrics.record_panic();
             let panic_message = panic_text(&*panic);
             span.in_scope(|| tracing::error!(panic_message, "request panicked"));
             // The client receives only the request ID. The panic message is logged for the operator.
             let status = Status::internal(format!("the request failed in the server (id {request_id})"));
-            encode::status(&status, error_form)
+            encode::status(&status, error_format)
         }
     };
 
     let code = response.status().as_u16();
     finish_headers(response.headers_mut(), &request_id, &warnings);
-    let waited = classified.waited;
-    classified.add_to(response.headers_mut());
+    let waited = classification.waited;
+    classification.add_to(response.headers_mut());
     for (key, value) in annotations.take() {
         span.in_scope(|| tracing::debug!(key, value, "audit annotation"));
     }
@@ -115,11 +117,11 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         response = with_size_metric(&plane, &labels, response);
     }
     if matches!(code, 429 | 504) {
-        plane.metrics.terminated(labels.clone(), code);
+        plane.metrics.record_termination(labels.clone(), code);
     }
-    let took = plane.clock.monotonic().saturating_sub(started);
-    let answered = CompletedRequest { code, dry_run, system_client, took, waited, long_running };
-    plane.metrics.record_request(labels, &answered);
+    let duration = plane.clock.monotonic().saturating_sub(started);
+    let completed = CompletedRequest { code, dry_run, system_client, duration, waited, long_running };
+    plane.metrics.record_request(labels, &completed);
     response
 }
 
@@ -133,7 +135,7 @@ struct ParsedRequest {
     warnings: WarningRecorder,
     annotations: AuditAnnotations,
     /// Set for long-running requests: counts the request in the gauge until it ends.
-    running: Option<GaugeGuard>,
+    long_running_guard: Option<GaugeGuard>,
 }
 
 async fn process(
@@ -141,14 +143,14 @@ async fn process(
     peer: PeerCertificates,
     parsed: ParsedRequest,
     span: Span,
-    classified: &mut Classification,
+    classification: &mut Classification,
 ) -> Result<Response, Status> {
     if query::has_invalid_escape(&parsed.info.path) {
         return Ok(plain_response(400, "text/plain; charset=utf-8", "400 Bad Request"));
     }
     // Upstream validates `timeout` before authentication. Long-running requests ignore the parameter.
-    let long_running = parsed.running.is_some();
-    let limit = if long_running { REQUEST_TIMEOUT } else { request_timeout(&parsed.query)? };
+    let long_running = parsed.long_running_guard.is_some();
+    let timeout = if long_running { REQUEST_TIMEOUT } else { request_timeout(&parsed.query)? };
     let user = match parsed.request.extensions().get() {
         Some(PreauthorizedUser(user)) => user.clone(),
         None => authenticate(&plane, peer, parsed.request.headers(), &span)?,
@@ -156,7 +158,7 @@ async fn process(
     let headers = parsed.request.headers();
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     base_telemetry::continue_trace(&span, header, trace_trust(&user));
-    serve(plane, parsed, limit, user, classified).instrument(span).await
+    serve(plane, parsed, timeout, user, classification).instrument(span).await
 }
 
 /// Decides whether to continue the caller's trace. As in upstream's `WithTracing` filter, only these groups
@@ -169,16 +171,25 @@ fn trace_trust(user: &UserInfo) -> CallerTrust {
 async fn serve(
     plane: Arc<ControlPlane>,
     parsed: ParsedRequest,
-    limit: Duration,
+    request_timeout: Duration,
     user: UserInfo,
-    classified: &mut Classification,
+    classification: &mut Classification,
 ) -> Result<Response, Status> {
-    let ParsedRequest { mut request, query, info, accept, gzip, request_id, warnings, annotations, running } =
-        parsed;
-    let long_running = running.is_some();
+    let ParsedRequest {
+        mut request,
+        query,
+        info,
+        accept,
+        gzip,
+        request_id,
+        warnings,
+        annotations,
+        long_running_guard,
+    } = parsed;
+    let long_running = long_running_guard.is_some();
 
     if info.resource.is_none()
-        && let Some(mount) = plane.mount.as_ref().filter(|mount| mount.claims(&info.path))
+        && let Some(mount) = plane.mount.as_ref().filter(|mount| mount.handles_path(&info.path))
     {
         return Ok(mount.serve(user, request).await);
     }
@@ -189,7 +200,7 @@ async fn serve(
     } else {
         let width = flowcontrol::estimate_width(&plane.registry, &info, &query);
         let waiting = plane.metrics.waiting(request.method());
-        match plane.flow.enter(&user, &info, width, limit / 4, classified).await {
+        match plane.flow_control.enter(&user, &info, width, request_timeout / 4, classification).await {
             Ok(seat) => {
                 drop(waiting);
                 Some((seat, plane.metrics.in_flight(request.method())))
@@ -197,21 +208,21 @@ async fn serve(
             Err(rejected) => return Ok(too_many_requests(&rejected)),
         }
     };
-    if plane.flow.try_begin_reconcile() {
+    if plane.flow_control.try_begin_reconcile() {
         flowcontrol::spawn_reconcile(&plane);
     }
 
-    let mut access = info.access();
+    let mut access = info.authorization_attributes();
     if matches!(info.verb.as_str(), "list" | "watch" | "deletecollection") {
         // An invalid selector is rejected later by the handler, with the parser's error message.
         access.fields = options::fields(&query).unwrap_or_default();
     }
-    plane.authority.require(&user, &access)?;
+    plane.authorizer.require(&user, &access)?;
 
     let upgrade =
         request.headers().contains_key(http::header::UPGRADE).then(|| hyper::upgrade::on(&mut request));
     let (parts, body) = request.into_parts();
-    let call = ApiRequest {
+    let api_request = ApiRequest {
         plane,
         method: parts.method,
         uri: parts.uri,
@@ -222,45 +233,45 @@ async fn serve(
         gzip,
         user,
         request_id,
-        deadline: (!long_running).then(|| Instant::now() + limit),
+        deadline: (!long_running).then(|| Instant::now() + request_timeout),
         warnings,
         annotations,
         body_permit: Mutex::default(),
-        long_running_guard: Mutex::new(running),
+        long_running_guard: Mutex::new(long_running_guard),
     };
     let payload = RequestPayload { body, upgrade };
     // Box the future, because handler futures are large and most connections are idle most of the time.
     let handler = async {
-        if let Some(api_service) = aggregation::api_for_path(&call.plane, &call.info.path) {
-            return aggregation::handle(&call, &api_service, payload).await;
+        if let Some(api_service) = aggregation::api_for_path(&api_request.plane, &api_request.info.path) {
+            return aggregation::handle(&api_request, &api_service, payload).await;
         }
-        match &call.info.resource {
-            Some(at) => match resources::handle(&call, at, payload).await {
-                Err(status) if status.code == 404 && !non_resource::is_under_served_group(&call) => {
+        match &api_request.info.resource {
+            Some(target) => match resources::handle(&api_request, target, payload).await {
+                Err(status) if status.code == 404 && !non_resource::is_under_served_group(&api_request) => {
                     Ok(non_resource::page_not_found())
                 }
                 result => result,
             },
-            None => non_resource::handle(&call).await,
+            None => non_resource::handle(&api_request).await,
         }
     }
     .boxed();
     let response = if long_running {
         handler.await
     } else {
-        tokio::time::timeout(limit, handler).await.unwrap_or_else(|_| {
+        tokio::time::timeout(request_timeout, handler).await.unwrap_or_else(|_| {
             Err(Status::timeout(
                 "Timeout: request did not complete within requested timeout - context deadline exceeded",
             ))
         })
     };
     drop(seat);
-    match call.long_running_guard.lock().take() {
+    match api_request.long_running_guard.lock().take() {
         None => response,
-        Some(running) => {
+        Some(long_running_guard) => {
             let until_sent = |body| {
-                body::observed(body, move |_| {
-                    let _running = &running;
+                body::with_chunk_observer(body, move |_| {
+                    let _running = &long_running_guard;
                 })
             };
             response.map(|response| response.map(until_sent))
@@ -271,7 +282,7 @@ async fn serve(
 /// Returns the request timeout: the client's `timeout` parameter, capped at `REQUEST_TIMEOUT`.
 fn request_timeout(query: &QueryParams) -> Result<Duration, Status> {
     let Some(text) = query.non_empty("timeout") else { return Ok(REQUEST_TIMEOUT) };
-    let requested = options::duration(text).map_err(|reason| {
+    let requested = options::parse_timeout(text).map_err(|reason| {
         Status::bad_request(format!("invalid timeout specified in the request URL - {reason}"))
     })?;
     Ok(if requested.is_zero() { REQUEST_TIMEOUT } else { requested.min(REQUEST_TIMEOUT) })
@@ -297,13 +308,13 @@ fn authenticate(
     span: &Span,
 ) -> Result<UserInfo, Status> {
     let credentials = RequestCredentials { peer_certificates: &peer, headers };
-    match plane.authenticator.authenticate(&credentials, &*plane.authority) {
+    match plane.authenticator.authenticate(&credentials, &*plane.authorizer) {
         Ok(identity) => Ok(identity.user),
-        Err(refusal) => {
-            if let AuthenticationError::Unauthorized(reason) = &refusal {
+        Err(error) => {
+            if let AuthenticationError::Unauthorized(reason) = &error {
                 tracing::debug!(parent: span, reason, "unauthorized");
             }
-            Err(refusal.to_status())
+            Err(error.to_status())
         }
     }
 }
@@ -314,14 +325,14 @@ fn header_str<'a>(request: &'a Request, name: &HeaderName) -> Option<&'a str> {
 
 /// Returns the client's `Audit-ID` header if it is well formed, as upstream does, or else a new UUID.
 fn request_id(headers: &HeaderMap) -> Arc<str> {
-    let given = headers.get("audit-id").and_then(|value| value.to_str().ok());
-    match given.filter(|id| id.len() <= 64 && id.bytes().all(|b| b.is_ascii_graphic())) {
+    let client_id = headers.get("audit-id").and_then(|value| value.to_str().ok());
+    match client_id.filter(|id| id.len() <= 64 && id.bytes().all(|b| b.is_ascii_graphic())) {
         Some(id) if !id.is_empty() => id.into(),
         _ => uuid::Uuid::new_v4().to_string().into(),
     }
 }
 
-fn labels(plane: &ControlPlane, info: &RequestInfo, request: &Request) -> RequestLabels {
+fn request_labels(plane: &ControlPlane, info: &RequestInfo, request: &Request) -> RequestLabels {
     let mut labels = RequestLabels {
         verb: verb_label(info, request.method(), header_str(request, &CONTENT_TYPE)),
         group: String::new(),
@@ -333,15 +344,16 @@ fn labels(plane: &ControlPlane, info: &RequestInfo, request: &Request) -> Reques
     };
     // Only served resources become label values, and only a bounded number of custom resources, so clients
     // cannot create arbitrary time series.
-    if let Some(at) = &info.resource
-        && let Some(resource) = plane.registry.find(&at.group, &at.version, &at.resource)
-        && (!resource.is_custom() || plane.metrics.admit_custom_label(&at.group, &at.version, &at.resource))
+    if let Some(target) = &info.resource
+        && let Some(resource) = plane.registry.find(&target.group, &target.version, &target.resource)
+        && (!resource.is_custom()
+            || plane.metrics.admit_custom_label(&target.group, &target.version, &target.resource))
     {
-        labels.group = at.group.clone();
-        labels.version = at.version.clone();
-        labels.resource = at.resource.clone();
-        if resource.subresource(&at.subresource).is_some() {
-            labels.subresource = at.subresource.clone();
+        labels.group = target.group.clone();
+        labels.version = target.version.clone();
+        labels.resource = target.resource.clone();
+        if resource.subresource(&target.subresource).is_some() {
+            labels.subresource = target.subresource.clone();
         }
     }
     labels
@@ -363,12 +375,12 @@ fn with_size_metric(plane: &ControlPlane, labels: &RequestLabels, response: Resp
             self.sizes.observe(self.bytes);
         }
     }
-    let mut sent = SizeRecorder { bytes: 0.0, sizes: plane.metrics.sizes(labels) };
-    if let Some(exactly) = response.body().size_hint().exact() {
-        sent.add(exactly as f64);
+    let mut recorder = SizeRecorder { bytes: 0.0, sizes: plane.metrics.response_size_histogram(labels) };
+    if let Some(exact_size) = response.body().size_hint().exact() {
+        recorder.add(exact_size as f64);
         return response;
     }
-    response.map(|body| body::observed(body, move |bytes| sent.add(bytes as f64)))
+    response.map(|body| body::with_chunk_observer(body, move |bytes| recorder.add(bytes as f64)))
 }
 
 fn finish_headers(headers: &mut HeaderMap, request_id: &str, warnings: &WarningRecorder) {
@@ -401,12 +413,12 @@ fn truncate_warnings(mut warnings: Vec<String>) -> Vec<String> {
     }
     let mut written = 0;
     warnings.retain_mut(|text| {
-        let fits = written < MAX_TOTAL_CHARS;
+        let is_within_limit = written < MAX_TOTAL_CHARS;
         if let Some((end, _)) = text.char_indices().nth(MAX_WARNING_CHARS) {
             text.truncate(end);
         }
         written += length(text);
-        fits
+        is_within_limit
     });
     warnings
 }

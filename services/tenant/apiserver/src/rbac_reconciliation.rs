@@ -47,7 +47,7 @@ async fn reconcile_all(plane: &ControlPlane, api: &SharedApi) -> bool {
                 return true;
             }
         };
-    let mut done = true;
+    let mut all_succeeded = true;
     // Continue after a failure so that the other objects are still reconciled.
     for (gvr, desired) in changed.into_iter().filter(|(_, desired)| policy::is_reconciled(desired)) {
         if let Err(status) = reconcile_object(api, gvr, desired).await {
@@ -59,10 +59,10 @@ async fn reconcile_all(plane: &ControlPlane, api: &SharedApi) -> bool {
                 error = %base_error::chain(&status),
                 "failed to reconcile a default role or binding"
             );
-            done = false;
+            all_succeeded = false;
         }
     }
-    done
+    all_succeeded
 }
 
 async fn reconcile_object(api: &SharedApi, gvr: &Gvr, desired: &Document) -> Result<(), Status> {
@@ -77,7 +77,7 @@ async fn reconcile_object(api: &SharedApi, gvr: &Gvr, desired: &Document) -> Res
     document.set("kind", desired.kind());
     match policy::reconcile_object(&document, desired) {
         RbacReconciliation::Keep => Ok(()),
-        RbacReconciliation::Update(renewed) => api.update(gvr, None, *renewed).await.map(drop),
+        RbacReconciliation::Update(updated) => api.update(gvr, None, *updated).await.map(drop),
         RbacReconciliation::Replace => {
             let options = DeleteOptions { uid: Some(document.uid().to_owned()), ..DeleteOptions::default() };
             api.delete(gvr, namespace, desired.name(), options).await?;

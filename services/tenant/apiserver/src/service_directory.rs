@@ -20,13 +20,13 @@ impl ServiceResolver for ServiceDirectory {
     fn endpoint_slices(&self, namespace: &str, service: &str) -> Vec<Document> {
         let snapshot = self.0.snapshot("endpointslices");
         let prefix = format!("{namespace}/");
-        let of_service = |object: &Arc<api_machinery::Object>| {
+        let belongs_to_service = |object: &Arc<api_machinery::Object>| {
             object.header.labels.get("kubernetes.io/service-name").is_some_and(|name| name == service)
         };
         snapshot
             .range(&prefix, None)
             .filter_map(|entry| object_from_entry(entry).ok())
-            .filter(of_service)
+            .filter(belongs_to_service)
             .filter_map(|object| object.to_document().ok())
             .collect()
     }

@@ -54,8 +54,9 @@ async fn wait_for_available_condition(cluster: &TestCluster, expected: &str) {
     for _ in 0..200 {
         let service = get(cluster, WARDLE_API_SERVICE, "").await.json();
         let conditions = service["status"]["conditions"].as_array().cloned().unwrap_or_default();
-        let own = conditions.iter().find(|one| one["type"] == "Available").cloned().unwrap_or_default();
-        let text = |name: &str| own[name].as_str().unwrap_or_default().to_owned();
+        let available =
+            conditions.iter().find(|entry| entry["type"] == "Available").cloned().unwrap_or_default();
+        let text = |name: &str| available[name].as_str().unwrap_or_default().to_owned();
         condition = format!("{} {}: {}", text("status"), text("reason"), text("message"));
         if condition.starts_with(expected) {
             return;
@@ -131,10 +132,11 @@ async fn requests_are_proxied_with_the_users_identity() {
     let base = format!("/apis/{VERSION}");
     // Front-proxy headers sent by the client are ignored.
     let headers = [("x-remote-user", "root"), ("x-remote-group", "system:masters")];
-    let who = cluster.send(Some(&cluster.admin()), "GET", &format!("{base}/whoami?a=b"), &headers, "").await;
-    assert_eq!(who.code, 200, "{}", who.text());
+    let whoami =
+        cluster.send(Some(&cluster.admin()), "GET", &format!("{base}/whoami?a=b"), &headers, "").await;
+    assert_eq!(whoami.code, 200, "{}", whoami.text());
     assert_eq!(
-        who.json(),
+        whoami.json(),
         json!({"user": "admin", "groups": ["system:masters", "system:authenticated"], "told": [],
             "host": ["api.wardle.svc:7443"], "audit": 1, "forwarded": [format!("{base}/whoami")]})
     );
@@ -198,9 +200,10 @@ async fn discovery_and_openapi_are_merged() {
             response.text()
         );
         if path.starts_with("/openapi/v2") || path == "/apis" {
-            let known = [("accept", accept), ("if-none-match", response.header("etag"))];
-            let again = cluster.send(Some(&cluster.admin()), "GET", path, &known, "").await;
-            assert_eq!(again.code, 304, "{path}");
+            let conditional_headers = [("accept", accept), ("if-none-match", response.header("etag"))];
+            let revalidated =
+                cluster.send(Some(&cluster.admin()), "GET", path, &conditional_headers, "").await;
+            assert_eq!(revalidated.code, 304, "{path}");
         }
     }
     let groups = get(&cluster, "/apis", "").await.json()["groups"].clone();
@@ -232,8 +235,9 @@ async fn openapi_v2_only_server_is_converted_to_v3() {
     let (cluster, wardle) = start_available().await;
     wardle.flunders.openapi_v2_only.store(true, std::sync::atomic::Ordering::Relaxed);
     let index = get(&cluster, "/openapi/v3", "").await.json();
-    let own = index["paths"][format!("apis/{VERSION}")]["serverRelativeURL"].as_str().unwrap().to_owned();
-    let document = get(&cluster, &own, "").await;
+    let document_url =
+        index["paths"][format!("apis/{VERSION}")]["serverRelativeURL"].as_str().unwrap().to_owned();
+    let document = get(&cluster, &document_url, "").await;
     assert_eq!(
         (document.code, document.header("cache-control")),
         (200, "public, immutable, max-age=31536000")
@@ -247,7 +251,7 @@ async fn openapi_v2_only_server_is_converted_to_v3() {
     assert_eq!(*schema, format!("#/components/schemas/{flunder}"));
     // A URL with a stale hash redirects to the current one.
     let moved = get(&cluster, &format!("/openapi/v3/apis/{VERSION}?hash=OLD"), "").await;
-    assert_eq!((moved.code, moved.header("location")), (301, own.as_str()));
+    assert_eq!((moved.code, moved.header("location")), (301, document_url.as_str()));
 }
 
 #[tokio::test]
@@ -261,13 +265,14 @@ async fn webhook_can_target_the_clusters_own_api() {
     let maps = "/api/v1/namespaces/default/configmaps";
     // An object without fields has no managed fields and gets none later, so give it some data.
     create(&cluster, maps, json!({"metadata": {"name": "a"}, "data": {"a": "a"}})).await;
-    let own = r#"["managedFields", "name", "namespace"]"#;
-    let all = r#"["creationTimestamp", "managedFields", "name", "namespace", "resourceVersion", "uid"]"#;
+    let sent_keys = r#"["managedFields", "name", "namespace"]"#;
+    let stored_keys =
+        r#"["creationTimestamp", "managedFields", "name", "namespace", "resourceVersion", "uid"]"#;
     // A mutating webhook sees the object as it was sent. No webhook gets a longer timeout than the client's.
-    for (kind, query, metadata_keys, waits) in [
-        ("mutating", "", own, "timeout=10s"),
-        ("mutating", "?timeout=5s", own, "timeout=5s"),
-        ("validating", "?timeout=50s", all, "timeout=10s"),
+    for (kind, query, metadata_keys, expected_timeout) in [
+        ("mutating", "", sent_keys, "timeout=10s"),
+        ("mutating", "?timeout=5s", sent_keys, "timeout=5s"),
+        ("validating", "?timeout=50s", stored_keys, "timeout=10s"),
     ] {
         let hooks = format!("/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations");
         create(&cluster, &hooks, json!({"metadata": {"name": "own"}, "webhooks": [hook]})).await;
@@ -277,7 +282,7 @@ async fn webhook_can_target_the_clusters_own_api() {
             refused.json()["message"],
             format!(
                 "admission webhook \"own.example.com\" denied the request: system:apiserver of \
-                 [\"system:masters\", \"system:authenticated\"] tells {metadata_keys} and waits {waits}"
+                 [\"system:masters\", \"system:authenticated\"] tells {metadata_keys} and waits {expected_timeout}"
             )
         );
         cluster.admin_send("DELETE", &format!("{hooks}/own"), Value::Null).await;
@@ -290,23 +295,23 @@ async fn in_process_client_reaches_aggregated_resources() {
     let (cluster, wardle) = start_available().await;
     let user = UserInfo { groups: vec![UserInfo::MASTERS.to_owned()], ..UserInfo::component("collector") };
     let api = cluster.plane.client(user, None);
-    let elsewhere = api.aggregated_apis().await;
-    let [flunders] = elsewhere.served.as_slice() else { panic!("{elsewhere:?}") };
-    assert!(flunders.namespaced && elsewhere.unavailable.is_empty());
-    let of = &flunders.gvr;
+    let aggregated = api.aggregated_apis().await;
+    let [flunders] = aggregated.served.as_slice() else { panic!("{aggregated:?}") };
+    assert!(flunders.namespaced && aggregated.unavailable.is_empty());
+    let gvr = &flunders.gvr;
     wardle.flunders.put("default", "a", json!({"finalizers": ["example.com/hold"]}));
     wardle.flunders.put("other", "b", json!({}));
-    let within = ListOptions { namespace: Some("default".to_owned()), ..ListOptions::default() };
-    assert_eq!(api.list(of, ListOptions::default()).await.unwrap().items.len(), 2);
-    let list = api.list(of, within).await.unwrap();
+    let in_namespace = ListOptions { namespace: Some("default".to_owned()), ..ListOptions::default() };
+    assert_eq!(api.list(gvr, ListOptions::default()).await.unwrap().items.len(), 2);
+    let list = api.list(gvr, in_namespace).await.unwrap();
     assert_eq!((list.revision, list.items.len(), &*list.items[0].header.name), (2, 1, "a"));
-    api.delete(of, Some("default"), "a", DeleteOptions::default()).await.unwrap();
-    let held = api.get(of, Some("default"), "a").await.unwrap();
-    assert!(held.header.deleting_since.is_some());
-    let free = PatchRequest::Merge(json!({"metadata": {"finalizers": null}}));
-    api.patch(of, None, Some("default"), "a", free).await.unwrap();
-    assert!(api.get(of, Some("default"), "a").await.unwrap_err().is_not_found());
-    let watch = api.watch(of, WatchOptions { after: 2, ..WatchOptions::default() }).await.unwrap();
+    api.delete(gvr, Some("default"), "a", DeleteOptions::default()).await.unwrap();
+    let terminating = api.get(gvr, Some("default"), "a").await.unwrap();
+    assert!(terminating.header.deleting_since.is_some());
+    let remove_finalizers = PatchRequest::Merge(json!({"metadata": {"finalizers": null}}));
+    api.patch(gvr, None, Some("default"), "a", remove_finalizers).await.unwrap();
+    assert!(api.get(gvr, Some("default"), "a").await.unwrap_err().is_not_found());
+    let watch = api.watch(gvr, WatchOptions { after: 2, ..WatchOptions::default() }).await.unwrap();
     let kinds: Vec<&str> = watch
         .map(|event| match event.unwrap() {
             WatchEvent::Modified(_) => "modified",

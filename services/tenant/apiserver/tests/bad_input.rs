@@ -5,13 +5,14 @@ use serde_json::json;
 
 const JSON: &str = "application/json";
 const PODS: &str = "/api/v1/namespaces/default/pods";
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIGMAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 #[tokio::test]
 async fn invalid_requests_return_the_expected_status() {
     let cluster = cluster().await;
-    let created =
-        cluster.admin_send("POST", MAPS, json!({"metadata": {"name": "here"}, "data": {"a": "1"}})).await;
+    let created = cluster
+        .admin_send("POST", CONFIGMAPS, json!({"metadata": {"name": "here"}, "data": {"a": "1"}}))
+        .await;
     assert_eq!(created.code, 201, "{}", created.text());
     let stale = json!({"metadata": {"name": "here", "resourceVersion": "1"}, "data": {"a": "2"}}).to_string();
     let big = format!(
@@ -23,7 +24,7 @@ async fn invalid_requests_return_the_expected_status() {
     let rows = [
         (
             "POST",
-            MAPS,
+            CONFIGMAPS,
             JSON,
             "",
             "{\"metadata\":",
@@ -31,12 +32,12 @@ async fn invalid_requests_return_the_expected_status() {
             "BadRequest",
             "the object provided is unrecognized (must be of type ConfigMap): couldn't get version/kind; json parse error",
         ),
-        ("POST", MAPS, JSON, "", "", 400, "BadRequest", "(<empty>)"),
-        ("POST", MAPS, JSON, "", "[]", 400, "BadRequest", "must be of type ConfigMap"),
-        ("POST", MAPS, JSON, "", big.as_str(), 413, "RequestEntityTooLarge", "limit is 3145728"),
+        ("POST", CONFIGMAPS, JSON, "", "", 400, "BadRequest", "(<empty>)"),
+        ("POST", CONFIGMAPS, JSON, "", "[]", 400, "BadRequest", "must be of type ConfigMap"),
+        ("POST", CONFIGMAPS, JSON, "", big.as_str(), 413, "RequestEntityTooLarge", "limit is 3145728"),
         (
             "POST",
-            MAPS,
+            CONFIGMAPS,
             "text/plain",
             "",
             "x",
@@ -46,7 +47,7 @@ async fn invalid_requests_return_the_expected_status() {
         ),
         (
             "POST",
-            MAPS,
+            CONFIGMAPS,
             JSON,
             "",
             "{\"kind\":\"Pod\",\"apiVersion\":\"v1\"}",
@@ -56,7 +57,7 @@ async fn invalid_requests_return_the_expected_status() {
         ),
         (
             "POST",
-            MAPS,
+            CONFIGMAPS,
             JSON,
             "",
             "{\"kind\":\"ConfigMap\",\"apiVersion\":\"apps/v1\"}",
@@ -66,7 +67,7 @@ async fn invalid_requests_return_the_expected_status() {
         ),
         (
             "POST",
-            MAPS,
+            CONFIGMAPS,
             JSON,
             "",
             "{\"metadata\":{\"name\":\"here\"}}",
@@ -74,8 +75,26 @@ async fn invalid_requests_return_the_expected_status() {
             "AlreadyExists",
             "configmaps \"here\" already exists",
         ),
-        ("POST", MAPS, JSON, "", "{\"metadata\":{\"name\":\"Not_OK\"}}", 422, "Invalid", "metadata.name"),
-        ("POST", MAPS, JSON, "", "{\"metadata\":{}}", 422, "Invalid", "name or generateName is required"),
+        (
+            "POST",
+            CONFIGMAPS,
+            JSON,
+            "",
+            "{\"metadata\":{\"name\":\"Not_OK\"}}",
+            422,
+            "Invalid",
+            "metadata.name",
+        ),
+        (
+            "POST",
+            CONFIGMAPS,
+            JSON,
+            "",
+            "{\"metadata\":{}}",
+            422,
+            "Invalid",
+            "name or generateName is required",
+        ),
         (
             "PUT",
             "/api/v1/namespaces/default/configmaps/here",
@@ -270,15 +289,15 @@ async fn invalid_requests_return_the_expected_status() {
             headers.push(("accept", accept));
         }
         let response = cluster.send(Some(&admin), method, path, &headers, body.to_owned()).await;
-        let shown = format!("{method} {path} {}: {}", &body[..body.len().min(60)], response.text());
+        let context = format!("{method} {path} {}: {}", &body[..body.len().min(60)], response.text());
         let status = response.json();
-        assert_eq!(response.code, code, "{shown}");
-        assert_eq!(status["kind"], "Status", "{shown}");
-        assert_eq!(status["status"], "Failure", "{shown}");
-        assert_eq!(status["code"], code, "{shown}");
-        assert_eq!(status["reason"], reason, "{shown}");
-        assert!(status["message"].as_str().unwrap().contains(message), "{shown}");
-        assert!(!response.header("audit-id").is_empty(), "{shown}");
+        assert_eq!(response.code, code, "{context}");
+        assert_eq!(status["kind"], "Status", "{context}");
+        assert_eq!(status["status"], "Failure", "{context}");
+        assert_eq!(status["code"], code, "{context}");
+        assert_eq!(status["reason"], reason, "{context}");
+        assert!(status["message"].as_str().unwrap().contains(message), "{context}");
+        assert!(!response.header("audit-id").is_empty(), "{context}");
     }
 }
 
@@ -395,11 +414,11 @@ async fn unauthorized_and_foreign_credentials_are_rejected() {
         (401, "Unauthorized".to_owned())
     );
     assert_eq!(list(vec![("authorization", foreign.clone())], None).await, (401, "Unauthorized".to_owned()));
-    let own = red.send(None, "GET", PODS, &[("authorization", &foreign)], "").await;
+    let red_response = red.send(None, "GET", PODS, &[("authorization", &foreign)], "").await;
     assert!(
-        own.json()["message"].as_str().unwrap().contains("system:serviceaccount:kube-system:sa"),
+        red_response.json()["message"].as_str().unwrap().contains("system:serviceaccount:kube-system:sa"),
         "{}",
-        own.text()
+        red_response.text()
     );
 
     // A certificate from another cluster's CA fails the TLS handshake.

@@ -50,30 +50,30 @@ async fn custom_resources_are_served_in_every_format() {
     let created = cluster.admin_send("POST", WIDGETS, widget("a")).await;
     assert_eq!(created.code, 201, "{}", created.text());
     let admin = cluster.admin();
-    let one = &format!("{WIDGETS}/a");
-    let all = "/apis/example.com/v1/widgets";
+    let widget_path = &format!("{WIDGETS}/a");
+    let all_widgets_path = "/apis/example.com/v1/widgets";
     for (path, accept, code, pointer, expected) in [
-        (one.as_str(), "application/json", 200, "/spec/size", json!(1)),
-        (one, "application/json", 200, "/metadata/generation", json!(1)),
-        (one, "application/vnd.kubernetes.protobuf, application/json", 200, "/kind", json!("Widget")),
-        (one, "application/vnd.kubernetes.protobuf", 406, "/reason", json!("NotAcceptable")),
+        (widget_path.as_str(), "application/json", 200, "/spec/size", json!(1)),
+        (widget_path, "application/json", 200, "/metadata/generation", json!(1)),
+        (widget_path, "application/vnd.kubernetes.protobuf, application/json", 200, "/kind", json!("Widget")),
+        (widget_path, "application/vnd.kubernetes.protobuf", 406, "/reason", json!("NotAcceptable")),
         (WIDGETS, "", 200, "/kind", json!("WidgetCollection")),
         (WIDGETS, "", 200, "/items/0/kind", json!("Widget")),
         (WIDGETS, "", 200, "/items/0/apiVersion", json!("example.com/v1")),
-        (all, TABLE, 200, "/columnDefinitions/0/name", json!("Name")),
-        (all, TABLE, 200, "/columnDefinitions/1/description", json!("How large")),
+        (all_widgets_path, TABLE, 200, "/columnDefinitions/0/name", json!("Name")),
+        (all_widgets_path, TABLE, 200, "/columnDefinitions/1/description", json!("How large")),
         (
-            all,
+            all_widgets_path,
             TABLE,
             200,
             "/columnDefinitions/2/description",
             json!("Custom resource definition column (in JSONPath format): .metadata.creationTimestamp"),
         ),
-        (all, TABLE, 200, "/columnDefinitions/1/priority", json!(1)),
-        (all, TABLE, 200, "/columnDefinitions/2/type", json!("date")),
-        (all, TABLE, 200, "/rows/0/cells/1", json!(1)),
+        (all_widgets_path, TABLE, 200, "/columnDefinitions/1/priority", json!(1)),
+        (all_widgets_path, TABLE, 200, "/columnDefinitions/2/type", json!("date")),
+        (all_widgets_path, TABLE, 200, "/rows/0/cells/1", json!(1)),
         (
-            all,
+            all_widgets_path,
             "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io",
             200,
             "/items/0/metadata/name",
@@ -89,8 +89,8 @@ async fn custom_resources_are_served_in_every_format() {
         ("/apis/example.com/v1alpha1/widgets", TABLE, 200, "/columnDefinitions/1/name", json!("Age")),
         ("/apis/example.com/v2/widgets", "", 404, "/reason", json!("NotFound")),
         ("/apis/example.com/v1/widgets/a", "", 404, "/reason", json!("NotFound")),
-        (&format!("{one}/scale"), "", 200, "/spec/replicas", json!(1)),
-        (&format!("{one}/log"), "", 404, "/reason", json!("NotFound")),
+        (&format!("{widget_path}/scale"), "", 200, "/spec/replicas", json!(1)),
+        (&format!("{widget_path}/log"), "", 404, "/reason", json!("NotFound")),
         (
             "/apis/example.com/v1alpha1/namespaces/default/widgets/a/status",
             "",
@@ -118,7 +118,7 @@ async fn body_validation_matches_upstream() {
     let cluster = cluster().await;
     create_established_crd(&cluster).await;
     let admin = cluster.admin();
-    let whole = |rest: &str| {
+    let widget_json = |rest: &str| {
         format!(
             "{{\"apiVersion\":\"example.com/v1\",\"kind\":\"Widget\",\"metadata\":{{\"name\":\"x\"}},{rest}}}"
         )
@@ -131,7 +131,7 @@ async fn body_validation_matches_upstream() {
             "POST",
             "?fieldValidation=Strict",
             json_type,
-            whole("\"spec\":{\"size\":1,\"size\":2,\"odd\":1}"),
+            widget_json("\"spec\":{\"size\":1,\"size\":2,\"odd\":1}"),
             400,
             "Widget in version \"v1\" cannot be handled as a Widget: strict decoding error: duplicate field \"spec.size\", unknown field \"spec.odd\"",
         ),
@@ -139,7 +139,7 @@ async fn body_validation_matches_upstream() {
             "POST",
             "?fieldValidation=Strict",
             json_type,
-            whole("\"odd\":1").replace("\"name\":\"x\"", "\"name\":\"x\",\"odd\":1"),
+            widget_json("\"odd\":1").replace("\"name\":\"x\"", "\"name\":\"x\",\"odd\":1"),
             400,
             "Widget in version \"v1\" cannot be handled as a Widget: strict decoding error: unknown field \"metadata.odd\", unknown field \"odd\"",
         ),
@@ -147,7 +147,7 @@ async fn body_validation_matches_upstream() {
             "POST",
             "",
             json_type,
-            whole("\"spec\":{\"size\":\"1\"}"),
+            widget_json("\"spec\":{\"size\":\"1\"}"),
             422,
             "spec.size: Invalid value: \"string\": spec.size in body must be of type integer: \"string\"",
         ),
@@ -155,7 +155,7 @@ async fn body_validation_matches_upstream() {
             "POST",
             "",
             json_type,
-            whole("\"spec\":{}").replace("Widget", "Gadget"),
+            widget_json("\"spec\":{}").replace("Widget", "Gadget"),
             422,
             "Gadget.example.com \"x\" is invalid: kind: Invalid value: \"Gadget\": must be Widget",
         ),
@@ -219,7 +219,7 @@ async fn body_validation_matches_upstream() {
             "POST",
             "",
             json_type,
-            whole("\"spec\":{\"inner\":{\"kind\":\"Pod\"}}"),
+            widget_json("\"spec\":{\"inner\":{\"kind\":\"Pod\"}}"),
             422,
             "Widget.example.com \"x\" is invalid: spec.inner.apiVersion: Required value",
         ),
@@ -251,7 +251,13 @@ async fn body_validation_matches_upstream() {
         );
     }
     let warned = cluster
-        .send(Some(&admin), "POST", WIDGETS, &[("content-type", json_type)], whole("\"spec\":{\"odd\":1}"))
+        .send(
+            Some(&admin),
+            "POST",
+            WIDGETS,
+            &[("content-type", json_type)],
+            widget_json("\"spec\":{\"odd\":1}"),
+        )
         .await;
     assert_eq!((warned.code, warned.header("warning")), (201, "299 - \"unknown field \\\"spec.odd\\\"\""));
     assert_eq!(warned.json()["spec"], json!({"size": 1}));
@@ -269,8 +275,8 @@ async fn discovery_and_openapi_list_served_custom_resources() {
         async move { cluster.send(Some(admin), "GET", path, &[("accept", accept)], "").await }
     };
     const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
-    let plain = get("/apis", "application/json").await;
-    assert!(!plain.text().contains("example.com"));
+    let groups_before = get("/apis", "application/json").await;
+    assert!(!groups_before.text().contains("example.com"));
     let none = get("/apis/example.com", "application/json").await;
     assert_eq!(none.code, 404);
     let index = get("/openapi/v3", "application/json").await;
@@ -309,16 +315,19 @@ async fn discovery_and_openapi_list_served_custom_resources() {
     }
     let protobuf = get("/openapi/v2", "application/com.github.proto-openapi.spec.v2.v1.0+protobuf").await;
     assert!(protobuf.body.windows(21).any(|part| part == b"com.example.v1.Widget"));
-    let then = get("/openapi/v3", "application/json").await;
-    assert_ne!(then.header("etag"), index.header("etag"));
+    let index_after = get("/openapi/v3", "application/json").await;
+    assert_ne!(index_after.header("etag"), index.header("etag"));
     let deleted =
         cluster.admin_send("DELETE", &format!("{DEFINITIONS}/widgets.example.com"), Value::Null).await;
     assert_eq!((deleted.code, deleted.json()["kind"].clone()), (200, json!("CustomResourceDefinition")));
     let ending = get("/apis/example.com/v1", "application/json").await;
     assert!(!ending.text().contains("\"create\""), "{}", ending.text());
-    let free = json!({"metadata": {"finalizers": null}});
+    let remove_finalizers = json!({"metadata": {"finalizers": null}});
     assert_eq!(
-        cluster.admin_send("PATCH", &format!("{DEFINITIONS}/widgets.example.com"), free).await.code,
+        cluster
+            .admin_send("PATCH", &format!("{DEFINITIONS}/widgets.example.com"), remove_finalizers)
+            .await
+            .code,
         200
     );
     assert_eq!(get("/apis/example.com/v1", "application/json").await.code, 404);
@@ -336,18 +345,21 @@ async fn watch_ends_when_its_crd_is_deleted() {
     assert_eq!(response.status(), 200);
     let mut body = response.into_body();
     cluster.admin_send("POST", WIDGETS, widget("a")).await;
-    let free = json!({"metadata": {"finalizers": null}});
+    let remove_finalizers = json!({"metadata": {"finalizers": null}});
     cluster.admin_send("DELETE", &format!("{WIDGETS}/a"), Value::Null).await;
     cluster.admin_send("DELETE", &format!("{DEFINITIONS}/widgets.example.com"), Value::Null).await;
-    cluster.admin_send("PATCH", &format!("{DEFINITIONS}/widgets.example.com"), free).await;
-    let mut all = Vec::new();
+    cluster.admin_send("PATCH", &format!("{DEFINITIONS}/widgets.example.com"), remove_finalizers).await;
+    let mut received = Vec::new();
     while let Some(frame) = body.frame().await {
         if let Ok(data) = frame.unwrap().into_data() {
-            all.extend_from_slice(&data);
+            received.extend_from_slice(&data);
         }
     }
-    let events: Vec<Value> =
-        String::from_utf8(all).unwrap().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let events: Vec<Value> = String::from_utf8(received)
+        .unwrap()
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect();
     let kinds: Vec<&str> = events.iter().filter_map(|event| event["type"].as_str()).collect();
     assert_eq!(kinds, ["ADDED", "DELETED"]);
     assert_eq!(events[0]["object"]["apiVersion"], "example.com/v1");

@@ -4,17 +4,17 @@ use crate::support::{TestCluster, cluster};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIGMAPS: &str = "/api/v1/namespaces/default/configmaps";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
 #[tokio::test]
 async fn object_life_cycle_in_every_format() {
     let cluster = cluster().await;
-    let one = &format!("{MAPS}/one");
+    let object_path = &format!("{CONFIGMAPS}/one");
     let created = cluster
         .admin_send(
             "POST",
-            MAPS,
+            CONFIGMAPS,
             json!({"metadata": {"name": "one", "labels": {"app": "x"}}, "data": {"k": "v"}}),
         )
         .await;
@@ -27,42 +27,42 @@ async fn object_life_cycle_in_every_format() {
     let admin = cluster.admin();
     // path, accept, part of the content type, JSON pointer into the response, expected value
     for (path, accept, content_type, pointer, expected) in [
-        (one.as_str(), "application/json", "application/json", "/data/k", json!("v")),
-        (one, "*/*", "application/json", "/apiVersion", json!("v1")),
-        (one, TABLE, "application/json", "/kind", json!("Table")),
-        (one, TABLE, "application/json", "/rows/0/cells/0", json!("one")),
-        (one, TABLE, "application/json", "/rows/0/object/kind", json!("PartialObjectMetadata")),
+        (object_path.as_str(), "application/json", "application/json", "/data/k", json!("v")),
+        (object_path, "*/*", "application/json", "/apiVersion", json!("v1")),
+        (object_path, TABLE, "application/json", "/kind", json!("Table")),
+        (object_path, TABLE, "application/json", "/rows/0/cells/0", json!("one")),
+        (object_path, TABLE, "application/json", "/rows/0/object/kind", json!("PartialObjectMetadata")),
         (
-            one,
+            object_path,
             "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io",
             "application/json",
             "/metadata/name",
             json!("one"),
         ),
         (
-            one,
+            object_path,
             "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io",
             "application/json",
             "/data",
             Value::Null,
         ),
-        (MAPS, "application/json", "application/json", "/kind", json!("ConfigMapList")),
-        (MAPS, "application/json", "application/json", "/items/0/kind", Value::Null),
+        (CONFIGMAPS, "application/json", "application/json", "/kind", json!("ConfigMapList")),
+        (CONFIGMAPS, "application/json", "application/json", "/items/0/kind", Value::Null),
         (
-            MAPS,
+            CONFIGMAPS,
             "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io",
             "application/json",
             "/kind",
             json!("PartialObjectMetadataList"),
         ),
         (
-            &format!("{MAPS}?labelSelector=app%3Dx"),
+            &format!("{CONFIGMAPS}?labelSelector=app%3Dx"),
             TABLE,
             "application/json",
             "/columnDefinitions/0/name",
             json!("Name"),
         ),
-        (&format!("{MAPS}?labelSelector=app%3Dy"), "", "application/json", "/items", json!([])),
+        (&format!("{CONFIGMAPS}?labelSelector=app%3Dy"), "", "application/json", "/items", json!([])),
     ] {
         let headers: Vec<(&str, &str)> = if accept.is_empty() { vec![] } else { vec![("accept", accept)] };
         let response = cluster.send(Some(&admin), "GET", path, &headers, "").await;
@@ -71,42 +71,43 @@ async fn object_life_cycle_in_every_format() {
         let actual = response.json().pointer(pointer).cloned().unwrap_or_default();
         assert_eq!(actual, expected, "{path} {accept} {pointer}: {}", response.text());
     }
-    let yaml = cluster.send(Some(&admin), "GET", one, &[("accept", "application/yaml")], "").await;
+    let yaml = cluster.send(Some(&admin), "GET", object_path, &[("accept", "application/yaml")], "").await;
     assert!(yaml.text().contains("kind: ConfigMap"), "{}", yaml.text());
 
-    let patched = cluster.admin_send("PATCH", one, json!({"data": {"k": null, "l": "w"}})).await;
+    let patched = cluster.admin_send("PATCH", object_path, json!({"data": {"k": null, "l": "w"}})).await;
     assert_eq!((patched.code, &patched.json()["data"]), (200, &json!({"l": "w"})), "{}", patched.text());
-    let replaced =
-        cluster.admin_send("PUT", one, json!({"metadata": {"name": "one"}, "data": {"m": "x"}})).await;
+    let replaced = cluster
+        .admin_send("PUT", object_path, json!({"metadata": {"name": "one"}, "data": {"m": "x"}}))
+        .await;
     assert_eq!(replaced.code, 200, "{}", replaced.text());
-    let deleted = cluster.admin_send("DELETE", one, Value::Null).await;
+    let deleted = cluster.admin_send("DELETE", object_path, Value::Null).await;
     assert_eq!((deleted.code, &deleted.json()["status"]), (200, &json!("Success")), "{}", deleted.text());
-    assert_eq!(cluster.admin_send("GET", one, Value::Null).await.code, 404);
+    assert_eq!(cluster.admin_send("GET", object_path, Value::Null).await.code, 404);
 }
 
 #[tokio::test]
 async fn watch_delivers_all_events_and_times_out() {
     let cluster = cluster().await;
-    let list = cluster.admin_send("GET", MAPS, Value::Null).await.json();
+    let list = cluster.admin_send("GET", CONFIGMAPS, Value::Null).await.json();
     let revision = list["metadata"]["resourceVersion"].as_str().unwrap().to_owned();
     for (method, path, body) in [
-        ("POST", MAPS.to_owned(), json!({"metadata": {"name": "a"}})),
-        ("PATCH", format!("{MAPS}/a"), json!({"data": {"k": "v"}})),
-        ("DELETE", format!("{MAPS}/a"), Value::Null),
+        ("POST", CONFIGMAPS.to_owned(), json!({"metadata": {"name": "a"}})),
+        ("PATCH", format!("{CONFIGMAPS}/a"), json!({"data": {"k": "v"}})),
+        ("DELETE", format!("{CONFIGMAPS}/a"), Value::Null),
     ] {
         let response = cluster.admin_send(method, &path, body).await;
         assert!(response.code < 300, "{}", response.text());
     }
     let events = collect_watch_events(
         &cluster,
-        &format!("{MAPS}?watch=1&resourceVersion={revision}&timeoutSeconds=1&allowWatchBookmarks=true"),
+        &format!("{CONFIGMAPS}?watch=1&resourceVersion={revision}&timeoutSeconds=1&allowWatchBookmarks=true"),
     )
     .await;
-    let shown: Vec<String> = events
+    let actual: Vec<String> = events
         .iter()
         .map(|event| format!("{} {}", event["type"].as_str().unwrap(), event["object"]["metadata"]["name"]))
         .collect();
-    assert_eq!(shown, ["ADDED \"a\"", "MODIFIED \"a\"", "DELETED \"a\"", "BOOKMARK null"]);
+    assert_eq!(actual, ["ADDED \"a\"", "MODIFIED \"a\"", "DELETED \"a\"", "BOOKMARK null"]);
     let revisions: Vec<u64> = events
         .iter()
         .map(|event| event["object"]["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap())
@@ -114,8 +115,8 @@ async fn watch_delivers_all_events_and_times_out() {
     assert!(revisions.is_sorted(), "{revisions:?}");
 
     // Initial events are followed by a bookmark that marks their end.
-    cluster.admin_send("POST", MAPS, json!({"metadata": {"name": "b"}})).await;
-    let events = collect_watch_events(&cluster, &format!("{MAPS}?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=1")).await;
+    cluster.admin_send("POST", CONFIGMAPS, json!({"metadata": {"name": "b"}})).await;
+    let events = collect_watch_events(&cluster, &format!("{CONFIGMAPS}?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=1")).await;
     assert_eq!(events[0]["type"], "ADDED");
     let end = events.iter().find(|event| event["type"] == "BOOKMARK").unwrap();
     assert_eq!(end["object"]["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
@@ -144,17 +145,31 @@ async fn duplicate_owner_references_are_removed_with_a_warning() {
     let cluster = cluster().await;
     let owner = |name: &str, uid: &str| json!({"apiVersion": "v1", "kind": "A", "name": name, "uid": uid});
     let (b, c, other) = (owner("b", "1"), owner("c", "1"), owner("c", "2"));
-    let of = |owners: &[&Value]| json!({"metadata": {"name": "a", "ownerReferences": owners}});
-    let one = format!("{MAPS}/a");
-    let again = json!([{"op": "add", "path": "/metadata/ownerReferences/-", "value": b}]);
+    let with_owners = |owners: &[&Value]| json!({"metadata": {"name": "a", "ownerReferences": owners}});
+    let object_path = format!("{CONFIGMAPS}/a");
+    let add_duplicate = json!([{"op": "add", "path": "/metadata/ownerReferences/-", "value": b}]);
     let sent = " contains duplicate entries; API server dedups";
     let patched = " contains duplicate entries after mutating admission happens; API server dedups";
     for (method, path, content_type, body, owners, expected_warning) in [
-        ("POST", MAPS, "application/json", of(&[&b, &b, &c, &other, &other]), 3, Some((sent, "1, 2"))),
-        ("PUT", &one, "application/json", of(&[&b, &b]), 1, Some((sent, "1"))),
-        ("PATCH", &one, "application/json-patch+json", again, 1, Some((patched, "1"))),
-        ("PATCH", &one, "application/merge-patch+json", of(&[&b, &b]), 1, Some((patched, "1"))),
-        ("PUT", &one, "application/json", of(&[&b, &c]), 2, None),
+        (
+            "POST",
+            CONFIGMAPS,
+            "application/json",
+            with_owners(&[&b, &b, &c, &other, &other]),
+            3,
+            Some((sent, "1, 2")),
+        ),
+        ("PUT", &object_path, "application/json", with_owners(&[&b, &b]), 1, Some((sent, "1"))),
+        ("PATCH", &object_path, "application/json-patch+json", add_duplicate, 1, Some((patched, "1"))),
+        (
+            "PATCH",
+            &object_path,
+            "application/merge-patch+json",
+            with_owners(&[&b, &b]),
+            1,
+            Some((patched, "1")),
+        ),
+        ("PUT", &object_path, "application/json", with_owners(&[&b, &c]), 2, None),
     ] {
         let headers = [("content-type", content_type)];
         let response = cluster.send(Some(&cluster.admin()), method, path, &headers, body.to_string()).await;
@@ -166,9 +181,9 @@ async fn duplicate_owner_references_are_removed_with_a_warning() {
         let warning = response.header("warning");
         match expected_warning {
             None => assert_eq!(warning, "", "{body}"),
-            Some((when, which)) => {
+            Some((phrase, uids)) => {
                 assert!(
-                    warning.contains(when) && warning.ends_with(&format!("observed: {which}\"")),
+                    warning.contains(phrase) && warning.ends_with(&format!("observed: {uids}\"")),
                     "{warning}"
                 );
             }
@@ -246,7 +261,7 @@ async fn flow_schemas_classify_requests_and_defaults_are_restored() {
     let classes = async |path: &str| {
         let response = cluster.send(Some(&jane), "GET", path, &[], "").await;
         ["flowschema", "prioritylevel"]
-            .map(|of| response.header(&format!("x-kubernetes-pf-{of}-uid")).to_owned())
+            .map(|kind| response.header(&format!("x-kubernetes-pf-{kind}-uid")).to_owned())
     };
     assert_eq!(classes("/version").await, uids);
     let others = classes("/api").await;
@@ -258,11 +273,11 @@ async fn flow_schemas_classify_requests_and_defaults_are_restored() {
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
     for (path, expected) in [("jane", "\"status\":\"False\""), ("probes", "\"matchingPrecedence\":2")] {
         loop {
-            let found = cluster.admin_send("GET", &format!("{schemas}/{path}"), Value::Null).await.text();
-            if found.contains(expected) {
+            let body = cluster.admin_send("GET", &format!("{schemas}/{path}"), Value::Null).await.text();
+            if body.contains(expected) {
                 break;
             }
-            assert!(std::time::Instant::now() < deadline, "{path}: {found}");
+            assert!(std::time::Instant::now() < deadline, "{path}: {body}");
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
     }
@@ -360,21 +375,22 @@ async fn protobuf_requests_and_responses_work() {
     let body = protobuf::encode(&gvk, &json!({"metadata": {"name": "binary"}, "data": {"k": "v"}})).unwrap();
     let headers =
         [("content-type", BINARY), ("accept", "application/vnd.kubernetes.protobuf,application/json")];
-    let created = cluster.send(Some(&admin), "POST", MAPS, &headers, body).await;
+    let created = cluster.send(Some(&admin), "POST", CONFIGMAPS, &headers, body).await;
     assert_eq!((created.code, created.header("content-type")), (201, BINARY), "{}", created.text());
     let (kind, object) = protobuf::decode(&created.body, None).unwrap();
     assert_eq!((kind, &object["data"]["k"]), (gvk, &json!("v")));
 
-    let list = cluster.send(Some(&admin), "GET", MAPS, &[("accept", BINARY)], "").await;
+    let list = cluster.send(Some(&admin), "GET", CONFIGMAPS, &[("accept", BINARY)], "").await;
     let (kind, list) = protobuf::decode(&list.body, None).unwrap();
     assert_eq!(&*kind.kind, "ConfigMapList");
     assert_eq!(list["items"][0]["metadata"]["name"], "binary");
 
-    let missing = cluster.send(Some(&admin), "GET", &format!("{MAPS}/gone"), &[("accept", BINARY)], "").await;
+    let missing =
+        cluster.send(Some(&admin), "GET", &format!("{CONFIGMAPS}/gone"), &[("accept", BINARY)], "").await;
     let (kind, status) = protobuf::decode(&missing.body, None).unwrap();
     assert_eq!((&*kind.kind, &status["reason"], missing.code), ("Status", &json!("NotFound"), 404));
 
-    let path = format!("{MAPS}?watch=1&resourceVersion=0&timeoutSeconds=1");
+    let path = format!("{CONFIGMAPS}?watch=1&resourceVersion=0&timeoutSeconds=1");
     let watch = cluster
         .send(
             Some(&admin),
@@ -389,7 +405,7 @@ async fn protobuf_requests_and_responses_work() {
     assert_eq!(watch.body.len(), 4 + length, "one frame and nothing else");
 
     let garbage =
-        cluster.send(Some(&admin), "POST", MAPS, &[("content-type", BINARY)], "k8s\0\x0a\x05x").await;
+        cluster.send(Some(&admin), "POST", CONFIGMAPS, &[("content-type", BINARY)], "k8s\0\x0a\x05x").await;
     assert_eq!(
         (garbage.code, garbage.json()["reason"].clone()),
         (400, json!("BadRequest")),
@@ -406,10 +422,10 @@ async fn in_process_client_is_authorized_and_fenced() {
     let cluster = cluster().await;
     let maps = Gvr::core("configmaps");
     let document = |name: &str| Document::from_value(json!({"metadata": {"name": name}})).unwrap();
-    let here = CreateOptions { namespace: Some("default".to_owned()), ..CreateOptions::default() };
+    let create_options = CreateOptions { namespace: Some("default".to_owned()), ..CreateOptions::default() };
 
     let stranger = cluster.plane.client(UserInfo::component("system:stranger"), None);
-    let refused = stranger.create(&maps, document("a"), here.clone()).await.unwrap_err();
+    let refused = stranger.create(&maps, document("a"), create_options.clone()).await.unwrap_err();
     assert_eq!(refused.code, 403, "{refused}");
 
     let mut admin = UserInfo::component("admin");
@@ -418,14 +434,14 @@ async fn in_process_client_is_authorized_and_fenced() {
     let before = client.list(&maps, ListOptions::default()).await.unwrap().revision;
     let options = WatchOptions { after: before, ..WatchOptions::default() };
     let mut watch = client.watch(&maps, options).await.unwrap();
-    let created = client.create(&maps, document("a"), here.clone()).await.unwrap();
+    let created = client.create(&maps, document("a"), create_options.clone()).await.unwrap();
     match watch.next().await {
         Some(Ok(WatchEvent::Added(observed))) => assert_eq!(observed.header.uid, created.header.uid),
         other => panic!("{other:?}"),
     }
     // A controller that outlives its leader term cannot write.
     let fenced = cluster.plane.client(admin, Some(store_mvcc::Term(999)));
-    let refused = fenced.create(&maps, document("b"), here).await.unwrap_err();
+    let refused = fenced.create(&maps, document("b"), create_options).await.unwrap_err();
     assert_eq!(refused.code, 409, "{refused}");
     assert_eq!(client.get(&maps, Some("default"), "b").await.unwrap_err().code, 404);
 }
@@ -433,20 +449,20 @@ async fn in_process_client_is_authorized_and_fenced() {
 #[tokio::test]
 async fn concurrent_watches_see_the_same_order() {
     let cluster = cluster().await;
-    let list = cluster.admin_send("GET", MAPS, Value::Null).await.json();
+    let list = cluster.admin_send("GET", CONFIGMAPS, Value::Null).await.json();
     let revision = list["metadata"]["resourceVersion"].as_str().unwrap().to_owned();
     let creating = async {
-        let makes = (0..40).map(|index| {
+        let creates = (0..40).map(|index| {
             let body = json!({"metadata": {"name": format!("many-{index}")}});
-            cluster.admin_send("POST", MAPS, body)
+            cluster.admin_send("POST", CONFIGMAPS, body)
         });
-        for response in futures::future::join_all(makes).await {
+        for response in futures::future::join_all(creates).await {
             assert_eq!(response.code, 201, "{}", response.text());
         }
     };
-    let path = format!("{MAPS}?watch=1&resourceVersion={revision}&timeoutSeconds=4");
-    let ((), one, two) =
+    let path = format!("{CONFIGMAPS}?watch=1&resourceVersion={revision}&timeoutSeconds=4");
+    let ((), first_events, second_events) =
         tokio::join!(creating, collect_watch_events(&cluster, &path), collect_watch_events(&cluster, &path));
-    assert_eq!(one.len(), 40);
-    assert_eq!(one, two);
+    assert_eq!(first_events.len(), 40);
+    assert_eq!(first_events, second_events);
 }

@@ -18,7 +18,7 @@ use tenant_outbound::EgressConfig;
 const JSON: &str = "application/json";
 const MERGE: &str = "application/merge-patch+json";
 const APPLY: &str = "application/apply-patch+yaml";
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIGMAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
 fn identity(cluster: &TestCluster, user: &str, groups: &[&str]) -> CertificateAndKey {
@@ -71,7 +71,7 @@ fn assert_response(response: &TestResponse, code: u16, expected: &str, row: &str
 #[tokio::test]
 async fn update_and_patch_permissions_do_not_allow_create() {
     let cluster = cluster().await;
-    create(&cluster, MAPS, json!({"metadata": {"name": "here"}})).await;
+    create(&cluster, CONFIGMAPS, json!({"metadata": {"name": "here"}})).await;
     let rules = json!([
         {"apiGroups": [""], "resources": ["configmaps", "serviceaccounts"], "verbs": ["patch", "update"]},
         {"apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": ["update"]},
@@ -82,16 +82,23 @@ async fn update_and_patch_permissions_do_not_allow_create() {
     let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "l"}});
     let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases/l";
     for (method, path, kind, body, code, expected) in [
-        ("PATCH", format!("{MAPS}/new?fieldManager=m"), APPLY, map("new"), 403, "cannot create resource"),
-        ("PATCH", format!("{MAPS}/here?fieldManager=m"), APPLY, map("here"), 200, ""),
+        (
+            "PATCH",
+            format!("{CONFIGMAPS}/new?fieldManager=m"),
+            APPLY,
+            map("new"),
+            403,
+            "cannot create resource",
+        ),
+        ("PATCH", format!("{CONFIGMAPS}/here?fieldManager=m"), APPLY, map("here"), 200, ""),
         ("PUT", leases.to_owned(), JSON, lease, 403, "cannot create resource"),
         // The user may create only "mine", and must not be able to put a different name in the body.
-        ("POST", format!("{MAPS}/mine"), JSON, map("other"), 405, ""),
-        ("POST", MAPS.to_owned(), JSON, map("mine"), 403, "cannot create resource"),
-        ("PUT", MAPS.to_owned(), JSON, map("here"), 405, ""),
-        ("PATCH", MAPS.to_owned(), MERGE, map("here"), 405, ""),
+        ("POST", format!("{CONFIGMAPS}/mine"), JSON, map("other"), 405, ""),
+        ("POST", CONFIGMAPS.to_owned(), JSON, map("mine"), 403, "cannot create resource"),
+        ("PUT", CONFIGMAPS.to_owned(), JSON, map("here"), 405, ""),
+        ("PATCH", CONFIGMAPS.to_owned(), MERGE, map("here"), 405, ""),
         // The name in the body must match the name in the URL.
-        ("PUT", format!("{MAPS}/here"), JSON, map("other"), 400, "does not match the name on the URL"),
+        ("PUT", format!("{CONFIGMAPS}/here"), JSON, map("other"), 400, "does not match the name on the URL"),
     ] {
         let response =
             cluster.send(Some(&user), method, &path, &[("content-type", kind)], body.to_string()).await;
@@ -106,9 +113,9 @@ async fn exec_attach_and_port_forward_require_create_permission() {
     let verbs = |verbs: Value| json!([{"apiGroups": [""], "resources": ["pods/exec", "pods/attach", "pods/portforward"], "verbs": verbs}]);
     let reader = user_with(&cluster, "reader", verbs(json!(["get"]))).await;
     let both = user_with(&cluster, "both", verbs(json!(["get", "create"]))).await;
-    for how in ["exec?command=id&stdout=1", "attach?stdout=1", "portforward?ports=80"] {
+    for subresource in ["exec?command=id&stdout=1", "attach?stdout=1", "portforward?ports=80"] {
         let headers = [("connection", "Upgrade"), ("upgrade", "websocket")];
-        let path = format!("{PODS}/web/{how}");
+        let path = format!("{PODS}/web/{subresource}");
         let response = cluster.send(Some(&reader), "GET", &path, &headers, "").await;
         assert_response(&response, 403, "cannot create resource", &path);
         // An authorized user gets the error about the pod instead.
@@ -289,17 +296,17 @@ async fn proxy_rejects_loopback_and_link_local_addresses() {
     let service = json!({"metadata": {"name": "hand"}, "spec": {"ports": [{"port": 80}]}});
     create(&cluster, "/api/v1/namespaces/default/services", service).await;
     let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
-    for (at, ip, code, expected) in [
+    for (number, ip, code, expected) in [
         (1, "10.0.0.9", 503, "n1 was asked for 10.0.0.9:80"),
         (2, "10.244.0.77", 503, "n1 was asked for 10.244.0.77:80"),
     ] {
-        let slice = json!({"metadata": {"name": format!("hand-{at}"), "labels": {"kubernetes.io/service-name": "hand"}},
+        let slice = json!({"metadata": {"name": format!("hand-{number}"), "labels": {"kubernetes.io/service-name": "hand"}},
             "addressType": "IPv4", "ports": [{"name": "", "port": 80}], "endpoints": [{"addresses": [ip]}]});
         create(&cluster, slices, slice).await;
         let response =
             cluster.admin_send("GET", "/api/v1/namespaces/default/services/hand/proxy/", Value::Null).await;
         assert_response(&response, code, expected, ip);
-        let deleted = cluster.admin_send("DELETE", &format!("{slices}/hand-{at}"), Value::Null).await;
+        let deleted = cluster.admin_send("DELETE", &format!("{slices}/hand-{number}"), Value::Null).await;
         assert_eq!(deleted.code, 200, "{}", deleted.text());
     }
     // For a node with one of the API server's names, the API server's own certificate would pass as the
@@ -314,8 +321,8 @@ async fn proxy_rejects_loopback_and_link_local_addresses() {
         assert_response(&response, 503, "is the API server's own", name);
     }
     // The identity that is presented to kubelets has no permissions on the API server.
-    let shown = identity(&cluster, "kube-apiserver-kubelet-client", &[]);
-    let response = cluster.send(Some(&shown), "GET", "/api/v1/secrets", &[], "").await;
+    let kubelet_client = identity(&cluster, "kube-apiserver-kubelet-client", &[]);
+    let response = cluster.send(Some(&kubelet_client), "GET", "/api/v1/secrets", &[], "").await;
     assert_eq!(response.code, 403, "{}", response.text());
 }
 
@@ -389,10 +396,10 @@ async fn tenant_addresses_cannot_reach_the_operator_network() {
             let response = cluster.admin_send(method, &path, body).await;
             assert!(response.code >= 400, "{ip} {path}: {}", response.text());
         }
-        let dialled = std::mem::take(&mut *node.0.lock().unwrap());
+        let dialed = std::mem::take(&mut *node.0.lock().unwrap());
         // Every request dials, except the one for the aggregated API, which is unavailable.
-        assert_eq!(dialled.len() >= 8, reached, "{ip}: {dialled:?}");
-        assert!(reached || dialled.is_empty(), "{ip}: {dialled:?}");
+        assert_eq!(dialed.len() >= 8, reached, "{ip}: {dialed:?}");
+        assert!(reached || dialed.is_empty(), "{ip}: {dialed:?}");
         cluster.admin_send("DELETE", &format!("{slices}/s-1"), Value::Null).await;
     }
 }
@@ -422,14 +429,14 @@ async fn csr_for_system_masters_is_rejected() {
 #[tokio::test]
 async fn urls_cannot_reach_keys_or_unauthorized_objects() {
     let cluster = cluster().await;
-    create(&cluster, MAPS, json!({"metadata": {"name": "here"}})).await;
+    create(&cluster, CONFIGMAPS, json!({"metadata": {"name": "here"}})).await;
     let reader = user_with(
         &cluster,
         "named",
         json!([{"apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["here"], "verbs": ["list", "get", "watch"]}]),
     )
     .await;
-    for (who, path, code) in [
+    for (user, path, code) in [
         // The cluster's keys are stored in a collection that no URL can address.
         ("admin", "/api/v1/_keys", 404),
         ("admin", "/api/v1/_keys/ca.key", 404),
@@ -458,9 +465,9 @@ async fn urls_cannot_reach_keys_or_unauthorized_objects() {
         ("named", "/api/v1/watch/namespaces/default/configmaps/other?timeoutSeconds=1", 403),
         ("named", "/api/v1/watch/namespaces/default/configmaps?timeoutSeconds=1", 403),
     ] {
-        let identity = if who == "admin" { cluster.admin() } else { reader.clone() };
+        let identity = if user == "admin" { cluster.admin() } else { reader.clone() };
         let reply = cluster.send(Some(&identity), "GET", path, &[], "").await;
-        assert_eq!(reply.code, code, "{who} {path}: {}", reply.text());
+        assert_eq!(reply.code, code, "{user} {path}: {}", reply.text());
         assert!(!reply.text().contains("PRIVATE KEY"), "{path}");
         if path.ends_with("configmaps/") {
             assert_eq!(reply.json()["items"], json!([]), "{path}");
@@ -468,7 +475,7 @@ async fn urls_cannot_reach_keys_or_unauthorized_objects() {
     }
     // A huge timeout is capped and does not cause a panic.
     for seconds in ["9223372036854775807", "99999999999999999"] {
-        let path = format!("{MAPS}?watch=1&timeoutSeconds={seconds}");
+        let path = format!("{CONFIGMAPS}?watch=1&timeoutSeconds={seconds}");
         let response = cluster.send_streaming(Some(&cluster.admin()), "GET", &path, &[], "").await;
         assert_eq!(response.status(), 200, "{seconds}");
     }
@@ -479,19 +486,19 @@ async fn large_bodies_wait_for_the_budget_and_small_ones_do_not() {
     use tokio::io::AsyncWriteExt;
     let cluster = cluster().await;
     let head = format!(
-        "POST {MAPS} HTTP/1.1\r\nhost: kubernetes\r\ncontent-type: {JSON}\r\ncontent-length: 3145728\r\n\r\n"
+        "POST {CONFIGMAPS} HTTP/1.1\r\nhost: kubernetes\r\ncontent-type: {JSON}\r\ncontent-length: 3145728\r\n\r\n"
     );
-    let mut held = Vec::new();
+    let mut open_streams = Vec::new();
     for _ in 0..8 {
         let mut stream = cluster.connect(Some(&cluster.admin())).await.unwrap();
         stream.write_all(head.as_bytes()).await.unwrap();
-        held.push(stream);
+        open_streams.push(stream);
     }
     let big = json!({"metadata": {"name": "big"}, "data": {"x": "x".repeat(100 * 1024)}});
     // Until the server has received all eight requests, another one may still fit in the budget.
     let mut waited = false;
     for _ in 0..50 {
-        let path = format!("{MAPS}?dryRun=All");
+        let path = format!("{CONFIGMAPS}?dryRun=All");
         let sent = cluster.admin_send("POST", &path, big.clone());
         match tokio::time::timeout(Duration::from_millis(500), sent).await {
             Ok(response) => assert_eq!(response.code, 201, "{}", response.text()),
@@ -502,9 +509,9 @@ async fn large_bodies_wait_for_the_budget_and_small_ones_do_not() {
         }
     }
     assert!(waited, "a ninth large body did not wait");
-    create(&cluster, MAPS, json!({"metadata": {"name": "small"}})).await;
-    drop(held);
-    create(&cluster, MAPS, big).await;
+    create(&cluster, CONFIGMAPS, json!({"metadata": {"name": "small"}})).await;
+    drop(open_streams);
+    create(&cluster, CONFIGMAPS, big).await;
 }
 
 /// A webhook may target the cluster's own API. If that call triggers the same webhook, the recursion must
@@ -545,8 +552,9 @@ async fn recursive_api_service_does_not_hang() {
     assert_eq!(created.code, 201, "{}", created.text());
     // The cluster's owner can set `Available` regardless of the availability check.
     let status = json!({"status": {"conditions": [{"type": "Available", "status": "True"}]}});
-    let noted = cluster.admin_send("PATCH", &format!("{services}/v1.loop.example.com/status"), status).await;
-    assert_eq!(noted.code, 200, "{}", noted.text());
+    let patched =
+        cluster.admin_send("PATCH", &format!("{services}/v1.loop.example.com/status"), status).await;
+    assert_eq!(patched.code, 200, "{}", patched.text());
     for path in
         ["/apis", "/openapi/v2", "/openapi/v3", "/apis/loop.example.com/v1", "/apis/loop.example.com/v1/x"]
     {

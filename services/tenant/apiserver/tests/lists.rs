@@ -62,8 +62,9 @@ async fn all_formats_return_the_same_list() {
         "{}",
         json["metadata"]
     );
-    let one = cluster.send(Some(&cluster.admin()), "GET", &format!("{SECRETS}/s004"), &[], "").await.json();
-    assert_eq!(json["items"][4]["metadata"], one["metadata"]);
+    let single =
+        cluster.send(Some(&cluster.admin()), "GET", &format!("{SECRETS}/s004"), &[], "").await.json();
+    assert_eq!(json["items"][4]["metadata"], single["metadata"]);
 
     let compressed = list(&cluster, &[("accept-encoding", "gzip")]).await;
     assert_eq!(compressed.header("content-encoding"), "gzip");
@@ -79,36 +80,36 @@ async fn all_formats_return_the_same_list() {
     assert_eq!(yaml.text().matches("\n    name: s0").count(), 10);
 
     let partial = list(&cluster, &[("accept", &format!("application/json;{PARTIAL}"))]).await.json();
-    assert_eq!(partial["items"][4]["metadata"], one["metadata"]);
+    assert_eq!(partial["items"][4]["metadata"], single["metadata"]);
     assert_eq!(
         (&partial["kind"], &partial["items"][4]["data"]),
         (&json!("PartialObjectMetadataList"), &Value::Null)
     );
     let partial_protobuf = list(&cluster, &[("accept", &format!("{PROTOBUF};{PARTIAL}"))]).await;
     let partial_protobuf = decoded(&partial_protobuf.body, "PartialObjectMetadataList", "meta.k8s.io");
-    assert_eq!(partial_protobuf["items"][4]["metadata"], one["metadata"]);
+    assert_eq!(partial_protobuf["items"][4]["metadata"], single["metadata"]);
 }
 
 #[tokio::test]
 async fn unread_responses_use_bounded_memory() {
     let cluster = with_secrets(110).await;
-    let alone = list(&cluster, &[("accept", PROTOBUF)]).await;
-    assert!(alone.body.len() > 16_000_000);
+    let baseline = list(&cluster, &[("accept", PROTOBUF)]).await;
+    assert!(baseline.body.len() > 16_000_000);
     // These responses are not read. They are buffered in full while the budget allows, so they exhaust it.
     let mut unread = Vec::new();
     for _ in 0..5 {
         let admin = cluster.admin();
         unread.push(cluster.send_streaming(Some(&admin), "GET", SECRETS, &[("accept", PROTOBUF)], "").await);
     }
-    let beside = list(&cluster, &[("accept", PROTOBUF)]).await;
-    assert!(beside.body == alone.body, "the list differs when the budget is exhausted");
+    let concurrent = list(&cluster, &[("accept", PROTOBUF)]).await;
+    assert!(concurrent.body == baseline.body, "the list differs when the budget is exhausted");
     assert_eq!(names_and_values(&list(&cluster, &[]).await.json()).len(), 110);
     let refused =
         cluster.send(Some(&cluster.admin()), "GET", SECRETS, &[("accept", "application/yaml")], "").await;
     assert_eq!((refused.code, refused.header("retry-after")), (429, "1"), "{}", refused.text());
 
     let last = unread.pop().unwrap().into_body().collect().await.unwrap().to_bytes();
-    assert!(last == alone.body, "the response that was read late differs");
+    assert!(last == baseline.body, "the response that was read late differs");
     drop(unread);
     for _ in 0..100 {
         let admin = cluster.admin();

@@ -29,23 +29,23 @@ struct FakeNode {
 #[async_trait]
 impl NodeDialer for FakeNode {
     async fn dial(&self, node: &str, address: SocketAddr) -> std::io::Result<Box<dyn NodeStream>> {
-        let (near, far) = tokio::io::duplex(64 * 1024);
+        let (client_end, server_end) = tokio::io::duplex(64 * 1024);
         if node == "n1" && address.to_string() == "10.244.0.5:8080" {
             // A pod that serves plain HTTP.
             tokio::spawn(async move {
                 let service = service_fn(fake_pod);
                 let _ = hyper::server::conn::http1::Builder::new()
-                    .serve_connection(TokioIo::new(far), service)
+                    .serve_connection(TokioIo::new(server_end), service)
                     .await;
             });
-            return Ok(Box::new(near));
+            return Ok(Box::new(client_end));
         }
         if node != "n1" || address.port() != 10250 {
             return Err(std::io::Error::other(format!("{node} {address} is not here")));
         }
         let acceptor = tokio_rustls::TlsAcceptor::from(self.tls.clone());
         tokio::spawn(async move {
-            let Ok(stream) = acceptor.accept(far).await else { return };
+            let Ok(stream) = acceptor.accept(server_end).await else { return };
             let authenticated = stream.get_ref().1.peer_certificates().is_some();
             let service = service_fn(move |request| fake_kubelet(request, authenticated));
             let _ = hyper::server::conn::http1::Builder::new()
@@ -53,7 +53,7 @@ impl NodeDialer for FakeNode {
                 .with_upgrades()
                 .await;
         });
-        Ok(Box::new(near))
+        Ok(Box::new(client_end))
     }
     fn connected(&self) -> Vec<String> {
         vec!["n1".to_owned()]
@@ -66,9 +66,9 @@ async fn fake_pod(
     let (parts, body) = request.into_parts();
     let body = body.collect().await.unwrap().to_bytes();
     let has_authorization = parts.headers.contains_key("authorization");
-    let shown =
+    let summary =
         format!("{} {} {} told={has_authorization}", parts.method, parts.uri, String::from_utf8_lossy(&body));
-    let mut response = http::Response::new(Full::new(Bytes::from(shown)));
+    let mut response = http::Response::new(Full::new(Bytes::from(summary)));
     if parts.uri.path() == "/moved" {
         *response.status_mut() = http::StatusCode::FOUND;
         response.headers_mut().insert("location", http::HeaderValue::from_static("/there"));

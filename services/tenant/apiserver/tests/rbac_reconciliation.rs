@@ -17,15 +17,15 @@ async fn read(cluster: &TestCluster, path: &str) -> Value {
 
 /// Returns the resource version of every RBAC object.
 async fn versions(cluster: &TestCluster) -> BTreeMap<String, String> {
-    let mut all = BTreeMap::new();
+    let mut resource_versions = BTreeMap::new();
     for resource in ["clusterroles", "clusterrolebindings", "roles", "rolebindings"] {
         for item in read(cluster, resource).await["items"].as_array().unwrap() {
             let metadata = &item["metadata"];
             let name = format!("{resource} {} {}", metadata["namespace"], metadata["name"]);
-            all.insert(name, metadata["resourceVersion"].as_str().unwrap().to_owned());
+            resource_versions.insert(name, metadata["resourceVersion"].as_str().unwrap().to_owned());
         }
     }
-    all
+    resource_versions
 }
 
 #[tokio::test]
@@ -42,18 +42,18 @@ async fn default_rbac_is_reconciled() {
         rule("", json!(["endpoints", "namespaces", "nodes", "pods", "services"])),
         rule("discovery.k8s.io", json!(["endpointslices"])),
     ]);
-    let mine = rule("example.com", json!(["widgets"]));
+    let owner_rule = rule("example.com", json!(["widgets"]));
     let steps = [
         (
             "PATCH",
             "clusterroles/roadstead:node-agent",
             json!({"metadata": {"annotations": null}, "rules": wide}),
         ),
-        ("PATCH", "clusterroles/system:node-proxier", json!({"rules": [mine]})),
+        ("PATCH", "clusterroles/system:node-proxier", json!({"rules": [owner_rule]})),
         (
             "PATCH",
             "clusterroles/system:kube-dns",
-            json!({"rules": [mine],
+            json!({"rules": [owner_rule],
             "metadata": {"annotations": {"rbac.authorization.kubernetes.io/autoupdate": "false"}}}),
         ),
         ("DELETE", "clusterrolebindings/system:discovery", Value::Null),
@@ -86,11 +86,11 @@ async fn default_rbac_is_reconciled() {
     let proxier = read(&cluster, "clusterroles/system:node-proxier").await;
     let rules = proxier["rules"].as_array().unwrap();
     assert!(
-        rules.contains(&mine) && rules.len() > 1,
+        rules.contains(&owner_rule) && rules.len() > 1,
         "the owner's rule must be kept along with the defaults: {proxier}"
     );
     let dns = read(&cluster, "clusterroles/system:kube-dns").await;
-    assert_eq!(dns["rules"], json!([mine]), "a role with autoupdate=false must not be modified");
+    assert_eq!(dns["rules"], json!([owner_rule]), "a role with autoupdate=false must not be modified");
     for (path, expected) in [
         ("clusterrolebindings/system:discovery", "system:discovery"),
         ("clusterrolebindings/roadstead:node-agent", "roadstead:node-agent"),
@@ -109,10 +109,11 @@ async fn default_rbac_is_reconciled() {
 
 #[tokio::test]
 async fn default_api_services_are_reconciled() {
-    const ALL: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
+    const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
     const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
     let cluster = support::cluster().await;
-    let read = async |name: &str| cluster.admin_send("GET", &format!("{ALL}/{name}"), Value::Null).await;
+    let read =
+        async |name: &str| cluster.admin_send("GET", &format!("{API_SERVICES}/{name}"), Value::Null).await;
     let other = json!({"spec": {"versionPriority": 7}});
     let obsolete = json!({"metadata": {"name": "v1beta9.apps", "labels": {MANAGED: "onstart"}},
         "spec": {"group": "apps", "version": "v1beta9", "groupPriorityMinimum": 1, "versionPriority": 1}});
@@ -122,7 +123,7 @@ async fn default_api_services_are_reconciled() {
         ("DELETE", "/v1.batch", Value::Null),
         ("POST", "", obsolete),
     ] {
-        let response = cluster.admin_send(method, &format!("{ALL}{path}"), body).await;
+        let response = cluster.admin_send(method, &format!("{API_SERVICES}{path}"), body).await;
         assert!(matches!(response.code, 200 | 201), "{method} {path}: {}", response.text());
     }
     tokio::spawn(tenant_apiserver::keep_availability(cluster.plane.clone(), Term(1)));

@@ -106,7 +106,7 @@ struct CachedToken {
     /// The keys and revisions of the objects that the token is bound to.
     bound_revisions: Vec<(StoreKey, Revision)>,
     /// The time at which the token becomes invalid because one of those objects is being deleted.
-    until: Option<Timestamp>,
+    invalid_at: Option<Timestamp>,
 }
 
 impl std::fmt::Debug for Authenticator {
@@ -147,8 +147,8 @@ impl Authenticator {
     }
 
     /// Replaces the set of revocations. Credentials that only the previous set revoked become valid again.
-    pub fn revoke(&self, all: impl IntoIterator<Item = UserRevocation>) {
-        self.revocations.replace(all);
+    pub fn set_revocations(&self, revocations: impl IntoIterator<Item = UserRevocation>) {
+        self.revocations.replace(revocations);
     }
 
     /// Authenticates a request and applies its impersonation headers.
@@ -167,7 +167,7 @@ impl Authenticator {
         let user = self.authenticate_sender(credentials)?;
         match impersonate(credentials.headers, &user, authorizer) {
             Ok(None) => Ok(RequestIdentity { user, impersonator: None }),
-            Ok(Some(other)) => Ok(RequestIdentity { user: other, impersonator: Some(user) }),
+            Ok(Some(impersonated)) => Ok(RequestIdentity { user: impersonated, impersonator: Some(user) }),
             Err(status) => Err(AuthenticationError::Impersonation(Box::new(status))),
         }
     }
@@ -185,43 +185,43 @@ impl Authenticator {
         token: &str,
         audiences: &[String],
     ) -> Result<(UserInfo, Vec<String>), TokenError> {
-        let own = [ISSUER.to_owned()];
-        let accepted_audiences = if audiences.is_empty() { &own } else { audiences };
+        let own_audiences = [ISSUER.to_owned()];
+        let accepted_audiences = if audiences.is_empty() { &own_audiences } else { audiences };
         let now = self.clock.now();
         if bootstrap_token::split(token).is_some() {
             // Bootstrap tokens are valid only for the API server's audience.
-            if !accepted_audiences.contains(&own[0]) {
+            if !accepted_audiences.contains(&own_audiences[0]) {
                 return Err(TokenError::Foreign);
             }
             let mut user =
                 bootstrap_token::authenticate(&self.key_space, token, now).ok_or(TokenError::Foreign)?;
             user.groups.push(UserInfo::AUTHENTICATED.to_owned());
-            return Ok((user, own.to_vec()));
+            return Ok((user, own_audiences.to_vec()));
         }
         // User tokens are also valid only for the API server's audience.
-        if accepted_audiences.contains(&own[0]) {
+        if accepted_audiences.contains(&own_audiences[0]) {
             match user_token::authenticate(&self.keys, token, now) {
                 Err(TokenError::Foreign) => {}
                 Ok((user, issued)) if self.revocations.is_revoked(&user.name, issued) => {
                     return Err(TokenError::Invalid(format!("the token of {} is revoked", user.name)));
                 }
-                decided => return decided.map(|(user, _)| (user, own.to_vec())),
+                result => return result.map(|(user, _)| (user, own_audiences.to_vec())),
             }
         }
         let claims = match self.verify_cached(token, now) {
-            Err(TokenError::Foreign) if accepted_audiences.contains(&own[0]) => {
-                let record = |used| {
+            Err(TokenError::Foreign) if accepted_audiences.contains(&own_audiences[0]) => {
+                let record = |token_use| {
                     if let Some(record) = self.legacy_token_use.get() {
-                        record(used);
+                        record(token_use);
                     }
                 };
                 let user = legacy_token::authenticate(&self.keys, &self.key_space, token, now, record)?;
-                return Ok((user, own.to_vec()));
+                return Ok((user, own_audiences.to_vec()));
             }
             verified => verified?,
         };
-        let shared = claims.check(now, accepted_audiences)?;
-        Ok((service_account(&claims), shared))
+        let common_audiences = claims.check(now, accepted_audiences)?;
+        Ok((service_account_user(&claims), common_audiences))
     }
 
     fn authenticate_sender(
@@ -264,18 +264,20 @@ impl Authenticator {
     /// Returns the claims of a token that this cluster signed and whose bound objects still exist.
     fn verify_cached(&self, token: &str, now: Timestamp) -> Result<Arc<TokenClaims>, TokenError> {
         let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
-        let known = self.token_cache.lock().get(&hash).cloned();
-        if let Some(known) = &known {
+        let cached = self.token_cache.lock().get(&hash).cloned();
+        if let Some(cached) = &cached {
             let unchanged = |(key, revision): &(StoreKey, Revision)| {
                 self.key_space.get(key).is_some_and(|entry| entry.modified == *revision)
             };
-            if known.until.is_none_or(|until| now < until) && known.bound_revisions.iter().all(unchanged) {
-                return Ok(known.claims.clone());
+            if cached.invalid_at.is_none_or(|until| now < until)
+                && cached.bound_revisions.iter().all(unchanged)
+            {
+                return Ok(cached.claims.clone());
             }
         }
         // For a cached token, skip the signature and check only the bound objects again.
-        let claims = match known {
-            Some(known) => known.claims,
+        let claims = match cached {
+            Some(cached) => cached.claims,
             None => Arc::new(self.keys.verify(token)?),
         };
         let (bound_revisions, until) = self.check_bindings(&claims, now)?;
@@ -283,7 +285,7 @@ impl Authenticator {
         if token_cache.len() >= MAX_CACHED_TOKENS {
             token_cache.clear();
         }
-        token_cache.insert(hash, CachedToken { claims: claims.clone(), bound_revisions, until });
+        token_cache.insert(hash, CachedToken { claims: claims.clone(), bound_revisions, invalid_at: until });
         Ok(claims)
     }
 
@@ -295,26 +297,26 @@ impl Authenticator {
         now: Timestamp,
     ) -> Result<(Vec<(StoreKey, Revision)>, Option<Timestamp>), TokenError> {
         let mut bound_revisions = Vec::new();
-        let mut until: Option<Timestamp> = None;
+        let mut valid_until: Option<Timestamp> = None;
         let mut check = |kind: &str, key: StoreKey, expected: &ObjectRef| {
             let invalidated = || TokenError::Invalid("service account token has been invalidated".to_owned());
-            let found = stored::find(&self.key_space, &key).ok_or_else(invalidated)?;
-            if found.uid != expected.uid {
+            let object = stored::find(&self.key_space, &key).ok_or_else(invalidated)?;
+            if object.uid != expected.uid {
                 return Err(TokenError::Invalid(format!(
                     "{kind} UID ({}) does not match claim ({})",
-                    found.uid, expected.uid
+                    object.uid, expected.uid
                 )));
             }
-            if let Some(since) = found.deleting_since {
+            if let Some(since) = object.deleting_since {
                 let invalid_at = since
                     .checked_add(jiff::SignedDuration::from_secs(DELETION_LEEWAY_SECONDS))
                     .unwrap_or(Timestamp::MAX);
                 if invalid_at <= now {
                     return Err(invalidated());
                 }
-                until = Some(until.map_or(invalid_at, |other| other.min(invalid_at)));
+                valid_until = Some(valid_until.map_or(invalid_at, |other| other.min(invalid_at)));
             }
-            bound_revisions.push((key, found.entry.modified));
+            bound_revisions.push((key, object.entry.modified));
             Ok(())
         };
         let kubernetes = &claims.kubernetes;
@@ -334,7 +336,7 @@ impl Authenticator {
             // node.
             check("node", stored::key("nodes", "", &node.name), node)?;
         }
-        Ok((bound_revisions, until))
+        Ok((bound_revisions, valid_until))
     }
 }
 
@@ -345,7 +347,7 @@ fn with_authenticated_group(mut user: UserInfo) -> UserInfo {
     user
 }
 
-fn service_account(claims: &TokenClaims) -> UserInfo {
+fn service_account_user(claims: &TokenClaims) -> UserInfo {
     let kubernetes = &claims.kubernetes;
     let mut user = UserInfo::service_account(&kubernetes.namespace, &kubernetes.serviceaccount.name);
     user.uid = kubernetes.serviceaccount.uid.clone();
@@ -379,7 +381,11 @@ pub(crate) fn user_from_certificate(certificate: &X509Certificate<'_>, der: &[u8
     }
     let subject = certificate.subject();
     let name = subject.iter_common_name().next()?.as_str().ok().filter(|name| !name.is_empty())?;
-    let groups = subject.iter_organization().filter_map(|one| one.as_str().ok()).map(str::to_owned).collect();
+    let groups = subject
+        .iter_organization()
+        .filter_map(|organization| organization.as_str().ok())
+        .map(str::to_owned)
+        .collect();
     let id = format!("X509SHA256={}", hex::encode(Sha256::digest(der)));
     let extra = BTreeMap::from([("authentication.kubernetes.io/credential-id".to_owned(), vec![id])]);
     Some(UserInfo { name: name.to_owned(), uid: String::new(), groups, extra })
@@ -392,7 +398,7 @@ fn user_from_front_proxy(headers: &HeaderMap) -> Option<UserInfo> {
         name,
         uid: first_header(headers, "x-remote-uid").unwrap_or_default(),
         groups: all_headers(headers, "x-remote-group"),
-        extra: extras(headers, "x-remote-extra-"),
+        extra: extra_headers(headers, "x-remote-extra-"),
     })
 }
 
@@ -409,7 +415,7 @@ pub(crate) fn bearer_token(headers: &HeaderMap) -> Option<String> {
     let token = protocols
         .iter()
         .flat_map(|line| line.split(','))
-        .find_map(|one| one.trim().strip_prefix("base64url.bearer.authorization.k8s.io."))?;
+        .find_map(|protocol| protocol.trim().strip_prefix("base64url.bearer.authorization.k8s.io."))?;
     // A token that fails to decode is rejected later instead of being ignored here.
     let decoded = URL_SAFE_NO_PAD.decode(token.trim_end_matches('=')).unwrap_or_default();
     Some(String::from_utf8(decoded).unwrap_or_default())
@@ -425,14 +431,16 @@ fn impersonate(
     let name = first_header(headers, "impersonate-user").filter(|name| !name.is_empty());
     let groups = all_headers(headers, "impersonate-group");
     let uid = first_header(headers, "impersonate-uid").unwrap_or_default();
-    let extra = extras(headers, "impersonate-extra-");
+    let extra = extra_headers(headers, "impersonate-extra-");
     let Some(name) = name else {
         if groups.is_empty() && uid.is_empty() && extra.is_empty() {
             return Ok(None);
         }
-        let list = |all: &[String]| match all {
+        let list = |items: &[String]| match items {
             [] => "(nil)".to_owned(),
-            all => format!("{{{}}}", all.iter().map(|one| format!("{one:?}")).collect::<Vec<_>>().join(", ")),
+            items => {
+                format!("{{{}}}", items.iter().map(|item| format!("{item:?}")).collect::<Vec<_>>().join(", "))
+            }
         };
         let pairs: Vec<String> =
             extra.iter().map(|(key, values)| format!("{key:?}:[]string{}", list(values))).collect();
@@ -473,21 +481,23 @@ fn impersonate(
         authorize("authentication.k8s.io", "uids", "", "", &uid)?;
     }
 
-    let mut other = UserInfo { name, uid, groups, extra };
-    if other.groups.is_empty()
+    let mut impersonated = UserInfo { name, uid, groups, extra };
+    if impersonated.groups.is_empty()
         && let Some((namespace, account)) =
-            other.name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'))
+            impersonated.name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'))
     {
-        other.groups = UserInfo::service_account(namespace, account).groups;
+        impersonated.groups = UserInfo::service_account(namespace, account).groups;
     }
-    if other.name == "system:anonymous" {
-        if !other.is_in_group(UserInfo::UNAUTHENTICATED) {
-            other.groups.push(UserInfo::UNAUTHENTICATED.to_owned());
+    if impersonated.name == "system:anonymous" {
+        if !impersonated.is_in_group(UserInfo::UNAUTHENTICATED) {
+            impersonated.groups.push(UserInfo::UNAUTHENTICATED.to_owned());
         }
-    } else if !other.is_in_group(UserInfo::AUTHENTICATED) && !other.is_in_group(UserInfo::UNAUTHENTICATED) {
-        other.groups.push(UserInfo::AUTHENTICATED.to_owned());
+    } else if !impersonated.is_in_group(UserInfo::AUTHENTICATED)
+        && !impersonated.is_in_group(UserInfo::UNAUTHENTICATED)
+    {
+        impersonated.groups.push(UserInfo::AUTHENTICATED.to_owned());
     }
-    Ok(Some(other))
+    Ok(Some(impersonated))
 }
 
 fn first_header(headers: &HeaderMap, name: &str) -> Option<String> {
@@ -500,32 +510,32 @@ fn all_headers(headers: &HeaderMap, name: &str) -> Vec<String> {
 }
 
 /// Collects the headers that start with `prefix`. The rest of the header name, percent-decoded, is the key.
-fn extras(headers: &HeaderMap, prefix: &str) -> BTreeMap<String, Vec<String>> {
-    let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
+fn extra_headers(headers: &HeaderMap, prefix: &str) -> BTreeMap<String, Vec<String>> {
+    let mut extra: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (name, value) in headers {
         if let Some(key) = name.as_str().strip_prefix(prefix) {
-            let values = found.entry(percent_decoded(key)).or_default();
+            let values = extra.entry(percent_decoded(key)).or_default();
             values.push(String::from_utf8_lossy(value.as_bytes()).into_owned());
         }
     }
-    found
+    extra
 }
 
 /// Percent-decodes `text`. Invalid sequences are left unchanged.
 fn percent_decoded(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        let pair = (bytes[at] == b'%').then(|| bytes.get(at + 1..at + 3)).flatten();
+    let mut index = 0;
+    while index < bytes.len() {
+        let pair = (bytes[index] == b'%').then(|| bytes.get(index + 1..index + 3)).flatten();
         match pair.and_then(|pair| hex::decode(pair).ok()) {
             Some(byte) => {
                 out.extend(byte);
-                at += 3;
+                index += 3;
             }
             None => {
-                out.push(bytes[at]);
-                at += 1;
+                out.push(bytes[index]);
+                index += 1;
             }
         }
     }

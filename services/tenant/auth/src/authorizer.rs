@@ -45,18 +45,18 @@ impl Authorizer for ClusterAuthorizer {
         }
         // Join the reasons of authorizers without an opinion with newlines, as upstream's union authorizer
         // does.
-        let node = match self.node.authorize(user, access) {
+        let node_reason = match self.node.authorize(user, access) {
             AuthorizationDecision::NoOpinion { reason } => reason,
-            decided => return decided,
+            decision => return decision,
         };
         match self.rbac.authorize(user, access) {
-            AuthorizationDecision::NoOpinion { reason } if !node.is_empty() && !reason.is_empty() => {
-                AuthorizationDecision::NoOpinion { reason: format!("{node}\n{reason}") }
+            AuthorizationDecision::NoOpinion { reason } if !node_reason.is_empty() && !reason.is_empty() => {
+                AuthorizationDecision::NoOpinion { reason: format!("{node_reason}\n{reason}") }
             }
             AuthorizationDecision::NoOpinion { reason } if reason.is_empty() => {
-                AuthorizationDecision::NoOpinion { reason: node }
+                AuthorizationDecision::NoOpinion { reason: node_reason }
             }
-            decided => decided,
+            decision => decision,
         }
     }
 }
@@ -77,17 +77,19 @@ pub(crate) fn require(
 
 /// Returns the `Forbidden` (403) status for `access`, with upstream's wording.
 pub fn forbidden(user: &UserInfo, access: &RequestAttributes, reason: &str) -> Status {
-    let because = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    let reason_suffix = if reason.is_empty() { String::new() } else { format!(": {reason}") };
     match &access.target {
         AuthorizationTarget::Path(path) => {
-            let message =
-                format!("forbidden: User {:?} cannot {} path {path:?}{because}", user.name, access.verb);
+            let message = format!(
+                "forbidden: User {:?} cannot {} path {path:?}{reason_suffix}",
+                user.name, access.verb
+            );
             let mut status = Status::failure(403, StatusReason::Forbidden, message);
             status.details = Some(StatusDetails::default());
             status
         }
         AuthorizationTarget::Resource { group, version, resource, subresource, namespace, name } => {
-            let full =
+            let full_resource =
                 if subresource.is_empty() { resource.clone() } else { format!("{resource}/{subresource}") };
             let scope = if namespace.is_empty() {
                 "at the cluster scope".to_owned()
@@ -100,7 +102,7 @@ pub fn forbidden(user: &UserInfo, access: &RequestAttributes, reason: &str) -> S
                 resource: resource.clone().into(),
             };
             let detail = format!(
-                "User {:?} cannot {} resource {full:?} in API group {group:?} {scope}{because}",
+                "User {:?} cannot {} resource {full_resource:?} in API group {group:?} {scope}{reason_suffix}",
                 user.name, access.verb
             );
             Status::forbidden(&gvr, name, &detail)

@@ -51,12 +51,12 @@ pub(crate) fn authenticate(key_space: &KeySpace, token: &str, now: Timestamp) ->
         r#type: String,
     }
     let (id, secret) = split(token)?;
-    let found =
+    let object =
         stored::find(key_space, &stored::key("secrets", NAMESPACE, &format!("bootstrap-token-{id}")))?;
-    if found.deleting_since.is_some() {
+    if object.deleting_since.is_some() {
         return None;
     }
-    let stored: Secret = stored::body(&found.entry)?;
+    let stored: Secret = stored::body(&object.entry)?;
     let field = |name: &str| {
         let bytes = STANDARD.decode(stored.data.get(name)?).ok()?;
         String::from_utf8(bytes).ok()
@@ -64,8 +64,9 @@ pub(crate) fn authenticate(key_space: &KeySpace, token: &str, now: Timestamp) ->
     if stored.r#type != SECRET_TYPE {
         return None;
     }
-    let same = verify_slices_are_equal(field("token-secret")?.as_bytes(), secret.as_bytes()).is_ok();
-    if !same || field("token-id")? != id {
+    let secret_matches =
+        verify_slices_are_equal(field("token-secret")?.as_bytes(), secret.as_bytes()).is_ok();
+    if !secret_matches || field("token-id")? != id {
         return None;
     }
     if let Some(expiration) = field("expiration").filter(|text| !text.is_empty()) {
@@ -108,8 +109,8 @@ pub(crate) fn valid_tokens(key_space: &KeySpace, now: Timestamp) -> Vec<String> 
 /// letter or digit.
 fn is_bootstrap_group(group: &str) -> bool {
     let Some(rest) = group.strip_prefix("system:bootstrappers:") else { return false };
-    let word = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+    let is_alphanumeric = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     (1..=256).contains(&rest.len())
-        && rest.bytes().all(|b| word(b) || matches!(b, b':' | b'-'))
-        && rest.bytes().last().is_some_and(word)
+        && rest.bytes().all(|b| is_alphanumeric(b) || matches!(b, b':' | b'-'))
+        && rest.bytes().last().is_some_and(is_alphanumeric)
 }

@@ -73,37 +73,37 @@ impl TokenIssuer {
     }
 }
 
-/// Returns the token's user. `used` is also called for a token that the cleaner has invalidated, which
-/// prevents its deletion.
+/// Returns the token's user. `record_use` is called if the Secret does not record a use today. It is also
+/// called for a token that the cleaner has invalidated, which prevents the token's deletion.
 pub(crate) fn authenticate(
     keys: &TokenKeys,
     key_space: &KeySpace,
     token: &str,
     now: Timestamp,
-    used: impl FnOnce(LegacyTokenUse),
+    record_use: impl FnOnce(LegacyTokenUse),
 ) -> Result<UserInfo, TokenError> {
     let invalidated = || TokenError::Invalid("Token has been invalidated".to_owned());
     let claims: LegacyClaims =
         serde_json::from_slice(&keys.verified_payload(token, ISSUER)?).map_err(|_| invalidated())?;
     let LegacyClaims { namespace, secret, account, account_uid, .. } = claims;
-    let live = |collection, name| {
-        let found = stored::find(key_space, &stored::key(collection, &namespace, name));
-        found.filter(|found| found.deleting_since.is_none()).ok_or_else(invalidated)
+    let find_live = |collection, name| {
+        let object = stored::find(key_space, &stored::key(collection, &namespace, name));
+        object.filter(|object| object.deleting_since.is_none()).ok_or_else(invalidated)
     };
-    let body: Value = stored::body(&live("secrets", &secret)?.entry).ok_or_else(invalidated)?;
+    let body: Value = stored::body(&find_live("secrets", &secret)?.entry).ok_or_else(invalidated)?;
     let stored_token =
         body["data"]["token"].as_str().and_then(|text| STANDARD.decode(text).ok()).unwrap_or_default();
     if verify_slices_are_equal(&stored_token, token.as_bytes()).is_err() {
         return Err(TokenError::Invalid("Token does not match server's copy".to_owned()));
     }
-    if live("serviceaccounts", &account)?.uid != account_uid {
+    if find_live("serviceaccounts", &account)?.uid != account_uid {
         return Err(invalidated());
     }
     let labels = &body["metadata"]["labels"];
     let day = now.strftime("%F").to_string();
     // Never move the day backward: replicas can disagree about it around midnight.
     if labels[LegacyTokenUse::LABEL].as_str().is_none_or(|recorded| recorded < day.as_str()) {
-        used(LegacyTokenUse { namespace: namespace.clone(), secret: secret.clone(), day });
+        record_use(LegacyTokenUse { namespace: namespace.clone(), secret: secret.clone(), day });
     }
     if labels[INVALID_SINCE].as_str().is_some_and(|since| !since.is_empty()) {
         return Err(TokenError::Invalid(format!(

@@ -106,7 +106,8 @@ impl Authorizer for NodeAuthorizer {
                     });
                 }
                 ("storage.k8s.io", "volumeattachments") => {
-                    return self.authorize_get(&request, |_| self.names_node("volumeattachments", &request));
+                    return self
+                        .authorize_get(&request, |_| self.belongs_to_node("volumeattachments", &request));
                 }
                 ("", "serviceaccounts") => return self.authorize_service_account(&request),
                 ("coordination.k8s.io", "leases") => return authorize_lease(&request),
@@ -133,7 +134,7 @@ struct NodeRequest<'a> {
 
 impl NodeRequest<'_> {
     /// Returns true if the request's field selector requires `field` to equal this node's name.
-    fn selects_own(&self, field: &str) -> bool {
+    fn selects_own_node(&self, field: &str) -> bool {
         let terms = &self.access.fields.terms;
         terms.iter().any(|(path, value, equal)| *equal && path == field && value == self.node)
     }
@@ -147,12 +148,12 @@ impl NodeAuthorizer {
     fn allow_if_related(
         &self,
         request: &NodeRequest<'_>,
-        test: impl FnOnce(&PodIndex) -> bool,
+        is_related: impl FnOnce(&PodIndex) -> bool,
     ) -> AuthorizationDecision {
         if request.name.is_empty() {
             return no_opinion("No Object name found");
         }
-        if self.with_pods(test) {
+        if self.with_pods(is_related) {
             allow()
         } else {
             no_opinion(format!("no relationship found between node '{}' and this object", request.node))
@@ -162,7 +163,7 @@ impl NodeAuthorizer {
     fn authorize_get(
         &self,
         request: &NodeRequest<'_>,
-        test: impl FnOnce(&PodIndex) -> bool,
+        is_related: impl FnOnce(&PodIndex) -> bool,
     ) -> AuthorizationDecision {
         if request.verb != "get" {
             return no_opinion("can only get individual resources of this type");
@@ -170,7 +171,7 @@ impl NodeAuthorizer {
         if !request.subresource.is_empty() {
             return no_opinion("cannot get subresource");
         }
-        self.allow_if_related(request, test)
+        self.allow_if_related(request, is_related)
     }
 
     /// Also allows a list or watch of one object by name, because kubelets watch the objects that they mount.
@@ -206,7 +207,7 @@ impl NodeAuthorizer {
     fn authorize_pod(&self, request: &NodeRequest<'_>) -> AuthorizationDecision {
         match (request.subresource, request.verb) {
             ("", "get") => self.authorize_get(request, |index| index.contains_pod(request)),
-            ("", "list" | "watch") if request.selects_own("spec.nodeName") => allow(),
+            ("", "list" | "watch") if request.selects_own_node("spec.nodeName") => allow(),
             ("", "list" | "watch") if !request.name.is_empty() => {
                 self.allow_if_related(request, |index| index.contains_pod(request))
             }
@@ -226,9 +227,9 @@ impl NodeAuthorizer {
         match request.verb {
             "create" => allow(),
             "get" | "update" | "patch" | "delete" => {
-                self.allow_if_related(request, |_| self.names_node("resourceslices", request))
+                self.allow_if_related(request, |_| self.belongs_to_node("resourceslices", request))
             }
-            "watch" | "list" | "deletecollection" if request.selects_own("spec.nodeName") => allow(),
+            "watch" | "list" | "deletecollection" if request.selects_own_node("spec.nodeName") => allow(),
             "watch" | "list" | "deletecollection" => {
                 no_opinion("can only list/watch/deletecollection resourceslices with nodeName field selector")
             }
@@ -239,16 +240,16 @@ impl NodeAuthorizer {
     }
 
     /// Returns true if the cluster-scoped object's `spec.nodeName` is the requesting node.
-    fn names_node(&self, collection: &str, request: &NodeRequest<'_>) -> bool {
+    fn belongs_to_node(&self, collection: &str, request: &NodeRequest<'_>) -> bool {
         let body = self.body(&stored::key(collection, "", request.name));
-        body.is_some_and(|body| text(&body, "/spec/nodeName") == Some(request.node))
+        body.is_some_and(|body| string_at(&body, "/spec/nodeName") == Some(request.node))
     }
 
     /// Returns true if a pod on the node uses the claim that the volume is bound to.
     fn node_uses_volume(&self, index: &PodIndex, request: &NodeRequest<'_>) -> bool {
         let Some(body) = self.body(&stored::key("persistentvolumes", "", request.name)) else { return false };
         let (Some(namespace), Some(name)) =
-            (text(&body, "/spec/claimRef/namespace"), text(&body, "/spec/claimRef/name"))
+            (string_at(&body, "/spec/claimRef/namespace"), string_at(&body, "/spec/claimRef/name"))
         else {
             return false;
         };
@@ -266,12 +267,14 @@ impl NodeAuthorizer {
         for (namespace, claim) in claims {
             let volume =
                 self.body(&stored::key("persistentvolumeclaims", namespace, claim)).and_then(|body| {
-                    self.body(&stored::key("persistentvolumes", "", text(&body, "/spec/volumeName")?))
+                    self.body(&stored::key("persistentvolumes", "", string_at(&body, "/spec/volumeName")?))
                 });
             let Some(volume) = volume else { continue };
-            let claimed = (text(&volume, "/spec/claimRef/namespace"), text(&volume, "/spec/claimRef/name"));
+            let claimed =
+                (string_at(&volume, "/spec/claimRef/namespace"), string_at(&volume, "/spec/claimRef/name"));
             // A claim can name any volume. Only the volume's `claimRef` proves the binding.
-            if claimed == (Some(namespace), Some(claim)) && names_secret(&volume["spec"], namespace, request)
+            if claimed == (Some(namespace), Some(claim))
+                && references_secret(&volume["spec"], namespace, request)
             {
                 return true;
             }
@@ -283,22 +286,22 @@ impl NodeAuthorizer {
         stored::body(&*self.key_space.get(key)?)
     }
 
-    /// Updates the index and runs `test` on it. Returns false if there is no index because the key space is
-    /// closing.
-    fn with_pods(&self, test: impl FnOnce(&PodIndex) -> bool) -> bool {
+    /// Updates the index and runs `predicate` on it. Returns false if there is no index because the key space
+    /// is closing.
+    fn with_pods(&self, predicate: impl FnOnce(&PodIndex) -> bool) -> bool {
         let mut pods = self.pods.lock();
         let current = pods.take().and_then(PodIndex::catch_up).or_else(|| PodIndex::build(&self.key_space));
         *pods = current;
-        pods.as_ref().is_some_and(test)
+        pods.as_ref().is_some_and(predicate)
     }
 }
 
 impl PodIndex {
     fn build(key_space: &Arc<KeySpace>) -> Option<PodIndex> {
-        let all = key_space.snapshot("pods");
-        let watch = key_space.watch("pods", all.revision).ok()?;
+        let snapshot = key_space.snapshot("pods");
+        let watch = key_space.watch("pods", snapshot.revision).ok()?;
         let mut index = PodIndex { watch, nodes: HashMap::new() };
-        all.entries.values().for_each(|entry| index.add(entry));
+        snapshot.entries.values().for_each(|entry| index.add(entry));
         index.catch_up()
     }
 
@@ -401,78 +404,81 @@ fn authorize_csi_node(request: &NodeRequest<'_>) -> AuthorizationDecision {
     allow()
 }
 
-fn text<'a>(value: &'a Value, pointer: &str) -> Option<&'a str> {
+fn string_at<'a>(value: &'a Value, pointer: &str) -> Option<&'a str> {
     value.pointer(pointer)?.as_str().filter(|text| !text.is_empty())
 }
 
-fn items<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
+fn array_at<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
     value.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
 /// Returns the pod's node and the objects that the pod refers to.
 fn bound_pod(entry: &StoredEntry) -> Option<(Box<str>, PodReferences)> {
     let body: Value = stored::body(entry)?;
-    let node = text(&body, "/spec/nodeName")?;
+    let node = string_at(&body, "/spec/nodeName")?;
     let mut references = Vec::new();
     // A node creates its own mirror pods. If their references were trusted, a node could read any object.
-    let mirror = body
+    let is_mirror = body
         .pointer("/metadata/annotations")
-        .is_some_and(|all| all.get("kubernetes.io/config.mirror").is_some());
-    if !mirror {
-        let mut refer = |kind, name: Option<&str>| {
+        .is_some_and(|annotations| annotations.get("kubernetes.io/config.mirror").is_some());
+    if !is_mirror {
+        let mut add_reference = |kind, name: Option<&str>| {
             if let Some(name) = name
-                && !references
-                    .iter()
-                    .any(|(other, known): &(ReferenceKind, Box<str>)| *other == kind && **known == *name)
+                && !references.iter().any(|(other, existing): &(ReferenceKind, Box<str>)| {
+                    *other == kind && **existing == *name
+                })
             {
                 references.push((kind, name.into()));
             }
         };
-        refer(ReferenceKind::ServiceAccount, text(&body, "/spec/serviceAccountName"));
-        for secret in items(&body, "/spec/imagePullSecrets") {
-            refer(ReferenceKind::Secret, text(secret, "/name"));
+        add_reference(ReferenceKind::ServiceAccount, string_at(&body, "/spec/serviceAccountName"));
+        for secret in array_at(&body, "/spec/imagePullSecrets") {
+            add_reference(ReferenceKind::Secret, string_at(secret, "/name"));
         }
         for list in ["/spec/containers", "/spec/initContainers", "/spec/ephemeralContainers"] {
-            for container in items(&body, list) {
-                for source in items(container, "/envFrom") {
-                    refer(ReferenceKind::Secret, text(source, "/secretRef/name"));
-                    refer(ReferenceKind::ConfigMap, text(source, "/configMapRef/name"));
+            for container in array_at(&body, list) {
+                for source in array_at(container, "/envFrom") {
+                    add_reference(ReferenceKind::Secret, string_at(source, "/secretRef/name"));
+                    add_reference(ReferenceKind::ConfigMap, string_at(source, "/configMapRef/name"));
                 }
-                for variable in items(container, "/env") {
-                    refer(ReferenceKind::Secret, text(variable, "/valueFrom/secretKeyRef/name"));
-                    refer(ReferenceKind::ConfigMap, text(variable, "/valueFrom/configMapKeyRef/name"));
+                for variable in array_at(container, "/env") {
+                    add_reference(ReferenceKind::Secret, string_at(variable, "/valueFrom/secretKeyRef/name"));
+                    add_reference(
+                        ReferenceKind::ConfigMap,
+                        string_at(variable, "/valueFrom/configMapKeyRef/name"),
+                    );
                 }
             }
         }
-        let pod_name = text(&body, "/metadata/name").unwrap_or_default();
-        for volume in items(&body, "/spec/volumes") {
-            refer(ReferenceKind::Secret, text(volume, "/secret/secretName"));
-            refer(ReferenceKind::ConfigMap, text(volume, "/configMap/name"));
-            refer(ReferenceKind::Claim, text(volume, "/persistentVolumeClaim/claimName"));
+        let pod_name = string_at(&body, "/metadata/name").unwrap_or_default();
+        for volume in array_at(&body, "/spec/volumes") {
+            add_reference(ReferenceKind::Secret, string_at(volume, "/secret/secretName"));
+            add_reference(ReferenceKind::ConfigMap, string_at(volume, "/configMap/name"));
+            add_reference(ReferenceKind::Claim, string_at(volume, "/persistentVolumeClaim/claimName"));
             if volume.get("ephemeral").is_some() {
-                let claim = format!("{pod_name}-{}", text(volume, "/name").unwrap_or_default());
-                refer(ReferenceKind::Claim, Some(&claim));
+                let claim = format!("{pod_name}-{}", string_at(volume, "/name").unwrap_or_default());
+                add_reference(ReferenceKind::Claim, Some(&claim));
             }
-            for source in items(volume, "/projected/sources") {
-                refer(ReferenceKind::Secret, text(source, "/secret/name"));
-                refer(ReferenceKind::ConfigMap, text(source, "/configMap/name"));
+            for source in array_at(volume, "/projected/sources") {
+                add_reference(ReferenceKind::Secret, string_at(source, "/secret/name"));
+                add_reference(ReferenceKind::ConfigMap, string_at(source, "/configMap/name"));
             }
             // Other volume types that have their own Secret (cephfs, rbd, iscsi, csi, azureFile, …).
             for driver in volume.as_object().into_iter().flat_map(|volume| volume.values()) {
-                refer(ReferenceKind::Secret, text(driver, "/secretRef/name"));
-                refer(ReferenceKind::Secret, text(driver, "/nodePublishSecretRef/name"));
-                refer(ReferenceKind::Secret, text(driver, "/secretName"));
+                add_reference(ReferenceKind::Secret, string_at(driver, "/secretRef/name"));
+                add_reference(ReferenceKind::Secret, string_at(driver, "/nodePublishSecretRef/name"));
+                add_reference(ReferenceKind::Secret, string_at(driver, "/secretName"));
             }
         }
-        for claim in items(&body, "/spec/resourceClaims") {
-            refer(ReferenceKind::ResourceClaim, text(claim, "/resourceClaimName"));
+        for claim in array_at(&body, "/spec/resourceClaims") {
+            add_reference(ReferenceKind::ResourceClaim, string_at(claim, "/resourceClaimName"));
         }
-        for claim in items(&body, "/status/resourceClaimStatuses") {
-            refer(ReferenceKind::ResourceClaim, text(claim, "/resourceClaimName"));
+        for claim in array_at(&body, "/status/resourceClaimStatuses") {
+            add_reference(ReferenceKind::ResourceClaim, string_at(claim, "/resourceClaimName"));
         }
-        refer(
+        add_reference(
             ReferenceKind::ResourceClaim,
-            text(&body, "/status/extendedResourceClaimStatus/resourceClaimName"),
+            string_at(&body, "/status/extendedResourceClaimStatus/resourceClaimName"),
         );
     }
     Some((node.into(), PodReferences { references }))
@@ -480,15 +486,18 @@ fn bound_pod(entry: &StoredEntry) -> Option<(Box<str>, PodReferences)> {
 
 /// Returns true if the volume's source refers to the requested Secret. A reference without a namespace uses
 /// the claim's.
-fn names_secret(spec: &Value, claim_namespace: &str, request: &NodeRequest<'_>) -> bool {
+fn references_secret(spec: &Value, claim_namespace: &str, request: &NodeRequest<'_>) -> bool {
     let sources = spec.as_object().into_iter().flat_map(|spec| spec.values());
     sources.filter_map(Value::as_object).any(|source| {
         // Nodes must not read the Secrets of a CSI driver's controller.
-        let named = source.iter().filter(|(field, _)| {
+        let secret_refs = source.iter().filter(|(field, _)| {
             (field.ends_with("SecretRef") && !field.starts_with("controller")) || *field == "secretRef"
         });
-        let by_reference = named.filter_map(|(_, reference)| {
-            Some((text(reference, "/namespace").unwrap_or(claim_namespace), text(reference, "/name")?))
+        let by_reference = secret_refs.filter_map(|(_, reference)| {
+            Some((
+                string_at(reference, "/namespace").unwrap_or(claim_namespace),
+                string_at(reference, "/name")?,
+            ))
         });
         let field = |name: &str| source.get(name).and_then(Value::as_str);
         let azure =

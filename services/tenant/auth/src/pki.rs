@@ -61,7 +61,7 @@ pub const API_SERVER_NAMES: [&str; 5] = [
 /// Returns true if `name` is one of the API server's standard DNS names. No other server may get a
 /// certificate for it or be trusted under it.
 pub fn is_api_server_name(name: &str) -> bool {
-    API_SERVER_NAMES.iter().any(|own| own.eq_ignore_ascii_case(name))
+    API_SERVER_NAMES.iter().any(|api_server_name| api_server_name.eq_ignore_ascii_case(name))
 }
 
 impl ClusterPki {
@@ -72,10 +72,10 @@ impl ClusterPki {
 
     /// Generates three new P-256 keys. This takes a few milliseconds.
     pub fn generate() -> Result<ClusterPki, PkiEntryError> {
-        let make = |item, name| Ca::generate(name).map_err(|cause| PkiEntryError::Pki { item, cause });
+        let generate_ca = |item, name| Ca::generate(name).map_err(|cause| PkiEntryError::Pki { item, cause });
         Ok(ClusterPki {
-            ca: Arc::new(make("CA", "kubernetes")?),
-            front_proxy_ca: Arc::new(make("front-proxy CA", "front-proxy-ca")?),
+            ca: Arc::new(generate_ca("CA", "kubernetes")?),
+            front_proxy_ca: Arc::new(generate_ca("front-proxy CA", "front-proxy-ca")?),
             issuer: Arc::new(TokenIssuer::generate().map_err(PkiEntryError::Token)?),
         })
     }
@@ -102,8 +102,8 @@ impl ClusterPki {
             String::from_utf8(blob.to_vec()).map_err(|_| PkiEntryError::NotText(name))
         };
         let ca = |cert, key| {
-            let made = Ca::from_pem(&text(cert)?, &text(key)?);
-            made.map(Arc::new).map_err(|cause| PkiEntryError::Pki { item: cert, cause })
+            let parsed = Ca::from_pem(&text(cert)?, &text(key)?);
+            parsed.map(Arc::new).map_err(|cause| PkiEntryError::Pki { item: cert, cause })
         };
         let issuer = TokenIssuer::from_pem(&text(SERVICE_ACCOUNT_KEY)?).map_err(PkiEntryError::Token)?;
         Ok(ClusterPki {
@@ -142,7 +142,7 @@ impl ClusterPki {
     ) -> Result<CertificateAndKey, PkiError> {
         let mut dns_names: Vec<String> = names.to_vec();
         for name in API_SERVER_NAMES {
-            if !dns_names.iter().any(|one| one == name) {
+            if !dns_names.iter().any(|existing| existing == name) {
                 dns_names.push(name.to_owned());
             }
         }
@@ -235,10 +235,12 @@ mod tests {
     fn keys_round_trip_through_entries() {
         let pki = ClusterPki::generate().unwrap();
         let entries = pki.to_entries();
-        let find = |name: &str| entries.iter().find(|(one, _)| *one == name).map(|(_, blob)| blob.clone());
-        let again = ClusterPki::from_entries(find).unwrap();
-        assert_eq!(again.ca_pem(), pki.ca_pem());
-        assert_eq!(again.issuer().key_id(), pki.issuer().key_id());
+        let find = |name: &str| {
+            entries.iter().find(|(entry_name, _)| *entry_name == name).map(|(_, blob)| blob.clone())
+        };
+        let loaded = ClusterPki::from_entries(find).unwrap();
+        assert_eq!(loaded.ca_pem(), pki.ca_pem());
+        assert_eq!(loaded.issuer().key_id(), pki.issuer().key_id());
         for missing in entries.iter().map(|(name, _)| *name) {
             let without = |name: &str| if name == missing { None } else { find(name) };
             assert!(ClusterPki::from_entries(without).is_err(), "{missing} is needed");

@@ -24,7 +24,9 @@ pub fn token(authenticator: &Authenticator, mut review: Document) -> Result<Docu
     }
     let audiences: Vec<String> = string_list(review.get("spec.audiences"));
     let status = match authenticator.authenticate_token(&token, &audiences) {
-        Ok((user, shared)) => json!({"authenticated": true, "user": user_value(&user), "audiences": shared}),
+        Ok((user, common_audiences)) => {
+            json!({"authenticated": true, "user": user_value(&user), "audiences": common_audiences})
+        }
         Err(TokenError::Foreign) => json!({"user": {}, "error": "invalid bearer token"}),
         Err(other) => json!({"user": {}, "error": format!("[invalid bearer token, {other}]")}),
     };
@@ -40,7 +42,7 @@ pub fn self_subject(user: &UserInfo, mut review: Document) -> Document {
 
 /// Handles a SubjectAccessReview: checks whether the given user may make a request.
 pub fn subject_access(authorizer: &dyn Authorizer, review: Document) -> Result<Document, Status> {
-    let (user, mut errors) = subject(&review);
+    let (user, mut errors) = parse_subject(&review);
     errors.extend(check_attributes(&review));
     errors.extend(check_metadata(&review, "", "must be empty"));
     complete_access_review(authorizer, &user, review, &errors)
@@ -64,7 +66,7 @@ pub fn local_subject_access(
     mut review: Document,
 ) -> Result<Document, Status> {
     review.set("metadata.namespace", namespace);
-    let (user, mut errors) = subject(&review);
+    let (user, mut errors) = parse_subject(&review);
     errors.extend(check_attributes(&review));
     let spec = FieldPath::new("spec");
     let requested = review.get_str("spec.resourceAttributes.namespace").unwrap_or_default();
@@ -165,7 +167,7 @@ fn complete_access_review(
         // Upstream's error has neither a kind nor a name.
         return Err(Status::invalid(AUTHORIZATION, "", "", errors));
     }
-    let (allowed, denied, reason) = match authorizer.authorize(user, &access(&review)) {
+    let (allowed, denied, reason) = match authorizer.authorize(user, &parse_request_attributes(&review)) {
         AuthorizationDecision::Allow { reason } => (true, false, reason),
         AuthorizationDecision::NoOpinion { reason } => (false, false, reason),
         AuthorizationDecision::Deny { reason } => (false, true, reason),
@@ -182,7 +184,7 @@ fn complete_access_review(
     Ok(review)
 }
 
-fn subject(review: &Document) -> (UserInfo, Vec<FieldError>) {
+fn parse_subject(review: &Document) -> (UserInfo, Vec<FieldError>) {
     let extra = review.get("spec.extra").and_then(Value::as_object).into_iter().flatten();
     let extra: BTreeMap<String, Vec<String>> =
         extra.map(|(key, values)| (key.to_lowercase(), string_list(Some(values)))).collect();
@@ -221,7 +223,7 @@ fn is_present(review: &Document, path: &str) -> bool {
     review.get(path).is_some_and(|value| !value.is_null())
 }
 
-fn access(review: &Document) -> RequestAttributes {
+fn parse_request_attributes(review: &Document) -> RequestAttributes {
     let text = |path: &str| review.get_str(path).unwrap_or_default().to_owned();
     if is_present(review, "spec.nonResourceAttributes") {
         return RequestAttributes {

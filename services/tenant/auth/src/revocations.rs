@@ -26,26 +26,26 @@ pub(crate) struct RevocationList(RwLock<Arc<HashMap<String, i64>>>);
 
 impl RevocationList {
     /// Replaces all revocations.
-    pub(crate) fn replace(&self, all: impl IntoIterator<Item = UserRevocation>) {
-        let mut known = HashMap::new();
-        for UserRevocation { user, before_ms } in all {
-            let before: &mut i64 = known.entry(user).or_insert(before_ms);
+    pub(crate) fn replace(&self, revocations: impl IntoIterator<Item = UserRevocation>) {
+        let mut cutoffs = HashMap::new();
+        for UserRevocation { user, before_ms } in revocations {
+            let before: &mut i64 = cutoffs.entry(user).or_insert(before_ms);
             *before = (*before).max(before_ms);
         }
-        *self.0.write() = Arc::new(known);
+        *self.0.write() = Arc::new(cutoffs);
     }
 
     /// Returns true if a credential issued to `user` at `issued_seconds` is revoked. Certificates have only
     /// second precision, so the start of that second is used, which errs toward revoking.
     pub(crate) fn is_revoked(&self, user: &str, issued_seconds: i64) -> bool {
-        let known = self.0.read();
+        let cutoffs = self.0.read();
         // Fast path: this runs for every request, and the list is almost always empty.
-        if known.is_empty() {
+        if cutoffs.is_empty() {
             return false;
         }
         let issued_ms = issued_seconds.saturating_mul(1000);
-        let after = |name: &str| known.get(name).is_none_or(|before_ms| issued_ms > *before_ms);
-        !after(user) || is_manager_user(user) && !after("")
+        let is_after_cutoff = |name: &str| cutoffs.get(name).is_none_or(|before_ms| issued_ms > *before_ms);
+        !is_after_cutoff(user) || is_manager_user(user) && !is_after_cutoff("")
     }
 }
 
@@ -63,8 +63,12 @@ mod tests {
     fn revokes_credentials_issued_up_to_the_cutoff() {
         let revocations = RevocationList::default();
         assert!(!revocations.is_revoked("ann@example.com", 0), "none are known");
-        let one = |user: &str, before_ms| UserRevocation { user: user.to_owned(), before_ms };
-        revocations.replace([one("ann@example.com", 10_500), one("ann@example.com", 5_000), one("", 3_000)]);
+        let revocation = |user: &str, before_ms| UserRevocation { user: user.to_owned(), before_ms };
+        revocations.replace([
+            revocation("ann@example.com", 10_500),
+            revocation("ann@example.com", 5_000),
+            revocation("", 3_000),
+        ]);
         for (user, issued, is_rejected) in [
             ("ann@example.com", 9, true),
             ("ann@example.com", 10, true),

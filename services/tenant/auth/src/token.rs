@@ -261,18 +261,18 @@ impl TokenClaims {
     pub fn new(
         namespace: &str,
         account: ObjectRef,
-        bound: TokenBinding,
+        binding: TokenBinding,
         audiences: Vec<String>,
         now: Timestamp,
         seconds: i64,
     ) -> TokenClaims {
         let now = now.as_second();
         let (mut pod, mut node, mut secret) = (None, None, None);
-        match bound {
+        match binding {
             TokenBinding::Nothing => {}
-            TokenBinding::Pod(to, on) => (pod, node) = (Some(to), on),
-            TokenBinding::Secret(to) => secret = Some(to),
-            TokenBinding::Node(to) => node = Some(to),
+            TokenBinding::Pod(reference, pod_node) => (pod, node) = (Some(reference), pod_node),
+            TokenBinding::Secret(reference) => secret = Some(reference),
+            TokenBinding::Node(reference) => node = Some(reference),
         }
         TokenClaims {
             aud: audiences,
@@ -314,28 +314,28 @@ impl TokenClaims {
         if self.sub != format!("system:serviceaccount:{namespace}:{}", serviceaccount.name) {
             return invalid("service account token's subject does not match its claims");
         }
-        let shared: Vec<String> =
-            self.aud.iter().filter(|one| target_audiences.contains(one)).cloned().collect();
-        if shared.is_empty() {
+        let common_audiences: Vec<String> =
+            self.aud.iter().filter(|audience| target_audiences.contains(audience)).cloned().collect();
+        if common_audiences.is_empty() {
             return Err(TokenError::Invalid(format!(
                 "token audiences {:?} is invalid for the target audiences {target_audiences:?}",
                 self.aud
             )));
         }
-        Ok(shared)
+        Ok(common_audiences)
     }
 }
 
 /// RFC 7519 allows `aud` to be a single string.
-fn one_or_many<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+fn one_or_many<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum OneOrMany {
         One(String),
         Many(Vec<String>),
     }
-    Ok(match OneOrMany::deserialize(from)? {
-        OneOrMany::One(one) => vec![one],
+    Ok(match OneOrMany::deserialize(deserializer)? {
+        OneOrMany::One(value) => vec![value],
         OneOrMany::Many(many) => many,
     })
 }
@@ -396,20 +396,20 @@ mod tests {
     fn time_and_audience_are_checked() {
         let now: Timestamp = "2026-11-30T21:00:00Z".parse().unwrap();
         let later = |seconds| now + jiff::SignedDuration::from_secs(seconds);
-        let own = vec![ISSUER.to_owned()];
+        let own_audience = vec![ISSUER.to_owned()];
         let vault = vec!["vault".to_owned()];
-        for (row, at, expected, is_ok) in [
-            ("fresh", now, &own, true),
-            ("a lagging clock", later(-30), &own, true),
-            ("not valid yet", later(-300), &own, false),
-            ("about to expire", later(3599), &own, true),
-            ("expired", later(3700), &own, false),
+        for (row, time, expected, is_ok) in [
+            ("fresh", now, &own_audience, true),
+            ("a lagging clock", later(-30), &own_audience, true),
+            ("not valid yet", later(-300), &own_audience, false),
+            ("about to expire", later(3599), &own_audience, true),
+            ("expired", later(3700), &own_audience, false),
             ("another audience", now, &vault, false),
         ] {
-            assert_eq!(claims(now).check(at, expected).is_ok(), is_ok, "{row}");
+            assert_eq!(claims(now).check(time, expected).is_ok(), is_ok, "{row}");
         }
         let stolen = TokenClaims { sub: "system:serviceaccount:red:admin".to_owned(), ..claims(now) };
-        assert!(stolen.check(now, &own).is_err());
+        assert!(stolen.check(now, &own_audience).is_err());
     }
 
     #[test]

@@ -41,12 +41,12 @@ pub fn issue_token(
     let invalid =
         |name: &str, error| Status::invalid("authentication.k8s.io", "TokenRequest", name, &[error]);
     let metadata = FieldPath::new("metadata");
-    for (field, given, expected) in
+    for (field, actual, expected) in
         [("name", request.name(), name), ("namespace", request.namespace(), namespace)]
     {
-        if !given.is_empty() && given != expected {
+        if !actual.is_empty() && actual != expected {
             let detail = format!("must match the service account {field} if specified");
-            return Err(invalid(name, metadata.child(field).invalid(given, detail)));
+            return Err(invalid(name, metadata.child(field).invalid(actual, detail)));
         }
     }
     let account = find(key_space, &accounts, namespace, name)?;
@@ -100,9 +100,9 @@ pub fn issue_token(
     request.set("spec.expirationSeconds", seconds);
     request.set_default("spec.boundObjectRef", Value::Null);
     request.clear_status();
-    let until = now.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MAX);
+    let expires_at = now.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MAX);
     request.set("status.token", token);
-    request.set("status.expirationTimestamp", rfc3339(until));
+    request.set("status.expirationTimestamp", rfc3339(expires_at));
     Ok(request)
 }
 
@@ -117,11 +117,11 @@ fn bound_object(
         return Ok(TokenBinding::Nothing);
     }
     let (kind, name) = (text("kind"), text("name"));
-    let core = matches!(text("apiVersion"), "v1" | "");
+    let is_core_group = matches!(text("apiVersion"), "v1" | "");
     let (resource, object_namespace) = match kind {
-        "Pod" if core => ("pods", namespace),
-        "Secret" if core => ("secrets", namespace),
-        "Node" if core => ("nodes", ""),
+        "Pod" if is_core_group => ("pods", namespace),
+        "Secret" if is_core_group => ("secrets", namespace),
+        "Node" if is_core_group => ("nodes", ""),
         _ => {
             let version = text("apiVersion");
             let version = if version.contains('/') { version.to_owned() } else { format!("/{version}") };
@@ -129,9 +129,9 @@ fn bound_object(
             return Err(Status::bad_request(message));
         }
     };
-    let found = find(key_space, &Gvr::core(resource), object_namespace, name)?;
+    let object = find(key_space, &Gvr::core(resource), object_namespace, name)?;
     let expected = text("uid");
-    if !expected.is_empty() && expected != found.uid {
+    if !expected.is_empty() && expected != object.uid {
         return Err(conflict(
             kind,
             name,
@@ -140,12 +140,12 @@ fn bound_object(
             ),
         ));
     }
-    let reference = ObjectRef { name: name.to_owned(), uid: found.uid.clone() };
+    let reference = ObjectRef { name: name.to_owned(), uid: object.uid.clone() };
     Ok(match kind {
         "Secret" => TokenBinding::Secret(reference),
         "Node" => TokenBinding::Node(reference),
         _ => {
-            let pod: Value = stored::body(&found.entry).unwrap_or_default();
+            let pod: Value = stored::body(&object.entry).unwrap_or_default();
             let field = |name: &str| {
                 pod.pointer(&format!("/spec/{name}")).and_then(Value::as_str).unwrap_or_default()
             };

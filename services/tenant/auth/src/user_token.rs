@@ -48,13 +48,14 @@ pub fn issue_user_token(
     now: Timestamp,
     seconds: i64,
 ) -> Result<(String, Timestamp), TokenError> {
-    let reserved = |name: &str| name.is_empty() || name.starts_with("system:") && name != UserInfo::MASTERS;
-    if reserved(user) || user == UserInfo::MASTERS {
+    let is_reserved =
+        |name: &str| name.is_empty() || name.starts_with("system:") && name != UserInfo::MASTERS;
+    if is_reserved(user) || user == UserInfo::MASTERS {
         return Err(TokenError::Invalid(format!(
             "{user:?} is not a valid user name: it is empty or reserved"
         )));
     }
-    if let Some(group) = groups.iter().find(|group| reserved(group)) {
+    if let Some(group) = groups.iter().find(|group| is_reserved(group)) {
         return Err(TokenError::Invalid(format!(
             "{group:?} is not a valid group name: it is empty or reserved"
         )));
@@ -105,7 +106,7 @@ mod tests {
     use super::*;
     use crate::token::{ISSUER, ObjectRef, TokenBinding, TokenClaims};
 
-    fn at(seconds: i64) -> Timestamp {
+    fn time_at(seconds: i64) -> Timestamp {
         let start: Timestamp = "2026-11-30T21:00:00Z".parse().unwrap();
         start + jiff::SignedDuration::from_secs(seconds)
     }
@@ -114,10 +115,11 @@ mod tests {
     fn token_is_valid_only_in_its_lifetime_and_cluster() {
         let (issuer, other) = (TokenIssuer::generate().unwrap(), TokenIssuer::generate().unwrap());
         let groups = [UserInfo::MASTERS.to_owned()];
-        let (token, expires_at) = issue_user_token(&issuer, "ada@example.com", &groups, at(0), 600).unwrap();
-        assert_eq!(expires_at, at(600));
-        let (user, issued) = authenticate(issuer.keys(), &token, at(1)).unwrap();
-        assert_eq!(issued, at(0).as_second());
+        let (token, expires_at) =
+            issue_user_token(&issuer, "ada@example.com", &groups, time_at(0), 600).unwrap();
+        assert_eq!(expires_at, time_at(600));
+        let (user, issued) = authenticate(issuer.keys(), &token, time_at(1)).unwrap();
+        assert_eq!(issued, time_at(0).as_second());
         assert_eq!((user.name.as_str(), user.is_in_group(UserInfo::MASTERS)), ("ada@example.com", true));
         assert!(user.is_in_group(UserInfo::AUTHENTICATED));
         for (row, keys, when) in [
@@ -125,23 +127,32 @@ mod tests {
             ("issued in the future", issuer.keys(), -120),
             ("another cluster", other.keys(), 1),
         ] {
-            assert!(matches!(authenticate(keys, &token, at(when)), Err(TokenError::Invalid(_))), "{row}");
+            assert!(
+                matches!(authenticate(keys, &token, time_at(when)), Err(TokenError::Invalid(_))),
+                "{row}"
+            );
         }
-        let (long, expires_at) = issue_user_token(&issuer, "ada", &[], at(0), i64::MAX).unwrap();
-        assert_eq!(expires_at, at(MAX_USER_TOKEN_SECONDS));
-        assert!(authenticate(issuer.keys(), &long, at(MAX_USER_TOKEN_SECONDS)).is_err());
+        let (long, expires_at) = issue_user_token(&issuer, "ada", &[], time_at(0), i64::MAX).unwrap();
+        assert_eq!(expires_at, time_at(MAX_USER_TOKEN_SECONDS));
+        assert!(authenticate(issuer.keys(), &long, time_at(MAX_USER_TOKEN_SECONDS)).is_err());
     }
 
     #[test]
     fn user_and_service_account_tokens_are_not_interchangeable() {
         let issuer = TokenIssuer::generate().unwrap();
-        let (person, _) = issue_user_token(&issuer, "ada", &[], at(0), 600).unwrap();
+        let (person, _) = issue_user_token(&issuer, "ada", &[], time_at(0), 600).unwrap();
         assert_eq!(issuer.keys().verify(&person), Err(TokenError::Foreign));
         let account = ObjectRef { name: "web".to_owned(), uid: "u".to_owned() };
-        let claims =
-            TokenClaims::new("blue", account, TokenBinding::Nothing, vec![ISSUER.to_owned()], at(0), 600);
+        let claims = TokenClaims::new(
+            "blue",
+            account,
+            TokenBinding::Nothing,
+            vec![ISSUER.to_owned()],
+            time_at(0),
+            600,
+        );
         let account = issuer.sign(&claims).unwrap();
-        assert_eq!(authenticate(issuer.keys(), &account, at(1)), Err(TokenError::Foreign));
+        assert_eq!(authenticate(issuer.keys(), &account, time_at(1)), Err(TokenError::Foreign));
     }
 
     #[test]
@@ -156,8 +167,8 @@ mod tests {
             ("ada", "system:nodes", false),
             ("ada", "", false),
         ] {
-            let made = issue_user_token(&issuer, user, &[group.to_owned()], at(0), 60);
-            assert_eq!(made.is_ok(), is_valid, "{user} {group}");
+            let result = issue_user_token(&issuer, user, &[group.to_owned()], time_at(0), 60);
+            assert_eq!(result.is_ok(), is_valid, "{user} {group}");
         }
     }
 }

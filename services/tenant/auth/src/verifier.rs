@@ -86,14 +86,15 @@ mod tests {
 
     #[test]
     fn recognizes_only_valid_credentials_of_this_cluster() {
-        let (ours, theirs) = (ClusterPki::generate().unwrap(), ClusterPki::generate().unwrap());
+        let (own_pki, other_pki) = (ClusterPki::generate().unwrap(), ClusterPki::generate().unwrap());
         let now = Timestamp::now();
-        let verifier = CredentialVerifier::new(&ours, &KeySpace::new(KeySpaceLimits::default()), now);
+        let verifier = CredentialVerifier::new(&own_pki, &KeySpace::new(KeySpaceLimits::default()), now);
         let recognizes = |credentials: RequestCredentials<'_>| {
             let revoked = UserRevocation { user: "gone@example.com".to_owned(), before_ms: i64::MAX };
             verifier.recognizes(&credentials, [revoked], now)
         };
-        let person = |pki: &ClusterPki, user| issue_user_token(pki.issuer(), user, &[], now, 60).unwrap().0;
+        let user_token_for =
+            |pki: &ClusterPki, user| issue_user_token(pki.issuer(), user, &[], now, 60).unwrap().0;
         let account = |pki: &ClusterPki, audience: &str, seconds| {
             let audiences = vec![audience.to_owned()];
             let claims = TokenClaims::new(
@@ -106,14 +107,14 @@ mod tests {
             );
             pki.issuer().sign(&claims).unwrap()
         };
-        for (case, token, known) in [
-            ("a person", person(&ours, "ann@example.com"), true),
-            ("a person who was removed", person(&ours, "gone@example.com"), false),
-            ("a person of another cluster", person(&theirs, "ann@example.com"), false),
-            ("an account", account(&ours, ISSUER, 600), true),
-            ("expired", account(&ours, ISSUER, -600), false),
-            ("another audience", account(&ours, "vault", 600), false),
-            ("an account of another cluster", account(&theirs, ISSUER, 600), false),
+        for (case, token, expected) in [
+            ("a person", user_token_for(&own_pki, "ann@example.com"), true),
+            ("a person who was removed", user_token_for(&own_pki, "gone@example.com"), false),
+            ("a person of another cluster", user_token_for(&other_pki, "ann@example.com"), false),
+            ("an account", account(&own_pki, ISSUER, 600), true),
+            ("expired", account(&own_pki, ISSUER, -600), false),
+            ("another audience", account(&own_pki, "vault", 600), false),
+            ("an account of another cluster", account(&other_pki, ISSUER, 600), false),
             ("a guessed bootstrap token", "abcdef.0123456789abcdef".to_owned(), false),
             ("nothing", String::new(), false),
         ] {
@@ -121,15 +122,15 @@ mod tests {
             headers.insert("authorization", format!("Bearer {token}").parse().unwrap());
             assert_eq!(
                 recognizes(RequestCredentials { peer_certificates: &[], headers: &headers }),
-                known,
+                expected,
                 "{case}"
             );
         }
-        for (user, known) in [("ann@example.com", true), ("gone@example.com", false)] {
-            let chain = certs_from_pem(&ours.issue_client(user, &[], YEAR).unwrap().cert_pem).unwrap();
+        for (user, expected) in [("ann@example.com", true), ("gone@example.com", false)] {
+            let chain = certs_from_pem(&own_pki.issue_client(user, &[], YEAR).unwrap().cert_pem).unwrap();
             assert_eq!(
                 recognizes(RequestCredentials { peer_certificates: &chain, headers: &HeaderMap::new() }),
-                known
+                expected
             );
         }
     }

@@ -80,9 +80,9 @@ impl FakeApi {
         let mut state = self.state.lock();
         state.compacted = state.revision;
         state.revision += 1;
-        let now = state.revision;
+        let revision = state.revision;
         drop(state);
-        self.revision.send_replace(now);
+        self.revision.send_replace(revision);
     }
     /// Every write so far, as `verb resource namespace/name`.
     pub fn writes(&self) -> Vec<String> {
@@ -101,7 +101,7 @@ impl FakeApi {
         let key = key(gvr, document.namespace(), document.name());
         let mut state = self.state.lock();
         let old = state.objects.get(&key).cloned();
-        self.stamp(&mut document, old.as_deref());
+        self.set_system_metadata(&mut document, old.as_deref());
         let object = self.store(&mut state, gvr, key, document);
         drop(state);
         self.notify_watchers();
@@ -133,26 +133,26 @@ impl FakeApi {
         gvr: &Gvr,
     ) -> Result<(), Status> {
         let resource_name = gvr.resource.as_ref();
-        let at = state
+        let index = state
             .injected_failures
             .iter()
             .position(|(v, resource, _)| *v == verb && resource == resource_name);
-        match at.and_then(|at| state.injected_failures.remove(at)) {
+        match index.and_then(|index| state.injected_failures.remove(index)) {
             Some((_, _, status)) => Err(status),
             None => Ok(()),
         }
     }
 
-    fn id(&self) -> Uuid {
+    fn next_id(&self) -> Uuid {
         let Some(ids) = &self.ids else { return Uuid::new_v4() };
         // Put the counter in the first five hex digits, which generated names use.
         Uuid::from_u128(u128::from(ids.fetch_add(1, Ordering::Relaxed) + 1).rotate_right(20))
     }
 
-    fn stamp(&self, document: &mut Document, old: Option<&Object>) {
+    fn set_system_metadata(&self, document: &mut Document, old: Option<&Object>) {
         let (uid, created) = match old {
             Some(old) => (old.header.uid.to_string(), rfc3339(old.header.created)),
-            None => (self.id().to_string(), rfc3339(self.clock.now())),
+            None => (self.next_id().to_string(), rfc3339(self.clock.now())),
         };
         if document.uid().is_empty() || old.is_some() {
             document.set("metadata.uid", uid);
@@ -191,25 +191,27 @@ impl FakeApi {
     }
 
     fn notify_watchers(&self) {
-        let now = self.state.lock().revision;
-        self.revision.send_replace(now);
+        let revision = self.state.lock().revision;
+        self.revision.send_replace(revision);
     }
 
-    fn change(
+    fn modify(
         &self,
         gvr: &Gvr,
         verb: &'static str,
         subresource: Option<&str>,
         namespace: &str,
         name: &str,
-        with: impl FnOnce(Document) -> Result<Document, Status>,
+        mutate: impl FnOnce(Document) -> Result<Document, Status>,
     ) -> Result<Arc<Object>, Status> {
         let mut state = self.state.lock();
         self.take_injected_failure(&mut state, verb, gvr)?;
-        let at = key(gvr, namespace, name);
-        let Some(old) = state.objects.get(&at).cloned() else { return Err(Status::not_found(gvr, name)) };
+        let object_key = key(gvr, namespace, name);
+        let Some(old) = state.objects.get(&object_key).cloned() else {
+            return Err(Status::not_found(gvr, name));
+        };
         let before = old.to_document().map_err(|err| Status::internal(err.to_string()))?;
-        let requested = with(before.clone())?;
+        let requested = mutate(before.clone())?;
         let version = requested.resource_version();
         if !version.is_empty() && version != before.resource_version() {
             return Err(Status::stale(gvr, name));
@@ -219,7 +221,7 @@ impl FakeApi {
             None => {
                 after = requested;
                 after.keep_status_of(&before);
-                self.stamp(&mut after, Some(&old));
+                self.set_system_metadata(&mut after, Some(&old));
                 let changed = after.spec() != before.spec();
                 after.set_generation(before.generation() + i64::from(changed));
                 for field in ["deletionTimestamp", "deletionGracePeriodSeconds"] {
@@ -268,10 +270,10 @@ impl FakeApi {
             && (gvr.resource != "pods" || is_terminal(&after) || !is_assigned(&after))
         {
             let object = Arc::new(Object::from_document(&after).expect("a document has a stored form"));
-            Self::drop_object(&mut state, gvr, &at);
+            Self::drop_object(&mut state, gvr, &object_key);
             object
         } else {
-            self.store(&mut state, gvr, at, after)
+            self.store(&mut state, gvr, object_key, after)
         };
         drop(state);
         self.notify_watchers();
@@ -287,8 +289,10 @@ impl FakeApi {
     ) -> Result<Arc<Object>, Status> {
         let mut state = self.state.lock();
         self.take_injected_failure(&mut state, "bind", gvr)?;
-        let at = key(gvr, namespace, name);
-        let Some(old) = state.objects.get(&at).cloned() else { return Err(Status::not_found(gvr, name)) };
+        let object_key = key(gvr, namespace, name);
+        let Some(old) = state.objects.get(&object_key).cloned() else {
+            return Err(Status::not_found(gvr, name));
+        };
         let mut after = old.to_document().map_err(|err| Status::internal(err.to_string()))?;
         if let Some(node) = after.get_str("spec.nodeName").filter(|node| !node.is_empty()) {
             return Err(Status::conflict(
@@ -304,7 +308,7 @@ impl FakeApi {
         after.set("status.conditions", conditions);
         after.set("apiVersion", gvr.api_version());
         state.writes.push(format!("bind pods {namespace}/{name}"));
-        let object = self.store(&mut state, gvr, at, after);
+        let object = self.store(&mut state, gvr, object_key, after);
         drop(state);
         self.notify_watchers();
         Ok(object)
@@ -316,8 +320,8 @@ impl ApiClient for FakeApi {
     async fn get(&self, gvr: &Gvr, namespace: Option<&str>, name: &str) -> Result<Arc<Object>, Status> {
         let mut state = self.state.lock();
         self.take_injected_failure(&mut state, "get", gvr)?;
-        let found = state.objects.get(&key(gvr, namespace.unwrap_or_default(), name)).cloned();
-        found.ok_or_else(|| Status::not_found(gvr, name))
+        let object = state.objects.get(&key(gvr, namespace.unwrap_or_default(), name)).cloned();
+        object.ok_or_else(|| Status::not_found(gvr, name))
     }
 
     async fn list(&self, gvr: &Gvr, options: ListOptions) -> Result<ObjectList, Status> {
@@ -329,7 +333,7 @@ impl ApiClient for FakeApi {
             .iter()
             .filter(|((resource, namespace, _), object)| {
                 *resource == resource_name
-                    && options.namespace.as_ref().is_none_or(|one| one == namespace)
+                    && options.namespace.as_ref().is_none_or(|expected| expected == namespace)
                     && options.labels.matches(&object.header.labels)
                     && options.fields.matches(|path| field_text(object, path))
             })
@@ -342,8 +346,8 @@ impl ApiClient for FakeApi {
         self.take_injected_failure(&mut self.state.lock(), "watch", gvr)?;
         let resource_name = gvr.group_resource();
         let state = self.state.clone();
-        let from = (options.after, self.revision.subscribe(), false);
-        let stream = futures::stream::unfold(from, move |(mut after, mut revision, ended)| {
+        let initial_state = (options.after, self.revision.subscribe(), false);
+        let stream = futures::stream::unfold(initial_state, move |(mut after, mut revision, ended)| {
             let (state, resource_name, options) = (state.clone(), resource_name.clone(), options.clone());
             async move {
                 if ended {
@@ -351,14 +355,15 @@ impl ApiClient for FakeApi {
                 }
                 loop {
                     revision.borrow_and_update();
-                    let mut found = Vec::new();
+                    let mut events = Vec::new();
                     {
                         let state = state.lock();
                         if after < state.compacted {
                             let expired = Err(Status::expired("too old resource version"));
                             return Some((vec![expired], (after, revision, true)));
                         }
-                        let first = state.log.partition_point(|(at, _, _)| *at <= after);
+                        let first =
+                            state.log.partition_point(|(event_revision, _, _)| *event_revision <= after);
                         for (_, resource, event) in &state.log[first..] {
                             let (WatchEvent::Added(object)
                             | WatchEvent::Modified(object)
@@ -367,22 +372,22 @@ impl ApiClient for FakeApi {
                                 continue;
                             };
                             let header = &object.header;
-                            let here = options
+                            let in_namespace = options
                                 .namespace
                                 .as_ref()
-                                .is_none_or(|one| header.namespace.as_deref() == Some(one));
+                                .is_none_or(|expected| header.namespace.as_deref() == Some(expected));
                             if *resource == resource_name
-                                && here
+                                && in_namespace
                                 && options.labels.matches(&header.labels)
                                 && options.fields.matches(|path| field_text(object, path))
                             {
-                                found.push(Ok(event.clone()));
+                                events.push(Ok(event.clone()));
                             }
                         }
                         after = state.revision;
                     }
-                    if !found.is_empty() {
-                        return Some((found, (after, revision, false)));
+                    if !events.is_empty() {
+                        return Some((events, (after, revision, false)));
                     }
                     if revision.changed().await.is_err() {
                         return None;
@@ -412,10 +417,12 @@ impl ApiClient for FakeApi {
         let mut state = self.state.lock();
         self.take_injected_failure(&mut state, "create", gvr)?;
         if gvr.resource == "subjectaccessreviews" {
-            let about = object.get_str("spec.resourceAttributes.subresource").unwrap_or_default();
+            let requested_subresource =
+                object.get_str("spec.resourceAttributes.subresource").unwrap_or_default();
             let groups = object.get_array("spec.groups");
             let allowed = state.grants.iter().any(|(group, subresource)| {
-                subresource == about && groups.iter().any(|one| one == group.as_str())
+                subresource == requested_subresource
+                    && groups.iter().any(|user_group| user_group == group.as_str())
             });
             object.set("status.allowed", allowed);
             return Object::from_document(&object)
@@ -426,12 +433,12 @@ impl ApiClient for FakeApi {
             object.set("metadata.namespace", namespace.clone());
         }
         if object.name().is_empty() {
-            let suffix = self.id().simple().to_string();
+            let suffix = self.next_id().simple().to_string();
             let name = format!("{}{}", object.generate_name(), &suffix[..5]);
             object.set("metadata.name", name);
         }
-        let at = key(gvr, &namespace, object.name());
-        if state.objects.contains_key(&at) {
+        let object_key = key(gvr, &namespace, object.name());
+        if state.objects.contains_key(&object_key) {
             return Err(Status::already_exists(gvr, object.name()));
         }
         object.remove("metadata.uid");
@@ -443,9 +450,9 @@ impl ApiClient for FakeApi {
         if gvr.resource == "pods" {
             object.set_default("status.phase", "Pending");
         }
-        self.stamp(&mut object, None);
+        self.set_system_metadata(&mut object, None);
         state.writes.push(format!("create {} {namespace}/{}", gvr.resource, object.name()));
-        let object = self.store(&mut state, gvr, at, object);
+        let object = self.store(&mut state, gvr, object_key, object);
         drop(state);
         self.notify_watchers();
         Ok(object)
@@ -458,7 +465,7 @@ impl ApiClient for FakeApi {
         object: Document,
     ) -> Result<Arc<Object>, Status> {
         let (namespace, name) = (object.namespace().to_owned(), object.name().to_owned());
-        self.change(gvr, "update", subresource, &namespace, &name, |_| Ok(object))
+        self.modify(gvr, "update", subresource, &namespace, &name, |_| Ok(object))
     }
 
     async fn patch(
@@ -469,7 +476,7 @@ impl ApiClient for FakeApi {
         name: &str,
         patch: PatchRequest,
     ) -> Result<Arc<Object>, Status> {
-        self.change(gvr, "patch", subresource, namespace.unwrap_or_default(), name, |old| {
+        self.modify(gvr, "patch", subresource, namespace.unwrap_or_default(), name, |old| {
             let mut value = old.into_value();
             match patch {
                 PatchRequest::Merge(patch) => merge(&mut value, patch, false),
@@ -496,8 +503,10 @@ impl ApiClient for FakeApi {
         let namespace = namespace.unwrap_or_default();
         let mut state = self.state.lock();
         self.take_injected_failure(&mut state, "delete", gvr)?;
-        let at = key(gvr, namespace, name);
-        let Some(old) = state.objects.get(&at).cloned() else { return Err(Status::not_found(gvr, name)) };
+        let object_key = key(gvr, namespace, name);
+        let Some(old) = state.objects.get(&object_key).cloned() else {
+            return Err(Status::not_found(gvr, name));
+        };
         if options.uid.as_ref().is_some_and(|uid| *uid != old.header.uid.to_string()) {
             return Err(Status::conflict(gvr, name, "the UID in the precondition does not match"));
         }
@@ -516,7 +525,7 @@ impl ApiClient for FakeApi {
         let mut document = old.to_document().map_err(|err| Status::internal(err.to_string()))?;
         document.set("apiVersion", gvr.api_version());
         let mut finalizers: Vec<String> = document.finalizers().into_iter().map(str::to_owned).collect();
-        finalizers.retain(|one| !["orphan", "foregroundDeletion"].contains(&one.as_str()));
+        finalizers.retain(|finalizer| !["orphan", "foregroundDeletion"].contains(&finalizer.as_str()));
         match options.propagation {
             Some(PropagationPolicy::Foreground) => finalizers.push("foregroundDeletion".to_owned()),
             Some(PropagationPolicy::Orphan) => finalizers.push("orphan".to_owned()),
@@ -528,7 +537,7 @@ impl ApiClient for FakeApi {
             && is_assigned(&document)
             && !is_terminal(&document);
         if finalizers.is_empty() && !is_namespace && !graceful {
-            Self::drop_object(&mut state, gvr, &at);
+            Self::drop_object(&mut state, gvr, &object_key);
         } else {
             let before = document.clone();
             document.set("metadata.finalizers", finalizers);
@@ -539,7 +548,7 @@ impl ApiClient for FakeApi {
             }
             // If the object was already being deleted, there is no new event.
             if document != before {
-                self.store(&mut state, gvr, at, document);
+                self.store(&mut state, gvr, object_key, document);
             }
         }
         drop(state);
@@ -553,7 +562,7 @@ fn key(gvr: &Gvr, namespace: &str, name: &str) -> ObjectKey {
 }
 
 fn suffix(subresource: Option<&str>) -> String {
-    subresource.map(|one| format!("/{one}")).unwrap_or_default()
+    subresource.map(|name| format!("/{name}")).unwrap_or_default()
 }
 
 /// Returns true if the pod has a node, whose kubelet must stop it before it is removed.
@@ -609,21 +618,21 @@ fn merge(target: &mut Value, patch: Value, by_key: bool) {
 }
 
 fn merge_list(old: &mut Vec<Value>, new: &[Value]) {
-    let by = ["type", "uid", "name"]
+    let merge_key = ["type", "uid", "name"]
         .into_iter()
-        .find(|by| !new.is_empty() && new.iter().all(|one| one.get(by).is_some()));
-    let Some(by) = by else {
+        .find(|merge_key| !new.is_empty() && new.iter().all(|item| item.get(merge_key).is_some()));
+    let Some(merge_key) = merge_key else {
         *old = new.to_vec();
         return;
     };
-    for one in new {
-        let known = old.iter().position(|known| known.get(by) == one.get(by));
-        let delete = one.get("$patch").is_some_and(|patch| patch == "delete");
-        match known {
-            Some(at) if delete => drop(old.remove(at)),
-            Some(at) => merge(&mut old[at], one.clone(), true),
+    for item in new {
+        let existing = old.iter().position(|existing| existing.get(merge_key) == item.get(merge_key));
+        let delete = item.get("$patch").is_some_and(|patch| patch == "delete");
+        match existing {
+            Some(index) if delete => drop(old.remove(index)),
+            Some(index) => merge(&mut old[index], item.clone(), true),
             None if delete => {}
-            None => old.push(one.clone()),
+            None => old.push(item.clone()),
         }
     }
 }

@@ -41,7 +41,7 @@ impl UserInfo {
         }
     }
     pub fn is_in_group(&self, group: &str) -> bool {
-        self.groups.iter().any(|one| one == group)
+        self.groups.iter().any(|name| name == group)
     }
 }
 

@@ -29,15 +29,15 @@ async fn write(
     now: Timestamp,
     taking_over: bool,
 ) -> Result<(), Status> {
-    let at = rfc3339_micro(now);
-    let known = match api.get(&LEASES, Some("kube-system"), name).await {
-        Ok(known) => known.to_document().map_err(|cause| Status::internal(cause.to_string()))?,
+    let timestamp = rfc3339_micro(now);
+    let existing = match api.get(&LEASES, Some("kube-system"), name).await {
+        Ok(existing) => existing.to_document().map_err(|cause| Status::internal(cause.to_string()))?,
         Err(status) if status.is_not_found() => {
             let lease = json!({
                 "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
                 "metadata": {"name": name, "namespace": "kube-system"},
-                "spec": {"holderIdentity": holder, "leaseDurationSeconds": 15, "acquireTime": at,
-                    "renewTime": at, "leaseTransitions": 0},
+                "spec": {"holderIdentity": holder, "leaseDurationSeconds": 15, "acquireTime": timestamp,
+                    "renewTime": timestamp, "leaseTransitions": 0},
             });
             let options = CreateOptions { namespace: Some("kube-system".to_owned()), subresource: None };
             return api
@@ -47,7 +47,7 @@ async fn write(
         }
         Err(status) => return Err(status),
     };
-    let mut lease = known;
+    let mut lease = existing;
     lease.set("apiVersion", "coordination.k8s.io/v1");
     lease.set("kind", "Lease");
     if taking_over {
@@ -55,10 +55,10 @@ async fn write(
             let transitions = lease.get_i64("spec.leaseTransitions").unwrap_or(0);
             lease.set("spec.leaseTransitions", transitions + 1);
         }
-        lease.set("spec.acquireTime", at.clone());
+        lease.set("spec.acquireTime", timestamp.clone());
     }
     lease.set("spec.holderIdentity", holder);
     lease.set("spec.leaseDurationSeconds", 15);
-    lease.set("spec.renewTime", at);
+    lease.set("spec.renewTime", timestamp);
     api.update(&LEASES, None, lease).await.map(drop)
 }

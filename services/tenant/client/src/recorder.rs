@@ -44,7 +44,7 @@ struct EventWrite {
     warning: bool,
     reason: &'static str,
     recorded: CorrelatedEvent,
-    at: Timestamp,
+    timestamp: Timestamp,
 }
 
 impl EventRecorder {
@@ -61,11 +61,11 @@ impl EventRecorder {
         if self.waiting.len() >= MAX_QUEUED_EVENTS {
             return;
         }
-        let (at, mono) = now;
+        let (timestamp, mono) = now;
         if let Some((end, _)) = text.message.char_indices().nth(MAX_MESSAGE_CHARS) {
             text.message.truncate(end);
         }
-        self.last_id = u64::try_from(at.as_nanosecond()).unwrap_or(0).max(self.last_id + 1);
+        self.last_id = u64::try_from(timestamp.as_nanosecond()).unwrap_or(0).max(self.last_id + 1);
         let Some(recorded) = self.correlator.record(component, &regarding, &text, self.last_id, mono) else {
             return;
         };
@@ -73,8 +73,16 @@ impl EventRecorder {
             self.waiting.retain(|earlier| earlier.recorded.id != recorded.id);
         }
         let (api, component, EventText { warning, reason, .. }) = (api.clone(), component.to_owned(), text);
-        self.waiting.push_back(EventWrite { api, component, regarding, warning, reason, recorded, at });
-        self.start();
+        self.waiting.push_back(EventWrite {
+            api,
+            component,
+            regarding,
+            warning,
+            reason,
+            recorded,
+            timestamp,
+        });
+        self.start_writes();
     }
 
     pub fn is_idle(&self) -> bool {
@@ -85,16 +93,17 @@ impl EventRecorder {
     pub async fn next(&mut self) {
         let Some(id) = self.writes.next().await else { return std::future::pending().await };
         self.writing.retain(|other| *other != id);
-        self.start();
+        self.start_writes();
         if self.is_idle() {
             self.waiting.shrink_to_fit();
         }
     }
 
-    fn start(&mut self) {
+    fn start_writes(&mut self) {
         while self.writes.len() < MAX_CONCURRENT_WRITES
-            && let Some(at) = self.waiting.iter().position(|one| !self.writing.contains(&one.recorded.id))
-            && let Some(write) = self.waiting.remove(at)
+            && let Some(index) =
+                self.waiting.iter().position(|queued| !self.writing.contains(&queued.recorded.id))
+            && let Some(write) = self.waiting.remove(index)
         {
             self.writing.push(write.recorded.id);
             let write = async move {
@@ -118,16 +127,19 @@ impl EventWrite {
             api, component, regarding, recorded: CorrelatedEvent { id, count, message }, ..
         } = self;
         let namespace = regarding.namespace.as_deref().unwrap_or("default");
-        let (name, at) = (format!("{:.MAX_NAME_CHARS$}.{id:016x}", regarding.name), rfc3339(self.at));
+        let (name, timestamp) =
+            (format!("{:.MAX_NAME_CHARS$}.{id:016x}", regarding.name), rfc3339(self.timestamp));
         if *count > 1 {
-            let patch = PatchRequest::Merge(json!({"count": count, "lastTimestamp": at, "message": message}));
+            let patch =
+                PatchRequest::Merge(json!({"count": count, "lastTimestamp": timestamp, "message": message}));
             match api.patch(&EVENTS, None, Some(namespace), &name, patch).await {
                 // The Event has expired or was never written, so create it.
                 Err(status) if status.is_not_found() => {}
                 response => return response.map(drop),
             }
         }
-        let first = Timestamp::from_nanosecond(i128::from(*id)).map_or(self.at, |first| first.min(self.at));
+        let first = Timestamp::from_nanosecond(i128::from(*id))
+            .map_or(self.timestamp, |first| first.min(self.timestamp));
         let event = json!({
             "apiVersion": "v1", "kind": "Event",
             "metadata": {"name": name, "namespace": namespace},
@@ -139,7 +151,7 @@ impl EventWrite {
             "reason": self.reason, "message": message,
             "type": if self.warning { "Warning" } else { "Normal" },
             "source": {"component": component},
-            "firstTimestamp": rfc3339(first), "lastTimestamp": at, "count": count,
+            "firstTimestamp": rfc3339(first), "lastTimestamp": timestamp, "count": count,
             "reportingComponent": component, "reportingInstance": "",
         });
         let options = CreateOptions { namespace: Some(namespace.to_owned()), subresource: None };

@@ -27,8 +27,8 @@ use crate::workloads::pods::{PodState, PodView};
 pub struct InformerCache {
     catalog: Arc<ResourceCatalog>,
     stores: Vec<ResourceStore>,
-    owned: HashMap<Uuid, BTreeMap<ObjectKey, Arc<Object>>>,
-    pods_on: BTreeMap<Arc<str>, BTreeSet<PodName>>,
+    by_owner: HashMap<Uuid, BTreeMap<ObjectKey, Arc<Object>>>,
+    pods_by_node: BTreeMap<Arc<str>, BTreeSet<PodName>>,
     /// The state and node name of each pod.
     pods: HashMap<Uuid, (PodState, Option<Arc<str>>)>,
     selectors: HashMap<Uuid, LabelSelector>,
@@ -53,8 +53,8 @@ impl InformerCache {
         InformerCache {
             catalog,
             stores,
-            owned: HashMap::new(),
-            pods_on: BTreeMap::new(),
+            by_owner: HashMap::new(),
+            pods_by_node: BTreeMap::new(),
             pods: HashMap::new(),
             selectors: HashMap::new(),
             pending_deletes: HashSet::new(),
@@ -93,12 +93,12 @@ impl InformerCache {
         resource: ResourceId,
         namespace: &str,
     ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
-        let from: (Box<str>, Box<str>) = (namespace.into(), "".into());
-        let namespace = from.0.clone();
+        let start_key: (Box<str>, Box<str>) = (namespace.into(), "".into());
+        let namespace = start_key.0.clone();
         self.store(resource)
             .objects
-            .range(from..)
-            .take_while(move |((at, _), _)| *at == namespace)
+            .range(start_key..)
+            .take_while(move |((object_namespace, _), _)| *object_namespace == namespace)
             .map(|(_, object)| object)
     }
     pub fn select<'a>(
@@ -111,23 +111,23 @@ impl InformerCache {
     }
     /// Returns all objects that have `owner` in their owner references.
     pub fn owned_by(&self, owner: &Uuid) -> impl Iterator<Item = (&ObjectKey, &Arc<Object>)> {
-        self.owned.get(owner).into_iter().flatten()
+        self.by_owner.get(owner).into_iter().flatten()
     }
     /// Returns the objects of one resource that `owner` controls. Only `namespace` is searched, because
     /// objects in other namespaces could also refer to its UID.
     pub fn controlled_by(&self, resource: ResourceId, namespace: &str, owner: &Uuid) -> Vec<&Arc<Object>> {
-        let text = owner.to_string();
+        let owner_uid = owner.to_string();
         self.owned_by(owner)
             .filter(|(key, object)| {
                 key.resource == resource
                     && *key.namespace == *namespace
-                    && object.controller().is_some_and(|controller| controller.uid == text)
+                    && object.controller().is_some_and(|controller| controller.uid == owner_uid)
             })
             .map(|(_, object)| object)
             .collect()
     }
     pub fn pods_on<'a>(&'a self, node: &str) -> impl Iterator<Item = &'a Arc<Object>> {
-        let names = self.pods_on.get(node).into_iter().flatten();
+        let names = self.pods_by_node.get(node).into_iter().flatten();
         names.filter_map(|(namespace, name)| self.get(res::PODS, namespace, name))
     }
     pub fn node_of(&self, pod: &Object) -> Option<&Arc<str>> {
@@ -148,8 +148,8 @@ impl InformerCache {
         object: &'a Object,
     ) -> impl Iterator<Item = &'a Arc<Object>> {
         let candidates = self.in_namespace(resource, object.header.namespace.as_deref().unwrap_or_default());
-        candidates.filter(|item| {
-            self.selector(item).is_some_and(|selector| selector.matches(&object.header.labels))
+        candidates.filter(|candidate| {
+            self.selector(candidate).is_some_and(|selector| selector.matches(&object.header.labels))
         })
     }
     /// Returns true if the object is being deleted, including by a controller's delete that the watch has not
@@ -162,8 +162,8 @@ impl InformerCache {
     pub fn owner(&self, namespace: &str, reference: &api_machinery::OwnerReference) -> Option<&Arc<Object>> {
         let resource = self.catalog.by_kind(&reference.api_version, &reference.kind)?;
         let namespace = if self.catalog.get(resource).namespaced { namespace } else { "" };
-        let found = self.get(resource, namespace, &reference.name)?;
-        (found.header.uid.to_string() == reference.uid).then_some(found)
+        let owner = self.get(resource, namespace, &reference.name)?;
+        (owner.header.uid.to_string() == reference.uid).then_some(owner)
     }
 
     // ---- updating ----
@@ -247,7 +247,7 @@ impl InformerCache {
         let store = &mut self.stores[usize::from(resource.0)];
         store.observed_revision = store.observed_revision.max(object.header.revision);
         self.pending_deletes.remove(&object.header.uid);
-        let existing = store.objects.get(&name_of(object))?;
+        let existing = store.objects.get(&namespaced_name(object))?;
         // Keep a newer object with the same name.
         if existing.header.uid != object.header.uid {
             return None;
@@ -276,7 +276,7 @@ impl InformerCache {
 
     #[allow(clippy::option_option)]
     fn insert(&mut self, resource: ResourceId, object: &Arc<Object>) -> Option<Option<Arc<Object>>> {
-        let name = name_of(object);
+        let name = namespaced_name(object);
         let existing = self.store(resource).objects.get(&name).cloned();
         if existing.as_ref().is_some_and(|existing| existing.header.revision >= object.header.revision) {
             return None;
@@ -293,16 +293,16 @@ impl InformerCache {
         let key = ObjectKey::for_object(resource, object);
         for owner in &object.header.owners {
             if let Ok(uid) = Uuid::parse_str(&owner.uid) {
-                self.owned.entry(uid).or_default().insert(key.clone(), object.clone());
+                self.by_owner.entry(uid).or_default().insert(key.clone(), object.clone());
             }
         }
         if resource == res::PODS {
             let view = PodView::from_object(object);
             let node = Some(view.node()).filter(|node| !node.is_empty()).map(|node| {
-                let entry = self.pods_on.entry(node.into());
-                let shared = entry.key().clone();
+                let entry = self.pods_by_node.entry(node.into());
+                let node_name = entry.key().clone();
                 entry.or_default().insert((key.namespace, key.name));
-                shared
+                node_name
             });
             self.pods.insert(object.header.uid, (PodState::from_view(&view), node));
         } else if let Some(selector) = selector_of(resource, object) {
@@ -313,25 +313,25 @@ impl InformerCache {
     }
 
     fn remove(&mut self, resource: ResourceId, object: &Arc<Object>) {
-        self.stores[usize::from(resource.0)].objects.remove(&name_of(object));
+        self.stores[usize::from(resource.0)].objects.remove(&namespaced_name(object));
         let key = ObjectKey::for_object(resource, object);
         for owner in &object.header.owners {
             let Ok(uid) = Uuid::parse_str(&owner.uid) else { continue };
-            if let Some(keys) = self.owned.get_mut(&uid) {
+            if let Some(keys) = self.by_owner.get_mut(&uid) {
                 keys.remove(&key);
                 if keys.is_empty() {
-                    self.owned.remove(&uid);
+                    self.by_owner.remove(&uid);
                 }
             }
         }
         self.selectors.remove(&object.header.uid);
         if resource == res::PODS
             && let Some((_, Some(node))) = self.pods.remove(&object.header.uid)
-            && let Some(pods) = self.pods_on.get_mut(&node)
+            && let Some(pods) = self.pods_by_node.get_mut(&node)
         {
             pods.remove(&(key.namespace, key.name));
             if pods.is_empty() {
-                self.pods_on.remove(&node);
+                self.pods_by_node.remove(&node);
             }
         }
     }
@@ -341,7 +341,7 @@ impl InformerCache {
     }
 }
 
-fn name_of(object: &Object) -> (Box<str>, Box<str>) {
+fn namespaced_name(object: &Object) -> (Box<str>, Box<str>) {
     (object.header.namespace.clone().unwrap_or_default(), object.header.name.clone())
 }
 
@@ -353,7 +353,7 @@ fn selector_of(resource: ResourceId, object: &Object) -> Option<LabelSelector> {
         | res::STATEFUL_SETS
         | res::DAEMON_SETS
         | res::JOBS
-        | res::BUDGETS => convert::selector(object.field("spec.selector").as_ref()),
+        | res::BUDGETS => convert::parse_selector(object.field("spec.selector").as_ref()),
         _ => None,
     }
 }
@@ -384,7 +384,7 @@ mod tests {
 
     #[test]
     fn our_own_writes_count_until_the_watch_has_caught_up() {
-        let mut cache = InformerCache::new(Arc::new(ResourceCatalog::known()));
+        let mut cache = InformerCache::new(Arc::new(ResourceCatalog::well_known()));
         assert!(cache.observe_list(PODS, 10, &[]).is_empty());
         assert!(cache.record_write(PODS, &pod("a", 1, 12, "", 9)).is_some());
         assert_eq!(names(&cache), ["a@12"]);
@@ -401,7 +401,7 @@ mod tests {
 
     #[test]
     fn indexes_follow_their_objects() {
-        let mut cache = InformerCache::new(Arc::new(ResourceCatalog::known()));
+        let mut cache = InformerCache::new(Arc::new(ResourceCatalog::well_known()));
         cache.observe_list(PODS, 1, &[]);
         cache.observe(PODS, &pod("a", 1, 2, "n1", 9));
         cache.observe(PODS, &pod("b", 2, 3, "n1", 8));
@@ -416,12 +416,12 @@ mod tests {
         assert!(cache.is_deleting(&pod("a", 1, 4, "n2", 8)));
         let removed = cache.observe_list(PODS, 9, &[]);
         assert_eq!(removed.len(), 2);
-        assert_eq!(cache.owned.len(), 0);
+        assert_eq!(cache.by_owner.len(), 0);
     }
 
     #[test]
     fn deletion_event_does_not_remove_newer_object_with_same_name() {
-        let mut cache = InformerCache::new(Arc::new(ResourceCatalog::known()));
+        let mut cache = InformerCache::new(Arc::new(ResourceCatalog::well_known()));
         cache.observe_list(PODS, 1, &[]);
         cache.record_write(PODS, &pod("a", 2, 7, "", 9));
         assert!(cache.observe_deletion(PODS, &pod("a", 1, 6, "", 9)).is_none());

@@ -154,7 +154,7 @@ fn contains(haystack: &[u8], needle: &[u8]) -> bool {
 
 impl ResourceCatalog {
     /// Returns a catalog with only the resources that controllers refer to by name.
-    pub fn known() -> ResourceCatalog {
+    pub fn well_known() -> ResourceCatalog {
         ResourceCatalog { resources: Arc::new(known()) }
     }
 
@@ -167,7 +167,7 @@ impl ResourceCatalog {
 
     fn make_built_in() -> ResourceCatalog {
         let required_verbs = ["list", "watch", "delete"];
-        api_kinds::kinds().resources().iter().fold(ResourceCatalog::known(), |catalog, info| {
+        api_kinds::kinds().resources().iter().fold(ResourceCatalog::well_known(), |catalog, info| {
             let collectable = required_verbs.iter().all(|verb| info.allows(verb));
             if !collectable || info.storage != info.gvr {
                 return catalog;
@@ -178,12 +178,12 @@ impl ResourceCatalog {
 
     /// Adds a resource. Does nothing if the catalog already has it in any version.
     pub fn with(mut self, gvr: Gvr, gvk: Gvk, namespaced: bool) -> ResourceCatalog {
-        let same = |existing: &WatchedResource| {
+        let is_same_resource = |existing: &WatchedResource| {
             existing.gvr.group == gvr.group && existing.gvr.resource == gvr.resource
         };
         // Events are the only resource that upstream's garbage collector ignores. They expire on their own.
         let is_event = gvr.resource == "events" && matches!(&*gvr.group, "" | "events.k8s.io");
-        if !is_event && !self.resources.iter().any(same) {
+        if !is_event && !self.resources.iter().any(is_same_resource) {
             Arc::make_mut(&mut self.resources).push(WatchedResource {
                 gvr,
                 gvk,
@@ -206,7 +206,7 @@ impl ResourceCatalog {
         namespaced: bool,
         origin: ResourceOrigin,
     ) -> Option<ResourceId> {
-        let same = |existing: &WatchedResource| {
+        let is_same_resource = |existing: &WatchedResource| {
             existing.gvr.group == gvr.group && existing.gvr.resource == gvr.resource
         };
         let entry = WatchedResource {
@@ -218,20 +218,20 @@ impl ResourceCatalog {
             removed: false,
             origin,
         };
-        let Some(at) = self.resources.iter().position(same) else {
+        let Some(index) = self.resources.iter().position(is_same_resource) else {
             // Ignore the resource if no `u16` ID is left.
             let id = ResourceId(u16::try_from(self.resources.len()).ok()?);
             Arc::make_mut(&mut self.resources).push(entry);
             return Some(id);
         };
-        let existing = &self.resources[at];
-        let other =
+        let existing = &self.resources[index];
+        let is_other_origin =
             existing.origin == ResourceOrigin::BuiltIn || (!existing.removed && existing.origin != origin);
-        if other || (!existing.removed && existing.gvr == gvr && existing.gvk == entry.gvk) {
+        if is_other_origin || (!existing.removed && existing.gvr == gvr && existing.gvk == entry.gvk) {
             return None;
         }
-        Arc::make_mut(&mut self.resources)[at] = entry;
-        u16::try_from(at).ok().map(ResourceId)
+        Arc::make_mut(&mut self.resources)[index] = entry;
+        u16::try_from(index).ok().map(ResourceId)
     }
 
     /// Marks a resource as no longer served.
@@ -241,14 +241,14 @@ impl ResourceCatalog {
         group: &str,
         origin: ResourceOrigin,
     ) -> Option<ResourceId> {
-        let at = self.resources.iter().position(|existing| {
+        let index = self.resources.iter().position(|existing| {
             existing.origin == origin
                 && !existing.removed
                 && existing.gvr.resource == plural
                 && existing.gvr.group == group
         })?;
-        Arc::make_mut(&mut self.resources)[at].removed = true;
-        u16::try_from(at).ok().map(ResourceId)
+        Arc::make_mut(&mut self.resources)[index].removed = true;
+        u16::try_from(index).ok().map(ResourceId)
     }
 
     pub fn get(&self, id: ResourceId) -> &WatchedResource {
@@ -257,7 +257,7 @@ impl ResourceCatalog {
     /// Returns the IDs of all served resources.
     pub fn ids(&self) -> impl Iterator<Item = ResourceId> + use<'_> {
         let served = self.resources.iter().enumerate().filter(|(_, existing)| !existing.removed);
-        served.filter_map(|(at, _)| u16::try_from(at).ok()).map(ResourceId)
+        served.filter_map(|(index, _)| u16::try_from(index).ok()).map(ResourceId)
     }
     pub fn len(&self) -> usize {
         self.resources.len()

@@ -104,7 +104,7 @@ pub trait Controller: Send {
         now: ClockReading,
         enqueue: &mut dyn FnMut(ObjectKey),
     );
-    /// Returns the actions that bring `key` to its desired state. Performs no I/O.
+    /// Returns the actions that bring the object at `key` to its desired state. Performs no I/O.
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan;
     /// Receives the result of an action in the last plan. The key is reconciled again afterward.
     fn on_result(&mut self, _key: &ObjectKey, _result: &ActionResult) {}

@@ -15,7 +15,7 @@ use crate::controller::ObjectKey;
 
 /// Parses a `metav1.LabelSelector`. An empty selector matches everything. Returns `None`, which callers treat
 /// as matching nothing, if the selector is absent or has an unknown operator.
-pub(crate) fn selector(value: Option<&Value>) -> Option<LabelSelector> {
+pub(crate) fn parse_selector(value: Option<&Value>) -> Option<LabelSelector> {
     let value = value?.as_object()?;
     let mut requirements = Vec::new();
     for (key, label_value) in value.get("matchLabels").and_then(Value::as_object).into_iter().flatten() {
@@ -39,11 +39,11 @@ pub(crate) fn selector(value: Option<&Value>) -> Option<LabelSelector> {
 /// Parses an equality selector, such as a Service's `spec.selector`. Returns `None` if it is empty, because
 /// it then selects nothing.
 pub(crate) fn map_selector(value: Option<&Value>) -> Option<LabelSelector> {
-    let labels = strings(value?);
+    let labels = string_map(value?);
     if labels.is_empty() { None } else { Some(LabelSelector::from_map(&labels)) }
 }
 
-pub(crate) fn strings(value: &Value) -> BTreeMap<String, String> {
+pub(crate) fn string_map(value: &Value) -> BTreeMap<String, String> {
     let members = value.as_object().into_iter().flatten();
     members.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
 }
@@ -57,7 +57,7 @@ pub(crate) fn document(resource: &WatchedResource, object: &Object) -> Option<Do
 }
 
 /// Returns the reference to `object` for use in an Event.
-pub(crate) fn regarding(gvk: &Gvk, object: &Object) -> InvolvedObject {
+pub(crate) fn involved_object(gvk: &Gvk, object: &Object) -> InvolvedObject {
     InvolvedObject {
         api_version: gvk.api_version(),
         kind: gvk.kind.to_string(),
@@ -76,7 +76,7 @@ pub(crate) fn controller_reference(gvk: &Gvk, owner: &Object) -> Value {
     })
 }
 
-pub(crate) fn deletion(cache: &InformerCache, resource: ResourceId, object: &Object) -> DeleteRequest {
+pub(crate) fn delete_request(cache: &InformerCache, resource: ResourceId, object: &Object) -> DeleteRequest {
     DeleteRequest {
         gvr: cache.catalog().get(resource).gvr.clone(),
         namespace: object.header.namespace.as_deref().map(str::to_owned),
@@ -169,8 +169,8 @@ pub(crate) fn patch_pod_status(cache: &InformerCache, pod: &Object, status: Valu
 }
 
 /// Returns an action that aborts the rest of the plan unless the object still exists in the API.
-pub(crate) fn require(cache: &InformerCache, resource: ResourceId, object: &Object) -> ReconcileAction {
-    let DeleteRequest { gvr: resource, namespace, name, uid, .. } = deletion(cache, resource, object);
+pub(crate) fn require_live(cache: &InformerCache, resource: ResourceId, object: &Object) -> ReconcileAction {
+    let DeleteRequest { gvr: resource, namespace, name, uid, .. } = delete_request(cache, resource, object);
     ReconcileAction::RequireLive { gvr: resource, namespace, name, uid }
 }
 
@@ -194,7 +194,7 @@ pub(crate) fn condition<'a>(conditions: &'a [Value], kind: &str) -> Option<&'a V
     conditions.iter().find(|condition| condition["type"] == kind)
 }
 
-/// Sets a condition. `lastTransitionTime` changes only with the status. If `updates` is true,
+/// Sets a condition. `lastTransitionTime` changes only with the status. If `set_update_time` is true,
 /// `lastUpdateTime` is set on every change. Returns true if anything changed.
 pub(crate) fn set_condition(
     conditions: &mut Vec<Value>,
@@ -203,42 +203,42 @@ pub(crate) fn set_condition(
     reason: &str,
     message: &str,
     now: Timestamp,
-    updates: bool,
+    set_update_time: bool,
 ) -> bool {
-    let at = conditions.iter().position(|condition| condition["type"] == kind);
+    let index = conditions.iter().position(|condition| condition["type"] == kind);
     let mut new = Map::new();
     new.insert("type".to_owned(), json!(kind));
     new.insert("status".to_owned(), json!(status));
-    let mut since = json!(rfc3339(now));
-    if let Some(at) = at {
-        let old = &conditions[at];
+    let mut transition_time = json!(rfc3339(now));
+    if let Some(index) = index {
+        let old = &conditions[index];
         if old["status"] == status && old["reason"] == reason && old["message"] == message {
             return false;
         }
         if old["status"] == status && !old["lastTransitionTime"].is_null() {
-            since = old["lastTransitionTime"].clone();
+            transition_time = old["lastTransitionTime"].clone();
         }
     }
-    new.insert("lastTransitionTime".to_owned(), since);
-    if updates {
+    new.insert("lastTransitionTime".to_owned(), transition_time);
+    if set_update_time {
         new.insert("lastUpdateTime".to_owned(), json!(rfc3339(now)));
     }
     new.insert("reason".to_owned(), json!(reason));
     new.insert("message".to_owned(), json!(message));
-    match at {
-        Some(at) => conditions[at] = Value::Object(new),
+    match index {
+        Some(index) => conditions[index] = Value::Object(new),
         None => conditions.push(Value::Object(new)),
     }
     true
 }
 
 /// Percent-encodes `text` for use as a path segment or query value.
-pub(crate) fn escape(text: &str) -> String {
+pub(crate) fn percent_encode(text: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
     utf8_percent_encode(text, ESCAPED).to_string()
 }
 
-pub(crate) fn time(value: Option<&Value>) -> Option<Timestamp> {
+pub(crate) fn parse_time(value: Option<&Value>) -> Option<Timestamp> {
     value?.as_str()?.parse().ok()
 }
 
@@ -312,7 +312,7 @@ mod tests {
             (json!({"matchExpressions": [{"key": "x", "operator": "Perhaps"}]}), None),
             (json!(null), None),
         ] {
-            assert_eq!(selector(Some(&value)).map(|item| item.matches(&labels)), expected, "{value}");
+            assert_eq!(parse_selector(Some(&value)).map(|item| item.matches(&labels)), expected, "{value}");
         }
     }
 }

@@ -56,8 +56,8 @@ impl<'a> ObjectDraft<'a> {
         if self.finalizers().contains(&finalizer) == present {
             return false;
         }
-        let others = self.finalizers().into_iter().filter(|item| *item != finalizer);
-        let finalizers: Value = others.chain(present.then_some(finalizer)).collect();
+        let other_finalizers = self.finalizers().into_iter().filter(|existing| *existing != finalizer);
+        let finalizers: Value = other_finalizers.chain(present.then_some(finalizer)).collect();
         self.set("metadata.finalizers", finalizers);
         true
     }
@@ -79,14 +79,14 @@ impl<'a> ObjectDraft<'a> {
     /// Returns an action that records a Normal Event for this object.
     pub fn normal_event(&self, reason: &'static str, message: impl Into<String>) -> ReconcileAction {
         ReconcileAction::Event(
-            convert::regarding(&self.resource.gvk, self.object),
+            convert::involved_object(&self.resource.gvk, self.object),
             EventText::normal(reason, message),
         )
     }
     /// Returns an action that records a Warning Event for this object.
     pub fn warning_event(&self, reason: &'static str, message: impl Into<String>) -> ReconcileAction {
         ReconcileAction::Event(
-            convert::regarding(&self.resource.gvk, self.object),
+            convert::involved_object(&self.resource.gvk, self.object),
             EventText::warning(reason, message),
         )
     }

@@ -56,7 +56,7 @@ fn a_daemon_set_is_never_above_its_surge_nor_below_its_availability() {
             json!({"updateStrategy": {"rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}}});
         let mut fixture =
             ControllerFixture::with_workload(DaemonSetController::default(), DAEMON_SETS, strategy);
-        (0..4).for_each(|at| fixture.put(NODES, &format!("n{at}"), json!({})));
+        (0..4).for_each(|index| fixture.put(NODES, &format!("n{index}"), json!({})));
         run_random_rollouts(&mut fixture, DAEMON_SETS, rng, |pods| {
             assert!(pods.iter().filter(|pod| !pod.deleting).count() <= 4 + surge, "{pods:?}");
             assert!(serving(pods) + unavailable >= 4, "{pods:?}");
@@ -82,14 +82,17 @@ fn ordinals_never_skip() {
     for_each_seed(|rng| {
         let mut fixture = ControllerFixture::with_workload(StatefulSetController, STATEFUL_SETS, json!({}));
         let mut replicas = 0;
-        for at in 0..STEPS {
-            if at % 40 == 0 {
+        for index in 0..STEPS {
+            if index % 40 == 0 {
                 replicas = rng.random_range(0..6);
                 fixture.edit_without_sync(STATEFUL_SETS, "web", json!({"spec": {"replicas": replicas}}));
             }
             step(&mut fixture, STATEFUL_SETS, rng);
             let pods = pods(&fixture);
-            assert!(pods.iter().enumerate().all(|(at, pod)| pod.name == format!("web-{at}")), "{pods:?}");
+            assert!(
+                pods.iter().enumerate().all(|(index, pod)| pod.name == format!("web-{index}")),
+                "{pods:?}"
+            );
             assert!(pods.iter().rev().skip(1).all(|pod| pod.running && !pod.deleting), "{pods:?}");
         }
         fixture.run_pods();
@@ -104,8 +107,8 @@ fn a_job_counts_every_pod_once() {
         let spec = json!({"completions": 5, "parallelism": 2, "backoffLimit": 999, "completionMode": mode});
         let (mut fixture, mut ended) =
             (ControllerFixture::with_workload(JobController::default(), JOBS, spec), [0, 0]);
-        for at in 0.. {
-            assert!(at < 20 * STEPS, "the Job did not complete");
+        for index in 0.. {
+            assert!(index < 20 * STEPS, "the Job did not complete");
             step(&mut fixture, JOBS, rng);
             assert!(fixture.active_pods().len() <= 2);
             if rng.random_bool(0.2)
@@ -141,7 +144,7 @@ fn a_quota_is_never_exceeded() {
         let used = |fixture: &ControllerFixture<ResourceQuotaController>| {
             fixture.read(QUOTAS, "web")["status"]["used"]["pods"].as_str()?.parse::<usize>().ok()
         };
-        for at in 0..STEPS {
+        for index in 0..STEPS {
             fixture.advance(1);
             match (rng.random_range(0..6), used(&fixture)) {
                 // Simulate admission. The quota watch delivers the change before the pod watch.
@@ -151,7 +154,7 @@ fn a_quota_is_never_exceeded() {
                         "web",
                         json!({"status": {"used": {"pods": (used + 1).to_string()}}}),
                     );
-                    fixture.put_without_sync(PODS, &format!("p{at}"), json!({}));
+                    fixture.put_without_sync(PODS, &format!("p{index}"), json!({}));
                 }
                 (1, Some(3)) => {
                     pods(&fixture).iter().take(1).for_each(|pod| fixture.remove_without_sync(PODS, &pod.name))
@@ -173,7 +176,7 @@ fn a_quota_is_never_exceeded() {
 fn collects_exactly_the_objects_without_a_live_owner() {
     for_each_seed(|rng| {
         let mut fixture = ControllerFixture::new(GarbageCollector::default());
-        let names: Vec<String> = (0..10).map(|at| format!("p{at}")).collect();
+        let names: Vec<String> = (0..10).map(|index| format!("p{index}")).collect();
         names.iter().for_each(|name| fixture.put(PODS, name, json!({})));
         let mut graph = Vec::new();
         for name in &names {

@@ -26,7 +26,11 @@ impl ReferenceIndex {
         let referrer = || ObjectKey::for_object(change.resource, change.object);
         let mut targets: Vec<ObjectKey> = change.old.into_iter().flat_map(|old| targets_of(old)).collect();
         for target in &targets {
-            if self.0.get_mut(target).is_some_and(|all| all.remove(&referrer()) && all.is_empty()) {
+            if self
+                .0
+                .get_mut(target)
+                .is_some_and(|referrers| referrers.remove(&referrer()) && referrers.is_empty())
+            {
                 self.0.remove(target);
             }
         }

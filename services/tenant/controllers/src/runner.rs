@@ -71,7 +71,7 @@ pub(crate) struct PlanJob {
     pub controller: usize,
     pub key: ObjectKey,
     pub actions: Vec<ReconcileAction>,
-    pub again_after: Option<Duration>,
+    pub requeue_after: Option<Duration>,
     pub api: SharedApi,
     pub catalog: Arc<ResourceCatalog>,
     pub signer: Option<Arc<dyn CertificateSigner>>,
@@ -81,7 +81,7 @@ pub(crate) struct PlanJob {
 pub(crate) struct PlanOutcome {
     pub controller: usize,
     pub key: ObjectKey,
-    pub again_after: Option<Duration>,
+    pub requeue_after: Option<Duration>,
     pub result: Result<(), Status>,
     pub written: Vec<(ResourceId, Arc<Object>)>,
     pub deleted: Vec<(ResourceId, DeleteRequest)>,
@@ -91,18 +91,18 @@ pub(crate) struct PlanOutcome {
 
 impl PlanJob {
     pub(crate) async fn run(self) -> PlanOutcome {
-        let PlanJob { controller, key, actions, again_after, api, catalog, signer } = self;
-        let done = PlanOutcome {
+        let PlanJob { controller, key, actions, requeue_after: again_after, api, catalog, signer } = self;
+        let outcome = PlanOutcome {
             controller,
             key,
-            again_after,
+            requeue_after: again_after,
             result: Ok(()),
             written: Vec::new(),
             deleted: Vec::new(),
             events: Vec::new(),
             results: Vec::new(),
         };
-        let mut executor = PlanExecutor { api, catalog, signer, outcome: done, read_budget: MAX_READ_BYTES };
+        let mut executor = PlanExecutor { api, catalog, signer, outcome, read_budget: MAX_READ_BYTES };
         for action in actions {
             if let Err(status) = executor.apply(action).await {
                 executor.outcome.result = Err(status);
@@ -158,8 +158,8 @@ impl PlanExecutor {
                 let deletion = delete(self.api.clone(), deletion).await?;
                 self.record_deletion(deletion);
             }
-            ReconcileAction::SlowStart(spread) => self.run_slow_start(spread).await?,
-            ReconcileAction::Concurrent(actions) => self.each(actions).await?,
+            ReconcileAction::SlowStart(slow_start) => self.run_slow_start(slow_start).await?,
+            ReconcileAction::Concurrent(actions) => self.run_concurrent(actions).await?,
             ReconcileAction::WithEvents(reported) => {
                 let ActionWithEvents { action, regarding, done, mut failed } = *reported;
                 let outcome = self.run_separately(action).await;
@@ -175,28 +175,28 @@ impl PlanExecutor {
                 result?;
             }
             ReconcileAction::RequireLive { gvr, namespace, name, uid } => {
-                let found = self.api.get(&gvr, namespace.as_deref(), &name).await?;
-                if found.header.uid.to_string() != uid || found.header.deleting_since.is_some() {
+                let current = self.api.get(&gvr, namespace.as_deref(), &name).await?;
+                if current.header.uid.to_string() != uid || current.header.deleting_since.is_some() {
                     return Err(Status::stale(&gvr, &name));
                 }
             }
             ReconcileAction::Event(regarding, text) => self.outcome.events.push((regarding, text)),
             ReconcileAction::CheckExists { gvr, namespace, name, uid } => {
-                let found = match self.api.get(&gvr, namespace.as_deref(), &name).await {
+                let current = match self.api.get(&gvr, namespace.as_deref(), &name).await {
                     Ok(object) => Some(object).filter(|object| object.header.uid.to_string() == uid),
                     Err(status) if status.is_not_found() => None,
                     Err(status) => return Err(status),
                 };
-                let waits = found.as_ref().is_some_and(|object| {
+                let waits_for_dependents = current.as_ref().is_some_and(|object| {
                     object.header.deleting_since.is_some()
-                        && object.header.finalizers.iter().any(|item| &**item == "foregroundDeletion")
+                        && object
+                            .header
+                            .finalizers
+                            .iter()
+                            .any(|finalizer| &**finalizer == "foregroundDeletion")
                 });
-                let exists = found.is_some();
-                self.outcome.results.push(ActionResult::Verified {
-                    uid,
-                    exists,
-                    waits_for_dependents: waits,
-                });
+                let exists = current.is_some();
+                self.outcome.results.push(ActionResult::Verified { uid, exists, waits_for_dependents });
             }
             ReconcileAction::ReviewAccess { user, gvr, verb, subresource } => {
                 let allowed = self.review(user, &gvr, verb, subresource).await?;
@@ -216,15 +216,15 @@ impl PlanExecutor {
                 }
             }
             ReconcileAction::Discover => {
-                let elsewhere = self.api.aggregated_apis().await;
-                self.outcome.results.push(ActionResult::Discovered(elsewhere));
+                let aggregated = self.api.aggregated_apis().await;
+                self.outcome.results.push(ActionResult::Discovered(aggregated));
             }
             ReconcileAction::Purge { gvr, namespace } => {
                 let action_result = self.purge(&gvr, &namespace).await;
                 self.outcome.results.push(action_result);
             }
             ReconcileAction::CountQuotaUsage { gvr, quota } => {
-                let action_result = count(&self.api, &gvr, &quota).await?;
+                let action_result = count_quota_usage(&self.api, &gvr, &quota).await?;
                 self.outcome.results.push(action_result);
             }
             ReconcileAction::Sign { object, profile } => self.sign(object, profile).await?,
@@ -232,12 +232,12 @@ impl PlanExecutor {
         Ok(())
     }
 
-    async fn each(&mut self, actions: Vec<ReconcileAction>) -> Result<(), Status> {
-        let (mut actions, mut size) = (actions.into_iter().peekable(), 1);
+    async fn run_concurrent(&mut self, actions: Vec<ReconcileAction>) -> Result<(), Status> {
+        let (mut actions, mut batch_size) = (actions.into_iter().peekable(), 1);
         let (mut conflict, mut failure) = (None, None);
         while actions.peek().is_some() && failure.is_none() {
             let batch: Vec<_> =
-                actions.by_ref().take(size).map(|action| self.run_separately(action)).collect();
+                actions.by_ref().take(batch_size).map(|action| self.run_separately(action)).collect();
             for outcome in join_all(batch).await {
                 match self.merge(outcome) {
                     Err(status) if status.is_conflict() => conflict = Some(status),
@@ -245,7 +245,7 @@ impl PlanExecutor {
                     _ => {}
                 }
             }
-            size = (size * 2).min(MAX_BATCH_SIZE);
+            batch_size = (batch_size * 2).min(MAX_BATCH_SIZE);
         }
         failure.or(conflict).map_or(Ok(()), Err)
     }
@@ -256,7 +256,7 @@ impl PlanExecutor {
             controller: self.outcome.controller,
             key: self.outcome.key.clone(),
             actions: vec![action],
-            again_after: None,
+            requeue_after: None,
             api: self.api.clone(),
             catalog: self.catalog.clone(),
             signer: self.signer.clone(),
@@ -308,24 +308,26 @@ impl PlanExecutor {
 
     /// Runs the creates and then the deletes in slow-start batches of 1, 2, 4, and so on. Each phase stops
     /// after the first batch with a failure.
-    async fn run_slow_start(&mut self, spread: SlowStartBatch) -> Result<(), Status> {
+    async fn run_slow_start(&mut self, slow_start: SlowStartBatch) -> Result<(), Status> {
         let SlowStartBatch { regarding, creates, deletes, created, create_failed, deleted, delete_failed } =
-            spread;
-        let mut record_event = |warning: bool, (reason, prefix): (&'static str, &'static str), rest: &str| {
+            slow_start;
+        let mut record_event = |warning: bool,
+                                (reason, prefix): (&'static str, &'static str),
+                                detail: &str| {
             if let Some(regarding) = &regarding
                 && !reason.is_empty()
             {
-                let text = EventText { warning, reason, message: format!("{prefix}{rest}"), action: "" };
+                let text = EventText { warning, reason, message: format!("{prefix}{detail}"), action: "" };
                 self.outcome.events.push((regarding.clone(), text));
             }
         };
         let (mut written, mut deletions) = (Vec::new(), Vec::new());
-        let (mut failure, mut in_doubt) = (None, None);
+        let (mut failure, mut ambiguous_create) = (None, None);
         let mut creates = creates.into_iter().peekable();
-        let mut size = 1;
+        let mut batch_size = 1;
         while creates.peek().is_some() && failure.is_none() {
             let mut batch = Vec::new();
-            for (gvr, namespace, object) in creates.by_ref().take(size) {
+            for (gvr, namespace, object) in creates.by_ref().take(batch_size) {
                 batch.push(create_one(self.api.clone(), gvr, namespace, object));
             }
             for (gvr, response) in join_all(batch).await {
@@ -340,24 +342,24 @@ impl PlanExecutor {
                             record_event(true, create_failed, &status.message);
                         }
                         if matches!(status.code, 503 | 504) {
-                            in_doubt = Some(gvr);
+                            ambiguous_create = Some(gvr);
                         }
                         failure = Some(status);
                     }
                 }
             }
-            size = (size * 2).min(MAX_BATCH_SIZE);
+            batch_size = (batch_size * 2).min(MAX_BATCH_SIZE);
         }
-        if let Some(gvr) = in_doubt {
+        if let Some(gvr) = ambiguous_create {
             wait_for_quorum(&self.api, &gvr, &self.outcome.key.namespace).await;
         }
         // Run the deletes even if a create failed, because they may free up room for the creates.
         let create_failure = failure.take();
         let mut deletes = deletes.into_iter().peekable();
-        size = 1;
+        batch_size = 1;
         while deletes.peek().is_some() && failure.is_none() {
             let mut batch = Vec::new();
-            for deletion in deletes.by_ref().take(size) {
+            for deletion in deletes.by_ref().take(batch_size) {
                 batch.push(delete(self.api.clone(), deletion));
             }
             for response in join_all(batch).await {
@@ -372,7 +374,7 @@ impl PlanExecutor {
                     }
                 }
             }
-            size = (size * 2).min(MAX_BATCH_SIZE);
+            batch_size = (batch_size * 2).min(MAX_BATCH_SIZE);
         }
         for (gvr, object) in written {
             self.record_write(&gvr, object);
@@ -386,10 +388,10 @@ impl PlanExecutor {
     async fn purge(&mut self, target: &Gvr, namespace: &str) -> ActionResult {
         let resource = target.group_resource();
         // An empty namespace means all namespaces.
-        let within = Some(namespace.to_owned()).filter(|namespace| !namespace.is_empty());
-        let options = ListOptions { namespace: within, ..ListOptions::default() };
-        let mut failed = None;
-        let found = match self.api.list(target, options.clone()).await {
+        let namespace_filter = Some(namespace.to_owned()).filter(|namespace| !namespace.is_empty());
+        let options = ListOptions { namespace: namespace_filter, ..ListOptions::default() };
+        let mut last_error = None;
+        let listed = match self.api.list(target, options.clone()).await {
             Ok(list) => list.items,
             // The resource is not served, so it has no objects.
             Err(status) if matches!(status.code, 404 | 405) => Vec::new(),
@@ -398,35 +400,35 @@ impl PlanExecutor {
                 return ActionResult::Purged { resource, remaining: 0, finalizers: Vec::new(), error };
             }
         };
-        if found.is_empty() {
+        if listed.is_empty() {
             return ActionResult::Purged { resource, remaining: 0, finalizers: Vec::new(), error: None };
         }
-        let living: Vec<_> =
-            found.iter().filter(|item| item.header.deleting_since.is_none()).cloned().collect();
+        let not_deleting: Vec<_> =
+            listed.iter().filter(|item| item.header.deleting_since.is_none()).cloned().collect();
         let (api, gvr) = (self.api.clone(), target.clone());
-        let deletes = living.into_iter().map(move |object| purge_one(api.clone(), gvr.clone(), object));
+        let deletes = not_deleting.into_iter().map(move |object| purge_one(api.clone(), gvr.clone(), object));
         let mut responses =
             futures::stream::iter(deletes).buffer_unordered(MAX_CONCURRENT_PURGE_DELETES).boxed();
         while let Some(response) = responses.next().await {
             match response {
                 Err(status) if !status.is_not_found() && !status.is_conflict() => {
-                    failed = Some(status.message)
+                    last_error = Some(status.message)
                 }
                 _ => {}
             }
         }
         drop(responses);
-        let left = match self.api.list(target, options).await {
+        let remaining = match self.api.list(target, options).await {
             Ok(list) => list.items,
             Err(status) => {
-                failed = Some(status.message);
-                found
+                last_error = Some(status.message);
+                listed
             }
         };
         let mut finalizers: Vec<String> =
-            left.iter().flat_map(|object| &object.header.finalizers).map(ToString::to_string).collect();
+            remaining.iter().flat_map(|object| &object.header.finalizers).map(ToString::to_string).collect();
         finalizers.sort();
-        ActionResult::Purged { resource, remaining: left.len(), finalizers, error: failed }
+        ActionResult::Purged { resource, remaining: remaining.len(), finalizers, error: last_error }
     }
 
     async fn sign(&mut self, mut object: Document, profile: &'static str) -> Result<(), Status> {
@@ -493,7 +495,7 @@ async fn wait_for_quorum(api: &SharedApi, gvr: &Gvr, namespace: &str) {
     }
 }
 
-async fn count(api: &SharedApi, gvr: &Gvr, quota: &Document) -> Result<ActionResult, Status> {
+async fn count_quota_usage(api: &SharedApi, gvr: &Gvr, quota: &Document) -> Result<ActionResult, Status> {
     let options = ListOptions { namespace: Some(quota.namespace().to_owned()), ..ListOptions::default() };
     let (objects, spec) = (api.list(gvr, options).await?.items, quota.spec().cloned().unwrap_or_default());
     let (mut used, mut bytes) = (BTreeMap::<String, Quantity>::new(), 0);

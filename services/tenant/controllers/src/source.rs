@@ -35,7 +35,7 @@ pub(crate) struct ResourceWatcher {
     api: SharedApi,
     catalog: Arc<ResourceCatalog>,
     id: ResourceId,
-    lists: Arc<Semaphore>,
+    list_permits: Arc<Semaphore>,
     /// Set to true to end the stream. `None` for built-in resources, which are never removed.
     stopped: Option<Arc<AtomicBool>>,
     state: WatcherState,
@@ -54,21 +54,21 @@ enum WatcherStep {
 }
 
 impl ResourceWatcher {
-    /// `lists` limits the number of concurrent list requests of the tenant's supervisor.
+    /// `list_permits` limits the number of concurrent list requests of the tenant's supervisor.
     pub(crate) fn new(
         api: SharedApi,
         catalog: Arc<ResourceCatalog>,
         id: ResourceId,
-        lists: Arc<Semaphore>,
+        list_permits: Arc<Semaphore>,
         stopped: Option<Arc<AtomicBool>>,
     ) -> ResourceWatcher {
         let start = WatcherStep::List { wait: Duration::ZERO, failures: 0 };
-        let state = state_for_step(&api, &catalog.get(id).gvr, &lists, start);
-        ResourceWatcher { api, catalog, id, lists, stopped, state }
+        let state = state_for_step(&api, &catalog.get(id).gvr, &list_permits, start);
+        ResourceWatcher { api, catalog, id, list_permits, stopped, state }
     }
 
     fn start_step(&mut self, next: WatcherStep) {
-        self.state = state_for_step(&self.api, &self.catalog.get(self.id).gvr, &self.lists, next);
+        self.state = state_for_step(&self.api, &self.catalog.get(self.id).gvr, &self.list_permits, next);
     }
 }
 
@@ -118,11 +118,16 @@ impl Stream for ResourceWatcher {
     }
 }
 
-fn state_for_step(api: &SharedApi, gvr: &Gvr, lists: &Arc<Semaphore>, next: WatcherStep) -> WatcherState {
+fn state_for_step(
+    api: &SharedApi,
+    gvr: &Gvr,
+    list_permits: &Arc<Semaphore>,
+    next: WatcherStep,
+) -> WatcherState {
     match next {
-        WatcherStep::List { wait, failures } => {
-            WatcherState::Connecting(list(api.clone(), gvr.clone(), lists.clone(), wait, failures).boxed())
-        }
+        WatcherStep::List { wait, failures } => WatcherState::Connecting(
+            list(api.clone(), gvr.clone(), list_permits.clone(), wait, failures).boxed(),
+        ),
         WatcherStep::Watch { wait, failures, after } => {
             WatcherState::Connecting(watch(api.clone(), gvr.clone(), wait, failures, after).boxed())
         }
@@ -133,7 +138,7 @@ fn state_for_step(api: &SharedApi, gvr: &Gvr, lists: &Arc<Semaphore>, next: Watc
 async fn list(
     api: SharedApi,
     gvr: Gvr,
-    lists: Arc<Semaphore>,
+    list_permits: Arc<Semaphore>,
     wait: Duration,
     failures: u32,
 ) -> (Option<WatcherEvent>, WatcherStep) {
@@ -141,7 +146,7 @@ async fn list(
         tokio::time::sleep(wait).await;
     }
     // The semaphore is never closed.
-    let permit = lists.acquire().await.ok();
+    let permit = list_permits.acquire().await.ok();
     let response = api.list(&gvr, ListOptions::default()).await;
     drop(permit);
     match response {

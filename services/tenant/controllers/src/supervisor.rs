@@ -212,7 +212,7 @@ struct ControllerSupervisor {
     jobs: FuturesUnordered<BoxFuture<'static, PlanOutcome>>,
     recorder: EventRecorder,
     lease_write: Option<BoxFuture<'static, ()>>,
-    lease_renewed: Option<Duration>,
+    lease_renewed_at: Option<Duration>,
     /// Time of the next discovery of aggregated servers. `None` if the cluster has none.
     discover_at: Option<Duration>,
     discovery: Option<BoxFuture<'static, AggregatedApis>>,
@@ -227,13 +227,13 @@ impl ControllerSupervisor {
     ) -> ControllerSupervisor {
         let catalog = Arc::new(config.catalog);
         let mut subscribers = vec![Vec::new(); catalog.len()];
-        for (at, controller) in controllers.iter().enumerate() {
+        for (slot_index, controller) in controllers.iter().enumerate() {
             for id in controller.resources() {
-                subscribers[usize::from(id.0)].push(at);
+                subscribers[usize::from(id.0)].push(slot_index);
             }
             // An empty resource list subscribes to all resources, as the garbage collector does.
             if controller.resources().is_empty() {
-                subscribers.iter_mut().for_each(|list| list.push(at));
+                subscribers.iter_mut().for_each(|list| list.push(slot_index));
             }
         }
         let slots = controllers
@@ -266,7 +266,7 @@ impl ControllerSupervisor {
             jobs: FuturesUnordered::new(),
             recorder: EventRecorder::default(),
             lease_write: None,
-            lease_renewed: None,
+            lease_renewed_at: None,
             discover_at: None,
             discovery: None,
         }
@@ -277,11 +277,17 @@ impl ControllerSupervisor {
         let mut watchers: WatcherSet = SelectAll::new();
         for id in self.catalog.ids() {
             if !self.subscribers[usize::from(id.0)].is_empty() {
-                let lists = self.builtin_list_permits.clone();
-                watchers.push(ResourceWatcher::new(client.clone(), self.catalog.clone(), id, lists, None));
+                let list_permits = self.builtin_list_permits.clone();
+                watchers.push(ResourceWatcher::new(
+                    client.clone(),
+                    self.catalog.clone(),
+                    id,
+                    list_permits,
+                    None,
+                ));
             }
         }
-        let mut yielded = self.clock.monotonic();
+        let mut last_yield_at = self.clock.monotonic();
         loop {
             self.drain(&mut watchers);
             watchers.extend(self.new_watchers.drain(..));
@@ -289,26 +295,26 @@ impl ControllerSupervisor {
                 self.slots.iter().any(|slot| slot.controller.is_cpu_intensive() && slot.queue.has_ready());
             let wake_at = if is_cpu_intensive { offload(|| self.dispatch()).await } else { self.dispatch() };
             let now = self.clock.monotonic();
-            if now.saturating_sub(yielded) > TIME_SLICE {
+            if now.saturating_sub(last_yield_at) > TIME_SLICE {
                 tokio::task::yield_now().await;
-                yielded = self.clock.monotonic();
+                last_yield_at = self.clock.monotonic();
             }
-            let wake_at = [wake_at, self.discover(now)].into_iter().flatten().min();
+            let wake_at = [wake_at, self.start_discovery_if_due(now)].into_iter().flatten().min();
             let sleep = async {
                 match wake_at {
-                    Some(at) if at <= now => {}
-                    Some(at) => tokio::time::sleep(at.saturating_sub(now)).await,
+                    Some(deadline) if deadline <= now => {}
+                    Some(deadline) => tokio::time::sleep(deadline.saturating_sub(now)).await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                Some(done) = self.jobs.next(), if !self.jobs.is_empty() => self.finish(done),
+                Some(outcome) = self.jobs.next(), if !self.jobs.is_empty() => self.handle_outcome(outcome),
                 () = self.recorder.next(), if !self.recorder.is_idle() => {}
-                found = wait_for(&mut self.discovery), if self.discovery.is_some() => {
+                discovered = wait_for(&mut self.discovery), if self.discovery.is_some() => {
                     self.discovery = None;
-                    self.apply_discovery(found);
+                    self.apply_discovery(discovered);
                 }
                 () = wait_for(&mut self.lease_write), if self.lease_write.is_some() => self.lease_write = None,
                 Some((id, event)) = watchers.next() => self.handle_watcher_event(id, event),
@@ -323,13 +329,15 @@ impl ControllerSupervisor {
 
     fn compute_pending_work(&self) -> PendingWork {
         let (cache, now) = (&self.cache, self.now());
-        let writes = !self.jobs.is_empty() || !self.recorder.is_idle() || self.lease_write.is_some();
+        let has_pending_writes =
+            !self.jobs.is_empty() || !self.recorder.is_idle() || self.lease_write.is_some();
         // Objects in aggregated servers can change without a write to this cluster's store.
-        let aggregates = cache.all(res::API_SERVICES).any(|service| catalog::is_remote_api_service(service));
+        let has_aggregated_apis =
+            cache.all(res::API_SERVICES).any(|service| catalog::is_remote_api_service(service));
         // Unscheduled pods are pending work for the scheduler, which has its own timers.
-        let schedules =
+        let has_unscheduled_pods =
             cache.count(res::NODES) > 0 && cache.all(res::PODS).any(|pod| cache.node_of(pod).is_none());
-        if writes || aggregates || schedules {
+        if has_pending_writes || has_aggregated_apis || has_unscheduled_pods {
             return PendingWork::Busy;
         }
         let mut timers = Vec::new();
@@ -337,21 +345,23 @@ impl ControllerSupervisor {
             if queue.has_ready() || !controller.resources().iter().all(|id| cache.is_synced(*id)) {
                 return PendingWork::Busy;
             }
-            match queue.next_at().map(|at| (at, controller.timer_kind(cache, now))) {
+            match queue.next_due_time().map(|due_at| (due_at, controller.timer_kind(cache, now))) {
                 Some((_, TimerKind::InMemory)) => return PendingWork::Busy,
-                Some((at, TimerKind::Stored)) => timers.push(at.saturating_sub(now.mono)),
+                Some((due_at, TimerKind::Stored)) => timers.push(due_at.saturating_sub(now.mono)),
                 Some((_, TimerKind::Heartbeats)) | None => {}
             }
         }
-        PendingWork::Idle { due: timers.into_iter().min().and_then(|left| now.wall.checked_add(left).ok()) }
+        PendingWork::Idle {
+            due: timers.into_iter().min().and_then(|remaining| now.wall.checked_add(remaining).ok()),
+        }
     }
 
     /// Starts discovery of aggregated servers if it is due and not already running. Otherwise returns the
     /// time at which it is due, if any.
-    fn discover(&mut self, now: Duration) -> Option<Duration> {
-        let at = self.discover_at.filter(|_| self.discovery.is_none())?;
-        if at > now {
-            return Some(at);
+    fn start_discovery_if_due(&mut self, now: Duration) -> Option<Duration> {
+        let due_at = self.discover_at.filter(|_| self.discovery.is_none())?;
+        if due_at > now {
+            return Some(due_at);
         }
         self.discover_at = None;
         let api = self.api(CONTROLLER_MANAGER);
@@ -400,8 +410,8 @@ impl ControllerSupervisor {
     /// Stops watching `latest` if too many objects from aggregated servers are cached. The next discovery
     /// adds it again.
     fn enforce_aggregated_limit(&mut self, latest: ResourceId) {
-        let held: usize = self.aggregated.iter().map(|id| self.cache.count(*id)).sum();
-        if held > MAX_AGGREGATED_OBJECTS {
+        let cached_count: usize = self.aggregated.iter().map(|id| self.cache.count(*id)).sum();
+        if cached_count > MAX_AGGREGATED_OBJECTS {
             let gvr = self.catalog.get(latest).gvr.clone();
             tracing::warn!(resource = %gvr, "aggregated API server has too many objects; disabling garbage collection for this resource");
             self.stop_watching(&gvr.resource, &gvr.group, ResourceOrigin::Aggregated);
@@ -432,8 +442,10 @@ impl ControllerSupervisor {
     /// Starts watching the aggregated resources that support it, and stops watching those that are no longer
     /// served. The resources of a server whose discovery failed are kept.
     fn apply_discovery(&mut self, aggregated: AggregatedApis) {
-        let is_collectable = |item: &AggregatedResource| {
-            ["list", "watch", "delete"].iter().all(|verb| item.verbs.iter().any(|existing| existing == verb))
+        let is_collectable = |resource: &AggregatedResource| {
+            ["list", "watch", "delete"]
+                .iter()
+                .all(|verb| resource.verbs.iter().any(|existing| existing == verb))
         };
         let AggregatedApis { mut served, unavailable: failed } = aggregated;
         served.retain(is_collectable);
@@ -445,12 +457,15 @@ impl ControllerSupervisor {
             .map(|existing| existing.gvr.clone())
             .collect();
         for gvr in existing {
-            if !served.iter().any(|item| item.gvr.group == gvr.group && item.gvr.resource == gvr.resource) {
+            if !served
+                .iter()
+                .any(|resource| resource.gvr.group == gvr.group && resource.gvr.resource == gvr.resource)
+            {
                 self.stop_watching(&gvr.resource, &gvr.group, ResourceOrigin::Aggregated);
             }
         }
-        for item in served {
-            self.start_watching(item.gvr, item.gvk, item.namespaced, ResourceOrigin::Aggregated);
+        for resource in served {
+            self.start_watching(resource.gvr, resource.gvk, resource.namespaced, ResourceOrigin::Aggregated);
         }
         let has_api_services = self.cache.count(res::API_SERVICES) > 0;
         self.discover_at = has_api_services.then(|| self.now().mono + DISCOVERY_INTERVAL);
@@ -461,19 +476,21 @@ impl ControllerSupervisor {
         let Some(id) = catalog.register(gvr, gvk, namespaced, origin) else { return };
         self.catalog = Arc::new(catalog);
         self.cache.set_catalog(self.catalog.clone());
-        let everything = |slot: &ControllerSlot| slot.controller.resources().is_empty();
-        let subscribers = (0..self.slots.len()).filter(|at| everything(&self.slots[*at])).collect::<Vec<_>>();
+        let watches_all_resources = |slot: &ControllerSlot| slot.controller.resources().is_empty();
+        let subscribers = (0..self.slots.len())
+            .filter(|slot_index| watches_all_resources(&self.slots[*slot_index]))
+            .collect::<Vec<_>>();
         if subscribers.is_empty() {
             return;
         }
         self.subscribers.resize(self.catalog.len(), Vec::new());
         self.subscribers[usize::from(id.0)] = subscribers;
         let stopped = Arc::new(AtomicBool::new(false));
-        if let Some(before) = self.stop_flags.insert(id, stopped.clone()) {
-            before.store(true, Ordering::Relaxed);
+        if let Some(previous_flag) = self.stop_flags.insert(id, stopped.clone()) {
+            previous_flag.store(true, Ordering::Relaxed);
         }
         let api = self.api(CONTROLLER_MANAGER);
-        let lists = match origin {
+        let list_permits = match origin {
             ResourceOrigin::Aggregated => self.aggregated_list_permits.clone(),
             ResourceOrigin::Crd => self.custom_list_permits.clone(),
             ResourceOrigin::BuiltIn => self.builtin_list_permits.clone(),
@@ -481,7 +498,13 @@ impl ControllerSupervisor {
         if origin == ResourceOrigin::Aggregated {
             self.aggregated.insert(id);
         }
-        self.new_watchers.push(ResourceWatcher::new(api, self.catalog.clone(), id, lists, Some(stopped)));
+        self.new_watchers.push(ResourceWatcher::new(
+            api,
+            self.catalog.clone(),
+            id,
+            list_permits,
+            Some(stopped),
+        ));
     }
 
     fn stop_watching(&mut self, plural: &str, group: &str, origin: ResourceOrigin) {
@@ -493,8 +516,8 @@ impl ControllerSupervisor {
             self.notify_controllers(id, ChangeKind::Deleted, &removed, Some(&removed));
         }
         self.cache.set_catalog(self.catalog.clone());
-        if let Some(source) = self.stop_flags.remove(&id) {
-            source.store(true, Ordering::Relaxed);
+        if let Some(stop_flag) = self.stop_flags.remove(&id) {
+            stop_flag.store(true, Ordering::Relaxed);
         }
     }
 
@@ -507,8 +530,8 @@ impl ControllerSupervisor {
     ) {
         let now = self.now();
         let change = ObjectChange { resource, kind, object, old };
-        for at in &self.subscribers[usize::from(resource.0)] {
-            let ControllerSlot { controller, queue, .. } = &mut self.slots[*at];
+        for slot_index in &self.subscribers[usize::from(resource.0)] {
+            let ControllerSlot { controller, queue, .. } = &mut self.slots[*slot_index];
             controller.keys_for_event(&self.cache, &change, now, &mut |key| queue.add(key));
         }
         if resource == res::DEFINITIONS {
@@ -526,24 +549,28 @@ impl ControllerSupervisor {
     /// delayed key is due.
     fn dispatch(&mut self) -> Option<Duration> {
         let now = self.now();
-        let mut worked = false;
-        for at in 0..self.slots.len() {
-            let synced = self.slots[at].controller.resources().iter().all(|id| self.cache.is_synced(*id));
+        let mut has_started_job = false;
+        for slot_index in 0..self.slots.len() {
+            let synced =
+                self.slots[slot_index].controller.resources().iter().all(|id| self.cache.is_synced(*id));
             if !synced {
                 continue;
             }
-            self.slots[at].cooldowns.retain(|_, until| *until > now.mono);
+            self.slots[slot_index].cooldowns.retain(|_, until| *until > now.mono);
             let mut spent = Duration::ZERO;
             while spent < TIME_SLICE {
-                let slot = &mut self.slots[at];
+                let slot = &mut self.slots[slot_index];
                 let Some(key) = slot.next_key(now.mono) else { break };
                 let started = self.clock.monotonic();
                 let plan = slot.controller.plan(&self.cache, &key, now);
-                let took = self.clock.monotonic().saturating_sub(started);
-                spent += took;
-                if took > SLOW_PLAN_THRESHOLD && self.cache.count(res::PODS) > COOLDOWN_POD_THRESHOLD {
-                    slot.cooldowns
-                        .insert(key.clone(), started + took + (took * COOLDOWN_FACTOR).min(MAX_COOLDOWN));
+                let plan_duration = self.clock.monotonic().saturating_sub(started);
+                spent += plan_duration;
+                if plan_duration > SLOW_PLAN_THRESHOLD && self.cache.count(res::PODS) > COOLDOWN_POD_THRESHOLD
+                {
+                    slot.cooldowns.insert(
+                        key.clone(),
+                        started + plan_duration + (plan_duration * COOLDOWN_FACTOR).min(MAX_COOLDOWN),
+                    );
                 }
                 if plan.has_no_actions() {
                     if let Some(wait) = plan.requeue_after {
@@ -556,21 +583,21 @@ impl ControllerSupervisor {
                     slot.queue.done(&key);
                     continue;
                 }
-                worked = true;
+                has_started_job = true;
                 let name = slot.controller.name();
                 let api = match &slot.api {
                     Some(api) => api.clone(),
                     None => {
                         let api = self.api(name);
-                        self.slots[at].api = Some(api.clone());
+                        self.slots[slot_index].api = Some(api.clone());
                         api
                     }
                 };
                 let job = PlanJob {
-                    controller: at,
+                    controller: slot_index,
                     key,
                     actions: plan.actions,
-                    again_after: plan.requeue_after,
+                    requeue_after: plan.requeue_after,
                     api,
                     catalog: self.catalog.clone(),
                     signer: self.signer.clone(),
@@ -578,7 +605,7 @@ impl ControllerSupervisor {
                 self.jobs.push(job.run().boxed());
             }
         }
-        if worked || self.lease_renewed.is_none() {
+        if has_started_job || self.lease_renewed_at.is_none() {
             self.renew_lease(now);
         }
         // Slots that are waiting for a list or have no free worker need no timer. The list or a finished job
@@ -587,51 +614,53 @@ impl ControllerSupervisor {
             .iter()
             .filter(|slot| slot.queue.processing_count() < slot.controller.workers())
             .filter(|slot| slot.controller.resources().iter().all(|id| self.cache.is_synced(*id)))
-            .filter_map(|slot| if slot.queue.has_ready() { Some(now.mono) } else { slot.queue.next_at() })
+            .filter_map(
+                |slot| if slot.queue.has_ready() { Some(now.mono) } else { slot.queue.next_due_time() },
+            )
             .min()
     }
 
-    fn finish(&mut self, done: PlanOutcome) {
+    fn handle_outcome(&mut self, outcome: PlanOutcome) {
         let now = self.now();
-        for (id, deletion) in &done.deleted {
+        for (id, deletion) in &outcome.deleted {
             let namespace = deletion.namespace.as_deref().unwrap_or_default();
             self.cache.record_delete(*id, namespace, &deletion.name, &deletion.uid);
         }
-        for (id, object) in &done.written {
+        for (id, object) in &outcome.written {
             if let Some(old) = self.cache.record_write(*id, object) {
                 let kind = if old.is_some() { ChangeKind::Modified } else { ChangeKind::Added };
                 self.notify_controllers(*id, kind, object, old.as_ref());
             }
         }
-        let name = self.slots[done.controller].controller.name();
-        if !done.events.is_empty() {
-            let (api, source) = (self.api(name), self.slots[done.controller].controller.event_source());
-            for (regarding, text) in done.events {
+        let name = self.slots[outcome.controller].controller.name();
+        if !outcome.events.is_empty() {
+            let (api, source) = (self.api(name), self.slots[outcome.controller].controller.event_source());
+            for (regarding, text) in outcome.events {
                 self.recorder.record(&api, source, regarding, text, (now.wall, now.mono));
             }
         }
-        let slot = &mut self.slots[done.controller];
-        for result in &done.results {
-            slot.controller.on_result(&done.key, result);
+        let slot = &mut self.slots[outcome.controller];
+        for result in &outcome.results {
+            slot.controller.on_result(&outcome.key, result);
         }
-        let is_ok = done.result.is_ok();
-        if is_ok && done.results.iter().any(|result| matches!(result, ActionResult::Read { .. })) {
-            return slot.completed_reads.push(done.key);
+        let is_ok = outcome.result.is_ok();
+        if is_ok && outcome.results.iter().any(|result| matches!(result, ActionResult::Read { .. })) {
+            return slot.completed_reads.push(outcome.key);
         }
-        match done.result {
+        match outcome.result {
             Ok(()) => {
                 // Do not reset the backoff after a successful read, because the write that follows may fail
                 // again.
-                if done.results.is_empty() {
-                    slot.queue.forget(&done.key);
+                if outcome.results.is_empty() {
+                    slot.queue.forget(&outcome.key);
                 } else {
-                    slot.queue.add(done.key.clone());
+                    slot.queue.add(outcome.key.clone());
                 }
             }
             Err(status) => {
-                slot.controller.on_error(&done.key, &status);
-                let wait = slot.queue.retry(&done.key, now.mono);
-                let key = format!("{}/{}", done.key.namespace, done.key.name);
+                slot.controller.on_error(&outcome.key, &status);
+                let wait = slot.queue.retry(&outcome.key, now.mono);
+                let key = format!("{}/{}", outcome.key.namespace, outcome.key.name);
                 let wait_ms = wait.as_millis() as u64;
                 if status.is_conflict() {
                     tracing::debug!(
@@ -653,20 +682,24 @@ impl ControllerSupervisor {
             }
         }
         // Requeue after a failure too, because the backoff may end long after the plan's deadline.
-        if let Some(wait) = done.again_after.filter(|wait| is_ok || *wait > MAX_COOLDOWN) {
-            slot.queue.add_at(done.key.clone(), now.mono + wait.min(MAX_REQUEUE_DELAY));
+        if let Some(wait) = outcome.requeue_after.filter(|wait| is_ok || *wait > MAX_COOLDOWN) {
+            slot.queue.add_at(outcome.key.clone(), now.mono + wait.min(MAX_REQUEUE_DELAY));
         }
-        slot.queue.done(&done.key);
+        slot.queue.done(&outcome.key);
     }
 
     fn renew_lease(&mut self, now: ClockReading) {
-        let due = self.lease_renewed.is_none_or(|at| now.mono.saturating_sub(at) >= lease::RENEW_INTERVAL);
-        if due && self.lease_write.is_none() {
-            let first = self.lease_renewed.is_none();
-            self.lease_renewed = Some(now.mono);
+        let is_due = self
+            .lease_renewed_at
+            .is_none_or(|renewed_at| now.mono.saturating_sub(renewed_at) >= lease::RENEW_INTERVAL);
+        if is_due && self.lease_write.is_none() {
+            let is_first_renewal = self.lease_renewed_at.is_none();
+            self.lease_renewed_at = Some(now.mono);
             let api = self.api(CONTROLLER_MANAGER);
-            self.lease_write =
-                Some(lease::renew(api, CONTROLLER_MANAGER, self.holder.clone(), now.wall, first).boxed());
+            self.lease_write = Some(
+                lease::renew(api, CONTROLLER_MANAGER, self.holder.clone(), now.wall, is_first_renewal)
+                    .boxed(),
+            );
         }
     }
 

@@ -70,7 +70,7 @@ pub(crate) struct ControllerFixture<C> {
 impl<C: Controller> ControllerFixture<C> {
     pub fn new(controller: C) -> ControllerFixture<C> {
         let clock = ManualClock::new(Timestamp::from_second(START).unwrap());
-        let catalog = Arc::new(ResourceCatalog::known());
+        let catalog = Arc::new(ResourceCatalog::well_known());
         let (api, cache) = (FakeApi::deterministic(clock.clone()), InformerCache::new(catalog.clone()));
         let mut fixture = ControllerFixture {
             controller,
@@ -196,7 +196,7 @@ impl<C: Controller> ControllerFixture<C> {
             }
             for object in list.items.iter().filter(|object| object.header.revision > observed_revision) {
                 if let Some(old) = self.cache.observe(gvr, object) {
-                    self.changed(gvr, object, old.as_ref());
+                    self.notify_upsert(gvr, object, old.as_ref());
                 }
             }
         }
@@ -206,8 +206,8 @@ impl<C: Controller> ControllerFixture<C> {
         ClockReading { wall: self.clock.now(), mono: self.clock.monotonic() }
     }
     pub fn key(&self, gvr: ResourceId, name: &str) -> ObjectKey {
-        let usual = if self.catalog.get(gvr).namespaced { "d" } else { "" };
-        let (namespace, name) = name.split_once('/').unwrap_or((usual, name));
+        let default_namespace = if self.catalog.get(gvr).namespaced { "d" } else { "" };
+        let (namespace, name) = name.split_once('/').unwrap_or((default_namespace, name));
         ObjectKey::new(gvr, namespace, name)
     }
 
@@ -221,27 +221,28 @@ impl<C: Controller> ControllerFixture<C> {
             controller: 0,
             key: key.clone(),
             actions: plan.actions,
-            again_after: plan.requeue_after,
+            requeue_after: plan.requeue_after,
             api: Arc::new(self.api.clone()),
             catalog: self.catalog.clone(),
             signer: None,
         };
-        let done = futures::executor::block_on(job.run());
-        for (gvr, deletion) in &done.deleted {
+        let outcome = futures::executor::block_on(job.run());
+        for (gvr, deletion) in &outcome.deleted {
             let namespace = deletion.namespace.as_deref().unwrap_or_default();
             self.cache.record_delete(*gvr, namespace, &deletion.name, &deletion.uid);
         }
-        for (gvr, object) in &done.written {
+        for (gvr, object) in &outcome.written {
             if let Some(old) = self.cache.record_write(*gvr, object) {
-                self.changed(*gvr, object, old.as_ref());
+                self.notify_upsert(*gvr, object, old.as_ref());
             }
         }
-        self.events.extend(done.events.iter().map(|(_, text)| format!("{}: {}", text.reason, text.message)));
-        for result in &done.results {
+        self.events
+            .extend(outcome.events.iter().map(|(_, text)| format!("{}: {}", text.reason, text.message)));
+        for result in &outcome.results {
             self.controller.on_result(&key, result);
             self.enqueued.insert(key.clone());
         }
-        if let Err(status) = done.result {
+        if let Err(status) = outcome.result {
             self.controller.on_error(&key, &status);
             self.enqueued.insert(key);
             parts.push(format!("failed {}", status.code));
@@ -249,7 +250,7 @@ impl<C: Controller> ControllerFixture<C> {
         parts.join(", ")
     }
 
-    fn changed(&mut self, gvr: ResourceId, object: &Arc<Object>, old: Option<&Arc<Object>>) {
+    fn notify_upsert(&mut self, gvr: ResourceId, object: &Arc<Object>, old: Option<&Arc<Object>>) {
         self.notify(gvr, if old.is_some() { ChangeKind::Modified } else { ChangeKind::Added }, object, old);
     }
     fn notify(&mut self, gvr: ResourceId, kind: ChangeKind, object: &Arc<Object>, old: Option<&Arc<Object>>) {
@@ -295,12 +296,12 @@ fn describe(actions: &[ReconcileAction]) -> Vec<String> {
             ReconcileAction::Delete(deletion) => {
                 parts.push(write("delete", &deletion.gvr, None, &deletion.name))
             }
-            ReconcileAction::SlowStart(spread) => {
-                if let Some((gvr, ..)) = spread.creates.first() {
-                    parts.push(format!("create {} {}", spread.creates.len(), gvr.resource));
+            ReconcileAction::SlowStart(batch) => {
+                if let Some((gvr, ..)) = batch.creates.first() {
+                    parts.push(format!("create {} {}", batch.creates.len(), gvr.resource));
                 }
-                if let Some(first) = spread.deletes.first() {
-                    parts.push(format!("delete {} {}", spread.deletes.len(), first.gvr.resource));
+                if let Some(first) = batch.deletes.first() {
+                    parts.push(format!("delete {} {}", batch.deletes.len(), first.gvr.resource));
                 }
             }
             ReconcileAction::Concurrent(actions) => parts.extend(describe(actions)),

@@ -105,8 +105,8 @@ async fn endpoints_follow_their_pods() {
     cluster.api.put(&PODS, pod("b", "10.244.0.2", false));
     let endpoints = || {
         let slices = cluster.api.all(&SLICES).into_iter();
-        let all = slices.flat_map(|slice| slice["endpoints"].as_array().cloned().unwrap_or_default());
-        let mut all: Vec<String> = all
+        let addresses = slices.flat_map(|slice| slice["endpoints"].as_array().cloned().unwrap_or_default());
+        let mut addresses: Vec<String> = addresses
             .map(|item| {
                 let is = |field: &str| item["conditions"][field] == true;
                 let flags = format!(
@@ -122,8 +122,8 @@ async fn endpoints_follow_their_pods() {
                 )
             })
             .collect();
-        all.sort();
-        all
+        addresses.sort();
+        addresses
     };
     wait_until("both in slices", || endpoints() == ["10.244.0.1 110 a", "10.244.0.2 000 b"]).await;
     let slice = cluster.api.all(&SLICES)[0].clone();
@@ -143,7 +143,7 @@ async fn endpoints_follow_their_pods() {
     wait_until("no longer in Endpoints", || {
         cluster.read(&ENDPOINTS, "web")["subsets"][0]["addresses"]
             .as_array()
-            .is_some_and(|all| all.len() == 1)
+            .is_some_and(|addresses| addresses.len() == 1)
     })
     .await;
     cluster.api.remove(&PODS, "d", "a");
@@ -156,8 +156,8 @@ async fn endpoints_follow_their_pods() {
 #[tokio::test(start_paused = true)]
 async fn a_headless_service_may_publish_unready_pods_and_slices_fill_up() {
     let cluster = cluster();
-    for at in 0..150 {
-        cluster.api.put(&PODS, pod(&format!("p{at}"), &format!("10.244.0.{at}"), false));
+    for index in 0..150 {
+        cluster.api.put(&PODS, pod(&format!("p{index}"), &format!("10.244.0.{index}"), false));
     }
     cluster.api.put(&SERVICES, service(true, true));
     wait_until("two slices", || {

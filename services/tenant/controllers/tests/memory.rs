@@ -30,8 +30,8 @@ async fn an_idle_tenant_is_small() {
         tenants.push(with_namespaces());
         tokio::time::sleep(Duration::from_secs(10)).await;
     }
-    let each = (resident().unwrap_or(before).saturating_sub(before)) / TENANTS;
-    println!("an idle tenant's controllers with a store in memory: {each} bytes");
+    let bytes_per_tenant = (resident().unwrap_or(before).saturating_sub(before)) / TENANTS;
+    println!("an idle tenant's controllers with a store in memory: {bytes_per_tenant} bytes");
     assert_eq!(tenants.len() as u64, TENANTS + 1);
-    assert!(each < 512 * 1024, "{each} bytes");
+    assert!(bytes_per_tenant < 512 * 1024, "{bytes_per_tenant} bytes");
 }

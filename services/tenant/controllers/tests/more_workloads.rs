@@ -22,7 +22,7 @@ fn has_condition(cluster: &FakeCluster, resource: &api_machinery::Gvr, name: &st
     let conditions = cluster.read(resource, name)["status"]["conditions"].clone();
     conditions
         .as_array()
-        .is_some_and(|all| all.iter().any(|item| item["type"] == condition && item["status"] == "True"))
+        .is_some_and(|list| list.iter().any(|item| item["type"] == condition && item["status"] == "True"))
 }
 
 #[tokio::test(start_paused = true)]

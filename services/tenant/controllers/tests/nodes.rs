@@ -124,8 +124,8 @@ async fn new_leader_restarts_every_grace_period() {
 #[tokio::test(start_paused = true)]
 async fn every_node_gets_addresses_of_its_own() {
     let cluster = cluster();
-    for at in 0..20 {
-        node(&cluster, &format!("n{at}"));
+    for index in 0..20 {
+        node(&cluster, &format!("n{index}"));
     }
     let ranges = || {
         let nodes = cluster.api.all(&NODES).into_iter();
@@ -240,7 +240,7 @@ async fn node_certificates_are_issued_and_old_requests_are_deleted() {
     wait_until("the bad one has failed", || {
         read("bad")["conditions"]
             .as_array()
-            .is_some_and(|all| all.iter().any(|item| item["type"] == "Failed"))
+            .is_some_and(|conditions| conditions.iter().any(|item| item["type"] == "Failed"))
     })
     .await;
     tokio::time::sleep(Duration::from_secs(3700)).await;
@@ -259,9 +259,9 @@ async fn cluster_info_is_signed_by_each_token_until_it_expires() {
     config.cluster_info = Some("apiVersion: v1\nkind: Config\n".to_owned());
     let cluster = cluster_with(config);
     cluster.namespace("kube-public");
-    let at = base_clock::rfc3339(cluster.clock.now() + Duration::from_secs(600));
+    let expiration = base_clock::rfc3339(cluster.clock.now() + Duration::from_secs(600));
     let data = json!({"token-id": BASE64.encode("abcdef"), "token-secret": BASE64.encode("0123456789abcdef"),
-        "usage-bootstrap-signing": BASE64.encode("true"), "expiration": BASE64.encode(at)});
+        "usage-bootstrap-signing": BASE64.encode("true"), "expiration": BASE64.encode(expiration)});
     cluster.api.put(
         &SECRETS,
         json!({"apiVersion": "v1", "kind": "Secret", "type": "bootstrap.kubernetes.io/token",

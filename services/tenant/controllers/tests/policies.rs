@@ -144,11 +144,11 @@ async fn forbid_policy_waits_for_previous_job() {
 #[tokio::test(start_paused = true)]
 async fn finished_job_is_deleted_after_its_ttl() {
     let cluster = cluster();
-    let at = base_clock::rfc3339(cluster.clock.now());
+    let finished_at = base_clock::rfc3339(cluster.clock.now());
     for (name, ttl) in [("goes", json!(100)), ("stays", json!(null))] {
         cluster.api.put(&JOBS, json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name, "namespace": "d"},
             "spec": {"ttlSecondsAfterFinished": ttl, "selector": {"matchLabels": {"app": name}}, "template": template(name, "task")},
-            "status": {"conditions": [{"type": "Complete", "status": "True", "lastTransitionTime": at}]}}));
+            "status": {"conditions": [{"type": "Complete", "status": "True", "lastTransitionTime": finished_at}]}}));
     }
     tokio::time::sleep(Duration::from_secs(90)).await;
     assert_eq!(cluster.count(&JOBS), 2);

@@ -32,7 +32,7 @@ async fn deletion_is_blocked_while_object_is_in_use() {
     let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttributesClass",
         "metadata": {"name": "x", "finalizers": ["kubernetes.io/vac-protection"]}, "driverName": "d"});
     // Columns: the object to delete, another existing object, and whether the deletion should complete.
-    for (resource, namespace, object, besides, is_deleted) in [
+    for (resource, namespace, object, other_object, is_deleted) in [
         (&CLAIMS, Some("d"), &claim, None, true),
         (&CLAIMS, Some("d"), &claim, Some((&PODS, user(""))), true),
         (&CLAIMS, Some("d"), &claim, Some((&PODS, user("n1"))), false),
@@ -44,18 +44,18 @@ async fn deletion_is_blocked_while_object_is_in_use() {
         let cluster = cluster();
         cluster.namespace("d");
         cluster.api.put(&NODES, json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"}}));
-        let description = format!("{resource:?} beside {besides:?}");
-        if let Some((resource, object)) = &besides {
+        let description = format!("{resource:?} beside {other_object:?}");
+        if let Some((resource, object)) = &other_object {
             cluster.api.put(resource, object.clone());
         }
         cluster.api.put(resource, object.clone());
         cluster.api.delete(resource, namespace, "x", DeleteOptions::default()).await.unwrap();
         tokio::time::sleep(std::time::Duration::from_secs(5)).await;
-        let left = cluster.api.read(resource, namespace.unwrap_or_default(), "x");
-        assert_eq!(left.is_none(), is_deleted, "{description}: {left:?}");
-        let Some((user_of, _)) = besides.filter(|_| !is_deleted) else { continue };
-        let name = if *user_of == PODS { "p" } else { "x" };
-        cluster.api.remove(user_of, "d", name);
+        let remaining = cluster.api.read(resource, namespace.unwrap_or_default(), "x");
+        assert_eq!(remaining.is_none(), is_deleted, "{description}: {remaining:?}");
+        let Some((user_resource, _)) = other_object.filter(|_| !is_deleted) else { continue };
+        let name = if *user_resource == PODS { "p" } else { "x" };
+        cluster.api.remove(user_resource, "d", name);
         wait_until("the unused object is deleted", || {
             cluster.api.read(resource, namespace.unwrap_or_default(), "x").is_none()
         })

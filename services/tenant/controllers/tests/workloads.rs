@@ -183,7 +183,7 @@ async fn replica_set_adopts_releases_and_reports_failures() {
 
 #[tokio::test(start_paused = true)]
 async fn deletion_follows_propagation_policy() {
-    for (propagation, left) in [
+    for (propagation, expected_pods) in [
         (PropagationPolicy::Background, 0),
         (PropagationPolicy::Foreground, 0),
         (PropagationPolicy::Orphan, 2),
@@ -202,11 +202,11 @@ async fn deletion_follows_propagation_policy() {
             let _ = cluster.api.delete(&REPLICA_SETS, Some("d"), &set, options.clone()).await;
         }
         wait_until("ReplicaSets are gone", || cluster.count(&REPLICA_SETS) == 0).await;
-        if left == 0 {
+        if expected_pods == 0 {
             wait_until("pods are gone", || cluster.count(&PODS) == 0).await;
         } else {
             tokio::time::sleep(Duration::from_secs(30)).await;
-            assert!(cluster.count(&PODS) >= left, "orphans stay");
+            assert!(cluster.count(&PODS) >= expected_pods, "orphans stay");
             let owners: Vec<Value> =
                 cluster.api.all(&PODS).iter().map(|pod| pod["metadata"]["ownerReferences"].clone()).collect();
             assert!(owners.iter().all(Value::is_null), "{owners:?}");
@@ -261,8 +261,12 @@ async fn the_events_of_many_pods_are_combined() {
 #[tokio::test(start_paused = true)]
 async fn rejected_creates_back_off_and_retry_on_quota_change() {
     let cluster = cluster();
-    for at in 0..30 {
-        cluster.api.fail_next("create", "pods", api_machinery::Status::bad_request(format!("not web-{at}")));
+    for index in 0..30 {
+        cluster.api.fail_next(
+            "create",
+            "pods",
+            api_machinery::Status::bad_request(format!("not web-{index}")),
+        );
     }
     cluster.api.put(&DEPLOYMENTS, deployment("web", "one", 1));
     tokio::time::sleep(Duration::from_secs(3600)).await;

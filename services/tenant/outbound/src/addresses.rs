@@ -50,16 +50,16 @@ impl FromStr for IpNetwork {
     type Err = NetworkError;
 
     fn from_str(text: &str) -> Result<IpNetwork, NetworkError> {
-        let wrong = || NetworkError(text.to_owned());
+        let invalid = || NetworkError(text.to_owned());
         let (address, bits) = match text.split_once('/') {
-            Some((address, bits)) => (address, Some(bits.parse::<u8>().map_err(|_| wrong())?)),
+            Some((address, bits)) => (address, Some(bits.parse::<u8>().map_err(|_| invalid())?)),
             None => (text, None),
         };
-        let address: IpAddr = address.parse().map_err(|_| wrong())?;
+        let address: IpAddr = address.parse().map_err(|_| invalid())?;
         let max_bits = if address.is_ipv4() { 32 } else { 128 };
         let bits = bits.unwrap_or(max_bits);
         if bits > max_bits {
-            return Err(wrong());
+            return Err(invalid());
         }
         Ok(IpNetwork { address, bits })
     }
@@ -249,8 +249,8 @@ mod tests {
                 "{text} {address}"
             );
         }
-        for wrong in ["", "10.0.0.0/33", "x", "10.0.0/8", "::/129", "10.0.0.0/8:443"] {
-            assert!(wrong.parse::<AllowedTarget>().is_err(), "{wrong:?}");
+        for invalid in ["", "10.0.0.0/33", "x", "10.0.0/8", "::/129", "10.0.0.0/8:443"] {
+            assert!(invalid.parse::<AllowedTarget>().is_err(), "{invalid:?}");
         }
     }
 }

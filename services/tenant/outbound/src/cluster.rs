@@ -32,14 +32,17 @@ pub trait Outbound: Send + Sync + 'static {
     /// or `TooLarge` if a limit is exceeded, and otherwise a connection, TLS or HTTP error.
     async fn call(
         &self,
-        to: &Destination,
+        destination: &Destination,
         request: Request<Bytes>,
         limits: CallLimits,
     ) -> Result<Response<Bytes>, OutboundError>;
 
     /// Opens a TLS connection for streaming or upgraded requests. `timeout` covers only the connection setup.
-    async fn connect(&self, to: &Destination, timeout: Duration)
-    -> Result<OutboundConnection, OutboundError>;
+    async fn connect(
+        &self,
+        destination: &Destination,
+        timeout: Duration,
+    ) -> Result<OutboundConnection, OutboundError>;
 }
 
 /// A TLS connection to a destination, verified according to its [`ServerTrust`].
@@ -55,11 +58,11 @@ const MAX_CONCURRENT_CALLS: usize = 128;
 
 /// The [`Outbound`] implementation of one cluster, with its own call budget and connection pool.
 pub struct ClusterOutbound {
-    directory: Arc<dyn ServiceResolver>,
+    service_resolver: Arc<dyn ServiceResolver>,
     dialer: Option<Arc<dyn NodeDialer>>,
     egress: Arc<EgressDialer>,
-    budget: Semaphore,
-    configs: TlsConfigCache,
+    call_permits: Semaphore,
+    tls_configs: TlsConfigCache,
     pool: Arc<ConnectionPool>,
     /// Runs the connections, which close when this group is stopped.
     tasks: TaskGroup,
@@ -74,41 +77,42 @@ struct OutboundRoute {
 impl ClusterOutbound {
     /// Creates the client. Without a `dialer`, no node can be used, so only external hosts are reachable.
     pub fn new(
-        directory: Arc<dyn ServiceResolver>,
+        service_resolver: Arc<dyn ServiceResolver>,
         dialer: Option<Arc<dyn NodeDialer>>,
         egress: Arc<EgressDialer>,
         tasks: TaskGroup,
     ) -> Arc<ClusterOutbound> {
         Arc::new(ClusterOutbound {
-            directory,
+            service_resolver,
             dialer,
             egress,
-            budget: Semaphore::new(MAX_CONCURRENT_CALLS),
-            configs: TlsConfigCache::default(),
+            call_permits: Semaphore::new(MAX_CONCURRENT_CALLS),
+            tls_configs: TlsConfigCache::default(),
             pool: Arc::default(),
             tasks,
         })
     }
 
-    fn route(&self, to: &Destination) -> Result<OutboundRoute, OutboundError> {
-        let config = self.configs.get_or_build(to)?;
-        let (name, dial_target) = match &to.location {
+    fn route(&self, destination: &Destination) -> Result<OutboundRoute, OutboundError> {
+        let config = self.tls_configs.get_or_build(destination)?;
+        let (name, dial_target) = match &destination.location {
             DestinationLocation::Url(url) => {
                 let host = url.host().unwrap_or_default().to_owned();
                 (host.clone(), DialTarget::External(host, url.port_u16().unwrap_or(443)))
             }
             DestinationLocation::Service { namespace, name, port, .. } => {
                 let connected = self.dialer.as_ref().map(|dialer| dialer.connected()).unwrap_or_default();
-                let dial_target = resolve_service(&*self.directory, namespace, name, *port, &connected)
-                    .map_err(OutboundError::NoEndpoint)?;
+                let dial_target =
+                    resolve_service(&*self.service_resolver, namespace, name, *port, &connected)
+                        .map_err(OutboundError::NoEndpoint)?;
                 (format!("{name}.{namespace}.svc"), dial_target)
             }
         };
-        let bare = name.trim_start_matches('[').trim_end_matches(']').to_owned();
-        let server_name = ServerName::try_from(bare)
+        let unbracketed = name.trim_start_matches('[').trim_end_matches(']').to_owned();
+        let server_name = ServerName::try_from(unbracketed)
             .map_err(|_| OutboundError::Tls(format!("tls: {name:?} is not a valid server name")))?;
         Ok(OutboundRoute {
-            key: PoolKey { authority: to.authority(), dial_target, tls: TlsConfigRef(config) },
+            key: PoolKey { authority: destination.authority(), dial_target, tls: TlsConfigRef(config) },
             server_name,
         })
     }
@@ -150,12 +154,12 @@ impl ClusterOutbound {
 
     async fn exchange(
         &self,
-        to: &Destination,
+        destination: &Destination,
         request: Request<Bytes>,
         response_bytes: usize,
     ) -> Result<Response<Bytes>, OutboundError> {
-        let _permit = self.budget.acquire().await.map_err(|_| OutboundError::Busy)?;
-        let route = self.route(to)?;
+        let _permit = self.call_permits.acquire().await.map_err(|_| OutboundError::Busy)?;
+        let route = self.route(destination)?;
         let mut request = request.map(Full::new);
         let host = HeaderValue::from_str(&route.key.authority)
             .map_err(|_| OutboundError::Http(format!("{:?} is not a valid host", route.key.authority)))?;
@@ -208,21 +212,21 @@ fn go_http_error(cause: &hyper::Error) -> String {
 impl Outbound for ClusterOutbound {
     async fn call(
         &self,
-        to: &Destination,
+        destination: &Destination,
         request: Request<Bytes>,
         limits: CallLimits,
     ) -> Result<Response<Bytes>, OutboundError> {
-        let exchange = self.exchange(to, request, limits.response_bytes);
+        let exchange = self.exchange(destination, request, limits.response_bytes);
         tokio::time::timeout(limits.timeout, exchange).await.map_err(|_| OutboundError::Timeout)?
     }
 
     async fn connect(
         &self,
-        to: &Destination,
+        destination: &Destination,
         timeout: Duration,
     ) -> Result<OutboundConnection, OutboundError> {
         let open = async {
-            let route = self.route(to)?;
+            let route = self.route(destination)?;
             let stream = self.open(&route).await?;
             Ok(OutboundConnection { stream, authority: route.key.authority })
         };

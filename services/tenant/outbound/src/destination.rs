@@ -123,13 +123,13 @@ impl Destination {
 }
 
 fn parse_url(text: &str) -> Result<Uri, DestinationError> {
-    let wrong = || DestinationError::Url(text.to_owned());
-    let uri: Uri = text.parse().map_err(|_| wrong())?;
-    let authority = uri.authority().ok_or_else(wrong)?;
+    let invalid_url = || DestinationError::Url(text.to_owned());
+    let uri: Uri = text.parse().map_err(|_| invalid_url())?;
+    let authority = uri.authority().ok_or_else(invalid_url)?;
     // Reject credentials in a URL. They would never be sent, but anyone who can read the configuration would
     // see them.
     if uri.scheme_str() != Some("https") || authority.host().is_empty() || authority.as_str().contains('@') {
-        return Err(wrong());
+        return Err(invalid_url());
     }
     Ok(uri)
 }
@@ -210,12 +210,12 @@ mod tests {
                 Err("unable to load root certificates: unable to parse bytes as PEM block"),
             ),
         ] {
-            let got = Destination::from_client_config(&config)
-                .map(|to| (to.base(), to.target("timeout=10s")))
+            let actual = Destination::from_client_config(&config)
+                .map(|destination| (destination.base(), destination.target("timeout=10s")))
                 .map_err(|cause| cause.to_string());
             let expected =
                 expected.map(|(base, target)| (base.to_owned(), target.to_owned())).map_err(str::to_owned);
-            assert_eq!(got, expected, "{config}");
+            assert_eq!(actual, expected, "{config}");
         }
     }
 }

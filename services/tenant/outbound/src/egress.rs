@@ -57,10 +57,10 @@ const MAX_DIAL_ATTEMPTS: usize = 4;
 /// one dialer.
 pub struct EgressDialer {
     allow: Vec<AllowedTarget>,
-    refuse: RwLock<Vec<IpNetwork>>,
-    never: Vec<SocketAddr>,
+    denied_networks: RwLock<Vec<IpNetwork>>,
+    fleet_listeners: Vec<SocketAddr>,
     resolver: Arc<dyn HostResolver>,
-    lookups: Arc<Semaphore>,
+    lookup_permits: Arc<Semaphore>,
 }
 
 impl EgressDialer {
@@ -72,21 +72,21 @@ impl EgressDialer {
         config: &EgressConfig,
         resolver: Arc<dyn HostResolver>,
     ) -> Result<Arc<EgressDialer>, NetworkError> {
-        let allow = config.allow.iter().map(|one| one.parse()).collect::<Result<_, _>>()?;
-        let refuse = config.refuse.iter().map(|one| one.parse()).collect::<Result<_, _>>()?;
+        let allow = config.allow.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
+        let refuse = config.refuse.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
         Ok(Arc::new(EgressDialer {
             allow,
-            refuse: RwLock::new(refuse),
-            never: config.never.clone(),
+            denied_networks: RwLock::new(refuse),
+            fleet_listeners: config.never.clone(),
             resolver,
-            lookups: Arc::new(Semaphore::new(MAX_CONCURRENT_LOOKUPS)),
+            lookup_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LOOKUPS)),
         }))
     }
 
     /// Blocks another address of the operator, such as that of the manager or another cell.
     pub fn refuse(&self, ip: IpAddr) {
         let network = IpNetwork::from(ip);
-        let mut refuse = self.refuse.write();
+        let mut refuse = self.denied_networks.write();
         if !refuse.contains(&network) {
             refuse.push(network);
         }
@@ -95,14 +95,14 @@ impl EgressDialer {
     /// Returns true if an address belongs to the operator, either by configuration or because it is local to
     /// this machine.
     pub fn is_operator_address(&self, ip: IpAddr) -> bool {
-        self.refuse.read().iter().any(|network| network.contains(ip)) || is_this_machine(ip)
+        self.denied_networks.read().iter().any(|network| network.contains(ip)) || is_this_machine(ip)
     }
 
     fn is_fleet_listener(&self, address: SocketAddr) -> bool {
         let (ip, port) = (address.ip().to_canonical(), address.port());
-        self.never.iter().any(|one| {
-            let here = || one.ip().is_unspecified() && is_this_machine(ip);
-            one.port() == port && (one.ip().to_canonical() == ip || here())
+        self.fleet_listeners.iter().any(|listener| {
+            let is_local_wildcard = || listener.ip().is_unspecified() && is_this_machine(ip);
+            listener.port() == port && (listener.ip().to_canonical() == ip || is_local_wildcard())
         })
     }
 
@@ -111,7 +111,7 @@ impl EgressDialer {
         if self.is_fleet_listener(address) {
             return false;
         }
-        if self.allow.iter().any(|one| one.covers(address)) {
+        if self.allow.iter().any(|target| target.covers(address)) {
             return true;
         }
         is_public(address.ip()) && !self.is_operator_address(address.ip())
@@ -122,11 +122,11 @@ impl EgressDialer {
         if self.is_fleet_listener(address) {
             return false;
         }
-        if self.allow.iter().any(|one| one.covers(address)) {
+        if self.allow.iter().any(|target| target.covers(address)) {
             return true;
         }
         crate::addresses::is_inside_cluster(address.ip())
-            && !self.refuse.read().iter().any(|network| network.contains(address.ip()))
+            && !self.denied_networks.read().iter().any(|network| network.contains(address.ip()))
     }
 
     /// Connects to `host`, which is a name or an address (in brackets if IPv6). It has no timeout, so drop
@@ -136,8 +136,8 @@ impl EgressDialer {
     /// `Refused` for a literal address that is not allowed, `NoHost` for a name without allowed addresses,
     /// and `Connect` if all attempts fail.
     pub async fn dial(&self, host: &str, port: u16) -> Result<TcpStream, OutboundError> {
-        let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
-        let candidates = match bare.parse::<IpAddr>() {
+        let unbracketed = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
+        let candidates = match unbracketed.parse::<IpAddr>() {
             Ok(ip) => {
                 let address = SocketAddr::new(ip.to_canonical(), port);
                 if !self.may_reach(address) {
@@ -145,26 +145,26 @@ impl EgressDialer {
                 }
                 vec![address]
             }
-            Err(_) => self.resolve_allowed(bare, port).await?,
+            Err(_) => self.resolve_allowed(unbracketed, port).await?,
         };
-        let mut last = OutboundError::NoHost(bare.to_owned());
+        let mut last_error = OutboundError::NoHost(unbracketed.to_owned());
         for address in candidates.into_iter().take(MAX_DIAL_ATTEMPTS) {
             match TcpStream::connect(address).await {
                 Ok(stream) => {
                     let _ = stream.set_nodelay(true);
                     return Ok(stream);
                 }
-                Err(cause) => last = OutboundError::Connect { address, cause: go_connect_error(cause) },
+                Err(cause) => last_error = OutboundError::Connect { address, cause: go_connect_error(cause) },
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Resolves `host` and returns the allowed addresses. They are dialed without a second lookup, which
     /// prevents DNS rebinding.
     async fn resolve_allowed(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, OutboundError> {
         let no_host = || OutboundError::NoHost(host.to_owned());
-        let permit = self.lookups.clone().acquire_owned().await.map_err(|_| no_host())?;
+        let permit = self.lookup_permits.clone().acquire_owned().await.map_err(|_| no_host())?;
         let (resolver, name) = (self.resolver.clone(), host.to_owned());
         // Use a separate task, so that the permit is held until the lookup's thread finishes, even if the
         // caller is canceled.
@@ -173,8 +173,8 @@ impl EgressDialer {
             drop(permit);
             result
         });
-        let found = lookup.await.map_err(|_| no_host())?.map_err(|_| no_host())?;
-        let addresses: Vec<SocketAddr> = found
+        let resolved = lookup.await.map_err(|_| no_host())?.map_err(|_| no_host())?;
+        let addresses: Vec<SocketAddr> = resolved
             .into_iter()
             .map(|ip| SocketAddr::new(ip.to_canonical(), port))
             .filter(|address| self.may_reach(*address))
@@ -217,7 +217,7 @@ mod tests {
     impl ScriptedResolver {
         fn new(answers: &[&[&str]]) -> Arc<ScriptedResolver> {
             let answers =
-                answers.iter().map(|one| one.iter().map(|ip| ip.parse().unwrap()).collect()).collect();
+                answers.iter().map(|ips| ips.iter().map(|ip| ip.parse().unwrap()).collect()).collect();
             Arc::new(ScriptedResolver(Mutex::new(answers), Mutex::new(0)))
         }
     }
@@ -233,7 +233,7 @@ mod tests {
     }
 
     fn config(allow: &[&str], refuse: &[&str]) -> EgressConfig {
-        let owned = |all: &[&str]| all.iter().map(|&one| one.to_owned()).collect();
+        let owned = |texts: &[&str]| texts.iter().map(|&text| text.to_owned()).collect();
         EgressConfig { allow: owned(allow), refuse: owned(refuse), never: Vec::new() }
     }
 
@@ -265,8 +265,8 @@ mod tests {
         for ip in ["127.0.0.1", "10.0.0.1", "169.254.169.254", "::1", "::ffff:127.0.0.1", "64:ff9b::7f00:1"] {
             let egress =
                 EgressDialer::with_resolver(&config(&[], &[]), ScriptedResolver::new(&[&[ip]])).unwrap();
-            let got = egress.dial("0177.0.0.1", 443).await.unwrap_err().to_string();
-            assert_eq!(got, "dial tcp: lookup 0177.0.0.1: no such host", "{ip}");
+            let actual = egress.dial("0177.0.0.1", 443).await.unwrap_err().to_string();
+            assert_eq!(actual, "dial tcp: lookup 0177.0.0.1: no such host", "{ip}");
         }
     }
 
@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn fleet_listeners_are_refused_despite_allow_rules() {
-        let never = ["127.0.0.1:8443", "0.0.0.0:9443"].map(|one| one.parse().unwrap()).to_vec();
+        let never = ["127.0.0.1:8443", "0.0.0.0:9443"].map(|text| text.parse().unwrap()).to_vec();
         let egress =
             EgressDialer::new(&EgressConfig { never, ..config(&["127.0.0.0/8", "10.0.0.0/8"], &[]) })
                 .unwrap();
@@ -320,7 +320,7 @@ mod tests {
     fn operator_addresses_are_refused_even_if_public() {
         let egress = EgressDialer::new(&config(&["10.1.0.0/16"], &["8.8.8.0/24"])).unwrap();
         egress.refuse("9.9.9.9".parse().unwrap());
-        for (address, out, inside) in [
+        for (address, external, inside) in [
             ("8.8.4.4:443", true, true),
             ("8.8.8.8:443", false, false),
             ("9.9.9.9:443", false, false),
@@ -331,7 +331,7 @@ mod tests {
             let address = address.parse().unwrap();
             assert_eq!(
                 (egress.may_reach(address), egress.may_reach_inside(address)),
-                (out, inside),
+                (external, inside),
                 "{address}"
             );
         }

@@ -78,13 +78,14 @@ pub(crate) enum DialTarget {
 /// Resolves a Service to a random ready endpoint, preferring connected nodes, or to its external name. The
 /// error messages are upstream's.
 pub(crate) fn resolve_service(
-    directory: &dyn ServiceResolver,
+    service_resolver: &dyn ServiceResolver,
     namespace: &str,
     name: &str,
     port: u16,
     connected: &[String],
 ) -> Result<DialTarget, String> {
-    let service = directory.service(namespace, name).ok_or_else(|| format!("service {name:?} not found"))?;
+    let service =
+        service_resolver.service(namespace, name).ok_or_else(|| format!("service {name:?} not found"))?;
     match service.get_str("spec.type").unwrap_or("ClusterIP") {
         "ClusterIP" | "NodePort" | "LoadBalancer" => {}
         "ExternalName" => {
@@ -95,7 +96,7 @@ pub(crate) fn resolve_service(
     }
     let port_name = port_name(&service, &port.to_string())
         .ok_or_else(|| format!("no service port {port} found for service {name:?}"))?;
-    let slices = directory.endpoint_slices(namespace, name);
+    let slices = service_resolver.endpoint_slices(namespace, name);
     let mut endpoints: Vec<ReadyEndpoint> =
         slices.iter().flat_map(|slice| ready_endpoints(slice, &port_name)).collect();
     let reachable =
@@ -148,14 +149,14 @@ mod tests {
             ],
         }))
         .unwrap();
-        let shown = |port: &str| -> Vec<String> {
+        let describe = |port: &str| -> Vec<String> {
             ready_endpoints(&slice, port)
                 .into_iter()
-                .map(|at| format!("{} {:?}", at.address, at.node))
+                .map(|endpoint| format!("{} {:?}", endpoint.address, endpoint.node))
                 .collect()
         };
-        assert_eq!(shown("http"), ["10.244.0.5:8080 Some(\"n1\")", "10.244.0.7:8080 None"]);
-        assert!(shown("").is_empty());
+        assert_eq!(describe("http"), ["10.244.0.5:8080 Some(\"n1\")", "10.244.0.7:8080 None"]);
+        assert!(describe("").is_empty());
 
         let service =
             Document::from_value(json!({"spec": {"ports": [{"name": "http", "port": 80}]}})).unwrap();
@@ -170,14 +171,21 @@ mod tests {
     fn service_resolves_to_a_ready_endpoint() {
         let service = |kind: &str| json!({"spec": {"type": kind, "ports": [{"port": 443}], "externalName": "a.example.com"}});
         let slice = |endpoints: Value| json!({"ports": [{"name": "", "port": 8443}], "endpoints": endpoints});
-        let at = |ip: &str, node: &str| json!({"addresses": [ip], "nodeName": node});
-        let by_hand = json!([{"addresses": ["10.9.9.9"]}]);
+        let endpoint = |ip: &str, node: &str| json!({"addresses": [ip], "nodeName": node});
+        let manual_endpoints = json!([{"addresses": ["10.9.9.9"]}]);
         for (kind, endpoints, connected, name, port, expected) in [
-            ("ClusterIP", json!([at("10.244.0.5", "n1")]), &["n1"][..], "web", 443, Ok("10.244.0.5:8443 n1")),
+            (
+                "ClusterIP",
+                json!([endpoint("10.244.0.5", "n1")]),
+                &["n1"][..],
+                "web",
+                443,
+                Ok("10.244.0.5:8443 n1"),
+            ),
             // An endpoint on a connected node is preferred.
             (
                 "NodePort",
-                json!([at("10.1.1.1", "n2"), at("10.1.1.2", "n1")]),
+                json!([endpoint("10.1.1.1", "n2"), endpoint("10.1.1.2", "n1")]),
                 &["n1"],
                 "web",
                 443,
@@ -186,16 +194,23 @@ mod tests {
             // An endpoint of the primary family is preferred.
             (
                 "ClusterIP",
-                json!([vec![at("fd00::1", "n1"); 50], vec![at("10.1.1.2", "n1")]].concat()),
+                json!([vec![endpoint("fd00::1", "n1"); 50], vec![endpoint("10.1.1.2", "n1")]].concat()),
                 &["n1"],
                 "web",
                 443,
                 Ok("10.1.1.2:8443 n1"),
             ),
             // If no endpoint's node is connected, the dialer reports the error later.
-            ("ClusterIP", json!([at("10.1.1.1", "n2")]), &["n1"], "web", 443, Ok("10.1.1.1:8443 n2")),
-            ("LoadBalancer", by_hand.clone(), &["n1"], "web", 443, Ok("10.9.9.9:8443 n1")),
-            ("ClusterIP", by_hand, &[], "web", 443, Err("dial tcp 10.9.9.9:8443: no node is connected")),
+            ("ClusterIP", json!([endpoint("10.1.1.1", "n2")]), &["n1"], "web", 443, Ok("10.1.1.1:8443 n2")),
+            ("LoadBalancer", manual_endpoints.clone(), &["n1"], "web", 443, Ok("10.9.9.9:8443 n1")),
+            (
+                "ClusterIP",
+                manual_endpoints,
+                &[],
+                "web",
+                443,
+                Err("dial tcp 10.9.9.9:8443: no node is connected"),
+            ),
             ("ClusterIP", json!([]), &["n1"], "web", 443, Err("no endpoints available for service \"web\"")),
             (
                 "ClusterIP",
@@ -210,11 +225,12 @@ mod tests {
         ] {
             let directory = FakeDirectory(service(kind), vec![slice(endpoints.clone())]);
             let connected: Vec<String> = connected.iter().map(|&node| node.to_owned()).collect();
-            let got = resolve_service(&directory, "ns", name, port, &connected).map(|way| match way {
-                DialTarget::ViaNode(node, at) => format!("{at} {node}"),
-                DialTarget::External(host, port) => format!("{host}:{port}"),
-            });
-            assert_eq!(got, expected.map(str::to_owned).map_err(str::to_owned), "{kind} {endpoints}");
+            let actual =
+                resolve_service(&directory, "ns", name, port, &connected).map(|target| match target {
+                    DialTarget::ViaNode(node, endpoint) => format!("{endpoint} {node}"),
+                    DialTarget::External(host, port) => format!("{host}:{port}"),
+                });
+            assert_eq!(actual, expected.map(str::to_owned).map_err(str::to_owned), "{kind} {endpoints}");
         }
     }
 }

@@ -62,22 +62,22 @@ impl ConnectionPool {
     /// Takes the newest idle connection that the server has not closed.
     pub(crate) fn take(&self, key: &PoolKey) -> Option<RequestSender> {
         let mut state = self.0.lock();
-        let mut found = None;
+        let mut usable = None;
         if let Some(senders) = state.idle.get_mut(key) {
-            let before = senders.len();
+            let initial_len = senders.len();
             while let Some((sender, _)) = senders.pop() {
                 if !sender.is_closed() {
-                    found = Some(sender);
+                    usable = Some(sender);
                     break;
                 }
             }
-            let taken = before - senders.len();
+            let removed = initial_len - senders.len();
             if senders.is_empty() {
                 state.idle.remove(key);
             }
-            state.count -= taken;
+            state.count -= removed;
         }
-        found
+        usable
     }
 
     pub(crate) fn put(self: &Arc<ConnectionPool>, key: PoolKey, sender: RequestSender, tasks: &TaskGroup) {

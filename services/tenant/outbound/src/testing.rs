@@ -121,16 +121,16 @@ impl TlsServer {
     }
 }
 
-/// A fake dialer with one node. It records each requested address and always connects to `to`.
+/// A fake dialer with one node. It records each requested address and always connects to `target`.
 pub struct FakeNodeDialer {
     pub node: &'static str,
-    pub to: SocketAddr,
+    pub target: SocketAddr,
     pub dialed: Mutex<Vec<SocketAddr>>,
 }
 
 impl FakeNodeDialer {
-    pub fn new(node: &'static str, to: SocketAddr) -> Arc<FakeNodeDialer> {
-        Arc::new(FakeNodeDialer { node, to, dialed: Mutex::default() })
+    pub fn new(node: &'static str, target: SocketAddr) -> Arc<FakeNodeDialer> {
+        Arc::new(FakeNodeDialer { node, target, dialed: Mutex::default() })
     }
 }
 
@@ -141,7 +141,7 @@ impl NodeDialer for FakeNodeDialer {
             return Err(io::Error::other(format!("no tunnel to node {node:?}")));
         }
         self.dialed.lock().push(address);
-        Ok(Box::new(TcpStream::connect(self.to).await?))
+        Ok(Box::new(TcpStream::connect(self.target).await?))
     }
     fn connected(&self) -> Vec<String> {
         vec![self.node.to_owned()]
@@ -153,9 +153,9 @@ pub struct FakeServiceDirectory(pub Vec<Value>);
 
 impl ServiceResolver for FakeServiceDirectory {
     fn service(&self, namespace: &str, name: &str) -> Option<Document> {
-        let known = (namespace, name) == ("ns", "web");
+        let is_known = (namespace, name) == ("ns", "web");
         let service = serde_json::json!({"spec": {"type": "ClusterIP", "ports": [{"port": 443}]}});
-        known.then(|| Document::from_value(service)).flatten()
+        is_known.then(|| Document::from_value(service)).flatten()
     }
     fn endpoint_slices(&self, _namespace: &str, _service: &str) -> Vec<Document> {
         self.0.iter().cloned().filter_map(Document::from_value).collect()

@@ -26,42 +26,43 @@ pub(crate) struct TlsConfigCache(Mutex<HashMap<TlsConfigKey, Arc<ClientConfig>>>
 type TlsConfigKey = (Option<Arc<str>>, String);
 
 impl TlsConfigCache {
-    pub(crate) fn get_or_build(&self, to: &Destination) -> Result<Arc<ClientConfig>, OutboundError> {
-        let (ca, kind) = match &to.trust {
-            ServerTrust::System if to.identity.is_none() => return system_config(),
+    pub(crate) fn get_or_build(&self, destination: &Destination) -> Result<Arc<ClientConfig>, OutboundError> {
+        let (ca, kind) = match &destination.trust {
+            ServerTrust::System if destination.identity.is_none() => return system_config(),
             ServerTrust::System => (None, "system"),
             ServerTrust::Ca(pem) => (Some(pem.clone()), "ca"),
             ServerTrust::Insecure => (None, "anyone"),
         };
-        let shown = to.identity.as_ref().map(|issued| issued.cert_pem.as_str()).unwrap_or_default();
-        let key = (ca, format!("{kind} {shown}"));
-        if let Some(found) = self.0.lock().get(&key) {
-            return Ok(found.clone());
+        let client_cert_pem =
+            destination.identity.as_ref().map(|issued| issued.cert_pem.as_str()).unwrap_or_default();
+        let key = (ca, format!("{kind} {client_cert_pem}"));
+        if let Some(cached) = self.0.lock().get(&key) {
+            return Ok(cached.clone());
         }
-        let made = build_config(to)?;
+        let config = build_config(destination)?;
         let mut cache = self.0.lock();
         if cache.len() >= MAX_CACHED_CONFIGS {
             cache.clear();
         }
-        cache.insert(key, made.clone());
-        Ok(made)
+        cache.insert(key, config.clone());
+        Ok(config)
     }
 }
 
-fn build_config(to: &Destination) -> Result<Arc<ClientConfig>, OutboundError> {
+fn build_config(destination: &Destination) -> Result<Arc<ClientConfig>, OutboundError> {
     base_net::tls::install_crypto_provider();
-    let failed = |cause: &dyn std::fmt::Display| OutboundError::Trust(cause.to_string());
-    let verifier: Arc<dyn ServerCertVerifier> = match &to.trust {
+    let trust_error = |cause: &dyn std::fmt::Display| OutboundError::Trust(cause.to_string());
+    let verifier: Arc<dyn ServerCertVerifier> = match &destination.trust {
         ServerTrust::System => Arc::new(RootOrLeafVerifier::new(system_roots()?)?),
         ServerTrust::Ca(pem) => Arc::new(RootOrLeafVerifier::new(parse_ca_bundle(pem)?)?),
         ServerTrust::Insecure => Arc::new(AnyCertificate),
     };
     let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
-    let mut config = match &to.identity {
+    let mut config = match &destination.identity {
         Some(issued) => {
-            let chain = certs_from_pem(&issued.cert_pem).map_err(|cause| failed(&cause))?;
-            let key = key_from_pem(&issued.key_pem).map_err(|cause| failed(&cause))?;
-            builder.with_client_auth_cert(chain, key).map_err(|cause| failed(&cause))?
+            let chain = certs_from_pem(&issued.cert_pem).map_err(|cause| trust_error(&cause))?;
+            let key = key_from_pem(&issued.key_pem).map_err(|cause| trust_error(&cause))?;
+            builder.with_client_auth_cert(chain, key).map_err(|cause| trust_error(&cause))?
         }
         None => builder.with_no_client_auth(),
     };
@@ -73,21 +74,21 @@ fn build_config(to: &Destination) -> Result<Arc<ClientConfig>, OutboundError> {
 /// Returns the configuration that trusts the system's root CAs, which most external webhooks use. All
 /// clusters share it, because it holds about 140 certificates.
 fn system_config() -> Result<Arc<ClientConfig>, OutboundError> {
-    static MADE: LazyLock<Result<Arc<ClientConfig>, String>> = LazyLock::new(|| {
+    static SYSTEM_CONFIG: LazyLock<Result<Arc<ClientConfig>, String>> = LazyLock::new(|| {
         let location = crate::destination::DestinationLocation::Url(http::Uri::default());
-        let to = Destination { location, trust: ServerTrust::System, identity: None };
+        let destination = Destination { location, trust: ServerTrust::System, identity: None };
         // This equals the cached configuration for a destination without a client certificate.
-        build_config(&to).map_err(|cause| cause.to_string())
+        build_config(&destination).map_err(|cause| cause.to_string())
     });
-    MADE.clone().map_err(OutboundError::Trust)
+    SYSTEM_CONFIG.clone().map_err(OutboundError::Trust)
 }
 
 fn system_roots() -> Result<Vec<CertificateDer<'static>>, OutboundError> {
-    let found = rustls_native_certs::load_native_certs();
-    if found.certs.is_empty() {
+    let native = rustls_native_certs::load_native_certs();
+    if native.certs.is_empty() {
         return Err(OutboundError::Trust("this machine has no certificate authorities".to_owned()));
     }
-    Ok(found.certs)
+    Ok(native.certs)
 }
 
 /// Parses a CA bundle, skipping invalid certificates as upstream does.
@@ -134,11 +135,12 @@ impl RootOrLeafVerifier {
         let (_, parsed) =
             x509_parser::parse_x509_certificate(leaf).map_err(|_| CertificateError::BadEncoding)?;
         let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        let (from, to) = (parsed.validity().not_before.timestamp(), parsed.validity().not_after.timestamp());
-        if seconds < from {
+        let (not_before, not_after) =
+            (parsed.validity().not_before.timestamp(), parsed.validity().not_after.timestamp());
+        if seconds < not_before {
             return Err(CertificateError::NotValidYet.into());
         }
-        if seconds > to {
+        if seconds > not_after {
             return Err(CertificateError::Expired.into());
         }
         Ok(())

@@ -33,12 +33,12 @@ fn ca(server: &TlsServer) -> ServerTrust {
     ServerTrust::Ca(server.ca_pem.as_str().into())
 }
 
-fn post(to: &Destination, body: &str) -> Request<Bytes> {
-    Request::post(to.target("")).body(Bytes::copy_from_slice(body.as_bytes())).unwrap()
+fn post(destination: &Destination, body: &str) -> Request<Bytes> {
+    Request::post(destination.target("")).body(Bytes::copy_from_slice(body.as_bytes())).unwrap()
 }
 
-async fn call_result(out: &ClusterOutbound, to: &Destination, limits: CallLimits) -> String {
-    match out.call(to, post(to, "hello"), limits).await {
+async fn call_result(outbound: &ClusterOutbound, destination: &Destination, limits: CallLimits) -> String {
+    match outbound.call(destination, post(destination, "hello"), limits).await {
         Ok(response) => {
             format!("{} {}", response.status().as_u16(), String::from_utf8_lossy(response.body()))
         }
@@ -73,9 +73,9 @@ async fn a_url_is_called_within_its_limits() {
     let other = TlsServer::start(&["127.0.0.1"], handle).await;
     let wrong_name = TlsServer::start(&["else.example.com"], handle).await;
     let address = server.address;
-    let out = outbound_client(&[address.to_string(), wrong_name.address.to_string()]);
+    let outbound = outbound_client(&[address.to_string(), wrong_name.address.to_string()]);
     let short = CallLimits { timeout: Duration::from_millis(300), ..LIMITS };
-    for (to, limits, expected) in [
+    for (destination, limits, expected) in [
         (url(address, "/a", ca(&server)), LIMITS, format!("200 {address} /a hello")),
         (url(address, "/redirect", ca(&server)), LIMITS, "307 ".to_owned()),
         (url(address, "/long", ca(&server)), LIMITS, "the response is longer than 1024 bytes".to_owned()),
@@ -107,7 +107,7 @@ async fn a_url_is_called_within_its_limits() {
             format!("dial tcp {}: address not allowed", other.address),
         ),
     ] {
-        assert_eq!(call_result(&out, &to, limits).await, expected);
+        assert_eq!(call_result(&outbound, &destination, limits).await, expected);
     }
     assert_eq!(other.connections(), 0, "a disallowed address was not dialed");
 }
@@ -115,7 +115,7 @@ async fn a_url_is_called_within_its_limits() {
 #[tokio::test]
 async fn a_certificate_that_is_its_own_root_is_trusted() {
     // Like a certificate from `openssl req -x509`: a CA certificate that is used as a server certificate.
-    let own = |name: &str| {
+    let self_signed = |name: &str| {
         let mut params = rcgen::CertificateParams::new(vec![name.to_owned()]).unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         let key = rcgen::KeyPair::generate().unwrap();
@@ -125,17 +125,17 @@ async fn a_certificate_that_is_its_own_root_is_trusted() {
     for (name, trusted, expected) in
         [("127.0.0.1", true, true), ("127.0.0.1", false, false), ("else.example.com", true, false)]
     {
-        let identity = own(name);
+        let identity = self_signed(name);
         let server = TlsServer::start_with_identity(&identity, &identity.cert_pem, None, handle).await;
-        let pem = if trusted { identity.cert_pem.clone() } else { own(name).cert_pem };
-        let got = call_result(
+        let pem = if trusted { identity.cert_pem.clone() } else { self_signed(name).cert_pem };
+        let actual = call_result(
             &outbound_client(&[server.address.to_string()]),
             &url(server.address, "/", ServerTrust::Ca(pem.into())),
             LIMITS,
         )
         .await;
-        assert_eq!(got.starts_with("200 "), expected, "{name} {trusted}: {got}");
-        assert!(expected || got.starts_with("tls: failed to verify certificate: x509: "), "{got}");
+        assert_eq!(actual.starts_with("200 "), expected, "{name} {trusted}: {actual}");
+        assert!(expected || actual.starts_with("tls: failed to verify certificate: x509: "), "{actual}");
     }
 }
 
@@ -149,11 +149,11 @@ async fn connections_are_reused_and_replaced_when_the_other_side_closes_them() {
         response
     })
     .await;
-    let out = outbound_client(&[server.address.to_string()]);
+    let outbound = outbound_client(&[server.address.to_string()]);
     let (keep, close) =
         (url(server.address, "/keep", ca(&server)), url(server.address, "/close", ca(&server)));
-    for (to, connections) in [(&keep, 1), (&keep, 1), (&close, 1), (&keep, 2), (&keep, 2)] {
-        assert_eq!(call_result(&out, to, LIMITS).await, "200 ok");
+    for (destination, connections) in [(&keep, 1), (&keep, 1), (&close, 1), (&keep, 2), (&keep, 2)] {
+        assert_eq!(call_result(&outbound, destination, LIMITS).await, "200 ok");
         assert_eq!(server.connections(), connections);
     }
     assert_eq!(server.requests(), 5);
@@ -188,7 +188,7 @@ async fn a_service_is_called_through_the_node_that_runs_its_endpoint() {
     ] {
         let node_dialer = FakeNodeDialer::new("n1", server.address);
         let directory = Arc::new(FakeServiceDirectory(vec![slice(ip, 8443, node)]));
-        let out = ClusterOutbound::new(
+        let outbound = ClusterOutbound::new(
             directory,
             Some(node_dialer.clone()),
             egress_dialer.clone(),
@@ -200,8 +200,8 @@ async fn a_service_is_called_through_the_node_that_runs_its_endpoint() {
             port: 443,
             path: "/check".into(),
         };
-        let to = Destination { location, trust: ca(&server), identity: None };
-        assert_eq!(call_result(&out, &to, LIMITS).await, expected, "{ip}");
+        let destination = Destination { location, trust: ca(&server), identity: None };
+        assert_eq!(call_result(&outbound, &destination, LIMITS).await, expected, "{ip}");
         let dialled = node_dialer.dialed.lock().len();
         assert_eq!(dialled, usize::from(expected.starts_with("200")), "{ip}: dialled {dialled}");
     }
@@ -210,12 +210,12 @@ async fn a_service_is_called_through_the_node_that_runs_its_endpoint() {
 #[tokio::test]
 async fn front_proxy_presents_its_client_certificate() {
     let (identity, server_ca) = certificate(&["web.ns.svc"]);
-    let (shown, client_ca) = certificate(&["front-proxy-client"]);
+    let (client_identity, client_ca) = certificate(&["front-proxy-client"]);
     let server =
         TlsServer::start_with_identity(&identity, server_ca.cert_pem(), Some(client_ca.cert_pem()), handle)
             .await;
     let directory = Arc::new(FakeServiceDirectory(vec![slice("10.244.0.5", 8443, Some("n1"))]));
-    let out = ClusterOutbound::new(
+    let outbound = ClusterOutbound::new(
         directory,
         Some(FakeNodeDialer::new("n1", server.address)),
         egress(&[]),
@@ -233,10 +233,11 @@ async fn front_proxy_presents_its_client_certificate() {
         lifetime: base_net::pki::YEAR,
         ..base_net::pki::CertificateProfile::default()
     };
-    let shown = base_net::pki::CertificateAndKey { ..client_ca.issue(&client).unwrap_or(shown) };
-    let to = Destination { location, trust: ca(&server), identity: Some(Arc::new(shown)) };
-    assert_eq!(call_result(&out, &to, LIMITS).await, "200 web.ns.svc:443 / hello");
-    let without = Destination { identity: None, ..to };
-    let got = call_result(&out, &without, LIMITS).await;
-    assert!(!got.starts_with("200"), "{got}");
+    let client_identity =
+        base_net::pki::CertificateAndKey { ..client_ca.issue(&client).unwrap_or(client_identity) };
+    let destination = Destination { location, trust: ca(&server), identity: Some(Arc::new(client_identity)) };
+    assert_eq!(call_result(&outbound, &destination, LIMITS).await, "200 web.ns.svc:443 / hello");
+    let without_identity = Destination { identity: None, ..destination };
+    let actual = call_result(&outbound, &without_identity, LIMITS).await;
+    assert!(!actual.starts_with("200"), "{actual}");
 }

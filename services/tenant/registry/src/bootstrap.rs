@@ -122,11 +122,11 @@ pub fn outdated_defaults(
     defaults: &'static [(Gvr, Document)],
 ) -> Result<Vec<&'static (Gvr, Document)>, BootstrapError> {
     let templates = shared_templates(defaults)?;
-    let of_defaults = templates.iter().skip(templates.len() - defaults.len());
-    let is_there = |template: &ObjectTemplate| {
+    let default_templates = templates.iter().skip(templates.len() - defaults.len());
+    let is_up_to_date = |template: &ObjectTemplate| {
         space.get(&template.key).is_some_and(|entry| entry.value.body == template.body)
     };
-    let changed = defaults.iter().zip(of_defaults).filter(|(_, template)| !is_there(template));
+    let changed = defaults.iter().zip(default_templates).filter(|(_, template)| !is_up_to_date(template));
     Ok(changed.map(|(default, _)| default).collect())
 }
 
@@ -145,8 +145,8 @@ fn shared_templates(extra: &'static [(Gvr, Document)]) -> Result<SharedTemplates
     static SETS: LazyLock<Mutex<HashMap<(usize, usize), SharedTemplates>>> = LazyLock::new(Mutex::default);
     // A static slice is identified by its address and length.
     let cache_key = (extra.as_ptr().addr(), extra.len());
-    if let Some(found) = SETS.lock().get(&cache_key) {
-        return Ok(found.clone());
+    if let Some(cached) = SETS.lock().get(&cache_key) {
+        return Ok(cached.clone());
     }
     let mut templates = Vec::new();
     for (gvr, document) in builtin_objects().iter().chain(extra) {
@@ -185,13 +185,13 @@ fn document(value: Value) -> Document {
 // ---- objects that are identical in every cluster ----
 
 fn builtin_objects() -> Vec<(Gvr, Document)> {
-    let mut all = Vec::new();
+    let mut objects = Vec::new();
     for name in ["default", "kube-node-lease", "kube-public", "kube-system"] {
         let value = json!({"metadata": {"name": name},
             "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}});
-        all.push((Gvr::core("namespaces"), document(value)));
+        objects.push((Gvr::core("namespaces"), document(value)));
     }
-    for (name, value, text) in [
+    for (name, value, description) in [
         (
             "system-cluster-critical",
             2_000_000_000,
@@ -203,27 +203,27 @@ fn builtin_objects() -> Vec<(Gvr, Document)> {
             "Used for system critical pods that must not be moved from their current node.",
         ),
     ] {
-        let value = json!({"metadata": {"name": name}, "value": value, "description": text});
-        all.push((Gvr::new("scheduling.k8s.io", "v1", "priorityclasses"), document(value)));
+        let value = json!({"metadata": {"name": name}, "value": value, "description": description});
+        objects.push((Gvr::new("scheduling.k8s.io", "v1", "priorityclasses"), document(value)));
     }
-    all.extend(priority_levels());
-    all.extend(flow_schemas());
-    all.extend(api_services().iter().cloned());
-    all
+    objects.extend(priority_levels());
+    objects.extend(flow_schemas());
+    objects.extend(api_services().iter().cloned());
+    objects
 }
 
 /// Returns the APIServices of the built-in groups, as listed by `kubectl get apiservices`. The priorities are
 /// upstream's (`pkg/controlplane/apiserver/aggregator.go`, `cmd/kube-apiserver/app/aggregator.go`).
 pub fn api_services() -> &'static [(Gvr, Document)] {
-    static ALL: LazyLock<Vec<(Gvr, Document)>> = LazyLock::new(make_api_services);
-    &ALL
+    static API_SERVICES: LazyLock<Vec<(Gvr, Document)>> = LazyLock::new(make_api_services);
+    &API_SERVICES
 }
 
 fn make_api_services() -> Vec<(Gvr, Document)> {
     let gvr = Gvr::new("apiregistration.k8s.io", "v1", "apiservices");
-    let mut all = Vec::new();
+    let mut services = Vec::new();
     for (group, versions) in kinds().groups() {
-        let minimum = match group {
+        let group_priority = match group {
             "" => 18_000,
             "apps" => 17_800,
             "events.k8s.io" => 17_750,
@@ -255,14 +255,14 @@ fn make_api_services() -> Vec<(Gvr, Document)> {
             let value = json!({
                 "metadata": {"name": format!("{version}.{group}"),
                     "labels": {"kube-aggregator.kubernetes.io/automanaged": "onstart"}},
-                "spec": {"group": group, "version": version, "groupPriorityMinimum": minimum, "versionPriority": version_priority},
+                "spec": {"group": group, "version": version, "groupPriorityMinimum": group_priority, "versionPriority": version_priority},
                 "status": {"conditions": [{"type": "Available", "status": "True", "reason": "Local",
                     "message": "Local APIServices are always available"}]},
             });
-            all.push((gvr.clone(), document(value)));
+            services.push((gvr.clone(), document(value)));
         }
     }
-    all
+    services
 }
 
 const FLOW_CONTROL_GROUP: &str = "flowcontrol.apiserver.k8s.io";
@@ -274,15 +274,16 @@ pub const MANDATORY_FLOWS: [&str; 2] = ["exempt", "catch-all"];
 /// Returns the default PriorityLevelConfigurations and FlowSchemas. Every cluster starts with them, and they
 /// are recreated if deleted.
 pub fn flow_control() -> &'static [(Gvr, Document)] {
-    static ALL: LazyLock<Vec<(Gvr, Document)>> = LazyLock::new(|| {
-        let all = priority_levels().into_iter().chain(flow_schemas());
-        all.filter_map(|(gvr, object)| {
-            let object = with_defaults(kinds().resource(&gvr)?, &object);
-            Some((gvr, object))
-        })
-        .collect()
+    static API_SERVICES: LazyLock<Vec<(Gvr, Document)>> = LazyLock::new(|| {
+        let objects = priority_levels().into_iter().chain(flow_schemas());
+        objects
+            .filter_map(|(gvr, object)| {
+                let object = with_defaults(kinds().resource(&gvr)?, &object);
+                Some((gvr, object))
+            })
+            .collect()
     });
-    &ALL
+    &API_SERVICES
 }
 
 struct PriorityLevelDefault {
@@ -317,18 +318,18 @@ fn priority_levels() -> Vec<(Gvr, Document)> {
     let metadata = |name: &str| json!({"name": name, "annotations": {AUTO_UPDATE: "true"}});
     let exempt = json!({"metadata": metadata("exempt"), "spec": {"type": "Exempt",
         "exempt": {"nominalConcurrencyShares": 0, "lendablePercent": 0}}, "status": {}});
-    let mut all = vec![(gvr.clone(), document(exempt))];
+    let mut levels = vec![(gvr.clone(), document(exempt))];
     for PriorityLevelDefault { name, shares, lendable_percent: lendable, queues } in LEVELS {
         let response = match queues {
             None => json!({"type": "Reject"}),
-            Some((queues, hand)) => json!({"type": "Queue",
-                "queuing": {"queues": queues, "handSize": hand, "queueLengthLimit": 50}}),
+            Some((queues, hand_size)) => json!({"type": "Queue",
+                "queuing": {"queues": queues, "handSize": hand_size, "queueLengthLimit": 50}}),
         };
         let limited = json!({"nominalConcurrencyShares": shares, "lendablePercent": lendable, "limitResponse": response});
         let level = json!({"metadata": metadata(name), "spec": {"type": "Limited", "limited": limited}, "status": {}});
-        all.push((gvr.clone(), document(level)));
+        levels.push((gvr.clone(), document(level)));
     }
-    all
+    levels
 }
 
 /// Returns the required spec of a mandatory flow schema or priority level. These cannot be changed, because
@@ -337,8 +338,8 @@ pub(crate) fn mandatory_spec(resource: &str, name: &str) -> Option<Value> {
     if !matches!(name, "catch-all" | "exempt") {
         return None;
     }
-    let all = if resource == "flowschemas" { flow_schemas() } else { priority_levels() };
-    all.iter().find(|(_, one)| one.name() == name)?.1.spec().cloned()
+    let objects = if resource == "flowschemas" { flow_schemas() } else { priority_levels() };
+    objects.iter().find(|(_, object)| object.name() == name)?.1.spec().cloned()
 }
 
 fn flow_schemas() -> Vec<(Gvr, Document)> {
@@ -356,7 +357,7 @@ fn flow_schemas() -> Vec<(Gvr, Document)> {
         }
         rule
     };
-    let everything = |subjects: Vec<Value>| {
+    let match_all_requests = |subjects: Vec<Value>| {
         json!({"subjects": subjects, "resourceRules": [rule(json!(["*"]), "*", json!(["*"]), true)],
             "nonResourceRules": [{"verbs": ["*"], "nonResourceURLs": ["*"]}]})
     };
@@ -370,41 +371,41 @@ fn flow_schemas() -> Vec<(Gvr, Document)> {
         rule(json!(["*"]), "coordination.k8s.io", json!(["leases"]), false)]});
     let (by_user, by_namespace) = (Some("ByUser"), Some("ByNamespace"));
     let rows: Vec<(&str, &str, i64, Option<&str>, Value)> = vec![
-        ("exempt", "exempt", 1, None, everything(vec![group("system:masters")])),
+        ("exempt", "exempt", 1, None, match_all_requests(vec![group("system:masters")])),
         ("probes", "exempt", 2, None, probes),
         ("system-leader-election", "leader-election", 100, by_user, election),
         ("system-node-high", "node-high", 400, by_user, heartbeats),
-        ("system-nodes", "system", 500, by_user, everything(vec![group("system:nodes")])),
+        ("system-nodes", "system", 500, by_user, match_all_requests(vec![group("system:nodes")])),
         (
             "kube-controller-manager",
             "workload-high",
             800,
             by_namespace,
-            everything(vec![user("system:kube-controller-manager")]),
+            match_all_requests(vec![user("system:kube-controller-manager")]),
         ),
         (
             "kube-scheduler",
             "workload-high",
             800,
             by_namespace,
-            everything(vec![user("system:kube-scheduler")]),
+            match_all_requests(vec![user("system:kube-scheduler")]),
         ),
         (
             "kube-system-service-accounts",
             "workload-high",
             900,
             by_namespace,
-            everything(vec![system_accounts()]),
+            match_all_requests(vec![system_accounts()]),
         ),
         (
             "service-accounts",
             "workload-low",
             9000,
             by_user,
-            everything(vec![group("system:serviceaccounts")]),
+            match_all_requests(vec![group("system:serviceaccounts")]),
         ),
-        ("global-default", "global-default", 9900, by_user, everything(all_users())),
-        ("catch-all", "catch-all", 10_000, by_user, everything(all_users())),
+        ("global-default", "global-default", 9900, by_user, match_all_requests(all_users())),
+        ("catch-all", "catch-all", 10_000, by_user, match_all_requests(all_users())),
     ];
     let schema = |(name, level, precedence, method, rule): (&str, &str, i64, Option<&str>, Value)| {
         let mut schema = json!({"metadata": {"name": name, "annotations": {AUTO_UPDATE: "true"}},
@@ -430,19 +431,19 @@ fn cluster_objects(options: &BootstrapOptions) -> Vec<(Gvr, Document)> {
         document.set("metadata.creationTimestamp", now.as_str());
         document
     };
-    let mut all = Vec::new();
+    let mut objects = Vec::new();
     let ranges = stamped(json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR",
         "metadata": {"name": "kubernetes", "generation": 1,
             "finalizers": ["networking.k8s.io/service-cidr-finalizer"]},
         "spec": {"cidrs": service_cidrs(options.dual_stack)},
         "status": {"conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": now,
             "reason": "", "message": "Kubernetes Service CIDR is ready"}]}}));
-    all.push((Gvr::new("networking.k8s.io", "v1", "servicecidrs"), ranges));
+    objects.push((Gvr::new("networking.k8s.io", "v1", "servicecidrs"), ranges));
     if let Ok(ip) = KUBERNETES_IP.parse::<IpAddr>() {
         let address = ip_address(ip, "default", "kubernetes", options.now);
-        all.push((Gvr::new("networking.k8s.io", "v1", "ipaddresses"), address));
+        objects.push((Gvr::new("networking.k8s.io", "v1", "ipaddresses"), address));
     }
-    all.push((
+    objects.push((
         Gvr::core("services"),
         stamped(json!({"apiVersion": "v1", "kind": "Service",
             "metadata": {"name": "kubernetes", "namespace": "default",
@@ -453,7 +454,7 @@ fn cluster_objects(options: &BootstrapOptions) -> Vec<(Gvr, Document)> {
                 "ports": [{"name": "https", "port": 443, "protocol": "TCP", "targetPort": 6443}]},
             "status": {"loadBalancer": {}}})),
     ));
-    all.push((
+    objects.push((
         Gvr::core("endpoints"),
         stamped(json!({"apiVersion": "v1", "kind": "Endpoints",
             "metadata": {"name": "kubernetes", "namespace": "default",
@@ -461,7 +462,7 @@ fn cluster_objects(options: &BootstrapOptions) -> Vec<(Gvr, Document)> {
             "subsets": [{"addresses": [{"ip": API_ADDRESS}],
                 "ports": [{"name": "https", "port": 6443, "protocol": "TCP"}]}]})),
     ));
-    all.push((
+    objects.push((
         Gvr::new("discovery.k8s.io", "v1", "endpointslices"),
         stamped(json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
             "metadata": {"name": "kubernetes", "namespace": "default", "generation": 1,
@@ -470,7 +471,7 @@ fn cluster_objects(options: &BootstrapOptions) -> Vec<(Gvr, Document)> {
             "endpoints": [{"addresses": [API_ADDRESS], "conditions": {"ready": true}}],
             "ports": [{"name": "https", "port": 6443, "protocol": "TCP"}]})),
     ));
-    all.push((
+    objects.push((
         Gvr::core("configmaps"),
         stamped(json!({"apiVersion": "v1", "kind": "ConfigMap",
             "metadata": {"name": "extension-apiserver-authentication", "namespace": "kube-system"},
@@ -483,7 +484,7 @@ fn cluster_objects(options: &BootstrapOptions) -> Vec<(Gvr, Document)> {
                 "requestheader-uid-headers": "[\"X-Remote-Uid\"]",
                 "requestheader-username-headers": "[\"X-Remote-User\"]"}})),
     ));
-    all
+    objects
 }
 
 /// The endpoint address of the `kubernetes` Service. Nodes route it through their tunnels and never dial it

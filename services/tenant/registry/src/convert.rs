@@ -39,7 +39,7 @@ pub(crate) fn to_served(resource: &ResourceInfo, document: &mut Document) {
     document.set("kind", resource.gvk.kind.to_string());
     match conversion(resource) {
         BuiltinConversion::None => {}
-        BuiltinConversion::Event => rename(document, EVENT_FIELDS, false),
+        BuiltinConversion::Event => rename_fields(document, EVENT_FIELDS, false),
         BuiltinConversion::Autoscaler => autoscaler::to_v1(document),
     }
 }
@@ -53,7 +53,7 @@ pub(crate) fn to_storage(resource: &ResourceInfo, document: &mut Document) {
     document.set("kind", resource.gvk.kind.to_string());
     match conversion(resource) {
         BuiltinConversion::None => {}
-        BuiltinConversion::Event => rename(document, EVENT_FIELDS, true),
+        BuiltinConversion::Event => rename_fields(document, EVENT_FIELDS, true),
         BuiltinConversion::Autoscaler => autoscaler::to_v2(document),
     }
 }
@@ -91,9 +91,9 @@ const EVENT_FIELDS: &[(&str, &str)] = &[
     ("reportingComponent", "reportingController"),
 ];
 
-fn rename(document: &mut Document, fields: &[(&str, &str)], to_storage: bool) {
-    for (core, other) in fields {
-        let (from, to) = if to_storage { (other, core) } else { (core, other) };
+fn rename_fields(document: &mut Document, fields: &[(&str, &str)], to_storage: bool) {
+    for (core_name, events_name) in fields {
+        let (from, to) = if to_storage { (events_name, core_name) } else { (core_name, events_name) };
         if let Some(value) = document.0.remove(*from) {
             document.0.insert((*to).to_owned(), value);
         }

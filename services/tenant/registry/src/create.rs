@@ -34,8 +34,8 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Yields one item per attempt of a write, until the request deadline or, without one, `RETRY_TIMEOUT`.
 pub(crate) fn attempts(ctx: &RequestContext) -> impl Iterator<Item = ()> + use<> {
-    let end = ctx.deadline.unwrap_or_else(|| Instant::now() + RETRY_TIMEOUT);
-    std::iter::repeat_with(Instant::now).take_while(move |now| *now < end).map(drop)
+    let deadline = ctx.deadline.unwrap_or_else(|| Instant::now() + RETRY_TIMEOUT);
+    std::iter::repeat_with(Instant::now).take_while(move |now| *now < deadline).map(drop)
 }
 
 impl Registry {
@@ -118,24 +118,27 @@ impl Registry {
         ctx: &RequestContext,
         resource: &ResourceHandle,
         template: Document,
-        ownership: FieldTracking,
+        tracking: FieldTracking,
     ) -> Result<WrittenObject, Status> {
-        check_revision(&template)?;
-        let generated = template.name().is_empty() && !template.generate_name().is_empty();
+        reject_resource_version(&template)?;
+        let is_name_generated = template.name().is_empty() && !template.generate_name().is_empty();
         let mut names_left = MAX_NAME_ATTEMPTS;
         for () in attempts(ctx) {
-            let (object, mut ops) = self.plan_create(ctx, resource, template.clone(), ownership).await?;
+            let (object, mut ops) = self.plan_create(ctx, resource, template.clone(), tracking).await?;
             let name = object.name().to_owned();
-            let main = key(resource, object.namespace(), &name);
+            let object_key = key(resource, object.namespace(), &name);
             if ctx.dry_run {
-                return match self.group.space().get(&main) {
-                    Some(found) => Err(self.already_exists_status(resource, &name, &found)),
+                return match self.group.space().get(&object_key) {
+                    Some(existing) => Err(self.already_exists_status(resource, &name, &existing)),
                     None => Ok(WrittenObject { object: unstored_object(resource, &object)?, created: true }),
                 };
             }
             let now_ms = self.now().as_millisecond();
             let stored = self.to_storage_version(resource, &object).await?;
-            ops.insert(0, put_within_limit(resource, main.clone(), stored, KeyPrecondition::Absent, now_ms)?);
+            ops.insert(
+                0,
+                put_within_limit(resource, object_key.clone(), stored, KeyPrecondition::Absent, now_ms)?,
+            );
             match self.group.write(self.command(ctx, ops)).await {
                 Ok(applied) => {
                     let entry = applied.into_iter().next().and_then(|first| first.entry);
@@ -146,12 +149,12 @@ impl Registry {
                         created: true,
                     });
                 }
-                Err(WriteError::Rejected(ApplyError::Conflict { op: 0, found: Some(found), .. })) => {
-                    if generated && names_left > 1 {
+                Err(WriteError::Rejected(ApplyError::Conflict { op: 0, found: Some(existing), .. })) => {
+                    if is_name_generated && names_left > 1 {
                         names_left -= 1;
                         continue;
                     }
-                    return Err(self.already_exists_status(resource, &name, &found));
+                    return Err(self.already_exists_status(resource, &name, &existing));
                 }
                 // An allocation or a quota changed concurrently, so retry.
                 Err(WriteError::Rejected(ApplyError::Conflict { .. })) => tokio::task::yield_now().await,
@@ -167,7 +170,7 @@ impl Registry {
         ctx: &RequestContext,
         resource: &ResourceHandle,
         mut object: Document,
-        ownership: FieldTracking,
+        tracking: FieldTracking,
     ) -> Result<(Document, Vec<WriteOp>), Status> {
         let strategy = resource.strategy();
         let now = self.now();
@@ -192,7 +195,7 @@ impl Registry {
             object.set("status", serde_json::Map::new());
         }
         // Track ownership before admission, so that fields added by admission have no manager.
-        if ownership == FieldTracking::Update {
+        if tracking == FieldTracking::Update {
             manage::track_write(self, ctx, resource, "", &mut object, None, now);
         }
 
@@ -215,7 +218,7 @@ impl Registry {
         };
         self.admission.admit(&attributes, Some(&mut object), None).await?;
         metadata::dedup_owner_references(&mut object, DedupStage::AfterAdmission, &ctx.warnings);
-        check_revision(&object)?;
+        reject_resource_version(&object)?;
         if let Some(schema) = resource.custom().and_then(|custom| custom.schema()) {
             // Prune any unknown fields that a plug-in or webhook added.
             schema.prune(&mut object).map_err(Status::bad_request)?;
@@ -251,8 +254,8 @@ impl Registry {
         let mut ops = strategy.allocate(&write_ctx, Some(&mut object), None)?;
 
         let mut errors = meta::validate(&object, resource.namespaced, strategy);
-        let (found, warnings) = run_validation(strategy, &object, None, WriteScope::Object).await;
-        errors.extend(found);
+        let (validation_errors, warnings) = run_validation(strategy, &object, None, WriteScope::Object).await;
+        errors.extend(validation_errors);
         errors.extend(strategy.validate_in_context(&write_ctx, &object, None, WriteScope::Object));
         if !errors.is_empty() {
             return Err(self.invalid_status(resource, &name, &errors));
@@ -292,10 +295,10 @@ impl Registry {
         &self,
         resource: &ResourceHandle,
         name: &str,
-        found: &store_mvcc::StoredEntry,
+        existing: &store_mvcc::StoredEntry,
     ) -> Status {
         let mut status = Status::already_exists(&resource.gvr, name);
-        if object_from_entry(found).is_ok_and(|object| object.header.deleting_since.is_some()) {
+        if object_from_entry(existing).is_ok_and(|object| object.header.deleting_since.is_some()) {
             status.message = format!("object is being deleted: {}", status.message);
         }
         status
@@ -303,7 +306,7 @@ impl Registry {
 }
 
 /// Rejects a new object that has a `resourceVersion`.
-fn check_revision(new: &Document) -> Result<(), Status> {
+fn reject_resource_version(new: &Document) -> Result<(), Status> {
     match parse_revision(new.resource_version()) {
         Ok(Some(1..)) => {
             Err(Status::unclassified("resourceVersion should not be set on objects to be created"))
@@ -321,6 +324,6 @@ pub(crate) fn put(
     expect: KeyPrecondition,
     now_ms: i64,
 ) -> WriteOp {
-    let expires_at_ms = resource.strategy().ttl_ms().map(|lives| now_ms + lives);
+    let expires_at_ms = resource.strategy().ttl_ms().map(|ttl_ms| now_ms + ttl_ms);
     WriteOp::Put { key, value: stored_value(document), expect, expires_at_ms, shared: false }
 }

@@ -69,15 +69,15 @@ impl Registry {
         options: &DeleteOptions,
     ) -> Result<ObjectList, Status> {
         let resource = self.resource(gvr)?;
-        let found = self.list(ctx, gvr, namespace, list).await?;
-        for item in &found.items {
+        let selected = self.list(ctx, gvr, namespace, list).await?;
+        for item in &selected.items {
             let namespace = item.header.namespace.as_deref().unwrap_or_default();
             match self.delete_one(ctx, &resource, namespace, &item.header.name, "", options).await {
                 Err(status) if !status.is_not_found() => return Err(status),
                 _ => {}
             }
         }
-        Ok(found)
+        Ok(selected)
     }
 
     async fn delete_one(
@@ -95,22 +95,22 @@ impl Registry {
         {
             ctx.warnings.add(text);
         }
-        let mut found = self.entry(resource, namespace, name);
-        if found.is_none() {
+        let mut current_entry = self.entry(resource, namespace, name);
+        if current_entry.is_none() {
             self.read_barrier().await?;
-            found = self.entry(resource, namespace, name);
+            current_entry = self.entry(resource, namespace, name);
         }
-        for (round, ()) in attempts(ctx).enumerate() {
-            let entry = found.take().ok_or_else(|| Status::not_found(&resource.gvr, name))?;
+        for (attempt, ()) in attempts(ctx).enumerate() {
+            let entry = current_entry.take().ok_or_else(|| Status::not_found(&resource.gvr, name))?;
             let old = self.load_for_write(resource, &entry).await?;
-            let checked = check_preconditions(resource, &old, options);
+            let preconditions = check_preconditions(resource, &old, options);
             let writes =
-                checked.is_ok() && old.get_str("metadata.deletionTimestamp").is_none() && !ctx.dry_run;
-            if !writes && round == 0 && self.is_outdated(ctx, &entry).await? {
-                found = self.entry(resource, namespace, name);
+                preconditions.is_ok() && old.get_str("metadata.deletionTimestamp").is_none() && !ctx.dry_run;
+            if !writes && attempt == 0 && self.is_outdated(ctx, &entry).await? {
+                current_entry = self.entry(resource, namespace, name);
                 continue;
             }
-            checked?;
+            preconditions?;
             let attributes = AdmissionAttributes {
                 operation: AdmissionOperation::Delete,
                 gvr: &resource.gvr,
@@ -136,10 +136,10 @@ impl Registry {
             }
 
             let now = self.now();
-            let step = plan_delete(strategy, &old, options, now);
+            let action = plan_delete(strategy, &old, options, now);
             let key = key(resource, namespace, name);
             let expect = KeyPrecondition::At(entry.modified);
-            let op = match &step {
+            let op = match &action {
                 DeleteAction::Unchanged => {
                     return Ok(DeleteOutcome::Pending(self.served_object(resource, &entry).await?));
                 }
@@ -161,7 +161,7 @@ impl Registry {
                 }
             };
             if ctx.dry_run {
-                return match step {
+                return match action {
                     DeleteAction::Mark(marked) => {
                         Ok(DeleteOutcome::Pending(unstored_object(resource, &marked)?))
                     }
@@ -189,10 +189,12 @@ impl Registry {
                         ))),
                     };
                 }
-                Err(WriteError::Rejected(ApplyError::Conflict { op: 0, found: now, .. })) => found = now,
+                Err(WriteError::Rejected(ApplyError::Conflict { op: 0, found: now, .. })) => {
+                    current_entry = now
+                }
                 Err(WriteError::Rejected(ApplyError::Conflict { .. })) => {
                     tokio::task::yield_now().await;
-                    found = self.entry(resource, namespace, name);
+                    current_entry = self.entry(resource, namespace, name);
                 }
                 Err(other) => return Err(write_status(&other)),
             }
@@ -240,43 +242,43 @@ fn plan_delete(
     if let Some(grace) = strategy.grace_period_seconds(old, options.grace_period_seconds) {
         if old.is_deleting() {
             // The object is already being deleted. Only a shorter grace period has an effect.
-            if let Some(running) = old.get_i64("metadata.deletionGracePeriodSeconds") {
+            if let Some(current_grace) = old.get_i64("metadata.deletionGracePeriodSeconds") {
                 match options.grace_period_seconds {
-                    Some(requested) if requested.max(0) < running => {
+                    Some(requested) if requested.max(0) < current_grace => {
                         let requested = requested.max(0);
-                        let end = metadata::deletion_time(old).unwrap_or(now);
-                        let end =
-                            end.saturating_add(SignedDuration::from_secs(requested - running)).unwrap_or(now);
-                        metadata::mark_deleting(&mut new, end, requested);
+                        let deletion_time = metadata::deletion_time(old).unwrap_or(now);
+                        let deletion_time = deletion_time
+                            .saturating_add(SignedDuration::from_secs(requested - current_grace))
+                            .unwrap_or(now);
+                        metadata::mark_deleting(&mut new, deletion_time, requested);
                         graceful = true;
                     }
                     _ => return DeleteAction::Unchanged,
                 }
             }
         } else {
-            let end = now.saturating_add(SignedDuration::from_secs(grace)).unwrap_or(now);
-            metadata::mark_deleting(&mut new, end, grace);
+            let deletion_time = now.saturating_add(SignedDuration::from_secs(grace)).unwrap_or(now);
+            metadata::mark_deleting(&mut new, deletion_time, grace);
             graceful = true;
         }
     }
     let mut finalizers = finalizers_for_propagation(strategy, &new, options);
-    if let Some(last) = strategy
-        .deletion_finalizer()
-        .filter(|last| !old.is_deleting() && !finalizers.iter().any(|one| one == last))
-    {
-        finalizers.push(last.to_owned());
+    if let Some(kind_finalizer) = strategy.deletion_finalizer().filter(|kind_finalizer| {
+        !old.is_deleting() && !finalizers.iter().any(|finalizer| finalizer == kind_finalizer)
+    }) {
+        finalizers.push(kind_finalizer.to_owned());
     }
     if finalizers.is_empty() {
         new.metadata_mut().remove("finalizers");
     } else {
         new.set("metadata.finalizers", Value::from(finalizers.clone()));
     }
-    let held = !finalizers.is_empty() || !strategy.can_remove(&new);
-    if held && !graceful && !new.is_deleting() {
+    let is_blocked = !finalizers.is_empty() || !strategy.can_remove(&new);
+    if is_blocked && !graceful && !new.is_deleting() {
         metadata::mark_deleting(&mut new, now, 0);
     }
     let waits_for_grace = graceful && new.get_i64("metadata.deletionGracePeriodSeconds").unwrap_or(0) > 0;
-    if !held && !waits_for_grace {
+    if !is_blocked && !waits_for_grace {
         return DeleteAction::Remove;
     }
     strategy.mark_for_deletion(&mut new, now);
@@ -289,7 +291,7 @@ fn finalizers_for_propagation(
     object: &Document,
     options: &DeleteOptions,
 ) -> Vec<String> {
-    let present: Vec<&str> = object.finalizers();
+    let existing: Vec<&str> = object.finalizers();
     let policy = strategy.garbage_policy();
     let (orphan, foreground) = match (policy, options.propagation) {
         (GarbageCollectionPolicy::Unsupported, _) => (false, false),
@@ -297,12 +299,12 @@ fn finalizers_for_propagation(
         (_, Some(PropagationPolicy::Foreground)) => (false, true),
         (_, Some(PropagationPolicy::Background)) => (false, false),
         (policy, None) => {
-            let orphan = present.contains(&ORPHAN);
-            let foreground = present.contains(&FOREGROUND);
+            let orphan = existing.contains(&ORPHAN);
+            let foreground = existing.contains(&FOREGROUND);
             (orphan || (!foreground && policy == GarbageCollectionPolicy::Orphan), foreground)
         }
     };
-    let mut finalizers: Vec<String> = present
+    let mut finalizers: Vec<String> = existing
         .into_iter()
         .filter(|name| *name != ORPHAN && *name != FOREGROUND)
         .map(str::to_owned)

@@ -29,13 +29,13 @@ pub(crate) fn put_within_limit(
     now_ms: i64,
 ) -> Result<WriteOp, Status> {
     let op = put(resource, key.clone(), &stored, expect, now_ms);
-    if fits(resource, &stored, &op) {
+    if is_within_limit(resource, &stored, &op) {
         return Ok(op);
     }
-    let mut bare = stored.into_owned();
-    bare.remove("metadata.managedFields");
-    let op = put(resource, key, &bare, expect, now_ms);
-    if fits(resource, &bare, &op) {
+    let mut without_managed_fields = stored.into_owned();
+    without_managed_fields.remove("metadata.managedFields");
+    let op = put(resource, key, &without_managed_fields, expect, now_ms);
+    if is_within_limit(resource, &without_managed_fields, &op) {
         return Ok(op);
     }
     let mut refusal = Status::failure(500, StatusReason::Unknown, "etcdserver: request is too large");
@@ -43,7 +43,7 @@ pub(crate) fn put_within_limit(
     Err(refusal)
 }
 
-fn fits(resource: &ResourceHandle, document: &Document, op: &WriteOp) -> bool {
+fn is_within_limit(resource: &ResourceHandle, document: &Document, op: &WriteOp) -> bool {
     let WriteOp::Put { value, .. } = op else { return true };
     if value.body.len() <= OBJECT_LIMIT_BYTES {
         return true;

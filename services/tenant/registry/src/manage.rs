@@ -11,7 +11,7 @@ use jiff::Timestamp;
 
 use crate::context::RequestContext;
 use crate::convert;
-use crate::metadata::manager;
+use crate::metadata::field_manager;
 use crate::registry::Registry;
 use crate::resource::ResourceHandle;
 use crate::strategy::Strategy;
@@ -62,8 +62,8 @@ impl VersionConverter for ResourceVersions<'_> {
     fn convert(&self, object: &Document, api_version: &str) -> Option<ConvertedObject> {
         let find = |api_version: &str| {
             let (group, version) = api_version.rsplit_once('/').unwrap_or(("", api_version));
-            let found = self.registry.find(group, version, &self.resource.gvr.resource);
-            found.filter(|found| found.collection == self.resource.collection)
+            let handle = self.registry.find(group, version, &self.resource.gvr.resource);
+            handle.filter(|handle| handle.collection == self.resource.collection)
         };
         let (from, to) = (find(object.api_version())?, find(api_version)?);
         let mut object = object.clone();
@@ -100,7 +100,7 @@ pub(crate) fn track_unstored(
     body: &mut Document,
     now: Timestamp,
 ) {
-    let (manager, versions) = (manager(ctx), &NoOtherVersions);
+    let (manager, versions) = (field_manager(ctx), &NoOtherVersions);
     let tracking = FieldManagerContext {
         message,
         schema: None,
@@ -127,7 +127,7 @@ pub(crate) fn with_tracking<T>(
         message: resource.message,
         schema: resource.custom().and_then(|custom| custom.schema()).map(|schema| schema.structural()),
         api_version: &resource.gvk.api_version(),
-        manager: manager(ctx),
+        manager: field_manager(ctx),
         subresource,
         now,
         ignored: reset_fields(resource, resource.strategy(), subresource),
@@ -155,9 +155,9 @@ pub(crate) fn track_write(
             convert::to_served(resource, &mut document);
             document
         };
-        let mut shown = served(new);
-        track_update(tracking, old.map(served).as_ref(), &mut shown);
-        match shown.remove("metadata.managedFields") {
+        let mut served_new = served(new);
+        track_update(tracking, old.map(served).as_ref(), &mut served_new);
+        match served_new.remove("metadata.managedFields") {
             Some(managed) => new.set("metadata.managedFields", managed),
             None => drop(new.remove("metadata.managedFields")),
         }

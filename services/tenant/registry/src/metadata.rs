@@ -26,16 +26,16 @@ const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 /// Checks that `apiVersion` and `kind` match the request or are missing, and sets them.
 pub(crate) fn check_type(gvk: &Gvk, document: &mut Document) -> Result<(), Status> {
     let (version, kind) = (gvk.api_version(), &*gvk.kind);
-    let given = document.api_version();
-    if !given.is_empty() && given != version {
+    let actual = document.api_version();
+    if !actual.is_empty() && actual != version {
         return Err(Status::bad_request(format!(
-            "the API version in the data ({given}) does not match the expected API version ({version})"
+            "the API version in the data ({actual}) does not match the expected API version ({version})"
         )));
     }
-    let given = document.kind();
-    if !given.is_empty() && given != kind {
+    let actual = document.kind();
+    if !actual.is_empty() && actual != kind {
         return Err(Status::bad_request(format!(
-            "the object provided is unrecognized (must be of type {kind}): the kind in the data ({given}) does not match the expected kind ({kind})"
+            "the object provided is unrecognized (must be of type {kind}): the kind in the data ({actual}) does not match the expected kind ({kind})"
         )));
     }
     document.set("apiVersion", version);
@@ -48,13 +48,15 @@ pub(crate) fn check_type(gvk: &Gvk, document: &mut Document) -> Result<(), Statu
 
 /// Checks that a patch did not change a custom object's type. A mismatch is reported as a field error.
 pub(crate) fn check_custom_type(gvk: &Gvk, document: &Document) -> Result<(), Status> {
-    let given = [
+    let actual = [
         ("kind", document.kind(), gvk.kind.to_string()),
         ("apiVersion", document.api_version(), gvk.api_version()),
     ];
-    let wrong = given.iter().filter(|(_, given, expected)| given != expected);
-    let errors: Vec<FieldError> = wrong
-        .map(|(field, given, expected)| FieldPath::new(field).invalid(*given, format!("must be {expected}")))
+    let mismatches = actual.iter().filter(|(_, actual, expected)| actual != expected);
+    let errors: Vec<FieldError> = mismatches
+        .map(|(field, actual, expected)| {
+            FieldPath::new(field).invalid(*actual, format!("must be {expected}"))
+        })
         .collect();
     match errors.is_empty() {
         true => Ok(()),
@@ -78,7 +80,7 @@ pub(crate) fn check_namespace(
     }
     match document.namespace() {
         "" => document.set("metadata.namespace", expected),
-        given if given != expected => {
+        actual if actual != expected => {
             return Err(Status::bad_request(
                 "the namespace of the provided object does not match the namespace sent on the request",
             ));
@@ -94,8 +96,8 @@ pub(crate) fn check_name(name: &str, document: &Document) -> Result<(), Status> 
         "" => Err(Status::bad_request(format!(
             "the name of the object ({name} based on URL) was undeterminable: name must be provided"
         ))),
-        given if given != name => Err(Status::bad_request(format!(
-            "the name of the object ({given}) does not match the name on the URL ({name})"
+        actual if actual != name => Err(Status::bad_request(format!(
+            "the name of the object ({actual}) does not match the name on the URL ({name})"
         ))),
         _ => Ok(()),
     }
@@ -116,24 +118,24 @@ pub(crate) fn dedup_owner_references(document: &mut Document, stage: DedupStage,
         return;
     }
     let mut seen: HashSet<String> = HashSet::new();
-    let mut twice = Vec::new();
+    let mut duplicate_uids = Vec::new();
     owners.retain(|owner| {
         let is_new = seen.insert(owner.to_string());
         if !is_new {
-            twice.push(owner["uid"].as_str().unwrap_or_default().to_owned());
+            duplicate_uids.push(owner["uid"].as_str().unwrap_or_default().to_owned());
         }
         is_new
     });
-    if twice.is_empty() {
+    if duplicate_uids.is_empty() {
         return;
     }
-    let when = match stage {
+    let stage_suffix = match stage {
         DedupStage::BeforeAdmission => "",
         DedupStage::AfterAdmission => " after mutating admission happens",
     };
     warnings.add(format!(
-        ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner references in 1.20+, and may reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",
-        twice.join(", ")
+        ".metadata.ownerReferences contains duplicate entries{stage_suffix}; API server dedups owner references in 1.20+, and may reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",
+        duplicate_uids.join(", ")
     ));
 }
 
@@ -157,12 +159,12 @@ pub(crate) fn ensure_namespace_unchanged(namespace: &str, document: &mut Documen
 
 pub(crate) fn generate_name(prefix: &str) -> String {
     let mut rng = rand::rng();
-    let mut cut = prefix.len().min(MAX_GENERATED_NAME_LEN - SUFFIX_LEN);
-    while !prefix.is_char_boundary(cut) {
-        cut -= 1;
+    let mut prefix_len = prefix.len().min(MAX_GENERATED_NAME_LEN - SUFFIX_LEN);
+    while !prefix.is_char_boundary(prefix_len) {
+        prefix_len -= 1;
     }
     let suffix = (0..SUFFIX_LEN).map(|_| ALPHABET[rng.random_range(0..ALPHABET.len())] as char);
-    prefix[..cut].chars().chain(suffix).collect()
+    prefix[..prefix_len].chars().chain(suffix).collect()
 }
 
 /// Removes the server-managed fields that a client sent on a new object.
@@ -187,7 +189,7 @@ pub(crate) fn fill_system_fields(document: &mut Document, now: Timestamp, genera
 
 /// Copies the server-managed fields from `old`, overriding any values that the client sent.
 pub(crate) fn copy_system_fields(new: &mut Document, old: &Document) {
-    let before = old.metadata();
+    let old_metadata = old.metadata();
     let metadata = new.metadata_mut();
     for name in [
         "name",
@@ -200,7 +202,7 @@ pub(crate) fn copy_system_fields(new: &mut Document, old: &Document) {
         "resourceVersion",
         "generation",
     ] {
-        match before.and_then(|before| before.get(name)) {
+        match old_metadata.and_then(|old_metadata| old_metadata.get(name)) {
             Some(value) if metadata.get(name) == Some(value) => {}
             Some(value) => {
                 // A client may remove `generateName`. Setting or changing it is silently ignored.
@@ -227,11 +229,11 @@ pub(crate) fn omitted_fields(new: &Document) -> Vec<&'static str> {
 
 /// Restores the `omitted` fields from `old`, unless admission has set them.
 pub(crate) fn restore_omitted_fields(new: &mut Document, old: &Document, omitted: &[&str]) {
-    let before = old.metadata().cloned().unwrap_or_default();
+    let old_metadata = old.metadata().cloned().unwrap_or_default();
     let metadata = new.metadata_mut();
     for name in omitted {
         if !metadata.contains_key(*name)
-            && let Some(value) = before.get(*name)
+            && let Some(value) = old_metadata.get(*name)
         {
             metadata.insert((*name).to_owned(), value.clone());
         }
@@ -275,11 +277,11 @@ fn content<'a>(
 }
 
 /// Marks an object for deletion. The first mark increments the generation, if the kind has one.
-pub(crate) fn mark_deleting(document: &mut Document, at: Timestamp, grace_seconds: i64) {
+pub(crate) fn mark_deleting(document: &mut Document, deletion_timestamp: Timestamp, grace_seconds: i64) {
     if !document.is_deleting() && document.generation() > 0 {
         document.set_generation(document.generation() + 1);
     }
-    document.set("metadata.deletionTimestamp", rfc3339(at));
+    document.set("metadata.deletionTimestamp", rfc3339(deletion_timestamp));
     document.set("metadata.deletionGracePeriodSeconds", grace_seconds);
 }
 
@@ -291,18 +293,18 @@ pub(crate) fn deletion_time(document: &Document) -> Option<Timestamp> {
 /// Returns 409 if the body has a different UID than the stored object.
 pub(crate) fn check_uid(
     resource: &ResourceInfo,
-    given: &str,
+    requested_uid: &str,
     old: &Document,
     key: &str,
 ) -> Result<(), Status> {
-    if given.is_empty() || given == old.uid() {
+    if requested_uid.is_empty() || requested_uid == old.uid() {
         return Ok(());
     }
     Err(Status::conflict(
         &resource.gvr,
         old.name(),
         &format!(
-            "StorageError: invalid object, Code: 4, Key: {key}, ResourceVersion: 0, AdditionalErrorMsg: Precondition failed: UID in precondition: {given}, UID in object meta: {}",
+            "StorageError: invalid object, Code: 4, Key: {key}, ResourceVersion: 0, AdditionalErrorMsg: Precondition failed: UID in precondition: {requested_uid}, UID in object meta: {}",
             old.uid()
         ),
     ))
@@ -312,8 +314,8 @@ pub(crate) fn check_uid(
 pub(crate) fn same_content(new: &Document, old: &Document) -> bool {
     let skip = |name: &str| name == "managedFields";
     let (Some(new_meta), Some(old_meta)) = (new.metadata(), old.metadata()) else { return false };
-    let body = |document: &Document| document.0.iter().filter(|(name, _)| *name != "metadata").count();
-    body(new) == body(old)
+    let field_count = |document: &Document| document.0.iter().filter(|(name, _)| *name != "metadata").count();
+    field_count(new) == field_count(old)
         && new
             .0
             .iter()
@@ -323,6 +325,6 @@ pub(crate) fn same_content(new: &Document, old: &Document) -> bool {
 }
 
 /// Returns the field manager of a request.
-pub(crate) fn manager(ctx: &RequestContext) -> &str {
+pub(crate) fn field_manager(ctx: &RequestContext) -> &str {
     if ctx.field_manager.is_empty() { "unknown" } else { &ctx.field_manager }
 }

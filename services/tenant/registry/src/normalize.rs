@@ -23,7 +23,7 @@ const MAX_ITEMS: usize = 50_000;
 /// times, and for too many list items.
 pub(crate) fn normalize(message: MessageId, gvk: &Gvk, document: &mut Document) -> Result<(), Status> {
     let mut items_left = MAX_ITEMS;
-    walk(message, &mut document.0, &mut items_left).map_err(|detail| {
+    normalize_message(message, &mut document.0, &mut items_left).map_err(|detail| {
         Status::bad_request(format!(
             "{} in version {:?} cannot be handled as a {}: {detail}",
             gvk.kind, gvk.version, gvk.kind
@@ -32,17 +32,21 @@ pub(crate) fn normalize(message: MessageId, gvk: &Gvk, document: &mut Document) 
 }
 
 /// Normalizes one message. `items_left` is the remaining budget of list items.
-fn walk(message: MessageId, object: &mut Map<String, Value>, items_left: &mut usize) -> Result<(), String> {
+fn normalize_message(
+    message: MessageId,
+    object: &mut Map<String, Value>,
+    items_left: &mut usize,
+) -> Result<(), String> {
     let message = kinds().message(message);
-    let mut drop = Vec::new();
+    let mut removed = Vec::new();
     for (name, value) in object.iter_mut() {
         let Some(field) = message.field(name) else { continue };
         match (field.cardinality, &mut *value) {
-            (_, Value::Null) => drop.push(name.clone()),
+            (_, Value::Null) => removed.push(name.clone()),
             (Cardinality::One, value) => {
                 normalize_value(field, value, items_left)?;
                 if field.is_unset_value(value) {
-                    drop.push(name.clone());
+                    removed.push(name.clone());
                 }
             }
             (Cardinality::List, Value::Array(items)) => {
@@ -54,7 +58,7 @@ fn walk(message: MessageId, object: &mut Map<String, Value>, items_left: &mut us
                     normalize_value(field, item, items_left)?;
                 }
                 if items.is_empty() && !field.required {
-                    drop.push(name.clone());
+                    removed.push(name.clone());
                 }
             }
             (Cardinality::Map, Value::Object(items)) => {
@@ -66,7 +70,7 @@ fn walk(message: MessageId, object: &mut Map<String, Value>, items_left: &mut us
                     }
                 }
                 if items.is_empty() && !field.required {
-                    drop.push(name.clone());
+                    removed.push(name.clone());
                 }
             }
             // The type differs from the field table. Either the decoder has rejected it or the kind is
@@ -74,7 +78,7 @@ fn walk(message: MessageId, object: &mut Map<String, Value>, items_left: &mut us
             (Cardinality::List | Cardinality::Map, _) => {}
         }
     }
-    for name in drop {
+    for name in removed {
         object.remove(&name);
     }
     Ok(())
@@ -82,10 +86,10 @@ fn walk(message: MessageId, object: &mut Map<String, Value>, items_left: &mut us
 
 fn normalize_value(field: &FieldInfo, value: &mut Value, items_left: &mut usize) -> Result<(), String> {
     match (field.kind, &mut *value) {
-        (FieldKind::Message(id), Value::Object(inner)) => walk(id, inner, items_left)?,
+        (FieldKind::Message(id), Value::Object(inner)) => normalize_message(id, inner, items_left)?,
         (FieldKind::Quantity, Value::Null) => *value = Value::from("0"),
-        (FieldKind::Quantity, given) => {
-            *value = Quantity::from_json(given).map_err(|cause| cause.to_string())?.to_string().into();
+        (FieldKind::Quantity, raw) => {
+            *value = Quantity::from_json(raw).map_err(|cause| cause.to_string())?.to_string().into();
         }
         (FieldKind::Bytes, Value::String(text)) => {
             if let Err(cause) = STANDARD.decode(text.as_str()) {
@@ -95,8 +99,10 @@ fn normalize_value(field: &FieldInfo, value: &mut Value, items_left: &mut usize)
                 ));
             }
         }
-        (FieldKind::Time, Value::String(text)) => *value = base_clock::rfc3339(time(text)?).into(),
-        (FieldKind::MicroTime, Value::String(text)) => *value = base_clock::rfc3339_micro(time(text)?).into(),
+        (FieldKind::Time, Value::String(text)) => *value = base_clock::rfc3339(parse_time(text)?).into(),
+        (FieldKind::MicroTime, Value::String(text)) => {
+            *value = base_clock::rfc3339_micro(parse_time(text)?).into()
+        }
         _ => {}
     }
     Ok(())
@@ -105,13 +111,13 @@ fn normalize_value(field: &FieldInfo, value: &mut Value, items_left: &mut usize)
 /// Returns the offset at which Go's decoder would report the error.
 fn error_offset(cause: &DecodeError, length: usize) -> usize {
     match cause {
-        DecodeError::InvalidByte(at, _) | DecodeError::InvalidLastSymbol(at, _) => *at,
+        DecodeError::InvalidByte(offset, _) | DecodeError::InvalidLastSymbol(offset, _) => *offset,
         // The last group of four characters is incomplete.
         DecodeError::InvalidLength(_) | DecodeError::InvalidPadding => length - length % 4,
     }
 }
 
-fn time(text: &str) -> Result<Timestamp, String> {
+fn parse_time(text: &str) -> Result<Timestamp, String> {
     text.parse().map_err(|_| {
         format!("parsing time {text:?} as \"2006-01-02T15:04:05Z07:00\": cannot parse {text:?} as \"2006\"")
     })

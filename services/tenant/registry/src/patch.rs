@@ -63,17 +63,17 @@ impl Registry {
         patch: &PatchRequest,
     ) -> Result<WrittenObject, Status> {
         let resource = &self.resource(gvr)?;
-        let applying = matches!(patch, PatchRequest::Apply { .. });
+        let is_apply = matches!(patch, PatchRequest::Apply { .. });
         let target = UpdateTarget {
             resource,
             namespace: namespace.unwrap_or_default(),
             name,
             part: UpdatePart::Object,
-            ownership: if applying { FieldTracking::Skip } else { FieldTracking::Update },
+            tracking: if is_apply { FieldTracking::Skip } else { FieldTracking::Update },
             // A patch describes only its own changes, so it needs no `resourceVersion`.
             unconditional: true,
         };
-        let missing = Status::not_found(&resource.gvr, name).message;
+        let not_found_message = Status::not_found(&resource.gvr, name).message;
         for () in attempts(ctx) {
             if let PatchRequest::Apply { document, .. } = patch
                 && self.entry(resource, target.namespace, name).is_none()
@@ -83,10 +83,10 @@ impl Registry {
                     other => return other,
                 }
             }
-            let mut make = |old: &Document| self.patch_object(ctx, resource, old, patch, "");
-            match self.guaranteed_update(ctx, &target, &mut make).await {
+            let mut apply_patch = |old: &Document| self.patch_object(ctx, resource, old, patch, "");
+            match self.guaranteed_update(ctx, &target, &mut apply_patch).await {
                 // The object was deleted after the lookup. Retry, so that the apply creates it.
-                Err(status) if applying && status.message == missing => {}
+                Err(status) if is_apply && status.message == not_found_message => {}
                 patched => return Ok(WrittenObject { object: patched?, created: false }),
             }
         }
@@ -165,47 +165,47 @@ impl Registry {
     pub(crate) fn patch_document(
         &self,
         ctx: &RequestContext,
-        shape: &PatchSchema<'_>,
+        patch_schema: &PatchSchema<'_>,
         current: Document,
         patch: &PatchRequest,
     ) -> Result<Document, Status> {
-        let PatchSchema { message, schema } = *shape;
-        let before = current.into_value();
+        let PatchSchema { message, schema } = *patch_schema;
+        let original = current.into_value();
         let merged = || match patch {
             PatchRequest::Json(operations) => {
-                api_patch::json_patch(&before, operations).map_err(|cause| patch_status(&cause))
+                api_patch::json_patch(&original, operations).map_err(|cause| patch_status(&cause))
             }
-            PatchRequest::Merge(changes) => Ok(api_patch::merge_patch(&before, changes)),
+            PatchRequest::Merge(changes) => Ok(api_patch::merge_patch(&original, changes)),
             PatchRequest::Strategic(changes) => {
-                api_patch::strategic_merge(message, &before, changes).map_err(|cause| patch_status(&cause))
+                api_patch::strategic_merge(message, &original, changes).map_err(|cause| patch_status(&cause))
             }
             PatchRequest::Apply { .. } => Err(Status::internal(
                 "server-side apply requires field tracking and cannot be handled as a plain patch",
             )),
         };
-        let after = merged()?;
+        let patched = merged()?;
         // As upstream, the result of a strategic merge patch is converted and other results are decoded. An
         // error quotes the patch in the first case, and otherwise the result, which is computed again for
         // that.
         let invalid = |detail: String| {
-            let shown = match patch {
+            let bad_value = match patch {
                 PatchRequest::Strategic(changes) => go::format_value(changes),
-                _ => merged().map(|after| after.to_string()).unwrap_or_default(),
+                _ => merged().map(|patched| patched.to_string()).unwrap_or_default(),
             };
-            Status::invalid("", "", "", &[FieldPath::new("patch").invalid(shown, detail)])
+            Status::invalid("", "", "", &[FieldPath::new("patch").invalid(bad_value, detail)])
         };
-        let mut after = Document::from_value(after)
+        let mut patched = Document::from_value(patched)
             .ok_or_else(|| Status::bad_request("the patched object is not a JSON object"))?;
         let checked = match patch {
-            PatchRequest::Strategic(_) => api_patch::canonicalize_unstructured(message, &mut after),
-            _ => api_patch::canonicalize(message, &mut after),
+            PatchRequest::Strategic(_) => api_patch::canonicalize_unstructured(message, &mut patched),
+            _ => api_patch::canonicalize(message, &mut patched),
         };
         let mut problems = checked.map_err(|cause| invalid(cause.to_string()))?;
         if let Some(schema) = schema {
-            problems.extend(schema.prune(&mut after).map_err(Status::bad_request)?);
+            problems.extend(schema.prune(&mut patched).map_err(Status::bad_request)?);
         }
         self.report_field_problems(ctx, problems, invalid)?;
-        Ok(after)
+        Ok(patched)
     }
 
     /// Merges the apply configuration `config` into `live` and returns the result in canonical form.
@@ -240,7 +240,7 @@ impl Registry {
         &self,
         ctx: &RequestContext,
         problems: Vec<String>,
-        refuse: impl FnOnce(String) -> Status,
+        to_error: impl FnOnce(String) -> Status,
     ) -> Result<(), Status> {
         if problems.is_empty() {
             return Ok(());
@@ -248,7 +248,7 @@ impl Registry {
         match ctx.field_validation {
             FieldValidation::Ignore => {}
             FieldValidation::Warn => problems.into_iter().for_each(|text| ctx.warnings.add(text)),
-            FieldValidation::Strict => return Err(refuse(api_patch::strict_error(&problems))),
+            FieldValidation::Strict => return Err(to_error(api_patch::strict_error(&problems))),
         }
         Ok(())
     }

@@ -50,7 +50,7 @@ impl Registry {
         match requested {
             None => drop(self.read_barrier().await?),
             Some(0) => {}
-            Some(at_least) => self.wait_for_revision(at_least).await?,
+            Some(min_revision) => self.wait_for_revision(min_revision).await?,
         }
         let entry = self
             .entry(&resource, namespace.unwrap_or_default(), name)
@@ -86,8 +86,8 @@ impl Registry {
         namespace: Option<&str>,
         options: &ListOptions,
     ) -> Result<ObjectList, Status> {
-        let (mut list, rest) = self.scan(ctx, gvr, namespace, options).await?;
-        rest.append_to(&mut list)?;
+        let (mut list, remaining) = self.scan(ctx, gvr, namespace, options).await?;
+        remaining.append_to(&mut list)?;
         Ok(list)
     }
 
@@ -128,22 +128,23 @@ impl Registry {
         };
         // Upstream's watch cache does not paginate, so clients that request "0" expect the whole list.
         let limit = if requested == Some(0) { 0 } else { options.limit };
-        let by_webhook = resource.custom().filter(|custom| custom.may_need_webhook() && !ctx.is_internal());
+        let needing_conversion =
+            resource.custom().filter(|custom| custom.may_need_webhook() && !ctx.is_internal());
         let revision = snapshot.revision.0;
-        if limit == 0 && by_webhook.is_none() {
+        if limit == 0 && needing_conversion.is_none() {
             let mut rest = ListScan(Some(ScanCursor { selection, snapshot, after: after.map(Arc::from) }));
             let items = rest.next().transpose()?.unwrap_or_default();
             return Ok((ObjectList { revision, items, ..ObjectList::default() }, rest));
         }
         let ListPage { items, more_after } = read_page(&selection, &snapshot, after.as_deref(), limit)?;
         let mut list = ObjectList { revision, items, ..ObjectList::default() };
-        if let Some(last) = more_after {
-            let start = last.strip_prefix(&*selection.prefix).unwrap_or_default();
+        if let Some(last_key) = more_after {
+            let start = last_key.strip_prefix(&*selection.prefix).unwrap_or_default();
             list.continue_token = Some(ContinueToken::new(revision, start, begun_ms).encode());
-            let remaining = || snapshot.range(&selection.prefix, Some(&last)).count() as u64;
+            let remaining = || snapshot.range(&selection.prefix, Some(&last_key)).count() as u64;
             list.remaining = selection.is_everything().then(remaining);
         }
-        if let Some(custom) = by_webhook {
+        if let Some(custom) = needing_conversion {
             // Convert all items in one webhook call. Field selectors can only be evaluated on the converted
             // objects.
             self.serve_all(custom, &mut list.items).await?;
@@ -165,8 +166,8 @@ impl Registry {
                 Ok(space.snapshot(&resource.collection))
             }
             Some(0) => Ok(space.snapshot(&resource.collection)),
-            Some(at) => {
-                self.wait_for_revision(at).await?;
+            Some(revision) => {
+                self.wait_for_revision(revision).await?;
                 let exact = match &*options.resource_version_match {
                     "Exact" => true,
                     // Legacy behavior from before `resourceVersionMatch`: a list with a limit and a revision
@@ -177,7 +178,7 @@ impl Registry {
                 if !exact {
                     return Ok(space.snapshot(&resource.collection));
                 }
-                space.snapshot_at(&resource.collection, Revision(at)).map_err(|cause| match cause {
+                space.snapshot_at(&resource.collection, Revision(revision)).map_err(|cause| match cause {
                     ReadError::Compacted { .. } => {
                         Status::expired("The resourceVersion for the provided list is too old.")
                     }
@@ -194,7 +195,7 @@ impl Registry {
         now_ms: i64,
     ) -> Result<CollectionSnapshot, Status> {
         let space = self.group.space();
-        let Ok(at) = u64::try_from(token.rv) else {
+        let Ok(revision) = u64::try_from(token.rv) else {
             // This token was sent with a 410. It continues inconsistently from the latest revision.
             self.read_barrier().await?;
             return Ok(space.snapshot(&resource.collection));
@@ -205,32 +206,32 @@ impl Registry {
         if now_ms.saturating_sub(token.begun_ms) > space.limits().history_ms {
             return Err(too_old());
         }
-        self.wait_for_revision(at).await?;
-        space.snapshot_at(&resource.collection, Revision(at)).map_err(|cause| match cause {
+        self.wait_for_revision(revision).await?;
+        space.snapshot_at(&resource.collection, Revision(revision)).map_err(|cause| match cause {
             ReadError::Compacted { .. } => too_old(),
             other => read_status(&other),
         })
     }
 
-    /// Waits until this replica has applied revision `at_least`. Returns 504 on timeout, for example for a
+    /// Waits until this replica has applied `min_revision`. Returns 504 on timeout, for example for a
     /// revision from another cluster.
-    pub(crate) async fn wait_for_revision(&self, at_least: u64) -> Result<(), Status> {
+    pub(crate) async fn wait_for_revision(&self, min_revision: u64) -> Result<(), Status> {
         let space = self.group.space();
-        if space.revision().0 >= at_least {
+        if space.revision().0 >= min_revision {
             return Ok(());
         }
         // A follower may be behind the revision that another replica returned to the client.
-        if self.read_barrier().await? >= at_least {
+        if self.read_barrier().await? >= min_revision {
             return Ok(());
         }
         let deadline = tokio::time::Instant::now() + FRESHNESS_WAIT;
         while tokio::time::Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(50)).await;
-            if space.revision().0 >= at_least {
+            if space.revision().0 >= min_revision {
                 return Ok(());
             }
         }
-        Err(Status::too_large_resource_version(at_least, space.revision().0))
+        Err(Status::too_large_resource_version(min_revision, space.revision().0))
     }
 }
 
@@ -261,8 +262,8 @@ impl Iterator for ListScan {
 
     fn next(&mut self) -> Option<Self::Item> {
         let cursor = self.0.take()?;
-        let found = read_page(&cursor.selection, &cursor.snapshot, cursor.after.as_deref(), SCAN_BATCH_SIZE);
-        Some(found.map(|ListPage { items, more_after }| {
+        let page = read_page(&cursor.selection, &cursor.snapshot, cursor.after.as_deref(), SCAN_BATCH_SIZE);
+        Some(page.map(|ListPage { items, more_after }| {
             self.0 = more_after.map(|last| ScanCursor { after: Some(last), ..cursor });
             items
         }))
@@ -288,28 +289,28 @@ fn read_page(
     // A selector on one name needs only a lookup instead of a scan.
     if let Some(name) = selection.single_key(resource) {
         if let Some(entry) = snapshot.entries.get(&*name) {
-            let found = object_for_selection(resource, entry)?;
-            if selection.may_match(&found) {
-                page.items.push(convert::served_object(resource, &found)?);
+            let object = object_for_selection(resource, entry)?;
+            if selection.may_match(&object) {
+                page.items.push(convert::served_object(resource, &object)?);
             }
         }
         return Ok(page);
     }
-    let mut last = None;
+    let mut last_key = None;
     for entry in snapshot.range(&selection.prefix, after) {
         if selection.rules_out(entry) {
             continue;
         }
-        let found = object_for_selection(resource, entry)?;
-        if !selection.may_match(&found) {
+        let object = object_for_selection(resource, entry)?;
+        if !selection.may_match(&object) {
             continue;
         }
         if limit > 0 && page.items.len() as u64 == limit {
-            page.more_after = last.map(Arc::clone);
+            page.more_after = last_key.map(Arc::clone);
             break;
         }
-        last = Some(&entry.key.name);
-        page.items.push(convert::served_object(resource, &found)?);
+        last_key = Some(&entry.key.name);
+        page.items.push(convert::served_object(resource, &object)?);
     }
     Ok(page)
 }
@@ -333,8 +334,8 @@ pub(crate) struct SelectionPredicate {
     pub(crate) prefix: String,
     labels: LabelSelector,
     fields: FieldSelector,
-    /// The label summary that an entry's mark must match. See `rules_out`.
-    marks: u64,
+    /// The Bloom filter bits that the label selector requires in an entry's `mark`. See `rules_out`.
+    required_label_bits: u64,
     resource: ResourceHandle,
 }
 
@@ -347,10 +348,10 @@ impl SelectionPredicate {
     ) -> Result<SelectionPredicate, Status> {
         let strategy = resource.strategy();
         for (path, _, _) in &fields.terms {
-            let known = path == "metadata.name"
+            let is_supported = path == "metadata.name"
                 || (resource.namespaced && path == "metadata.namespace")
                 || strategy.is_selectable(path);
-            if !known {
+            if !is_supported {
                 let has_selectable_fields = resource.is_custom() || !strategy.selectable_fields().is_empty();
                 return Err(Status::bad_request(if has_selectable_fields {
                     format!("field label not supported: {path}")
@@ -365,12 +366,12 @@ impl SelectionPredicate {
             Some(namespace) => format!("{namespace}/"),
             None => String::new(),
         };
-        let marks = label_bloom::required_bits(labels);
+        let required_label_bits = label_bloom::required_bits(labels);
         Ok(SelectionPredicate {
             prefix,
             labels: labels.clone(),
             fields: fields.clone(),
-            marks,
+            required_label_bits,
             resource: resource.clone(),
         })
     }
@@ -392,13 +393,13 @@ impl SelectionPredicate {
     /// Returns true if the entry's label mark excludes it, without parsing the object. An entry that was
     /// never parsed has no mark and is not excluded.
     pub(crate) fn rules_out(&self, entry: &store_mvcc::StoredEntry) -> bool {
-        label_bloom::rules_out(entry.mark.get(), self.marks)
+        label_bloom::rules_out(entry.mark.get(), self.required_label_bits)
     }
 
     /// Like `matches`, but checks only the labels of an object that still needs webhook conversion.
     pub(crate) fn may_match(&self, object: &Object) -> bool {
-        let waits = self.resource.custom().is_some_and(|custom| custom.needs_webhook(object));
-        if waits { self.labels.matches(&object.header.labels) } else { self.matches(object) }
+        let needs_conversion = self.resource.custom().is_some_and(|custom| custom.needs_webhook(object));
+        if needs_conversion { self.labels.matches(&object.header.labels) } else { self.matches(object) }
     }
 
     pub(crate) fn in_scope(&self, key: &str) -> bool {
@@ -433,8 +434,8 @@ pub(crate) fn parse_revision(text: &str) -> Result<Option<u64>, FieldError> {
 fn check_list_options(options: &ListOptions) -> Result<(), Status> {
     let field = FieldPath::new("resourceVersionMatch");
     let mut errors = Vec::new();
-    let matched = &*options.resource_version_match;
-    if !matched.is_empty() {
+    let version_match = &*options.resource_version_match;
+    if !version_match.is_empty() {
         if options.resource_version.is_empty() {
             errors.push(
                 field.forbidden("resourceVersionMatch is forbidden unless resourceVersion is provided"),
@@ -443,10 +444,10 @@ fn check_list_options(options: &ListOptions) -> Result<(), Status> {
         if !options.continue_token.is_empty() {
             errors.push(field.forbidden("resourceVersionMatch is forbidden when continue is provided"));
         }
-        if !["Exact", "NotOlderThan"].contains(&matched) {
-            errors.push(field.not_supported(matched, &["Exact", "NotOlderThan", ""]));
+        if !["Exact", "NotOlderThan"].contains(&version_match) {
+            errors.push(field.not_supported(version_match, &["Exact", "NotOlderThan", ""]));
         }
-        if matched == "Exact" && options.resource_version == "0" {
+        if version_match == "Exact" && options.resource_version == "0" {
             errors.push(
                 field.forbidden("resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\""),
             );

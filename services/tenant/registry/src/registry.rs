@@ -104,8 +104,8 @@ impl Registry {
         plural: &str,
     ) -> Result<ResourceHandle, Status> {
         let served = |resource: &ResourceHandle| resource.custom().is_none_or(|custom| custom.is_served());
-        if let Some(found) = self.find(group, version, plural).filter(served) {
-            return Ok(found);
+        if let Some(handle) = self.find(group, version, plural).filter(served) {
+            return Ok(handle);
         }
         if group.is_empty() {
             return Err(Status::no_route());
@@ -151,7 +151,7 @@ impl Registry {
             return Ok(false);
         }
         self.read_barrier().await?;
-        Ok(self.group.space().get(&entry.key).is_none_or(|now| now.modified != entry.modified))
+        Ok(self.group.space().get(&entry.key).is_none_or(|current| current.modified != entry.modified))
     }
 
     /// Checks that the user may `create` the object. A PUT or apply was only authorized for its own verb, and
@@ -276,13 +276,19 @@ impl ClusterLookup for Registry {
     }
     fn equivalents(&self, gvr: &Gvr) -> Vec<(Gvr, Gvk)> {
         let Ok(resource) = self.resource(gvr) else { return Vec::new() };
-        let pair = |one: &ResourceInfo| (one.gvr.clone(), one.gvk.clone());
-        let same = |one: &&ResourceInfo| one.collection == resource.collection;
+        let to_gvr_and_gvk = |info: &ResourceInfo| (info.gvr.clone(), info.gvk.clone());
+        let has_same_collection = |info: &&ResourceInfo| info.collection == resource.collection;
         if resource.custom().is_some() {
             let catalog = self.crd_catalog();
-            return catalog.served().iter().map(|one| one.info()).filter(same).map(pair).collect();
+            return catalog
+                .served()
+                .iter()
+                .map(|info| info.info())
+                .filter(has_same_collection)
+                .map(to_gvr_and_gvk)
+                .collect();
         }
-        self.kinds.resources().iter().filter(same).map(pair).collect()
+        self.kinds.resources().iter().filter(has_same_collection).map(to_gvr_and_gvk).collect()
     }
     async fn to_version(&self, mut document: Document, to: &Gvk) -> Result<Document, Status> {
         let unknown = || Status::internal(format!("unable to convert to {to}: unknown kind"));
@@ -290,9 +296,9 @@ impl ClusterLookup for Registry {
         if let Some(custom) = resource.custom() {
             return self.convert_custom(custom, document).await;
         }
-        let from = Gvk::parse(document.api_version(), &to.kind);
-        let from = from.and_then(|gvk| self.kinds.by_kind(&gvk)).ok_or_else(unknown)?;
-        convert::to_storage(from, &mut document);
+        let source = Gvk::parse(document.api_version(), &to.kind);
+        let source = source.and_then(|gvk| self.kinds.by_kind(&gvk)).ok_or_else(unknown)?;
+        convert::to_storage(source, &mut document);
         convert::to_served(&resource, &mut document);
         Ok(document)
     }

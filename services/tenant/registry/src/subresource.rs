@@ -25,7 +25,7 @@ use crate::patch::{PatchSchema, parse_apply_config, patch_status};
 use crate::registry::Registry;
 use crate::resource::ResourceHandle;
 use crate::update::{FieldTracking, UpdatePart, UpdateTarget};
-use crate::validation::meta::finalizer_name;
+use crate::validation::meta::validate_finalizer_name;
 use crate::validation::pod_update;
 use crate::validation::selector::selector_text;
 
@@ -55,10 +55,10 @@ impl Registry {
             return Ok(RegistryResponse::Object(object));
         }
         let document = object.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
-        if let Some(at) = resource.custom().and_then(CustomResource::scale)
-            && document.get_i64(&at.spec_replicas).is_none()
+        if let Some(scale_paths) = resource.custom().and_then(CustomResource::scale)
+            && document.get_i64(&scale_paths.spec_replicas).is_none()
         {
-            let field = &at.spec_replicas;
+            let field = &scale_paths.spec_replicas;
             return Err(Status::internal(format!("the spec replicas field \".{field}\" does not exist")));
         }
         Ok(RegistryResponse::Document(to_scale(resource, &document)?))
@@ -75,19 +75,19 @@ impl Registry {
         body: Document,
     ) -> Result<RegistryResponse, Status> {
         let resource = &self.resource(gvr)?;
-        let known = resource.subresource(subresource).ok_or_else(Status::no_route)?;
+        let subresource_info = resource.subresource(subresource).ok_or_else(Status::no_route)?;
         if subresource == "scale" {
             let mut body = body;
-            metadata::check_type(&known.gvk, &mut body)?;
+            metadata::check_type(&subresource_info.gvk, &mut body)?;
             metadata::check_namespace(resource, namespace, &mut body)?;
             metadata::check_name(name, &body)?;
-            let mut make = |before: &Document| Ok(self.track_scale_update(ctx, before, body.clone()));
-            return self.update_scale(ctx, resource, namespace, name, &mut make).await;
+            let mut mutate = |old_scale: &Document| Ok(self.track_scale_update(ctx, old_scale, body.clone()));
+            return self.update_scale(ctx, resource, namespace, name, &mut mutate).await;
         }
         let mut body = self.prepare_body(resource, namespace, body)?;
         metadata::check_name(name, &body)?;
         metadata::dedup_owner_references(&mut body, DedupStage::BeforeAdmission, &ctx.warnings);
-        let target = part_target(resource, namespace, name, subresource, FieldTracking::Update)?;
+        let target = subresource_target(resource, namespace, name, subresource, FieldTracking::Update)?;
         Ok(RegistryResponse::Object(self.guaranteed_update(ctx, &target, &mut |_| Ok(body.clone())).await?))
     }
 
@@ -102,29 +102,29 @@ impl Registry {
         patch: &PatchRequest,
     ) -> Result<RegistryResponse, Status> {
         let resource = &self.resource(gvr)?;
-        let known = resource.subresource(subresource).ok_or_else(Status::no_route)?;
+        let subresource_info = resource.subresource(subresource).ok_or_else(Status::no_route)?;
         if subresource == "scale" {
-            let message = self.kinds.kind_message(&known.gvk).ok_or_else(Status::no_route)?.id;
-            let shape = PatchSchema { message, schema: None };
+            let message = self.kinds.kind_message(&subresource_info.gvk).ok_or_else(Status::no_route)?.id;
+            let patch_schema = PatchSchema { message, schema: None };
             if let PatchRequest::Apply { document, force, .. } = patch {
-                let config = parse_apply_config(&known.gvk, document)?;
-                let mut make = |scale: &Document| self.apply_scale(ctx, message, scale, &config, *force);
-                return self.update_scale(ctx, resource, namespace, name, &mut make).await;
+                let config = parse_apply_config(&subresource_info.gvk, document)?;
+                let mut mutate = |scale: &Document| self.apply_scale(ctx, message, scale, &config, *force);
+                return self.update_scale(ctx, resource, namespace, name, &mut mutate).await;
             }
-            let mut make = |before: &Document| {
-                let new = self.patch_document(ctx, &shape, before.clone(), patch)?;
-                Ok(self.track_scale_update(ctx, before, new))
+            let mut mutate = |old_scale: &Document| {
+                let new = self.patch_document(ctx, &patch_schema, old_scale.clone(), patch)?;
+                Ok(self.track_scale_update(ctx, old_scale, new))
             };
-            return self.update_scale(ctx, resource, namespace, name, &mut make).await;
+            return self.update_scale(ctx, resource, namespace, name, &mut mutate).await;
         }
-        let ownership = if matches!(patch, PatchRequest::Apply { .. }) {
+        let tracking = if matches!(patch, PatchRequest::Apply { .. }) {
             FieldTracking::Skip
         } else {
             FieldTracking::Update
         };
-        let target = part_target(resource, namespace, name, subresource, ownership)?;
-        let mut make = |old: &Document| self.patch_object(ctx, resource, old, patch, subresource);
-        Ok(RegistryResponse::Object(self.guaranteed_update(ctx, &target, &mut make).await?))
+        let target = subresource_target(resource, namespace, name, subresource, tracking)?;
+        let mut mutate = |old: &Document| self.patch_object(ctx, resource, old, patch, subresource);
+        Ok(RegistryResponse::Object(self.guaranteed_update(ctx, &target, &mut mutate).await?))
     }
 
     /// POST on a subresource: `binding` and `eviction`.
@@ -138,22 +138,23 @@ impl Registry {
         mut body: Document,
     ) -> Result<RegistryResponse, Status> {
         let resource = &self.resource(gvr)?;
-        let known = resource.subresource(subresource).ok_or_else(Status::no_route)?;
-        let pods = &*resource.collection == "pods";
-        if !pods || !matches!(subresource, "binding" | "eviction") {
+        let subresource_info = resource.subresource(subresource).ok_or_else(Status::no_route)?;
+        let is_pod = &*resource.collection == "pods";
+        if !is_pod || !matches!(subresource, "binding" | "eviction") {
             return Err(Status::method_not_allowed());
         }
         if subresource == "eviction" && body.api_version() == "policy/v1beta1" {
             body.set("apiVersion", "policy/v1");
         }
-        metadata::check_type(&known.gvk, &mut body)?;
+        metadata::check_type(&subresource_info.gvk, &mut body)?;
         let namespace = namespace.unwrap_or_default();
         metadata::check_namespace(resource, Some(namespace), &mut body)?;
         if body.name() != name {
-            let kind = &known.gvk.kind;
+            let kind = &subresource_info.gvk.kind;
             return Err(Status::bad_request(format!("name in URL does not match name in {kind} object")));
         }
-        self.admit_subresource(ctx, resource, &known.gvk, namespace, name, subresource, &mut body).await?;
+        self.admit_subresource(ctx, resource, &subresource_info.gvk, namespace, name, subresource, &mut body)
+            .await?;
         let ctx = &RequestContext { admitted: true, ..ctx.clone() };
         if subresource == "binding" {
             self.bind(ctx, resource, namespace, name, &body).await
@@ -244,9 +245,9 @@ impl Registry {
         };
         // Skip field tracking for the built-in scheduler's Bindings. It is never stored and would be a
         // seventh of their cost.
-        let is_own_binding = attributes.internal && subresource == "binding";
+        let is_internal_binding = attributes.internal && subresource == "binding";
         if operation == AdmissionOperation::Create
-            && !is_own_binding
+            && !is_internal_binding
             && let Some(message) = self.kinds.kind_message(gvk)
         {
             manage::track_unstored(ctx, message.id, &gvk.api_version(), subresource, body, self.now());
@@ -264,15 +265,15 @@ impl Registry {
         resource: &ResourceHandle,
         namespace: Option<&str>,
         name: &str,
-        make: &mut (dyn FnMut(&Document) -> Result<Document, Status> + Send),
+        mutate: &mut (dyn FnMut(&Document) -> Result<Document, Status> + Send),
     ) -> Result<RegistryResponse, Status> {
-        let mut target = part_target(resource, namespace, name, "scale", FieldTracking::Skip)?;
+        let mut target = subresource_target(resource, namespace, name, "scale", FieldTracking::Skip)?;
         target.unconditional = true;
         let path = replicas_path(resource);
-        let mut reshape = |old: &Document| {
-            let mut before = to_scale(resource, old)?;
-            scale::copy_to_scale(old, path, &mut before);
-            let scale = make(&before)?;
+        let mut update_parent = |old: &Document| {
+            let mut old_scale = to_scale(resource, old)?;
+            scale::copy_to_scale(old, path, &mut old_scale);
+            let scale = mutate(&old_scale)?;
             let mut new = old.clone();
             set_replicas_from_scale(resource, &mut new, &scale)?;
             scale::copy_to_parent(&scale, path, &resource.gvk.api_version(), &mut new);
@@ -281,15 +282,15 @@ impl Registry {
             new.set("metadata.uid", scale.uid());
             Ok(new)
         };
-        let object = self.guaranteed_update(ctx, &target, &mut reshape).await?;
+        let object = self.guaranteed_update(ctx, &target, &mut update_parent).await?;
         let document = object.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
         Ok(RegistryResponse::Document(to_scale(resource, &document)?))
     }
 
     /// Returns `new` with the ownership of its replicas field updated.
-    fn track_scale_update(&self, ctx: &RequestContext, before: &Document, mut new: Document) -> Document {
+    fn track_scale_update(&self, ctx: &RequestContext, old_scale: &Document, mut new: Document) -> Document {
         if let Some(scale) = self.kinds.kind_message(&Gvk::new("autoscaling", "v1", "Scale")) {
-            track_update(&self.scale_tracking(ctx, scale.id), Some(before), &mut new);
+            track_update(&self.scale_tracking(ctx, scale.id), Some(old_scale), &mut new);
         }
         new
     }
@@ -312,7 +313,7 @@ impl Registry {
             message,
             schema: None,
             api_version: "autoscaling/v1",
-            manager: metadata::manager(ctx),
+            manager: metadata::field_manager(ctx),
             subresource: "scale",
             now: self.now(),
             ignored: &["status"],
@@ -341,25 +342,25 @@ impl Registry {
             return Err(Status::invalid("", "Binding", name, &[error]));
         }
         let gvr = Gvr::core("pods/binding");
-        let refuse = |detail: String| Status::conflict(&gvr, name, &detail);
+        let conflict = |detail: String| Status::conflict(&gvr, name, &detail);
         let now = self.now();
-        let target = part_target(resource, Some(namespace), name, "binding", FieldTracking::Skip)?;
-        let mut make = |old: &Document| {
+        let target = subresource_target(resource, Some(namespace), name, "binding", FieldTracking::Skip)?;
+        let mut mutate = |old: &Document| {
             if old.is_deleting() {
-                return Err(refuse(format!("pod {name} is being deleted, cannot be assigned to a host")));
+                return Err(conflict(format!("pod {name} is being deleted, cannot be assigned to a host")));
             }
-            if let Some(bound) = old.get_str("spec.nodeName").filter(|bound| !bound.is_empty()) {
-                return Err(refuse(format!("pod {name} is already assigned to node {bound:?}")));
+            if let Some(node_name) = old.get_str("spec.nodeName").filter(|node_name| !node_name.is_empty()) {
+                return Err(conflict(format!("pod {name} is already assigned to node {node_name:?}")));
             }
             if !old.get_array("spec.schedulingGates").is_empty() {
-                return Err(refuse(format!("pod {name} has non-empty .spec.schedulingGates")));
+                return Err(conflict(format!("pod {name} has non-empty .spec.schedulingGates")));
             }
             let mut new = old.clone();
             new.set("spec.nodeName", node.as_str());
             new.remove("status.nominatedNodeName");
             for part in ["labels", "annotations"] {
                 let path = format!("metadata.{part}");
-                if let Some(Value::Object(added)) = binding.get(&path).filter(|all| !all.is_null()) {
+                if let Some(Value::Object(added)) = binding.get(&path).filter(|value| !value.is_null()) {
                     new.object_mut(&path).extend(added.clone());
                 }
             }
@@ -369,7 +370,7 @@ impl Registry {
             new.set("metadata.resourceVersion", binding.resource_version());
             Ok(new)
         };
-        self.guaranteed_update(ctx, &target, &mut make).await?;
+        self.guaranteed_update(ctx, &target, &mut mutate).await?;
         Ok(RegistryResponse::Status(Box::new(created_status())))
     }
 
@@ -392,8 +393,8 @@ impl Registry {
         let phase = document.get_str("status.phase").unwrap_or_default();
         let finished = matches!(phase, "Succeeded" | "Failed") || document.is_deleting();
         if !finished && phase != "Pending" {
-            let guarded = self.check_and_decrement_budget(ctx, namespace, &document).await?;
-            if guarded == BudgetCheck::Exempt && options.resource_version.is_none() {
+            let budget_check = self.check_and_decrement_budget(ctx, namespace, &document).await?;
+            if budget_check == BudgetCheck::Exempt && options.resource_version.is_none() {
                 // Add a precondition, so that the eviction fails if the pod has become healthy since the
                 // check.
                 options.resource_version = Some(pod.header.revision.to_string());
@@ -403,9 +404,10 @@ impl Registry {
         }
         if !ctx.dry_run {
             let now = self.now();
-            let target = part_target(resource, Some(namespace), name, "eviction", FieldTracking::Skip)?;
+            let target =
+                subresource_target(resource, Some(namespace), name, "eviction", FieldTracking::Skip)?;
             let (uid, revision) = (options.uid.clone(), options.resource_version.clone());
-            let mut make = |old: &Document| {
+            let mut mutate = |old: &Document| {
                 let mut new = old.clone();
                 let condition = json!({"type": "DisruptionTarget", "status": "True",
                     "reason": "EvictionByEvictionAPI", "message": "Eviction API: evicting"});
@@ -414,7 +416,7 @@ impl Registry {
                 new.set("metadata.resourceVersion", revision.clone().unwrap_or_default());
                 Ok(new)
             };
-            let marked = self.guaranteed_update(ctx, &target, &mut make).await?;
+            let marked = self.guaranteed_update(ctx, &target, &mut mutate).await?;
             if options.resource_version.is_some() {
                 options.resource_version = Some(marked.header.revision.to_string());
             }
@@ -446,7 +448,7 @@ impl Registry {
             .collect();
         let budget = match &covering[..] {
             [] => return Ok(BudgetCheck::None),
-            [one] => one,
+            [only_budget] => only_budget,
             _ => {
                 return Err(Status::failure(
                     500,
@@ -457,9 +459,10 @@ impl Registry {
         };
         let number = |path: &str| budget.field(path).and_then(|value| value.as_i64()).unwrap_or(0);
         if !kinds::pod::is_ready(pod) {
-            let always = budget.field("spec.unhealthyPodEvictionPolicy") == Some(Value::from("AlwaysAllow"));
+            let always_allow =
+                budget.field("spec.unhealthyPodEvictionPolicy") == Some(Value::from("AlwaysAllow"));
             let (current, desired) = (number("status.currentHealthy"), number("status.desiredHealthy"));
-            if always || (current >= desired && desired > 0) {
+            if always_allow || (current >= desired && desired > 0) {
                 return Ok(BudgetCheck::Exempt);
             }
         }
@@ -470,12 +473,12 @@ impl Registry {
             namespace,
             name: &name,
             part: UpdatePart::Subresource("status"),
-            ownership: FieldTracking::Update,
+            tracking: FieldTracking::Update,
             unconditional: true,
         };
         let now = ClusterLookup::now(self);
-        let mut make = |old: &Document| take_disruption(old, pod.name(), now);
-        self.guaranteed_update(ctx, &target, &mut make).await?;
+        let mut mutate = |old: &Document| decrement_disruption_budget(old, pod.name(), now);
+        self.guaranteed_update(ctx, &target, &mut mutate).await?;
         Ok(BudgetCheck::Decremented)
     }
 
@@ -493,15 +496,19 @@ enum BudgetCheck {
     Decremented,
 }
 
-fn take_disruption(budget: &Document, pod: &str, now: jiff::Timestamp) -> Result<Document, Status> {
+fn decrement_disruption_budget(
+    budget: &Document,
+    pod: &str,
+    now: jiff::Timestamp,
+) -> Result<Document, Status> {
     let gvr = Gvr::new("policy", "v1", "poddisruptionbudget");
     let name = budget.name();
     let number = |path: &str| budget.get_i64(path).unwrap_or(0);
-    let violated = |retry: u32, detail: String| {
+    let violated = |retry_after_seconds: u32, detail: String| {
         let text = "Cannot evict pod as it would violate the pod's disruption budget.";
         let cause =
             StatusCause { reason: "DisruptionBudget".to_owned(), message: detail, field: String::new() };
-        Status::too_many_requests(text, retry).with_cause(cause)
+        Status::too_many_requests(text, retry_after_seconds).with_cause(cause)
     };
     if number("status.observedGeneration") < budget.generation() {
         return Err(violated(
@@ -524,9 +531,10 @@ fn take_disruption(budget: &Document, pod: &str, now: jiff::Timestamp) -> Result
     if allowed == 0 {
         let conditions = budget.get_array("status.conditions");
         let text = |name: &str| {
-            let found =
-                conditions.iter().find(|one| one["type"] == "DisruptionAllowed" && one["status"] == "False");
-            found.and_then(|one| one[name].as_str()).unwrap_or_default().to_owned()
+            let blocking_condition = conditions
+                .iter()
+                .find(|item| item["type"] == "DisruptionAllowed" && item["status"] == "False");
+            blocking_condition.and_then(|item| item[name].as_str()).unwrap_or_default().to_owned()
         };
         let (reason, message) = (text("reason"), text("message"));
         let (desired, current) = (number("status.desiredHealthy"), number("status.currentHealthy"));
@@ -597,12 +605,12 @@ pub(crate) fn delete_options(body: Option<&Value>) -> DeleteOptions {
     }
 }
 
-fn part_target<'a>(
+fn subresource_target<'a>(
     resource: &'a ResourceHandle,
     namespace: Option<&'a str>,
     name: &'a str,
     subresource: &str,
-    ownership: FieldTracking,
+    tracking: FieldTracking,
 ) -> Result<UpdateTarget<'a>, Status> {
     let part = match subresource {
         "status" => UpdatePart::Status,
@@ -621,7 +629,7 @@ fn part_target<'a>(
         namespace: namespace.unwrap_or_default(),
         name,
         part,
-        ownership,
+        tracking,
         unconditional,
     })
 }
@@ -635,27 +643,27 @@ pub(crate) fn reset_other_fields(
     now: jiff::Timestamp,
 ) {
     // Restores the old object except for `path`. Some subresources also allow metadata changes.
-    let keep = |new: &mut Document, path: &str, with_metadata: bool| {
-        let sent = std::mem::replace(new, old.clone());
-        let taken = if with_metadata { "metadata" } else { "metadata.managedFields" };
-        for path in [taken, path] {
-            match sent.get(path) {
+    let keep_only = |new: &mut Document, path: &str, with_metadata: bool| {
+        let submitted = std::mem::replace(new, old.clone());
+        let metadata_path = if with_metadata { "metadata" } else { "metadata.managedFields" };
+        for path in [metadata_path, path] {
+            match submitted.get(path) {
                 Some(value) => new.set(path, value.clone()),
                 None => drop(new.remove(path)),
             }
         }
     };
     match subresource {
-        "finalize" => keep(new, "spec.finalizers", true),
+        "finalize" => keep_only(new, "spec.finalizers", true),
         "approval" => {
-            keep(new, "status.conditions", true);
+            keep_only(new, "status.conditions", true);
             kinds::certificates::stamp_conditions(new, old, now);
         }
-        "ephemeralcontainers" => keep(new, "spec.ephemeralContainers", false),
+        "ephemeralcontainers" => keep_only(new, "spec.ephemeralContainers", false),
         "resize" => {
             let spec = pod_update::resized_spec(new, old);
             new.set("spec", spec);
-            keep(new, "spec", false);
+            keep_only(new, "spec", false);
         }
         _ => {}
     }
@@ -671,11 +679,14 @@ pub(crate) fn validate_subresource_update(
         "finalize" => {
             let field = FieldPath::new("spec.finalizers");
             let names = new.get_array("spec.finalizers").iter().map(|name| name.as_str().unwrap_or_default());
-            names.enumerate().flat_map(|(at, name)| finalizer_name(name, &field.index(at))).collect()
+            names
+                .enumerate()
+                .flat_map(|(index, name)| validate_finalizer_name(name, &field.index(index)))
+                .collect()
         }
         "approval" => kinds::certificates::validate_approval(new, old),
-        "ephemeralcontainers" => pod_update::ephemeral(new, old),
-        "resize" => pod_update::resize(new, old),
+        "ephemeralcontainers" => pod_update::validate_ephemeral_update(new, old),
+        "resize" => pod_update::validate_resize(new, old),
         _ => Vec::new(),
     }
 }
@@ -696,7 +707,10 @@ pub(crate) fn set_replicas_from_scale(
 }
 
 pub(crate) fn replicas_path(resource: &ResourceHandle) -> &str {
-    resource.custom().and_then(CustomResource::scale).map_or("spec.replicas", |at| &at.spec_replicas)
+    resource
+        .custom()
+        .and_then(CustomResource::scale)
+        .map_or("spec.replicas", |scale_paths| &scale_paths.spec_replicas)
 }
 
 /// Builds the `autoscaling/v1` Scale of an object with `spec.replicas`, or of a custom resource whose CRD
@@ -719,8 +733,9 @@ pub(crate) fn to_scale(resource: &ResourceHandle, object: &Document) -> Result<D
     scale.set("apiVersion", "autoscaling/v1");
     scale.set("kind", "Scale");
     scale.set("metadata", metadata);
-    let (spec, status) =
-        custom.map_or(("spec.replicas", "status.replicas"), |at| (&*at.spec_replicas, &*at.status_replicas));
+    let (spec, status) = custom.map_or(("spec.replicas", "status.replicas"), |scale_paths| {
+        (&*scale_paths.spec_replicas, &*scale_paths.status_replicas)
+    });
     // A missing replica count is treated as 0 for updates. Only a GET rejects it.
     let replicas = object.get_i64(spec).unwrap_or(0);
     scale.set("spec", json!({}));
@@ -728,8 +743,8 @@ pub(crate) fn to_scale(resource: &ResourceHandle, object: &Document) -> Result<D
         scale.set("spec.replicas", replicas);
     }
     scale.set("status.replicas", object.get_i64(status).unwrap_or(0));
-    if let Some(at) = custom {
-        if let Some(selector) = at.selector.as_deref().and_then(|path| object.get_str(path)) {
+    if let Some(scale_paths) = custom {
+        if let Some(selector) = scale_paths.selector.as_deref().and_then(|path| object.get_str(path)) {
             scale.set("status.selector", selector);
         }
         return Ok(scale);

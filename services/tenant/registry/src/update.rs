@@ -70,7 +70,7 @@ pub(crate) struct UpdateTarget<'a> {
     pub(crate) namespace: &'a str,
     pub(crate) name: &'a str,
     pub(crate) part: UpdatePart,
-    pub(crate) ownership: FieldTracking,
+    pub(crate) tracking: FieldTracking,
     /// True if an update without a `resourceVersion` is allowed. It is retried after a conflict.
     pub(crate) unconditional: bool,
 }
@@ -116,11 +116,11 @@ impl Registry {
             namespace: namespace.unwrap_or_default(),
             name,
             part: UpdatePart::Object,
-            ownership: FieldTracking::Update,
+            tracking: FieldTracking::Update,
             unconditional: resource.strategy().allow_unconditional_update(),
         };
-        let missing = self.entry(resource, target.namespace, name).is_none();
-        if missing && resource.strategy().allow_create_on_update() {
+        let is_missing = self.entry(resource, target.namespace, name).is_none();
+        if is_missing && resource.strategy().allow_create_on_update() {
             if !object.uid().is_empty() {
                 return Err(Status::conflict(
                     &resource.gvr,
@@ -145,8 +145,8 @@ impl Registry {
         Ok(WrittenObject { object: written, created: false })
     }
 
-    /// Reads the object, calls `make` to compute the new one, validates it and writes it. Retries after a
-    /// conflict unless the client specified a `resourceVersion`. `make` works on the document from
+    /// Reads the object, calls `mutate` to compute the new one, validates it and writes it. Retries after a
+    /// conflict unless the client specified a `resourceVersion`. `mutate` receives the document from
     /// `load_for_write`.
     ///
     /// Upstream calls this `GuaranteedUpdate`.
@@ -154,38 +154,38 @@ impl Registry {
         &self,
         ctx: &RequestContext,
         target: &UpdateTarget<'_>,
-        make: &mut (dyn FnMut(&Document) -> Result<Document, Status> + Send),
+        mutate: &mut (dyn FnMut(&Document) -> Result<Document, Status> + Send),
     ) -> Result<Arc<api_machinery::Object>, Status> {
         let UpdateTarget { resource, namespace, name, .. } = *target;
-        let mut found: Option<Arc<StoredEntry>> = self.entry(resource, namespace, name);
-        if found.is_none() {
+        let mut current_entry: Option<Arc<StoredEntry>> = self.entry(resource, namespace, name);
+        if current_entry.is_none() {
             // A follower may not have applied the create yet, so confirm before returning 404.
             self.read_barrier().await?;
-            found = self.entry(resource, namespace, name);
+            current_entry = self.entry(resource, namespace, name);
         }
-        for (round, ()) in attempts(ctx).enumerate() {
-            let entry = found.take().ok_or_else(|| Status::not_found(&resource.gvr, name))?;
+        for (attempt, ()) in attempts(ctx).enumerate() {
+            let entry = current_entry.take().ok_or_else(|| Status::not_found(&resource.gvr, name))?;
             let old = self.load_for_write(resource, &entry).await?;
-            let decided = match make(&old) {
+            let plan = match mutate(&old) {
                 Ok(new) => self.plan_update(ctx, target, new, &old).await,
                 Err(status) => Err(status),
             };
             // Storage version migrators rewrite objects with no-op updates and then remove the old version,
             // so these updates must be stored.
-            let decided = match decided {
+            let plan = match plan {
                 Ok(None)
                     if resource.custom().is_some_and(|custom| custom.needs_storage_migration(&entry)) =>
                 {
                     Ok(Some((old, Vec::new())))
                 }
-                decided => decided,
+                plan => plan,
             };
-            let writes = matches!(decided, Ok(Some(_))) && !ctx.dry_run;
-            if !writes && round == 0 && self.is_outdated(ctx, &entry).await? {
-                found = self.entry(resource, namespace, name);
+            let will_write = matches!(plan, Ok(Some(_))) && !ctx.dry_run;
+            if !will_write && attempt == 0 && self.is_outdated(ctx, &entry).await? {
+                current_entry = self.entry(resource, namespace, name);
                 continue;
             }
-            let Some((new, mut ops)) = decided? else { return self.served_object(resource, &entry).await };
+            let Some((new, mut ops)) = plan? else { return self.served_object(resource, &entry).await };
             if ctx.dry_run {
                 return unstored_object(resource, &new);
             }
@@ -214,10 +214,12 @@ impl Registry {
                 }
                 // Another writer came first. On retry, a request with a `resourceVersion` fails the
                 // comparison, and a patch without one is applied to the new state.
-                Err(WriteError::Rejected(ApplyError::Conflict { op: 0, found: now, .. })) => found = now,
+                Err(WriteError::Rejected(ApplyError::Conflict { op: 0, found: latest, .. })) => {
+                    current_entry = latest
+                }
                 Err(WriteError::Rejected(ApplyError::Conflict { .. })) => {
                     tokio::task::yield_now().await;
-                    found = self.entry(resource, namespace, name);
+                    current_entry = self.entry(resource, namespace, name);
                 }
                 Err(other) => return Err(write_status(&other)),
             }
@@ -256,14 +258,14 @@ impl Registry {
             self.default_and_reset(&write_ctx, target, &mut new, old);
         }
         // Track ownership before admission, so that fields added by admission have no manager.
-        if target.ownership == FieldTracking::Update {
+        if target.tracking == FieldTracking::Update {
             manage::track_write(self, ctx, resource, part.subresource(), &mut new, Some(old), now);
         }
 
         let attributes = AdmissionAttributes {
             operation: AdmissionOperation::Update,
             gvr: &resource.gvr,
-            gvk: resource.subresource(part.subresource()).map_or(&resource.gvk, |known| &known.gvk),
+            gvk: resource.subresource(part.subresource()).map_or(&resource.gvk, |info| &info.gvk),
             namespace,
             name,
             request_name: name,
@@ -286,10 +288,10 @@ impl Registry {
                 // Mutating admission receives both Scales with their managed fields. Validating admission
                 // receives them without.
                 let path = replicas_path(resource);
-                let (mut scale, mut scale_before) = (to_scale(resource, &new)?, to_scale(resource, old)?);
+                let (mut scale, mut old_scale) = (to_scale(resource, &new)?, to_scale(resource, old)?);
                 scale::copy_to_scale(&new, path, &mut scale);
-                scale::copy_to_scale(old, path, &mut scale_before);
-                self.admission.admit(&attributes, Some(&mut scale), Some(&scale_before)).await?;
+                scale::copy_to_scale(old, path, &mut old_scale);
+                self.admission.admit(&attributes, Some(&mut scale), Some(&old_scale)).await?;
                 set_replicas_from_scale(resource, &mut new, &scale)?;
                 scale::copy_to_parent(&scale, path, &resource.gvk.api_version(), &mut new);
                 revision = scale.resource_version().to_owned();
@@ -334,12 +336,13 @@ impl Registry {
         let mut errors = meta::validate(&new, resource.namespaced, strategy);
         errors.extend(meta::validate_update(&new, old));
         errors.extend(deletion_errors);
-        let (found, warnings) = match part {
+        let (validation_errors, warnings) = match part {
             UpdatePart::Object | UpdatePart::Status => {
                 let write = if part == UpdatePart::Object { WriteScope::Object } else { WriteScope::Status };
-                let (mut found, warnings) = run_validation(strategy, &new, Some(old), write).await;
-                found.extend(strategy.validate_in_context(&write_ctx, &new, Some(old), write));
-                (found, warnings)
+                let (mut validation_errors, warnings) =
+                    run_validation(strategy, &new, Some(old), write).await;
+                validation_errors.extend(strategy.validate_in_context(&write_ctx, &new, Some(old), write));
+                (validation_errors, warnings)
             }
             // The CRD's validation rules also apply to updates through the scale subresource.
             UpdatePart::Subresource("scale") if resource.is_custom() => {
@@ -349,15 +352,15 @@ impl Registry {
                 (subresource::validate_subresource_update(name, &new, old), Vec::new())
             }
         };
-        errors.extend(found);
+        errors.extend(validation_errors);
         if !errors.is_empty() {
             return Err(self.invalid_status(resource, name, &errors));
         }
         warnings.into_iter().for_each(|text| ctx.warnings.add(text));
         if !ctx.admitted {
             let writes = if part == UpdatePart::SCALE {
-                let (scale, scale_before) = (to_scale(resource, &new)?, to_scale(resource, old)?);
-                self.admission.validate(&attributes, Some(&scale), Some(&scale_before)).await?
+                let (scale, old_scale) = (to_scale(resource, &new)?, to_scale(resource, old)?);
+                self.admission.validate(&attributes, Some(&scale), Some(&old_scale)).await?
             } else {
                 self.admission.validate(&attributes, Some(&new), Some(old)).await?
             };
@@ -369,8 +372,8 @@ impl Registry {
         }
         // A change of field ownership alone counts as a change: `kubectl apply --server-side` uses it to take
         // over fields from client-side apply. A change of only the ownership timestamps does not.
-        let same = metadata::same_content(&new, old) && managed_fields_equal_ignoring_time(&new, old);
-        if same && ops.is_empty() && strategy.ttl_ms().is_none() {
+        let is_unchanged = metadata::same_content(&new, old) && managed_fields_equal_ignoring_time(&new, old);
+        if is_unchanged && ops.is_empty() && strategy.ttl_ms().is_none() {
             return Ok(None);
         }
         Ok(Some((new, ops)))
@@ -388,12 +391,12 @@ impl Registry {
         let strategy = resource.strategy();
         // Schema defaults apply only to the submitted object. Fields kept from the old object stay as they
         // were read.
-        let custom = resource.is_custom();
-        if custom && !matches!(part, UpdatePart::Subresource(_)) {
+        let is_custom = resource.is_custom();
+        if is_custom && !matches!(part, UpdatePart::Subresource(_)) {
             strategy.defaults(new);
         }
         self.reset_other_parts(write_ctx, strategy, part, new, old);
-        if !custom {
+        if !is_custom {
             defaults::apply(self.storage_message(resource), new);
             strategy.defaults(new);
         }
@@ -426,10 +429,14 @@ impl Registry {
                 // Some kinds do not let a status update change labels, or any metadata.
                 for path in manage::reset_fields(write_ctx.resource, strategy, "status") {
                     if *path == "metadata" {
-                        let owners = new.remove("metadata.managedFields");
-                        new.0.extend(old.metadata().cloned().map(|all| ("metadata".to_owned(), all.into())));
-                        match owners {
-                            Some(owners) => new.set("metadata.managedFields", owners),
+                        let managed_fields = new.remove("metadata.managedFields");
+                        new.0.extend(
+                            old.metadata()
+                                .cloned()
+                                .map(|old_metadata| ("metadata".to_owned(), old_metadata.into())),
+                        );
+                        match managed_fields {
+                            Some(managed_fields) => new.set("metadata.managedFields", managed_fields),
                             None => drop(new.remove("metadata.managedFields")),
                         }
                     } else if path.starts_with("metadata.") {

@@ -71,15 +71,15 @@ pub struct ResourceWatch {
     pending: Vec<Arc<StoreEvent>>,
     ready: VecDeque<WatchItem>,
     /// Events up to and including this revision are skipped.
-    after: u64,
+    start_revision: u64,
     /// The bookmark timer. Events do not reset it, because a watcher that filters out all events of a busy
     /// collection needs bookmarks most.
     next_bookmark: Option<Pin<Box<Sleep>>>,
-    failed: bool,
+    ended: bool,
     /// Set for a custom resource, whose watch ends when its CRD changes or is deleted.
-    definition: Option<Box<CrdWatch>>,
+    crd_watch: Option<Box<CrdWatch>>,
     /// True if conversion webhooks are called for this watch.
-    converts: bool,
+    calls_webhooks: bool,
 }
 
 /// A watch on the CRD collection, held by the watch of a custom resource.
@@ -132,7 +132,7 @@ impl Registry {
         let requested = parse_revision(&options.resource_version)
             .map_err(|error| Status::unclassified(error.to_string()))?;
         let space = self.group.space();
-        let initial = match options.send_initial_events {
+        let send_initial = match options.send_initial_events {
             Some(send) => send,
             None => matches!(requested, None | Some(0)),
         };
@@ -141,18 +141,18 @@ impl Registry {
         }
         let mut ready = VecDeque::new();
         let start = match requested {
-            _ if initial => {
-                if let Some(at_least) = requested.filter(|at| *at > 0) {
-                    self.wait_for_revision(at_least).await?;
+            _ if send_initial => {
+                if let Some(min_revision) = requested.filter(|revision| *revision > 0) {
+                    self.wait_for_revision(min_revision).await?;
                 }
                 let snapshot = space.snapshot(&resource.collection);
                 for entry in snapshot.range(&selection.prefix, None) {
                     if selection.rules_out(entry) {
                         continue;
                     }
-                    let found = object_for_selection(resource, entry)?;
-                    if selection.may_match(&found) {
-                        let object = convert::served_object(resource, &found)?;
+                    let candidate = object_for_selection(resource, entry)?;
+                    if selection.may_match(&candidate) {
+                        let object = convert::served_object(resource, &candidate)?;
                         ready.push_back(WatchItem::Change {
                             change: WatchEventType::Added,
                             object,
@@ -180,7 +180,7 @@ impl Registry {
             }
             other => read_status(&other),
         })?;
-        let definition = match resource.custom() {
+        let crd_watch = match resource.custom() {
             None => None,
             Some(_) => Some(Box::new(self.watch_crds().map_err(|cause| read_status(&cause))?)),
         };
@@ -190,11 +190,11 @@ impl Registry {
             inner,
             pending: Vec::new(),
             ready,
-            after: start,
+            start_revision: start,
             next_bookmark: options.allow_bookmarks.then(|| Box::pin(tokio::time::sleep(BOOKMARK_INTERVAL))),
-            failed: false,
-            definition,
-            converts: !ctx.is_internal(),
+            ended: false,
+            crd_watch,
+            calls_webhooks: !ctx.is_internal(),
         };
         watch.convert_ready().await?;
         Ok(watch)
@@ -219,12 +219,12 @@ impl ResourceWatch {
                 if let Err(status) = self.process_pending().await {
                     self.pending.clear();
                     self.ready.clear();
-                    self.failed = true;
+                    self.ended = true;
                     return Some(Err(status));
                 }
                 continue;
             }
-            if self.failed {
+            if self.ended {
                 return None;
             }
             let batch = match self.wait().await {
@@ -233,15 +233,15 @@ impl ResourceWatch {
                 WakeReason::Definitions if self.check_crd_unchanged() => continue,
                 WakeReason::Definitions => {
                     // Still deliver the events that happened before the CRD changed or was deleted.
-                    self.failed = true;
+                    self.ended = true;
                     self.inner.poll()
                 }
             };
             match batch {
                 Ok(batch) => self.pending = batch.events,
-                Err(ReadError::Closed) => self.failed = true,
+                Err(ReadError::Closed) => self.ended = true,
                 Err(cause) => {
-                    self.failed = true;
+                    self.ended = true;
                     return Some(Err(read_status(&cause)));
                 }
             }
@@ -257,20 +257,20 @@ impl ResourceWatch {
     async fn process_pending(&mut self) -> Result<(), Status> {
         let mut decoded = Vec::with_capacity(self.pending.len());
         for event in &self.pending {
-            if event.revision.0 <= self.after || !self.selection.in_scope(&event.entry.key.name) {
+            if event.revision.0 <= self.start_revision || !self.selection.in_scope(&event.entry.key.name) {
                 continue;
             }
-            let now = object_for_selection(&self.resource, &event.entry)?;
-            let before = match (&event.previous, event.kind) {
+            let current = object_for_selection(&self.resource, &event.entry)?;
+            let old_object = match (&event.previous, event.kind) {
                 (Some(previous), EventKind::Put) => Some(object_for_selection(&self.resource, previous)?),
                 _ => None,
             };
-            decoded.push((event.clone(), now, before));
+            decoded.push((event.clone(), current, old_object));
         }
         self.convert(&mut decoded).await?;
         self.pending = Vec::new();
-        for (event, now, before) in decoded {
-            if let Some(item) = self.to_watch_item(event, now, before)? {
+        for (event, current, old_object) in decoded {
+            if let Some(item) = self.to_watch_item(event, current, old_object)? {
                 self.ready.push_back(item);
             }
         }
@@ -280,22 +280,22 @@ impl ResourceWatch {
     /// Returns the resource and the registry if this watch may need a conversion webhook.
     fn converter(&self) -> Option<(&CustomResource, &Arc<Registry>)> {
         let custom = self.resource.custom().filter(|custom| custom.may_need_webhook())?;
-        self.definition.as_ref().filter(|_| self.converts).map(|followed| (custom, &followed.registry))
+        self.crd_watch.as_ref().filter(|_| self.calls_webhooks).map(|crd_watch| (custom, &crd_watch.registry))
     }
 
     /// Converts the objects that need a webhook, all in one call.
     async fn convert(&self, decoded: &mut [DecodedEvent]) -> Result<(), Status> {
         let Some((custom, registry)) = self.converter() else { return Ok(()) };
         let mut objects: Vec<Arc<Object>> = Vec::new();
-        for (_, now, before) in decoded.iter() {
-            objects.push(now.clone());
-            objects.extend(before.clone());
+        for (_, current, previous) in decoded.iter() {
+            objects.push(current.clone());
+            objects.extend(previous.clone());
         }
         // Boxed so that the many watches that never call a webhook keep a small future.
         Box::pin(registry.serve_all(custom, &mut objects)).await?;
         let mut converted = objects.into_iter();
-        for (_, now, before) in decoded {
-            for slot in [Some(now), before.as_mut()].into_iter().flatten() {
+        for (_, current, previous) in decoded {
+            for slot in [Some(current), previous.as_mut()].into_iter().flatten() {
                 if let Some(object) = converted.next() {
                     *slot = object;
                 }
@@ -305,36 +305,36 @@ impl ResourceWatch {
     }
 
     async fn wait(&mut self) -> WakeReason {
-        let due = async {
+        let bookmark_due = async {
             let timer = self.next_bookmark.as_mut()?;
             timer.as_mut().await;
             timer.as_mut().reset(Instant::now() + BOOKMARK_INTERVAL);
             Some(())
         };
         // Boxed so that watches of built-in resources, which are the majority, keep a small future.
-        let redefined = async { Some(Box::pin(self.definition.as_mut()?.changes.next()).await) };
+        let crd_changed = async { Some(Box::pin(self.crd_watch.as_mut()?.changes.next()).await) };
         tokio::select! {
             biased;
-            Some(()) = due => WakeReason::BookmarkDue,
+            Some(()) = bookmark_due => WakeReason::BookmarkDue,
             batch = self.inner.next() => WakeReason::Events(batch),
-            Some(_) = redefined => WakeReason::Definitions,
+            Some(_) = crd_changed => WakeReason::Definitions,
         }
     }
 
     /// Returns false if the CRD was deleted or its spec changed. The watch then ends, so that the client
     /// restarts it and sees the objects under the new schema.
     fn check_crd_unchanged(&mut self) -> bool {
-        let Some(followed) = &mut self.definition else { return true };
+        let Some(crd_watch) = &mut self.crd_watch else { return true };
         let gvr = &self.resource.gvr;
         let spec_version = |resource: &ResourceHandle| resource.custom().map(CustomResource::spec_version);
-        let found = followed.registry.find(&gvr.group, &gvr.version, &gvr.resource);
-        if found.is_none_or(|found| spec_version(&found) != spec_version(&self.resource)) {
+        let current = crd_watch.registry.find(&gvr.group, &gvr.version, &gvr.resource);
+        if current.is_none_or(|current| spec_version(&current) != spec_version(&self.resource)) {
             return false;
         }
         // Compacted history does not matter here, because only the CRD's current state is needed.
-        if followed.changes.poll().is_err() {
-            match followed.registry.watch_crds() {
-                Ok(fresh) => **followed = fresh,
+        if crd_watch.changes.poll().is_err() {
+            match crd_watch.registry.watch_crds() {
+                Ok(restarted) => **crd_watch = restarted,
                 Err(_) => return false,
             }
         }
@@ -353,9 +353,9 @@ impl ResourceWatch {
         let mut converted = objects.into_iter();
         for item in &mut self.ready {
             if let WatchItem::Change { object, .. } = item
-                && let Some(shown) = converted.next()
+                && let Some(converted_object) = converted.next()
             {
-                *object = shown;
+                *object = converted_object;
             }
         }
         let selection = &self.selection;
@@ -379,50 +379,50 @@ impl ResourceWatch {
             Ok(batch) => self.pending = batch.events,
             Err(_) => {}
         }
-        Some(WatchItem::Bookmark { revision: reached.0.max(self.after), initial_events_end: false })
+        Some(WatchItem::Bookmark { revision: reached.0.max(self.start_revision), initial_events_end: false })
     }
 
     pub fn into_stream(self) -> impl futures::Stream<Item = Result<WatchItem, Status>> + Send {
         futures::stream::unfold(self, |mut watch| async move { watch.next().await.map(|item| (item, watch)) })
     }
 
-    /// Returns the item for an event, or `None` if the selectors filter it out. `now` and `before` are the
-    /// new and previous object as this watcher sees them.
+    /// Returns the item for an event, or `None` if the selectors filter it out. `current` and `previous` are
+    /// the new and old object as this watcher sees them.
     fn to_watch_item(
         &self,
         event: Arc<StoreEvent>,
-        now: Arc<Object>,
-        before: Option<Arc<Object>>,
+        current: Arc<Object>,
+        previous: Option<Arc<Object>>,
     ) -> Result<Option<WatchItem>, Status> {
         let served = |object: &Arc<Object>| convert::served_object(&self.resource, object);
-        let selected = self.selection.matches(&now);
+        let selected = self.selection.matches(&current);
         if event.kind == EventKind::Delete {
             if !selected {
                 return Ok(None);
             }
-            let object = served(&at_revision(&now, event.revision))?;
+            let object = served(&at_revision(&current, event.revision))?;
             return Ok(Some(WatchItem::Change {
                 change: WatchEventType::Deleted,
                 object,
                 event: Some(event),
             }));
         }
-        let was_selected = before.as_ref().is_some_and(|before| self.selection.matches(before));
+        let was_selected = previous.as_ref().is_some_and(|previous| self.selection.matches(previous));
         let item = match (was_selected, selected) {
             (false, false) => return Ok(None),
             (false, true) => {
                 let entered = event.previous.is_some();
                 let event = (!entered).then_some(event);
-                WatchItem::Change { change: WatchEventType::Added, object: served(&now)?, event }
+                WatchItem::Change { change: WatchEventType::Added, object: served(&current)?, event }
             }
             (true, true) => WatchItem::Change {
                 change: WatchEventType::Modified,
-                object: served(&now)?,
+                object: served(&current)?,
                 event: Some(event),
             },
             (true, false) => {
-                let Some(before) = before else { return Ok(None) };
-                let object = served(&at_revision(&before, event.revision))?;
+                let Some(previous) = previous else { return Ok(None) };
+                let object = served(&at_revision(&previous, event.revision))?;
                 WatchItem::Change { change: WatchEventType::Deleted, object, event: None }
             }
         };
@@ -439,20 +439,20 @@ fn at_revision(object: &Arc<Object>, revision: Revision) -> Arc<Object> {
 
 fn check_watch_options(options: &WatchOptions) -> Result<(), Status> {
     let field = FieldPath::new("resourceVersionMatch");
-    let matched = &*options.resource_version_match;
+    let version_match = &*options.resource_version_match;
     let mut errors = Vec::new();
-    if options.send_initial_events.is_some() && matched != "NotOlderThan" {
+    if options.send_initial_events.is_some() && version_match != "NotOlderThan" {
         errors
             .push(field.forbidden("sendInitialEvents requires setting resourceVersionMatch to NotOlderThan"));
     }
-    if !matched.is_empty() {
+    if !version_match.is_empty() {
         if options.send_initial_events.is_none() {
             errors.push(field.forbidden(
                 "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
             ));
         }
-        if matched != "NotOlderThan" {
-            errors.push(field.not_supported(matched, &["NotOlderThan"]));
+        if version_match != "NotOlderThan" {
+            errors.push(field.not_supported(version_match, &["NotOlderThan"]));
         }
     }
     if errors.is_empty() { Ok(()) } else { Err(invalid_options(&errors)) }

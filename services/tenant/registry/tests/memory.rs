@@ -88,9 +88,9 @@ async fn check(plural: &str, kind: &'static str, object: impl Fn(usize) -> Value
     // Warm up, so that one-time allocations are not counted.
     create(OBJECTS).await;
     let before = ALLOCATOR.allocated();
-    let mut shown = 0;
+    let mut json_bytes = 0;
     for number in 0..OBJECTS {
-        shown = create(number).await;
+        json_bytes = create(number).await;
     }
     // A list with a label selector parses and caches the header of every object.
     let labels = LabelSelector::parse("none!=x").expect("a selector");
@@ -98,15 +98,18 @@ async fn check(plural: &str, kind: &'static str, object: impl Fn(usize) -> Value
     let listed = registry.list(&ctx, &resource, Some("default"), &options).await.expect("a list");
     assert_eq!(listed.items.len(), OBJECTS + 1);
     drop(listed);
-    let each = (ALLOCATOR.allocated() - before) / OBJECTS;
-    let allowed = shown * 5 / 4 + 300;
-    assert!(each <= allowed, "{plural}: {each} bytes each, {shown} of JSON, {allowed} allowed");
+    let bytes_per_object = (ALLOCATOR.allocated() - before) / OBJECTS;
+    let allowed = json_bytes * 5 / 4 + 300;
+    assert!(
+        bytes_per_object <= allowed,
+        "{plural}: {bytes_per_object} bytes each, {json_bytes} of JSON, {allowed} allowed"
+    );
 }
 
 async fn cluster() -> Arc<Registry> {
     let now = "2026-11-30T21:00:00Z".parse().expect("a time");
     let group = RaftGroup::in_memory(KeySpaceLimits::default());
-    let first = bootstrap::command(&bootstrap::BootstrapOptions {
+    let command = bootstrap::command(&bootstrap::BootstrapOptions {
         now,
         keys: Vec::new(),
         client_ca_pem: "ca".to_owned(),
@@ -114,7 +117,7 @@ async fn cluster() -> Arc<Registry> {
         defaults: &[],
         dual_stack: false,
     });
-    group.write(first.expect("the first command")).await.expect("written");
+    group.write(command.expect("the first command")).await.expect("written");
     let clock = ManualClock::new("2026-11-30T21:00:00Z".parse().expect("a time"));
     Registry::new(group, Arc::new(AdmissionChain::default()), Arc::new(AllowAll), clock)
 }

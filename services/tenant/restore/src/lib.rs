@@ -67,7 +67,7 @@ pub fn restore(current: &EntryMap, past: &EntryMap, with_rbac: bool, now: Timest
         let held = current.get(&allocation.key).filter(|held| held.value.body == allocation.value.body);
         desired.insert(allocation.key.clone(), held.cloned().unwrap_or(allocation));
     }
-    RestorePlan { rbac_withheld, ..difference(current, &desired) }
+    RestorePlan { rbac_withheld, ..plan_difference(current, &desired) }
 }
 
 /// Plans the writes that fill a new cluster from another cluster's `past`, including RBAC. Anything that
@@ -78,11 +78,11 @@ pub fn fork(current: &EntryMap, past: &EntryMap, now: Timestamp) -> RestorePlan 
 }
 
 /// Returns the writes that turn `current` into `desired`.
-fn difference(current: &EntryMap, desired: &EntryMap) -> RestorePlan {
+fn plan_difference(current: &EntryMap, desired: &EntryMap) -> RestorePlan {
     let cost = |entry: Option<&Arc<StoredEntry>>| entry.map_or(0, |entry| entry.cost().cast_signed());
     let mut plan =
         RestorePlan { growth_keys: desired.len() as i64 - current.len() as i64, ..RestorePlan::default() };
-    let mut growing = Vec::new();
+    let mut deferred_ops = Vec::new();
     for key in current.keys().filter(|key| !desired.contains_key(key)).chain(desired.keys()) {
         let (before, after) = (current.get(key), desired.get(key));
         // Clients keep writing, and their changes are normally overwritten. If that could undo a revocation
@@ -106,9 +106,9 @@ fn difference(current: &EntryMap, desired: &EntryMap) -> RestorePlan {
         };
         let growth_bytes = cost(after) - cost(before);
         plan.growth_bytes += growth_bytes;
-        if growth_bytes > 0 || is_storage { growing.push(op) } else { plan.ops.push(op) }
+        if growth_bytes > 0 || is_storage { deferred_ops.push(op) } else { plan.ops.push(op) }
     }
-    plan.ops.append(&mut growing);
+    plan.ops.append(&mut deferred_ops);
     plan
 }
 
@@ -116,9 +116,9 @@ fn difference(current: &EntryMap, desired: &EntryMap) -> RestorePlan {
 /// copied, because at a Service's `resourceVersion` the Service exists but its allocations do not yet.
 fn allocations(entries: &EntryMap, now: Timestamp) -> Vec<Arc<StoredEntry>> {
     let services = entries.values().filter(|entry| &*entry.key.collection == "services");
-    let services = services.filter_map(|entry| document(entry));
-    let held = services.flat_map(|service| tenant_registry::service_allocations(&service, now));
-    held.map(|(key, value)| new_entry(key, value)).collect()
+    let services = services.filter_map(|entry| parse_document(entry));
+    let entries_to_reserve = services.flat_map(|service| tenant_registry::service_allocations(&service, now));
+    entries_to_reserve.map(|(key, value)| new_entry(key, value)).collect()
 }
 
 /// The key of the Namespace that `key` is in.
@@ -128,12 +128,12 @@ fn namespace_of(key: &StoreKey) -> Option<StoreKey> {
 }
 
 /// Parses an entry. Returns `None` for internal entries, which are not API objects.
-fn object(entry: &StoredEntry) -> Option<Object> {
+fn parse_object(entry: &StoredEntry) -> Option<Object> {
     Object::from_stored(entry.value.body.clone(), &entry.value.stamp, entry.modified.0).ok()
 }
 
-fn document(entry: &StoredEntry) -> Option<Document> {
-    let object = object(entry)?;
+fn parse_document(entry: &StoredEntry) -> Option<Document> {
+    let object = parse_object(entry)?;
     let mut document = object.to_document().ok()?;
     document.set("apiVersion", &*object.header.api_version);
     Some(document)

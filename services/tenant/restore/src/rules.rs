@@ -7,7 +7,7 @@ use serde_json::json;
 use store_mvcc::{StoreKey, StoredEntry, StoredValue};
 use uuid::Uuid;
 
-use crate::{document, new_entry, object};
+use crate::{new_entry, parse_document, parse_object};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RestoreClass {
@@ -74,13 +74,13 @@ pub(crate) fn restored_entry(
     current: Option<&Arc<StoredEntry>>,
 ) -> Option<Arc<StoredEntry>> {
     let uid = || {
-        let current = current.and_then(|entry| object(entry));
+        let current = current.and_then(|entry| parse_object(entry));
         current.map_or_else(Uuid::new_v4, |object| object.header.uid).to_string()
     };
     match classify(past) {
         RestoreClass::KeepCurrent | RestoreClass::Token | RestoreClass::Allocation => None,
         RestoreClass::Pod if is_controlled(past) || !crate::is_live(past) => None,
-        RestoreClass::Pod => edited(past, |pod| {
+        RestoreClass::Pod => edited_entry(past, |pod| {
             pod.set("metadata.uid", uid());
             pod.remove("spec.nodeName");
             // A finished pod must not run again.
@@ -91,11 +91,11 @@ pub(crate) fn restored_entry(
             }
         }),
         RestoreClass::Ordinary if matches!(&*past.key.collection, "serviceaccounts" | "secrets") => {
-            edited(past, |object| {
+            edited_entry(past, |object| {
                 object.set("metadata.uid", uid());
                 // Tokens become invalid when deletion begins, even if a finalizer delays it.
                 let deleting =
-                    current.and_then(|entry| document(entry)?.remove("metadata.deletionTimestamp"));
+                    current.and_then(|entry| parse_document(entry)?.remove("metadata.deletionTimestamp"));
                 if deleting.is_some() && !object.is_deleting() {
                     object.set("metadata.uid", Uuid::new_v4().to_string());
                 }
@@ -111,7 +111,7 @@ pub(crate) fn entry_for_fork(entry: &Arc<StoredEntry>) -> Option<Arc<StoredEntry
     match &*entry.key.collection {
         "mutatingwebhookconfigurations" | "validatingwebhookconfigurations" => None,
         _ if is_aggregated(entry) => None,
-        "customresourcedefinitions" => edited(entry, |definition| {
+        "customresourcedefinitions" => edited_entry(entry, |definition| {
             // Point at a missing Service, so that conversion fails with a clear error. Without a webhook it
             // would succeed with wrong results.
             if definition.remove("spec.conversion.webhook.clientConfig.url").is_some() {
@@ -121,31 +121,31 @@ pub(crate) fn entry_for_fork(entry: &Arc<StoredEntry>) -> Option<Arc<StoredEntry
             }
         }),
         "services" | "ingresses" => {
-            edited(entry, |object| drop(object.remove("status.loadBalancer.ingress")))
+            edited_entry(entry, |object| drop(object.remove("status.loadBalancer.ingress")))
         }
         "persistentvolumes" => {
-            edited(entry, |volume| volume.set("spec.persistentVolumeReclaimPolicy", "Retain"))
+            edited_entry(entry, |volume| volume.set("spec.persistentVolumeReclaimPolicy", "Retain"))
         }
         _ => Some(entry.clone()),
     }
 }
 
 pub(crate) fn is_controlled(entry: &StoredEntry) -> bool {
-    object(entry).is_some_and(|object| object.controller().is_some())
+    parse_object(entry).is_some_and(|object| object.controller().is_some())
 }
 
 fn is_aggregated(entry: &StoredEntry) -> bool {
     &*entry.key.collection == "apiservices"
-        && object(entry).and_then(|one| one.field("spec.service.name")).is_some()
+        && parse_object(entry).and_then(|api_service| api_service.field("spec.service.name")).is_some()
 }
 
 fn field_is_one_of(entry: &StoredEntry, path: &str, any_of: &[&str]) -> bool {
-    let found = object(entry).and_then(|object| object.field(path));
-    found.is_some_and(|found| any_of.iter().any(|one| found == *one))
+    let value = parse_object(entry).and_then(|object| object.field(path));
+    value.is_some_and(|value| any_of.iter().any(|candidate| value == *candidate))
 }
 
-fn edited(entry: &Arc<StoredEntry>, edit: impl FnOnce(&mut Document)) -> Option<Arc<StoredEntry>> {
-    let before = document(entry)?;
+fn edited_entry(entry: &Arc<StoredEntry>, edit: impl FnOnce(&mut Document)) -> Option<Arc<StoredEntry>> {
+    let before = parse_document(entry)?;
     let mut after = before.clone();
     edit(&mut after);
     if after == before {

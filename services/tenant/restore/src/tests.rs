@@ -95,7 +95,7 @@ fn each_kind_is_restored_deleted_and_forked_by_its_rule() {
 #[test]
 fn token_bound_uids_are_never_restored() {
     let deleting = json!({"metadata": {"deletionTimestamp": "2020-01-01T00:00:00Z"}});
-    for (location, now, returns) in [
+    for (location, current_body, keeps_uid) in [
         ("deployments a/x", None, true),
         ("pods a/x", None, false),
         ("secrets a/x", None, false),
@@ -104,16 +104,16 @@ fn token_bound_uids_are_never_restored() {
         ("serviceaccounts a/x", Some(deleting), false),
         ("serviceaccounts a/x", Some(json!({"changed": true})), true),
     ] {
-        let current = cluster(now.map(|body| (location, body)).as_slice());
+        let current = cluster(current_body.map(|body| (location, body)).as_slice());
         let plan = restore(&current, &cluster(&[(location, json!({}))]), true, NOW);
-        let restored = document(&applied(current, &plan.ops)[&key(location)]).unwrap();
-        assert_eq!(restored.uid() == uid(location), returns, "{location}");
+        let restored = parse_document(&applied(current, &plan.ops)[&key(location)]).unwrap();
+        assert_eq!(restored.uid() == uid(location), keeps_uid, "{location}");
     }
 }
 
 #[test]
 fn fork_drops_references_to_source_resources() {
-    for (location, path, then, expected) in [
+    for (location, path, past_value, expected) in [
         ("pods a/x", "spec.nodeName", "node-1", None),
         ("pods a/x", "status.phase", "Running", Some("Pending")),
         ("pods a/x", "status.phase", "Succeeded", Some("Succeeded")),
@@ -127,9 +127,9 @@ fn fork_drops_references_to_source_resources() {
         ),
     ] {
         let mut body = Document::default();
-        body.set(path, then);
+        body.set(path, past_value);
         let plan = fork(&cluster(&[]), &cluster(&[(location, body.into_value())]), NOW);
-        let forked = document(&applied(EntryMap::new(), &plan.ops)[&key(location)]).unwrap();
+        let forked = parse_document(&applied(EntryMap::new(), &plan.ops)[&key(location)]).unwrap();
         assert_eq!(forked.get_str(path), expected, "{location} {path}");
     }
 }

@@ -6,7 +6,7 @@ use api_kinds::kinds;
 use jiff::Timestamp;
 use store_mvcc::{EntryMap, StoreKey, StoredEntry};
 
-use crate::{RestorePlan, allocations, difference, namespace_of, object, rules};
+use crate::{RestorePlan, allocations, namespace_of, parse_object, plan_difference, rules};
 
 /// The reason why a deletion cannot be undone. Nothing was written.
 #[derive(Debug, thiserror::Error)]
@@ -34,17 +34,19 @@ pub enum UndeleteError {
 /// # Errors
 /// `UnknownResource` if `resource` has no group and is not built in.
 pub fn object_key(resource: &str, namespace: Option<&str>, name: &str) -> Result<StoreKey, UndeleteError> {
-    let (word, group) =
-        resource.split_once('.').map_or((resource, None), |(word, group)| (word, Some(group)));
-    let built_in = kinds().resources().iter().find(|one| {
-        let mut names = [&one.gvr.resource, &one.singular].into_iter().chain(&one.short_names);
-        names.any(|name| name.eq_ignore_ascii_case(word)) && group.is_none_or(|group| one.gvr.group == group)
+    let (resource_name, group) = resource
+        .split_once('.')
+        .map_or((resource, None), |(resource_name, group)| (resource_name, Some(group)));
+    let built_in = kinds().resources().iter().find(|info| {
+        let mut names = [&info.gvr.resource, &info.singular].into_iter().chain(&info.short_names);
+        names.any(|name| name.eq_ignore_ascii_case(resource_name))
+            && group.is_none_or(|group| info.gvr.group == group)
     });
     let (collection, namespace) = match (built_in, group) {
-        (Some(one), _) => {
-            (one.collection.to_string(), one.namespaced.then(|| namespace.unwrap_or("default")))
+        (Some(info), _) => {
+            (info.collection.to_string(), info.namespaced.then(|| namespace.unwrap_or("default")))
         }
-        (None, Some(group)) => (format!("{group}/{word}"), namespace),
+        (None, Some(group)) => (format!("{group}/{resource_name}"), namespace),
         (None, None) => return Err(UndeleteError::UnknownResource(resource.to_owned())),
     };
     Ok(StoreKey::new(
@@ -55,7 +57,7 @@ pub fn object_key(resource: &str, namespace: Option<&str>, name: &str) -> Result
 
 /// Returns true if `entry` is an API object that is not marked for deletion.
 pub fn is_live(entry: &StoredEntry) -> bool {
-    object(entry).is_some_and(|object| object.header.deleting_since.is_none())
+    parse_object(entry).is_some_and(|object| object.header.deleting_since.is_none())
 }
 
 /// Checks that `root` was deleted, can be restored from `past`, and would not be garbage collected again
@@ -77,10 +79,11 @@ pub fn check_undelete(current: &EntryMap, past: &EntryMap, root: &StoreKey) -> R
     {
         return Err(UndeleteError::ParentMissing(missing));
     }
-    let owners = object(entry).map(|object| object.header.owners).unwrap_or_default();
+    let owners = parse_object(entry).map(|object| object.header.owners).unwrap_or_default();
     let is_owner = |entry: &StoredEntry| {
         let mut by_name = owners.iter().filter(|owner| entry.key.name.ends_with(&owner.name));
-        by_name.any(|owner| object(entry).is_some_and(|object| object.header.uid.to_string() == owner.uid))
+        by_name
+            .any(|owner| parse_object(entry).is_some_and(|object| object.header.uid.to_string() == owner.uid))
     };
     match owners.first() {
         Some(owner) if !current.values().any(|entry| is_owner(entry)) => {
@@ -101,24 +104,26 @@ pub fn undelete(
     root: &StoreKey,
     now: Timestamp,
 ) -> Result<RestorePlan, UndeleteError> {
-    let family = with_dependents(past, root);
-    let has = |key: StoreKey| family.contains(&key) || current.contains_key(&key);
-    let missing = family.iter().filter(|key| !current.contains_key(key) && parent_keys(key).all(has));
-    let revived = missing.filter_map(|key| rules::restored_entry(past.get(key)?, None));
-    let mut desired: EntryMap = revived.map(|entry| (entry.key.clone(), entry)).collect();
+    let root_and_dependents = with_dependents(past, root);
+    let will_exist = |key: StoreKey| root_and_dependents.contains(&key) || current.contains_key(&key);
+    let missing = root_and_dependents
+        .iter()
+        .filter(|key| !current.contains_key(key) && parent_keys(key).all(will_exist));
+    let restored = missing.filter_map(|key| rules::restored_entry(past.get(key)?, None));
+    let mut desired: EntryMap = restored.map(|entry| (entry.key.clone(), entry)).collect();
     for allocation in allocations(&desired, now) {
         match current.get(&allocation.key) {
             None => drop(desired.insert(allocation.key.clone(), allocation)),
-            Some(held) if held.value.body == allocation.value.body => {}
-            Some(held) => return Err(UndeleteError::AllocationConflict(held.key.clone())),
+            Some(existing) if existing.value.body == allocation.value.body => {}
+            Some(existing) => return Err(UndeleteError::AllocationConflict(existing.key.clone())),
         }
     }
-    Ok(difference(&EntryMap::new(), &desired))
+    Ok(plan_difference(&EntryMap::new(), &desired))
 }
 
 /// Returns `root` and everything that is deleted with it, except objects that were already being deleted.
 fn with_dependents<'a>(past: &'a EntryMap, root: &'a StoreKey) -> BTreeSet<&'a StoreKey> {
-    let headers = past.iter().filter_map(|(key, entry)| Some((key, object(entry)?.header)));
+    let headers = past.iter().filter_map(|(key, entry)| Some((key, parse_object(entry)?.header)));
     let headers: Vec<_> = headers.filter(|(_, header)| header.deleting_since.is_none()).collect();
     let by_uid: HashMap<String, &StoreKey> =
         headers.iter().map(|(key, header)| (header.uid.to_string(), *key)).collect();
@@ -129,12 +134,12 @@ fn with_dependents<'a>(past: &'a EntryMap, root: &'a StoreKey) -> BTreeSet<&'a S
             children.entry(parent).or_default().push(key);
         }
     }
-    let (mut family, mut next) = (BTreeSet::new(), vec![root]);
-    while let Some(key) = next.pop() {
-        family.insert(key);
-        next.extend(children.remove(key).unwrap_or_default());
+    let (mut keys, mut stack) = (BTreeSet::new(), vec![root]);
+    while let Some(key) = stack.pop() {
+        keys.insert(key);
+        stack.extend(children.remove(key).unwrap_or_default());
     }
-    family
+    keys
 }
 
 /// Returns the keys of the Namespace and the CRD that `key` depends on.

@@ -27,62 +27,73 @@ const MAX_ATTEMPTS: usize = 300;
 pub(crate) async fn reserve(
     api: &SharedApi,
     pod: &PodInfo,
-    one: &ClaimReservation,
+    reservation: &ClaimReservation,
     now: &str,
 ) -> Result<(), Status> {
     for _ in 0..MAX_ATTEMPTS {
-        match try_to_reserve(api, pod, one, now).await {
+        match try_to_reserve(api, pod, reservation, now).await {
             Err(status) if status.is_conflict() => {}
-            done => return done,
+            result => return result,
         }
     }
-    Err(Status::stale(&CLAIMS, &one.claim.1))
+    Err(Status::stale(&CLAIMS, &reservation.claim.1))
 }
 
 async fn try_to_reserve(
     api: &SharedApi,
     pod: &PodInfo,
-    one: &ClaimReservation,
+    reservation: &ClaimReservation,
     now: &str,
 ) -> Result<(), Status> {
-    let mut claim = read(api, one).await?;
+    let mut claim = read(api, reservation).await?;
     let status = claim.status.take().unwrap_or_default();
     if claim.metadata.deletion_timestamp.is_some() {
-        return Err(claim_error(one, "got deleted in the meantime"));
+        return Err(claim_error(reservation, "got deleted in the meantime"));
     }
     let mut change = json!({});
     match &status.allocation {
-        Some(has) if is_same(has, &one.allocation) => {}
-        Some(_) => return Err(claim_error(one, "got allocated elsewhere in the meantime")),
-        None if !one.is_new => return Err(claim_error(one, "got deallocated in the meantime")),
+        Some(current) if is_same_allocation(current, &reservation.allocation) => {}
+        Some(_) => return Err(claim_error(reservation, "got allocated elsewhere in the meantime")),
+        None if !reservation.is_new => {
+            return Err(claim_error(reservation, "got deallocated in the meantime"));
+        }
         None => {
             // Add the finalizer first, so that the claim cannot be deleted while its devices are in use.
             let mut finalizers = claim.metadata.finalizers.take().unwrap_or_default();
-            if !finalizers.iter().any(|one| one == FINALIZER) {
+            if !finalizers.iter().any(|reservation| reservation == FINALIZER) {
                 finalizers.push(FINALIZER.to_owned());
                 write(api, &mut claim, None, json!({"metadata": {"finalizers": finalizers}})).await?;
             }
-            change["allocation"] = json!(one.allocation);
+            change["allocation"] = json!(reservation.allocation);
             change["allocation"]["allocationTimestamp"] = json!(now);
         }
     }
-    let mut users = status.reserved_for.unwrap_or_default();
-    if users.iter().any(|user| user.uid == pod.uid) {
+    let mut consumers = status.reserved_for.unwrap_or_default();
+    if consumers.iter().any(|user| user.uid == pod.uid) {
         return Ok(());
     }
     let (name, uid) = (pod.name.clone(), pod.uid.clone());
-    users.push(ResourceClaimConsumerReference { api_group: None, resource: "pods".to_owned(), name, uid });
-    change["reservedFor"] = json!(users);
+    consumers.push(ResourceClaimConsumerReference {
+        api_group: None,
+        resource: "pods".to_owned(),
+        name,
+        uid,
+    });
+    change["reservedFor"] = json!(consumers);
     write(api, &mut claim, Some("status"), json!({"status": change})).await
 }
 
 /// Removes a pod that is known to be unbound from `reservedFor`. Also deallocates the claim if it has no
 /// other consumers.
-pub(crate) async fn release(api: &SharedApi, pod: &PodInfo, one: &ClaimReservation) -> Result<(), Status> {
+pub(crate) async fn release(
+    api: &SharedApi,
+    pod: &PodInfo,
+    reservation: &ClaimReservation,
+) -> Result<(), Status> {
     for _ in 0..MAX_ATTEMPTS {
-        let mut claim = read(api, one).await?;
+        let mut claim = read(api, reservation).await?;
         let status = claim.status.take().unwrap_or_default();
-        if !status.allocation.is_some_and(|has| is_same(&has, &one.allocation)) {
+        if !status.allocation.is_some_and(|current| is_same_allocation(&current, &reservation.allocation)) {
             return Ok(());
         }
         let others: Vec<_> =
@@ -93,28 +104,28 @@ pub(crate) async fn release(api: &SharedApi, pod: &PodInfo, one: &ClaimReservati
         };
         match write(api, &mut claim, Some("status"), json!({"status": change})).await {
             Err(status) if status.is_conflict() => {}
-            done => return done,
+            result => return result,
         }
     }
-    Err(Status::stale(&CLAIMS, &one.claim.1))
+    Err(Status::stale(&CLAIMS, &reservation.claim.1))
 }
 
 /// Returns true if some of the claim's devices must be attached before the pod is bound (KEP-5007).
-pub(crate) fn has_conditions(one: &ClaimReservation) -> bool {
-    is_ready(one, &ResourceClaimStatus::default()).is_ok_and(|ready| !ready)
+pub(crate) fn has_binding_conditions(reservation: &ClaimReservation) -> bool {
+    is_ready(reservation, &ResourceClaimStatus::default()).is_ok_and(|ready| !ready)
 }
 
 /// Waits until the drivers have set all binding conditions. Fails on a binding failure condition or on
 /// timeout.
 pub(crate) async fn wait_until_attached(
     api: &SharedApi,
-    all: &[ClaimReservation],
+    reservations: &[ClaimReservation],
     timeout: Duration,
 ) -> Result<(), Status> {
     let wait = async {
-        for one in all.iter().filter(|one| has_conditions(one)) {
+        for reservation in reservations.iter().filter(|reservation| has_binding_conditions(reservation)) {
             let mut attempts = 0;
-            while !is_ready(one, &read(api, one).await?.status.unwrap_or_default())? {
+            while !is_ready(reservation, &read(api, reservation).await?.status.unwrap_or_default())? {
                 attempts += 1;
                 tokio::time::sleep(POLL_BACKOFF.after(attempts)).await;
             }
@@ -126,35 +137,39 @@ pub(crate) async fn wait_until_attached(
         .unwrap_or_else(|_| Err(Status::unclassified("device binding timeout")))
 }
 
-fn is_ready(one: &ClaimReservation, status: &ResourceClaimStatus) -> Result<bool, Status> {
+fn is_ready(reservation: &ClaimReservation, status: &ResourceClaimStatus) -> Result<bool, Status> {
     let mut ready = true;
-    for result in one.allocation.devices.iter().flat_map(|devices| devices.results.iter().flatten()) {
+    for result in reservation.allocation.devices.iter().flat_map(|devices| devices.results.iter().flatten()) {
         let id = (&result.driver, &result.pool, &result.device);
-        let holds = |name: &String| {
-            let reported =
-                status.devices.iter().flatten().filter(|of| (&of.driver, &of.pool, &of.device) == id);
+        let is_true = |name: &String| {
+            let reported = status.devices.iter().flatten().filter(|device_status| {
+                (&device_status.driver, &device_status.pool, &device_status.device) == id
+            });
             reported
-                .flat_map(|of| of.conditions.iter().flatten())
-                .any(|it| it.type_ == *name && it.status == "True")
+                .flat_map(|device_status| device_status.conditions.iter().flatten())
+                .any(|condition| condition.type_ == *name && condition.status == "True")
         };
-        if let Some(name) = result.binding_failure_conditions.iter().flatten().find(|name| holds(name)) {
-            return Err(claim_error(one, &format!("binding failed: device {} is {name}", result.device)));
+        if let Some(name) = result.binding_failure_conditions.iter().flatten().find(|name| is_true(name)) {
+            return Err(claim_error(
+                reservation,
+                &format!("binding failed: device {} is {name}", result.device),
+            ));
         }
-        ready &= result.binding_conditions.iter().flatten().all(holds);
+        ready &= result.binding_conditions.iter().flatten().all(is_true);
     }
     Ok(ready)
 }
 
 /// Reads the current state of the claims that were to be allocated. Retries forever: a write that appeared to
 /// fail may have succeeded, and until that is known the devices must not be allocated again.
-pub(crate) async fn read_back(api: &SharedApi, all: &[ClaimReservation]) -> Vec<ResourceClaim> {
+pub(crate) async fn read_back(api: &SharedApi, reservations: &[ClaimReservation]) -> Vec<ResourceClaim> {
     let mut claims = Vec::new();
-    for one in all.iter().filter(|one| one.is_new) {
+    for reservation in reservations.iter().filter(|reservation| reservation.is_new) {
         let mut failures = 0u32;
         claims.extend(loop {
-            match read(api, one).await {
+            match read(api, reservation).await {
                 Err(status) if !status.is_not_found() => failures = failures.saturating_add(1),
-                known => break known.ok(),
+                result => break result.ok(),
             }
             tokio::time::sleep(POLL_BACKOFF.after(failures)).await;
         });
@@ -163,10 +178,10 @@ pub(crate) async fn read_back(api: &SharedApi, all: &[ClaimReservation]) -> Vec<
 }
 
 /// Reads the claim. Returns `NotFound` if the name now belongs to a claim with another UID.
-async fn read(api: &SharedApi, one: &ClaimReservation) -> Result<ResourceClaim, Status> {
-    let (namespace, name) = &one.claim;
+async fn read(api: &SharedApi, reservation: &ClaimReservation) -> Result<ResourceClaim, Status> {
+    let (namespace, name) = &reservation.claim;
     let claim = api.get(&CLAIMS, Some(namespace), name).await?;
-    if claim.header.uid.to_string() != one.uid {
+    if claim.header.uid.to_string() != reservation.uid {
         return Err(Status::not_found(&CLAIMS, name));
     }
     claim.view(&CLAIM).map_err(|error| Status::internal(error.to_string()))
@@ -189,14 +204,14 @@ async fn write(
 
 /// Returns true if both allocations have the same devices and node selector. Other fields are ignored,
 /// because the API may normalize them.
-fn is_same(one: &AllocationResult, other: &AllocationResult) -> bool {
-    let [ours, theirs] = [one, other].map(|allocation| {
+fn is_same_allocation(a: &AllocationResult, b: &AllocationResult) -> bool {
+    let [a_devices, b_devices] = [a, b].map(|allocation| {
         let results = allocation.devices.iter().flat_map(|devices| devices.results.iter().flatten());
         results.map(|result| (&result.driver, &result.pool, &result.device, &result.share_id))
     });
-    one.node_selector == other.node_selector && ours.eq(theirs)
+    a.node_selector == b.node_selector && a_devices.eq(b_devices)
 }
 
-fn claim_error(one: &ClaimReservation, message: &str) -> Status {
-    Status::unclassified(format!("claim {}/{} {message}", one.claim.0, one.claim.1))
+fn claim_error(reservation: &ClaimReservation, message: &str) -> Status {
+    Status::unclassified(format!("claim {}/{} {message}", reservation.claim.0, reservation.claim.1))
 }

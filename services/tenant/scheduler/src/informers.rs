@@ -110,7 +110,7 @@ pub(crate) struct InformerSet {
 impl InformerSet {
     /// Starts the informer if it is not running. Returns true if it has synced.
     pub fn ensure_started(&mut self, api: &SharedApi, resource: WatchedResource) -> bool {
-        if let Some((_, listed)) = self.started.iter().find(|(one, _)| *one == resource) {
+        if let Some((_, listed)) = self.started.iter().find(|(started, _)| *started == resource) {
             return *listed;
         }
         self.started.push((resource, false));
@@ -124,8 +124,8 @@ impl InformerSet {
     /// Marks the informer as synced. Returns true if it had synced before, in which case objects missing from
     /// the new list were deleted.
     pub fn mark_synced(&mut self, resource: WatchedResource) -> bool {
-        let known = self.started.iter_mut().find(|(one, _)| *one == resource);
-        known.is_some_and(|(_, listed)| std::mem::replace(listed, true))
+        let entry = self.started.iter_mut().find(|(started, _)| *started == resource);
+        entry.is_some_and(|(_, listed)| std::mem::replace(listed, true))
     }
     pub async fn next(&mut self) -> Option<(WatchedResource, InformerEvent)> {
         self.streams.next().await
@@ -139,17 +139,14 @@ enum InformerState {
     Follow(WatchStream, u64),
 }
 
-const RETRY: ExponentialBackoff =
+const RETRY_BACKOFF: ExponentialBackoff =
     ExponentialBackoff { initial: Duration::from_millis(100), max: Duration::from_secs(30) };
 
 /// Lists and watches one resource forever, with retries.
-fn list_and_watch(
-    api: SharedApi,
-    source_kind: WatchedResource,
-) -> impl futures::Stream<Item = InformerEvent> {
-    let (namespace, fields) = source_kind.scope();
+fn list_and_watch(api: SharedApi, resource: WatchedResource) -> impl futures::Stream<Item = InformerEvent> {
+    let (namespace, fields) = resource.scope();
     futures::stream::unfold((InformerState::List, 0u32), move |(mut step, mut failures)| {
-        let (api, gvr) = (api.clone(), source_kind.gvr());
+        let (api, gvr) = (api.clone(), resource.gvr());
         let list =
             ListOptions { namespace: namespace.clone(), fields: fields.clone(), ..ListOptions::default() };
         let watch =
@@ -166,9 +163,7 @@ fn list_and_watch(
                         }
                         // If the scheduler's permission to read its configuration was removed, use the
                         // defaults.
-                        Err(status)
-                            if status.code == 403 && source_kind == WatchedResource::Configuration =>
-                        {
+                        Err(status) if status.code == 403 && resource == WatchedResource::Configuration => {
                             return Some((InformerEvent::Listed(Vec::new()), (InformerState::Stopped, 0)));
                         }
                         Err(status) => (InformerState::List, status),
@@ -214,7 +209,7 @@ fn list_and_watch(
                     error = %base_error::chain(&failed.1),
                     "failed to list or watch; retrying"
                 );
-                tokio::time::sleep(RETRY.after(failures)).await;
+                tokio::time::sleep(RETRY_BACKOFF.after(failures)).await;
                 step = failed.0;
             }
         }

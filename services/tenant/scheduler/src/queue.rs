@@ -33,8 +33,8 @@ pub(crate) struct SchedulingQueue {
     delayed: BTreeSet<(Duration, ObjectKey)>,
     /// Parked pods, grouped by the plug-ins that rejected them, because most events affect few plug-ins.
     parked: HashMap<PluginSet, BTreeSet<ObjectKey>>,
-    /// The entries of `delayed` that may skip their backoff, and the current second with the number that did
-    /// so in it.
+    /// `early` has the entries of `delayed` that may skip their backoff. `early_attempts` has the current
+    /// second, and the number of pods that skipped their backoff in that second.
     early: BTreeSet<(Duration, ObjectKey)>,
     early_attempts: (u64, u32),
     /// Nominated pods, sorted by nominated node.
@@ -95,10 +95,10 @@ impl SchedulingQueue {
         if let Some(entry) = self.pods.get_mut(&key).filter(|entry| entry.pod.uid == pod.uid) {
             // Our own write of the pod's condition comes back as an update and must not trigger a retry. The
             // nomination in the queue is newer than the one in the API.
-            let stays =
-                matches!(entry.state, QueueState::InFlight | QueueState::Held) || is_same(&entry.pod, &pod);
+            let keeps_state = matches!(entry.state, QueueState::InFlight | QueueState::Held)
+                || is_same_for_scheduling(&entry.pod, &pod);
             entry.pod = Arc::new(PodInfo { nominated: entry.pod.nominated.clone(), ..(*pod).clone() });
-            if !stays {
+            if !keeps_state {
                 self.make_ready(&key);
             }
             return false;
@@ -138,15 +138,15 @@ impl SchedulingQueue {
     }
     /// Retries all pods after a configuration change.
     pub fn release_all(&mut self) {
-        let resting = self.pods.iter().filter(|(_, entry)| entry.state != QueueState::InFlight);
-        for key in resting.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+        let not_in_flight = self.pods.iter().filter(|(_, entry)| entry.state != QueueState::InFlight);
+        for key in not_in_flight.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.make_ready(&key);
         }
     }
 
     /// Returns the highest-priority pod that can be attempted now, and marks it as in flight.
     pub fn pop(&mut self, now: Duration) -> Option<(ObjectKey, Arc<PodInfo>)> {
-        while let Some((_, key)) = self.delayed.first().filter(|(at, _)| *at <= now).cloned() {
+        while let Some((_, key)) = self.delayed.first().filter(|(due_time, _)| *due_time <= now).cloned() {
             self.make_ready(&key);
         }
         if self.early_attempts.0 != now.as_secs() {
@@ -172,13 +172,14 @@ impl SchedulingQueue {
         self.make_ready(key);
     }
 
-    /// Parks an unschedulable pod until an event that may help with the plug-ins in `by`.
-    pub fn park(&mut self, key: &ObjectKey, by: PluginSet, now: Duration) {
+    /// Parks an unschedulable pod until an event occurs that may change the result of a plug-in in
+    /// `rejected_by`.
+    pub fn park(&mut self, key: &ObjectKey, rejected_by: PluginSet, now: Duration) {
         let Some(entry) = self.pods.get_mut(key) else { return };
         let until = now + MAX_UNSCHEDULABLE_DURATION;
-        entry.state = QueueState::Unschedulable(until, by);
+        entry.state = QueueState::Unschedulable(until, rejected_by);
         self.delayed.insert((until, key.clone()));
-        self.parked.entry(by).or_default().insert(key.clone());
+        self.parked.entry(rejected_by).or_default().insert(key.clone());
     }
     /// Records that `message` is reported for the pod, and returns how it differs from the last report.
     pub fn record_failure(&mut self, key: &ObjectKey, message: &str, now: Duration) -> ReportChange {
@@ -186,7 +187,9 @@ impl SchedulingQueue {
         let change = match &entry.reported {
             None => ReportChange::First,
             Some((reported, _)) if reported != message => ReportChange::Changed,
-            Some((_, at)) if now.saturating_sub(*at) >= MAX_UNSCHEDULABLE_DURATION => ReportChange::Repeated,
+            Some((_, reported_at)) if now.saturating_sub(*reported_at) >= MAX_UNSCHEDULABLE_DURATION => {
+                ReportChange::Repeated
+            }
             Some(_) => return ReportChange::Unchanged,
         };
         entry.reported = Some((message.to_owned(), now));
@@ -196,11 +199,11 @@ impl SchedulingQueue {
     /// Retries the pod after its backoff, without waiting for an event. Used after a failed binding.
     pub fn retry(&mut self, key: &ObjectKey, now: Duration) {
         let Some(entry) = self.pods.get(key) else { return };
-        let at = now + self.backoff.after(entry.attempts.max(1));
-        self.postpone(key, at);
+        let due_time = now + self.backoff.after(entry.attempts.max(1));
+        self.postpone(key, due_time);
     }
     /// Handles a failed write for the pod: the next failure is reported again, and a parked pod is retried.
-    pub fn start_over(&mut self, key: &ObjectKey, now: Duration) {
+    pub fn handle_failed_write(&mut self, key: &ObjectKey, now: Duration) {
         let Some(entry) = self.pods.get_mut(key) else { return };
         entry.reported = None;
         if matches!(entry.state, QueueState::Unschedulable(..)) {
@@ -221,33 +224,36 @@ impl SchedulingQueue {
 
     /// Requeues, after their backoff, the parked pods that `change` may make schedulable.
     pub fn requeue_for(&mut self, change: &ClusterEvent<'_>, configuration: &SchedulerConfiguration) {
-        let concerned = change.affected_plugins();
-        let groups = self.parked.iter().filter(|(by, _)| by.is_empty() || by.intersects(concerned));
+        let affected = change.affected_plugins();
+        let groups = self
+            .parked
+            .iter()
+            .filter(|(rejected_by, _)| rejected_by.is_empty() || rejected_by.intersects(affected));
         let mut woken = Vec::new();
-        for (by, keys) in groups {
+        for (rejected_by, keys) in groups {
             for key in keys {
                 let Some(entry) = self.pods.get(key) else { continue };
                 let profile = configuration.profile(&entry.pod.scheduler);
-                if profile.is_some_and(|profile| by.should_requeue(&entry.pod, change, profile)) {
+                if profile.is_some_and(|profile| rejected_by.should_requeue(&entry.pod, change, profile)) {
                     woken.push(key.clone());
                 }
             }
         }
         for key in woken {
             let Some(entry) = self.pods.get(&key) else { continue };
-            let at = entry.last_try + self.backoff.after(entry.attempts);
+            let due_time = entry.last_try + self.backoff.after(entry.attempts);
             let waits_for_victims = !entry.pod.nominated.is_empty();
-            self.postpone(&key, at);
+            self.postpone(&key, due_time);
             if !waits_for_victims {
-                self.early.insert((at, key));
+                self.early.insert((due_time, key));
             }
         }
         // When a pod leaves a node, activate the pods nominated for that node, whether they are parked or in
         // backoff.
         let ClusterEvent::PodDeleted(removed) = change else { return };
         let from = (removed.node.clone(), ObjectKey::default());
-        let awaited = self.nominees.range(from..).take_while(|(node, _)| *node == removed.node);
-        for key in awaited.map(|(_, key)| key.clone()).collect::<Vec<_>>() {
+        let nominees = self.nominees.range(from..).take_while(|(node, _)| *node == removed.node);
+        for key in nominees.map(|(_, key)| key.clone()).collect::<Vec<_>>() {
             self.activate(&key);
         }
     }
@@ -260,8 +266,8 @@ impl SchedulingQueue {
         }
     }
 
-    pub fn next_at(&self) -> Option<Duration> {
-        self.delayed.first().map(|(at, _)| *at)
+    pub fn next_due_time(&self) -> Option<Duration> {
+        self.delayed.first().map(|(due_time, _)| *due_time)
     }
     pub fn has_ready(&self) -> bool {
         !self.ready.is_empty()
@@ -278,11 +284,11 @@ impl SchedulingQueue {
             self.ready.insert((Reverse(entry.pod.priority()), entry.arrival, key.clone()));
         }
     }
-    fn postpone(&mut self, key: &ObjectKey, at: Duration) {
+    fn postpone(&mut self, key: &ObjectKey, due_time: Duration) {
         self.dequeue(key);
         if let Some(entry) = self.pods.get_mut(key) {
-            entry.state = QueueState::BackingOff(at);
-            self.delayed.insert((at, key.clone()));
+            entry.state = QueueState::BackingOff(due_time);
+            self.delayed.insert((due_time, key.clone()));
         }
     }
     fn dequeue(&mut self, key: &ObjectKey) {
@@ -291,16 +297,16 @@ impl SchedulingQueue {
             QueueState::Active => {
                 self.ready.remove(&(Reverse(entry.pod.priority()), entry.arrival, key.clone()));
             }
-            QueueState::BackingOff(at) => {
-                self.delayed.remove(&(at, key.clone()));
-                self.early.remove(&(at, key.clone()));
+            QueueState::BackingOff(due_time) => {
+                self.delayed.remove(&(due_time, key.clone()));
+                self.early.remove(&(due_time, key.clone()));
             }
-            QueueState::Unschedulable(until, by) => {
+            QueueState::Unschedulable(until, rejected_by) => {
                 self.delayed.remove(&(until, key.clone()));
-                if let Some(keys) = self.parked.get_mut(&by) {
+                if let Some(keys) = self.parked.get_mut(&rejected_by) {
                     keys.remove(key);
                     if keys.is_empty() {
-                        self.parked.remove(&by);
+                        self.parked.remove(&rejected_by);
                     }
                 }
             }
@@ -310,7 +316,7 @@ impl SchedulingQueue {
 }
 
 /// Compares the fields that can change on a pending pod and that affect scheduling.
-fn is_same(a: &PodInfo, b: &PodInfo) -> bool {
+fn is_same_for_scheduling(a: &PodInfo, b: &PodInfo) -> bool {
     a.labels == b.labels
         && a.requirements == b.requirements
         && a.inter_pod == b.inter_pod
@@ -336,8 +342,8 @@ mod tests {
         queue.pop(Duration::from_secs(seconds)).map(|(key, _)| key.1.to_string()).unwrap_or_default()
     }
     fn park(queue: &mut SchedulingQueue, seconds: u64) -> ReportChange {
-        let by = [SchedulerPlugin::NodeResourcesFit].into_iter().collect();
-        queue.park(&key("a"), by, Duration::from_secs(seconds));
+        let rejected_by = [SchedulerPlugin::NodeResourcesFit].into_iter().collect();
+        queue.park(&key("a"), rejected_by, Duration::from_secs(seconds));
         queue.record_failure(&key("a"), "no", Duration::from_secs(seconds))
     }
 
@@ -375,7 +381,7 @@ mod tests {
             wake(&mut queue, &ClusterEvent::PodDeleted(&other));
         }
         assert_eq!(next(&mut queue, 10), "", "the limit of early attempts is reached");
-        assert_eq!(queue.next_at(), Some(Duration::from_secs(11)));
+        assert_eq!(queue.next_due_time(), Some(Duration::from_secs(11)));
         assert_eq!(next(&mut queue, 11), "a");
         assert_eq!(park(&mut queue, 11), ReportChange::Unchanged, "already reported");
         wake(&mut queue, &ClusterEvent::PodDeleted(&other));

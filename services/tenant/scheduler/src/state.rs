@@ -82,20 +82,20 @@ impl SchedulerState {
         }
         let node = partial.spec.node_name.as_deref().unwrap_or_default();
         let generation = object.header.generation;
-        if let Some(known) = self.assigned.get_mut(key) {
+        if let Some(cached) = self.assigned.get_mut(key) {
             // An assumed pod stays assumed until the binding request completes.
-            if known.assumed && node.is_empty() {
-                let leaves = object.header.deleting_since.is_some();
-                return if leaves { PodUpdate::NotSchedulable } else { PodUpdate::Unchanged };
+            if cached.assumed && node.is_empty() {
+                let is_deleting = object.header.deleting_since.is_some();
+                return if is_deleting { PodUpdate::NotSchedulable } else { PodUpdate::Unchanged };
             }
-            let unchanged = known.pod.is_deleting == object.header.deleting_since.is_some()
-                && known.pod.node == node
-                && known.generation == generation
-                && object.header.labels == known.pod.labels;
+            let unchanged = cached.pod.is_deleting == object.header.deleting_since.is_some()
+                && cached.pod.node == node
+                && cached.generation == generation
+                && object.header.labels == cached.pod.labels;
             if unchanged {
-                let was_assumed = std::mem::replace(&mut known.assumed, false);
+                let was_assumed = std::mem::replace(&mut cached.assumed, false);
                 return if was_assumed {
-                    PodUpdate::Assigned(known.pod.clone())
+                    PodUpdate::Assigned(cached.pod.clone())
                 } else {
                     PodUpdate::Unchanged
                 };
@@ -106,14 +106,15 @@ impl SchedulerState {
         self.cluster.intern_requirements(&mut pod);
         let pod = Arc::new(pod);
         if pod.node.is_empty() {
-            let error = pod.is_deleting || pod.gated;
-            return if error { PodUpdate::NotSchedulable } else { PodUpdate::Pending(pod) };
+            let is_blocked = pod.is_deleting || pod.gated;
+            return if is_blocked { PodUpdate::NotSchedulable } else { PodUpdate::Pending(pod) };
         }
-        let before = self.take(key);
+        let before = self.remove_assigned(key);
         // A resize completes through a status change, which does not change the generation. Such a pod is
         // therefore parsed on every event.
-        let is_plain = before.as_ref().is_none_or(|known| known.assumed || known.generation == generation);
-        let generation = if is_plain && !pod.is_resizing { generation } else { -1 };
+        let is_settled =
+            before.as_ref().is_none_or(|cached| cached.assumed || cached.generation == generation);
+        let generation = if is_settled && !pod.is_resizing { generation } else { -1 };
         self.assigned.insert(key.clone(), AssignedPod { pod: pod.clone(), assumed: false, generation });
         self.cluster.add_pod(pod.clone());
         match before {
@@ -125,12 +126,12 @@ impl SchedulerState {
     /// Removes the pod. Returns its last state if it was assigned or nominated.
     pub fn remove_pod(&mut self, key: &ObjectKey) -> Option<Arc<PodInfo>> {
         let nominee = self.remove_nomination(key);
-        self.take(key).map(|placed| placed.pod).or(nominee)
+        self.remove_assigned(key).map(|assigned| assigned.pod).or(nominee)
     }
 
     /// Counts the pod as running on the chosen node before the API confirms the binding.
     pub fn assume(&mut self, key: &ObjectKey, pod: &PodInfo, placement: &ScheduleResult) {
-        self.take(key);
+        self.remove_assigned(key);
         let pod = Arc::new(PodInfo { node: placement.node.clone(), nominated: String::new(), ..pod.clone() });
         let generation = pod.generation;
         self.cluster.storage.assume(&placement.volumes);
@@ -141,8 +142,8 @@ impl SchedulerState {
     /// Reverts `assume` after a failed binding.
     pub fn forget(&mut self, key: &ObjectKey, pod: &PodInfo, placement: &ScheduleResult) {
         self.cluster.storage.forget(&placement.volumes);
-        if self.assigned.get(key).is_some_and(|placed| placed.assumed && placed.pod.uid == pod.uid) {
-            self.take(key);
+        if self.assigned.get(key).is_some_and(|assigned| assigned.assumed && assigned.pod.uid == pod.uid) {
+            self.remove_assigned(key);
         }
     }
 
@@ -156,12 +157,13 @@ impl SchedulerState {
     /// are chosen meanwhile.
     pub fn set_victim(&mut self, victim: &PodInfo, is_victim: bool) {
         let key: ObjectKey = (victim.namespace.as_str().into(), victim.name.as_str().into());
-        let Some(placed) = self.assigned.get_mut(&key).filter(|placed| placed.pod.uid == victim.uid) else {
+        let Some(assigned) = self.assigned.get_mut(&key).filter(|assigned| assigned.pod.uid == victim.uid)
+        else {
             return;
         };
-        self.cluster.remove_pod(&placed.pod);
-        placed.pod = Arc::new(PodInfo { is_victim, ..(*placed.pod).clone() });
-        self.cluster.add_pod(placed.pod.clone());
+        self.cluster.remove_pod(&assigned.pod);
+        assigned.pod = Arc::new(PodInfo { is_victim, ..(*assigned.pod).clone() });
+        self.cluster.add_pod(assigned.pod.clone());
     }
     /// Removes the pod's nomination. Returns the pod with `node` set to the nominated node.
     pub fn remove_nomination(&mut self, key: &ObjectKey) -> Option<Arc<PodInfo>> {
@@ -172,8 +174,12 @@ impl SchedulerState {
     /// Returns false if the pod cached under `key` has another UID. A relist does not show the deletion in
     /// between.
     pub fn is_same_pod(&self, key: &ObjectKey, object: &Object) -> bool {
-        let known = self.assigned.get(key).map(|it| &it.pod).or_else(|| Some(&self.nominated.get(key)?.0));
-        known.is_none_or(|known| known.uid.parse() == Ok(object.header.uid))
+        let cached = self
+            .assigned
+            .get(key)
+            .map(|assigned| &assigned.pod)
+            .or_else(|| Some(&self.nominated.get(key)?.0));
+        cached.is_none_or(|cached| cached.uid.parse() == Ok(object.header.uid))
     }
 
     pub fn update_node(&mut self, object: &Object) -> NodeUpdate {
@@ -215,12 +221,14 @@ impl SchedulerState {
         let gvk = |kind: &'static str| Gvk::new("resource.k8s.io", "v1", kind);
         match resource {
             DeviceKind::Classes => {
-                object.view(&gvk("DeviceClass")).map(|it| devices.update_class(it)).is_ok()
+                object.view(&gvk("DeviceClass")).map(|decoded| devices.update_class(decoded)).is_ok()
             }
             DeviceKind::Slices => {
-                object.view(&gvk("ResourceSlice")).map(|it| devices.update_slice(it)).is_ok()
+                object.view(&gvk("ResourceSlice")).map(|decoded| devices.update_slice(decoded)).is_ok()
             }
-            DeviceKind::Claims => object.view(&gvk("ResourceClaim")).is_ok_and(|it| devices.update_claim(it)),
+            DeviceKind::Claims => {
+                object.view(&gvk("ResourceClaim")).is_ok_and(|decoded| devices.update_claim(decoded))
+            }
         }
     }
 
@@ -228,9 +236,9 @@ impl SchedulerState {
         self.assigned.keys().cloned().collect()
     }
 
-    fn take(&mut self, key: &ObjectKey) -> Option<AssignedPod> {
-        let placed = self.assigned.remove(key)?;
-        self.cluster.remove_pod(&placed.pod);
-        Some(placed)
+    fn remove_assigned(&mut self, key: &ObjectKey) -> Option<AssignedPod> {
+        let assigned = self.assigned.remove(key)?;
+        self.cluster.remove_pod(&assigned.pod);
+        Some(assigned)
     }
 }

@@ -33,10 +33,10 @@ pub(crate) enum WriteOutcome {
         /// On failure, the message to report on the pod.
         result: Result<(), String>,
     },
-    /// A victim was deleted to make room for the pod `by`.
+    /// A victim was deleted to make room for the pod `preemptor`.
     Evicted {
         victim: Arc<PodInfo>,
-        by: ObjectKey,
+        preemptor: ObjectKey,
         result: Result<(), Status>,
     },
     StatusWritten {
@@ -76,8 +76,8 @@ pub(crate) async fn prepare_and_bind(
         // If this fails, the claims stay reserved, because the pod may have been bound anyway.
         Ok(()) => post_binding(&api, &pod, &placement.node).await,
         Err(error) => {
-            for one in &placement.claims {
-                if let Err(status) = release(&api, &pod, one).await {
+            for reservation in &placement.claims {
+                if let Err(status) = release(&api, &pod, reservation).await {
                     tracing::debug!(
                         pod = %pod.name,
                         error = %base_error::chain(&status),
@@ -98,11 +98,11 @@ async fn pre_bind(
     placement: &ScheduleResult,
     options: &PreBindOptions,
 ) -> Result<(), String> {
-    let by = |plugin: &'static str| {
+    let plugin_error = |plugin: &'static str| {
         move |error: Status| format!("running PreBind plugin {plugin:?}: {}", error.message)
     };
     // Publish the node, so that autoscalers and the next leader know about it during the wait (KEP-5278).
-    if (!placement.volumes.is_empty() || placement.claims.iter().any(claims::has_conditions))
+    if (!placement.volumes.is_empty() || placement.claims.iter().any(claims::has_binding_conditions))
         && let Err(status) = patch_status(api, pod, json!({"nominatedNodeName": placement.node})).await
     {
         tracing::debug!(
@@ -111,13 +111,17 @@ async fn pre_bind(
             "failed to set nominatedNodeName before pre-bind"
         );
     }
-    bind_volumes(api, &placement.volumes, options.volumes_timeout).await.map_err(by("VolumeBinding"))?;
-    for one in &placement.claims {
-        claims::reserve(api, pod, one, &options.now).await.map_err(by("DynamicResources"))?;
+    bind_volumes(api, &placement.volumes, options.volumes_timeout)
+        .await
+        .map_err(plugin_error("VolumeBinding"))?;
+    for reservation in &placement.claims {
+        claims::reserve(api, pod, reservation, &options.now)
+            .await
+            .map_err(plugin_error("DynamicResources"))?;
     }
     claims::wait_until_attached(api, &placement.claims, options.devices_timeout)
         .await
-        .map_err(by("DynamicResources"))
+        .map_err(plugin_error("DynamicResources"))
 }
 
 /// Post-filter: deallocates a claim, so that it can get other devices.
@@ -162,11 +166,11 @@ async fn bind_volumes(api: &SharedApi, writes: &[VolumeWrite], timeout: Duration
     for write in writes {
         match write {
             VolumeWrite::Bind { volume, claim: (namespace, name), uid } => {
-                let known = api.get(&VOLUMES, None, volume).await?;
+                let current = api.get(&VOLUMES, None, volume).await?;
                 let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
                     "namespace": namespace, "name": name, "uid": uid});
                 // The `resourceVersion` makes this fail if another writer changed the volume first.
-                let patch = json!({"metadata": {"resourceVersion": known.header.revision.to_string(),
+                let patch = json!({"metadata": {"resourceVersion": current.header.revision.to_string(),
                     "annotations": {"pv.kubernetes.io/bound-by-controller": "yes"}}, "spec": {"claimRef": claim}});
                 api.patch(&VOLUMES, None, None, volume, PatchRequest::Merge(patch)).await?;
             }
@@ -180,7 +184,7 @@ async fn bind_volumes(api: &SharedApi, writes: &[VolumeWrite], timeout: Duration
         return Ok(());
     }
     match tokio::time::timeout(timeout, wait_until_claims_bound(api, writes)).await {
-        Ok(done) => done,
+        Ok(result) => result,
         Err(_) => Err(Status::unclassified("binding volumes: context deadline exceeded")),
     }
 }
@@ -259,7 +263,7 @@ pub(crate) async fn clear_nomination(api: SharedApi, pod: Arc<PodInfo>) -> Write
 pub(crate) async fn evict(
     api: SharedApi,
     victim: Arc<PodInfo>,
-    by: ObjectKey,
+    preemptor: ObjectKey,
     scheduler: String,
     now: String,
 ) -> WriteOutcome {
@@ -282,7 +286,7 @@ pub(crate) async fn evict(
         Err(status) if status.is_not_found() => Ok(()),
         response => response,
     };
-    WriteOutcome::Evicted { victim, by, result }
+    WriteOutcome::Evicted { victim, preemptor, result }
 }
 
 async fn patch_status(api: &SharedApi, pod: &PodInfo, status: Value) -> Result<(), Status> {

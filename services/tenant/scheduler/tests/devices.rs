@@ -4,7 +4,7 @@ use super::*;
 
 const CLAIMS: Gvr = Gvr::new("resource.k8s.io", "v1", "resourceclaims");
 
-fn node_with(api: &FakeApi, name: &str, device: Value) {
+fn node_with_device(api: &FakeApi, name: &str, device: Value) {
     node(api, name, "4");
     api.put(
         &Gvr::new("resource.k8s.io", "v1", "deviceclasses"),
@@ -26,7 +26,7 @@ fn pod_with_claim(api: &FakeApi, name: &str, claim: &str) {
     api.put(&PODS, json!({"metadata": {"name": name, "namespace": "d"}, "spec": spec}));
 }
 /// Returns the pool of the claim's device and the number of its consumers.
-fn state(api: &FakeApi, claim: &str) -> String {
+fn claim_state(api: &FakeApi, claim: &str) -> String {
     let status = &api.read(&CLAIMS, "d", claim).unwrap()["status"];
     let pool = status["allocation"]["devices"]["results"][0]["pool"].as_str().unwrap_or("nothing");
     format!("{pool} for {}", status["reservedFor"].as_array().map_or(0, Vec::len))
@@ -36,14 +36,14 @@ fn state(api: &FakeApi, claim: &str) -> String {
 async fn pods_share_a_claim_and_others_wait_for_its_device() {
     let (api, _stop) = start();
     node(&api, "n0", "4");
-    node_with(&api, "n1", json!({"name": "gpu"}));
+    node_with_device(&api, "n1", json!({"name": "gpu"}));
     api.fail_next("patch", "resourceclaims", Status::stale(&CLAIMS, "shared"));
     for (name, claim) in [("a", "shared"), ("b", "shared"), ("c", "own")] {
         pod_with_claim(&api, name, claim);
     }
     claim(&api, "shared");
     wait_until("both are bound", || node_of(&api, "a") == "n1" && node_of(&api, "b") == "n1").await;
-    assert_eq!(state(&api, "shared"), "n1 for 2");
+    assert_eq!(claim_state(&api, "shared"), "n1 for 2");
     assert_eq!(condition_text(&api, "c"), ": ", "no condition is set before its claim exists");
     claim(&api, "own");
     wait_until("the third pod is reported unschedulable", || {
@@ -57,22 +57,22 @@ async fn pods_share_a_claim_and_others_wait_for_its_device() {
 #[tokio::test(start_paused = true)]
 async fn claim_is_reallocated_if_its_node_is_deleted_before_binding() {
     let (api, _stop) = start();
-    node_with(&api, "n1", json!({"name": "gpu"}));
+    node_with_device(&api, "n1", json!({"name": "gpu"}));
     api.fail_next("bind", "pods", Status::internal("not now"));
     claim(&api, "c");
     pod_with_claim(&api, "a", "c");
     wait_until("the binding has failed", || condition_text(&api, "a").starts_with("SchedulerError")).await;
-    assert_eq!(state(&api, "c"), "n1 for 1");
+    assert_eq!(claim_state(&api, "c"), "n1 for 1");
     api.remove(&NODES, "", "n1");
-    node_with(&api, "n2", json!({"name": "gpu"}));
+    node_with_device(&api, "n2", json!({"name": "gpu"}));
     wait_until("it is bound elsewhere", || node_of(&api, "a") == "n2").await;
-    assert_eq!(state(&api, "c"), "n2 for 1");
+    assert_eq!(claim_state(&api, "c"), "n2 for 1");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_pod_is_bound_only_once_its_device_is_attached() {
     let (api, _stop) = start();
-    node_with(
+    node_with_device(
         &api,
         "n1",
         json!({"name": "gpu", "bindingConditions": ["Attached"], "bindingFailureConditions": ["Broken"]}),
@@ -87,14 +87,14 @@ async fn a_pod_is_bound_only_once_its_device_is_attached() {
     };
     claim(&api, "c");
     pod_with_claim(&api, "a", "c");
-    wait_until("it is allocated", || state(&api, "c") == "n1 for 1").await;
+    wait_until("it is allocated", || claim_state(&api, "c") == "n1 for 1").await;
     assert_eq!(api.read(&PODS, "d", "a").unwrap()["status"]["nominatedNodeName"], "n1");
     set_device_condition("Broken");
     wait_until("the failure is reported", || {
         condition_text(&api, "a").ends_with("binding failed: device gpu is Broken")
     })
     .await;
-    assert_eq!(state(&api, "c"), "nothing for 0");
+    assert_eq!(claim_state(&api, "c"), "nothing for 0");
     tokio::time::sleep(std::time::Duration::from_secs(700)).await;
     assert!(condition_text(&api, "a").ends_with("device binding timeout") && node_of(&api, "a").is_empty());
     set_device_condition("Attached");

@@ -62,10 +62,11 @@ fn reasons(api: &FakeApi) -> Vec<String> {
 async fn binds_pods_and_reports_failures() {
     let (api, _stop) = start();
     node(&api, "n1", "4");
-    for at in 0..4 {
-        pod(&api, &format!("p{at}"), "1", 0);
+    for index in 0..4 {
+        pod(&api, &format!("p{index}"), "1", 0);
     }
-    wait_until("four pods are bound", || (0..4).all(|at| node_of(&api, &format!("p{at}")) == "n1")).await;
+    wait_until("four pods are bound", || (0..4).all(|index| node_of(&api, &format!("p{index}")) == "n1"))
+        .await;
     pod(&api, "late", "1", 0);
     wait_until("the fifth pod is reported unschedulable", || {
         let pod = api.read(&PODS, "d", "late").unwrap();
@@ -159,18 +160,20 @@ async fn profiles_come_from_a_config_map() {
     pod(&api, "plain", "1", 0);
     wait_until("the known profile is served", || node_of(&api, "plain") == "n1").await;
     assert_eq!(node_of(&api, "mine"), "", "no profile has that name");
-    let give = |text: &str| {
+    let set_configuration = |text: &str| {
         let meta = json!({"name": "kube-scheduler", "namespace": "kube-system"});
         let map =
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": meta, "data": {"config.yaml": text}});
         api.put(&Gvr::core("configmaps"), map);
     };
-    give("apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\nprofiles: 7\n");
+    set_configuration(
+        "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\nprofiles: 7\n",
+    );
     wait_until("the invalid configuration is reported", || {
         reasons(&api).contains(&"InvalidConfiguration".to_owned())
     })
     .await;
-    give(concat!(
+    set_configuration(concat!(
         "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n",
         "profiles:\n- schedulerName: default-scheduler\n- schedulerName: mine\n"
     ));
@@ -227,7 +230,7 @@ async fn gated_pod_is_scheduled_after_gates_are_removed() {
 #[tokio::test(start_paused = true)]
 async fn preemptors_are_bound_without_backoff() {
     let (api, _stop) = start();
-    let names = |of: &'static str| (0..5).map(move |at| format!("{of}{at}"));
+    let names = |prefix: &'static str| (0..5).map(move |index| format!("{prefix}{index}"));
     names("n").for_each(|name| node(&api, &name, "1"));
     names("low").for_each(|name| pod(&api, &name, "1", 0));
     wait_until("the nodes are full", || names("low").all(|name| !node_of(&api, &name).is_empty())).await;

@@ -56,15 +56,15 @@ impl DataSource for ClusterDataSource {
         }
     }
 
-    async fn read(&self, call: &RequestContext, config: &AttributeMap) -> Result<AttributeMap, Diagnostic> {
-        let org = call.organization(config)?;
+    async fn read(&self, ctx: &RequestContext, config: &AttributeMap) -> Result<AttributeMap, Diagnostic> {
+        let org = ctx.organization(config)?;
         let text = config.text("cluster").unwrap_or_default();
         let reference: fleet_model::ClusterRef = text.parse().map_err(|_| {
             let reason = checks::reference(&text.into()).err().unwrap_or_default();
-            Diagnostic::error("Invalid cluster", reason).at("cluster")
+            Diagnostic::error("Invalid cluster", reason).for_attribute("cluster")
         })?;
-        let cluster = call.client().cluster(&org, reference).await.map_err(|error| {
-            client_diagnostic(&format!("read the cluster {text} of {org}"), &error).at("cluster")
+        let cluster = ctx.client().cluster(&org, reference).await.map_err(|error| {
+            client_diagnostic(&format!("read the cluster {text} of {org}"), &error).for_attribute("cluster")
         })?;
         let cells = cluster.cells.iter().map(|cell| cell.to_string().into()).collect();
         Ok(AttributeMap::default()

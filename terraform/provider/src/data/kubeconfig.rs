@@ -38,7 +38,7 @@ impl DataSource for KubeconfigDataSource {
         }
     }
 
-    async fn read(&self, call: &RequestContext, config: &AttributeMap) -> Result<AttributeMap, Diagnostic> {
-        kubeconfig::issue(call, config).await
+    async fn read(&self, ctx: &RequestContext, config: &AttributeMap) -> Result<AttributeMap, Diagnostic> {
+        kubeconfig::issue(ctx, config).await
     }
 }

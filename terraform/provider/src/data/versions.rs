@@ -26,14 +26,14 @@ impl DataSource for VersionsDataSource {
         }
     }
 
-    async fn read(&self, call: &RequestContext, _config: &AttributeMap) -> Result<AttributeMap, Diagnostic> {
-        let versions = call
+    async fn read(&self, ctx: &RequestContext, _config: &AttributeMap) -> Result<AttributeMap, Diagnostic> {
+        let versions = ctx
             .client()
             .versions()
             .await
             .map_err(|error| client_diagnostic("list the Kubernetes versions", &error))?;
-        let default = versions.iter().find(|one| one.default).map(|one| one.version.clone());
-        let all = versions.into_iter().map(|one| one.version.into()).collect();
-        Ok(AttributeMap::default().with("default", default).with("versions", TerraformValue::List(all)))
+        let default = versions.iter().find(|release| release.default).map(|release| release.version.clone());
+        let names = versions.into_iter().map(|release| release.version.into()).collect();
+        Ok(AttributeMap::default().with("default", default).with("versions", TerraformValue::List(names)))
     }
 }

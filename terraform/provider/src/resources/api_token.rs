@@ -67,14 +67,10 @@ impl Resource for ApiTokenResource {
         }
     }
 
-    async fn create(
-        &self,
-        call: &RequestContext,
-        planned: &AttributeMap,
-    ) -> Result<AttributeMap, ApplyError> {
-        let org = call.organization(planned)?;
-        let request = request(planned, &org)?;
-        let created = call
+    async fn create(&self, ctx: &RequestContext, planned: &AttributeMap) -> Result<AttributeMap, ApplyError> {
+        let org = ctx.organization(planned)?;
+        let request = create_request(planned, &org)?;
+        let created = ctx
             .create_once(
                 TYPE,
                 org.as_str(),
@@ -93,14 +89,14 @@ impl Resource for ApiTokenResource {
 
     async fn read(
         &self,
-        call: &RequestContext,
+        ctx: &RequestContext,
         state: &AttributeMap,
     ) -> Result<Option<AttributeMap>, Diagnostic> {
         let Some(id) = state.text("id") else { return Ok(None) };
-        let found = find_valid_token(call.client(), id)
+        let token = find_valid_token(ctx.client(), id)
             .await
             .map_err(|error| client_diagnostic(&format!("read the API token {id}"), &error))?;
-        Ok(found.map(|_| state.clone()))
+        Ok(token.map(|_| state.clone()))
     }
 
     async fn update(
@@ -113,9 +109,9 @@ impl Resource for ApiTokenResource {
         Ok(planned.clone())
     }
 
-    async fn delete(&self, call: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic> {
+    async fn delete(&self, ctx: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic> {
         let Some(id) = state.text("id") else { return Ok(()) };
-        match call.client().delete_token(id).await {
+        match ctx.client().delete_token(id).await {
             Ok(()) => Ok(()),
             Err(error) if error.is_not_found() => Ok(()),
             Err(error) => Err(client_diagnostic(&format!("delete the API token {id}"), &error)),
@@ -137,7 +133,9 @@ impl Resource for ApiTokenResource {
 async fn find_valid_token(client: &ManagerClient, id: &str) -> Result<Option<ApiToken>, ClientError> {
     let now = jiff::Timestamp::now();
     let tokens = client.tokens(None).await?;
-    Ok(tokens.into_iter().find(|token| token.id == id && token.expires_at.is_none_or(|at| at > now)))
+    Ok(tokens
+        .into_iter()
+        .find(|token| token.id == id && token.expires_at.is_none_or(|expires_at| expires_at > now)))
 }
 
 /// Rejects the operator role, because a token with unlimited access must not be stored in a
@@ -150,11 +148,11 @@ fn check_role(value: &TerraformValue) -> Result<(), String> {
     }
 }
 
-fn request(planned: &AttributeMap, org: &Slug) -> Result<CreateToken, Diagnostic> {
+fn create_request(planned: &AttributeMap, org: &Slug) -> Result<CreateToken, Diagnostic> {
     let role = planned.text("role").unwrap_or_default();
     let role = check_role(&role.into())
         .and_then(|()| Role::parse(role).ok_or_else(|| "A value is required.".to_owned()))
-        .map_err(|reason| Diagnostic::error("Invalid role", reason).at("role"))?;
+        .map_err(|reason| Diagnostic::error("Invalid role", reason).for_attribute("role"))?;
     Ok(CreateToken {
         description: planned.text("description").unwrap_or_default().to_owned(),
         role,
@@ -175,7 +173,7 @@ fn to_state(token: &ApiToken, secret: &str, planned: &AttributeMap) -> Attribute
         .with("id", token.id.as_str())
         .with("secret", secret)
         .with("created_at", token.created_at.to_string())
-        .with("expires_at", token.expires_at.map(|at| at.to_string()))
+        .with("expires_at", token.expires_at.map(|expires_at| expires_at.to_string()))
 }
 
 #[cfg(test)]
@@ -199,7 +197,8 @@ mod tests {
             (config("root"), Err("role")),
         ] {
             let planned = plan(&ApiTokenResource.schema(), None, &config).state;
-            let actual = request(&planned, &org).map(|request| serde_json::to_string(&request).unwrap());
+            let actual =
+                create_request(&planned, &org).map(|request| serde_json::to_string(&request).unwrap());
             match (actual, expected) {
                 (Ok(actual), Ok(expected)) => assert_eq!(actual, expected),
                 (Err(actual), Err(attribute)) => {

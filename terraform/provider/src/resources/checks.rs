@@ -76,12 +76,12 @@ fn check_range(value: &TerraformValue, min: u32, max: u32, unit: &str) -> Result
 /// problem.
 pub fn first_problem(problems: Vec<FieldProblem>) -> Result<(), String> {
     match problems.into_iter().next() {
-        Some(problem) => Err(sentence(problem.detail)),
+        Some(problem) => Err(to_sentence(problem.detail)),
         None => Ok(()),
     }
 }
 
-pub fn sentence(text: String) -> String {
+pub fn to_sentence(text: String) -> String {
     let mut letters = text.chars();
     match letters.next() {
         Some(first) => first.to_uppercase().chain(letters).chain(['.']).collect(),

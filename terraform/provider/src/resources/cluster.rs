@@ -1,7 +1,7 @@
 //! `roadstead_cluster`: a control plane.
 
 use async_trait::async_trait;
-use base_ids::{Slug, TenantId};
+use base_ids::{ClusterId, Slug};
 use fleet_client::{ClientError, ManagerClient};
 use fleet_model::labels::{Labels, LabelsPatch};
 use fleet_model::{
@@ -100,18 +100,14 @@ impl Resource for ClusterResource {
         }
     }
 
-    async fn create(
-        &self,
-        call: &RequestContext,
-        planned: &AttributeMap,
-    ) -> Result<AttributeMap, ApplyError> {
-        let org = call.organization(planned)?;
-        let request = request(planned)?;
-        let create = |call: RequestContext| {
+    async fn create(&self, ctx: &RequestContext, planned: &AttributeMap) -> Result<AttributeMap, ApplyError> {
+        let org = ctx.organization(planned)?;
+        let request = create_request(planned)?;
+        let create = |ctx: RequestContext| {
             let (org, request) = (org.clone(), request.clone());
             async move {
                 let (scope, send_org, exists_org) = (org.to_string(), org.clone(), org.clone());
-                call.create_once(
+                ctx.create_once(
                     TYPE,
                     &scope,
                     &request,
@@ -131,15 +127,15 @@ impl Resource for ClusterResource {
         let is_deleting = |client: ManagerClient| {
             let (org, name) = (org.clone(), request.name.clone());
             async move {
-                let found = find_cluster(&client, &org, name.as_str()).await?;
-                Ok(found.is_some_and(|cluster| cluster.state == ClusterState::Deleting))
+                let existing = find_cluster(&client, &org, name.as_str()).await?;
+                Ok(existing.is_some_and(|cluster| cluster.state == ClusterState::Deleting))
             }
         };
         let action = format!("create the cluster {}", request.name);
-        let created = create_when_name_is_free(call, create, is_deleting)
+        let created = create_when_name_is_free(ctx, create, is_deleting)
             .await
             .map_err(|error| error.to_diagnostic(&action))?;
-        match wait_until_ready(call, &org, created.id).await {
+        match wait_until_ready(ctx, &org, created.id).await {
             Ok(cluster) => Ok(to_state(&cluster, planned)),
             Err(reason) => Err(reason.with_partial_state(to_state(&created, planned))),
         }
@@ -147,59 +143,63 @@ impl Resource for ClusterResource {
 
     async fn read(
         &self,
-        call: &RequestContext,
+        ctx: &RequestContext,
         state: &AttributeMap,
     ) -> Result<Option<AttributeMap>, Diagnostic> {
-        let org = call.organization(state)?;
+        let org = ctx.organization(state)?;
         // After an import, the state may not have an ID yet.
         let Some(reference) = state.text("id").or_else(|| state.text("name")) else { return Ok(None) };
-        let found = find_cluster(call.client(), &org, reference)
+        let existing = find_cluster(ctx.client(), &org, reference)
             .await
             .map_err(|error| client_diagnostic(&format!("read the cluster {reference}"), &error))?;
         // Treat a cluster that is being deleted as absent. Creating its replacement waits for the deletion.
-        Ok(found.filter(|one| one.state != ClusterState::Deleting).map(|cluster| to_state(&cluster, state)))
+        Ok(existing
+            .filter(|one| one.state != ClusterState::Deleting)
+            .map(|cluster| to_state(&cluster, state)))
     }
 
     async fn update(
         &self,
-        call: &RequestContext,
+        ctx: &RequestContext,
         state: &AttributeMap,
         planned: &AttributeMap,
     ) -> Result<AttributeMap, ApplyError> {
-        let org = call.organization(state)?;
+        let org = ctx.organization(state)?;
         let id = id_of(state)?;
         let change = update_request(state, planned)?;
         let action = format!("update the cluster {}", state.text("name").unwrap_or_default());
-        let changed = if change == UpdateCluster::default() {
-            call.client().cluster(&org, id).await
+        let result = if change == UpdateCluster::default() {
+            ctx.client().cluster(&org, id).await
         } else {
-            call.client().update_cluster(&org, id, &change).await
+            ctx.client().update_cluster(&org, id, &change).await
         };
-        changed.map_err(|error| client_diagnostic(&action, &error))?;
-        let mut cluster = wait_until_ready(call, &org, id).await?;
-        if let Some(replicas) = request(planned)?.replicas.filter(|desired| *desired != cluster.replicas) {
-            let started = call.client().resize_cluster(&org, id, replicas).await;
+        result.map_err(|error| client_diagnostic(&action, &error))?;
+        let mut cluster = wait_until_ready(ctx, &org, id).await?;
+        if let Some(replicas) =
+            create_request(planned)?.replicas.filter(|desired| *desired != cluster.replicas)
+        {
+            let started = ctx.client().resize_cluster(&org, id, replicas).await;
             let operation = started.map_err(|error| client_diagnostic(&action, &error))?;
-            wait_for_operation(call, &org, operation.id)
+            wait_for_operation(ctx, &org, operation.id)
                 .await
                 .map_err(|reason| reason.into_diagnostic(&action))?;
-            cluster = wait_until_ready(call, &org, id).await?;
+            cluster = wait_until_ready(ctx, &org, id).await?;
         }
         Ok(to_state(&cluster, planned))
     }
 
-    async fn delete(&self, call: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic> {
-        let (org, id) = (call.organization(state)?, id_of(state)?);
+    async fn delete(&self, ctx: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic> {
+        let (org, id) = (ctx.organization(state)?, id_of(state)?);
         let action = format!("delete the cluster {}", state.text("name").unwrap_or_default());
-        let operation = match call.client().delete_cluster(&org, id).await {
+        let operation = match ctx.client().delete_cluster(&org, id).await {
             Ok(operation) => operation,
             Err(error) if error.is_not_found() => return Ok(()),
             Err(error) => return Err(client_diagnostic(&action, &error)),
         };
-        wait_for_operation(call, &org, operation.id).await.map_err(|reason| reason.into_diagnostic(&action))
+        wait_for_operation(ctx, &org, operation.id).await.map_err(|reason| reason.into_diagnostic(&action))
     }
 
-    async fn import(&self, call: &RequestContext, id: &str) -> Result<AttributeMap, Diagnostic> {
+    async fn import(&self, ctx: &RequestContext, id: &str) -> Result<AttributeMap, Diagnostic> {
         let invalid_id = || {
             Diagnostic::error(
                 "Invalid import ID for a cluster",
@@ -211,7 +211,7 @@ impl Resource for ClusterResource {
         let (org, name) = id.split_once('/').ok_or_else(invalid_id)?;
         let org: Slug = org.parse().map_err(|_| invalid_id())?;
         let reference: ClusterRef = name.parse().map_err(|_| invalid_id())?;
-        let cluster = call
+        let cluster = ctx
             .client()
             .cluster(&org, reference)
             .await
@@ -236,12 +236,12 @@ pub(crate) async fn find_cluster(
 
 /// Waits until the operation succeeds.
 pub(crate) async fn wait_for_operation(
-    call: &RequestContext,
+    ctx: &RequestContext,
     org: &Slug,
     id: base_ids::OperationId,
 ) -> Result<(), crate::resource::WaitError> {
-    call.wait_for(|| async {
-        let operation = call.client().operation(org, id).await?;
+    ctx.wait_for(|| async {
+        let operation = ctx.client().operation(org, id).await?;
         Ok(match operation.state {
             OperationState::Succeeded => PollResult::Done(()),
             OperationState::Failed | OperationState::Cancelled => PollResult::Failed(operation.message),
@@ -254,15 +254,15 @@ pub(crate) async fn wait_for_operation(
 }
 
 /// Waits until the cluster is ready.
-async fn wait_until_ready(call: &RequestContext, org: &Slug, id: TenantId) -> Result<Cluster, Diagnostic> {
-    let result = call.wait_for(|| async {
-        let cluster = call.client().cluster(org, id).await?;
+async fn wait_until_ready(ctx: &RequestContext, org: &Slug, id: ClusterId) -> Result<Cluster, Diagnostic> {
+    let result = ctx.wait_for(|| async {
+        let cluster = ctx.client().cluster(org, id).await?;
         Ok(match cluster.state {
             ClusterState::Ready => PollResult::Done(cluster),
             ClusterState::Deleting => PollResult::Failed("the cluster is being deleted".to_owned()),
             ClusterState::Creating => match cluster.operation {
                 // The operation reports the progress, and the reason if it is stuck.
-                Some(operation) => match call.client().operation(org, operation).await {
+                Some(operation) => match ctx.client().operation(org, operation).await {
                     Ok(operation) if operation.state == OperationState::Failed => {
                         PollResult::Failed(operation.message)
                     }
@@ -278,7 +278,7 @@ async fn wait_until_ready(call: &RequestContext, org: &Slug, id: TenantId) -> Re
     result.await.map_err(|reason| reason.into_diagnostic("start the cluster"))
 }
 
-fn request(planned: &AttributeMap) -> Result<CreateCluster, Diagnostic> {
+fn create_request(planned: &AttributeMap) -> Result<CreateCluster, Diagnostic> {
     Ok(CreateCluster {
         kubernetes_version: planned.text("kubernetes_version").map(str::to_owned),
         replicas: planned.unsigned("replicas").and_then(|count| u8::try_from(count).ok()),
@@ -316,11 +316,11 @@ pub(crate) fn name_of(object: &AttributeMap) -> Result<Slug, Diagnostic> {
     let text = object.text("name").unwrap_or_default();
     text.parse().map_err(|_| {
         let reason = checks::name(&text.into()).err().unwrap_or_default();
-        Diagnostic::error("Invalid name", reason).at("name")
+        Diagnostic::error("Invalid name", reason).for_attribute("name")
     })
 }
 
-fn id_of(state: &AttributeMap) -> Result<TenantId, Diagnostic> {
+fn id_of(state: &AttributeMap) -> Result<ClusterId, Diagnostic> {
     super::id_of(state, "cluster")
 }
 
@@ -395,9 +395,9 @@ mod tests {
             ),
         ] {
             let planned = plan(&ClusterResource.schema(), None, &config).state;
-            assert_eq!(serde_json::to_string(&request(&planned).unwrap()).unwrap(), expected);
+            assert_eq!(serde_json::to_string(&create_request(&planned).unwrap()).unwrap(), expected);
         }
-        assert!(request(&AttributeMap::default().with("name", "No")).is_err());
+        assert!(create_request(&AttributeMap::default().with("name", "No")).is_err());
     }
 
     #[test]

@@ -67,32 +67,28 @@ impl Resource for JoinTokenResource {
         }
     }
 
-    async fn create(
-        &self,
-        call: &RequestContext,
-        planned: &AttributeMap,
-    ) -> Result<AttributeMap, ApplyError> {
-        let org = call.organization(planned)?;
+    async fn create(&self, ctx: &RequestContext, planned: &AttributeMap) -> Result<AttributeMap, ApplyError> {
+        let org = ctx.organization(planned)?;
         let cluster = cluster_of(planned)?;
-        let request = request(planned);
+        let request = create_request(planned);
         let action = format!("create a join token for {cluster}");
-        let found = call
+        let target_cluster = ctx
             .client()
             .cluster(&org, &cluster)
             .await
-            .map_err(|error| client_diagnostic(&action, &error).at("cluster"))?;
-        let created = call
+            .map_err(|error| client_diagnostic(&action, &error).for_attribute("cluster"))?;
+        let created = ctx
             .create_once(
                 TYPE,
-                &format!("{org}/{}", found.id),
+                &format!("{org}/{}", target_cluster.id),
                 &request,
                 |client| {
                     let (org, request) = (org.clone(), request.clone());
-                    async move { client.create_join_token(&org, found.id, &request).await }
+                    async move { client.create_join_token(&org, target_cluster.id, &request).await }
                 },
                 |client, id| {
                     let org = org.clone();
-                    async move { token_exists(&client, &org, &ClusterRef::Id(found.id), &id).await }
+                    async move { token_exists(&client, &org, &ClusterRef::Id(target_cluster.id), &id).await }
                 },
                 |token: &JoinToken| token.id.clone(),
             )
@@ -100,18 +96,18 @@ impl Resource for JoinTokenResource {
             .map_err(|error| error.to_diagnostic(&action))?;
         Ok(to_state(&created, planned)
             .with("organization", org.as_str())
-            .with("cluster_id", found.id.to_string()))
+            .with("cluster_id", target_cluster.id.to_string()))
     }
 
     async fn read(
         &self,
-        call: &RequestContext,
+        ctx: &RequestContext,
         state: &AttributeMap,
     ) -> Result<Option<AttributeMap>, Diagnostic> {
-        let org = call.organization(state)?;
+        let org = ctx.organization(state)?;
         let cluster = cluster_of(state)?;
         let Some(id) = state.text("id") else { return Ok(None) };
-        let exists = token_exists(call.client(), &org, &cluster, id)
+        let exists = token_exists(ctx.client(), &org, &cluster, id)
             .await
             .map_err(|error| client_diagnostic(&format!("read the join tokens of {cluster}"), &error))?;
         Ok(exists.then(|| state.clone()))
@@ -128,11 +124,11 @@ impl Resource for JoinTokenResource {
         Ok(planned.clone())
     }
 
-    async fn delete(&self, call: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic> {
-        let org = call.organization(state)?;
+    async fn delete(&self, ctx: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic> {
+        let org = ctx.organization(state)?;
         let cluster = cluster_of(state)?;
         let Some(id) = state.text("id") else { return Ok(()) };
-        match call.client().delete_join_token(&org, cluster, id).await {
+        match ctx.client().delete_join_token(&org, cluster, id).await {
             Ok(()) => Ok(()),
             Err(error) if error.is_not_found() => Ok(()),
             Err(error) => Err(client_diagnostic(&format!("delete the join token {id}"), &error)),
@@ -162,11 +158,13 @@ async fn token_exists(
         return Ok(false);
     }
     let now = jiff::Timestamp::now();
-    let listed = client.join_tokens(org, cluster).await?;
-    Ok(listed.iter().any(|token| token.id == id && token.expires_at.is_none_or(|at| at > now)))
+    let tokens = client.join_tokens(org, cluster).await?;
+    Ok(tokens
+        .iter()
+        .any(|token| token.id == id && token.expires_at.is_none_or(|expires_at| expires_at > now)))
 }
 
-fn request(planned: &AttributeMap) -> CreateJoinToken {
+fn create_request(planned: &AttributeMap) -> CreateJoinToken {
     CreateJoinToken {
         expires_in_seconds: planned.unsigned("expires_in_seconds"),
         description: planned.text("description").map(str::to_owned),
@@ -177,7 +175,7 @@ fn cluster_of(object: &AttributeMap) -> Result<ClusterRef, Diagnostic> {
     let text = object.text("cluster_id").or_else(|| object.text("cluster")).unwrap_or_default();
     text.parse().map_err(|_| {
         Diagnostic::error("Invalid cluster", format!("{text:?} is not a valid cluster name or ID."))
-            .at("cluster")
+            .for_attribute("cluster")
     })
 }
 
@@ -193,7 +191,7 @@ fn to_state(token: &JoinToken, planned: &AttributeMap) -> AttributeMap {
         .with("server", token.server.as_str())
         .with("tls_server_name", token.tls_server_name.as_str())
         .with("ca_cert_hash", token.ca_cert_hash.as_str())
-        .with("expires_at", token.expires_at.map(|at| at.to_string()))
+        .with("expires_at", token.expires_at.map(|expires_at| expires_at.to_string()))
 }
 
 #[cfg(test)]
@@ -212,7 +210,7 @@ mod tests {
             ),
         ] {
             let planned = plan(&JoinTokenResource.schema(), None, &config).state;
-            assert_eq!(serde_json::to_string(&request(&planned)).unwrap(), expected);
+            assert_eq!(serde_json::to_string(&create_request(&planned)).unwrap(), expected);
             let token: JoinToken = serde_json::from_value(serde_json::json!({
                 "id": "abcdef", "token": "abcdef.0123456789abcdef", "ca_cert_hash": "sha256:00",
                 "server": "https://127.0.0.1:6443", "tls_server_name": "c1.roadstead.local", "command": "x",

@@ -57,25 +57,21 @@ impl Resource for KubeconfigResource {
         }
     }
 
-    async fn create(
-        &self,
-        call: &RequestContext,
-        planned: &AttributeMap,
-    ) -> Result<AttributeMap, ApplyError> {
-        Ok(issue(call, planned).await?)
+    async fn create(&self, ctx: &RequestContext, planned: &AttributeMap) -> Result<AttributeMap, ApplyError> {
+        Ok(issue(ctx, planned).await?)
     }
 
     async fn read(
         &self,
-        call: &RequestContext,
+        ctx: &RequestContext,
         state: &AttributeMap,
     ) -> Result<Option<AttributeMap>, Diagnostic> {
-        let org = call.organization(state)?;
+        let org = ctx.organization(state)?;
         let Some(id) = state.text("id") else { return Ok(None) };
-        let found = find_cluster(call.client(), &org, id)
+        let cluster = find_cluster(ctx.client(), &org, id)
             .await
             .map_err(|error| client_diagnostic(&format!("read the cluster {id}"), &error))?;
-        Ok((found.is_some() && is_fresh(state, Timestamp::now())).then(|| state.clone()))
+        Ok((cluster.is_some() && is_fresh(state, Timestamp::now())).then(|| state.clone()))
     }
 
     async fn update(
@@ -123,25 +119,28 @@ pub(crate) fn output_attributes() -> Vec<Attribute> {
 }
 
 /// Requests a kubeconfig for the cluster in `config` and parses it into attributes.
-pub(crate) async fn issue(call: &RequestContext, config: &AttributeMap) -> Result<AttributeMap, Diagnostic> {
-    let org = call.organization(config)?;
+pub(crate) async fn issue(ctx: &RequestContext, config: &AttributeMap) -> Result<AttributeMap, Diagnostic> {
+    let org = ctx.organization(config)?;
     let text = config.text("cluster").unwrap_or_default();
     let cluster: ClusterRef = text.parse().map_err(|_| {
         Diagnostic::error("Invalid cluster", format!("{text:?} is not a valid cluster name or ID."))
-            .at("cluster")
+            .for_attribute("cluster")
     })?;
     let action = format!("issue a kubeconfig for {cluster}");
-    let failed = |error| client_diagnostic(&action, &error).at("cluster");
-    let found = call.client().cluster(&org, cluster).await.map_err(failed)?;
-    let yaml = call.client().kubeconfig(&org, found.id).await.map_err(failed)?.kubeconfig;
-    let parts = parse_kubeconfig(&yaml).ok_or_else(|| {
+    let to_diagnostic = |error| client_diagnostic(&action, &error).for_attribute("cluster");
+    let target_cluster = ctx.client().cluster(&org, cluster).await.map_err(to_diagnostic)?;
+    let yaml = ctx.client().kubeconfig(&org, target_cluster.id).await.map_err(to_diagnostic)?.kubeconfig;
+    let attributes = parse_kubeconfig(&yaml).ok_or_else(|| {
         Diagnostic::error(
             format!("Cannot {action}"),
             "The manager returned a kubeconfig that this provider cannot parse. Use the provider version \
              that matches the manager.",
         )
     })?;
-    Ok(parts.with("cluster", text).with("organization", org.as_str()).with("id", found.id.to_string()))
+    Ok(attributes
+        .with("cluster", text)
+        .with("organization", org.as_str())
+        .with("id", target_cluster.id.to_string()))
 }
 
 fn parse_kubeconfig(yaml: &str) -> Option<AttributeMap> {
@@ -169,8 +168,8 @@ fn expiry(pem: &str) -> Option<Timestamp> {
 fn validity(pem: &str) -> Option<(Timestamp, Timestamp)> {
     let chain = base_net::pki::certs_from_pem(pem).ok()?;
     let (_, certificate) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
-    let at = |time: x509_parser::time::ASN1Time| Timestamp::from_second(time.timestamp()).ok();
-    Some((at(certificate.validity().not_before)?, at(certificate.validity().not_after)?))
+    let to_timestamp = |time: x509_parser::time::ASN1Time| Timestamp::from_second(time.timestamp()).ok();
+    Some((to_timestamp(certificate.validity().not_before)?, to_timestamp(certificate.validity().not_after)?))
 }
 
 /// Returns true if the certificate is not yet due for renewal.

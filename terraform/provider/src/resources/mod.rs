@@ -37,7 +37,7 @@ fn id_of<T: FromStr>(state: &AttributeMap, kind: &str) -> Result<T, Diagnostic> 
              it again."
             ),
         )
-        .at("id")
+        .for_attribute("id")
     })
 }
 
@@ -53,24 +53,28 @@ mod tests {
     #[test]
     fn all_schemas_are_valid_for_terraform() {
         fn check(type_name: &str, attributes: &[Attribute]) {
-            let mut names: Vec<&str> = attributes.iter().map(|one| one.name).collect();
+            let mut names: Vec<&str> = attributes.iter().map(|attribute| attribute.name).collect();
             names.sort_unstable();
             names.dedup();
             assert_eq!(names.len(), attributes.len(), "{type_name}: duplicate attribute name");
-            for one in attributes {
-                let is_valid = one.name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-                assert!(is_valid && !RESERVED.contains(&one.name), "{type_name}.{}", one.name);
-                assert!(!one.description.is_empty(), "{type_name}.{} has no description", one.name);
-                if let crate::schema::AttributeType::Single(of) | crate::schema::AttributeType::Set(of) =
-                    &one.kind
+            for attribute in attributes {
+                let is_valid = attribute.name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+                assert!(is_valid && !RESERVED.contains(&attribute.name), "{type_name}.{}", attribute.name);
+                assert!(
+                    !attribute.description.is_empty(),
+                    "{type_name}.{} has no description",
+                    attribute.name
+                );
+                if let crate::schema::AttributeType::Single(nested)
+                | crate::schema::AttributeType::Set(nested) = &attribute.kind
                 {
-                    check(&format!("{type_name}.{}", one.name), of);
+                    check(&format!("{type_name}.{}", attribute.name), nested);
                 }
-                for other in one.same_as {
+                for other in attribute.same_as {
                     assert!(
                         names.contains(other),
                         "{type_name}.{}: `same_as` names an unknown attribute",
-                        one.name
+                        attribute.name
                     );
                 }
             }

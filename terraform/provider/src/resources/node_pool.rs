@@ -90,35 +90,31 @@ impl Resource for NodePoolResource {
         }
     }
 
-    async fn create(
-        &self,
-        call: &RequestContext,
-        planned: &AttributeMap,
-    ) -> Result<AttributeMap, ApplyError> {
-        let org = call.organization(planned)?;
+    async fn create(&self, ctx: &RequestContext, planned: &AttributeMap) -> Result<AttributeMap, ApplyError> {
+        let org = ctx.organization(planned)?;
         let cluster_ref = cluster_of(planned)?;
-        let request = request(planned)?;
+        let request = create_request(planned)?;
         let action = format!("create the node pool {} of {cluster_ref}", request.name);
         // Resolve the cluster ID first. A pool whose state has only the cluster's name is lost when the
         // cluster is renamed.
-        let found = call.client().cluster(&org, cluster_ref).await;
-        let id = found.map_err(|error| client_diagnostic(&action, &error).at("cluster"))?.id;
+        let lookup = ctx.client().cluster(&org, cluster_ref).await;
+        let id = lookup.map_err(|error| client_diagnostic(&action, &error).for_attribute("cluster"))?.id;
         let cluster = ClusterRef::Id(id);
-        let create = |call: RequestContext| {
+        let create = |ctx: RequestContext| {
             let (org, cluster, request) = (org.clone(), cluster.clone(), request.clone());
             async move {
                 let scope = format!("{org}/{cluster}");
-                let at = (org, cluster);
-                call.create_once(
+                let parent = (org, cluster);
+                ctx.create_once(
                     TYPE,
                     &scope,
                     &request,
                     |client| {
-                        let ((org, cluster), request) = (at.clone(), request.clone());
+                        let ((org, cluster), request) = (parent.clone(), request.clone());
                         async move { client.create_node_pool(&org, cluster, &request).await }
                     },
                     |client, id| {
-                        let (org, cluster) = at.clone();
+                        let (org, cluster) = parent.clone();
                         async move { Ok(find_pool(&client, &org, &cluster, &id).await?.is_some()) }
                     },
                     |pool: &NodePool| pool.id.to_string(),
@@ -129,17 +125,17 @@ impl Resource for NodePoolResource {
         let is_deleting = |client: ManagerClient| {
             let (org, cluster, name) = (org.clone(), cluster.clone(), request.name.clone());
             async move {
-                let found = find_pool(&client, &org, &cluster, name.as_str()).await?;
-                Ok(found.is_some_and(|pool| pool.state == NodePoolState::Deleting))
+                let lookup = find_pool(&client, &org, &cluster, name.as_str()).await?;
+                Ok(lookup.is_some_and(|pool| pool.state == NodePoolState::Deleting))
             }
         };
-        let created = create_when_name_is_free(call, create, is_deleting)
+        let created = create_when_name_is_free(ctx, create, is_deleting)
             .await
             .map_err(|error| error.to_diagnostic(&action))?;
         let mut partial_state = to_state(&created, planned);
         partial_state.set("organization", org.as_str());
         partial_state.set("cluster_id", id.to_string());
-        match wait_until_ready(call, &org, &partial_state, created).await {
+        match wait_until_ready(ctx, &org, &partial_state, created).await {
             Ok(pool) => Ok(to_state(&pool, &partial_state)),
             Err(reason) => Err(reason.with_partial_state(partial_state)),
         }
@@ -147,57 +143,57 @@ impl Resource for NodePoolResource {
 
     async fn read(
         &self,
-        call: &RequestContext,
+        ctx: &RequestContext,
         state: &AttributeMap,
     ) -> Result<Option<AttributeMap>, Diagnostic> {
-        let org = call.organization(state)?;
+        let org = ctx.organization(state)?;
         let cluster = cluster_of(state)?;
         let Some(reference) = state.text("id").or_else(|| state.text("name")) else { return Ok(None) };
-        let found = find_pool(call.client(), &org, &cluster, reference)
+        let existing = find_pool(ctx.client(), &org, &cluster, reference)
             .await
             .map_err(|error| client_diagnostic(&format!("read the node pool {reference}"), &error))?;
-        Ok(found.filter(|one| one.state != NodePoolState::Deleting).map(|pool| to_state(&pool, state)))
+        Ok(existing.filter(|one| one.state != NodePoolState::Deleting).map(|pool| to_state(&pool, state)))
     }
 
     async fn update(
         &self,
-        call: &RequestContext,
+        ctx: &RequestContext,
         state: &AttributeMap,
         planned: &AttributeMap,
     ) -> Result<AttributeMap, ApplyError> {
-        let org = call.organization(state)?;
+        let org = ctx.organization(state)?;
         let (cluster, id) = (cluster_of(state)?, id_of(state)?);
         let change = update_request(state, planned)?;
         let action = format!("update the node pool {}", state.text("name").unwrap_or_default());
-        let changed = if change == UpdateNodePool::default() {
-            call.client().node_pool(&org, cluster, id).await
+        let result = if change == UpdateNodePool::default() {
+            ctx.client().node_pool(&org, cluster, id).await
         } else {
-            call.client().update_node_pool(&org, cluster, id, &change).await
+            ctx.client().update_node_pool(&org, cluster, id, &change).await
         };
-        let pool = changed.map_err(|error| client_diagnostic(&action, &error))?;
+        let pool = result.map_err(|error| client_diagnostic(&action, &error))?;
         let mut partial_state = to_state(&pool, planned);
         partial_state.set("organization", org.as_str());
         partial_state.set("cluster_id", state.get("cluster_id").clone());
-        match wait_until_ready(call, &org, &partial_state, pool).await {
+        match wait_until_ready(ctx, &org, &partial_state, pool).await {
             Ok(pool) => Ok(to_state(&pool, &partial_state)),
             // The manager has accepted the new size. Only the wait failed.
             Err(reason) => Err(reason.with_partial_state(partial_state)),
         }
     }
 
-    async fn delete(&self, call: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic> {
-        let org = call.organization(state)?;
+    async fn delete(&self, ctx: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic> {
+        let org = ctx.organization(state)?;
         let (cluster, id) = (cluster_of(state)?, id_of(state)?);
         let action = format!("delete the node pool {}", state.text("name").unwrap_or_default());
-        let operation = match call.client().delete_node_pool(&org, cluster, id).await {
+        let operation = match ctx.client().delete_node_pool(&org, cluster, id).await {
             Ok(operation) => operation,
             Err(error) if error.is_not_found() => return Ok(()),
             Err(error) => return Err(client_diagnostic(&action, &error)),
         };
-        wait_for_operation(call, &org, operation.id).await.map_err(|reason| reason.into_diagnostic(&action))
+        wait_for_operation(ctx, &org, operation.id).await.map_err(|reason| reason.into_diagnostic(&action))
     }
 
-    async fn import(&self, call: &RequestContext, id: &str) -> Result<AttributeMap, Diagnostic> {
+    async fn import(&self, ctx: &RequestContext, id: &str) -> Result<AttributeMap, Diagnostic> {
         let invalid_id = || {
             Diagnostic::error(
                 "Invalid import ID for a node pool",
@@ -211,13 +207,14 @@ impl Resource for NodePoolResource {
         let org: Slug = org.parse().map_err(|_| invalid_id())?;
         let cluster: ClusterRef = cluster.parse().map_err(|_| invalid_id())?;
         let pool: NodePoolRef = pool.parse().map_err(|_| invalid_id())?;
-        let failed = |error: ClientError| client_diagnostic(&format!("import the node pool {id}"), &error);
-        let found = call.client().cluster(&org, cluster).await.map_err(failed)?;
-        let pool = call.client().node_pool(&org, found.id, pool).await.map_err(failed)?;
+        let to_diagnostic =
+            |error: ClientError| client_diagnostic(&format!("import the node pool {id}"), &error);
+        let target_cluster = ctx.client().cluster(&org, cluster).await.map_err(to_diagnostic)?;
+        let pool = ctx.client().node_pool(&org, target_cluster.id, pool).await.map_err(to_diagnostic)?;
         // The documentation recommends referring to the cluster by ID, so import it in that form.
         let before = AttributeMap::default()
-            .with("cluster", found.id.to_string())
-            .with("cluster_id", found.id.to_string())
+            .with("cluster", target_cluster.id.to_string())
+            .with("cluster_id", target_cluster.id.to_string())
             .with("organization", org.as_str());
         Ok(to_state(&pool, &before))
     }
@@ -240,7 +237,7 @@ async fn find_pool(
 
 /// Waits until all nodes of the pool are Ready, unless `wait_for_ready` is false.
 async fn wait_until_ready(
-    call: &RequestContext,
+    ctx: &RequestContext,
     org: &Slug,
     state: &AttributeMap,
     pool: NodePool,
@@ -249,18 +246,18 @@ async fn wait_until_ready(
         return Ok(pool);
     }
     let cluster = cluster_of(state)?;
-    let failing: std::sync::Mutex<Option<Instant>> = std::sync::Mutex::default();
-    let result = call.wait_for(|| async {
-        let found = call.client().node_pool(org, &cluster, pool.id).await?;
-        let mut failing = failing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let since = match found.state {
-            NodePoolState::Failed => *failing.get_or_insert_with(Instant::now),
+    let failing_since: std::sync::Mutex<Option<Instant>> = std::sync::Mutex::default();
+    let result = ctx.wait_for(|| async {
+        let current = ctx.client().node_pool(org, &cluster, pool.id).await?;
+        let mut failing_since = failing_since.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let since = match current.state {
+            NodePoolState::Failed => *failing_since.get_or_insert_with(Instant::now),
             _ => {
-                *failing = None;
+                *failing_since = None;
                 Instant::now()
             }
         };
-        Ok(poll_result(found, since.elapsed()))
+        Ok(poll_result(current, since.elapsed()))
     });
     result.await.map_err(|reason| reason.into_diagnostic("start the node pool's nodes"))
 }
@@ -279,15 +276,15 @@ fn poll_result(pool: NodePool, failing_for: Duration) -> PollResult<NodePool> {
 }
 
 fn check_all_taints(value: &TerraformValue) -> Result<(), String> {
-    taints(&AttributeMap::default().with("taints", value.clone())).map(drop)
+    parse_taints(&AttributeMap::default().with("taints", value.clone())).map(drop)
 }
 
-fn taints(object: &AttributeMap) -> Result<Vec<Taint>, String> {
-    let taint = |one: &AttributeMap| {
-        let effect = one.text("effect").unwrap_or_default();
+fn parse_taints(object: &AttributeMap) -> Result<Vec<Taint>, String> {
+    let taint = |attributes: &AttributeMap| {
+        let effect = attributes.text("effect").unwrap_or_default();
         Ok(Taint {
-            key: one.text("key").unwrap_or_default().to_owned(),
-            value: one.text("value").unwrap_or_default().to_owned(),
+            key: attributes.text("key").unwrap_or_default().to_owned(),
+            value: attributes.text("value").unwrap_or_default().to_owned(),
             effect: TaintEffect::parse(effect).ok_or_else(|| {
                 format!(
                     "{effect:?} is not a valid taint effect. Use NoSchedule, PreferNoSchedule or NoExecute."
@@ -309,13 +306,13 @@ fn taints_to_value(taints: &[Taint], before: &AttributeMap) -> TerraformValue {
     let explicit_empty: Vec<String> = before
         .objects("taints")
         .iter()
-        .filter(|one| one.text("value") == Some(""))
-        .filter_map(|one| Some(format!("{}:{}", one.text("key")?, one.text("effect")?)))
+        .filter(|attributes| attributes.text("value") == Some(""))
+        .filter_map(|attributes| Some(format!("{}:{}", attributes.text("key")?, attributes.text("effect")?)))
         .collect();
     let object = |taint: &Taint| {
-        let empty = taint.value.is_empty()
+        let is_omitted = taint.value.is_empty()
             && !explicit_empty.contains(&format!("{}:{}", taint.key, taint.effect.as_str()));
-        let value = if empty { TerraformValue::Null } else { taint.value.as_str().into() };
+        let value = if is_omitted { TerraformValue::Null } else { taint.value.as_str().into() };
         TerraformValue::from(
             AttributeMap::default()
                 .with("key", taint.key.as_str())
@@ -326,13 +323,14 @@ fn taints_to_value(taints: &[Taint], before: &AttributeMap) -> TerraformValue {
     TerraformValue::List(taints.iter().map(object).collect())
 }
 
-fn request(planned: &AttributeMap) -> Result<CreateNodePool, Diagnostic> {
+fn create_request(planned: &AttributeMap) -> Result<CreateNodePool, Diagnostic> {
     Ok(CreateNodePool {
         name: name_of(planned)?,
         size: size_of(planned)?,
         machine_type: planned.text("machine_type").map(str::to_owned),
         labels: planned.text_map("labels"),
-        taints: taints(planned).map_err(|reason| Diagnostic::error("Invalid taints", reason).at("taints"))?,
+        taints: parse_taints(planned)
+            .map_err(|reason| Diagnostic::error("Invalid taints", reason).for_attribute("taints"))?,
         provider: planned.text("cloud_provider").map(str::to_owned),
     })
 }
@@ -350,7 +348,7 @@ fn size_of(planned: &AttributeMap) -> Result<u32, Diagnostic> {
     planned.unsigned("size").ok_or_else(|| {
         let reason =
             checks::size(planned.get("size")).err().unwrap_or_else(|| "A value is required.".to_owned());
-        Diagnostic::error("Invalid size", reason).at("size")
+        Diagnostic::error("Invalid size", reason).for_attribute("size")
     })
 }
 
@@ -359,7 +357,7 @@ fn cluster_of(object: &AttributeMap) -> Result<ClusterRef, Diagnostic> {
     let text = object.text("cluster_id").or_else(|| object.text("cluster")).unwrap_or_default();
     text.parse().map_err(|_| {
         Diagnostic::error("Invalid cluster", format!("{text:?} is not a valid cluster name or ID."))
-            .at("cluster")
+            .for_attribute("cluster")
     })
 }
 
@@ -417,9 +415,9 @@ mod tests {
     }
 
     fn taint(value: TerraformValue) -> TerraformValue {
-        let one =
+        let attributes =
             AttributeMap::default().with("key", "gpu").with("value", value).with("effect", "NoSchedule");
-        TerraformValue::List(vec![one.into()])
+        TerraformValue::List(vec![attributes.into()])
     }
 
     fn config() -> AttributeMap {
@@ -453,7 +451,7 @@ mod tests {
             ),
         ] {
             let planned = plan(&NodePoolResource.schema(), None, &config).state;
-            assert_eq!(serde_json::to_string(&request(&planned).unwrap()).unwrap(), expected);
+            assert_eq!(serde_json::to_string(&create_request(&planned).unwrap()).unwrap(), expected);
         }
     }
 
@@ -522,8 +520,8 @@ mod tests {
             ("gpu", "Never", "\"Never\" is not a valid taint effect"),
             ("g pu", "NoExecute", "Taint: key \"g pu\""),
         ] {
-            let one = AttributeMap::default().with("key", key).with("effect", effect);
-            let actual = check_all_taints(&TerraformValue::List(vec![one.into()]));
+            let attributes = AttributeMap::default().with("key", key).with("effect", effect);
+            let actual = check_all_taints(&TerraformValue::List(vec![attributes.into()]));
             let actual = actual.err().unwrap_or_else(|| "fine".to_owned());
             assert!(actual.starts_with(expected), "{actual}");
         }

@@ -13,15 +13,15 @@ const NAME: &str = "timeouts";
 const MAX_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 pub fn attribute() -> Attribute {
-    let one = |name, description| Attribute::text(name, description);
+    let timeout_attribute = |name, description| Attribute::text(name, description);
     Attribute::single(
         NAME,
         "Maximum time to wait for each operation, for example `10m` or `1h30m`. After a timeout, the \
          operation continues on the server.",
         vec![
-            one("create", "Timeout for creating the resource."),
-            one("update", "Timeout for updating the resource in place."),
-            one("delete", "Timeout for deleting the resource."),
+            timeout_attribute("create", "Timeout for creating the resource."),
+            timeout_attribute("update", "Timeout for updating the resource in place."),
+            timeout_attribute("delete", "Timeout for deleting the resource."),
         ],
     )
     .with_validator(check)

@@ -63,7 +63,7 @@ impl FakeManager {
             lifetime: YEAR,
             ..CertificateProfile::default()
         })?;
-        let person = ca.issue(&CertificateProfile {
+        let client_identity = ca.issue(&CertificateProfile {
             common_name: "ann".to_owned(),
             client: true,
             lifetime: YEAR,
@@ -79,8 +79,8 @@ impl FakeManager {
                 "certificate-authority-data": data(ca.cert_pem()),
             }}],
             "users": [{"name": "u", "user": {
-                "client-certificate-data": data(&person.cert_pem),
-                "client-key-data": data(&person.key_pem),
+                "client-certificate-data": data(&client_identity.cert_pem),
+                "client-key-data": data(&client_identity.key_pem),
             }}],
         }))?;
         let acceptor = TlsAcceptor::from(base_net::tls::server(&identity, None, &["http/1.1"])?);
@@ -179,8 +179,12 @@ impl ManagerState {
         key: &str,
         body: &str,
     ) -> (StatusCode, Value) {
-        if let Some((first, status, payload)) = self.responses.get(key) {
-            return if first == body { (*status, payload.clone()) } else { problem(422, "another body") };
+        if let Some((first_body, status, payload)) = self.responses.get(key) {
+            return if first_body == body {
+                (*status, payload.clone())
+            } else {
+                problem(422, "another body")
+            };
         }
         if *method != Method::GET {
             self.changes.push(format!("{method} {path}"));
@@ -215,13 +219,13 @@ impl ManagerState {
                 (StatusCode::CREATED, token)
             }
             ("DELETE", ["tokens", token]) => {
-                self.tokens.retain(|one| one["id"] != **token);
+                self.tokens.retain(|item| item["id"] != **token);
                 (StatusCode::NO_CONTENT, Value::Null)
             }
             (_, ["organizations", org, ..]) if *org != "acme" => missing("organization"),
             ("GET", [_, _, "operations", operation]) => (StatusCode::OK, finished_operation(operation)),
             ("POST", [_, org, "clusters"]) => {
-                if self.clusters.iter().any(|one| one["name"] == request["name"]) {
+                if self.clusters.iter().any(|item| item["name"] == request["name"]) {
                     return problem(409, "a cluster of this name exists");
                 }
                 let mut cluster = json!({
@@ -234,10 +238,10 @@ impl ManagerState {
                 (StatusCode::CREATED, cluster)
             }
             (_, [_, _, "clusters", cluster, rest @ ..]) => {
-                let Some(at) = self.clusters.iter().position(|one| has_id_or_name(one, cluster)) else {
+                let Some(index) = self.clusters.iter().position(|item| has_id_or_name(item, cluster)) else {
                     return missing("cluster");
                 };
-                self.handle_cluster(fake, method, at, rest, request)
+                self.handle_cluster(fake, method, index, rest, request)
             }
             _ => missing("path"),
         }
@@ -247,19 +251,19 @@ impl ManagerState {
         &mut self,
         fake: &FakeManager,
         method: &str,
-        at: usize,
+        index: usize,
         parts: &[&str],
         request: &Value,
     ) -> (StatusCode, Value) {
-        let name = self.clusters[at]["name"].clone();
+        let name = self.clusters[index]["name"].clone();
         match (method, parts) {
-            ("GET", []) => (StatusCode::OK, self.clusters[at].clone()),
+            ("GET", []) => (StatusCode::OK, self.clusters[index].clone()),
             ("PATCH", []) => {
-                merge(&mut self.clusters[at], request);
-                (StatusCode::OK, self.clusters[at].clone())
+                merge(&mut self.clusters[index], request);
+                (StatusCode::OK, self.clusters[index].clone())
             }
             ("DELETE", []) => {
-                self.clusters.remove(at);
+                self.clusters.remove(index);
                 self.start_operation()
             }
             ("POST", ["kubeconfig"]) => (
@@ -283,7 +287,7 @@ impl ManagerState {
                 (StatusCode::CREATED, payload)
             }
             ("DELETE", ["join-tokens", token]) => {
-                self.join_tokens.retain(|one| one["id"] != **token);
+                self.join_tokens.retain(|item| item["id"] != **token);
                 (StatusCode::NO_CONTENT, Value::Null)
             }
             ("POST", ["nodepools"]) => {
@@ -298,23 +302,23 @@ impl ManagerState {
                 (StatusCode::CREATED, pool)
             }
             (_, ["nodepools", pool]) => {
-                let Some(at) = self.pools.iter().position(|one| has_id_or_name(one, pool)) else {
+                let Some(index) = self.pools.iter().position(|item| has_id_or_name(item, pool)) else {
                     return problem(404, "no such node pool");
                 };
                 match method {
                     "PATCH" => {
-                        let mut pool = self.pools[at].clone();
+                        let mut pool = self.pools[index].clone();
                         merge(&mut pool, request);
                         self.set_pool_status(&mut pool);
-                        self.pools[at] = pool;
+                        self.pools[index] = pool;
                     }
                     "DELETE" => {
-                        self.pools.remove(at);
+                        self.pools.remove(index);
                         return self.start_operation();
                     }
                     _ => {}
                 }
-                (StatusCode::OK, self.pools[at].clone())
+                (StatusCode::OK, self.pools[index].clone())
             }
             _ => problem(404, "no such path"),
         }

@@ -23,8 +23,9 @@ pub struct PodHistory(RefCell<BTreeMap<u64, Value>>);
 impl PodHistory {
     /// Records events. Returns only if a watch cannot be resumed.
     pub async fn follow(&self, api: &SoakClient, after: u64) -> Result<()> {
-        let all = [(CORE, "pods"), (CORE, "replicationcontrollers"), (APPS, "replicasets"), (BATCH, "jobs")];
-        try_join_all(all.map(|(base, resource)| self.watch(api, format!("{base}/{resource}"), after)))
+        let resources =
+            [(CORE, "pods"), (CORE, "replicationcontrollers"), (APPS, "replicasets"), (BATCH, "jobs")];
+        try_join_all(resources.map(|(base, resource)| self.watch(api, format!("{base}/{resource}"), after)))
             .await
             .map(drop)
     }
@@ -68,8 +69,8 @@ impl PodHistory {
             } else if pods.insert(uid, object).is_none() {
                 created += 1;
                 let versions = owners.get(&owner(object)["uid"]).map_or(&[][..], Vec::as_slice);
-                let all: Vec<&Value> = pods.values().copied().collect();
-                check_allowed(object, &all, versions)
+                let current_pods: Vec<&Value> = pods.values().copied().collect();
+                check_allowed(object, &current_pods, versions)
                     .with_context(|| format!("{} at {revision}", name(object)))?;
             }
         }
@@ -84,23 +85,29 @@ fn check_allowed(new: &Value, pods: &[&Value], versions: &[&Value]) -> Result<()
     let label = |pod: &Value, key: &str| pod["metadata"]["labels"][key].clone();
     ensure!(pods.iter().filter(|pod| label(pod, "app") == "greedy").count() <= QUOTA, "beyond the quota");
     let siblings = || pods.iter().filter(|pod| owner(pod)["uid"] == owner(new)["uid"] && !is_deleting(pod));
-    let alike = |by: &dyn Fn(&Value) -> Value| siblings().filter(|pod| by(pod) == by(new)).count();
+    let count_matching =
+        |key_of: &dyn Fn(&Value) -> Value| siblings().filter(|pod| key_of(pod) == key_of(new)).count();
     let (count, max) = match owner(new)["kind"].as_str().context("it has no owner")? {
         // Fixed pod names prevent duplicates.
         "StatefulSet" => return Ok(()),
-        "DaemonSet" if label(new, "app") == "surging" => {
-            (alike(&|pod| json!([pod.pointer(PINNED_TO), label(pod, "controller-revision-hash")])), 1)
-        }
-        "DaemonSet" => (alike(&|pod| json!(pod.pointer(PINNED_TO))), 1),
+        "DaemonSet" if label(new, "app") == "surging" => (
+            count_matching(&|pod| json!([pod.pointer(PINNED_TO), label(pod, "controller-revision-hash")])),
+            1,
+        ),
+        "DaemonSet" => (count_matching(&|pod| json!(pod.pointer(PINNED_TO))), 1),
         "Job" if label(new, "app") == "indexed" => {
-            (alike(&|pod| label(pod, "batch.kubernetes.io/job-completion-index")), 1)
+            (count_matching(&|pod| label(pod, "batch.kubernetes.io/job-completion-index")), 1)
         }
         "Job" => (siblings().count(), number(&versions.last().context("no Job")?["spec"]["completions"])),
         // The controller may be acting on any replica count since its last observed generation.
         _ => {
             let observed = number(&versions.last().context("no set")?["status"]["observedGeneration"]);
-            let open = versions.iter().filter(|set| number(&set["metadata"]["generation"]) >= observed);
-            (siblings().count(), open.map(|set| number(&set["spec"]["replicas"])).max().unwrap_or(0))
+            let possible_versions =
+                versions.iter().filter(|set| number(&set["metadata"]["generation"]) >= observed);
+            (
+                siblings().count(),
+                possible_versions.map(|set| number(&set["spec"]["replicas"])).max().unwrap_or(0),
+            )
         }
     };
     ensure!(count <= max, "{count} pods where {max} are allowed");

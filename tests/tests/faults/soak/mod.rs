@@ -18,7 +18,7 @@ use rand::prelude::*;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::faults::cells::{ALL, TestCells, others, with_cells};
+use crate::faults::cells::{ALL_CELLS, TestCells, others, with_cells};
 use crate::faults::eventually;
 use history::PodHistory;
 
@@ -32,7 +32,7 @@ const EDITS_PER_FAULT: usize = 20;
 fn workloads_converge_through_restarts_and_leader_changes() -> Result<()> {
     with_cells(async |cells| {
         let seconds = std::env::var("ROADSTEAD_SOAK_SECONDS").map_or(Ok(12), |text| text.parse())?;
-        let replicas = ALL.iter().map(|cell| cells.api(*cell)).collect::<Result<_>>()?;
+        let replicas = ALL_CELLS.iter().map(|cell| cells.api(*cell)).collect::<Result<_>>()?;
         let (api, history) = (SoakClient { replicas, current: Cell::new(0) }, PodHistory::default());
         let start = eventually("there is a revision", async || api.revision().await).await?;
         let soak = async {

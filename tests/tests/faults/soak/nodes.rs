@@ -19,10 +19,10 @@ async fn report_node_status(api: &SoakClient) -> Result<()> {
     for year in 2000.. {
         let ready = json!({"type": "Ready", "status": "True", "lastHeartbeatTime": format!("{year}-01-01T00:00:00Z")});
         let status = json!({"status": {"capacity": {"cpu": "8", "pods": "110"}, "allocatable": {"cpu": "8", "pods": "110"}, "conditions": [ready]}});
-        for at in 0..NODES {
+        for index in 0..NODES {
             eventually("a node reports", async || {
-                api.create("/api/v1/nodes", &json!({"metadata": {"name": format!("n{at}")}})).await?;
-                api.patch(&format!("/api/v1/nodes/n{at}/status"), &status).await
+                api.create("/api/v1/nodes", &json!({"metadata": {"name": format!("n{index}")}})).await?;
+                api.patch(&format!("/api/v1/nodes/n{index}/status"), &status).await
             })
             .await?;
         }

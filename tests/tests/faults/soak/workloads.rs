@@ -13,7 +13,7 @@ pub const QUOTA: usize = 2;
 const HISTORY_LIMIT: usize = 1;
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 /// All workloads, as (API path, resource, name). The name is also the `app` label of their pods.
-const ALL: [(&str, &str, &str); 10] = [
+const WORKLOADS: [(&str, &str, &str); 10] = [
     (APPS, "deployments", "rolling"),
     (APPS, "deployments", "recreate"),
     (APPS, "statefulsets", "ordered"),
@@ -38,7 +38,7 @@ pub async fn prepare(api: &SoakClient) -> Result<()> {
 }
 
 pub async fn edit(api: &SoakClient, random: &mut StdRng) -> Result<()> {
-    let (base, resource, app) = ALL[random.random_range(0..ALL.len())];
+    let (base, resource, app) = WORKLOADS[random.random_range(0..WORKLOADS.len())];
     let (kind, size) = (random.random_range(0..10), random.random_range(0..6usize));
     let path = format!("{base}/{resource}/{app}");
     let spec = match (resource, kind) {
@@ -68,10 +68,10 @@ pub async fn edit(api: &SoakClient, random: &mut StdRng) -> Result<()> {
 }
 
 pub async fn check_converged(api: &SoakClient) -> Result<()> {
-    for (base, resource, app) in ALL {
-        let found = api.list(&format!("{base}/{resource}?fieldSelector=metadata.name%3D{app}")).await?;
+    for (base, resource, app) in WORKLOADS {
+        let workloads = api.list(&format!("{base}/{resource}?fieldSelector=metadata.name%3D{app}")).await?;
         let pods = pods_of(api, app).await?;
-        let Some(workload) = found.first() else {
+        let Some(workload) = workloads.first() else {
             ensure!(pods.is_empty(), "pods of {app} are left");
             continue;
         };
@@ -84,13 +84,13 @@ pub async fn check_converged(api: &SoakClient) -> Result<()> {
             _ => (number(&spec["replicas"]), "availableReplicas", "Running"),
         };
         let image = |spec: &Value| spec["containers"][0]["image"].clone();
-        let is_right = |pod: &Value| {
+        let is_converged = |pod: &Value| {
             !is_deleting(pod)
                 && pod["status"]["phase"] == phase
                 && image(&pod["spec"]) == image(&spec["template"]["spec"])
         };
         let is_complete =
-            pods.len() == expected && number(&status[reported]) == expected && pods.iter().all(is_right);
+            pods.len() == expected && number(&status[reported]) == expected && pods.iter().all(is_converged);
         ensure!(
             is_complete && status["failed"].is_null() && !is_deleting(workload),
             "{app} has {} pods: {spec} {status}",
@@ -103,7 +103,8 @@ pub async fn check_converged(api: &SoakClient) -> Result<()> {
     }
     let slices = api.list(&format!("{SLICES}?labelSelector=app")).await?;
     let endpoints = slices.iter().filter_map(|slice| slice["endpoints"].as_array()).flatten();
-    let mut targets: Vec<&str> = endpoints.filter_map(|one| one["targetRef"]["name"].as_str()).collect();
+    let mut targets: Vec<&str> =
+        endpoints.filter_map(|endpoint| endpoint["targetRef"]["name"].as_str()).collect();
     targets.sort_unstable();
     ensure!(pods_of(api, "rolling").await?.iter().map(name).eq(targets), "the Service has other endpoints");
     Ok(())
@@ -111,14 +112,14 @@ pub async fn check_converged(api: &SoakClient) -> Result<()> {
 
 /// Deletes the test's objects. Succeeds once all their dependents have been deleted as well.
 pub async fn clear(api: &SoakClient) -> Result<()> {
-    for (base, resource, app) in ALL.into_iter().chain([(CORE, "services", "soak")]) {
+    for (base, resource, app) in WORKLOADS.into_iter().chain([(CORE, "services", "soak")]) {
         api.delete(&format!("{base}/{resource}/{app}"), json!({"propagationPolicy": "Background"})).await?;
     }
     let created = [(CORE, "pods"), (CORE, "endpoints"), (APPS, "replicasets"), (APPS, "controllerrevisions")];
     for path in created.iter().map(|(base, resource)| format!("{base}/{resource}")).chain([SLICES.to_owned()])
     {
-        let left = api.list(&format!("{path}?labelSelector=app")).await?;
-        ensure!(left.is_empty(), "left in {path}: {}", left[0]);
+        let remaining = api.list(&format!("{path}?labelSelector=app")).await?;
+        ensure!(remaining.is_empty(), "left in {path}: {}", remaining[0]);
     }
     let quota = api.client().get(&format!("{CORE}/resourcequotas/soak")).await?;
     ensure!(quota["status"]["used"]["pods"] == "0", "{quota}");

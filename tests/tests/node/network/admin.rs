@@ -4,7 +4,7 @@ use anyhow::Result;
 use dev_testkit::{Kubectl, TestFleet};
 use serde_json::{Value, json};
 
-use super::{SOON, apply, until, wait_for_no_trace, wait_for_reachability};
+use super::{WAIT_TIMEOUT, apply, wait_for_no_trace, wait_for_reachability, wait_until};
 
 const GROUP: &str = "policy.networking.k8s.io";
 
@@ -23,7 +23,7 @@ pub fn enforced_while_crds_exist(fleet: &TestFleet, kubectl: &Kubectl) -> Result
         wait_for_reachability(kubectl, "web 80", action == "Allow")?;
     }
     kubectl.ok("delete crds --all")?;
-    until(SOON, "the EndpointSlices still exist", || {
+    wait_until(WAIT_TIMEOUT, "the EndpointSlices still exist", || {
         Ok(!kubectl.ok("get endpointslices -A -o name")?.contains("policy"))
     })?;
     wait_for_no_trace(fleet, &["roadstead-policies"])

@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use dev_testkit::{FleetOptions, Kubectl, TestFleet, is_root};
 use serde_json::{Value, json};
 
-use super::{SOON, apply, pod, until, wait_for_reachability};
+use super::{WAIT_TIMEOUT, apply, pod, wait_for_reachability, wait_until};
 
 /// The cluster IPs of the Service `web`.
 const WEB: [&str; 2] = ["10.96.0.80", "fd52:10:96::80"];
@@ -21,7 +21,7 @@ fn both_families_work_between_two_nodes() -> Result<()> {
 fn run_steps(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
     let mut host = pod("host", "node-2");
     host["spec"]["hostNetwork"] = true.into();
-    kubectl.wait_for_output("get serviceaccounts", "default", SOON)?;
+    kubectl.wait_for_output("get serviceaccounts", "default", WAIT_TIMEOUT)?;
     for object in [
         pod("web", "node-1"),
         pod("client", "node-2"),
@@ -51,19 +51,27 @@ fn packets_arrive(kubectl: &Kubectl, web: &[String; 2]) -> Result<()> {
         wait_for_reachability(kubectl, &format!("{} 80", WEB[family]), true)?;
         wait_for_reachability(kubectl, &format!("{} {node_port}", node[family]), true)?;
     }
-    kubectl.wait_for_output("exec client -- timeout 5 wget -qO- http://six", "web", SOON)?;
+    kubectl.wait_for_output("exec client -- timeout 5 wget -qO- http://six", "web", WAIT_TIMEOUT)?;
     // The server sees the client's real address, and logs it for a missing page.
     kubectl.run("exec client -- timeout 20 wget -qO- http://six/missing")?;
     kubectl.wait_for_output(
         "logs web",
         &address_pair(kubectl, "pod client", ".status.podIPs[*].ip")?[1],
-        SOON,
+        WAIT_TIMEOUT,
     )?;
     let detection = kubectl.ok("exec client -- cat /proc/sys/net/ipv6/conf/eth0/accept_dad")?;
     ensure!(detection.trim() == "0", "pods wait for duplicate address detection");
     // Connect from the host, which has no IPv6 default route, and from the API server through the tunnel.
-    kubectl.wait_for_output(&format!("exec host -- timeout 5 wget -qO- http://[{}]", WEB[1]), "web", SOON)?;
-    kubectl.wait_for_output("get --raw /api/v1/namespaces/default/services/six:80/proxy/", "web", SOON)?;
+    kubectl.wait_for_output(
+        &format!("exec host -- timeout 5 wget -qO- http://[{}]", WEB[1]),
+        "web",
+        WAIT_TIMEOUT,
+    )?;
+    kubectl.wait_for_output(
+        "get --raw /api/v1/namespaces/default/services/six:80/proxy/",
+        "web",
+        WAIT_TIMEOUT,
+    )?;
     // Endpoints objects list only the primary IP family.
     ensure!(address_pair(kubectl, "endpoints web six", ".items[*].subsets[*].addresses[*].ip")? == *web);
     Ok(())
@@ -77,7 +85,7 @@ fn names_resolve(kubectl: &Kubectl, web: &[String; 2]) -> Result<()> {
         ("", WEB[1], "web.default.svc.cluster.local"),
         ("", &web[1], ".headless.default.svc.cluster.local"),
     ] {
-        kubectl.wait_for_output(&format!("exec client -- nslookup {kind} {name}"), expected, SOON)?;
+        kubectl.wait_for_output(&format!("exec client -- nslookup {kind} {name}"), expected, WAIT_TIMEOUT)?;
     }
     Ok(())
 }
@@ -109,7 +117,7 @@ fn second_family_is_removed_and_restored(fleet: &TestFleet, kubectl: &Kubectl) -
     let before = kubectl.ok("create configmap mark -o jsonpath={.metadata.resourceVersion}")?;
     kubectl.ok(r#"patch service web -p {"spec":{"ipFamilyPolicy":"SingleStack"}}"#)?;
     let slices = "get endpointslices -l kubernetes.io/service-name=web -o jsonpath={.items[*].addressType}";
-    until(SOON, "the IPv6 slice still exists", || Ok(kubectl.ok(slices)? == "IPv4"))?;
+    wait_until(WAIT_TIMEOUT, "the IPv6 slice still exists", || Ok(kubectl.ok(slices)? == "IPv4"))?;
     wait_for_reachability(kubectl, &format!("{} 80", WEB[1]), false)?;
     fleet.roadstead(&["cluster", "restore", "demo", "--to", &before])?;
     kubectl.ok(&format!("get ipaddress {}", WEB[1]))?;
@@ -123,15 +131,16 @@ fn other_clusters_have_their_own_families(fleet: &TestFleet) -> Result<()> {
     {
         let args = format!("cluster {verb} {name} --wait");
         fleet.roadstead(&args.split(' ').collect::<Vec<_>>())?;
-        let shown: Value = serde_json::from_str(&fleet.roadstead(&["cluster", "get", name, "-o", "json"])?)?;
-        ensure!(shown["dual_stack"] == expected, "{shown}");
+        let cluster: Value =
+            serde_json::from_str(&fleet.roadstead(&["cluster", "get", name, "-o", "json"])?)?;
+        ensure!(cluster["dual_stack"] == expected, "{cluster}");
         let kubeconfig = fleet.data().join(format!("{name}.kubeconfig"));
         std::fs::write(&kubeconfig, fleet.roadstead(&["cluster", "kubeconfig", name])?)?;
         let kubectl = Kubectl::new(&kubeconfig);
         apply(&kubectl, &service("other", json!({"ipFamilyPolicy": "PreferDualStack"})))?;
         apply(&kubectl, &json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"}}))?;
         for query in ["service other -o jsonpath={.spec.clusterIPs}", "node n -o jsonpath={.spec.podCIDRs}"] {
-            let output = kubectl.wait_for_output(&format!("get {query}"), "10.", SOON)?;
+            let output = kubectl.wait_for_output(&format!("get {query}"), "10.", WAIT_TIMEOUT)?;
             ensure!(output.contains("fd52:") == expected, "{name}: {output}");
         }
     }
@@ -151,7 +160,7 @@ fn service(name: &str, mut spec: Value) -> Value {
 /// Returns the IPv4 and the IPv6 address at `path`, which must be in this order.
 fn address_pair(kubectl: &Kubectl, object: &str, path: &str) -> Result<[String; 2]> {
     let output = kubectl.ok(&format!("get {object} -o jsonpath={{{path}}}"))?;
-    let pair = output.split_once(' ').filter(|(four, six)| four.contains('.') && six.contains(':'));
-    let (four, six) = pair.with_context(|| format!("{object} has {output:?} at {path}"))?;
-    Ok([four.to_owned(), six.to_owned()])
+    let pair = output.split_once(' ').filter(|(ipv4, ipv6)| ipv4.contains('.') && ipv6.contains(':'));
+    let (ipv4, ipv6) = pair.with_context(|| format!("{object} has {output:?} at {path}"))?;
+    Ok([ipv4.to_owned(), ipv6.to_owned()])
 }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use dev_testkit::{FleetOptions, Kubectl, TestFleet, is_root};
 use serde_json::{Value, json};
 
-use super::{SOON, until};
+use super::{WAIT_TIMEOUT, wait_until};
 
 #[test]
 fn services_dns_and_policies_work_between_two_nodes() -> Result<()> {
@@ -36,7 +36,7 @@ fn services_and_host_ports_work(fleet: &TestFleet, kubectl: &Kubectl) -> Result<
     web["metadata"]["annotations"] = json!({"kubernetes.io/egress-bandwidth": "70M"});
     web["spec"]["containers"][0]["ports"] =
         json!([{"name": "http", "containerPort": 8080, "hostPort": 8088}]);
-    kubectl.wait_for_output("get serviceaccounts", "default", SOON)?;
+    kubectl.wait_for_output("get serviceaccounts", "default", WAIT_TIMEOUT)?;
     apply(kubectl, &web)?;
     apply(kubectl, &pod("client", "node-2"))?;
     kubectl.ok("expose pod web --port=80 --target-port=8080 --type=NodePort")?;
@@ -61,9 +61,11 @@ fn dns_follows_its_config_map(kubectl: &Kubectl) -> Result<()> {
         "--from-literal=hosts=192.0.2.7 given.cluster.local",
     ];
     kubectl.ok_with(&create, "")?;
-    kubectl.wait_for_output(lookup, "192.0.2.7", SOON)?;
+    kubectl.wait_for_output(lookup, "192.0.2.7", WAIT_TIMEOUT)?;
     kubectl.ok("-n kube-system delete configmap kube-dns")?;
-    until(SOON, "the name still resolves", || Ok(kubectl.run(lookup)?.stdout.contains("NXDOMAIN")))
+    wait_until(WAIT_TIMEOUT, "the name still resolves", || {
+        Ok(kubectl.run(lookup)?.stdout.contains("NXDOMAIN"))
+    })
 }
 
 fn policies_are_enforced(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
@@ -97,11 +99,11 @@ fn policies_are_enforced(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
     new["spec"]["containers"][0]["command"] =
         json!(["sh", "-c", format!("exec 2>/dev/null; {script}; sleep 600")]);
     apply(kubectl, &new)?;
-    let output = kubectl.wait_for_output("logs new", "end\n", SOON)?;
+    let output = kubectl.wait_for_output("logs new", "end\n", WAIT_TIMEOUT)?;
     ensure!(output == "dns\nend\n", "{output}");
 
     kubectl.ok("delete networkpolicies --all")?;
-    until(SOON, "the EndpointSlices still exist", || {
+    wait_until(WAIT_TIMEOUT, "the EndpointSlices still exist", || {
         Ok(!kubectl.ok("get endpointslices -A -o name")?.contains("policy-peers"))
     })?;
     wait_for_no_trace(fleet, &["roadstead-policies"])
@@ -125,7 +127,7 @@ fn add_silent_node(kubectl: &Kubectl) -> Result<()> {
 fn the_silent_node_is_reported(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
     let condition = r#"get node node-1 -o jsonpath={.status.conditions[?(@.type=="PodNetworkUnreachable")]}"#;
     let mut year = 2100;
-    until(SOON * 2, "no condition", || {
+    wait_until(WAIT_TIMEOUT * 2, "no condition", || {
         // Send a heartbeat, because only Ready nodes are probed.
         year += 1;
         let ready = json!({"type": "Ready", "status": "True", "lastHeartbeatTime": format!("{year}-01-01T00:00:00Z")});
@@ -137,7 +139,7 @@ fn the_silent_node_is_reported(fleet: &TestFleet, kubectl: &Kubectl) -> Result<(
     })?;
     ensure!(kernel_state(fleet)?.contains("10.244.200.0/24"));
     kubectl.ok("delete node silent")?;
-    kubectl.wait_for_output(condition, "NodesAnswer", SOON)?;
+    kubectl.wait_for_output(condition, "NodesAnswer", WAIT_TIMEOUT)?;
     wait_for_no_trace(fleet, &["10.244.200."])
 }
 
@@ -157,14 +159,14 @@ fn address(kubectl: &Kubectl, node: &str) -> Result<String> {
     kubectl.wait_for_output(
         &format!(r#"get node {node} -o jsonpath={{.status.addresses[?(@.type=="InternalIP")].address}}"#),
         ".",
-        SOON,
+        WAIT_TIMEOUT,
     )
 }
 
 /// Waits until connections from the pod `client` to `HOST PORT` succeed if `expected` is true, or time out
 /// otherwise.
 fn wait_for_reachability(kubectl: &Kubectl, target: &str, expected: bool) -> Result<()> {
-    until(SOON, &format!("reachability of {target} is not {expected}"), || {
+    wait_until(WAIT_TIMEOUT, &format!("reachability of {target} is not {expected}"), || {
         let result = kubectl.run(&format!("exec client -- nc -w 2 {target} -e true"))?;
         Ok(if expected { result.success } else { result.stderr.contains("nc: timed out") })
     })
@@ -172,20 +174,20 @@ fn wait_for_reachability(kubectl: &Kubectl, target: &str, expected: bool) -> Res
 
 /// Returns the links, routes, queueing disciplines and rules of both nodes.
 fn kernel_state(fleet: &TestFleet) -> Result<String> {
-    let mut all = String::new();
+    let mut state = String::new();
     for node in fleet.children("node")? {
         let script = "PATH=$PATH:/usr/sbin; ip link; ip route; ip neigh show nud permanent; tc qdisc; nft list ruleset";
         let output = Command::new("nsenter")
             .args(["--target", &node.to_string(), "--net", "sh", "-c", script])
             .output()?;
-        all += &String::from_utf8_lossy(&output.stdout);
+        state += &String::from_utf8_lossy(&output.stdout);
     }
-    Ok(all)
+    Ok(state)
 }
 
 fn wait_for_no_trace(fleet: &TestFleet, traces: &[&str]) -> Result<()> {
-    until(SOON, &format!("{traces:?} still exist"), || {
-        let all = kernel_state(fleet)?;
-        Ok(all.contains("roadstead-services") && !traces.iter().any(|trace| all.contains(trace)))
+    wait_until(WAIT_TIMEOUT, &format!("{traces:?} still exist"), || {
+        let state = kernel_state(fleet)?;
+        Ok(state.contains("roadstead-services") && !traces.iter().any(|trace| state.contains(trace)))
     })
 }

@@ -2,7 +2,7 @@
 //! (`k8s.io/apiserver/pkg/cel/library/cost.go`, by function name) and the standard library (by overload).
 
 use super::range::{CostRange, SizeRange, fixed};
-use super::{CostEstimator, CostNode, EntrySize, is_logic};
+use super::{CostEstimator, CostNode, EntrySize, is_logical_operator};
 use crate::ast::{Expr, ExprKind, op};
 use crate::runtime_cost::{
     AUTHZ_CHECK_COST, LIST_CREATE_COST, REGEX_FACTOR, STRING_FACTOR, STRUCT_CREATE_COST,
@@ -30,7 +30,7 @@ const MAX_FORMAT_REGEX_LEN: f64 = 128.0;
 const MAX_FORMAT_NAME_LEN: u64 = 64;
 
 impl<'c> CostEstimator<'c> {
-    pub(super) fn overload(
+    pub(super) fn estimate_overload(
         &mut self,
         expr: &'c Expr,
         function: &str,
@@ -40,13 +40,13 @@ impl<'c> CostEstimator<'c> {
         costs: &[CostRange],
     ) -> CallEstimate {
         let args_cost = costs.iter().fold(fixed(0), |sum, cost| sum.add(*cost));
-        let own = self
-            .extension(overload, target, args)
-            .or_else(|| self.kubernetes(function, overload, target, args));
-        if let Some(own) = own {
-            return CallEstimate { cost: own.cost.add(args_cost), size: own.size };
+        let library_estimate = self
+            .estimate_extension_call(overload, target, args)
+            .or_else(|| self.estimate_kubernetes_call(function, overload, target, args));
+        if let Some(library_estimate) = library_estimate {
+            return CallEstimate { cost: library_estimate.cost.add(args_cost), size: library_estimate.size };
         }
-        self.standard(expr, function, overload, target, args, costs, args_cost)
+        self.estimate_standard_call(expr, function, overload, target, args, costs, args_cost)
     }
 
     /// Returns the computed size, as cel-go does. Declared sizes were already applied when the node was
@@ -55,7 +55,7 @@ impl<'c> CostEstimator<'c> {
         node.computed.unwrap_or(SizeRange::UNKNOWN)
     }
 
-    fn kubernetes(
+    fn estimate_kubernetes_call(
         &self,
         function: &str,
         overload: &str,
@@ -115,11 +115,11 @@ impl<'c> CostEstimator<'c> {
                 let Some(elements) = self.elements(target) else {
                     return cost_only(size.factor(STRING_FACTOR));
                 };
-                let mut each = fixed(1);
+                let mut per_element = fixed(1);
                 if matches!(elements.ty, Type::String | Type::Bytes) {
-                    each = each.add(traversal_cost(&elements, 1.0));
+                    per_element = per_element.add(traversal_cost(&elements, 1.0));
                 }
-                cost_only(size.times_cost(each))
+                cost_only(size.times_cost(per_element))
             }
             "url" | "jsonpatch.escapeKey" => {
                 cost_and_size(traversal_cost(args.first()?, 1.0), self.size_of(args.first()?))
@@ -149,17 +149,17 @@ impl<'c> CostEstimator<'c> {
                     None => SizeRange::fixed(0),
                 };
                 if let Some(separator) = args.first() {
-                    let between =
+                    let separator_count =
                         SizeRange { min: count.min.saturating_sub(1), max: count.max.saturating_sub(1) };
-                    size = size.add(self.size_of(separator).times(between));
+                    size = size.add(self.size_of(separator).times(separator_count));
                 }
                 cost_and_size(size.factor(STRING_FACTOR), size)
             }
             "find" | "findAll" => {
                 let text = self.size_of(target?);
                 let pattern = self.size_of(args.first()?).factor(REGEX_FACTOR);
-                let read = text.add(SizeRange::fixed(1)).factor(STRING_FACTOR);
-                cost_and_size(read.times(pattern), SizeRange { min: 0, max: text.max })
+                let scan_cost = text.add(SizeRange::fixed(1)).factor(STRING_FACTOR);
+                cost_and_size(scan_cost.times(pattern), SizeRange { min: 0, max: text.max })
             }
             "ip" if overload == "cidr_ip" => cost_only(fixed(1)),
             "cidr" | "isIP" | "isCIDR" | "ip" | "quantity" | "isQuantity" | "semver" | "isSemver" => {
@@ -186,8 +186,8 @@ impl<'c> CostEstimator<'c> {
     }
 
     fn kubernetes_equality(&self, args: &[CostNode<'c>]) -> Option<CallEstimate> {
-        let [one, two] = args else { return None };
-        let (Type::Opaque(name), Type::Opaque(other)) = (&one.ty, &two.ty) else { return None };
+        let [left, right] = args else { return None };
+        let (Type::Opaque(name), Type::Opaque(other)) = (&left.ty, &right.ty) else { return None };
         if name != other {
             return None;
         }
@@ -197,47 +197,52 @@ impl<'c> CostEstimator<'c> {
             }
             // Upstream takes both sizes from the right-hand side.
             "kubernetes.URL" => {
-                let max = two.computed.map_or(1, |size| size.max);
+                let max = right.computed.map_or(1, |size| size.max);
                 cost_only(CostRange { min: 1, max }.factor(STRING_FACTOR))
             }
             _ => cost_only(fixed(1)),
         }
     }
 
-    fn extension(
+    fn estimate_extension_call(
         &self,
         overload: &str,
         target: Option<&CostNode<'c>>,
         args: &[CostNode<'c>],
     ) -> Option<CallEstimate> {
-        let allocating = |factor: f64, size: SizeRange| {
+        let list_allocation_cost = |factor: f64, size: SizeRange| {
             cost_and_size(size.factor(factor).add(fixed(1 + LIST_CREATE_COST)), size)
         };
-        let int = |node: &CostNode<'c>, otherwise: u64| match node.expr.map(|expr| &expr.kind) {
+        let int_literal_or = |node: &CostNode<'c>, fallback: u64| match node.expr.map(|expr| &expr.kind) {
             Some(ExprKind::Literal(Value::Int(value))) => u64::try_from(*value).unwrap_or(0),
-            _ => otherwise,
+            _ => fallback,
         };
         match overload {
             "list_slice" => {
                 let [start, end] = args else { return None };
                 let max = self.size_of(target?).max;
                 // The subtraction also wraps around in upstream, which produces a huge cost.
-                allocating(1.0, SizeRange::fixed(int(end, max).wrapping_sub(int(start, 0))))
+                list_allocation_cost(
+                    1.0,
+                    SizeRange::fixed(int_literal_or(end, max).wrapping_sub(int_literal_or(start, 0))),
+                )
             }
-            "lists_range" => allocating(1.0, SizeRange::fixed(int(args.first()?, u64::MAX))),
-            "list_reverse" => allocating(1.0, self.size_of(target?)),
+            "lists_range" => {
+                list_allocation_cost(1.0, SizeRange::fixed(int_literal_or(args.first()?, u64::MAX)))
+            }
+            "list_reverse" => list_allocation_cost(1.0, self.size_of(target?)),
             "list_flatten" | "list_flatten_int" => {
-                let depth = args.first().map_or(1, |depth| int(depth, u64::MAX));
-                allocating(depth as f64, self.size_of(target?))
+                let depth = args.first().map_or(1, |depth| int_literal_or(depth, u64::MAX));
+                list_allocation_cost(depth as f64, self.size_of(target?))
             }
             "list_distinct" => {
                 let size = self.size_of(target?);
-                allocating(2.0, size.times(size))
+                list_allocation_cost(2.0, size.times(size))
             }
             "list_sets_contains_list" | "list_sets_intersects_list" | "list_sets_equivalent_list" => {
-                let [one, two] = args else { return None };
+                let [left, right] = args else { return None };
                 let times = if overload == "list_sets_equivalent_list" { 2.0 } else { 1.0 };
-                cost_only(self.size_of(one).times(self.size_of(two)).factor(times).add(fixed(1)))
+                cost_only(self.size_of(left).times(self.size_of(right)).factor(times).add(fixed(1)))
             }
             _ => {
                 let keys = match (overload.ends_with("_sort"), overload.ends_with("_sortByAssociatedKeys")) {
@@ -245,15 +250,16 @@ impl<'c> CostEstimator<'c> {
                     (_, true) => args.first()?,
                     _ => return None,
                 };
-                let text = overload.starts_with("list_string_") || overload.starts_with("list_bytes_");
+                let has_text_keys =
+                    overload.starts_with("list_string_") || overload.starts_with("list_bytes_");
                 let size = self.size_of(keys);
-                allocating(if text { 2.0 + STRING_FACTOR } else { 2.0 }, size.times(size))
+                list_allocation_cost(if has_text_keys { 2.0 + STRING_FACTOR } else { 2.0 }, size.times(size))
             }
         }
     }
 
     #[allow(clippy::too_many_arguments)]
-    fn standard(
+    fn estimate_standard_call(
         &mut self,
         expr: &'c Expr,
         function: &str,
@@ -263,57 +269,63 @@ impl<'c> CostEstimator<'c> {
         costs: &[CostRange],
         args_cost: CostRange,
     ) -> CallEstimate {
-        let with =
+        let with_args_cost =
             |cost: CostRange, size: Option<SizeRange>| CallEstimate { cost: cost.add(args_cost), size };
-        if is_logic(function)
-            && let [one, two] = costs
+        if is_logical_operator(function)
+            && let [left, right] = costs
         {
             // With short-circuiting, only the first operand may be evaluated.
-            return CallEstimate { cost: CostRange { min: one.min, max: one.add(*two).max }, size: None };
+            return CallEstimate { cost: CostRange { min: left.min, max: left.add(*right).max }, size: None };
         }
         match (overload, target, args) {
             ("conditional", _, [_, truthy, falsy]) => {
                 let size = Self::computed_size(truthy).union(Self::computed_size(falsy));
                 let entry = self.union_entry_size(truthy, falsy);
-                self.set_entry(expr, entry);
-                let [condition, truthy, falsy] = costs else { return with(fixed(1), None) };
+                self.set_entry_size(expr, entry);
+                let [condition, truthy, falsy] = costs else { return with_args_cost(fixed(1), None) };
                 CallEstimate { cost: condition.add(truthy.union(*falsy)), size: Some(size) }
             }
             ("string_format", Some(target), _) => {
-                with(Self::computed_size(target).factor(STRING_FACTOR), None)
+                with_args_cost(Self::computed_size(target).factor(STRING_FACTOR), None)
             }
             ("string_to_bytes", _, [arg]) => {
                 let size = Self::computed_size(arg);
                 let result = SizeRange { min: size.min, max: size.max.wrapping_mul(4) };
-                with(size.factor(STRING_FACTOR), Some(result))
+                with_args_cost(size.factor(STRING_FACTOR), Some(result))
             }
             ("bytes_to_string", _, [arg]) => {
                 let size = Self::computed_size(arg);
-                with(size.factor(STRING_FACTOR), Some(SizeRange { min: size.min / 4, max: size.max }))
+                with_args_cost(
+                    size.factor(STRING_FACTOR),
+                    Some(SizeRange { min: size.min / 4, max: size.max }),
+                )
             }
             ("strings_quote", _, [arg]) => {
                 let size = Self::computed_size(arg);
                 let max = size.max.wrapping_mul(2).wrapping_add(2);
-                with(size.factor(STRING_FACTOR), Some(SizeRange { min: size.min.wrapping_add(2), max }))
+                with_args_cost(
+                    size.factor(STRING_FACTOR),
+                    Some(SizeRange { min: size.min.wrapping_add(2), max }),
+                )
             }
             ("starts_with_string" | "ends_with_string", _, [arg]) => {
-                with(Self::computed_size(arg).factor(STRING_FACTOR), None)
+                with_args_cost(Self::computed_size(arg).factor(STRING_FACTOR), None)
             }
-            ("in_list", _, [_, list]) => with(Self::computed_size(list).factor(1.0), None),
+            ("in_list", _, [_, list]) => with_args_cost(Self::computed_size(list).factor(1.0), None),
             ("matches_string", Some(target), [pattern]) => {
                 let text = Self::computed_size(target).add(SizeRange::fixed(1)).factor(STRING_FACTOR);
-                with(text.times(Self::computed_size(pattern).factor(REGEX_FACTOR)), None)
+                with_args_cost(text.times(Self::computed_size(pattern).factor(REGEX_FACTOR)), None)
             }
             ("contains_string", Some(target), [part]) => {
                 let text = Self::computed_size(target).factor(STRING_FACTOR);
-                with(text.times(Self::computed_size(part).factor(STRING_FACTOR)), None)
+                with_args_cost(text.times(Self::computed_size(part).factor(STRING_FACTOR)), None)
             }
-            ("add_string" | "add_bytes" | "add_list", _, [one, two]) => {
-                let size = Self::computed_size(one).add(Self::computed_size(two));
-                let entry = self.union_entry_size(one, two);
-                self.set_entry(expr, entry);
+            ("add_string" | "add_bytes" | "add_list", _, [left, right]) => {
+                let size = Self::computed_size(left).add(Self::computed_size(right));
+                let entry = self.union_entry_size(left, right);
+                self.set_entry_size(expr, entry);
                 let cost = if overload == "add_list" { fixed(1) } else { size.factor(STRING_FACTOR) };
-                with(cost, Some(size))
+                with_args_cost(cost, Some(size))
             }
             (
                 "less_string"
@@ -327,41 +339,41 @@ impl<'c> CostEstimator<'c> {
                 | "equals"
                 | "not_equals",
                 _,
-                [one, two],
+                [left, right],
             ) => {
-                let max = Self::computed_size(one).max.min(Self::computed_size(two).max);
-                with(CostRange { min: u64::from(max > 0), max }.factor(STRING_FACTOR), None)
+                let max = Self::computed_size(left).max.min(Self::computed_size(right).max);
+                with_args_cost(CostRange { min: u64::from(max > 0), max }.factor(STRING_FACTOR), None)
             }
-            _ => with(fixed(1), None),
+            _ => with_args_cost(fixed(1), None),
         }
     }
 
-    fn union_entry_size(&self, one: &CostNode<'c>, two: &CostNode<'c>) -> Option<EntrySize> {
-        EntrySize::union(self.entry(one.expr?), self.entry(two.expr?))
+    fn union_entry_size(&self, left: &CostNode<'c>, right: &CostNode<'c>) -> Option<EntrySize> {
+        EntrySize::union(self.entry_size(left.expr?), self.entry_size(right.expr?))
     }
 }
 
 /// Returns the size range of `text` after `old` is replaced by `new`.
 fn size_after_replace(text: SizeRange, old: SizeRange, new: SizeRange) -> SizeRange {
-    let (mut count, mut kept) = (SizeRange::fixed(0), SizeRange::fixed(0));
+    let (mut count, mut unchanged) = (SizeRange::fixed(0), SizeRange::fixed(0));
     if old.min == 0 {
         // The empty string matches before and after every character.
         count.max = text.max.saturating_add(1);
-        kept.max = text.max;
+        unchanged.max = text.max;
     } else if new.max <= old.min {
-        kept.max = text.max;
+        unchanged.max = text.max;
     } else {
         count.max = (text.max as f64 / old.min as f64).ceil() as u64;
     }
     if old.max == 0 {
         count.min = text.min.saturating_add(1);
-        kept.min = text.min;
+        unchanged.min = text.min;
     } else if old.max <= new.min {
-        kept.min = text.min;
+        unchanged.min = text.min;
     } else {
         count.min = (text.min as f64 / old.max as f64).ceil() as u64;
     }
-    count.times(new).add(kept)
+    count.times(new).add(unchanged)
 }
 
 #[cfg(test)]

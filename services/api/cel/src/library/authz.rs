@@ -9,7 +9,7 @@ use crate::plan::PlannedCall;
 use crate::value::{OpaqueValue, Value};
 
 pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
-    ("path", |_, call, args| match with_text(args) {
+    ("path", |_, call, args| match authorizer_and_string(args) {
         Some((AuthorizerValue { stage: CheckStage::Authorizer, .. }, path)) if path.trim().is_empty() => {
             Err(EvalError::failed("path must not be empty"))
         }
@@ -18,14 +18,14 @@ pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
         }
         _ => no_overload(call, args),
     }),
-    ("group", |_, call, args| match with_text(args) {
+    ("group", |_, call, args| match authorizer_and_string(args) {
         Some((value @ AuthorizerValue { stage: CheckStage::Authorizer, .. }, group)) => {
             with_stage(value, CheckStage::Group(group.to_owned()))
         }
         _ => no_overload(call, args),
     }),
     ("serviceAccount", service_account),
-    ("resource", |_, call, args| match with_text(args) {
+    ("resource", |_, call, args| match authorizer_and_string(args) {
         Some((AuthorizerValue { stage: CheckStage::Group(_), .. }, resource))
             if resource.trim().is_empty() =>
         {
@@ -65,7 +65,7 @@ pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     }),
 ];
 
-fn authorizer<'v>(value: Option<&'v Value<'_>>) -> Option<&'v AuthorizerValue> {
+fn as_authorizer<'v>(value: Option<&'v Value<'_>>) -> Option<&'v AuthorizerValue> {
     match value {
         Some(Value::Opaque(value)) => match &**value {
             OpaqueValue::Authorizer(value) => Some(value),
@@ -75,9 +75,9 @@ fn authorizer<'v>(value: Option<&'v Value<'_>>) -> Option<&'v AuthorizerValue> {
     }
 }
 
-fn with_text<'v>(args: &'v [Value<'_>]) -> Option<(&'v AuthorizerValue, &'v str)> {
+fn authorizer_and_string<'v>(args: &'v [Value<'_>]) -> Option<(&'v AuthorizerValue, &'v str)> {
     match args {
-        [value, Value::String(text)] => Some((authorizer(Some(value))?, text.as_str())),
+        [value, Value::String(text)] => Some((as_authorizer(Some(value))?, text.as_str())),
         _ => None,
     }
 }
@@ -91,7 +91,7 @@ fn set_attribute<'a>(
     args: &[Value<'a>],
     set: fn(&mut ResourceCheck, String),
 ) -> EvalResult<'a> {
-    match with_text(args) {
+    match authorizer_and_string(args) {
         Some((value @ AuthorizerValue { stage: CheckStage::Resource(request), .. }, text)) => {
             let mut request = request.clone();
             set(&mut request, text.to_owned());
@@ -107,7 +107,8 @@ fn service_account<'a>(
     args: &[Value<'a>],
 ) -> EvalResult<'a> {
     let [value, Value::String(namespace), Value::String(name)] = args else { return no_overload(call, args) };
-    let Some(value @ AuthorizerValue { stage: CheckStage::Authorizer, .. }) = authorizer(Some(value)) else {
+    let Some(value @ AuthorizerValue { stage: CheckStage::Authorizer, .. }) = as_authorizer(Some(value))
+    else {
         return no_overload(call, args);
     };
     if !api_machinery::validation::dns_subdomain(name).is_empty() {
@@ -121,7 +122,7 @@ fn service_account<'a>(
 }
 
 fn check<'a>(_: &mut crate::eval::CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
-    let Some((value, verb)) = with_text(args) else { return no_overload(call, args) };
+    let Some((value, verb)) = authorizer_and_string(args) else { return no_overload(call, args) };
     let target = match &value.stage {
         CheckStage::Path(path) => AuthzTarget::Path(path.clone()),
         CheckStage::Resource(request) => AuthzTarget::Resource(request.clone()),
@@ -133,7 +134,7 @@ fn check<'a>(_: &mut crate::eval::CostMeter, call: &PlannedCall, args: &[Value<'
 }
 
 fn decision<'v>(args: &'v [Value<'_>]) -> Option<&'v crate::authorize::AuthzDecision> {
-    match &authorizer(args.first())?.stage {
+    match &as_authorizer(args.first())?.stage {
         CheckStage::Decision(decision) => Some(decision),
         _ => None,
     }

@@ -29,17 +29,17 @@ pub(crate) enum FormatPart<'t> {
 pub(crate) fn parse_format(text: &str) -> (Vec<FormatPart<'_>>, Option<String>) {
     let mut parts = Vec::new();
     let mut rest = text;
-    while let Some(at) = rest.find('%') {
-        if at > 0 {
-            parts.push(FormatPart::Text(&rest[..at]));
+    while let Some(percent_pos) = rest.find('%') {
+        if percent_pos > 0 {
+            parts.push(FormatPart::Text(&rest[..percent_pos]));
         }
-        rest = &rest[at + 1..];
+        rest = &rest[percent_pos + 1..];
         if let Some(after) = rest.strip_prefix('%') {
             parts.push(FormatPart::Text("%"));
             rest = after;
             continue;
         }
-        match clause(rest) {
+        match parse_clause(rest) {
             Ok((clause, after)) => {
                 parts.push(FormatPart::Clause(clause));
                 rest = after;
@@ -53,7 +53,7 @@ pub(crate) fn parse_format(text: &str) -> (Vec<FormatPart<'_>>, Option<String>) 
     (parts, None)
 }
 
-fn clause(rest: &str) -> Result<(FormatClause, &str), String> {
+fn parse_clause(rest: &str) -> Result<(FormatClause, &str), String> {
     const ERROR_PREFIX: &str = "could not parse formatting clause";
     let mut precision = None;
     let mut rest = rest;
@@ -83,9 +83,9 @@ fn clause(rest: &str) -> Result<(FormatClause, &str), String> {
     Ok((FormatClause { verb, precision }, &rest[verb.len_utf8()..]))
 }
 
-/// Returns the error message for an argument of type `given`, which the clause does not accept.
-pub(crate) fn type_error_message(verb: char, given: &str) -> String {
-    let takes = match verb {
+/// Returns the error message for an argument of type `actual_type`, which the clause does not accept.
+pub(crate) fn type_error_message(verb: char, actual_type: &str) -> String {
+    let requirement = match verb {
         's' => {
             "string clause can only be used on strings, bools, bytes, ints, doubles, maps, lists, types, durations, and timestamps"
         }
@@ -96,35 +96,37 @@ pub(crate) fn type_error_message(verb: char, given: &str) -> String {
         'o' => "octal clause can only be used on integers",
         _ => "only integers, byte buffers, and strings can be formatted as hex",
     };
-    format!("{takes}, was given {given}")
+    format!("{requirement}, was given {actual_type}")
 }
 
 pub(super) fn format(text: &str, args: &ListValue<'_>, meter: &mut CostMeter) -> Result<String, EvalError> {
     let (parts, parse_error) = parse_format(text);
     let mut out = String::new();
-    let mut next = 0;
+    let mut arg_index = 0;
     for part in parts {
         match part {
             FormatPart::Text(text) => out.push_str(text),
             FormatPart::Clause(clause) => {
                 let arg = args
-                    .get(next)
-                    .unwrap_or_else(|| Err(EvalError::failed(format!("index {next} out of range"))))?;
-                next += 1;
-                write(&mut out, clause, &arg, meter)?;
+                    .get(arg_index)
+                    .unwrap_or_else(|| Err(EvalError::failed(format!("index {arg_index} out of range"))))?;
+                arg_index += 1;
+                write_clause(&mut out, clause, &arg, meter)?;
             }
         }
         check_length(out.len())?;
     }
     meter.count_output(out.len())?;
     match parse_error {
-        Some(_) if args.get(next).is_none() => Err(EvalError::failed(format!("index {next} out of range"))),
+        Some(_) if args.get(arg_index).is_none() => {
+            Err(EvalError::failed(format!("index {arg_index} out of range")))
+        }
         Some(message) => Err(EvalError::failed(message)),
         None => Ok(out),
     }
 }
 
-fn write(
+fn write_clause(
     out: &mut String,
     clause: FormatClause,
     arg: &Value<'_>,
@@ -151,15 +153,15 @@ fn write(
         ('s', arg) => return write_string(out, arg, meter, &type_error),
         ('d', Value::Int(value)) => value.to_string(),
         ('d', Value::Uint(value)) => value.to_string(),
-        ('f', _) => fixed(double.ok_or_else(type_error)?, precision),
-        ('e', _) => scientific(double.ok_or_else(type_error)?, precision),
-        ('b', Value::Int(value)) => signed(*value, |value| format!("{value:b}")),
+        ('f', _) => format_fixed_point(double.ok_or_else(type_error)?, precision),
+        ('e', _) => format_scientific(double.ok_or_else(type_error)?, precision),
+        ('b', Value::Int(value)) => format_signed(*value, |value| format!("{value:b}")),
         ('b', Value::Uint(value)) => format!("{value:b}"),
         ('b', Value::Bool(value)) => u8::from(*value).to_string(),
-        ('o', Value::Int(value)) => signed(*value, |value| format!("{value:o}")),
+        ('o', Value::Int(value)) => format_signed(*value, |value| format!("{value:o}")),
         ('o', Value::Uint(value)) => format!("{value:o}"),
-        ('x', Value::Int(value)) => signed(*value, |value| format!("{value:x}")),
-        ('X', Value::Int(value)) => signed(*value, |value| format!("{value:X}")),
+        ('x', Value::Int(value)) => format_signed(*value, |value| format!("{value:x}")),
+        ('X', Value::Int(value)) => format_signed(*value, |value| format!("{value:X}")),
         ('x', Value::Uint(value)) => format!("{value:x}"),
         ('X', Value::Uint(value)) => format!("{value:X}"),
         ('x' | 'X', Value::String(_) | Value::Bytes(_)) => {
@@ -178,24 +180,24 @@ fn write(
     Ok(())
 }
 
-fn signed(value: i64, digits: impl Fn(u64) -> String) -> String {
+fn format_signed(value: i64, digits: impl Fn(u64) -> String) -> String {
     let sign = if value < 0 { "-" } else { "" };
     format!("{sign}{}", digits(value.unsigned_abs()))
 }
 
 /// Formats in fixed-point notation, with commas as thousands separators.
-fn fixed(value: f64, precision: usize) -> String {
+fn format_fixed_point(value: f64, precision: usize) -> String {
     if !value.is_finite() {
-        return non_finite(value);
+        return format_non_finite(value);
     }
-    let plain = format!("{:.precision$}", value.abs());
-    let (whole, fraction) = plain.split_once('.').unwrap_or((&plain, ""));
+    let formatted = format!("{:.precision$}", value.abs());
+    let (integer_part, fraction) = formatted.split_once('.').unwrap_or((&formatted, ""));
     let mut out = String::new();
     if value.is_sign_negative() {
         out.push('-');
     }
-    for (at, digit) in whole.chars().enumerate() {
-        if at > 0 && (whole.len() - at) % 3 == 0 {
+    for (index, digit) in integer_part.chars().enumerate() {
+        if index > 0 && (integer_part.len() - index) % 3 == 0 {
             out.push(',');
         }
         out.push(digit);
@@ -208,17 +210,17 @@ fn fixed(value: f64, precision: usize) -> String {
 }
 
 /// Formats in scientific notation, such as `3.140000×10⁰⁰`.
-fn scientific(value: f64, precision: usize) -> String {
+fn format_scientific(value: f64, precision: usize) -> String {
     if !value.is_finite() {
-        return non_finite(value);
+        return format_non_finite(value);
     }
-    let plain = format!("{value:.precision$e}");
-    let (mantissa, exponent) = plain.split_once('e').unwrap_or((&plain, "0"));
+    let formatted = format!("{value:.precision$e}");
+    let (mantissa, exponent) = formatted.split_once('e').unwrap_or((&formatted, "0"));
     let (sign, digits) = match exponent.strip_prefix('-') {
         Some(digits) => ("\u{207b}", digits),
         None => ("", exponent),
     };
-    let raised: String = format!("{digits:0>2}")
+    let superscript: String = format!("{digits:0>2}")
         .chars()
         .map(|digit| match digit {
             '1' => '\u{b9}',
@@ -228,10 +230,10 @@ fn scientific(value: f64, precision: usize) -> String {
             digit => char::from_u32(0x2070 + digit.to_digit(10).unwrap_or(0)).unwrap_or(digit),
         })
         .collect();
-    format!("{mantissa}×10{sign}{raised}")
+    format!("{mantissa}×10{sign}{superscript}")
 }
 
-fn non_finite(value: f64) -> String {
+fn format_non_finite(value: f64) -> String {
     if value.is_nan() {
         "NaN"
     } else if value > 0.0 {
@@ -264,11 +266,11 @@ fn write_string_inner(
         Value::Null => out.push_str("null"),
         Value::List(list) => {
             out.push('[');
-            for (at, item) in list.iter().enumerate() {
-                if at > 0 {
+            for (index, item) in list.iter().enumerate() {
+                if index > 0 {
                     out.push_str(", ");
                 }
-                literal(out, &item?, meter)?;
+                write_literal(out, &item?, meter)?;
             }
             out.push(']');
         }
@@ -279,17 +281,17 @@ fn write_string_inner(
                     let message = format!("no formatting function for map key of type {}", key.type_name());
                     return Err(EvalError::failed(format!("error during formatting: {message}")));
                 }
-                let (mut left, mut right) = (String::new(), String::new());
-                literal(&mut left, &key, meter)?;
+                let (mut key_text, mut value_text) = (String::new(), String::new());
+                write_literal(&mut key_text, &key, meter)?;
                 if let Some(value) = map.get(&key) {
-                    literal(&mut right, &value?, meter)?;
+                    write_literal(&mut value_text, &value?, meter)?;
                 }
-                pairs.push((left, right));
+                pairs.push((key_text, value_text));
             }
             pairs.sort();
             out.push('{');
-            for (at, (key, value)) in pairs.iter().enumerate() {
-                if at > 0 {
+            for (index, (key, value)) in pairs.iter().enumerate() {
+                if index > 0 {
                     out.push_str(", ");
                 }
                 out.push_str(key);
@@ -308,7 +310,7 @@ fn write_string_inner(
     Ok(())
 }
 
-fn literal(out: &mut String, value: &Value<'_>, meter: &mut CostMeter) -> Result<(), EvalError> {
+fn write_literal(out: &mut String, value: &Value<'_>, meter: &mut CostMeter) -> Result<(), EvalError> {
     let type_error = || {
         let message = format!("no formatting function for {}", value.type_name());
         EvalError::failed(format!("error during formatting: {message}"))

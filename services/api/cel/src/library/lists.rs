@@ -43,19 +43,19 @@ pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     }),
     ("distinct", distinct),
     ("sets.contains", |meter, call, args| match args {
-        [Value::List(all), Value::List(some)] => bool_value(contains_all(meter, all, some)?),
+        [Value::List(superset), Value::List(subset)] => bool_value(contains_all(meter, superset, subset)?),
         _ => no_overload(call, args),
     }),
     ("sets.equivalent", |meter, call, args| match args {
-        [Value::List(one), Value::List(two)] => {
-            bool_value(contains_all(meter, one, two)? && contains_all(meter, two, one)?)
+        [Value::List(left), Value::List(right)] => {
+            bool_value(contains_all(meter, left, right)? && contains_all(meter, right, left)?)
         }
         _ => no_overload(call, args),
     }),
     ("sets.intersects", |meter, call, args| match args {
-        [Value::List(one), Value::List(two)] => {
-            for value in one.iter() {
-                if contains(meter, two, &value?)? {
+        [Value::List(left), Value::List(right)] => {
+            for value in left.iter() {
+                if contains(meter, right, &value?)? {
                     return bool_value(true);
                 }
             }
@@ -74,9 +74,13 @@ fn contains(meter: &mut CostMeter, list: &ListValue<'_>, value: &Value<'_>) -> R
     Ok(false)
 }
 
-fn contains_all(meter: &mut CostMeter, all: &ListValue<'_>, some: &ListValue<'_>) -> Result<bool, EvalError> {
-    for value in some.iter() {
-        if !contains(meter, all, &value?)? {
+fn contains_all(
+    meter: &mut CostMeter,
+    superset: &ListValue<'_>,
+    subset: &ListValue<'_>,
+) -> Result<bool, EvalError> {
+    for value in subset.iter() {
+        if !contains(meter, superset, &value?)? {
             return Ok(false);
         }
     }
@@ -85,18 +89,18 @@ fn contains_all(meter: &mut CostMeter, all: &ListValue<'_>, some: &ListValue<'_>
 
 fn is_sorted<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     let [Value::List(list)] = args else { return no_overload(call, args) };
-    let mut before: Option<Value<'_>> = None;
+    let mut previous: Option<Value<'_>> = None;
     for value in list.iter() {
         meter.count_work(1)?;
         let value = value?;
-        if let Some(before) = before {
-            match compare(&before, &value) {
+        if let Some(previous) = previous {
+            match compare(&previous, &value) {
                 None => return Err(EvalError::no_such_overload()),
                 Some(Ordering::Greater) => return bool_value(false),
                 Some(_) => {}
             }
         }
-        before = Some(value);
+        previous = Some(value);
     }
     bool_value(true)
 }
@@ -148,21 +152,21 @@ fn extremum<'a>(
 
 fn index_of<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>], last: bool) -> EvalResult<'a> {
     match args {
-        [Value::String(text), Value::String(part)] => strings::position(meter, text, part, None, last),
+        [Value::String(text), Value::String(part)] => strings::string_index_of(meter, text, part, None, last),
         [Value::String(text), Value::String(part), Value::Int(from)] => {
-            strings::position(meter, text, part, Some(*from), last)
+            strings::string_index_of(meter, text, part, Some(*from), last)
         }
         [Value::List(list), value] => {
-            let mut found = -1;
-            for (at, item) in list.iter().enumerate() {
+            let mut match_index = -1;
+            for (index, item) in list.iter().enumerate() {
                 if equal(&item?, value, meter)? {
-                    found = i64::try_from(at).unwrap_or(i64::MAX);
+                    match_index = i64::try_from(index).unwrap_or(i64::MAX);
                     if !last {
                         break;
                     }
                 }
             }
-            Ok(Value::Int(found))
+            Ok(Value::Int(match_index))
         }
         _ => no_overload(call, args),
     }
@@ -182,7 +186,7 @@ fn slice<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalR
     if to > list.len() {
         return invalid(format!("list is length {}", list.len()));
     }
-    let values = (from..to).filter_map(|at| list.get(at)).collect::<Result<Vec<_>, _>>()?;
+    let values = (from..to).filter_map(|index| list.get(index)).collect::<Result<Vec<_>, _>>()?;
     Ok(Value::List(ListValue::new(values)?))
 }
 
@@ -230,9 +234,9 @@ fn sorted<'a>(meter: &mut CostMeter, list: &ListValue<'a>, keys: &ListValue<'a>)
         meter.count_work(1)?;
         pairs.push((key?, value?));
     }
-    let first = pairs.first().map_or("", |(key, _)| key.type_name()).to_owned();
+    let key_type = pairs.first().map_or("", |(key, _)| key.type_name()).to_owned();
     if !matches!(
-        first.as_str(),
+        key_type.as_str(),
         "int"
             | "uint"
             | "double"
@@ -244,12 +248,14 @@ fn sorted<'a>(meter: &mut CostMeter, list: &ListValue<'a>, keys: &ListValue<'a>)
     ) {
         return Err(EvalError::failed("list elements must be comparable"));
     }
-    if pairs.iter().any(|(key, _)| key.type_name() != first) {
+    if pairs.iter().any(|(key, _)| key.type_name() != key_type) {
         return Err(EvalError::failed("list elements must have the same type"));
     }
     // NaN sorts first, which makes the order total.
     let rank = |value: &Value<'_>| !matches!(value, Value::Double(double) if double.is_nan());
-    pairs.sort_by(|(one, _), (two, _)| compare(one, two).unwrap_or_else(|| rank(one).cmp(&rank(two))));
+    pairs.sort_by(|(left, _), (right, _)| {
+        compare(left, right).unwrap_or_else(|| rank(left).cmp(&rank(right)))
+    });
     Ok(Value::List(ListValue::new(pairs.into_iter().map(|(_, value)| value).collect())?))
 }
 
@@ -258,8 +264,8 @@ fn distinct<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -
     let mut values: Vec<Value<'a>> = Vec::new();
     'next: for value in list.iter() {
         let value = value?;
-        for known in &values {
-            if equal(known, &value, meter)? {
+        for existing in &values {
+            if equal(existing, &value, meter)? {
                 continue 'next;
             }
         }

@@ -21,7 +21,7 @@ pub(crate) use format::{FormatClause, FormatPart, parse_format, type_error_messa
 pub use named::NamedFormat;
 pub(crate) use regexes::{CompiledRegex, MAX_REGEX_STATES};
 pub use semver::Semver;
-pub(crate) use standard::{index, insert};
+pub(crate) use standard::{insert_unique, to_list_index};
 pub use url::{Url, url_parse_error};
 
 use crate::eval::{CostMeter, EvalError, EvalResult};

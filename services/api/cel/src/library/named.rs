@@ -57,8 +57,9 @@ const FORMATS: &[NamedFormat] = &[
         name: "byte",
         pattern_size: 84,
         check: |text| {
-            let bad = text.is_empty() || base64::engine::general_purpose::STANDARD.decode(text).is_err();
-            error_if(bad, "invalid base64")
+            let is_invalid =
+                text.is_empty() || base64::engine::general_purpose::STANDARD.decode(text).is_err();
+            error_if(is_invalid, "invalid base64")
         },
     },
     NamedFormat {
@@ -70,15 +71,15 @@ const FORMATS: &[NamedFormat] = &[
         name: "datetime",
         pattern_size: 71,
         check: |text| {
-            let bad = text.is_empty() || time::parse_open_api_date_time(text).is_none();
-            error_if(bad, "invalid datetime")
+            let is_invalid = text.is_empty() || time::parse_open_api_date_time(text).is_none();
+            error_if(is_invalid, "invalid datetime")
         },
     },
 ];
 
 pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     ("format.named", |_, call, args| match args {
-        [Value::String(name)] => Ok(match find(name) {
+        [Value::String(name)] => Ok(match find_format(name) {
             Some(format) => Value::some(Value::opaque(OpaqueValue::Format(format))),
             None => Value::Optional(None),
         }),
@@ -97,34 +98,34 @@ pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
         },
         _ => no_overload(call, args),
     }),
-    ("format.dns1123Label", |_, call, _| constant(call)),
-    ("format.dns1123Subdomain", |_, call, _| constant(call)),
-    ("format.dns1035Label", |_, call, _| constant(call)),
-    ("format.qualifiedName", |_, call, _| constant(call)),
-    ("format.dns1123LabelPrefix", |_, call, _| constant(call)),
-    ("format.dns1123SubdomainPrefix", |_, call, _| constant(call)),
-    ("format.dns1035LabelPrefix", |_, call, _| constant(call)),
-    ("format.labelValue", |_, call, _| constant(call)),
-    ("format.uri", |_, call, _| constant(call)),
-    ("format.uuid", |_, call, _| constant(call)),
-    ("format.byte", |_, call, _| constant(call)),
-    ("format.date", |_, call, _| constant(call)),
-    ("format.datetime", |_, call, _| constant(call)),
+    ("format.dns1123Label", |_, call, _| format_for_call(call)),
+    ("format.dns1123Subdomain", |_, call, _| format_for_call(call)),
+    ("format.dns1035Label", |_, call, _| format_for_call(call)),
+    ("format.qualifiedName", |_, call, _| format_for_call(call)),
+    ("format.dns1123LabelPrefix", |_, call, _| format_for_call(call)),
+    ("format.dns1123SubdomainPrefix", |_, call, _| format_for_call(call)),
+    ("format.dns1035LabelPrefix", |_, call, _| format_for_call(call)),
+    ("format.labelValue", |_, call, _| format_for_call(call)),
+    ("format.uri", |_, call, _| format_for_call(call)),
+    ("format.uuid", |_, call, _| format_for_call(call)),
+    ("format.byte", |_, call, _| format_for_call(call)),
+    ("format.date", |_, call, _| format_for_call(call)),
+    ("format.datetime", |_, call, _| format_for_call(call)),
 ];
 
-fn find(name: &str) -> Option<&'static NamedFormat> {
+fn find_format(name: &str) -> Option<&'static NamedFormat> {
     FORMATS.iter().find(|format| format.name == name)
 }
 
-fn constant<'a>(call: &crate::plan::PlannedCall) -> EvalResult<'a> {
-    match call.function.strip_prefix("format.").and_then(find) {
+fn format_for_call<'a>(call: &crate::plan::PlannedCall) -> EvalResult<'a> {
+    match call.function.strip_prefix("format.").and_then(find_format) {
         Some(format) => Ok(Value::opaque(OpaqueValue::Format(format))),
         None => no_overload(call, &[]),
     }
 }
 
-fn error_if(bad: bool, message: &str) -> Vec<String> {
-    if bad { vec![message.to_owned()] } else { Vec::new() }
+fn error_if(is_invalid: bool, message: &str) -> Vec<String> {
+    if is_invalid { vec![message.to_owned()] } else { Vec::new() }
 }
 
 /// Replaces the trailing dash of a name prefix, which is valid because a suffix will follow.

@@ -42,7 +42,7 @@ pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
         })
     }),
     ("cidr", |_, call, args| match args {
-        [Value::String(text)] => cidr(text),
+        [Value::String(text)] => cidr_value(text),
         _ => no_overload(call, args),
     }),
     ("isCIDR", |_, call, args| match args {
@@ -155,19 +155,20 @@ fn parse_ip(text: &str) -> Result<IpAddr, EvalError> {
 
 /// Returns the error message of Go's `netip.ParseAddr` for an invalid address.
 fn parse_addr_error(text: &str) -> String {
-    let (reason, at) = match text.chars().find(|c| matches!(c, '.' | ':' | '%')) {
+    let (reason, error_location) = match text.chars().find(|c| matches!(c, '.' | ':' | '%')) {
         Some('.') => ipv4_error(text),
         Some(':') => ipv6_error(text),
         Some(_) => ("missing IPv6 address", ""),
         None => ("unable to parse IP", ""),
     };
-    let at = if at.is_empty() { String::new() } else { format!(" (at {})", quote_go(at)) };
-    format!("ParseAddr({}): {reason}{at}", quote_go(text))
+    let error_location =
+        if error_location.is_empty() { String::new() } else { format!(" (at {})", quote_go(error_location)) };
+    format!("ParseAddr({}): {reason}{error_location}", quote_go(text))
 }
 
 fn ipv4_error(text: &str) -> (&'static str, &str) {
     let (mut value, mut digits, mut dots) = (0u32, 0, 0);
-    for (at, c) in text.char_indices() {
+    for (pos, c) in text.char_indices() {
         match c.to_digit(10) {
             Some(digit) => {
                 if digits == 1 && value == 0 {
@@ -180,8 +181,8 @@ fn ipv4_error(text: &str) -> (&'static str, &str) {
                 }
             }
             None if c == '.' => {
-                if at == 0 || at + 1 == text.len() || text.as_bytes()[at - 1] == b'.' {
-                    return ("IPv4 field must have at least one digit", &text[at..]);
+                if pos == 0 || pos + 1 == text.len() || text.as_bytes()[pos - 1] == b'.' {
+                    return ("IPv4 field must have at least one digit", &text[pos..]);
                 }
                 if dots == 3 {
                     return ("IPv4 address too long", "");
@@ -189,7 +190,7 @@ fn ipv4_error(text: &str) -> (&'static str, &str) {
                 dots += 1;
                 (value, digits) = (0, 0);
             }
-            None => return ("unexpected character", &text[at..]),
+            None => return ("unexpected character", &text[pos..]),
         }
     }
     ("IPv4 address too short", "")
@@ -257,7 +258,7 @@ fn cidr_error(reason: String) -> EvalError {
     EvalError::failed(format!("network address parse error during conversion from string: {reason}"))
 }
 
-fn cidr<'a>(text: &str) -> EvalResult<'a> {
+fn cidr_value<'a>(text: &str) -> EvalResult<'a> {
     let (ip, bits) = parse_cidr(text).map_err(cidr_error)?;
     Ok(Value::opaque(OpaqueValue::Cidr(ip, bits)))
 }
@@ -276,17 +277,17 @@ fn parse_cidr(text: &str) -> Result<(IpAddr, u8), String> {
     // The prefix length must have no sign and no leading zero.
     let is_canonical =
         bits.bytes().all(|digit| digit.is_ascii_digit()) && (bits.len() == 1 || !bits.starts_with('0'));
-    let number = bits.parse::<u8>().ok().filter(|_| is_canonical);
-    let Some(number) = number else {
+    let prefix_len = bits.parse::<u8>().ok().filter(|_| is_canonical);
+    let Some(prefix_len) = prefix_len else {
         return Err(invalid(&format!("bad bits after slash: {}", quote_go(bits))));
     };
-    if number > if ip.is_ipv4() { 32 } else { 128 } {
+    if prefix_len > if ip.is_ipv4() { 32 } else { 128 } {
         return Err(invalid("prefix length out of range"));
     }
     if is_mapped(&ip) {
         return Err(format!("IPv4-mapped IPv6 address {quoted} is not allowed"));
     }
-    Ok((ip, number))
+    Ok((ip, prefix_len))
 }
 
 fn masked(ip: IpAddr, bits: u8) -> IpAddr {

@@ -8,12 +8,12 @@ use crate::value::{ListValue, MAX_VALUE_DEPTH, Value, is_zero};
 
 pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     ("optional.of", |_, call, args| match args {
-        [value] => some(value),
+        [value] => wrap_in_optional(value),
         _ => no_overload(call, args),
     }),
     ("optional.ofNonZeroValue", |_, call, args| match args {
         [value] if is_zero(value) => Ok(Value::Optional(None)),
-        [value] => some(value),
+        [value] => wrap_in_optional(value),
         _ => no_overload(call, args),
     }),
     ("optional.none", |_, _, _| Ok(Value::Optional(None))),
@@ -27,35 +27,35 @@ pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
         _ => no_overload(call, args),
     }),
     ("first", |_, call, args| match args {
-        [Value::List(list)] => at(list, 0),
+        [Value::List(list)] => optional_element_at(list, 0),
         _ => no_overload(call, args),
     }),
     ("last", |_, call, args| match args {
         [Value::List(list)] => match list.len().checked_sub(1) {
-            Some(last) => at(list, last),
+            Some(last) => optional_element_at(list, last),
             None => Ok(Value::Optional(None)),
         },
         _ => no_overload(call, args),
     }),
-    ("optional.unwrap", |_, _, args| unwrap(args)),
-    ("unwrapOpt", |_, _, args| unwrap(args)),
+    ("optional.unwrap", |_, _, args| unwrap_optionals(args)),
+    ("unwrapOpt", |_, _, args| unwrap_optionals(args)),
 ];
 
-fn some<'a>(value: &Value<'a>) -> EvalResult<'a> {
+fn wrap_in_optional<'a>(value: &Value<'a>) -> EvalResult<'a> {
     if value.depth() >= MAX_VALUE_DEPTH {
         return Err(EvalError::failed("value is nested too deeply"));
     }
     Ok(Value::some(value.clone()))
 }
 
-fn at<'a>(list: &ListValue<'a>, index: usize) -> EvalResult<'a> {
+fn optional_element_at<'a>(list: &ListValue<'a>, index: usize) -> EvalResult<'a> {
     match list.get(index) {
-        Some(value) => some(&value?),
+        Some(value) => wrap_in_optional(&value?),
         None => Ok(Value::Optional(None)),
     }
 }
 
-fn unwrap<'a>(args: &[Value<'a>]) -> EvalResult<'a> {
+fn unwrap_optionals<'a>(args: &[Value<'a>]) -> EvalResult<'a> {
     let [Value::List(list)] = args else { return Err(EvalError::no_such_overload()) };
     let mut values = Vec::new();
     for value in list.iter() {

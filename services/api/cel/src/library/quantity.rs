@@ -22,7 +22,7 @@ pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
         [Value::String(text)] => bool_value(parse(text).is_ok()),
         _ => no_overload(call, args),
     }),
-    ("sign", |_, call, args| match quantity(args.first()) {
+    ("sign", |_, call, args| match as_quantity(args.first()) {
         Some(quantity) => Ok(Value::Int(match quantity.cmp(&Quantity::ZERO) {
             Ordering::Less => -1,
             Ordering::Equal => 0,
@@ -30,28 +30,28 @@ pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
         })),
         None => no_overload(call, args),
     }),
-    ("isGreaterThan", |_, call, args| match order(args) {
+    ("isGreaterThan", |_, call, args| match compare_args(args) {
         Some(order) => bool_value(order == Ordering::Greater),
         None => no_overload(call, args),
     }),
-    ("isLessThan", |_, call, args| match order(args) {
+    ("isLessThan", |_, call, args| match compare_args(args) {
         Some(order) => bool_value(order == Ordering::Less),
         None => no_overload(call, args),
     }),
-    ("compareTo", |_, call, args| match order(args) {
+    ("compareTo", |_, call, args| match compare_args(args) {
         Some(order) => Ok(Value::Int(order as i64)),
         None => no_overload(call, args),
     }),
-    ("asApproximateFloat", |_, call, args| match quantity(args.first()) {
+    ("asApproximateFloat", |_, call, args| match as_quantity(args.first()) {
         Some(quantity) => Ok(Value::Double(quantity.ratio(Quantity::whole(1)))),
         None => no_overload(call, args),
     }),
-    ("asInteger", |_, call, args| match quantity(args.first()) {
+    ("asInteger", |_, call, args| match as_quantity(args.first()) {
         Some(quantity) if is_integer(quantity) => Ok(Value::Int(quantity.value())),
         Some(_) => Err(EvalError::failed("cannot convert value to integer")),
         None => no_overload(call, args),
     }),
-    ("isInteger", |_, call, args| match quantity(args.first()) {
+    ("isInteger", |_, call, args| match as_quantity(args.first()) {
         Some(quantity) => bool_value(is_integer(quantity)),
         None => no_overload(call, args),
     }),
@@ -75,7 +75,7 @@ fn is_integer(quantity: &Quantity) -> bool {
     quantity.is_whole() && quantity.value() < i64::MAX && quantity.value() > -i64::MAX
 }
 
-fn quantity<'v>(value: Option<&'v Value<'_>>) -> Option<&'v Quantity> {
+fn as_quantity<'v>(value: Option<&'v Value<'_>>) -> Option<&'v Quantity> {
     match value {
         Some(Value::Opaque(value)) => match &**value {
             OpaqueValue::Quantity(quantity) => Some(quantity),
@@ -85,11 +85,11 @@ fn quantity<'v>(value: Option<&'v Value<'_>>) -> Option<&'v Quantity> {
     }
 }
 
-fn order(args: &[Value<'_>]) -> Option<Ordering> {
-    let [Value::Opaque(one), Value::Opaque(two)] = args else { return None };
-    match (&**one, &**two) {
-        (OpaqueValue::Quantity(one), OpaqueValue::Quantity(two)) => Some(one.cmp(two)),
-        (OpaqueValue::Semver(one), OpaqueValue::Semver(two)) => Some(one.cmp(two)),
+fn compare_args(args: &[Value<'_>]) -> Option<Ordering> {
+    let [Value::Opaque(left), Value::Opaque(right)] = args else { return None };
+    match (&**left, &**right) {
+        (OpaqueValue::Quantity(left), OpaqueValue::Quantity(right)) => Some(left.cmp(right)),
+        (OpaqueValue::Semver(left), OpaqueValue::Semver(right)) => Some(left.cmp(right)),
         _ => None,
     }
 }
@@ -97,15 +97,15 @@ fn order(args: &[Value<'_>]) -> Option<Ordering> {
 fn combine<'a>(
     call: &PlannedCall,
     args: &[Value<'a>],
-    with: fn(Quantity, Quantity) -> Quantity,
+    operation: fn(Quantity, Quantity) -> Quantity,
 ) -> EvalResult<'a> {
-    let [one, two] = args else { return no_overload(call, args) };
-    let other = match two {
-        Value::Int(whole) => Some(Quantity::whole(*whole)),
-        two => quantity(Some(two)).copied(),
+    let [left, right] = args else { return no_overload(call, args) };
+    let other = match right {
+        Value::Int(integer) => Some(Quantity::whole(*integer)),
+        right => as_quantity(Some(right)).copied(),
     };
-    match (quantity(Some(one)), other) {
-        (Some(one), Some(other)) => Ok(Value::opaque(OpaqueValue::Quantity(with(*one, other)))),
+    match (as_quantity(Some(left)), other) {
+        (Some(left), Some(other)) => Ok(Value::opaque(OpaqueValue::Quantity(operation(*left, other)))),
         _ => no_overload(call, args),
     }
 }

@@ -54,7 +54,7 @@ fn matches<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) ->
 fn find<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [Value::String(text), Value::String(pattern)] => with_regex(meter, call, pattern, |regex| {
-            text_value(regex.find(text).map_or("", |found| found.as_str()))
+            text_value(regex.find(text).map_or("", |matched| matched.as_str()))
         }),
         _ => no_overload(call, args),
     }
@@ -68,23 +68,23 @@ fn find_all<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -
     };
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let mut steps = 0;
-    let found = with_regex(meter, call, pattern, |regex| {
+    let matched = with_regex(meter, call, pattern, |regex| {
         let mut parts = Vec::new();
-        let mut before = None;
-        for found in regex.find_iter(text) {
+        let mut previous_end = None;
+        for matched in regex.find_iter(text) {
             if parts.len() >= limit {
                 break;
             }
             // Go ignores an empty match that directly follows another match.
-            if found.is_empty() && before == Some(found.start()) {
+            if matched.is_empty() && previous_end == Some(matched.start()) {
                 continue;
             }
-            before = Some(found.end());
-            steps += 4 + found.as_str().len() as u64 / 2;
-            parts.push(found.as_str().to_owned());
+            previous_end = Some(matched.end());
+            steps += 4 + matched.as_str().len() as u64 / 2;
+            parts.push(matched.as_str().to_owned());
         }
         Ok(Value::List(ListValue::from_strings(parts)))
     });
     meter.count_work(steps)?;
-    found
+    matched
 }

@@ -49,7 +49,11 @@ impl Semver {
             Some((patch, pre)) => (patch, Some(pre)),
             None => (rest, None),
         };
-        let numbers = [number("Major", major)?, number("Minor", minor)?, number("Patch", patch)?];
+        let numbers = [
+            parse_component("Major", major)?,
+            parse_component("Minor", minor)?,
+            parse_component("Patch", patch)?,
+        ];
         let allowed = |part: &str| part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
         let mut pre_parts = Vec::new();
         for part in pre.iter().flat_map(|pre| pre.split('.')) {
@@ -104,7 +108,7 @@ impl Semver {
     }
 }
 
-fn number(component: &str, text: &str) -> Result<u64, String> {
+fn parse_component(component: &str, text: &str) -> Result<u64, String> {
     let quoted = quote_go(text);
     let lower = component.to_lowercase();
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -117,21 +121,21 @@ fn number(component: &str, text: &str) -> Result<u64, String> {
 }
 
 pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
-    ("semver", |_, call, args| match parsed(args) {
+    ("semver", |_, call, args| match parse_args(args) {
         Some(Ok(version)) => Ok(Value::opaque(OpaqueValue::Semver(version))),
         Some(Err(reason)) => Err(EvalError::failed(reason)),
         None => no_overload(call, args),
     }),
-    ("isSemver", |_, call, args| match parsed(args) {
+    ("isSemver", |_, call, args| match parse_args(args) {
         Some(parsed) => bool_value(parsed.is_ok()),
         None => no_overload(call, args),
     }),
-    ("major", |_, call, args| part(call, args, 0)),
-    ("minor", |_, call, args| part(call, args, 1)),
-    ("patch", |_, call, args| part(call, args, 2)),
+    ("major", |_, call, args| version_component(call, args, 0)),
+    ("minor", |_, call, args| version_component(call, args, 1)),
+    ("patch", |_, call, args| version_component(call, args, 2)),
 ];
 
-fn parsed(args: &[Value<'_>]) -> Option<Result<Semver, String>> {
+fn parse_args(args: &[Value<'_>]) -> Option<Result<Semver, String>> {
     match args {
         [Value::String(text)] | [Value::String(text), Value::Bool(false)] => Some(Semver::parse(text)),
         [Value::String(text), Value::Bool(true)] => Some(Semver::parse_lenient(text)),
@@ -139,11 +143,11 @@ fn parsed(args: &[Value<'_>]) -> Option<Result<Semver, String>> {
     }
 }
 
-fn part<'a>(call: &PlannedCall, args: &[Value<'a>], at: usize) -> EvalResult<'a> {
+fn version_component<'a>(call: &PlannedCall, args: &[Value<'a>], index: usize) -> EvalResult<'a> {
     match args {
         [Value::Opaque(value)] => match &**value {
             OpaqueValue::Semver(version) => {
-                Ok(Value::Int(i64::try_from(version.numbers[at]).unwrap_or(i64::MAX)))
+                Ok(Value::Int(i64::try_from(version.numbers[index]).unwrap_or(i64::MAX)))
             }
             _ => no_overload(call, args),
         },

@@ -25,11 +25,11 @@ pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     (op::MULTIPLY, multiply),
     (op::DIVIDE, divide),
     (op::MODULO, modulo),
-    (op::LESS, |_, call, args| ordered(call, args, |order| order == Ordering::Less)),
-    (op::LESS_EQUALS, |_, call, args| ordered(call, args, |order| order != Ordering::Greater)),
-    (op::GREATER, |_, call, args| ordered(call, args, |order| order == Ordering::Greater)),
-    (op::GREATER_EQUALS, |_, call, args| ordered(call, args, |order| order != Ordering::Less)),
-    (op::IN, contained),
+    (op::LESS, |_, call, args| compare_operands(call, args, |order| order == Ordering::Less)),
+    (op::LESS_EQUALS, |_, call, args| compare_operands(call, args, |order| order != Ordering::Greater)),
+    (op::GREATER, |_, call, args| compare_operands(call, args, |order| order == Ordering::Greater)),
+    (op::GREATER_EQUALS, |_, call, args| compare_operands(call, args, |order| order != Ordering::Less)),
+    (op::IN, in_operator),
     (op::MAP_INSERT, map_insert),
     ("size", |_, _, args| match args {
         [value @ (Value::String(_) | Value::Bytes(_) | Value::List(_) | Value::Map(_))] => {
@@ -114,21 +114,21 @@ fn timestamp_overflow() -> EvalError {
     EvalError::failed("timestamp overflow")
 }
 
-fn int<'a>(value: Option<i64>) -> EvalResult<'a> {
+fn checked_int<'a>(value: Option<i64>) -> EvalResult<'a> {
     value.map(Value::Int).ok_or_else(int_overflow)
 }
-fn uint<'a>(value: Option<u64>) -> EvalResult<'a> {
+fn checked_uint<'a>(value: Option<u64>) -> EvalResult<'a> {
     value.map(Value::Uint).ok_or_else(uint_overflow)
 }
-fn duration<'a>(value: Option<i64>) -> EvalResult<'a> {
+fn checked_duration<'a>(value: Option<i64>) -> EvalResult<'a> {
     value.map(Value::Duration).ok_or_else(duration_overflow)
 }
 
 fn negate<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
-        [Value::Int(value)] => int(value.checked_neg()),
+        [Value::Int(value)] => checked_int(value.checked_neg()),
         [Value::Double(value)] => Ok(Value::Double(-value)),
-        [Value::Duration(value)] => duration(value.checked_neg()),
+        [Value::Duration(value)] => checked_duration(value.checked_neg()),
         _ => no_operator(call, args, |value| {
             matches!(value, Value::Int(_) | Value::Double(_) | Value::Duration(_))
         }),
@@ -146,31 +146,32 @@ fn add<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> Eva
             | Value::Type(_),
             _,
         ] => no_operator(call, args, |_| false),
-        [one, other] => sum(one, other, meter),
+        [left, other] => sum(left, other, meter),
         _ => Err(EvalError::no_such_overload()),
     }
 }
 
-pub(super) fn sum<'a>(one: &Value<'a>, other: &Value<'a>, meter: &mut CostMeter) -> EvalResult<'a> {
-    match (one, other) {
-        (Value::Int(one), Value::Int(two)) => int(one.checked_add(*two)),
-        (Value::Uint(one), Value::Uint(two)) => uint(one.checked_add(*two)),
-        (Value::Double(one), Value::Double(two)) => Ok(Value::Double(one + two)),
-        (Value::String(one), Value::String(two)) => {
-            meter.count_output(one.len() + two.len())?;
-            let mut text = String::with_capacity(one.len() + two.len());
-            text.push_str(one);
-            text.push_str(two);
+pub(super) fn sum<'a>(left: &Value<'a>, other: &Value<'a>, meter: &mut CostMeter) -> EvalResult<'a> {
+    match (left, other) {
+        (Value::Int(left), Value::Int(right)) => checked_int(left.checked_add(*right)),
+        (Value::Uint(left), Value::Uint(right)) => checked_uint(left.checked_add(*right)),
+        (Value::Double(left), Value::Double(right)) => Ok(Value::Double(left + right)),
+        (Value::String(left), Value::String(right)) => {
+            meter.count_output(left.len() + right.len())?;
+            let mut text = String::with_capacity(left.len() + right.len());
+            text.push_str(left);
+            text.push_str(right);
             text_value(text)
         }
-        (Value::Bytes(one), Value::Bytes(two)) => {
-            meter.count_output(one.len() + two.len())?;
-            Ok(Value::Bytes([&**one, &**two].concat().into()))
+        (Value::Bytes(left), Value::Bytes(right)) => {
+            meter.count_output(left.len() + right.len())?;
+            Ok(Value::Bytes([&**left, &**right].concat().into()))
         }
-        (Value::List(one), Value::List(two)) => one.add(two, meter).map(Value::List),
-        (Value::Duration(one), Value::Duration(two)) => duration(one.checked_add(*two)),
-        (Value::Timestamp(at), Value::Duration(by)) | (Value::Duration(by), Value::Timestamp(at)) => {
-            time::shift(at, i128::from(*by)).map(Value::Timestamp).ok_or_else(timestamp_overflow)
+        (Value::List(left), Value::List(right)) => left.add(right, meter).map(Value::List),
+        (Value::Duration(left), Value::Duration(right)) => checked_duration(left.checked_add(*right)),
+        (Value::Timestamp(timestamp), Value::Duration(delta))
+        | (Value::Duration(delta), Value::Timestamp(timestamp)) => {
+            time::shift(timestamp, i128::from(*delta)).map(Value::Timestamp).ok_or_else(timestamp_overflow)
         }
         _ => Err(EvalError::no_such_overload()),
     }
@@ -178,15 +179,15 @@ pub(super) fn sum<'a>(one: &Value<'a>, other: &Value<'a>, meter: &mut CostMeter)
 
 fn subtract<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
-        [Value::Int(one), Value::Int(two)] => int(one.checked_sub(*two)),
-        [Value::Uint(one), Value::Uint(two)] => uint(one.checked_sub(*two)),
-        [Value::Double(one), Value::Double(two)] => Ok(Value::Double(one - two)),
-        [Value::Duration(one), Value::Duration(two)] => duration(one.checked_sub(*two)),
-        [Value::Timestamp(at), Value::Duration(by)] => {
-            time::shift(at, -i128::from(*by)).map(Value::Timestamp).ok_or_else(timestamp_overflow)
+        [Value::Int(left), Value::Int(right)] => checked_int(left.checked_sub(*right)),
+        [Value::Uint(left), Value::Uint(right)] => checked_uint(left.checked_sub(*right)),
+        [Value::Double(left), Value::Double(right)] => Ok(Value::Double(left - right)),
+        [Value::Duration(left), Value::Duration(right)] => checked_duration(left.checked_sub(*right)),
+        [Value::Timestamp(timestamp), Value::Duration(delta)] => {
+            time::shift(timestamp, -i128::from(*delta)).map(Value::Timestamp).ok_or_else(timestamp_overflow)
         }
-        [Value::Timestamp(one), Value::Timestamp(two)] => {
-            duration(i64::try_from(time::nanos(one) - time::nanos(two)).ok())
+        [Value::Timestamp(left), Value::Timestamp(right)] => {
+            checked_duration(i64::try_from(time::unix_nanos(left) - time::unix_nanos(right)).ok())
         }
         _ => no_operator(call, args, |value| {
             matches!(
@@ -199,9 +200,9 @@ fn subtract<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> Ev
 
 fn multiply<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
-        [Value::Int(one), Value::Int(two)] => int(one.checked_mul(*two)),
-        [Value::Uint(one), Value::Uint(two)] => uint(one.checked_mul(*two)),
-        [Value::Double(one), Value::Double(two)] => Ok(Value::Double(one * two)),
+        [Value::Int(left), Value::Int(right)] => checked_int(left.checked_mul(*right)),
+        [Value::Uint(left), Value::Uint(right)] => checked_uint(left.checked_mul(*right)),
+        [Value::Double(left), Value::Double(right)] => Ok(Value::Double(left * right)),
         _ => no_operator(call, args, |value| {
             matches!(value, Value::Int(_) | Value::Uint(_) | Value::Double(_))
         }),
@@ -213,9 +214,9 @@ fn divide<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> Eval
         [Value::Int(_), Value::Int(0)] | [Value::Uint(_), Value::Uint(0)] => {
             Err(EvalError::failed("division by zero"))
         }
-        [Value::Int(one), Value::Int(two)] => int(one.checked_div(*two)),
-        [Value::Uint(one), Value::Uint(two)] => uint(one.checked_div(*two)),
-        [Value::Double(one), Value::Double(two)] => Ok(Value::Double(one / two)),
+        [Value::Int(left), Value::Int(right)] => checked_int(left.checked_div(*right)),
+        [Value::Uint(left), Value::Uint(right)] => checked_uint(left.checked_div(*right)),
+        [Value::Double(left), Value::Double(right)] => Ok(Value::Double(left / right)),
         _ => no_operator(call, args, |value| {
             matches!(value, Value::Int(_) | Value::Uint(_) | Value::Double(_))
         }),
@@ -227,21 +228,25 @@ fn modulo<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> Eval
         [Value::Int(_), Value::Int(0)] | [Value::Uint(_), Value::Uint(0)] => {
             Err(EvalError::failed("modulus by zero"))
         }
-        [Value::Int(one), Value::Int(two)] => int(one.checked_rem(*two)),
-        [Value::Uint(one), Value::Uint(two)] => uint(one.checked_rem(*two)),
+        [Value::Int(left), Value::Int(right)] => checked_int(left.checked_rem(*right)),
+        [Value::Uint(left), Value::Uint(right)] => checked_uint(left.checked_rem(*right)),
         _ => no_operator(call, args, |value| matches!(value, Value::Int(_) | Value::Uint(_))),
     }
 }
 
-fn ordered<'a>(call: &PlannedCall, args: &[Value<'a>], predicate: fn(Ordering) -> bool) -> EvalResult<'a> {
-    let [one, two] = args else { return Err(EvalError::no_such_overload()) };
-    match compare(one, two) {
+fn compare_operands<'a>(
+    call: &PlannedCall,
+    args: &[Value<'a>],
+    predicate: fn(Ordering) -> bool,
+) -> EvalResult<'a> {
+    let [left, right] = args else { return Err(EvalError::no_such_overload()) };
+    match compare(left, right) {
         Some(order) => bool_value(predicate(order)),
         None => {
-            let nan = |value: &Value<'_>| matches!(value, Value::Double(double) if double.is_nan());
-            let number =
+            let is_nan = |value: &Value<'_>| matches!(value, Value::Double(double) if double.is_nan());
+            let is_number =
                 |value: &Value<'_>| matches!(value, Value::Int(_) | Value::Uint(_) | Value::Double(_));
-            if (nan(one) || nan(two)) && number(one) && number(two) {
+            if (is_nan(left) || is_nan(right)) && is_number(left) && is_number(right) {
                 return Err(EvalError::failed("NaN values cannot be ordered"));
             }
             no_operator(call, args, |value| compare(value, value).is_some())
@@ -249,19 +254,19 @@ fn ordered<'a>(call: &PlannedCall, args: &[Value<'a>], predicate: fn(Ordering) -
     }
 }
 
-fn contained<'a>(meter: &mut CostMeter, _: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
+fn in_operator<'a>(meter: &mut CostMeter, _: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [value, Value::List(list)] => {
-            let mut failed = None;
+            let mut first_error = None;
             for item in list.iter() {
                 match item.and_then(|item| equal(&item, value, meter)) {
                     Ok(true) => return bool_value(true),
                     Ok(false) => {}
-                    Err(err @ EvalError::Failed(_)) => failed = failed.or(Some(err)),
+                    Err(err @ EvalError::Failed(_)) => first_error = first_error.or(Some(err)),
                     Err(err) => return Err(err),
                 }
             }
-            match failed {
+            match first_error {
                 Some(err) => Err(err),
                 None => bool_value(false),
             }
@@ -276,7 +281,7 @@ fn contained<'a>(meter: &mut CostMeter, _: &PlannedCall, args: &[Value<'a>]) -> 
 }
 
 /// Inserts an entry. Fails if the key already exists.
-pub(crate) fn insert<'a>(
+pub(crate) fn insert_unique<'a>(
     entries: &mut MapEntries<'a>,
     key: Value<'a>,
     value: Value<'a>,
@@ -292,26 +297,26 @@ fn map_insert<'a>(meter: &mut CostMeter, _: &PlannedCall, args: &[Value<'a>]) ->
     meter.count_work(map.len() as u64)?;
     let mut entries = map.to_entries()?;
     match args {
-        [_, Value::Map(more)] => {
-            for key in more.keys() {
-                if let Some(value) = more.get(&key) {
-                    insert(&mut entries, key, value?)?;
+        [_, Value::Map(additions)] => {
+            for key in additions.keys() {
+                if let Some(value) = additions.get(&key) {
+                    insert_unique(&mut entries, key, value?)?;
                 }
             }
         }
-        [_, key, value] => insert(&mut entries, key.clone(), value.clone())?,
+        [_, key, value] => insert_unique(&mut entries, key.clone(), value.clone())?,
         _ => return Err(EvalError::no_such_overload()),
     }
     Ok(Value::Map(MapValue::new(entries)))
 }
 
 /// Converts a value to a list index.
-pub(crate) fn index(value: &Value<'_>) -> Result<i64, EvalError> {
+pub(crate) fn to_list_index(value: &Value<'_>) -> Result<i64, EvalError> {
     let unsupported = || EvalError::failed(format!("unsupported index value {value} in list"));
     match value {
-        Value::Int(at) => Ok(*at),
-        Value::Uint(at) => i64::try_from(*at).map_err(|_| unsupported()),
-        Value::Double(at) if at.fract() == 0.0 && at.abs() < 9.2e18 => Ok(*at as i64),
+        Value::Int(index) => Ok(*index),
+        Value::Uint(index) => i64::try_from(*index).map_err(|_| unsupported()),
+        Value::Double(index) if index.fract() == 0.0 && index.abs() < 9.2e18 => Ok(*index as i64),
         Value::Double(_) => Err(unsupported()),
         other => Err(EvalError::failed(format!("unsupported index type '{}' in list", other.type_name()))),
     }
@@ -352,9 +357,11 @@ fn to_double<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> E
 fn to_int<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [value @ Value::Int(_)] => Ok(value.clone()),
-        [Value::Uint(value)] => int(i64::try_from(*value).ok()),
+        [Value::Uint(value)] => checked_int(i64::try_from(*value).ok()),
         // The bounds are exclusive, because doubles near them are not exact.
-        [Value::Double(value)] => int((value.abs() < 9_223_372_036_854_775_807.0).then_some(*value as i64)),
+        [Value::Double(value)] => {
+            checked_int((value.abs() < 9_223_372_036_854_775_807.0).then_some(*value as i64))
+        }
         [Value::String(text)] => match text.parse() {
             Ok(value) => Ok(Value::Int(value)),
             Err(_) => conversion_error("string", "int"),
@@ -368,9 +375,9 @@ fn to_int<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> Eval
 fn to_uint<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [value @ Value::Uint(_)] => Ok(value.clone()),
-        [Value::Int(value)] => uint(u64::try_from(*value).ok()),
+        [Value::Int(value)] => checked_uint(u64::try_from(*value).ok()),
         [Value::Double(value)] => {
-            uint((*value >= 0.0 && *value < 18_446_744_073_709_551_615.0).then_some(*value as u64))
+            checked_uint((*value >= 0.0 && *value < 18_446_744_073_709_551_615.0).then_some(*value as u64))
         }
         [Value::String(text)] if !text.starts_with('+') => match text.parse() {
             Ok(value) => Ok(Value::Uint(value)),

@@ -7,11 +7,11 @@ use crate::value::{ListValue, Value};
 
 pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     ("charAt", |_, call, args| match args {
-        [Value::String(text), Value::Int(at)] => {
+        [Value::String(text), Value::Int(index)] => {
             let chars = chars(text);
-            match usize::try_from(*at).ok().filter(|at| *at <= chars.len()) {
-                Some(at) => text_value(chars.get(at).map(char::to_string).unwrap_or_default()),
-                None => out_of_range(*at),
+            match usize::try_from(*index).ok().filter(|index| *index <= chars.len()) {
+                Some(index) => text_value(chars.get(index).map(char::to_string).unwrap_or_default()),
+                None => out_of_range(*index),
             }
         }
         _ => no_overload(call, args),
@@ -52,12 +52,12 @@ fn chars(text: &str) -> Vec<char> {
     text.chars().collect()
 }
 
-fn out_of_range<'a>(at: i64) -> EvalResult<'a> {
-    Err(EvalError::failed(format!("index out of range: {at}")))
+fn out_of_range<'a>(index: i64) -> EvalResult<'a> {
+    Err(EvalError::failed(format!("index out of range: {index}")))
 }
 
 /// Implements `indexOf` and `lastIndexOf` for strings. The list overloads are in `lists`.
-pub(super) fn position<'a>(
+pub(super) fn string_index_of<'a>(
     meter: &mut CostMeter,
     text: &str,
     part: &str,
@@ -83,11 +83,14 @@ pub(super) fn position<'a>(
     }
     // The worst case is the product of both lengths, which upstream does not charge for.
     meter.count_work((text.len() as u64).saturating_mul(part.len() as u64) / 64)?;
-    let fits = |at: &usize| text[*at..].starts_with(&part);
+    let matches_at = |index: &usize| text[*index..].starts_with(&part);
     let end = text.len() - part.len();
-    let found =
-        if last { (0..=start.min(end)).rev().find(fits) } else { (start..=end.max(start)).find(fits) };
-    Ok(Value::Int(found.and_then(|at| i64::try_from(at).ok()).unwrap_or(-1)))
+    let match_index = if last {
+        (0..=start.min(end)).rev().find(matches_at)
+    } else {
+        (start..=end.max(start)).find(matches_at)
+    };
+    Ok(Value::Int(match_index.and_then(|index| i64::try_from(index).ok()).unwrap_or(-1)))
 }
 
 fn replace<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
@@ -143,7 +146,7 @@ fn substring<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> E
         return Err(EvalError::failed(message));
     }
     let chars = chars(text);
-    let to_index = |at: i64| usize::try_from(at).ok().filter(|at| *at <= chars.len());
+    let to_index = |index: i64| usize::try_from(index).ok().filter(|index| *index <= chars.len());
     let Some(from) = to_index(start) else { return out_of_range(start) };
     let to = match end {
         None => chars.len(),
@@ -162,9 +165,9 @@ fn join<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> Ev
         _ => return no_overload(call, args),
     };
     let mut joined = String::new();
-    for (at, item) in list.iter().enumerate() {
+    for (index, item) in list.iter().enumerate() {
         meter.count_work(1)?;
-        if at > 0 {
+        if index > 0 {
             joined.push_str(separator);
         }
         match item? {

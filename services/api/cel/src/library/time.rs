@@ -12,33 +12,35 @@ use crate::value::{CelTimestamp, Value};
 pub(crate) const MIN_SECONDS: i64 = -62_135_596_800;
 const MAX_SECONDS: i64 = 253_402_300_799;
 
-const NANOS: i128 = 1_000_000_000;
+const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
 pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
-    ("getFullYear", |_, call, args| timestamp_part(call, args, |at| at.year)),
-    ("getMonth", |_, call, args| timestamp_part(call, args, |at| at.month - 1)),
+    ("getFullYear", |_, call, args| timestamp_part(call, args, |civil| civil.year)),
+    ("getMonth", |_, call, args| timestamp_part(call, args, |civil| civil.month - 1)),
     ("getDayOfYear", |_, call, args| {
-        timestamp_part(call, args, |at| at.days - days_since_epoch(at.year, 1, 1).unwrap_or(at.days))
+        timestamp_part(call, args, |civil| {
+            civil.days - days_since_epoch(civil.year, 1, 1).unwrap_or(civil.days)
+        })
     }),
-    ("getDayOfMonth", |_, call, args| timestamp_part(call, args, |at| at.day - 1)),
-    ("getDate", |_, call, args| timestamp_part(call, args, |at| at.day)),
+    ("getDayOfMonth", |_, call, args| timestamp_part(call, args, |civil| civil.day - 1)),
+    ("getDate", |_, call, args| timestamp_part(call, args, |civil| civil.day)),
     // 1970-01-01 was a Thursday.
-    ("getDayOfWeek", |_, call, args| timestamp_part(call, args, |at| (at.days + 4).rem_euclid(7))),
+    ("getDayOfWeek", |_, call, args| timestamp_part(call, args, |civil| (civil.days + 4).rem_euclid(7))),
     ("getHours", |_, call, args| match args {
         [Value::Duration(nanos)] => Ok(Value::Int(nanos / 3_600_000_000_000)),
-        _ => timestamp_part(call, args, |at| at.second / 3600),
+        _ => timestamp_part(call, args, |civil| civil.second / 3600),
     }),
     ("getMinutes", |_, call, args| match args {
         [Value::Duration(nanos)] => Ok(Value::Int(nanos / 60_000_000_000)),
-        _ => timestamp_part(call, args, |at| at.second / 60 % 60),
+        _ => timestamp_part(call, args, |civil| civil.second / 60 % 60),
     }),
     ("getSeconds", |_, call, args| match args {
         [Value::Duration(nanos)] => Ok(Value::Int(nanos / 1_000_000_000)),
-        _ => timestamp_part(call, args, |at| at.second % 60),
+        _ => timestamp_part(call, args, |civil| civil.second % 60),
     }),
     ("getMilliseconds", |_, call, args| match args {
         [Value::Duration(nanos)] => Ok(Value::Int(nanos / 1_000_000)),
-        _ => timestamp_part(call, args, |at| at.nanos / 1_000_000),
+        _ => timestamp_part(call, args, |civil| civil.nanos / 1_000_000),
     }),
 ];
 
@@ -55,17 +57,17 @@ struct CivilTime {
 }
 
 impl CivilTime {
-    fn at(time: &CelTimestamp, offset_seconds: i32) -> CivilTime {
+    fn with_offset(time: &CelTimestamp, offset_seconds: i32) -> CivilTime {
         let local = time.seconds + i64::from(offset_seconds);
         let (days, second) = (local.div_euclid(86_400), local.rem_euclid(86_400));
         // The inverse of `days_since_epoch`. Years start in March and are grouped into eras of 400 years.
         let shifted = days + 719_468;
         let era = shifted.div_euclid(146_097);
-        let of_era = shifted.rem_euclid(146_097);
-        let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-        let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-        let month = (5 * of_year + 2) / 153;
-        let day = of_year - (153 * month + 2) / 5 + 1;
+        let day_of_era = shifted.rem_euclid(146_097);
+        let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+        let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+        let month = (5 * day_of_year + 2) / 153;
+        let day = day_of_year - (153 * month + 2) / 5 + 1;
         let (month, next_year) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
         let year = year_of_era + era * 400 + next_year;
         CivilTime { year, month, day, days, second, nanos: i64::from(time.nanos) }
@@ -83,7 +85,7 @@ fn timestamp_part<'a>(
         [Value::Timestamp(time), Value::String(zone)] => (time, offset_in(zone, time)?),
         _ => return no_overload(call, args),
     };
-    Ok(Value::Int(part(&CivilTime::at(time, offset))))
+    Ok(Value::Int(part(&CivilTime::with_offset(time, offset))))
 }
 
 /// Returns the UTC offset of `zone` at `time`, in seconds.
@@ -97,10 +99,10 @@ fn offset_in(zone: &str, time: &CelTimestamp) -> Result<i32, EvalError> {
         // `jiff` does not support the last days of the year 9999. Clamping is safe because time zone rules
         // end long before that.
         let seconds = time.seconds.clamp(Timestamp::MIN.as_second(), Timestamp::MAX.as_second());
-        let stamp = Timestamp::from_second(seconds).map_err(|_| unknown())?;
-        return Ok(zone.to_offset(stamp).seconds());
+        let timestamp = Timestamp::from_second(seconds).map_err(|_| unknown())?;
+        return Ok(zone.to_offset(timestamp).seconds());
     };
-    let number = |text: &str| {
+    let parse_number = |text: &str| {
         text.parse::<i32>().map_err(|_| {
             EvalError::failed(format!(
                 "strconv.Atoi: parsing {}: invalid syntax",
@@ -108,7 +110,7 @@ fn offset_in(zone: &str, time: &CelTimestamp) -> Result<i32, EvalError> {
             ))
         })
     };
-    let (hours, minutes) = (number(hours)?, number(minutes)?);
+    let (hours, minutes) = (parse_number(hours)?, parse_number(minutes)?);
     let minutes = if zone.starts_with('-') { -minutes } else { minutes };
     let seconds = hours
         .checked_mul(60)
@@ -124,36 +126,36 @@ pub(crate) fn from_unix(seconds: i64, nanos: u32, offset_seconds: i32) -> Option
 }
 
 /// Returns the nanoseconds since the Unix epoch.
-pub(crate) fn nanos(time: &CelTimestamp) -> i128 {
-    i128::from(time.seconds) * NANOS + i128::from(time.nanos)
+pub(crate) fn unix_nanos(time: &CelTimestamp) -> i128 {
+    i128::from(time.seconds) * NANOS_PER_SECOND + i128::from(time.nanos)
 }
 
-pub(crate) fn shift(time: &CelTimestamp, by: i128) -> Option<CelTimestamp> {
-    let total = nanos(time) + by;
-    let seconds = i64::try_from(total.div_euclid(NANOS)).ok()?;
-    from_unix(seconds, u32::try_from(total.rem_euclid(NANOS)).ok()?, time.offset_seconds)
+pub(crate) fn shift(time: &CelTimestamp, delta_nanos: i128) -> Option<CelTimestamp> {
+    let total = unix_nanos(time) + delta_nanos;
+    let seconds = i64::try_from(total.div_euclid(NANOS_PER_SECOND)).ok()?;
+    from_unix(seconds, u32::try_from(total.rem_euclid(NANOS_PER_SECOND)).ok()?, time.offset_seconds)
 }
 
 struct TimeScanner<'t>(&'t [u8]);
 
 impl TimeScanner<'_> {
-    fn number(&mut self, count: usize) -> Option<i64> {
+    fn read_number(&mut self, count: usize) -> Option<i64> {
         let (head, rest) = self.0.split_at_checked(count)?;
         self.0 = rest;
         head.iter()
             .try_fold(0, |sum, digit| digit.is_ascii_digit().then(|| sum * 10 + i64::from(digit - b'0')))
     }
-    fn sign(&mut self, signs: &[u8]) -> Option<u8> {
+    fn expect_one_of(&mut self, allowed: &[u8]) -> Option<u8> {
         let (first, rest) = self.0.split_first()?;
         self.0 = rest;
-        signs.contains(first).then_some(*first)
+        allowed.contains(first).then_some(*first)
     }
     /// Parses fractional seconds into nanoseconds. Digits after the ninth are ignored.
     fn fraction(&mut self) -> Option<u32> {
         let count = self.0.iter().take_while(|digit| digit.is_ascii_digit()).count();
         let mut nanos = 0;
-        for at in 0..9 {
-            nanos = nanos * 10 + if at < count { u32::from(self.0[at] - b'0') } else { 0 };
+        for index in 0..9 {
+            nanos = nanos * 10 + if index < count { u32::from(self.0[index] - b'0') } else { 0 };
         }
         self.0 = &self.0[count..];
         (count > 0).then_some(nanos)
@@ -177,7 +179,7 @@ fn days_since_epoch(year: i64, month: i64, day: i64) -> Option<i64> {
 
 /// Parses Go's layout `2006-01-02T15:04:05.999999999Z07:00`.
 pub(crate) fn parse_rfc3339(text: &str) -> Option<CelTimestamp> {
-    parse(text, b"T", false)
+    parse_date_time(text, b"T", false)
 }
 
 /// Parses the OpenAPI format `date-time`. It accepts a space as the separator and lowercase letters. A
@@ -186,58 +188,58 @@ pub(crate) fn parse_open_api_date_time(text: &str) -> Option<CelTimestamp> {
     if text.is_empty() {
         return from_unix(0, 0, 0);
     }
-    parse(text, b"Tt ", true)
+    parse_date_time(text, b"Tt ", true)
 }
 
 /// Parses Go's layout `2006-01-02`.
 pub(crate) fn parse_date(text: &str) -> Option<CelTimestamp> {
-    let mut rest = TimeScanner(text.as_bytes());
-    let date = date(&mut rest)?;
-    rest.0.is_empty().then(|| from_unix(date * 86_400, 0, 0))?
+    let mut scanner = TimeScanner(text.as_bytes());
+    let date = read_date(&mut scanner)?;
+    scanner.0.is_empty().then(|| from_unix(date * 86_400, 0, 0))?
 }
 
-fn date(rest: &mut TimeScanner<'_>) -> Option<i64> {
-    let year = rest.number(4)?;
-    rest.sign(b"-")?;
-    let month = rest.number(2)?;
-    rest.sign(b"-")?;
-    let day = rest.number(2)?;
+fn read_date(scanner: &mut TimeScanner<'_>) -> Option<i64> {
+    let year = scanner.read_number(4)?;
+    scanner.expect_one_of(b"-")?;
+    let month = scanner.read_number(2)?;
+    scanner.expect_one_of(b"-")?;
+    let day = scanner.read_number(2)?;
     days_since_epoch(year, month, day)
 }
 
-fn parse(text: &str, separators: &[u8], lenient: bool) -> Option<CelTimestamp> {
-    let mut rest = TimeScanner(text.as_bytes());
-    let date = date(&mut rest)?;
-    rest.sign(separators)?;
-    let hour = rest.number(2)?;
-    rest.sign(b":")?;
-    let minute = rest.number(2)?;
+fn parse_date_time(text: &str, separators: &[u8], lenient: bool) -> Option<CelTimestamp> {
+    let mut scanner = TimeScanner(text.as_bytes());
+    let date = read_date(&mut scanner)?;
+    scanner.expect_one_of(separators)?;
+    let hour = scanner.read_number(2)?;
+    scanner.expect_one_of(b":")?;
+    let minute = scanner.read_number(2)?;
     let mut second = 0;
-    if !lenient || rest.0.first() == Some(&b':') {
-        rest.sign(b":")?;
-        second = rest.number(2)?;
+    if !lenient || scanner.0.first() == Some(&b':') {
+        scanner.expect_one_of(b":")?;
+        second = scanner.read_number(2)?;
     }
     if hour > 23 || minute > 59 || second > 59 {
         return None;
     }
     let mut nanos = 0;
-    if matches!(rest.0.first(), Some(b'.' | b',')) {
-        rest.sign(b".,")?;
-        nanos = rest.fraction()?;
+    if matches!(scanner.0.first(), Some(b'.' | b',')) {
+        scanner.expect_one_of(b".,")?;
+        nanos = scanner.fraction()?;
     }
-    let offset = match rest.0.first() {
+    let offset = match scanner.0.first() {
         None if lenient => 0,
-        Some(b'Z') | Some(b'z') if rest.0.len() == 1 && (lenient || rest.0[0] == b'Z') => {
-            rest.0 = &[];
+        Some(b'Z') | Some(b'z') if scanner.0.len() == 1 && (lenient || scanner.0[0] == b'Z') => {
+            scanner.0 = &[];
             0
         }
         _ => {
-            let sign = rest.sign(b"+-")?;
-            let hours = rest.number(2)?;
-            if !lenient || rest.0.first() == Some(&b':') {
-                rest.sign(b":")?;
+            let sign = scanner.expect_one_of(b"+-")?;
+            let hours = scanner.read_number(2)?;
+            if !lenient || scanner.0.first() == Some(&b':') {
+                scanner.expect_one_of(b":")?;
             }
-            let minutes = rest.number(2)?;
+            let minutes = scanner.read_number(2)?;
             if hours > 24 || minutes > 60 {
                 return None;
             }
@@ -245,7 +247,7 @@ fn parse(text: &str, separators: &[u8], lenient: bool) -> Option<CelTimestamp> {
             if sign == b'-' { -seconds } else { seconds }
         }
     };
-    if !rest.0.is_empty() {
+    if !scanner.0.is_empty() {
         return None;
     }
     let seconds = date * 86_400 + hour * 3600 + minute * 60 + second - offset;
@@ -254,7 +256,7 @@ fn parse(text: &str, separators: &[u8], lenient: bool) -> Option<CelTimestamp> {
 
 /// Formats as RFC 3339 with the timestamp's original offset. Fractional seconds have no trailing zeros.
 pub(crate) fn format(time: &CelTimestamp) -> String {
-    let CivilTime { year, month, day, second, .. } = CivilTime::at(time, time.offset_seconds);
+    let CivilTime { year, month, day, second, .. } = CivilTime::with_offset(time, time.offset_seconds);
     let mut text = format!(
         "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}",
         second / 3600,

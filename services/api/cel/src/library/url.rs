@@ -21,9 +21,9 @@ pub struct Url {
 pub fn url_parse_error(text: &str) -> Option<String> {
     match split_scheme(text) {
         Ok(("", path)) => {
-            let first = path.split('/').next().unwrap_or_default();
+            let first_segment = path.split('/').next().unwrap_or_default();
             let reason = "first path segment in URL cannot contain colon";
-            first.contains(':').then(|| format!("parse {}: {reason}", quote_go(text)))
+            first_segment.contains(':').then(|| format!("parse {}: {reason}", quote_go(text)))
         }
         _ => Url::parse(text).err(),
     }
@@ -84,8 +84,8 @@ impl Url {
             return Err(invalid("net/url: invalid control character in URL"));
         }
         // The fragment is removed before checking that the URL is absolute.
-        let (whole, _fragment) = text.split_once('#').unwrap_or((text, ""));
-        let (scheme, rest) = split_scheme(whole).map_err(invalid)?;
+        let (without_fragment, _fragment) = text.split_once('#').unwrap_or((text, ""));
+        let (scheme, rest) = split_scheme(without_fragment).map_err(invalid)?;
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         if !rest.starts_with('/') {
             if scheme.is_empty() {
@@ -93,7 +93,7 @@ impl Url {
             }
             // An opaque URL such as `mailto:x` has no host or path.
             return Ok(Url {
-                text: whole.to_owned(),
+                text: without_fragment.to_owned(),
                 scheme: scheme.to_ascii_lowercase(),
                 host: String::new(),
                 path: String::new(),
@@ -112,13 +112,15 @@ impl Url {
             _ => (String::new(), rest),
         };
         if unescape(path).is_none() {
-            let bad = path.char_indices().find(|(at, c)| *c == '%' && hex(&path.as_bytes()[*at..]).is_none());
-            let at = bad.map_or(0, |(at, _)| at);
-            let fragment: String = path[at..].chars().take(3).collect();
+            let invalid_escape = path
+                .char_indices()
+                .find(|(pos, c)| *c == '%' && decode_percent_escape(&path.as_bytes()[*pos..]).is_none());
+            let pos = invalid_escape.map_or(0, |(pos, _)| pos);
+            let fragment: String = path[pos..].chars().take(3).collect();
             return Err(invalid(&format!("invalid URL escape {}", quote_go(&fragment))));
         }
         Ok(Url {
-            text: whole.to_owned(),
+            text: without_fragment.to_owned(),
             scheme: scheme.to_ascii_lowercase(),
             host,
             path: escape_path(path),
@@ -129,11 +131,11 @@ impl Url {
     fn host_and_port(&self) -> (&str, &str) {
         let host = self.host.as_str();
         let (name, port) = match host.rfind(':') {
-            Some(at)
-                if at > host.rfind(']').unwrap_or(0)
-                    && host[at + 1..].bytes().all(|b| b.is_ascii_digit()) =>
+            Some(pos)
+                if pos > host.rfind(']').unwrap_or(0)
+                    && host[pos + 1..].bytes().all(|b| b.is_ascii_digit()) =>
             {
-                (&host[..at], &host[at + 1..])
+                (&host[..pos], &host[pos + 1..])
             }
             _ => (host, ""),
         };
@@ -142,26 +144,26 @@ impl Url {
     }
 
     fn query(&self) -> BTreeMap<String, Vec<String>> {
-        let mut all: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        let mut params: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for part in self.query.split('&').filter(|part| !part.is_empty() && !part.contains(';')) {
             let (key, value) = part.split_once('=').unwrap_or((part, ""));
             if let (Some(key), Some(value)) =
                 (unescape(&key.replace('+', " ")), unescape(&value.replace('+', " ")))
             {
-                all.entry(key).or_default().push(value);
+                params.entry(key).or_default().push(value);
             }
         }
-        all
+        params
     }
 }
 
 fn split_scheme(text: &str) -> Result<(&str, &str), &'static str> {
-    for (at, c) in text.char_indices() {
+    for (pos, c) in text.char_indices() {
         match c {
             'a'..='z' | 'A'..='Z' => {}
-            '0'..='9' | '+' | '-' | '.' if at > 0 => {}
-            ':' if at == 0 => return Err("missing protocol scheme"),
-            ':' => return Ok((&text[..at], &text[at + 1..])),
+            '0'..='9' | '+' | '-' | '.' if pos > 0 => {}
+            ':' if pos == 0 => return Err("missing protocol scheme"),
+            ':' => return Ok((&text[..pos], &text[pos + 1..])),
             _ => return Ok(("", text)),
         }
     }
@@ -174,20 +176,20 @@ fn check_host(host: &str) -> Result<(), String> {
             None => return Err("missing ']' in host".to_owned()),
             Some(end) => &inner[end + 1..],
         },
-        None => host.rfind(':').map_or("", |at| &host[at..]),
+        None => host.rfind(':').map_or("", |pos| &host[pos..]),
     };
     let valid = port.is_empty()
         || port.strip_prefix(':').is_some_and(|port| port.bytes().all(|b| b.is_ascii_digit()));
     if !valid {
         return Err(format!("invalid port {} after host", quote_go(port)));
     }
-    if let Some(bad) = host.chars().find(|c| matches!(c, ' ' | '^' | '`' | '{' | '}' | '|' | '\\')) {
-        return Err(format!("invalid character {} in host name", quote_go(&bad.to_string())));
+    if let Some(invalid_char) = host.chars().find(|c| matches!(c, ' ' | '^' | '`' | '{' | '}' | '|' | '\\')) {
+        return Err(format!("invalid character {} in host name", quote_go(&invalid_char.to_string())));
     }
     Ok(())
 }
 
-fn hex(text: &[u8]) -> Option<u8> {
+fn decode_percent_escape(text: &[u8]) -> Option<u8> {
     let digits = text.get(1..3)?;
     let digits = std::str::from_utf8(digits).ok()?;
     digits.bytes().all(|digit| digit.is_ascii_hexdigit()).then(|| u8::from_str_radix(digits, 16).ok())?
@@ -196,14 +198,14 @@ fn hex(text: &[u8]) -> Option<u8> {
 fn unescape(text: &str) -> Option<String> {
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while let Some(byte) = bytes.get(at) {
+    let mut pos = 0;
+    while let Some(byte) = bytes.get(pos) {
         if *byte == b'%' {
-            out.push(hex(&bytes[at..])?);
-            at += 3;
+            out.push(decode_percent_escape(&bytes[pos..])?);
+            pos += 3;
         } else {
             out.push(*byte);
-            at += 1;
+            pos += 1;
         }
     }
     Some(String::from_utf8_lossy(&out).into_owned())
@@ -211,8 +213,8 @@ fn unescape(text: &str) -> Option<String> {
 
 /// Works like Go's `EscapedPath`: keeps a path that is validly encoded, and encodes any other path.
 fn escape_path(path: &str) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~$&+,/:;=@!'()*[]%".contains(&byte);
-    if path.bytes().all(plain) {
+    let is_valid_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~$&+,/:;=@!'()*[]%".contains(&byte);
+    if path.bytes().all(is_valid_byte) {
         return path.to_owned();
     }
     let mut out = String::new();

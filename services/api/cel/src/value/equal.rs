@@ -13,43 +13,43 @@ use crate::decl::{DeclShape, ListKind};
 use crate::escape::escape;
 use crate::eval::{CostMeter, EvalError};
 
-/// Evaluates `one == other`.
-pub(crate) fn equal(one: &Value<'_>, other: &Value<'_>, meter: &mut CostMeter) -> Result<bool, EvalError> {
+/// Evaluates `left == other`.
+pub(crate) fn equal(left: &Value<'_>, other: &Value<'_>, meter: &mut CostMeter) -> Result<bool, EvalError> {
     meter.count_work(1)?;
-    match (one, other) {
-        (Value::String(one), Value::String(two)) => Ok(one.as_str() == two.as_str()),
-        _ => crate::stack::ensure_stack(|| equal_inner(one, other, meter)),
+    match (left, other) {
+        (Value::String(left), Value::String(right)) => Ok(left.as_str() == right.as_str()),
+        _ => crate::stack::ensure_stack(|| equal_inner(left, other, meter)),
     }
 }
 
-fn equal_inner(one: &Value<'_>, other: &Value<'_>, meter: &mut CostMeter) -> Result<bool, EvalError> {
-    Ok(match (one, other) {
+fn equal_inner(left: &Value<'_>, other: &Value<'_>, meter: &mut CostMeter) -> Result<bool, EvalError> {
+    Ok(match (left, other) {
         (Value::Null, Value::Null) => true,
-        (Value::Bool(one), Value::Bool(two)) => one == two,
+        (Value::Bool(left), Value::Bool(right)) => left == right,
         (
             Value::Int(_) | Value::Uint(_) | Value::Double(_),
             Value::Int(_) | Value::Uint(_) | Value::Double(_),
-        ) => compare_numbers(one, other) == Some(Ordering::Equal),
-        (Value::String(one), Value::String(two)) => one.as_str() == two.as_str(),
-        (Value::Bytes(one), Value::Bytes(two)) => one == two,
-        (Value::Timestamp(one), Value::Timestamp(two)) => {
-            (one.seconds, one.nanos) == (two.seconds, two.nanos)
+        ) => compare_numbers(left, other) == Some(Ordering::Equal),
+        (Value::String(left), Value::String(right)) => left.as_str() == right.as_str(),
+        (Value::Bytes(left), Value::Bytes(right)) => left == right,
+        (Value::Timestamp(left), Value::Timestamp(right)) => {
+            (left.seconds, left.nanos) == (right.seconds, right.nanos)
         }
-        (Value::Duration(one), Value::Duration(two)) => one == two,
-        (Value::List(one), Value::List(two)) => lists_equal(one, two, meter)?,
+        (Value::Duration(left), Value::Duration(right)) => left == right,
+        (Value::List(left), Value::List(right)) => lists_equal(left, right, meter)?,
         (Value::List(list), other) if list.is_declared() && !matches!(other, Value::Null) => {
             return Err(EvalError::no_such_overload());
         }
-        (Value::Map(one), Value::Map(two)) => maps_equal(one, two, meter)?,
+        (Value::Map(left), Value::Map(right)) => maps_equal(left, right, meter)?,
         (Value::Map(map), other) if map.as_json().is_some_and(|(_, decl)| decl.is_some()) => {
             return if matches!(other, Value::Null) { Ok(false) } else { Err(EvalError::no_such_overload()) };
         }
-        (Value::Struct(one), Value::Struct(two)) => {
-            if one.name != two.name || one.fields.len() != two.fields.len() {
+        (Value::Struct(left), Value::Struct(right)) => {
+            if left.name != right.name || left.fields.len() != right.fields.len() {
                 return Ok(false);
             }
-            for (name, value) in &one.fields {
-                match two.get(name) {
+            for (name, value) in &left.fields {
+                match right.get(name) {
                     Some(other) if equal(value, other, meter)? => {}
                     _ => return Ok(false),
                 }
@@ -57,31 +57,37 @@ fn equal_inner(one: &Value<'_>, other: &Value<'_>, meter: &mut CostMeter) -> Res
             true
         }
         (Value::Optional(None), Value::Optional(None)) => true,
-        (Value::Optional(Some(one)), Value::Optional(Some(two))) => equal(one, two, meter)?,
-        (Value::Type(one), Value::Type(two)) => one.as_str() == two.as_str(),
-        (Value::Opaque(one), Value::Opaque(two)) => match (&**one, &**two) {
-            (OpaqueValue::Url(one), OpaqueValue::Url(two)) => one.text == two.text,
-            (OpaqueValue::Ip(one), OpaqueValue::Ip(two)) => one == two,
-            (OpaqueValue::Cidr(one, bits), OpaqueValue::Cidr(two, other)) => one == two && bits == other,
-            (OpaqueValue::Quantity(one), OpaqueValue::Quantity(two)) => one == two,
-            (OpaqueValue::Semver(one), OpaqueValue::Semver(two)) => one.cmp(two) == Ordering::Equal,
-            (OpaqueValue::Format(one), OpaqueValue::Format(two)) => std::ptr::eq(*one, *two),
-            (OpaqueValue::Authorizer(one), OpaqueValue::Authorizer(two)) => one.equals(two),
+        (Value::Optional(Some(left)), Value::Optional(Some(right))) => equal(left, right, meter)?,
+        (Value::Type(left), Value::Type(right)) => left.as_str() == right.as_str(),
+        (Value::Opaque(left), Value::Opaque(right)) => match (&**left, &**right) {
+            (OpaqueValue::Url(left), OpaqueValue::Url(right)) => left.text == right.text,
+            (OpaqueValue::Ip(left), OpaqueValue::Ip(right)) => left == right,
+            (OpaqueValue::Cidr(left, bits), OpaqueValue::Cidr(right, other)) => {
+                left == right && bits == other
+            }
+            (OpaqueValue::Quantity(left), OpaqueValue::Quantity(right)) => left == right,
+            (OpaqueValue::Semver(left), OpaqueValue::Semver(right)) => left.cmp(right) == Ordering::Equal,
+            (OpaqueValue::Format(left), OpaqueValue::Format(right)) => std::ptr::eq(*left, *right),
+            (OpaqueValue::Authorizer(left), OpaqueValue::Authorizer(right)) => left.equals(right),
             _ => false,
         },
         _ => false,
     })
 }
 
-fn lists_equal(one: &ListValue<'_>, two: &ListValue<'_>, meter: &mut CostMeter) -> Result<bool, EvalError> {
-    if one.len() != two.len() {
+fn lists_equal(
+    left: &ListValue<'_>,
+    right: &ListValue<'_>,
+    meter: &mut CostMeter,
+) -> Result<bool, EvalError> {
+    if left.len() != right.len() {
         return Ok(false);
     }
-    if let Some(list_kind) = one.list_kind().or(two.list_kind()) {
-        return unordered_lists_equal(one, two, list_kind, meter);
+    if let Some(list_kind) = left.list_kind().or(right.list_kind()) {
+        return unordered_lists_equal(left, right, list_kind, meter);
     }
-    for (one, two) in one.iter().zip(two.iter()) {
-        if !equal(&one?, &two?, meter)? {
+    for (left, right) in left.iter().zip(right.iter()) {
+        if !equal(&left?, &right?, meter)? {
             return Ok(false);
         }
     }
@@ -89,26 +95,26 @@ fn lists_equal(one: &ListValue<'_>, two: &ListValue<'_>, meter: &mut CostMeter) 
 }
 
 fn unordered_lists_equal(
-    one: &ListValue<'_>,
-    two: &ListValue<'_>,
+    left: &ListValue<'_>,
+    right: &ListValue<'_>,
     list_kind: &ListKind,
     meter: &mut CostMeter,
 ) -> Result<bool, EvalError> {
-    let known: Vec<Value<'_>> = one.iter().collect::<Result<_, _>>()?;
-    for (at, value) in two.iter().enumerate() {
+    let candidates: Vec<Value<'_>> = left.iter().collect::<Result<_, _>>()?;
+    for (index, value) in right.iter().enumerate() {
         let value = value?;
         // Most lists have the same order, so the search starts at the same index.
-        let mut same = false;
-        for candidate in known.iter().cycle().skip(at).take(known.len()) {
+        let mut is_equal = false;
+        for candidate in candidates.iter().cycle().skip(index).take(candidates.len()) {
             if same_element(candidate, &value, list_kind, meter)? {
-                same = match list_kind {
+                is_equal = match list_kind {
                     ListKind::Map(_) => equal(candidate, &value, meter)?,
                     _ => true,
                 };
                 break;
             }
         }
-        if !same {
+        if !is_equal {
             return Ok(false);
         }
     }
@@ -117,47 +123,47 @@ fn unordered_lists_equal(
 
 /// Returns true if both values identify the same element of a `set` or `map` list.
 pub(super) fn same_element(
-    one: &Value<'_>,
-    two: &Value<'_>,
+    left: &Value<'_>,
+    right: &Value<'_>,
     list_kind: &ListKind,
     meter: &mut CostMeter,
 ) -> Result<bool, EvalError> {
-    let ListKind::Map(keys) = list_kind else { return equal(one, two, meter) };
-    let (Value::Map(one), Value::Map(two)) = (one, two) else { return Ok(false) };
+    let ListKind::Map(keys) = list_kind else { return equal(left, right, meter) };
+    let (Value::Map(left), Value::Map(right)) = (left, right) else { return Ok(false) };
     for key in keys {
         let ident = escape(key).unwrap_or_else(|| key.clone());
-        let same = match (one.field(&ident, Some(key)), two.field(&ident, Some(key))) {
+        let is_equal = match (left.field(&ident, Some(key)), right.field(&ident, Some(key))) {
             (None, None) => true,
-            (Some(one), Some(two)) => equal(&one?, &two?, meter)?,
+            (Some(left), Some(right)) => equal(&left?, &right?, meter)?,
             _ => false,
         };
-        if !same {
+        if !is_equal {
             return Ok(false);
         }
     }
     Ok(true)
 }
 
-fn maps_equal(one: &MapValue<'_>, two: &MapValue<'_>, meter: &mut CostMeter) -> Result<bool, EvalError> {
-    if one.len() != two.len() {
+fn maps_equal(left: &MapValue<'_>, right: &MapValue<'_>, meter: &mut CostMeter) -> Result<bool, EvalError> {
+    if left.len() != right.len() {
         return Ok(false);
     }
-    for key in one.keys() {
-        let same = match (one.get(&key), two.get(&key)) {
+    for key in left.keys() {
+        let is_equal = match (left.get(&key), right.get(&key)) {
             (None, None) => true,
-            (Some(one), Some(two)) => equal(&one?, &two?, meter)?,
+            (Some(left), Some(right)) => equal(&left?, &right?, meter)?,
             _ => false,
         };
-        if !same {
+        if !is_equal {
             return Ok(false);
         }
     }
     // Undeclared fields also count, and are compared as plain JSON.
-    if let (Some((one, Some(decl))), Some((two, _))) = (one.as_json(), two.as_json())
+    if let (Some((left, Some(decl))), Some((right, _))) = (left.as_json(), right.as_json())
         && let DeclShape::Object(ty) = &decl.shape
     {
-        for (name, value) in one.iter().filter(|(name, _)| !ty.fields.contains_key(*name)) {
-            if let Some(other) = two.get(name) {
+        for (name, value) in left.iter().filter(|(name, _)| !ty.fields.contains_key(*name)) {
+            if let Some(other) = right.get(name) {
                 meter.count_work(json_nodes(value, 64))?;
                 if value != other {
                     return Ok(false);
@@ -179,26 +185,26 @@ fn json_nodes(json: &Json, levels: u32) -> u64 {
 }
 
 /// Compares two numbers of any numeric type. Returns `None` if either is NaN or not a number.
-fn compare_numbers(one: &Value<'_>, two: &Value<'_>) -> Option<Ordering> {
-    match (one, two) {
-        (Value::Int(one), Value::Int(two)) => Some(one.cmp(two)),
-        (Value::Uint(one), Value::Uint(two)) => Some(one.cmp(two)),
-        (Value::Double(one), Value::Double(two)) => one.partial_cmp(two),
-        (Value::Int(one), Value::Uint(two)) => Some(i128::from(*one).cmp(&i128::from(*two))),
-        (Value::Uint(one), Value::Int(two)) => Some(i128::from(*one).cmp(&i128::from(*two))),
-        (Value::Int(one), Value::Double(two)) => compare_int_with_double(i128::from(*one), *two),
-        (Value::Uint(one), Value::Double(two)) => compare_int_with_double(i128::from(*one), *two),
-        (Value::Double(one), Value::Int(two)) => {
-            compare_int_with_double(i128::from(*two), *one).map(Ordering::reverse)
+fn compare_numbers(left: &Value<'_>, right: &Value<'_>) -> Option<Ordering> {
+    match (left, right) {
+        (Value::Int(left), Value::Int(right)) => Some(left.cmp(right)),
+        (Value::Uint(left), Value::Uint(right)) => Some(left.cmp(right)),
+        (Value::Double(left), Value::Double(right)) => left.partial_cmp(right),
+        (Value::Int(left), Value::Uint(right)) => Some(i128::from(*left).cmp(&i128::from(*right))),
+        (Value::Uint(left), Value::Int(right)) => Some(i128::from(*left).cmp(&i128::from(*right))),
+        (Value::Int(left), Value::Double(right)) => compare_int_with_double(i128::from(*left), *right),
+        (Value::Uint(left), Value::Double(right)) => compare_int_with_double(i128::from(*left), *right),
+        (Value::Double(left), Value::Int(right)) => {
+            compare_int_with_double(i128::from(*right), *left).map(Ordering::reverse)
         }
-        (Value::Double(one), Value::Uint(two)) => {
-            compare_int_with_double(i128::from(*two), *one).map(Ordering::reverse)
+        (Value::Double(left), Value::Uint(right)) => {
+            compare_int_with_double(i128::from(*right), *left).map(Ordering::reverse)
         }
         _ => None,
     }
 }
 
-fn compare_int_with_double(whole: i128, double: f64) -> Option<Ordering> {
+fn compare_int_with_double(integer: i128, double: f64) -> Option<Ordering> {
     if double.is_nan() {
         return None;
     }
@@ -208,20 +214,20 @@ fn compare_int_with_double(whole: i128, double: f64) -> Option<Ordering> {
         return Some(if double > 0.0 { Ordering::Less } else { Ordering::Greater });
     }
     let floor = double.floor();
-    Some(whole.cmp(&(floor as i128)).then(if double > floor { Ordering::Less } else { Ordering::Equal }))
+    Some(integer.cmp(&(floor as i128)).then(if double > floor { Ordering::Less } else { Ordering::Equal }))
 }
 
 /// Compares two values for `<` and the other relational operators. Returns `None` if they have no order.
-pub(crate) fn compare(one: &Value<'_>, other: &Value<'_>) -> Option<Ordering> {
-    match (one, other) {
-        (Value::Bool(one), Value::Bool(two)) => Some(one.cmp(two)),
-        (Value::String(one), Value::String(two)) => Some(one.as_str().cmp(two.as_str())),
-        (Value::Bytes(one), Value::Bytes(two)) => Some(one.cmp(two)),
-        (Value::Timestamp(one), Value::Timestamp(two)) => {
-            Some((one.seconds, one.nanos).cmp(&(two.seconds, two.nanos)))
+pub(crate) fn compare(left: &Value<'_>, other: &Value<'_>) -> Option<Ordering> {
+    match (left, other) {
+        (Value::Bool(left), Value::Bool(right)) => Some(left.cmp(right)),
+        (Value::String(left), Value::String(right)) => Some(left.as_str().cmp(right.as_str())),
+        (Value::Bytes(left), Value::Bytes(right)) => Some(left.cmp(right)),
+        (Value::Timestamp(left), Value::Timestamp(right)) => {
+            Some((left.seconds, left.nanos).cmp(&(right.seconds, right.nanos)))
         }
-        (Value::Duration(one), Value::Duration(two)) => Some(one.cmp(two)),
-        _ => compare_numbers(one, other),
+        (Value::Duration(left), Value::Duration(right)) => Some(left.cmp(right)),
+        _ => compare_numbers(left, other),
     }
 }
 

@@ -38,7 +38,7 @@ impl<'a> Value<'a> {
             Json::Null => Value::Null,
             Json::Bool(value) => Value::Bool(*value),
             Json::Number(number) => match number.as_i64() {
-                Some(whole) => Value::Int(whole),
+                Some(integer) => Value::Int(integer),
                 None => Value::Double(number.as_f64().unwrap_or(f64::NAN)),
             },
             Json::String(text) => Value::String(CelString::Borrowed(text)),
@@ -152,15 +152,15 @@ impl<'a> Value<'a> {
 /// `remaining` limits the number of nodes written. Lists may share parts, so the JSON can be far larger than
 /// the value.
 fn to_json(value: &Value<'_>, levels: usize, remaining: &mut usize) -> Result<Json, ConvertError> {
-    let (Some(levels), Some(fewer)) = (levels.checked_sub(1), remaining.checked_sub(1)) else {
+    let (Some(levels), Some(decremented)) = (levels.checked_sub(1), remaining.checked_sub(1)) else {
         return convert_error("value is too large for JSON");
     };
-    *remaining = fewer;
+    *remaining = decremented;
     crate::stack::ensure_stack(|| to_json_inner(value, levels, remaining))
 }
 
 fn to_json_inner(value: &Value<'_>, levels: usize, remaining: &mut usize) -> Result<Json, ConvertError> {
-    let convert = |err: EvalError| ConvertError(err.to_string());
+    let to_convert_error = |err: EvalError| ConvertError(err.to_string());
     Ok(match value {
         Value::Null => Json::Null,
         Value::Bool(value) => Json::Bool(*value),
@@ -177,7 +177,7 @@ fn to_json_inner(value: &Value<'_>, levels: usize, remaining: &mut usize) -> Res
         Value::List(list) => {
             let mut items = Vec::with_capacity(list.len().min(1024));
             for item in list.iter() {
-                items.push(to_json(&item.map_err(convert)?, levels, remaining)?);
+                items.push(to_json(&item.map_err(to_convert_error)?, levels, remaining)?);
             }
             Json::Array(items)
         }
@@ -193,7 +193,10 @@ fn to_json_inner(value: &Value<'_>, levels: usize, remaining: &mut usize) -> Res
                     return convert_error(format!("map key is of type {}, not string", key.type_name()));
                 };
                 if let Some(value) = map.get(&key) {
-                    object.insert(name.to_owned(), to_json(&value.map_err(convert)?, levels, remaining)?);
+                    object.insert(
+                        name.to_owned(),
+                        to_json(&value.map_err(to_convert_error)?, levels, remaining)?,
+                    );
                 }
             }
             Json::Object(object)

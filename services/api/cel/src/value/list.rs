@@ -12,11 +12,11 @@ use crate::decl::{DeclShape, DeclType, ListKind};
 use crate::eval::{CostMeter, EvalError};
 
 /// Maximum nesting of lazy joins. A deeper join is copied into a flat list.
-const MAX_JOINS: u16 = 64;
+const MAX_JOIN_DEPTH: u16 = 64;
 /// Results up to this length are copied immediately, because a lazy join would cost more than it saves.
-const COPY_BELOW: usize = 64;
+const MAX_EAGER_COPY_LEN: usize = 64;
 /// Maximum length of a join that may be copied into a flat list.
-const MAX_COPY: usize = 1_000_000;
+const MAX_COPY_LEN: usize = 1_000_000;
 
 #[derive(Debug, Clone)]
 pub struct ListValue<'a>(ListRepr<'a>);
@@ -48,7 +48,7 @@ struct JoinedLists<'a> {
     left: ListValue<'a>,
     right: ListValue<'a>,
     len: usize,
-    joins: u16,
+    join_depth: u16,
     depth: u16,
 }
 
@@ -90,9 +90,9 @@ impl<'a> ListValue<'a> {
             ListRepr::Join(join) => join.depth,
         }
     }
-    fn joins(&self) -> u16 {
+    fn join_depth(&self) -> u16 {
         match &self.0 {
-            ListRepr::Join(join) => join.joins,
+            ListRepr::Join(join) => join.join_depth,
             _ => 0,
         }
     }
@@ -129,16 +129,16 @@ impl<'a> ListValue<'a> {
                 }
                 ListRepr::Items(items) => return items.values.get(index).cloned().map(Ok),
                 ListRepr::Join(join) => {
-                    let left = join.left.len();
+                    let left_len = join.left.len();
                     (list, index) =
-                        if index < left { (&join.left, index) } else { (&join.right, index - left) };
+                        if index < left_len { (&join.left, index) } else { (&join.right, index - left_len) };
                 }
             }
         }
     }
 
     pub fn iter(&self) -> Iter<'_, 'a> {
-        Iter { pending: vec![self], at: 0 }
+        Iter { pending: vec![self], index: 0 }
     }
 
     /// Evaluates `self + other`. Concatenates the lists, or merges them if `self` has the list type `set` or
@@ -155,14 +155,14 @@ impl<'a> ListValue<'a> {
             return Ok(self.clone());
         }
         let len = self.len().checked_add(other.len()).ok_or(EvalError::CostLimitExceeded)?;
-        let joins = self.joins().max(other.joins()) + 1;
-        if len > COPY_BELOW && joins <= MAX_JOINS {
+        let join_depth = self.join_depth().max(other.join_depth()) + 1;
+        if len > MAX_EAGER_COPY_LEN && join_depth <= MAX_JOIN_DEPTH {
             let depth = self.depth().max(other.depth());
-            let join = JoinedLists { left: self.clone(), right: other.clone(), len, joins, depth };
+            let join = JoinedLists { left: self.clone(), right: other.clone(), len, join_depth, depth };
             return Ok(ListValue(ListRepr::Join(Arc::new(join))));
         }
-        if len > COPY_BELOW {
-            if len > MAX_COPY {
+        if len > MAX_EAGER_COPY_LEN {
+            if len > MAX_COPY_LEN {
                 return Err(EvalError::CostLimitExceeded);
             }
             meter.charge(len as u64)?;
@@ -183,17 +183,17 @@ impl<'a> ListValue<'a> {
         let mut values: Vec<Value<'a>> = self.iter().collect::<Result<_, _>>()?;
         for value in other.iter() {
             let value = value?;
-            let mut same = None;
-            for (at, known) in values.iter().enumerate() {
+            let mut existing_index = None;
+            for (index, existing) in values.iter().enumerate() {
                 meter.count_work(1)?;
-                if super::equal::same_element(known, &value, list_kind, meter)? {
-                    same = Some(at);
+                if super::equal::same_element(existing, &value, list_kind, meter)? {
+                    existing_index = Some(index);
                     break;
                 }
             }
-            match (same, list_kind) {
+            match (existing_index, list_kind) {
                 (None, _) => values.push(value),
-                (Some(at), ListKind::Map(_)) => values[at] = value,
+                (Some(index), ListKind::Map(_)) => values[index] = value,
                 (Some(_), _) => {}
             }
         }
@@ -207,7 +207,7 @@ pub struct Iter<'l, 'a> {
     /// Stack of the lists that remain, with the current one last.
     pending: Vec<&'l ListValue<'a>>,
     /// Index into the current list.
-    at: usize,
+    index: usize,
 }
 
 impl<'a> Iterator for Iter<'_, 'a> {
@@ -221,14 +221,14 @@ impl<'a> Iterator for Iter<'_, 'a> {
                 self.pending.extend([&join.right, &join.left]);
                 continue;
             }
-            match list.get(self.at) {
+            match list.get(self.index) {
                 Some(value) => {
-                    self.at += 1;
+                    self.index += 1;
                     return Some(value);
                 }
                 None => {
                     self.pending.pop();
-                    self.at = 0;
+                    self.index = 0;
                 }
             }
         }

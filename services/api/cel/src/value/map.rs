@@ -76,10 +76,10 @@ impl<'a> MapKey<'a> {
 impl Ord for MapKey<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
         match (self, other) {
-            (MapKey::Bool(one), MapKey::Bool(two)) => one.cmp(two),
-            (MapKey::Int(one), MapKey::Int(two)) => one.cmp(two),
-            (MapKey::Uint(one), MapKey::Uint(two)) => one.cmp(two),
-            (MapKey::Text(one), MapKey::Text(two)) => one.as_str().cmp(two.as_str()),
+            (MapKey::Bool(left), MapKey::Bool(right)) => left.cmp(right),
+            (MapKey::Int(left), MapKey::Int(right)) => left.cmp(right),
+            (MapKey::Uint(left), MapKey::Uint(right)) => left.cmp(right),
+            (MapKey::Text(left), MapKey::Text(right)) => left.as_str().cmp(right.as_str()),
             _ => self.rank().cmp(&other.rank()),
         }
     }
@@ -140,11 +140,11 @@ impl<'a> MapValue<'a> {
     pub fn with_string_keys(
         entries: impl IntoIterator<Item = (String, Value<'a>)>,
     ) -> Result<MapValue<'a>, EvalError> {
-        let mut all = MapEntries::default();
+        let mut map_entries = MapEntries::default();
         for (key, value) in entries {
-            all.set(Value::text(key), value)?;
+            map_entries.set(Value::text(key), value)?;
         }
-        Ok(MapValue::new(all))
+        Ok(MapValue::new(map_entries))
     }
 
     pub fn len(&self) -> usize {

@@ -65,15 +65,15 @@ impl<'a> SelectorParser<'a> {
 
     /// Returns the next token and the remaining input.
     fn scan(&self) -> (SelectorToken<'a>, &'a str) {
-        let is_symbol = |one: char| "=!(),><".contains(one);
-        let is_blank = |one: char| matches!(one, ' ' | '\t' | '\r' | '\n');
+        let is_symbol = |c: char| "=!(),><".contains(c);
+        let is_blank = |c: char| matches!(c, ' ' | '\t' | '\r' | '\n');
         let text = self.rest.trim_start_matches(is_blank);
         let Some(first) = text.chars().next() else { return (SelectorToken::End, text) };
         if is_symbol(first) {
             let len = if text.starts_with("==") || text.starts_with("!=") { 2 } else { 1 };
             return (SelectorToken::Symbol(&text[..len]), &text[len..]);
         }
-        let len = text.find(|one| is_symbol(one) || is_blank(one)).unwrap_or(text.len());
+        let len = text.find(|c| is_symbol(c) || is_blank(c)).unwrap_or(text.len());
         (SelectorToken::Word(&text[..len]), &text[len..])
     }
 
@@ -113,16 +113,19 @@ impl<'a> SelectorParser<'a> {
                 )),
             }
         }
-        for (at, value) in values.iter().enumerate() {
+        for (index, value) in values.iter().enumerate() {
             let reasons = validation::label_value(value);
             if !reasons.is_empty() {
-                errors.push(format!("values[{at}][{key}]: Invalid value: {value:?}: {}", reasons.join("; ")));
+                errors.push(format!(
+                    "values[{index}][{key}]: Invalid value: {value:?}: {}",
+                    reasons.join("; ")
+                ));
             }
         }
         match &*errors {
             [] => {}
-            [one] => return Err(one.clone()),
-            more => return Err(format!("[{}]", more.join(", "))),
+            [error] => return Err(error.clone()),
+            multiple => return Err(format!("[{}]", multiple.join(", "))),
         }
         let values = values.into_iter().map(str::to_owned).collect();
         Ok(match operator {
@@ -192,28 +195,29 @@ impl<'a> SelectorParser<'a> {
 pub fn field_selector(text: &str) -> Result<Vec<(String, String, bool)>, String> {
     let mut terms = Vec::new();
     for term in split_at_commas(text).into_iter().filter(|term| !term.is_empty()) {
-        let operator_at = |(at, _)| {
-            let operator = ["!=", "==", "="].into_iter().find(|one| term[at..].starts_with(one))?;
-            Some((at, operator))
+        let operator_at = |(offset, _)| {
+            let operator =
+                ["!=", "==", "="].into_iter().find(|candidate| term[offset..].starts_with(candidate))?;
+            Some((offset, operator))
         };
-        let Some((at, operator)) = term.char_indices().find_map(operator_at) else {
+        let Some((offset, operator)) = term.char_indices().find_map(operator_at) else {
             return Err(format!("invalid selector: '{text}'; can't understand '{term}'"));
         };
-        let value = unescape(&term[at + operator.len()..])?;
-        terms.push((term[..at].to_owned(), value, operator != "!="));
+        let value = unescape(&term[offset + operator.len()..])?;
+        terms.push((term[..offset].to_owned(), value, operator != "!="));
     }
     Ok(terms)
 }
 
 fn split_at_commas(text: &str) -> Vec<&str> {
     let (mut terms, mut start, mut is_escaped) = (Vec::new(), 0, false);
-    for (at, one) in text.char_indices() {
-        match one {
+    for (offset, c) in text.char_indices() {
+        match c {
             _ if is_escaped => is_escaped = false,
             '\\' => is_escaped = true,
             ',' => {
-                terms.push(&text[start..at]);
-                start = at + 1;
+                terms.push(&text[start..offset]);
+                start = offset + 1;
             }
             _ => {}
         }
@@ -223,12 +227,12 @@ fn split_at_commas(text: &str) -> Vec<&str> {
 }
 
 fn unescape(value: &str) -> Result<String, String> {
-    let mut plain = String::with_capacity(value.len());
+    let mut unescaped = String::with_capacity(value.len());
     let mut rest = value.chars();
-    while let Some(one) = rest.next() {
-        match one {
+    while let Some(c) = rest.next() {
+        match c {
             '\\' => match rest.next() {
-                Some(escaped @ ('\\' | ',' | '=')) => plain.push(escaped),
+                Some(escaped @ ('\\' | ',' | '=')) => unescaped.push(escaped),
                 other => {
                     let other = other.map(String::from).unwrap_or_default();
                     return Err(format!("invalid field selector: invalid escape sequence: \\{other}"));
@@ -237,13 +241,13 @@ fn unescape(value: &str) -> Result<String, String> {
             ',' | '=' => {
                 return Err(format!(
                     "invalid field selector: unescaped character in value: {}",
-                    u32::from(one)
+                    u32::from(c)
                 ));
             }
-            other => plain.push(other),
+            other => unescaped.push(other),
         }
     }
-    Ok(plain)
+    Ok(unescaped)
 }
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ const MERGED_MANAGER_NAME: &str = "ancient-changes";
 /// Decodes the entries of `document`. Fails with a description of the first invalid entry.
 pub(super) fn read(document: &Document) -> Result<ManagedFields, String> {
     let mut managers = ManagedFields::new();
-    for (at, entry) in document.get_array("metadata.managedFields").iter().enumerate() {
+    for (index, entry) in document.get_array("metadata.managedFields").iter().enumerate() {
         let text = |name: &str| entry.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
         let operation = match text("operation").as_str() {
             "Apply" => ManagerOperation::Apply,
@@ -55,12 +55,12 @@ pub(super) fn read(document: &Document) -> Result<ManagedFields, String> {
         }
         match text("fieldsType").as_str() {
             "FieldsV1" => {}
-            "" => return Err(format!("missing fieldsType in managed fields entry {at}")),
-            other => return Err(format!("invalid fieldsType {other:?} in managed fields entry {at}")),
+            "" => return Err(format!("missing fieldsType in managed fields entry {index}")),
+            other => return Err(format!("invalid fieldsType {other:?} in managed fields entry {index}")),
         }
         let set = match entry.get("fieldsV1") {
             Some(fields) => FieldSet::from_fields_v1(fields)
-                .ok_or_else(|| format!("error decoding versioned set in managed fields entry {at}"))?,
+                .ok_or_else(|| format!("error decoding versioned set in managed fields entry {index}"))?,
             None => FieldSet::default(),
         };
         let manager = FieldManager {
@@ -88,7 +88,7 @@ pub(super) fn is_reset(document: &Document) -> bool {
 }
 
 /// Returns true if both objects have the same `managedFields`, ignoring timestamps.
-pub fn managed_fields_equal_ignoring_time(one: &Document, other: &Document) -> bool {
+pub fn managed_fields_equal_ignoring_time(left: &Document, right: &Document) -> bool {
     let entries = |document: &'_ Document| -> Vec<Value> {
         let mut entries = document.get_array("metadata.managedFields").to_vec();
         for entry in entries.iter_mut().filter_map(Value::as_object_mut) {
@@ -96,7 +96,8 @@ pub fn managed_fields_equal_ignoring_time(one: &Document, other: &Document) -> b
         }
         entries
     };
-    one.get("metadata.managedFields") == other.get("metadata.managedFields") || entries(one) == entries(other)
+    left.get("metadata.managedFields") == right.get("metadata.managedFields")
+        || entries(left) == entries(right)
 }
 
 pub(super) fn write(document: &mut Document, managers: ManagedFields) {
@@ -122,17 +123,17 @@ pub(super) fn write(document: &mut Document, managers: ManagedFields) {
                 ManagerOperation::Apply => "Apply",
                 ManagerOperation::Update => "Update",
             };
-            let mut shown = json!({
+            let mut encoded = json!({
                 "manager": manager.name, "operation": operation, "apiVersion": entry.api_version,
                 "fieldsType": "FieldsV1", "fieldsV1": entry.set.to_fields_v1(),
             });
-            if let Some(at) = entry.time {
-                shown["time"] = at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string().into();
+            if let Some(time) = entry.time {
+                encoded["time"] = time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string().into();
             }
             if !manager.subresource.is_empty() {
-                shown["subresource"] = manager.subresource.clone().into();
+                encoded["subresource"] = manager.subresource.clone().into();
             }
-            shown
+            encoded
         })
         .collect();
     document.set("metadata.managedFields", entries);
@@ -147,31 +148,31 @@ pub(super) fn cap_update_managers(managers: &mut ManagedFields) {
         updates.map(|(manager, entry)| (seconds(entry), manager.clone())).collect();
     let mut count = updaters.len();
     updaters.sort();
-    let mut first: BTreeMap<String, FieldManager> = BTreeMap::new();
+    let mut oldest_by_version: BTreeMap<String, FieldManager> = BTreeMap::new();
     for (_, manager) in updaters {
         if count <= MAX_UPDATERS {
             return;
         }
-        let Some(waiting) = first.get(&manager.api_version) else {
-            first.insert(manager.api_version.clone(), manager);
+        let Some(oldest) = oldest_by_version.get(&manager.api_version) else {
+            oldest_by_version.insert(manager.api_version.clone(), manager);
             continue;
         };
-        let folded = FieldManager {
+        let merged_manager = FieldManager {
             name: MERGED_MANAGER_NAME.to_owned(),
             operation: ManagerOperation::Update,
             api_version: manager.api_version.clone(),
             subresource: String::new(),
         };
-        if !managers.contains_key(&folded)
-            && let Some(entry) = managers.remove(waiting)
+        if !managers.contains_key(&merged_manager)
+            && let Some(entry) = managers.remove(oldest)
         {
-            managers.insert(folded.clone(), entry);
+            managers.insert(merged_manager.clone(), entry);
         }
-        if folded == manager {
+        if merged_manager == manager {
             continue;
         }
         if let Some(old) = managers.remove(&manager)
-            && let Some(entry) = managers.get_mut(&folded)
+            && let Some(entry) = managers.get_mut(&merged_manager)
         {
             entry.set.add(&old.set);
             entry.time = old.time;

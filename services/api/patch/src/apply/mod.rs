@@ -100,7 +100,7 @@ impl FieldManagerContext<'_> {
         TypedObject { object: object.into_value(), message: self.message, schema }
     }
 
-    fn filtered(&self, mut set: FieldSet) -> FieldSet {
+    fn without_ignored_fields(&self, mut set: FieldSet) -> FieldSet {
         for path in self.ignored {
             set = set.without(&path.split('.').map(field_element).collect::<Vec<String>>());
         }
@@ -134,7 +134,7 @@ impl TypedObject {
         Some(TypedObject { object: object.into_value(), message, schema })
     }
 
-    fn with(&self, object: Value) -> TypedObject {
+    fn with_object(&self, object: Value) -> TypedObject {
         TypedObject { object, message: self.message, schema: self.schema.clone() }
     }
 
@@ -147,13 +147,13 @@ impl TypedObject {
     }
 
     fn without(&self, removed: &FieldSet) -> TypedObject {
-        self.with(typed::remove(self.shape(), &self.object, removed))
+        self.with_object(typed::remove(self.shape(), &self.object, removed))
     }
 }
 
 /// The changes made by a write, computed for each version that a manager used.
 struct VersionedChanges<'a> {
-    tracking: &'a FieldManagerContext<'a>,
+    context: &'a FieldManagerContext<'a>,
     old: TypedObject,
     new: TypedObject,
     by_version: BTreeMap<String, Option<FieldDiff>>,
@@ -161,35 +161,36 @@ struct VersionedChanges<'a> {
 
 impl<'a> VersionedChanges<'a> {
     fn new(context: &'a FieldManagerContext<'a>, old: TypedObject, new: TypedObject) -> VersionedChanges<'a> {
-        VersionedChanges { tracking: context, old, new, by_version: BTreeMap::new() }
+        VersionedChanges { context, old, new, by_version: BTreeMap::new() }
     }
 
     /// Returns the changes in `api_version`, or `None` if the kind has no such version.
-    fn in_version(&mut self, api_version: &str) -> Result<Option<&FieldDiff>, PatchError> {
+    fn diff_in_version(&mut self, api_version: &str) -> Result<Option<&FieldDiff>, PatchError> {
         if !self.by_version.contains_key(api_version) {
-            let found = if api_version == self.tracking.api_version {
-                Some(self.compared(&self.old, &self.new)?)
+            let diff = if api_version == self.context.api_version {
+                Some(self.diff(&self.old, &self.new)?)
             } else {
-                let converted = |object: &TypedObject| object.converted(self.tracking, api_version);
+                let converted = |object: &TypedObject| object.converted(self.context, api_version);
                 match (converted(&self.old), converted(&self.new)) {
-                    (Some(old), Some(new)) => Some(self.compared(&old, &new)?),
+                    (Some(old), Some(new)) => Some(self.diff(&old, &new)?),
                     _ => None,
                 }
             };
-            self.by_version.insert(api_version.to_owned(), found);
+            self.by_version.insert(api_version.to_owned(), diff);
         }
         Ok(self.by_version.get(api_version).and_then(Option::as_ref))
     }
 
-    fn compared(&self, old: &TypedObject, new: &TypedObject) -> Result<FieldDiff, PatchError> {
+    fn diff(&self, old: &TypedObject, new: &TypedObject) -> Result<FieldDiff, PatchError> {
         let shape = new.shape();
-        let (old, new) = (with_parents(shape, old.object.clone()), with_parents(shape, new.object.clone()));
-        let found = typed::compare(shape, &old, &new)
+        let (old, new) =
+            (with_empty_structs(shape, old.object.clone()), with_empty_structs(shape, new.object.clone()));
+        let raw_diff = typed::compare(shape, &old, &new)
             .map_err(|reason| PatchError::Internal(format!("failed to compare objects: {reason}")))?;
         Ok(FieldDiff {
-            added: self.tracking.filtered(found.added),
-            modified: self.tracking.filtered(found.modified),
-            removed: self.tracking.filtered(found.removed),
+            added: self.context.without_ignored_fields(raw_diff.added),
+            modified: self.context.without_ignored_fields(raw_diff.modified),
+            removed: self.context.without_ignored_fields(raw_diff.removed),
         })
     }
 
@@ -202,13 +203,13 @@ impl<'a> VersionedChanges<'a> {
     ) -> Result<Vec<(FieldManager, ManagedEntry)>, PatchError> {
         let mut conflicts = Vec::new();
         for (manager, entry) in managers.iter_mut().filter(|(manager, _)| Some(*manager) != current) {
-            let Some(found) = self.in_version(&entry.api_version)? else {
+            let Some(diff) = self.diff_in_version(&entry.api_version)? else {
                 entry.set = FieldSet::default();
                 continue;
             };
             let contested =
-                entry.set.intersection(&found.modified).union(&entry.set.intersection(&found.added));
-            entry.set = entry.set.difference(&contested).difference(&found.removed);
+                entry.set.intersection(&diff.modified).union(&entry.set.intersection(&diff.added));
+            entry.set = entry.set.difference(&contested).difference(&diff.removed);
             if !contested.is_empty() {
                 conflicts.push((manager.clone(), ManagedEntry { set: contested, ..entry.clone() }));
             }
@@ -270,15 +271,15 @@ fn record_update(
     let mut managers = reconcile_with_schema(context, &old, managers);
     let mut changes = VersionedChanges::new(context, old, new);
     changes.update_other_managers(&mut managers, None)?;
-    let taken = match changes.in_version(context.api_version)? {
-        Some(found) => without_unownable_fields(&found.modified.clone().union(&found.added)),
+    let changed_fields = match changes.diff_in_version(context.api_version)? {
+        Some(diff) => without_unownable_fields(&diff.modified.clone().union(&diff.added)),
         None => FieldSet::default(),
     };
-    if !taken.is_empty() {
+    if !changed_fields.is_empty() {
         let entry = managers.entry(context.manager(ManagerOperation::Update)).or_insert_with(|| {
             ManagedEntry { api_version: context.api_version.to_owned(), set: FieldSet::default(), time: None }
         });
-        entry.set.add(&taken);
+        entry.set.add(&changed_fields);
         entry.time = Some(context.now);
     }
     Ok(managers)
@@ -334,8 +335,8 @@ pub fn apply(
     let managers = match live {
         Some(live) if managers.is_empty() => {
             // Attribute all existing fields to one placeholder manager.
-            let before = FieldManagerContext { manager: "before-first-apply", ..*context };
-            record_update(&before, None, live, managers)?
+            let placeholder_context = FieldManagerContext { manager: "before-first-apply", ..*context };
+            record_update(&placeholder_context, None, live, managers)?
         }
         _ => managers,
     };
@@ -350,18 +351,20 @@ pub fn apply(
     let outcome = match try_apply(context, live, config, managers.clone(), force)? {
         ApplyOutcome::Conflicts(conflicts) => {
             // kubectl may take over the fields that its client-side apply wrote.
-            let own = match live {
-                Some(live) if context.manager == "kubectl" => last_applied(context, live).unwrap_or_default(),
+            let client_side_fields = match live {
+                Some(live) if context.manager == "kubectl" => {
+                    last_applied_fields(context, live).unwrap_or_default()
+                }
                 _ => FieldSet::default(),
             };
-            let theirs = conflicts.into_iter().map(|(manager, mut entry)| {
-                entry.set = entry.set.difference(&own);
+            let remaining_conflicts = conflicts.into_iter().map(|(manager, mut entry)| {
+                entry.set = entry.set.difference(&client_side_fields);
                 (manager, entry)
             });
-            let theirs: Vec<(FieldManager, ManagedEntry)> =
-                theirs.filter(|(_, entry)| !entry.set.is_empty()).collect();
-            if !theirs.is_empty() {
-                return Err(conflict(&theirs));
+            let remaining_conflicts: Vec<(FieldManager, ManagedEntry)> =
+                remaining_conflicts.filter(|(_, entry)| !entry.set.is_empty()).collect();
+            if !remaining_conflicts.is_empty() {
+                return Err(conflict_error(&remaining_conflicts));
             }
             try_apply(context, live, config, managers, true)?
         }
@@ -375,7 +378,7 @@ pub fn apply(
             managed::write(&mut document, managers);
             Ok(document)
         }
-        ApplyOutcome::Conflicts(conflicts) => Err(conflict(&conflicts)),
+        ApplyOutcome::Conflicts(conflicts) => Err(conflict_error(&conflicts)),
     }
 }
 
@@ -424,24 +427,29 @@ pub fn merge(
 }
 
 /// Collects the paths of the atomic lists and objects in `value`.
-fn find_atomic(shape: MergeShape<'_>, value: &Value, path: &str, found: &mut Vec<String>) {
+fn find_atomic(shape: MergeShape<'_>, value: &Value, path: &str, atomic_paths: &mut Vec<String>) {
     match value {
         Value::Object(members) => {
             if matches!(shape, MergeShape::Atomic) {
-                found.push(path.to_owned());
+                atomic_paths.push(path.to_owned());
                 return;
             }
             for (key, member) in members {
-                find_atomic(shape.member(key).0, member, &append_path(path, &format!(".{key}")), found);
+                find_atomic(
+                    shape.member(key).0,
+                    member,
+                    &append_path(path, &format!(".{key}")),
+                    atomic_paths,
+                );
             }
         }
         Value::Array(items) => {
             if !shape.is_list() {
-                found.push(path.to_owned());
+                atomic_paths.push(path.to_owned());
                 return;
             }
-            for (at, item) in items.iter().enumerate() {
-                find_atomic(shape.item(), item, &append_path(path, &format!("[{at}]")), found);
+            for (index, item) in items.iter().enumerate() {
+                find_atomic(shape.item(), item, &append_path(path, &format!("[{index}]")), atomic_paths);
             }
         }
         _ => {}
@@ -465,15 +473,15 @@ fn try_apply(
     let mut managers = reconcile_with_schema(context, &old, managers);
     let merged = typed::merge(old.shape(), Some(&old.object), Some(&config.object))
         .map_err(|reason| PatchError::Internal(format!("failed to merge config: {reason}")))?;
-    let mut merged = old.with(merged);
+    let mut merged = old.with_object(merged);
 
     let current = context.manager(ManagerOperation::Apply);
-    let before = managers.get(&current).cloned();
-    let set = context.filtered(config.fields()?);
-    let time = before.as_ref().and_then(|entry| entry.time);
+    let previous = managers.get(&current).cloned();
+    let set = context.without_ignored_fields(config.fields()?);
+    let time = previous.as_ref().and_then(|entry| entry.time);
     managers.insert(current.clone(), ManagedEntry { api_version: context.api_version.to_owned(), set, time });
-    if let Some(before) = before.filter(|before| !before.set.is_empty()) {
-        merged = prune_unowned_fields(context, merged, &managers, &before)?;
+    if let Some(previous) = previous.filter(|previous| !previous.set.is_empty()) {
+        merged = prune_unowned_fields(context, merged, &managers, &previous)?;
     }
 
     let unchanged = live.is_some() && merged.object == old.object;
@@ -501,44 +509,56 @@ fn prune_unowned_fields(
     context: &FieldManagerContext<'_>,
     merged: TypedObject,
     managers: &ManagedFields,
-    last: &ManagedEntry,
+    previous: &ManagedEntry,
 ) -> Result<TypedObject, PatchError> {
-    let Some(at_last) = merged.converted(context, &last.api_version) else { return Ok(merged) };
+    let Some(in_previous_version) = merged.converted(context, &previous.api_version) else {
+        return Ok(merged);
+    };
     let mut owned: BTreeMap<&str, FieldSet> = BTreeMap::new();
     for entry in managers.values() {
         owned.entry(&entry.api_version).or_default().add(&entry.set);
     }
-    let mut left = at_last.without(&at_last.with_parent_fields(&last.set));
-    let first = owned.remove_entry(last.api_version.as_str());
-    for (version, owned) in first.into_iter().chain(owned) {
-        let whole = at_last.converted(context, version);
-        let (Some(whole), Some(here)) = (whole, left.converted(context, version)) else { continue };
+    let mut pruned = in_previous_version.without(&in_previous_version.with_parent_fields(&previous.set));
+    let previous_version_fields = owned.remove_entry(previous.api_version.as_str());
+    for (version, owned) in previous_version_fields.into_iter().chain(owned) {
+        let unpruned_in_version = in_previous_version.converted(context, version);
+        let (Some(unpruned_in_version), Some(pruned_in_version)) =
+            (unpruned_in_version, pruned.converted(context, version))
+        else {
+            continue;
+        };
         // Restore the fields that any manager owns, including this manager's new set.
-        let keep = here.with_parent_fields(&here.fields()?).union(&here.with_parent_fields(&owned));
-        left = whole.without(&whole.with_parent_fields(&whole.fields()?).difference(&keep));
+        let keep = pruned_in_version
+            .with_parent_fields(&pruned_in_version.fields()?)
+            .union(&pruned_in_version.with_parent_fields(&owned));
+        pruned = unpruned_in_version.without(
+            &unpruned_in_version.with_parent_fields(&unpruned_in_version.fields()?).difference(&keep),
+        );
     }
     // Also restore fields that this manager never owned and that were removed only with their parent.
-    let Some(left) = left.converted(context, &last.api_version) else { return Ok(merged) };
-    let removed =
-        at_last.with_parent_fields(&at_last.fields()?).difference(&left.with_parent_fields(&left.fields()?));
-    let left = at_last.without(&removed.intersection(&at_last.with_parent_fields(&last.set)));
-    Ok(left.converted(context, context.api_version).unwrap_or(merged))
+    let Some(pruned) = pruned.converted(context, &previous.api_version) else { return Ok(merged) };
+    let removed = in_previous_version
+        .with_parent_fields(&in_previous_version.fields()?)
+        .difference(&pruned.with_parent_fields(&pruned.fields()?));
+    let pruned = in_previous_version
+        .without(&removed.intersection(&in_previous_version.with_parent_fields(&previous.set)));
+    Ok(pruned.converted(context, context.api_version).unwrap_or(merged))
 }
 
 /// Adds the empty structs that Go types always contain, so that no manager owns their addition or removal.
-fn with_parents(shape: MergeShape<'_>, mut value: Value) -> Value {
-    fill(&shape.zero_value(), &mut value);
+fn with_empty_structs(shape: MergeShape<'_>, mut value: Value) -> Value {
+    fill_empty_structs(&shape.zero_value(), &mut value);
     value
 }
 
-fn fill(parents: &Value, value: &mut Value) {
+fn fill_empty_structs(parents: &Value, value: &mut Value) {
     if value.is_null() {
         *value = parents.clone();
         return;
     }
     if let (Value::Object(parents), Value::Object(members)) = (parents, value) {
-        for (key, below) in parents {
-            fill(below, members.entry(key.clone()).or_insert(Value::Null));
+        for (key, child) in parents {
+            fill_empty_structs(child, members.entry(key.clone()).or_insert(Value::Null));
         }
     }
 }
@@ -566,7 +586,7 @@ fn without_unownable_fields(set: &FieldSet) -> FieldSet {
     set.difference(&unownable)
 }
 
-fn conflict(conflicts: &[(FieldManager, ManagedEntry)]) -> PatchError {
+fn conflict_error(conflicts: &[(FieldManager, ManagedEntry)]) -> PatchError {
     let describe = |manager: &FieldManager, entry: &ManagedEntry| {
         let mut text = format!("{:?}", manager.name);
         if !manager.subresource.is_empty() {
@@ -606,7 +626,7 @@ fn conflict(conflicts: &[(FieldManager, ManagedEntry)]) -> PatchError {
 }
 
 /// Returns the fields that client-side `kubectl apply` wrote and that are unchanged since then.
-fn last_applied(context: &FieldManagerContext<'_>, live: &Document) -> Option<FieldSet> {
+fn last_applied_fields(context: &FieldManagerContext<'_>, live: &Document) -> Option<FieldSet> {
     let text = live.annotation(LAST_APPLIED)?;
     let config = Document::from_value(serde_json::from_str(text).ok()?)?;
     if config.api_version() != context.api_version {
@@ -615,9 +635,9 @@ fn last_applied(context: &FieldManagerContext<'_>, live: &Document) -> Option<Fi
     let schema = context.schema.map(|schema| &***schema);
     let (config, live) = (context.typed_object(Some(&config)), context.typed_object(Some(live)));
     type_check::check(context.message, schema, &config.object).ok()?;
-    let found = typed::compare(live.shape(), &config.object, &live.object).ok()?;
+    let diff = typed::compare(live.shape(), &config.object, &live.object).ok()?;
     let set = config.fields().ok()?;
-    Some(set.difference(&found.modified).difference(&found.added).difference(&found.removed))
+    Some(set.difference(&diff.modified).difference(&diff.added).difference(&diff.removed))
 }
 
 /// Updates the client-side apply annotation for clients that still use it. Removes it if the annotations

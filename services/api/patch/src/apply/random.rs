@@ -48,16 +48,19 @@ fn random_message(message: &'static MessageInfo, rng: &mut TestRng, depth: usize
                     let mut item = element(field.kind, rng, depth);
                     if let api_kinds::ListType::Map { keys } = &field.list_type {
                         for key in keys {
-                            let own = if key.to_lowercase().contains("port") {
+                            let key_value = if key.to_lowercase().contains("port") {
                                 json!(rng.below(3) + 1)
                             } else {
                                 json!(rng.word())
                             };
-                            item[*key] = own;
+                            item[*key] = key_value;
                         }
                     }
-                    let name =
-                        if shape.is_list() { shape.element(&item).unwrap() } else { items.len().to_string() };
+                    let name = if shape.is_list() {
+                        shape.item_path_element(&item).unwrap()
+                    } else {
+                        items.len().to_string()
+                    };
                     if !seen.contains(&name) {
                         seen.push(name);
                         items.push(item);
@@ -109,7 +112,7 @@ fn unmanaged(document: &Document) -> Value {
 
 #[test]
 fn apply_invariants_hold_for_random_objects() {
-    let all = [
+    let gvks = [
         Gvk::new("", "v1", "Pod"),
         Gvk::new("", "v1", "Service"),
         Gvk::new("", "v1", "ConfigMap"),
@@ -120,10 +123,10 @@ fn apply_invariants_hold_for_random_objects() {
     ];
     for seed in 1..400u64 {
         let mut rng = TestRng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-        let gvk = &all[(seed % all.len() as u64) as usize];
+        let gvk = &gvks[(seed % gvks.len() as u64) as usize];
         let message = kinds().kind_message(gvk).unwrap().id;
         let version = gvk.api_version();
-        let by = |manager| FieldManagerContext {
+        let context_for = |manager| FieldManagerContext {
             schema: None,
             message,
             api_version: &version,
@@ -133,40 +136,41 @@ fn apply_invariants_hold_for_random_objects() {
             ignored: &["status"],
             versions: &super::tests::OneVersion,
         };
-        let (one, two, three) = (object(gvk, &mut rng), object(gvk, &mut rng), object(gvk, &mut rng));
+        let (first_config, second_config, third_config) =
+            (object(gvk, &mut rng), object(gvk, &mut rng), object(gvk, &mut rng));
         let describe = |property: &str| format!("seed {seed}, {gvk}: {property}");
 
-        let made = apply(&by("ann"), None, &one, false).unwrap();
+        let created = apply(&context_for("ann"), None, &first_config, false).unwrap();
         assert_eq!(
-            unmanaged(&made),
-            unmanaged(&one),
+            unmanaged(&created),
+            unmanaged(&first_config),
             "{}",
             describe("a create stores the configuration unchanged")
         );
-        let again = apply(&by("ann"), Some(&made), &one, false).unwrap();
-        assert_eq!(again, made, "{}", describe("apply is idempotent"));
+        let reapplied = apply(&context_for("ann"), Some(&created), &first_config, false).unwrap();
+        assert_eq!(reapplied, created, "{}", describe("apply is idempotent"));
 
-        let both = apply(&by("bob"), Some(&made), &two, true).unwrap();
+        let co_owned = apply(&context_for("bob"), Some(&created), &second_config, true).unwrap();
         let shape = MergeShape::for_message(message);
-        let merged = unmanaged(&both);
+        let merged = unmanaged(&co_owned);
         assert_eq!(
-            typed::merge(shape, Some(&merged), Some(&unmanaged(&two))).unwrap(),
+            typed::merge(shape, Some(&merged), Some(&unmanaged(&second_config))).unwrap(),
             merged,
             "{}",
             describe("applied fields are present")
         );
-        let twice = apply(&by("bob"), Some(&both), &two, false).unwrap();
-        assert_eq!(twice, both, "{}", describe("a manager has no conflict with its own fields"));
+        let twice = apply(&context_for("bob"), Some(&co_owned), &second_config, false).unwrap();
+        assert_eq!(twice, co_owned, "{}", describe("a manager has no conflict with its own fields"));
 
         // An empty configuration releases all of the manager's fields.
-        let mut nothing = Document::default();
+        let mut empty_config = Document::default();
         for field in ["apiVersion", "kind"] {
-            nothing.set(field, two.get(field).cloned().unwrap());
+            empty_config.set(field, second_config.get(field).cloned().unwrap());
         }
-        nothing.set("metadata.name", "x");
-        nothing.set("metadata.namespace", "y");
-        let left = apply(&by("bob"), Some(&both), &nothing, false).unwrap();
-        let owned = managed::read(&left).unwrap();
+        empty_config.set("metadata.name", "x");
+        empty_config.set("metadata.namespace", "y");
+        let released = apply(&context_for("bob"), Some(&co_owned), &empty_config, false).unwrap();
+        let owned = managed::read(&released).unwrap();
         assert!(
             owned.keys().all(|manager| manager.name != "bob"),
             "{}",
@@ -174,20 +178,21 @@ fn apply_invariants_hold_for_random_objects() {
         );
 
         // An update gives ownership of the changed fields to its manager.
-        let mut changed = three.clone();
-        let owners = made.get("metadata.managedFields").cloned();
+        let mut changed = third_config.clone();
+        let owners = created.get("metadata.managedFields").cloned();
         if let Some(owners) = owners {
             changed.set("metadata.managedFields", owners);
         }
-        track_update(&by("edit"), Some(&made), &mut changed);
+        track_update(&context_for("edit"), Some(&created), &mut changed);
         for (manager, entry) in managed::read(&changed).unwrap() {
-            let there = typed::fields(shape, &with_parents(shape, unmanaged(&changed))).unwrap();
-            let marked = there.mark_parents(shape, &MergeShape::step);
+            let existing_fields =
+                typed::fields(shape, &with_empty_structs(shape, unmanaged(&changed))).unwrap();
+            let marked = existing_fields.mark_parents(shape, &MergeShape::step);
             let lost = entry.set.difference(&marked);
             // The parents of existing fields also count as fields, even if Go's types do not name them.
             assert!(
                 lost.paths().iter().all(|path| path.ends_with(']')
-                    || there.paths().iter().any(|other| other.starts_with(path.as_str()))),
+                    || existing_fields.paths().iter().any(|other| other.starts_with(path.as_str()))),
                 "{}",
                 describe(&format!("{} owns fields that do not exist: {:?}", manager.name, lost.paths()))
             );
@@ -195,7 +200,7 @@ fn apply_invariants_hold_for_random_objects() {
 
         // The other patch types. Strategic merge is not always idempotent, because it treats ports with the
         // same number and different protocols as one item.
-        let (before, patch) = (unmanaged(&one), unmanaged(&two));
+        let (before, patch) = (unmanaged(&first_config), unmanaged(&second_config));
         let unchanged = strategic_merge(message, &before, &json!({})).unwrap();
         assert_eq!(unchanged, before, "{}", describe("an empty patch changes nothing"));
         let merged = merge_patch(&before, &patch);

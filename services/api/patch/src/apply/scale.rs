@@ -8,14 +8,14 @@ use api_machinery::Document;
 use super::managed::{self, FieldManager, ManagedEntry, ManagedFields, ManagerOperation};
 use super::set::{FieldSet, field_element};
 
-const SCALE: &str = "autoscaling/v1";
-const REPLICAS: &str = "spec.replicas";
+const SCALE_API_VERSION: &str = "autoscaling/v1";
+const SCALE_REPLICAS_PATH: &str = "spec.replicas";
 
-fn field(path: &str) -> Vec<String> {
+fn path_elements(path: &str) -> Vec<String> {
     path.split('.').map(field_element).collect()
 }
 
-fn only(path: &[String]) -> FieldSet {
+fn singleton_set(path: &[String]) -> FieldSet {
     let mut set = FieldSet::default();
     set.insert(path);
     set
@@ -23,17 +23,17 @@ fn only(path: &[String]) -> FieldSet {
 
 /// Sets the managers of `scale` to the owners of the field at path `replicas` in `parent`.
 pub fn copy_to_scale(parent: &Document, replicas: &str, scale: &mut Document) {
-    let path = field(replicas);
+    let path = path_elements(replicas);
     let managers = managed::read(parent).unwrap_or_default().into_iter();
     let owners = managers.filter(|(_, entry)| entry.set.has_path(&path)).map(|(manager, entry)| {
         let api_version = match manager.operation {
             ManagerOperation::Apply => String::new(),
-            ManagerOperation::Update => SCALE.to_owned(),
+            ManagerOperation::Update => SCALE_API_VERSION.to_owned(),
         };
-        let set = only(&field(REPLICAS));
+        let set = singleton_set(&path_elements(SCALE_REPLICAS_PATH));
         (
             FieldManager { api_version, ..manager },
-            ManagedEntry { api_version: SCALE.to_owned(), set, ..entry },
+            ManagedEntry { api_version: SCALE_API_VERSION.to_owned(), set, ..entry },
         )
     });
     managed::write(scale, owners.collect());
@@ -42,18 +42,18 @@ pub fn copy_to_scale(parent: &Document, replicas: &str, scale: &mut Document) {
 /// Makes the managers of `scale` the owners of the field at path `replicas` in `parent`. `api_version` is the
 /// parent's version.
 pub fn copy_to_parent(scale: &Document, replicas: &str, api_version: &str, parent: &mut Document) {
-    let (path, shown) = (field(replicas), field(REPLICAS));
+    let (path, scale_path) = (path_elements(replicas), path_elements(SCALE_REPLICAS_PATH));
     let mut owners = managed::read(scale).unwrap_or_default();
-    owners.retain(|_, entry| entry.set.has_path(&shown));
+    owners.retain(|_, entry| entry.set.has_path(&scale_path));
     let mut managers: ManagedFields = managed::read(parent).unwrap_or_default();
     for (manager, entry) in managers.iter_mut().filter(|(_, entry)| entry.set.has_path(&path)) {
-        let same = |owner: &FieldManager| {
+        let is_same_manager = |owner: &FieldManager| {
             (&owner.name, owner.operation, &owner.subresource)
                 == (&manager.name, manager.operation, &manager.subresource)
         };
-        match owners.keys().find(|owner| same(owner)).cloned() {
+        match owners.keys().find(|owner| is_same_manager(owner)).cloned() {
             Some(owner) => drop(owners.remove(&owner)),
-            None => entry.set = entry.set.difference(&only(&path)),
+            None => entry.set = entry.set.difference(&singleton_set(&path)),
         }
     }
     for owner in owners.into_keys() {
@@ -62,13 +62,13 @@ pub fn copy_to_parent(scale: &Document, replicas: &str, api_version: &str, paren
             ManagerOperation::Update => api_version.to_owned(),
         };
         let manager = FieldManager { api_version: version, ..owner };
-        let known = managers.entry(manager).or_insert_with(|| ManagedEntry {
+        let owner_entry = managers.entry(manager).or_insert_with(|| ManagedEntry {
             api_version: api_version.to_owned(),
             set: FieldSet::default(),
             // Upstream also drops the timestamp here.
             time: None,
         });
-        known.set.insert(&path);
+        owner_entry.set.insert(&path);
     }
     managers.retain(|_, entry| !entry.set.is_empty());
     managed::write(parent, managers);

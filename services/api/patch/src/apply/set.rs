@@ -36,24 +36,24 @@ pub(super) fn field_element(name: &str) -> String {
 pub(super) fn key_element(keys: &BTreeMap<&str, Value>) -> String {
     let object: Map<String, Value> =
         keys.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect();
-    format!("k:{}", sorted(&Value::Object(object)))
+    format!("k:{}", to_sorted_json(&Value::Object(object)))
 }
 
 /// Returns the element for an item of a set.
 pub(super) fn value_element(value: &Value) -> String {
-    format!("v:{}", sorted(value))
+    format!("v:{}", to_sorted_json(value))
 }
 
 /// Serializes JSON with sorted keys, regardless of the map's own order.
-fn sorted(value: &Value) -> String {
+fn to_sorted_json(value: &Value) -> String {
     match value {
         Value::Object(map) => {
             let members: BTreeMap<&String, &Value> = map.iter().collect();
-            let written: Vec<String> = members
+            let serialized: Vec<String> = members
                 .into_iter()
-                .map(|(key, value)| format!("{}:{}", Value::from(key.as_str()), sorted(value)))
+                .map(|(key, value)| format!("{}:{}", Value::from(key.as_str()), to_sorted_json(value)))
                 .collect();
-            format!("{{{}}}", written.join(","))
+            format!("{{{}}}", serialized.join(","))
         }
         other => other.to_string(),
     }
@@ -72,9 +72,9 @@ impl FieldSet {
     }
 
     /// Adds a new element with its children. Does nothing if it is not a member and has no children.
-    pub(super) fn put(&mut self, element: &str, member: bool, below: FieldSet) {
-        if member || !below.is_empty() {
-            self.0.insert(element.to_owned(), FieldSetNode { member, children: below });
+    pub(super) fn put(&mut self, element: &str, member: bool, children: FieldSet) {
+        if member || !children.is_empty() {
+            self.0.insert(element.to_owned(), FieldSetNode { member, children });
         }
     }
 
@@ -83,12 +83,12 @@ impl FieldSet {
     }
     /// Returns the children of an element, or `None` if it has none.
     pub(super) fn children(&self, element: &str) -> Option<&FieldSet> {
-        self.0.get(element).map(|node| &node.children).filter(|below| !below.is_empty())
+        self.0.get(element).map(|node| &node.children).filter(|children| !children.is_empty())
     }
     pub(super) fn has_path(&self, path: &[String]) -> bool {
         match path.split_first() {
             Some((first, [])) => self.has(first),
-            Some((first, rest)) => self.children(first).is_some_and(|below| below.has_path(rest)),
+            Some((first, rest)) => self.children(first).is_some_and(|children| children.has_path(rest)),
             None => false,
         }
     }
@@ -98,31 +98,31 @@ impl FieldSet {
         self
     }
     pub(super) fn add(&mut self, other: &FieldSet) {
-        for (element, theirs) in &other.0 {
-            let ours = self.0.entry(element.clone()).or_default();
-            ours.member |= theirs.member;
-            ours.children.add(&theirs.children);
+        for (element, that) in &other.0 {
+            let this = self.0.entry(element.clone()).or_default();
+            this.member |= that.member;
+            this.children.add(&that.children);
         }
     }
     pub fn intersection(&self, other: &FieldSet) -> FieldSet {
-        self.combined(other, |ours, theirs| ours && theirs)
+        self.combined(other, |in_self, in_other| in_self && in_other)
     }
     pub fn difference(&self, other: &FieldSet) -> FieldSet {
-        let keeps = |ours: bool, theirs: bool| ours && !theirs;
-        let mut kept = BTreeMap::new();
-        for (element, ours) in &self.0 {
+        let keeps = |this: bool, that: bool| this && !that;
+        let mut nodes = BTreeMap::new();
+        for (element, this) in &self.0 {
             let node = match other.0.get(element) {
-                Some(theirs) => FieldSetNode {
-                    member: keeps(ours.member, theirs.member),
-                    children: ours.children.difference(&theirs.children),
+                Some(that) => FieldSetNode {
+                    member: keeps(this.member, that.member),
+                    children: this.children.difference(&that.children),
                 },
-                None => ours.clone(),
+                None => this.clone(),
             };
             if node.member || !node.children.is_empty() {
-                kept.insert(element.clone(), node);
+                nodes.insert(element.clone(), node);
             }
         }
-        FieldSet(kept)
+        FieldSet(nodes)
     }
     /// Removes the path and all paths below it.
     pub(super) fn without(mut self, path: &[String]) -> FieldSet {
@@ -145,11 +145,11 @@ impl FieldSet {
     /// element is atomic, and the context for the next level.
     pub(super) fn collapse_atomic<T: Copy>(
         &self,
-        at: T,
+        context: T,
         classify: &impl Fn(T, &str) -> (bool, T),
     ) -> FieldSet {
         let merged = self.0.iter().map(|(element, node)| {
-            let (is_atomic, next) = classify(at, element);
+            let (is_atomic, next) = classify(context, element);
             let node = if is_atomic && !node.children.is_empty() {
                 FieldSetNode { member: true, children: FieldSet::default() }
             } else {
@@ -161,30 +161,34 @@ impl FieldSet {
     }
 
     fn combined(&self, other: &FieldSet, keeps: fn(bool, bool) -> bool) -> FieldSet {
-        let mut kept = BTreeMap::new();
-        for (element, ours) in &self.0 {
-            let Some(theirs) = other.0.get(element) else { continue };
+        let mut nodes = BTreeMap::new();
+        for (element, this) in &self.0 {
+            let Some(that) = other.0.get(element) else { continue };
             let node = FieldSetNode {
-                member: keeps(ours.member, theirs.member),
-                children: ours.children.combined(&theirs.children, keeps),
+                member: keeps(this.member, that.member),
+                children: this.children.combined(&that.children, keeps),
             };
             if node.member || !node.children.is_empty() {
-                kept.insert(element.clone(), node);
+                nodes.insert(element.clone(), node);
             }
         }
-        FieldSet(kept)
+        FieldSet(nodes)
     }
 
     /// Makes each named field that has children a member. `named` returns whether an element is a named
     /// field, and the context for the next level.
-    pub(super) fn mark_parents<T: Copy>(&self, at: T, named: &impl Fn(T, &str) -> (bool, T)) -> FieldSet {
+    pub(super) fn mark_parents<T: Copy>(
+        &self,
+        context: T,
+        named: &impl Fn(T, &str) -> (bool, T),
+    ) -> FieldSet {
         let mut marked = BTreeMap::new();
         for (element, node) in &self.0 {
-            let (is_named, next) = named(at, element);
-            let below = node.children.mark_parents(next, named);
+            let (is_named, next) = named(context, element);
+            let children = node.children.mark_parents(next, named);
             marked.insert(
                 element.clone(),
-                FieldSetNode { member: node.member || (is_named && !below.is_empty()), children: below },
+                FieldSetNode { member: node.member || (is_named && !children.is_empty()), children },
             );
         }
         FieldSet(marked)
@@ -197,17 +201,17 @@ impl FieldSet {
     /// follow.
     pub fn paths(&self) -> Vec<String> {
         let (mut paths, mut remaining) = (Vec::new(), MAX_PATHS_BYTES);
-        self.walk("", &mut paths, &mut remaining);
+        self.collect_paths("", &mut paths, &mut remaining);
         paths
     }
-    fn walk(&self, above: &str, paths: &mut Vec<String>, remaining: &mut usize) {
+    fn collect_paths(&self, parent_path: &str, paths: &mut Vec<String>, remaining: &mut usize) {
         let mut elements: Vec<(&String, &FieldSetNode)> = self.0.iter().collect();
         // Only numbers sort differently from their text, and they occur only in keys and values.
         if elements.iter().any(|(element, _)| !element.starts_with("f:")) {
             elements.sort_by_cached_key(|(element, _)| ElementSortKey::from_element(element));
         }
         for (element, _) in elements.iter().filter(|(_, node)| node.member) {
-            let path = append_path(above, &format_element(element));
+            let path = append_path(parent_path, &format_element(element));
             *remaining = remaining.saturating_sub(path.len());
             if *remaining == 0 {
                 return;
@@ -218,7 +222,11 @@ impl FieldSet {
             if *remaining == 0 {
                 return;
             }
-            node.children.walk(&append_path(above, &format_element(element)), paths, remaining);
+            node.children.collect_paths(
+                &append_path(parent_path, &format_element(element)),
+                paths,
+                remaining,
+            );
         }
     }
 
@@ -226,11 +234,11 @@ impl FieldSet {
     pub fn to_fields_v1(&self) -> Value {
         let mut object = Map::new();
         for (element, node) in &self.0 {
-            let mut below = node.children.to_fields_v1();
+            let mut encoded = node.children.to_fields_v1();
             if node.member && !node.children.is_empty() {
-                below["."] = Value::Object(Map::new());
+                encoded["."] = Value::Object(Map::new());
             }
-            object.insert(element.clone(), below);
+            object.insert(element.clone(), encoded);
         }
         Value::Object(object)
     }
@@ -244,15 +252,15 @@ impl FieldSet {
             return None;
         }
         let mut set = BTreeMap::new();
-        for (element, below) in value.as_object()? {
+        for (element, child) in value.as_object()? {
             if element == "." {
                 continue;
             }
-            let element = canonical(element)?;
-            let itself = below.as_object()?;
-            let below = FieldSet::parse(below, depth + 1)?;
-            let member = below.is_empty() || itself.contains_key(".");
-            set.insert(element, FieldSetNode { member, children: below });
+            let element = canonical_element(element)?;
+            let members = child.as_object()?;
+            let child = FieldSet::parse(child, depth + 1)?;
+            let member = child.is_empty() || members.contains_key(".");
+            set.insert(element, FieldSetNode { member, children: child });
         }
         Some(FieldSet(set))
     }
@@ -293,13 +301,13 @@ impl ElementSortKey {
 }
 
 /// Returns the canonical form of an element that a client may have serialized differently.
-fn canonical(element: &str) -> Option<String> {
+fn canonical_element(element: &str) -> Option<String> {
     let (kind, rest) = element.split_once(':')?;
     match kind {
         "f" => Some(element.to_owned()),
         "k" | "v" => {
             let value: Value = serde_json::from_str(rest).ok()?;
-            (kind == "v" || value.is_object()).then(|| format!("{kind}:{}", sorted(&value)))
+            (kind == "v" || value.is_object()).then(|| format!("{kind}:{}", to_sorted_json(&value)))
         }
         "i" => rest.parse::<usize>().ok().map(|index| format!("i:{index}")),
         _ => None,
@@ -319,8 +327,8 @@ pub(super) fn format_element(element: &str) -> String {
         "k" => {
             let keys: Map<String, Value> = serde_json::from_str(rest).unwrap_or_default();
             let keys: BTreeMap<String, Value> = keys.into_iter().collect();
-            let shown: Vec<String> = keys.iter().map(|(key, value)| format!("{key}={value}")).collect();
-            format!("[{}]", shown.join(","))
+            let pairs: Vec<String> = keys.iter().map(|(key, value)| format!("{key}={value}")).collect();
+            format!("[{}]", pairs.join(","))
         }
         "v" => format!("[={rest}]"),
         _ => format!("[{rest}]"),

@@ -135,7 +135,7 @@ impl<'a> MergeShape<'a> {
     }
 
     /// Returns the path element that identifies a list item. Fails if the item cannot be identified.
-    pub(super) fn element(self, item: &Value) -> Result<String, String> {
+    pub(super) fn item_path_element(self, item: &Value) -> Result<String, String> {
         let keys: Vec<&str> = match self {
             MergeShape::List(field) => match &field.list_type {
                 ListType::Map { keys } => keys.clone(),
@@ -195,8 +195,8 @@ impl<'a> MergeShape<'a> {
 
     /// For `FieldSet::collapse_atomic`: returns whether `element` is atomic, and its shape.
     pub(super) fn atomic_step(self, element: &str) -> (bool, MergeShape<'a>) {
-        let below = self.step(element).1;
-        (matches!(below, MergeShape::Atomic), below)
+        let child_shape = self.step(element).1;
+        (matches!(child_shape, MergeShape::Atomic), child_shape)
     }
 
     /// Returns the zero value of this kind. It includes the structs that Go embeds by value, which is why no

@@ -56,14 +56,14 @@ fn applied_by(manager: &str, live: Option<&Document>, spec: Value) -> Document {
 
 #[test]
 fn apply_creates_object_and_owns_applied_fields() {
-    let made = applied_by(
+    let created = applied_by(
         "ann",
         None,
         json!({"replicas": 3, "selector": {"matchLabels": {"app": "web"}},
         "template": {"spec": {"containers": [{"name": "c", "image": "1", "ports": [{"containerPort": 80}]}]}}}),
     );
     assert_eq!(
-        made.get("metadata.managedFields"),
+        created.get("metadata.managedFields"),
         Some(&json!([{
             "manager": "ann", "operation": "Apply", "apiVersion": "apps/v1", "time": "2026-11-30T21:00:00Z",
             "fieldsType": "FieldsV1",
@@ -72,16 +72,16 @@ fn apply_creates_object_and_owns_applied_fields() {
                     "k:{\"containerPort\":80,\"protocol\":\"TCP\"}": {".": {}, "f:containerPort": {}}}}}}}}}
         }]))
     );
-    assert_eq!(made.get_i64("spec.replicas"), Some(3));
+    assert_eq!(created.get_i64("spec.replicas"), Some(3));
 }
 
 #[test]
 fn fields_omitted_from_a_later_apply_are_removed() {
-    let two = json!([{"name": "a", "image": "1"}, {"name": "b", "image": "1"}]);
+    let two_containers = json!([{"name": "a", "image": "1"}, {"name": "b", "image": "1"}]);
     let live = applied_by(
         "ann",
         None,
-        json!({"replicas": 3, "paused": true, "template": {"spec": {"containers": two}}}),
+        json!({"replicas": 3, "paused": true, "template": {"spec": {"containers": two_containers}}}),
     );
     let live = applied_by(
         "ann",
@@ -145,18 +145,21 @@ fn changing_another_managers_field_conflicts_unless_forced() {
 
 #[test]
 fn update_owns_changed_fields() {
-    let mut made = deployment(json!({"replicas": 1, "template": {"metadata": {"labels": {"a": "1"}}}}));
-    track_update(&context_for("kubectl-create"), None, &mut made);
+    let mut created = deployment(json!({"replicas": 1, "template": {"metadata": {"labels": {"a": "1"}}}}));
+    track_update(&context_for("kubectl-create"), None, &mut created);
     assert_eq!(
-        made.get("metadata.managedFields.0").or(made.get_array("metadata.managedFields").first()).unwrap()["fieldsV1"],
+        created
+            .get("metadata.managedFields.0")
+            .or(created.get_array("metadata.managedFields").first())
+            .unwrap()["fieldsV1"],
         json!({"f:spec": {"f:replicas": {}, "f:template": {"f:metadata": {"f:labels": {".": {}, "f:a": {}}}}}})
     );
 
-    let mut changed = made.clone();
+    let mut changed = created.clone();
     changed.set("spec.replicas", 2);
     changed.set("spec.paused", true);
     changed.set("status.replicas", 9);
-    track_update(&context_for("edit"), Some(&made), &mut changed);
+    track_update(&context_for("edit"), Some(&created), &mut changed);
     assert_eq!(
         owners(&changed),
         [
@@ -166,10 +169,10 @@ fn update_owns_changed_fields() {
     );
 
     // An update without changes leaves the entries and their timestamps unchanged.
-    let mut again = changed.clone();
+    let mut unchanged = changed.clone();
     let later = FieldManagerContext { now: "2026-12-01T00:00:00Z".parse().unwrap(), ..context_for("other") };
-    track_update(&later, Some(&changed), &mut again);
-    assert_eq!(again, changed);
+    track_update(&later, Some(&changed), &mut unchanged);
+    assert_eq!(unchanged, changed);
 
     // A removed field has no owner.
     let mut removed = changed.clone();
@@ -193,9 +196,9 @@ fn subresources_keep_entries_of_their_own() {
     let live = applied_by("ann", None, json!({"replicas": 1}));
     let mut status = live.clone();
     status.set("status.replicas", 1);
-    let of_status =
+    let status_context =
         FieldManagerContext { subresource: "status", ignored: &["spec"], ..context_for("controller") };
-    track_update(&of_status, Some(&live), &mut status);
+    track_update(&status_context, Some(&live), &mut status);
     assert_eq!(owners(&status), ["ann Apply .spec.replicas", "controller Update .status.replicas"]);
     assert_eq!(status.get_array("metadata.managedFields")[1]["subresource"], "status");
 }
@@ -222,8 +225,8 @@ fn lists_keep_live_order_and_add_new_items() {
         let mut before = deployment(list(live));
         track_update(&context_for("server"), None, &mut before);
         let after = apply(&context_for("ann"), Some(&before), &deployment(list(applied)), true).unwrap();
-        let got = names(&after);
-        assert_eq!(got, expected, "{live:?} + {applied:?}");
+        let actual = names(&after);
+        assert_eq!(actual, expected, "{live:?} + {applied:?}");
     }
     let twice = apply(&context_for("ann"), None, &deployment(list(&["a", "a"])), false);
     assert_eq!(
@@ -273,11 +276,11 @@ fn oldest_update_entries_are_merged() {
         let name = format!("u{n}");
         let mut next = live.clone();
         next.set(&format!("metadata.annotations.x{n}"), "1");
-        let at = FieldManagerContext {
+        let context = FieldManagerContext {
             now: context_for("").now + jiff::SignedDuration::from_secs(n),
             ..context_for(&name)
         };
-        track_update(&at, Some(&live), &mut next);
+        track_update(&context, Some(&live), &mut next);
         live = next;
     }
     let owners = owners(&live);
@@ -322,7 +325,7 @@ fn custom_resources_merge_according_to_schema() {
         "free": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
         "size": {"x-kubernetes-int-or-string": true}}}}});
     let schema = StructuralSchema::parse(&schema).unwrap();
-    let by = |manager: &'static str| FieldManagerContext {
+    let custom_context = |manager: &'static str| FieldManagerContext {
         message: kinds().custom(),
         schema: Some(&schema),
         api_version: "example.com/v1",
@@ -358,15 +361,15 @@ fn custom_resources_merge_according_to_schema() {
         ),
         (json!({"size": 1}), json!({"size": "25%"}), json!(null), 1),
     ] {
-        let live = apply(&by("ann"), None, &config(first.clone()), false).unwrap();
-        match apply(&by("bob"), Some(&live), &config(second), false) {
+        let live = apply(&custom_context("ann"), None, &config(first.clone()), false).unwrap();
+        match apply(&custom_context("bob"), Some(&live), &config(second), false) {
             Ok(document) => assert_eq!(document.get("spec"), Some(&merged), "{first}"),
             Err(PatchError::Conflict { causes, .. }) => assert_eq!(causes.len(), conflicts, "{first}"),
             Err(other) => panic!("{first}: {other}"),
         }
     }
     // No manager owns the standard fields or the parent structs of a field.
-    let live = apply(&by("ann"), None, &config(json!({"ports": [{"port": 80}]})), false).unwrap();
+    let live = apply(&custom_context("ann"), None, &config(json!({"ports": [{"port": 80}]})), false).unwrap();
     let owned = &live.get_array("metadata.managedFields")[0]["fieldsV1"];
     let item = "k:{\"port\":80,\"protocol\":\"TCP\"}";
     assert_eq!(*owned, json!({"f:spec": {"f:ports": {item: {".": {}, "f:port": {}}}}}));
@@ -457,7 +460,7 @@ impl VersionConverter for RenamingConverter {
 
 #[test]
 fn ownership_is_tracked_across_versions() {
-    let by = |manager: &'static str, api_version: &'static str| FieldManagerContext {
+    let custom_context = |manager: &'static str, api_version: &'static str| FieldManagerContext {
         message: kinds().custom(),
         api_version,
         versions: &RenamingConverter,
@@ -470,13 +473,16 @@ fn ownership_is_tracked_across_versions() {
         .unwrap()
     };
     let (v1, v2) = ("example.com/v1", "example.com/v2");
-    let live = apply(&by("ann", v1), None, &config(v1, json!({"size": 1, "color": "red"})), false).unwrap();
+    let live =
+        apply(&custom_context("ann", v1), None, &config(v1, json!({"size": 1, "color": "red"})), false)
+            .unwrap();
     let live = RenamingConverter.convert(&live, v2).unwrap().object;
-    let conflict =
-        apply(&by("bob", v2), Some(&live), &config(v2, json!({"replicas": 2})), false).unwrap_err();
+    let conflict = apply(&custom_context("bob", v2), Some(&live), &config(v2, json!({"replicas": 2})), false)
+        .unwrap_err();
     assert_eq!(conflict.to_string(), "Apply failed with 1 conflict: conflict with \"ann\": .spec.size");
     // A field that was applied in v1 and is now omitted is removed, even though its name changed.
-    let remaining = apply(&by("ann", v2), Some(&live), &config(v2, json!({"color": "red"})), false).unwrap();
+    let remaining =
+        apply(&custom_context("ann", v2), Some(&live), &config(v2, json!({"color": "red"})), false).unwrap();
     assert_eq!(remaining.get("spec"), Some(&json!({"color": "red"})));
     // Entries for a version that no longer exists are dropped.
     let mut old = live.clone();
@@ -485,7 +491,8 @@ fn ownership_is_tracked_across_versions() {
         json!([{"manager": "x", "operation": "Update", "apiVersion": "example.com/v0",
         "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": {"f:color": {}}}}]),
     );
-    let after = apply(&by("ann", v2), Some(&old), &config(v2, json!({"color": "blue"})), false).unwrap();
+    let after =
+        apply(&custom_context("ann", v2), Some(&old), &config(v2, json!({"color": "blue"})), false).unwrap();
     assert_eq!(owners(&after), ["ann Apply .spec .spec.color"]);
 }
 
@@ -499,9 +506,10 @@ fn owners_of_items_own_the_list_once_it_becomes_atomic() {
         let spec = json!({"type": "object", "properties": {"list": list}});
         StructuralSchema::parse(&json!({"type": "object", "properties": {"spec": spec}})).unwrap()
     };
-    let parts = schema(json!({"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"]}));
-    let whole = schema(json!({"x-kubernetes-list-type": "atomic"}));
-    let by = |manager: &'static str| FieldManagerContext {
+    let granular_schema =
+        schema(json!({"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"]}));
+    let atomic_schema = schema(json!({"x-kubernetes-list-type": "atomic"}));
+    let custom_context = |manager: &'static str| FieldManagerContext {
         message: kinds().custom(),
         api_version: "example.com/v1",
         ..context_for(manager)
@@ -512,12 +520,21 @@ fn owners_of_items_own_the_list_once_it_becomes_atomic() {
         .unwrap()
     };
     let (a, b) = (json!([{"name": "a"}]), json!([{"name": "b"}]));
-    let live =
-        apply(&FieldManagerContext { schema: Some(&parts), ..by("ann") }, None, &config(a), false).unwrap();
-    let refused =
-        apply(&FieldManagerContext { schema: Some(&whole), ..by("bob") }, Some(&live), &config(b), false);
+    let live = apply(
+        &FieldManagerContext { schema: Some(&granular_schema), ..custom_context("ann") },
+        None,
+        &config(a),
+        false,
+    )
+    .unwrap();
+    let rejection = apply(
+        &FieldManagerContext { schema: Some(&atomic_schema), ..custom_context("bob") },
+        Some(&live),
+        &config(b),
+        false,
+    );
     assert_eq!(
-        refused.unwrap_err().to_string(),
+        rejection.unwrap_err().to_string(),
         "Apply failed with 1 conflict: conflict with \"ann\": .spec.list"
     );
 }
@@ -532,20 +549,20 @@ fn scale_shares_ownership_of_replicas_with_parent() {
         )
         .unwrap()
     };
-    let by = |manager: &'static str| FieldManagerContext {
+    let custom_context = |manager: &'static str| FieldManagerContext {
         message: kinds().kind_message(&Gvk::new("autoscaling", "v1", "Scale")).unwrap().id,
         api_version: "autoscaling/v1",
         subresource: "scale",
         ..context_for(manager)
     };
-    let mut shown = scale_of(1);
-    scale::copy_to_scale(&live, "spec.replicas", &mut shown);
-    assert_eq!(owners(&shown), ["ann Apply .spec.replicas"]);
-    let refused = apply(&by("bob"), Some(&shown), &scale_of(2), false).unwrap_err();
-    assert_eq!(refused.to_string(), "Apply failed with 1 conflict: conflict with \"ann\": .spec.replicas");
+    let mut live_scale = scale_of(1);
+    scale::copy_to_scale(&live, "spec.replicas", &mut live_scale);
+    assert_eq!(owners(&live_scale), ["ann Apply .spec.replicas"]);
+    let rejection = apply(&custom_context("bob"), Some(&live_scale), &scale_of(2), false).unwrap_err();
+    assert_eq!(rejection.to_string(), "Apply failed with 1 conflict: conflict with \"ann\": .spec.replicas");
 
     let mut scaled = scale_of(2);
-    track_update(&by("bob"), Some(&shown), &mut scaled);
+    track_update(&custom_context("bob"), Some(&live_scale), &mut scaled);
     let mut parent = live.clone();
     scale::copy_to_parent(&scaled, "spec.replicas", "apps/v1", &mut parent);
     assert_eq!(owners(&parent), ["ann Apply .spec.paused", "bob Update .spec.replicas"]);
@@ -555,10 +572,10 @@ fn scale_shares_ownership_of_replicas_with_parent() {
 /// A field name can be as large as a request, and every path below it contains that name.
 #[test]
 fn long_field_names_do_not_multiply_error_size() {
-    let whole = json!({"type": "object", "additionalProperties": {"type": "integer"}});
-    let spec = json!({"type": "object", "additionalProperties": whole});
+    let integer_map = json!({"type": "object", "additionalProperties": {"type": "integer"}});
+    let spec = json!({"type": "object", "additionalProperties": integer_map});
     let schema = StructuralSchema::parse(&json!({"type": "object", "properties": {"spec": spec}})).unwrap();
-    let by = |manager: &'static str| FieldManagerContext {
+    let custom_context = |manager: &'static str| FieldManagerContext {
         message: kinds().custom(),
         schema: Some(&schema),
         api_version: "example.com/v1",
@@ -572,10 +589,11 @@ fn long_field_names_do_not_multiply_error_size() {
             "spec": spec}))
         .unwrap()
     };
-    let live = apply(&by("ann"), None, &config(json!(1)), false).unwrap();
+    let live = apply(&custom_context("ann"), None, &config(json!(1)), false).unwrap();
     for wrong in [json!(2), json!("x")] {
-        let refused = apply(&by("bob"), Some(&live), &config(wrong), false).unwrap_err().to_string();
-        assert!(refused.len() < 3 << 20, "{}", refused.len());
+        let rejection =
+            apply(&custom_context("bob"), Some(&live), &config(wrong), false).unwrap_err().to_string();
+        assert!(rejection.len() < 3 << 20, "{}", rejection.len());
     }
 }
 

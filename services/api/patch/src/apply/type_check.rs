@@ -48,10 +48,10 @@ pub(super) fn check(message: MessageId, schema: Option<&SchemaNode>, config: &Va
         None => ExpectedType::Message(kinds().message(message)),
     };
     let mut errors = Vec::new();
-    TypeChecker { errors: &mut errors }.value(kind, config, "", schema.is_some());
+    TypeChecker { errors: &mut errors }.check_value(kind, config, "", schema.is_some());
     match errors.as_slice() {
         [] => Ok(()),
-        [one] => Err(one.clone()),
+        [single] => Err(single.clone()),
         several => Err(format!("errors:\n  {}", several.join("\n  "))),
     }
 }
@@ -69,7 +69,7 @@ impl TypeChecker<'_> {
 
     /// If `root` is true, `apiVersion`, `kind` and `metadata` have their standard types regardless of the
     /// schema.
-    fn value(&mut self, ty: ExpectedType<'_>, value: &Value, path: &str, root: bool) {
+    fn check_value(&mut self, ty: ExpectedType<'_>, value: &Value, path: &str, root: bool) {
         if value.is_null() {
             return;
         }
@@ -80,30 +80,35 @@ impl TypeChecker<'_> {
                     self.report(path, reason);
                 }
             }
-            (ExpectedType::Message(_), Value::Object(members)) => self.members(ty, members, path, false),
-            (ExpectedType::Message(_), _) => self.report(path, expected("map", value)),
+            (ExpectedType::Message(_), Value::Object(members)) => {
+                self.check_members(ty, members, path, false)
+            }
+            (ExpectedType::Message(_), _) => self.report(path, type_mismatch_message("map", value)),
             (ExpectedType::Collection(field), _) => match (field.cardinality, value) {
-                (Cardinality::List, Value::Array(items)) => self.items(ty, items, path),
-                (Cardinality::List, _) => self.report(path, expected("list", value)),
-                (_, Value::Object(members)) => self.members(ty, members, path, false),
-                _ => self.report(path, expected("map", value)),
+                (Cardinality::List, Value::Array(items)) => self.check_items(ty, items, path),
+                (Cardinality::List, _) => self.report(path, type_mismatch_message("list", value)),
+                (_, Value::Object(members)) => self.check_members(ty, members, path, false),
+                _ => self.report(path, type_mismatch_message("map", value)),
             },
             (ExpectedType::Schema { schema, .. }, _) => match (schema.type_name(), value) {
-                (Some("object"), Value::Object(members)) => self.members(ty, members, path, root),
-                (Some("object"), _) => self.report(path, expected("map", value)),
-                (Some("array"), Value::Array(items)) => self.items(ty, items, path),
-                (Some("array"), _) => self.report(path, expected("list", value)),
-                (Some(name), _) => {
-                    self.value(ExpectedType::Scalar(ScalarType::named(name, schema)), value, path, false)
-                }
-                (None, Value::Object(members)) => self.members(ty, members, path, root),
-                (None, Value::Array(items)) => self.items(ty, items, path),
+                (Some("object"), Value::Object(members)) => self.check_members(ty, members, path, root),
+                (Some("object"), _) => self.report(path, type_mismatch_message("map", value)),
+                (Some("array"), Value::Array(items)) => self.check_items(ty, items, path),
+                (Some("array"), _) => self.report(path, type_mismatch_message("list", value)),
+                (Some(name), _) => self.check_value(
+                    ExpectedType::Scalar(ScalarType::named(name, schema)),
+                    value,
+                    path,
+                    false,
+                ),
+                (None, Value::Object(members)) => self.check_members(ty, members, path, root),
+                (None, Value::Array(items)) => self.check_items(ty, items, path),
                 (None, _) => {}
             },
         }
     }
 
-    fn members(&mut self, ty: ExpectedType<'_>, members: &Map<String, Value>, path: &str, root: bool) {
+    fn check_members(&mut self, ty: ExpectedType<'_>, members: &Map<String, Value>, path: &str, root: bool) {
         for (key, member) in members {
             let path = append_path(path, &format!(".{key}"));
             let is_standard_field = root && ["apiVersion", "kind", "metadata"].contains(&key.as_str());
@@ -116,11 +121,11 @@ impl TypeChecker<'_> {
             };
             let embedded =
                 matches!(inner, ExpectedType::Schema { schema, .. } if schema.is_embedded_resource());
-            self.value(inner, member, &path, embedded);
+            self.check_value(inner, member, &path, embedded);
         }
     }
 
-    fn items(&mut self, ty: ExpectedType<'_>, items: &[Value], path: &str) {
+    fn check_items(&mut self, ty: ExpectedType<'_>, items: &[Value], path: &str) {
         let shape = match ty {
             ExpectedType::Collection(field) => MergeShape::for_field(field),
             ExpectedType::Schema { schema, .. } => MergeShape::for_schema(schema),
@@ -130,7 +135,7 @@ impl TypeChecker<'_> {
         for (index, item) in items.iter().enumerate() {
             let mut step = format!("[{index}]");
             if shape.is_list() {
-                let element = match shape.element(item) {
+                let element = match shape.item_path_element(item) {
                     Ok(element) => element,
                     Err(reason) => return self.report(path, format!("element {index}: {reason}")),
                 };
@@ -141,7 +146,7 @@ impl TypeChecker<'_> {
             }
             let embedded =
                 matches!(ty.element(), ExpectedType::Schema { schema, .. } if schema.is_embedded_resource());
-            self.value(ty.element(), item, &append_path(path, &step), embedded);
+            self.check_value(ty.element(), item, &append_path(path, &step), embedded);
         }
     }
 }
@@ -231,12 +236,12 @@ impl ScalarType {
                 "expected string, got &value.valueUnstructured{{Value:{}}}",
                 go::format_go_syntax(value)
             )),
-            (ScalarType::Boolean, _) => Some(expected("boolean", value)),
-            (ScalarType::Untyped, _) => Some(expected("any scalar", value)),
+            (ScalarType::Boolean, _) => Some(type_mismatch_message("boolean", value)),
+            (ScalarType::Untyped, _) => Some(type_mismatch_message("any scalar", value)),
         }
     }
 }
 
-fn expected(type_name: &str, value: &Value) -> String {
+fn type_mismatch_message(type_name: &str, value: &Value) -> String {
     format!("expected {type_name}, got &{{{}}}", go::format_value(value))
 }

@@ -25,43 +25,43 @@ struct FieldChange {
 }
 
 impl FieldDiff {
-    fn put(&mut self, element: &str, whole: FieldChange, below: FieldDiff) {
-        self.added.put(element, whole.added, below.added);
-        self.modified.put(element, whole.modified, below.modified);
-        self.removed.put(element, whole.removed, below.removed);
+    fn put(&mut self, element: &str, change: FieldChange, children: FieldDiff) {
+        self.added.put(element, change.added, children.added);
+        self.modified.put(element, change.modified, children.modified);
+        self.removed.put(element, change.removed, children.removed);
     }
 }
 
 /// Returns the set of all fields in `value`.
 pub(super) fn fields(shape: MergeShape<'_>, value: &Value) -> Result<FieldSet, String> {
     let mut set = FieldSet::default();
-    collect(shape, value, &mut set)?;
+    collect_fields(shape, value, &mut set)?;
     Ok(set)
 }
 
-/// Adds the children of `value` to `below`. Returns true if `value` is atomic.
+/// Adds the children of `value` to `children`. Returns true if `value` is atomic.
 ///
 /// Sets are built bottom-up instead of by inserting paths, because a path contains its keys, which can be as
 /// large as a request.
-fn collect(shape: MergeShape<'_>, value: &Value, below: &mut FieldSet) -> Result<bool, String> {
+fn collect_fields(shape: MergeShape<'_>, value: &Value, children: &mut FieldSet) -> Result<bool, String> {
     match value {
         Value::Object(object) if shape.is_object(Some(value)) => {
             for (key, member) in object {
                 let (inner, named) = shape.member(key);
-                let mut parts = FieldSet::default();
-                let whole = collect(inner, member, &mut parts)?;
+                let mut nested = FieldSet::default();
+                let is_atomic = collect_fields(inner, member, &mut nested)?;
                 let empty = member.is_null() || member.as_object().is_some_and(Map::is_empty);
-                below.put(&field_element(key), whole || empty || !named, parts);
+                children.put(&field_element(key), is_atomic || empty || !named, nested);
             }
             Ok(false)
         }
         Value::Array(items) if shape.is_list() => {
-            for (element, same) in by_element(shape, items)? {
-                let mut parts = FieldSet::default();
-                if let [item] = same[..] {
-                    collect(shape.item(), item, &mut parts)?;
+            for (element, matching_items) in group_by_element(shape, items)? {
+                let mut nested = FieldSet::default();
+                if let [item] = matching_items[..] {
+                    collect_fields(shape.item(), item, &mut nested)?;
                 }
-                below.put(&element, true, parts);
+                children.put(&element, true, nested);
             }
             Ok(false)
         }
@@ -71,15 +71,15 @@ fn collect(shape: MergeShape<'_>, value: &Value, below: &mut FieldSet) -> Result
 }
 
 /// Groups items by their path element. Duplicate items are owned together as one atomic value.
-fn by_element<'v>(
+fn group_by_element<'v>(
     shape: MergeShape<'_>,
     items: &'v [Value],
 ) -> Result<BTreeMap<String, Vec<&'v Value>>, String> {
-    let mut all: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
+    let mut groups: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
     for item in items {
-        all.entry(shape.element(item)?).or_default().push(item);
+        groups.entry(shape.item_path_element(item)?).or_default().push(item);
     }
-    Ok(all)
+    Ok(groups)
 }
 
 pub(super) fn compare(shape: MergeShape<'_>, old: &Value, new: &Value) -> Result<FieldDiff, String> {
@@ -92,7 +92,7 @@ fn diff(
     shape: MergeShape<'_>,
     old: Option<&Value>,
     new: Option<&Value>,
-    below: &mut FieldDiff,
+    children: &mut FieldDiff,
 ) -> Result<FieldChange, String> {
     let leaf = || FieldChange {
         modified: old.is_some() && new.is_some() && old != new,
@@ -102,7 +102,7 @@ fn diff(
     if shape.is_object(old) || shape.is_object(new) {
         let (before, after) = (members(old), members(new));
         let is_atomic = before.is_none() || after.is_none();
-        let (before, after) = (before.unwrap_or(&NONE), after.unwrap_or(&NONE));
+        let (before, after) = (before.unwrap_or(&EMPTY_MAP), after.unwrap_or(&EMPTY_MAP));
         if before.is_empty() && after.is_empty() {
             return Ok(leaf());
         }
@@ -111,9 +111,9 @@ fn diff(
             if old == new {
                 continue;
             }
-            let mut parts = FieldDiff::default();
-            let whole = diff(shape.member(key).0, old, new, &mut parts)?;
-            below.put(&field_element(key), whole, parts);
+            let mut nested = FieldDiff::default();
+            let change = diff(shape.member(key).0, old, new, &mut nested)?;
+            children.put(&field_element(key), change, nested);
         }
         if !is_atomic {
             return Ok(presence_change(old, new));
@@ -124,18 +124,18 @@ fn diff(
         if before.is_empty() && after.is_empty() {
             return Ok(leaf());
         }
-        diff_items(shape, before, after, below)?;
+        diff_items(shape, before, after, children)?;
         return Ok(presence_change(old, new));
     }
     Ok(leaf())
 }
 
-static NONE: LazyLock<Map<String, Value>> = LazyLock::new(Map::new);
+static EMPTY_MAP: LazyLock<Map<String, Value>> = LazyLock::new(Map::new);
 
 /// Returns an object's members. Null and missing values count as empty. Returns `None` for other types.
 fn members(value: Option<&Value>) -> Option<&Map<String, Value>> {
     match value {
-        None | Some(Value::Null) => Some(&NONE),
+        None | Some(Value::Null) => Some(&EMPTY_MAP),
         Some(Value::Object(members)) => Some(members),
         Some(_) => None,
     }
@@ -163,24 +163,24 @@ fn diff_items(
     shape: MergeShape<'_>,
     before: &[Value],
     after: &[Value],
-    below: &mut FieldDiff,
+    children: &mut FieldDiff,
 ) -> Result<(), String> {
-    let (old, new) = (by_element(shape, before)?, by_element(shape, after)?);
-    let nothing = Vec::new();
+    let (old, new) = (group_by_element(shape, before)?, group_by_element(shape, after)?);
+    let no_items = Vec::new();
     for element in old.keys().chain(new.keys().filter(|element| !old.contains_key(*element))) {
-        let (old, new) = (old.get(element).unwrap_or(&nothing), new.get(element).unwrap_or(&nothing));
+        let (old, new) = (old.get(element).unwrap_or(&no_items), new.get(element).unwrap_or(&no_items));
         let (first_old, first_new) = (old.first().copied(), new.first().copied());
-        let mut parts = FieldDiff::default();
-        let whole = match (old.len() > 1, new.len() > 1) {
+        let mut nested = FieldDiff::default();
+        let change = match (old.len() > 1, new.len() > 1) {
             (true, true) => FieldChange { modified: old != new, ..FieldChange::default() },
             // Duplicate items count as one atomic value, which is removed or added as a whole.
             (true, false) => {
-                FieldChange { removed: true, ..diff(shape.item(), None, first_new, &mut parts)? }
+                FieldChange { removed: true, ..diff(shape.item(), None, first_new, &mut nested)? }
             }
-            (false, true) => FieldChange { added: true, ..diff(shape.item(), first_old, None, &mut parts)? },
-            (false, false) => diff(shape.item(), first_old, first_new, &mut parts)?,
+            (false, true) => FieldChange { added: true, ..diff(shape.item(), first_old, None, &mut nested)? },
+            (false, false) => diff(shape.item(), first_old, first_new, &mut nested)?,
         };
-        below.put(element, whole, parts);
+        children.put(element, change, nested);
     }
     Ok(())
 }
@@ -224,46 +224,46 @@ pub(super) fn merge(
 /// Merges two associative lists. An item that is only in `live` stays in front of the shared item that it
 /// preceded. Shared and new items follow the applied order.
 fn merge_items(shape: MergeShape<'_>, live: &[Value], applied: &[Value]) -> Result<Vec<Value>, String> {
-    let named = |items: &[Value]| -> Result<Vec<String>, String> {
-        items.iter().map(|item| shape.element(item)).collect()
+    let names_of = |items: &[Value]| -> Result<Vec<String>, String> {
+        items.iter().map(|item| shape.item_path_element(item)).collect()
     };
-    let (live_names, applied_names) = (named(live)?, named(applied)?);
-    let by_name = by_element(shape, live)?;
+    let (live_names, applied_names) = (names_of(live)?, names_of(applied)?);
+    let by_name = group_by_element(shape, live)?;
     let is_applied: BTreeSet<&String> = applied_names.iter().collect();
     let mut shared = applied_names.iter().filter(|name| by_name.contains_key(*name));
     let mut next_shared = shared.next();
 
     let mut merged = Vec::with_capacity(live.len().max(applied.len()));
-    let mut put = BTreeSet::new();
-    let (mut at_live, mut at_applied) = (0, 0);
-    while at_live < live.len() || at_applied < applied.len() {
-        let (own, new) = (live_names.get(at_live), applied_names.get(at_applied));
-        if let (Some(own), Some(new)) = (own, new)
-            && own != new
-            && is_applied.contains(own)
-            && next_shared.is_some_and(|next| next != own)
+    let mut emitted = BTreeSet::new();
+    let (mut live_index, mut applied_index) = (0, 0);
+    while live_index < live.len() || applied_index < applied.len() {
+        let (live_entry, applied_name) = (live_names.get(live_index), applied_names.get(applied_index));
+        if let (Some(live_entry), Some(applied_name)) = (live_entry, applied_name)
+            && live_entry != applied_name
+            && is_applied.contains(live_entry)
+            && next_shared.is_some_and(|next| next != live_entry)
         {
             // This item is shared, but is not the next one in the applied order.
-            at_live += 1;
+            live_index += 1;
             continue;
         }
-        let same = own.is_some() && own == new;
-        if let Some(own) = own.filter(|_| !same) {
-            if !is_applied.contains(own) {
-                merged.push(live[at_live].clone());
-                at_live += 1;
+        let same = live_entry.is_some() && live_entry == applied_name;
+        if let Some(live_entry) = live_entry.filter(|_| !same) {
+            if !is_applied.contains(live_entry) {
+                merged.push(live[live_index].clone());
+                live_index += 1;
                 continue;
             }
-            at_live += usize::from(put.contains(own));
+            live_index += usize::from(emitted.contains(live_entry));
         }
-        if let Some(new) = new {
+        if let Some(applied_name) = applied_name {
             // An item that is duplicated in `live` is replaced instead of merged.
-            let own = by_name.get(new).filter(|same| same.len() == 1).map(|same| same[0]);
-            merged.push(merge(shape.item(), own, Some(&applied[at_applied]))?);
-            put.insert(new);
-            at_applied += 1;
-            at_live += usize::from(same);
-            if same || next_shared == Some(new) {
+            let live_entry = by_name.get(applied_name).filter(|same| same.len() == 1).map(|same| same[0]);
+            merged.push(merge(shape.item(), live_entry, Some(&applied[applied_index]))?);
+            emitted.insert(applied_name);
+            applied_index += 1;
+            live_index += usize::from(same);
+            if same || next_shared == Some(applied_name) {
                 next_shared = shared.next();
             }
         }
@@ -275,32 +275,32 @@ fn merge_items(shape: MergeShape<'_>, live: &[Value], applied: &[Value]) -> Resu
 pub(super) fn remove(shape: MergeShape<'_>, value: &Value, removed: &FieldSet) -> Value {
     match value {
         Value::Object(object) if shape.is_object(Some(value)) => {
-            let mut kept = Map::new();
+            let mut remaining = Map::new();
             for (key, member) in object {
                 let element = field_element(key);
                 if removed.has(&element) {
                     continue;
                 }
                 let member = match removed.children(&element) {
-                    Some(below) => remove(shape.member(key).0, member, below),
+                    Some(children) => remove(shape.member(key).0, member, children),
                     None => member.clone(),
                 };
-                kept.insert(key.clone(), member);
+                remaining.insert(key.clone(), member);
             }
-            Value::Object(kept)
+            Value::Object(remaining)
         }
         Value::Array(items) if shape.is_list() => {
-            let kept = items.iter().filter_map(|item| {
-                let Ok(element) = shape.element(item) else { return Some(item.clone()) };
+            let remaining = items.iter().filter_map(|item| {
+                let Ok(element) = shape.item_path_element(item) else { return Some(item.clone()) };
                 if removed.has(&element) {
                     return None;
                 }
                 Some(match removed.children(&element) {
-                    Some(below) => remove(shape.item(), item, below),
+                    Some(children) => remove(shape.item(), item, children),
                     None => item.clone(),
                 })
             });
-            Value::Array(kept.collect())
+            Value::Array(remaining.collect())
         }
         other => other.clone(),
     }

@@ -123,14 +123,15 @@ pub(super) fn apply(
         SchedulerPlugin::NodeResourcesFit => apply_fit_args(profile, parse(&args)?, path, report),
         SchedulerPlugin::NodeResourcesBalancedAllocation => {
             let args: BalancedArgs = parse(&args)?;
-            for (at, one) in args.resources.iter().enumerate().filter(|(_, one)| one.weight.unwrap_or(1) != 1)
+            for (field_path, resource) in
+                args.resources.iter().enumerate().filter(|(_, resource)| resource.weight.unwrap_or(1) != 1)
             {
-                let path = path.child("resources").index(at).child("weight");
-                report(path.invalid(one.weight.unwrap_or(1), "must be 1"));
+                let path = path.child("resources").index(field_path).child("weight");
+                report(path.invalid(resource.weight.unwrap_or(1), "must be 1"));
             }
             if !args.resources.is_empty() {
                 profile.balanced_resources =
-                    args.resources.iter().map(|one| ScoredResource::from_name(&one.name)).collect();
+                    args.resources.iter().map(|resource| ScoredResource::from_name(&resource.name)).collect();
             }
         }
         SchedulerPlugin::NodeAffinity => {
@@ -145,22 +146,22 @@ pub(super) fn apply(
             let (path, weight) = (path.child("hardPodAffinityWeight"), args.hard_pod_affinity_weight);
             validate_range(&path, weight, 0..=100, "not in valid range [0, 100]", report);
             profile.hard_affinity_weight = weight.unwrap_or(1);
-            profile.ignores_preferences_of_others = args.ignore_preferred_terms_of_existing_pods;
+            profile.ignores_preferred_terms_of_existing_pods = args.ignore_preferred_terms_of_existing_pods;
         }
         SchedulerPlugin::PodTopologySpread => apply_spread_args(profile, parse(&args)?, path, report),
         SchedulerPlugin::DefaultPreemption => {
             let args: PreemptionArgs = parse(&args)?;
             let (percent, min) = (args.min_candidate_nodes_percentage, args.min_candidate_nodes_absolute);
-            let at = |name: &str| path.child(name);
+            let field_path = |name: &str| path.child(name);
             validate_range(
-                &at("minCandidateNodesPercentage"),
+                &field_path("minCandidateNodesPercentage"),
                 percent,
                 0..=100,
                 "not in valid range [0, 100]",
                 report,
             );
             validate_range(
-                &at("minCandidateNodesAbsolute"),
+                &field_path("minCandidateNodesAbsolute"),
                 min,
                 0..=i64::MAX,
                 "not in valid range [0, inf)",
@@ -168,10 +169,10 @@ pub(super) fn apply(
             );
             if (percent, min) == (Some(0), Some(0)) {
                 let reason = "cannot be zero at the same time as minCandidateNodesAbsolute";
-                report(at("minCandidateNodesPercentage").invalid(0, reason));
+                report(field_path("minCandidateNodesPercentage").invalid(0, reason));
             }
             let number =
-                |value: Option<i64>, otherwise: i64| usize::try_from(value.unwrap_or(otherwise)).unwrap_or(0);
+                |value: Option<i64>, default: i64| usize::try_from(value.unwrap_or(default)).unwrap_or(0);
             profile.min_candidates = (number(percent, 10), number(min, 100));
         }
         SchedulerPlugin::VolumeBinding => {
@@ -200,18 +201,18 @@ fn apply_dynamic_resources_args(
     let mut duration = |name: &str, text: Option<String>, min: Duration| {
         let text = text?;
         let nanoseconds = go::parse_duration(&text).ok().and_then(|signed| u64::try_from(signed).ok());
-        let read = nanoseconds.map(Duration::from_nanos).filter(|read| *read >= min);
-        if read.is_none() {
+        let parsed = nanoseconds.map(Duration::from_nanos).filter(|parsed| *parsed >= min);
+        if parsed.is_none() {
             report(
                 path.child(name).invalid(text, format!("must be a duration of at least {}s", min.as_secs())),
             );
         }
-        read.map(|read| read.min(MAX_WAIT))
+        parsed.map(|parsed| parsed.min(MAX_WAIT))
     };
     // The search has no clock, so one step counts as 100 ns. Zero means "no limit" upstream; here it keeps
     // the default limit.
     if let Some(limit) =
-        duration("filterTimeout", args.filter_timeout, Duration::ZERO).filter(|it| !it.is_zero())
+        duration("filterTimeout", args.filter_timeout, Duration::ZERO).filter(|timeout| !timeout.is_zero())
     {
         profile.device_steps = (limit.as_nanos() / 100).min(profile.device_steps as u128) as usize;
     }
@@ -224,9 +225,10 @@ fn apply_dynamic_resources_args(
 fn validate_added_affinity(affinity: &NodeAffinity, path: &FieldPath, report: ErrorSink<'_>) {
     let required = affinity.required_during_scheduling_ignored_during_execution.iter();
     let preferred = affinity.preferred_during_scheduling_ignored_during_execution.iter().flatten();
-    let terms = required.flat_map(|one| &one.node_selector_terms).chain(preferred.map(|one| &one.preference));
-    for one in terms.flat_map(|term| term.match_expressions.iter().chain(&term.match_fields).flatten()) {
-        let reason = match (one.operator.as_str(), one.values.as_deref().unwrap_or_default()) {
+    let terms =
+        required.flat_map(|item| &item.node_selector_terms).chain(preferred.map(|item| &item.preference));
+    for item in terms.flat_map(|term| term.match_expressions.iter().chain(&term.match_fields).flatten()) {
+        let reason = match (item.operator.as_str(), item.values.as_deref().unwrap_or_default()) {
             ("In" | "NotIn", [_, ..]) | ("Exists" | "DoesNotExist", []) => continue,
             ("Gt" | "Lt", [value]) if value.parse::<i64>().is_ok() => continue,
             ("In" | "NotIn", _) => "needs values",
@@ -234,29 +236,38 @@ fn validate_added_affinity(affinity: &NodeAffinity, path: &FieldPath, report: Er
             ("Gt" | "Lt", _) => "needs exactly one value, an integer",
             _ => "is not a valid selector operator",
         };
-        report(path.invalid(one.key.clone(), format!("{:?} {reason}", one.operator)));
+        report(path.invalid(item.key.clone(), format!("{:?} {reason}", item.operator)));
     }
 }
 
 fn apply_fit_args(profile: &mut SchedulerProfile, args: FitArgs, path: &FieldPath, report: ErrorSink<'_>) {
-    for (at, group) in
+    for (index, group) in
         args.ignored_resource_groups.iter().enumerate().filter(|(_, group)| group.contains('/'))
     {
-        let path = path.child("ignoredResourceGroups").index(at);
+        let path = path.child("ignoredResourceGroups").index(index);
         report(path.invalid(group.clone(), "resource group name can't contain '/'"));
     }
     profile.ignored_resources = args.ignored_resources;
     profile.ignored_groups = args.ignored_resource_groups;
     let Some(strategy) = args.scoring_strategy else { return };
     let path = path.child("scoringStrategy");
-    for (at, one) in strategy.resources.iter().enumerate() {
-        let reason = format!("resource weight of {} not in valid range (0, 100]", one.name);
-        let weight = one.weight.filter(|weight| *weight != 0);
-        validate_range(&path.child("resources").index(at).child("weight"), weight, 1..=100, &reason, report);
+    for (index, resource) in strategy.resources.iter().enumerate() {
+        let reason = format!("resource weight of {} not in valid range (0, 100]", resource.name);
+        let weight = resource.weight.filter(|weight| *weight != 0);
+        validate_range(
+            &path.child("resources").index(index).child("weight"),
+            weight,
+            1..=100,
+            &reason,
+            report,
+        );
     }
     if !strategy.resources.is_empty() {
-        let weigh = |one: &ResourceSpec| {
-            (ScoredResource::from_name(&one.name), one.weight.filter(|weight| *weight != 0).unwrap_or(1))
+        let weigh = |resource: &ResourceSpec| {
+            (
+                ScoredResource::from_name(&resource.name),
+                resource.weight.filter(|weight| *weight != 0).unwrap_or(1),
+            )
         };
         profile.fit_resources = strategy.resources.iter().map(weigh).collect();
     }
@@ -287,13 +298,13 @@ fn validate_shape(points: &[ShapePoint], path: &FieldPath, report: ErrorSink<'_>
     if points.is_empty() {
         report(path.required("at least one point must be specified"));
     }
-    let falling = points.windows(2).position(|pair| pair[0].utilization >= pair[1].utilization);
-    if let Some(at) = falling.map(|at| at + 1) {
-        let path = path.index(at).child("utilization");
-        report(path.invalid(points[at].utilization, "values must be sorted in increasing order"));
+    let unsorted = points.windows(2).position(|pair| pair[0].utilization >= pair[1].utilization);
+    if let Some(index) = unsorted.map(|index| index + 1) {
+        let path = path.index(index).child("utilization");
+        report(path.invalid(points[index].utilization, "values must be sorted in increasing order"));
     }
-    for (at, point) in points.iter().enumerate() {
-        let path = path.index(at);
+    for (index, point) in points.iter().enumerate() {
+        let path = path.index(index);
         validate_range(
             &path.child("utilization"),
             Some(point.utilization),
@@ -323,23 +334,26 @@ fn apply_spread_args(
         let count = args.default_constraints.len();
         return report(path.child("defaultConstraints").too_many(count, MAX_DEFAULT_CONSTRAINTS));
     }
-    for (at, one) in args.default_constraints.iter().enumerate() {
-        let path = path.child("defaultConstraints").index(at);
-        let skew = Some(i64::from(one.max_skew));
+    for (index, constraint) in args.default_constraints.iter().enumerate() {
+        let path = path.child("defaultConstraints").index(index);
+        let skew = Some(i64::from(constraint.max_skew));
         validate_range(&path.child("maxSkew"), skew, 1..=i64::MAX, "not in valid range (0, inf)", report);
-        if one.topology_key.is_empty() {
+        if constraint.topology_key.is_empty() {
             report(path.child("topologyKey").required("can not be empty"));
         }
         let actions = ["DoNotSchedule", "ScheduleAnyway"];
-        if !actions.contains(&one.when_unsatisfiable.as_str()) {
-            report(path.child("whenUnsatisfiable").not_supported(one.when_unsatisfiable.clone(), &actions));
+        if !actions.contains(&constraint.when_unsatisfiable.as_str()) {
+            report(
+                path.child("whenUnsatisfiable")
+                    .not_supported(constraint.when_unsatisfiable.clone(), &actions),
+            );
         }
-        let (key, action) = (&one.topology_key, &one.when_unsatisfiable);
-        let mut earlier = args.default_constraints[..at].iter();
+        let (key, action) = (&constraint.topology_key, &constraint.when_unsatisfiable);
+        let mut earlier = args.default_constraints[..index].iter();
         if earlier.any(|other| other.topology_key == *key && other.when_unsatisfiable == *action) {
             report(path.duplicate(format!("{{{key}, {action}}}")));
         }
-        if one.label_selector.is_some() {
+        if constraint.label_selector.is_some() {
             let reason = "constraint must not define a selector, as they deduced for each pod";
             report(path.child("labelSelector").forbidden(reason));
         }
@@ -347,7 +361,10 @@ fn apply_spread_args(
     if kind == "List" {
         let no_labels = Labels::new();
         profile.default_spread_constraints = Some(
-            args.default_constraints.iter().map(|one| SpreadConstraint::from_api(one, &no_labels)).collect(),
+            args.default_constraints
+                .iter()
+                .map(|constraint| SpreadConstraint::from_api(constraint, &no_labels))
+                .collect(),
         );
     }
 }

@@ -125,51 +125,55 @@ struct PluginConfig {
 
 impl RawPluginSet {
     fn disables(&self, plugin: SchedulerPlugin) -> bool {
-        self.disabled.iter().any(|one| one.name == "*" || one.name == plugin.name())
+        self.disabled.iter().any(|entry| entry.name == "*" || entry.name == plugin.name())
     }
     fn enabled(&self, plugin: SchedulerPlugin) -> Option<&RawPlugin> {
-        self.enabled.iter().find(|one| one.name == plugin.name())
+        self.enabled.iter().find(|entry| entry.name == plugin.name())
     }
 }
 
 impl RawConfiguration {
     fn validate(self, errors: &mut Vec<String>) -> SchedulerConfiguration {
         let mut report = |error: FieldError| errors.push(error.to_string());
-        let top = FieldPath::new;
-        if let Some(parallelism) = self.parallelism.filter(|it| *it <= 0) {
+        let root_path = FieldPath::new;
+        if let Some(parallelism) = self.parallelism.filter(|value| *value <= 0) {
             let reason = "should be an integer value greater than zero";
-            report(top("parallelism").invalid(parallelism, reason));
+            report(root_path("parallelism").invalid(parallelism, reason));
         }
-        validate_percentage(&top("percentageOfNodesToScore"), self.percentage_of_nodes_to_score, &mut report);
-        let first = self.pod_initial_backoff_seconds.unwrap_or(1);
-        let max = self.pod_max_backoff_seconds.unwrap_or(10);
-        if first <= 0 {
-            report(top("podInitialBackoffSeconds").invalid(first, "must be greater than 0"));
+        validate_percentage(
+            &root_path("percentageOfNodesToScore"),
+            self.percentage_of_nodes_to_score,
+            &mut report,
+        );
+        let initial_backoff = self.pod_initial_backoff_seconds.unwrap_or(1);
+        let max_backoff = self.pod_max_backoff_seconds.unwrap_or(10);
+        if initial_backoff <= 0 {
+            report(root_path("podInitialBackoffSeconds").invalid(initial_backoff, "must be greater than 0"));
         }
-        if max < first {
+        if max_backoff < initial_backoff {
             let reason = "must be greater than or equal to PodInitialBackoffSeconds";
-            report(top("podMaxBackoffSeconds").invalid(max, reason));
+            report(root_path("podMaxBackoffSeconds").invalid(max_backoff, reason));
         }
         if !self.extenders.is_empty() {
-            report(top("extenders").forbidden(
+            report(root_path("extenders").forbidden(
                 "the hosted scheduler does not support extenders; run your own scheduler instead",
             ));
         }
         if self.profiles.len() > MAX_PROFILES {
-            report(top("profiles").too_many(self.profiles.len(), MAX_PROFILES));
+            report(root_path("profiles").too_many(self.profiles.len(), MAX_PROFILES));
         }
         let single_profile = self.profiles.len() <= 1;
         let raw = if self.profiles.is_empty() { vec![RawProfile::default()] } else { self.profiles };
         let mut profiles: Vec<SchedulerProfile> = Vec::new();
-        for (at, profile) in raw.into_iter().take(MAX_PROFILES).enumerate() {
-            let path = top("profiles").index(at);
+        for (index, profile) in raw.into_iter().take(MAX_PROFILES).enumerate() {
+            let path = root_path("profiles").index(index);
             let default = single_profile.then(|| SchedulerProfile::default().scheduler);
             let name = profile.scheduler_name.clone().filter(|name| !name.is_empty()).or(default);
             if name.is_none() {
                 report(path.child("schedulerName").required(""));
             }
             let name = name.unwrap_or_default();
-            if let Some(other) = profiles.iter().position(|known| known.scheduler == name) {
+            if let Some(other) = profiles.iter().position(|existing| existing.scheduler == name) {
                 report(path.child("schedulerName").duplicate(format!("profiles[{other}].schedulerName")));
             }
             validate_percentage(
@@ -177,13 +181,13 @@ impl RawConfiguration {
                 profile.percentage_of_nodes_to_score,
                 &mut report,
             );
-            let share = profile.percentage_of_nodes_to_score.or(self.percentage_of_nodes_to_score);
-            let percentage_to_score = usize::try_from(share.unwrap_or(0)).unwrap_or(0);
+            let percentage = profile.percentage_of_nodes_to_score.or(self.percentage_of_nodes_to_score);
+            let percentage_to_score = usize::try_from(percentage.unwrap_or(0)).unwrap_or(0);
             profiles
                 .push(SchedulerProfile { percentage_to_score, ..profile.validate(&path, name, &mut report) });
         }
         let seconds = |number: i64| u64::try_from(number).unwrap_or(1).min(MAX_WAIT.as_secs());
-        SchedulerConfiguration { profiles, backoff: (seconds(first), seconds(max)) }
+        SchedulerConfiguration { profiles, backoff: (seconds(initial_backoff), seconds(max_backoff)) }
     }
 }
 
@@ -207,37 +211,39 @@ fn validate_range(
 impl RawProfile {
     fn validate(&self, path: &FieldPath, scheduler: String, report: ErrorSink<'_>) -> SchedulerProfile {
         self.validate_plugins(&path.child("plugins"), report);
-        let on_at = |points: &[ExtensionPoint]| -> PluginSet {
-            let is_on =
+        let enabled_at = |points: &[ExtensionPoint]| -> PluginSet {
+            let is_enabled =
                 |plugin: &SchedulerPlugin| points.iter().all(|point| self.is_enabled(*plugin, *point));
-            SchedulerPlugin::ALL.into_iter().filter(is_on).collect()
+            SchedulerPlugin::ALL.into_iter().filter(is_enabled).collect()
         };
         let mut profile = SchedulerProfile {
             scheduler,
-            pre_enqueue: on_at(&[ExtensionPoint::PreEnqueue]),
+            pre_enqueue: enabled_at(&[ExtensionPoint::PreEnqueue]),
             // The state that a filter or score needs is always prepared, even if its preFilter or preScore is
             // disabled.
-            filters: on_at(&[ExtensionPoint::Filter]),
-            post_filters: on_at(&[ExtensionPoint::PostFilter]),
-            pre_binds: on_at(&[ExtensionPoint::Reserve, ExtensionPoint::PreBind]),
+            filters: enabled_at(&[ExtensionPoint::Filter]),
+            post_filters: enabled_at(&[ExtensionPoint::PostFilter]),
+            pre_binds: enabled_at(&[ExtensionPoint::Reserve, ExtensionPoint::PreBind]),
             ..SchedulerProfile::default()
         };
         // A plug-in that does not score has weight 0, and a configured weight does not change that.
-        for (plugin, weight) in
-            SchedulerPlugin::ALL.into_iter().zip(&mut profile.weights).filter(|(_, one)| **one != 0)
+        for (plugin, weight) in SchedulerPlugin::ALL
+            .into_iter()
+            .zip(&mut profile.weights)
+            .filter(|(_, default_weight)| **default_weight != 0)
         {
             if !self.is_enabled(plugin, ExtensionPoint::Score) {
                 *weight = 0;
-            } else if let Some(named) = self
+            } else if let Some(entry) = self
                 .enabled_entry(plugin, ExtensionPoint::Score)
                 .or(self.enabled_entry(plugin, ExtensionPoint::Multi))
             {
-                *weight = named.weight.filter(|given| *given != 0).map_or(1, i64::from);
+                *weight = entry.weight.filter(|value| *value != 0).map_or(1, i64::from);
             }
         }
         let mut configured = PluginSet::default();
-        for (at, config) in self.plugin_config.iter().enumerate() {
-            let path = path.child("pluginConfig").index(at);
+        for (index, config) in self.plugin_config.iter().enumerate() {
+            let path = path.child("pluginConfig").index(index);
             let Some(plugin) = SchedulerPlugin::from_name(&config.name) else {
                 report(path.child("name").not_found(config.name.clone()));
                 continue;
@@ -294,13 +300,13 @@ mod tests {
     use crate::plugins::resources_fit::{FitStrategy, ScoredResource};
     use serde_json::json;
 
-    fn read(more: Value) -> Result<SchedulerConfiguration, Vec<String>> {
+    fn read(extra_fields: Value) -> Result<SchedulerConfiguration, Vec<String>> {
         let mut document =
             json!({"apiVersion": "kubescheduler.config.k8s.io/v1", "kind": "KubeSchedulerConfiguration"});
-        document.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        document.as_object_mut().unwrap().extend(extra_fields.as_object().unwrap().clone());
         SchedulerConfiguration::read(&document)
     }
-    fn only(profile: Value) -> SchedulerProfile {
+    fn parse_profile(profile: Value) -> SchedulerProfile {
         read(json!({"profiles": [profile]})).unwrap().profiles.remove(0)
     }
 
@@ -315,7 +321,7 @@ mod tests {
 
     #[test]
     fn plugins_can_be_disabled_and_weighted() {
-        let on = |profile: &SchedulerProfile, plugin: SchedulerPlugin| {
+        let filter_and_weight = |profile: &SchedulerProfile, plugin: SchedulerPlugin| {
             (profile.filters.contains(plugin), profile.weight(plugin))
         };
         for (plugins, plugin, expected) in [
@@ -357,10 +363,14 @@ mod tests {
                 (true, 5),
             ),
         ] {
-            assert_eq!(on(&only(json!({"plugins": plugins})), plugin), expected, "{plugins}");
+            assert_eq!(
+                filter_and_weight(&parse_profile(json!({"plugins": plugins})), plugin),
+                expected,
+                "{plugins}"
+            );
         }
         assert!(
-            !only(json!({"plugins": {"postFilter": {"disabled": [{"name": "DefaultPreemption"}]}}}))
+            !parse_profile(json!({"plugins": {"postFilter": {"disabled": [{"name": "DefaultPreemption"}]}}}))
                 .post_filters
                 .contains(SchedulerPlugin::DefaultPreemption)
         );
@@ -368,30 +378,40 @@ mod tests {
 
     #[test]
     fn arguments_reach_their_plugins() {
-        let with = |name: &str, args: Value| only(json!({"pluginConfig": [{"name": name, "args": args}]}));
+        let with_args =
+            |name: &str, args: Value| parse_profile(json!({"pluginConfig": [{"name": name, "args": args}]}));
         let strategy = json!({"type": "RequestedToCapacityRatio", "resources": [{"name": "x.io/gpu", "weight": 3}],
             "requestedToCapacityRatio": {"shape": [{"utilization": 0, "score": 0}, {"utilization": 100, "score": 10}]}});
-        let profile =
-            with("NodeResourcesFit", json!({"scoringStrategy": strategy, "ignoredResourceGroups": ["y.io"]}));
+        let profile = with_args(
+            "NodeResourcesFit",
+            json!({"scoringStrategy": strategy, "ignoredResourceGroups": ["y.io"]}),
+        );
         assert_eq!(profile.fit, FitStrategy::RequestedToCapacityRatio(vec![(0, 0), (100, 100)]));
         assert_eq!(profile.fit_resources, [(ScoredResource::Other("x.io/gpu".to_owned()), 3)]);
         assert_eq!(profile.ignored_groups, ["y.io"]);
-        let profile = with(
+        let profile = with_args(
             "PodTopologySpread",
             json!({"defaultingType": "List", "defaultConstraints":
             [{"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "ScheduleAnyway"}]}),
         );
         assert_eq!(profile.default_spread_constraints.map(|spread| spread.len()), Some(1));
         assert_eq!(
-            with("DefaultPreemption", json!({"minCandidateNodesAbsolute": 7})).min_candidates,
+            with_args("DefaultPreemption", json!({"minCandidateNodesAbsolute": 7})).min_candidates,
             (10, 7)
         );
-        assert_eq!(with("InterPodAffinity", json!({"hardPodAffinityWeight": 7})).hard_affinity_weight, 7);
-        assert_eq!(with("VolumeBinding", json!({"bindTimeoutSeconds": 7})).volumes_timeout.as_secs(), 7);
-        let profile = with("DynamicResources", json!({"filterTimeout": "1ms", "bindingTimeout": "1m30s"}));
+        assert_eq!(
+            with_args("InterPodAffinity", json!({"hardPodAffinityWeight": 7})).hard_affinity_weight,
+            7
+        );
+        assert_eq!(with_args("VolumeBinding", json!({"bindTimeoutSeconds": 7})).volumes_timeout.as_secs(), 7);
+        let profile =
+            with_args("DynamicResources", json!({"filterTimeout": "1ms", "bindingTimeout": "1m30s"}));
         assert_eq!((profile.device_steps, profile.devices_timeout.as_secs()), (10_000, 90));
-        assert_eq!(with("DynamicResources", json!({"filterTimeout": "1h"})), SchedulerProfile::default());
-        assert_eq!(with("NodeResourcesFit", Value::Null), SchedulerProfile::default());
+        assert_eq!(
+            with_args("DynamicResources", json!({"filterTimeout": "1h"})),
+            SchedulerProfile::default()
+        );
+        assert_eq!(with_args("NodeResourcesFit", Value::Null), SchedulerProfile::default());
         assert_eq!(read(json!({"podMaxBackoffSeconds": i64::MAX})).unwrap().backoff, (1, 86_400));
     }
 

@@ -23,10 +23,10 @@ pub(super) fn build_result(
     let picks: Vec<&DevicePick<'_>> =
         picks.iter().map(Rc::as_ref).filter(|pick| pick.alternative.belongs_to(claim)).collect();
     let mut served: Vec<&RequestAlternative<'_>> = picks.iter().map(|pick| pick.alternative).collect();
-    served.dedup_by_key(|one| &one.name);
+    served.dedup_by_key(|alternative| &alternative.name);
     let devices = DeviceAllocationResult {
-        config: unless_empty(configuration(claim, &served)),
-        results: unless_empty(picks.iter().map(|pick| result(pick)).collect()),
+        config: non_empty(configuration(claim, &served)),
+        results: non_empty(picks.iter().map(|pick| device_result(pick)).collect()),
     };
     AllocationResult {
         allocation_timestamp: None,
@@ -35,16 +35,17 @@ pub(super) fn build_result(
     }
 }
 
-fn result(pick: &DevicePick<'_>) -> DeviceRequestAllocationResult {
+fn device_result(pick: &DevicePick<'_>) -> DeviceRequestAllocationResult {
     let (alternative, id, device) = (pick.alternative, pick.candidate.id, pick.candidate.device);
     // The ID is unique without randomness, because each resource version of a claim is allocated at most
     // once.
-    let share = || {
+    let share_id = || {
         let claim = &alternative.claim.metadata;
         let parts = (&claim.uid, &claim.resource_version, &alternative.name, id, &device.name);
         Uuid::new_v5(&Uuid::NAMESPACE_OID, format!("{parts:?}").as_bytes()).to_string()
     };
-    let consumed = device.capacity.keys().cloned().zip(pick.consumed.iter().map(|one| Text(one.to_string())));
+    let consumed =
+        device.capacity.keys().cloned().zip(pick.consumed.iter().map(|amount| Text(amount.to_string())));
     DeviceRequestAllocationResult {
         request: alternative.name.clone(),
         driver: id.driver.clone(),
@@ -52,7 +53,7 @@ fn result(pick: &DevicePick<'_>) -> DeviceRequestAllocationResult {
         device: device.name.clone(),
         admin_access: alternative.is_admin.then_some(true),
         tolerations: alternative.spec.tolerations.clone(),
-        share_id: device.is_shareable.then(share),
+        share_id: device.is_shareable.then(share_id),
         consumed_capacity: (device.is_shareable && !pick.consumed.is_empty()).then(|| consumed.collect()),
         binding_conditions: device.binding_conditions.clone(),
         binding_failure_conditions: device.binding_failure_conditions.clone(),
@@ -65,28 +66,34 @@ fn configuration(
     claim: &ResourceClaim,
     served: &[&RequestAlternative<'_>],
 ) -> Vec<DeviceAllocationConfiguration> {
-    let mut all = Vec::new();
-    for (at, first) in served.iter().enumerate() {
-        let is_alike =
+    let mut configs = Vec::new();
+    for (index, first) in served.iter().enumerate() {
+        let has_same_class =
             |other: &&RequestAlternative<'_>| other.spec.device_class_name == first.spec.device_class_name;
-        if served[..at].iter().any(is_alike) {
+        if served[..index].iter().any(has_same_class) {
             continue;
         }
-        let names: Vec<String> =
-            served.iter().copied().filter(is_alike).map(|one| one.name.clone()).collect();
-        all.extend(first.class.config.iter().flatten().map(|config| DeviceAllocationConfiguration {
+        let names: Vec<String> = served
+            .iter()
+            .copied()
+            .filter(has_same_class)
+            .map(|alternative| alternative.name.clone())
+            .collect();
+        configs.extend(first.class.config.iter().flatten().map(|config| DeviceAllocationConfiguration {
             opaque: config.opaque.clone(),
             requests: (names.len() < served.len()).then(|| names.clone()),
             source: "FromClass".to_owned(),
         }));
     }
     for config in claim.spec.devices.iter().flat_map(|devices| devices.config.iter().flatten()) {
-        if config.requests.is_none() || served.iter().any(|one| one.is_among(&config.requests)) {
+        if config.requests.is_none()
+            || served.iter().any(|alternative| alternative.is_among(&config.requests))
+        {
             let (opaque, requests) = (config.opaque.clone(), config.requests.clone());
-            all.push(DeviceAllocationConfiguration { opaque, requests, source: "FromClaim".to_owned() });
+            configs.push(DeviceAllocationConfiguration { opaque, requests, source: "FromClaim".to_owned() });
         }
     }
-    all
+    configs
 }
 
 /// Returns a selector for the nodes that can access all picked devices, or `None` if every node can.
@@ -103,17 +110,23 @@ fn node_selector_for(picks: &[&DevicePick<'_>], node: &NodeProperties) -> Option
         if let NodeAccess::Selected(selector, _) = &*device.node_access
             && let Some(term) = selector.node_selector_terms.first()
         {
-            for (all, more) in [(&mut labels, &term.match_expressions), (&mut fields, &term.match_fields)] {
-                let new: Vec<_> = more.iter().flatten().filter(|one| !all.contains(*one)).cloned().collect();
-                all.extend(new);
+            for (merged, requirements) in
+                [(&mut labels, &term.match_expressions), (&mut fields, &term.match_fields)]
+            {
+                let new: Vec<_> = requirements
+                    .iter()
+                    .flatten()
+                    .filter(|requirement| !merged.contains(*requirement))
+                    .cloned()
+                    .collect();
+                merged.extend(new);
             }
         }
     }
-    let term =
-        NodeSelectorTerm { match_expressions: unless_empty(labels), match_fields: unless_empty(fields) };
+    let term = NodeSelectorTerm { match_expressions: non_empty(labels), match_fields: non_empty(fields) };
     (term != NodeSelectorTerm::default()).then(|| NodeSelector { node_selector_terms: vec![term] })
 }
 
-fn unless_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
+fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }

@@ -68,7 +68,7 @@ pub struct DeviceCache {
 /// The part of one device that is allocated to claims.
 #[derive(Debug, Default)]
 struct DeviceUsage {
-    whole: isize,
+    exclusive: isize,
     shares: isize,
     capacity: BTreeMap<String, Quantity>,
 }
@@ -92,16 +92,16 @@ impl DeviceCache {
     /// ignored, because responses to the scheduler's own writes arrive before its watch events.
     pub fn update_claim(&mut self, mut claim: ResourceClaim) -> bool {
         let name = name_of(&claim);
-        if self.claims.get(&name).is_some_and(|known| revision(known) > revision(&claim)) {
+        if self.claims.get(&name).is_some_and(|cached| revision(cached) > revision(&claim)) {
             return false;
         }
         claim.metadata.managed_fields = None;
-        let known = self.claims.remove(&name).and_then(|known| known.status?.allocation);
+        let cached = self.claims.remove(&name).and_then(|cached| cached.status?.allocation);
         let assumed = allocation_of(&claim).and_then(|_| self.assumed.remove(&name));
         let mut freed = false;
-        for before in known.into_iter().chain(assumed.map(|(_, allocation)| allocation)) {
+        for before in cached.into_iter().chain(assumed.map(|(_, allocation)| allocation)) {
             self.adjust_usage(&before, -1);
-            freed |= allocation_of(&claim).is_none_or(|now| now.devices != before.devices);
+            freed |= allocation_of(&claim).is_none_or(|current| current.devices != before.devices);
         }
         if let Some(allocation) = allocation_of(&claim) {
             self.adjust_usage(allocation, 1);
@@ -125,41 +125,41 @@ impl DeviceCache {
 
     /// Namespace and name of every object of a kind.
     pub fn names(&self, kind: DeviceKind) -> Vec<NamespacedName> {
-        let global = |name: &String| (String::new(), name.clone());
+        let cluster_scoped = |name: &String| (String::new(), name.clone());
         match kind {
-            DeviceKind::Classes => self.classes.keys().map(global).collect(),
-            DeviceKind::Slices => self.pool_of_slice.keys().map(global).collect(),
+            DeviceKind::Classes => self.classes.keys().map(cluster_scoped).collect(),
+            DeviceKind::Slices => self.pool_of_slice.keys().map(cluster_scoped).collect(),
             DeviceKind::Claims => self.claims.keys().cloned().collect(),
         }
     }
 
     /// Marks the devices as allocated to the pod with this UID, before the API confirms it.
     pub fn assume(&mut self, pod: &str, reservations: &[ClaimReservation]) {
-        for one in reservations.iter().filter(|one| one.is_new) {
-            self.adjust_usage(&one.allocation, 1);
-            self.assumed.insert(one.claim.clone(), (pod.to_owned(), one.allocation.clone()));
+        for reservation in reservations.iter().filter(|reservation| reservation.is_new) {
+            self.adjust_usage(&reservation.allocation, 1);
+            self.assumed.insert(reservation.claim.clone(), (pod.to_owned(), reservation.allocation.clone()));
         }
     }
 
-    /// Ends an assumption after the writes succeeded or failed. The claims in `read`, fetched after the
-    /// writes, replace the assumed allocations. Returns true if devices may have become free.
+    /// Ends an assumption after the writes succeeded or failed. The `fetched_claims`, which were read after
+    /// the writes, replace the assumed allocations. Returns true if devices may have become free.
     pub fn finish_assumption(
         &mut self,
         pod: &str,
         reservations: &[ClaimReservation],
-        read: Vec<ResourceClaim>,
+        fetched_claims: Vec<ResourceClaim>,
     ) -> bool {
         let mut freed = false;
-        for claim in read {
+        for claim in fetched_claims {
             // Do not restore a claim that the watch has since reported as deleted.
-            if self.claim(&name_of(&claim)).is_some_and(|known| known.metadata.uid == claim.metadata.uid) {
+            if self.claim(&name_of(&claim)).is_some_and(|cached| cached.metadata.uid == claim.metadata.uid) {
                 freed |= self.update_claim(claim);
             }
         }
-        for one in reservations {
-            if self.assumed.get(&one.claim).is_some_and(|(owner, _)| owner == pod) {
-                self.assumed.remove(&one.claim);
-                self.adjust_usage(&one.allocation, -1);
+        for reservation in reservations {
+            if self.assumed.get(&reservation.claim).is_some_and(|(owner, _)| owner == pod) {
+                self.assumed.remove(&reservation.claim);
+                self.adjust_usage(&reservation.allocation, -1);
                 freed = true;
             }
         }
@@ -181,30 +181,30 @@ impl DeviceCache {
             self.pools.remove(&id);
         }
         let Some(pools) = self.by_node.get_mut(&removed.node) else { return };
-        if let Some(more @ 2..) = pools.remove(&id) {
-            pools.insert(id, more - 1);
+        if let Some(slice_count @ 2..) = pools.remove(&id) {
+            pools.insert(id, slice_count - 1);
         }
         if pools.is_empty() {
             self.by_node.remove(&removed.node);
         }
     }
 
-    /// Adds (`by` = 1) or removes (`by` = -1) an allocation in the usage counts. Admin access does not use up
-    /// a device.
-    fn adjust_usage(&mut self, allocation: &AllocationResult, by: isize) {
+    /// Adds (`delta` = 1) or removes (`delta` = -1) an allocation in the usage counts. Admin access does not
+    /// use up a device.
+    fn adjust_usage(&mut self, allocation: &AllocationResult, delta: isize) {
         for result in results_of(allocation).filter(|result| result.admin_access != Some(true)) {
             let id = PoolId { driver: result.driver.clone(), name: result.pool.clone() };
             let pool = self.used.entry(id.clone()).or_default();
             let usage = pool.entry(result.device.clone()).or_default();
             match result.share_id {
-                Some(_) => usage.shares += by,
-                None => usage.whole += by,
+                Some(_) => usage.shares += delta,
+                None => usage.exclusive += delta,
             }
             for (name, amount) in result.consumed_capacity.iter().flatten() {
                 let sum = usage.capacity.entry(name.clone()).or_default();
-                *sum = if by > 0 { sum.plus(quantity(amount)) } else { sum.minus(quantity(amount)) };
+                *sum = if delta > 0 { sum.plus(quantity(amount)) } else { sum.minus(quantity(amount)) };
             }
-            if usage.whole + usage.shares == 0 {
+            if usage.exclusive + usage.shares == 0 {
                 pool.remove(&result.device);
             }
             if pool.is_empty() {

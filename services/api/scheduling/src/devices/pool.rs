@@ -97,30 +97,32 @@ impl DevicePool {
     }
     /// Returns the devices of the latest generation, in the order in which the search tries them.
     pub fn devices(&self) -> impl Iterator<Item = &DeviceInfo> {
-        self.of_generation(self.summary().generation).flat_map(|slice| &slice.devices)
+        self.slices_of_generation(self.summary().generation).flat_map(|slice| &slice.devices)
     }
 
     pub fn summary(&self) -> &PoolSummary {
         self.summary.get_or_init(|| {
             let generation = self.slices.values().map(|slice| slice.generation).max().unwrap_or(0);
-            let slices = || self.of_generation(generation);
+            let slices = || self.slices_of_generation(generation);
             let devices = || slices().flat_map(|slice| &slice.devices);
             let counters: CounterAmounts = slices().flat_map(|slice| slice.counters.clone()).collect();
             let mut names = HashSet::new();
-            let is_sound = counters.len() == slices().map(|slice| slice.counters.len()).sum::<usize>()
+            let is_consistent = counters.len() == slices().map(|slice| slice.counters.len()).sum::<usize>()
                 && devices().all(|device| names.insert(&device.name))
-                && devices().flat_map(|device| device.counters.keys()).all(|one| counters.contains_key(one));
+                && devices()
+                    .flat_map(|device| device.counters.keys())
+                    .all(|counter| counters.contains_key(counter));
             let count = slices().count() as i64;
             let state = match slices().all(|slice| slice.slices_in_pool == count) {
                 false => PoolState::Incomplete,
-                true if is_sound => PoolState::Usable,
+                true if is_consistent => PoolState::Usable,
                 true => PoolState::Invalid,
             };
             PoolSummary { generation, state, counters, size: self.slices.len() + devices().count() }
         })
     }
 
-    fn of_generation(&self, generation: i64) -> impl Iterator<Item = &DeviceSlice> {
+    fn slices_of_generation(&self, generation: i64) -> impl Iterator<Item = &DeviceSlice> {
         self.slices.values().filter(move |slice| slice.generation == generation)
     }
 }
@@ -128,61 +130,64 @@ impl DevicePool {
 impl DeviceSlice {
     pub fn from_spec(spec: ResourceSliceSpec) -> DeviceSlice {
         let node = spec.node_name.clone().unwrap_or_default();
-        let common = NodeAccess::new_shared(spec.node_name, spec.node_selector);
-        let common = (spec.per_device_node_selection != Some(true)).then_some(common);
+        let slice_access = NodeAccess::new_shared(spec.node_name, spec.node_selector);
+        let slice_access = (spec.per_device_node_selection != Some(true)).then_some(slice_access);
         let sets = spec.shared_counters.into_iter().flatten();
         DeviceSlice {
             node,
             generation: spec.pool.generation,
             slices_in_pool: spec.pool.resource_slice_count,
-            counters: counters(sets.map(|set| (set.name, set.counters))),
+            counters: parse_counters(sets.map(|set| (set.name, set.counters))),
             devices: spec
                 .devices
                 .into_iter()
                 .flatten()
-                .map(|one| DeviceInfo::from_api(one, common.clone()))
+                .map(|device| DeviceInfo::from_api(device, slice_access.clone()))
                 .collect(),
         }
     }
 }
 
 impl DeviceInfo {
-    fn from_api(device: api::Device, reach: Option<Arc<NodeAccess>>) -> DeviceInfo {
-        let attributes = device.attributes.into_iter().flatten().filter_map(|(name, one)| {
-            let plain = one.bool.map(DeviceAttribute::Bool).or(one.int.map(DeviceAttribute::Int));
+    fn from_api(device: api::Device, slice_access: Option<Arc<NodeAccess>>) -> DeviceInfo {
+        let attributes = device.attributes.into_iter().flatten().filter_map(|(name, entry)| {
+            let bool_or_int = entry.bool.map(DeviceAttribute::Bool).or(entry.int.map(DeviceAttribute::Int));
             Some((
                 name,
-                plain
-                    .or(one.string.map(DeviceAttribute::String))
-                    .or(one.version.map(DeviceAttribute::Version))?,
+                bool_or_int
+                    .or(entry.string.map(DeviceAttribute::String))
+                    .or(entry.version.map(DeviceAttribute::Version))?,
             ))
         });
-        let capacity = device.capacity.into_iter().flatten().map(|(name, one)| {
+        let capacity = device.capacity.into_iter().flatten().map(|(name, entry)| {
             (
                 name,
-                CapacityInfo { total: quantity(&one.value), policy: one.request_policy.unwrap_or_default() },
+                CapacityInfo {
+                    total: quantity(&entry.value),
+                    policy: entry.request_policy.unwrap_or_default(),
+                },
             )
         });
         let consumed = device.consumes_counters.into_iter().flatten();
         let taints = device.taints.into_iter().flatten();
         DeviceInfo {
             name: device.name,
-            node_access: reach
+            node_access: slice_access
                 .unwrap_or_else(|| NodeAccess::new_shared(device.node_name, device.node_selector)),
             attributes: attributes.collect(),
             capacity: capacity.collect(),
-            counters: counters(consumed.map(|set| (set.counter_set, set.counters))),
+            counters: parse_counters(consumed.map(|set| (set.counter_set, set.counters))),
             taints: taints.filter(|taint| matches!(&*taint.effect, "NoSchedule" | "NoExecute")).collect(),
             is_shareable: device.allow_multiple_allocations == Some(true),
             binds_to_node: device.binds_to_node == Some(true),
-            binding_conditions: device.binding_conditions.filter(|all| !all.is_empty()),
+            binding_conditions: device.binding_conditions.filter(|conditions| !conditions.is_empty()),
             binding_failure_conditions: device.binding_failure_conditions,
         }
     }
     /// Looks up an attribute by its qualified name. A driver may omit the domain if it is the driver's own.
     pub fn attribute(&self, driver: &str, name: &str) -> Option<&DeviceAttribute> {
-        let short = || self.attributes.get(name.strip_prefix(driver)?.strip_prefix('/')?);
-        self.attributes.get(name).or_else(short)
+        let unqualified = || self.attributes.get(name.strip_prefix(driver)?.strip_prefix('/')?);
+        self.attributes.get(name).or_else(unqualified)
     }
 }
 
@@ -210,32 +215,34 @@ impl CapacityInfo {
     /// Returns `None` if the policy or the capacity does not allow it.
     pub fn consumed_by(&self, requested: Option<Quantity>) -> Option<Quantity> {
         let policy = &self.policy;
-        let taken = match (requested, &policy.valid_range, &policy.valid_values) {
+        let consumed = match (requested, &policy.valid_range, &policy.valid_values) {
             (None, ..) => policy.default.as_ref().map_or(self.total, quantity),
             (Some(requested), Some(range), _) => {
                 let min = quantity(&range.min);
-                let mut taken = requested.max(min);
+                let mut consumed = requested.max(min);
                 if let Some(step) = &range.step {
-                    let above = u64::try_from(taken.minus(min).value()).ok()?;
-                    let above =
-                        above.checked_next_multiple_of(u64::try_from(quantity(step).value()).ok()?)?;
-                    taken = min.plus(Quantity::whole(i64::try_from(above).ok()?));
+                    let above_min = u64::try_from(consumed.minus(min).value()).ok()?;
+                    let above_min =
+                        above_min.checked_next_multiple_of(u64::try_from(quantity(step).value()).ok()?)?;
+                    consumed = min.plus(Quantity::whole(i64::try_from(above_min).ok()?));
                 }
-                range.max.as_ref().is_none_or(|max| taken <= quantity(max)).then_some(taken)?
+                range.max.as_ref().is_none_or(|max| consumed <= quantity(max)).then_some(consumed)?
             }
             (Some(requested), None, Some(values)) => {
-                values.iter().map(quantity).filter(|one| *one >= requested).min()?
+                values.iter().map(quantity).filter(|value| *value >= requested).min()?
             }
             (Some(requested), None, None) => requested,
         };
-        (!taken.is_negative() && taken <= self.total).then_some(taken)
+        (!consumed.is_negative() && consumed <= self.total).then_some(consumed)
     }
 }
 
-fn counters(sets: impl Iterator<Item = (String, BTreeMap<String, Counter>)>) -> CounterAmounts {
-    let mut all = CounterAmounts::new();
+fn parse_counters(sets: impl Iterator<Item = (String, BTreeMap<String, Counter>)>) -> CounterAmounts {
+    let mut amounts = CounterAmounts::new();
     for (set, counters) in sets {
-        all.extend(counters.into_iter().map(|(name, one)| ((set.clone(), name), quantity(&one.value))));
+        amounts.extend(
+            counters.into_iter().map(|(name, counter)| ((set.clone(), name), quantity(&counter.value))),
+        );
     }
-    all
+    amounts
 }

@@ -51,12 +51,13 @@ impl<'a> RequestAlternative<'a> {
             };
             (request.name.clone(), spec, 0)
         });
-        let listed = request.first_available.iter().flatten().zip(0..);
-        let listed = listed
-            .map(|(one, at)| (format!("{}/{}", request.name, one.name), one.clone(), MAX_ALTERNATIVES - at));
+        let subrequests = request.first_available.iter().flatten().zip(0..);
+        let subrequests = subrequests.map(|(alternative, index)| {
+            (format!("{}/{}", request.name, alternative.name), alternative.clone(), MAX_ALTERNATIVES - index)
+        });
         let is_admin = request.exactly.as_ref().is_some_and(|exact| exact.admin_access == Some(true));
-        let mut all = Vec::new();
-        for (name, spec, score) in exact.chain(listed) {
+        let mut items = Vec::new();
+        for (name, spec, score) in exact.chain(subrequests) {
             let Some(class) = devices.classes.get(&spec.device_class_name) else {
                 return Err(format!(
                     "request {name}: device class {} does not exist",
@@ -64,14 +65,14 @@ impl<'a> RequestAlternative<'a> {
                 ));
             };
             let (request, constraints) = (request.name.as_str(), BTreeMap::new());
-            let mut one =
+            let mut alternative =
                 RequestAlternative { claim, request, name, spec, class, is_admin, score, constraints };
-            let constraints = claim.spec.devices.iter().flat_map(|all| all.constraints.iter().flatten());
-            one.constraints =
-                constraints.enumerate().filter(|(_, rule)| one.is_among(&rule.requests)).collect();
-            all.push(one);
+            let constraints = claim.spec.devices.iter().flat_map(|items| items.constraints.iter().flatten());
+            alternative.constraints =
+                constraints.enumerate().filter(|(_, rule)| alternative.is_among(&rule.requests)).collect();
+            items.push(alternative);
         }
-        Ok(all)
+        Ok(items)
     }
 
     /// Returns the number of requested devices, or `None` for all matching devices.
@@ -118,11 +119,11 @@ pub(super) fn describe_claim(claim: &ResourceClaim) -> String {
 pub(super) struct SelectorCache(HashMap<String, Result<Program, String>>);
 
 /// The cost in steps of compiling one byte or preparing one attribute.
-const STEPS_PER_PART: usize = 8;
+const STEPS_PER_INPUT_UNIT: usize = 8;
 
 impl SelectorCache {
     /// Returns true if the device matches all selectors of the class and then all selectors of the request.
-    pub fn select(
+    pub fn matches(
         &mut self,
         alternative: &RequestAlternative<'_>,
         driver: &str,
@@ -132,32 +133,31 @@ impl SelectorCache {
         for (selectors, is_class) in
             [(&alternative.class.selectors, true), (&alternative.spec.selectors, false)]
         {
-            for (at, DeviceSelector { cel }) in selectors.iter().flatten().enumerate() {
+            for (index, DeviceSelector { cel }) in selectors.iter().flatten().enumerate() {
                 let source = cel.as_ref().map_or("", |cel| &cel.expression);
                 if !self.0.contains_key(source) {
-                    steps.consume(STEPS_PER_PART * source.len())?;
+                    steps.consume(STEPS_PER_INPUT_UNIT * source.len())?;
                     let program = api_cel::compile(&api_cel::device::ENV, source);
                     self.0.insert(source.to_owned(), program.map_err(|issues| api_cel::join_issues(&issues)));
                 }
                 let mut budget = CostBudget::new(u64::MAX);
                 let result = match &self.0[source] {
-                    Ok(program) => {
-                        run(program, driver, device, &mut budget).map_err(|message| ("runtime", message))
-                    }
+                    Ok(program) => evaluate_selector(program, driver, device, &mut budget)
+                        .map_err(|message| ("runtime", message)),
                     Err(message) => Err(("compile", message.clone())),
                 };
                 let parts = 1 + device.attributes.len() + device.capacity.len();
-                steps.consume(STEPS_PER_PART * parts + source.len() / 64)?;
+                steps.consume(STEPS_PER_INPUT_UNIT * parts + source.len() / 64)?;
                 steps.consume(usize::try_from(u64::MAX - budget.remaining).unwrap_or(usize::MAX))?;
-                let selects = result.map_err(|(stage, message)| {
+                let is_match = result.map_err(|(stage, message)| {
                     let class = &alternative.spec.device_class_name;
                     let origin =
                         if is_class { format!("class {class}") } else { describe_claim(alternative.claim) };
                     AllocationFailure::Error(format!(
-                        "{origin}: selector #{at}: CEL {stage} error: {message:.1024}"
+                        "{origin}: selector #{index}: CEL {stage} error: {message:.1024}"
                     ))
                 })?;
-                if !selects {
+                if !is_match {
                     return Ok(false);
                 }
             }
@@ -166,7 +166,7 @@ impl SelectorCache {
     }
 }
 
-fn run(
+fn evaluate_selector(
     program: &Program,
     driver: &str,
     device: &DeviceInfo,
@@ -176,7 +176,7 @@ fn run(
     let capacity = device.capacity.iter().map(|(name, capacity)| (name.as_str(), capacity.total));
     let value = api_cel::device::value(driver, device.is_shareable, attributes, capacity);
     match value.and_then(|value| program.eval(&[("device", value)], budget)) {
-        Ok(Value::Bool(selects)) => Ok(selects),
+        Ok(Value::Bool(is_match)) => Ok(is_match),
         Ok(other) => Err(format!("CEL result of type {} could not be converted to bool", other.type_name())),
         Err(error) => Err(error.to_string()),
     }

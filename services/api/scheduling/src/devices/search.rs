@@ -70,19 +70,21 @@ impl<'a> DeviceAllocator<'a> {
     ) -> Result<DeviceAllocator<'a>, String> {
         let (mut requests, mut total) = (Vec::new(), 0);
         for claim in &claims {
-            let mut min = 0usize;
-            for request in claim.spec.devices.iter().flat_map(|all| all.requests.iter().flatten()) {
+            let mut min_devices = 0usize;
+            for request in
+                claim.spec.devices.iter().flat_map(|device_claim| device_claim.requests.iter().flatten())
+            {
                 let alternatives = RequestAlternative::from_request(claim, request, devices)?;
-                min = min.saturating_add(min_device_count(&alternatives));
+                min_devices = min_devices.saturating_add(min_device_count(&alternatives));
                 requests.push(alternatives);
             }
-            if min > MAX_DEVICES_PER_CLAIM {
+            if min_devices > MAX_DEVICES_PER_CLAIM {
                 let claim = describe_claim(claim);
                 return Err(format!(
-                    "{claim}: number of requested devices {min} exceeds the claim limit of {MAX_DEVICES_PER_CLAIM}"
+                    "{claim}: number of requested devices {min_devices} exceeds the claim limit of {MAX_DEVICES_PER_CLAIM}"
                 ));
             }
-            total += min;
+            total += min_devices;
             if total > MAX_DEVICES_PER_POD {
                 return Err(format!(
                     "number of requested devices exceeds the pod limit of {MAX_DEVICES_PER_POD}"
@@ -105,7 +107,7 @@ impl<'a> DeviceAllocator<'a> {
         self.search(node, |picks| {
             picks
                 .chunk_by(|a, b| std::ptr::eq(a.alternative, b.alternative))
-                .map(|same| same[0].alternative.score)
+                .map(|group| group[0].alternative.score)
                 .sum()
         })
     }
@@ -122,7 +124,7 @@ impl<'a> DeviceAllocator<'a> {
     fn search<T>(
         &mut self,
         node: &NodeProperties,
-        found: impl FnOnce(&[Rc<DevicePick<'_>>]) -> T,
+        on_success: impl FnOnce(&[Rc<DevicePick<'_>>]) -> T,
     ) -> Result<T, AllocationFailure> {
         let allowed = self.steps_per_node.min(self.steps_left);
         let mut search = DeviceSearch {
@@ -138,12 +140,12 @@ impl<'a> DeviceAllocator<'a> {
         };
         let outcome = search.run(node);
         self.steps_left -= allowed - search.steps.0;
-        outcome.map(|()| found(&search.picks))
+        outcome.map(|()| on_success(&search.picks))
     }
 }
 
 fn min_device_count(alternatives: &[RequestAlternative<'_>]) -> usize {
-    alternatives.iter().map(|one| one.count().unwrap_or(1)).min().unwrap_or(1)
+    alternatives.iter().map(|alternative| alternative.count().unwrap_or(1)).min().unwrap_or(1)
 }
 
 /// A device that is accessible from the node.
@@ -157,7 +159,7 @@ pub(super) struct CandidateDevice<'a> {
 
 impl CandidateDevice<'_> {
     fn is_free(&self) -> bool {
-        self.usage.is_none_or(|usage| self.device.is_shareable && usage.whole == 0)
+        self.usage.is_none_or(|usage| self.device.is_shareable && usage.exclusive == 0)
     }
     fn is_same_device(&self, other: &CandidateDevice<'_>) -> bool {
         std::ptr::eq(self.device, other.device)
@@ -202,7 +204,7 @@ impl<'a> DeviceSearch<'a> {
             return Ok(());
         }
         self.collect_candidates(node)?;
-        if self.may_be_enough() && self.allocate_from(0)? {
+        if self.may_have_enough_devices() && self.allocate_from(0)? {
             return Ok(());
         }
         Err(AllocationFailure::Unschedulable(match self.unusable {
@@ -213,9 +215,10 @@ impl<'a> DeviceSearch<'a> {
 
     fn collect_candidates(&mut self, node: &NodeProperties) -> Result<(), AllocationFailure> {
         let devices = self.devices;
-        let near = [node.name.as_str(), ""].map(|name| devices.by_node.get(name));
-        self.steps.consume(near.iter().flatten().map(|pools| pools.len()).sum())?;
-        let ids: BTreeSet<&PoolId> = near.into_iter().flatten().flat_map(|pools| pools.keys()).collect();
+        let node_pools = [node.name.as_str(), ""].map(|name| devices.by_node.get(name));
+        self.steps.consume(node_pools.iter().flatten().map(|pools| pools.len()).sum())?;
+        let ids: BTreeSet<&PoolId> =
+            node_pools.into_iter().flatten().flat_map(|pools| pools.keys()).collect();
         for (id, pool) in ids.into_iter().filter_map(|id| devices.pools.get_key_value(id)) {
             self.steps.consume(pool.summary().size)?;
             let used = devices.used.get(id);
@@ -234,32 +237,33 @@ impl<'a> DeviceSearch<'a> {
 
     /// A quick check that there are enough free devices. Without it, nine requests for eight devices would be
     /// tried in every order.
-    fn may_be_enough(&self) -> bool {
-        let ordinary = self.requests.iter().filter(|request| !request.iter().any(|one| one.is_admin));
+    fn may_have_enough_devices(&self) -> bool {
+        let non_admin =
+            self.requests.iter().filter(|request| !request.iter().any(|alternative| alternative.is_admin));
         let free = || self.candidates.iter().filter(|candidate| candidate.is_free());
         free().any(|candidate| candidate.device.is_shareable)
-            || ordinary.map(|request| min_device_count(request)).sum::<usize>() <= free().count()
+            || non_admin.map(|request| min_device_count(request)).sum::<usize>() <= free().count()
     }
 
     /// Allocates this request and all later ones. Leaves `picks` unchanged if it returns false.
     fn allocate_from(&mut self, request: usize) -> Result<bool, AllocationFailure> {
         let requests = self.requests;
         let Some(alternatives) = requests.get(request) else { return Ok(true) };
-        for (at, alternative) in alternatives.iter().enumerate() {
+        for (index, alternative) in alternatives.iter().enumerate() {
             self.steps.consume(1 + self.picks.len())?;
-            let options = match self.options.get(&(request, at)) {
-                Some(known) => known.clone(),
+            let options = match self.options.get(&(request, index)) {
+                Some(cached) => cached.clone(),
                 None => {
-                    let options = Rc::new(self.options_for(alternative)?);
-                    self.options.insert((request, at), options.clone());
+                    let options = Rc::new(self.find_matching_devices(alternative)?);
+                    self.options.insert((request, index), options.clone());
                     options
                 }
             };
             let count = alternative.count().unwrap_or(options.picks.len());
             let in_claim =
                 self.picks.iter().filter(|pick| pick.alternative.belongs_to(alternative.claim)).count();
-            let room = (MAX_DEVICES_PER_CLAIM - in_claim).min(MAX_DEVICES_PER_POD - self.picks.len());
-            if (1..=room).contains(&count) && self.choose(request, &options.picks, count)? {
+            let max_count = (MAX_DEVICES_PER_CLAIM - in_claim).min(MAX_DEVICES_PER_POD - self.picks.len());
+            if (1..=max_count).contains(&count) && self.choose(request, &options.picks, count)? {
                 return Ok(true);
             }
             if let Some(error) = &options.error {
@@ -280,7 +284,7 @@ impl<'a> DeviceSearch<'a> {
         if count == 0 {
             return self.allocate_from(request + 1);
         }
-        for (at, pick) in options.iter().enumerate().take((options.len() + 1).saturating_sub(count)) {
+        for (index, pick) in options.iter().enumerate().take((options.len() + 1).saturating_sub(count)) {
             let checks = 1
                 + pick.alternative.constraints.len()
                 + pick.consumed.len()
@@ -288,7 +292,7 @@ impl<'a> DeviceSearch<'a> {
             self.steps.consume(checks * (1 + self.picks.len()))?;
             if self.is_still_available(pick) && self.satisfies_constraints(pick) && self.has_counters(pick)? {
                 self.picks.push(pick.clone());
-                if self.choose(request, &options[at + 1..], count - 1)? {
+                if self.choose(request, &options[index + 1..], count - 1)? {
                     return Ok(true);
                 }
                 self.picks.pop();
@@ -297,7 +301,7 @@ impl<'a> DeviceSearch<'a> {
         Ok(false)
     }
 
-    fn options_for(
+    fn find_matching_devices(
         &mut self,
         alternative: &'a RequestAlternative<'a>,
     ) -> Result<MatchingDevices<'a>, AllocationFailure> {
@@ -316,7 +320,7 @@ impl<'a> DeviceSearch<'a> {
             else {
                 continue;
             };
-            match self.selectors.select(alternative, &candidate.id.driver, candidate.device, &mut self.steps)
+            match self.selectors.matches(alternative, &candidate.id.driver, candidate.device, &mut self.steps)
             {
                 Ok(false) => {}
                 Ok(true) if is_available => {
@@ -333,33 +337,41 @@ impl<'a> DeviceSearch<'a> {
     /// Returns true if the device, or enough of its capacity, is still available after the earlier picks.
     fn is_still_available(&self, pick: &DevicePick<'_>) -> bool {
         let CandidateDevice { device, usage, .. } = pick.candidate;
-        let same = || self.picks.iter().filter(|other| other.candidate.is_same_device(&pick.candidate));
+        let same_device_picks =
+            || self.picks.iter().filter(|other| other.candidate.is_same_device(&pick.candidate));
         if !device.is_shareable {
-            return same().all(|other| {
+            return same_device_picks().all(|other| {
                 (pick.alternative.is_admin || other.alternative.is_admin)
                     && !other.alternative.belongs_to(pick.alternative.claim)
             });
         }
         pick.alternative.is_admin
-            || device.capacity.iter().enumerate().all(|(at, (name, capacity))| {
-                let of_others = usage.and_then(|usage| usage.capacity.get(name)).copied();
-                let ours = same().filter(|other| !other.alternative.is_admin).map(|other| other.consumed[at]);
-                ours.chain(of_others).fold(pick.consumed[at], Quantity::plus) <= capacity.total
+            || device.capacity.iter().enumerate().all(|(index, (name, capacity))| {
+                let used_by_other_claims = usage.and_then(|usage| usage.capacity.get(name)).copied();
+                let used_by_picks = same_device_picks()
+                    .filter(|other| !other.alternative.is_admin)
+                    .map(|other| other.consumed[index]);
+                used_by_picks.chain(used_by_other_claims).fold(pick.consumed[index], Quantity::plus)
+                    <= capacity.total
             })
     }
 
     fn satisfies_constraints(&self, pick: &DevicePick<'a>) -> bool {
-        pick.alternative.constraints.iter().all(|(at, rule)| {
+        pick.alternative.constraints.iter().all(|(index, rule)| {
             let Some(name) = rule.match_attribute.as_ref().or(rule.distinct_attribute.as_ref()) else {
                 return false;
             };
-            let value = |of: &DevicePick<'a>| of.candidate.device.attribute(&of.candidate.id.driver, name);
-            let mut bound = self.picks.iter().filter(|other| {
+            let value = |device_pick: &DevicePick<'a>| {
+                device_pick.candidate.device.attribute(&device_pick.candidate.id.driver, name)
+            };
+            let mut constrained_picks = self.picks.iter().filter(|other| {
                 other.alternative.belongs_to(pick.alternative.claim)
-                    && other.alternative.constraints.contains_key(at)
+                    && other.alternative.constraints.contains_key(index)
             });
-            let own = value(pick);
-            own.is_some() && bound.all(|other| (value(other) == own) == rule.match_attribute.is_some())
+            let pick_value = value(pick);
+            pick_value.is_some()
+                && constrained_picks
+                    .all(|other| (value(other) == pick_value) == rule.match_attribute.is_some())
         })
     }
 
@@ -367,32 +379,39 @@ impl<'a> DeviceSearch<'a> {
     /// claims share it.
     fn has_counters(&mut self, pick: &DevicePick<'a>) -> Result<bool, AllocationFailure> {
         let CandidateDevice { id, pool, device, .. } = pick.candidate;
-        let draws = |one: &DevicePick<'_>| {
-            !one.alternative.is_admin && one.candidate.usage.is_none() && one.candidate.id == id
+        let consumes_counters = |candidate: &DevicePick<'_>| {
+            !candidate.alternative.is_admin
+                && candidate.candidate.usage.is_none()
+                && candidate.candidate.id == id
         };
-        if device.counters.is_empty() || !draws(pick) {
+        if device.counters.is_empty() || !consumes_counters(pick) {
             return Ok(true);
         }
         if !self.counters.contains_key(id) {
             self.steps.consume(pool.summary().size + pool.summary().counters.len())?;
-            let mut left = pool.summary().counters.clone();
+            let mut remaining = pool.summary().counters.clone();
             let used = self.devices.used.get(id);
-            for taken in pool.devices().filter(|one| used.is_some_and(|used| used.contains_key(&one.name))) {
-                self.steps.consume(taken.counters.len())?;
-                for (name, amount) in &taken.counters {
-                    left.entry(name.clone()).and_modify(|left| *left = left.minus(*amount));
+            for allocated in
+                pool.devices().filter(|candidate| used.is_some_and(|used| used.contains_key(&candidate.name)))
+            {
+                self.steps.consume(allocated.counters.len())?;
+                for (name, amount) in &allocated.counters {
+                    remaining
+                        .entry(name.clone())
+                        .and_modify(|remaining| *remaining = remaining.minus(*amount));
                 }
             }
-            self.counters.insert(id, left);
+            self.counters.insert(id, remaining);
         }
-        let earlier = self.picks.iter().filter(|other| draws(other)).map(|other| other.candidate.device);
-        let mut drawing: Vec<&DeviceInfo> = earlier.chain([device]).collect();
-        drawing.sort_by_key(|one| &one.name);
-        drawing.dedup_by_key(|one| &one.name);
-        let left = &self.counters[id];
+        let earlier =
+            self.picks.iter().filter(|other| consumes_counters(other)).map(|other| other.candidate.device);
+        let mut consumers: Vec<&DeviceInfo> = earlier.chain([device]).collect();
+        consumers.sort_by_key(|candidate| &candidate.name);
+        consumers.dedup_by_key(|candidate| &candidate.name);
+        let remaining = &self.counters[id];
         Ok(device.counters.keys().all(|name| {
-            let amounts = drawing.iter().filter_map(|one| one.counters.get(name).copied());
-            Some(&amounts.fold(Quantity::ZERO, Quantity::plus)) <= left.get(name)
+            let amounts = consumers.iter().filter_map(|candidate| candidate.counters.get(name).copied());
+            Some(&amounts.fold(Quantity::ZERO, Quantity::plus)) <= remaining.get(name)
         }))
     }
 }

@@ -16,8 +16,8 @@ const CANNOT_ALLOCATE: &str = "0/2 nodes are available: 2 cannot allocate all cl
 fn typed<T: DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).unwrap()
 }
-fn with(mut base: Value, more: Value) -> Value {
-    base.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+fn merge(mut base: Value, extra_fields: Value) -> Value {
+    base.as_object_mut().unwrap().extend(extra_fields.as_object().unwrap().clone());
     base
 }
 
@@ -28,9 +28,10 @@ fn cluster_with_slices(slices: &[Value]) -> SchedulerCache {
     cluster.devices.update_class(typed(json!({"metadata": {"name": "gpu"}, "spec": {
         "selectors": [{"cel": {"expression": "device.driver == 'x.io'"}}],
         "config": [{"opaque": {"driver": "x.io", "parameters": {"of": "class"}}}]}})));
-    for (at, slice) in slices.iter().enumerate() {
-        let usual = json!({"driver": "x.io", "nodeName": "a", "pool": pool(1, slices.len())});
-        let slice = json!({"metadata": {"name": format!("s{at}")}, "spec": with(usual, slice.clone())});
+    for (index, slice) in slices.iter().enumerate() {
+        let defaults = json!({"driver": "x.io", "nodeName": "a", "pool": pool(1, slices.len())});
+        let slice =
+            json!({"metadata": {"name": format!("s{index}")}, "spec": merge(defaults, slice.clone())});
         cluster.devices.update_slice(typed(slice));
     }
     cluster
@@ -40,25 +41,25 @@ fn pool(generation: i64, slices: usize) -> Value {
 }
 /// Returns devices `d0`, `d1`, … in these NUMA domains, with 10Gi, 20Gi, … of memory.
 fn gpus(numa: &[usize]) -> Value {
-    let gpu = |(at, numa): (usize, &usize)| {
-        json!({"name": format!("d{at}"), "capacity": {"memory": {"value": format!("{}0Gi", at + 1)}},
-            "attributes": {"numa": {"int": numa}, "y.io/firmware": {"version": format!("1.{at}.0")}}})
+    let gpu = |(index, numa): (usize, &usize)| {
+        json!({"name": format!("d{index}"), "capacity": {"memory": {"value": format!("{}0Gi", index + 1)}},
+            "attributes": {"numa": {"int": numa}, "y.io/firmware": {"version": format!("1.{index}.0")}}})
     };
     json!({"devices": Vec::from_iter(numa.iter().enumerate().map(gpu))})
 }
 /// Returns requests `r0`, `r1`, …. An array becomes a request with the alternatives `s0`, `s1`, ….
-fn requests(each: &[Value]) -> Value {
-    let of_class = |one: &Value| with(json!({"deviceClassName": "gpu"}), one.clone());
-    let named = |(at, one)| with(of_class(one), json!({"name": format!("s{at}")}));
-    let mut all = Vec::new();
-    for (at, one) in each.iter().enumerate() {
-        let request = match one.as_array() {
+fn requests(specs: &[Value]) -> Value {
+    let of_class = |spec: &Value| merge(json!({"deviceClassName": "gpu"}), spec.clone());
+    let named = |(index, spec)| merge(of_class(spec), json!({"name": format!("s{index}")}));
+    let mut items = Vec::new();
+    for (index, spec) in specs.iter().enumerate() {
+        let request = match spec.as_array() {
             Some(list) => json!({"firstAvailable": Vec::from_iter(list.iter().enumerate().map(named))}),
-            None => json!({"exactly": of_class(one)}),
+            None => json!({"exactly": of_class(spec)}),
         };
-        all.push(with(request, json!({"name": format!("r{at}")})));
+        items.push(merge(request, json!({"name": format!("r{index}")})));
     }
-    json!({"requests": all})
+    json!({"requests": items})
 }
 fn selecting(expression: &str) -> Value {
     json!({"selectors": [{"cel": {"expression": expression}}]})
@@ -70,24 +71,24 @@ fn claim(name: &str, revision: u64, devices: &Value, status: Value) -> ResourceC
     )
 }
 fn pod_with_claim(claim: &str, spec: Value) -> PodInfo {
-    pod("p", with(spec, json!({"resourceClaims": [{"name": "c", "resourceClaimName": claim}]})))
+    pod("p", merge(spec, json!({"resourceClaims": [{"name": "c", "resourceClaimName": claim}]})))
 }
 
 /// Schedules a pod with a new claim, and assumes its allocation.
 fn allocate(cluster: &mut SchedulerCache, devices: &Value) -> Result<ScheduleResult, String> {
     let name = format!("c{}", cluster.devices.claims.len());
     cluster.devices.update_claim(claim(&name, 1, devices, json!({})));
-    let placed = schedule_pod(&pod_with_claim(&name, json!({})), cluster, &SchedulerProfile::default(), 0)
+    let result = schedule_pod(&pod_with_claim(&name, json!({})), cluster, &SchedulerProfile::default(), 0)
         .map_err(|diagnosis| diagnosis.to_string())?;
-    cluster.devices.assume("p", &placed.claims);
-    Ok(placed)
+    cluster.devices.assume("p", &result.claims);
+    Ok(result)
 }
 /// Returns `node: request=device …`, or the scheduling error.
 fn describe_allocation(cluster: &mut SchedulerCache, devices: &Value) -> String {
-    let text = |placed: ScheduleResult| {
-        let results =
-            results_of(&placed.claims[0].allocation).map(|one| format!("{}={}", one.request, one.device));
-        format!("{}: {}", placed.node, Vec::from_iter(results).join(" "))
+    let text = |result: ScheduleResult| {
+        let results = results_of(&result.claims[0].allocation)
+            .map(|device_result| format!("{}={}", device_result.request, device_result.device));
+        format!("{}: {}", result.node, Vec::from_iter(results).join(" "))
     };
     allocate(cluster, devices).map_or_else(|diagnosis| diagnosis, text)
 }
@@ -103,7 +104,7 @@ fn allocates_devices_that_match_the_request() {
         (json!({"count": 4}), CANNOT_ALLOCATE),
         (json!({"count": 33}), too_many),
         (json!({"allocationMode": "All"}), "a: r0=d0 r0=d1 r0=d2"),
-        (with(selecting("false"), json!({"allocationMode": "All"})), CANNOT_ALLOCATE),
+        (merge(selecting("false"), json!({"allocationMode": "All"})), CANNOT_ALLOCATE),
         (
             json!({"deviceClassName": "x"}),
             "0/2 nodes are available: request r0: device class x does not exist.",
@@ -130,17 +131,17 @@ fn allocates_devices_that_match_the_request() {
 #[test]
 fn backtracks_to_satisfy_later_requests() {
     let (any, first) = (|| json!({}), || selecting("device.attributes['x.io'].numa == 0"));
-    let same = |among: Value| json!([{"matchAttribute": "x.io/numa", "requests": among}]);
-    for (each, constraints, expected) in [
+    let match_numa = |among: Value| json!([{"matchAttribute": "x.io/numa", "requests": among}]);
+    for (specs, constraints, expected) in [
         (vec![any(), first()], json!([]), "a: r0=d1 r1=d0"),
-        (vec![any(), any()], same(json!([])), "a: r0=d1 r1=d2"),
-        (vec![any(), any(), any()], same(json!(["r0", "r2"])), "a: r0=d1 r1=d0 r2=d2"),
-        (vec![json!([first(), {}]), any()], same(json!(["r0", "r1"])), "a: r0/s1=d1 r1=d2"),
-        (vec![json!([first(), {}]), any()], same(json!(["r0/s1", "r1"])), "a: r0/s0=d0 r1=d1"),
+        (vec![any(), any()], match_numa(json!([])), "a: r0=d1 r1=d2"),
+        (vec![any(), any(), any()], match_numa(json!(["r0", "r2"])), "a: r0=d1 r1=d0 r2=d2"),
+        (vec![json!([first(), {}]), any()], match_numa(json!(["r0", "r1"])), "a: r0/s1=d1 r1=d2"),
+        (vec![json!([first(), {}]), any()], match_numa(json!(["r0/s1", "r1"])), "a: r0/s0=d0 r1=d1"),
         (vec![any()], json!([{"matchAttribute": "y.io/numa"}]), CANNOT_ALLOCATE),
         (vec![json!({"count": 3})], json!([{"distinctAttribute": "x.io/numa"}]), CANNOT_ALLOCATE),
     ] {
-        let devices = with(requests(&each), json!({"constraints": constraints}));
+        let devices = merge(requests(&specs), json!({"constraints": constraints}));
         assert_eq!(
             describe_allocation(&mut cluster_with_slices(&[gpus(&[0, 1, 1])]), &devices),
             expected,
@@ -155,15 +156,19 @@ fn search_finds_the_first_valid_assignment() {
     for seed in 0..200 {
         let mut random = SeededRandom(seed);
         let (numa, excluded) = ([(); 5].map(|()| random.below(3)), [(); 3].map(|()| random.below(4)));
-        let alike = random.one_in(2);
-        let each = excluded.map(|not| selecting(&format!("device.attributes['x.io'].numa != {not}")));
-        let rule = if alike { "matchAttribute" } else { "distinctAttribute" };
+        let must_match = random.one_in(2);
+        let specs = excluded.map(|not| selecting(&format!("device.attributes['x.io'].numa != {not}")));
+        let rule = if must_match { "matchAttribute" } else { "distinctAttribute" };
         let devices =
-            with(requests(&each), json!({"constraints": [{rule: "x.io/numa", "requests": ["r0", "r2"]}]}));
-        let first = (0..125).map(|all| [all / 25, all / 5 % 5, all % 5]).find(|to| {
-            (0..3).all(|at| numa[to[at]] != excluded[at] && to[at] != to[(at + 1) % 3])
-                && (numa[to[0]] == numa[to[2]]) == alike
-        });
+            merge(requests(&specs), json!({"constraints": [{rule: "x.io/numa", "requests": ["r0", "r2"]}]}));
+        let first = (0..125)
+            .map(|combination| [combination / 25, combination / 5 % 5, combination % 5])
+            .find(|assignment| {
+                (0..3).all(|index| {
+                    numa[assignment[index]] != excluded[index]
+                        && assignment[index] != assignment[(index + 1) % 3]
+                }) && (numa[assignment[0]] == numa[assignment[2]]) == must_match
+            });
         let expected =
             first.map_or(CANNOT_ALLOCATE.to_owned(), |[a, b, c]| format!("a: r0=d{a} r1=d{b} r2=d{c}"));
         assert_eq!(
@@ -176,9 +181,9 @@ fn search_finds_the_first_valid_assignment() {
 
 #[test]
 fn search_stops_when_the_step_budget_is_exhausted() {
-    let numa: Vec<usize> = (0..120).map(|at| at % 4).collect();
+    let numa: Vec<usize> = (0..120).map(|index| index % 4).collect();
     let devices =
-        with(requests(&vec![json!({}); 31]), json!({"constraints": [{"matchAttribute": "x.io/numa"}]}));
+        merge(requests(&vec![json!({}); 31]), json!({"constraints": [{"matchAttribute": "x.io/numa"}]}));
     let expected =
         "0/2 nodes are available: 1 cannot allocate all claims, 1 timed out trying to allocate devices.";
     assert_eq!(describe_allocation(&mut cluster_with_slices(&[gpus(&numa)]), &devices), expected);
@@ -186,21 +191,24 @@ fn search_stops_when_the_step_budget_is_exhausted() {
 
 #[test]
 fn slices_determine_which_nodes_have_devices() {
-    let one = |more: Value| with(gpus(&[0]), more);
+    let gpu_slice = |extra_fields: Value| merge(gpus(&[0]), extra_fields);
     let rack = json!({"nodeSelectorTerms": [{"matchExpressions": [{"key": "rack", "operator": "Exists"}]}]});
     let invalid =
         "0/2 nodes are available: 1 cannot allocate all claims, 1 invalid resource pools were encountered.";
     let own_node = json!({"nodeName": null, "perDeviceNodeSelection": true, "devices": [{"name": "e", "nodeName": "b"}]});
     for (slices, expected) in [
-        (vec![one(json!({"driver": "z.io"}))], CANNOT_ALLOCATE),
-        (vec![one(json!({"nodeName": null, "nodeSelector": rack}))], "b: r0=d0"),
+        (vec![gpu_slice(json!({"driver": "z.io"}))], CANNOT_ALLOCATE),
+        (vec![gpu_slice(json!({"nodeName": null, "nodeSelector": rack}))], "b: r0=d0"),
         (vec![own_node], "b: r0=e"),
-        (vec![one(json!({"pool": pool(1, 2)}))], CANNOT_ALLOCATE),
+        (vec![gpu_slice(json!({"pool": pool(1, 2)}))], CANNOT_ALLOCATE),
         (
-            vec![one(json!({"pool": pool(1, 1)})), one(json!({"pool": pool(2, 1), "nodeName": "b"}))],
+            vec![
+                gpu_slice(json!({"pool": pool(1, 1)})),
+                gpu_slice(json!({"pool": pool(2, 1), "nodeName": "b"})),
+            ],
             "b: r0=d0",
         ),
-        (vec![one(json!({})), one(json!({}))], invalid),
+        (vec![gpu_slice(json!({})), gpu_slice(json!({}))], invalid),
         (
             vec![json!({"devices": [{"name": "far", "bindingConditions": ["Attached"]}, {"name": "near"}]})],
             "a: r0=near",
@@ -229,7 +237,7 @@ fn devices_are_not_overallocated() {
     let tainted = json!({"devices": [{"name": "hot", "taints": [{"key": "k", "effect": "NoSchedule"}]}]});
     let tolerating = |key: &str| json!({"tolerations": [{"key": key, "operator": "Exists"}]});
     let admin = || json!({"adminAccess": true});
-    for (slices, one_after_the_other) in [
+    for (slices, steps) in [
         (
             vec![gpus(&[0, 0])],
             vec![
@@ -262,7 +270,7 @@ fn devices_are_not_overallocated() {
         ),
     ] {
         let mut cluster = cluster_with_slices(&slices);
-        for (request, expected) in one_after_the_other {
+        for (request, expected) in steps {
             let devices = requests(&[request]);
             assert_eq!(describe_allocation(&mut cluster, &devices), expected, "{devices} of {slices:?}");
         }
@@ -273,18 +281,18 @@ fn devices_are_not_overallocated() {
 fn prefers_node_with_earlier_alternative_and_builds_full_allocation() {
     let mut cluster = cluster_with_slices(&[
         json!({"devices": [{"name": "e"}]}),
-        with(gpus(&[0]), json!({"nodeName": "b"})),
+        merge(gpus(&[0]), json!({"nodeName": "b"})),
     ]);
-    let opaque = |of: &str| json!({"driver": "x.io", "parameters": {"of": of}});
+    let opaque = |origin: &str| json!({"driver": "x.io", "parameters": {"of": origin}});
     let config = ["r0/s0", "r0/s1"].map(|name| json!({"requests": [name], "opaque": opaque(name)}));
     let devices = requests(&[json!([selecting("has(device.attributes['x.io'].numa)"), {}])]);
-    let placed = allocate(&mut cluster, &with(devices, json!({"config": config}))).unwrap();
+    let result = allocate(&mut cluster, &merge(devices, json!({"config": config}))).unwrap();
     let expected = json!({
         "nodeSelector": {"nodeSelectorTerms": [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["b"]}]}]},
         "devices": {"results": [{"request": "r0/s0", "driver": "x.io", "pool": "p", "device": "d0"}], "config": [
             {"source": "FromClass", "opaque": opaque("class")},
             {"source": "FromClaim", "requests": ["r0/s0"], "opaque": opaque("r0/s0")}]}});
-    assert_eq!(json!(placed.claims[0].allocation), expected);
+    assert_eq!(json!(result.claims[0].allocation), expected);
 }
 
 #[test]
@@ -313,9 +321,9 @@ fn device_stays_allocated_from_assumption_until_release() {
 #[test]
 fn deallocates_unused_claim_that_blocks_scheduling() {
     let (devices, profile) = (requests(&[json!({})]), SchedulerProfile::default());
-    let given_up = "deallocation of ResourceClaim completed";
+    let deallocated = "deallocation of ResourceClaim completed";
     for (users, expected) in
-        [(vec![], given_up), (vec!["p"], given_up), (vec!["q"], "still not schedulable, preemption:")]
+        [(vec![], deallocated), (vec!["p"], deallocated), (vec!["q"], "still not schedulable, preemption:")]
     {
         let mut cluster = cluster_with_slices(&[gpus(&[0])]);
         let allocation = allocate(&mut cluster, &devices).unwrap().claims.remove(0).allocation;
@@ -327,14 +335,14 @@ fn deallocates_unused_claim_that_blocks_scheduling() {
             &devices,
             json!({"allocation": allocation, "reservedFor": users}),
         ));
-        let follows = schedule_pod(&pod_with_claim("c0", json!({})), &mut cluster, &profile, 1).unwrap();
-        assert_eq!((follows.node.as_str(), follows.claims[0].is_new), ("a", false));
+        let result = schedule_pod(&pod_with_claim("c0", json!({})), &mut cluster, &profile, 1).unwrap();
+        assert_eq!((result.node.as_str(), result.claims[0].is_new), ("a", false));
         let pod = pod_with_claim("c0", json!({"nodeSelector": {"rack": "1"}}));
         let mut diagnosis = schedule_pod(&pod, &mut cluster, &profile, 0).unwrap_err();
         assert!(preempt(&pod, &mut cluster, &profile, &mut diagnosis, 0).is_none());
         assert!(
             diagnosis.preemption.starts_with(expected)
-                && diagnosis.deallocate.is_some() == (expected == given_up),
+                && diagnosis.deallocate.is_some() == (expected == deallocated),
             "{diagnosis}"
         );
     }
@@ -343,12 +351,12 @@ fn deallocates_unused_claim_that_blocks_scheduling() {
 #[test]
 fn preempts_only_on_nodes_with_devices() {
     let (mut cluster, profile) =
-        (cluster_with_slices(&[with(gpus(&[0]), json!({"nodeName": "b"}))]), SchedulerProfile::default());
+        (cluster_with_slices(&[merge(gpus(&[0]), json!({"nodeName": "b"}))]), SchedulerProfile::default());
     for node in ["a", "b"] {
-        cluster.add_pod(pod(node, with(cpu_request("100"), json!({"nodeName": node}))).into());
+        cluster.add_pod(pod(node, merge(cpu_request("100"), json!({"nodeName": node}))).into());
     }
     cluster.devices.update_claim(claim("c", 1, &requests(&[json!({})]), json!({})));
-    let pod = pod_with_claim("c", with(cpu_request("1"), json!({"priority": 9})));
+    let pod = pod_with_claim("c", merge(cpu_request("1"), json!({"priority": 9})));
     let mut diagnosis = schedule_pod(&pod, &mut cluster, &profile, 0).unwrap_err();
     assert_eq!(preempt(&pod, &mut cluster, &profile, &mut diagnosis, 0).unwrap().node, "b");
 }
@@ -357,22 +365,27 @@ fn preempts_only_on_nodes_with_devices() {
 fn pod_is_gated_until_its_claims_exist() {
     let (mut cluster, profile) = (cluster_with_slices(&[]), SchedulerProfile::default());
     cluster.devices.update_claim(claim("c", 1, &json!({}), json!({})));
-    let templated = |made: Value| {
+    let templated = |statuses: Value| {
         let claims = json!([{"name": "t", "resourceClaimTemplateName": "t"}]);
-        pod("p", json!({"resourceClaims": claims, "status": {"resourceClaimStatuses": made}}))
+        pod("p", json!({"resourceClaims": claims, "status": {"resourceClaimStatuses": statuses}}))
     };
-    for (pod, waits, cares) in [
+    for (pod, expected_gated, expected_requeue) in [
         (pod_with_claim("c", json!({})), false, true),
         (pod_with_claim("missing", json!({})), true, false),
         (templated(json!([])), true, false),
         (templated(json!([{"name": "t"}])), false, false),
         (templated(json!([{"name": "t", "resourceClaimName": "c"}])), true, true),
     ] {
-        let helped = SchedulerPlugin::DynamicResources.queueing_hint(
+        let requeues = SchedulerPlugin::DynamicResources.queueing_hint(
             &pod,
             &ClusterEvent::DeviceClaim("d", "c"),
             &profile,
         );
-        assert_eq!((is_gated(&pod, &cluster, &profile), helped), (waits, cares), "{:?}", pod.device_claims);
+        assert_eq!(
+            (is_gated(&pod, &cluster, &profile), requeues),
+            (expected_gated, expected_requeue),
+            "{:?}",
+            pod.device_claims
+        );
     }
 }

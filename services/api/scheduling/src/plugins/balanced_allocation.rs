@@ -9,19 +9,22 @@ use crate::plugins::resources_fit::ScoredResource;
 /// Returns 0 to 100, and 75 if the pod does not change the balance. Pods without requests score 0 on every
 /// node.
 pub(crate) fn score(context: &PluginContext<'_>, node: &NodeInfo) -> i64 {
-    let (amounts, requested) = (&context.profile.balanced_resources, &context.pod.requirements.requests);
-    if amounts.iter().all(|amount| requested.get(amount) == 0) {
+    let (resources, requested) = (&context.profile.balanced_resources, &context.pod.requirements.requests);
+    if resources.iter().all(|resource| requested.get(resource) == 0) {
         return 0;
     }
-    let counted = |amount: &&ScoredResource| {
-        node.allocatable.get(amount) != 0
-            && (requested.get(amount) != 0 || !matches!(amount, ScoredResource::Other(_)))
+    let is_counted = |resource: &&ScoredResource| {
+        node.allocatable.get(resource) != 0
+            && (requested.get(resource) != 0 || !matches!(resource, ScoredResource::Other(_)))
     };
-    let shares = |with: bool| {
-        amounts.iter().filter(counted).map(move |amount| {
-            let used =
-                node.requested.get(amount).saturating_add(if with { requested.get(amount) } else { 0 });
-            (used as f64 / node.allocatable.get(amount) as f64).min(1.0)
+    let shares = |with_pod: bool| {
+        resources.iter().filter(is_counted).map(move |resource| {
+            let used = node.requested.get(resource).saturating_add(if with_pod {
+                requested.get(resource)
+            } else {
+                0
+            });
+            (used as f64 / node.allocatable.get(resource) as f64).min(1.0)
         })
     };
     50 + (50 + evenness(shares(true)) - evenness(shares(false))) / 2
@@ -29,10 +32,10 @@ pub(crate) fn score(context: &PluginContext<'_>, node: &NodeInfo) -> i64 {
 
 /// Returns 100 minus the standard deviation in percent.
 fn evenness(shares: impl Iterator<Item = f64> + Clone) -> i64 {
-    let mut each = shares.clone();
-    let deviation = match (each.next(), each.next(), each.next()) {
+    let mut remaining = shares.clone();
+    let deviation = match (remaining.next(), remaining.next(), remaining.next()) {
         (None, ..) | (_, None, _) => 0.0,
-        (Some(one), Some(other), None) => (one - other).abs() / 2.0,
+        (Some(first), Some(second), None) => (first - second).abs() / 2.0,
         _ => {
             let count = shares.clone().count() as f64;
             let mean = shares.clone().sum::<f64>() / count;

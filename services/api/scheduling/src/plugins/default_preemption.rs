@@ -81,10 +81,10 @@ pub fn preempt(
     diagnosis: &mut FitError,
     tie_breaker: u64,
 ) -> Option<PreemptionCandidate> {
-    let is_on =
+    let is_enabled =
         |plugin| diagnosis.nodes > 0 && diagnosis.error.is_none() && profile.post_filters.contains(plugin);
     let (deallocates, preempts) =
-        (is_on(SchedulerPlugin::DynamicResources), is_on(SchedulerPlugin::DefaultPreemption));
+        (is_enabled(SchedulerPlugin::DynamicResources), is_enabled(SchedulerPlugin::DefaultPreemption));
     diagnosis.deallocate.take_if(|_| !deallocates);
     // DynamicResources runs first, because deallocating an unused claim is less disruptive than evicting a
     // pod.
@@ -128,10 +128,10 @@ fn find_candidate(
     let SchedulerCache { nodes, counts, owners, priorities, storage, budgets, results, devices, .. } =
         cluster;
     let nominated_node = nodes.slot(&pod.nominated).filter(|slot| diagnosis.preemptible.contains(slot));
-    let nominated_node = nominated_node.and_then(|slot| nodes.at(slot));
-    if nominated_node
-        .is_some_and(|node| node.pods.iter().any(|one| one.is_victim && one.priority() < pod.priority()))
-    {
+    let nominated_node = nominated_node.and_then(|slot| nodes.get(slot));
+    if nominated_node.is_some_and(|node| {
+        node.pods.iter().any(|other| other.is_victim && other.priority() < pod.priority())
+    }) {
         diagnosis.is_waiting_for_victims = true;
         return Err("not eligible due to a terminating pod on the nominated node.".to_owned());
     }
@@ -159,7 +159,7 @@ fn find_candidate(
         let start =
             usize::try_from(tie_breaker.wrapping_mul(sample_size as u64 | 1) % potential.len() as u64)
                 .unwrap_or(0);
-        let mut found = 0;
+        let mut candidate_count = 0;
         let budgets: Vec<&DisruptionBudget> = budgets.values().collect();
         let context = PluginContext { pod, profile, nodes, storage, volumes: volumes.as_ref() };
         // The cache cannot be used if budgets or inter-pod constraints apply, since they change independently
@@ -167,20 +167,22 @@ fn find_candidate(
         let is_cacheable = !has_inter_pod_constraints
             && ResultCache::is_cacheable(pod)
             && pod.requirements.node_affinity.node_names().is_none();
-        let mut known = (is_cacheable && budgets.is_empty()).then(|| results.dry_runs(&context));
-        let mut trial = PreemptionDryRun { context, counts, owners, has_inter_pod_constraints };
+        let mut cached = (is_cacheable && budgets.is_empty()).then(|| results.dry_runs(&context));
+        let mut simulation = PreemptionDryRun { context, counts, owners, has_inter_pod_constraints };
         for slot in potential[start..].iter().chain(&potential[..start]) {
             // A nominated pod's anti-affinity depends on labels, which can differ between otherwise
             // equivalent pods.
-            let is_alike = nodes
-                .at(*slot)
-                .is_some_and(|node| node.nominees.iter().all(|one| one.inter_pod.anti_affinity.is_empty()));
-            let fresh;
-            let dry_run: &DryRunResult = match known.as_mut().filter(|_| is_alike) {
-                Some(known) => known[*slot].get_or_insert_with(|| trial.victims(*slot, &budgets)),
+            let can_use_cache = nodes.get(*slot).is_some_and(|node| {
+                node.nominees.iter().all(|other| other.inter_pod.anti_affinity.is_empty())
+            });
+            let uncached;
+            let dry_run: &DryRunResult = match cached.as_mut().filter(|_| can_use_cache) {
+                Some(cached) => {
+                    cached[*slot].get_or_insert_with(|| simulation.select_victims(*slot, &budgets))
+                }
                 None => {
-                    fresh = trial.victims(*slot, &budgets);
-                    &fresh
+                    uncached = simulation.select_victims(*slot, &budgets);
+                    &uncached
                 }
             };
             match dry_run {
@@ -188,7 +190,7 @@ fn find_candidate(
                     // Preemption never frees devices, so skip nodes where the pod could not get its devices.
                     match claims
                         .as_mut()
-                        .zip(nodes.at(*slot))
+                        .zip(nodes.get(*slot))
                         .map(|(claims, node)| claims.filter_and_score(node))
                     {
                         Some(Err(AllocationFailure::Error(error))) => return Err(error),
@@ -197,7 +199,7 @@ fn find_candidate(
                             *reasons.entry(reason.into()).or_default() += 1;
                             continue;
                         }
-                        Some(Ok(_)) | None => found += 1,
+                        Some(Ok(_)) | None => candidate_count += 1,
                     }
                     if best.as_ref().is_none_or(|(min, ..)| cost < min) {
                         best = Some((*cost, *slot, victims.clone()));
@@ -209,14 +211,14 @@ fn find_candidate(
                 }
             }
             let without_violation = best.as_ref().is_some_and(|(cost, ..)| cost.budget_violations == 0);
-            if found >= sample_size && without_violation {
+            if candidate_count >= sample_size && without_violation {
                 break;
             }
         }
     }
     match best {
         Some((_, slot, victims)) => {
-            let node = nodes.at(slot).map(|node| node.name.clone()).unwrap_or_default();
+            let node = nodes.get(slot).map(|node| node.name.clone()).unwrap_or_default();
             Ok(PreemptionCandidate { node, victims })
         }
         None => Err(format!("0/{} nodes are available: {}.", diagnosis.nodes, histogram(&reasons))),
@@ -250,18 +252,18 @@ struct PreemptionDryRun<'a> {
 impl PreemptionDryRun<'_> {
     /// Removes all lower-priority pods, then adds back each one that still fits, most important first. The
     /// rest are the victims.
-    fn victims(&mut self, slot: usize, budgets: &[&DisruptionBudget]) -> DryRunResult {
+    fn select_victims(&mut self, slot: usize, budgets: &[&DisruptionBudget]) -> DryRunResult {
         let no_victims = || vec![NO_VICTIMS.into()];
-        let there = self.context.nodes.at(slot).ok_or_else(no_victims)?;
+        let original_node = self.context.nodes.get(slot).ok_or_else(no_victims)?;
         let priority = self.context.pod.priority();
         let mut lower_priority: Vec<Arc<PodInfo>> =
-            there.pods.iter().filter(|other| other.priority() < priority).cloned().collect();
+            original_node.pods.iter().filter(|other| other.priority() < priority).cloned().collect();
         if lower_priority.is_empty() {
             return Err(no_victims());
         }
-        let mut node = there.clone();
+        let mut node = original_node.clone();
         lower_priority.iter().for_each(|other| self.remove(&mut node, slot, other));
-        if let Err(reasons) = self.fits(&node, slot) {
+        if let Err(reasons) = self.run_filters(&node, slot) {
             lower_priority.iter().for_each(|other| self.add(&mut node, slot, other));
             return Err(reasons);
         }
@@ -273,11 +275,11 @@ impl PreemptionDryRun<'_> {
             .into_iter()
             .map(|pod| (pod, true))
             .chain(non_violating.into_iter().map(|pod| (pod, false)));
-        for (other, breach) in ranked {
+        for (other, violates_budget) in ranked {
             self.add(&mut node, slot, &other);
-            if self.fits(&node, slot).is_err() {
+            if self.run_filters(&node, slot).is_err() {
                 self.remove(&mut node, slot, &other);
-                violations += usize::from(breach);
+                violations += usize::from(violates_budget);
                 victims.push(other);
             }
         }
@@ -287,13 +289,13 @@ impl PreemptionDryRun<'_> {
         victims.sort_by_key(|other| other.importance());
         let highest = victims.first().map_or(i32::MIN, |victim| victim.priority());
         let offset = i64::from(i32::MAX) + 1;
-        let first = victims.iter().filter(|victim| victim.priority() == highest);
+        let highest_priority_victims = victims.iter().filter(|victim| victim.priority() == highest);
         let cost = PreemptionCost {
             budget_violations: violations,
             highest_priority: highest,
             priority_sum: victims.iter().map(|victim| i64::from(victim.priority()) + offset).sum(),
             victims: victims.len(),
-            earliest_start: Reverse(first.map(|victim| victim.started).min().unwrap_or(0)),
+            earliest_start: Reverse(highest_priority_victims.map(|victim| victim.started).min().unwrap_or(0)),
         };
         if victims.is_empty() { Err(no_victims()) } else { Ok((cost, victims)) }
     }
@@ -310,10 +312,11 @@ impl PreemptionDryRun<'_> {
             self.counts.adjust(pod, slot, -1, self.context.nodes);
         }
     }
-    fn fits(&mut self, node: &NodeInfo, slot: usize) -> Result<(), Vec<Cow<'static, str>>> {
+    fn run_filters(&mut self, node: &NodeInfo, slot: usize) -> Result<(), Vec<Cow<'static, str>>> {
         let PreemptionDryRun { context, counts, owners, has_inter_pod_constraints } = self;
-        let crowded = with_nominees(context, node);
-        filter(context, crowded.as_ref().unwrap_or(node)).map_err(|(_, rejection)| rejection.reasons)?;
+        let node_with_nominees = with_nominees(context, node);
+        filter(context, node_with_nominees.as_ref().unwrap_or(node))
+            .map_err(|(_, rejection)| rejection.reasons)?;
         let mut result = Ok(());
         if *has_inter_pod_constraints {
             result = InterPodState::new(context.pod, context.profile, owners, counts, context.nodes).filter(
@@ -334,14 +337,14 @@ fn partition_by_budget_violation(
     pods: Vec<Arc<PodInfo>>,
     budgets: &[&DisruptionBudget],
 ) -> (Vec<Arc<PodInfo>>, Vec<Arc<PodInfo>>) {
-    let mut left: Vec<i32> = budgets.iter().map(|budget| budget.allowed).collect();
+    let mut remaining: Vec<i32> = budgets.iter().map(|budget| budget.allowed).collect();
     pods.into_iter().partition(|pod| {
-        let mut breaks = false;
-        for (_, left) in budgets.iter().zip(&mut left).filter(|(budget, _)| budget.covers(pod)) {
-            *left -= 1;
-            breaks |= *left < 0;
+        let mut violates_budget = false;
+        for (_, remaining) in budgets.iter().zip(&mut remaining).filter(|(budget, _)| budget.covers(pod)) {
+            *remaining -= 1;
+            violates_budget |= *remaining < 0;
         }
-        breaks
+        violates_budget
     })
 }
 
@@ -352,19 +355,19 @@ mod tests {
     use crate::schedule::schedule_pod;
     use serde_json::{Value, json};
 
-    fn pod_with_priority(name: &str, cpu: &str, priority: i32, more: Value) -> PodInfo {
+    fn pod_with_priority(name: &str, cpu: &str, priority: i32, extra_spec: Value) -> PodInfo {
         let mut spec = json!({"priority": priority,
             "containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]});
-        spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        spec.as_object_mut().unwrap().extend(extra_spec.as_object().unwrap().clone());
         pod(name, spec)
     }
     fn try_preempt(pending: &PodInfo, cluster: &mut SchedulerCache) -> String {
         let profile = SchedulerProfile::default();
         let mut diagnosis = schedule_pod(pending, cluster, &profile, 0).unwrap_err();
         match preempt(pending, cluster, &profile, &mut diagnosis, 0) {
-            Some(found) => {
-                let victims: Vec<&str> = found.victims.iter().map(|pod| pod.name.as_str()).collect();
-                format!("{}: {}", found.node, victims.join(" "))
+            Some(candidate) => {
+                let victims: Vec<&str> = candidate.victims.iter().map(|pod| pod.name.as_str()).collect();
+                format!("{}: {}", candidate.node, victims.join(" "))
             }
             None => diagnosis.preemption,
         }
@@ -372,18 +375,18 @@ mod tests {
 
     #[test]
     fn preempts_the_least_important_pods() {
-        let room = json!({"allocatable": {"cpu": "4", "memory": "8Gi", "pods": "10"}});
-        let mut a = node("a", room.clone());
+        let node_fields = json!({"allocatable": {"cpu": "4", "memory": "8Gi", "pods": "10"}});
+        let mut a = node("a", node_fields.clone());
         a.add(pod_with_priority("a1", "2", 5, json!({})).into());
         a.add(pod_with_priority("a2", "2", 1, json!({})).into());
-        let mut b = node("b", room);
+        let mut b = node("b", node_fields);
         b.add(pod_with_priority("b1", "4", 7, json!({})).into());
         let mut cluster = cluster(vec![a, b]);
         let message = |text: &str| format!("no new claims to deallocate, preemption: {text}");
         let no_victims = message("0/2 nodes are available: 2 No preemption victims found for incoming pod.");
         let useless = message("0/2 nodes are available: 2 Preemption is not helpful for scheduling.");
         let never = message("not eligible due to preemptionPolicy=Never.");
-        for (cpu, priority, more, expected) in [
+        for (cpu, priority, extra_spec, expected) in [
             ("2", 10, json!({}), "a: a2"),
             ("4", 10, json!({}), "a: a1 a2"),
             ("2", 3, json!({}), "a: a2"),
@@ -391,14 +394,14 @@ mod tests {
             ("5", 10, json!({}), useless.as_str()),
             ("2", 10, json!({"preemptionPolicy": "Never"}), never.as_str()),
         ] {
-            let pending = pod_with_priority("p", cpu, priority, more);
+            let pending = pod_with_priority("p", cpu, priority, extra_spec);
             assert_eq!(try_preempt(&pending, &mut cluster), expected, "{cpu} at {priority}");
         }
     }
 
     #[test]
     fn prefers_nodes_without_budget_violations() {
-        let room = json!({"allocatable": {"cpu": "2", "pods": "10"}});
+        let node_fields = json!({"allocatable": {"cpu": "2", "pods": "10"}});
         let guarded = json!({"labels": {"app": "db"}});
         let budget = |allowed: i32| {
             let budget = json!({"metadata": {"name": "b", "namespace": "d"},
@@ -407,9 +410,9 @@ mod tests {
             DisruptionBudget::from_pdb(&serde_json::from_value(budget).unwrap())
         };
         for (allowed, expected) in [(0, "b: b1"), (1, "a: a1")] {
-            let mut a = node("a", room.clone());
+            let mut a = node("a", node_fields.clone());
             a.add(pod_with_priority("a1", "2", 1, guarded.clone()).into());
-            let mut b = node("b", room.clone());
+            let mut b = node("b", node_fields.clone());
             b.add(pod_with_priority("b1", "2", 5, json!({})).into());
             let mut cluster = cluster(vec![a, b]);
             cluster.budgets.insert(("d".to_owned(), "b".to_owned()), budget(allowed));
@@ -420,7 +423,7 @@ mod tests {
 
     #[test]
     fn preempts_pod_that_violates_anti_affinity() {
-        let away = json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution":
+        let anti_affinity = json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution":
             [{"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "db"}}}]}}});
         let mut a = node("a", json!({}));
         a.add(pod_with_priority("harmless", "1", 1, json!({})).into());
@@ -428,18 +431,21 @@ mod tests {
         let mut cluster = cluster(vec![a]);
         for _ in 0..2 {
             // Run twice, because the dry run must not change any state.
-            assert_eq!(try_preempt(&pod_with_priority("p", "1", 10, away.clone()), &mut cluster), "a: db");
+            assert_eq!(
+                try_preempt(&pod_with_priority("p", "1", 10, anti_affinity.clone()), &mut cluster),
+                "a: db"
+            );
         }
     }
 
     #[test]
     fn does_not_preempt_again_while_victim_terminates() {
         let mut a = node("a", json!({"allocatable": {"cpu": "2", "pods": "10"}}));
-        let leaving =
+        let victim =
             PodInfo { is_victim: true, is_deleting: true, ..pod_with_priority("v", "2", 1, json!({})) };
-        a.add(leaving.into());
-        let waits = PodInfo { nominated: "a".to_owned(), ..pod_with_priority("p", "2", 10, json!({})) };
+        a.add(victim.into());
+        let preemptor = PodInfo { nominated: "a".to_owned(), ..pod_with_priority("p", "2", 10, json!({})) };
         let expected = "no new claims to deallocate, preemption: not eligible due to a terminating pod on the nominated node.";
-        assert_eq!(try_preempt(&waits, &mut cluster(vec![a])), expected);
+        assert_eq!(try_preempt(&preemptor, &mut cluster(vec![a])), expected);
     }
 }

@@ -33,11 +33,12 @@ pub enum DeviceClaim {
 
 impl DeviceClaim {
     pub(crate) fn from_pod(pod: &Pod, spec: &PodSpec) -> Vec<DeviceClaim> {
-        let made = pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
-        let made: BTreeMap<_, _> = made.map(|one| (&one.name, &one.resource_claim_name)).collect();
+        let generated = pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
+        let generated: BTreeMap<_, _> =
+            generated.map(|entry| (&entry.name, &entry.resource_claim_name)).collect();
         let claims = spec.resource_claims.iter().flatten();
         claims
-            .filter_map(|one| match (&one.resource_claim_name, made.get(&one.name)) {
+            .filter_map(|entry| match (&entry.resource_claim_name, generated.get(&entry.name)) {
                 (Some(name), _) => Some(DeviceClaim::Named(name.clone())),
                 // A status entry without a claim name means that no claim is needed.
                 (None, Some(name)) => (*name).clone().map(DeviceClaim::Generated),
@@ -59,21 +60,21 @@ pub(crate) fn resolve_claims<'a>(
     devices: &'a DeviceCache,
 ) -> Result<Vec<&'a ResourceClaim>, String> {
     let (mut claims, mut seen) = (Vec::new(), std::collections::HashSet::new());
-    let (namespace, user) = (&pod.namespace, &pod.name);
+    let (namespace, pod_name) = (&pod.namespace, &pod.name);
     for reference in &pod.device_claims {
         let name = reference
             .name()
-            .ok_or_else(|| format!("pod \"{namespace}/{user}\": ResourceClaim not created yet"))?;
+            .ok_or_else(|| format!("pod \"{namespace}/{pod_name}\": ResourceClaim not created yet"))?;
         let claim = devices.claim(&(namespace.clone(), name.to_owned()));
         let claim = claim.ok_or_else(|| format!("could not find ResourceClaim \"{namespace}/{name}\""))?;
         if claim.metadata.deletion_timestamp.is_some() {
             return Err(format!("resourceclaim {name:?} is being deleted"));
         }
         let mut owners = claim.metadata.owner_references.iter().flatten();
-        let is_own = owners.any(|owner| owner.uid == pod.uid && owner.controller == Some(true));
-        if matches!(reference, DeviceClaim::Generated(_)) && !is_own {
+        let is_owned_by_pod = owners.any(|owner| owner.uid == pod.uid && owner.controller == Some(true));
+        if matches!(reference, DeviceClaim::Generated(_)) && !is_owned_by_pod {
             return Err(format!(
-                "ResourceClaim {namespace}/{name} was not created for Pod {namespace}/{user} (Pod is not owner)"
+                "ResourceClaim {namespace}/{name} was not created for Pod {namespace}/{pod_name} (Pod is not owner)"
             ));
         }
         if seen.insert(name) {
@@ -123,7 +124,7 @@ impl<'a> ResourceClaimState<'a> {
                 unallocated.push(claim);
                 continue;
             };
-            let used = match users(claim).filter(|user| user.uid != pod.uid).count() {
+            let usage = match consumers(claim).filter(|user| user.uid != pod.uid).count() {
                 0 => ClaimUsage::Idle,
                 1..MAX_CONSUMERS_PER_CLAIM => ClaimUsage::ByOthers,
                 _ => return Err("resourceclaim in use".to_owned()),
@@ -134,7 +135,7 @@ impl<'a> ResourceClaimState<'a> {
                 .map(NodeAffinityMatcher::from_node_selector)
                 .unwrap_or_default();
             let (uid, allocation) = (claim.metadata.uid.clone().unwrap_or_default(), allocation.clone());
-            allocated.push((ClaimReservation { claim: name, uid, allocation, is_new: false }, nodes, used));
+            allocated.push((ClaimReservation { claim: name, uid, allocation, is_new: false }, nodes, usage));
         }
         let allocator = DeviceAllocator::new(devices, unallocated.clone(), profile.device_steps)?;
         Ok(Some(ResourceClaimState { allocated, unallocated, allocator, deallocation_candidate: None }))
@@ -143,9 +144,11 @@ impl<'a> ResourceClaimState<'a> {
     /// Filters the node and returns its score before normalization.
     pub fn filter_and_score(&mut self, node: &NodeProperties) -> Result<i64, AllocationFailure> {
         let score = self.allocator.score(node)?;
-        let elsewhere = || self.allocated.iter().filter(|(_, nodes, _)| !nodes.matches(node));
-        let Some((first, ..)) = elsewhere().next() else { return Ok(score) };
-        if self.deallocation_candidate.is_none() && elsewhere().all(|(.., used)| *used == ClaimUsage::Idle) {
+        let inaccessible = || self.allocated.iter().filter(|(_, nodes, _)| !nodes.matches(node));
+        let Some((first, ..)) = inaccessible().next() else { return Ok(score) };
+        if self.deallocation_candidate.is_none()
+            && inaccessible().all(|(.., usage)| *usage == ClaimUsage::Idle)
+        {
             self.deallocation_candidate = Some(first.clone());
         }
         Err(AllocationFailure::Unschedulable("resourceclaim not available on the node"))
@@ -158,11 +161,11 @@ impl<'a> ResourceClaimState<'a> {
                 let uid = claim.metadata.uid.clone().unwrap_or_default();
                 ClaimReservation { claim: name_of(claim), uid, allocation, is_new: true }
             });
-        Ok(self.allocated.into_iter().map(|(known, ..)| known).chain(new).collect())
+        Ok(self.allocated.into_iter().map(|(reservation, ..)| reservation).chain(new).collect())
     }
 }
 
-fn users(claim: &ResourceClaim) -> impl Iterator<Item = &ResourceClaimConsumerReference> {
+fn consumers(claim: &ResourceClaim) -> impl Iterator<Item = &ResourceClaimConsumerReference> {
     claim.status.iter().flat_map(|status| status.reserved_for.iter().flatten())
 }
 

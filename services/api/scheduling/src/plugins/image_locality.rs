@@ -19,13 +19,13 @@ pub(crate) fn score(context: &PluginContext<'_>, node: &NodeInfo) -> i64 {
         return 0;
     }
     let total = nodes.len().max(1) as f64;
-    let worth = |image: &String| {
+    let scaled_size = |image: &String| {
         let name = with_tag(image);
         let size = *node.images.get(&name)?;
-        let having = nodes.images.get(&name).copied().unwrap_or(0);
-        Some((size as f64 * (having as f64 / total)) as i64)
+        let nodes_with_image = nodes.images.get(&name).copied().unwrap_or(0);
+        Some((size as f64 * (nodes_with_image as f64 / total)) as i64)
     };
-    let sum = pod.requirements.images.iter().filter_map(worth).fold(0, i64::saturating_add);
+    let sum = pod.requirements.images.iter().filter_map(scaled_size).fold(0, i64::saturating_add);
     let max = MAX_CONTAINER_THRESHOLD
         .saturating_mul(i64::try_from(pod.requirements.containers).unwrap_or(i64::MAX));
     100 * (sum.clamp(MIN_THRESHOLD, max) - MIN_THRESHOLD) / (max - MIN_THRESHOLD)
@@ -47,18 +47,19 @@ mod tests {
 
     #[test]
     fn node_with_large_image_scores_higher() {
-        let having = |size: i64| json!({"images": [{"names": ["r.io/a:latest"], "sizeBytes": size}]});
+        let with_image = |size: i64| json!({"images": [{"names": ["r.io/a:latest"], "sizeBytes": size}]});
         for (image, size, expected) in [
             ("r.io/a", 2000 * MEGABYTE, 100),
             ("r.io/a", MEGABYTE, 0),
             ("r.io/b", 2000 * MEGABYTE, 0),
             ("r.io/a:1", 2000 * MEGABYTE, 0),
         ] {
-            let here = node("n", having(size));
+            let node_info = node("n", with_image(size));
             let pod = pod("p", json!({"containers": [{"name": "c", "image": image}]}));
-            let actual = with_context(&pod, &SchedulerProfile::default(), vec![here.clone()], |context| {
-                score(context, &here)
-            });
+            let actual =
+                with_context(&pod, &SchedulerProfile::default(), vec![node_info.clone()], |context| {
+                    score(context, &node_info)
+                });
             assert_eq!(actual, expected, "{image} {size}");
         }
     }

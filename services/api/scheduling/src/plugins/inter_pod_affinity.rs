@@ -39,9 +39,10 @@ impl InterPodAffinity {
         counts: &mut PodCounts,
         nodes: &NodeTable,
     ) -> InterPodAffinity {
-        let relations = &pod.inter_pod;
+        let constraints = &pod.inter_pod;
         // As upstream, an existing pod counts for affinity only if it matches all terms.
-        let all: Vec<PodSelector> = relations.affinity.iter().map(|term| term.pod_selector.clone()).collect();
+        let affinity_selectors: Vec<PodSelector> =
+            constraints.affinity.iter().map(|term| term.pod_selector.clone()).collect();
         let mut register_query = |key: &str, pod_selector: Vec<PodSelector>| {
             counts.query(
                 CountQuery {
@@ -53,14 +54,17 @@ impl InterPodAffinity {
                 nodes,
             )
         };
-        let affinity: Vec<usize> =
-            relations.affinity.iter().map(|term| register_query(&term.key, all.clone())).collect();
-        let anti_affinity = relations
+        let affinity: Vec<usize> = constraints
+            .affinity
+            .iter()
+            .map(|term| register_query(&term.key, affinity_selectors.clone()))
+            .collect();
+        let anti_affinity = constraints
             .anti_affinity
             .iter()
             .map(|term| register_query(&term.key, vec![term.pod_selector.clone()]))
             .collect();
-        let preferred: Vec<(usize, i64)> = relations
+        let preferred: Vec<(usize, i64)> = constraints
             .preferred
             .iter()
             .map(|(term, weight)| (register_query(&term.key, vec![term.pod_selector.clone()]), *weight))
@@ -69,29 +73,33 @@ impl InterPodAffinity {
         let no_matching_pods = affinity.iter().all(|query| counts.pods(*query).is_zero());
         let (mut existing_anti_affinity, mut preferences) = (HashMap::new(), HashMap::new());
         for term_counts in counts.terms_matching(pod) {
-            let add = |sums: &mut HashMap<usize, DomainCounts>, tally: &DomainCounts, times: i64| {
-                if times != 0 && !tally.is_zero() {
-                    sums.entry(term_counts.key).or_default().add_all(tally, times);
+            let add = |sums: &mut HashMap<usize, DomainCounts>,
+                       domain_counts: &DomainCounts,
+                       weight_factor: i64| {
+                if weight_factor != 0 && !domain_counts.is_zero() {
+                    sums.entry(term_counts.key).or_default().add_all(domain_counts, weight_factor);
                 }
             };
             add(&mut existing_anti_affinity, &term_counts.anti_affinity, 1);
-            if !profile.ignores_preferences_of_others || !preferred.is_empty() {
+            if !profile.ignores_preferred_terms_of_existing_pods || !preferred.is_empty() {
                 add(&mut preferences, &term_counts.affinity, profile.hard_affinity_weight);
                 add(&mut preferences, &term_counts.preferred, 1);
             }
         }
         for (query, weight) in preferred {
-            let tally = counts.pods(query);
-            if !tally.is_zero() {
+            let domain_counts = counts.pods(query);
+            if !domain_counts.is_zero() {
                 preferences
                     .entry(counts.key_of(query))
                     .or_insert_with(DomainCounts::default)
-                    .add_all(tally, weight);
+                    .add_all(domain_counts, weight);
             }
         }
         InterPodAffinity {
             starts_group: no_matching_pods
-                && all.iter().all(|pod_selector| pod_selector.matches(pod, &counts.namespaces)),
+                && affinity_selectors
+                    .iter()
+                    .all(|pod_selector| pod_selector.matches(pod, &counts.namespaces)),
             affinity,
             anti_affinity,
             existing_anti_affinity: existing_anti_affinity.into_iter().collect(),
@@ -107,17 +115,17 @@ impl InterPodAffinity {
     pub fn filter(&self, slot: usize, counts: &PodCounts) -> Result<(), StaticRejection> {
         for query in &self.affinity {
             let domain = counts.domain(*query, slot);
-            if domain == 0 || (counts.pods(*query).at(domain) == 0 && !self.starts_group) {
+            if domain == 0 || (counts.pods(*query).get(domain) == 0 && !self.starts_group) {
                 return Err(StaticRejection::unresolvable(AFFINITY_NOT_MATCHED));
             }
         }
-        if self.anti_affinity.iter().any(|query| counts.pods(*query).at(counts.domain(*query, slot)) > 0) {
+        if self.anti_affinity.iter().any(|query| counts.pods(*query).get(counts.domain(*query, slot)) > 0) {
             return Err(StaticRejection::unschedulable(ANTI_AFFINITY_NOT_MATCHED));
         }
         if self
             .existing_anti_affinity
             .iter()
-            .any(|(key, tally)| tally.at(counts.domain_of_key(*key, slot)) > 0)
+            .any(|(key, domain_counts)| domain_counts.get(counts.domain_of_key(*key, slot)) > 0)
         {
             return Err(StaticRejection::unschedulable(EXISTING_ANTI_AFFINITY_NOT_MATCHED));
         }
@@ -130,7 +138,10 @@ impl InterPodAffinity {
             return None;
         }
         let preference = |slot: &usize| -> i64 {
-            self.preferences.iter().map(|(key, tally)| tally.at(counts.domain_of_key(*key, *slot))).sum()
+            self.preferences
+                .iter()
+                .map(|(key, domain_counts)| domain_counts.get(counts.domain_of_key(*key, *slot)))
+                .sum()
         };
         let preferences: Vec<i64> = slots.iter().map(preference).collect();
         let min = preferences.iter().copied().min().unwrap_or(0);
@@ -141,13 +152,13 @@ impl InterPodAffinity {
 }
 
 pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
-    let relations = &pod.inter_pod;
+    let constraints = &pod.inter_pod;
     let attracts = |other: &PodInfo| {
-        !relations.affinity.is_empty()
-            && relations.affinity.iter().all(|term| term.pod_selector.may_match(other))
+        !constraints.affinity.is_empty()
+            && constraints.affinity.iter().all(|term| term.pod_selector.may_match(other))
     };
     let repels =
-        |other: &PodInfo| relations.anti_affinity.iter().any(|term| term.pod_selector.may_match(other));
+        |other: &PodInfo| constraints.anti_affinity.iter().any(|term| term.pod_selector.may_match(other));
     // When the last pod of its own group is removed, the pod may start the group again.
     let was_blocking = |other: &PodInfo| repels(other) || (attracts(other) && attracts(pod));
     match change {
@@ -177,15 +188,15 @@ mod tests {
     fn term(app: &str) -> Value {
         json!({"topologyKey": "zone", "labelSelector": {"matchLabels": {"app": app}}})
     }
-    fn hard(which: &str, term: Value) -> Value {
-        json!({"affinity": {which: {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}})
+    fn required_affinity(kind: &str, term: Value) -> Value {
+        json!({"affinity": {kind: {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}})
     }
-    fn soft(which: &str, weight: i64, app: &str) -> Value {
-        json!({"affinity": {which: {"preferredDuringSchedulingIgnoredDuringExecution":
+    fn preferred_affinity(kind: &str, weight: i64, app: &str) -> Value {
+        json!({"affinity": {kind: {"preferredDuringSchedulingIgnoredDuringExecution":
             [{"weight": weight, "podAffinityTerm": term(app)}]}}})
     }
-    fn with(mut spec: Value, more: Value) -> Value {
-        spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    fn merge(mut spec: Value, extra_fields: Value) -> Value {
+        spec.as_object_mut().unwrap().extend(extra_fields.as_object().unwrap().clone());
         spec
     }
     /// Returns zone `a` with one pod, and an empty zone `b`.
@@ -202,10 +213,13 @@ mod tests {
 
     #[test]
     fn pods_attract_and_repel() {
-        let labeled = |spec: Value, app: &str| with(spec, json!({"labels": {"app": app}}));
-        let (affinity, anti_affinity) =
-            (|app: &str| hard("podAffinity", term(app)), |app: &str| hard("podAntiAffinity", term(app)));
-        let elsewhere = |more: Value| hard("podAntiAffinity", with(term("db"), more));
+        let labeled = |spec: Value, app: &str| merge(spec, json!({"labels": {"app": app}}));
+        let (affinity, anti_affinity) = (
+            |app: &str| required_affinity("podAffinity", term(app)),
+            |app: &str| required_affinity("podAntiAffinity", term(app)),
+        );
+        let anti_affinity_with =
+            |extra_fields: Value| required_affinity("podAntiAffinity", merge(term("db"), extra_fields));
         let other = labeled(json!({"namespace": "other"}), "db");
         for (pending, existing, expected) in [
             (json!({}), json!({}), "ab"),
@@ -216,25 +230,30 @@ mod tests {
             (labeled(json!({}), "web"), anti_affinity("web"), "b"),
             (labeled(json!({}), "db"), anti_affinity("web"), "ab"),
             (anti_affinity("db"), other.clone(), "ab"),
-            (elsewhere(json!({"namespaces": ["other"]})), other.clone(), "b"),
-            (elsewhere(json!({"namespaceSelector": {}})), other.clone(), "b"),
-            (elsewhere(json!({"namespaceSelector": {"matchLabels": {"team": "x"}}})), other.clone(), "b"),
-            (elsewhere(json!({"namespaceSelector": {"matchLabels": {"team": "y"}}})), other, "ab"),
+            (anti_affinity_with(json!({"namespaces": ["other"]})), other.clone(), "b"),
+            (anti_affinity_with(json!({"namespaceSelector": {}})), other.clone(), "b"),
             (
-                with(elsewhere(json!({"matchLabelKeys": ["v"]})), json!({"labels": {"v": "2"}})),
+                anti_affinity_with(json!({"namespaceSelector": {"matchLabels": {"team": "x"}}})),
+                other.clone(),
+                "b",
+            ),
+            (anti_affinity_with(json!({"namespaceSelector": {"matchLabels": {"team": "y"}}})), other, "ab"),
+            (
+                merge(anti_affinity_with(json!({"matchLabelKeys": ["v"]})), json!({"labels": {"v": "2"}})),
                 json!({"labels": {"app": "db", "v": "1"}}),
                 "ab",
             ),
             (
-                with(elsewhere(json!({"mismatchLabelKeys": ["v"]})), json!({"labels": {"v": "2"}})),
+                merge(anti_affinity_with(json!({"mismatchLabelKeys": ["v"]})), json!({"labels": {"v": "2"}})),
                 json!({"labels": {"app": "db", "v": "1"}}),
                 "b",
             ),
         ] {
             let mut cluster = zones(existing.clone());
             let state = state(&pod("p", pending.clone()), &mut cluster);
-            let fits = cluster.nodes.iter().filter(|(slot, _)| state.filter(*slot, &cluster.counts).is_ok());
-            let actual: String = fits.map(|(_, node)| node.labels["zone"].as_str()).collect();
+            let feasible =
+                cluster.nodes.iter().filter(|(slot, _)| state.filter(*slot, &cluster.counts).is_ok());
+            let actual: String = feasible.map(|(_, node)| node.labels["zone"].as_str()).collect();
             assert_eq!(actual, expected, "{pending} beside {existing}");
         }
     }
@@ -243,11 +262,11 @@ mod tests {
     fn scores_preferences_of_pending_and_existing_pods() {
         let db = json!({"labels": {"app": "db"}});
         for (pending, existing, expected) in [
-            (soft("podAffinity", 7, "db"), db.clone(), Some(vec![100, 0])),
-            (soft("podAntiAffinity", 7, "db"), db.clone(), Some(vec![0, 100])),
-            (db.clone(), soft("podAffinity", 7, "db"), Some(vec![100, 0])),
-            (db.clone(), hard("podAffinity", term("db")), Some(vec![100, 0])),
-            (db.clone(), soft("podAffinity", 7, "web"), None),
+            (preferred_affinity("podAffinity", 7, "db"), db.clone(), Some(vec![100, 0])),
+            (preferred_affinity("podAntiAffinity", 7, "db"), db.clone(), Some(vec![0, 100])),
+            (db.clone(), preferred_affinity("podAffinity", 7, "db"), Some(vec![100, 0])),
+            (db.clone(), required_affinity("podAffinity", term("db")), Some(vec![100, 0])),
+            (db.clone(), preferred_affinity("podAffinity", 7, "web"), None),
             (json!({}), db, None),
         ] {
             let mut cluster = zones(existing.clone());
@@ -258,18 +277,18 @@ mod tests {
 
     #[test]
     fn removing_a_pod_removes_its_terms() {
-        let mut cluster = zones(hard("podAntiAffinity", term("db")));
+        let mut cluster = zones(required_affinity("podAntiAffinity", term("db")));
         let pending = pod("p", json!({"labels": {"app": "db"}}));
         assert!(state(&pending, &mut cluster).has_hard_constraints());
-        let there = cluster.nodes.at(0).unwrap().pods[0].clone();
-        cluster.remove_pod(&there);
+        let existing = cluster.nodes.get(0).unwrap().pods[0].clone();
+        cluster.remove_pod(&existing);
         assert!(!state(&pending, &mut cluster).has_hard_constraints());
     }
 
     #[test]
     fn requeues_only_for_matching_pods() {
-        let pending = pod("p", hard("podAntiAffinity", term("db")));
-        let wants = pod("p", hard("podAffinity", term("db")));
+        let pending = pod("p", required_affinity("podAntiAffinity", term("db")));
+        let with_affinity = pod("p", required_affinity("podAffinity", term("db")));
         let (db, web) =
             (pod("o", json!({"labels": {"app": "db"}})), pod("o", json!({"labels": {"app": "web"}})));
         for (pod, change, expected) in [
@@ -277,10 +296,10 @@ mod tests {
             (&pending, ClusterEvent::PodDeleted(&web), false),
             (&pending, ClusterEvent::PodAssigned(&db), false),
             (&pending, ClusterEvent::PodChanged(&db, &web), true),
-            (&wants, ClusterEvent::PodAssigned(&db), true),
-            (&wants, ClusterEvent::PodAssigned(&web), false),
-            (&wants, ClusterEvent::PodDeleted(&db), false),
-            (&wants, ClusterEvent::PodChanged(&web, &db), true),
+            (&with_affinity, ClusterEvent::PodAssigned(&db), true),
+            (&with_affinity, ClusterEvent::PodAssigned(&web), false),
+            (&with_affinity, ClusterEvent::PodDeleted(&db), false),
+            (&with_affinity, ClusterEvent::PodChanged(&web, &db), true),
             (&db, ClusterEvent::PodDeleted(&pending), true),
         ] {
             assert_eq!(queueing_hint(pod, &change), expected, "{change:?}");

@@ -145,9 +145,9 @@ impl PluginSet {
         change: &ClusterEvent<'_>,
         profile: &SchedulerProfile,
     ) -> bool {
-        let mut refused_by = SchedulerPlugin::ALL.into_iter().filter(|plugin| self.contains(*plugin));
+        let mut rejected_by = SchedulerPlugin::ALL.into_iter().filter(|plugin| self.contains(*plugin));
         (self.is_empty() && matches!(change, ClusterEvent::NodeAdded(_)))
-            || refused_by.any(|plugin| plugin.queueing_hint(pod, change, profile))
+            || rejected_by.any(|plugin| plugin.queueing_hint(pod, change, profile))
     }
 }
 
@@ -244,10 +244,10 @@ pub(crate) mod testing {
         pod: &PodInfo,
         profile: &SchedulerProfile,
         nodes: Vec<NodeInfo>,
-        then: impl Fn(&PluginContext<'_>) -> T,
+        run: impl Fn(&PluginContext<'_>) -> T,
     ) -> T {
         let cluster = cluster(nodes);
-        then(&PluginContext { pod, profile, nodes: &cluster.nodes, storage: &cluster.storage, volumes: None })
+        run(&PluginContext { pod, profile, nodes: &cluster.nodes, storage: &cluster.storage, volumes: None })
     }
     /// Returns `Plugin: reason, reason`, followed by `!` if preemption cannot help. Returns an empty string
     /// if the node fits.

@@ -48,7 +48,9 @@ impl NodeAffinityMatcher {
                 required.node_selector_terms.iter().filter_map(CompiledNodeTerm::compile).collect()
             }),
             preferred: preferred
-                .filter_map(|one| Some((CompiledNodeTerm::compile(&one.preference)?, i64::from(one.weight))))
+                .filter_map(|term| {
+                    Some((CompiledNodeTerm::compile(&term.preference)?, i64::from(term.weight)))
+                })
                 .collect(),
         }
     }
@@ -71,18 +73,18 @@ impl NodeAffinityMatcher {
     /// Returns the only node names that can match, if every term names nodes, as DaemonSet pods do.
     pub fn node_names(&self) -> Option<BTreeSet<&str>> {
         let terms = self.required.as_ref().filter(|terms| !terms.is_empty())?;
-        let mut all = BTreeSet::new();
+        let mut node_names = BTreeSet::new();
         for term in terms {
-            let mut lists = term.names.iter().filter_map(|one| match one {
+            let mut lists = term.names.iter().filter_map(|name_requirement| match name_requirement {
                 LabelRequirement::In(_, names) => {
                     Some(names.iter().map(String::as_str).collect::<BTreeSet<_>>())
                 }
                 _ => None,
             });
             let first = lists.next()?;
-            all.extend(lists.fold(first, |common, list| &common & &list));
+            node_names.extend(lists.fold(first, |common, list| &common & &list));
         }
-        Some(all)
+        Some(node_names)
     }
 }
 
@@ -92,7 +94,9 @@ impl CompiledNodeTerm {
         let compile = |list: &Option<Vec<NodeSelectorRequirement>>| -> Vec<LabelRequirement> {
             list.iter()
                 .flatten()
-                .map(|one| requirement(&one.key, &one.operator, one.values.as_deref()))
+                .map(|expression| {
+                    requirement(&expression.key, &expression.operator, expression.values.as_deref())
+                })
                 .collect()
         };
         let (labels, names) = (compile(&term.match_expressions), compile(&term.match_fields));
@@ -103,12 +107,12 @@ impl CompiledNodeTerm {
     }
     fn matches(&self, node: &NodeProperties) -> bool {
         // `matchFields` supports only `metadata.name`, with the operators `In` and `NotIn`.
-        let named = |one: &LabelRequirement| match one {
+        let matches_name = |name_requirement: &LabelRequirement| match name_requirement {
             LabelRequirement::In(_, names) => names.contains(&node.name),
             LabelRequirement::NotIn(_, names) => !names.contains(&node.name),
             _ => false,
         };
-        self.labels.matches(&node.labels) && self.names.iter().all(named)
+        self.labels.matches(&node.labels) && self.names.iter().all(matches_name)
     }
 }
 

@@ -8,7 +8,7 @@ use crate::model::{NodeInfo, NodeProperties, PodInfo};
 use crate::plugins::{FilterRejection, FilterResult, PluginContext};
 
 /// Returns the features that the pod needs, under the names used in `status.declaredFeatures`.
-pub(crate) fn needed_by(spec: &PodSpec) -> Vec<&'static str> {
+pub(crate) fn required_features(spec: &PodSpec) -> Vec<&'static str> {
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let mut rules = containers.flat_map(|container| container.restart_policy_rules.iter().flatten());
     let features = [
@@ -22,17 +22,17 @@ pub(crate) fn needed_by(spec: &PodSpec) -> Vec<&'static str> {
 }
 
 pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
-    if has_all(context.pod, node) {
+    if has_required_features(context.pod, node) {
         return Ok(());
     }
     Err(FilterRejection::unresolvable("node(s) didn't match Pod's required features"))
 }
 
 pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
-    change.makes_node_eligible(|node| has_all(pod, node))
+    change.makes_node_eligible(|node| has_required_features(pod, node))
 }
 
-fn has_all(pod: &PodInfo, node: &NodeProperties) -> bool {
+fn has_required_features(pod: &PodInfo, node: &NodeProperties) -> bool {
     pod.requirements.features.iter().all(|needed| node.features.iter().any(|declared| declared == needed))
 }
 

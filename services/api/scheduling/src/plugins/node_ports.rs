@@ -25,18 +25,19 @@ pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
 }
 
 /// Both slices must be sorted by port number. Uses binary search, because a pod can have ten thousand ports.
-fn any_conflict(requested: &[HostPort], taken: &[HostPort]) -> bool {
-    taken.iter().any(|taken| {
-        let same = &requested[requested.partition_point(|requested| requested.port < taken.port)..];
-        same.iter()
-            .take_while(|requested| requested.port == taken.port)
-            .any(|requested| conflicts(requested, taken))
+fn any_conflict(requested: &[HostPort], used: &[HostPort]) -> bool {
+    used.iter().any(|used| {
+        let candidates = &requested[requested.partition_point(|requested| requested.port < used.port)..];
+        candidates
+            .iter()
+            .take_while(|requested| requested.port == used.port)
+            .any(|requested| conflicts(requested, used))
     })
 }
 
 fn conflicts(a: &HostPort, b: &HostPort) -> bool {
-    let everywhere = |port: &HostPort| matches!(port.ip.as_str(), "0.0.0.0" | "::");
-    a.port == b.port && a.protocol == b.protocol && (a.ip == b.ip || everywhere(a) || everywhere(b))
+    let is_wildcard = |port: &HostPort| matches!(port.ip.as_str(), "0.0.0.0" | "::");
+    a.port == b.port && a.protocol == b.protocol && (a.ip == b.ip || is_wildcard(a) || is_wildcard(b))
 }
 
 #[cfg(test)]
@@ -48,8 +49,8 @@ mod tests {
 
     #[test]
     fn rejects_conflicting_host_ports() {
-        let with = |port: &Value| pod("p", json!({"containers": [{"name": "c", "ports": [port]}]}));
-        let taken = json!({"containerPort": 80, "hostPort": 80, "hostIP": "10.0.0.1"});
+        let pod_with_port = |port: &Value| pod("p", json!({"containers": [{"name": "c", "ports": [port]}]}));
+        let used_port = json!({"containerPort": 80, "hostPort": 80, "hostIP": "10.0.0.1"});
         for (port, expected) in [
             (json!({"containerPort": 80, "hostPort": 80}), false),
             (json!({"containerPort": 80, "hostPort": 80, "hostIP": "10.0.0.1"}), false),
@@ -59,10 +60,11 @@ mod tests {
             (json!({"containerPort": 80}), true),
         ] {
             let mut node = node("n", json!({}));
-            node.add(with(&taken).into());
-            assert_eq!(rejection_text(&with(&port), &node).is_empty(), expected, "{port}");
-            let helped = queueing_hint(&with(&port), &ClusterEvent::PodDeleted(&with(&taken)));
-            assert_eq!(helped, !expected, "{port} when the other leaves");
+            node.add(pod_with_port(&used_port).into());
+            assert_eq!(rejection_text(&pod_with_port(&port), &node).is_empty(), expected, "{port}");
+            let requeues =
+                queueing_hint(&pod_with_port(&port), &ClusterEvent::PodDeleted(&pod_with_port(&used_port)));
+            assert_eq!(requeues, !expected, "{port} when the other leaves");
         }
     }
 }

@@ -90,19 +90,19 @@ impl ResourceAmounts {
     pub fn subtract(&mut self, other: &ResourceAmounts) {
         self.merge(other, i64::saturating_sub);
     }
-    fn merge(&mut self, other: &ResourceAmounts, with: fn(i64, i64) -> i64) {
-        self.milli_cpu = with(self.milli_cpu, other.milli_cpu);
-        self.memory = with(self.memory, other.memory);
-        self.ephemeral_storage = with(self.ephemeral_storage, other.ephemeral_storage);
-        self.pods = with(self.pods, other.pods);
+    fn merge(&mut self, other: &ResourceAmounts, combine: fn(i64, i64) -> i64) {
+        self.milli_cpu = combine(self.milli_cpu, other.milli_cpu);
+        self.memory = combine(self.memory, other.memory);
+        self.ephemeral_storage = combine(self.ephemeral_storage, other.ephemeral_storage);
+        self.pods = combine(self.pods, other.pods);
         for (name, amount) in &other.others {
             let slot = self.others.entry(name.clone()).or_default();
-            *slot = with(*slot, *amount);
+            *slot = combine(*slot, *amount);
         }
     }
 
-    pub(crate) fn get(&self, amount: &ScoredResource) -> i64 {
-        match amount {
+    pub(crate) fn get(&self, resource: &ScoredResource) -> i64 {
+        match resource {
             ScoredResource::Cpu => self.milli_cpu,
             ScoredResource::Memory => self.memory,
             ScoredResource::EphemeralStorage => self.ephemeral_storage,
@@ -134,13 +134,13 @@ impl ResourceAmounts {
 fn pod_requests(
     pod: &Pod,
     spec: &PodSpec,
-    read: impl Fn(&ResourceList) -> ResourceAmounts,
+    parse_list: impl Fn(&ResourceList) -> ResourceAmounts,
 ) -> ResourceAmounts {
     let resizing = ResizeState::from_pod(pod);
     let view = PodView::from(spec);
     let containers = view.peak(|role, container| match role {
-        ContainerRole::Init => read(requests_of(container).unwrap_or(&ResourceList::new())),
-        _ => resizing.requests(container, &read),
+        ContainerRole::Init => parse_list(requests_of(container).unwrap_or(&ResourceList::new())),
+        _ => resizing.requests(container, &parse_list),
     });
     let pod_level = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
     view.total_requests(containers, &pod_level.map(|list| resizing.pod_level(list)).unwrap_or_default())
@@ -167,19 +167,19 @@ impl ResizeState<'_> {
     fn requests(
         &self,
         container: &Container,
-        read: impl Fn(&ResourceList) -> ResourceAmounts,
+        parse_list: impl Fn(&ResourceList) -> ResourceAmounts,
     ) -> ResourceAmounts {
-        let none = ResourceList::new();
-        let requested = requests_of(container).unwrap_or(&none);
-        let Some(status) = self.status(&container.name) else { return read(requested) };
-        let Some(resources) = &status.resources else { return read(requested) };
+        let empty = ResourceList::new();
+        let requested = requests_of(container).unwrap_or(&empty);
+        let Some(status) = self.status(&container.name) else { return parse_list(requested) };
+        let Some(resources) = &status.resources else { return parse_list(requested) };
         // Merge the lists first, so that a resource that is absent from all of them stays absent.
         let lists = [
             Some(requested).filter(|_| !self.infeasible),
             resources.requests.as_ref(),
             status.allocated_resources.as_ref(),
         ];
-        read(&max_per_resource(lists))
+        parse_list(&max_per_resource(lists))
     }
     /// Returns an amount for each resource that the pod-level requests name.
     fn pod_level(&self, requested: &ResourceList) -> api_helpers::ResourceAmounts {
@@ -194,20 +194,20 @@ impl ResizeState<'_> {
     }
     fn status(&self, container: &str) -> Option<&ContainerStatus> {
         let status = self.pod.status.as_ref()?;
-        let mut all =
+        let mut statuses =
             status.container_statuses.iter().flatten().chain(status.init_container_statuses.iter().flatten());
-        all.find(|one| one.name == container)
+        statuses.find(|container_status| container_status.name == container)
     }
 }
 
 fn max_per_resource<'a>(lists: impl IntoIterator<Item = Option<&'a ResourceList>>) -> ResourceList {
     let mut max = ResourceList::new();
     for (name, amount) in lists.into_iter().flatten().flatten() {
-        let more = match max.get(name) {
-            Some(known) => Quantity::parse(&amount.0).ok() > Quantity::parse(&known.0).ok(),
+        let is_larger = match max.get(name) {
+            Some(current) => Quantity::parse(&amount.0).ok() > Quantity::parse(&current.0).ok(),
             None => true,
         };
-        if more {
+        if is_larger {
             max.insert(name.clone(), amount.clone());
         }
     }
@@ -216,8 +216,8 @@ fn max_per_resource<'a>(lists: impl IntoIterator<Item = Option<&'a ResourceList>
 
 /// Rejects the node with one reason for each insufficient resource.
 pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
-    let taken = i64::try_from(node.pods.len()).unwrap_or(i64::MAX);
-    check_fit(context.pod, context.profile, &node.properties, &node.requested, taken)
+    let pod_count = i64::try_from(node.pods.len()).unwrap_or(i64::MAX);
+    check_fit(context.pod, context.profile, &node.properties, &node.requested, pod_count)
 }
 
 fn check_fit(
@@ -252,40 +252,41 @@ fn check_fit(
         used.ephemeral_storage,
     );
     for (name, requested) in requested.others.iter().filter(|(name, _)| !is_ignored(profile, name)) {
-        let of = |resources: &ResourceAmounts| resources.others.get(name).copied().unwrap_or(0);
-        check(name, *requested, of(allocatable), of(used));
+        let amount_in = |resources: &ResourceAmounts| resources.others.get(name).copied().unwrap_or(0);
+        check(name, *requested, amount_in(allocatable), amount_in(used));
     }
     if rejection.reasons.is_empty() { Ok(()) } else { Err(rejection) }
 }
 
 fn is_ignored(profile: &SchedulerProfile, name: &str) -> bool {
     let group = name.split('/').next().unwrap_or(name);
-    profile.ignored_resources.iter().any(|one| one == name)
-        || profile.ignored_groups.iter().any(|one| one == group)
+    profile.ignored_resources.iter().any(|ignored| ignored == name)
+        || profile.ignored_groups.iter().any(|ignored| ignored == group)
 }
 
 pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>, profile: &SchedulerProfile) -> bool {
     let fits = |node: &NodeProperties| check_fit(pod, profile, node, &ResourceAmounts::default(), 0).is_ok();
     let requested = &pod.requirements.requests;
-    let more = |before: &ResourceAmounts, after: &ResourceAmounts| {
+    let has_increased = |before: &ResourceAmounts, after: &ResourceAmounts| {
         let grown = |requested: i64, before: i64, after: i64| requested > 0 && after > before;
         grown(requested.milli_cpu, before.milli_cpu, after.milli_cpu)
             || grown(requested.memory, before.memory, after.memory)
             || grown(requested.ephemeral_storage, before.ephemeral_storage, after.ephemeral_storage)
             || requested.others.iter().any(|(name, requested)| {
-                let of = |resources: &ResourceAmounts| resources.others.get(name).copied().unwrap_or(0);
-                grown(*requested, of(before), of(after))
+                let amount_in =
+                    |resources: &ResourceAmounts| resources.others.get(name).copied().unwrap_or(0);
+                grown(*requested, amount_in(before), amount_in(after))
             })
     };
     match change {
         ClusterEvent::NodeAdded(node) => fits(node),
         ClusterEvent::NodeChanged(before, after) => {
-            let (before, now) = (&before.allocatable, &after.allocatable);
-            fits(after) && (now.pods > before.pods || more(before, now))
+            let (before, current) = (&before.allocatable, &after.allocatable);
+            fits(after) && (current.pods > before.pods || has_increased(before, current))
         }
         ClusterEvent::PodDeleted(_) => true,
         ClusterEvent::PodChanged(before, after) => {
-            more(&after.requirements.requests, &before.requirements.requests)
+            has_increased(&after.requirements.requests, &before.requirements.requests)
         }
         _ => false,
     }
@@ -294,14 +295,14 @@ pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>, profile: &
 /// Returns a score from 0 to 100, using the profile's strategy.
 pub(crate) fn score(context: &PluginContext<'_>, node: &NodeInfo) -> i64 {
     let (mut sum, mut weights) = (0, 0);
-    for (amount, weight) in &context.profile.fit_resources {
+    for (resource, weight) in &context.profile.fit_resources {
         let (allocatable, requested) =
-            (node.allocatable.get(amount), context.pod.requirements.scored.get(amount));
+            (node.allocatable.get(resource), context.pod.requirements.scored.get(resource));
         // An extended resource counts only for pods that request it.
-        if allocatable == 0 || (requested == 0 && matches!(amount, ScoredResource::Other(_))) {
+        if allocatable == 0 || (requested == 0 && matches!(resource, ScoredResource::Other(_))) {
             continue;
         }
-        let used = node.scored.get(amount).saturating_add(requested);
+        let used = node.scored.get(resource).saturating_add(requested);
         let score = resource_score(&context.profile.fit, used, allocatable);
         if score > 0 || !matches!(context.profile.fit, FitStrategy::RequestedToCapacityRatio(_)) {
             sum += score * weight;
@@ -327,8 +328,8 @@ fn resource_score(strategy: &FitStrategy, used: i64, allocatable: i64) -> i64 {
 }
 
 /// Interpolates linearly between the points of `shape`.
-fn interpolate(shape: &[(i64, i64)], at: i64) -> i64 {
-    let Some(next) = shape.iter().position(|(utilization, _)| at <= *utilization) else {
+fn interpolate(shape: &[(i64, i64)], x: i64) -> i64 {
+    let Some(next) = shape.iter().position(|(utilization, _)| x <= *utilization) else {
         return shape.last().map_or(0, |(_, score)| *score);
     };
     let (x1, y1) = shape[next];
@@ -336,7 +337,7 @@ fn interpolate(shape: &[(i64, i64)], at: i64) -> i64 {
         return y1;
     }
     let (x0, y0) = shape[next - 1];
-    y0 + (y1 - y0) * (at - x0) / (x1 - x0)
+    y0 + (y1 - y0) * (x - x0) / (x1 - x0)
 }
 
 #[cfg(test)]
@@ -446,18 +447,22 @@ mod tests {
     fn requeues_only_when_capacity_increases() {
         let small = node("n", json!({"allocatable": {"cpu": "1", "pods": "10"}}));
         let big = node("n", json!({"allocatable": {"cpu": "4", "pods": "10"}}));
-        let (two, one) = (requesting(&json!({"cpu": "2"})), requesting(&json!({"cpu": "1"})));
+        let (two_cpus, one_cpu) = (requesting(&json!({"cpu": "2"})), requesting(&json!({"cpu": "1"})));
         for (change, expected) in [
             (ClusterEvent::NodeAdded(&small), false),
             (ClusterEvent::NodeAdded(&big), true),
             (ClusterEvent::NodeChanged(&small, &big), true),
             (ClusterEvent::NodeChanged(&big, &big), false),
-            (ClusterEvent::PodAssigned(&one), false),
-            (ClusterEvent::PodDeleted(&one), true),
-            (ClusterEvent::PodChanged(&two, &one), true),
-            (ClusterEvent::PodChanged(&one, &two), false),
+            (ClusterEvent::PodAssigned(&one_cpu), false),
+            (ClusterEvent::PodDeleted(&one_cpu), true),
+            (ClusterEvent::PodChanged(&two_cpus, &one_cpu), true),
+            (ClusterEvent::PodChanged(&one_cpu, &two_cpus), false),
         ] {
-            assert_eq!(queueing_hint(&two, &change, &SchedulerProfile::default()), expected, "{change:?}");
+            assert_eq!(
+                queueing_hint(&two_cpus, &change, &SchedulerProfile::default()),
+                expected,
+                "{change:?}"
+            );
         }
     }
 }

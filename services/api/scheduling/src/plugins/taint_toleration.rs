@@ -10,13 +10,16 @@ use crate::model::{NodeInfo, PodInfo};
 use crate::plugins::{FilterRejection, FilterResult, PluginContext};
 
 /// Returns the first untolerated `NoSchedule` or `NoExecute` taint.
-pub(crate) fn untolerated<'a>(tolerations: &[Toleration], taints: &'a [Taint]) -> Option<&'a Taint> {
+pub(crate) fn find_untolerated_taint<'a>(
+    tolerations: &[Toleration],
+    taints: &'a [Taint],
+) -> Option<&'a Taint> {
     let mut hard = taints.iter().filter(|taint| taint.effect != "PreferNoSchedule");
     hard.find(|taint| !tolerations.iter().any(|toleration| tolerates(toleration, *taint)))
 }
 
 pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
-    match untolerated(&context.pod.requirements.tolerations, &node.taints) {
+    match find_untolerated_taint(&context.pod.requirements.tolerations, &node.taints) {
         None => Ok(()),
         // In 1.36 the message does not name the taint, so all such nodes are counted under one reason.
         Some(_) => Err(FilterRejection::unresolvable("node(s) had untolerated taint(s)")),
@@ -32,7 +35,9 @@ pub(crate) fn count_untolerated_soft_taints(pod: &PodInfo, node: &NodeInfo) -> i
 }
 
 pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
-    change.makes_node_eligible(|node| untolerated(&pod.requirements.tolerations, &node.taints).is_none())
+    change.makes_node_eligible(|node| {
+        find_untolerated_taint(&pod.requirements.tolerations, &node.taints).is_none()
+    })
 }
 
 #[cfg(test)]
@@ -65,17 +70,17 @@ mod tests {
 
     #[test]
     fn numeric_operators_compare_values() {
-        for (operator, given, expected) in
+        for (operator, value, expected) in
             [("Lt", "7", true), ("Lt", "5", false), ("Gt", "4", true), ("Gt", "x", false)]
         {
             let taint = Taint { key: "k".into(), value: Some("5".into()), ..Taint::default() };
             let toleration = Toleration {
                 key: Some("k".into()),
                 operator: Some(operator.into()),
-                value: Some(given.into()),
+                value: Some(value.into()),
                 ..Toleration::default()
             };
-            assert_eq!(tolerates(&toleration, &taint), expected, "{operator} {given}");
+            assert_eq!(tolerates(&toleration, &taint), expected, "{operator} {value}");
         }
     }
 }

@@ -62,29 +62,32 @@ impl PodTopologySpread {
         } else {
             &pod.inter_pod.spread
         };
-        let own = !pod.inter_pod.spread.is_empty();
-        let all_labels = own || profile.default_spread_constraints.is_some();
+        let has_own_constraints = !pod.inter_pod.spread.is_empty();
+        let requires_all_labels = has_own_constraints || profile.default_spread_constraints.is_some();
         let keys = |hard: bool| -> Vec<String> {
-            let alike = constraints.iter().filter(|one| one.hard == hard);
-            if all_labels || hard { alike.map(|one| one.key.clone()).collect() } else { Vec::new() }
+            let same_kind = constraints.iter().filter(|constraint| constraint.hard == hard);
+            if requires_all_labels || hard {
+                same_kind.map(|constraint| constraint.key.clone()).collect()
+            } else {
+                Vec::new()
+            }
         };
         let (hard_keys, soft_keys) = (keys(true), keys(false));
-        let mut spread =
-            PodTopologySpread { requires_all_labels: all_labels, ..PodTopologySpread::default() };
-        for one in constraints {
-            let keys = if one.hard { &hard_keys } else { &soft_keys };
-            let query = counts.query(count_query(one, keys, pod), nodes);
-            if one.hard {
+        let mut spread = PodTopologySpread { requires_all_labels, ..PodTopologySpread::default() };
+        for constraint in constraints {
+            let keys = if constraint.hard { &hard_keys } else { &soft_keys };
+            let query = counts.query(count_query(constraint, keys, pod), nodes);
+            if constraint.hard {
                 let (domains, min) = counts.domain_count_and_min(query);
                 spread.hard.push(HardConstraint {
                     query,
-                    max_skew: one.max_skew,
-                    self_match: i64::from(selects(one.selector.as_ref(), &pod.labels)),
-                    min_count: if domains < one.min_domains { 0 } else { min },
+                    max_skew: constraint.max_skew,
+                    self_match: i64::from(selects(constraint.selector.as_ref(), &pod.labels)),
+                    min_count: if domains < constraint.min_domains { 0 } else { min },
                 });
             } else {
-                let is_hostname = one.key == HOSTNAME;
-                spread.soft.push(SoftConstraint { query, max_skew: one.max_skew, is_hostname });
+                let is_hostname = constraint.key == HOSTNAME;
+                spread.soft.push(SoftConstraint { query, max_skew: constraint.max_skew, is_hostname });
             }
         }
         spread
@@ -100,8 +103,8 @@ impl PodTopologySpread {
             if domain == 0 {
                 return Err(StaticRejection::unresolvable(LABEL_MISSING));
             }
-            let here = counts.pods(constraint.query).at(domain);
-            if here + constraint.self_match - constraint.min_count > constraint.max_skew {
+            let matching_pods = counts.pods(constraint.query).get(domain);
+            if matching_pods + constraint.self_match - constraint.min_count > constraint.max_skew {
                 return Err(StaticRejection::unschedulable(CONSTRAINTS_NOT_MATCHED));
             }
         }
@@ -117,9 +120,9 @@ impl PodTopologySpread {
         let columns: Vec<(&SoftConstraint, &[DomainId], &DomainCounts)> = self
             .soft
             .iter()
-            .map(|one| {
-                let (domains, pods) = counts.column(one.query);
-                (one, domains, pods)
+            .map(|soft_constraint| {
+                let (domains, pods) = counts.domains_and_counts(soft_constraint.query);
+                (soft_constraint, domains, pods)
             })
             .collect();
         let is_missing_label =
@@ -134,23 +137,23 @@ impl PodTopologySpread {
             let count = if constraint.is_hostname {
                 counted().count()
             } else {
-                distinct(counted().map(|slot| domain_of(domains, slot) as usize))
+                count_distinct(counted().map(|slot| domain_of(domains, slot) as usize))
             };
             let weight = ((count + 2) as f64).ln();
-            let more = (constraint.max_skew - 1) as f64;
+            let skew_offset = (constraint.max_skew - 1) as f64;
             for (raw_score, slot) in raw_scores.iter_mut().zip(slots) {
                 let domain = domain_of(domains, *slot);
                 if domain != 0 {
-                    *raw_score += pods.at(domain) as f64 * weight + more;
+                    *raw_score += pods.get(domain) as f64 * weight + skew_offset;
                 }
             }
         }
         // For non-negative values this equals `round`, and is much faster.
         let raw_scores: Vec<i64> = raw_scores.into_iter().map(|raw_score| (raw_score + 0.5) as i64).collect();
-        let known = || {
+        let counted_scores = || {
             raw_scores.iter().zip(&ignored).filter(|(_, ignored)| !**ignored).map(|(raw_score, _)| *raw_score)
         };
-        let (min, max) = (known().min().unwrap_or(0), known().max().unwrap_or(0));
+        let (min, max) = (counted_scores().min().unwrap_or(0), counted_scores().max().unwrap_or(0));
         let score = |(raw_score, ignored): (&i64, &bool)| match max {
             _ if *ignored => 0,
             0 => 100,
@@ -165,7 +168,7 @@ fn domain_of(domains: &[DomainId], slot: usize) -> DomainId {
 }
 
 /// Returns the number of distinct values.
-fn distinct(numbers: impl Iterator<Item = usize>) -> usize {
+fn count_distinct(numbers: impl Iterator<Item = usize>) -> usize {
     let mut seen: Vec<bool> = Vec::new();
     let mut count = 0;
     for number in numbers {
@@ -203,19 +206,22 @@ fn default_constraints(
         .default_spread_constraints
         .clone()
         .unwrap_or_else(|| vec![system(HOSTNAME, 3), system(ZONE, 5)]);
-    constraints.into_iter().map(|one| SpreadConstraint { selector: Some(selector.clone()), ..one }).collect()
+    constraints
+        .into_iter()
+        .map(|constraint| SpreadConstraint { selector: Some(selector.clone()), ..constraint })
+        .collect()
 }
 
-fn count_query(one: &SpreadConstraint, keys: &[String], pod: &PodInfo) -> CountQuery {
+fn count_query(constraint: &SpreadConstraint, keys: &[String], pod: &PodInfo) -> CountQuery {
     // An empty selector counts no pods, although the pod itself matches it.
-    let selector = one.selector.clone().filter(|selector| !selector.is_everything());
+    let selector = constraint.selector.clone().filter(|selector| !selector.is_everything());
     let pod_selector =
         PodSelector { namespaces: vec![pod.namespace.clone()], namespace_selector: None, selector };
     let node_affinity = Some(&pod.requirements.node_affinity)
-        .filter(|node_affinity| one.honors_affinity && !node_affinity.matches_all_nodes());
-    let tolerations = Some(&pod.requirements.tolerations).filter(|_| one.honors_taints);
+        .filter(|node_affinity| constraint.honors_affinity && !node_affinity.matches_all_nodes());
+    let tolerations = Some(&pod.requirements.tolerations).filter(|_| constraint.honors_taints);
     CountQuery {
-        key: one.key.clone(),
+        key: constraint.key.clone(),
         selectors: vec![pod_selector],
         skip_terminating: true,
         node_filter: NodeFilter {
@@ -231,15 +237,15 @@ fn selects(selector: Option<&Selector>, labels: &Labels) -> bool {
 }
 
 pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
-    let constraints = || pod.inter_pod.spread.iter().filter(|one| one.hard);
+    let constraints = || pod.inter_pod.spread.iter().filter(|constraint| constraint.hard);
     // A rejected pod without its own constraints uses the profile's defaults, whose selector is not known
     // here.
-    let counts = |other: &PodInfo| {
+    let is_counted = |other: &PodInfo| {
         other.namespace == pod.namespace
             && (pod.spreads_by_default()
-                || constraints().any(|one| selects(one.selector.as_ref(), &other.labels)))
+                || constraints().any(|constraint| selects(constraint.selector.as_ref(), &other.labels)))
     };
-    let has_labels = |labels: &Labels| constraints().all(|one| labels.contains_key(&one.key));
+    let has_labels = |labels: &Labels| constraints().all(|constraint| labels.contains_key(&constraint.key));
     match change {
         ClusterEvent::NodeAdded(node) | ClusterEvent::NodeDeleted(node) => has_labels(&node.labels),
         // Any label can determine whether the node is included.
@@ -247,9 +253,9 @@ pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
             (has_labels(&before.labels) || has_labels(&after.labels))
                 && (before.labels != after.labels || before.taints != after.taints)
         }
-        ClusterEvent::PodAssigned(other) | ClusterEvent::PodDeleted(other) => counts(other),
+        ClusterEvent::PodAssigned(other) | ClusterEvent::PodDeleted(other) => is_counted(other),
         ClusterEvent::PodChanged(before, after) => {
-            (counts(before) || counts(after))
+            (is_counted(before) || is_counted(after))
                 && (before.labels != after.labels || before.is_deleting != after.is_deleting)
         }
         _ => false,
@@ -266,17 +272,17 @@ mod tests {
     fn zones(counts: &[(&str, usize)]) -> SchedulerCache {
         let nodes = counts.iter().map(|(zone, count)| {
             let mut node = node(&format!("n-{zone}"), json!({"labels": {"zone": zone}}));
-            for at in 0..*count {
-                node.add(pod(&format!("{zone}{at}"), json!({"labels": {"app": "web"}})).into());
+            for index in 0..*count {
+                node.add(pod(&format!("{zone}{index}"), json!({"labels": {"app": "web"}})).into());
             }
             node
         });
         cluster(nodes.collect())
     }
-    fn pod_with_constraint(more: Value) -> PodInfo {
+    fn pod_with_constraint(overrides: Value) -> PodInfo {
         let mut constraint = json!({"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule",
             "labelSelector": {"matchLabels": {"app": "web"}}});
-        constraint.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        constraint.as_object_mut().unwrap().extend(overrides.as_object().unwrap().clone());
         pod("p", json!({"labels": {"app": "web", "version": "2"}, "topologySpreadConstraints": [constraint]}))
     }
     fn spread(pod: &PodInfo, cluster: &mut SchedulerCache) -> PodTopologySpread {
@@ -288,7 +294,7 @@ mod tests {
             &cluster.nodes,
         )
     }
-    fn fitting(pod: &PodInfo, mut cluster: SchedulerCache) -> String {
+    fn feasible_zones(pod: &PodInfo, mut cluster: SchedulerCache) -> String {
         let spread = spread(pod, &mut cluster);
         let nodes = cluster.nodes.iter().filter(|(slot, _)| spread.filter(*slot, &cluster.counts).is_ok());
         nodes.map(|(_, node)| node.labels["zone"].as_str()).collect()
@@ -296,7 +302,7 @@ mod tests {
 
     #[test]
     fn enforces_max_skew() {
-        for (counts, more, expected) in [
+        for (counts, overrides, expected) in [
             (&[("a", 1), ("b", 0)][..], json!({}), "b"),
             (&[("a", 1), ("b", 1)], json!({}), "ab"),
             (&[("a", 2), ("b", 0)], json!({"maxSkew": 2}), "b"),
@@ -307,9 +313,9 @@ mod tests {
             (&[("a", 1), ("b", 0)], json!({"matchLabelKeys": ["version"]}), "ab"),
         ] {
             assert_eq!(
-                fitting(&pod_with_constraint(more.clone()), zones(counts)),
+                feasible_zones(&pod_with_constraint(overrides.clone()), zones(counts)),
                 expected,
-                "{counts:?} {more}"
+                "{counts:?} {overrides}"
             );
         }
     }
@@ -324,15 +330,15 @@ mod tests {
             let b = node("b", json!({"labels": {"zone": "b", "pool": "x"}, "taints": taint}));
             cluster(vec![a, b, node("c", json!({"labels": {"zone": "c"}}))])
         };
-        for (more, expected) in [
+        for (overrides, expected) in [
             (json!({}), false),
             (json!({"nodeTaintsPolicy": "Honor"}), true),
             (json!({"nodeTaintsPolicy": "Honor", "nodeAffinityPolicy": "Ignore"}), false),
         ] {
-            let mut pending = pod_with_constraint(more.clone());
+            let mut pending = pod_with_constraint(overrides.clone());
             let selecting = pod("q", json!({"nodeSelector": {"pool": "x"}}));
             pending.requirements = selecting.requirements;
-            assert_eq!(fitting(&pending, build()).contains('a'), expected, "{more}");
+            assert_eq!(feasible_zones(&pending, build()).contains('a'), expected, "{overrides}");
         }
     }
 
@@ -357,11 +363,11 @@ mod tests {
     #[test]
     fn pods_of_a_service_spread_by_default() {
         let mut cluster = zones(&[("a", 8), ("b", 0)]);
-        let plain = pod("p", json!({"labels": {"app": "web"}}));
-        assert!(spread(&plain, &mut cluster).scores(&[0, 1], &cluster.counts).is_none());
+        let unconstrained = pod("p", json!({"labels": {"app": "web"}}));
+        assert!(spread(&unconstrained, &mut cluster).scores(&[0, 1], &cluster.counts).is_none());
         let selector = OwnerSelectors::from_labels(&Labels::from([("app".to_owned(), "web".to_owned())]));
         cluster.owners.update("Service", "d", "web", Some(selector));
-        let scores = spread(&plain, &mut cluster).scores(&[0, 1], &cluster.counts).unwrap();
+        let scores = spread(&unconstrained, &mut cluster).scores(&[0, 1], &cluster.counts).unwrap();
         assert!(scores[0] < scores[1], "{scores:?}");
     }
 

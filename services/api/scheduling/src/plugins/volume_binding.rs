@@ -13,10 +13,11 @@ use crate::model::{NodeInfo, NodeProperties, PodInfo};
 use crate::plugins::{FilterRejection, FilterResult, PluginContext};
 use crate::storage::{AttachmentInfo, ClaimInfo, NamespacedName, StorageCache, VolumeInfo};
 
-const NONE_TO_BIND: &str = "node(s) didn't find available persistent volumes to bind";
+const NO_VOLUME_TO_BIND: &str = "node(s) didn't find available persistent volumes to bind";
 const NODE_AFFINITY_CONFLICT: &str = "node(s) didn't match PersistentVolume's node affinity";
 const NO_SPACE: &str = "node(s) did not have enough free storage";
-const NO_VOLUME: &str = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
+const BOUND_VOLUME_MISSING: &str =
+    "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
 
 /// An API write that is needed before the pod can be bound.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,11 +73,11 @@ impl<'a> PodVolumes<'a> {
             }
             claims.push((name, info));
         }
-        let waits = |claim: &ClaimInfo| {
+        let waits_for_consumer = |claim: &ClaimInfo| {
             let class = storage.classes.get(&claim.class);
             class.is_some_and(|class| class.waits_for_consumer == Some(true)) && claim.volume.is_empty()
         };
-        if claims.iter().any(|(_, claim)| !claim.is_bound && !waits(claim)) {
+        if claims.iter().any(|(_, claim)| !claim.is_bound && !waits_for_consumer(claim)) {
             return Err("pod has unbound immediate PersistentVolumeClaims".to_owned());
         }
         for (_, claim) in claims.iter().filter(|(_, claim)| claim.is_bound) {
@@ -84,12 +85,16 @@ impl<'a> PodVolumes<'a> {
                 return Err(format!("persistentvolume {:?} not found", claim.volume));
             }
         }
-        let is_ours = |(name, _): &(NamespacedName, String)| claims.iter().any(|(own, _)| own == name);
-        let candidates =
-            storage.volumes.iter().filter(|(_, volume)| volume.claim.as_ref().is_none_or(is_ours)).collect();
+        let is_pod_claim =
+            |(name, _): &(NamespacedName, String)| claims.iter().any(|(claim_name, _)| claim_name == name);
+        let candidates = storage
+            .volumes
+            .iter()
+            .filter(|(_, volume)| volume.claim.as_ref().is_none_or(is_pod_claim))
+            .collect();
         let mut attachments: HashMap<&str, Vec<&AttachmentInfo>> = HashMap::new();
-        for one in storage.attachments.values() {
-            attachments.entry(&one.node).or_default().push(one);
+        for attachment in storage.attachments.values() {
+            attachments.entry(&attachment.node).or_default().push(attachment);
         }
         Ok(PodVolumes { claims, candidates, attachments })
     }
@@ -113,30 +118,32 @@ pub(crate) fn plan_volume_writes(
         }
     };
     let mut writes = Vec::new();
-    let mut taken: Vec<&str> = Vec::new();
-    let mut waiting = Vec::new();
+    let mut chosen_volumes: Vec<&str> = Vec::new();
+    let mut unbound = Vec::new();
     for (name, claim) in &volumes.claims {
         if !claim.is_bound {
-            waiting.push((name, claim));
+            unbound.push((name, claim));
             continue;
         }
         match storage.volumes.get(&claim.volume) {
-            None => reject(NO_VOLUME),
+            None => reject(BOUND_VOLUME_MISSING),
             Some(volume) if !volume.is_reachable(node) => reject(NODE_AFFINITY_CONFLICT),
             Some(_) => {}
         }
     }
     // Match the smallest claim first, so that it does not take a volume that only a larger claim could use.
-    waiting.sort_by_key(|(_, claim)| claim.size);
-    for (name, claim) in waiting {
+    unbound.sort_by_key(|(_, claim)| claim.size);
+    for (name, claim) in unbound {
         let selected = claim.selected_node.as_ref().or_else(|| storage.assumed_nodes.get(name));
         if let Some(selected) = selected {
             if *selected != node.name {
-                reject(NONE_TO_BIND);
+                reject(NO_VOLUME_TO_BIND);
                 continue;
             }
-        } else if let Some(volume) = find_matching_volume(name, claim, volumes, storage, node, &taken) {
-            taken.push(volume);
+        } else if let Some(volume) =
+            find_matching_volume(name, claim, volumes, storage, node, &chosen_volumes)
+        {
+            chosen_volumes.push(volume);
             let (volume, claim_name) = (volume.to_owned(), name.clone());
             writes.push(VolumeWrite::Bind { volume, claim: claim_name, uid: claim.uid.clone() });
             continue;
@@ -156,21 +163,21 @@ fn find_matching_volume<'a>(
     volumes: &PodVolumes<'a>,
     storage: &StorageCache,
     node: &NodeProperties,
-    taken: &[&str],
+    chosen_volumes: &[&str],
 ) -> Option<&'a str> {
     let mut best: Option<(i64, &str)> = None;
     for (volume_name, volume) in volumes.candidates.iter().copied() {
-        let for_claim = match &volume.claim {
+        let is_prebound = match &volume.claim {
             Some((other, uid)) if other == name && (uid.is_empty() || *uid == claim.uid) => true,
             Some(_) => continue,
             None => false,
         };
-        let is_free = !taken.contains(&volume_name.as_str())
+        let is_free = !chosen_volumes.contains(&volume_name.as_str())
             && storage.assumed_volumes.get(volume_name).is_none_or(|other| other == name);
         if !is_free || !volume.is_compatible_with(claim) {
             continue;
         }
-        if for_claim {
+        if is_prebound {
             return volume.is_reachable(node).then_some(volume_name);
         }
         let fits = volume.is_available
@@ -203,20 +210,21 @@ fn can_provision(
     storage: &StorageCache,
     node: &NodeProperties,
 ) -> Result<(), &'static str> {
-    let class = storage.classes.get(&claim.class).ok_or(NONE_TO_BIND)?;
+    let class = storage.classes.get(&claim.class).ok_or(NO_VOLUME_TO_BIND)?;
     let is_static = matches!(class.provisioner.as_str(), "" | "kubernetes.io/no-provisioner");
     if is_static || !class.allows_node(node) {
-        return Err(NONE_TO_BIND);
+        return Err(NO_VOLUME_TO_BIND);
     }
-    let reports = storage.drivers.get(&class.provisioner).is_some_and(|driver| driver.reports_capacity);
-    let has_room = || {
+    let reports_capacity =
+        storage.drivers.get(&class.provisioner).is_some_and(|driver| driver.reports_capacity);
+    let has_capacity = || {
         storage.capacities.values().any(|capacity| {
             capacity.class == claim.class
                 && capacity.max_volume_size.is_some_and(|max| max >= claim.size)
                 && capacity.nodes.as_ref().is_some_and(|nodes| nodes.matches(&node.labels))
         })
     };
-    if reports && !has_room() { Err(NO_SPACE) } else { Ok(()) }
+    if reports_capacity && !has_capacity() { Err(NO_SPACE) } else { Ok(()) }
 }
 
 pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
@@ -244,7 +252,7 @@ mod tests {
     fn storage(claim: Value) -> SchedulerCache {
         let zone = |name: &str| node(name, json!({"labels": {"zone": name}}));
         let mut cluster = cluster(vec![zone("a"), zone("b")]);
-        let of = |value: Value| serde_json::from_value(value).unwrap();
+        let parse_class = |value: Value| serde_json::from_value(value).unwrap();
         for (name, mode, provisioner) in [
             ("wait", "WaitForFirstConsumer", "x.io/csi"),
             ("now", "Immediate", "x.io/csi"),
@@ -252,7 +260,7 @@ mod tests {
         ] {
             let class =
                 json!({"metadata": {"name": name}, "provisioner": provisioner, "volumeBindingMode": mode});
-            cluster.storage.update_class(&of(class));
+            cluster.storage.update_class(&parse_class(class));
         }
         let affinity = json!({"required": {"nodeSelectorTerms":
             [{"matchExpressions": [{"key": "zone", "operator": "In", "values": ["b"]}]}]}});
@@ -273,8 +281,8 @@ mod tests {
         json!({"metadata": {}, "spec": {"storageClassName": class, "accessModes": ["ReadWriteOnce"],
             "resources": {"requests": {"storage": size}}}})
     }
-    fn bound(to: &str) -> Value {
-        json!({"metadata": {"annotations": {"pv.kubernetes.io/bind-completed": "yes"}}, "spec": {"volumeName": to}})
+    fn bound(volume: &str) -> Value {
+        json!({"metadata": {"annotations": {"pv.kubernetes.io/bind-completed": "yes"}}, "spec": {"volumeName": volume}})
     }
     fn pod_with_claim() -> PodInfo {
         pod("p", json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}))
@@ -284,9 +292,9 @@ mod tests {
     fn schedules_pod_where_its_volume_is_available() {
         let name = || ("d".to_owned(), "c".to_owned());
         let bind = VolumeWrite::Bind { volume: "v1".to_owned(), claim: name(), uid: "u".to_owned() };
-        let make = VolumeWrite::Provision { claim: name(), node: "a".to_owned() };
+        let provision = VolumeWrite::Provision { claim: name(), node: "a".to_owned() };
         for (claim, expected) in [
-            (claim("wait", "1Gi"), Ok(("a", vec![make]))),
+            (claim("wait", "1Gi"), Ok(("a", vec![provision]))),
             (claim("local", "1Gi"), Ok(("b", vec![bind]))),
             (
                 claim("local", "11Gi"),
@@ -303,7 +311,7 @@ mod tests {
             let actual =
                 schedule_pod(&pod_with_claim(), &mut storage(claim.clone()), &SchedulerProfile::default(), 0);
             let actual =
-                actual.map(|placed| (placed.node, placed.volumes)).map_err(|error| error.to_string());
+                actual.map(|result| (result.node, result.volumes)).map_err(|error| error.to_string());
             let expected = expected.map(|(node, writes)| (node.to_owned(), writes)).map_err(str::to_owned);
             assert_eq!(actual, expected, "{claim}");
         }
@@ -312,15 +320,15 @@ mod tests {
     #[test]
     fn assumed_volume_is_not_bound_twice() {
         let mut cluster = storage(claim("local", "1Gi"));
-        let placed = schedule_pod(&pod_with_claim(), &mut cluster, &SchedulerProfile::default(), 0).unwrap();
-        cluster.storage.assume(&placed.volumes);
+        let result = schedule_pod(&pod_with_claim(), &mut cluster, &SchedulerProfile::default(), 0).unwrap();
+        cluster.storage.assume(&result.volumes);
         let mut other = claim("local", "1Gi");
         other["metadata"] = json!({"name": "other", "namespace": "d", "uid": "o"});
         cluster.storage.update_claim(&serde_json::from_value(other).unwrap());
         let second =
             pod("q", json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "other"}}]}));
         assert!(schedule_pod(&second, &mut cluster, &SchedulerProfile::default(), 0).is_err());
-        cluster.storage.forget(&placed.volumes);
+        cluster.storage.forget(&result.volumes);
         assert!(schedule_pod(&second, &mut cluster, &SchedulerProfile::default(), 0).is_ok());
     }
 
@@ -329,14 +337,17 @@ mod tests {
         let mut cluster = storage(claim("wait", "5Gi"));
         let driver = json!({"metadata": {"name": "x.io/csi"}, "spec": {"storageCapacity": true}});
         cluster.storage.update_driver(&serde_json::from_value(driver).unwrap());
-        let mut room = |size: &str| {
+        let mut schedule_with_capacity = |size: &str| {
             let capacity = json!({"metadata": {"name": "r", "namespace": "d"}, "storageClassName": "wait",
                 "capacity": size, "nodeTopology": {"matchLabels": {"zone": "b"}}});
             cluster.storage.update_capacity(&serde_json::from_value(capacity).unwrap());
-            let placed = schedule_pod(&pod_with_claim(), &mut cluster, &SchedulerProfile::default(), 0);
-            placed.map(|placed| placed.node).map_err(|error| error.to_string())
+            let result = schedule_pod(&pod_with_claim(), &mut cluster, &SchedulerProfile::default(), 0);
+            result.map(|result| result.node).map_err(|error| error.to_string())
         };
         let full = "0/2 nodes are available: 2 node(s) did not have enough free storage.";
-        assert_eq!((room("1Gi"), room("5Gi")), (Err(full.to_owned()), Ok("b".to_owned())));
+        assert_eq!(
+            (schedule_with_capacity("1Gi"), schedule_with_capacity("5Gi")),
+            (Err(full.to_owned()), Ok("b".to_owned()))
+        );
     }
 }

@@ -13,25 +13,25 @@ use crate::storage::StorageCache;
 pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
     let Some(volumes) = context.volumes else { return Ok(()) };
     let storage = context.storage;
-    let here = storage.csi_nodes.get(&node.name);
+    let csi_node = storage.csi_nodes.get(&node.name);
     let mut requested: HashSet<(&str, String)> =
-        volumes.claims.iter().filter_map(|(name, _)| storage.attachable(name)).collect();
+        volumes.claims.iter().filter_map(|(name, _)| storage.attachable_volume(name)).collect();
     for (driver, _) in &requested {
-        let is_missing = !here.is_some_and(|here| here.drivers.contains(*driver));
+        let is_missing = !csi_node.is_some_and(|csi_node| csi_node.drivers.contains(*driver));
         if is_missing && storage.drivers.get(*driver).is_some_and(|driver| driver.must_be_on_node) {
             let reason = format!("{driver} CSI driver is not installed on the node");
             return Err(FilterRejection { reasons: vec![reason.into()], is_unresolvable: false });
         }
     }
-    let Some(here) = here.filter(|here| !here.limits.is_empty()) else { return Ok(()) };
-    let attached = attached(node, volumes, storage);
+    let Some(csi_node) = csi_node.filter(|csi_node| !csi_node.limits.is_empty()) else { return Ok(()) };
+    let attached = attached_volumes(node, volumes, storage);
     requested.retain(|volume| !attached.contains(volume));
     let mut counts: HashMap<&str, i64> = HashMap::new();
     requested.iter().for_each(|(driver, _)| *counts.entry(driver).or_default() += 1);
-    for (driver, more) in counts {
-        let Some(limit) = here.limits.get(driver) else { continue };
-        let now = attached.iter().filter(|(of, _)| *of == driver).count();
-        if i64::try_from(now).unwrap_or(i64::MAX).saturating_add(more) > *limit {
+    for (driver, added) in counts {
+        let Some(limit) = csi_node.limits.get(driver) else { continue };
+        let attached_count = attached.iter().filter(|(volume_driver, _)| *volume_driver == driver).count();
+        if i64::try_from(attached_count).unwrap_or(i64::MAX).saturating_add(added) > *limit {
             return Err(FilterRejection::unschedulable("node(s) exceed max volume count"));
         }
     }
@@ -40,20 +40,23 @@ pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResu
 
 /// Returns the volumes used by the node's pods, and those that are still attached after their pods were
 /// removed.
-fn attached<'a>(
+fn attached_volumes<'a>(
     node: &NodeInfo,
     volumes: &PodVolumes<'a>,
     storage: &'a StorageCache,
 ) -> HashSet<(&'a str, String)> {
-    let of_pod = |pod: &PodInfo| -> Vec<(&'a str, String)> {
+    let pod_volumes = |pod: &PodInfo| -> Vec<(&'a str, String)> {
         let claims = pod.requirements.claims.iter();
-        claims.filter_map(|claim| storage.attachable(&(pod.namespace.clone(), claim.name.clone()))).collect()
+        claims
+            .filter_map(|claim| storage.attachable_volume(&(pod.namespace.clone(), claim.name.clone())))
+            .collect()
     };
-    let still = volumes.attachments.get(node.name.as_str()).into_iter().flatten().filter_map(|one| {
-        let (_, handle) = storage.volumes.get(&one.volume)?.csi.as_ref()?;
-        Some((one.attacher.as_str(), handle.clone()))
-    });
-    node.pods.iter().flat_map(|pod| of_pod(pod)).chain(still).collect()
+    let still_attached =
+        volumes.attachments.get(node.name.as_str()).into_iter().flatten().filter_map(|attachment| {
+            let (_, handle) = storage.volumes.get(&attachment.volume)?.csi.as_ref()?;
+            Some((attachment.attacher.as_str(), handle.clone()))
+        });
+    node.pods.iter().flat_map(|pod| pod_volumes(pod)).chain(still_attached).collect()
 }
 
 pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
@@ -72,13 +75,13 @@ mod tests {
 
     #[test]
     fn rejects_node_at_its_volume_limit() {
-        let uses = |name: &str, claim: &str| {
+        let pod_with_claim = |name: &str, claim: &str| {
             pod(name, json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]}))
         };
         for (limit, claim, expected) in [(1, "two", false), (1, "one", true), (2, "two", true)] {
-            let mut there = node("n", json!({}));
-            there.add(uses("q", "one").into());
-            let mut cluster = cluster(vec![there]);
+            let mut node_info = node("n", json!({}));
+            node_info.add(pod_with_claim("q", "one").into());
+            let mut cluster = cluster(vec![node_info]);
             for name in ["one", "two"] {
                 let volume = json!({"metadata": {"name": name}, "spec": {"csi": {"driver": "x", "volumeHandle": name}}});
                 cluster.storage.update_volume(&serde_json::from_value(volume).unwrap());
@@ -88,8 +91,9 @@ mod tests {
             }
             let csi = json!({"metadata": {"name": "n"}, "spec": {"drivers": [{"name": "x", "nodeID": "n", "allocatable": {"count": limit}}]}});
             cluster.storage.update_csi_node(&serde_json::from_value(csi).unwrap());
-            let placed = schedule_pod(&uses("p", claim), &mut cluster, &SchedulerProfile::default(), 0);
-            assert_eq!(placed.is_ok(), expected, "{claim} with room for {limit}");
+            let result =
+                schedule_pod(&pod_with_claim("p", claim), &mut cluster, &SchedulerProfile::default(), 0);
+            assert_eq!(result.is_ok(), expected, "{claim} with room for {limit}");
         }
     }
 }

@@ -26,15 +26,16 @@ pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResu
 /// preemption dry run removed from `node` do not count.
 fn is_used_elsewhere(context: &PluginContext<'_>, node: &NodeInfo) -> bool {
     let Some(volumes) = context.volumes else { return false };
-    let of_one_pod = |claim: &ClaimInfo| claim.modes.iter().any(|mode| mode == "ReadWriteOncePod");
-    let as_known = context.nodes.slot(&node.name).and_then(|slot| context.nodes.at(slot));
-    volumes.claims.iter().filter(|(_, claim)| of_one_pod(claim)).any(|((namespace, name), _)| {
-        let uses = |pod: &&Arc<PodInfo>| {
+    let is_read_write_once_pod =
+        |claim: &ClaimInfo| claim.modes.iter().any(|mode| mode == "ReadWriteOncePod");
+    let cached_node = context.nodes.slot(&node.name).and_then(|slot| context.nodes.get(slot));
+    volumes.claims.iter().filter(|(_, claim)| is_read_write_once_pod(claim)).any(|((namespace, name), _)| {
+        let uses_claim = |pod: &&Arc<PodInfo>| {
             pod.namespace == *namespace && pod.requirements.claims.iter().any(|claim| claim.name == *name)
         };
-        let known = as_known.map_or(0, |known| known.pods.iter().filter(uses).count());
-        let all = context.storage.uses.get(&(namespace.clone(), name.clone())).copied().unwrap_or(0);
-        all.saturating_sub(known) + node.pods.iter().filter(uses).count() > 0
+        let cached = cached_node.map_or(0, |cached| cached.pods.iter().filter(uses_claim).count());
+        let total_users = context.storage.uses.get(&(namespace.clone(), name.clone())).copied().unwrap_or(0);
+        total_users.saturating_sub(cached) + node.pods.iter().filter(uses_claim).count() > 0
     })
 }
 
@@ -45,18 +46,18 @@ pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
             let claims = &pod.requirements.claims;
             any_conflict(&pod.requirements.disks, &removed.requirements.disks)
                 || (removed.namespace == pod.namespace
-                    && removed.requirements.claims.iter().any(|one| claims.contains(one)))
+                    && removed.requirements.claims.iter().any(|claim| claims.contains(claim)))
         }
         change => matches!(change, ClusterEvent::Claim(..)) && volume_binding::queueing_hint(pod, change),
     }
 }
 
 /// Both slices must be sorted by ID.
-fn any_conflict(requested: &[InlineDisk], taken: &[InlineDisk]) -> bool {
-    taken.iter().any(|taken| {
-        let same = &requested[requested.partition_point(|requested| requested.id < taken.id)..];
-        let mut same = same.iter().take_while(|requested| requested.id == taken.id);
-        same.any(|requested| !(requested.read_only && taken.read_only))
+fn any_conflict(requested: &[InlineDisk], used: &[InlineDisk]) -> bool {
+    used.iter().any(|used| {
+        let candidates = &requested[requested.partition_point(|requested| requested.id < used.id)..];
+        let mut candidates = candidates.iter().take_while(|requested| requested.id == used.id);
+        candidates.any(|requested| !(requested.read_only && used.read_only))
     })
 }
 
@@ -71,30 +72,30 @@ mod tests {
 
     #[test]
     fn read_write_once_pod_claim_is_exclusive() {
-        let uses = |name: &str, priority: i32| {
+        let pod_with_claim = |name: &str, priority: i32| {
             let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}});
             pod(name, json!({"volumes": [volume], "priority": priority}))
         };
         let mut a = node("a", json!({}));
-        a.add(uses("there", 1).into());
+        a.add(pod_with_claim("there", 1).into());
         let mut cluster = cluster(vec![a, node("b", json!({}))]);
         let claim = json!({"metadata": {"name": "c", "namespace": "d", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
             "spec": {"volumeName": "v", "accessModes": ["ReadWriteOncePod"]}});
         cluster.storage.update_claim(&serde_json::from_value(claim).unwrap());
         let volume = json!({"metadata": {"name": "v"}, "spec": {}});
         cluster.storage.update_volume(&serde_json::from_value(volume).unwrap());
-        let (pending, profile) = (uses("p", 5), SchedulerProfile::default());
+        let (pending, profile) = (pod_with_claim("p", 5), SchedulerProfile::default());
         let mut diagnosis = schedule_pod(&pending, &mut cluster, &profile, 0).unwrap_err();
         assert_eq!(diagnosis.to_string(), format!("0/2 nodes are available: 2 {}.", super::IN_USE));
-        let found = preempt(&pending, &mut cluster, &profile, &mut diagnosis, 0).unwrap();
-        assert_eq!(found.node, "a");
-        cluster.remove_pod(&found.victims[0]);
+        let candidate = preempt(&pending, &mut cluster, &profile, &mut diagnosis, 0).unwrap();
+        assert_eq!(candidate.node, "a");
+        cluster.remove_pod(&candidate.victims[0]);
         assert!(schedule_pod(&pending, &mut cluster, &profile, 0).is_ok());
     }
 
     #[test]
     fn disk_is_exclusive_unless_all_users_are_read_only() {
-        let with = |volume: &Value| {
+        let pod_with_volume = |volume: &Value| {
             let mut volume = volume.clone();
             volume["name"] = json!("v");
             pod("p", json!({"volumes": [volume]}))
@@ -103,7 +104,7 @@ mod tests {
         let aws = |id: &str| json!({"awsElasticBlockStore": {"volumeID": id, "readOnly": true}});
         let iscsi = |iqn: &str| json!({"iscsi": {"iqn": iqn, "lun": 0, "targetPortal": "x"}});
         let rbd = |monitors: &[&str], image: &str| json!({"rbd": {"monitors": monitors, "image": image}});
-        for (requested, taken, fits) in [
+        for (requested, used, fits) in [
             (gce("a", false), gce("a", false), false),
             (gce("a", true), gce("a", false), false),
             (gce("a", true), gce("a", true), true),
@@ -116,12 +117,12 @@ mod tests {
             (rbd(&["m1"], "i"), rbd(&["m1"], "j"), true),
         ] {
             let mut node = node("n", json!({}));
-            node.add(with(&taken).into());
-            let no = "VolumeRestrictions: node(s) had no available disk";
+            node.add(pod_with_volume(&used).into());
+            let rejected = "VolumeRestrictions: node(s) had no available disk";
             assert_eq!(
-                rejection_text(&with(&requested), &node),
-                if fits { "" } else { no },
-                "{requested} beside {taken}"
+                rejection_text(&pod_with_volume(&requested), &node),
+                if fits { "" } else { rejected },
+                "{requested} beside {used}"
             );
         }
     }

@@ -7,7 +7,7 @@ use crate::model::{NodeInfo, PodInfo};
 use crate::plugins::{FilterRejection, FilterResult, PluginContext, volume_binding};
 
 /// The topology label keys, each with its current name.
-const KEYS: [(&str, &str); 4] = [
+const TOPOLOGY_LABEL_KEYS: [(&str, &str); 4] = [
     ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
     ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
     ("topology.kubernetes.io/zone", "topology.kubernetes.io/zone"),
@@ -16,14 +16,14 @@ const KEYS: [(&str, &str); 4] = [
 
 pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
     let Some(volumes) = context.volumes else { return Ok(()) };
-    if !KEYS.iter().any(|(key, _)| node.labels.contains_key(*key)) {
+    if !TOPOLOGY_LABEL_KEYS.iter().any(|(key, _)| node.labels.contains_key(*key)) {
         return Ok(());
     }
     for volume in volumes.claims.iter().filter_map(|(_, claim)| context.storage.volumes.get(&claim.volume)) {
-        for (key, current_key) in KEYS {
+        for (key, current_key) in TOPOLOGY_LABEL_KEYS {
             let Some(zones) = volume.labels.get(key) else { continue };
-            let here = node.labels.get(key).or_else(|| node.labels.get(current_key));
-            if !here.is_some_and(|here| zones.split("__").any(|zone| zone == here)) {
+            let node_value = node.labels.get(key).or_else(|| node.labels.get(current_key));
+            if !node_value.is_some_and(|node_value| zones.split("__").any(|zone| zone == node_value)) {
                 return Err(FilterRejection::unresolvable("node(s) had no available volume zone"));
             }
         }
@@ -58,10 +58,10 @@ mod tests {
             let claim = json!({"metadata": {"name": "c", "namespace": "d", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
                 "spec": {"volumeName": "v"}});
             cluster.storage.update_claim(&serde_json::from_value(claim).unwrap());
-            let uses =
+            let pending =
                 pod("p", json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}));
-            let placed = schedule_pod(&uses, &mut cluster, &SchedulerProfile::default(), 0);
-            assert_eq!(placed.is_ok(), expected, "{labels} for {zones}");
+            let result = schedule_pod(&pending, &mut cluster, &SchedulerProfile::default(), 0);
+            assert_eq!(result.is_ok(), expected, "{labels} for {zones}");
         }
     }
 }

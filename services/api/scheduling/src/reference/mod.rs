@@ -29,8 +29,8 @@ fn scheduler_matches_reference_model_on_random_clusters() {
     for seed in 0..SEEDS {
         let (mut test, mut random) = (DifferentialTest::new(seed % 2 == 1, cases), SeededRandom(seed));
         for round in 0..ROUNDS {
-            test.at = format!("seed {seed}, round {round}");
-            test.change(&mut random);
+            test.position = format!("seed {seed}, round {round}");
+            test.apply_random_change(&mut random);
             test.schedule(random.pod(format!("p{round}")), round);
         }
         cases = test.cases;
@@ -48,7 +48,7 @@ struct DifferentialTest {
     /// Unschedulable pods, each with the plug-ins that rejected it.
     parked: Vec<(ModelPod, PodInfo, PluginSet)>,
     cases: BTreeMap<StaticStr, usize>,
-    at: String,
+    position: String,
 }
 
 fn label(key: &str, value: &str) -> Labels {
@@ -69,19 +69,19 @@ impl DifferentialTest {
             ReferenceModel { most_allocated, ..ReferenceModel::default() },
             SchedulerProfile { fit, ..SchedulerProfile::default() },
         );
-        DifferentialTest { model, cluster, profile, parked: Vec::new(), cases, at: String::new() }
+        DifferentialTest { model, cluster, profile, parked: Vec::new(), cases, position: String::new() }
     }
 
-    fn change(&mut self, random: &mut SeededRandom) {
+    fn apply_random_change(&mut self, random: &mut SeededRandom) {
         match random.below(20) {
             0..5 => {
                 let node = random.node();
                 let update = self.cluster.update_node(node.properties());
                 self.model.nodes.insert(node.name, node);
                 match update {
-                    NodeUpdate::New(node) => self.hint(&ClusterEvent::NodeAdded(&node)),
+                    NodeUpdate::New(node) => self.requeue_parked(&ClusterEvent::NodeAdded(&node)),
                     NodeUpdate::Changed(before, after) => {
-                        self.hint(&ClusterEvent::NodeChanged(&before, &after))
+                        self.requeue_parked(&ClusterEvent::NodeChanged(&before, &after))
                     }
                     NodeUpdate::Unchanged => {}
                 }
@@ -91,19 +91,19 @@ impl DifferentialTest {
                 self.model.nodes.remove(name);
                 self.model.nominees.retain(|pod| pod.node != name);
                 if let Some(node) = self.cluster.remove_node(name) {
-                    self.hint(&ClusterEvent::NodeDeleted(&node));
+                    self.requeue_parked(&ClusterEvent::NodeDeleted(&node));
                 }
             }
             6 => {
                 let (namespace, team) = (random.pick(&["d", "e"]), random.pick(&["red", "blue"]));
                 self.model.teams.insert(namespace, team);
                 self.cluster.update_namespace(namespace, Some(&label("team", team)));
-                self.hint(&ClusterEvent::Namespace);
+                self.requeue_parked(&ClusterEvent::Namespace);
             }
             7 | 8 if !self.model.nominees.is_empty() => {
                 let removed = self.model.nominees.remove(0);
                 self.cluster.remove_nomination(&removed.name, removed.node);
-                self.hint(&ClusterEvent::PodDeleted(&removed.info()));
+                self.requeue_parked(&ClusterEvent::PodDeleted(&removed.info()));
             }
             _ if self.model.pods.is_empty() => {}
             roll => {
@@ -111,10 +111,11 @@ impl DifferentialTest {
                 let before = pod.info();
                 self.cluster.remove_pod(&before);
                 if roll < 17 {
-                    return self.hint(&ClusterEvent::PodDeleted(&before));
+                    return self.requeue_parked(&ClusterEvent::PodDeleted(&before));
                 }
-                let after = self.put(ModelPod { app: random.pick(&APPS), deleting: random.one_in(2), ..pod });
-                self.hint(&ClusterEvent::PodChanged(&before, &after));
+                let after =
+                    self.add_pod(ModelPod { app: random.pick(&APPS), deleting: random.one_in(2), ..pod });
+                self.requeue_parked(&ClusterEvent::PodChanged(&before, &after));
             }
         }
     }
@@ -124,44 +125,51 @@ impl DifferentialTest {
         let ranking = SchedulingCycle::new(&info, &mut self.cluster, &self.profile)
             .and_then(|mut cycle| cycle.rank(tie_breaker));
         let actual = ranking.into_iter().flat_map(|ranking| ranking.slots.into_iter().zip(ranking.scores));
-        let actual = actual.map(|(slot, score)| (self.cluster.nodes.at(slot).unwrap().name.as_str(), score));
+        let actual = actual.map(|(slot, score)| (self.cluster.nodes.get(slot).unwrap().name.as_str(), score));
         assert_eq!(
             relative_scores(actual.collect()),
             relative_scores(expected.clone()),
             "{}: {pod:?}",
-            self.at
+            self.position
         );
         if expected.values().min() != expected.values().max() {
             self.count("scores differ");
         }
         match schedule_pod(&info, &mut self.cluster, &self.profile, tie_breaker) {
-            Ok(placed) => {
-                let (node, score) = expected.iter().find(|(node, _)| **node == placed.node).unwrap();
-                assert_eq!(Some(score), expected.values().max(), "{}", self.at);
-                let placed = self.put(ModelPod { node, ..pod });
-                self.hint(&ClusterEvent::PodAssigned(&placed));
+            Ok(scheduled) => {
+                let (node, score) = expected.iter().find(|(node, _)| **node == scheduled.node).unwrap();
+                assert_eq!(Some(score), expected.values().max(), "{}", self.position);
+                let scheduled = self.add_pod(ModelPod { node, ..pod });
+                self.requeue_parked(&ClusterEvent::PodAssigned(&scheduled));
             }
             Err(mut diagnosis) => {
                 self.count("refused");
-                let Some(found) =
+                let Some(candidate) =
                     preempt(&info, &mut self.cluster, &self.profile, &mut diagnosis, tie_breaker)
                 else {
-                    let is_lesser = |other: &ModelPod| other.priority < pod.priority;
-                    let could = self.model.nodes.keys().any(|node| self.fits_without(&pod, node, is_lesser));
+                    let has_lower_priority = |other: &ModelPod| other.priority < pod.priority;
+                    let could_fit =
+                        self.model.nodes.keys().any(|node| self.fits_without(&pod, node, has_lower_priority));
                     // Preemption does not remove a pod's whole affinity group to let the pod start a new one.
-                    assert!(!could || !pod.affinity.is_empty(), "{}: {diagnosis}", self.at);
+                    assert!(!could_fit || !pod.affinity.is_empty(), "{}: {diagnosis}", self.position);
                     self.parked.insert(0, (pod, info, diagnosis.rejected_by));
                     return self.parked.truncate(6);
                 };
                 self.count("preempted");
-                let node = self.model.nodes[found.node.as_str()].name;
+                let node = self.model.nodes[candidate.node.as_str()].name;
                 let is_victim =
-                    |other: &ModelPod| found.victims.iter().any(|victim| victim.name == other.name);
-                assert!(self.fits_without(&pod, node, is_victim), "{}: too few victims", self.at);
-                for spared in &found.victims {
-                    let is_needed =
-                        !self.fits_without(&pod, node, |one| is_victim(one) && one.name != spared.name);
-                    assert!(is_needed && spared.priority() < pod.priority, "{}: {}", self.at, spared.name);
+                    |other: &ModelPod| candidate.victims.iter().any(|victim| victim.name == other.name);
+                assert!(self.fits_without(&pod, node, is_victim), "{}: too few victims", self.position);
+                for spared in &candidate.victims {
+                    let is_needed = !self.fits_without(&pod, node, |model_pod| {
+                        is_victim(model_pod) && model_pod.name != spared.name
+                    });
+                    assert!(
+                        is_needed && spared.priority() < pod.priority,
+                        "{}: {}",
+                        self.position,
+                        spared.name
+                    );
                 }
                 self.cluster.nominate(info.into(), node);
                 self.model.nominees.push(ModelPod { node, ..pod });
@@ -171,10 +179,10 @@ impl DifferentialTest {
 
     /// Mimics the scheduler: retries the pods that the hints select, and parks them again if they still do
     /// not fit.
-    fn hint(&mut self, change: &ClusterEvent<'_>) {
-        for (pod, info, by) in std::mem::take(&mut self.parked) {
-            let is_relevant = by.is_empty() || by.intersects(change.affected_plugins());
-            if is_relevant && by.should_requeue(&info, change, &self.profile) {
+    fn requeue_parked(&mut self, change: &ClusterEvent<'_>) {
+        for (pod, info, rejected_by) in std::mem::take(&mut self.parked) {
+            let is_relevant = rejected_by.is_empty() || rejected_by.intersects(change.affected_plugins());
+            if is_relevant && rejected_by.should_requeue(&info, change, &self.profile) {
                 match schedule_pod(&info, &mut self.cluster, &self.profile, 0) {
                     Ok(_) => self.count("woken in time"),
                     Err(diagnosis) => self.parked.push((pod, info, diagnosis.rejected_by)),
@@ -182,9 +190,9 @@ impl DifferentialTest {
                 continue;
             }
             let fits = self.model.nodes.values().any(|node| self.model.fits(&pod, node));
-            assert!(!fits, "{}: {pod:?} was not requeued after {change:?}", self.at);
+            assert!(!fits, "{}: {pod:?} was not requeued after {change:?}", self.position);
             self.count("left asleep");
-            self.parked.push((pod, info, by));
+            self.parked.push((pod, info, rejected_by));
         }
     }
 
@@ -193,7 +201,7 @@ impl DifferentialTest {
         model.pods.retain(|other| other.node != node || !is_victim(other));
         model.fits(pod, &model.nodes[node])
     }
-    fn put(&mut self, pod: ModelPod) -> PodInfo {
+    fn add_pod(&mut self, pod: ModelPod) -> PodInfo {
         let info = pod.info();
         self.cluster.add_pod(info.clone().into());
         self.model.pods.push(pod);

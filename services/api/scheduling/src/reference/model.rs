@@ -87,103 +87,118 @@ impl ModelPod {
     }
 }
 
-fn same_domain(key: StaticStr, one: &ModelNode, other: &ModelNode) -> bool {
-    one.labels.contains_key(key) && one.labels.get(key) == other.labels.get(key)
+fn same_domain(key: StaticStr, node: &ModelNode, other: &ModelNode) -> bool {
+    node.labels.contains_key(key) && node.labels.get(key) == other.labels.get(key)
 }
 
 impl ReferenceModel {
     /// Returns true if the pod fits both with and without the node's nominated pods of equal or higher
     /// priority.
     pub fn fits(&self, pod: &ModelPod, node: &ModelNode) -> bool {
-        let coming =
-            || self.nominees.iter().filter(|one| one.node == node.name && one.priority >= pod.priority);
-        let crowded =
-            || ReferenceModel { pods: self.pods.iter().chain(coming()).cloned().collect(), ..self.clone() };
-        self.fits_now(pod, node) && (coming().count() == 0 || crowded().fits_now(pod, node))
+        let nominees = || {
+            self.nominees
+                .iter()
+                .filter(|nominee| nominee.node == node.name && nominee.priority >= pod.priority)
+        };
+        let with_nominees =
+            || ReferenceModel { pods: self.pods.iter().chain(nominees()).cloned().collect(), ..self.clone() };
+        self.fits_ignoring_nominees(pod, node)
+            && (nominees().count() == 0 || with_nominees().fits_ignoring_nominees(pod, node))
     }
 
     /// Returns the score of every feasible node.
     pub fn scores(&self, pod: &ModelPod) -> BTreeMap<StaticStr, i64> {
         let nodes: Vec<&ModelNode> = self.nodes.values().filter(|node| self.fits(pod, node)).collect();
-        let each =
+        let per_node =
             |score: &dyn Fn(&ModelNode) -> i64| nodes.iter().map(|node| score(node)).collect::<Vec<_>>();
-        let disliked = each(&|node| pod.untolerated(node, "PreferNoSchedule"));
-        let liked = each(&|node| {
+        let soft_taints = per_node(&|node| pod.untolerated(node, "PreferNoSchedule"));
+        let node_preferences = per_node(&|node| {
             let pools = pod.preferred_pools.iter();
             pools.filter(|(pool, _)| node.labels.get("pool") == Some(pool)).map(|(_, weight)| weight).sum()
         });
-        let preferences = each(&|node| self.raw_affinity_score(pod, node));
+        let preferences = per_node(&|node| self.raw_affinity_score(pod, node));
         let spread_scores: Vec<Option<i64>> =
             nodes.iter().map(|node| self.raw_spread_score(pod, node, &nodes)).collect();
-        let ends = |all: &[i64]| (*all.iter().min().unwrap(), *all.iter().max().unwrap());
-        let total = |at: usize| {
-            let percent = |all: &[i64]| all[at] * 100 / ends(all).1.max(1);
-            let (min, max) = ends(&preferences);
-            let wished = (100.0 * ((preferences[at] - min) as f64 / (max - min).max(1) as f64)) as i64;
-            let spread = spread_scores[at].map_or(0, |spread_score| {
-                let (min, max) = ends(&spread_scores.iter().flatten().copied().collect::<Vec<_>>());
+        let min_max = |values: &[i64]| (*values.iter().min().unwrap(), *values.iter().max().unwrap());
+        let total = |index: usize| {
+            let percent = |values: &[i64]| values[index] * 100 / min_max(values).1.max(1);
+            let (min, max) = min_max(&preferences);
+            let affinity_score =
+                (100.0 * ((preferences[index] - min) as f64 / (max - min).max(1) as f64)) as i64;
+            let spread = spread_scores[index].map_or(0, |spread_score| {
+                let (min, max) = min_max(&spread_scores.iter().flatten().copied().collect::<Vec<_>>());
                 if max == 0 { 100 } else { 100 * (max + min - spread_score) / max }
             });
-            3 * (100 - percent(&disliked))
-                + 2 * (percent(&liked) + wished + spread)
-                + self.node_local_score(pod, nodes[at])
+            3 * (100 - percent(&soft_taints))
+                + 2 * (percent(&node_preferences) + affinity_score + spread)
+                + self.node_local_score(pod, nodes[index])
         };
-        (0..nodes.len()).map(|at| (nodes[at].name, total(at))).collect()
+        (0..nodes.len()).map(|index| (nodes[index].name, total(index))).collect()
     }
 
-    fn fits_now(&self, pod: &ModelPod, node: &ModelNode) -> bool {
-        let repels = |one: &ModelPod, other: &ModelPod, there: &ModelNode| {
-            one.anti_affinity
+    fn fits_ignoring_nominees(&self, pod: &ModelPod, node: &ModelNode) -> bool {
+        let repels = |owner: &ModelPod, other: &ModelPod, other_node: &ModelNode| {
+            owner
+                .anti_affinity
                 .iter()
-                .any(|term| self.term_matches(term, one, other) && same_domain(term.key, node, there))
+                .any(|term| self.term_matches(term, owner, other) && same_domain(term.key, node, other_node))
         };
         !node.cordoned
             && pod.untolerated(node, "NoSchedule") == 0
             && pod.selects(node)
-            && !(pod.host_port && self.on(node).any(|other| other.host_port))
-            && self.on(node).count() < node.max_pods
-            && (0..2).all(|of| self.used(node, of) + pod.requests[of] <= node.allocatable[of])
+            && !(pod.host_port && self.pods_on(node).any(|other| other.host_port))
+            && self.pods_on(node).count() < node.max_pods
+            && (0..2).all(|resource| {
+                self.used(node, resource) + pod.requests[resource] <= node.allocatable[resource]
+            })
             && pod.spread.iter().filter(|rule| rule.hard).all(|rule| self.satisfies_spread(pod, rule, node))
             && self.satisfies_affinity(pod, node)
-            && !self.placed().any(|(other, there)| repels(pod, other, there) || repels(other, pod, there))
+            && !self
+                .assigned_pods()
+                .any(|(other, other_node)| repels(pod, other, other_node) || repels(other, pod, other_node))
     }
 
     fn satisfies_affinity(&self, pod: &ModelPod, node: &ModelNode) -> bool {
         let terms = || pod.affinity.iter();
-        let is_wanted = |other: &ModelPod| terms().all(|term| self.term_matches(term, pod, other));
-        let homes = || self.placed().filter(|(other, _)| is_wanted(other)).map(|(_, there)| there);
-        let is_first = !homes().any(|there| terms().any(|term| there.labels.contains_key(term.key)));
-        terms().all(|term| homes().any(|there| same_domain(term.key, node, there)))
-            || (is_first && is_wanted(pod) && terms().all(|term| node.labels.contains_key(term.key)))
+        let matches_all_terms = |other: &ModelPod| terms().all(|term| self.term_matches(term, pod, other));
+        let matching_nodes = || {
+            self.assigned_pods()
+                .filter(|(other, _)| matches_all_terms(other))
+                .map(|(_, other_node)| other_node)
+        };
+        let is_first =
+            !matching_nodes().any(|other_node| terms().any(|term| other_node.labels.contains_key(term.key)));
+        terms().all(|term| matching_nodes().any(|other_node| same_domain(term.key, node, other_node)))
+            || (is_first && matches_all_terms(pod) && terms().all(|term| node.labels.contains_key(term.key)))
     }
 
     fn satisfies_spread(&self, pod: &ModelPod, rule: &ModelSpread, node: &ModelNode) -> bool {
         let domains = self.domains(pod, rule);
         let min = if domains.len() < rule.min_domains { 0 } else { *domains.values().min().unwrap() };
-        let own = i64::from(self.term_matches(&rule.term, pod, pod));
+        let self_match = i64::from(self.term_matches(&rule.term, pod, pod));
         let domain = node.labels.get(rule.term.key);
-        domain.is_some_and(|domain| domains.get(domain).unwrap_or(&0) + own - min <= rule.max_skew)
+        domain.is_some_and(|domain| domains.get(domain).unwrap_or(&0) + self_match - min <= rule.max_skew)
     }
 
     /// Returns the number of matching pods per domain, on the included nodes.
     fn domains(&self, pod: &ModelPod, rule: &ModelSpread) -> BTreeMap<StaticStr, i64> {
         let mut domains = BTreeMap::new();
         for node in self.nodes.values() {
-            let counts = has_keys(pod, rule.hard, node)
+            let is_included = has_keys(pod, rule.hard, node)
                 && (!rule.honors_affinity || pod.selects(node))
                 && (!rule.honors_taints || pod.untolerated(node, "NoSchedule") == 0);
-            if let Some(domain) = node.labels.get(rule.term.key).filter(|_| counts) {
-                let here = self
-                    .on(node)
+            if let Some(domain) = node.labels.get(rule.term.key).filter(|_| is_included) {
+                let matching_pods = self
+                    .pods_on(node)
                     .filter(|other| !other.deleting && self.term_matches(&rule.term, pod, other));
-                *domains.entry(*domain).or_default() += here.count() as i64;
+                *domains.entry(*domain).or_default() += matching_pods.count() as i64;
             }
         }
         domains
     }
 
     /// Returns the raw score of the soft spread constraints, or `None` if the node lacks a topology label.
-    fn raw_spread_score(&self, pod: &ModelPod, node: &ModelNode, fitting: &[&ModelNode]) -> Option<i64> {
+    fn raw_spread_score(&self, pod: &ModelPod, node: &ModelNode, feasible: &[&ModelNode]) -> Option<i64> {
         let mut rules = pod.spread.clone();
         if rules.is_empty() && (pod.namespace, pod.app) == ("d", SERVED_APP) {
             rules.extend([(HOST, 3), (ZONE, 5)].map(|(key, max_skew)| {
@@ -201,19 +216,21 @@ impl ReferenceModel {
         let mut spread_score = 0.0;
         for rule in rules.iter().filter(|rule| !rule.hard) {
             let Some(domain) = node.labels.get(rule.term.key) else { continue };
-            let labelled = fitting.iter().filter(|one| has_keys(pod, false, one));
-            let choice: BTreeSet<_> = labelled.map(|one| one.labels.get(rule.term.key)).collect();
-            let here = *self.domains(pod, rule).get(domain).unwrap_or(&0);
-            spread_score += here as f64 * ((choice.len() + 2) as f64).ln() + (rule.max_skew - 1) as f64;
+            let labeled = feasible.iter().filter(|candidate| has_keys(pod, false, candidate));
+            let distinct_domains: BTreeSet<_> =
+                labeled.map(|candidate| candidate.labels.get(rule.term.key)).collect();
+            let matching_pods = *self.domains(pod, rule).get(domain).unwrap_or(&0);
+            spread_score += matching_pods as f64 * ((distinct_domains.len() + 2) as f64).ln()
+                + (rule.max_skew - 1) as f64;
         }
         has_keys(pod, false, node).then_some(spread_score.round() as i64)
     }
 
     fn raw_affinity_score(&self, pod: &ModelPod, node: &ModelNode) -> i64 {
         let mut sum = 0;
-        for (other, there) in self.placed() {
-            let holds = |term: &ModelTerm, of: &ModelPod, about: &ModelPod| {
-                i64::from(self.term_matches(term, of, about) && same_domain(term.key, node, there))
+        for (other, other_node) in self.assigned_pods() {
+            let holds = |term: &ModelTerm, owner: &ModelPod, target: &ModelPod| {
+                i64::from(self.term_matches(term, owner, target) && same_domain(term.key, node, other_node))
             };
             sum += pod
                 .preferred_terms
@@ -232,38 +249,43 @@ impl ReferenceModel {
 
     /// Returns the sum of the scores that need no normalization: allocation, balance and image locality.
     fn node_local_score(&self, pod: &ModelPod, node: &ModelNode) -> i64 {
-        let before = [0, 1].map(|of| self.used(node, of));
-        let after = [0, 1].map(|of| before[of] + pod.requests[of]);
-        let percent = |of: usize| {
-            100 * (if self.most_allocated { after[of] } else { node.allocatable[of] - after[of] })
-                / node.allocatable[of]
+        let before = [0, 1].map(|resource| self.used(node, resource));
+        let after = [0, 1].map(|resource| before[resource] + pod.requests[resource]);
+        let percent = |resource: usize| {
+            100 * (if self.most_allocated {
+                after[resource]
+            } else {
+                node.allocatable[resource] - after[resource]
+            }) / node.allocatable[resource]
         };
         let balance = |used: [i64; 2]| {
-            let [cpu, memory] = [0, 1].map(|of| used[of] as f64 / node.allocatable[of] as f64);
+            let [cpu, memory] =
+                [0, 1].map(|resource| used[resource] as f64 / node.allocatable[resource] as f64);
             ((1.0 - (cpu - memory).abs() / 2.0) * 100.0) as i64
         };
-        let share = self.nodes.values().filter(|one| one.has_image).count() as f64 / self.nodes.len() as f64;
+        let share =
+            self.nodes.values().filter(|other| other.has_image).count() as f64 / self.nodes.len() as f64;
         let bytes = if node.has_image { (IMAGE_BYTES as f64 * share) as i64 } else { 0 };
         let image = 100 * (bytes - (23 << 20)).max(0) / (977 << 20);
         (percent(0) + percent(1)) / 2 + 50 + (50 + balance(after) - balance(before)) / 2 + image
     }
 
-    /// Returns true if `term` of the pod `of` matches `other`.
-    fn term_matches(&self, term: &ModelTerm, of: &ModelPod, other: &ModelPod) -> bool {
+    /// Returns true if `term`, which belongs to the pod `owner`, matches `other`.
+    fn term_matches(&self, term: &ModelTerm, owner: &ModelPod, other: &ModelPod) -> bool {
         other.app == term.app
-            && (!term.same_version || other.version == of.version)
-            && term.team.map_or(other.namespace == of.namespace, |team| {
+            && (!term.same_version || other.version == owner.version)
+            && term.team.map_or(other.namespace == owner.namespace, |team| {
                 self.teams.get(other.namespace) == Some(&team)
             })
     }
-    fn placed(&self) -> impl Iterator<Item = (&ModelPod, &ModelNode)> {
+    fn assigned_pods(&self) -> impl Iterator<Item = (&ModelPod, &ModelNode)> {
         self.pods.iter().filter_map(|pod| Some((pod, self.nodes.get(pod.node)?)))
     }
-    fn on(&self, node: &ModelNode) -> impl Iterator<Item = &ModelPod> {
+    fn pods_on(&self, node: &ModelNode) -> impl Iterator<Item = &ModelPod> {
         self.pods.iter().filter(|pod| pod.node == node.name)
     }
-    fn used(&self, node: &ModelNode, of: usize) -> i64 {
-        self.on(node).map(|pod| pod.requests[of]).sum()
+    fn used(&self, node: &ModelNode, resource: usize) -> i64 {
+        self.pods_on(node).map(|pod| pod.requests[resource]).sum()
     }
 }
 

@@ -20,11 +20,11 @@ impl SeededRandom {
     pub fn one_in(&mut self, count: usize) -> bool {
         self.below(count) == 0
     }
-    pub fn pick<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.below(of.len())]
+    pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len())]
     }
     /// Returns usually zero, and sometimes one or two, generated items.
-    fn few<T>(&mut self, make: impl Fn(&mut SeededRandom) -> T) -> Vec<T> {
+    fn short_list<T>(&mut self, make: impl Fn(&mut SeededRandom) -> T) -> Vec<T> {
         (0..self.pick(&[0, 0, 0, 0, 0, 1, 2])).map(|_| make(self)).collect()
     }
 
@@ -34,7 +34,9 @@ impl SeededRandom {
         ModelNode {
             name,
             labels: labels.into_iter().filter(|(key, _)| *key == HOST || !self.one_in(6)).collect(),
-            taints: self.few(|it| (it.pick(&["s", "t"]), it.pick(&["NoSchedule", "PreferNoSchedule"]))),
+            taints: self.short_list(|random| {
+                (random.pick(&["s", "t"]), random.pick(&["NoSchedule", "PreferNoSchedule"]))
+            }),
             cordoned: self.one_in(12),
             allocatable: [self.pick(&[3000, 4000, 8000]), self.pick(&[4096, 9000])],
             max_pods: self.pick(&[3, 110]),
@@ -55,17 +57,17 @@ impl SeededRandom {
             host_port: self.one_in(10),
             tolerates: self.one_in(5).then_some("t"),
             pool: self.one_in(6).then_some("x"),
-            preferred_pools: self.few(|it| it.pick(&[("x", 7), ("y", 30)])),
-            affinity: self.few(SeededRandom::term),
-            anti_affinity: self.few(SeededRandom::term),
-            preferred_terms: self.few(|it| (it.term(), it.pick(&[-40, -3, 5, 100]))),
-            spread: self.few(|it| ModelSpread {
-                term: ModelTerm { team: None, ..it.term() },
-                hard: it.one_in(2),
-                max_skew: it.pick(&[1, 1, 2]),
-                min_domains: it.pick(&[1, 1, 3]),
-                honors_affinity: it.one_in(2),
-                honors_taints: it.one_in(2),
+            preferred_pools: self.short_list(|random| random.pick(&[("x", 7), ("y", 30)])),
+            affinity: self.short_list(SeededRandom::term),
+            anti_affinity: self.short_list(SeededRandom::term),
+            preferred_terms: self.short_list(|random| (random.term(), random.pick(&[-40, -3, 5, 100]))),
+            spread: self.short_list(|random| ModelSpread {
+                term: ModelTerm { team: None, ..random.term() },
+                hard: random.one_in(2),
+                max_skew: random.pick(&[1, 1, 2]),
+                min_domains: random.pick(&[1, 1, 3]),
+                honors_affinity: random.one_in(2),
+                honors_taints: random.one_in(2),
             }),
         }
     }

@@ -7,11 +7,11 @@ use serde_json::Value;
 
 use crate::schema::SchemaNode;
 
-pub(super) fn text<'a>(value: &'a Value, key: &str) -> &'a str {
+pub(super) fn string_field<'a>(value: &'a Value, key: &str) -> &'a str {
     value.get(key).and_then(Value::as_str).unwrap_or_default()
 }
 
-pub(super) fn list(value: Option<&Value>) -> &[Value] {
+pub(super) fn array_or_empty(value: Option<&Value>) -> &[Value] {
     value.and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
@@ -24,7 +24,7 @@ pub(super) struct VersionSettings<'a> {
     pub has_validation: bool,
     pub subresources: Option<&'a Value>,
     pub columns: &'a [Value],
-    pub selectable: &'a [Value],
+    pub selectable_fields: &'a [Value],
 }
 
 pub(super) struct CrdVersion<'a> {
@@ -33,7 +33,7 @@ pub(super) struct CrdVersion<'a> {
     pub storage: bool,
     pub deprecated: bool,
     pub deprecation_warning: Option<&'a str>,
-    pub own: VersionSettings<'a>,
+    pub settings: VersionSettings<'a>,
 }
 
 pub(super) struct InternalCrd<'a> {
@@ -49,8 +49,8 @@ pub(super) struct InternalCrd<'a> {
 impl CrdVersion<'_> {
     fn to_go_json(&self) -> String {
         let list = |list: &[Value]| if list.is_empty() { Value::Null } else { Value::from(list) };
-        let schema = match &self.own.schema {
-            Some((_, written)) => format!(r#"{{"OpenAPIV3Schema":{written}}}"#),
+        let schema = match &self.settings.schema {
+            Some((_, raw_schema)) => format!(r#"{{"OpenAPIV3Schema":{raw_schema}}}"#),
             None => "null".to_owned(),
         };
         format!(
@@ -60,9 +60,9 @@ impl CrdVersion<'_> {
             self.storage,
             self.deprecated,
             self.deprecation_warning.map(Value::from).unwrap_or_default(),
-            self.own.subresources.unwrap_or(&Value::Null),
-            list(self.own.columns),
-            list(self.own.selectable),
+            self.settings.subresources.unwrap_or(&Value::Null),
+            list(self.settings.columns),
+            list(self.settings.selectable_fields),
         )
     }
 }
@@ -70,14 +70,14 @@ impl CrdVersion<'_> {
 impl<'a> InternalCrd<'a> {
     pub fn from_json(definition: &'a Value) -> InternalCrd<'a> {
         let spec = definition.get("spec").unwrap_or(&Value::Null);
-        let versions = list(spec.get("versions"));
+        let versions = array_or_empty(spec.get("versions"));
         // Settings that are equal in all versions move to the top level.
-        let same = |key: &str| {
-            let mut all = versions.iter().map(|version| without_empty(version.get(key)));
-            let first = all.next().flatten();
-            all.all(|other| other == first)
+        let is_shared = |key: &str| {
+            let mut values = versions.iter().map(|version| without_empty(version.get(key)));
+            let first = values.next().flatten();
+            values.all(|other| other == first)
         };
-        let read = |version: &'a Value, include: &dyn Fn(&str) -> bool| {
+        let read_settings = |version: &'a Value, include: &dyn Fn(&str) -> bool| {
             let get = |key: &str| version.get(key).filter(|value| include(key) && !value.is_null());
             let schema = get("schema");
             let props = schema.and_then(|schema| schema.get("openAPIV3Schema"));
@@ -87,27 +87,27 @@ impl<'a> InternalCrd<'a> {
                     .map(|props| (SchemaNode::from_props(props), props)),
                 has_validation: schema.is_some(),
                 subresources: get("subresources"),
-                columns: list(get("additionalPrinterColumns")),
-                selectable: list(get("selectableFields")),
+                columns: array_or_empty(get("additionalPrinterColumns")),
+                selectable_fields: array_or_empty(get("selectableFields")),
             }
         };
         let flag = |version: &Value, key: &str| version.get(key) == Some(&Value::Bool(true));
         InternalCrd {
-            group: text(spec, "group"),
-            scope: text(spec, "scope"),
+            group: string_field(spec, "group"),
+            scope: string_field(spec, "scope"),
             names: spec.get("names").unwrap_or(&Value::Null),
             preserve_unknown_fields: flag(spec, "preserveUnknownFields"),
             conversion: spec.get("conversion").filter(|conversion| !conversion.is_null()),
-            shared: versions.first().map(|first| read(first, &same)).unwrap_or_default(),
+            shared: versions.first().map(|first| read_settings(first, &is_shared)).unwrap_or_default(),
             versions: versions
                 .iter()
                 .map(|version| CrdVersion {
-                    name: text(version, "name"),
+                    name: string_field(version, "name"),
                     served: flag(version, "served"),
                     storage: flag(version, "storage"),
                     deprecated: flag(version, "deprecated"),
                     deprecation_warning: version.get("deprecationWarning").and_then(Value::as_str),
-                    own: read(version, &|key| !same(key)),
+                    settings: read_settings(version, &|key| !is_shared(key)),
                 })
                 .collect(),
         }
@@ -125,22 +125,24 @@ impl<'a> InternalCrd<'a> {
 
     /// Returns all schemas that parsed successfully.
     pub fn schemas(&self) -> Vec<&SchemaNode> {
-        let parts = std::iter::once(&self.shared).chain(self.versions.iter().map(|version| &version.own));
-        parts.filter_map(|parts| parts.schema.as_ref()?.0.as_ref().ok()).collect()
+        let settings =
+            std::iter::once(&self.shared).chain(self.versions.iter().map(|version| &version.settings));
+        settings.filter_map(|settings| settings.schema.as_ref()?.0.as_ref().ok()).collect()
     }
 
     pub fn every_version_has_schema(&self) -> bool {
-        self.shared.schema.is_some() || self.versions.iter().all(|version| version.own.schema.is_some())
+        self.shared.schema.is_some() || self.versions.iter().all(|version| version.settings.schema.is_some())
     }
 
     /// Returns the original JSON schema of a version. A shared schema applies to any version name.
-    fn written_schema(&self, version: &str) -> Option<Option<&'a Value>> {
-        let written = |parts: &VersionSettings<'a>| parts.schema.as_ref().map(|(_, written)| *written);
-        if self.versions.iter().all(|version| version.own.schema.is_none()) {
-            return Some(written(&self.shared));
+    fn raw_schema_of(&self, version: &str) -> Option<Option<&'a Value>> {
+        let raw_schema =
+            |settings: &VersionSettings<'a>| settings.schema.as_ref().map(|(_, raw_schema)| *raw_schema);
+        if self.versions.iter().all(|version| version.settings.schema.is_none()) {
+            return Some(raw_schema(&self.shared));
         }
-        let version = self.versions.iter().find(|known| known.name == version)?;
-        Some(written(&version.own))
+        let version = self.versions.iter().find(|candidate| candidate.name == version)?;
+        Some(raw_schema(&version.settings))
     }
 
     /// Returns the versions whose schema is the same in both definitions.
@@ -148,8 +150,8 @@ impl<'a> InternalCrd<'a> {
         self.versions
             .iter()
             .filter(|version| {
-                let schema = self.written_schema(version.name);
-                schema.is_some() && schema == other.written_schema(version.name)
+                let schema = self.raw_schema_of(version.name);
+                schema.is_some() && schema == other.raw_schema_of(version.name)
             })
             .map(|version| version.name.to_owned())
             .collect()
@@ -157,8 +159,8 @@ impl<'a> InternalCrd<'a> {
 
     /// Returns the subresources of a version: its own, or else the shared ones.
     pub fn subresources(&self, version: &CrdVersion<'a>) -> Option<&'a Value> {
-        if self.versions.iter().any(|version| version.own.subresources.is_some()) {
-            version.own.subresources
+        if self.versions.iter().any(|version| version.settings.subresources.is_some()) {
+            version.settings.subresources
         } else {
             self.shared.subresources
         }

@@ -7,9 +7,11 @@ use serde_json::{Value, json};
 
 use super::ValidationOptions;
 use super::conversion;
-use super::internal_form::{CrdVersion, InternalCrd, VersionSettings, has_status, list, text};
+use super::internal_form::{
+    CrdVersion, InternalCrd, VersionSettings, array_or_empty, has_status, string_field,
+};
 use super::schema;
-use crate::metadata::mixed_case;
+use crate::metadata::mixed_case_message;
 use crate::nonstructural;
 use crate::path;
 use crate::schema::SchemaNode;
@@ -31,12 +33,12 @@ const COLUMN_FORMATS: [&str; 8] =
     ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
 
 pub(super) fn validate(
-    at: &FieldPath,
+    field_path: &FieldPath,
     crd: &InternalCrd<'_>,
     options: &ValidationOptions,
     errors: &mut Vec<FieldError>,
 ) {
-    let group = at.child("group");
+    let group = field_path.child("group");
     if crd.group.is_empty() {
         errors.push(group.required(""));
     } else {
@@ -48,75 +50,75 @@ pub(super) fn validate(
         }
     }
     match crd.scope {
-        "" => errors.push(at.child("scope").required("")),
+        "" => errors.push(field_path.child("scope").required("")),
         "Cluster" | "Namespaced" => {}
-        other => errors.push(at.child("scope").not_supported(other, &["Cluster", "Namespaced"])),
+        other => errors.push(field_path.child("scope").not_supported(other, &["Cluster", "Namespaced"])),
     }
-    let structural = requires_structural(at, crd, options, errors);
-    schemas_present(at, crd, options, errors);
+    let structural = requires_structural(field_path, crd, options, errors);
+    validate_schemas_present(field_path, crd, options, errors);
 
-    let versions_at = at.child("versions");
-    let mut known = BTreeSet::new();
-    let mut unique = true;
+    let versions_path = field_path.child("versions");
+    let mut version_names = BTreeSet::new();
+    let mut names_are_unique = true;
     for (index, version) in crd.versions.iter().enumerate() {
-        let at = versions_at.index(index);
-        unique &= known.insert(version.name);
+        let field_path = versions_path.index(index);
+        names_are_unique &= version_names.insert(version.name);
         let reasons = validation::dns_1035_label(version.name);
         if !reasons.is_empty() {
-            errors.push(at.child("name").invalid(version.name, reasons.join(",")));
+            errors.push(field_path.child("name").invalid(version.name, reasons.join(",")));
         }
-        let status = has_status(crd.subresources(version));
-        validate_version(&at, version, status, structural, options, errors);
+        let status_enabled = has_status(crd.subresources(version));
+        validate_version(&field_path, version, status_enabled, structural, options, errors);
     }
     let mut report = |reason: &str| {
-        errors.push(versions_at.invalid_without_value(format!("{}: {reason}", crd.format_versions())))
+        errors.push(versions_path.invalid_without_value(format!("{}: {reason}", crd.format_versions())))
     };
-    if !unique {
+    if !names_are_unique {
         report("must contain unique version names");
     }
     if crd.versions.iter().filter(|version| version.storage).count() != 1 {
         report("must have exactly one version marked as storage version");
     }
-    let first = crd.versions.first().map(|version| version.name).unwrap_or_default();
-    let reasons = validation::dns_1035_label(first);
-    if !first.is_empty() && !reasons.is_empty() {
-        errors.push(at.child("version").invalid(first, reasons.join(",")));
+    let first_version = crd.versions.first().map(|version| version.name).unwrap_or_default();
+    let reasons = validation::dns_1035_label(first_version);
+    if !first_version.is_empty() && !reasons.is_empty() {
+        errors.push(field_path.child("version").invalid(first_version, reasons.join(",")));
     }
 
-    let names_at = at.child("names");
+    let names_path = field_path.child("names");
     for key in ["plural", "singular", "kind", "listKind"] {
-        if text(crd.names, key).is_empty() {
-            errors.push(names_at.child(key).required(""));
+        if string_field(crd.names, key).is_empty() {
+            errors.push(names_path.child(key).required(""));
         }
     }
-    validate_names(&names_at, Some(crd.names), errors);
+    validate_names(&names_path, Some(crd.names), errors);
     let any_status = has_status(crd.shared.subresources)
-        || crd.versions.iter().any(|version| has_status(version.own.subresources));
-    let shared_at = at.child("validation");
-    let suppress_cost = options.unchanged_schemas.contains(first);
-    validate_schema(&shared_at, &crd.shared, any_status, structural, suppress_cost, options, errors);
-    validate_subresources(&at.child("subresources"), crd.shared.subresources, errors);
-    validate_columns(&at.child("additionalPrinterColumns"), crd.shared.columns, errors);
-    if !crd.shared.selectable.is_empty() {
-        let at = at.child("selectableFields");
+        || crd.versions.iter().any(|version| has_status(version.settings.subresources));
+    let shared_schema_path = field_path.child("validation");
+    let suppress_cost = options.unchanged_schemas.contains(first_version);
+    validate_schema(&shared_schema_path, &crd.shared, any_status, structural, suppress_cost, options, errors);
+    validate_subresources(&field_path.child("subresources"), crd.shared.subresources, errors);
+    validate_columns(&field_path.child("additionalPrinterColumns"), crd.shared.columns, errors);
+    if !crd.shared.selectable_fields.is_empty() {
+        let field_path = field_path.child("selectableFields");
         if crd.shared.has_validation {
-            selectable(&at, &crd.shared, "", options, errors);
+            validate_selectable_fields(&field_path, &crd.shared, "", options, errors);
         } else {
-            errors.push(at.invalid("", "may only be set when validations.schema is included"));
+            errors.push(field_path.invalid("", "may only be set when validations.schema is included"));
         }
     }
-    let conversion_at = at.child("conversion");
+    let conversion_path = field_path.child("conversion");
     if let Some(conversion) = crd.conversion
-        && text(conversion, "strategy") != "None"
+        && string_field(conversion, "strategy") != "None"
         && crd.preserve_unknown_fields
     {
         let reason = "must be None if spec.preserveUnknownFields is true";
-        errors.push(conversion_at.child("strategy").invalid(text(conversion, "strategy"), reason));
+        errors.push(conversion_path.child("strategy").invalid(string_field(conversion, "strategy"), reason));
     }
     conversion::validate(
-        &conversion_at,
+        &conversion_path,
         crd.conversion,
-        options.recognized_review_version,
+        options.require_recognized_review_version,
         options.allow_invalid_ca,
         errors,
     );
@@ -124,24 +126,24 @@ pub(super) fn validate(
 
 /// Returns true if the schemas must be structural, which is the case when any feature in use requires it.
 fn requires_structural(
-    at: &FieldPath,
+    field_path: &FieldPath,
     crd: &InternalCrd<'_>,
     options: &ValidationOptions,
     errors: &mut Vec<FieldError>,
 ) -> bool {
     let schemas = crd.schemas();
-    let any = |predicate: &dyn Fn(&SchemaNode) -> bool| {
+    let any_node = |predicate: &dyn Fn(&SchemaNode) -> bool| {
         schemas.iter().any(|schema| schema.any(&mut |schema| predicate(schema)))
     };
-    let defaults = any(&|schema| schema.default.is_some());
-    if defaults && crd.preserve_unknown_fields {
+    let has_defaults = any_node(&|schema| schema.default.is_some());
+    if has_defaults && crd.preserve_unknown_fields {
         let reason = "must be false in order to use defaults in the schema";
-        errors.push(at.child("preserveUnknownFields").invalid(true, reason));
+        errors.push(field_path.child("preserveUnknownFields").invalid(true, reason));
     }
-    options.structural
+    options.require_structural
         || !crd.preserve_unknown_fields
-        || defaults
-        || any(&|schema| {
+        || has_defaults
+        || any_node(&|schema| {
             schema.embedded_resource
                 || schema.preserve_unknown.is_some()
                 || schema.int_or_string
@@ -151,8 +153,8 @@ fn requires_structural(
         })
 }
 
-fn schemas_present(
-    at: &FieldPath,
+fn validate_schemas_present(
+    field_path: &FieldPath,
     crd: &InternalCrd<'_>,
     options: &ValidationOptions,
     errors: &mut Vec<FieldError>,
@@ -161,33 +163,33 @@ fn schemas_present(
         return;
     }
     for (index, version) in crd.versions.iter().enumerate() {
-        if version.own.schema.is_some() {
+        if version.settings.schema.is_some() {
             continue;
         }
-        let at = at.child("versions").index(index).child("schema").child("openAPIV3Schema");
-        if options.openapi_schema {
-            errors.push(at.required(""));
+        let field_path = field_path.child("versions").index(index).child("schema").child("openAPIV3Schema");
+        if options.require_openapi_schema {
+            errors.push(field_path.required(""));
         } else if !crd.preserve_unknown_fields && version.served {
-            errors.push(at.required("because otherwise all fields are pruned"));
+            errors.push(field_path.required("because otherwise all fields are pruned"));
         }
     }
 }
 
 fn validate_version(
-    at: &FieldPath,
+    field_path: &FieldPath,
     version: &CrdVersion<'_>,
-    status: bool,
+    status_enabled: bool,
     structural: bool,
     options: &ValidationOptions,
     errors: &mut Vec<FieldError>,
 ) {
     let warning = version.deprecation_warning;
-    let shown = warning.map(Value::from).unwrap_or_default();
-    let warning_at = at.child("deprecationWarning");
+    let displayed = warning.map(Value::from).unwrap_or_default();
+    let warning_path = field_path.child("deprecationWarning");
     if !version.deprecated && warning.is_some() {
-        errors.push(warning_at.invalid(shown, "can only be set for deprecated versions"));
+        errors.push(warning_path.invalid(displayed, "can only be set for deprecated versions"));
     } else if let Some(warning) = warning {
-        let mut report = |reason: String| errors.push(warning_at.invalid(warning, reason));
+        let mut report = |reason: String| errors.push(warning_path.invalid(warning, reason));
         if warning.len() > 256 {
             report("must be <= 256 characters long".to_owned());
         }
@@ -202,197 +204,223 @@ fn validate_version(
         }
     }
     let suppress_cost = options.unchanged_schemas.contains(version.name);
-    validate_schema(&at.child("schema"), &version.own, status, structural, suppress_cost, options, errors);
-    validate_subresources(&at.child("subresources"), version.own.subresources, errors);
-    validate_columns(&at.child("additionalPrinterColumns"), version.own.columns, errors);
-    if !version.own.selectable.is_empty() {
-        let at = at.child("selectableFields");
-        if version.own.schema.is_some() {
-            selectable(&at, &version.own, version.name, options, errors);
+    validate_schema(
+        &field_path.child("schema"),
+        &version.settings,
+        status_enabled,
+        structural,
+        suppress_cost,
+        options,
+        errors,
+    );
+    validate_subresources(&field_path.child("subresources"), version.settings.subresources, errors);
+    validate_columns(&field_path.child("additionalPrinterColumns"), version.settings.columns, errors);
+    if !version.settings.selectable_fields.is_empty() {
+        let field_path = field_path.child("selectableFields");
+        if version.settings.schema.is_some() {
+            validate_selectable_fields(&field_path, &version.settings, version.name, options, errors);
         } else {
             let reason = "may only be set when `version.schema.openAPIV3Schema` is not included";
-            errors.push(at.invalid("", reason));
+            errors.push(field_path.invalid("", reason));
         }
     }
 }
 
 fn validate_schema(
-    at: &FieldPath,
-    parts: &VersionSettings<'_>,
-    status: bool,
+    field_path: &FieldPath,
+    settings: &VersionSettings<'_>,
+    status_enabled: bool,
     structural: bool,
     suppress_cost: bool,
     options: &ValidationOptions,
     errors: &mut Vec<FieldError>,
 ) {
-    let Some((schema, written)) = &parts.schema else { return };
+    let Some((schema, raw_schema)) = &settings.schema else { return };
     match schema {
         Ok(schema) => {
-            let schema_options = schema::SchemaOptions { options, status, structural, suppress_cost };
-            schema::validate(&at.child("openAPIV3Schema"), schema, written, schema_options, errors);
+            let schema_options = schema::SchemaOptions { options, status_enabled, structural, suppress_cost };
+            schema::validate(
+                &field_path.child("openAPIV3Schema"),
+                schema,
+                raw_schema,
+                schema_options,
+                errors,
+            );
         }
-        Err(error) => errors.push(at.child("openAPIV3Schema").invalid_without_value(error.detail.as_str())),
+        Err(error) => {
+            errors.push(field_path.child("openAPIV3Schema").invalid_without_value(error.detail.as_str()))
+        }
     }
 }
 
-pub(super) fn validate_names(at: &FieldPath, names: Option<&Value>, errors: &mut Vec<FieldError>) {
+pub(super) fn validate_names(field_path: &FieldPath, names: Option<&Value>, errors: &mut Vec<FieldError>) {
     let Some(names) = names else { return };
     for key in ["plural", "singular"] {
-        let name = text(names, key);
+        let name = string_field(names, key);
         let reasons = validation::dns_1035_label(name);
         if !name.is_empty() && !reasons.is_empty() {
-            errors.push(at.child(key).invalid(name, reasons.join(",")));
+            errors.push(field_path.child(key).invalid(name, reasons.join(",")));
         }
     }
     for key in ["kind", "listKind"] {
-        let name = text(names, key);
+        let name = string_field(names, key);
         let reasons = validation::dns_1035_label(&name.to_lowercase());
         if !name.is_empty() && !reasons.is_empty() {
-            errors.push(at.child(key).invalid(name, mixed_case(&reasons)));
+            errors.push(field_path.child(key).invalid(name, mixed_case_message(&reasons)));
         }
     }
-    let labels = |key: &str, errors: &mut Vec<FieldError>| {
-        let all = list(names.get(key));
-        if all.len() > MAX_NAMES {
-            errors.push(at.child(key).too_many(all.len(), MAX_NAMES));
+    let validate_name_list = |key: &str, errors: &mut Vec<FieldError>| {
+        let entries = array_or_empty(names.get(key));
+        if entries.len() > MAX_NAMES {
+            errors.push(field_path.child(key).too_many(entries.len(), MAX_NAMES));
             return;
         }
-        for (index, name) in all.iter().filter_map(Value::as_str).enumerate() {
+        for (index, name) in entries.iter().filter_map(Value::as_str).enumerate() {
             let reasons = validation::dns_1035_label(name);
             if !reasons.is_empty() {
-                errors.push(at.child(key).index(index).invalid(name, reasons.join(",")));
+                errors.push(field_path.child(key).index(index).invalid(name, reasons.join(",")));
             }
         }
     };
-    labels("shortNames", errors);
-    let kind = text(names, "kind");
-    if !kind.is_empty() && kind == text(names, "listKind") {
-        errors.push(at.child("listKind").invalid(kind, "kind and listKind may not be the same"));
+    validate_name_list("shortNames", errors);
+    let kind = string_field(names, "kind");
+    if !kind.is_empty() && kind == string_field(names, "listKind") {
+        errors.push(field_path.child("listKind").invalid(kind, "kind and listKind may not be the same"));
     }
-    labels("categories", errors);
+    validate_name_list("categories", errors);
 }
 
 pub(super) fn validate_immutable(
-    at: &FieldPath,
+    field_path: &FieldPath,
     crd: &InternalCrd<'_>,
     old_crd: &InternalCrd<'_>,
-    names: bool,
+    names_are_immutable: bool,
     errors: &mut Vec<FieldError>,
 ) {
-    let mut same = |at: FieldPath, new: &str, old: &str| {
+    let mut require_unchanged = |field_path: FieldPath, new: &str, old: &str| {
         if new != old {
-            errors.push(at.invalid(new, "field is immutable"));
+            errors.push(field_path.invalid(new, "field is immutable"));
         }
     };
-    let names_at = at.child("names");
-    if names {
-        same(at.child("scope"), crd.scope, old_crd.scope);
-        same(names_at.child("kind"), text(crd.names, "kind"), text(old_crd.names, "kind"));
+    let names_path = field_path.child("names");
+    if names_are_immutable {
+        require_unchanged(field_path.child("scope"), crd.scope, old_crd.scope);
+        require_unchanged(
+            names_path.child("kind"),
+            string_field(crd.names, "kind"),
+            string_field(old_crd.names, "kind"),
+        );
     }
-    same(at.child("group"), crd.group, old_crd.group);
-    same(names_at.child("plural"), text(crd.names, "plural"), text(old_crd.names, "plural"));
+    require_unchanged(field_path.child("group"), crd.group, old_crd.group);
+    require_unchanged(
+        names_path.child("plural"),
+        string_field(crd.names, "plural"),
+        string_field(old_crd.names, "plural"),
+    );
 }
 
-fn validate_columns(at: &FieldPath, columns: &[Value], errors: &mut Vec<FieldError>) {
+fn validate_columns(field_path: &FieldPath, columns: &[Value], errors: &mut Vec<FieldError>) {
     if columns.len() > MAX_COLUMNS {
-        errors.push(at.too_many(columns.len(), MAX_COLUMNS));
+        errors.push(field_path.too_many(columns.len(), MAX_COLUMNS));
         return;
     }
     for (index, column) in columns.iter().enumerate() {
-        let at = at.index(index);
-        if text(column, "name").is_empty() {
-            errors.push(at.child("name").required(""));
+        let field_path = field_path.index(index);
+        if string_field(column, "name").is_empty() {
+            errors.push(field_path.child("name").required(""));
         }
         let types = format!("must be one of {}", COLUMN_TYPES.join(","));
-        match text(column, "type") {
-            "" => errors.push(at.child("type").required(types)),
-            kind if !COLUMN_TYPES.contains(&kind) => errors.push(at.child("type").invalid(kind, types)),
+        match string_field(column, "type") {
+            "" => errors.push(field_path.child("type").required(types)),
+            kind if !COLUMN_TYPES.contains(&kind) => {
+                errors.push(field_path.child("type").invalid(kind, types))
+            }
             _ => {}
         }
-        let format = text(column, "format");
+        let format = string_field(column, "format");
         if !format.is_empty() && !COLUMN_FORMATS.contains(&format) {
             let reason = format!("must be one of {}", COLUMN_FORMATS.join(","));
-            errors.push(at.child("format").invalid(format, reason));
+            errors.push(field_path.child("format").invalid(format, reason));
         }
-        let path_at = at.child("JSONPath");
-        match text(column, "jsonPath") {
-            "" => errors.push(path_at.required("")),
-            path => drop(is_simple_path(&path_at, path, errors)),
+        let json_path_field = field_path.child("JSONPath");
+        match string_field(column, "jsonPath") {
+            "" => errors.push(json_path_field.required("")),
+            path => drop(is_simple_path(&json_path_field, path, errors)),
         }
     }
 }
 
-fn is_simple_path(at: &FieldPath, path: &str, errors: &mut Vec<FieldError>) -> bool {
+fn is_simple_path(field_path: &FieldPath, path: &str, errors: &mut Vec<FieldError>) -> bool {
     let simple = path.starts_with('.');
     if !simple {
-        errors.push(at.invalid(path, "must be a simple json path starting with ."));
+        errors.push(field_path.invalid(path, "must be a simple json path starting with ."));
     }
     simple
 }
 
-fn validate_subresources(at: &FieldPath, subresources: Option<&Value>, errors: &mut Vec<FieldError>) {
+fn validate_subresources(field_path: &FieldPath, subresources: Option<&Value>, errors: &mut Vec<FieldError>) {
     let scale = subresources.and_then(|subresources| subresources.get("scale"));
     let Some(scale) = scale.filter(|scale| !scale.is_null()) else { return };
-    for (key, under, reason) in [
+    for (key, prefixes, reason) in [
         ("specReplicasPath", &[".spec."][..], "should be a json path under .spec"),
         ("statusReplicasPath", &[".status."], "should be a json path under .status"),
         ("labelSelectorPath", &[".spec.", ".status."], "should be a json path under either .spec or .status"),
     ] {
-        let at = at.child(&format!("scale.{key}"));
-        match text(scale, key) {
+        let field_path = field_path.child(&format!("scale.{key}"));
+        match string_field(scale, key) {
             "" if key == "labelSelectorPath" => {}
-            "" => errors.push(at.required("")),
+            "" => errors.push(field_path.required("")),
             path => {
-                let simple = is_simple_path(&at, path, errors);
-                if simple && !under.iter().any(|under| path.starts_with(under)) {
-                    errors.push(at.invalid(path, reason));
+                let simple = is_simple_path(&field_path, path, errors);
+                if simple && !prefixes.iter().any(|prefixes| path.starts_with(prefixes)) {
+                    errors.push(field_path.invalid(path, reason));
                 }
             }
         }
     }
 }
 
-fn selectable(
-    at: &FieldPath,
-    parts: &VersionSettings<'_>,
+fn validate_selectable_fields(
+    field_path: &FieldPath,
+    settings: &VersionSettings<'_>,
     version: &str,
     options: &ValidationOptions,
     errors: &mut Vec<FieldError>,
 ) {
-    let Some((Ok(schema), _)) = &parts.schema else { return };
-    if nonstructural::unsupported(schema).is_some() {
+    let Some((Ok(schema), _)) = &settings.schema else { return };
+    if nonstructural::find_unsupported_keyword(schema).is_some() {
         // Schema validation reports this error.
         return;
     }
     let mut unique = BTreeSet::new();
-    for (index, field) in parts.selectable.iter().enumerate() {
-        let at = at.index(index).child("jsonPath");
-        let json_path = text(field, "jsonPath");
+    for (index, field) in settings.selectable_fields.iter().enumerate() {
+        let field_path = field_path.index(index).child("jsonPath");
+        let json_path = string_field(field, "jsonPath");
         if json_path.is_empty() {
-            errors.push(at.required(""));
+            errors.push(field_path.required(""));
             continue;
         }
-        let found = match path::find(json_path, schema, false) {
-            Ok(found) => found,
+        let resolved = match path::resolve(json_path, schema, false) {
+            Ok(resolved) => resolved,
             Err(reason) => {
-                errors.push(at.invalid(json_path, format!("is an invalid path: {reason}")));
+                errors.push(field_path.invalid(json_path, format!("is an invalid path: {reason}")));
                 continue;
             }
         };
-        if found.root == "metadata" {
-            errors.push(at.invalid(json_path, "must not point to fields in metadata"));
+        if resolved.root == "metadata" {
+            errors.push(field_path.invalid(json_path, "must not point to fields in metadata"));
         }
-        let kind = found.schema.map(|schema| schema.kind.as_str()).unwrap_or_default();
+        let kind = resolved.schema.map(|schema| schema.kind.as_str()).unwrap_or_default();
         if !["string", "boolean", "integer"].contains(&kind) {
             let reason = "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.";
-            errors.push(at.invalid(json_path, reason));
+            errors.push(field_path.invalid(json_path, reason));
         }
-        if !unique.insert(found.path.as_str().to_owned()) {
-            errors.push(at.duplicate(json_path));
+        if !unique.insert(resolved.path.as_str().to_owned()) {
+            errors.push(field_path.duplicate(json_path));
         }
     }
     if unique.len() > MAX_SELECTABLE && !options.tolerated_selectable_fields.contains(version) {
-        errors.push(at.too_many(unique.len(), MAX_SELECTABLE));
+        errors.push(field_path.too_many(unique.len(), MAX_SELECTABLE));
     }
 }
 
@@ -403,15 +431,17 @@ pub(super) fn tolerated_selectable_fields(
     old_crd: &InternalCrd<'_>,
 ) -> BTreeSet<String> {
     let unchanged = |new: &[Value], old: &[Value]| old.len() > MAX_SELECTABLE && json!(new) == json!(old);
-    let mut found = BTreeSet::new();
-    if unchanged(crd.shared.selectable, old_crd.shared.selectable) {
-        found.insert(String::new());
+    let mut tolerated = BTreeSet::new();
+    if unchanged(crd.shared.selectable_fields, old_crd.shared.selectable_fields) {
+        tolerated.insert(String::new());
     }
     for version in &crd.versions {
         let old = old_crd.versions.iter().find(|old| old.name == version.name);
-        if old.is_some_and(|old| unchanged(version.own.selectable, old.own.selectable)) {
-            found.insert(version.name.to_owned());
+        if old
+            .is_some_and(|old| unchanged(version.settings.selectable_fields, old.settings.selectable_fields))
+        {
+            tolerated.insert(version.name.to_owned());
         }
     }
-    found
+    tolerated
 }

@@ -3,7 +3,7 @@ use serde_json::{Value, json};
 use super::*;
 
 /// Returns a valid CRD with one version that has this schema.
-fn widgets(schema: Value) -> Value {
+fn crd_with_schema(schema: Value) -> Value {
     let mut definition = json!({
         "metadata": {"name": "widgets.example.com"},
         "spec": {
@@ -17,7 +17,7 @@ fn widgets(schema: Value) -> Value {
 }
 
 fn valid_crd() -> Value {
-    widgets(json!({"type": "object"}))
+    crd_with_schema(json!({"type": "object"}))
 }
 
 fn error_messages(definition: &Value, old: Option<&Value>) -> Vec<String> {
@@ -33,7 +33,7 @@ fn check(path: &str, value: Value, expected: &[&str]) {
 }
 
 fn check_schema(schema: Value, expected: &[&str]) {
-    assert_eq!(error_messages(&widgets(schema.clone()), None), expected, "{schema}");
+    assert_eq!(error_messages(&crd_with_schema(schema.clone()), None), expected, "{schema}");
 }
 
 #[test]
@@ -44,10 +44,12 @@ fn applies_crd_defaults() {
     assert_eq!(definition["spec"]["conversion"], json!({"strategy": "None"}));
     assert_eq!(definition["status"]["storedVersions"], json!(["v1"]));
     assert_eq!(error_messages(&definition, None), [""; 0]);
-    for odd in [json!(null), json!({}), json!({"spec": null}), json!({"spec": {"versions": 1, "names": 2}})] {
-        let mut definition = odd.clone();
+    for malformed in
+        [json!(null), json!({}), json!({"spec": null}), json!({"spec": {"versions": 1, "names": 2}})]
+    {
+        let mut definition = malformed.clone();
         default_definition(&mut definition);
-        assert!(!validate_definition(&definition, None).is_empty(), "{odd}");
+        assert!(!validate_definition(&definition, None).is_empty(), "{malformed}");
     }
 }
 
@@ -107,7 +109,7 @@ fn names_group_and_scope() {
 
 #[test]
 fn versions_are_unique_with_one_storage_version() {
-    let with = |versions: Value, stored: Value| {
+    let errors_for = |versions: Value, stored: Value| {
         let mut definition = valid_crd();
         for version in versions.as_array().unwrap() {
             let mut version = version.clone();
@@ -122,17 +124,20 @@ fn versions_are_unique_with_one_storage_version() {
         };
         errors.iter().map(|error| format!("{}: {}", error.field, detail(error))).collect::<Vec<_>>()
     };
-    assert_eq!(with(json!([{"name": "v2", "served": true}]), json!(["v1"])), [""; 0]);
+    assert_eq!(errors_for(json!([{"name": "v2", "served": true}]), json!(["v1"])), [""; 0]);
     assert_eq!(
-        with(json!([{"name": "v1", "served": true}]), json!(["v1"])),
+        errors_for(json!([{"name": "v1", "served": true}]), json!(["v1"])),
         ["spec.versions: must contain unique version names",]
     );
     assert_eq!(
-        with(json!([{"name": "v2", "storage": true}]), json!(["v1", "v2"])),
+        errors_for(json!([{"name": "v2", "storage": true}]), json!(["v1", "v2"])),
         ["spec.versions: must have exactly one version marked as storage version",]
     );
-    assert_eq!(with(json!([]), json!([])), ["status.storedVersions: must have at least one stored version"]);
-    assert_eq!(with(json!([]), json!(["v0"])), [
+    assert_eq!(
+        errors_for(json!([]), json!([])),
+        ["status.storedVersions: must have at least one stored version"]
+    );
+    assert_eq!(errors_for(json!([]), json!(["v0"])), [
         "status.storedVersions: must have the storage version v1".to_owned(),
         "status.storedVersions[0]: missing from spec.versions; v0 was previously a storage version, and must remain in spec.versions until a storage migration ensures no data remains persisted in v0 and removes v0 from status.storedVersions".to_owned(),
     ]);
@@ -187,7 +192,7 @@ fn columns_subresources_and_selectable_fields() {
             "spec.subresources.scale.labelSelectorPath: Invalid value: \"x\": must be a simple json path starting with .",
         ],
     );
-    let mut definition = widgets(json!({"type": "object", "properties": {
+    let mut definition = crd_with_schema(json!({"type": "object", "properties": {
         "spec": {"type": "object", "properties": {"color": {"type": "string"}, "size": {"type": "number"}}},
         "metadata": {"type": "object", "properties": {"name": {"type": "string"}}}}}));
     let paths =
@@ -214,7 +219,7 @@ fn conversion_by_webhook() {
         json!({"strategy": "Webhook",
         "webhook": {"clientConfig": config, "conversionReviewVersions": versions}})
     };
-    let at = "spec.conversion.webhookClientConfig";
+    let field_path = "spec.conversion.webhookClientConfig";
     check("/spec/conversion", webhook(json!({"service": service}), json!(["v1"])), &[]);
     check(
         "/spec/conversion",
@@ -225,7 +230,7 @@ fn conversion_by_webhook() {
         "/spec/conversion",
         json!({"strategy": "Webhook"}),
         &[
-            &format!("{at}: Required value: required when strategy is set to Webhook"),
+            &format!("{field_path}: Required value: required when strategy is set to Webhook"),
             "spec.conversion.conversionReviewVersions: Required value",
         ],
     );
@@ -233,7 +238,7 @@ fn conversion_by_webhook() {
         "/spec/conversion",
         webhook(json!({}), json!(["v7", "v7"])),
         &[
-            &format!("{at}: Required value: exactly one of url or service is required"),
+            &format!("{field_path}: Required value: exactly one of url or service is required"),
             "spec.conversion.conversionReviewVersions[1]: Invalid value: \"v7\": duplicate version",
             "spec.conversion.conversionReviewVersions: Invalid value: [\"v7\"]: must include at least one of v1, v1beta1",
         ],
@@ -243,14 +248,14 @@ fn conversion_by_webhook() {
         webhook(json!({"url": "http://u@/x?q#f"}), json!(["v1"])),
         &[
             &format!(
-                "{at}.url: Invalid value: \"http\": 'https' is the only allowed URL scheme; desired format: https://host[/path]"
+                "{field_path}.url: Invalid value: \"http\": 'https' is the only allowed URL scheme; desired format: https://host[/path]"
             ),
             &format!(
-                "{at}.url: Invalid value: \"\": host must be specified; desired format: https://host[/path]"
+                "{field_path}.url: Invalid value: \"\": host must be specified; desired format: https://host[/path]"
             ),
-            &format!("{at}.url: Invalid value: \"u\": user information is not permitted in the URL"),
-            &format!("{at}.url: Invalid value: \"f\": fragments are not permitted in the URL"),
-            &format!("{at}.url: Invalid value: \"q\": query parameters are not permitted in the URL"),
+            &format!("{field_path}.url: Invalid value: \"u\": user information is not permitted in the URL"),
+            &format!("{field_path}.url: Invalid value: \"f\": fragments are not permitted in the URL"),
+            &format!("{field_path}.url: Invalid value: \"q\": query parameters are not permitted in the URL"),
         ],
     );
     for (url, expected) in [
@@ -271,7 +276,7 @@ fn conversion_by_webhook() {
             "Required value: url must be a valid URL: parse \"://h\": missing protocol scheme; desired format: https://host[/path]",
         ),
     ] {
-        let expected = format!("{at}.url: {expected}");
+        let expected = format!("{field_path}.url: {expected}");
         check("/spec/conversion", webhook(json!({"url": url}), json!(["v1"])), &[&expected]);
     }
     check(
@@ -279,19 +284,19 @@ fn conversion_by_webhook() {
         webhook(json!({"service": {"name": "a", "namespace": "b", "port": 0, "path": "a/b"}}), json!(["v1"])),
         &[
             &format!(
-                "{at}.service.port: Invalid value: 0: port is not valid: must be between 1 and 65535, inclusive"
+                "{field_path}.service.port: Invalid value: 0: port is not valid: must be between 1 and 65535, inclusive"
             ),
-            &format!("{at}.service.path: Invalid value: \"a/b\": must start with a '/'"),
-            &format!("{at}.service.path: Invalid value: \"a/b\": segment[0] may not be empty"),
+            &format!("{field_path}.service.path: Invalid value: \"a/b\": must start with a '/'"),
+            &format!("{field_path}.service.path: Invalid value: \"a/b\": segment[0] may not be empty"),
         ],
     );
-    let mut plain = webhook(json!({"service": service}), json!(["v1"]));
-    plain["strategy"] = json!("None");
+    let mut without_webhook_strategy = webhook(json!({"service": service}), json!(["v1"]));
+    without_webhook_strategy["strategy"] = json!("None");
     check(
         "/spec/conversion",
-        plain,
+        without_webhook_strategy,
         &[
-            &format!("{at}: Forbidden: should not be set when strategy is not set to Webhook"),
+            &format!("{field_path}: Forbidden: should not be set when strategy is not set to Webhook"),
             "spec.conversion.conversionReviewVersions: Forbidden: should not be set when strategy is not set to Webhook",
         ],
     );
@@ -299,40 +304,40 @@ fn conversion_by_webhook() {
 
 #[test]
 fn rejects_unsupported_schema_keywords() {
-    let at = "spec.validation.openAPIV3Schema";
+    let field_path = "spec.validation.openAPIV3Schema";
     check_schema(json!({"type": "object", "properties": {"a": {"type": "string", "format": "x"}}}), &[]);
     check_schema(
         json!({"type": "object", "properties": {"a": {"type": "text"}}}),
         &[&format!(
-            "{at}.properties[a].type: Unsupported value: \"text\": supported values: \"array\", \"boolean\", \"integer\", \"number\", \"object\", \"string\""
+            "{field_path}.properties[a].type: Unsupported value: \"text\": supported values: \"array\", \"boolean\", \"integer\", \"number\", \"object\", \"string\""
         )],
     );
     check_schema(
         json!({"type": "object", "properties": {"a": {"type": "array", "uniqueItems": true, "items": {"type": "string"}}}}),
         &[&format!(
-            "{at}.properties[a].uniqueItems: Forbidden: uniqueItems cannot be set to true since the runtime complexity becomes quadratic"
+            "{field_path}.properties[a].uniqueItems: Forbidden: uniqueItems cannot be set to true since the runtime complexity becomes quadratic"
         )],
     );
     check_schema(
         json!({"type": "object", "properties": {"a": {"$ref": "#/x"}}}),
-        &[&format!("{at}.properties[a].$ref: Forbidden: $ref is not supported")],
+        &[&format!("{field_path}.properties[a].$ref: Forbidden: $ref is not supported")],
     );
     check_schema(
         json!({"type": "object", "properties": {"a": {"type": "object",
         "additionalProperties": {"type": "string"}, "properties": {"b": {"type": "string"}}}}}),
         &[&format!(
-            "{at}.properties[a].additionalProperties: Forbidden: additionalProperties and properties are mutual exclusive"
+            "{field_path}.properties[a].additionalProperties: Forbidden: additionalProperties and properties are mutual exclusive"
         )],
     );
     check_schema(
         json!({"type": "object", "nullable": true}),
-        &[&format!("{at}.nullable: Forbidden: nullable cannot be true at the root")],
+        &[&format!("{field_path}.nullable: Forbidden: nullable cannot be true at the root")],
     );
     check_schema(
         json!({"properties": {"a": {"type": "string"}}}),
-        &[&format!("{at}.type: Required value: must not be empty at the root")],
+        &[&format!("{field_path}.type: Required value: must not be empty at the root")],
     );
-    let mut status = widgets(json!({"type": "object", "maxProperties": 3}));
+    let mut status = crd_with_schema(json!({"type": "object", "maxProperties": 3}));
     status["spec"]["versions"][0]["subresources"] = json!({"status": {}});
     let errors = error_messages(&status, None);
     assert_eq!(errors.len(), 1);
@@ -344,11 +349,11 @@ fn rejects_unsupported_schema_keywords() {
 
 #[test]
 fn validates_list_types() {
-    let at = "spec.validation.openAPIV3Schema.properties[l]";
-    let list = |more: Value| {
+    let field_path = "spec.validation.openAPIV3Schema.properties[l]";
+    let list = |overrides: Value| {
         let mut list = json!({"type": "array", "items": {"type": "object", "required": ["k"],
             "properties": {"k": {"type": "string"}, "o": {"type": "object"}}}});
-        list.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        list.as_object_mut().unwrap().extend(overrides.as_object().unwrap().clone());
         json!({"type": "object", "properties": {"l": list}})
     };
     let map = "x-kubernetes-list-type";
@@ -356,40 +361,48 @@ fn validates_list_types() {
     check_schema(list(json!({map: "map", keys: ["k"]})), &[]);
     check_schema(
         list(json!({map: "map"})),
-        &[&format!("{at}.{keys}: Required value: must not be empty if x-kubernetes-list-type is map")],
+        &[&format!(
+            "{field_path}.{keys}: Required value: must not be empty if x-kubernetes-list-type is map"
+        )],
     );
     check_schema(
         list(json!({keys: ["k"]})),
-        &[&format!("{at}.{map}: Required value: must be map if x-kubernetes-list-map-keys is non-empty")],
+        &[&format!(
+            "{field_path}.{map}: Required value: must be map if x-kubernetes-list-map-keys is non-empty"
+        )],
     );
     check_schema(
         list(json!({map: "map", keys: ["k", "k"]})),
-        &[&format!("{at}.{keys}: Invalid value: [\"k\",\"k\"]: must not contain duplicate entries")],
+        &[&format!("{field_path}.{keys}: Invalid value: [\"k\",\"k\"]: must not contain duplicate entries")],
     );
     check_schema(
         list(json!({map: "map", keys: ["z"]})),
-        &[&format!("{at}.{keys}: Invalid value: [\"z\"]: entries must all be names of item properties")],
+        &[&format!(
+            "{field_path}.{keys}: Invalid value: [\"z\"]: entries must all be names of item properties"
+        )],
     );
     check_schema(
         list(json!({map: "map", keys: ["o"]})),
         &[
             &format!(
-                "{at}.items.properties[o].type: Invalid value: \"object\": must be a scalar type if parent array's x-kubernetes-list-type is map"
+                "{field_path}.items.properties[o].type: Invalid value: \"object\": must be a scalar type if parent array's x-kubernetes-list-type is map"
             ),
             &format!(
-                "{at}.items.properties[o].default: Required value: this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property"
+                "{field_path}.items.properties[o].default: Required value: this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property"
             ),
         ],
     );
     check_schema(
         list(json!({map: "set"})),
         &[&format!(
-            "{at}.items.x-kubernetes-map-type: Invalid value: null: must be atomic as item of a list with x-kubernetes-list-type=set"
+            "{field_path}.items.x-kubernetes-map-type: Invalid value: null: must be atomic as item of a list with x-kubernetes-list-type=set"
         )],
     );
     check_schema(
         list(json!({map: "bag"})),
-        &[&format!("{at}.{map}: Unsupported value: \"bag\": supported values: \"atomic\", \"set\", \"map\"")],
+        &[&format!(
+            "{field_path}.{map}: Unsupported value: \"bag\": supported values: \"atomic\", \"set\", \"map\""
+        )],
     );
     check_schema(
         json!({"type": "object", "x-kubernetes-map-type": "x", "properties": {"s": {"type": "string", "x-kubernetes-map-type": "atomic"}}}),
@@ -402,88 +415,97 @@ fn validates_list_types() {
 
 #[test]
 fn defaults_are_valid_and_pruned() {
-    let at = "spec.validation.openAPIV3Schema.properties";
-    let with = |property: Value| json!({"type": "object", "properties": {"a": property}});
-    check_schema(with(json!({"type": "integer", "default": 1})), &[]);
+    let field_path = "spec.validation.openAPIV3Schema.properties";
+    let schema_with = |property: Value| json!({"type": "object", "properties": {"a": property}});
+    check_schema(schema_with(json!({"type": "integer", "default": 1})), &[]);
     check_schema(
-        with(json!({"type": "integer", "default": "x"})),
+        schema_with(json!({"type": "integer", "default": "x"})),
         &[&format!(
-            "{at}[a].default: Invalid value: \"string\":  in body must be of type integer: \"string\""
+            "{field_path}[a].default: Invalid value: \"string\":  in body must be of type integer: \"string\""
         )],
     );
     check_schema(
-        with(json!({"type": "object", "default": {"b": 1}})),
-        &[&format!("{at}[a].default: Invalid value: {{\"b\":1}}: must not have unknown fields")],
+        schema_with(json!({"type": "object", "default": {"b": 1}})),
+        &[&format!("{field_path}[a].default: Invalid value: {{\"b\":1}}: must not have unknown fields")],
     );
-    let pod = |more: Value| {
+    let pod = |overrides: Value| {
         let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "x", "odd": 1}});
-        pod.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-        with(json!({"type": "object", "x-kubernetes-embedded-resource": true, "default": pod,
+        pod.as_object_mut().unwrap().extend(overrides.as_object().unwrap().clone());
+        schema_with(json!({"type": "object", "x-kubernetes-embedded-resource": true, "default": pod,
             "properties": {"spec": {"type": "object"}}}))
     };
     check_schema(pod(json!({"spec": {}})), &[]);
     check_schema(
         pod(json!({"odd": 1})),
         &[&format!(
-            "{at}[a].default: Invalid value: {{\"apiVersion\":\"v1\",\"kind\":\"Pod\",\"metadata\":{{\"name\":\"x\"}},\"odd\":1}}: must not have unknown fields"
+            "{field_path}[a].default: Invalid value: {{\"apiVersion\":\"v1\",\"kind\":\"Pod\",\"metadata\":{{\"name\":\"x\"}},\"odd\":1}}: must not have unknown fields"
         )],
     );
     check_schema(
-        with(
+        schema_with(
             json!({"type": "object", "properties": {"b": {"type": "integer", "maximum": 1}}, "default": {"b": 2}}),
         ),
-        &[&format!("{at}[a].default.b: Invalid value: 2: b in body should be less than or equal to 1")],
+        &[&format!(
+            "{field_path}[a].default.b: Invalid value: 2: b in body should be less than or equal to 1"
+        )],
     );
     check_schema(
         json!({"type": "object", "properties": {"metadata": {"type": "object",
         "properties": {"name": {"type": "string", "default": "x"}}}}}),
         &[&format!(
-            "{at}[metadata].properties[name].default: Forbidden: must not be set in top-level metadata"
+            "{field_path}[metadata].properties[name].default: Forbidden: must not be set in top-level metadata"
         )],
     );
     let embedded = |metadata: Value| {
-        with(json!({"type": "object", "x-kubernetes-embedded-resource": true,
+        schema_with(json!({"type": "object", "x-kubernetes-embedded-resource": true,
         "properties": {"metadata": {"type": "object", "properties": {"name": metadata}}}}))
     };
     check_schema(embedded(json!({"type": "string", "default": "fine"})), &[]);
     check_schema(
         embedded(json!({"type": "string", "default": ".."})),
         &[&format!(
-            "{at}[a].properties[metadata].properties[name].default: Invalid value: \"..\": must result in valid metadata: metadata.name: Invalid value: \"..\": may not be '..'"
+            "{field_path}[a].properties[metadata].properties[name].default: Invalid value: \"..\": must result in valid metadata: metadata.name: Invalid value: \"..\": may not be '..'"
         )],
     );
 }
 
 #[test]
 fn validates_rule_messages_and_field_paths() {
-    let at = "spec.validation.openAPIV3Schema.x-kubernetes-validations[0]";
-    let with = |rule: Value| json!({"type": "object", "properties": {"a": {"type": "string"}}, "x-kubernetes-validations": [rule]});
+    let field_path = "spec.validation.openAPIV3Schema.x-kubernetes-validations[0]";
+    let schema_with = |rule: Value| json!({"type": "object", "properties": {"a": {"type": "string"}}, "x-kubernetes-validations": [rule]});
     check_schema(
-        with(json!({"rule": "true", "message": "m", "fieldPath": ".a", "reason": "FieldValueForbidden"})),
+        schema_with(
+            json!({"rule": "true", "message": "m", "fieldPath": ".a", "reason": "FieldValueForbidden"}),
+        ),
         &[],
     );
-    check_schema(with(json!({"rule": " "})), &[&format!("{at}.rule: Required value: rule is not specified")]);
     check_schema(
-        with(json!({"rule": "true", "message": " "})),
-        &[&format!("{at}.message: Invalid value: \" \": must be non-empty if specified")],
+        schema_with(json!({"rule": " "})),
+        &[&format!("{field_path}.rule: Required value: rule is not specified")],
     );
     check_schema(
-        with(json!({"rule": "true", "message": "a\nb"})),
-        &[&format!("{at}.message: Invalid value: \"a\\nb\": must not contain line breaks")],
+        schema_with(json!({"rule": "true", "message": " "})),
+        &[&format!("{field_path}.message: Invalid value: \" \": must be non-empty if specified")],
     );
     check_schema(
-        with(json!({"rule": "true\n&& true"})),
-        &[&format!("{at}.message: Required value: message must be specified if rule contains line breaks")],
+        schema_with(json!({"rule": "true", "message": "a\nb"})),
+        &[&format!("{field_path}.message: Invalid value: \"a\\nb\": must not contain line breaks")],
     );
     check_schema(
-        with(json!({"rule": "true", "reason": "Because"})),
+        schema_with(json!({"rule": "true\n&& true"})),
         &[&format!(
-            "{at}.reason: Unsupported value: \"Because\": supported values: \"FieldValueDuplicate\", \"FieldValueForbidden\", \"FieldValueInvalid\", \"FieldValueRequired\""
+            "{field_path}.message: Required value: message must be specified if rule contains line breaks"
         )],
     );
     check_schema(
-        with(json!({"rule": "true", "fieldPath": ".b"})),
-        &[&format!("{at}.fieldPath: Invalid value: \".b\": must be a valid path")],
+        schema_with(json!({"rule": "true", "reason": "Because"})),
+        &[&format!(
+            "{field_path}.reason: Unsupported value: \"Because\": supported values: \"FieldValueDuplicate\", \"FieldValueForbidden\", \"FieldValueInvalid\", \"FieldValueRequired\""
+        )],
+    );
+    check_schema(
+        schema_with(json!({"rule": "true", "fieldPath": ".b"})),
+        &[&format!("{field_path}.fieldPath: Invalid value: \".b\": must be a valid path")],
     );
 }
 
@@ -504,15 +526,15 @@ fn update_keeps_names_immutable_and_tolerates_existing_errors() {
         ]
     );
     // An existing violation is tolerated on update.
-    let odd = widgets(json!({"type": "object", "properties": {"l": {"type": "array",
+    let invalid_crd = crd_with_schema(json!({"type": "object", "properties": {"l": {"type": "array",
         "x-kubernetes-list-type": "set", "items": {"type": "object"}}}}));
-    assert_eq!(error_messages(&odd, None).len(), 1);
-    assert_eq!(error_messages(&odd, Some(&odd)), [""; 0]);
+    assert_eq!(error_messages(&invalid_crd, None).len(), 1);
+    assert_eq!(error_messages(&invalid_crd, Some(&invalid_crd)), [""; 0]);
 }
 
 #[test]
 fn protected_groups_need_approval() {
-    let with = |annotation: Option<&str>| {
+    let crd_with = |annotation: Option<&str>| {
         let mut definition = valid_crd();
         definition["spec"]["group"] = json!("a.k8s.io");
         definition["metadata"] = json!({"name": "widgets.a.k8s.io"});
@@ -521,24 +543,24 @@ fn protected_groups_need_approval() {
         }
         definition
     };
-    let at = "metadata.annotations[api-approved.kubernetes.io]";
+    let field_path = "metadata.annotations[api-approved.kubernetes.io]";
     for (annotation, expected) in [
         (
             None,
             Some(format!(
-                "{at}: Required value: protected groups must have approval annotation \"api-approved.kubernetes.io\", see https://github.com/kubernetes/enhancements/pull/1111"
+                "{field_path}: Required value: protected groups must have approval annotation \"api-approved.kubernetes.io\", see https://github.com/kubernetes/enhancements/pull/1111"
             )),
         ),
         (
             Some("x"),
             Some(format!(
-                "{at}: Invalid value: \"x\": protected groups must have approval annotation \"api-approved.kubernetes.io\" with either a URL or a reason starting with \"unapproved\", see https://github.com/kubernetes/enhancements/pull/1111"
+                "{field_path}: Invalid value: \"x\": protected groups must have approval annotation \"api-approved.kubernetes.io\" with either a URL or a reason starting with \"unapproved\", see https://github.com/kubernetes/enhancements/pull/1111"
             )),
         ),
         (Some("unapproved, testing"), None),
         (Some("https://github.com/kubernetes/kubernetes/pull/1"), None),
     ] {
-        let definition = with(annotation);
+        let definition = crd_with(annotation);
         assert_eq!(error_messages(&definition, None), Vec::from_iter(expected), "{annotation:?}");
         assert_eq!(error_messages(&definition, Some(&definition)), [""; 0]);
     }
@@ -547,8 +569,8 @@ fn protected_groups_need_approval() {
 
 /// Compares the field and the start of each message. The exact cost estimates are tested in `api-cel`.
 fn check_rules(schema: Value, expected: &[&str]) {
-    let errors = validate_definition(&widgets(schema.clone()), None);
-    let shown: Vec<String> = errors
+    let errors = validate_definition(&crd_with_schema(schema.clone()), None);
+    let actual: Vec<String> = errors
         .iter()
         .map(|error| {
             let field = error.field.replace("spec.validation.openAPIV3Schema", "S");
@@ -559,13 +581,13 @@ fn check_rules(schema: Value, expected: &[&str]) {
             format!("{field}: {detail}")
         })
         .collect();
-    assert_eq!(shown, expected, "{schema}");
+    assert_eq!(actual, expected, "{schema}");
 }
 
 /// A schema that all old versions shared counts as the old schema of every version, including a new one.
 #[test]
 fn unchanged_expensive_rules_are_tolerated() {
-    let with = |terms: &[usize]| {
+    let crd_with = |terms: &[usize]| {
         let mut definition = valid_crd();
         let version = |(at, terms): (usize, &usize)| {
             let message: Vec<String> = (0..*terms).map(|item| format!("self[{item}]")).collect();
@@ -583,7 +605,7 @@ fn unchanged_expensive_rules_are_tolerated() {
         (&[8, 9], &[8, 9, 8], &["spec.versions[2]"]),
         (&[1], &[8], &["spec.validation"]),
     ] {
-        let errors = error_messages(&with(new), Some(&with(old)));
+        let errors = error_messages(&crd_with(new), Some(&crd_with(old)));
         let expected_paths: Vec<String> = expected
             .iter()
             .map(|at| format!("{at}.schema.openAPIV3Schema").replace("validation.schema", "validation"))
@@ -596,40 +618,42 @@ fn unchanged_expensive_rules_are_tolerated() {
 #[test]
 fn rules_must_compile_and_fit_cost_limits() {
     let rule = |rule: &str| json!([{"rule": rule}]);
-    let with = |value: Value| json!({"type": "object", "properties": {"v": value}});
+    let schema_with = |value: Value| json!({"type": "object", "properties": {"v": value}});
     let rules = "x-kubernetes-validations";
-    check_rules(with(json!({"type": "integer", rules: rule("self < 1024")})), &[]);
+    check_rules(schema_with(json!({"type": "integer", rules: rule("self < 1024")})), &[]);
     check_rules(
-        with(json!({"type": "integer", rules: rule("self + 1")})),
+        schema_with(json!({"type": "integer", rules: rule("self + 1")})),
         &["S.properties[v].x-kubernetes-validations[0].rule: cel expression must evaluate to a bool"],
     );
     check_rules(
-        with(json!({"type": "integer", rules: rule("slef < 1")})),
+        schema_with(json!({"type": "integer", rules: rule("slef < 1")})),
         &[
             "S.properties[v].x-kubernetes-validations[0].rule: compilation failed: ERROR: <input>:1:1: undeclared reference to 'slef' (in container '')",
         ],
     );
     check_rules(
-        with(json!({"type": "integer", rules: [{"rule": "true", "messageExpression": "1"}]})),
+        schema_with(json!({"type": "integer", rules: [{"rule": "true", "messageExpression": "1"}]})),
         &[
             "S.properties[v].x-kubernetes-validations[0].messageExpression: messageExpression must evaluate to a string",
         ],
     );
     check_rules(
-        with(json!({"type": "string", rules: [{"rule": "self.find(')') == ''"}]})),
+        schema_with(json!({"type": "string", rules: [{"rule": "self.find(')') == ''"}]})),
         &[
             "S.properties[v].x-kubernetes-validations[0].rule: program instantiation failed: error parsing regexp: unexpected ): `)`",
         ],
     );
     check_rules(
-        with(json!({"type": "string", rules: [{"rule": "true", "messageExpression": "self.find(')')"}]})),
+        schema_with(
+            json!({"type": "string", rules: [{"rule": "true", "messageExpression": "self.find(')')"}]}),
+        ),
         &[
             "S.properties[v].x-kubernetes-validations[0].messageExpression: messageExpression instantiation failed: error parsing regexp: unexpected ): `)`",
         ],
     );
     // The result of a call is assumed to be as large as `self`.
     check_rules(
-        with(
+        schema_with(
             json!({"type": "string", "maxLength": 20, rules: rule("!self.split('.').exists(x, x.matches('^0[0-9]+$'))")}),
         ),
         &[],
@@ -646,17 +670,17 @@ fn rules_must_compile_and_fit_cost_limits() {
                 "properties": {"key": key}}}});
         list["maxItems"] = items;
         list["items"]["maxProperties"] = properties;
-        with(list)
+        schema_with(list)
     };
-    let many = [
+    let cost_errors = [
         "S.properties[v].x-kubernetes-validations[0].rule: estimated rule cost exceeds budget by factor of more than 100x",
         "S.properties[v].x-kubernetes-validations[0].rule: contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema",
         "S: x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema exceeds budget by factor of more than 100x",
     ];
     let text = json!({"type": "string"});
     let short = json!({"type": "string", "maxLength": 10});
-    check_rules(nested(json!(null), json!(null), text), &many);
-    check_rules(nested(json!(null), json!(null), short.clone()), &many);
+    check_rules(nested(json!(null), json!(null), text), &cost_errors);
+    check_rules(nested(json!(null), json!(null), short.clone()), &cost_errors);
     check_rules(nested(json!(10), json!(10), short), &[]);
     check_rules(nested(json!(4), json!(null), json!({"type": "number"})), &[]);
     let long = json!({"type": "string", "maxLength": 5000, rules: rule("self.contains('keyword')")});
@@ -678,7 +702,7 @@ fn rules_must_compile_and_fit_cost_limits() {
 fn compile_errors_include_the_rule() {
     let schema = json!({"type": "object", "x-kubernetes-validations": [{"rule": "self.a > 1", "optionalOldSelf": true}]});
     assert_eq!(
-        error_messages(&widgets(schema), None)[0].lines().next(),
+        error_messages(&crd_with_schema(schema), None)[0].lines().next(),
         Some(
             r#"spec.validation.openAPIV3Schema.x-kubernetes-validations[0].rule: Invalid value: {"Rule":"self.a \u003e 1","Message":"","MessageExpression":"","Reason":null,"FieldPath":"","OptionalOldSelf":true}: compilation failed: ERROR: <input>:1:5: undefined field 'a'"#
         )
@@ -714,17 +738,20 @@ fn transition_rules_need_correlatable_schema() {
 
 #[test]
 fn warns_once_per_unknown_format() {
-    let with = |formats: &[&str]| {
+    let crd_with = |formats: &[&str]| {
         let properties: serde_json::Map<String, Value> = formats
             .iter()
             .enumerate()
             .map(|(index, format)| (format!("p{index}"), json!({"type": "string", "format": format})))
             .collect();
-        widgets(json!({"type": "object", "properties": properties}))
+        crd_with_schema(json!({"type": "object", "properties": properties}))
     };
     assert_eq!(
-        definition_warnings(&with(&["date", "x", "int64", "x"]), None),
+        definition_warnings(&crd_with(&["date", "x", "int64", "x"]), None),
         ["unrecognized format \"x\"", "unrecognized format \"int64\"",]
     );
-    assert_eq!(definition_warnings(&with(&["x", "y"]), Some(&with(&["x"]))), ["unrecognized format \"y\""]);
+    assert_eq!(
+        definition_warnings(&crd_with(&["x", "y"]), Some(&crd_with(&["x"]))),
+        ["unrecognized format \"y\""]
+    );
 }

@@ -38,8 +38,8 @@ pub(crate) fn compile(schema: &SchemaNode, decl: &Arc<DeclType>) -> Vec<Compiled
     if schema.rules.is_empty() {
         return Vec::new();
     }
-    let this = Env::kubernetes().schema_variable("self", decl.clone());
-    let with_old = this.clone().schema_variable("oldSelf", decl.clone());
+    let base_env = Env::kubernetes().schema_variable("self", decl.clone());
+    let env_with_old_self = base_env.clone().schema_variable("oldSelf", decl.clone());
     schema
         .rules
         .iter()
@@ -47,9 +47,9 @@ pub(crate) fn compile(schema: &SchemaNode, decl: &Arc<DeclType>) -> Vec<Compiled
             let env = match rule.optional_old_self {
                 Some(true) => {
                     let optional = Type::optional(decl.ty.clone());
-                    &this.clone().schema_variable_with_type("oldSelf", optional, decl.clone())
+                    &base_env.clone().schema_variable_with_type("oldSelf", optional, decl.clone())
                 }
-                _ => &with_old,
+                _ => &env_with_old_self,
             };
             compile_rule(schema, rule, env)
         })
@@ -67,7 +67,7 @@ fn compile_rule(schema: &SchemaNode, rule: &ValidationRule, env: &Env) -> Compil
     if rule.rule.trim().is_empty() {
         return compiled;
     }
-    let program = match expression(env, &rule.rule, &Type::Bool) {
+    let program = match compile_expression(env, &rule.rule, &Type::Bool) {
         Ok(program) => program,
         Err(ExpressionError::Issues(issues)) => {
             compiled.program = Err(issues);
@@ -81,7 +81,7 @@ fn compile_rule(schema: &SchemaNode, rule: &ValidationRule, env: &Env) -> Compil
     compiled.uses_old_self = program.references("oldSelf");
     compiled.program = Ok(Some(program));
     if !rule.message_expression.is_empty() {
-        let message = expression(env, &rule.message_expression, &Type::String);
+        let message = compile_expression(env, &rule.message_expression, &Type::String);
         compiled.message = Some(message.map_err(|error| match error {
             ExpressionError::Issues(issues) => {
                 format!("messageExpression {}", issues.strip_prefix("program ").unwrap_or(&issues))
@@ -90,8 +90,9 @@ fn compile_rule(schema: &SchemaNode, rule: &ValidationRule, env: &Env) -> Compil
         }));
     }
     if !rule.field_path.is_empty() {
-        compiled.path =
-            path::find(&rule.field_path, schema, true).ok().map(|found| found.path.as_str().to_owned());
+        compiled.path = path::resolve(&rule.field_path, schema, true)
+            .ok()
+            .map(|resolved| resolved.path.as_str().to_owned());
     }
     compiled
 }
@@ -101,7 +102,7 @@ enum ExpressionError {
     Type,
 }
 
-fn expression(env: &Env, source: &str, expected: &Type) -> Result<Program, ExpressionError> {
+fn compile_expression(env: &Env, source: &str, expected: &Type) -> Result<Program, ExpressionError> {
     let program = api_cel::compile(env, source)
         .map_err(|issues| ExpressionError::Issues(api_cel::format_issues(&issues)))?;
     if program.output() == expected { Ok(program) } else { Err(ExpressionError::Type) }

@@ -31,16 +31,16 @@ pub(crate) fn declare(schema: &SchemaNode, root: bool, name: &str) -> Option<Dec
                     ListType::Set => ListKind::Set,
                     ListType::Map(keys) => ListKind::Map(keys.to_vec()),
                 };
-                DeclType::list(items, kind, schema.max_items.map(count))
+                DeclType::list(items, kind, schema.max_items.map(non_negative))
             }
             "object" => match schema.additional() {
                 Some(values) => {
                     let values = declare(values, values.embedded_resource, &format!("{name}.@elem"))?;
-                    DeclType::map(values, schema.max_properties.map(count))
+                    DeclType::map(values, schema.max_properties.map(non_negative))
                 }
-                None => object(schema, root, name),
+                None => declare_object(schema, root, name),
             },
-            "string" => text(schema),
+            "string" => declare_string(schema),
             "boolean" => DeclType::boolean(),
             "number" => DeclType::number(),
             "integer" => DeclType::integer(),
@@ -53,23 +53,23 @@ pub(crate) fn declare(schema: &SchemaNode, root: bool, name: &str) -> Option<Dec
 /// Length of a string that fills a whole request, without its quotes.
 const MAX_STRING_BYTES: u64 = MAX_REQUEST_BYTES - 2;
 
-fn count(bound: i64) -> u64 {
+fn non_negative(bound: i64) -> u64 {
     u64::try_from(bound).unwrap_or_default()
 }
 
 /// Converts characters to bytes, at up to four bytes per character.
 fn in_bytes(characters: i64) -> u64 {
-    count(characters).saturating_mul(4)
+    non_negative(characters).saturating_mul(4)
 }
 
 fn decl(ty: Type, shape: DeclShape, max_elements: u64, min_size: u64) -> DeclType {
     DeclType { ty, shape, max_elements, min_size, nullable: false }
 }
 
-fn text(schema: &SchemaNode) -> DeclType {
+fn declare_string(schema: &SchemaNode) -> DeclType {
     match schema.format.as_str() {
         "byte" => {
-            let max = schema.max_length.map_or(MAX_STRING_BYTES, count);
+            let max = schema.max_length.map_or(MAX_STRING_BYTES, non_negative);
             decl(Type::Bytes, DeclShape::Bytes, max, 2)
         }
         "duration" => decl(Type::Duration, DeclShape::Duration, 32, 3),
@@ -77,7 +77,7 @@ fn text(schema: &SchemaNode) -> DeclType {
         "date-time" => decl(Type::Timestamp, DeclShape::DateTime, 32, 21),
         _ => {
             let longest =
-                schema.enumeration.iter().map(|one| one.as_str().map_or(0, |text| text.len() as u64));
+                schema.enumeration.iter().map(|value| value.as_str().map_or(0, |text| text.len() as u64));
             let max = match (schema.max_length, longest.max()) {
                 (Some(length), _) => in_bytes(length),
                 (None, Some(longest)) => longest,
@@ -88,18 +88,18 @@ fn text(schema: &SchemaNode) -> DeclType {
     }
 }
 
-fn object(schema: &SchemaNode, root: bool, name: &str) -> DeclType {
+fn declare_object(schema: &SchemaNode, root: bool, name: &str) -> DeclType {
     let mut fields = BTreeMap::new();
     let mut min_size = 2;
     // If the schema declares all of these fields itself, its declarations replace the implicit ones.
     let implicit = root && !has_type_and_names(schema);
     for (key, property) in &schema.properties {
-        if implicit && crate::prune::METADATA.contains(&key.as_str()) {
+        if implicit && crate::prune::META_FIELDS.contains(&key.as_str()) {
             continue;
         }
         let escaped = escape(key);
-        let below = format!("{name}.{}", escaped.as_deref().unwrap_or(key));
-        let Some(decl) = declare(property, property.embedded_resource, &below) else { continue };
+        let property_type_name = format!("{name}.{}", escaped.as_deref().unwrap_or(key));
+        let Some(decl) = declare(property, property.embedded_resource, &property_type_name) else { continue };
         let required = schema.required.contains(key);
         if required && property.default.is_none() {
             min_size += key.len() as u64 + decl.min_size + 4;
@@ -132,13 +132,13 @@ fn object(schema: &SchemaNode, root: bool, name: &str) -> DeclType {
 }
 
 fn has_type_and_names(schema: &SchemaNode) -> bool {
-    let is = |schema: &SchemaNode, key: &str, kind: &str| {
+    let has_type = |schema: &SchemaNode, key: &str, kind: &str| {
         schema.property(key).is_some_and(|property| property.kind == kind)
     };
-    is(schema, "kind", "string")
-        && is(schema, "apiVersion", "string")
-        && is(schema, "metadata", "object")
-        && schema
-            .property("metadata")
-            .is_some_and(|metadata| is(metadata, "name", "string") && is(metadata, "generateName", "string"))
+    has_type(schema, "kind", "string")
+        && has_type(schema, "apiVersion", "string")
+        && has_type(schema, "metadata", "object")
+        && schema.property("metadata").is_some_and(|metadata| {
+            has_type(metadata, "name", "string") && has_type(metadata, "generateName", "string")
+        })
 }

@@ -6,12 +6,12 @@ fn errors_and_warnings(schema: &Value, new: &Value, old: Option<&Value>) -> (Vec
     let schema = SchemaNode::from_props(schema).unwrap();
     let rules = RuleValidator::from_schema(&schema, true).unwrap();
     let correlated = old.map(|old| CorrelatedValue::new(new, old, &schema));
-    let violations = rules.validate(&FieldPath::default(), new, old, correlated, &mut budget());
+    let violations = rules.validate(&FieldPath::default(), new, old, correlated, &mut object_budget());
     (violations.errors.iter().map(FieldError::to_string).collect(), violations.warnings)
 }
 
 /// Returns a schema whose property `x` has the given rule.
-fn with(property: Value, rule: Value) -> Value {
+fn schema_with_rule(property: Value, rule: Value) -> Value {
     let mut property = property;
     property["x-kubernetes-validations"] = json!([rule]);
     json!({"type": "object", "properties": {"x": property}})
@@ -28,23 +28,23 @@ fn failed_rules_report_their_message_and_reason() {
     let object =
         json!({"type": "object", "properties": {"a": {"type": "integer"}, "b-c": {"type": "string"}}});
     let rule = |text: &str| json!({"rule": text});
-    check(with(number.clone(), rule("self > 1")), json!({"x": 2}), None, &[]);
+    check(schema_with_rule(number.clone(), rule("self > 1")), json!({"x": 2}), None, &[]);
     check(
-        with(number.clone(), rule("self > 1")),
+        schema_with_rule(number.clone(), rule("self > 1")),
         json!({"x": 1}),
         None,
         &["x: Invalid value: 1: failed rule: self > 1"],
     );
-    check(with(number.clone(), rule("self > 1")), json!({}), None, &[]);
-    check(with(number.clone(), rule("self > 1")), json!({"x": null}), None, &[]);
+    check(schema_with_rule(number.clone(), rule("self > 1")), json!({}), None, &[]);
+    check(schema_with_rule(number.clone(), rule("self > 1")), json!({"x": null}), None, &[]);
     check(
-        with(number.clone(), json!({"rule": "self > 1", "message": " more! "})),
+        schema_with_rule(number.clone(), json!({"rule": "self > 1", "message": " more! "})),
         json!({"x": 1}),
         None,
         &["x: Invalid value: 1: more!"],
     );
     check(
-        with(
+        schema_with_rule(
             number.clone(),
             json!({"rule": "self > 1", "messageExpression": "'not ' + string(self)", "message": "m"}),
         ),
@@ -53,7 +53,10 @@ fn failed_rules_report_their_message_and_reason() {
         &["x: Invalid value: 1: not 1"],
     );
     check(
-        with(number.clone(), json!({"rule": "self > 1", "messageExpression": "''", "message": "m"})),
+        schema_with_rule(
+            number.clone(),
+            json!({"rule": "self > 1", "messageExpression": "''", "message": "m"}),
+        ),
         json!({"x": 1}),
         None,
         &["x: Invalid value: 1: m"],
@@ -65,35 +68,40 @@ fn failed_rules_report_their_message_and_reason() {
         ("FieldValueInvalid", "x: Invalid value: 1: m"),
     ] {
         check(
-            with(number.clone(), json!({"rule": "false", "message": "m", "reason": reason})),
+            schema_with_rule(number.clone(), json!({"rule": "false", "message": "m", "reason": reason})),
             json!({"x": 1}),
             None,
             &[expected],
         );
     }
     check(
-        with(object.clone(), rule("self.a > 1")),
+        schema_with_rule(object.clone(), rule("self.a > 1")),
         json!({"x": {"a": 1}}),
         None,
         &["x: Invalid value: failed rule: self.a > 1"],
     );
     check(
-        with(object.clone(), json!({"rule": "self.a > 1", "fieldPath": ".a"})),
+        schema_with_rule(object.clone(), json!({"rule": "self.a > 1", "fieldPath": ".a"})),
         json!({"x": {"a": 1}}),
         None,
         &["x.a: Invalid value: failed rule: self.a > 1"],
     );
-    check(with(object.clone(), rule("self.b__dash__c == 'y'")), json!({"x": {"b-c": "y"}}), None, &[]);
     check(
-        with(object.clone(), rule("self.a > 1")),
+        schema_with_rule(object.clone(), rule("self.b__dash__c == 'y'")),
+        json!({"x": {"b-c": "y"}}),
+        None,
+        &[],
+    );
+    check(
+        schema_with_rule(object.clone(), rule("self.a > 1")),
         json!({"x": {}}),
         None,
         &["x: Invalid value: \"object\": no such key: a evaluating rule: self.a > 1"],
     );
-    check(with(object, rule("!has(self.a)")), json!({"x": {}}), None, &[]);
+    check(schema_with_rule(object, rule("!has(self.a)")), json!({"x": {}}), None, &[]);
     let either = json!({"x-kubernetes-int-or-string": true});
     check(
-        with(either, rule("self > 1")),
+        schema_with_rule(either, rule("self > 1")),
         json!({"x": "a"}),
         None,
         &[
@@ -119,7 +127,7 @@ fn rules_apply_to_items_map_values_and_root() {
     );
     let date = json!({"type": "string", "format": "date-time"});
     check(
-        with(date, json!({"rule": "self < timestamp('2020-01-01T00:00:00Z')"})),
+        schema_with_rule(date, json!({"rule": "self < timestamp('2020-01-01T00:00:00Z')"})),
         json!({"x": "2021-01-01T00:00:00Z"}),
         None,
         &[
@@ -127,36 +135,36 @@ fn rules_apply_to_items_map_values_and_root() {
         ],
     );
     let set = json!({"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "string"}});
-    check(with(set, json!({"rule": "self == ['b', 'a']"})), json!({"x": ["a", "b"]}), None, &[]);
+    check(schema_with_rule(set, json!({"rule": "self == ['b', 'a']"})), json!({"x": ["a", "b"]}), None, &[]);
 }
 
 #[test]
 fn transition_rules_compare_with_old_value() {
     let number = json!({"type": "integer"});
     let grows = json!({"rule": "self >= oldSelf"});
-    check(with(number.clone(), grows.clone()), json!({"x": 1}), None, &[]);
-    check(with(number.clone(), grows.clone()), json!({"x": 1}), Some(json!({})), &[]);
+    check(schema_with_rule(number.clone(), grows.clone()), json!({"x": 1}), None, &[]);
+    check(schema_with_rule(number.clone(), grows.clone()), json!({"x": 1}), Some(json!({})), &[]);
     check(
-        with(number.clone(), grows.clone()),
+        schema_with_rule(number.clone(), grows.clone()),
         json!({"x": 1}),
         Some(json!({"x": 2})),
         &["x: Invalid value: 1: failed rule: self >= oldSelf"],
     );
     let optional = json!({"rule": "oldSelf.hasValue() || self == 0", "optionalOldSelf": true});
     check(
-        with(number.clone(), optional.clone()),
+        schema_with_rule(number.clone(), optional.clone()),
         json!({"x": 1}),
         None,
         &["x: Invalid value: 1: failed rule: oldSelf.hasValue() || self == 0"],
     );
-    check(with(number.clone(), optional), json!({"x": 1}), Some(json!({"x": 1})), &[]);
+    check(schema_with_rule(number.clone(), optional), json!({"x": 1}), Some(json!({"x": 1})), &[]);
     let rule_with_message = |message: &str| json!({"rule": "oldSelf.hasValue() && self > 1", "optionalOldSelf": true, "message": "m", "messageExpression": message});
     for (message, expected) in
         [("'not ' + string(self)", "not 1"), ("oldSelf.hasValue() ? 'had' : 'new'", "m")]
     {
         for old in [None, Some(json!({"x": 0}))] {
             check(
-                with(number.clone(), rule_with_message(message)),
+                schema_with_rule(number.clone(), rule_with_message(message)),
                 json!({"x": 1}),
                 old,
                 &[&format!("x: Invalid value: 1: {expected}")],
@@ -176,13 +184,13 @@ fn transition_rules_compare_with_old_value() {
 
 #[test]
 fn unchanged_invalid_values_produce_warnings() {
-    let schema = with(json!({"type": "integer"}), json!({"rule": "self > 1"}));
+    let schema = schema_with_rule(json!({"type": "integer"}), json!({"rule": "self > 1"}));
     let (errors, warnings) = errors_and_warnings(&schema, &json!({"x": 1}), Some(&json!({"x": 1})));
     assert_eq!((errors, warnings), (vec![], vec!["x: Invalid value: 1: failed rule: self > 1".to_owned()]));
     let (errors, warnings) = errors_and_warnings(&schema, &json!({"x": 0}), Some(&json!({"x": 1})));
     assert_eq!((errors.len(), warnings.len()), (1, 0));
     // A failed transition rule is never ratcheted, even if the value is unchanged.
-    let schema = with(json!({"type": "integer"}), json!({"rule": "self != oldSelf"}));
+    let schema = schema_with_rule(json!({"type": "integer"}), json!({"rule": "self != oldSelf"}));
     let (errors, warnings) = errors_and_warnings(&schema, &json!({"x": 1}), Some(&json!({"x": 1})));
     assert_eq!((errors.len(), warnings.len()), (1, 0));
 }
@@ -191,7 +199,8 @@ fn unchanged_invalid_values_produce_warnings() {
 fn cost_limits_stop_validation() {
     let list = json!({"type": "array", "items": {"type": "integer"}});
     let items: Vec<i64> = (0..2000).collect();
-    let expensive = with(list.clone(), json!({"rule": "self.all(x, self.all(y, x >= 0 && y >= 0))"}));
+    let expensive =
+        schema_with_rule(list.clone(), json!({"rule": "self.all(x, self.all(y, x >= 0 && y >= 0))"}));
     let (errors, _) = errors_and_warnings(&expensive, &json!({"x": items}), None);
     assert_eq!(
         errors,
@@ -200,10 +209,10 @@ fn cost_limits_stop_validation() {
         ]
     );
     let rule = json!({"rule": "self.all(x, self.all(y, x >= 0 && y >= 0))"});
-    let mut many = with(list, rule.clone());
-    many["properties"]["x"]["x-kubernetes-validations"] = vec![rule; 40].into();
+    let mut many_rules = schema_with_rule(list, rule.clone());
+    many_rules["properties"]["x"]["x-kubernetes-validations"] = vec![rule; 40].into();
     let items: Vec<i64> = (0..300).collect();
-    let (errors, _) = errors_and_warnings(&many, &json!({"x": items}), None);
+    let (errors, _) = errors_and_warnings(&many_rules, &json!({"x": items}), None);
     assert_eq!(
         errors,
         [

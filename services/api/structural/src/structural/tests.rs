@@ -55,6 +55,6 @@ fn status_and_whole_object_are_validated_separately() {
     assert_eq!(errors(both.clone(), Some(both), UpdateScope::Status), [""; 0]);
     let twice = json!({"spec": {"a": "", "set": ["x", "x"]}});
     assert_eq!(errors(twice.clone(), None, UpdateScope::Whole), ["spec.set[1]: Duplicate value: \"x\""]);
-    let more = json!({"spec": {"a": "", "set": ["x", "x", "y"]}});
-    assert_eq!(errors(more, Some(twice), UpdateScope::Whole), [""; 0]);
+    let extended = json!({"spec": {"a": "", "set": ["x", "x", "y"]}});
+    assert_eq!(errors(extended, Some(twice), UpdateScope::Whole), [""; 0]);
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Number, Value};
 
-use super::{CheckResult, LazyPath, SchemaViolation, types};
+use super::{CheckResult, LazyPath, SchemaViolation, allowed_types};
 use crate::bounds::StepBudget;
 use crate::schema::SchemaNode;
 
@@ -46,8 +46,8 @@ struct NumberRange {
 
 impl NumberRange {
     /// Returns a violation if the number cannot be represented in this type.
-    fn check(&self, number: JsonNumber, label: &str, at: &LazyPath<'_>) -> Option<SchemaViolation> {
-        let fits = if self.integer {
+    fn check(&self, number: JsonNumber, label: &str, lazy_path: &LazyPath<'_>) -> Option<SchemaViolation> {
+        let is_representable = if self.integer {
             let integer = match number {
                 JsonNumber::Integer(integer) => Some(integer),
                 // Format the float without an exponent and parse it as an integer.
@@ -62,10 +62,10 @@ impl NumberRange {
         } else {
             true
         };
-        if fits {
+        if is_representable {
             return None;
         }
-        let (kind, path) = (self.kind, at.path());
+        let (kind, path) = (self.kind, lazy_path.path());
         Some(SchemaViolation::general(match self.format.as_str() {
             "" => format!("{label} value must be of type {kind} (default format) in {path}"),
             format => format!("{label} value must be of type {kind} with format {format} in {path}"),
@@ -98,13 +98,13 @@ pub(super) fn validate(
     number: &Number,
     schema: &SchemaNode,
     format: &str,
-    at: &LazyPath<'_>,
-    found: &mut CheckResult,
-    work: &StepBudget,
+    lazy_path: &LazyPath<'_>,
+    outcome: &mut CheckResult,
+    step_budget: &StepBudget,
 ) {
     let (Some(value), kinds) = (
         number.as_i64().map(JsonNumber::Integer).or_else(|| number.as_f64().map(JsonNumber::Float)),
-        types(schema),
+        allowed_types(schema),
     ) else {
         return;
     };
@@ -121,56 +121,72 @@ pub(super) fn validate(
     {
         return;
     }
-    if let Some(violation) = range.check(value, "Checked", at) {
-        found.add(violation, work);
+    if let Some(violation) = range.check(value, "Checked", lazy_path) {
+        outcome.add(violation, step_budget);
     }
     // If the type cannot represent the bound, the values are compared as floats.
-    let native = |bound: f64, label: &str, found: &mut CheckResult| match range.check(
+    let comparable_value = |bound: f64, label: &str, outcome: &mut CheckResult| match range.check(
         JsonNumber::Float(bound),
         label,
-        at,
+        lazy_path,
     ) {
         None => value,
         Some(violation) => {
-            found.add(violation, work);
+            outcome.add(violation, step_budget);
             JsonNumber::Float(value.float())
         }
     };
     if let Some(factor) = schema.multiple_of {
-        let value = native(factor, "MultipleOf", found);
-        let (multiple, positive, factor_shown) = match value {
+        let value = comparable_value(factor, "MultipleOf", outcome);
+        let (is_multiple, is_positive, displayed_factor) = match value {
             JsonNumber::Integer(integer) => {
                 let factor = factor as i64;
-                let multiple = factor > 0 && integer % factor == 0;
-                (multiple, factor > 0, JsonNumber::Integer(factor))
+                let is_multiple = factor > 0 && integer % factor == 0;
+                (is_multiple, factor > 0, JsonNumber::Integer(factor))
             }
             JsonNumber::Float(float) => {
-                let times = if factor < 1.0 { 1.0 / factor * float } else { float / factor };
-                (is_whole(times), factor > 0.0, JsonNumber::Float(factor))
+                let quotient = if factor < 1.0 { 1.0 / factor * float } else { float / factor };
+                (is_whole(quotient), factor > 0.0, JsonNumber::Float(factor))
             }
         };
-        let text = print(factor_shown);
-        if !positive {
-            let path = at.path();
+        let text = format_number(displayed_factor);
+        if !is_positive {
+            let path = lazy_path.path();
             let message = format!("factor MultipleOf declared for {path} must be positive: {text}");
-            found.add(SchemaViolation::invalid(&path, factor_shown.json(), message), work);
-        } else if !multiple {
-            let path = at.path();
+            outcome.add(SchemaViolation::invalid(&path, displayed_factor.json(), message), step_budget);
+        } else if !is_multiple {
+            let path = lazy_path.path();
             let message = format!("{path} in body should be a multiple of {text}");
-            found.add(SchemaViolation::invalid(&path, value.json(), message), work);
+            outcome.add(SchemaViolation::invalid(&path, value.json(), message), step_budget);
         }
     }
     if let Some(max) = schema.maximum {
-        let value = native(max, "Maximum boundary", found);
-        bound(value, max, schema.exclusive_maximum, BoundKind::Maximum, at, found, work);
+        let value = comparable_value(max, "Maximum boundary", outcome);
+        check_bound(
+            value,
+            max,
+            schema.exclusive_maximum,
+            BoundKind::Maximum,
+            lazy_path,
+            outcome,
+            step_budget,
+        );
     }
     if let Some(min) = schema.minimum {
-        let value = native(min, "Minimum boundary", found);
-        bound(value, min, schema.exclusive_minimum, BoundKind::Minimum, at, found, work);
+        let value = comparable_value(min, "Minimum boundary", outcome);
+        check_bound(
+            value,
+            min,
+            schema.exclusive_minimum,
+            BoundKind::Minimum,
+            lazy_path,
+            outcome,
+            step_budget,
+        );
     }
 }
 
-fn print(number: JsonNumber) -> String {
+fn format_number(number: JsonNumber) -> String {
     match number {
         JsonNumber::Integer(integer) => integer.to_string(),
         JsonNumber::Float(float) => format_float(float),
@@ -183,27 +199,27 @@ enum BoundKind {
     Minimum,
 }
 
-fn bound(
+fn check_bound(
     value: JsonNumber,
     bound: f64,
     exclusive: bool,
     side: BoundKind,
-    at: &LazyPath<'_>,
-    found: &mut CheckResult,
-    work: &StepBudget,
+    lazy_path: &LazyPath<'_>,
+    outcome: &mut CheckResult,
+    step_budget: &StepBudget,
 ) {
-    let (order, bound_shown) = match value {
+    let (order, displayed_bound) = match value {
         // An integer is compared with the integer part of the bound.
         JsonNumber::Integer(integer) => {
             (Some(integer.cmp(&(bound as i64))), JsonNumber::Integer(bound as i64))
         }
         JsonNumber::Float(float) => (float.partial_cmp(&bound), JsonNumber::Float(bound)),
     };
-    let beyond = match side {
+    let violating_order = match side {
         BoundKind::Maximum => std::cmp::Ordering::Greater,
         BoundKind::Minimum => std::cmp::Ordering::Less,
     };
-    if order != Some(beyond) && !(exclusive && order == Some(std::cmp::Ordering::Equal)) {
+    if order != Some(violating_order) && !(exclusive && order == Some(std::cmp::Ordering::Equal)) {
         return;
     }
     let relation = match (side, exclusive) {
@@ -212,7 +228,7 @@ fn bound(
         (BoundKind::Minimum, false) => "greater than or equal to",
         (BoundKind::Minimum, true) => "greater than",
     };
-    let path = at.path();
-    let message = format!("{path} in body should be {relation} {}", print(bound_shown));
-    found.add(SchemaViolation::invalid(&path, value.json(), message), work);
+    let path = lazy_path.path();
+    let message = format!("{path} in body should be {relation} {}", format_number(displayed_bound));
+    outcome.add(SchemaViolation::invalid(&path, value.json(), message), step_budget);
 }

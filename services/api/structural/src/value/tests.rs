@@ -5,8 +5,8 @@ use super::*;
 /// Returns the errors for `{"x": value}`, where `x` has the given schema.
 fn errors(schema: Value, value: Value) -> Vec<String> {
     let schema = SchemaNode::from_props(&json!({"type": "object", "properties": {"x": schema}})).unwrap();
-    let found = validate(&FieldPath::default(), &json!({"x": value}), &schema, None, &StepBudget::new());
-    found.iter().map(FieldError::to_string).collect()
+    let actual = validate(&FieldPath::default(), &json!({"x": value}), &schema, None, &StepBudget::new());
+    actual.iter().map(FieldError::to_string).collect()
 }
 
 fn check(schema: Value, value: Value, expected: &[&str]) {
@@ -142,8 +142,8 @@ fn enum_errors_list_supported_values() {
 
 #[test]
 fn validates_junctors() {
-    let two = json!([{"minimum": 5}, {"multipleOf": 2}]);
-    let schema = |junctor: &str| json!({"type": "integer", junctor: two});
+    let alternatives = json!([{"minimum": 5}, {"multipleOf": 2}]);
+    let schema = |junctor: &str| json!({"type": "integer", junctor: alternatives});
     check(schema("anyOf"), json!(2), &[]);
     check(
         schema("anyOf"),
@@ -198,20 +198,20 @@ fn validates_junctors() {
 #[test]
 fn root_errors_use_base_path() {
     let schema = SchemaNode::from_props(&json!({"type": "object", "required": ["spec"]})).unwrap();
-    let shown = |base: &str, value: Value| -> Vec<String> {
+    let messages = |base: &str, value: Value| -> Vec<String> {
         validate(&FieldPath::new(base), &value, &schema, None, &StepBudget::new())
             .iter()
             .map(FieldError::to_string)
             .collect()
     };
-    assert_eq!(shown("", json!({})), ["spec: Required value"]);
-    assert_eq!(shown("status", json!({})), ["status.spec: Required value"]);
+    assert_eq!(messages("", json!({})), ["spec: Required value"]);
+    assert_eq!(messages("status", json!({})), ["status.spec: Required value"]);
     assert_eq!(
-        shown("", json!(1)),
+        messages("", json!(1)),
         [r#"<nil>: Invalid value: "integer":  in body must be of type object: "integer""#]
     );
     assert_eq!(
-        shown("status", json!(1)),
+        messages("status", json!(1)),
         [r#"status: Invalid value: "integer":  in body must be of type object: "integer""#]
     );
 }
@@ -253,8 +253,8 @@ fn errors_in_unchanged_values_are_ratcheted() {
         (json!({"object": {"a": 9}}), json!({"object": {"a": 1}}), vec!["object.r: Required value"]),
     ] {
         let correlated = CorrelatedValue::new(&new, &old, &schema);
-        let found = validate(&FieldPath::default(), &new, &schema, Some(correlated), &StepBudget::new());
-        let found: Vec<String> = found.iter().map(FieldError::to_string).collect();
-        assert_eq!(found, expected, "{old} {new}");
+        let actual = validate(&FieldPath::default(), &new, &schema, Some(correlated), &StepBudget::new());
+        let actual: Vec<String> = actual.iter().map(FieldError::to_string).collect();
+        assert_eq!(actual, expected, "{old} {new}");
     }
 }

@@ -69,7 +69,7 @@ pub fn encode_bare(gvk: &Gvk, object: &Value) -> Result<Vec<u8>, ProtobufError> 
 pub fn transcode(gvk: &Gvk, json: &[u8]) -> Result<Vec<u8>, ProtobufError> {
     let json = std::str::from_utf8(json).map_err(|cause| ProtobufError::Unencodable(cause.to_string()))?;
     let mut out = WireWriter::with_capacity(json.len());
-    transcode::object(&mut out, message_of(gvk)?, json)
+    transcode::write_object(&mut out, message_of(gvk)?, json)
         .map_err(|cause| ProtobufError::Unencodable(cause.to_string()))?;
     Ok(out.into_bytes())
 }
@@ -179,7 +179,7 @@ pub fn decode(bytes: &[u8], default: Option<&Gvk>) -> Result<(Gvk, Value), Proto
             .ok_or_else(|| ProtobufError::NoMessage { kind: format!("{api_version}, Kind={kind}") })?,
     };
     let message = message_of(&gvk)?;
-    let mut object = read::message(raw, message, 0)?;
+    let mut object = read::read_message(raw, message, 0)?;
     object.insert("apiVersion".to_owned(), gvk.api_version().into());
     object.insert("kind".to_owned(), gvk.kind.to_string().into());
     // One protobuf level may become several JSON levels, so check the depth again.

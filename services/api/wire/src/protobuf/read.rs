@@ -74,9 +74,9 @@ impl<'a> WireReader<'a> {
         Err(ProtobufError::Malformed("integer overflow"))
     }
     fn take_bytes(&mut self, length: usize) -> Result<&'a [u8], ProtobufError> {
-        let taken = self.0.get(..length).ok_or(ProtobufError::Truncated)?;
+        let bytes = self.0.get(..length).ok_or(ProtobufError::Truncated)?;
         self.0 = &self.0[length..];
-        Ok(taken)
+        Ok(bytes)
     }
     fn field(&mut self) -> Result<WireField<'a>, ProtobufError> {
         let tag = self.varint()?;
@@ -119,7 +119,7 @@ impl<'a> Iterator for WireReader<'a> {
 }
 
 /// Decodes a message into JSON. Unknown fields are skipped, as usual in protobuf.
-pub(super) fn message(
+pub(super) fn read_message(
     bytes: &[u8],
     descriptor: &'static MessageInfo,
     depth: usize,
@@ -133,13 +133,13 @@ pub(super) fn message(
         let Some(field) = descriptor.by_number(wire.number) else { continue };
         if field.inline {
             if let FieldKind::Message(id) = field.kind {
-                object.extend(message(wire.bytes()?, kinds().message(id), depth + 1)?);
+                object.extend(read_message(wire.bytes()?, kinds().message(id), depth + 1)?);
             }
             continue;
         }
         match field.cardinality {
             Cardinality::One => {
-                let value = element(field, &wire, depth)?;
+                let value = read_value(field, &wire, depth)?;
                 if let Some(value) = value.filter(|value| !field.is_unset_value(value)) {
                     object.insert(field.json.to_owned(), value);
                 }
@@ -149,16 +149,16 @@ pub(super) fn message(
                 let Value::Array(items) = items else { continue };
                 if super::is_wrapped(descriptor, field) {
                     for inner in WireReader::new(wire.bytes()?) {
-                        list_items(field, &inner?, depth, items)?;
+                        read_list_items(field, &inner?, depth, items)?;
                     }
                 } else {
-                    list_items(field, &wire, depth, items)?;
+                    read_list_items(field, &wire, depth, items)?;
                 }
             }
             Cardinality::Map => {
                 let members = object.entry(field.json).or_insert_with(|| Value::Object(Map::new()));
                 if let Value::Object(members) = members {
-                    let (key, value) = map_entry(field, wire.bytes()?, depth)?;
+                    let (key, value) = read_map_entry(field, wire.bytes()?, depth)?;
                     members.insert(key, value);
                 }
             }
@@ -167,7 +167,7 @@ pub(super) fn message(
     Ok(object)
 }
 
-fn list_items(
+fn read_list_items(
     field: &FieldInfo,
     wire: &WireField<'_>,
     depth: usize,
@@ -184,21 +184,21 @@ fn list_items(
             } else {
                 WireValue::Varint(packed.varint()?)
             };
-            items.extend(element(field, &WireField { number: wire.number, content }, depth)?);
+            items.extend(read_value(field, &WireField { number: wire.number, content }, depth)?);
         }
         return Ok(());
     }
-    items.push(element(field, wire, depth)?.unwrap_or(Value::Null));
+    items.push(read_value(field, wire, depth)?.unwrap_or(Value::Null));
     Ok(())
 }
 
-fn map_entry(field: &FieldInfo, bytes: &[u8], depth: usize) -> Result<(String, Value), ProtobufError> {
+fn read_map_entry(field: &FieldInfo, bytes: &[u8], depth: usize) -> Result<(String, Value), ProtobufError> {
     let (mut key, mut value) = (String::new(), None);
     for wire in WireReader::new(bytes) {
         let wire = wire?;
         match wire.number {
             1 => key = wire.text()?,
-            2 => value = element(field, &wire, depth)?,
+            2 => value = read_value(field, &wire, depth)?,
             _ => {}
         }
     }
@@ -210,7 +210,7 @@ fn map_entry(field: &FieldInfo, bytes: &[u8], depth: usize) -> Result<(String, V
             match field.kind {
                 FieldKind::Bool => Value::Bool(false),
                 FieldKind::Int32 | FieldKind::Int64 | FieldKind::Double => 0.into(),
-                _ => element(field, &empty, depth)?.unwrap_or(Value::Null),
+                _ => read_value(field, &empty, depth)?.unwrap_or(Value::Null),
             }
         }
     };
@@ -218,7 +218,7 @@ fn map_entry(field: &FieldInfo, bytes: &[u8], depth: usize) -> Result<(String, V
 }
 
 /// Decodes one value. Returns `None` where Go would print null, such as for a zero time.
-fn element(field: &FieldInfo, wire: &WireField<'_>, depth: usize) -> Result<Option<Value>, ProtobufError> {
+fn read_value(field: &FieldInfo, wire: &WireField<'_>, depth: usize) -> Result<Option<Value>, ProtobufError> {
     Ok(Some(match field.kind {
         FieldKind::String => wire.text()?.into(),
         FieldKind::Bool => (wire.integer()? != 0).into(),
@@ -237,8 +237,8 @@ fn element(field: &FieldInfo, wire: &WireField<'_>, depth: usize) -> Result<Opti
             }
             amount.into()
         }
-        FieldKind::IntOrString => int_or_string(wire.bytes()?)?,
-        FieldKind::Time | FieldKind::MicroTime => return time(field, wire.bytes()?),
+        FieldKind::IntOrString => read_int_or_string(wire.bytes()?)?,
+        FieldKind::Time | FieldKind::MicroTime => return read_time(field, wire.bytes()?),
         FieldKind::Duration => return Err(ProtobufError::Field { field: field.json.to_owned() }),
         FieldKind::RawExtension | FieldKind::FieldsV1 | FieldKind::Json => {
             let mut raw = &[][..];
@@ -257,7 +257,7 @@ fn element(field: &FieldInfo, wire: &WireField<'_>, depth: usize) -> Result<Opti
                 if depth > MAX_DEPTH / 2 {
                     return Err(ProtobufError::TooDeep);
                 }
-                return nested(raw, depth).map(Some);
+                return read_nested_object(raw, depth).map(Some);
             }
             serde_json::from_slice(raw)
                 .map_err(|_| ProtobufError::Malformed("embedded JSON cannot be parsed"))?
@@ -273,9 +273,9 @@ fn element(field: &FieldInfo, wire: &WireField<'_>, depth: usize) -> Result<Opti
             Value::Array(items)
         }
         FieldKind::SchemaOrArray | FieldKind::SchemaOrBool | FieldKind::SchemaOrStrings => {
-            schema_or(field, wire.bytes()?, depth)?
+            read_schema_union(field, wire.bytes()?, depth)?
         }
-        FieldKind::Message(id) => Value::Object(message(wire.bytes()?, kinds().message(id), depth + 1)?),
+        FieldKind::Message(id) => Value::Object(read_message(wire.bytes()?, kinds().message(id), depth + 1)?),
     }))
 }
 
@@ -310,7 +310,7 @@ pub(super) fn envelope(bytes: &[u8]) -> Result<Envelope<'_>, ProtobufError> {
 }
 
 /// Decodes an enveloped object inside a `RawExtension`.
-fn nested(raw: &[u8], depth: usize) -> Result<Value, ProtobufError> {
+fn read_nested_object(raw: &[u8], depth: usize) -> Result<Value, ProtobufError> {
     let Envelope { api_version, kind, raw } = envelope(raw.strip_prefix(super::MAGIC).unwrap_or(raw))?;
     let gvk = api_machinery::Gvk::parse(&api_version, &kind);
     let descriptor = gvk
@@ -318,13 +318,13 @@ fn nested(raw: &[u8], depth: usize) -> Result<Value, ProtobufError> {
         .filter(|descriptor| !descriptor.preserves_unknown_fields);
     let descriptor =
         descriptor.ok_or_else(|| ProtobufError::NoMessage { kind: format!("{api_version}, Kind={kind}") })?;
-    let mut object = message(raw, descriptor, depth + MAX_DEPTH / 2)?;
+    let mut object = read_message(raw, descriptor, depth + MAX_DEPTH / 2)?;
     object.insert("apiVersion".to_owned(), api_version.into());
     object.insert("kind".to_owned(), kind.into());
     Ok(Value::Object(object))
 }
 
-fn int_or_string(bytes: &[u8]) -> Result<Value, ProtobufError> {
+fn read_int_or_string(bytes: &[u8]) -> Result<Value, ProtobufError> {
     let (mut is_text, mut number, mut text) = (false, 0, String::new());
     for inner in WireReader::new(bytes) {
         let inner = inner?;
@@ -338,7 +338,7 @@ fn int_or_string(bytes: &[u8]) -> Result<Value, ProtobufError> {
     Ok(if is_text { text.into() } else { number.into() })
 }
 
-fn time(field: &FieldInfo, bytes: &[u8]) -> Result<Option<Value>, ProtobufError> {
+fn read_time(field: &FieldInfo, bytes: &[u8]) -> Result<Option<Value>, ProtobufError> {
     if bytes.is_empty() {
         return Ok(None);
     }
@@ -352,17 +352,18 @@ fn time(field: &FieldInfo, bytes: &[u8]) -> Result<Option<Value>, ProtobufError>
         }
     }
     let nanos = i32::try_from(nanos).map_err(|_| ProtobufError::Malformed("time is out of range"))?;
-    let at = Timestamp::new(seconds, nanos).map_err(|_| ProtobufError::Malformed("time is out of range"))?;
-    let form =
+    let timestamp =
+        Timestamp::new(seconds, nanos).map_err(|_| ProtobufError::Malformed("time is out of range"))?;
+    let layout =
         if field.kind == FieldKind::MicroTime { "%Y-%m-%dT%H:%M:%S.%6fZ" } else { "%Y-%m-%dT%H:%M:%SZ" };
-    Ok(Some(at.strftime(form).to_string().into()))
+    Ok(Some(timestamp.strftime(layout).to_string().into()))
 }
 
 pub(super) fn schema_message() -> Option<&'static MessageInfo> {
     kinds().message_named("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps")
 }
 
-fn schema_or(field: &FieldInfo, bytes: &[u8], depth: usize) -> Result<Value, ProtobufError> {
+fn read_schema_union(field: &FieldInfo, bytes: &[u8], depth: usize) -> Result<Value, ProtobufError> {
     let descriptor = schema_message().ok_or_else(|| ProtobufError::Field { field: field.json.to_owned() })?;
     let (mut schema, mut allows, mut items) = (None, false, Vec::new());
     for inner in WireReader::new(bytes) {
@@ -370,10 +371,10 @@ fn schema_or(field: &FieldInfo, bytes: &[u8], depth: usize) -> Result<Value, Pro
         match (field.kind, inner.number) {
             (FieldKind::SchemaOrBool, 1) => allows = inner.integer()? != 0,
             (FieldKind::SchemaOrBool, 2) | (FieldKind::SchemaOrArray | FieldKind::SchemaOrStrings, 1) => {
-                schema = Some(Value::Object(message(inner.bytes()?, descriptor, depth + 1)?));
+                schema = Some(Value::Object(read_message(inner.bytes()?, descriptor, depth + 1)?));
             }
             (FieldKind::SchemaOrArray, 2) => {
-                items.push(Value::Object(message(inner.bytes()?, descriptor, depth + 1)?))
+                items.push(Value::Object(read_message(inner.bytes()?, descriptor, depth + 1)?))
             }
             (FieldKind::SchemaOrStrings, 2) => items.push(inner.text()?.into()),
             _ => {}

@@ -9,16 +9,16 @@ fn pod() -> Gvk {
 /// Encodes with both the tree encoder and the transcoder, and checks that the results decode to the same
 /// value.
 fn encode(gvk: &Gvk, object: &Value) -> Result<Vec<u8>, ProtobufError> {
-    let of_tree = super::encode(gvk, object);
-    let of_text = transcode(gvk, object.to_string().as_bytes()).map(|bare| envelope(gvk, &bare));
+    let from_tree = super::encode(gvk, object);
+    let from_text = transcode(gvk, object.to_string().as_bytes()).map(|bare| envelope(gvk, &bare));
     let decoded = |encoded: &Result<Vec<u8>, _>| encoded.as_ref().ok().map(|bytes| decode(bytes, None));
-    assert_eq!(decoded(&of_text), decoded(&of_tree), "{gvk}");
-    of_tree
+    assert_eq!(decoded(&from_text), decoded(&from_tree), "{gvk}");
+    from_tree
 }
 
 #[test]
 fn transcoder_and_tree_encoder_agree() {
-    for (object, fits) in [
+    for (object, is_encodable) in [
         (json!({"metadata": {"annotations": {"a\"\n": "\u{1}é", "long": "x".repeat(20_000)}}}), true),
         (json!({"metadata": null, "unknown": [{"a": 1}], "spec": {"containers": null}}), true),
         (
@@ -30,7 +30,7 @@ fn transcoder_and_tree_encoder_agree() {
         (json!({"spec": {"priority": "high"}}), false),
         (json!([]), false),
     ] {
-        assert_eq!(encode(&pod(), &object).is_ok(), fits, "{object}");
+        assert_eq!(encode(&pod(), &object).is_ok(), is_encodable, "{object}");
     }
 }
 
@@ -83,12 +83,12 @@ fn objects_survive_the_round_trip() {
         ),
     ] {
         let bytes = encode(&gvk, &object).unwrap();
-        let (kind, mut back) = decode(&bytes, None).unwrap();
+        let (kind, mut decoded) = decode(&bytes, None).unwrap();
         assert_eq!(kind, gvk);
-        let map = back.as_object_mut().unwrap();
+        let map = decoded.as_object_mut().unwrap();
         assert_eq!(map.remove("apiVersion"), Some(gvk.api_version().into()));
         assert_eq!(map.remove("kind"), Some(gvk.kind.to_string().into()));
-        assert_eq!(back, object, "{gvk}");
+        assert_eq!(decoded, object, "{gvk}");
     }
 }
 
@@ -141,11 +141,11 @@ fn every_list_has_metadata_in_field_1_and_items_in_field_2() {
 
 #[test]
 fn malformed_input_is_rejected_without_panic() {
-    let whole =
+    let encoded =
         encode(&pod(), &json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c"}]}})).unwrap();
-    for length in 0..whole.len() {
+    for length in 0..encoded.len() {
         // Truncated input must never cause a panic.
-        let _ = decode(&whole[..length], None);
+        let _ = decode(&encoded[..length], None);
     }
     let nested = {
         // Nest `JSONSchemaProps.not` 1000 times.
@@ -184,16 +184,16 @@ fn malformed_input_is_rejected_without_panic() {
 }
 
 /// Builds a value in which every field of the table is set to a nonzero value.
-fn full(message: &'static api_kinds::MessageInfo, depth: usize) -> Value {
+fn populated_message(message: &'static api_kinds::MessageInfo, depth: usize) -> Value {
     let mut object = Map::new();
     for field in message.json_fields() {
         // Skip fields without a protobuf number. They exist only in JSON or, like the top-level `apiVersion`
         // and `kind`, in the envelope.
-        let mut value = match full_element(field, depth) {
+        let mut value = match populated_value(field, depth) {
             Some(value) => value,
             None => continue,
         };
-        if !message.fields.iter().any(|own| own.json == field.json && own.number == 0) {
+        if !message.fields.iter().any(|declared| declared.json == field.json && declared.number == 0) {
             match field.cardinality {
                 api_kinds::Cardinality::One => {}
                 api_kinds::Cardinality::List => value = json!([value.clone(), value]),
@@ -205,7 +205,7 @@ fn full(message: &'static api_kinds::MessageInfo, depth: usize) -> Value {
     Value::Object(object)
 }
 
-fn full_element(field: &api_kinds::FieldInfo, depth: usize) -> Option<Value> {
+fn populated_value(field: &api_kinds::FieldInfo, depth: usize) -> Option<Value> {
     use api_kinds::FieldKind;
     Some(match field.kind {
         FieldKind::String => json!("text"),
@@ -222,12 +222,14 @@ fn full_element(field: &api_kinds::FieldInfo, depth: usize) -> Option<Value> {
         FieldKind::RawExtension | FieldKind::Json => json!({"any": [1, null, "thing"]}),
         FieldKind::FieldsV1 => json!({"f:spec": {}}),
         FieldKind::Strings => json!(["x", "y"]),
-        FieldKind::SchemaOrArray if depth < 4 => json!([full(read::schema_message()?, depth + 1)]),
+        FieldKind::SchemaOrArray if depth < 4 => {
+            json!([populated_message(read::schema_message()?, depth + 1)])
+        }
         FieldKind::SchemaOrBool => json!(false),
         FieldKind::SchemaOrStrings => json!(["x"]),
         FieldKind::SchemaOrArray => return None,
         FieldKind::Message(_) if depth >= 6 => return None,
-        FieldKind::Message(id) => full(kinds().message(id), depth + 1),
+        FieldKind::Message(id) => populated_message(kinds().message(id), depth + 1),
     })
 }
 
@@ -235,34 +237,34 @@ fn full_element(field: &api_kinds::FieldInfo, depth: usize) -> Option<Value> {
 fn every_field_of_every_kind_survives_the_round_trip() {
     for resource in kinds().resources() {
         let gvk = &resource.gvk;
-        let object = full(kinds().message(resource.message), 0);
+        let object = populated_message(kinds().message(resource.message), 0);
         let bytes = encode(gvk, &object).unwrap_or_else(|error| panic!("{gvk}: {error}"));
-        let (_, mut back) = decode(&bytes, None).unwrap_or_else(|error| panic!("{gvk}: {error}"));
+        let (_, mut decoded) = decode(&bytes, None).unwrap_or_else(|error| panic!("{gvk}: {error}"));
         for name in ["apiVersion", "kind"] {
-            back.as_object_mut().unwrap().remove(name);
+            decoded.as_object_mut().unwrap().remove(name);
         }
-        assert_same(&back, &object, &gvk.to_string());
+        assert_same(&decoded, &object, &gvk.to_string());
     }
 }
 
 /// Like `assert_eq`, but reports the path of the difference instead of printing two whole objects.
-fn assert_same(got: &Value, expected: &Value, at: &str) {
-    match (got, expected) {
-        (Value::Object(got), Value::Object(expected)) => {
-            let keys: std::collections::HashSet<&String> = got.keys().chain(expected.keys()).collect();
+fn assert_same(actual: &Value, expected: &Value, path: &str) {
+    match (actual, expected) {
+        (Value::Object(actual), Value::Object(expected)) => {
+            let keys: std::collections::HashSet<&String> = actual.keys().chain(expected.keys()).collect();
             for key in keys {
                 let missing = Value::Null;
-                let (got, expected) =
-                    (got.get(key).unwrap_or(&missing), expected.get(key).unwrap_or(&missing));
-                assert_same(got, expected, &format!("{at}.{key}"));
+                let (actual, expected) =
+                    (actual.get(key).unwrap_or(&missing), expected.get(key).unwrap_or(&missing));
+                assert_same(actual, expected, &format!("{path}.{key}"));
             }
         }
-        (Value::Array(got), Value::Array(expected)) if got.len() == expected.len() => {
-            for (index, (got, expected)) in got.iter().zip(expected).enumerate() {
-                assert_same(got, expected, &format!("{at}[{index}]"));
+        (Value::Array(actual), Value::Array(expected)) if actual.len() == expected.len() => {
+            for (index, (actual, expected)) in actual.iter().zip(expected).enumerate() {
+                assert_same(actual, expected, &format!("{path}[{index}]"));
             }
         }
-        _ => assert_eq!(got, expected, "{at}"),
+        _ => assert_eq!(actual, expected, "{path}"),
     }
 }
 
@@ -287,19 +289,20 @@ fn every_kind_matches_upstream_fixtures() {
         let gvk = Gvk::parse(text("apiVersion"), text("kind"));
         let Some(gvk) = gvk.filter(|gvk| kinds().kind_message(gvk).is_some()) else { continue };
         checked += 1;
-        let theirs = std::fs::read(path.with_extension("pb")).unwrap();
-        match decode(&theirs, None) {
-            Ok((_, read)) if read == object => {}
-            Ok((_, read)) => {
-                mismatches.push(format!("{gvk} decodes differently: {}", difference("", &object, &read)))
+        let upstream_bytes = std::fs::read(path.with_extension("pb")).unwrap();
+        match decode(&upstream_bytes, None) {
+            Ok((_, decoded)) if decoded == object => {}
+            Ok((_, decoded)) => {
+                mismatches.push(format!("{gvk} decodes differently: {}", difference("", &object, &decoded)))
             }
             Err(error) => mismatches.push(format!("failed to decode {gvk}: {error}")),
         }
         // The field order may differ from upstream's, so the output is checked by decoding it.
-        match encode(&gvk, &object).and_then(|ours| decode(&ours, None)) {
-            Ok((_, again)) if again == object => {}
-            Ok((_, again)) => {
-                mismatches.push(format!("{gvk} encodes differently: {}", difference("", &object, &again)));
+        match encode(&gvk, &object).and_then(|encoded| decode(&encoded, None)) {
+            Ok((_, round_tripped)) if round_tripped == object => {}
+            Ok((_, round_tripped)) => {
+                mismatches
+                    .push(format!("{gvk} encodes differently: {}", difference("", &object, &round_tripped)));
             }
             Err(error) => mismatches.push(format!("failed to encode {gvk}: {error}")),
         }
@@ -309,20 +312,20 @@ fn every_kind_matches_upstream_fixtures() {
 }
 
 /// Describes the first difference between two values.
-fn difference(path: &str, expected: &Value, found: &Value) -> String {
-    match (expected, found) {
-        (Value::Object(one), Value::Object(other)) => {
-            let key = one.keys().chain(other.keys()).find(|key| one.get(*key) != other.get(*key));
+fn difference(path: &str, expected: &Value, actual: &Value) -> String {
+    match (expected, actual) {
+        (Value::Object(left), Value::Object(right)) => {
+            let key = left.keys().chain(right.keys()).find(|key| left.get(*key) != right.get(*key));
             key.map_or_else(String::new, |key| {
                 let at = |object: &Map<String, Value>| object.get(key).cloned().unwrap_or_default();
-                difference(&format!("{path}.{key}"), &at(one), &at(other))
+                difference(&format!("{path}.{key}"), &at(left), &at(right))
             })
         }
-        (Value::Array(one), Value::Array(other)) if one.len() == other.len() => {
-            let at = (0..one.len()).find(|at| one[*at] != other[*at]);
-            at.map_or_else(String::new, |at| difference(&format!("{path}[{at}]"), &one[at], &other[at]))
+        (Value::Array(left), Value::Array(right)) if left.len() == right.len() => {
+            let at = (0..left.len()).find(|at| left[*at] != right[*at]);
+            at.map_or_else(String::new, |at| difference(&format!("{path}[{at}]"), &left[at], &right[at]))
         }
-        _ => format!("{path}: {expected} and {found}"),
+        _ => format!("{path}: {expected} and {actual}"),
     }
 }
 

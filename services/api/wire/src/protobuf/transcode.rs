@@ -21,7 +21,7 @@ use super::write::{self, WireWriter};
 use super::{MAX_DEPTH, ProtobufError};
 
 /// Writes the fields of the JSON object that `message` declares.
-pub(super) fn object(
+pub(super) fn write_object(
     out: &mut WireWriter,
     message: &'static MessageInfo,
     json: &str,
@@ -54,7 +54,7 @@ impl<'de> Visitor<'de> for MessageVisitor<'_> {
             return Err(Error::custom(ProtobufError::TooDeep));
         }
         while let Some(BorrowedString(name)) = members.next_key()? {
-            self.member(&name, &mut members)?;
+            self.write_member(&name, &mut members)?;
         }
         Ok(())
     }
@@ -62,7 +62,7 @@ impl<'de> Visitor<'de> for MessageVisitor<'_> {
 
 impl MessageVisitor<'_> {
     /// Transcodes the value of the member `name`.
-    fn member<'de, A: MapAccess<'de>>(&mut self, name: &str, members: &mut A) -> Result<(), A::Error> {
+    fn write_member<'de, A: MapAccess<'de>>(&mut self, name: &str, members: &mut A) -> Result<(), A::Error> {
         let (message, depth) = (self.message, self.depth);
         let numbered = || message.fields.iter().filter(|field| field.number != 0);
         if let Some(field) = numbered().find(|field| field.json == name && !field.inline) {
@@ -74,7 +74,7 @@ impl MessageVisitor<'_> {
             if message.field(name).is_some() {
                 let depth = depth + 1;
                 return self.out.nested(field.number, |out| {
-                    MessageVisitor { out, message, depth }.member(name, members)
+                    MessageVisitor { out, message, depth }.write_member(name, members)
                 });
             }
         }
@@ -122,14 +122,14 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
         let FieldVisitor { out, message, field, depth } = self;
-        let mut each = |out: &mut WireWriter, number| {
+        let mut write_items = |out: &mut WireWriter, number| {
             while items.next_element_seed(ElementSeed { out, field, number, depth })?.is_some() {}
             Ok(())
         };
         if super::is_wrapped(message, field) {
-            return out.nested(field.number, |out| each(out, 1));
+            return out.nested(field.number, |out| write_items(out, 1));
         }
-        each(out, field.number)
+        write_items(out, field.number)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<(), A::Error> {
@@ -167,9 +167,8 @@ impl<'de> DeserializeSeed<'de> for ElementSeed<'_> {
             FieldKind::RawExtension | FieldKind::FieldsV1 | FieldKind::Json => out.nested(number, |out| {
                 <&RawValue>::deserialize(parser).map(|json| out.bytes(1, json.get().as_bytes()))
             }),
-            _ => {
-                write::element(out, field, number, &Value::deserialize(parser)?, depth).map_err(Error::custom)
-            }
+            _ => write::write_value(out, field, number, &Value::deserialize(parser)?, depth)
+                .map_err(Error::custom),
         }
     }
 }

@@ -101,24 +101,24 @@ pub(super) fn message(
         }
         let Some(value) = object.get(field.json).filter(|value| !value.is_null()) else { continue };
         match field.cardinality {
-            Cardinality::One => element(out, field, field.number, value, depth)?,
+            Cardinality::One => write_value(out, field, field.number, value, depth)?,
             Cardinality::List if super::is_wrapped(message, field) => {
                 let mut inner = WireWriter::default();
                 for item in value.as_array().ok_or_else(|| field_error(field.json))? {
-                    element(&mut inner, field, 1, item, depth)?;
+                    write_value(&mut inner, field, 1, item, depth)?;
                 }
                 out.bytes(field.number, &inner.into_bytes());
             }
             Cardinality::List => {
                 for item in value.as_array().ok_or_else(|| field_error(field.json))? {
-                    element(out, field, field.number, item, depth)?;
+                    write_value(out, field, field.number, item, depth)?;
                 }
             }
             Cardinality::Map => {
                 for (key, value) in value.as_object().ok_or_else(|| field_error(field.json))? {
                     let mut entry = WireWriter::default();
                     entry.bytes(1, key.as_bytes());
-                    element(&mut entry, field, 2, value, depth)?;
+                    write_value(&mut entry, field, 2, value, depth)?;
                     out.bytes(field.number, &entry.into_bytes());
                 }
             }
@@ -127,7 +127,7 @@ pub(super) fn message(
     Ok(())
 }
 
-pub(super) fn element(
+pub(super) fn write_value(
     out: &mut WireWriter,
     field: &FieldInfo,
     number: u32,
@@ -173,12 +173,19 @@ pub(super) fn element(
         // Go's zero time, which appears as null in a JSON map.
         FieldKind::Time | FieldKind::MicroTime if value.is_null() => out.bytes(number, b""),
         FieldKind::Time | FieldKind::MicroTime => {
-            let at: Timestamp = value.as_str().and_then(|text| text.parse().ok()).ok_or_else(invalid)?;
-            let nanos =
-                if field.kind == FieldKind::MicroTime { at.subsec_nanosecond() / 1000 * 1000 } else { 0 };
+            let timestamp: Timestamp =
+                value.as_str().and_then(|text| text.parse().ok()).ok_or_else(invalid)?;
+            let nanos = if field.kind == FieldKind::MicroTime {
+                timestamp.subsec_nanosecond() / 1000 * 1000
+            } else {
+                0
+            };
             // Before 1970, `jiff` returns a negative fraction. Protobuf requires a non-negative one.
-            let (seconds, nanos) =
-                if nanos < 0 { (at.as_second() - 1, nanos + 1_000_000_000) } else { (at.as_second(), nanos) };
+            let (seconds, nanos) = if nanos < 0 {
+                (timestamp.as_second() - 1, nanos + 1_000_000_000)
+            } else {
+                (timestamp.as_second(), nanos)
+            };
             let mut inner = WireWriter::default();
             inner.integer(1, seconds);
             inner.integer(2, i64::from(nanos));
@@ -200,7 +207,7 @@ pub(super) fn element(
         }
         FieldKind::SchemaOrArray | FieldKind::SchemaOrBool | FieldKind::SchemaOrStrings => {
             let mut inner = WireWriter::default();
-            schema_or(&mut inner, field, value, depth)?;
+            write_schema_union(&mut inner, field, value, depth)?;
             out.bytes(number, &inner.into_bytes());
         }
         FieldKind::Message(id) => {
@@ -212,7 +219,7 @@ pub(super) fn element(
     Ok(())
 }
 
-fn schema_or(
+fn write_schema_union(
     out: &mut WireWriter,
     field: &FieldInfo,
     value: &Value,

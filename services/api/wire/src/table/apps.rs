@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::row::{NONE, RowSource, labels, selector, selector_or_none};
+use super::row::{NONE, RowSource, format_labels, format_selector, selector_or_none};
 use super::{AGE, CONTAINERS, IMAGES, NAME, SELECTOR, TablePrinter, number, text};
 
 pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
@@ -16,7 +16,7 @@ pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
     })
 }
 
-const TEMPLATE: &str = "spec.template.spec.containers";
+const TEMPLATE_CONTAINERS_PATH: &str = "spec.template.spec.containers";
 
 fn ready_of_desired(row: &RowSource<'_>) -> Value {
     format!("{}/{}", row.int("status.readyReplicas"), row.int("spec.replicas")).into()
@@ -34,7 +34,7 @@ const DEPLOYMENTS: TablePrinter = TablePrinter {
         SELECTOR,
     ],
     cells: |row| {
-        let (names, images) = row.containers(TEMPLATE);
+        let (names, images) = row.containers(TEMPLATE_CONTAINERS_PATH);
         vec![
             row.name(),
             ready_of_desired(row),
@@ -43,7 +43,7 @@ const DEPLOYMENTS: TablePrinter = TablePrinter {
             row.age(),
             names,
             images,
-            selector(row.at("spec.selector")).into(),
+            format_selector(row.at("spec.selector")).into(),
         ]
     },
 };
@@ -60,7 +60,7 @@ const REPLICA_SETS: TablePrinter = TablePrinter {
         SELECTOR,
     ],
     cells: |row| {
-        let (names, images) = row.containers(TEMPLATE);
+        let (names, images) = row.containers(TEMPLATE_CONTAINERS_PATH);
         vec![
             row.name(),
             row.int("spec.replicas").into(),
@@ -83,7 +83,7 @@ const STATEFUL_SETS: TablePrinter = TablePrinter {
         IMAGES,
     ],
     cells: |row| {
-        let (names, images) = row.containers(TEMPLATE);
+        let (names, images) = row.containers(TEMPLATE_CONTAINERS_PATH);
         vec![row.name(), ready_of_desired(row), row.age(), names, images]
     },
 };
@@ -106,7 +106,7 @@ const DAEMON_SETS: TablePrinter = TablePrinter {
         SELECTOR,
     ],
     cells: |row| {
-        let (names, images) = row.containers(TEMPLATE);
+        let (names, images) = row.containers(TEMPLATE_CONTAINERS_PATH);
         vec![
             row.name(),
             row.int("status.desiredNumberScheduled").into(),
@@ -114,7 +114,7 @@ const DAEMON_SETS: TablePrinter = TablePrinter {
             row.int("status.numberReady").into(),
             row.int("status.updatedNumberScheduled").into(),
             row.int("status.numberAvailable").into(),
-            labels(row.at("spec.template.spec.nodeSelector")).into(),
+            format_labels(row.at("spec.template.spec.nodeSelector")).into(),
             row.age(),
             names,
             images,

@@ -3,7 +3,8 @@
 use serde_json::Value;
 
 use super::row::{
-    NONE, RowSource, UNKNOWN, UNSET, at, format_optional_bool, plain, selector_or_none, str_at, time_of,
+    NONE, RowSource, UNKNOWN, UNSET, format_optional_bool, format_scalar, parse_time, selector_or_none,
+    str_at, value_at,
 };
 use super::{
     AGE, CONTAINERS, IMAGES, NAME, NAME_AND_AGE, SELECTOR, TablePrinter, boolean, human_duration, number,
@@ -34,18 +35,18 @@ const JOBS: TablePrinter = TablePrinter {
         IMAGES,
         SELECTOR,
     ],
-    cells: job,
+    cells: job_cells,
 };
 
-fn job(row: &RowSource<'_>) -> Vec<Value> {
+fn job_cells(row: &RowSource<'_>) -> Vec<Value> {
     let succeeded = row.int("status.succeeded");
     let completions = match (row.at("spec.completions").as_i64(), row.int("spec.parallelism")) {
         (Some(desired), _) => format!("{succeeded}/{desired}"),
         (None, parallelism) if parallelism > 1 => format!("{succeeded}/1 of {parallelism}"),
         (None, _) => format!("{succeeded}/1"),
     };
-    let started = time_of(row.str("status.startTime"));
-    let ended = time_of(row.str("status.completionTime")).unwrap_or(row.now);
+    let started = parse_time(row.str("status.startTime"));
+    let ended = parse_time(row.str("status.completionTime")).unwrap_or(row.now);
     let duration = started.map(|started| human_duration(ended.duration_since(started))).unwrap_or_default();
     let has_condition = |typ: &str| row.condition(typ).is_some_and(|condition| condition["status"] == "True");
     let status = match () {
@@ -84,8 +85,8 @@ const CRON_JOBS: TablePrinter = TablePrinter {
         SELECTOR,
     ],
     cells: |row| {
-        let last = row.at("status.lastScheduleTime");
-        let last = if last.is_null() { NONE.to_owned() } else { row.since(last) };
+        let last_schedule = row.at("status.lastScheduleTime");
+        let last_schedule = if last_schedule.is_null() { NONE.to_owned() } else { row.since(last_schedule) };
         let (names, images) = row.containers("spec.jobTemplate.spec.template.spec.containers");
         vec![
             row.name(),
@@ -93,7 +94,7 @@ const CRON_JOBS: TablePrinter = TablePrinter {
             row.at("spec.timeZone").as_str().unwrap_or(NONE).into(),
             format_optional_bool(row.at("spec.suspend")).into(),
             row.list("status.active").len().into(),
-            last.into(),
+            last_schedule.into(),
             row.age(),
             names,
             images,
@@ -118,7 +119,7 @@ const AUTOSCALERS: TablePrinter = TablePrinter {
         vec![
             row.name(),
             format!("{}/{}", target_field("kind"), target_field("name")).into(),
-            metrics(row).into(),
+            format_metrics(row).into(),
             min.into(),
             row.int("spec.maxReplicas").into(),
             row.int("status.currentReplicas").into(),
@@ -128,21 +129,21 @@ const AUTOSCALERS: TablePrinter = TablePrinter {
 };
 
 /// Formats the first two metrics as `current/target`.
-fn metrics(row: &RowSource<'_>) -> String {
+fn format_metrics(row: &RowSource<'_>) -> String {
     let specs = row.list("spec.metrics");
     let statuses = row.list("status.currentMetrics");
     if specs.is_empty() {
         return NONE.to_owned();
     }
-    let shown: Vec<String> =
-        specs.iter().enumerate().map(|(at, spec)| metric(spec, statuses.get(at))).collect();
-    match shown.len() {
-        count if count > 2 => format!("{} + {} more...", shown[..2].join(", "), count - 2),
-        _ => shown.join(", "),
+    let formatted: Vec<String> =
+        specs.iter().enumerate().map(|(index, spec)| format_metric(spec, statuses.get(index))).collect();
+    match formatted.len() {
+        count if count > 2 => format!("{} + {} more...", formatted[..2].join(", "), count - 2),
+        _ => formatted.join(", "),
     }
 }
 
-fn metric(spec: &Value, status: Option<&Value>) -> String {
+fn format_metric(spec: &Value, status: Option<&Value>) -> String {
     let member = match str_at(spec, "type") {
         "External" => "external",
         "Pods" => "pods",
@@ -152,14 +153,16 @@ fn metric(spec: &Value, status: Option<&Value>) -> String {
         _ => return "<unknown type>".to_owned(),
     };
     let target = &spec[member]["target"];
-    let current = status.map(|status| at(status, member)).filter(|one| one.is_object());
-    let measured = |key: &str, must_be_there: bool| match current.map(|one| &one["current"][key]) {
-        None => UNKNOWN.to_owned(),
-        Some(Value::Null) if must_be_there => UNKNOWN.to_owned(),
-        Some(value) => plain(value),
-    };
+    let current =
+        status.map(|status| value_at(status, member)).filter(|metric_status| metric_status.is_object());
+    let measured =
+        |key: &str, is_required: bool| match current.map(|metric_status| &metric_status["current"][key]) {
+            None => UNKNOWN.to_owned(),
+            Some(Value::Null) if is_required => UNKNOWN.to_owned(),
+            Some(value) => format_scalar(value),
+        };
     let averaged = !target["averageValue"].is_null();
-    let desired = |key: &str| plain(&target[key]);
+    let desired = |key: &str| format_scalar(&target[key]);
     match member {
         "pods" => format!("{}/{}", measured("averageValue", false), desired("averageValue")),
         "external" | "object" if averaged => {
@@ -171,10 +174,11 @@ fn metric(spec: &Value, status: Option<&Value>) -> String {
             if averaged {
                 return format!("{name}: {}/{}", measured("averageValue", false), desired("averageValue"));
             }
-            let percent = |value: &Value, otherwise: &str| {
-                value.as_i64().map_or_else(|| otherwise.to_owned(), |percent| format!("{percent}%"))
+            let percent = |value: &Value, fallback: &str| {
+                value.as_i64().map_or_else(|| fallback.to_owned(), |percent| format!("{percent}%"))
             };
-            let used = current.map_or(&Value::Null, |one| &one["current"]["averageUtilization"]);
+            let used =
+                current.map_or(&Value::Null, |metric_status| &metric_status["current"]["averageUtilization"]);
             let desired = percent(&target["averageUtilization"], "<auto>");
             format!("{name}: {}/{desired}", percent(used, UNKNOWN))
         }

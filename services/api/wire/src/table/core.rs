@@ -6,7 +6,8 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::row::{
-    NONE, RowSource, UNKNOWN, UNSET, first_few, join, labels, list_at, or, plain, str_at, time_of,
+    NONE, RowSource, UNKNOWN, UNSET, format_labels, format_scalar, format_truncated_list, join_with_commas,
+    list_at, non_empty_or, parse_time, str_at,
 };
 use super::{
     AGE, CONTAINERS, IMAGES, NAME, NAME_AND_AGE, SELECTOR, TablePrinter, name_column, number, text, wide,
@@ -48,7 +49,7 @@ const PODS: TablePrinter = TablePrinter {
         ),
         wide("Readiness Gates", "Number of readiness gates that are true, out of all gates."),
     ],
-    cells: pod,
+    cells: pod_cells,
 };
 
 /// The aggregate status of a pod's containers.
@@ -63,12 +64,12 @@ struct ContainerSummary {
 impl ContainerSummary {
     fn add_restarts(&mut self, container: &Value) {
         self.restarts += container["restartCount"].as_i64().unwrap_or_default();
-        let ended = time_of(str_at(container, "lastState.terminated.finishedAt"));
-        self.last_restart = self.last_restart.max(ended);
+        let finished_at = parse_time(str_at(container, "lastState.terminated.finishedAt"));
+        self.last_restart = self.last_restart.max(finished_at);
     }
 }
 
-fn pod(row: &RowSource<'_>) -> Vec<Value> {
+fn pod_cells(row: &RowSource<'_>) -> Vec<Value> {
     let phase = row.str("status.phase");
     let mut reason = row.str_or("status.reason", phase).to_owned();
     if row.condition("PodScheduled").is_some_and(|condition| condition["reason"] == "SchedulingGated") {
@@ -82,12 +83,12 @@ fn pod(row: &RowSource<'_>) -> Vec<Value> {
         .collect();
     let total = row.list("spec.containers").len() + sidecars.len();
 
-    let (mut init, sidecars, initializing) = init_containers(row, &sidecars, reason);
+    let (mut init, sidecars, initializing) = summarize_init_containers(row, &sidecars, reason);
     let initialized = row.condition("Initialized").is_some_and(|condition| condition["status"] == "True");
     if !initializing || initialized {
         init.restarts = sidecars.restarts;
         init.last_restart = sidecars.last_restart;
-        app_containers(row, &mut init);
+        summarize_app_containers(row, &mut init);
     }
     let mut summary = init;
     let finished = phase == "Succeeded" || phase == "Failed";
@@ -97,8 +98,8 @@ fn pod(row: &RowSource<'_>) -> Vec<Value> {
         summary.reason = "Terminating".to_owned();
     }
     let restarts = match summary.last_restart {
-        Some(at) if summary.restarts != 0 => {
-            format!("{} ({} ago)", summary.restarts, super::duration::since(at, row.now))
+        Some(restarted_at) if summary.restarts != 0 => {
+            format!("{} ({} ago)", summary.restarts, super::duration::since(restarted_at, row.now))
         }
         _ => summary.restarts.to_string(),
     };
@@ -108,10 +109,11 @@ fn pod(row: &RowSource<'_>) -> Vec<Value> {
     let conditions = row.list("status.conditions").iter().rev();
     let conditions: BTreeMap<&str, &Value> =
         conditions.map(|condition| (str_at(condition, "type"), &condition["status"])).collect();
-    let open = gates
+    let passed_gates = gates
         .iter()
         .filter(|gate| conditions.get(str_at(gate, "conditionType")).is_some_and(|status| *status == "True"));
-    let gates = if gates.is_empty() { NONE.to_owned() } else { format!("{}/{}", open.count(), gates.len()) };
+    let gates =
+        if gates.is_empty() { NONE.to_owned() } else { format!("{}/{}", passed_gates.count(), gates.len()) };
     let ip = row.list("status.podIPs").first().map_or("", |ip| str_at(ip, "ip"));
     vec![
         row.name(),
@@ -119,7 +121,7 @@ fn pod(row: &RowSource<'_>) -> Vec<Value> {
         summary.reason.into(),
         restarts.into(),
         row.age(),
-        or(ip, NONE).into(),
+        non_empty_or(ip, NONE).into(),
         row.str_or("spec.nodeName", NONE).into(),
         row.str_or("status.nominatedNodeName", NONE).into(),
         gates.into(),
@@ -128,53 +130,53 @@ fn pod(row: &RowSource<'_>) -> Vec<Value> {
 
 /// Returns the summary of the init containers, the restarts of only the sidecars, and whether initialization
 /// is still in progress.
-fn init_containers(
+fn summarize_init_containers(
     row: &RowSource<'_>,
     sidecars: &BTreeSet<&str>,
     reason: String,
 ) -> (ContainerSummary, ContainerSummary, bool) {
-    let mut all = ContainerSummary { reason, ..ContainerSummary::default() };
-    let mut of_sidecars = ContainerSummary::default();
-    for (at, container) in row.list("status.initContainerStatuses").iter().enumerate() {
+    let mut summary = ContainerSummary { reason, ..ContainerSummary::default() };
+    let mut sidecar_summary = ContainerSummary::default();
+    for (index, container) in row.list("status.initContainerStatuses").iter().enumerate() {
         let is_sidecar = sidecars.contains(str_at(container, "name"));
-        all.add_restarts(container);
+        summary.add_restarts(container);
         if is_sidecar {
-            of_sidecars.add_restarts(container);
+            sidecar_summary.add_restarts(container);
         }
-        let ended = &container["state"]["terminated"];
+        let terminated = &container["state"]["terminated"];
         let waiting = str_at(container, "state.waiting.reason");
-        if ended.is_object() && exit_code(ended) == 0 {
+        if terminated.is_object() && exit_code(terminated) == 0 {
             continue;
         }
         if is_sidecar && container["started"] == true {
-            all.ready += usize::from(container["ready"] == true);
+            summary.ready += usize::from(container["ready"] == true);
             continue;
         }
-        all.reason = if ended.is_object() {
-            format!("Init:{}", termination_reason(ended))
+        summary.reason = if terminated.is_object() {
+            format!("Init:{}", termination_reason(terminated))
         } else if !waiting.is_empty() && waiting != "PodInitializing" {
             format!("Init:{waiting}")
         } else {
-            format!("Init:{at}/{}", row.list("spec.initContainers").len())
+            format!("Init:{index}/{}", row.list("spec.initContainers").len())
         };
-        return (all, of_sidecars, true);
+        return (summary, sidecar_summary, true);
     }
-    (all, of_sidecars, false)
+    (summary, sidecar_summary, false)
 }
 
-fn app_containers(row: &RowSource<'_>, summary: &mut ContainerSummary) {
+fn summarize_app_containers(row: &RowSource<'_>, summary: &mut ContainerSummary) {
     let mut running = false;
     let mut failure = String::new();
     // Iterate in reverse, so that the first container with a reason determines the result.
     for container in row.list("status.containerStatuses").iter().rev() {
         summary.add_restarts(container);
-        let ended = &container["state"]["terminated"];
+        let terminated = &container["state"]["terminated"];
         let waiting = str_at(container, "state.waiting.reason");
         if !waiting.is_empty() {
             summary.reason = waiting.to_owned();
-        } else if ended.is_object() {
-            summary.reason = termination_reason(ended);
-            if exit_code(ended) != 0 {
+        } else if terminated.is_object() {
+            summary.reason = termination_reason(terminated);
+            if exit_code(terminated) != 0 {
                 failure.clone_from(&summary.reason);
             }
         } else if container["ready"] == true && container["state"]["running"].is_object() {
@@ -194,15 +196,15 @@ fn app_containers(row: &RowSource<'_>, summary: &mut ContainerSummary) {
     }
 }
 
-fn exit_code(ended: &Value) -> i64 {
-    ended["exitCode"].as_i64().unwrap_or_default()
+fn exit_code(terminated: &Value) -> i64 {
+    terminated["exitCode"].as_i64().unwrap_or_default()
 }
 
-fn termination_reason(ended: &Value) -> String {
-    let reason = str_at(ended, "reason");
-    let signal = ended["signal"].as_i64().unwrap_or_default();
+fn termination_reason(terminated: &Value) -> String {
+    let reason = str_at(terminated, "reason");
+    let signal = terminated["signal"].as_i64().unwrap_or_default();
     match (reason, signal) {
-        ("", 0) => format!("ExitCode:{}", exit_code(ended)),
+        ("", 0) => format!("ExitCode:{}", exit_code(terminated)),
         ("", signal) => format!("Signal:{signal}"),
         (reason, _) => reason.to_owned(),
     }
@@ -221,10 +223,10 @@ const NODES: TablePrinter = TablePrinter {
         wide("Kernel-Version", "The kernel version and architecture."),
         wide("Container-Runtime", "The container runtime and its version."),
     ],
-    cells: node,
+    cells: node_cells,
 };
 
-fn node(row: &RowSource<'_>) -> Vec<Value> {
+fn node_cells(row: &RowSource<'_>) -> Vec<Value> {
     let mut status = match row.condition("Ready") {
         Some(ready) if ready["status"] == "True" => "Ready".to_owned(),
         Some(_) => "NotReady".to_owned(),
@@ -245,8 +247,8 @@ fn node(row: &RowSource<'_>) -> Vec<Value> {
         .filter(|role| !role.is_empty())
         .collect();
     let address = |typ: &str| {
-        let found = row.list("status.addresses").iter().find(|address| address["type"] == typ);
-        found.map_or(NONE, |address| str_at(address, "address")).to_owned()
+        let entry = row.list("status.addresses").iter().find(|address| address["type"] == typ);
+        entry.map_or(NONE, |address| str_at(address, "address")).to_owned()
     };
     let mut kernel = row.str_or("status.nodeInfo.kernelVersion", UNKNOWN).to_owned();
     match row.str("status.nodeInfo.architecture") {
@@ -256,7 +258,7 @@ fn node(row: &RowSource<'_>) -> Vec<Value> {
     vec![
         row.name(),
         status.into(),
-        or(&join(roles), NONE).into(),
+        non_empty_or(&join_with_commas(roles), NONE).into(),
         row.age(),
         row.str("status.nodeInfo.kubeletVersion").into(),
         address("InternalIP").into(),
@@ -277,10 +279,10 @@ const SERVICES: TablePrinter = TablePrinter {
         AGE,
         SELECTOR,
     ],
-    cells: service,
+    cells: service_cells,
 };
 
-fn service(row: &RowSource<'_>) -> Vec<Value> {
+fn service_cells(row: &RowSource<'_>) -> Vec<Value> {
     let ports = row.list("spec.ports").iter().map(|port| {
         let number = |key: &str| port[key].as_i64().unwrap_or_default();
         match number("nodePort") {
@@ -295,19 +297,22 @@ fn service(row: &RowSource<'_>) -> Vec<Value> {
         row.str("spec.type").into(),
         cluster_ip.into(),
         external_ip(row).into(),
-        or(&ports.join(","), NONE).into(),
+        non_empty_or(&ports.join(","), NONE).into(),
         row.age(),
-        labels(row.at("spec.selector")).into(),
+        format_labels(row.at("spec.selector")).into(),
     ]
 }
 
 fn external_ip(row: &RowSource<'_>) -> String {
-    let stated = row.list("spec.externalIPs").iter().filter_map(Value::as_str).map(str::to_owned);
+    let external_ips = row.list("spec.externalIPs").iter().filter_map(Value::as_str).map(str::to_owned);
     match row.str("spec.type") {
-        "ClusterIP" | "NodePort" => or(&stated.collect::<Vec<_>>().join(","), NONE).to_owned(),
+        "ClusterIP" | "NodePort" => {
+            non_empty_or(&external_ips.collect::<Vec<_>>().join(","), NONE).to_owned()
+        }
         "LoadBalancer" => {
-            let all: Vec<String> = load_balancer_addresses(row).into_iter().chain(stated).collect();
-            or(&all.join(","), "<pending>").to_owned()
+            let addresses: Vec<String> =
+                load_balancer_addresses(row).into_iter().chain(external_ips).collect();
+            non_empty_or(&addresses.join(","), "<pending>").to_owned()
         }
         "ExternalName" => row.str("spec.externalName").to_owned(),
         _ => UNKNOWN.to_owned(),
@@ -317,7 +322,8 @@ fn external_ip(row: &RowSource<'_>) -> String {
 /// Returns the IP addresses or host names in `status.loadBalancer`, sorted.
 pub(super) fn load_balancer_addresses(row: &RowSource<'_>) -> BTreeSet<String> {
     let ingress = row.list("status.loadBalancer.ingress").iter();
-    let addresses = ingress.map(|one| or(str_at(one, "ip"), str_at(one, "hostname")).to_owned());
+    let addresses =
+        ingress.map(|entry| non_empty_or(str_at(entry, "ip"), str_at(entry, "hostname")).to_owned());
     addresses.filter(|address| !address.is_empty()).collect()
 }
 
@@ -345,7 +351,7 @@ const ENDPOINTS: TablePrinter = TablePrinter {
             first.truncate(3);
         }
         let empty = if row.list("subsets").is_empty() { NONE } else { "" };
-        vec![row.name(), first_few(&first, count, 3, empty).into(), row.age()]
+        vec![row.name(), format_truncated_list(&first, count, 3, empty).into(), row.age()]
     },
 };
 
@@ -354,18 +360,20 @@ const NAMESPACES: TablePrinter = TablePrinter {
     cells: |row| vec![row.name(), row.str("status.phase").into(), row.age()],
 };
 
-fn count(value: &Value) -> usize {
+fn entry_count(value: &Value) -> usize {
     value.as_object().map_or(0, serde_json::Map::len)
 }
 
 const CONFIG_MAPS: TablePrinter = TablePrinter {
     columns: &[NAME, text("Data", "Number of entries."), AGE],
-    cells: |row| vec![row.name(), (count(row.at("data")) + count(row.at("binaryData"))).into(), row.age()],
+    cells: |row| {
+        vec![row.name(), (entry_count(row.at("data")) + entry_count(row.at("binaryData"))).into(), row.age()]
+    },
 };
 
 const SECRETS: TablePrinter = TablePrinter {
     columns: &[NAME, text("Type", "The type of the secret."), text("Data", "Number of entries."), AGE],
-    cells: |row| vec![row.name(), row.str("type").into(), count(row.at("data")).into(), row.age()],
+    cells: |row| vec![row.name(), row.str("type").into(), entry_count(row.at("data")).into(), row.age()],
 };
 
 const EVENTS: TablePrinter = TablePrinter {
@@ -381,22 +389,23 @@ const EVENTS: TablePrinter = TablePrinter {
         wide("Count", "Number of times that the event occurred."),
         name_column("Name", "Name of the event.", 1),
     ],
-    cells: event,
+    cells: event_cells,
 };
 
-fn event(row: &RowSource<'_>) -> Vec<Value> {
-    let given = |path: &str| row.at(path).is_string();
-    let first = if given("firstTimestamp") { "firstTimestamp" } else { "eventTime" };
-    let first = row.since(row.at(first));
-    let (last, count) = if row.at("series").is_object() {
+fn event_cells(row: &RowSource<'_>) -> Vec<Value> {
+    let is_set = |path: &str| row.at(path).is_string();
+    let first_seen = if is_set("firstTimestamp") { "firstTimestamp" } else { "eventTime" };
+    let first_seen = row.since(row.at(first_seen));
+    let (last_seen, count) = if row.at("series").is_object() {
         (row.since(row.at("series.lastObservedTime")), row.int("series.count"))
     } else {
-        let last = if given("lastTimestamp") { row.since(row.at("lastTimestamp")) } else { first.clone() };
+        let last_seen =
+            if is_set("lastTimestamp") { row.since(row.at("lastTimestamp")) } else { first_seen.clone() };
         // An `events.k8s.io` event that occurred once has no count.
-        (last, row.int("count").max(1))
+        (last_seen, row.int("count").max(1))
     };
     let kind = row.str("involvedObject.kind").to_lowercase();
-    let about = match row.str("involvedObject.name") {
+    let involved_object = match row.str("involvedObject.name") {
         "" => kind,
         name => format!("{kind}/{name}"),
     };
@@ -406,14 +415,14 @@ fn event(row: &RowSource<'_>) -> Vec<Value> {
         instance => format!("{component}, {instance}"),
     };
     vec![
-        last.into(),
+        last_seen.into(),
         row.str("type").into(),
         row.str("reason").into(),
-        about.into(),
+        involved_object.into(),
         row.str("involvedObject.fieldPath").into(),
         source.into(),
         row.str("message").trim().into(),
-        first.into(),
+        first_seen.into(),
         count.into(),
         row.name(),
     ]
@@ -426,7 +435,9 @@ fn access_modes(modes: &[Value]) -> String {
         ("ReadWriteMany", "RWX"),
         ("ReadWriteOncePod", "RWOP"),
     ];
-    join(short.iter().filter(|(long, _)| modes.iter().any(|mode| mode == long)).map(|(_, short)| *short))
+    join_with_commas(
+        short.iter().filter(|(long, _)| modes.iter().any(|mode| mode == long)).map(|(_, short)| *short),
+    )
 }
 
 /// The deprecated beta annotation takes precedence over the field.
@@ -461,7 +472,7 @@ const VOLUMES: TablePrinter = TablePrinter {
         };
         vec![
             row.name(),
-            plain(row.at("spec.capacity.storage")).into(),
+            format_scalar(row.at("spec.capacity.storage")).into(),
             access_modes(row.list("spec.accessModes")).into(),
             row.str("spec.persistentVolumeReclaimPolicy").into(),
             phase(row).into(),
@@ -491,7 +502,10 @@ const CLAIMS: TablePrinter = TablePrinter {
         let volume = row.str("spec.volumeName");
         let (capacity, modes) = match volume {
             "" => (String::new(), String::new()),
-            _ => (plain(row.at("status.capacity.storage")), access_modes(row.list("status.accessModes"))),
+            _ => (
+                format_scalar(row.at("status.capacity.storage")),
+                access_modes(row.list("status.accessModes")),
+            ),
         };
         vec![
             row.name(),
@@ -516,7 +530,7 @@ const POD_TEMPLATES: TablePrinter = TablePrinter {
     ],
     cells: |row| {
         let (names, images) = row.containers("template.spec.containers");
-        vec![row.name(), names, images, labels(row.at("template.metadata.labels")).into()]
+        vec![row.name(), names, images, format_labels(row.at("template.metadata.labels")).into()]
     },
 };
 
@@ -541,7 +555,7 @@ const CONTROLLERS: TablePrinter = TablePrinter {
             row.age(),
             names,
             images,
-            labels(row.at("spec.selector")).into(),
+            format_labels(row.at("spec.selector")).into(),
         ]
     },
 };
@@ -560,7 +574,7 @@ const QUOTAS: TablePrinter = TablePrinter {
         let mut names: Vec<&String> = hard.into_iter().flat_map(|hard| hard.keys()).collect();
         names.sort();
         for name in names {
-            let amount = |section: &str| plain(&row.at("status")[section][name.as_str()]);
+            let amount = |section: &str| format_scalar(&row.at("status")[section][name.as_str()]);
             let list = if name.starts_with("limits.") { &mut limits } else { &mut requests };
             list.push(format!("{name}: {}/{}", amount("used"), amount("hard")));
         }

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::duration::since;
-use super::row::time_of;
+use super::row::parse_time;
 use super::{NAME, TableColumn};
 
 /// The parsed printer columns of one version of a custom resource.
@@ -23,7 +23,7 @@ enum PathStep {
     Field(String),
     Index(i64),
     Wildcard,
-    Filter { path: Vec<PathStep>, equal: bool, to: Value },
+    Filter { path: Vec<PathStep>, equal: bool, expected: Value },
 }
 
 impl CustomColumns {
@@ -40,7 +40,8 @@ impl CustomColumns {
         for definition in definitions {
             let text_field = |key: &str| definition[key].as_str().unwrap_or_default().to_owned();
             let path = text_field("jsonPath");
-            let steps = steps(&path).ok_or_else(|| format!("unrecognized column definition {path:?}"))?;
+            let steps =
+                parse_path(&path).ok_or_else(|| format!("unrecognized column definition {path:?}"))?;
             let description = match text_field("description") {
                 text if text.is_empty() => {
                     format!("Custom resource definition column (in JSONPath format): {path}")
@@ -71,12 +72,12 @@ impl CustomColumns {
         let mut cells = vec![json!(object.header.name)];
         let mut budget = ROW_WORK_ALLOWANCE + 2 * object.body().len();
         for (column, path) in self.columns.iter().skip(1).zip(&self.paths) {
-            let found = find(&body, path, &mut budget);
-            let cell = found.map_or(Value::Null, |value| cell(&column.typ, value, now));
+            let matched = first_match(&body, path, &mut budget);
+            let cell = matched.map_or(Value::Null, |value| format_cell(&column.typ, value, now));
             let length = cell.as_str().map_or(0, str::len);
-            let fits = budget.checked_sub(length);
-            budget = fits.unwrap_or(budget);
-            cells.push(if fits.is_some() { cell } else { Value::Null });
+            let remaining_budget = budget.checked_sub(length);
+            budget = remaining_budget.unwrap_or(budget);
+            cells.push(if remaining_budget.is_some() { cell } else { Value::Null });
         }
         cells
     }
@@ -87,7 +88,7 @@ impl CustomColumns {
 /// each showing the whole object.
 const ROW_WORK_ALLOWANCE: usize = 16 * 1024;
 
-fn cell(typ: &str, value: &Value, now: Timestamp) -> Value {
+fn format_cell(typ: &str, value: &Value, now: Timestamp) -> Value {
     match typ {
         "integer" => match value.as_i64() {
             Some(number) => number.into(),
@@ -99,7 +100,7 @@ fn cell(typ: &str, value: &Value, now: Timestamp) -> Value {
             Value::String(text) => text.as_str().into(),
             other => other.to_string().into(),
         },
-        "date" => match value.as_str().map(time_of) {
+        "date" => match value.as_str().map(parse_time) {
             Some(Some(then)) => since(then, now).into(),
             Some(None) => "<invalid>".into(),
             None => Value::Null,
@@ -109,26 +110,26 @@ fn cell(typ: &str, value: &Value, now: Timestamp) -> Value {
 }
 
 /// Returns the first match of `path`. Stops without a result after visiting `budget` values.
-fn find<'v>(value: &'v Value, path: &[PathStep], budget: &mut usize) -> Option<&'v Value> {
+fn first_match<'v>(value: &'v Value, path: &[PathStep], budget: &mut usize) -> Option<&'v Value> {
     *budget = budget.checked_sub(1)?;
     let Some((step, rest)) = path.split_first() else {
         return (!value.is_null()).then_some(value);
     };
     match step {
-        PathStep::Field(name) => find(value.get(name)?, rest, budget),
-        PathStep::Index(at) => {
+        PathStep::Field(name) => first_match(value.get(name)?, rest, budget),
+        PathStep::Index(index) => {
             let items = value.as_array()?;
-            let at = if *at < 0 { items.len() as i64 + at } else { *at };
-            find(items.get(usize::try_from(at).ok()?)?, rest, budget)
+            let index = if *index < 0 { items.len() as i64 + index } else { *index };
+            first_match(items.get(usize::try_from(index).ok()?)?, rest, budget)
         }
         PathStep::Wildcard => match value {
-            Value::Array(items) => items.iter().find_map(|item| find(item, rest, budget)),
-            Value::Object(members) => members.values().find_map(|member| find(member, rest, budget)),
+            Value::Array(items) => items.iter().find_map(|item| first_match(item, rest, budget)),
+            Value::Object(members) => members.values().find_map(|member| first_match(member, rest, budget)),
             _ => None,
         },
-        PathStep::Filter { path, equal, to } => value.as_array()?.iter().find_map(|item| {
-            let found = find(item, path, budget)?;
-            if (found == to) == *equal { find(item, rest, budget) } else { None }
+        PathStep::Filter { path, equal, expected: to } => value.as_array()?.iter().find_map(|item| {
+            let actual = first_match(item, path, budget)?;
+            if (actual == to) == *equal { first_match(item, rest, budget) } else { None }
         }),
     }
 }
@@ -138,7 +139,7 @@ const MAX_PATH_BYTES: usize = 1024;
 
 /// Parses a path such as `.spec.x[0]['a.b'][?(@.type=="Ready")].status`. Returns `None` for unsupported
 /// syntax.
-fn steps(path: &str) -> Option<Vec<PathStep>> {
+fn parse_path(path: &str) -> Option<Vec<PathStep>> {
     if path.len() > MAX_PATH_BYTES {
         return None;
     }
@@ -153,10 +154,10 @@ fn steps(path: &str) -> Option<Vec<PathStep>> {
     while !rest.is_empty() {
         if let Some(bracket) = rest.strip_prefix('[') {
             let end = find_closing_bracket(bracket)?;
-            steps.push(bracketed(&bracket[..end])?);
+            steps.push(parse_bracket_step(&bracket[..end])?);
             rest = &bracket[end + 1..];
         } else {
-            let (name, after) = field(rest.strip_prefix('.')?);
+            let (name, after) = parse_field_name(rest.strip_prefix('.')?);
             rest = after;
             match name.as_str() {
                 // `.[0]` is the same as `[0]`.
@@ -171,12 +172,12 @@ fn steps(path: &str) -> Option<Vec<PathStep>> {
 }
 
 /// Parses a field name, in which a backslash escapes a dot. Returns the name and the remaining text.
-fn field(text: &str) -> (String, &str) {
+fn parse_field_name(text: &str) -> (String, &str) {
     let mut name = String::new();
     let mut chars = text.char_indices();
-    while let Some((at, c)) = chars.next() {
+    while let Some((pos, c)) = chars.next() {
         match c {
-            '.' | '[' => return (name, &text[at..]),
+            '.' | '[' => return (name, &text[pos..]),
             '\\' => name.extend(chars.next().map(|(_, escaped)| escaped)),
             c => name.push(c),
         }
@@ -187,13 +188,13 @@ fn field(text: &str) -> (String, &str) {
 /// Returns the position of the `]` that closes the current bracket, skipping quoted text and nested brackets.
 fn find_closing_bracket(text: &str) -> Option<usize> {
     let (mut depth, mut quote) = (0usize, None);
-    for (at, c) in text.char_indices() {
+    for (pos, c) in text.char_indices() {
         match (quote, c) {
             (Some(open), c) if c == open => quote = None,
             (Some(_), _) => {}
             (None, '\'' | '"') => quote = Some(c),
             (None, '[') => depth += 1,
-            (None, ']') if depth == 0 => return Some(at),
+            (None, ']') if depth == 0 => return Some(pos),
             (None, ']') => depth -= 1,
             (None, _) => {}
         }
@@ -201,33 +202,33 @@ fn find_closing_bracket(text: &str) -> Option<usize> {
     None
 }
 
-fn bracketed(text: &str) -> Option<PathStep> {
+fn parse_bracket_step(text: &str) -> Option<PathStep> {
     let text = text.trim();
     if text == "*" {
         return Some(PathStep::Wildcard);
     }
-    if let Some(name) = quoted(text) {
+    if let Some(name) = strip_quotes(text) {
         return Some(PathStep::Field(name.to_owned()));
     }
     if let Some(filter) = text.strip_prefix("?(").and_then(|text| text.strip_suffix(')')) {
-        let (at, equal) = match (filter.find("=="), filter.find("!=")) {
-            (Some(at), None) => (at, true),
-            (None, Some(at)) => (at, false),
+        let (operator_pos, equal) = match (filter.find("=="), filter.find("!=")) {
+            (Some(operator_pos), None) => (operator_pos, true),
+            (None, Some(operator_pos)) => (operator_pos, false),
             (Some(equal), Some(unequal)) => (equal.min(unequal), equal < unequal),
             (None, None) => return None,
         };
-        let path = steps(filter[..at].trim().strip_prefix('@')?)?;
-        let to = filter[at + 2..].trim();
-        let to = match quoted(to) {
+        let path = parse_path(filter[..operator_pos].trim().strip_prefix('@')?)?;
+        let expected = filter[operator_pos + 2..].trim();
+        let expected = match strip_quotes(expected) {
             Some(text) => text.into(),
-            None => serde_json::from_str(to).ok()?,
+            None => serde_json::from_str(expected).ok()?,
         };
-        return Some(PathStep::Filter { path, equal, to });
+        return Some(PathStep::Filter { path, equal, expected });
     }
     text.parse().ok().map(PathStep::Index)
 }
 
-fn quoted(text: &str) -> Option<&str> {
+fn strip_quotes(text: &str) -> Option<&str> {
     let inner = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote);
     inner('\'').or_else(|| inner('"'))
 }
@@ -273,10 +274,11 @@ mod tests {
             let columns = CustomColumns::parse(&[json!({"name": "C", "type": typ, "jsonPath": path})]);
             assert_eq!(columns.expect(path).cells(&object, now)[1], expected, "{typ} {path}");
         }
-        let whole = json!({"name": "C", "type": "string", "jsonPath": "."});
-        let repeated = CustomColumns::parse(&vec![whole; 1000]).expect("columns").cells(&object, now);
-        let shown: usize = repeated.iter().filter_map(Value::as_str).map(str::len).sum();
-        assert!(repeated[1].is_string() && repeated[1000].is_null() && shown < 20_000, "{shown}");
+        let whole_object_column = json!({"name": "C", "type": "string", "jsonPath": "."});
+        let repeated =
+            CustomColumns::parse(&vec![whole_object_column; 1000]).expect("columns").cells(&object, now);
+        let total_bytes: usize = repeated.iter().filter_map(Value::as_str).map(str::len).sum();
+        assert!(repeated[1].is_string() && repeated[1000].is_null() && total_bytes < 20_000, "{total_bytes}");
 
         let age = CustomColumns::parse(&[]).expect("the age");
         assert_eq!(age.cells(&object, now), [json!("x"), json!("60m")]);
@@ -287,7 +289,7 @@ mod tests {
     fn invalid_paths_are_rejected() {
         let deep = format!(".a{}", "[?(@".repeat(10_000));
         for path in ["spec", ".spec[", ".spec..x", ".a[?(@.b)]", ".a[?(x==1)]", ".a[b]", "", &deep] {
-            assert_eq!(steps(path), None, "{path}");
+            assert_eq!(parse_path(path), None, "{path}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::core::load_balancer_addresses;
-use super::row::{NONE, UNSET, first_few, list_at, selector_or_none, str_at};
+use super::row::{NONE, UNSET, format_truncated_list, list_at, selector_or_none, str_at};
 use super::{AGE, NAME, TablePrinter, text};
 
 pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
@@ -30,15 +30,15 @@ const INGRESSES: TablePrinter = TablePrinter {
     cells: |row| {
         let rules = row.list("spec.rules");
         // Any rule after the third host counts as more, whether or not it has a host.
-        let (mut hosts, mut more): (Vec<&str>, bool) = (Vec::new(), false);
+        let (mut hosts, mut has_more): (Vec<&str>, bool) = (Vec::new(), false);
         for rule in rules {
-            more |= hosts.len() == 3;
+            has_more |= hosts.len() == 3;
             let host = str_at(rule, "host");
-            if !more && !host.is_empty() {
+            if !has_more && !host.is_empty() {
                 hosts.push(host);
             }
         }
-        let hosts = match (hosts.is_empty(), more) {
+        let hosts = match (hosts.is_empty(), has_more) {
             (true, _) => "*".to_owned(),
             (false, true) => format!("{} + {} more...", hosts.join(","), rules.len() - 3),
             (false, false) => hosts.join(","),
@@ -68,10 +68,10 @@ const INGRESS_CLASSES: TablePrinter = TablePrinter {
         if row.annotation("ingressclass.kubernetes.io/is-default-class") == Some("true") {
             name.push_str(" (default)");
         }
-        let of = |key: &str| str_at(row.at("spec.parameters"), key).to_owned();
+        let field = |key: &str| str_at(row.at("spec.parameters"), key).to_owned();
         let parameters = match (row.at("spec.parameters"), row.at("spec.parameters.apiGroup").as_str()) {
-            (Value::Object(_), Some(group)) => format!("{}.{group}/{}", of("kind"), of("name")),
-            (Value::Object(_), None) => format!("{}/{}", of("kind"), of("name")),
+            (Value::Object(_), Some(group)) => format!("{}.{group}/{}", field("kind"), field("name")),
+            (Value::Object(_), None) => format!("{}/{}", field("kind"), field("name")),
             _ => NONE.to_owned(),
         };
         vec![name.into(), row.str("spec.controller").into(), parameters.into(), row.age()]
@@ -94,13 +94,13 @@ const CIDRS: TablePrinter = TablePrinter {
 const ADDRESSES: TablePrinter = TablePrinter {
     columns: &[NAME, text("ParentRef", "The object that the address is allocated to.")],
     cells: |row| {
-        let of = |key: &str| str_at(row.at("spec.parentRef"), key).to_owned();
-        let mut parent = match of("group") {
-            group if group.is_empty() => of("resource"),
-            group => format!("{}.{group}", of("resource")),
+        let field = |key: &str| str_at(row.at("spec.parentRef"), key).to_owned();
+        let mut parent = match field("group") {
+            group if group.is_empty() => field("resource"),
+            group => format!("{}.{group}", field("resource")),
         }
         .to_lowercase();
-        for part in [of("namespace"), of("name")].iter().filter(|part| !part.is_empty()) {
+        for part in [field("namespace"), field("name")].iter().filter(|part| !part.is_empty()) {
             parent.push('/');
             parent.push_str(part);
         }
@@ -133,7 +133,7 @@ const SLICES: TablePrinter = TablePrinter {
             .flat_map(|endpoint| list_at(endpoint, "addresses"))
             .map(|address| address.as_str().unwrap_or_default().to_owned())
             .collect();
-        let shown = |all: &[String]| match first_few(all, all.len(), 3, UNSET) {
+        let summarize = |items: &[String]| match format_truncated_list(items, items.len(), 3, UNSET) {
             // A single port with an empty name also produces empty text.
             text if text.is_empty() => UNSET.to_owned(),
             text => text,
@@ -141,8 +141,8 @@ const SLICES: TablePrinter = TablePrinter {
         vec![
             row.name(),
             row.str("addressType").into(),
-            shown(&ports).into(),
-            shown(&addresses).into(),
+            summarize(&ports).into(),
+            summarize(&addresses).into(),
             row.age(),
         ]
     },

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::row::{NONE, RowSource, UNSET, or, plain, selector, str_at};
+use super::row::{NONE, RowSource, UNSET, format_scalar, format_selector, non_empty_or, str_at};
 use super::{AGE, NAME, TablePrinter, human_duration, number, text, wide};
 
 pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
@@ -32,14 +32,14 @@ const BUDGETS: TablePrinter = TablePrinter {
         AGE,
     ],
     cells: |row| {
-        let stated = |path: &str| match row.at(path) {
+        let value_or_na = |path: &str| match row.at(path) {
             Value::Null => "N/A".to_owned(),
-            value => plain(value),
+            value => format_scalar(value),
         };
         vec![
             row.name(),
-            stated("spec.minAvailable").into(),
-            stated("spec.maxUnavailable").into(),
+            value_or_na("spec.minAvailable").into(),
+            value_or_na("spec.maxUnavailable").into(),
             row.int("status.disruptionsAllowed").into(),
             row.age(),
         ]
@@ -85,14 +85,14 @@ const REQUESTS: TablePrinter = TablePrinter {
         text("Condition", "The approval and issuance status of the request."),
     ],
     cells: |row| {
-        let has = |typ: &str| row.condition(typ).is_some();
+        let has_condition = |typ: &str| row.condition(typ).is_some();
         let mut status = match () {
-            _ if has("Denied") => "Denied",
-            _ if has("Approved") => "Approved",
+            _ if has_condition("Denied") => "Denied",
+            _ if has_condition("Approved") => "Approved",
             _ => "Pending",
         }
         .to_owned();
-        if has("Failed") {
+        if has_condition("Failed") {
             status.push_str(",Failed");
         }
         if !row.str("status.certificate").is_empty() {
@@ -162,10 +162,12 @@ const POLICY_BINDINGS: TablePrinter = TablePrinter {
         AGE,
     ],
     cells: |row| {
-        let of = |key: &str| str_at(row.at("spec.paramRef"), key).to_owned();
-        let param = match (of("name"), of("namespace")) {
-            (name, namespace) if !name.is_empty() => format!("{}/{name}", or(&namespace, "*")),
-            _ if row.at("spec.paramRef.selector").is_object() => selector(row.at("spec.paramRef.selector")),
+        let param_ref_field = |key: &str| str_at(row.at("spec.paramRef"), key).to_owned();
+        let param = match (param_ref_field("name"), param_ref_field("namespace")) {
+            (name, namespace) if !name.is_empty() => format!("{}/{name}", non_empty_or(&namespace, "*")),
+            _ if row.at("spec.paramRef.selector").is_object() => {
+                format_selector(row.at("spec.paramRef.selector"))
+            }
             _ => UNSET.to_owned(),
         };
         vec![row.name(), row.str("spec.policyName").into(), param.into(), row.age()]
@@ -235,17 +237,17 @@ const PRIORITY_LEVELS: TablePrinter = TablePrinter {
     cells: |row| {
         let limited = row.at("spec.limited");
         let queuing = row.at("spec.limited.limitResponse.queuing");
-        let shown = |parent: &Value, key: &str| match parent {
+        let int_or_none = |parent: &Value, key: &str| match parent {
             Value::Object(_) => json!(parent[key].as_i64().unwrap_or_default()),
             _ => NONE.into(),
         };
         vec![
             row.name(),
             row.str("spec.type").into(),
-            shown(limited, "nominalConcurrencyShares"),
-            shown(queuing, "queues"),
-            shown(queuing, "handSize"),
-            shown(queuing, "queueLengthLimit"),
+            int_or_none(limited, "nominalConcurrencyShares"),
+            int_or_none(queuing, "queues"),
+            int_or_none(queuing, "handSize"),
+            int_or_none(queuing, "queueLengthLimit"),
             row.age(),
         ]
     },

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::row::{NONE, UNSET, join, or, str_at};
+use super::row::{NONE, UNSET, join_with_commas, non_empty_or, str_at};
 use super::{AGE, NAME, TablePrinter, boolean, name_column, number, text};
 
 pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
@@ -91,10 +91,12 @@ const DRIVERS: TablePrinter = TablePrinter {
     ],
     cells: |row| {
         let audiences = match row.at("spec.tokenRequests") {
-            Value::Array(requests) => join(requests.iter().map(|request| str_at(request, "audience"))),
+            Value::Array(requests) => {
+                join_with_commas(requests.iter().map(|request| str_at(request, "audience")))
+            }
             _ => UNSET.to_owned(),
         };
-        let modes = join(row.list("spec.volumeLifecycleModes").iter().filter_map(Value::as_str));
+        let modes = join_with_commas(row.list("spec.volumeLifecycleModes").iter().filter_map(Value::as_str));
         vec![
             row.name(),
             row.at("spec.attachRequired").as_bool().unwrap_or(true).into(),
@@ -102,7 +104,7 @@ const DRIVERS: TablePrinter = TablePrinter {
             row.flag("spec.storageCapacity").into(),
             audiences.into(),
             row.flag("spec.requiresRepublish").into(),
-            or(&modes, NONE).into(),
+            non_empty_or(&modes, NONE).into(),
             row.age(),
         ]
     },

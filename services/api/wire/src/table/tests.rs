@@ -17,8 +17,8 @@ fn row(group: &'static str, version: &'static str, resource: &'static str, body:
     let info = kinds().resource(&Gvr::new(group, version, resource)).expect("a built-in resource");
     let cells = cells(info, &object(body), NOW.parse().expect("a time"));
     assert_eq!(cells.len(), columns(info).len(), "{resource}");
-    let shown = cells.iter().map(|cell| cell.as_str().map_or_else(|| cell.to_string(), str::to_owned));
-    shown.skip(1).collect::<Vec<_>>().join("|")
+    let texts = cells.iter().map(|cell| cell.as_str().map_or_else(|| cell.to_string(), str::to_owned));
+    texts.skip(1).collect::<Vec<_>>().join("|")
 }
 
 fn pod(spec: Value, status: Value, deleted: bool) -> String {
@@ -32,55 +32,75 @@ fn pod(spec: Value, status: Value, deleted: bool) -> String {
 
 #[test]
 fn pod_row_summarizes_container_statuses() {
-    let one = || json!({"containers": [{"name": "a"}]});
-    let two = || json!({"containers": [{"name": "a"}, {"name": "b"}]});
+    let one_container = || json!({"containers": [{"name": "a"}]});
+    let two_containers = || json!({"containers": [{"name": "a"}, {"name": "b"}]});
     let init = |policy: Value| {
         json!({"initContainers": [{"name": "i", "restartPolicy": policy}, {"name": "j"}],
             "containers": [{"name": "a"}]})
     };
     let running = json!({"name": "a", "ready": true, "state": {"running": {}}});
     let failed = json!({"name": "a", "state": {"terminated": {"exitCode": 1, "reason": "Error"}}});
-    let done = json!({"name": "b", "state": {"terminated": {"exitCode": 0, "reason": "Completed"}}});
+    let completed = json!({"name": "b", "state": {"terminated": {"exitCode": 0, "reason": "Completed"}}});
     let waiting = |reason: &str| {
         json!({"name": "a", "restartCount": 3, "state": {"waiting": {"reason": reason}},
             "lastState": {"terminated": {"exitCode": 1, "finishedAt": "2026-11-30T11:55:00Z"}}})
     };
     let ready = json!([{"type": "Ready", "status": "True"}]);
     for (spec, status, deleted, expected) in [
-        (one(), json!({"phase": "Pending"}), false, "0/1|Pending|0"),
-        (one(), json!({"phase": "Running", "containerStatuses": [running]}), false, "1/1|Running|0"),
-        (one(), json!({"phase": "Running", "containerStatuses": [running]}), true, "1/1|Terminating|0"),
-        (one(), json!({"phase": "Succeeded"}), true, "0/1|Succeeded|0"),
-        (one(), json!({"phase": "Running", "reason": "NodeLost"}), true, "0/1|Unknown|0"),
-        (one(), json!({"phase": "Failed", "reason": "Evicted"}), false, "0/1|Evicted|0"),
+        (one_container(), json!({"phase": "Pending"}), false, "0/1|Pending|0"),
         (
-            one(),
+            one_container(),
+            json!({"phase": "Running", "containerStatuses": [running]}),
+            false,
+            "1/1|Running|0",
+        ),
+        (
+            one_container(),
+            json!({"phase": "Running", "containerStatuses": [running]}),
+            true,
+            "1/1|Terminating|0",
+        ),
+        (one_container(), json!({"phase": "Succeeded"}), true, "0/1|Succeeded|0"),
+        (one_container(), json!({"phase": "Running", "reason": "NodeLost"}), true, "0/1|Unknown|0"),
+        (one_container(), json!({"phase": "Failed", "reason": "Evicted"}), false, "0/1|Evicted|0"),
+        (
+            one_container(),
             json!({"phase": "Running", "containerStatuses": [waiting("CrashLoopBackOff")]}),
             false,
             "0/1|CrashLoopBackOff|3 (5m ago)",
         ),
-        (one(), json!({"phase": "Failed", "containerStatuses": [failed]}), false, "0/1|Error|0"),
+        (one_container(), json!({"phase": "Failed", "containerStatuses": [failed]}), false, "0/1|Error|0"),
         (
-            one(),
+            one_container(),
             json!({"phase": "Failed", "containerStatuses":
                 [{"name": "a", "state": {"terminated": {"exitCode": 137, "signal": 9}}}]}),
             false,
             "0/1|Signal:9|0",
         ),
         (
-            two(),
-            json!({"phase": "Running", "containerStatuses": [running, done], "conditions": ready}),
+            two_containers(),
+            json!({"phase": "Running", "containerStatuses": [running, completed], "conditions": ready}),
             false,
             "1/2|Running|0",
         ),
         (
-            two(),
-            json!({"phase": "Running", "containerStatuses": [done, running], "conditions": ready}),
+            two_containers(),
+            json!({"phase": "Running", "containerStatuses": [completed, running], "conditions": ready}),
             false,
             "1/2|Running|0",
         ),
-        (two(), json!({"phase": "Running", "containerStatuses": [done, running]}), false, "1/2|NotReady|0"),
-        (two(), json!({"phase": "Failed", "containerStatuses": [done, failed]}), false, "0/2|Error|0"),
+        (
+            two_containers(),
+            json!({"phase": "Running", "containerStatuses": [completed, running]}),
+            false,
+            "1/2|NotReady|0",
+        ),
+        (
+            two_containers(),
+            json!({"phase": "Failed", "containerStatuses": [completed, failed]}),
+            false,
+            "0/2|Error|0",
+        ),
         (
             init(Value::Null),
             json!({"phase": "Pending", "initContainerStatuses":
@@ -106,7 +126,7 @@ fn pod_row_summarizes_container_statuses() {
             "2/2|Running|1",
         ),
         (
-            one(),
+            one_container(),
             json!({"phase": "Pending", "conditions":
                 [{"type": "PodScheduled", "status": "False", "reason": "SchedulingGated"}]}),
             false,
@@ -523,10 +543,11 @@ fn rows_of_less_common_kinds_match_upstream() {
 /// steps here.
 #[test]
 fn long_lists_do_not_cause_quadratic_work() {
-    let many = |of: fn(usize) -> Value| -> Value { (0..20_000).map(of).collect() };
-    let (addresses, ports) = (many(|_| json!({"ip": "10.0.0.1"})), many(|at| json!({"port": at})));
-    let gates = many(|at| json!({"conditionType": at.to_string()}));
-    let conditions = many(|at| json!({"type": at.to_string(), "status": "True"}));
+    let long_list = |make_item: fn(usize) -> Value| -> Value { (0..20_000).map(make_item).collect() };
+    let (addresses, ports) =
+        (long_list(|_| json!({"ip": "10.0.0.1"})), long_list(|index| json!({"port": index})));
+    let gates = long_list(|index| json!({"conditionType": index.to_string()}));
+    let conditions = long_list(|index| json!({"type": index.to_string(), "status": "True"}));
     for (resource, body, expected) in [
         (
             "endpoints",
@@ -577,9 +598,9 @@ fn durations_match_upstream_format() {
         (731 * DAY, "2y1d"),
         (8 * 365 * DAY + DAY, "8y"),
     ] {
-        let shown = human_duration(jiff::SignedDuration::from_secs(seconds));
+        let actual = human_duration(jiff::SignedDuration::from_secs(seconds));
         // Exactly -1 s is still within the allowed clock skew.
-        assert_eq!(shown, expected, "{seconds}");
+        assert_eq!(actual, expected, "{seconds}");
     }
 }
 

@@ -36,16 +36,16 @@ pub fn read(text: &str) -> Result<ParsedYaml, YamlError> {
     let mut text = Cow::Borrowed(text);
     for _ in 0..MAX_DASHES {
         let mut dash = None;
-        let read = document(&text, &mut dash);
-        let Some(at) = dash else { return read };
-        text = format!("{}'-'{}", &text[..at], &text[at + 1..]).into();
+        let result = parse_document(&text, &mut dash);
+        let Some(dash_offset) = dash else { return result };
+        text = format!("{}'-'{}", &text[..dash_offset], &text[dash_offset + 1..]).into();
     }
-    document(&text, &mut None)
+    parse_document(&text, &mut None)
 }
 
 /// Parses one document. If parsing stops at a plain `-` that only YAML 1.1 allows, sets `dash` to its byte
 /// offset.
-fn document(text: &str, dash: &mut Option<usize>) -> Result<ParsedYaml, YamlError> {
+fn parse_document(text: &str, dash: &mut Option<usize>) -> Result<ParsedYaml, YamlError> {
     let mut options = Options::default();
     options.set_emit_comments(false);
     options.emit_unresolved_aliases = true;
@@ -71,7 +71,7 @@ fn document(text: &str, dash: &mut Option<usize>) -> Result<ParsedYaml, YamlErro
             Event::StreamStart | Event::DocumentStart(..) => {}
             Event::StreamEnd => return Ok(ParsedYaml { value: Value::Null, duplicate_keys: Vec::new() }),
             event => {
-                let value = reader.node(event, 0)?;
+                let value = reader.parse_node(event, 0)?;
                 return Ok(ParsedYaml { value, duplicate_keys: reader.duplicate_keys });
             }
         }
@@ -92,9 +92,9 @@ struct DataSize {
 }
 
 impl DataSize {
-    fn add(&mut self, more: DataSize) {
-        self.nodes += more.nodes;
-        self.bytes += more.bytes;
+    fn add(&mut self, other: DataSize) {
+        self.nodes += other.nodes;
+        self.bytes += other.bytes;
     }
 }
 
@@ -156,32 +156,32 @@ impl<'a> YamlReader<'a> {
     }
 
     /// Parses the value that starts with `event` on line `line`.
-    fn node(&mut self, event: Event<'a>, line: usize) -> Result<Value, YamlError> {
+    fn parse_node(&mut self, event: Event<'a>, line: usize) -> Result<Value, YamlError> {
         self.total.nodes += 1;
-        let before = self.total;
+        let total_before = self.total;
         let reached_before = std::mem::replace(&mut self.max_depth_reached, self.depth);
         let (value, anchor, lines) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 self.total.bytes += text.len();
-                (scalar(&text, style, tag.as_deref())?.into_json()?, anchor, Vec::new())
+                (resolve_scalar(&text, style, tag.as_deref())?.into_json()?, anchor, Vec::new())
             }
             Event::SequenceStart(_, anchor, _) => {
-                self.begin(anchor);
-                self.enter()?;
+                self.begin_anchor(anchor);
+                self.enter_collection()?;
                 let mut items = Vec::new();
                 loop {
                     match self.next()? {
                         (Event::SequenceEnd, _) => break,
-                        (event, span) => items.push(self.node(event, span.start.line())?),
+                        (event, span) => items.push(self.parse_node(event, span.start.line())?),
                     }
                 }
                 self.depth -= 1;
                 (Value::Array(items), anchor, Vec::new())
             }
             Event::MappingStart(_, anchor, _) => {
-                self.begin(anchor);
+                self.begin_anchor(anchor);
                 let mut members = MappingBuilder { keeps_lines: anchor != 0, ..MappingBuilder::default() };
-                self.members(&mut members)?;
+                self.parse_members(&mut members)?;
                 (Value::Object(members.values), anchor, members.lines)
             }
             Event::Alias(id) => (self.expand_alias(id)?, 0, Vec::new()),
@@ -194,13 +194,13 @@ impl<'a> YamlReader<'a> {
         self.max_depth_reached = self.max_depth_reached.max(reached_before);
         if anchor != 0 {
             let size = DataSize {
-                nodes: self.total.nodes - before.nodes + 1,
-                bytes: self.total.bytes - before.bytes,
+                nodes: self.total.nodes - total_before.nodes + 1,
+                bytes: self.total.bytes - total_before.bytes,
             };
             self.anchored_size.add(size);
             if self.anchored_size.nodes > MAX_ANCHORED_NODES || self.anchored_size.bytes > MAX_REPEATED_BYTES
             {
-                return Err(excessive());
+                return Err(excessive_aliasing_error());
             }
             self.anchors.insert(anchor, AnchoredNode { value: Some(value.clone()), size, height, lines });
         }
@@ -208,7 +208,7 @@ impl<'a> YamlReader<'a> {
     }
 
     /// Registers an anchor as incomplete, so that an alias inside its own value is detected.
-    fn begin(&mut self, anchor: usize) {
+    fn begin_anchor(&mut self, anchor: usize) {
         if anchor != 0 {
             let unfinished =
                 AnchoredNode { value: None, size: DataSize::default(), height: 0, lines: Vec::new() };
@@ -216,7 +216,7 @@ impl<'a> YamlReader<'a> {
         }
     }
 
-    fn enter(&mut self) -> Result<(), YamlError> {
+    fn enter_collection(&mut self) -> Result<(), YamlError> {
         self.depth += 1;
         self.record_depth(self.depth)
     }
@@ -231,34 +231,34 @@ impl<'a> YamlReader<'a> {
     }
 
     /// Parses members up to the end of the mapping.
-    fn members(&mut self, into: &mut MappingBuilder) -> Result<(), YamlError> {
-        self.enter()?;
+    fn parse_members(&mut self, mapping: &mut MappingBuilder) -> Result<(), YamlError> {
+        self.enter_collection()?;
         loop {
             let (event, span) = self.next()?;
             let key = match event {
                 Event::MappingEnd => break,
                 Event::Scalar(text, ScalarStyle::Plain, _, None) if text == "<<" => {
-                    self.merge(into)?;
+                    self.apply_merge_key(mapping)?;
                     continue;
                 }
-                event => self.key(event, span.start.line())?,
+                event => self.parse_key(event, span.start.line())?,
             };
             let (event, span) = self.next()?;
             let line = span.start.line();
-            let value = self.node(event, line)?;
+            let value = self.parse_node(event, line)?;
             let name = key.to_json_key(&value)?;
-            self.set(into, name, &key, line, value);
+            self.insert_member(mapping, name, &key, line, value);
         }
         self.depth -= 1;
         Ok(())
     }
 
-    fn key(&mut self, event: Event<'a>, line: usize) -> Result<YamlScalar, YamlError> {
+    fn parse_key(&mut self, event: Event<'a>, line: usize) -> Result<YamlScalar, YamlError> {
         if let Event::Scalar(text, style, 0, tag) = &event {
             self.total.nodes += 1;
-            return scalar(text, *style, tag.as_deref());
+            return resolve_scalar(text, *style, tag.as_deref());
         }
-        match self.node(event, line)? {
+        match self.parse_node(event, line)? {
             Value::Null => Ok(YamlScalar::Null),
             Value::Bool(flag) => Ok(YamlScalar::Bool(flag)),
             Value::String(text) => Ok(YamlScalar::Text(text)),
@@ -275,45 +275,52 @@ impl<'a> YamlReader<'a> {
         }
     }
 
-    fn set(&mut self, into: &mut MappingBuilder, name: String, key: &YamlScalar, line: usize, value: Value) {
-        if into.values.contains_key(&name) && self.duplicate_keys.len() < MAX_DUPLICATE_KEYS {
+    fn insert_member(
+        &mut self,
+        mapping: &mut MappingBuilder,
+        name: String,
+        key: &YamlScalar,
+        line: usize,
+        value: Value,
+    ) {
+        if mapping.values.contains_key(&name) && self.duplicate_keys.len() < MAX_DUPLICATE_KEYS {
             self.duplicate_keys.push(format!("line {line}: key {} already set in map", key.to_go_syntax()));
         }
-        if into.keeps_lines {
-            into.lines.push((name.clone(), line));
+        if mapping.keeps_lines {
+            mapping.lines.push((name.clone(), line));
         }
-        into.values.insert(name, value);
+        mapping.values.insert(name, value);
     }
 
     /// Handles a merge key: `<<: *one` or `<<: [*one, *other]`. The members are inserted at this position, so
     /// later members override them. Among several merged mappings, the first one wins.
-    fn merge(&mut self, into: &mut MappingBuilder) -> Result<(), YamlError> {
-        let mut from = Vec::new();
+    fn apply_merge_key(&mut self, mapping: &mut MappingBuilder) -> Result<(), YamlError> {
+        let mut sources = Vec::new();
         match self.next()?.0 {
             Event::SequenceStart(..) => loop {
                 match self.next()?.0 {
                     Event::SequenceEnd => break,
-                    event => from.push(self.merged(event)?),
+                    event => sources.push(self.parse_merge_source(event)?),
                 }
             },
-            event => from.push(self.merged(event)?),
+            event => sources.push(self.parse_merge_source(event)?),
         }
-        for mut one in from.into_iter().rev() {
-            for (name, line) in one.lines {
-                if let Some(value) = one.values.remove(&name) {
+        for mut source in sources.into_iter().rev() {
+            for (name, line) in source.lines {
+                if let Some(value) = source.values.remove(&name) {
                     let key = YamlScalar::Text(name.clone());
-                    self.set(into, name, &key, line, value);
+                    self.insert_member(mapping, name, &key, line, value);
                 }
             }
         }
         Ok(())
     }
 
-    fn merged(&mut self, event: Event<'a>) -> Result<MappingBuilder, YamlError> {
+    fn parse_merge_source(&mut self, event: Event<'a>) -> Result<MappingBuilder, YamlError> {
         match event {
             Event::MappingStart(..) => {
                 let mut members = MappingBuilder { keeps_lines: true, ..MappingBuilder::default() };
-                self.members(&mut members)?;
+                self.parse_members(&mut members)?;
                 return Ok(members);
             }
             Event::Alias(id) => {
@@ -334,7 +341,8 @@ impl<'a> YamlReader<'a> {
     fn expand_alias(&mut self, id: usize) -> Result<Value, YamlError> {
         self.record_depth(self.depth + self.anchors.get(&id).map_or(0, |anchored| anchored.height))?;
         let anchored = self.anchors.get(&id);
-        let Some((value, size)) = anchored.and_then(|one| Some((one.value.as_ref()?, one.size))) else {
+        let Some((value, size)) = anchored.and_then(|anchor| Some((anchor.value.as_ref()?, anchor.size)))
+        else {
             return Err(YamlError::Yaml(format!("anchor '{}' value contains itself", self.alias)));
         };
         self.total.add(size);
@@ -344,13 +352,13 @@ impl<'a> YamlReader<'a> {
             && self.total.nodes > 1000
             && share > allowed_share(self.total.nodes as f64);
         if too_many || self.repeated.bytes > MAX_REPEATED_BYTES {
-            return Err(excessive());
+            return Err(excessive_aliasing_error());
         }
         Ok(value.clone())
     }
 }
 
-fn excessive() -> YamlError {
+fn excessive_aliasing_error() -> YamlError {
     YamlError::Yaml("document contains excessive aliasing".to_owned())
 }
 
@@ -361,7 +369,7 @@ fn allowed_share(nodes: f64) -> f64 {
     0.99 - 0.89 * ((nodes - SMALL) / (LARGE - SMALL)).clamp(0.0, 1.0)
 }
 
-fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<YamlScalar, YamlError> {
+fn resolve_scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<YamlScalar, YamlError> {
     let tag = tag.map(|tag| match tag.suffix_in_namespace("tag:yaml.org,2002:") {
         Some(name) => format!("!!{name}"),
         None => format!("{}{}", tag.handle(), tag.suffix()),
@@ -384,11 +392,11 @@ fn syntax_error_message(text: &str, line: usize, cause: &str) -> String {
     if text.len() > MAX_EXPLAINED_BYTES {
         return format!("line {line}: {cause}");
     }
-    let read = <serde::de::IgnoredAny as serde::Deserialize<'_>>::deserialize(
+    let result = <serde::de::IgnoredAny as serde::Deserialize<'_>>::deserialize(
         serde_yaml::Deserializer::from_str(text),
     );
-    match read {
-        Err(theirs) => to_go_message(&theirs.to_string()),
+    match result {
+        Err(libyaml_error) => to_go_message(&libyaml_error.to_string()),
         Ok(_) => format!("line {line}: {cause}"),
     }
 }
@@ -412,11 +420,11 @@ fn longest_bracket_run(yaml: &str) -> usize {
 fn to_go_message(cause: &str) -> String {
     let Some((problem, position)) = cause.split_once(" at line ") else { return cause.to_owned() };
     let line: Option<usize> = position.split(' ').next().and_then(|line| line.parse().ok());
-    let grammar = ["node content", "',' or ", "key", "'-' indicator", "<"].iter().any(|token| {
+    let is_grammar_error = ["node content", "',' or ", "key", "'-' indicator", "<"].iter().any(|token| {
         problem.strip_prefix("did not find expected ").is_some_and(|rest| rest.starts_with(token))
     });
     match line {
         None | Some(0 | 1) => problem.to_owned(),
-        Some(line) => format!("line {}: {problem}", line - usize::from(grammar)),
+        Some(line) => format!("line {}: {problem}", line - usize::from(is_grammar_error)),
     }
 }

@@ -37,10 +37,10 @@ impl YamlScalar {
             _ => {}
         }
         let number = match text.as_bytes()[0] {
-            b'.' => float(text),
+            b'.' => parse_float(text),
             b'+' | b'-' | b'0'..=b'9' => {
                 let digits = text.replace('_', "");
-                integer(&digits).or_else(|| float(&digits))
+                parse_integer(&digits).or_else(|| parse_float(&digits))
             }
             _ => None,
         };
@@ -49,7 +49,7 @@ impl YamlScalar {
 
     /// Resolves a scalar with a tag, such as `!!int`.
     pub fn tagged(tag: &str, text: &str) -> Result<YamlScalar, YamlError> {
-        let found = match tag {
+        let resolved = match tag {
             "!!bool" | "!!int" | "!!float" | "!!null" | "!!timestamp" => YamlScalar::plain(text),
             "!!binary" => {
                 let encoded: String = text.chars().filter(|c| !matches!(c, '\r' | '\n')).collect();
@@ -60,11 +60,13 @@ impl YamlScalar {
             }
             _ => return Ok(YamlScalar::Text(text.to_owned())),
         };
-        match (tag, found) {
+        match (tag, resolved) {
             ("!!float", YamlScalar::Int(int)) => Ok(YamlScalar::Float(int as f64)),
             ("!!timestamp", YamlScalar::Text(text)) if is_time(&text) => Ok(YamlScalar::Text(text)),
-            (_, found) if found.tag() == tag => Ok(found),
-            (_, found) => Err(YamlError::Yaml(format!("cannot decode {} `{text}` as a {tag}", found.tag()))),
+            (_, resolved) if resolved.tag() == tag => Ok(resolved),
+            (_, resolved) => {
+                Err(YamlError::Yaml(format!("cannot decode {} `{text}` as a {tag}", resolved.tag())))
+            }
         }
     }
 
@@ -153,7 +155,7 @@ fn format_f64(float: f64) -> String {
 }
 
 /// Parses an integer such as `12`, `-0x1f`, `0b11` or `0o17`. A leading zero also means octal.
-fn integer(text: &str) -> Option<YamlScalar> {
+fn parse_integer(text: &str) -> Option<YamlScalar> {
     let (negative, digits) = match text.as_bytes()[0] {
         b'-' => (true, &text[1..]),
         b'+' => (false, &text[1..]),
@@ -172,19 +174,19 @@ fn integer(text: &str) -> Option<YamlScalar> {
     if !digits.starts_with(|c: char| c.is_ascii_alphanumeric()) {
         return None;
     }
-    let large = u64::from_str_radix(digits, base).ok()?;
-    match (i64::try_from(large), negative) {
+    let magnitude = u64::from_str_radix(digits, base).ok()?;
+    match (i64::try_from(magnitude), negative) {
         (Ok(int), false) => Some(YamlScalar::Int(int)),
         (Ok(int), true) => Some(YamlScalar::Int(-int)),
-        (Err(_), true) if large == i64::MIN.unsigned_abs() => Some(YamlScalar::Int(i64::MIN)),
-        (Err(_), false) if !signed => Some(YamlScalar::Uint(large)),
+        (Err(_), true) if magnitude == i64::MIN.unsigned_abs() => Some(YamlScalar::Int(i64::MIN)),
+        (Err(_), false) if !signed => Some(YamlScalar::Uint(magnitude)),
         _ => None,
     }
 }
 
 /// Parses a decimal float with at least one digit before the exponent. Rejects `inf`, which Rust's parser
 /// accepts.
-fn float(text: &str) -> Option<YamlScalar> {
+fn parse_float(text: &str) -> Option<YamlScalar> {
     let digits = text.trim_start_matches(['+', '-']);
     let decimal = text.len() - digits.len() <= 1
         && digits.starts_with(|c: char| c.is_ascii_digit() || c == '.')

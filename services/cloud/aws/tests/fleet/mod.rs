@@ -41,7 +41,7 @@ async fn fleet_creates_and_deletes_aws_machines_and_load_balancers() -> Result<(
         fleet: &fleet,
         address,
     };
-    let outcome = scenario.all().await;
+    let outcome = scenario.run_all().await;
     outcome.map_err(|error| error.context(fleet.logs()))
 }
 
@@ -86,7 +86,7 @@ struct FleetScenario<'a> {
 }
 
 impl FleetScenario<'_> {
-    async fn all(&self) -> Result<()> {
+    async fn run_all(&self) -> Result<()> {
         self.rejects_invalid_cloud_flags().context("invalid arguments")?;
         self.a_cluster_names_its_provider().context("cluster")?;
         self.reports_unavailable_provider().await.context("provider not there")?;
@@ -106,7 +106,7 @@ impl FleetScenario<'_> {
     }
 
     fn rejects_invalid_cloud_flags(&self) -> Result<()> {
-        for (given, expected) in [
+        for (flags, expected) in [
             (&["--cloud", "local=127.0.0.1:1"][..], "the name local is used by the local provider"),
             (&["--cloud", "a=127.0.0.1:1", "--cloud", "a=127.0.0.1:2"], "there are two providers named a"),
             (&["--cloud", "a=127.0.0.1:1", "--cloud", "b=127.0.0.1:1"], "a and b are both at 127.0.0.1:1"),
@@ -114,9 +114,9 @@ impl FleetScenario<'_> {
             (&["--cloud", "a=there:1"], "\"there:1\" is not IP:PORT"),
         ] {
             let output =
-                self.fleet.bare_command("up").args(given).arg("--data").arg("/nonexistent/x").output()?;
+                self.fleet.bare_command("up").args(flags).arg("--data").arg("/nonexistent/x").output()?;
             let stderr = String::from_utf8_lossy(&output.stderr);
-            ensure!(output.status.code() == Some(2) && stderr.contains(expected), "{given:?}: {stderr}");
+            ensure!(output.status.code() == Some(2) && stderr.contains(expected), "{flags:?}: {stderr}");
         }
         Ok(())
     }
@@ -200,8 +200,11 @@ impl FleetScenario<'_> {
             }
             // The machine's join token must be one of the cluster's tokens.
             let token = script.split("--token '").nth(1).and_then(|rest| rest.split('.').next());
-            let known = self.json(&["cluster", "join-tokens", "blue"])?.to_string();
-            ensure!(token.is_some_and(|token| known.contains(token)), "{token:?} is not in {known}");
+            let join_tokens = self.json(&["cluster", "join-tokens", "blue"])?.to_string();
+            ensure!(
+                token.is_some_and(|token| join_tokens.contains(token)),
+                "{token:?} is not in {join_tokens}"
+            );
         }
         tokens.dedup();
         ensure!(tokens.len() == 2, "{tokens:?}");
@@ -212,12 +215,12 @@ impl FleetScenario<'_> {
         // The provider's machine types arrive with the cell's next report, possibly after its instances.
         self.until_offered("t3.medium").await?;
         let create = ["nodepool", "create", "x", "--cluster", "blue", "--size", "1"];
-        for (more, expected) in [
+        for (extra_args, expected) in [
             (["--provider", "gcp"], "/provider: unknown cloud provider \"gcp\"; available: local, aws"),
             (["--machine-type", "small"], "/machine_type: \"small\" is not offered by aws"),
         ] {
-            let output = match self.roadstead(&[&create[..], &more[..]].concat()) {
-                Ok(output) => bail!("{more:?} unexpectedly succeeded: {output}"),
+            let output = match self.roadstead(&[&create[..], &extra_args[..]].concat()) {
+                Ok(output) => bail!("{extra_args:?} unexpectedly succeeded: {output}"),
                 Err(error) => error.to_string(),
             };
             ensure!(output.contains(expected), "{output}");
@@ -233,8 +236,8 @@ impl FleetScenario<'_> {
         let balancers = self.moto.balancers().await;
         let [(name, dns)] = &balancers[..] else { bail!("{balancers:?}") };
         ensure!(*dns == host, "{host} is not {dns}");
-        let shown = self.moto.balancer(name).await;
-        ensure!(shown == "80/TCP -> ; admits tcp/80 0.0.0.0/0", "{shown}");
+        let summary = self.moto.balancer(name).await;
+        ensure!(summary == "80/TCP -> ; admits tcp/80 0.0.0.0/0", "{summary}");
         self.kubectl.wait_for_output("get events", "UnAvailableLoadBalancer", TIMEOUT)?;
         self.until_resources("instances 2, balancers 1, target groups 1, listeners 1, security groups 1")
             .await
@@ -246,9 +249,9 @@ impl FleetScenario<'_> {
     ) -> Result<ProviderProcess> {
         self.moto.fail("RunInstances", InjectedFault::HoldResponse, 1);
         self.resize(3)?;
-        self.held().await?;
+        self.wait_for_held_response().await?;
         drop(provider);
-        ensure!(self.moto.alive().await.len() == 3, "moto has created the instance");
+        ensure!(self.moto.live_instances().await.len() == 3, "moto has created the instance");
         self.moto.clear_fault();
         let provider = self.provider.start()?;
         let pool = self.until_running(3).await?;
@@ -259,7 +262,7 @@ impl FleetScenario<'_> {
     async fn a_cell_killed_after_an_instance_was_created(&self) -> Result<()> {
         self.moto.fail("RunInstances", InjectedFault::HoldResponse, 1);
         self.resize(4)?;
-        self.held().await?;
+        self.wait_for_held_response().await?;
         for pid in self.fleet.children("cell")? {
             kill(Pid::from_raw(pid), Signal::SIGKILL)?;
         }
@@ -274,7 +277,7 @@ impl FleetScenario<'_> {
     ) -> Result<ProviderProcess> {
         self.moto.fail("CreateLoadBalancer", InjectedFault::HoldResponse, 1);
         self.kubectl.ok("create service loadbalancer api --tcp=443:8443")?;
-        self.held().await?;
+        self.wait_for_held_response().await?;
         drop(provider);
         ensure!(self.moto.balancers().await.len() == 2, "moto has created the load balancer");
         self.moto.clear_fault();
@@ -297,8 +300,8 @@ impl FleetScenario<'_> {
         });
         let pool = pool.await?;
         ensure!(pool["state"] == "provisioning" && pool["ready"] == 0, "{pool}");
-        let shown = self.roadstead(&["nodepool", "get", "workers", "--cluster", "blue"])?;
-        ensure!(shown.contains("0/1") && shown.contains("is running but has not joined"), "{shown}");
+        let output = self.roadstead(&["nodepool", "get", "workers", "--cluster", "blue"])?;
+        ensure!(output.contains("0/1") && output.contains("is running but has not joined"), "{output}");
         Ok(())
     }
 
@@ -325,9 +328,12 @@ impl FleetScenario<'_> {
         let count = |kind: &str| resources.iter().filter(|item| item["kind"] == kind).count();
         ensure!(count("machine") == 5 && count("load-balancer") == 2, "{receipt}");
         ensure!(resources.iter().any(|item| item["id"] == last.as_str()), "{last} is not in {receipt}");
-        let of_aws =
+        let is_cloud_resource =
             |item: &&Value| ["machine", "load-balancer"].contains(&item["kind"].as_str().unwrap_or(""));
-        ensure!(resources.iter().filter(of_aws).all(|item| item["provider"] == "aws"), "{receipt}");
+        ensure!(
+            resources.iter().filter(is_cloud_resource).all(|item| item["provider"] == "aws"),
+            "{receipt}"
+        );
         ensure!(resources.iter().any(|item| item["name"] == "default/web"), "{receipt}");
         Ok(())
     }
@@ -347,22 +353,24 @@ impl FleetScenario<'_> {
         Ok(())
     }
 
-    async fn held(&self) -> Result<()> {
-        tokio::time::timeout(TIMEOUT, self.moto.held()).await.context("moto received no request")
+    async fn wait_for_held_response(&self) -> Result<()> {
+        tokio::time::timeout(TIMEOUT, self.moto.wait_for_held_response())
+            .await
+            .context("moto received no request")
     }
 
     /// Checks that the pool's machines are exactly the account's instances.
     async fn assert_no_duplicates(&self, pool: &Value) -> Result<()> {
-        let mut known: Vec<String> = pool["machines"]
+        let mut pool_ids: Vec<String> = pool["machines"]
             .as_array()
             .context("machines")?
             .iter()
             .filter_map(|item| item["id"].as_str().map(str::to_owned))
             .collect();
-        known.sort();
-        let instances: Vec<(String, InstanceTags)> = self.moto.alive().await;
-        let there: Vec<String> = instances.into_iter().map(|(id, _)| id).collect();
-        ensure!(known == there, "the pool has {known:?}, the account {there:?}");
+        pool_ids.sort();
+        let instances: Vec<(String, InstanceTags)> = self.moto.live_instances().await;
+        let account_ids: Vec<String> = instances.into_iter().map(|(id, _)| id).collect();
+        ensure!(pool_ids == account_ids, "the pool has {pool_ids:?}, the account {account_ids:?}");
         Ok(())
     }
 
@@ -378,11 +386,11 @@ impl FleetScenario<'_> {
         .await
     }
 
-    async fn until_pool(&self, context: &str, holds: impl Fn(&Value) -> bool) -> Result<Value> {
+    async fn until_pool(&self, context: &str, condition: impl Fn(&Value) -> bool) -> Result<Value> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let pool = self.json(&["nodepool", "get", "workers", "--cluster", "blue"])?;
-            if holds(&pool) {
+            if condition(&pool) {
                 return Ok(pool);
             }
             ensure!(pool["state"] != "failed", "{context}: it failed: {pool:#}");
@@ -408,11 +416,11 @@ impl FleetScenario<'_> {
     async fn until_resources(&self, expected: &str) -> Result<()> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let found = self.moto.resource_counts().await;
-            if found == expected {
+            let actual = self.moto.resource_counts().await;
+            if actual == expected {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "there are {found}, not {expected}");
+            ensure!(Instant::now() < deadline, "there are {actual}, not {expected}");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
@@ -428,8 +436,8 @@ impl FleetScenario<'_> {
 
     fn json(&self, args: &[&str]) -> Result<Value> {
         // Machine types and versions belong to the fleet and not to an organization.
-        let is_fleets = args.contains(&"machine-types");
-        let org_args: &[&str] = if is_fleets { &[] } else { &["--org", "acme"] };
+        let is_fleet_scoped = args.contains(&"machine-types");
+        let org_args: &[&str] = if is_fleet_scoped { &[] } else { &["--org", "acme"] };
         let output = self.fleet.roadstead(&[args, org_args, &["-o", "json"]].concat())?;
         serde_json::from_str(&output).with_context(|| output)
     }

@@ -173,7 +173,7 @@ impl MotoServer {
     }
 
     /// Waits until a response is being held.
-    pub async fn held(&self) {
+    pub async fn wait_for_held_response(&self) {
         self.proxy.held.notified().await;
     }
     pub fn release(&self) {
@@ -190,37 +190,40 @@ impl MotoServer {
     // ---- account state, queried without the proxy ----
 
     async fn instances(&self) -> Vec<Instance> {
-        let found = self.ec2.describe_instances().send().await.unwrap();
-        found.reservations().iter().flat_map(|item| item.instances().to_vec()).collect()
+        let response = self.ec2.describe_instances().send().await.unwrap();
+        response.reservations().iter().flat_map(|item| item.instances().to_vec()).collect()
     }
 
     /// Returns the instances that are not terminated or shutting down, sorted by ID.
-    pub async fn alive(&self) -> Vec<(String, InstanceTags)> {
-        let mut found: Vec<(String, InstanceTags)> = self
+    pub async fn live_instances(&self) -> Vec<(String, InstanceTags)> {
+        let mut instances: Vec<(String, InstanceTags)> = self
             .instances()
             .await
             .iter()
-            .filter(|left| is_alive(left))
-            .map(|left| {
-                (left.instance_id().unwrap_or_default().to_owned(), InstanceTags(left.tags().to_vec()))
+            .filter(|instance| is_alive(instance))
+            .map(|instance| {
+                (
+                    instance.instance_id().unwrap_or_default().to_owned(),
+                    InstanceTags(instance.tags().to_vec()),
+                )
             })
             .collect();
-        found.sort_by(|left, other| left.0.cmp(&other.0));
-        found
+        instances.sort_by(|instance, other| instance.0.cmp(&other.0));
+        instances
     }
 
     pub async fn instance(&self, id: &str) -> InstanceTags {
-        let all = self.instances().await;
-        let item = all.iter().find(|item| item.instance_id() == Some(id)).expect("the instance");
+        let instances = self.instances().await;
+        let item = instances.iter().find(|item| item.instance_id() == Some(id)).expect("the instance");
         InstanceTags(item.tags().to_vec())
     }
 
     pub async fn user_data(&self, id: &str) -> String {
         use aws_sdk_ec2::types::InstanceAttributeName::UserData;
         use base64::Engine;
-        let found =
+        let response =
             self.ec2.describe_instance_attribute().instance_id(id).attribute(UserData).send().await.unwrap();
-        let text = found.user_data().and_then(|data| data.value()).expect("user data").to_owned();
+        let text = response.user_data().and_then(|data| data.value()).expect("user data").to_owned();
         String::from_utf8(base64::engine::general_purpose::STANDARD.decode(text).unwrap()).unwrap()
     }
 
@@ -240,15 +243,15 @@ impl MotoServer {
     /// Returns the name and DNS name of every load balancer.
     pub async fn balancers(&self) -> Vec<(String, String)> {
         let text = |text: Option<&str>| text.unwrap_or_default().to_owned();
-        let found = self.elb.describe_load_balancers().send().await.unwrap();
-        let all = found.load_balancers().iter();
-        all.map(|item| (text(item.load_balancer_name()), text(item.dns_name()))).collect()
+        let response = self.elb.describe_load_balancers().send().await.unwrap();
+        let balancers = response.load_balancers().iter();
+        balancers.map(|item| (text(item.load_balancer_name()), text(item.dns_name()))).collect()
     }
 
     /// Returns a summary of a load balancer, such as `80/TCP -> 10.0.0.10:30080; admits tcp/80 0.0.0.0/0`.
     pub async fn balancer(&self, name: &str) -> String {
-        let found = self.elb.describe_load_balancers().names(name).send().await.unwrap();
-        let arn = found.load_balancers()[0].load_balancer_arn().unwrap();
+        let response = self.elb.describe_load_balancers().names(name).send().await.unwrap();
+        let arn = response.load_balancers()[0].load_balancer_arn().unwrap();
         let listeners = self.elb.describe_listeners().load_balancer_arn(arn).send().await.unwrap();
         let mut listener_summaries = Vec::new();
         for listener in listeners.listeners() {
@@ -294,13 +297,13 @@ impl MotoServer {
 
     /// Returns a summary that counts all of the provider's resources in the account.
     pub async fn resource_counts(&self) -> String {
-        let instances = self.alive().await.len();
+        let instances = self.live_instances().await.len();
         let balancers = self.elb.describe_load_balancers().send().await.unwrap();
         let mut listeners = 0;
         for balancer in balancers.load_balancers() {
             let arn = balancer.load_balancer_arn().unwrap();
-            let found = self.elb.describe_listeners().load_balancer_arn(arn).send().await.unwrap();
-            listeners += found.listeners().len();
+            let response = self.elb.describe_listeners().load_balancer_arn(arn).send().await.unwrap();
+            listeners += response.listeners().len();
         }
         let groups = self.elb.describe_target_groups().send().await.unwrap().target_groups().len();
         let filter = Filter::builder().name("tag-key").values("roadstead:cluster").build();
@@ -353,8 +356,8 @@ async fn proxy_request(State(proxy): State<FaultProxy>, request: Request) -> Res
     let fault = {
         let mut fault = proxy.fault.lock().unwrap();
         match &mut *fault {
-            Some((action, response, left)) if *left > 0 && is_action(&body, action) => {
-                *left -= 1;
+            Some((action, response, remaining)) if *remaining > 0 && is_action(&body, action) => {
+                *remaining -= 1;
                 Some(response.clone())
             }
             _ => None,

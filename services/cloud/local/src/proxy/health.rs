@@ -37,7 +37,7 @@ pub(super) async fn run(shared: Arc<ProxyState>) {
             let address = backend.target.address;
             let Some((_, passed)) = results.iter().find(|(item, _)| *item == address) else { continue };
             let streak = streaks.entry(address).or_default();
-            *streak = step(&backend.healthy, *passed, *streak, check);
+            *streak = apply_check_result(&backend.healthy, *passed, *streak, check);
         }
         let interval = Duration::from_millis(check.interval_ms.into());
         tokio::select! {
@@ -49,7 +49,12 @@ pub(super) async fn run(shared: Arc<ProxyState>) {
 
 /// Applies one check result and returns the new streak. The health state flips when the streak reaches its
 /// threshold.
-fn step(healthy: &std::sync::atomic::AtomicBool, passed: bool, streak: u32, check: &HealthCheck) -> u32 {
+fn apply_check_result(
+    healthy: &std::sync::atomic::AtomicBool,
+    passed: bool,
+    streak: u32,
+    check: &HealthCheck,
+) -> u32 {
     if healthy.load(Ordering::Relaxed) == passed {
         return 0;
     }
@@ -68,10 +73,10 @@ async fn is_healthy(address: IpAddr, check: &HealthCheck) -> bool {
         .is_ok_and(|result| result.unwrap_or(false))
 }
 
-async fn probe(at: SocketAddr, http_path: Option<&str>) -> std::io::Result<bool> {
-    let mut stream = TcpStream::connect(at).await?;
+async fn probe(address: SocketAddr, http_path: Option<&str>) -> std::io::Result<bool> {
+    let mut stream = TcpStream::connect(address).await?;
     let Some(path) = http_path else { return Ok(true) };
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {at}\r\nConnection: close\r\n\r\n");
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut status = [0; 12];
     stream.read_exact(&mut status).await?;
@@ -105,7 +110,9 @@ mod tests {
             (true, "---++", true),
         ] {
             let healthy = AtomicBool::new(from);
-            let streak = results.chars().fold(0, |streak, item| step(&healthy, item == '+', streak, &check));
+            let streak = results
+                .chars()
+                .fold(0, |streak, item| apply_check_result(&healthy, item == '+', streak, &check));
             assert_eq!(healthy.load(Ordering::Relaxed), to, "{from} {results} ({streak})");
         }
     }

@@ -53,19 +53,19 @@ impl ProxyState {
 
     /// Returns the targets to try, in round-robin order. These are the healthy ones, or all if none is
     /// healthy, so that a broken health check does not stop all traffic.
-    fn choose(&self) -> Vec<IpAddr> {
+    fn targets_in_order(&self) -> Vec<IpAddr> {
         let routing = self.routing.load();
-        let address = |item: &Arc<ProxyBackend>| item.target.address;
-        let healthy = routing.targets.iter().filter(|item| item.healthy.load(Ordering::Relaxed));
-        let mut found: Vec<IpAddr> = healthy.map(address).collect();
-        if found.is_empty() {
-            found = routing.targets.iter().map(address).collect();
+        let address = |backend: &Arc<ProxyBackend>| backend.target.address;
+        let healthy = routing.targets.iter().filter(|backend| backend.healthy.load(Ordering::Relaxed));
+        let mut addresses: Vec<IpAddr> = healthy.map(address).collect();
+        if addresses.is_empty() {
+            addresses = routing.targets.iter().map(address).collect();
         }
-        if !found.is_empty() {
-            let index = self.next_index.fetch_add(1, Ordering::Relaxed) % found.len();
-            found.rotate_left(index);
+        if !addresses.is_empty() {
+            let index = self.next_index.fetch_add(1, Ordering::Relaxed) % addresses.len();
+            addresses.rotate_left(index);
         }
-        found
+        addresses
     }
 }
 
@@ -83,7 +83,7 @@ pub(crate) struct L4Proxy {
 
 impl L4Proxy {
     pub(crate) fn new(tasks: &TaskGroup) -> L4Proxy {
-        let none = HealthCheck {
+        let placeholder_check = HealthCheck {
             port: 1,
             http_path: None,
             interval_ms: 10_000,
@@ -91,7 +91,8 @@ impl L4Proxy {
             unhealthy_after: 1,
             healthy_after: 1,
         };
-        let routing = RoutingConfig { targets: Vec::new(), source_ranges: Vec::new(), check: none };
+        let routing =
+            RoutingConfig { targets: Vec::new(), source_ranges: Vec::new(), check: placeholder_check };
         let shared = Arc::new(ProxyState {
             routing: ArcSwap::from_pointee(routing),
             next_index: AtomicUsize::new(0),
@@ -105,14 +106,14 @@ impl L4Proxy {
     /// Configures the proxy to match `spec` and listen on `address`. On failure, all other changes are still
     /// applied, and the caller retries.
     pub(crate) async fn apply(&mut self, address: IpAddr, spec: &LoadBalancerSpec) -> Result<(), String> {
-        let before = self.shared.routing.load_full();
+        let old_routing = self.shared.routing.load_full();
         let backend = |target: &LoadBalancerTarget| {
-            let known = before
+            let existing = old_routing
                 .targets
                 .iter()
                 .find(|item| item.target.address == target.address && item.target.name == target.name);
             // A new target counts as healthy until its first check, which runs immediately.
-            let healthy = known.is_none_or(|item| item.healthy.load(Ordering::Relaxed));
+            let healthy = existing.is_none_or(|item| item.healthy.load(Ordering::Relaxed));
             Arc::new(ProxyBackend { target: target.clone(), healthy: AtomicBool::new(healthy) })
         };
         let ranges = spec.source_ranges.iter().map(|range| range.parse().map_err(|_| range));
@@ -141,10 +142,10 @@ impl L4Proxy {
                 listening.node_port.store(listener.node_port, Ordering::Relaxed);
                 continue;
             }
-            let at = SocketAddr::new(address, listener.port);
-            match self.listen(at, listener.protocol, listener.node_port).await {
+            let listen_address = SocketAddr::new(address, listener.port);
+            match self.listen(listen_address, listener.protocol, listener.node_port).await {
                 Ok(listening) => drop(self.listening.insert(key, listening)),
-                Err(error) => problems.push(format!("failed to listen on {at}: {error}")),
+                Err(error) => problems.push(format!("failed to listen on {listen_address}: {error}")),
             }
         }
         if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
@@ -152,21 +153,21 @@ impl L4Proxy {
 
     async fn listen(
         &self,
-        at: SocketAddr,
+        address: SocketAddr,
         protocol: Protocol,
         node_port: u16,
     ) -> std::io::Result<ActiveListener> {
         let node_port = Arc::new(AtomicU16::new(node_port));
         let tasks = self.tasks.child();
-        let (shared, to) = (self.shared.clone(), node_port.clone());
+        let (shared, target_port) = (self.shared.clone(), node_port.clone());
         match protocol {
             Protocol::Tcp => {
-                let listener = TcpListener::bind(at).await?;
-                tasks.spawn(tcp::run(listener, to, shared, self.tasks.clone()));
+                let listener = TcpListener::bind(address).await?;
+                tasks.spawn(tcp::run(listener, target_port, shared, self.tasks.clone()));
             }
             Protocol::Udp => {
-                let socket = UdpSocket::bind(at).await?;
-                tasks.spawn(udp::run(socket, to, shared, tasks.clone()));
+                let socket = UdpSocket::bind(address).await?;
+                tasks.spawn(udp::run(socket, target_port, shared, tasks.clone()));
             }
         }
         Ok(ActiveListener { node_port, tasks })

@@ -25,7 +25,7 @@ pub(super) async fn run(
     shared: Arc<ProxyState>,
     tasks: TaskGroup,
 ) {
-    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -43,10 +43,10 @@ pub(super) async fn run(
         if !shared.allows_peer(peer.ip()) {
             continue;
         }
-        let Ok(slot) = slots.clone().try_acquire_owned() else { continue };
+        let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
         let (shared, port) = (shared.clone(), node_port.load(Ordering::Relaxed));
         tasks.spawn(async move {
-            let _slot = slot;
+            let _slot = permit;
             if let Err(error) = forward(stream, port, &shared).await {
                 tracing::debug!(%peer, error = %base_error::chain(&error), "failed to forward a connection");
             }
@@ -57,7 +57,7 @@ pub(super) async fn run(
 async fn forward(mut client: TcpStream, port: u16, shared: &ProxyState) -> std::io::Result<()> {
     client.set_nodelay(true)?;
     let mut failure = std::io::Error::other("no targets");
-    for address in shared.choose().into_iter().take(MAX_ATTEMPTS) {
+    for address in shared.targets_in_order().into_iter().take(MAX_ATTEMPTS) {
         let connecting = TcpStream::connect(SocketAddr::new(address, port));
         match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(Ok(mut target)) => {

@@ -53,8 +53,8 @@ pub(super) async fn run(
         if !shared.allows_peer(peer.ip()) {
             continue;
         }
-        let known = sessions.lock().get(&peer).map(|item| (item.to_target.clone(), item.alive.clone()));
-        let to_target = match known {
+        let existing = sessions.lock().get(&peer).map(|item| (item.to_target.clone(), item.alive.clone()));
+        let to_target = match existing {
             Some((to_target, alive)) => {
                 alive.notify_one();
                 to_target
@@ -63,7 +63,7 @@ pub(super) async fn run(
                 if sessions.lock().len() >= MAX_SESSIONS {
                     continue;
                 }
-                let Some(target) = shared.choose().first().copied() else { continue };
+                let Some(target) = shared.targets_in_order().first().copied() else { continue };
                 let target = SocketAddr::new(target, node_port.load(Ordering::Relaxed));
                 let to_target = match open(target).await {
                     Ok(opened) => Arc::new(opened),
@@ -90,11 +90,11 @@ pub(super) async fn run(
 }
 
 async fn open(target: SocketAddr) -> std::io::Result<UdpSocket> {
-    let any = match target {
+    let unspecified = match target {
         SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
     };
-    let socket = UdpSocket::bind((any, 0)).await?;
+    let socket = UdpSocket::bind((unspecified, 0)).await?;
     socket.connect(target).await?;
     Ok(socket)
 }

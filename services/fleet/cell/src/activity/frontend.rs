@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use api_machinery::Status;
 use base_fair_cpu::TenantShare;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use tenant_apiserver::{PeerCertificates, Request, Response, error_response, hold_while_streaming};
 use tenant_auth::RequestCredentials;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -24,9 +24,9 @@ pub(crate) struct ClusterFrontend {
 }
 
 /// Returns the TLS configuration for a handshake with the cluster, or `None` if this cell does not serve it.
-pub(crate) async fn tls(
+pub(crate) async fn tls_config_for_cluster(
     shared: &Arc<CellState>,
-    id: TenantId,
+    id: ClusterId,
 ) -> Option<(Arc<rustls::ServerConfig>, ClusterFrontend)> {
     let state = shared.replicas.state(id);
     let hosted = match state.hibernated() {
@@ -48,7 +48,7 @@ impl ClusterFrontend {
     pub(crate) async fn serve<S>(
         self,
         shared: Arc<CellState>,
-        id: TenantId,
+        id: ClusterId,
         stream: S,
         peer: PeerCertificates,
     ) where
@@ -61,19 +61,19 @@ impl ClusterFrontend {
 
 async fn handle_request(
     shared: Arc<CellState>,
-    id: TenantId,
+    id: ClusterId,
     peer: PeerCertificates,
     mut request: Request,
 ) -> Response {
-    let (hosted, mut in_use) = match shared.enter(id) {
+    let (hosted, mut usage_guard) = match shared.enter(id) {
         Some(entered) => entered,
         // Boxed because this path is rare, and its state would otherwise enlarge every request's future.
-        None => match Box::pin(wake_for(&shared, id, &peer, &mut request)).await {
+        None => match Box::pin(wake_for_request(&shared, id, &peer, &mut request)).await {
             Ok(entered) => entered,
             Err(response) => return *response,
         },
     };
-    in_use.set_resets_idle_time(false);
+    usage_guard.set_resets_idle_time(false);
     if let Some(reason) = hosted.manual_hibernation_reason() {
         let reason = hosted.plane().authenticates(&peer, &request).then_some(reason);
         return error_response(&request, &hibernated_status(reason));
@@ -84,14 +84,14 @@ async fn handle_request(
     if is_anonymous || matches!(response.status().as_u16(), 400 | 401) {
         return response;
     }
-    in_use.set_resets_idle_time(true);
-    hold_while_streaming(response, in_use)
+    usage_guard.set_resets_idle_time(true);
+    hold_while_streaming(response, usage_guard)
 }
 
 /// Wakes the cluster if the request is allowed to. Otherwise returns the response to send.
-async fn wake_for(
+async fn wake_for_request(
     shared: &Arc<CellState>,
-    id: TenantId,
+    id: ClusterId,
     peer: &PeerCertificates,
     request: &mut Request,
 ) -> Result<(Arc<HostedCluster>, UsageGuard), Box<Response>> {
@@ -103,11 +103,15 @@ async fn wake_for(
         && let Some(loaded) = shared.load_stub(id, &hibernated_cluster).await
         && let Some(assignment) = shared.replicas.assignment(id)
     {
-        let is_known = loaded.stub.authenticates(peer, request, revocations(&assignment), shared.clock.now());
+        let is_authenticated =
+            loaded.stub.authenticates(peer, request, revocations(&assignment), shared.clock.now());
         if let Some(reason) = assignment.hibernated {
-            return Err(Box::new(error_response(request, &hibernated_status(is_known.then_some(reason)))));
+            return Err(Box::new(error_response(
+                request,
+                &hibernated_status(is_authenticated.then_some(reason)),
+            )));
         }
-        if !is_known {
+        if !is_authenticated {
             return Err(Box::new(loaded.stub.handle_unauthenticated(peer, request)));
         }
     }

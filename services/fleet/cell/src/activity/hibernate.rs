@@ -86,12 +86,12 @@ pub(crate) async fn run(shared: Arc<CellState>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let idle = |hosted: &Arc<HostedCluster>| {
-            let held = hosted.manual_hibernation_reason().map(|_| MANUAL_HIBERNATION_DELAY);
-            let after = held.or(shared.activity.hibernate_after())?;
-            hosted.activity.is_idle(after).then(|| (hosted.clone(), after))
+            let manual_delay = hosted.manual_hibernation_reason().map(|_| MANUAL_HIBERNATION_DELAY);
+            let idle_threshold = manual_delay.or(shared.activity.hibernate_after())?;
+            hosted.activity.is_idle(idle_threshold).then(|| (hosted.clone(), idle_threshold))
         };
         let idle: Vec<_> = shared.replicas.open_clusters().iter().filter_map(idle).collect();
-        let check = |(hosted, after)| try_hibernate(shared.clone(), hosted, after);
+        let check = |(hosted, idle_threshold)| try_hibernate(shared.clone(), hosted, idle_threshold);
         stream::iter(idle).for_each_concurrent(MAX_CONCURRENT_CLOSES, check).await;
         shared.prune_cluster_locks();
     }
@@ -105,11 +105,11 @@ pub(crate) async fn hibernate_now(shared: &CellState, hosted: &HostedCluster) {
     close(shared, hosted, &stub, shared.clock.now().as_millisecond() + MAX_HIBERNATION_MS).await;
 }
 
-async fn try_hibernate(shared: Arc<CellState>, hosted: Arc<HostedCluster>, after: Duration) {
+async fn try_hibernate(shared: Arc<CellState>, hosted: Arc<HostedCluster>, idle_threshold: Duration) {
     let (id, now_ms) = (hosted.id(), shared.clock.now().as_millisecond());
     match decide(observe(&hosted), now_ms) {
         HibernationAction::Stay => return,
-        HibernationAction::Announce { due_ms } => return announce(&hosted, due_ms, now_ms).await,
+        HibernationAction::Announce { due_ms } => return announce_wake_time(&hosted, due_ms, now_ms).await,
         HibernationAction::Hibernate { .. } => {}
     }
     if hosted.manual_hibernation_reason().is_none() && shared.backups.is_behind(&hosted) {
@@ -130,13 +130,13 @@ async fn try_hibernate(shared: Arc<CellState>, hosted: Arc<HostedCluster>, after
         return drop(hosted.keep_awake());
     };
     let is_current = shared.cluster(id).is_some_and(|open| Arc::ptr_eq(&open, &hosted));
-    if !is_current || !hosted.activity.close_if_idle(after) {
+    if !is_current || !hosted.activity.close_if_idle(idle_threshold) {
         return;
     }
     close(&shared, &hosted, &stub, due_ms).await;
     if hosted.group().space().revision() != observed.revision {
-        // The cell itself wrote at the last moment. Neither the stub nor the controllers have seen that
-        // write.
+        // The cell itself wrote to the store just before the cluster closed. Neither the stub nor the
+        // controllers have seen that write, so reopen the cluster.
         let _ = shared.get_or_wake_locked(id).await;
     }
 }
@@ -154,17 +154,17 @@ fn observe(hosted: &HostedCluster) -> ObservedReplica {
         role,
         has_cloud: hosted.cloud_state().is_in_use(group),
         revision,
-        announced_ms: announced(group.space(), revision),
+        announced_ms: announced_wake_time_ms(group.space(), revision),
     }
 }
 
-fn announced(space: &KeySpace, revision: Revision) -> Option<i64> {
+fn announced_wake_time_ms(space: &KeySpace, revision: Revision) -> Option<i64> {
     let entry =
         space.get(&StoreKey::new(IDLE_COLLECTION, "due")).filter(|entry| entry.modified == revision)?;
     serde_json::from_slice(&entry.value.body).ok()
 }
 
-async fn announce(hosted: &HostedCluster, due_ms: i64, now_ms: i64) {
+async fn announce_wake_time(hosted: &HostedCluster, due_ms: i64, now_ms: i64) {
     let Some(term) = hosted.group().leader_term() else { return };
     let (key, value) = (
         StoreKey::new(IDLE_COLLECTION, "due"),
@@ -224,23 +224,31 @@ mod tests {
         let idle_state = IdleState { revision, due_ms: None, has_nodes: false };
         let observed =
             |role| ObservedReplica { manual: false, role, has_cloud: false, revision, announced_ms: None };
-        let alone = |idle_state| observed(RaftRole::SingleVoter(Some(idle_state)));
+        let single_voter = |idle_state| observed(RaftRole::SingleVoter(Some(idle_state)));
         let notified = |role, due_ms| ObservedReplica { announced_ms: Some(due_ms), ..observed(role) };
-        let until = |due_ms| HibernationAction::Hibernate { due_ms };
-        for (case, observed, step) in [
-            ("idle", alone(idle_state), until(MAX_HIBERNATION_MS)),
+        let hibernate_until = |due_ms| HibernationAction::Hibernate { due_ms };
+        for (case, observed, expected) in [
+            ("idle", single_voter(idle_state), hibernate_until(MAX_HIBERNATION_MS)),
             ("active", observed(RaftRole::SingleVoter(None)), HibernationAction::Stay),
-            ("a CronJob in a minute", alone(IdleState { due_ms: Some(60_000), ..idle_state }), until(60_000)),
+            (
+                "a CronJob in a minute",
+                single_voter(IdleState { due_ms: Some(60_000), ..idle_state }),
+                hibernate_until(60_000),
+            ),
             (
                 "a CronJob in a second",
-                alone(IdleState { due_ms: Some(1_000), ..idle_state }),
+                single_voter(IdleState { due_ms: Some(1_000), ..idle_state }),
                 HibernationAction::Stay,
             ),
-            ("a node", alone(IdleState { has_nodes: true, ..idle_state }), HibernationAction::Stay),
-            ("a machine", ObservedReplica { has_cloud: true, ..alone(idle_state) }, HibernationAction::Stay),
+            ("a node", single_voter(IdleState { has_nodes: true, ..idle_state }), HibernationAction::Stay),
+            (
+                "a machine",
+                ObservedReplica { has_cloud: true, ..single_voter(idle_state) },
+                HibernationAction::Stay,
+            ),
             (
                 "a write not yet checked",
-                alone(IdleState { revision: Revision(6), ..idle_state }),
+                single_voter(IdleState { revision: Revision(6), ..idle_state }),
                 HibernationAction::Stay,
             ),
             (
@@ -251,7 +259,7 @@ mod tests {
             (
                 "a leader hibernates after announcing",
                 notified(RaftRole::Leader(Some(idle_state)), MAX_HIBERNATION_MS),
-                until(MAX_HIBERNATION_MS),
+                hibernate_until(MAX_HIBERNATION_MS),
             ),
             (
                 "a new leader checks for itself",
@@ -259,7 +267,11 @@ mod tests {
                 HibernationAction::Stay,
             ),
             ("a follower without an announcement", observed(RaftRole::Follower), HibernationAction::Stay),
-            ("a follower with an announcement", notified(RaftRole::Follower, 60_000), until(60_000)),
+            (
+                "a follower with an announcement",
+                notified(RaftRole::Follower, 60_000),
+                hibernate_until(60_000),
+            ),
             (
                 "a follower whose announced time has passed",
                 notified(RaftRole::Follower, -5),
@@ -268,10 +280,10 @@ mod tests {
             (
                 "manual hibernation",
                 ObservedReplica { manual: true, has_cloud: true, ..observed(RaftRole::Follower) },
-                until(MAX_HIBERNATION_MS),
+                hibernate_until(MAX_HIBERNATION_MS),
             ),
         ] {
-            assert_eq!(decide(observed, 0), step, "{case}");
+            assert_eq!(decide(observed, 0), expected, "{case}");
         }
     }
 }

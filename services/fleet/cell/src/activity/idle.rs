@@ -49,11 +49,12 @@ pub(crate) async fn run(
     start: impl Fn(Arc<PendingWorkProbe>) -> TaskGroup,
 ) {
     loop {
-        let timers = Arc::new(PendingWorkProbe::default());
-        let loops = start(timers.clone());
-        let Some(after) = hosted.activity_config.idle_after() else { return };
-        let (heartbeats, due_ms) = until_quiet(hosted.group().space(), &timers, &clock, after).await;
-        loops.stop(crate::STOP_TIMEOUT).await;
+        let pending_work = Arc::new(PendingWorkProbe::default());
+        let controller_tasks = start(pending_work.clone());
+        let Some(idle_threshold) = hosted.activity_config.idle_after() else { return };
+        let (heartbeats, due_ms) =
+            wait_until_idle(hosted.group().space(), &pending_work, &clock, idle_threshold).await;
+        controller_tasks.stop(crate::STOP_TIMEOUT).await;
         tracing::debug!(tenant = %hosted.id(), "cluster is idle");
         let reason = stay_idle(&hosted, &clock, heartbeats, due_ms).await;
         tracing::debug!(tenant = %hosted.id(), reason, "active");
@@ -63,12 +64,12 @@ pub(crate) async fn run(
 /// Periodically compresses unused objects, one cluster at a time. It skips clusters with running controllers,
 /// which hold references to their objects. Never returns.
 pub(crate) async fn compress_unused(shared: Arc<CellState>) {
-    let Some(round) = shared.activity.idle_after() else { return };
+    let Some(interval) = shared.activity.idle_after() else { return };
     loop {
-        tokio::time::sleep(round).await;
+        tokio::time::sleep(interval).await;
         let space = |hosted: &Arc<HostedCluster>| {
-            let follows = hosted.group().leader_term().is_none();
-            (follows || hosted.idle.lock().is_some()).then(|| Arc::downgrade(hosted.group().space()))
+            let is_follower = hosted.group().leader_term().is_none();
+            (is_follower || hosted.idle.lock().is_some()).then(|| Arc::downgrade(hosted.group().space()))
         };
         let spaces: Vec<_> = shared.replicas.open_clusters().iter().filter_map(space).collect();
         let compress = move || {
@@ -80,22 +81,23 @@ pub(crate) async fn compress_unused(shared: Arc<CellState>) {
     }
 }
 
-async fn until_quiet(
+async fn wait_until_idle(
     space: &Arc<KeySpace>,
-    timers: &PendingWorkProbe,
+    pending_work: &PendingWorkProbe,
     clock: &SharedClock,
-    after: Duration,
+    idle_threshold: Duration,
 ) -> (HeartbeatTracker, Option<i64>) {
-    let (mut heartbeats, mut since) = (HeartbeatTracker::from_now(space), Instant::now());
+    let (mut heartbeats, mut quiet_since) = (HeartbeatTracker::from_now(space), Instant::now());
     loop {
-        tokio::time::sleep(CHECK_INTERVAL.min(after / 2)).await;
-        if !heartbeats.only_heartbeats() {
-            (heartbeats, since) = (HeartbeatTracker::from_now(space), Instant::now());
+        tokio::time::sleep(CHECK_INTERVAL.min(idle_threshold / 2)).await;
+        if !heartbeats.saw_only_heartbeats() {
+            (heartbeats, quiet_since) = (HeartbeatTracker::from_now(space), Instant::now());
         }
-        if since.elapsed() < after {
+        if quiet_since.elapsed() < idle_threshold {
             continue;
         }
-        let Ok(PendingWork::Idle { due }) = tokio::time::timeout(CHECK_INTERVAL, timers.query()).await else {
+        let Ok(PendingWork::Idle { due }) = tokio::time::timeout(CHECK_INTERVAL, pending_work.query()).await
+        else {
             continue;
         };
         let due_ms = due.map(|due| due.as_millisecond());
@@ -125,54 +127,63 @@ async fn stay_idle(
     let Some(mut applied) = hosted.group().applied() else { return "its writes cannot be followed" };
     let mut check_at = Instant::now();
     loop {
-        if !heartbeats.only_heartbeats() {
+        if !heartbeats.saw_only_heartbeats() {
             return "a write";
         }
         let now = Instant::now();
         // Do not check on every renewal, because this iterates over all nodes.
         if now >= check_at {
-            let left_ms =
+            let remaining_ms =
                 due_ms.map_or(i64::MAX, |due_ms| due_ms - WAKE_LEAD_MS - clock.now().as_millisecond());
-            let Ok(left_ms @ 1..) = u64::try_from(left_ms) else { return "a timer" };
-            let silent_at =
+            let Ok(remaining_ms @ 1..) = u64::try_from(remaining_ms) else { return "a timer" };
+            let heartbeat_deadline =
                 heartbeats.last_heartbeat.values().min().copied().unwrap_or(now) + NODE_HEARTBEAT_TIMEOUT;
-            if silent_at <= now {
+            if heartbeat_deadline <= now {
                 return "a silent node";
             }
-            check_at = silent_at.min(now + CHECK_INTERVAL.min(Duration::from_millis(left_ms)));
+            check_at = heartbeat_deadline.min(now + CHECK_INTERVAL.min(Duration::from_millis(remaining_ms)));
         }
         let has_nodes = !heartbeats.last_heartbeat.is_empty();
-        *hosted.idle.lock() = Some(IdleState { revision: heartbeats.accounted, due_ms, has_nodes });
-        // The sender lives as long as the group that `hosted` holds.
+        *hosted.idle.lock() = Some(IdleState { revision: heartbeats.accounted_revision, due_ms, has_nodes });
+        // Ignore the result: a timeout just triggers the next check, and the `applied` channel cannot close,
+        // because `hosted` keeps the Raft group that owns its sender alive.
         let _ = tokio::time::timeout_at(check_at, applied.changed()).await;
     }
 }
 
-/// Tracks the writes that are irrelevant to controllers. Every write has its own revision, so counting these
-/// proves that there was no other write in any collection.
+/// Detects whether a cluster has received any write that is relevant to its controllers.
+///
+/// The tracker watches only the collections with irrelevant writes, such as heartbeats and Events, and counts
+/// those writes. Every write increments the revision by one. If the revision has grown by exactly that count,
+/// no other collection was written.
 struct HeartbeatTracker {
     space: Arc<KeySpace>,
     watches: Vec<CollectionWatch>,
-    /// The revision that the key space would have if there were no other writes.
-    accounted: Revision,
+    /// The revision at which tracking began, plus the number of writes seen in the watched collections.
+    accounted_revision: Revision,
     /// Time of each node's last heartbeat.
     last_heartbeat: HashMap<String, Instant>,
 }
 
 impl HeartbeatTracker {
     fn from_now(space: &Arc<KeySpace>) -> HeartbeatTracker {
-        let accounted = space.revision();
+        let start_revision = space.revision();
         // Writes to a collection that cannot be watched are not accounted for, so the cluster stays active.
         // That is the safe choice.
-        let watches =
-            [LEASES, NODES, EVENTS, IDLE_COLLECTION].map(|collection| space.watch(collection, accounted));
+        let watches = [LEASES, NODES, EVENTS, IDLE_COLLECTION]
+            .map(|collection| space.watch(collection, start_revision));
         let watches = watches.into_iter().flatten().collect();
-        HeartbeatTracker { space: space.clone(), watches, accounted, last_heartbeat: HashMap::new() }
+        HeartbeatTracker {
+            space: space.clone(),
+            watches,
+            accounted_revision: start_revision,
+            last_heartbeat: HashMap::new(),
+        }
     }
 
     /// Returns true if all writes so far were heartbeats. After it returns false, the tracker must be
     /// replaced.
-    fn only_heartbeats(&mut self) -> bool {
+    fn saw_only_heartbeats(&mut self) -> bool {
         let revision = self.space.revision();
         let mut events = Vec::new();
         for watch in &mut self.watches {
@@ -181,9 +192,9 @@ impl HeartbeatTracker {
                 events.extend(batch.events);
             }
         }
-        self.accounted.0 += events.len() as u64;
+        self.accounted_revision.0 += events.len() as u64;
         // Compare counts first, so that nothing is parsed for a busy cluster.
-        if self.accounted < revision || !events.iter().all(|event| is_heartbeat(event)) {
+        if self.accounted_revision < revision || !events.iter().all(|event| is_heartbeat(event)) {
             return false;
         }
         for key in events.iter().map(|event| &event.entry.key) {
@@ -200,7 +211,7 @@ impl HeartbeatTracker {
     /// Returns true if every node has either sent a recent heartbeat or already has the `Ready` status
     /// `Unknown`.
     fn covers_all_live_nodes(&mut self) -> bool {
-        self.last_heartbeat.retain(|_, at| at.elapsed() < NODE_HEARTBEAT_TIMEOUT);
+        self.last_heartbeat.retain(|_, received_at| received_at.elapsed() < NODE_HEARTBEAT_TIMEOUT);
         let is_unknown = |node: &StoredEntry| {
             let node: Value = serde_json::from_slice(&node.value.body).unwrap_or_default();
             let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
@@ -254,11 +265,11 @@ mod tests {
         };
         space.apply(Term(1), &WriteCommand { ops: vec![op], ..WriteCommand::default() }).unwrap();
     }
-    fn lease(at: u32) -> Value {
-        json!({"metadata": {}, "spec": {"renewTime": at}})
+    fn lease(renew_time: u32) -> Value {
+        json!({"metadata": {}, "spec": {"renewTime": renew_time}})
     }
-    fn node(ready: &str, at: u32) -> Value {
-        json!({"metadata": {}, "status": {"conditions": [{"type": "Ready", "status": ready, "lastHeartbeatTime": at}]}})
+    fn node(ready: &str, heartbeat_time: u32) -> Value {
+        json!({"metadata": {}, "status": {"conditions": [{"type": "Ready", "status": ready, "lastHeartbeatTime": heartbeat_time}]}})
     }
     fn with_a_node() -> Arc<KeySpace> {
         let space = Arc::new(KeySpace::new(KeySpaceLimits::default()));
@@ -283,7 +294,7 @@ mod tests {
             let mut heartbeats = HeartbeatTracker::from_now(&space);
             write(&space, LEASES, LEASE, lease(1));
             write(&space, collection, name, body);
-            assert_eq!(heartbeats.only_heartbeats(), stays_idle, "{case}");
+            assert_eq!(heartbeats.saw_only_heartbeats(), stays_idle, "{case}");
         }
     }
 
@@ -293,7 +304,7 @@ mod tests {
         let mut heartbeats = HeartbeatTracker::from_now(&space);
         assert!(!heartbeats.covers_all_live_nodes(), "no heartbeat yet");
         write(&space, LEASES, LEASE, lease(1));
-        assert!(heartbeats.only_heartbeats() && heartbeats.covers_all_live_nodes());
+        assert!(heartbeats.saw_only_heartbeats() && heartbeats.covers_all_live_nodes());
         tokio::time::advance(NODE_HEARTBEAT_TIMEOUT).await;
         assert!(!heartbeats.covers_all_live_nodes());
         write(&space, NODES, "n", node("Unknown", 0));

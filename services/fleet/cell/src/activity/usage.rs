@@ -37,14 +37,15 @@ impl UsageTracker {
         Some(UsageGuard { state: self.0.clone(), resets_idle_time: true })
     }
 
-    pub(super) fn is_idle(&self, since: Duration) -> bool {
-        self.0.lock().is_idle(since)
+    pub(super) fn is_idle(&self, idle_threshold: Duration) -> bool {
+        self.0.lock().is_idle(idle_threshold)
     }
 
-    /// Closes the cluster to new users if it has been unused for `since`. Returns true if it is closed.
-    pub(super) fn close_if_idle(&self, since: Duration) -> bool {
+    /// Closes the cluster to new users if it has been unused for `idle_threshold`. Returns true if it is
+    /// closed.
+    pub(super) fn close_if_idle(&self, idle_threshold: Duration) -> bool {
         let mut state = self.0.lock();
-        state.closed |= state.is_idle(since);
+        state.closed |= state.is_idle(idle_threshold);
         state.closed
     }
 
@@ -55,15 +56,15 @@ impl UsageTracker {
 }
 
 impl UsageState {
-    fn is_idle(&self, since: Duration) -> bool {
-        self.users == 0 && self.last_used.elapsed() >= since
+    fn is_idle(&self, idle_threshold: Duration) -> bool {
+        self.users == 0 && self.last_used.elapsed() >= idle_threshold
     }
 }
 
 impl UsageGuard {
     /// Sets whether this use resets the idle time. Unauthenticated requests do not.
-    pub(super) fn set_resets_idle_time(&mut self, counts: bool) {
-        self.resets_idle_time = counts;
+    pub(super) fn set_resets_idle_time(&mut self, resets_idle_time: bool) {
+        self.resets_idle_time = resets_idle_time;
     }
 }
 

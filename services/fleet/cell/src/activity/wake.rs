@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use base_fair_cpu::TenantShare;
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use bytes::Bytes;
 use fleet_rpc::ClusterReport;
 use parking_lot::Mutex;
@@ -103,7 +103,7 @@ impl CellState {
     /// cluster is opened too, but it neither serves clients nor runs controllers.
     pub(crate) async fn get_or_wake(
         self: &Arc<Self>,
-        id: TenantId,
+        id: ClusterId,
     ) -> Result<Option<Arc<HostedCluster>>, ReplicaError> {
         Ok(self.wake_and_enter(id).await?.map(|(hosted, _)| hosted))
     }
@@ -111,7 +111,7 @@ impl CellState {
     /// Like `get_or_wake`, for a caller that holds the cluster lock.
     pub(crate) async fn get_or_wake_locked(
         &self,
-        id: TenantId,
+        id: ClusterId,
     ) -> Result<Option<Arc<HostedCluster>>, ReplicaError> {
         let Some(assignment) = self.replicas.assignment(id).filter(|_| self.is_hibernated(id)) else {
             return Ok(self.cluster(id));
@@ -125,11 +125,11 @@ impl CellState {
         opened.map(Some)
     }
 
-    pub(super) fn hibernated_cluster(&self, id: TenantId) -> Option<Arc<HibernatedCluster>> {
+    pub(super) fn hibernated_cluster(&self, id: ClusterId) -> Option<Arc<HibernatedCluster>> {
         self.replicas.state(id).hibernated().cloned()
     }
 
-    pub(crate) fn is_hibernated(&self, id: TenantId) -> bool {
+    pub(crate) fn is_hibernated(&self, id: ClusterId) -> bool {
         self.hibernated_cluster(id).is_some()
     }
 
@@ -144,16 +144,19 @@ impl CellState {
     }
 
     /// Returns the frontend for a cluster that is being opened: the one from its hibernation, or a new one.
-    pub(crate) fn frontend_for(&self, id: TenantId) -> ClusterFrontend {
+    pub(crate) fn frontend_for(&self, id: ClusterId) -> ClusterFrontend {
         match self.hibernated_cluster(id) {
             Some(hibernated_cluster) => hibernated_cluster.frontend.clone(),
             None => ClusterFrontend { share: TenantShare::new(), stop: self.tasks.stopping().child_token() },
         }
     }
 
-    /// Stores an assignment that does not require waking a hibernated cluster, and returns the cluster's CA.
-    /// Returns `None` in all other cases. This matters because removing a member updates all clusters of the
-    /// organization at once.
+    /// Stores an assignment without waking a hibernated cluster, and returns the cluster's CA certificate.
+    /// Returns `None` if the cluster is not hibernated, its stub is unreadable, or the change requires a
+    /// wake.
+    ///
+    /// Avoiding the wake matters because removing a member from an organization updates all of its clusters
+    /// at once.
     pub(crate) async fn assign_hibernated(
         &self,
         assignment: &ClusterAssignment,
@@ -163,11 +166,11 @@ impl CellState {
         let Some(loaded) = self.load_stub(id, &hibernated_cluster).await else { return Ok(None) };
         let cluster_lock = self.cluster_lock(id);
         let _guard = cluster_lock.lock().await;
-        let Some(known) = self.replicas.assignment(id).filter(|_| self.is_hibernated(id)) else {
+        let Some(current) = self.replicas.assignment(id).filter(|_| self.is_hibernated(id)) else {
             return Ok(None);
         };
-        if assignment.generation > known.generation {
-            if needs_wake(known, assignment) {
+        if assignment.generation > current.generation {
+            if needs_wake(current, assignment) {
                 return Ok(None);
             }
             self.store_assignment(assignment).await?;
@@ -176,7 +179,12 @@ impl CellState {
     }
 
     /// Handles a Raft message from another cell. Wakes the cluster if that cell has a replica of it.
-    pub(crate) async fn receive(self: &Arc<Self>, id: TenantId, from: CellId, message: &[u8]) -> Bytes {
+    pub(crate) async fn receive_raft_message(
+        self: &Arc<Self>,
+        id: ClusterId,
+        from: CellId,
+        message: &[u8],
+    ) -> Bytes {
         let is_peer =
             |assignment: ClusterAssignment| assignment.replicas.iter().any(|replica| replica.cell == from);
         let _in_use = match self.enter(id) {
@@ -195,20 +203,20 @@ impl CellState {
     pub(crate) fn idle_and_hibernated(&self) -> (Bytes, Bytes) {
         let id_if_idle = |hosted: &Arc<HostedCluster>| hosted.idle.lock().map(|_| hosted.id());
         let idle = self.replicas.open_clusters().iter().filter_map(id_if_idle).collect();
-        let encode = |ids: Vec<TenantId>| ids.iter().flat_map(|id| *id.as_uuid().as_bytes()).collect();
+        let encode = |ids: Vec<ClusterId>| ids.iter().flat_map(|id| *id.as_uuid().as_bytes()).collect();
         (encode(idle), encode(self.replicas.ids_where(|state| state.hibernated().is_some())))
     }
 
     /// Returns the cluster if it is open, with a guard that keeps it open.
-    pub(super) fn enter(&self, id: TenantId) -> Option<(Arc<HostedCluster>, UsageGuard)> {
+    pub(super) fn enter(&self, id: ClusterId) -> Option<(Arc<HostedCluster>, UsageGuard)> {
         let hosted = self.cluster(id)?;
-        let in_use = hosted.keep_awake()?;
-        Some((hosted, in_use))
+        let usage_guard = hosted.keep_awake()?;
+        Some((hosted, usage_guard))
     }
 
     pub(super) async fn wake_and_enter(
         self: &Arc<Self>,
-        id: TenantId,
+        id: ClusterId,
     ) -> Result<Option<(Arc<HostedCluster>, UsageGuard)>, ReplicaError> {
         let entered = self.enter(id);
         // Do not wait for a cluster that is still being created: it holds its lock until its peers respond.
@@ -228,7 +236,7 @@ impl CellState {
     /// Returns the decrypted stub, or `None` if it is unreadable or the cluster is no longer hibernated.
     pub(super) async fn load_stub(
         &self,
-        id: TenantId,
+        id: ClusterId,
         hibernated_cluster: &HibernatedCluster,
     ) -> Option<Arc<LoadedStub>> {
         let cached = || hibernated_cluster.loaded.lock().clone();
@@ -240,9 +248,8 @@ impl CellState {
         let _guard = cluster_lock.lock().await;
         if cached().is_none() {
             let _permit = self.wake_limits.decryptions.acquire().await;
-            let header: HibernationStub = serde_json::from_slice(&self.host.stub_secret(id).await?).ok()?;
-            let loaded =
-                LoadedStub { tls: header.tls_config().ok()?, stub: header, loaded_at: Instant::now() };
+            let stub: HibernationStub = serde_json::from_slice(&self.host.stub_secret(id).await?).ok()?;
+            let loaded = LoadedStub { tls: stub.tls_config().ok()?, stub, loaded_at: Instant::now() };
             *hibernated_cluster.loaded.lock() = Some(Arc::new(loaded));
         }
         cached()
@@ -250,16 +257,16 @@ impl CellState {
 }
 
 /// Returns true if the assignments differ in a field that the stub contains or that a control loop acts on.
-fn needs_wake(known: ClusterAssignment, new: &ClusterAssignment) -> bool {
-    let harmless = ClusterAssignment {
+fn needs_wake(current: ClusterAssignment, new: &ClusterAssignment) -> bool {
+    let with_harmless_changes = ClusterAssignment {
         name: new.name.clone(),
         generation: new.generation,
         revocations: new.revocations.clone(),
         may_create: new.may_create,
-        hibernated: new.hibernated.clone().or(known.hibernated.clone()),
-        ..known
+        hibernated: new.hibernated.clone().or(current.hibernated.clone()),
+        ..current
     };
-    harmless != *new
+    with_harmless_changes != *new
 }
 
 /// Wakes clusters whose controllers have a due timer. One task serves the whole cell. Never returns.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use fleet_rpc::restore_cluster_request::Action;
 use fleet_rpc::restore_point_selector::Which;
 use fleet_rpc::{
@@ -20,16 +20,16 @@ use crate::hosted::HostedCluster;
 
 /// Lists the restore points currently in the backup. It neither flushes nor wakes the cluster, so users can
 /// see how far the backup lags.
-pub(crate) async fn list(cell: &CellState, id: TenantId) -> Result<ListRestorePointsResponse, Status> {
+pub(crate) async fn list(cell: &CellState, id: ClusterId) -> Result<ListRestorePointsResponse, Status> {
     let backups = &cell.backups;
     let windows = backups.run_blocking(&backups.flushes, move |store| store.windows(id)).await?;
-    let window = |range: RestoreWindow| BackupWindow {
-        first: Some(state(0, range.first)),
-        last: Some(state(0, range.last)),
+    let to_backup_window = |range: RestoreWindow| BackupWindow {
+        first: Some(to_backup_point(0, range.first)),
+        last: Some(to_backup_point(0, range.last)),
     };
     let hosted = cell.cluster(id);
     Ok(ListRestorePointsResponse {
-        windows: windows.into_iter().map(window).collect(),
+        windows: windows.into_iter().map(to_backup_window).collect(),
         failing: hosted.as_ref().is_some_and(|hosted| hosted.backup.schedule.lock().failing),
         incomplete: hosted.as_ref().is_some_and(|hosted| restore::is_incomplete(hosted.group().space())),
         restoring: hosted.is_some_and(|hosted| hosted.backup.gate.is_restoring(hosted.group().space())),
@@ -40,19 +40,20 @@ pub(crate) async fn list(cell: &CellState, id: TenantId) -> Result<ListRestorePo
 /// to.
 pub(crate) async fn verify(
     cell: &Arc<CellState>,
-    id: TenantId,
+    id: ClusterId,
     requested: Option<RestorePointSelector>,
     for_fork: bool,
 ) -> Result<BackupPoint, Status> {
     // If the cluster cannot be opened, only its backup is available.
     let hosted = cell.get_or_wake(id).await.ok().flatten();
     let _awake = hosted.as_ref().map(|hosted| hosted.keep_awake());
-    let past = cell.backups.read(id, hosted.as_deref(), point(requested)).await?;
-    let (found, now) = (state(past.generation, past.at), cell.clock.now());
-    let check =
-        move || if for_fork { restore::check_fork(&past, KeySpaceLimits::DEFAULT, now) } else { Ok(()) };
+    let past_state = cell.backups.read(id, hosted.as_deref(), to_restore_point(requested)).await?;
+    let (resolved_point, now) = (to_backup_point(past_state.generation, past_state.at), cell.clock.now());
+    let check = move || {
+        if for_fork { restore::check_fork(&past_state, KeySpaceLimits::DEFAULT, now) } else { Ok(()) }
+    };
     tokio::task::spawn_blocking(check).await.map_err(|_| RestoreError::Interrupted)??;
-    Ok(found)
+    Ok(resolved_point)
 }
 
 pub(crate) async fn restore(
@@ -72,7 +73,7 @@ pub(crate) async fn restore(
             RestoreKind::Undelete { collection, name }
         }
     };
-    let (backups, point) = (cell.backups.clone(), point(request.point));
+    let (backups, point) = (cell.backups.clone(), to_restore_point(request.point));
     // Run in a separate task: a large restore outlasts the manager's request timeout.
     let job = tokio::spawn(async move {
         let _awake = hosted.keep_awake();
@@ -89,7 +90,7 @@ pub(crate) async fn restore(
 }
 
 /// Deletes the cluster's backup. Returns false if backups are disabled.
-pub(crate) async fn destroy(cell: &CellState, id: TenantId) -> Result<bool, Status> {
+pub(crate) async fn destroy(cell: &CellState, id: ClusterId) -> Result<bool, Status> {
     match cell.backups.run_blocking(&cell.backups.flushes, move |store| store.destroy(id)).await {
         Ok(()) => Ok(true),
         Err(RestoreError::Disabled) => Ok(false),
@@ -97,7 +98,7 @@ pub(crate) async fn destroy(cell: &CellState, id: TenantId) -> Result<bool, Stat
     }
 }
 
-fn point(requested: Option<RestorePointSelector>) -> RestorePoint {
+fn to_restore_point(requested: Option<RestorePointSelector>) -> RestorePoint {
     match requested.and_then(|requested| requested.which) {
         None => RestorePoint::Latest,
         Some(Which::Revision(revision)) => RestorePoint::Revision(Revision(revision)),
@@ -108,8 +109,8 @@ fn point(requested: Option<RestorePointSelector>) -> RestorePoint {
     }
 }
 
-fn state(generation: u64, at: TimedRevision) -> BackupPoint {
-    BackupPoint { generation, revision: at.revision.0, unix_ms: at.at_ms }
+fn to_backup_point(generation: u64, timed_revision: TimedRevision) -> BackupPoint {
+    BackupPoint { generation, revision: timed_revision.revision.0, unix_ms: timed_revision.at_ms }
 }
 
 impl From<RestoreError> for Status {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_clock::SharedClock;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use store_backup::{
@@ -80,12 +80,13 @@ impl BackupConfig {
     /// the file.
     pub fn ensure_key(&self) -> std::io::Result<()> {
         let mut entries = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
-        let in_use = entries.any(|entry| entry.file_name().to_string_lossy().parse::<TenantId>().is_ok());
+        let has_backups =
+            entries.any(|entry| entry.file_name().to_string_lossy().parse::<ClusterId>().is_ok());
         match KeyFile::read(&self.key) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound && !in_use => {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound && !has_backups => {
                 KeyFile::create(&self.key)
             }
-            found => found,
+            result => result,
         }
         .map(drop)
     }
@@ -149,7 +150,7 @@ pub(crate) struct ClusterBackupState {
     schedule: Mutex<FlushSchedule>,
     /// Held during a flush. Set to false when the cluster stops, because a later flush could run after the
     /// cluster's deletion.
-    open: Arc<tokio::sync::Mutex<bool>>,
+    flush_allowed: Arc<tokio::sync::Mutex<bool>>,
     pub(crate) gate: restore::RestoreGate,
 }
 
@@ -166,14 +167,14 @@ impl ClusterBackupState {
         ClusterBackupState {
             backlog: BackupBacklog::new(tenant_restore::is_backed_up),
             schedule: Mutex::default(),
-            open: Arc::new(tokio::sync::Mutex::new(true)),
+            flush_allowed: Arc::new(tokio::sync::Mutex::new(true)),
             gate: restore::RestoreGate::default(),
         }
     }
 
     /// Waits for a running flush and prevents new ones.
     pub(crate) async fn close(&self, max_wait: Duration) {
-        if let Ok(mut open) = timeout(max_wait, self.open.lock()).await {
+        if let Ok(mut open) = timeout(max_wait, self.flush_allowed.lock()).await {
             *open = false;
         }
     }
@@ -181,7 +182,7 @@ impl ClusterBackupState {
 
 impl BackupService {
     pub(crate) fn new(cell: &CellConfig, clock: SharedClock) -> Result<Arc<BackupService>, CellError> {
-        let open = |config: &BackupConfig| {
+        let open_store = |config: &BackupConfig| {
             let key_provider = keys::load_key_provider(&config.key, cell.kms_plugin.as_deref())?;
             let age_ms = i64::try_from(config.retention_seconds).unwrap_or(i64::MAX).saturating_mul(1000);
             let objects = Arc::new(DirectoryStore::new(&config.directory, RESERVE_BYTES));
@@ -189,7 +190,7 @@ impl BackupService {
             Ok::<_, CellError>(Arc::new(BackupStore::new(objects, key_provider, retention)))
         };
         Ok(Arc::new(BackupService {
-            store: cell.backup.as_ref().map(open).transpose()?,
+            store: cell.backup.as_ref().map(open_store).transpose()?,
             clock,
             flushes: Arc::new(Semaphore::new(MAX_CONCURRENT_FLUSHES)),
             reads: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)),
@@ -224,7 +225,7 @@ impl BackupService {
     }
 
     /// Rewraps the backup keys of `clusters` with the newest key. Returns one message for each failure.
-    pub(crate) async fn rewrap(&self, clusters: &[TenantId]) -> Vec<String> {
+    pub(crate) async fn rewrap(&self, clusters: &[ClusterId]) -> Vec<String> {
         let mut problems = Vec::new();
         for &id in clusters.iter().filter(|_| self.store.is_some()) {
             let rewrap = move |store: &BackupStore| store.rewrap(id);
@@ -258,14 +259,14 @@ impl BackupService {
     }
 
     async fn flush_once(&self, hosted: &HostedCluster) -> Result<(), RestoreError> {
-        let open = hosted.backup.open.clone().lock_owned().await;
-        if !*open {
+        let flush_allowed = hosted.backup.flush_allowed.clone().lock_owned().await;
+        if !*flush_allowed {
             return Err(RestoreError::Interrupted);
         }
         let (id, space) = (hosted.id(), hosted.group().space().clone());
         let (backup_state, clock) = (hosted.backup.clone(), self.clock.clone());
         self.run_blocking(&self.flushes, move |store| {
-            let _open = open;
+            let _flush_guard = flush_allowed;
             store.flush(id, &backup_state.backlog, &space, clock.now().as_millisecond()).map(drop)
         })
         .await
@@ -287,7 +288,7 @@ impl BackupService {
     /// than the last flush.
     async fn read(
         &self,
-        id: TenantId,
+        id: ClusterId,
         hosted: Option<&HostedCluster>,
         point: RestorePoint,
     ) -> Result<RestoredState, RestoreError> {
@@ -323,11 +324,11 @@ impl BackupService {
     ) -> Result<T, RestoreError> {
         let store = self.store.clone().ok_or(RestoreError::Disabled)?;
         let permit = permits.clone().acquire_owned().await;
-        let done = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             work(&store)
         });
-        Ok(done.await.map_err(|_| RestoreError::Interrupted)??)
+        Ok(task.await.map_err(|_| RestoreError::Interrupted)??)
     }
 }
 
@@ -340,8 +341,8 @@ pub(crate) async fn run(shared: Arc<CellState>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let now = Instant::now();
-        let open = shared.replicas.open_clusters();
-        for hosted in open.into_iter().filter(|hosted| claim_if_due(hosted, now)) {
+        let open_clusters = shared.replicas.open_clusters();
+        for hosted in open_clusters.into_iter().filter(|hosted| claim_if_due(hosted, now)) {
             shared.tasks.spawn(resume_and_flush(shared.backups.clone(), hosted));
         }
         shared.backups.views.expire(now);
@@ -353,9 +354,9 @@ pub(crate) async fn run(shared: Arc<CellState>) {
 async fn abandon_leftover_restores(shared: &CellState) {
     loop {
         tokio::time::sleep(FLUSH_DELAY).await;
-        let led: Vec<_> =
+        let led_clusters: Vec<_> =
             shared.replicas.open_clusters().into_iter().filter(|hosted| is_leader(hosted)).collect();
-        for hosted in led {
+        for hosted in led_clusters {
             if let Err(error) = restore::resume(&shared.backups, &hosted).await {
                 tracing::warn!(
                     tenant = %hosted.id(),
@@ -367,6 +368,8 @@ async fn abandon_leftover_restores(shared: &CellState) {
     }
 }
 
+/// Returns true if this replica should flush the cluster's backup now. In that case it marks the schedule as
+/// busy, and the caller must run `resume_and_flush`.
 fn claim_if_due(hosted: &HostedCluster, now: Instant) -> bool {
     let (backup_state, space) = (&hosted.backup, hosted.group().space());
     let mut schedule = backup_state.schedule.lock();
@@ -376,13 +379,14 @@ fn claim_if_due(hosted: &HostedCluster, now: Instant) -> bool {
     }
     // While the object store is unavailable, the event ring buffers are the only buffer. Collecting backlogs
     // for all clusters would use too much memory.
-    let waiting_bytes = if schedule.failing { Some(0) } else { backup_state.backlog.collect(space) };
-    let abandoned = backup_state.gate.is_abandoned(space);
-    if waiting_bytes.is_none() && !abandoned {
+    let pending_bytes = if schedule.failing { Some(0) } else { backup_state.backlog.collect(space) };
+    let has_interrupted_restore = backup_state.gate.has_interrupted_job(space);
+    if pending_bytes.is_none() && !has_interrupted_restore {
         schedule.pending_since = None;
         return false;
     }
-    let is_urgent = !schedule.failing && (abandoned || waiting_bytes >= Some(FLUSH_THRESHOLD_BYTES));
+    let is_urgent =
+        !schedule.failing && (has_interrupted_restore || pending_bytes >= Some(FLUSH_THRESHOLD_BYTES));
     let is_due = now - *schedule.pending_since.get_or_insert(now) >= FLUSH_DELAY || is_urgent;
     if schedule.busy || !is_due {
         return false;

@@ -10,7 +10,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use base_clock::Timestamp;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use serde::{Deserialize, Serialize};
 use store_backup::{BackupBacklog, RestorePoint, RestoredState};
 use store_mvcc::{
@@ -57,7 +57,7 @@ pub(super) enum RestoreKind {
         with_rbac: bool,
     },
     Fork {
-        source: TenantId,
+        source: ClusterId,
         #[serde(default)]
         may_raise_quota: bool,
     },
@@ -89,7 +89,7 @@ pub(crate) struct RestoreGate {
     /// Allows one restore at a time. Holds the ID of the last request that failed with a permanent error, and
     /// the time of its first failure.
     restore_lock: Mutex<Option<(String, Instant)>>,
-    loops: watch::Sender<LoopState>,
+    loop_state: watch::Sender<LoopState>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -106,26 +106,26 @@ struct ClosedGateGuard<'a>(&'a RestoreGate);
 impl RestoreGate {
     /// Returns true if the leader's control loops may run.
     pub(crate) fn is_open(&self, space: &KeySpace) -> bool {
-        *self.loops.borrow() == LoopState::Allowed && !is_pending(space)
+        *self.loop_state.borrow() == LoopState::Allowed && !is_pending(space)
     }
 
     /// Waits until [`RestoreGate::is_open`] may differ from `was_open`. By passing false, the caller confirms
     /// that it has stopped the loops.
     pub(crate) async fn changed(&self, was_open: bool) {
-        let mut loops = self.loops.subscribe();
+        let mut loop_state = self.loop_state.subscribe();
         if was_open {
-            let _ = loops.wait_for(|loops| *loops != LoopState::Allowed).await;
+            let _ = loop_state.wait_for(|loop_state| *loop_state != LoopState::Allowed).await;
             return;
         }
-        self.loops.send_if_modified(|loops| {
-            let requested = *loops == LoopState::StopRequested;
+        self.loop_state.send_if_modified(|loop_state| {
+            let requested = *loop_state == LoopState::StopRequested;
             if requested {
-                *loops = LoopState::Stopped;
+                *loop_state = LoopState::Stopped;
             }
             requested
         });
         // Also poll: a job can end with a write whose response was lost, and that sends no notification.
-        let _ = tokio::time::timeout(GATE_POLL, loops.changed()).await;
+        let _ = tokio::time::timeout(GATE_POLL, loop_state.changed()).await;
     }
 
     /// Returns true if a restore is running or waiting to be resumed.
@@ -134,17 +134,17 @@ impl RestoreGate {
     }
 
     /// Returns true if a job is unfinished and no task is working on it.
-    pub(super) fn is_abandoned(&self, space: &KeySpace) -> bool {
+    pub(super) fn has_interrupted_job(&self, space: &KeySpace) -> bool {
         is_pending(space) && self.restore_lock.try_lock().is_ok()
     }
 
     async fn close(&self) -> Result<ClosedGateGuard<'_>, RestoreError> {
-        let (closed, mut loops) = (ClosedGateGuard(self), self.loops.subscribe());
-        self.loops.send_replace(LoopState::StopRequested);
-        let stopped = loops.wait_for(|loops| *loops == LoopState::Stopped);
+        let (guard, mut loop_state) = (ClosedGateGuard(self), self.loop_state.subscribe());
+        self.loop_state.send_replace(LoopState::StopRequested);
+        let stopped = loop_state.wait_for(|loop_state| *loop_state == LoopState::Stopped);
         // A cluster that is being closed never confirms the stop.
         match tokio::time::timeout(crate::STOP_TIMEOUT, stopped).await {
-            Ok(_) => Ok(closed),
+            Ok(_) => Ok(guard),
             Err(_) => Err(RestoreError::Interrupted),
         }
     }
@@ -152,11 +152,12 @@ impl RestoreGate {
 
 impl Drop for ClosedGateGuard<'_> {
     fn drop(&mut self) {
-        self.0.loops.send_replace(LoopState::Allowed);
+        self.0.loop_state.send_replace(LoopState::Allowed);
     }
 }
 
-/// Executes a restore request. An undelete ignores `point` and finds the right one itself.
+/// Executes a restore request. An undelete ignores `point` and uses the last point at which the object
+/// existed.
 pub(super) async fn start(
     backups: &BackupService,
     hosted: &HostedCluster,
@@ -167,13 +168,13 @@ pub(super) async fn start(
     let _guard = hosted.backup.gate.restore_lock.lock().await;
     let term = confirm_leadership(hosted).await?;
     let (id, space) = (hosted.id(), hosted.group().space());
-    if let Some(job) = stored(space, &FINISHED).filter(|job| job.request == request) {
+    if let Some(job) = load_job(space, &FINISHED).filter(|job| job.request == request) {
         return Ok(job);
     }
-    if let Some(job) = stored(space, &PENDING).filter(|job| job.request == request) {
+    if let Some(job) = load_job(space, &PENDING).filter(|job| job.request == request) {
         return finish(backups, hosted, term, job).await;
     }
-    let past = match &kind {
+    let past_state = match &kind {
         RestoreKind::Fork { source, .. } => backups.read(*source, None, point).await?,
         // A restore replaces an unfinished job, so it is the way to recover from a job that cannot be
         // finished.
@@ -185,21 +186,21 @@ pub(super) async fn start(
         RestoreKind::Undelete { .. } if is_pending(space) => return Err(RestoreError::Unfinished),
         RestoreKind::Undelete { collection, name } => {
             backups.flush(hosted).await?;
-            before_deletion(backups, id, StoreKey::new(collection.clone(), name.clone())).await?
+            read_state_before_deletion(backups, id, StoreKey::new(collection.clone(), name.clone())).await?
         }
     };
     let job = RestoreJob {
         request,
         kind,
-        generation: past.generation,
-        revision: past.at.revision.0,
-        at_ms: past.at.at_ms,
+        generation: past_state.generation,
+        revision: past_state.at.revision.0,
+        at_ms: past_state.at.at_ms,
         previous_revision: 0,
         written: 0,
         deleted: 0,
         rbac_withheld: 0,
     };
-    apply(backups, hosted, term, job, past).await
+    apply(backups, hosted, term, job, past_state).await
 }
 
 /// Finishes the job that a crash or a leader change interrupted, if there is one.
@@ -208,17 +209,17 @@ pub(super) async fn resume(backups: &BackupService, hosted: &HostedCluster) -> R
     if !is_pending(space) {
         return Ok(());
     }
-    let Ok(mut stuck) = hosted.backup.gate.restore_lock.try_lock() else { return Ok(()) };
+    let Ok(mut failing_since) = hosted.backup.gate.restore_lock.try_lock() else { return Ok(()) };
     let term = confirm_leadership(hosted).await?;
-    let Some(job) = stored(space, &PENDING) else { return Ok(()) };
+    let Some(job) = load_job(space, &PENDING) else { return Ok(()) };
     tracing::warn!(tenant = %hosted.id(), revision = job.revision, "finishing an interrupted restore");
     let request = job.request.clone();
-    stuck.take_if(|(earlier, _)| *earlier != request);
+    failing_since.take_if(|(failed_request, _)| *failed_request != request);
     let outcome = finish(backups, hosted, term, job).await.map(drop);
     if let Err(error) = &outcome
         && !error.is_transient()
     {
-        let (_, since) = stuck.get_or_insert((request, Instant::now()));
+        let (_, since) = failing_since.get_or_insert((request, Instant::now()));
         if since.elapsed() >= GIVE_UP_AFTER {
             tracing::error!(
                 tenant = %hosted.id(),
@@ -237,7 +238,7 @@ pub(crate) async fn give_up(group: &RaftGroup, term: Term, now: Timestamp) -> Re
     if !is_pending(group.space()) {
         return Ok(());
     }
-    let ops = vec![delete(&PENDING), put(&INCOMPLETE, Vec::new())];
+    let ops = vec![delete_op(&PENDING), put_op(&INCOMPLETE, Vec::new())];
     group
         .write(WriteCommand {
             ops,
@@ -257,13 +258,13 @@ pub(super) fn is_incomplete(space: &KeySpace) -> bool {
 /// Rejects a fork of `past` that would exceed the quota of a new cluster with `limits`. The new cluster's
 /// bootstrap objects are not counted.
 pub(super) fn check_fork(
-    past: &RestoredState,
+    past_state: &RestoredState,
     limits: KeySpaceLimits,
     now: Timestamp,
 ) -> Result<(), RestoreError> {
-    let plan = tenant_restore::fork(&EntryMap::default(), &past.entries, now);
-    let fits = larger_quota(&KeySpace::new(limits), &plan).is_none();
-    if fits { Ok(()) } else { Err(RestoreError::TooLargeToFork) }
+    let plan = tenant_restore::fork(&EntryMap::default(), &past_state.entries, now);
+    let fits_quota = required_quota_increase(&KeySpace::new(limits), &plan).is_none();
+    if fits_quota { Ok(()) } else { Err(RestoreError::TooLargeToFork) }
 }
 
 async fn finish(
@@ -280,8 +281,8 @@ async fn finish(
         hosted.id()
     };
     let point = RestorePoint::Exact { generation: job.generation, revision: Revision(job.revision) };
-    let past = backups.read(source, None, point).await?;
-    apply(backups, hosted, term, job, past).await
+    let past_state = backups.read(source, None, point).await?;
+    apply(backups, hosted, term, job, past_state).await
 }
 
 /// Waits until this replica has applied all acknowledged writes, and returns the term in which it is the
@@ -293,20 +294,20 @@ async fn confirm_leadership(hosted: &HostedCluster) -> Result<Term, RestoreError
     hosted.group().read_index().await?;
     let mut leadership = hosted.group().leadership();
     // A newly created or woken replica receives the leadership notification shortly after it becomes leader.
-    let leading = tokio::time::timeout(super::POLL_INTERVAL, leadership.wait_for(Option::is_some)).await;
-    leading.ok().and_then(|term| *term.ok()?).ok_or(RestoreError::NotLeader)
+    let leader_term = tokio::time::timeout(super::POLL_INTERVAL, leadership.wait_for(Option::is_some)).await;
+    leader_term.ok().and_then(|term| *term.ok()?).ok_or(RestoreError::NotLeader)
 }
 
-async fn before_deletion(
+async fn read_state_before_deletion(
     backups: &BackupService,
-    id: TenantId,
+    id: ClusterId,
     root: StoreKey,
 ) -> Result<RestoredState, RestoreError> {
     let key = root.clone();
-    let found = backups.run_blocking(&backups.reads, move |store| {
+    let search = backups.run_blocking(&backups.reads, move |store| {
         store.last_point_with_entry(id, &key, tenant_restore::is_live)
     });
-    let point = found.await?.ok_or(UndeleteError::NotInBackup(root))?;
+    let point = search.await?.ok_or(UndeleteError::NotInBackup(root))?;
     backups.read(id, None, point).await
 }
 
@@ -315,20 +316,21 @@ async fn apply(
     hosted: &HostedCluster,
     term: Term,
     mut job: RestoreJob,
-    past: RestoredState,
+    past_state: RestoredState,
 ) -> Result<RestoreJob, RestoreError> {
     let _closed = hosted.backup.gate.close().await?;
-    let (past, mut plans) = (Arc::new(past), 0);
+    let (past_state, mut attempts) = (Arc::new(past_state), 0);
     loop {
-        plans += 1;
+        attempts += 1;
         let now = backups.clock.now();
-        let (kind, space, past) = (job.kind.clone(), hosted.group().space().clone(), past.clone());
-        let plan = tokio::task::spawn_blocking(move || plan(&kind, &space, &past, now));
+        let (kind, space, past_state) =
+            (job.kind.clone(), hosted.group().space().clone(), past_state.clone());
+        let plan = tokio::task::spawn_blocking(move || plan(&kind, &space, &past_state, now));
         let plan = plan.await.map_err(|_| RestoreError::Interrupted)??;
         job.rbac_withheld = plan.rbac_withheld as u64;
         ensure_quota(hosted.group(), term, &job.kind, &plan, now).await?;
-        match write(hosted.group(), &hosted.backup.backlog, term, &mut job, plan.ops, now).await {
-            Err(WriteError::Rejected(ApplyError::Conflict { .. })) if plans < MAX_PLAN_ATTEMPTS => {}
+        match write_in_batches(hosted.group(), &hosted.backup.backlog, term, &mut job, plan.ops, now).await {
+            Err(WriteError::Rejected(ApplyError::Conflict { .. })) if attempts < MAX_PLAN_ATTEMPTS => {}
             Err(error) => return Err(error.into()),
             Ok(()) => {
                 tracing::info!(tenant = %hosted.id(), ?job, "restored");
@@ -341,21 +343,21 @@ async fn apply(
 fn plan(
     kind: &RestoreKind,
     space: &KeySpace,
-    past: &RestoredState,
+    past_state: &RestoredState,
     now: Timestamp,
 ) -> Result<RestorePlan, RestoreError> {
     let current = space.entries();
     Ok(match kind {
         RestoreKind::Restore { with_rbac } => {
-            tenant_restore::restore(&current, &past.entries, *with_rbac, now)
+            tenant_restore::restore(&current, &past_state.entries, *with_rbac, now)
         }
-        RestoreKind::Fork { .. } => tenant_restore::fork(&current, &past.entries, now),
+        RestoreKind::Fork { .. } => tenant_restore::fork(&current, &past_state.entries, now),
         RestoreKind::Undelete { collection, name } => {
             let root = StoreKey::new(collection.clone(), name.clone());
             if !is_pending(space) {
-                tenant_restore::check_undelete(&current, &past.entries, &root)?;
+                tenant_restore::check_undelete(&current, &past_state.entries, &root)?;
             }
-            tenant_restore::undelete(&current, &past.entries, &root, now)?
+            tenant_restore::undelete(&current, &past_state.entries, &root, now)?
         }
     })
 }
@@ -368,7 +370,7 @@ async fn ensure_quota(
     plan: &RestorePlan,
     now: Timestamp,
 ) -> Result<(), RestoreError> {
-    let Some(quota) = larger_quota(group.space(), plan) else { return Ok(()) };
+    let Some(quota) = required_quota_increase(group.space(), plan) else { return Ok(()) };
     if !matches!(kind, RestoreKind::Fork { may_raise_quota: true, .. }) {
         return Err(RestoreError::OverQuota);
     }
@@ -386,22 +388,25 @@ async fn ensure_quota(
 
 /// Returns `None` if `plan` fits the quota. Otherwise returns the required quota plus 25%, so that the
 /// cluster does not start with an alarm.
-fn larger_quota(space: &KeySpace, plan: &RestorePlan) -> Option<StorageQuota> {
-    let enough = |quota: u64, needed: u64| {
+fn required_quota_increase(space: &KeySpace, plan: &RestorePlan) -> Option<StorageQuota> {
+    let sufficient_limit = |quota: u64, needed: u64| {
         if needed <= quota { quota } else { (needed + needed / 4).min(MAX_QUOTA_BYTES).max(needed) }
     };
     let (usage, quota) = (space.usage(), space.quota());
-    let larger = StorageQuota {
-        bytes: enough(quota.bytes, usage.bytes.saturating_add_signed(plan.growth_bytes + JOB_BYTES)),
+    let required = StorageQuota {
+        bytes: sufficient_limit(
+            quota.bytes,
+            usage.bytes.saturating_add_signed(plan.growth_bytes + JOB_BYTES),
+        ),
         // The job record and the raised quota take one key each.
-        keys: enough(quota.keys, usage.keys.saturating_add_signed(plan.growth_keys + 2)),
+        keys: sufficient_limit(quota.keys, usage.keys.saturating_add_signed(plan.growth_keys + 2)),
     };
-    (larger != quota).then_some(larger)
+    (required != quota).then_some(required)
 }
 
 /// Commits `ops` in batches, each together with the job's progress. All batches have the same timestamp, so
 /// no point in time falls between them.
-async fn write(
+async fn write_in_batches(
     group: &RaftGroup,
     backlog: &BackupBacklog,
     term: Term,
@@ -414,29 +419,29 @@ async fn write(
     if job.written + job.deleted == 0 {
         job.previous_revision = group.space().revision().0;
     }
-    let mut rest = ops.into_iter();
+    let mut remaining_ops = ops.into_iter();
     loop {
-        let (mut ops, mut bytes, mut next) = (Vec::new(), 0, job.clone());
+        let (mut ops, mut bytes, mut updated_job) = (Vec::new(), 0, job.clone());
         while bytes < MAX_COMMAND_BYTES
-            && let Some(op) = rest.next()
+            && let Some(op) = remaining_ops.next()
         {
             let replaced = group.space().get(op.key());
             bytes += OP_OVERHEAD_BYTES + op.size_bytes() + replaced.map_or(0, |entry| entry.value.len());
             match op {
-                WriteOp::Put { .. } => next.written += 1,
-                WriteOp::Delete { .. } => next.deleted += 1,
+                WriteOp::Put { .. } => updated_job.written += 1,
+                WriteOp::Delete { .. } => updated_job.deleted += 1,
             }
             ops.push(op);
         }
-        let is_last = rest.as_slice().is_empty();
-        let (key, other): (&StoreKey, &StoreKey) =
+        let is_last = remaining_ops.as_slice().is_empty();
+        let (key, obsolete_key): (&StoreKey, &StoreKey) =
             if is_last { (&FINISHED, &PENDING) } else { (&PENDING, &FINISHED) };
         ops.extend([
-            put(key, serde_json::to_vec(&next).expect("a restore job serializes to JSON")),
-            delete(other),
+            put_op(key, serde_json::to_vec(&updated_job).expect("a restore job serializes to JSON")),
+            delete_op(obsolete_key),
         ]);
         if is_last && matches!(job.kind, RestoreKind::Restore { .. }) {
-            ops.push(delete(&INCOMPLETE));
+            ops.push(delete_op(&INCOMPLETE));
         }
         group
             .write(WriteCommand {
@@ -448,19 +453,19 @@ async fn write(
             .await?;
         // Collect now: this loop writes faster than the cell's backup timer polls.
         backlog.collect(group.space());
-        *job = next;
+        *job = updated_job;
         if is_last {
             return Ok(());
         }
     }
 }
 
-fn put(key: &StoreKey, body: Vec<u8>) -> WriteOp {
+fn put_op(key: &StoreKey, body: Vec<u8>) -> WriteOp {
     let value = StoredValue { body: body.into(), ..StoredValue::default() };
     WriteOp::Put { key: key.clone(), value, expect: KeyPrecondition::Any, expires_at_ms: None, shared: false }
 }
 
-fn delete(key: &StoreKey) -> WriteOp {
+fn delete_op(key: &StoreKey) -> WriteOp {
     WriteOp::Delete { key: key.clone(), expect: KeyPrecondition::Any }
 }
 
@@ -468,7 +473,7 @@ fn is_pending(space: &KeySpace) -> bool {
     space.get(&PENDING).is_some()
 }
 
-fn stored(space: &KeySpace, key: &StoreKey) -> Option<RestoreJob> {
+fn load_job(space: &KeySpace, key: &StoreKey) -> Option<RestoreJob> {
     serde_json::from_slice(&space.get(key)?.value.body).ok()
 }
 
@@ -501,13 +506,13 @@ mod tests {
         }
     }
 
-    fn thing(number: usize) -> StoreKey {
+    fn object_key(number: usize) -> StoreKey {
         StoreKey::new("things", number.to_string())
     }
 
     /// Creates an object as a client would and returns the new revision.
     async fn create(group: &RaftGroup, number: usize) -> u64 {
-        let ops = vec![put(&thing(number), vec![0; 1000])];
+        let ops = vec![put_op(&object_key(number), vec![0; 1000])];
         group.write(WriteCommand { ops, ..WriteCommand::default() }).await.unwrap();
         group.space().revision().0
     }
@@ -518,24 +523,28 @@ mod tests {
         for number in 0..100 {
             create(&source, number).await;
         }
-        let at = TimedRevision { revision: source.space().revision(), at_ms: 0 };
-        let past = RestoredState { generation: 0, at, entries: source.space().entries() };
+        let timed_revision = TimedRevision { revision: source.space().revision(), at_ms: 0 };
+        let past_state =
+            RestoredState { generation: 0, at: timed_revision, entries: source.space().entries() };
         for (limits, fits) in [
             (KeySpaceLimits::DEFAULT, true),
             (KeySpaceLimits { quota_bytes: 50_000, ..KeySpaceLimits::DEFAULT }, false),
             (KeySpaceLimits { quota_keys: 50, ..KeySpaceLimits::DEFAULT }, false),
         ] {
-            assert_eq!(matches!(check_fork(&past, limits, NOW), Err(RestoreError::TooLargeToFork)), !fits);
+            assert_eq!(
+                matches!(check_fork(&past_state, limits, NOW), Err(RestoreError::TooLargeToFork)),
+                !fits
+            );
             let (group, term, backlog) = cluster(limits);
             let (space, default) = (group.space(), group.space().quota());
             let [tenant_fork, operator_fork] = [false, true]
-                .map(|may_raise_quota| RestoreKind::Fork { source: TenantId::generate(), may_raise_quota });
-            let plan = plan(&tenant_fork, space, &past, NOW).unwrap();
+                .map(|may_raise_quota| RestoreKind::Fork { source: ClusterId::generate(), may_raise_quota });
+            let plan = plan(&tenant_fork, space, &past_state, NOW).unwrap();
             let result = ensure_quota(&group, term, &tenant_fork, &plan, NOW).await;
             assert_eq!((matches!(result, Err(RestoreError::OverQuota)), space.quota()), (!fits, default));
 
             ensure_quota(&group, term, &operator_fork, &plan, NOW).await.unwrap();
-            write(&group, &backlog, term, &mut job(operator_fork), plan.ops, NOW).await.unwrap();
+            write_in_batches(&group, &backlog, term, &mut job(operator_fork), plan.ops, NOW).await.unwrap();
             assert_eq!(space.snapshot("things").entries.len(), 100);
             assert_eq!((space.quota() == default, space.alarms()), (fits, Default::default()));
         }
@@ -546,7 +555,7 @@ mod tests {
         for (state_mib, quota_mib) in [(511, None), (600, Some(750)), (1000, Some(1024)), (1050, Some(1050))]
         {
             let plan = RestorePlan { growth_bytes: state_mib << 20, ..RestorePlan::default() };
-            let quota = larger_quota(&KeySpace::new(KeySpaceLimits::DEFAULT), &plan);
+            let quota = required_quota_increase(&KeySpace::new(KeySpaceLimits::DEFAULT), &plan);
             assert_eq!(quota.map(|quota| quota.bytes >> 20), quota_mib);
         }
     }
@@ -555,21 +564,24 @@ mod tests {
     async fn the_undo_point_follows_clients_until_the_first_command_is_committed() {
         let (group, term, backlog) = cluster(KeySpaceLimits::DEFAULT);
         let mut job = job(RestoreKind::Restore { with_rbac: false });
-        let conflict = || WriteOp::Delete { key: thing(0), expect: KeyPrecondition::At(Revision(1)) };
+        let conflict = || WriteOp::Delete { key: object_key(0), expect: KeyPrecondition::At(Revision(1)) };
         create(&group, 0).await;
-        write(&group, &backlog, term, &mut job, vec![conflict()], NOW).await.unwrap_err();
-        let late = create(&group, 1).await;
-        let two_commands = vec![delete(&thing(1)), put(&thing(2), vec![0; MAX_COMMAND_BYTES]), conflict()];
-        write(&group, &backlog, term, &mut job, two_commands, NOW).await.unwrap_err();
-        let mut job = stored(group.space(), &PENDING).unwrap();
-        write(&group, &backlog, term, &mut job, vec![delete(&thing(0))], NOW).await.unwrap();
-        assert_eq!(stored(group.space(), &FINISHED).unwrap().previous_revision, late);
+        write_in_batches(&group, &backlog, term, &mut job, vec![conflict()], NOW).await.unwrap_err();
+        let latest_revision = create(&group, 1).await;
+        let two_commands =
+            vec![delete_op(&object_key(1)), put_op(&object_key(2), vec![0; MAX_COMMAND_BYTES]), conflict()];
+        write_in_batches(&group, &backlog, term, &mut job, two_commands, NOW).await.unwrap_err();
+        let mut job = load_job(group.space(), &PENDING).unwrap();
+        write_in_batches(&group, &backlog, term, &mut job, vec![delete_op(&object_key(0))], NOW)
+            .await
+            .unwrap();
+        assert_eq!(load_job(group.space(), &FINISHED).unwrap().previous_revision, latest_revision);
     }
 
     #[tokio::test]
     async fn giving_up_opens_the_gate_even_over_quota_but_only_for_the_leader() {
         let (gate, (group, term, _)) = (RestoreGate::default(), cluster(KeySpaceLimits::DEFAULT));
-        for op in [put(&PENDING, vec![0; 100]), StorageQuota { bytes: 1, keys: 1 }.to_op()] {
+        for op in [put_op(&PENDING, vec![0; 100]), StorageQuota { bytes: 1, keys: 1 }.to_op()] {
             group.write(WriteCommand { ops: vec![op], ..WriteCommand::default() }).await.unwrap();
         }
         give_up(&group, Term(term.0 + 1), Timestamp::UNIX_EPOCH).await.unwrap_err();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use api_machinery::Status;
 use async_trait::async_trait;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
 use parking_lot::Mutex;
 use store_backup::RestorePoint;
@@ -39,8 +39,8 @@ const VIEW_TTL: Duration = Duration::from_secs(60);
 pub(super) struct ViewCache(Mutex<Vec<CachedView>>);
 
 struct CachedView {
-    key: (TenantId, Revision),
-    permit: ViewSlot,
+    key: (ClusterId, Revision),
+    slot: ViewSlot,
     last_used: Instant,
 }
 
@@ -50,7 +50,7 @@ type ViewSlot = Arc<OnceLock<Arc<ControlPlane>>>;
 
 impl CachedView {
     fn is_in_use(&self) -> bool {
-        Arc::strong_count(&self.permit) > 1
+        Arc::strong_count(&self.slot) > 1
     }
 }
 
@@ -61,22 +61,24 @@ impl ViewCache {
 
     /// Returns the slot for a revision, evicting an unused view if necessary. Returns `None` if no view can
     /// be evicted.
-    fn acquire(&self, key: (TenantId, Revision)) -> Option<ViewSlot> {
+    fn acquire(&self, key: (ClusterId, Revision)) -> Option<ViewSlot> {
         let mut views = self.0.lock();
-        let permit = if let Some(index) = views.iter().position(|view| view.key == key) {
-            views.remove(index).permit
+        let slot = if let Some(index) = views.iter().position(|view| view.key == key) {
+            views.remove(index).slot
         } else {
-            let is_own = |view: &CachedView| view.key.0 == key.0;
-            let at_cluster_limit = views.iter().filter(|view| is_own(view)).count() >= MAX_VIEWS_PER_CLUSTER;
+            let is_same_cluster = |view: &CachedView| view.key.0 == key.0;
+            let at_cluster_limit =
+                views.iter().filter(|view| is_same_cluster(view)).count() >= MAX_VIEWS_PER_CLUSTER;
             if at_cluster_limit || views.len() >= MAX_VIEWS {
-                let unused =
-                    views.iter().position(|view| !view.is_in_use() && (is_own(view) || !at_cluster_limit))?;
-                views.remove(unused);
+                let unused_index = views
+                    .iter()
+                    .position(|view| !view.is_in_use() && (is_same_cluster(view) || !at_cluster_limit))?;
+                views.remove(unused_index);
             }
             ViewSlot::default()
         };
-        views.push(CachedView { key, permit: permit.clone(), last_used: Instant::now() });
-        Some(permit)
+        views.push(CachedView { key, slot: slot.clone(), last_used: Instant::now() });
+        Some(slot)
     }
 }
 
@@ -102,43 +104,43 @@ impl<M> HistoryMount<M> {
         HistoryMount { next, backups, egress, hosted, loading: tokio::sync::Mutex::default() }
     }
 
-    /// Returns the view of `revision` and stores its slot in `held`. The caller must keep the slot for as
-    /// long as it uses data from the view.
+    /// Returns the view of `revision` and stores its slot in `held_slot`. The caller must keep the slot for
+    /// as long as it uses data from the view.
     async fn view(
         &self,
         hosted: &HostedCluster,
         revision: Revision,
-        held: &OnceLock<ViewSlot>,
+        held_slot: &OnceLock<ViewSlot>,
     ) -> Result<Arc<ControlPlane>, Status> {
         let _loading = self.loading.lock().await;
-        let permit = self.backups.views.acquire((hosted.id(), revision)).ok_or_else(|| {
+        let slot = self.backups.views.acquire((hosted.id(), revision)).ok_or_else(|| {
             Status::too_many_requests("too many past revisions are being read at once", RETRY_AFTER_SECONDS)
         })?;
-        let permit = held.get_or_init(|| permit);
-        if let Some(plane) = permit.get() {
+        let slot = held_slot.get_or_init(|| slot);
+        if let Some(plane) = slot.get() {
             return Ok(plane.clone());
         }
         let plane = self.load(hosted, revision).await?;
-        Ok(permit.get_or_init(|| plane).clone())
+        Ok(slot.get_or_init(|| plane).clone())
     }
 
     async fn load(&self, hosted: &HostedCluster, revision: Revision) -> Result<Arc<ControlPlane>, Status> {
-        let refuse = |error: RestoreError| match error.is_transient() {
+        let to_status = |error: RestoreError| match error.is_transient() {
             true => Status::unavailable(error.to_string()),
             false => Status::gone(error.to_string()),
         };
         let backups = &self.backups;
-        let mut past = backups
+        let mut past_state = backups
             .read(hosted.id(), Some(hosted), RestorePoint::Revision(revision))
             .await
-            .map_err(refuse)?;
+            .map_err(to_status)?;
         let space = backups.run_blocking(&backups.reads, move |_| {
-            past.entries.retain(|_, entry| tenant_restore::is_viewable(entry));
-            Ok(KeySpace::from_entries(KeySpaceLimits::default(), revision, past.entries))
+            past_state.entries.retain(|_, entry| tenant_restore::is_viewable(entry));
+            Ok(KeySpace::from_entries(KeySpaceLimits::default(), revision, past_state.entries))
         });
         let plane = ControlPlane::start(tenant_apiserver::ControlPlaneConfig {
             tenant: hosted.id(),
-            group: RaftGroup::in_memory_with(space.await.map_err(refuse)?),
+            group: RaftGroup::in_memory_with(space.await.map_err(to_status)?),
             pki: hosted.plane().pki().clone(),
             clock: backups.clock.clone(),
             dialer: None,
@@ -154,19 +156,19 @@ impl<M> HistoryMount<M> {
 
 #[async_trait]
 impl<M: MountedService> MountedService for HistoryMount<M> {
-    fn claims(&self, path: &str) -> bool {
-        path.starts_with(HISTORY_PREFIX) || self.next.claims(path)
+    fn handles_path(&self, path: &str) -> bool {
+        path.starts_with(HISTORY_PREFIX) || self.next.handles_path(path)
     }
 
     async fn serve(&self, user: UserInfo, request: Request) -> Response {
         let is_history = request.uri().path().starts_with(HISTORY_PREFIX);
         match self.hosted.get().filter(|_| is_history).and_then(Weak::upgrade) {
             Some(hosted) => {
-                let held = OnceLock::new();
-                let view = |revision| self.view(&hosted, revision, &held);
+                let held_slot = OnceLock::new();
+                let view = |revision| self.view(&hosted, revision, &held_slot);
                 let response = hosted.plane().serve_history(user, request, view).await;
-                match held.into_inner() {
-                    Some(permit) => hold_while_streaming(response, permit).map(with_stall_timeout),
+                match held_slot.into_inner() {
+                    Some(slot) => hold_while_streaming(response, slot).map(with_stall_timeout),
                     None => response,
                 }
             }
@@ -181,7 +183,7 @@ mod tests {
 
     #[test]
     fn views_that_are_being_read_count_for_their_cluster_and_their_cell() {
-        let (views, [red, blue, green]) = (ViewCache::default(), [(); 3].map(|()| TenantId::generate()));
+        let (views, [red, blue, green]) = (ViewCache::default(), [(); 3].map(|()| ClusterId::generate()));
         let acquire = |tenant, revision| views.acquire((tenant, Revision(revision)));
         let reds = [1, 2].map(|revision| acquire(red, revision).unwrap());
         assert!(acquire(red, 3).is_none());

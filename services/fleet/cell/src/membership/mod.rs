@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use futures::stream::{self, StreamExt};
 use store_raft::{AssignedCells, RaftGroup};
 use tokio::time::Instant;
@@ -42,18 +42,18 @@ const LEAVE_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// Passes the list of a cluster's assigned cells to the store and the transport.
 pub(crate) fn register_replicas(cell: &CellState, assignment: &ClusterAssignment) {
-    let mut roster = AssignedCells::default();
+    let mut assigned_cells = AssignedCells::default();
     for replica in &assignment.replicas {
         match replica.role {
-            ReplicaRole::Member | ReplicaRole::Joining => roster.staying.push(replica.cell),
-            ReplicaRole::Leaving => roster.leaving.push(replica.cell),
+            ReplicaRole::Member | ReplicaRole::Joining => assigned_cells.staying.push(replica.cell),
+            ReplicaRole::Leaving => assigned_cells.leaving.push(replica.cell),
         }
     }
     cell.peers.set_cluster_cells(
         assignment.cluster,
         assignment.replicas.iter().map(|replica| replica.cell).collect(),
     );
-    cell.host.set_assigned_cells(assignment.cluster, roster);
+    cell.host.set_assigned_cells(assignment.cluster, assigned_cells);
 }
 
 /// Returns this cell's replica once it is ready to serve, creating or rebuilding it if necessary.
@@ -63,16 +63,16 @@ pub(crate) async fn open_replica(
 ) -> Result<RaftGroup, ReplicaError> {
     let id = assignment.cluster;
     register_replicas(cell, assignment);
-    let found = match removal_reason(cell, id) {
+    let opened = match removal_reason(cell, id) {
         Some(reason) => Err(ReplicaError::RemovedFromGroup(reason)),
         None if cell.host.has_replica(id) => cell.host.open_group(id).await.map_err(ReplicaError::from),
         None => hosted::create_replica(cell, assignment).await,
     };
-    let group = match found {
+    let group = match opened {
         Err(damage) if damage.is_damage() && may_join(cell, assignment) => {
             join(cell, assignment, &damage).await?
         }
-        found => found?,
+        opened => opened?,
     };
     // A replica with only part of the log could accept credentials that later entries revoke.
     if !group.membership().is_voter && group.read_index().await.is_err() {
@@ -80,7 +80,7 @@ pub(crate) async fn open_replica(
     }
     // Keep reporting the damage until the cluster can tolerate another failure.
     let members = group.membership();
-    if members.voters.iter().filter(|one| **one == cell.id).count() > usize::from(members.is_voter) {
+    if members.voters.iter().filter(|voter| **voter == cell.id).count() > usize::from(members.is_voter) {
         return Err(ReplicaError::Joining("the replica has not replaced the lost voter yet".to_owned()));
     }
     Ok(group)
@@ -114,10 +114,10 @@ async fn join(
 /// without peers are reopened with backoff, because an I/O error may be transient.
 pub(crate) async fn repair(cell: Arc<CellState>) {
     let cell = &*cell;
-    let mut rounds: BTreeMap<TenantId, u64> = BTreeMap::new();
+    let mut rounds: BTreeMap<ClusterId, u64> = BTreeMap::new();
     loop {
         tokio::time::sleep(REPAIR_INTERVAL).await;
-        let mut due: BTreeSet<TenantId> =
+        let mut due: BTreeSet<ClusterId> =
             cell.replicas.ids_where(|state| state.damage().is_some()).into_iter().collect();
         due.extend(cell.host.removed_replicas().into_iter().map(|(id, _)| id));
         rounds = due.iter().map(|id| (*id, rounds.get(id).map_or(1, |round| round + 1))).collect();
@@ -128,7 +128,7 @@ pub(crate) async fn repair(cell: Arc<CellState>) {
 }
 
 /// Repairs one replica. `round` is the number of repair rounds since the damage was found.
-async fn repair_one(cell: &CellState, id: TenantId, round: u64) {
+async fn repair_one(cell: &CellState, id: ClusterId, round: u64) {
     let cluster_lock = cell.cluster_lock(id);
     let Ok(_guard) = cluster_lock.try_lock() else { return };
     let Some(assignment) = cell.replicas.assignment(id) else { return };
@@ -158,7 +158,7 @@ async fn repair_one(cell: &CellState, id: TenantId, round: u64) {
 
 /// Deletes this cell's replica of a cluster that continues on other cells, unless the cluster was reassigned
 /// here after `generation`.
-async fn remove_replica(cell: &CellState, id: TenantId, generation: i64) -> Result<(), ReplicaError> {
+async fn remove_replica(cell: &CellState, id: ClusterId, generation: i64) -> Result<(), ReplicaError> {
     let cluster_lock = cell.cluster_lock(id);
     let _guard = cluster_lock.lock().await;
     if cell.replicas.assignment(id).is_some_and(|assignment| assignment.generation > generation) {
@@ -172,7 +172,7 @@ async fn remove_replica(cell: &CellState, id: TenantId, generation: i64) -> Resu
     cell.remove_locked(id).await
 }
 
-fn removal_reason(cell: &CellState, id: TenantId) -> Option<String> {
+fn removal_reason(cell: &CellState, id: ClusterId) -> Option<String> {
     cell.host.removed_replicas().into_iter().find(|(tenant, _)| *tenant == id).map(|(_, reason)| reason)
 }
 

@@ -4,7 +4,7 @@
 //! It works on the files of a stopped cell and does not need the manager. The manager detects the recovery
 //! when the cell runs again and adds new replicas.
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use store_raft::{HostConfig, HostError, RaftHost};
 
 use crate::{CellConfig, CellError};
@@ -24,7 +24,7 @@ pub struct RecoveredCluster {
 /// Fails if the store cannot be opened, for example while the cell is running.
 pub async fn force_new_groups(
     config: &CellConfig,
-    clusters: &[TenantId],
+    clusters: &[ClusterId],
 ) -> Result<Vec<Result<RecoveredCluster, HostError>>, CellError> {
     let path = config.data_dir.join("store");
     let mut host_config = HostConfig::new(config.id);
@@ -33,13 +33,13 @@ pub async fn force_new_groups(
         RaftHost::open(&path, host_config).await.map_err(|source| CellError::Store { path, source })?;
     let mut outcomes = Vec::new();
     for cluster in clusters {
-        outcomes.push(force(&host, *cluster).await);
+        outcomes.push(recover_cluster(&host, *cluster).await);
     }
     host.close().await;
     Ok(outcomes)
 }
 
-async fn force(host: &RaftHost, cluster: TenantId) -> Result<RecoveredCluster, HostError> {
+async fn recover_cluster(host: &RaftHost, cluster: ClusterId) -> Result<RecoveredCluster, HostError> {
     let epoch = host.force_new_group(cluster).await?;
     let group = host.open_group(cluster).await?;
     let keys = group.space().usage().keys;

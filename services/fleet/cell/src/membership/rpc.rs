@@ -35,8 +35,12 @@ impl Membership for MembershipService {
         request: Request<GetMembershipRequest>,
     ) -> RpcResult<GetMembershipResponse> {
         let hosted = self.hosted(&request.get_ref().cluster_id).await?;
-        let (members, leads) = (hosted.group().membership(), hosted.group().leader_term().is_some());
-        Ok(Response::new(GetMembershipResponse { version: members.version, leads, epoch: members.epoch }))
+        let (members, is_leader) = (hosted.group().membership(), hosted.group().leader_term().is_some());
+        Ok(Response::new(GetMembershipResponse {
+            version: members.version,
+            leads: is_leader,
+            epoch: members.epoch,
+        }))
     }
 
     async fn set_voters(
@@ -46,7 +50,7 @@ impl Membership for MembershipService {
         let request = request.into_inner();
         let hosted = self.hosted(&request.cluster_id).await?;
         let _awake = hosted.keep_awake();
-        hosted.group().set_voters(request.version, &cells(&request)?).await.map_err(to_status)?;
+        hosted.group().set_voters(request.version, &parse_cell_ids(&request)?).await.map_err(to_status)?;
         Ok(Response::new(ChangeMembershipResponse {}))
     }
 
@@ -57,7 +61,11 @@ impl Membership for MembershipService {
         let request = request.into_inner();
         let hosted = self.hosted(&request.cluster_id).await?;
         let _awake = hosted.keep_awake();
-        hosted.group().remove_learners(request.version, &cells(&request)?).await.map_err(to_status)?;
+        hosted
+            .group()
+            .remove_learners(request.version, &parse_cell_ids(&request)?)
+            .await
+            .map_err(to_status)?;
         Ok(Response::new(ChangeMembershipResponse {}))
     }
 
@@ -97,7 +105,7 @@ fn parse_id<T: FromStr<Err = ParseIdError>>(text: &str) -> Result<T, Status> {
     text.parse().map_err(|error: ParseIdError| Status::invalid_argument(error.to_string()))
 }
 
-fn cells(request: &ChangeMembershipRequest) -> Result<Vec<CellId>, Status> {
+fn parse_cell_ids(request: &ChangeMembershipRequest) -> Result<Vec<CellId>, Status> {
     request.cell_ids.iter().map(|cell| parse_id(cell)).collect()
 }
 

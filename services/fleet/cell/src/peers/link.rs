@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use bytes::Bytes;
 use fleet_rpc::peer_client::PeerClient;
 use fleet_rpc::{PeerCall, PeerFrame};
@@ -77,7 +77,7 @@ impl PeerLink {
     /// connection works.
     pub(super) fn set_address(&self, address: SocketAddr, authoritative: bool) {
         if authoritative || self.live_boot_id().is_none() {
-            self.address.send_if_modified(|known| std::mem::replace(known, address) != address);
+            self.address.send_if_modified(|current| std::mem::replace(current, address) != address);
         }
     }
 
@@ -92,7 +92,7 @@ impl PeerLink {
         self.session.read().as_ref().map(|session| session.client.clone())
     }
 
-    pub(super) async fn call(&self, tenant: TenantId, message: Bytes) -> Result<Bytes, TransportError> {
+    pub(super) async fn call(&self, tenant: ClusterId, message: Bytes) -> Result<Bytes, TransportError> {
         let unreachable =
             || TransportError::Unreachable { cell: self.cell, reason: "not connected".to_owned() };
         let calls = match &*self.session.read() {
@@ -104,7 +104,7 @@ impl PeerLink {
         let (response, response_rx) = oneshot::channel();
         self.pending_calls.lock().insert(id, PendingCall { response, sent: false });
         // Remove the pending call however this future ends, including cancellation.
-        let _forget = PendingCallGuard { link: self, id };
+        let _guard = PendingCallGuard { link: self, id };
         let cluster_id = Bytes::copy_from_slice(tenant.as_uuid().as_bytes());
         permit.send(PeerCall { id, cluster_id, message });
         if calls.is_closed() {
@@ -119,16 +119,16 @@ impl PeerLink {
     /// been delivered.
     fn fail_pending_calls(&self, reason: &str) {
         *self.session.write() = None;
-        let waiting = std::mem::take(&mut *self.pending_calls.lock());
-        for waiting in waiting.into_values() {
+        let pending = std::mem::take(&mut *self.pending_calls.lock());
+        for pending in pending.into_values() {
             let (cell, reason) = (self.cell, reason.to_owned());
-            let error = if waiting.sent {
+            let error = if pending.sent {
                 TransportError::Broken { cell, reason }
             } else {
                 TransportError::Unreachable { cell, reason }
             };
             // The caller may have been canceled.
-            let _ = waiting.response.send(Err(error));
+            let _ = pending.response.send(Err(error));
         }
     }
 }
@@ -150,7 +150,7 @@ pub(super) async fn run(link: Arc<PeerLink>, peers: Arc<PeerNetwork>) {
     let mut last_reason = String::new();
     loop {
         let at = *address.borrow_and_update();
-        let ended = match session(&link, &peers, at).await {
+        let ended = match run_session(&link, &peers, at).await {
             Ok(never) => match never {},
             Err(reason) => reason,
         };
@@ -160,16 +160,20 @@ pub(super) async fn run(link: Arc<PeerLink>, peers: Arc<PeerNetwork>) {
             tracing::info!(cell = %link.cell, %at, reason = %ended, "failed to connect to peer cell");
             last_reason = ended;
         }
-        let moved = address.changed();
+        let address_changed = address.changed();
         // Retry after the delay or as soon as the address changes. The sender outlives this loop.
-        let _ = tokio::time::timeout(RECONNECT_DELAY, moved).await;
+        let _ = tokio::time::timeout(RECONNECT_DELAY, address_changed).await;
     }
 }
 
 enum Never {}
 
 /// Runs one connection until it ends, and returns the reason as the error.
-async fn session(link: &Arc<PeerLink>, peers: &Arc<PeerNetwork>, at: SocketAddr) -> Result<Never, String> {
+async fn run_session(
+    link: &Arc<PeerLink>,
+    peers: &Arc<PeerNetwork>,
+    at: SocketAddr,
+) -> Result<Never, String> {
     let endpoint = Endpoint::from_shared(format!("https://{at}")).map_err(|error| root_cause(&error))?;
     let channel = endpoint
         .connect_timeout(CONNECT_TIMEOUT)
@@ -178,15 +182,15 @@ async fn session(link: &Arc<PeerLink>, peers: &Arc<PeerNetwork>, at: SocketAddr)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
-        .tls_config(peers.tls(link.cell))
+        .tls_config(peers.client_tls_config(link.cell))
         .map_err(|error| root_cause(&error))?
         .connect()
         .await
         .map_err(|error| root_cause(&error))?;
     let mut client = PeerClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES);
     let (frames, outbound) = mpsc::channel(FRAME_QUEUE_CAPACITY);
-    let first = PeerFrame { hello: Some(peers.hello()), ..PeerFrame::default() };
-    frames.try_send(first).map_err(|_| "failed to queue the first frame".to_owned())?;
+    let hello_frame = PeerFrame { hello: Some(peers.hello()), ..PeerFrame::default() };
+    frames.try_send(hello_frame).map_err(|_| "failed to queue the first frame".to_owned())?;
     let opening = client.exchange(ReceiverStream::new(outbound));
     let opened = tokio::time::timeout(HEARTBEAT_TIMEOUT * 2, opening)
         .await
@@ -205,25 +209,25 @@ async fn session(link: &Arc<PeerLink>, peers: &Arc<PeerNetwork>, at: SocketAddr)
     *link.session.write() = Some(session);
     tracing::debug!(cell = %link.cell, %at, "connected to peer cell");
     tokio::select! {
-        reason = send(link, peers, queue, frames) => Err(reason),
-        reason = receive(link, inbound, &last_received) => Err(reason),
+        reason = send_frames(link, peers, queue, frames) => Err(reason),
+        reason = receive_frames(link, inbound, &last_received) => Err(reason),
         () = heartbeat_timeout(&last_received) => Err("heartbeat timed out".to_owned()),
     }
 }
 
 /// Sends batched calls, tunnel updates and heartbeats. Returns the reason why it stopped.
-async fn send(
+async fn send_frames(
     link: &PeerLink,
     peers: &PeerNetwork,
     mut queue: mpsc::Receiver<PeerCall>,
     frames: mpsc::Sender<PeerFrame>,
 ) -> String {
-    let mut beats = tokio::time::interval(HEARTBEAT_INTERVAL);
-    beats.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut heartbeat_ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
+    heartbeat_ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut beat = 0;
     let mut announced = HashMap::new();
-    let mut tunnels = peers.local_tunnel_changes.subscribe();
-    tunnels.mark_changed();
+    let mut tunnel_changes = peers.local_tunnel_changes.subscribe();
+    tunnel_changes.mark_changed();
     loop {
         let mut frame = PeerFrame::default();
         tokio::select! {
@@ -231,17 +235,17 @@ async fn send(
                 Some(call) => frame.calls.push(call),
                 None => return "closed".to_owned(),
             },
-            _ = beats.tick() => {
+            _ = heartbeat_ticks.tick() => {
                 beat += 1;
                 frame.beat = beat;
             }
-            changed = tunnels.changed() => {
+            changed = tunnel_changes.changed() => {
                 if changed.is_err() {
                     return "closed".to_owned();
                 }
-                let (updates, more) = peers.tunnel_updates(link.cell, &mut announced);
-                if more {
-                    tunnels.mark_changed();
+                let (updates, has_more) = peers.tunnel_updates(link.cell, &mut announced);
+                if has_more {
+                    tunnel_changes.mark_changed();
                 }
                 frame.tunnels = updates;
                 if frame.tunnels.is_empty() {
@@ -256,11 +260,11 @@ async fn send(
             frame.calls.push(call);
         }
         {
-            let mut waiting = link.pending_calls.lock();
+            let mut pending = link.pending_calls.lock();
             // Do not send calls that have been canceled in the meantime.
-            frame.calls.retain(|call| match waiting.get_mut(&call.id) {
-                Some(waiting) => {
-                    waiting.sent = true;
+            frame.calls.retain(|call| match pending.get_mut(&call.id) {
+                Some(pending) => {
+                    pending.sent = true;
                     true
                 }
                 None => false,
@@ -272,7 +276,7 @@ async fn send(
     }
 }
 
-async fn receive(
+async fn receive_frames(
     link: &PeerLink,
     mut inbound: Streaming<PeerFrame>,
     last_received: &Mutex<Instant>,
@@ -282,9 +286,9 @@ async fn receive(
             Ok(Some(frame)) => {
                 *last_received.lock() = Instant::now();
                 for response in frame.answers {
-                    if let Some(waiting) = link.pending_calls.lock().remove(&response.id) {
+                    if let Some(pending) = link.pending_calls.lock().remove(&response.id) {
                         // The caller may have been canceled.
-                        let _ = waiting.response.send(Ok(response.message));
+                        let _ = pending.response.send(Ok(response.message));
                     }
                 }
             }
@@ -296,9 +300,9 @@ async fn receive(
 
 async fn heartbeat_timeout(last_received: &Mutex<Instant>) {
     loop {
-        let quiet = last_received.lock().elapsed();
-        let Some(left) = HEARTBEAT_TIMEOUT.checked_sub(quiet) else { return };
-        tokio::time::sleep(left.max(Duration::from_millis(10))).await;
+        let silence = last_received.lock().elapsed();
+        let Some(remaining) = HEARTBEAT_TIMEOUT.checked_sub(silence) else { return };
+        tokio::time::sleep(remaining.max(Duration::from_millis(10))).await;
     }
 }
 
@@ -335,25 +339,25 @@ mod tests {
             client,
         });
         let sending = link.clone();
-        tokio::spawn(async move { send(&sending, &peers, queue, frames).await });
+        tokio::spawn(async move { send_frames(&sending, &peers, queue, frames).await });
         (link, outbound)
     }
 
     #[tokio::test(start_paused = true)]
     async fn batches_calls_and_applies_backpressure() {
         const GROUPS: usize = 3 * CALL_QUEUE_CAPACITY;
-        for (message_bytes, in_a_frame) in [(1, MAX_BATCH_CALLS), (MAX_BATCH_BYTES / 8, 8)] {
+        for (message_bytes, calls_per_frame) in [(1, MAX_BATCH_CALLS), (MAX_BATCH_BYTES / 8, 8)] {
             let ((link, mut frames), message) = (connected(), Bytes::from(vec![0; message_bytes]));
             for _ in 0..GROUPS {
                 let (link, message) = (link.clone(), message.clone());
-                tokio::spawn(async move { link.call(TenantId::generate(), message).await });
+                tokio::spawn(async move { link.call(ClusterId::generate(), message).await });
             }
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-            let taken = link.pending_calls.lock().len();
+            let accepted_calls = link.pending_calls.lock().len();
             assert!(
-                (CALL_QUEUE_CAPACITY..=CALL_QUEUE_CAPACITY + (FRAME_QUEUE_CAPACITY + 1) * in_a_frame)
-                    .contains(&taken),
-                "{taken} were taken"
+                (CALL_QUEUE_CAPACITY..=CALL_QUEUE_CAPACITY + (FRAME_QUEUE_CAPACITY + 1) * calls_per_frame)
+                    .contains(&accepted_calls),
+                "{accepted_calls} were taken"
             );
 
             let (mut sizes, deadline) = (Vec::new(), Instant::now() + HEARTBEAT_TIMEOUT);
@@ -361,7 +365,7 @@ mod tests {
                 assert!(Instant::now() < deadline, "some waiting calls were dropped");
                 sizes.push(frames.recv().await.unwrap().calls.len());
             }
-            assert_eq!(sizes.into_iter().max(), Some(in_a_frame));
+            assert_eq!(sizes.into_iter().max(), Some(calls_per_frame));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Connections to other cells: their addresses, their liveness, and the node tunnels that they hold.
+//! Connections to other cells: their addresses, their liveness (the failure detector), and the node tunnels
+//! that they hold.
 //!
 //! Each cell dials every cell with which it shares a cluster and sends its requests over that one connection
 //! ([`link`]). It handles requests on the connections that other cells dial ([`serve`]). Streams to nodes
@@ -19,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use base_net::tasks::TaskGroup;
 use bytes::Bytes;
 use fleet_rpc::{HeldTunnels, Hello};
@@ -66,12 +67,12 @@ pub(crate) struct PeerNetwork {
     identity: base_net::pki::CertificateAndKey,
     links: RwLock<HashMap<CellId, Arc<PeerLink>>>,
     /// The nodes whose tunnel ends at this cell, by cluster, together with that cluster's cells.
-    local_tunnels: Mutex<HashMap<TenantId, LocalTunnels>>,
+    local_tunnels: Mutex<HashMap<ClusterId, LocalTunnels>>,
     /// Incremented whenever `local_tunnels` changes.
     local_tunnel_changes: watch::Sender<u64>,
     /// The nodes whose tunnel ends at another cell. This is soft state: a stale entry costs one rejected
     /// stream.
-    remote_tunnels: RwLock<HashMap<(TenantId, CellId), RemoteTunnels>>,
+    remote_tunnels: RwLock<HashMap<(ClusterId, CellId), RemoteTunnels>>,
     next_exchange: AtomicU64,
     tasks: TaskGroup,
 }
@@ -150,7 +151,7 @@ impl PeerNetwork {
     }
 
     /// Returns a TLS client configuration that accepts only the certificate of `cell`.
-    fn tls(&self, cell: CellId) -> ClientTlsConfig {
+    fn client_tls_config(&self, cell: CellId) -> ClientTlsConfig {
         ClientTlsConfig::new()
             .ca_certificate(Certificate::from_pem(&self.ca_pem))
             .identity(Identity::from_pem(&self.identity.cert_pem, &self.identity.key_pem))
@@ -160,35 +161,37 @@ impl PeerNetwork {
     // ---- tunnels ----
 
     /// Records which nodes of a cluster have their tunnel at this cell, to be announced to `cells`.
-    pub(crate) fn set_local_tunnels(&self, cluster: TenantId, cells: Vec<CellId>, mut nodes: Vec<String>) {
+    pub(crate) fn set_local_tunnels(&self, cluster: ClusterId, cells: Vec<CellId>, mut nodes: Vec<String>) {
         let mut bytes = 0;
         nodes.retain(|node| {
             bytes += node.len();
             bytes <= MAX_ANNOUNCED_NODE_BYTES
         });
-        let mut held = self.local_tunnels.lock();
+        let mut tunnels = self.local_tunnels.lock();
         // Skip clusters without tunnels, which are the majority: every change makes each link scan the whole
         // map.
-        if nodes.is_empty() && !held.contains_key(&cluster) {
+        if nodes.is_empty() && !tunnels.contains_key(&cluster) {
             return;
         }
-        held.insert(cluster, LocalTunnels { cells, nodes });
-        drop(held);
+        tunnels.insert(cluster, LocalTunnels { cells, nodes });
+        drop(tunnels);
         self.local_tunnel_changes.send_modify(|changes| *changes += 1);
     }
 
     /// Updates the set of cells to which a cluster's tunnels are announced.
-    pub(crate) fn set_cluster_cells(&self, cluster: TenantId, mut cells: Vec<CellId>) {
+    pub(crate) fn set_cluster_cells(&self, cluster: ClusterId, mut cells: Vec<CellId>) {
         cells.sort_unstable();
-        if let Some(held) = self.local_tunnels.lock().get_mut(&cluster).filter(|held| held.cells != cells) {
-            held.cells = cells;
+        if let Some(tunnels) =
+            self.local_tunnels.lock().get_mut(&cluster).filter(|tunnels| tunnels.cells != cells)
+        {
+            tunnels.cells = cells;
             self.local_tunnel_changes.send_modify(|changes| *changes += 1);
         }
     }
 
-    pub(crate) fn forget_cluster(&self, cluster: TenantId) {
+    pub(crate) fn forget_cluster(&self, cluster: ClusterId) {
         self.local_tunnels.lock().remove(&cluster);
-        self.remote_tunnels.write().retain(|(error_kind, _), _| *error_kind != cluster);
+        self.remote_tunnels.write().retain(|(cluster_id, _), _| *cluster_id != cluster);
         self.local_tunnel_changes.send_modify(|changes| *changes += 1);
     }
 
@@ -197,20 +200,21 @@ impl PeerNetwork {
     fn tunnel_updates(
         &self,
         cell: CellId,
-        announced: &mut HashMap<TenantId, Vec<String>>,
+        announced: &mut HashMap<ClusterId, Vec<String>>,
     ) -> (Vec<HeldTunnels>, bool) {
-        let held = self.local_tunnels.lock();
-        announced.retain(|cluster, _| held.get(cluster).is_some_and(|held| held.cells.contains(&cell)));
+        let tunnels = self.local_tunnels.lock();
+        announced
+            .retain(|cluster, _| tunnels.get(cluster).is_some_and(|tunnels| tunnels.cells.contains(&cell)));
         let (mut updates, mut bytes) = (Vec::new(), 0);
-        for (cluster, held) in held.iter().filter(|(_, held)| held.cells.contains(&cell)) {
-            if announced.get(cluster) != Some(&held.nodes) {
+        for (cluster, tunnels) in tunnels.iter().filter(|(_, tunnels)| tunnels.cells.contains(&cell)) {
+            if announced.get(cluster) != Some(&tunnels.nodes) {
                 if bytes > MAX_BATCH_BYTES {
                     return (updates, true);
                 }
-                bytes += held.nodes.iter().map(String::len).sum::<usize>();
-                announced.insert(*cluster, held.nodes.clone());
+                bytes += tunnels.nodes.iter().map(String::len).sum::<usize>();
+                announced.insert(*cluster, tunnels.nodes.clone());
                 let cluster_id = Bytes::copy_from_slice(cluster.as_uuid().as_bytes());
-                updates.push(HeldTunnels { cluster_id, nodes: held.nodes.clone() });
+                updates.push(HeldTunnels { cluster_id, nodes: tunnels.nodes.clone() });
             }
         }
         (updates, false)
@@ -221,36 +225,38 @@ impl PeerNetwork {
         self.next_exchange.fetch_add(1, Ordering::Relaxed)
     }
 
-    fn set_remote_tunnels(&self, cluster: TenantId, cell: CellId, exchange: u64, nodes: Vec<String>) {
-        let mut elsewhere = self.remote_tunnels.write();
+    fn set_remote_tunnels(&self, cluster: ClusterId, cell: CellId, exchange: u64, nodes: Vec<String>) {
+        let mut remote_tunnels = self.remote_tunnels.write();
         if nodes.is_empty() {
-            elsewhere.remove(&(cluster, cell));
+            remote_tunnels.remove(&(cluster, cell));
         } else {
-            elsewhere.insert((cluster, cell), RemoteTunnels { nodes, exchange });
+            remote_tunnels.insert((cluster, cell), RemoteTunnels { nodes, exchange });
         }
     }
 
     /// Removes the tunnels announced on a connection that has ended. The cell may already have reconnected;
     /// announcements on the new connection must stay, because they are sent only once.
     fn end_exchange(&self, cell: CellId, exchange: u64) {
-        self.remote_tunnels.write().retain(|(_, at), tunnels| *at != cell || tunnels.exchange != exchange);
+        self.remote_tunnels
+            .write()
+            .retain(|(_, holder), tunnels| *holder != cell || tunnels.exchange != exchange);
     }
 
     /// Returns the cell among `cells` that holds the node's tunnel.
-    pub(crate) fn tunnel_holder(&self, cluster: TenantId, cells: &[CellId], node: &str) -> Option<CellId> {
-        let elsewhere = self.remote_tunnels.read();
+    pub(crate) fn tunnel_holder(&self, cluster: ClusterId, cells: &[CellId], node: &str) -> Option<CellId> {
+        let remote_tunnels = self.remote_tunnels.read();
         let holds = |cell: &&CellId| {
-            elsewhere
+            remote_tunnels
                 .get(&(cluster, **cell))
-                .is_some_and(|tunnels| tunnels.nodes.iter().any(|one| one == node))
+                .is_some_and(|tunnels| tunnels.nodes.iter().any(|name| name == node))
         };
         cells.iter().find(holds).copied()
     }
 
     /// Returns all nodes of the cluster whose tunnel ends at one of `cells`.
-    pub(crate) fn remote_nodes(&self, cluster: TenantId, cells: &[CellId]) -> Vec<String> {
-        let elsewhere = self.remote_tunnels.read();
-        let tunnels = cells.iter().filter_map(|cell| elsewhere.get(&(cluster, *cell)));
+    pub(crate) fn remote_nodes(&self, cluster: ClusterId, cells: &[CellId]) -> Vec<String> {
+        let remote_tunnels = self.remote_tunnels.read();
+        let tunnels = cells.iter().filter_map(|cell| remote_tunnels.get(&(cluster, *cell)));
         tunnels.flat_map(|tunnels| &tunnels.nodes).cloned().collect()
     }
 
@@ -263,7 +269,7 @@ impl PeerTransport for PeerNetwork {
     fn call(
         &self,
         to: CellId,
-        tenant: TenantId,
+        tenant: ClusterId,
         message: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let link = self.link_to(to);
@@ -294,9 +300,9 @@ fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
 }
 
 /// Parses a cluster ID from the raw UUID bytes that cells exchange.
-fn parse_cluster_id(bytes: &[u8]) -> Option<TenantId> {
-    let text = uuid::Uuid::from_slice(bytes).ok()?;
-    Some(TenantId::from_uuid(text))
+fn parse_cluster_id(bytes: &[u8]) -> Option<ClusterId> {
+    let uuid = uuid::Uuid::from_slice(bytes).ok()?;
+    Some(ClusterId::from_uuid(uuid))
 }
 
 #[cfg(test)]
@@ -326,7 +332,7 @@ mod tests {
     #[test]
     fn announcement_on_new_connection_survives_end_of_old_one() {
         let peers = peers();
-        let (cluster, cell, other) = (TenantId::generate(), CellId::generate(), CellId::generate());
+        let (cluster, cell, other) = (ClusterId::generate(), CellId::generate(), CellId::generate());
         let cells = [cell, other];
         let (old, new) = (peers.begin_exchange(), peers.begin_exchange());
         peers.set_remote_tunnels(cluster, cell, old, vec!["n1".to_owned(), "n2".to_owned()]);
@@ -348,20 +354,20 @@ mod tests {
         let (cell, other) = (CellId::generate(), CellId::generate());
         let nodes = |count: usize| (0..count).map(|number| format!("{number:060}")).collect::<Vec<_>>();
         for number in 0..12 {
-            let error_kind = if number < 10 { cell } else { other };
+            let peer_cell = if number < 10 { cell } else { other };
             peers.set_local_tunnels(
-                TenantId::generate(),
-                vec![peers.local_cell, error_kind],
+                ClusterId::generate(),
+                vec![peers.local_cell, peer_cell],
                 nodes(if number == 0 { 200_000 } else { 5_000 }),
             );
         }
         let (mut announced, mut frames) = (HashMap::new(), Vec::new());
         loop {
-            let (updates, more) = peers.tunnel_updates(cell, &mut announced);
-            let bytes: usize = updates.iter().flat_map(|held| &held.nodes).map(String::len).sum();
+            let (updates, has_more) = peers.tunnel_updates(cell, &mut announced);
+            let bytes: usize = updates.iter().flat_map(|tunnels| &tunnels.nodes).map(String::len).sum();
             assert!(bytes < MAX_FRAME_BYTES / 4, "{bytes}");
             frames.push(updates.len());
-            if !more {
+            if !has_more {
                 break;
             }
         }

@@ -6,7 +6,7 @@
 use std::io;
 use std::sync::Arc;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use bytes::Bytes;
 use fleet_rpc::relay_chunk::Message;
 use fleet_rpc::relay_opened::Kind;
@@ -33,7 +33,7 @@ const OPEN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 pub(crate) async fn open(
     peers: &PeerNetwork,
     cell: CellId,
-    cluster: TenantId,
+    cluster: ClusterId,
     node: &str,
     address: std::net::SocketAddr,
 ) -> io::Result<DuplexStream> {
@@ -48,29 +48,29 @@ pub(crate) async fn open(
         node: node.to_owned(),
         address: address.to_string(),
     };
-    // The channel is empty.
+    // The channel is new and empty, so this send cannot fail.
     let _ = chunks.try_send(chunk(Message::Open(open_request)));
     let opening = async {
         let mut inbound = client.relay(ReceiverStream::new(outbound)).await?.into_inner();
-        let first = inbound.message().await?;
-        Ok::<_, Status>((first, inbound))
+        let first_chunk = inbound.message().await?;
+        Ok::<_, Status>((first_chunk, inbound))
     };
-    let late = |_| {
+    let timed_out = |_| {
         io::Error::new(io::ErrorKind::TimedOut, format!("node {node}: timed out waiting for cell {cell}"))
     };
-    let response_rx = tokio::time::timeout(OPEN_TIMEOUT, opening).await.map_err(late)?;
-    let (first, inbound) = response_rx.map_err(|status| not_connected(status.message().to_owned()))?;
-    match first.and_then(|chunk| chunk.message) {
+    let open_result = tokio::time::timeout(OPEN_TIMEOUT, opening).await.map_err(timed_out)?;
+    let (first_chunk, inbound) = open_result.map_err(|status| not_connected(status.message().to_owned()))?;
+    match first_chunk.and_then(|chunk| chunk.message) {
         Some(Message::Opened(opened)) if opened.refused.is_empty() => {}
         Some(Message::Opened(opened)) => {
             return Err(io::Error::new(io_kind(opened.kind()), opened.refused));
         }
         _ => return Err(not_connected("unexpected response from the cell that holds its tunnel".to_owned())),
     }
-    let (near, far) = tokio::io::duplex(PIPE_BYTES);
+    let (caller_end, relay_end) = tokio::io::duplex(PIPE_BYTES);
     // The task ends when its streams end.
-    tokio::spawn(splice(far, inbound, chunks));
-    Ok(near)
+    tokio::spawn(splice(relay_end, inbound, chunks));
+    Ok(caller_end)
 }
 
 /// Handles another cell's [`open`] request.
@@ -102,7 +102,7 @@ pub(super) async fn serve(
             RelayOpened { refused, kind: relay_kind(error.kind()) as i32 }
         }
     };
-    // The channel is empty.
+    // The channel is new and empty, so this send cannot fail.
     let _ = chunks.try_send(chunk(Message::Opened(response)));
     if let Ok(stream) = opened {
         shared.tasks.spawn(splice(stream, inbound, chunks));
@@ -122,18 +122,18 @@ async fn splice(
     chunks: mpsc::Sender<RelayChunk>,
 ) {
     let (mut read, mut write) = tokio::io::split(stream);
-    let outwards = async {
+    let send_to_peer = async {
         loop {
             let mut bytes = bytes::BytesMut::with_capacity(CHUNK_BYTES);
-            let ends = read.read_buf(&mut bytes).await? == 0;
-            let message = if ends { Message::End(RelayEnd {}) } else { Message::Data(bytes.freeze()) };
+            let is_eof = read.read_buf(&mut bytes).await? == 0;
+            let message = if is_eof { Message::End(RelayEnd {}) } else { Message::Data(bytes.freeze()) };
             chunks.send(chunk(message)).await.map_err(|_| io::ErrorKind::BrokenPipe)?;
-            if ends {
+            if is_eof {
                 return Ok(());
             }
         }
     };
-    let inwards = async {
+    let receive_from_peer = async {
         loop {
             match inbound.message().await.ok().flatten().and_then(|chunk| chunk.message) {
                 Some(Message::Data(bytes)) => write.write_all(&bytes).await?,
@@ -142,7 +142,7 @@ async fn splice(
             }
         }
     };
-    if let Err(error) = tokio::try_join!(outwards, inwards) {
+    if let Err(error) = tokio::try_join!(send_to_peer, receive_from_peer) {
         tracing::debug!(error = %base_error::chain(&error), "failed to relay stream");
     }
 }

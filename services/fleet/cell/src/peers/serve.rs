@@ -57,7 +57,7 @@ impl Peer for PeerService {
         }
         let (frames, outbound) = mpsc::channel(FRAME_QUEUE_CAPACITY);
         let hello = PeerFrame { hello: Some(self.0.peers.hello()), ..PeerFrame::default() };
-        // The channel is empty.
+        // The channel is new and empty, so this send cannot fail.
         let _ = frames.try_send(Ok(hello));
         let shared = self.0.clone();
         self.0.tasks.spawn(async move {
@@ -86,8 +86,8 @@ fn peer_dns_names<T>(request: &Request<T>) -> Vec<String> {
     let Ok((_, certificate)) = x509_parser::certificate::X509Certificate::from_der(der) else {
         return Vec::new();
     };
-    let Ok(Some(alternatives)) = certificate.subject_alternative_name() else { return Vec::new() };
-    let names = alternatives.value.general_names.iter();
+    let Ok(Some(alt_names)) = certificate.subject_alternative_name() else { return Vec::new() };
+    let names = alt_names.value.general_names.iter();
     names
         .filter_map(|name| match name {
             GeneralName::DNSName(name) => Some((*name).to_owned()),
@@ -105,19 +105,19 @@ async fn handle_frames(
     mut inbound: Streaming<PeerFrame>,
     frames: mpsc::Sender<Result<PeerFrame, Status>>,
 ) {
-    let (responses, ready) = mpsc::channel(MAX_CONCURRENT_CALLS);
-    let writing = shared.tasks.child();
-    writing.spawn(write(ready, frames.clone()));
+    let (responses, response_rx) = mpsc::channel(MAX_CONCURRENT_CALLS);
+    let writer_tasks = shared.tasks.child();
+    writer_tasks.spawn(write_responses(response_rx, frames.clone()));
     let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS));
-    let broke = |status: &Status| {
+    let log_failure = |status: &Status| {
         tracing::info!(cell = %from, reason = %root_cause(status), "connection from peer cell failed");
     };
-    while let Ok(Some(frame)) = inbound.message().await.inspect_err(broke) {
-        for held in frame.tunnels {
+    while let Ok(Some(frame)) = inbound.message().await.inspect_err(log_failure) {
+        for announcement in frame.tunnels {
             // Record clusters that are not open yet too, because tunnels are announced only once. Whether
             // that cell has a replica is checked at lookup time.
-            if let Some(cluster) = parse_cluster_id(&held.cluster_id) {
-                shared.peers.set_remote_tunnels(cluster, from, exchange, held.nodes);
+            if let Some(cluster) = parse_cluster_id(&announcement.cluster_id) {
+                shared.peers.set_remote_tunnels(cluster, from, exchange, announcement.nodes);
             }
         }
         if frame.beat > 0 {
@@ -131,19 +131,19 @@ async fn handle_frames(
             let Ok(slot) = slots.clone().acquire_owned().await else { break };
             let (shared, responses) = (shared.clone(), responses.clone());
             tokio::spawn(async move {
-                let response = reply(&shared, from, call).await;
+                let response = handle_call(&shared, from, call).await;
                 // If the connection has closed, the other side detects that itself.
                 let _ = responses.send(response).await;
                 drop(slot);
             });
         }
     }
-    writing.stop(std::time::Duration::ZERO).await;
+    writer_tasks.stop(std::time::Duration::ZERO).await;
 }
 
-async fn reply(shared: &Arc<CellState>, from: CellId, call: PeerCall) -> PeerAnswer {
+async fn handle_call(shared: &Arc<CellState>, from: CellId, call: PeerCall) -> PeerAnswer {
     let message = match parse_cluster_id(&call.cluster_id) {
-        Some(cluster) => shared.receive(cluster, from, &call.message).await,
+        Some(cluster) => shared.receive_raft_message(cluster, from, &call.message).await,
         // The cluster ID is invalid. Send an empty response, which the caller fails to decode.
         None => bytes::Bytes::new(),
     };
@@ -151,12 +151,15 @@ async fn reply(shared: &Arc<CellState>, from: CellId, call: PeerCall) -> PeerAns
 }
 
 /// Batches responses into frames.
-async fn write(mut ready: mpsc::Receiver<PeerAnswer>, frames: mpsc::Sender<Result<PeerFrame, Status>>) {
-    while let Some(response) = ready.recv().await {
+async fn write_responses(
+    mut response_rx: mpsc::Receiver<PeerAnswer>,
+    frames: mpsc::Sender<Result<PeerFrame, Status>>,
+) {
+    while let Some(response) = response_rx.recv().await {
         let mut bytes = response.message.len();
         let mut responses = vec![response];
         while responses.len() < MAX_BATCH_CALLS && bytes < MAX_BATCH_BYTES {
-            let Ok(response) = ready.try_recv() else { break };
+            let Ok(response) = response_rx.try_recv() else { break };
             bytes += response.message.len();
             responses.push(response);
         }

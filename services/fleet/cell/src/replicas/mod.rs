@@ -12,7 +12,7 @@ mod state;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use parking_lot::RwLock;
 
 pub(crate) use state::{ReplicaEvent, ReplicaState};
@@ -32,7 +32,7 @@ pub(crate) struct LocalReplica {
 ///
 /// It is a `BTreeMap`, because that releases memory as it shrinks.
 #[derive(Default)]
-pub(crate) struct ReplicaMap(RwLock<BTreeMap<TenantId, LocalReplica>>);
+pub(crate) struct ReplicaMap(RwLock<BTreeMap<ClusterId, LocalReplica>>);
 
 impl ReplicaMap {
     /// Records an assignment that has been stored on disk. A new replica starts as `Closed`, and an existing
@@ -47,7 +47,7 @@ impl ReplicaMap {
     }
 
     /// Forgets a replica that has been closed and whose assignment has been deleted from disk.
-    pub(crate) fn remove(&self, id: TenantId) {
+    pub(crate) fn remove(&self, id: ClusterId) {
         let removed = self.0.write().remove(&id);
         drop(removed);
     }
@@ -55,7 +55,7 @@ impl ReplicaMap {
     /// Applies `event` to a replica and returns its previous state. Ignores a cluster that is not assigned.
     ///
     /// Closes the connections of a hibernated cluster that can no longer be woken.
-    pub(crate) fn apply(&self, id: TenantId, event: ReplicaEvent) -> ReplicaState {
+    pub(crate) fn apply(&self, id: ClusterId, event: ReplicaEvent) -> ReplicaState {
         let (previous, accepts_requests) = {
             let mut replicas = self.0.write();
             let Some(replica) = replicas.get_mut(&id) else { return ReplicaState::Closed };
@@ -71,16 +71,16 @@ impl ReplicaMap {
 
     /// Applies [`ReplicaEvent::Closed`]. If the cluster was open, returns it, and the caller must stop it.
     #[must_use]
-    pub(crate) fn close(&self, id: TenantId) -> Option<Arc<HostedCluster>> {
+    pub(crate) fn close(&self, id: ClusterId) -> Option<Arc<HostedCluster>> {
         self.apply(id, ReplicaEvent::Closed).open().cloned()
     }
 
     /// Returns a replica's current state. A cluster that is not assigned counts as `Closed`.
-    pub(crate) fn state(&self, id: TenantId) -> ReplicaState {
+    pub(crate) fn state(&self, id: ClusterId) -> ReplicaState {
         self.0.read().get(&id).map(|replica| replica.state.clone()).unwrap_or_default()
     }
 
-    pub(crate) fn assignment(&self, id: TenantId) -> Option<ClusterAssignment> {
+    pub(crate) fn assignment(&self, id: ClusterId) -> Option<ClusterAssignment> {
         let assignment = self.0.read().get(&id).map(|replica| replica.assignment.clone());
         assignment.map(Arc::unwrap_or_clone)
     }
@@ -96,13 +96,13 @@ impl ReplicaMap {
 
     /// Returns the IDs of the replicas whose state matches. As with [`ReplicaMap::select`], `matches` runs
     /// under the map's lock.
-    pub(crate) fn ids_where(&self, matches: impl Fn(&ReplicaState) -> bool) -> Vec<TenantId> {
+    pub(crate) fn ids_where(&self, matches: impl Fn(&ReplicaState) -> bool) -> Vec<ClusterId> {
         self.select(|id, replica| matches(&replica.state).then_some(id))
     }
 
     /// Collects the values that `pick` returns. It runs under the map's lock, so it must be quick and must
     /// not use the map: a second read lock deadlocks if a writer is waiting.
-    pub(crate) fn select<T>(&self, mut pick: impl FnMut(TenantId, &LocalReplica) -> Option<T>) -> Vec<T> {
+    pub(crate) fn select<T>(&self, mut pick: impl FnMut(ClusterId, &LocalReplica) -> Option<T>) -> Vec<T> {
         self.0.read().iter().filter_map(|(id, replica)| pick(*id, replica)).collect()
     }
 }

@@ -9,7 +9,7 @@ pub(crate) mod throttle;
 use std::time::Duration;
 
 use base_clock::Timestamp;
-use base_ids::{OrgId, Slug, TenantId, UserId};
+use base_ids::{ClusterId, OrgId, Slug, UserId};
 use fleet_model::{
     ApiToken, CreateToken, CreatedToken, Identity, Membership, Organization, Role, SecretString, Session,
     User,
@@ -38,7 +38,7 @@ pub(crate) struct Caller {
     /// them.
     organizations: Vec<(Organization, Role)>,
     /// The cluster to which a token is limited, if any.
-    pub(crate) only_cluster: Option<TenantId>,
+    pub(crate) only_cluster: Option<ClusterId>,
     /// The credential that the caller presented. See [`Caller::encryption_key`] and [`current_role`].
     credential: SecretString,
 }
@@ -46,7 +46,7 @@ pub(crate) struct Caller {
 #[derive(Debug, Clone)]
 enum CallerPrincipal {
     Person { user: User, session: String },
-    Token { token: Box<ApiToken>, made_by: Option<UserId> },
+    Token { token: Box<ApiToken>, created_by: Option<UserId> },
 }
 
 impl Caller {
@@ -70,7 +70,7 @@ impl Caller {
 
     /// Returns the organization and role if the caller is a member of it.
     pub(crate) fn membership(&self, organization: &Slug) -> Option<&(Organization, Role)> {
-        self.organizations.iter().find(|(one, _)| one.name == *organization)
+        self.organizations.iter().find(|(candidate, _)| candidate.name == *organization)
     }
 
     /// Returns the caller's organizations, sorted by name.
@@ -94,12 +94,11 @@ impl Caller {
         }
     }
 
-    /// Returns the user from whose permissions the caller's derive: the signed-in user or the token's
-    /// creator.
+    /// Returns the user whose permissions the caller acts with: the signed-in user or the token's creator.
     pub(crate) fn responsible_user(&self) -> Option<UserId> {
         match &self.principal {
             CallerPrincipal::Person { user, .. } => Some(user.id),
-            CallerPrincipal::Token { made_by, .. } => *made_by,
+            CallerPrincipal::Token { created_by: made_by, .. } => *made_by,
         }
     }
 
@@ -171,8 +170,8 @@ pub(crate) async fn current_role(
     caller: &Caller,
     organization: &Slug,
 ) -> Result<Option<Role>, DbError> {
-    let again = authenticate(state, caller.credential.expose()).await?;
-    Ok(again.and_then(|caller| caller.role_in(organization)))
+    let current_caller = authenticate(state, caller.credential.expose()).await?;
+    Ok(current_caller.and_then(|caller| caller.role_in(organization)))
 }
 
 async fn find_session(
@@ -208,8 +207,8 @@ async fn find_token(
     secret: &str,
 ) -> Result<Option<Caller>, DbError> {
     let Some(row) = state.db.token(id).await? else { return Ok(None) };
-    let ended = row.token.expires_at.is_some_and(|expires| expires <= state.now());
-    if row.secret_hash != secret::hash(secret) || ended {
+    let is_expired = row.token.expires_at.is_some_and(|expires| expires <= state.now());
+    if row.secret_hash != secret::hash(secret) || is_expired {
         return Ok(None);
     }
     let Some(role) = row.effective_role() else { return Ok(None) };
@@ -223,7 +222,7 @@ async fn find_token(
         operator: role == Role::Operator,
         organizations,
         only_cluster: token.cluster,
-        principal: CallerPrincipal::Token { token: Box::new(token), made_by },
+        principal: CallerPrincipal::Token { token: Box::new(token), created_by: made_by },
         credential: SecretString::new(credential.trim()),
     }))
 }
@@ -232,7 +231,7 @@ async fn find_token(
 pub(crate) struct NewTokenScope {
     pub(crate) id: String,
     pub(crate) organization: Option<OrgId>,
-    pub(crate) cluster: Option<TenantId>,
+    pub(crate) cluster: Option<ClusterId>,
     pub(crate) created_by: Option<UserId>,
     /// Upper bound for the token's expiry.
     pub(crate) max_expires_at: Option<Timestamp>,
@@ -244,38 +243,38 @@ pub(crate) async fn create_token(
     request: &CreateToken,
     scope: NewTokenScope,
 ) -> Result<CreatedToken, DbError> {
-    let fresh = secret::with_id(secret::TOKEN_PREFIX, scope.id);
+    let new_secret = secret::with_id(secret::TOKEN_PREFIX, scope.id);
     let now = state.now();
     let requested =
         request.expires_in_seconds.map(|seconds| saturating_add(now, Duration::from_secs(seconds.into())));
-    let new = NewToken {
-        id: &fresh.id,
+    let new_token = NewToken {
+        id: &new_secret.id,
         description: &request.description,
         role: request.role,
         organization: scope.organization,
         cluster: scope.cluster,
         created_by: scope.created_by,
-        secret_hash: &fresh.hash,
+        secret_hash: &new_secret.hash,
         created_at: now,
         expires_at: match (requested, scope.max_expires_at) {
-            (Some(requested), Some(end)) => Some(requested.min(end)),
-            (requested, end) => requested.or(end),
+            (Some(requested), Some(max_expires_at)) => Some(requested.min(max_expires_at)),
+            (requested, max_expires_at) => requested.or(max_expires_at),
         },
     };
-    state.db.put_token(&new).await?;
-    let row = state.db.token(&fresh.id).await?.ok_or(DbError::Constraint)?;
-    Ok(CreatedToken { token: row.token, secret: fresh.plaintext })
+    state.db.put_token(&new_token).await?;
+    let row = state.db.token(&new_secret.id).await?.ok_or(DbError::Constraint)?;
+    Ok(CreatedToken { token: row.token, secret: new_secret.plaintext })
 }
 
 /// Creates a session for `user`. The caller has verified the password.
 pub(crate) async fn start_session(state: &ManagerState, user: User) -> Result<Session, DbError> {
-    let fresh = secret::generate(secret::SESSION_PREFIX);
+    let new_secret = secret::generate(secret::SESSION_PREFIX);
     let now = state.now();
     let expires_at = saturating_add(now, SESSION_IDLE_TIMEOUT);
-    state.db.insert_session(&fresh.id, user.id, &fresh.hash, now, expires_at).await?;
-    Ok(Session { id: fresh.id, secret: fresh.plaintext, expires_at, user })
+    state.db.insert_session(&new_secret.id, user.id, &new_secret.hash, now, expires_at).await?;
+    Ok(Session { id: new_secret.id, secret: new_secret.plaintext, expires_at, user })
 }
 
-pub(crate) fn saturating_add(now: Timestamp, by: Duration) -> Timestamp {
-    now.saturating_add(by).unwrap_or(Timestamp::MAX)
+pub(crate) fn saturating_add(now: Timestamp, duration: Duration) -> Timestamp {
+    now.saturating_add(duration).unwrap_or(Timestamp::MAX)
 }

@@ -84,10 +84,10 @@ impl PasswordService {
         if password.expose().chars().count() > MAX_CHARS {
             return Ok(false);
         }
-        let (known, hash) = (hash.is_some(), hash.unwrap_or(&self.dummy_hash).to_owned());
+        let (has_hash, hash) = (hash.is_some(), hash.unwrap_or(&self.dummy_hash).to_owned());
         let password = password.clone();
-        let same = self.run_limited(move || verify_blocking(password.expose(), &hash)).await??;
-        Ok(known && same)
+        let is_match = self.run_limited(move || verify_blocking(password.expose(), &hash)).await??;
+        Ok(has_hash && is_match)
     }
 
     async fn run_limited<T: Send + 'static>(
@@ -100,11 +100,11 @@ impl PasswordService {
             .map_err(|_| PasswordError::Busy)?
             .map_err(|_| PasswordError::Busy)?;
         // Hold the permit until the work ends, even if the caller is canceled.
-        let done = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             work()
         });
-        done.await.map_err(|error| PasswordError::Hash(error.to_string()))
+        task.await.map_err(|error| PasswordError::Hash(error.to_string()))
     }
 }
 
@@ -115,9 +115,9 @@ fn argon2() -> Result<Argon2<'static>, PasswordError> {
 }
 
 fn hash_blocking(password: &str) -> Result<String, PasswordError> {
-    let failed = |error: argon2::password_hash::Error| PasswordError::Hash(error.to_string());
-    let salt = SaltString::encode_b64(&random::<16>()).map_err(failed)?;
-    Ok(argon2()?.hash_password(password.as_bytes(), &salt).map_err(failed)?.to_string())
+    let hash_error = |error: argon2::password_hash::Error| PasswordError::Hash(error.to_string());
+    let salt = SaltString::encode_b64(&random::<16>()).map_err(hash_error)?;
+    Ok(argon2()?.hash_password(password.as_bytes(), &salt).map_err(hash_error)?.to_string())
 }
 
 /// Uses the parameters stored in the hash, so that old hashes stay valid when the parameters change.
@@ -141,7 +141,7 @@ mod tests {
         let hash = hasher.hash(&right).await.unwrap();
         assert!(hash.starts_with("$argon2id$v=19$m=19456,t=2,p=1$"), "{hash}");
         let long = "x".repeat(1_000_000);
-        for (given, hash, expected) in [
+        for (password, hash, expected) in [
             ("correct horse battery", Some(hash.as_str()), true),
             ("correct horse batterz", Some(hash.as_str()), false),
             ("", Some(hash.as_str()), false),
@@ -149,9 +149,9 @@ mod tests {
             ("correct horse battery", None, false),
         ] {
             assert_eq!(
-                hasher.matches(&SecretString::new(given), hash).await.unwrap(),
+                hasher.matches(&SecretString::new(password), hash).await.unwrap(),
                 expected,
-                "{given:.30}"
+                "{password:.30}"
             );
         }
         assert!(hasher.matches(&right, Some("no hash")).await.is_err());
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn enforces_password_length() {
-        for (password, fine) in [
+        for (password, is_valid) in [
             ("", false),
             ("elevenchars", false),
             ("twelve chars", true),
@@ -167,7 +167,7 @@ mod tests {
             (&"x".repeat(128), true),
             (&"x".repeat(129), false),
         ] {
-            assert_eq!(check(&SecretString::new(password)).is_ok(), fine, "{password}");
+            assert_eq!(check(&SecretString::new(password)).is_ok(), is_valid, "{password}");
         }
     }
 }

@@ -62,11 +62,11 @@ mod tests {
 
     #[test]
     fn splits_valid_secrets_and_rejects_malformed_ones() {
-        let one = generate(TOKEN_PREFIX);
-        let (id, secret) = split(TOKEN_PREFIX, &one.plaintext).unwrap();
-        assert_eq!((id, hash(secret)), (one.id.as_str(), one.hash.clone()));
+        let generated = generate(TOKEN_PREFIX);
+        let (id, secret) = split(TOKEN_PREFIX, &generated.plaintext).unwrap();
+        assert_eq!((id, hash(secret)), (generated.id.as_str(), generated.hash.clone()));
         let secret = "0".repeat(64);
-        for other in [
+        for malformed in [
             String::new(),
             "rs_".to_owned(),
             "rs__".to_owned(),
@@ -76,7 +76,7 @@ mod tests {
             format!("rs_a\0b_{secret}"),
             format!("rs_' or 1=1 --_{secret}"),
         ] {
-            assert_eq!(split(TOKEN_PREFIX, &other), None, "{other:?}");
+            assert_eq!(split(TOKEN_PREFIX, &malformed), None, "{malformed:?}");
         }
     }
 }

@@ -57,7 +57,7 @@ pub(crate) struct SignInRateLimiter {
     accounts: Mutex<HashMap<BucketKey, Duration>>,
     addresses: Mutex<HashMap<BucketKey, Duration>>,
     /// Account and address pairs that supplied the correct password, with the time of the last success.
-    known: Mutex<HashMap<BucketKey, Duration>>,
+    trusted_pairs: Mutex<HashMap<BucketKey, Duration>>,
 }
 
 impl SignInRateLimiter {
@@ -68,16 +68,16 @@ impl SignInRateLimiter {
         address: Option<IpAddr>,
         now: Duration,
     ) -> Result<ChargedAttempt, Duration> {
-        let account = key(account.to_lowercase().as_bytes());
+        let account = bucket_key(account.to_lowercase().as_bytes());
         let address = address.map(address_key);
-        let pair = key(&[account, address.unwrap_or_default()].concat());
+        let pair = bucket_key(&[account, address.unwrap_or_default()].concat());
         // These tokens stay spent if a later bucket rejects the attempt, so that probing many locked accounts
         // counts too.
         if let Some(address) = address {
             spend(&mut self.addresses.lock(), address, ADDRESS_LIMIT, now)?;
         }
         spend(&mut self.pairs.lock(), pair, PAIR_LIMIT, now)?;
-        let account = (!self.known.lock().contains_key(&pair)).then_some(account);
+        let account = (!self.trusted_pairs.lock().contains_key(&pair)).then_some(account);
         if let Some(account) = account {
             spend(&mut self.accounts.lock(), account, ACCOUNT_LIMIT, now)?;
         }
@@ -87,11 +87,11 @@ impl SignInRateLimiter {
     /// Refunds the tokens of an attempt with the correct password.
     pub(crate) fn refund(&self, attempt: &ChargedAttempt, now: Duration) {
         {
-            let mut known = self.known.lock();
-            if known.len() >= MAX_BUCKETS && !known.contains_key(&attempt.pair) {
-                evict_half(&mut known);
+            let mut trusted_pairs = self.trusted_pairs.lock();
+            if trusted_pairs.len() >= MAX_BUCKETS && !trusted_pairs.contains_key(&attempt.pair) {
+                evict_half(&mut trusted_pairs);
             }
-            known.insert(attempt.pair, now);
+            trusted_pairs.insert(attempt.pair, now);
         }
         refund_token(&mut self.pairs.lock(), attempt.pair, PAIR_LIMIT);
         if let Some(account) = attempt.account {
@@ -103,7 +103,7 @@ impl SignInRateLimiter {
     }
 }
 
-fn key(text: &[u8]) -> BucketKey {
+fn bucket_key(text: &[u8]) -> BucketKey {
     let mut key = BucketKey::default();
     key.copy_from_slice(&Sha256::digest(text)[..16]);
     key
@@ -112,8 +112,8 @@ fn key(text: &[u8]) -> BucketKey {
 /// Keys IPv6 addresses by their /64 prefix, because one host can use any address in it.
 fn address_key(address: IpAddr) -> BucketKey {
     match address.to_canonical() {
-        IpAddr::V4(four) => key(&four.octets()),
-        IpAddr::V6(six) => key(&six.octets()[..8]),
+        IpAddr::V4(ipv4) => bucket_key(&ipv4.octets()),
+        IpAddr::V6(ipv6) => bucket_key(&ipv6.octets()[..8]),
     }
 }
 
@@ -126,15 +126,15 @@ fn spend(
     now: Duration,
 ) -> Result<(), Duration> {
     let full_at = buckets.get(&key).copied().unwrap_or(now).max(now);
-    let after = full_at + rate.refill_interval;
-    let empty = now + rate.refill_interval * rate.burst;
-    if after > empty {
-        return Err(after - empty);
+    let new_full_at = full_at + rate.refill_interval;
+    let max_full_at = now + rate.refill_interval * rate.burst;
+    if new_full_at > max_full_at {
+        return Err(new_full_at - max_full_at);
     }
     if buckets.len() >= MAX_BUCKETS && !buckets.contains_key(&key) {
         evict(buckets, now);
     }
-    buckets.insert(key, after);
+    buckets.insert(key, new_full_at);
     Ok(())
 }
 
@@ -158,7 +158,7 @@ fn evict_half(times: &mut HashMap<BucketKey, Duration>) {
     let middle = sorted.len() / 2;
     let (_, median, _) = sorted.select_nth_unstable(middle);
     let median = *median;
-    times.retain(|_, at| *at > median);
+    times.retain(|_, time| *time > median);
 }
 
 #[cfg(test)]
@@ -235,7 +235,7 @@ mod tests {
             let attempt = throttle.take(&number.to_string(), None, at(600)).unwrap();
             throttle.refund(&attempt, at(600 + u64::from(number)));
         }
-        for map in [&throttle.accounts, &throttle.pairs, &throttle.known] {
+        for map in [&throttle.accounts, &throttle.pairs, &throttle.trusted_pairs] {
             assert!(map.lock().len() <= MAX_BUCKETS);
         }
     }

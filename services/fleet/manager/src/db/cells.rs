@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use base_ids::{CellId, Slug, TenantId};
+use base_ids::{CellId, ClusterId, Slug};
 use fleet_model::replication::CellState;
 
 use super::{DbError, DbRow, FromDbRow, ManagerDb, sql, undecodable};
@@ -35,7 +35,7 @@ impl FromDbRow for CellRow {
 /// One replica that clients may reach.
 #[derive(Debug, Clone)]
 pub(crate) struct RouteRow {
-    pub(crate) cluster: TenantId,
+    pub(crate) cluster: ClusterId,
     pub(crate) cell: CellId,
     pub(crate) api_address: String,
 }
@@ -100,7 +100,7 @@ impl ManagerDb {
     }
 
     /// Like `routes`, for one cluster.
-    pub(crate) async fn routes_of(&self, id: TenantId) -> Result<Vec<RouteRow>, DbError> {
+    pub(crate) async fn cluster_routes(&self, id: ClusterId) -> Result<Vec<RouteRow>, DbError> {
         self.all(
             sql("SELECT r.cluster_id, r.cell_id, cells.api_address
              FROM cluster_replicas r

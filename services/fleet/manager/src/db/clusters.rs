@@ -1,7 +1,7 @@
 //! Queries for clusters.
 
 use base_clock::Timestamp;
-use base_ids::{CellId, OrgId, TenantId};
+use base_ids::{CellId, ClusterId, OrgId};
 use fleet_model::{
     ActivityState, Cluster, ClusterRef, ClusterSpec, ClusterState, Hibernation, Operation, OperationKind,
     OperationState, Receipt, ReceiptResource, server_name,
@@ -9,7 +9,7 @@ use fleet_model::{
 
 use super::forks::{ForkOrigin, insert_origin};
 use super::operations::{OperationRow, insert_operation};
-use super::{DbError, DbRow, FromDbRow, ManagerDb, json, sql, undecodable};
+use super::{DbError, DbRow, FromDbRow, ManagerDb, sql, to_json, undecodable};
 
 /// A cluster as it is stored.
 #[derive(Debug, Clone, PartialEq)]
@@ -42,7 +42,7 @@ macro_rules! select_clusters {
 
 impl FromDbRow for Cluster {
     fn read(row: &DbRow) -> Result<Cluster, sqlx::Error> {
-        let id: TenantId = row.parsed("id")?;
+        let id: ClusterId = row.parsed("id")?;
         let state = row.text("state")?;
         let hibernation = row.maybe_text("hibernated")?.map(|reason| Hibernation { reason });
         Ok(Cluster {
@@ -57,7 +57,7 @@ impl FromDbRow for Cluster {
             spec: ClusterSpec::from_json(&row.text("spec")?, row.flag("dual_stack")?)
                 .map_err(|error| undecodable("spec", error))?,
             replicas: super::replication::desired_replicas(row)?,
-            cells: super::replication::cells(row, "cells")?,
+            cells: super::replication::parse_cell_ids(row, "cells")?,
             provider: row.text("provider")?,
             labels: row.json("labels")?,
             operation: row.maybe_parsed("operation")?,
@@ -83,7 +83,7 @@ impl FromDbRow for ClusterRow {
     }
 }
 
-struct IdRow(TenantId);
+struct IdRow(ClusterId);
 
 impl FromDbRow for IdRow {
     fn read(row: &DbRow) -> Result<IdRow, sqlx::Error> {
@@ -91,7 +91,7 @@ impl FromDbRow for IdRow {
     }
 }
 
-struct ReplicaRow(TenantId, CellId);
+struct ReplicaRow(ClusterId, CellId);
 
 impl FromDbRow for ReplicaRow {
     fn read(row: &DbRow) -> Result<ReplicaRow, sqlx::Error> {
@@ -131,7 +131,7 @@ impl ManagerDb {
             .bind(&cluster.kubernetes_version)
             .bind(cluster.cells.first().copied())
             .bind(cluster.created_at)
-            .bind(json(&cluster.labels))
+            .bind(to_json(&cluster.labels))
             .bind(&cluster.provider)
             .bind(u32::from(cluster.replicas))
             .bind(cluster.spec.to_json())
@@ -175,16 +175,16 @@ impl ManagerDb {
         }
     }
 
-    pub(crate) async fn cluster_row(&self, id: TenantId) -> Result<Option<ClusterRow>, DbError> {
+    pub(crate) async fn cluster_row(&self, id: ClusterId) -> Result<Option<ClusterRow>, DbError> {
         self.one(select_clusters!("WHERE c.id = $1").bind(id)).await
     }
 
-    /// Lists an organization's clusters by name, starting after `after`. If `only` is set, lists just that
-    /// cluster.
+    /// Lists an organization's clusters by name, starting after `after`. If `only_cluster` is set, lists just
+    /// that cluster.
     pub(crate) async fn clusters(
         &self,
         organization: OrgId,
-        only: Option<TenantId>,
+        only_cluster: Option<ClusterId>,
         after: &str,
         limit: i64,
     ) -> Result<Vec<Cluster>, DbError> {
@@ -195,14 +195,14 @@ impl ManagerDb {
             )
             .bind(organization)
             .bind(after)
-            .bind(only)
+            .bind(only_cluster)
             .bind(limit),
         )
         .await
     }
 
     /// Returns the IDs of a cell's clusters in any state.
-    pub(crate) async fn clusters_of_cell(&self, cell: CellId) -> Result<Vec<TenantId>, DbError> {
+    pub(crate) async fn clusters_of_cell(&self, cell: CellId) -> Result<Vec<ClusterId>, DbError> {
         let rows: Vec<IdRow> = self
             .all(sql("SELECT cluster_id AS id FROM cluster_replicas WHERE cell_id = $1").bind(cell))
             .await?;
@@ -211,36 +211,37 @@ impl ManagerDb {
 
     /// Bumps the generation so that a confirmed assignment is sent again, because a cell has lost it. Cells
     /// do not create an empty cluster in response.
-    pub(crate) async fn assign_again(&self, id: TenantId) -> Result<(), DbError> {
-        let again = sql("UPDATE clusters SET generation = generation + 1
+    pub(crate) async fn request_reassignment(&self, id: ClusterId) -> Result<(), DbError> {
+        let statement = sql("UPDATE clusters SET generation = generation + 1
              WHERE id = $1 AND state = 'ready' AND assigned_generation = generation");
-        self.run(again.bind(id)).await.map(drop)
+        self.run(statement.bind(id)).await.map(drop)
     }
 
     /// Sets or clears manual hibernation and bumps the generation. Returns false if the cluster is not ready,
     /// or if a caller other than the operator tries to change the operator's hibernation.
     pub(crate) async fn set_hibernation(
         &self,
-        id: TenantId,
+        id: ClusterId,
         reason: Option<&str>,
         by_operator: bool,
     ) -> Result<bool, DbError> {
-        let set = sql(
+        let statement = sql(
             "UPDATE clusters SET hibernated = $2, hibernated_by_provider = $3, generation = generation + 1
              WHERE id = $1 AND state = 'ready' AND hibernated_by_provider <= $4",
         );
-        let set = set.bind(id).bind(reason).bind(by_operator && reason.is_some()).bind(by_operator);
-        Ok(self.run(set).await? > 0)
+        let statement =
+            statement.bind(id).bind(reason).bind(by_operator && reason.is_some()).bind(by_operator);
+        Ok(self.run(statement).await? > 0)
     }
 
-    pub(crate) async fn is_hibernated_by_operator(&self, id: TenantId) -> Result<bool, DbError> {
-        let held = sql("SELECT id FROM clusters WHERE id = $1 AND hibernated_by_provider = 1");
-        let held: Option<IdRow> = self.one(held.bind(id)).await?;
-        Ok(held.is_some())
+    pub(crate) async fn is_hibernated_by_operator(&self, id: ClusterId) -> Result<bool, DbError> {
+        let matching = sql("SELECT id FROM clusters WHERE id = $1 AND hibernated_by_provider = 1");
+        let matching: Option<IdRow> = self.one(matching.bind(id)).await?;
+        Ok(matching.is_some())
     }
 
     /// Returns the clusters that need reconciling, oldest first.
-    pub(crate) async fn unfinished_clusters(&self, limit: i64) -> Result<Vec<TenantId>, DbError> {
+    pub(crate) async fn unfinished_clusters(&self, limit: i64) -> Result<Vec<ClusterId>, DbError> {
         let rows: Vec<IdRow> = self
             .all(
                 // Each half of the UNION uses an index. With OR, every round would scan the whole table.
@@ -255,7 +256,7 @@ impl ManagerDb {
     }
 
     /// Returns the clusters that have node pools, with the cells that host them.
-    pub(crate) async fn clusters_with_pools(&self) -> Result<Vec<(TenantId, CellId)>, DbError> {
+    pub(crate) async fn clusters_with_pools(&self) -> Result<Vec<(ClusterId, CellId)>, DbError> {
         let rows: Vec<ReplicaRow> = self
             .all(sql("SELECT r.cluster_id AS id, r.cell_id FROM cluster_replicas r
                  WHERE EXISTS (SELECT 1 FROM node_pools p WHERE p.cluster_id = r.cluster_id)
@@ -273,9 +274,9 @@ impl ManagerDb {
                      WHERE id = $1 AND name = $2 AND labels = $3 AND state <> 'deleting'")
                 .bind(before.id)
                 .bind(&before.name)
-                .bind(json(&before.labels))
+                .bind(to_json(&before.labels))
                 .bind(&after.name)
-                .bind(json(&after.labels)),
+                .bind(to_json(&after.labels)),
             )
             .await?;
         Ok(changed > 0)
@@ -285,7 +286,7 @@ impl ManagerDb {
     /// ready.
     pub(crate) async fn confirm_assignment(
         &self,
-        id: TenantId,
+        id: ClusterId,
         generation: i64,
         now: Timestamp,
     ) -> Result<bool, DbError> {
@@ -296,10 +297,10 @@ impl ManagerDb {
                 .bind(generation),
         )
         .await?;
-        let became = tx
+        let newly_ready = tx
             .run(sql("UPDATE clusters SET state = 'ready' WHERE id = $1 AND state = 'creating'").bind(id))
             .await?;
-        if became > 0 {
+        if newly_ready > 0 {
             tx.run(
                 sql("UPDATE operations SET state = $3, progress = 100, message = 'it serves requests', finished_ms = $4
                      WHERE cluster_id = $1 AND kind = $2 AND state = 'running'")
@@ -311,7 +312,7 @@ impl ManagerDb {
             .await?;
         }
         tx.commit().await?;
-        Ok(became > 0)
+        Ok(newly_ready > 0)
     }
 
     /// Marks a cluster's creation as failed and starts its `deletion`. Does nothing unless the cluster is
@@ -337,20 +338,20 @@ impl ManagerDb {
     /// Starts deleting a cluster and cancels its other running operations.
     pub(crate) async fn delete_cluster(
         &self,
-        id: TenantId,
+        id: ClusterId,
         operation: &OperationRow,
         now: Timestamp,
     ) -> Result<DeletionOutcome, DbError> {
         let mut tx = self.begin().await?;
-        let begun = tx
+        let updated = tx
             .run(sql("UPDATE clusters SET state = 'deleting' WHERE id = $1 AND state <> 'deleting'").bind(id))
             .await?;
-        if begun == 0 {
+        if updated == 0 {
             drop(tx);
             let running = self.running_operation(id, None, OperationKind::ClusterDelete).await?;
-            return Ok(
-                running.map_or(DeletionOutcome::NotFound, |found| DeletionOutcome::Running(Box::new(found)))
-            );
+            return Ok(running.map_or(DeletionOutcome::NotFound, |running_deletion| {
+                DeletionOutcome::Running(Box::new(running_deletion))
+            }));
         }
         tx.run(
             sql("UPDATE operations SET state = 'cancelled', message = 'the cluster is being deleted', finished_ms = $2
@@ -367,13 +368,13 @@ impl ManagerDb {
     /// Records that all of the cluster's cloud resources are deleted, so its store may be deleted next.
     pub(crate) async fn set_drained(
         &self,
-        id: TenantId,
+        id: ClusterId,
         resources: &[ReceiptResource],
     ) -> Result<(), DbError> {
         self.run(
             sql("UPDATE clusters SET drained = $2 WHERE id = $1 AND state = 'deleting' AND drained IS NULL")
                 .bind(id)
-                .bind(json(&resources)),
+                .bind(to_json(&resources)),
         )
         .await?;
         Ok(())
@@ -381,7 +382,11 @@ impl ManagerDb {
 
     /// Atomically deletes the rows of a cluster that no cell hosts any more and stores its receipt. Does
     /// nothing if another manager has already done so.
-    pub(crate) async fn finish_cluster(&self, row: &ClusterRow, receipt: &Receipt) -> Result<(), DbError> {
+    pub(crate) async fn finish_cluster_deletion(
+        &self,
+        row: &ClusterRow,
+        receipt: &Receipt,
+    ) -> Result<(), DbError> {
         let id = row.cluster.id;
         let mut tx = self.begin().await?;
         // Lock the cluster's row first, as every other writer does.
@@ -397,11 +402,11 @@ impl ManagerDb {
                  VALUES ($1, $2, $3, $4) ON CONFLICT (cluster_id) DO NOTHING")
             .bind(id)
             .bind(row.organization_id)
-            .bind(json(receipt))
+            .bind(to_json(receipt))
             .bind(receipt.deleted_at),
         )
         .await?;
-        let message = receipt.unconfirmed.iter().fold("deleted".to_owned(), |text, more| text + "; " + more);
+        let message = receipt.unconfirmed.iter().fold("deleted".to_owned(), |text, note| text + "; " + note);
         tx.run(
             sql("UPDATE operations SET state = 'succeeded', progress = 100, message = $3, finished_ms = $2
                  WHERE cluster_id = $1 AND state = 'running'")

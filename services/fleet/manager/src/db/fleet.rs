@@ -13,15 +13,15 @@ impl FromDbRow for IdRow {
 }
 
 impl ManagerDb {
-    pub(crate) async fn fleet(&self) -> Result<Option<FleetId>, DbError> {
+    pub(crate) async fn fleet_id(&self) -> Result<Option<FleetId>, DbError> {
         let row: Option<IdRow> = self.one(sql("SELECT id FROM fleet")).await?;
         Ok(row.map(|row| row.0))
     }
 
-    /// Records `fresh` as the owner unless there already is one. Returns the resulting owner.
-    pub(crate) async fn claim_fleet(&self, fresh: FleetId) -> Result<FleetId, DbError> {
+    /// Records `candidate` as the owner unless there already is one. Returns the resulting owner.
+    pub(crate) async fn claim_fleet(&self, candidate: FleetId) -> Result<FleetId, DbError> {
         let insert = sql("INSERT INTO fleet (slot, id) VALUES (1, $1) ON CONFLICT (slot) DO NOTHING");
-        self.run(insert.bind(fresh)).await?;
-        self.fleet().await?.ok_or(DbError::Constraint)
+        self.run(insert.bind(candidate)).await?;
+        self.fleet_id().await?.ok_or(DbError::Constraint)
     }
 }

@@ -1,6 +1,6 @@
 //! Queries for the source of each fork.
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use fleet_rpc::BackupPoint;
 
 use super::statement::DbTransaction;
@@ -9,7 +9,7 @@ use super::{DbError, DbRow, FromDbRow, ManagerDb, sql};
 /// The state in another cluster's backup from which a fork is created.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ForkOrigin {
-    pub(crate) source: TenantId,
+    pub(crate) source: ClusterId,
     pub(crate) state: BackupPoint,
     /// True if the operator requested the fork. Only then may it get more than the default quota.
     pub(crate) by_operator: bool,
@@ -28,7 +28,7 @@ impl FromDbRow for ForkOrigin {
 
 impl ManagerDb {
     /// Returns the cluster's origin, or `None` if it is not a fork.
-    pub(crate) async fn origin(&self, id: TenantId) -> Result<Option<ForkOrigin>, DbError> {
+    pub(crate) async fn fork_origin(&self, id: ClusterId) -> Result<Option<ForkOrigin>, DbError> {
         let select = "SELECT source_id, generation, revision, changed_ms, by_provider
              FROM cluster_origins WHERE cluster_id = $1";
         self.one(sql(select).bind(id)).await
@@ -37,7 +37,7 @@ impl ManagerDb {
 
 pub(super) async fn insert_origin(
     tx: &mut DbTransaction,
-    id: TenantId,
+    id: ClusterId,
     origin: ForkOrigin,
 ) -> Result<(), DbError> {
     let insert = sql(

@@ -39,7 +39,7 @@ impl ManagerDb {
     /// Inserts the record. Returns false if the caller has used the key before.
     pub(crate) async fn insert_idempotency_key(
         &self,
-        at: &IdempotencyRowKey,
+        row_key: &IdempotencyRowKey,
         request_hash: &str,
         resource_id: &str,
         now: Timestamp,
@@ -50,8 +50,8 @@ impl ManagerDb {
                 sql("INSERT INTO idempotency
                          (caller, key, request_hash, resource_id, status, answer, lease_ms, created_ms)
                      VALUES ($1, $2, $3, $4, NULL, NULL, $5, $6) ON CONFLICT (caller, key) DO NOTHING")
-                .bind(&at.caller)
-                .bind(&at.key)
+                .bind(&row_key.caller)
+                .bind(&row_key.key)
                 .bind(request_hash)
                 .bind(resource_id)
                 .bind(lease)
@@ -63,13 +63,13 @@ impl ManagerDb {
 
     pub(crate) async fn idempotency_row(
         &self,
-        at: &IdempotencyRowKey,
+        row_key: &IdempotencyRowKey,
     ) -> Result<Option<IdempotencyRow>, DbError> {
         self.one(
             sql("SELECT request_hash, resource_id, status, answer, lease_ms, created_ms FROM idempotency
                  WHERE caller = $1 AND key = $2")
-            .bind(&at.caller)
-            .bind(&at.key),
+            .bind(&row_key.caller)
+            .bind(&row_key.key),
         )
         .await
     }
@@ -85,33 +85,33 @@ impl ManagerDb {
     /// or a response is stored.
     pub(crate) async fn take_lease(
         &self,
-        at: &IdempotencyRowKey,
+        row_key: &IdempotencyRowKey,
         observed: Timestamp,
         lease: Timestamp,
     ) -> Result<bool, DbError> {
-        let taken = self
+        let updated = self
             .run(
                 sql("UPDATE idempotency SET lease_ms = $4
                      WHERE caller = $1 AND key = $2 AND lease_ms = $3 AND status IS NULL")
-                .bind(&at.caller)
-                .bind(&at.key)
+                .bind(&row_key.caller)
+                .bind(&row_key.key)
                 .bind(observed)
                 .bind(lease),
             )
             .await?;
-        Ok(taken > 0)
+        Ok(updated > 0)
     }
 
     pub(crate) async fn store_response(
         &self,
-        at: &IdempotencyRowKey,
+        row_key: &IdempotencyRowKey,
         status: u16,
         response: &str,
     ) -> Result<(), DbError> {
         self.run(
             sql("UPDATE idempotency SET status = $3, answer = $4 WHERE caller = $1 AND key = $2")
-                .bind(&at.caller)
-                .bind(&at.key)
+                .bind(&row_key.caller)
+                .bind(&row_key.key)
                 .bind(u32::from(status))
                 .bind(response),
         )
@@ -122,13 +122,13 @@ impl ManagerDb {
     /// Deletes the record, so that the key can be used again.
     pub(crate) async fn delete_idempotency_key(
         &self,
-        at: &IdempotencyRowKey,
+        row_key: &IdempotencyRowKey,
         created_at: Timestamp,
     ) -> Result<(), DbError> {
         self.run(
             sql("DELETE FROM idempotency WHERE caller = $1 AND key = $2 AND created_ms = $3")
-                .bind(&at.caller)
-                .bind(&at.key)
+                .bind(&row_key.caller)
+                .bind(&row_key.key)
                 .bind(created_at),
         )
         .await?;

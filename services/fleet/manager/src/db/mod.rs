@@ -165,8 +165,8 @@ pub(crate) struct ManagerDb {
 impl ManagerDb {
     /// Opens the database and applies pending migrations.
     pub(crate) async fn open(location: &DatabaseUrl) -> Result<ManagerDb, DbError> {
-        let open = |source| DbError::Open { place: location.clone(), source };
-        let migrate = |source| DbError::Migrate { place: location.clone(), source };
+        let open_error = |source| DbError::Open { place: location.clone(), source };
+        let migrate_error = |source| DbError::Migrate { place: location.clone(), source };
         let migrator = sqlx::migrate!("../../../migrations");
         let pool = match location {
             DatabaseUrl::Sqlite(path) => {
@@ -175,7 +175,7 @@ impl ManagerDb {
                 for file in [path.clone(), with_suffix(path, "-wal"), with_suffix(path, "-shm")] {
                     if file == *path || file.exists() {
                         base_files::ensure_private_file(&file)
-                            .map_err(|cause| open(sqlx::Error::Io(cause)))?;
+                            .map_err(|cause| open_error(sqlx::Error::Io(cause)))?;
                     }
                 }
                 let options = SqliteConnectOptions::new()
@@ -197,19 +197,23 @@ impl ManagerDb {
                         .test_before_acquire(false)
                         .connect_with(options.clone())
                 };
-                let writer = pool(1).await.map_err(open)?;
-                migrator.run(&writer).await.map_err(migrate)?;
-                statement::DbPool::Sqlite { readers: pool(MAX_CONNECTIONS).await.map_err(open)?, writer }
+                let writer = pool(1).await.map_err(open_error)?;
+                migrator.run(&writer).await.map_err(migrate_error)?;
+                statement::DbPool::Sqlite {
+                    readers: pool(MAX_CONNECTIONS).await.map_err(open_error)?,
+                    writer,
+                }
             }
             DatabaseUrl::Postgres(url) => {
-                let options = PgConnectOptions::from_str(url).map_err(open)?.application_name("roadstead");
+                let options =
+                    PgConnectOptions::from_str(url).map_err(open_error)?.application_name("roadstead");
                 let pool = PgPoolOptions::new()
                     .max_connections(MAX_CONNECTIONS)
                     .acquire_timeout(ACQUIRE_TIMEOUT)
                     .connect_with(options)
                     .await
-                    .map_err(open)?;
-                migrator.run(&pool).await.map_err(migrate)?;
+                    .map_err(open_error)?;
+                migrator.run(&pool).await.map_err(migrate_error)?;
                 statement::DbPool::Postgres(pool)
             }
         };
@@ -230,7 +234,7 @@ impl ManagerDb {
 }
 
 /// Serializes a value for a text column. This cannot fail for the string-keyed maps and lists used here.
-fn json(value: &impl serde::Serialize) -> String {
+fn to_json(value: &impl serde::Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 

@@ -1,7 +1,7 @@
 //! Queries for operations: their start, progress and outcome.
 
 use base_clock::Timestamp;
-use base_ids::{NodePoolId, OperationId, OrgId, TenantId};
+use base_ids::{ClusterId, NodePoolId, OperationId, OrgId};
 use fleet_model::{Operation, OperationKind, OperationState};
 
 use super::statement::DbTransaction;
@@ -43,7 +43,7 @@ impl OperationProgress {
 pub(crate) struct OperationRow {
     pub(crate) operation: Operation,
     pub(crate) organization_id: OrgId,
-    pub(crate) cluster_id: TenantId,
+    pub(crate) cluster_id: ClusterId,
     pub(crate) node_pool: Option<NodePoolId>,
     pub(crate) size_before: Option<u32>,
 }
@@ -70,7 +70,7 @@ impl FromDbRow for Operation {
             cluster: row.maybe_text("cluster_id")?,
             target: row.text("target")?,
             state: OperationState::parse(&state).ok_or_else(|| undecodable("state", state))?,
-            progress: progress(row)?,
+            progress: read_progress(row)?,
             message: row.text("message")?,
             created_at: row.time("created_ms")?,
             finished_at: row.maybe_time("finished_ms")?,
@@ -93,7 +93,7 @@ impl FromDbRow for OperationRow {
     }
 }
 
-struct RunningRow(RunningOperation, TenantId);
+struct RunningRow(RunningOperation, ClusterId);
 
 impl FromDbRow for RunningRow {
     fn read(row: &DbRow) -> Result<RunningRow, sqlx::Error> {
@@ -102,14 +102,14 @@ impl FromDbRow for RunningRow {
             id: row.parsed("id")?,
             kind: OperationKind::parse(&kind).ok_or_else(|| undecodable("kind", kind))?,
             node_pool: row.maybe_parsed("node_pool_id")?,
-            progress: progress(row)?,
+            progress: read_progress(row)?,
             message: row.text("message")?,
         };
         Ok(RunningRow(running, row.parsed("cluster_id")?))
     }
 }
 
-fn progress(row: &DbRow) -> Result<u8, sqlx::Error> {
+fn read_progress(row: &DbRow) -> Result<u8, sqlx::Error> {
     let percent = row.count("progress")?;
     u8::try_from(percent).map_err(|_| undecodable("progress", percent))
 }
@@ -123,22 +123,22 @@ impl FromDbRow for AnyRow {
     }
 }
 
-pub(super) async fn insert_operation(tx: &mut DbTransaction, new: &OperationRow) -> Result<(), DbError> {
-    let operation = &new.operation;
+pub(super) async fn insert_operation(tx: &mut DbTransaction, row: &OperationRow) -> Result<(), DbError> {
+    let operation = &row.operation;
     tx.run(
         sql("INSERT INTO operations (id, organization_id, cluster_id, node_pool_id, kind, target, state,
                  progress, message, size_before, created_ms)
              VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)")
         .bind(operation.id)
-        .bind(new.organization_id)
-        .bind(new.cluster_id)
-        .bind(new.node_pool)
+        .bind(row.organization_id)
+        .bind(row.cluster_id)
+        .bind(row.node_pool)
         .bind(operation.kind.as_str())
         .bind(&operation.target)
         .bind(operation.state.as_str())
         .bind(u32::from(operation.progress))
         .bind(&operation.message)
-        .bind(new.size_before)
+        .bind(row.size_before)
         .bind(operation.created_at),
     )
     .await?;
@@ -151,7 +151,7 @@ impl ManagerDb {
     pub(crate) async fn operations(
         &self,
         organization: OrgId,
-        only: Option<TenantId>,
+        only_cluster: Option<ClusterId>,
         state: Option<OperationState>,
         before: &str,
         limit: i64,
@@ -163,7 +163,7 @@ impl ManagerDb {
                  ORDER BY x.id DESC LIMIT $5"
             )
             .bind(organization)
-            .bind(only)
+            .bind(only_cluster)
             .bind(state.map(OperationState::as_str))
             .bind(before)
             .bind(limit),
@@ -183,7 +183,7 @@ impl ManagerDb {
     /// Returns the newest running operation of `kind` on a cluster or on one of its node pools.
     pub(super) async fn running_operation(
         &self,
-        cluster: TenantId,
+        cluster: ClusterId,
         pool: Option<NodePoolId>,
         kind: OperationKind,
     ) -> Result<Option<Operation>, DbError> {
@@ -200,7 +200,9 @@ impl ManagerDb {
     }
 
     /// Returns the running node pool operations with their clusters.
-    pub(crate) async fn running_pool_operations(&self) -> Result<Vec<(RunningOperation, TenantId)>, DbError> {
+    pub(crate) async fn running_pool_operations(
+        &self,
+    ) -> Result<Vec<(RunningOperation, ClusterId)>, DbError> {
         let rows: Vec<RunningRow> = self
             .all(sql("SELECT id, kind, cluster_id, node_pool_id, progress, message FROM operations
                  WHERE state = 'running' AND node_pool_id IS NOT NULL ORDER BY id"))
@@ -209,31 +211,31 @@ impl ManagerDb {
     }
 
     pub(crate) async fn has_running_operation(&self) -> Result<bool, DbError> {
-        let found: Option<AnyRow> =
+        let row: Option<AnyRow> =
             self.one(sql("SELECT id FROM operations WHERE state = 'running' LIMIT 1")).await?;
-        Ok(found.is_some())
+        Ok(row.is_some())
     }
 
     /// Updates an operation's progress and state. Returns false if it has already finished.
     pub(crate) async fn update_operation(
         &self,
         id: OperationId,
-        to: &OperationProgress,
+        progress: &OperationProgress,
         now: Timestamp,
     ) -> Result<bool, DbError> {
-        let ended = (to.state != OperationState::Running).then_some(now);
-        let moved = self
+        let finished_at = (progress.state != OperationState::Running).then_some(now);
+        let updated = self
             .run(
                 sql("UPDATE operations SET state = $2, progress = $3, message = $4, finished_ms = $5
                      WHERE id = $1 AND state = 'running'")
                 .bind(id)
-                .bind(to.state.as_str())
-                .bind(u32::from(to.percent))
-                .bind(&to.message)
-                .bind(ended),
+                .bind(progress.state.as_str())
+                .bind(u32::from(progress.percent))
+                .bind(&progress.message)
+                .bind(finished_at),
             )
             .await?;
-        Ok(moved > 0)
+        Ok(updated > 0)
     }
 
     /// Marks an operation as canceled. If the cancellation has already ended it, updates the message to name
@@ -241,15 +243,15 @@ impl ManagerDb {
     pub(crate) async fn mark_canceled(
         &self,
         id: OperationId,
-        to: &OperationProgress,
+        progress: &OperationProgress,
         now: Timestamp,
     ) -> Result<(), DbError> {
         self.run(
             sql("UPDATE operations SET state = 'cancelled', progress = $2, message = $3, finished_ms = $4
                  WHERE id = $1 AND state IN ('running', 'cancelled')")
             .bind(id)
-            .bind(u32::from(to.percent))
-            .bind(&to.message)
+            .bind(u32::from(progress.percent))
+            .bind(&progress.message)
             .bind(now),
         )
         .await?;
@@ -259,17 +261,17 @@ impl ManagerDb {
     /// Updates the progress of a cluster's running operation of `kind`.
     pub(crate) async fn update_cluster_operation(
         &self,
-        cluster: TenantId,
+        cluster: ClusterId,
         kind: OperationKind,
-        to: &OperationProgress,
+        progress: &OperationProgress,
     ) -> Result<(), DbError> {
         self.run(
             sql("UPDATE operations SET progress = $3, message = $4
                  WHERE cluster_id = $1 AND kind = $2 AND state = 'running'")
             .bind(cluster)
             .bind(kind.as_str())
-            .bind(u32::from(to.percent))
-            .bind(&to.message),
+            .bind(u32::from(progress.percent))
+            .bind(&progress.message),
         )
         .await?;
         Ok(())

@@ -120,7 +120,7 @@ impl ManagerDb {
         now: Timestamp,
     ) -> Result<InviteOutcome, DbError> {
         let mut tx = self.begin().await?;
-        lock(&mut tx, organization).await?;
+        lock_organization(&mut tx, organization).await?;
         tx.run(
             sql("INSERT INTO users (id, email, name, password_hash, provider, created_ms)
                  VALUES ($1, $2, '', NULL, 0, $3) ON CONFLICT (email) DO NOTHING")
@@ -136,14 +136,14 @@ impl ManagerDb {
             )
             .await?
             .ok_or(DbError::Constraint)?;
-        let known: Option<Member> = tx
+        let existing: Option<Member> = tx
             .one(
                 select_members!("WHERE m.organization_id = $1 AND m.user_id = $2")
                     .bind(organization)
                     .bind(user.id),
             )
             .await?;
-        match known {
+        match existing {
             Some(member) if !member.invited => return Ok(InviteOutcome::IsMember),
             Some(_) => {}
             None => {
@@ -215,10 +215,10 @@ impl ManagerDb {
                 .bind(user),
             )
             .await?;
-        let used = tx.run(sql("DELETE FROM invitations WHERE id = $1").bind(id)).await?;
-        let mut account_fits = 1;
+        let deleted_invitations = tx.run(sql("DELETE FROM invitations WHERE id = $1").bind(id)).await?;
+        let mut updated_accounts = 1;
         if let Some((name, hash)) = account {
-            account_fits = tx
+            updated_accounts = tx
                 .run(
                     sql("UPDATE users SET name = $2, password_hash = $3
                          WHERE id = $1 AND password_hash IS NULL")
@@ -228,7 +228,7 @@ impl ManagerDb {
                 )
                 .await?;
         }
-        if joined == 0 || used == 0 || account_fits == 0 {
+        if joined == 0 || deleted_invitations == 0 || updated_accounts == 0 {
             return Ok(false);
         }
         tx.commit().await?;
@@ -244,7 +244,7 @@ impl ManagerDb {
         now: Timestamp,
     ) -> Result<MemberChangeOutcome, DbError> {
         let mut tx = self.begin().await?;
-        lock(&mut tx, organization).await?;
+        lock_organization(&mut tx, organization).await?;
         if role < Role::Admin && is_last_admin(&mut tx, organization, user).await? {
             return Ok(MemberChangeOutcome::LastAdmin);
         }
@@ -278,7 +278,7 @@ impl ManagerDb {
         now: Timestamp,
     ) -> Result<MemberChangeOutcome, DbError> {
         let mut tx = self.begin().await?;
-        lock(&mut tx, organization).await?;
+        lock_organization(&mut tx, organization).await?;
         if is_last_admin(&mut tx, organization, user).await? {
             return Ok(MemberChangeOutcome::LastAdmin);
         }
@@ -304,7 +304,7 @@ impl ManagerDb {
 }
 
 /// Locks the organization's row, which serializes changes to its members. See [`ManagerDb::begin`].
-pub(super) async fn lock(tx: &mut DbTransaction, organization: OrgId) -> Result<(), DbError> {
+pub(super) async fn lock_organization(tx: &mut DbTransaction, organization: OrgId) -> Result<(), DbError> {
     let matched =
         tx.run(sql("UPDATE organizations SET name = name WHERE id = $1").bind(organization)).await?;
     if matched == 0 { Err(DbError::Constraint) } else { Ok(()) }
@@ -314,11 +314,11 @@ pub(super) async fn lock(tx: &mut DbTransaction, organization: OrgId) -> Result<
 async fn is_last_admin(tx: &mut DbTransaction, organization: OrgId, user: UserId) -> Result<bool, DbError> {
     let count = "SELECT COUNT(*) AS n FROM members
          WHERE organization_id = $1 AND role = 'admin' AND invited = 0 AND user_id = $2";
-    let others = "SELECT COUNT(*) AS n FROM members
+    let other_admins = "SELECT COUNT(*) AS n FROM members
          WHERE organization_id = $1 AND role = 'admin' AND invited = 0 AND user_id <> $2";
     let is_admin: Option<CountRow> = tx.one(sql(count).bind(organization).bind(user)).await?;
-    let others: Option<CountRow> = tx.one(sql(others).bind(organization).bind(user)).await?;
-    Ok(is_admin.is_some_and(|one| one.0 > 0) && others.is_none_or(|others| others.0 == 0))
+    let other_admins: Option<CountRow> = tx.one(sql(other_admins).bind(organization).bind(user)).await?;
+    Ok(is_admin.is_some_and(|row| row.0 > 0) && other_admins.is_none_or(|other_admins| other_admins.0 == 0))
 }
 
 fn delete_invitation(organization: OrgId, user: UserId) -> super::SqlStatement {

@@ -1,7 +1,7 @@
 //! Queries for node pools.
 
 use base_clock::Timestamp;
-use base_ids::{NodePoolId, OrgId, TenantId};
+use base_ids::{ClusterId, NodePoolId, OrgId};
 use fleet_model::labels::Labels;
 use fleet_model::{
     Machine, MachineState, NodePool, NodePoolRef, NodePoolState, Operation, OperationKind, Taint,
@@ -9,7 +9,7 @@ use fleet_model::{
 
 use super::operations::{OperationRow, insert_operation};
 use super::statement::DbTransaction;
-use super::{DbError, DbRow, FromDbRow, ManagerDb, json, sql};
+use super::{DbError, DbRow, FromDbRow, ManagerDb, sql, to_json};
 
 /// Maximum number of node pools per cluster. A pool represents one kind of machine, and few kinds are needed.
 pub(crate) const MAX_POOLS: i64 = 64;
@@ -34,13 +34,13 @@ pub(crate) struct PoolPlanState {
 }
 
 impl PoolPlanState {
-    pub(crate) fn ready(&self) -> u32 {
-        count(&self.machines, MachineState::Joined)
+    pub(crate) fn ready_count(&self) -> u32 {
+        count_in_state(&self.machines, MachineState::Joined)
     }
 
     /// Returns true if the pool has exactly the desired number of machines and all are Ready nodes.
     pub(crate) fn is_settled(&self) -> bool {
-        !self.deleting && self.ready() == self.size && self.machines.len() == self.size as usize
+        !self.deleting && self.ready_count() == self.size && self.machines.len() == self.size as usize
     }
 
     pub(crate) fn state(&self) -> NodePoolState {
@@ -50,7 +50,7 @@ impl PoolPlanState {
         if self.is_settled() {
             return NodePoolState::Ready;
         }
-        if self.refused || count(&self.machines, MachineState::Failed) > 0 {
+        if self.refused || count_in_state(&self.machines, MachineState::Failed) > 0 {
             return NodePoolState::Failed;
         }
         if self.settled { NodePoolState::Resizing } else { NodePoolState::Provisioning }
@@ -60,18 +60,21 @@ impl PoolPlanState {
     pub(crate) fn status_message(&self) -> Option<String> {
         // Prefer the message of a failed machine to that of a slow one.
         let priority = [MachineState::Failed, MachineState::Running, MachineState::Deleting];
-        let of_machine = priority.into_iter().find_map(|state| {
-            let machine = self.machines.iter().find(|one| one.state == state && one.message.is_some())?;
+        let machine_message = priority.into_iter().find_map(|state| {
+            let machine = self
+                .machines
+                .iter()
+                .find(|candidate| candidate.state == state && candidate.message.is_some())?;
             Some(format!("machine {}: {}", machine.name, machine.message.as_deref()?))
         });
-        let own = (!self.message.is_empty()).then(|| self.message.clone());
-        own.or(of_machine)
+        let pool_message = (!self.message.is_empty()).then(|| self.message.clone());
+        pool_message.or(machine_message)
     }
 }
 
-fn count(machines: &[Machine], state: MachineState) -> u32 {
-    let found = machines.iter().filter(|machine| machine.state == state).count();
-    u32::try_from(found).unwrap_or(u32::MAX)
+fn count_in_state(machines: &[Machine], state: MachineState) -> u32 {
+    let count = machines.iter().filter(|machine| machine.state == state).count();
+    u32::try_from(count).unwrap_or(u32::MAX)
 }
 
 /// Selects node pools with their cluster's name and their running operation. `$rest` must be a literal.
@@ -121,7 +124,7 @@ impl FromDbRow for NodePool {
             labels: row.json("labels")?,
             taints: row.json("taints")?,
             state: pool.state(),
-            ready: pool.ready(),
+            ready: pool.ready_count(),
             message: pool.status_message(),
             machines: pool.machines,
             created_at: row.time("created_ms")?,
@@ -174,7 +177,7 @@ impl ManagerDb {
     /// Lists a cluster's node pools by name, starting after `after`.
     pub(crate) async fn pools(
         &self,
-        cluster: TenantId,
+        cluster: ClusterId,
         after: &str,
         limit: i64,
     ) -> Result<Vec<NodePool>, DbError> {
@@ -188,10 +191,10 @@ impl ManagerDb {
     }
 
     /// Lists an organization's node pools, optionally of one cluster only.
-    pub(crate) async fn pools_of(
+    pub(crate) async fn organization_pools(
         &self,
         organization: OrgId,
-        only: Option<TenantId>,
+        only_cluster: Option<ClusterId>,
         limit: i64,
     ) -> Result<Vec<NodePool>, DbError> {
         self.all(
@@ -199,7 +202,7 @@ impl ManagerDb {
                 "WHERE c.organization_id = $1 AND ($2 IS NULL OR c.id = $2) ORDER BY c.name, p.name LIMIT $3"
             )
             .bind(organization)
-            .bind(only)
+            .bind(only_cluster)
             .bind(limit),
         )
         .await
@@ -207,7 +210,7 @@ impl ManagerDb {
 
     pub(crate) async fn pool(
         &self,
-        cluster: TenantId,
+        cluster: ClusterId,
         pool: &NodePoolRef,
     ) -> Result<Option<NodePool>, DbError> {
         match pool {
@@ -222,20 +225,23 @@ impl ManagerDb {
     }
 
     /// Returns the planning state of each node pool of a cluster.
-    pub(crate) async fn pool_rows(&self, cluster: TenantId) -> Result<Vec<PoolRow>, DbError> {
+    pub(crate) async fn pool_rows(&self, cluster: ClusterId) -> Result<Vec<PoolRow>, DbError> {
         self.all(select_pools!("WHERE p.cluster_id = $1 ORDER BY p.id").bind(cluster)).await
     }
 
     pub(crate) async fn pool_row(
         &self,
-        cluster: TenantId,
+        cluster: ClusterId,
         id: NodePoolId,
     ) -> Result<Option<PoolRow>, DbError> {
         self.one(select_pools!("WHERE p.cluster_id = $1 AND p.id = $2").bind(cluster).bind(id)).await
     }
 
     /// Returns a cluster's node pools as they appear in its assignment.
-    pub(crate) async fn desired_pools(&self, cluster: TenantId) -> Result<Vec<fleet_rpc::NodePool>, DbError> {
+    pub(crate) async fn desired_pools(
+        &self,
+        cluster: ClusterId,
+    ) -> Result<Vec<fleet_rpc::NodePool>, DbError> {
         let rows: Vec<DesiredPoolRow> =
             self.all(select_pools!("WHERE p.cluster_id = $1 ORDER BY p.id").bind(cluster)).await?;
         Ok(rows.into_iter().map(|row| row.0).collect())
@@ -244,17 +250,17 @@ impl ManagerDb {
     /// Inserts a node pool with its creation operation. Returns [`DbError::Constraint`] if the name is taken.
     pub(crate) async fn insert_pool(
         &self,
-        cluster: TenantId,
+        cluster: ClusterId,
         pool: &NodePool,
         operation: &OperationRow,
     ) -> Result<PoolChange, DbError> {
         let mut tx = self.begin().await?;
-        if !next_generation(&mut tx, cluster).await? {
+        if !bump_generation(&mut tx, cluster).await? {
             return Ok(PoolChange::NoCluster);
         }
-        let others: Vec<PoolRow> =
+        let existing_pools: Vec<PoolRow> =
             tx.all(select_pools!("WHERE p.cluster_id = $1 LIMIT $2").bind(cluster).bind(MAX_POOLS)).await?;
-        if i64::try_from(others.len()).unwrap_or(i64::MAX) >= MAX_POOLS {
+        if i64::try_from(existing_pools.len()).unwrap_or(i64::MAX) >= MAX_POOLS {
             return Ok(PoolChange::TooMany);
         }
         tx.run(
@@ -267,8 +273,8 @@ impl ManagerDb {
             .bind(pool.size)
             .bind(&pool.provider)
             .bind(&pool.machine_type)
-            .bind(json(&pool.labels))
-            .bind(json(&pool.taints))
+            .bind(to_json(&pool.labels))
+            .bind(to_json(&pool.taints))
             .bind(pool.created_at),
         )
         .await?;
@@ -282,7 +288,7 @@ impl ManagerDb {
     /// [`DbError::Constraint`] if the name is taken.
     pub(crate) async fn update_pool(
         &self,
-        cluster: TenantId,
+        cluster: ClusterId,
         before: &NodePool,
         after: &NodePool,
         operation: Option<&OperationRow>,
@@ -290,7 +296,7 @@ impl ManagerDb {
     ) -> Result<PoolChange, DbError> {
         let id = before.id;
         let mut tx = self.begin().await?;
-        if !next_generation(&mut tx, cluster).await? {
+        if !bump_generation(&mut tx, cluster).await? {
             return Ok(PoolChange::NoCluster);
         }
         // Clear `refused`, so that a request that the cloud provider rejected is retried after the change.
@@ -303,10 +309,10 @@ impl ManagerDb {
                 .bind(id)
                 .bind(&before.name)
                 .bind(before.size)
-                .bind(json(&before.labels))
+                .bind(to_json(&before.labels))
                 .bind(&after.name)
                 .bind(after.size)
-                .bind(json(&after.labels)),
+                .bind(to_json(&after.labels)),
             )
             .await?;
         if changed == 0 {
@@ -315,7 +321,7 @@ impl ManagerDb {
         }
         if let Some(operation) = operation {
             let reason = format!("superseded by a resize to {}", after.size);
-            supersede(&mut tx, cluster, id, &reason, now).await?;
+            cancel_running_operations(&mut tx, cluster, id, &reason, now).await?;
             insert_operation(&mut tx, operation).await?;
         }
         tx.commit().await?;
@@ -325,59 +331,63 @@ impl ManagerDb {
     /// Starts deleting a node pool and cancels its other running operations.
     pub(crate) async fn delete_pool(
         &self,
-        cluster: TenantId,
+        cluster: ClusterId,
         id: NodePoolId,
         operation: &OperationRow,
         now: Timestamp,
     ) -> Result<PoolChange, DbError> {
         let mut tx = self.begin().await?;
-        if !next_generation(&mut tx, cluster).await? {
+        if !bump_generation(&mut tx, cluster).await? {
             return Ok(PoolChange::NoCluster);
         }
-        let begun = tx
+        let updated = tx
             .run(
                 sql("UPDATE node_pools SET deleting = 1 WHERE cluster_id = $1 AND id = $2 AND deleting = 0")
                     .bind(cluster)
                     .bind(id),
             )
             .await?;
-        if begun == 0 {
+        if updated == 0 {
             drop(tx);
             return self.explain_no_match(cluster, id).await;
         }
-        supersede(&mut tx, cluster, id, "the node pool is being deleted", now).await?;
+        cancel_running_operations(&mut tx, cluster, id, "the node pool is being deleted", now).await?;
         insert_operation(&mut tx, operation).await?;
         tx.commit().await?;
         Ok(PoolChange::Done)
     }
 
     /// Determines why a change to a pool matched no row.
-    async fn explain_no_match(&self, cluster: TenantId, id: NodePoolId) -> Result<PoolChange, DbError> {
+    async fn explain_no_match(&self, cluster: ClusterId, id: NodePoolId) -> Result<PoolChange, DbError> {
         match self.pool_row(cluster, id).await? {
             None => Ok(PoolChange::NoPool),
             Some(row) if !row.pool.deleting => Ok(PoolChange::Conflict),
             Some(_) => {
                 let running =
                     self.running_operation(cluster, Some(id), OperationKind::NodePoolDelete).await?;
-                Ok(running.map_or(PoolChange::NoPool, |found| PoolChange::Deleting(Box::new(found))))
+                Ok(running.map_or(PoolChange::NoPool, |operation| PoolChange::Deleting(Box::new(operation))))
             }
         }
     }
 
     /// Stores the state reported by the cluster's leader. Returns false if the pool's desired state has
     /// changed since the report was evaluated.
-    pub(crate) async fn report_pool(&self, id: NodePoolId, now: &PoolPlanState) -> Result<bool, DbError> {
+    pub(crate) async fn report_pool(
+        &self,
+        id: NodePoolId,
+        reported: &PoolPlanState,
+    ) -> Result<bool, DbError> {
         let changed = self
             .run(
                 sql("UPDATE node_pools SET machines = $2, message = $3, refused = $4, settled = $5
                      WHERE id = $1 AND size = $6 AND deleting = $7")
                 .bind(id)
-                .bind(json(&now.machines))
-                .bind(&now.message)
-                .bind(now.refused)
-                .bind(now.settled)
-                .bind(now.size)
-                .bind(now.deleting),
+                .bind(to_json(&reported.machines))
+                .bind(&reported.message)
+                .bind(reported.refused)
+                .bind(reported.settled)
+                .bind(reported.size)
+                .bind(reported.deleting),
             )
             .await?;
         Ok(changed > 0)
@@ -411,20 +421,20 @@ impl ManagerDb {
 /// Bumps the cluster's generation, because pools are part of its assignment. Locking that row first also
 /// serializes changes to the cluster's pools. Returns false if the cluster is being deleted or no longer
 /// exists.
-async fn next_generation(tx: &mut DbTransaction, cluster: TenantId) -> Result<bool, DbError> {
-    let taken = tx
+async fn bump_generation(tx: &mut DbTransaction, cluster: ClusterId) -> Result<bool, DbError> {
+    let updated = tx
         .run(
             sql("UPDATE clusters SET generation = generation + 1 WHERE id = $1 AND state <> 'deleting'")
                 .bind(cluster),
         )
         .await?;
-    Ok(taken > 0)
+    Ok(updated > 0)
 }
 
 /// Cancels a pool's running operations.
-async fn supersede(
+async fn cancel_running_operations(
     tx: &mut DbTransaction,
-    cluster: TenantId,
+    cluster: ClusterId,
     pool: NodePoolId,
     reason: &str,
     now: Timestamp,

@@ -1,9 +1,9 @@
 //! Queries for deletion receipts and their signing key.
 //!
 //! Not here: inserting a receipt, which happens atomically with deleting its cluster
-//! (`ManagerDb::finish_cluster`).
+//! (`ManagerDb::finish_cluster_deletion`).
 
-use base_ids::{OrgId, TenantId};
+use base_ids::{ClusterId, OrgId};
 use fleet_model::Receipt;
 
 use super::{DbError, DbRow, FromDbRow, ManagerDb, sql};
@@ -29,7 +29,7 @@ impl ManagerDb {
     pub(crate) async fn receipts(
         &self,
         organization: OrgId,
-        only: Option<TenantId>,
+        only_cluster: Option<ClusterId>,
         after: &str,
         limit: i64,
     ) -> Result<Vec<Receipt>, DbError> {
@@ -39,7 +39,7 @@ impl ManagerDb {
                      WHERE organization_id = $1 AND ($2 IS NULL OR cluster_id = $2) AND cluster_id > $3
                      ORDER BY cluster_id LIMIT $4")
                 .bind(organization)
-                .bind(only)
+                .bind(only_cluster)
                 .bind(after)
                 .bind(limit),
             )
@@ -47,12 +47,12 @@ impl ManagerDb {
         Ok(rows.into_iter().map(|row| row.0).collect())
     }
 
-    /// Returns the manager's key `name` in PEM format, storing `fresh` first if there is none.
-    pub(crate) async fn get_or_insert_key(&self, name: &str, fresh: &str) -> Result<String, DbError> {
+    /// Returns the manager's key `name` in PEM format, storing `candidate_pem` first if there is none.
+    pub(crate) async fn get_or_insert_key(&self, name: &str, candidate_pem: &str) -> Result<String, DbError> {
         self.run(
             sql("INSERT INTO manager_keys (name, pem) VALUES ($1, $2) ON CONFLICT (name) DO NOTHING")
                 .bind(name)
-                .bind(fresh),
+                .bind(candidate_pem),
         )
         .await?;
         let stored: Option<PemRow> =

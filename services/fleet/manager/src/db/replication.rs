@@ -4,7 +4,7 @@
 //! assignment, and lets only one of two concurrent decisions succeed.
 
 use base_clock::Timestamp;
-use base_ids::{CellId, Slug, TenantId};
+use base_ids::{CellId, ClusterId, Slug};
 use fleet_model::replication::{CellState, ClusterReplicas, MembershipChange};
 
 use super::operations::{OperationRow, insert_operation};
@@ -13,7 +13,7 @@ use super::{DbError, DbRow, FromDbRow, ManagerDb, SqlStatement, sql, undecodable
 /// The stored replicas of a ready cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct ReplicaPlacement {
-    pub(crate) cluster: TenantId,
+    pub(crate) cluster: ClusterId,
     pub(crate) generation: i64,
     pub(crate) epoch: u32,
     pub(crate) changing: bool,
@@ -24,7 +24,7 @@ pub(crate) struct ReplicaPlacement {
 /// A removed replica that its cell has not deleted yet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StaleReplica {
-    pub(crate) cluster: TenantId,
+    pub(crate) cluster: ClusterId,
     pub(crate) cell: CellId,
     pub(crate) generation: i64,
 }
@@ -45,7 +45,7 @@ macro_rules! select_placements {
 }
 
 /// Parses a column of space-separated cell IDs.
-pub(super) fn cells(row: &DbRow, column: &str) -> Result<Vec<CellId>, sqlx::Error> {
+pub(super) fn parse_cell_ids(row: &DbRow, column: &str) -> Result<Vec<CellId>, sqlx::Error> {
     let ids = row.maybe_text(column)?.unwrap_or_default();
     ids.split_whitespace().map(|id| id.parse().map_err(|error| undecodable(column, error))).collect()
 }
@@ -64,10 +64,10 @@ impl FromDbRow for ReplicaPlacement {
             provider: row.text("provider")?,
             replicas: ClusterReplicas {
                 desired: desired_replicas(row)?,
-                members: cells(row, "members")?,
-                joining: cells(row, "joining")?,
-                leaving: cells(row, "leaving")?,
-                excluded: cells(row, "stale")?,
+                members: parse_cell_ids(row, "members")?,
+                joining: parse_cell_ids(row, "joining")?,
+                leaving: parse_cell_ids(row, "leaving")?,
+                excluded: parse_cell_ids(row, "stale")?,
                 unreadable: Vec::new(),
                 leader: None,
             },
@@ -86,7 +86,7 @@ impl FromDbRow for StaleReplica {
 }
 
 impl ManagerDb {
-    pub(crate) async fn placement(&self, cluster: TenantId) -> Result<Option<ReplicaPlacement>, DbError> {
+    pub(crate) async fn placement(&self, cluster: ClusterId) -> Result<Option<ReplicaPlacement>, DbError> {
         self.one(select_placements!("c.id = $1").bind(cluster)).await
     }
 
@@ -142,8 +142,9 @@ impl ManagerDb {
     /// others may be deleted.
     pub(crate) async fn voters_changed(&self, observed: &ReplicaPlacement) -> Result<bool, DbError> {
         let joined = observed.replicas.joining.iter().map(|cell| set_role(observed.cluster, *cell, "member"));
-        let left = observed.replicas.leaving.iter().flat_map(|cell| retire(observed.cluster, *cell));
-        self.update_replicas(observed, joined.chain(left).collect(), None).await
+        let retired =
+            observed.replicas.leaving.iter().flat_map(|cell| retire_replica(observed.cluster, *cell));
+        self.update_replicas(observed, joined.chain(retired).collect(), None).await
     }
 
     /// Records a forced recovery on `survivor`. All other replicas become stale, and any change in progress
@@ -156,9 +157,10 @@ impl ManagerDb {
         now: Timestamp,
     ) -> Result<bool, DbError> {
         let id = observed.cluster;
-        let all = observed.replicas.staying().into_iter().chain(observed.replicas.leaving.iter().copied());
+        let all_cells =
+            observed.replicas.staying().into_iter().chain(observed.replicas.leaving.iter().copied());
         let mut statements: Vec<SqlStatement> =
-            all.filter(|cell| *cell != survivor).flat_map(|cell| retire(id, cell)).collect();
+            all_cells.filter(|cell| *cell != survivor).flat_map(|cell| retire_replica(id, cell)).collect();
         statements.extend([
             set_role(id, survivor, "member"),
             sql("UPDATE clusters SET epoch = $2 WHERE id = $1").bind(id).bind(epoch),
@@ -174,8 +176,8 @@ impl ManagerDb {
         now: Timestamp,
     ) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
-        let end = sql("UPDATE clusters SET changing = 0 WHERE id = $1 AND generation = $2");
-        if tx.run(end.bind(observed.cluster).bind(observed.generation)).await? == 0 {
+        let statement = sql("UPDATE clusters SET changing = 0 WHERE id = $1 AND generation = $2");
+        if tx.run(statement.bind(observed.cluster).bind(observed.generation)).await? == 0 {
             return Ok(false);
         }
         tx.run(end_operation(observed.cluster, "succeeded", "the replicas are in place", now)).await?;
@@ -183,17 +185,20 @@ impl ManagerDb {
     }
 
     /// Lets a deletion continue without this cell. The cell deletes its replica if it ever returns.
-    pub(crate) async fn mark_replica_stale(&self, cluster: TenantId, cell: CellId) -> Result<(), DbError> {
+    pub(crate) async fn mark_replica_stale(&self, cluster: ClusterId, cell: CellId) -> Result<(), DbError> {
         let mut tx = self.begin().await?;
-        for statement in retire(cluster, cell) {
+        for statement in retire_replica(cluster, cell) {
             tx.run(statement).await?;
         }
         tx.commit().await
     }
 
     /// Returns the stale replicas of one cluster, or of all clusters without a change in progress.
-    pub(crate) async fn stale_replicas(&self, only: Option<TenantId>) -> Result<Vec<StaleReplica>, DbError> {
-        self.all(match only {
+    pub(crate) async fn stale_replicas(
+        &self,
+        only_cluster: Option<ClusterId>,
+    ) -> Result<Vec<StaleReplica>, DbError> {
+        self.all(match only_cluster {
             Some(cluster) => sql("SELECT * FROM stale_replicas WHERE cluster_id = $1").bind(cluster),
             None => sql("SELECT * FROM stale_replicas s
                  WHERE NOT EXISTS (SELECT 1 FROM clusters c WHERE c.id = s.cluster_id AND c.changing = 1)"),
@@ -202,9 +207,9 @@ impl ManagerDb {
     }
 
     pub(crate) async fn delete_stale_replica(&self, stale: StaleReplica) -> Result<(), DbError> {
-        let forget =
+        let statement =
             sql("DELETE FROM stale_replicas WHERE cluster_id = $1 AND cell_id = $2 AND generation = $3");
-        self.run(forget.bind(stale.cluster).bind(stale.cell).bind(stale.generation)).await.map(drop)
+        self.run(statement.bind(stale.cluster).bind(stale.cell).bind(stale.generation)).await.map(drop)
     }
 
     pub(crate) async fn set_cell_state(&self, name: &Slug, state: CellState) -> Result<(), DbError> {
@@ -244,14 +249,14 @@ impl ManagerDb {
     }
 }
 
-fn set_role(cluster: TenantId, cell: CellId, role: &str) -> SqlStatement {
+fn set_role(cluster: ClusterId, cell: CellId, role: &str) -> SqlStatement {
     sql("UPDATE cluster_replicas SET role = $3 WHERE cluster_id = $1 AND cell_id = $2")
         .bind(cluster)
         .bind(cell)
         .bind(role)
 }
 
-fn retire(cluster: TenantId, cell: CellId) -> [SqlStatement; 2] {
+fn retire_replica(cluster: ClusterId, cell: CellId) -> [SqlStatement; 2] {
     [
         sql("INSERT INTO stale_replicas (cluster_id, cell_id, generation)
              SELECT id, $2, generation FROM clusters WHERE id = $1 ON CONFLICT DO NOTHING"),
@@ -260,7 +265,7 @@ fn retire(cluster: TenantId, cell: CellId) -> [SqlStatement; 2] {
     .map(|statement| statement.bind(cluster).bind(cell))
 }
 
-fn end_operation(cluster: TenantId, state: &str, message: &str, now: Timestamp) -> SqlStatement {
+fn end_operation(cluster: ClusterId, state: &str, message: &str, now: Timestamp) -> SqlStatement {
     sql("UPDATE operations SET state = $2, progress = 100, message = $3, finished_ms = $4
          WHERE cluster_id = $1 AND state = 'running' AND kind IN ('cluster.resize', 'cluster.move')")
     .bind(cluster)

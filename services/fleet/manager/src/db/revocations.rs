@@ -7,7 +7,7 @@
 use base_clock::Timestamp;
 use base_ids::{OrgId, UserId};
 
-use super::organization_members::lock;
+use super::organization_members::lock_organization;
 use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, sql};
 
 /// Maximum number of revocations per organization, because cells hold them in memory. Beyond it, the older
@@ -44,7 +44,7 @@ impl ManagerDb {
         expires_at: Timestamp,
     ) -> Result<Timestamp, DbError> {
         let mut tx = self.begin().await?;
-        lock(&mut tx, organization).await?;
+        lock_organization(&mut tx, organization).await?;
         let revoked: Vec<RevocationRow> = tx
             .all(
                 sql("SELECT user_name, before_ms, expires_ms FROM revocations
@@ -90,8 +90,8 @@ impl ManagerDb {
 
 /// Returns the issue time for a new credential. Certificates have a resolution of one second, so one issued
 /// in the same second as a revocation uses the next second.
-fn issue_time(now: Timestamp, refused_until_ms: Option<i64>) -> Timestamp {
-    match refused_until_ms {
+fn issue_time(now: Timestamp, revoked_until_ms: Option<i64>) -> Timestamp {
+    match revoked_until_ms {
         Some(until_ms) if now.as_second() * 1000 <= until_ms => {
             Timestamp::from_second(until_ms.div_euclid(1000) + 1).unwrap_or(now)
         }
@@ -107,7 +107,7 @@ pub(super) async fn revoke_user(
     user: UserId,
     now: Timestamp,
 ) -> Result<(), DbError> {
-    let new = tx
+    let revoked = tx
         .run(
             sql("INSERT INTO revocations (organization_id, user_name, before_ms, expires_ms)
                  SELECT k.organization_id, k.user_name,
@@ -123,7 +123,7 @@ pub(super) async fn revoke_user(
             .bind(now),
         )
         .await?;
-    if new > 0 { propagate_revocations(tx, organization).await } else { Ok(()) }
+    if revoked > 0 { propagate_revocations(tx, organization).await } else { Ok(()) }
 }
 
 /// Revokes an API token's kubeconfigs in this organization. The caller holds the organization's lock.
@@ -133,7 +133,7 @@ pub(super) async fn revoke_token(
     token: &str,
     now: Timestamp,
 ) -> Result<(), DbError> {
-    let new = tx
+    let revoked = tx
         .run(
             sql("INSERT INTO revocations (organization_id, user_name, before_ms, expires_ms)
                  SELECT k.organization_id, k.user_name,
@@ -147,7 +147,7 @@ pub(super) async fn revoke_token(
             .bind(now),
         )
         .await?;
-    if new > 0 { propagate_revocations(tx, organization).await } else { Ok(()) }
+    if revoked > 0 { propagate_revocations(tx, organization).await } else { Ok(()) }
 }
 
 async fn propagate_revocations(tx: &mut DbTransaction, organization: OrgId) -> Result<(), DbError> {

@@ -11,7 +11,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use base_clock::Timestamp;
-use base_ids::{CellId, FleetId, NodePoolId, OperationId, OrgId, Slug, TenantId, UserId};
+use base_ids::{CellId, ClusterId, FleetId, NodePoolId, OperationId, OrgId, Slug, UserId};
 use fleet_model::Role;
 use sqlx::postgres::{PgPool, PgRow};
 use sqlx::sqlite::{SqlitePool, SqliteRow};
@@ -55,8 +55,8 @@ impl SqlStatement {
     }
 
     fn storable(&self) -> Result<(), DbError> {
-        let nul = |value: &Value| matches!(value, Value::Text(Some(text)) if text.contains('\0'));
-        if self.values.iter().any(nul) { Err(DbError::Nul) } else { Ok(()) }
+        let has_nul = |value: &Value| matches!(value, Value::Text(Some(text)) if text.contains('\0'));
+        if self.values.iter().any(has_nul) { Err(DbError::Nul) } else { Ok(()) }
     }
 }
 
@@ -91,13 +91,13 @@ impl From<u32> for Value {
     }
 }
 impl From<bool> for Value {
-    fn from(yes: bool) -> Value {
-        Value::Number(Some(i64::from(yes)))
+    fn from(flag: bool) -> Value {
+        Value::Number(Some(i64::from(flag)))
     }
 }
 impl From<Timestamp> for Value {
-    fn from(at: Timestamp) -> Value {
-        Value::Number(Some(at.as_millisecond()))
+    fn from(time: Timestamp) -> Value {
+        Value::Number(Some(time.as_millisecond()))
     }
 }
 
@@ -115,7 +115,7 @@ macro_rules! texts {
         }
     )*};
 }
-texts!(FleetId, OrgId, TenantId, CellId, OperationId, UserId, NodePoolId);
+texts!(FleetId, OrgId, ClusterId, CellId, OperationId, UserId, NodePoolId);
 
 macro_rules! optional {
     ($($inner:ty => $kind:ident),*) => {$(

@@ -1,10 +1,10 @@
 //! Queries for API tokens.
 
 use base_clock::Timestamp;
-use base_ids::{OrgId, Slug, TenantId, UserId};
+use base_ids::{ClusterId, OrgId, Slug, UserId};
 use fleet_model::{ApiToken, Organization, Role};
 
-use super::organization_members::lock;
+use super::organization_members::lock_organization;
 use super::revocations::revoke_token;
 use super::{CountRow, DbError, DbRow, FromDbRow, ManagerDb, sql, undecodable};
 
@@ -39,7 +39,7 @@ pub(crate) struct NewToken<'a> {
     pub(crate) description: &'a str,
     pub(crate) role: Role,
     pub(crate) organization: Option<OrgId>,
-    pub(crate) cluster: Option<TenantId>,
+    pub(crate) cluster: Option<ClusterId>,
     pub(crate) created_by: Option<UserId>,
     pub(crate) secret_hash: &'a str,
     pub(crate) created_at: Timestamp,
@@ -116,21 +116,21 @@ impl FromDbRow for IdRow {
 impl ManagerDb {
     /// Inserts a token, or replaces the secret if the ID exists. An ID is reused only when a creation request
     /// is retried and its caller never received the secret.
-    pub(crate) async fn put_token(&self, new: &NewToken<'_>) -> Result<(), DbError> {
+    pub(crate) async fn put_token(&self, token: &NewToken<'_>) -> Result<(), DbError> {
         self.run(
             sql("INSERT INTO api_tokens (id, description, role, organization_id, cluster_id, created_by,
                      secret_hash, created_ms, expires_ms)
                  VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9)
                  ON CONFLICT (id) DO UPDATE SET secret_hash = excluded.secret_hash")
-            .bind(new.id)
-            .bind(new.description)
-            .bind(new.role.as_str())
-            .bind(new.organization)
-            .bind(new.cluster)
-            .bind(new.created_by)
-            .bind(new.secret_hash)
-            .bind(new.created_at)
-            .bind(new.expires_at),
+            .bind(token.id)
+            .bind(token.description)
+            .bind(token.role.as_str())
+            .bind(token.organization)
+            .bind(token.cluster)
+            .bind(token.created_by)
+            .bind(token.secret_hash)
+            .bind(token.created_at)
+            .bind(token.expires_at),
         )
         .await?;
         Ok(())
@@ -147,7 +147,7 @@ impl ManagerDb {
     }
 
     /// Returns a token if it is within `scope`.
-    pub(crate) async fn token_in(
+    pub(crate) async fn token_in_scope(
         &self,
         scope: TokenScope<'_>,
         id: &str,
@@ -211,7 +211,7 @@ impl ManagerDb {
             )
             .await?;
         for IdRow(organization) in &organizations {
-            lock(&mut tx, *organization).await?;
+            lock_organization(&mut tx, *organization).await?;
             revoke_token(&mut tx, *organization, id, now).await?;
         }
         let deleted = tx

@@ -202,8 +202,8 @@ impl ManagerDb {
         deleted +=
             self.run(sql("DELETE FROM idempotency WHERE created_ms <= $1").bind(responses_before)).await?;
         deleted += self.delete_expired_kubeconfigs(now).await?;
-        let tokens = now - EXPIRED_TOKEN_RETENTION;
-        deleted += self.run(sql("DELETE FROM api_tokens WHERE expires_ms <= $1").bind(tokens)).await?;
+        let tokens_before = now - EXPIRED_TOKEN_RETENTION;
+        deleted += self.run(sql("DELETE FROM api_tokens WHERE expires_ms <= $1").bind(tokens_before)).await?;
         // These users were invited, never accepted and were then removed, so only their email address is
         // left.
         deleted += self

@@ -11,7 +11,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use base_ids::{Slug, TenantId};
+use base_ids::{ClusterId, Slug};
 use fleet_model::{Cluster, Organization, Role};
 
 use super::ApiResult;
@@ -34,7 +34,7 @@ pub(crate) struct OrganizationContext {
 
 impl OrganizationContext {
     /// Returns the cluster to which the caller is limited, if any. Handlers must not reveal other clusters.
-    pub(crate) fn only_cluster(&self) -> Option<TenantId> {
+    pub(crate) fn only_cluster(&self) -> Option<ClusterId> {
         self.caller.only_cluster
     }
 }
@@ -50,7 +50,7 @@ pub(crate) struct ClusterContext {
 
 /// Adds the caller's context to the request, or rejects the request.
 pub(super) async fn authorize(
-    Extract((state, need)): Extract<(Arc<ManagerState>, RequiredAccess)>,
+    Extract((state, required)): Extract<(Arc<ManagerState>, RequiredAccess)>,
     params: Result<RawPathParams, axum::extract::rejection::RawPathParamsRejection>,
     request: Request,
     next: Next,
@@ -58,24 +58,24 @@ pub(super) async fn authorize(
     let params: Vec<(String, String)> = match &params {
         Ok(params) => params.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
         // A path that is not valid UTF-8 cannot name anything.
-        Err(_) if need == RequiredAccess::Public => return ApiError::NotFound("path").into_response(),
+        Err(_) if required == RequiredAccess::Public => return ApiError::NotFound("path").into_response(),
         Err(_) => Vec::new(),
     };
     let param = |name: &str| params.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value);
     let (mut parts, body) = request.into_parts();
-    let found = check_access(&state, need, &parts, param("organization"), param("cluster")).await;
-    match found {
+    let grant = check_access(&state, required, &parts, param("organization"), param("cluster")).await;
+    match grant {
         Ok(AccessGrant::Anonymous) => {}
         Ok(AccessGrant::Caller(caller)) => {
             parts.extensions.insert(caller);
         }
-        Ok(AccessGrant::Organization(found)) => {
-            parts.extensions.insert(found.caller.clone());
-            parts.extensions.insert(*found);
+        Ok(AccessGrant::Organization(grant)) => {
+            parts.extensions.insert(grant.caller.clone());
+            parts.extensions.insert(*grant);
         }
-        Ok(AccessGrant::Cluster(found)) => {
-            parts.extensions.insert(found.caller.clone());
-            parts.extensions.insert(*found);
+        Ok(AccessGrant::Cluster(grant)) => {
+            parts.extensions.insert(grant.caller.clone());
+            parts.extensions.insert(*grant);
         }
         Err(failure) => return failure.into_response(),
     }
@@ -91,16 +91,16 @@ enum AccessGrant {
 
 async fn check_access(
     state: &ManagerState,
-    need: RequiredAccess,
+    required: RequiredAccess,
     request: &Parts,
     organization: &str,
     cluster: &str,
 ) -> ApiResult<AccessGrant> {
-    if need == RequiredAccess::Public {
+    if required == RequiredAccess::Public {
         return Ok(AccessGrant::Anonymous);
     }
     let caller = authenticate(state, &request.method, &request.uri, &request.headers).await?;
-    match need {
+    match required {
         RequiredAccess::Public => Ok(AccessGrant::Anonymous),
         RequiredAccess::SignedIn => Ok(AccessGrant::Caller(caller)),
         RequiredAccess::Operator if caller.is_operator() => Ok(AccessGrant::Caller(caller)),
@@ -109,7 +109,7 @@ async fn check_access(
         RequiredAccess::AnyAdmin => Err(ApiError::Forbidden("only organization admins can manage tokens")),
         RequiredAccess::Organization(min_role) | RequiredAccess::Filtered(min_role) => {
             let (organization, role) = visible_organization(state, &caller, organization).await?;
-            if caller.only_cluster.is_some() && !matches!(need, RequiredAccess::Filtered(_)) {
+            if caller.only_cluster.is_some() && !matches!(required, RequiredAccess::Filtered(_)) {
                 return Err(ApiError::Forbidden("this token is limited to one cluster"));
             }
             require_role(role, min_role)?;
@@ -117,9 +117,9 @@ async fn check_access(
         }
         RequiredAccess::Cluster(min_role) => {
             let (organization, role) = visible_organization(state, &caller, organization).await?;
-            let found = state.db.cluster(organization.id, cluster).await?;
-            let cluster = found
-                .filter(|cluster| caller.only_cluster.is_none_or(|only| only == cluster.id))
+            let stored_cluster = state.db.cluster(organization.id, cluster).await?;
+            let cluster = stored_cluster
+                .filter(|cluster| caller.only_cluster.is_none_or(|allowed_id| allowed_id == cluster.id))
                 .ok_or(ApiError::NotFound("cluster"))?;
             require_role(role, min_role)?;
             Ok(AccessGrant::Cluster(Box::new(ClusterContext { caller, organization, role, cluster })))
@@ -144,7 +144,7 @@ async fn authenticate(
             .ok_or(ApiError::Unauthorized)?;
         return auth::authenticate(state, bearer).await?.ok_or(ApiError::Unauthorized);
     }
-    let cookie = cookie(headers).ok_or(ApiError::Unauthorized)?;
+    let cookie = session_cookie(headers).ok_or(ApiError::Unauthorized)?;
     let caller = auth::authenticate(state, cookie).await?;
     // Accept only sessions in the cookie. The server never puts an API token there.
     let caller = caller.filter(|caller| caller.session().is_some()).ok_or(ApiError::Unauthorized)?;
@@ -157,7 +157,7 @@ async fn authenticate(
 }
 
 /// Returns the session cookie if it was sent exactly once. Two cookies could identify different users.
-fn cookie(headers: &HeaderMap) -> Option<&str> {
+fn session_cookie(headers: &HeaderMap) -> Option<&str> {
     let mut values = headers
         .get_all(header::COOKIE)
         .iter()

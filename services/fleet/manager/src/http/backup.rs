@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use base_clock::Timestamp;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use fleet_model::backup::{
     CreateFork, Fork, RestoreCluster, RestorePoint, RestorePoints, RestoreResult, RestoreTarget,
     RestoreWindow, Undelete,
@@ -34,22 +34,22 @@ use crate::problem::{ApiError, DATA_LOST};
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-points", operation_id = "list_restore_points",
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, body = RestorePoints), (status = 409, body = Problem)))]
-pub(super) async fn points(state: AppState, at: ClusterContext) -> ApiResult<Json<RestorePoints>> {
-    require_ready(&at.cluster)?;
-    let id = at.cluster.id;
-    let found = backup::call_any_cell(&state, &at.cluster, |mut cell| async move {
+pub(super) async fn points(state: AppState, ctx: ClusterContext) -> ApiResult<Json<RestorePoints>> {
+    require_ready(&ctx.cluster)?;
+    let id = ctx.cluster.id;
+    let response = backup::call_any_cell(&state, &ctx.cluster, |mut cell| async move {
         cell.list_restore_points(ListRestorePointsRequest { cluster_id: id.to_string() }).await
     })
     .await?;
-    let window = |one: BackupWindow| {
-        Some(RestoreWindow { first: to_restore_point(one.first?), last: to_restore_point(one.last?) })
+    let to_window = |window: BackupWindow| {
+        Some(RestoreWindow { first: to_restore_point(window.first?), last: to_restore_point(window.last?) })
     };
-    let windows = found.windows.into_iter().filter_map(window).collect();
+    let windows = response.windows.into_iter().filter_map(to_window).collect();
     Ok(Json(RestorePoints {
         windows,
-        failing: found.failing,
-        restoring: found.restoring,
-        incomplete: found.incomplete,
+        failing: response.failing,
+        restoring: response.restoring,
+        incomplete: response.incomplete,
     }))
 }
 
@@ -62,11 +62,11 @@ pub(super) async fn points(state: AppState, at: ClusterContext) -> ApiResult<Jso
         (status = 409, description = "The backup does not contain this point, or cannot be read.", body = Problem)))]
 pub(super) async fn point(
     state: AppState,
-    at: ClusterContext,
+    ctx: ClusterContext,
     Path(path): Path<(String, String, String)>,
 ) -> ApiResult<Json<RestorePoint>> {
     let point = path.2.parse().map_err(|_| ApiError::NotFound("point"))?;
-    Ok(Json(to_restore_point(verify(&state, &at.cluster, point, false).await?)))
+    Ok(Json(to_restore_point(verify(&state, &ctx.cluster, point, false).await?)))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore", operation_id = "restore_cluster",
@@ -75,12 +75,12 @@ pub(super) async fn point(
         (status = 409, description = "The backup does not contain this point, or cannot be read.", body = Problem)))]
 pub(super) async fn restore(
     state: AppState,
-    at: ClusterContext,
-    new: NewId,
+    ctx: ClusterContext,
+    new_id: NewId,
     JsonBody(request): JsonBody<RestoreCluster>,
 ) -> ApiResult<Json<RestoreResult>> {
     let action = Action::InPlace(RestoreInPlace { with_rbac: request.with_rbac });
-    run_restore(&state, &at, new, request.point, action).await
+    run_restore(&state, &ctx, new_id, request.point, action).await
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/undelete", operation_id = "undelete",
@@ -89,13 +89,13 @@ pub(super) async fn restore(
         (status = 409, description = "The backup contains no such deleted object, or it cannot be restored.", body = Problem)))]
 pub(super) async fn undelete(
     state: AppState,
-    at: ClusterContext,
-    new: NewId,
+    ctx: ClusterContext,
+    new_id: NewId,
     JsonBody(request): JsonBody<Undelete>,
 ) -> ApiResult<Json<RestoreResult>> {
     let Undelete { resource, namespace, name } = request;
     let action = Action::Undelete(DeletedObject { resource, namespace, name });
-    run_restore(&state, &at, new, RestoreTarget::Latest, action).await
+    run_restore(&state, &ctx, new_id, RestoreTarget::Latest, action).await
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/forks", operation_id = "fork_cluster",
@@ -106,20 +106,20 @@ pub(super) async fn undelete(
         (status = 409, description = "The name is already in use, or the backup does not contain this point or cannot be read.", body = Problem)))]
 pub(super) async fn fork(
     state: AppState,
-    at: OrganizationContext,
-    new: NewId,
+    ctx: OrganizationContext,
+    new_id: NewId,
     JsonBody(request): JsonBody<CreateFork>,
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Fork>)> {
     let source =
-        state.db.cluster(at.organization.id, &request.source).await?.ok_or(ApiError::NotFound("cluster"))?;
-    super::hibernation::check_not_hibernated_by_operator(&state, &at.caller, source.id).await?;
+        state.db.cluster(ctx.organization.id, &request.source).await?.ok_or(ApiError::NotFound("cluster"))?;
+    super::hibernation::check_not_hibernated_by_operator(&state, &ctx.caller, source.id).await?;
     // Verify first, so that an unreadable point does not leave a cluster behind.
-    let origin = match state.db.origin(TenantId::from_uuid(new.id)).await? {
-        Some(earlier) => earlier,
+    let origin = match state.db.fork_origin(ClusterId::from_uuid(new_id.id)).await? {
+        Some(stored_origin) => stored_origin,
         None => {
-            let by_operator = at.caller.is_operator();
-            let found = verify(&state, &source, request.point, !by_operator).await?;
-            ForkOrigin { source: source.id, state: found, by_operator }
+            let by_operator = ctx.caller.is_operator();
+            let verified_point = verify(&state, &source, request.point, !by_operator).await?;
+            ForkOrigin { source: source.id, state: verified_point, by_operator }
         }
     };
     let provider = Some(source.provider).filter(|name| !name.is_empty());
@@ -130,7 +130,7 @@ pub(super) async fn fork(
         ..CreateCluster::named(request.name)
     };
     let (status, headers, Json(cluster)) =
-        clusters::create_from(state, at, new, cluster, Some(origin)).await?;
+        clusters::create_from(state, ctx, new_id, cluster, Some(origin)).await?;
     Ok((status, headers, Json(Fork { cluster, point: to_restore_point(origin.state) })))
 }
 
@@ -142,7 +142,7 @@ async fn verify(
     must_fit: bool,
 ) -> ApiResult<BackupPoint> {
     require_ready(cluster)?;
-    let found = backup::call_any_cell(state, cluster, |mut cell| async move {
+    let response = backup::call_any_cell(state, cluster, |mut cell| async move {
         let request = VerifyRestorePointRequest {
             cluster_id: cluster.id.to_string(),
             point: Some(to_rpc_point(point)),
@@ -150,31 +150,31 @@ async fn verify(
         };
         cell.verify_restore_point(request).await
     });
-    Ok(found.await?)
+    Ok(response.await?)
 }
 
 async fn run_restore(
     state: &ManagerState,
-    at: &ClusterContext,
-    new: NewId,
+    ctx: &ClusterContext,
+    new_id: NewId,
     point: RestoreTarget,
     action: Action,
 ) -> ApiResult<Json<RestoreResult>> {
-    require_ready(&at.cluster)?;
-    tracing::info!(tenant = %at.cluster.id, by = at.caller.name(), %point, ?action, "restore requested");
+    require_ready(&ctx.cluster)?;
+    tracing::info!(tenant = %ctx.cluster.id, by = ctx.caller.name(), %point, ?action, "restore requested");
     let request = RestoreClusterRequest {
-        cluster_id: at.cluster.id.to_string(),
-        request_id: new.id.to_string(),
+        cluster_id: ctx.cluster.id.to_string(),
+        request_id: new_id.id.to_string(),
         point: Some(to_rpc_point(point)),
         action: Some(action),
         may_raise_quota: false,
     };
-    let done = backup::restore(state, &at.cluster, &request).await.map_err(|error| match error {
+    let response = backup::restore(state, &ctx.cluster, &request).await.map_err(|error| match error {
         DriveError::Cell(status) if status.code() == Code::DataLoss => {
             ApiError::Conflict(DATA_LOST.to_owned())
         }
         DriveError::Cell(status) => {
-            tracing::warn!(tenant = %at.cluster.id, why = status.message(), "failed to get confirmation of a restore from any cell");
+            tracing::warn!(tenant = %ctx.cluster.id, why = status.message(), "failed to get confirmation of a restore from any cell");
             let reason = "the cluster's cell did not confirm the restore. If it has started, it will run to \
              completion, and the cluster's restore points show `restoring` until then. It is safe to \
              retry";
@@ -183,11 +183,11 @@ async fn run_restore(
         other => other.into(),
     })?;
     Ok(Json(RestoreResult {
-        point: to_restore_point(done.state.unwrap_or_default()),
-        previous_revision: done.previous_revision,
-        written: done.written,
-        deleted: done.deleted,
-        rbac_withheld: done.rbac_withheld,
+        point: to_restore_point(response.state.unwrap_or_default()),
+        previous_revision: response.previous_revision,
+        written: response.written,
+        deleted: response.deleted,
+        rbac_withheld: response.rbac_withheld,
     }))
 }
 

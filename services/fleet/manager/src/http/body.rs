@@ -32,14 +32,14 @@ pub(crate) struct JsonBody<T>(pub(crate) T);
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
     type Rejection = ApiError;
     async fn from_request(request: Request, state: &S) -> Result<JsonBody<T>, ApiError> {
-        let kind = request
+        let content_type = request
             .headers()
             .get(header::CONTENT_TYPE)
             .and_then(|value| value.to_str().ok())
             .unwrap_or_default();
-        let kind = kind.split(';').next().unwrap_or_default().trim();
-        if !kind.eq_ignore_ascii_case("application/json")
-            && !kind.eq_ignore_ascii_case("application/merge-patch+json")
+        let content_type = content_type.split(';').next().unwrap_or_default().trim();
+        if !content_type.eq_ignore_ascii_case("application/json")
+            && !content_type.eq_ignore_ascii_case("application/merge-patch+json")
         {
             return Err(ApiError::UnsupportedMediaType);
         }
@@ -61,7 +61,7 @@ impl<T: DeserializeOwned + Default, S: Send + Sync> FromRequest<S> for JsonBodyO
         }
         JsonBody::from_request(Request::from_parts(parts, bytes.into()), state)
             .await
-            .map(|JsonBody(given)| JsonBodyOrDefault(given))
+            .map(|JsonBody(value)| JsonBodyOrDefault(value))
     }
 }
 
@@ -92,10 +92,10 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> ApiResult<T> {
     if error.inner().classify() != Category::Data {
         return Err(invalid_json(error.inner()));
     }
-    let first = describe_error(error.path(), error.inner());
-    let found = collect_field_errors::<T>(bytes);
+    let first_error = describe_error(error.path(), error.inner());
+    let problems = collect_field_errors::<T>(bytes);
     // A duplicate field appears only in the first error, because parsing into a `Value` keeps one of the two.
-    Err(ApiError::Fields(if found.is_empty() { vec![first.problem] } else { found }))
+    Err(ApiError::Fields(if problems.is_empty() { vec![first_error.problem] } else { problems }))
 }
 
 fn invalid_json(error: &serde_json::Error) -> ApiError {
@@ -105,20 +105,20 @@ fn invalid_json(error: &serde_json::Error) -> ApiError {
 /// Collects as many errors as possible. It removes each unknown field and parses again, so that a client that
 /// misspelled two fields learns about both.
 fn collect_field_errors<T: DeserializeOwned>(bytes: &[u8]) -> Vec<FieldProblem> {
-    let mut found = Vec::new();
-    let Ok(mut value) = serde_json::from_slice::<Value>(bytes) else { return found };
-    while found.len() < MAX_UNKNOWN_FIELDS {
+    let mut problems = Vec::new();
+    let Ok(mut value) = serde_json::from_slice::<Value>(bytes) else { return problems };
+    while problems.len() < MAX_UNKNOWN_FIELDS {
         let Err(error) = serde_path_to_error::deserialize::<_, T>(value.clone()) else { break };
         let BodyError { problem, unknown } = describe_error(error.path(), error.inner());
-        let taken_out = unknown.and_then(|(parent, name)| {
+        let removed = unknown.and_then(|(parent, name)| {
             value.pointer_mut(&parent).and_then(Value::as_object_mut).and_then(|object| object.remove(&name))
         });
-        found.push(problem);
-        if taken_out.is_none() {
+        problems.push(problem);
+        if removed.is_none() {
             break;
         }
     }
-    found
+    problems
 }
 
 struct BodyError {
@@ -134,21 +134,24 @@ fn describe_error(path: &Path, error: &serde_json::Error) -> BodyError {
     if let Some(end) = message.find(&format!(" at line {} column {}", error.line(), error.column())) {
         message.truncate(end);
     }
-    let named = |kind: &str| -> Option<String> {
+    let field_name = |kind: &str| -> Option<String> {
         let (name, _) = message.strip_prefix(kind)?.strip_prefix(" field `")?.split_once('`')?;
         Some(name.to_owned())
     };
-    if let Some(name) = named("missing") {
+    if let Some(name) = field_name("missing") {
         let problem = FieldProblem::new(parent + &pointer_step(&name), "this field is required");
         return BodyError { problem, unknown: None };
     }
-    if let Some(name) = named("duplicate") {
+    if let Some(name) = field_name("duplicate") {
         let problem = FieldProblem::new(parent + &pointer_step(&name), "duplicate field");
         return BodyError { problem, unknown: None };
     }
-    if let Some(name) = named("unknown") {
-        let known = message.split_once("expected ").map_or("", |(_, known)| known).replace('`', "");
-        let detail = format!("unknown field; expected {known}");
+    if let Some(name) = field_name("unknown") {
+        let expected_fields = message
+            .split_once("expected ")
+            .map_or("", |(_, expected_fields)| expected_fields)
+            .replace('`', "");
+        let detail = format!("unknown field; expected {expected_fields}");
         // For this error, the path already ends at the field itself.
         let parent = parent.strip_suffix(&pointer_step(&name)).unwrap_or(&parent).to_owned();
         let problem = FieldProblem::new(format!("{parent}{}", pointer_step(&name)), detail);
@@ -159,12 +162,12 @@ fn describe_error(path: &Path, error: &serde_json::Error) -> BodyError {
 
 /// Rewrites the Rust type names in serde's message as JSON terms.
 fn to_json_terms(message: &str) -> String {
-    let found = message.replacen("invalid type: sequence", "invalid type: an array", 1).replacen(
+    let rewritten = message.replacen("invalid type: sequence", "invalid type: an array", 1).replacen(
         "invalid type: map",
         "invalid type: an object",
         1,
     );
-    let Some((found, expected)) = found.rsplit_once(", expected ") else { return found };
+    let Some((rewritten, expected)) = rewritten.rsplit_once(", expected ") else { return rewritten };
     let expected = match expected.split(' ').next().unwrap_or_default() {
         "u8" | "u16" | "u32" | "u64" | "usize" => "a whole number that is not negative",
         "i8" | "i16" | "i32" | "i64" | "isize" => "a whole number",
@@ -180,7 +183,7 @@ fn to_json_terms(message: &str) -> String {
             other => other,
         },
     };
-    format!("{found}, expected {expected}")
+    format!("{rewritten}, expected {expected}")
 }
 
 /// Converts an error's path to a JSON pointer (RFC 6901).
@@ -213,7 +216,7 @@ mod tests {
     fn every_error_names_its_field() {
         let pool = parse_result::<CreateNodePool>;
         let cluster = parse_result::<CreateCluster>;
-        for (got, expected) in [
+        for (actual, expected) in [
             (pool(r#"{"name":"w","size":1}"#), "fine"),
             (pool(r#"{"name":"w"}"#), "/size: this field is required"),
             (
@@ -273,7 +276,7 @@ mod tests {
                 "/name: invalid type: null, expected a string",
             ),
         ] {
-            assert_eq!(got, expected);
+            assert_eq!(actual, expected);
         }
         for text in ["", "{", "{\"name\":\"a\"}}", "{\"name\":}", "\u{0}"] {
             assert!(cluster(text).contains("the body is not JSON: "), "{text:?}: {}", cluster(text));

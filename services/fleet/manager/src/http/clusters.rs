@@ -4,7 +4,7 @@
 
 use axum::Json;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-use base_ids::{OperationId, TenantId};
+use base_ids::{ClusterId, OperationId};
 use fleet_model::{Cluster, CreateCluster, Operation, Page, Problem, UpdateCluster};
 
 use super::access::{ClusterContext, OrganizationContext};
@@ -24,11 +24,11 @@ const OPERATION_HEADER: HeaderName = HeaderName::from_static("roadstead-operatio
         (status = 404, body = Problem)))]
 pub(super) async fn list(
     state: AppState,
-    at: OrganizationContext,
+    ctx: OrganizationContext,
     query: PageQuery,
 ) -> ApiResult<Json<Page<Cluster>>> {
     let limit = query.limit()?;
-    let items = state.db.clusters(at.organization.id, at.only_cluster(), query.after(), limit + 1).await?;
+    let items = state.db.clusters(ctx.organization.id, ctx.only_cluster(), query.after(), limit + 1).await?;
     let items = items.into_iter().map(|cluster| observe::with_status(&state, cluster)).collect();
     Ok(page(items, limit, |item| item.name.to_string()))
 }
@@ -43,32 +43,32 @@ pub(super) async fn list(
         (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn create(
     state: AppState,
-    at: OrganizationContext,
-    new: NewId,
+    ctx: OrganizationContext,
+    new_id: NewId,
     JsonBody(request): JsonBody<CreateCluster>,
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Cluster>)> {
-    create_from(state, at, new, request, None).await
+    create_from(state, ctx, new_id, request, None).await
 }
 
 /// Creates a cluster. If it has an `origin`, it is filled from that backup before it becomes ready.
 pub(super) async fn create_from(
     state: AppState,
-    at: OrganizationContext,
-    new: NewId,
+    ctx: OrganizationContext,
+    new_id: NewId,
     request: CreateCluster,
     origin: Option<ForkOrigin>,
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Cluster>)> {
-    let (id, organization) = (TenantId::from_uuid(new.id), &at.organization);
+    let (id, organization) = (ClusterId::from_uuid(new_id.id), &ctx.organization);
     let (cluster, operation) =
-        clusters::create(&state, organization, id, new.is_retry, request, origin).await?;
+        clusters::create(&state, organization, id, new_id.is_retry, request, origin).await?;
     Ok((StatusCode::CREATED, operation.map(operation_header).unwrap_or_default(), Json(cluster)))
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}", operation_id = "get_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, body = Cluster), (status = 401, body = Problem), (status = 404, body = Problem)))]
-pub(super) async fn get(state: AppState, at: ClusterContext) -> ApiResult<Json<Cluster>> {
-    Ok(Json(observe::with_status(&state, at.cluster)))
+pub(super) async fn get(state: AppState, ctx: ClusterContext) -> ApiResult<Json<Cluster>> {
+    Ok(Json(observe::with_status(&state, ctx.cluster)))
 }
 
 #[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}", operation_id = "update_cluster",
@@ -79,10 +79,10 @@ pub(super) async fn get(state: AppState, at: ClusterContext) -> ApiResult<Json<C
         (status = 413, body = Problem), (status = 415, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn update(
     state: AppState,
-    at: ClusterContext,
+    ctx: ClusterContext,
     JsonBody(change): JsonBody<UpdateCluster>,
 ) -> ApiResult<Json<Cluster>> {
-    clusters::update(&state, at.cluster, &change).await.map(Json)
+    clusters::update(&state, ctx.cluster, &change).await.map(Json)
 }
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/clusters/{cluster}", operation_id = "delete_cluster",
@@ -94,9 +94,9 @@ pub(super) async fn update(
         (status = 503, body = Problem)))]
 pub(super) async fn delete(
     state: AppState,
-    at: ClusterContext,
+    ctx: ClusterContext,
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Operation>)> {
-    let operation = clusters::delete(&state, at.organization.id, &at.cluster).await?;
+    let operation = clusters::delete(&state, ctx.organization.id, &ctx.cluster).await?;
     Ok(accepted(operation))
 }
 

@@ -53,7 +53,7 @@ const TOKEN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
         (status = 503, body = Problem)))]
 pub(super) async fn kubeconfig(
     state: AppState,
-    at: ClusterContext,
+    ctx: ClusterContext,
     JsonBodyOrDefault(request): JsonBodyOrDefault<CreateKubeconfig>,
 ) -> ApiResult<Json<Kubeconfig>> {
     let seconds = request.expires_in_seconds.unwrap_or(DEFAULT_KUBECONFIG_SECONDS);
@@ -62,17 +62,17 @@ pub(super) async fn kubeconfig(
             format!("must be between {MIN_KUBECONFIG_SECONDS} and {MAX_KUBECONFIG_SECONDS}, not {seconds}");
         return Err(ApiError::field("/expires_in_seconds", reason));
     }
-    require_ready(&at.cluster)?;
+    require_ready(&ctx.cluster)?;
     let now = state.now();
     let requested = saturating_add(now, Duration::from_secs(u64::from(seconds)));
-    let expires_at = at.caller.expires_at().map_or(requested, |end| requested.min(end));
-    let user = at.caller.name();
-    let issued_at = state.db.record_kubeconfig(at.organization.id, &user, now, expires_at).await?;
+    let expires_at = ctx.caller.expires_at().map_or(requested, |caller_expiry| requested.min(caller_expiry));
+    let user = ctx.caller.name();
+    let issued_at = state.db.record_kubeconfig(ctx.organization.id, &user, now, expires_at).await?;
     // Check the role again. A caller removed between authorization and that record would not be covered by
     // any revocation.
-    let role = auth::current_role(&state, &at.caller, &at.organization.name).await?;
-    let role = role.ok_or(ApiError::NotFound("organization"))?.min(at.role);
-    let cluster = at.cluster;
+    let role = auth::current_role(&state, &ctx.caller, &ctx.organization.name).await?;
+    let role = role.ok_or(ApiError::NotFound("organization"))?.min(ctx.role);
+    let cluster = ctx.cluster;
     let request = IssueCredentialRequest {
         cluster_id: cluster.id.to_string(),
         user,
@@ -86,7 +86,7 @@ pub(super) async fn kubeconfig(
         async move { cell.issue_credential(request).await }
     })
     .await?;
-    let kubeconfig = render(&cluster, &gateway_url(&state), &issued);
+    let kubeconfig = render_kubeconfig(&cluster, &gateway_url(&state), &issued);
     Ok(Json(Kubeconfig { kubeconfig, expires_at }))
 }
 
@@ -105,18 +105,18 @@ fn certificate_group(role: Role) -> &'static str {
         (status = 403, body = Problem), (status = 404, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn list(
     state: AppState,
-    at: ClusterContext,
+    ctx: ClusterContext,
     query: PageQuery,
 ) -> ApiResult<Json<Page<JoinTokenInfo>>> {
     let limit = query.limit()?;
-    require_ready(&at.cluster)?;
-    let request = ListJoinTokensRequest { cluster_id: at.cluster.id.to_string() };
-    let found = cell_calls::call_one(&state, &at.cluster, |mut cell| {
+    require_ready(&ctx.cluster)?;
+    let request = ListJoinTokensRequest { cluster_id: ctx.cluster.id.to_string() };
+    let response = cell_calls::call_one(&state, &ctx.cluster, |mut cell| {
         let request = request.clone();
         async move { cell.list_join_tokens(request).await }
     })
     .await?;
-    let items: Vec<JoinTokenInfo> = found
+    let items: Vec<JoinTokenInfo> = response
         .tokens
         .into_iter()
         .filter(|token| token.id.as_str() > query.after())
@@ -140,11 +140,11 @@ pub(super) async fn list(
         (status = 503, body = Problem)))]
 pub(super) async fn create(
     state: AppState,
-    at: ClusterContext,
-    new: NewId,
+    ctx: ClusterContext,
+    new_id: NewId,
     JsonBody(request): JsonBody<CreateJoinToken>,
 ) -> ApiResult<(StatusCode, Json<JoinToken>)> {
-    let cluster = at.cluster;
+    let cluster = ctx.cluster;
     let seconds = request.expires_in_seconds.unwrap_or(DEFAULT_JOIN_TOKEN_SECONDS);
     let description = request.description.unwrap_or_default();
     let mut errors = FieldErrors::default();
@@ -160,7 +160,7 @@ pub(super) async fn create(
         lifetime_seconds: u64::from(seconds),
         description,
         // A retry, on another cell or after a crash, produces the same token with a new secret.
-        request_id: new.id.to_string(),
+        request_id: new_id.id.to_string(),
     };
     let created = cell_calls::call_one(&state, &cluster, |mut cell| {
         let request = request.clone();
@@ -169,22 +169,22 @@ pub(super) async fn create(
     .await?;
     let id = created.token.split('.').next().unwrap_or_default().to_owned();
     let gateway = gateway_for_machines(&state);
-    let to = ProxyTarget {
+    let target = ProxyTarget {
         cluster: cluster.id,
         server_name: cluster.server_name.clone(),
         addresses: gateway.copied().into_iter().collect(),
         ca_pem: created.ca_pem,
     };
     // Skip the check for a token that could expire during it.
-    let lasts = u64::from(seconds) > 2 * TOKEN_CHECK_TIMEOUT.as_secs();
-    if lasts && let Err(reason) = try_token(&to, &created.token).await {
+    let outlives_check = u64::from(seconds) > 2 * TOKEN_CHECK_TIMEOUT.as_secs();
+    if outlives_check && let Err(reason) = verify_join_token(&target, &created.token).await {
         // If this fails too, the token just expires. Its secret was never revealed.
         let _ = revoke(&state, &cluster, id).await;
         return Err(ApiError::Unavailable(format!(
             "failed to verify that a machine can join with the token: {reason}"
         )));
     }
-    let server = url(gateway);
+    let server = https_url(gateway);
     let command = format!(
         "roadstead node join --server {server} --tls-server-name {} --token {} --discovery-token-ca-cert-hash {}",
         cluster.server_name, created.token, created.ca_cert_hash
@@ -208,11 +208,11 @@ pub(super) async fn create(
         (status = 404, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn delete(
     state: AppState,
-    at: ClusterContext,
+    ctx: ClusterContext,
     Path(path): Path<(String, String, String)>,
 ) -> ApiResult<StatusCode> {
-    require_ready(&at.cluster)?;
-    revoke(&state, &at.cluster, path.2).await.map(|()| StatusCode::NO_CONTENT)
+    require_ready(&ctx.cluster)?;
+    revoke(&state, &ctx.cluster, path.2).await.map(|()| StatusCode::NO_CONTENT)
 }
 
 async fn revoke(state: &ManagerState, cluster: &Cluster, id: String) -> ApiResult<()> {
@@ -237,7 +237,7 @@ pub(super) fn require_ready(cluster: &Cluster) -> ApiResult<()> {
 }
 
 fn gateway_url(state: &ManagerState) -> String {
-    url(state.config.gateway_addresses.first())
+    https_url(state.config.gateway_addresses.first())
 }
 
 /// Returns the gateway address for machines. It prefers a non-loopback address, because other machines cannot
@@ -249,15 +249,15 @@ fn gateway_for_machines(state: &ManagerState) -> Option<&SocketAddr> {
 
 /// Verifies a token the way a machine uses it: through the gateway, with the cluster's server name and CA. On
 /// timeout, returns the last obstacle.
-async fn try_token(to: &ProxyTarget, token: &str) -> Result<(), &'static str> {
+async fn verify_join_token(target: &ProxyTarget, token: &str) -> Result<(), &'static str> {
     let mut reason = "the cluster is not reachable through the gateway";
     let request = || {
-        let request = Request::get(format!("https://{}/version", to.server_name));
+        let request = Request::get(format!("https://{}/version", target.server_name));
         request.header(AUTHORIZATION, format!("Bearer {token}")).body(axum::body::Body::empty())
     };
-    let tried = async {
+    let attempts = async {
         loop {
-            if let Ok((mut sender, _)) = dial(to).await
+            if let Ok((mut sender, _)) = dial(target).await
                 && let Ok(request) = request()
                 && let Ok(response) = sender.send_request(request).await
             {
@@ -269,17 +269,17 @@ async fn try_token(to: &ProxyTarget, token: &str) -> Result<(), &'static str> {
             tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
         }
     };
-    let outcome = tokio::time::timeout(TOKEN_CHECK_TIMEOUT, tried).await;
+    let outcome = tokio::time::timeout(TOKEN_CHECK_TIMEOUT, attempts).await;
     outcome.map_err(|_| reason)
 }
 
-fn url(address: Option<&SocketAddr>) -> String {
+fn https_url(address: Option<&SocketAddr>) -> String {
     address.map(|address| format!("https://{address}")).unwrap_or_default()
 }
 
 /// Renders a kubeconfig. It uses an IP address with `tls-server-name`, because names under `localhost` do not
 /// resolve everywhere.
-fn render(cluster: &Cluster, server: &str, issued: &fleet_rpc::IssueCredentialResponse) -> String {
+fn render_kubeconfig(cluster: &Cluster, server: &str, issued: &fleet_rpc::IssueCredentialResponse) -> String {
     use base64::Engine;
     let encode = |pem: &str| base64::engine::general_purpose::STANDARD.encode(pem);
     let name = format!("{}-{}", cluster.organization, cluster.name);

@@ -51,8 +51,12 @@ const MAX_OPERATIONS: i64 = 100;
      then `synced`, then each change.",
             content_type = "text/event-stream", body = String),
         (status = 401, body = Problem), (status = 404, body = Problem), (status = 429, body = Problem)))]
-pub(super) async fn watch(state: AppState, at: OrganizationContext) -> ApiResult<Response> {
-    let permit = state.streams.clone().try_acquire_owned().map_err(|_| ApiError::RateLimited(KEEP_ALIVE))?;
+pub(super) async fn watch(state: AppState, ctx: OrganizationContext) -> ApiResult<Response> {
+    let permit = state
+        .event_stream_permits
+        .clone()
+        .try_acquire_owned()
+        .map_err(|_| ApiError::RateLimited(KEEP_ALIVE))?;
     let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let state = state.0.clone();
     let stop = state.tasks.stopping();
@@ -61,7 +65,7 @@ pub(super) async fn watch(state: AppState, at: OrganizationContext) -> ApiResult
         tokio::select! {
             () = stop.cancelled() => {}
             () = sender.closed() => {}
-            ended = run(&state, at, &sender) => if let Err(error) = ended {
+            ended = stream_events(&state, ctx, &sender) => if let Err(error) = ended {
                 tracing::warn!(error = %base_error::chain(&error), "failed to stream events");
             },
         }
@@ -74,26 +78,26 @@ pub(super) async fn watch(state: AppState, at: OrganizationContext) -> ApiResult
 }
 
 /// Sends events until the reader disconnects, is too slow or loses access.
-async fn run(
+async fn stream_events(
     state: &Arc<ManagerState>,
-    at: OrganizationContext,
-    to: &mpsc::Sender<Message>,
+    ctx: OrganizationContext,
+    sender: &mpsc::Sender<Message>,
 ) -> Result<(), DbError> {
     let mut changes = state.changes.subscribe();
     let mut sent = SentObjects::default();
     let mut synced = false;
-    let mut checked = Instant::now();
+    let mut last_auth_check = Instant::now();
     loop {
         changes.mark_unchanged();
-        let now = read_current(state, &at).await?;
-        let mut messages = sent.diff(now);
+        let objects = read_current(state, &ctx).await?;
+        let mut messages = sent.diff(objects);
         if !synced {
             messages.push(OrganizationEvent::Synced);
             synced = true;
         }
         for event in &messages {
-            let waited = tokio::time::timeout(SEND_TIMEOUT, to.send(message(event))).await;
-            if !matches!(waited, Ok(Ok(()))) {
+            let send_result = tokio::time::timeout(SEND_TIMEOUT, sender.send(to_sse_message(event))).await;
+            if !matches!(send_result, Ok(Ok(()))) {
                 return Ok(());
             }
         }
@@ -102,10 +106,10 @@ async fn run(
             return Ok(());
         }
         tokio::time::sleep(DEBOUNCE).await;
-        if checked.elapsed() >= auth::RECHECK_INTERVAL {
-            checked = Instant::now();
+        if last_auth_check.elapsed() >= auth::RECHECK_INTERVAL {
+            last_auth_check = Instant::now();
             // Every role sees the same events, so any role is sufficient.
-            if auth::current_role(state, &at.caller, &at.organization.name).await?.is_none() {
+            if auth::current_role(state, &ctx.caller, &ctx.organization.name).await?.is_none() {
                 return Ok(());
             }
         }
@@ -115,14 +119,14 @@ async fn run(
 /// Reads all objects, ordered so that each follows the objects that it refers to.
 async fn read_current(
     state: &ManagerState,
-    at: &OrganizationContext,
+    ctx: &OrganizationContext,
 ) -> Result<Vec<OrganizationEvent>, DbError> {
-    let organization = at.organization.id;
+    let organization = ctx.organization.id;
     let mut events = Vec::new();
-    let clusters = state.db.clusters(organization, at.only_cluster(), "", MAX_OBJECTS).await?;
-    let pools = state.db.pools_of(organization, at.only_cluster(), MAX_OBJECTS).await?;
+    let clusters = state.db.clusters(organization, ctx.only_cluster(), "", MAX_OBJECTS).await?;
+    let pools = state.db.organization_pools(organization, ctx.only_cluster(), MAX_OBJECTS).await?;
     let mut operations =
-        state.db.operations(organization, at.only_cluster(), None, "", MAX_OPERATIONS).await?;
+        state.db.operations(organization, ctx.only_cluster(), None, "", MAX_OPERATIONS).await?;
     operations.reverse();
     events.extend(
         clusters
@@ -139,12 +143,12 @@ async fn read_current(
 struct SentObjects(HashMap<(&'static str, String), u64>);
 
 impl SentObjects {
-    /// Returns the events that update the reader to `now`, and records them as sent.
-    fn diff(&mut self, now: Vec<OrganizationEvent>) -> Vec<OrganizationEvent> {
+    /// Returns the events that bring the reader up to date with `objects`, and records them as sent.
+    fn diff(&mut self, objects: Vec<OrganizationEvent>) -> Vec<OrganizationEvent> {
         let mut changes = Vec::new();
-        let mut current = HashMap::with_capacity(now.len());
-        for event in now {
-            let Some(key) = key(&event) else { continue };
+        let mut current = HashMap::with_capacity(objects.len());
+        for event in objects {
+            let Some(key) = object_key(&event) else { continue };
             let hash = fingerprint(&event);
             if self.0.get(&key) != Some(&hash) {
                 changes.push(event);
@@ -163,7 +167,7 @@ impl SentObjects {
     }
 }
 
-fn key(event: &OrganizationEvent) -> Option<(&'static str, String)> {
+fn object_key(event: &OrganizationEvent) -> Option<(&'static str, String)> {
     let id = match event {
         OrganizationEvent::Cluster(cluster) => cluster.id.to_string(),
         OrganizationEvent::NodePool(pool) => pool.id.to_string(),
@@ -175,16 +179,16 @@ fn key(event: &OrganizationEvent) -> Option<(&'static str, String)> {
 
 fn fingerprint(event: &OrganizationEvent) -> u64 {
     let mut hasher = DefaultHasher::new();
-    data(event).hash(&mut hasher);
+    event_json(event).hash(&mut hasher);
     hasher.finish()
 }
 
-fn message(event: &OrganizationEvent) -> Message {
-    Message::default().event(event.name()).data(data(event))
+fn to_sse_message(event: &OrganizationEvent) -> Message {
+    Message::default().event(event.name()).data(event_json(event))
 }
 
 /// Serializes an event as a single line of JSON.
-fn data(event: &OrganizationEvent) -> String {
+fn event_json(event: &OrganizationEvent) -> String {
     fn text(value: &impl Serialize) -> String {
         serde_json::to_string(value).unwrap_or_default()
     }
@@ -215,7 +219,7 @@ mod tests {
     #[test]
     fn stream_sends_only_differences() {
         let mut sent = SentObjects::default();
-        for (now, expected) in [
+        for (objects, expected) in [
             (vec![cluster(1, "a"), cluster(2, "b")], vec!["cluster a", "cluster b"]),
             (vec![cluster(1, "a"), cluster(2, "b")], vec![]),
             (vec![cluster(1, "renamed"), cluster(2, "b")], vec!["cluster renamed"]),
@@ -224,7 +228,7 @@ mod tests {
             (vec![cluster(2, "b")], vec!["cluster b"]),
         ] {
             let changes: Vec<String> = sent
-                .diff(now)
+                .diff(objects)
                 .iter()
                 .map(|event| match event {
                     OrganizationEvent::Cluster(cluster) => format!("cluster {}", cluster.name),

@@ -20,8 +20,8 @@ pub(super) async fn cells(state: AppState, query: PageQuery) -> ApiResult<Json<P
     let limit = query.limit()?;
     // A fleet has few cells, so paginate in memory.
     let cells = state.db.cells().await?;
-    let after = cells.into_iter().filter(|cell| cell.name.as_str() > query.after());
-    let cells: Vec<CellRow> = after.take(usize::try_from(limit + 1).unwrap_or(usize::MAX)).collect();
+    let remaining = cells.into_iter().filter(|cell| cell.name.as_str() > query.after());
+    let cells: Vec<CellRow> = remaining.take(usize::try_from(limit + 1).unwrap_or(usize::MAX)).collect();
     let mut items = Vec::new();
     for cell in cells {
         items.push(info(&state, cell).await?);
@@ -32,9 +32,13 @@ pub(super) async fn cells(state: AppState, query: PageQuery) -> ApiResult<Json<P
 /// Describes a cell from its cached status, which may be a second old. Querying cells here would be as slow
 /// as the slowest one.
 pub(super) async fn info(state: &ManagerState, cell: CellRow) -> ApiResult<CellInfo> {
-    let is_emptied = cell.state != CellState::Active && cell.clusters > 0;
+    let is_draining = cell.state != CellState::Active && cell.clusters > 0;
     Ok(CellInfo {
-        stuck: if is_emptied { crate::replication::stuck(state, cell.id).await? } else { Vec::new() },
+        stuck: if is_draining {
+            crate::replication::stuck_clusters(state, cell.id).await?
+        } else {
+            Vec::new()
+        },
         full: state.observed.is_full(cell.id),
         reachable: state.observed.is_reachable(cell.id),
         leaders: state.observed.leaders_on(cell.id),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::http::StatusCode;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use fleet_model::{Cluster, Hibernation, Problem};
 
 use super::access::ClusterContext;
@@ -30,13 +30,13 @@ const CELL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
         (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn hibernate(
     state: AppState,
-    at: ClusterContext,
+    ctx: ClusterContext,
     JsonBodyOrDefault(request): JsonBodyOrDefault<Hibernation>,
 ) -> ApiResult<(StatusCode, Json<Cluster>)> {
     let mut errors = FieldErrors::default();
     errors.check("/reason", check_description(&request.reason));
     errors.into_result()?;
-    set(&state, &at, Some(&request.reason)).await
+    set(&state, &ctx, Some(&request.reason)).await
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/wake", operation_id = "wake_cluster",
@@ -46,12 +46,12 @@ pub(super) async fn hibernate(
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
         (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
         (status = 422, body = Problem), (status = 503, body = Problem)))]
-pub(super) async fn wake(state: AppState, at: ClusterContext) -> ApiResult<(StatusCode, Json<Cluster>)> {
-    let response = set(&state, &at, None).await?;
+pub(super) async fn wake(state: AppState, ctx: ClusterContext) -> ApiResult<(StatusCode, Json<Cluster>)> {
+    let response = set(&state, &ctx, None).await?;
     if response.0 == StatusCode::OK {
         // A cluster that hibernated automatically has an unchanged assignment, so wake it explicitly.
-        let request = fleet_rpc::WakeClusterRequest { cluster_id: at.cluster.id.to_string() };
-        crate::cell_calls::call_one(&state, &at.cluster, |mut cell| {
+        let request = fleet_rpc::WakeClusterRequest { cluster_id: ctx.cluster.id.to_string() };
+        crate::cell_calls::call_one(&state, &ctx.cluster, |mut cell| {
             let request = request.clone();
             async move { cell.wake_cluster(request).await }
         })
@@ -64,7 +64,7 @@ pub(super) async fn wake(state: AppState, at: ClusterContext) -> ApiResult<(Stat
 pub(super) async fn check_not_hibernated_by_operator(
     state: &ManagerState,
     caller: &Caller,
-    id: TenantId,
+    id: ClusterId,
 ) -> ApiResult<()> {
     if !caller.is_operator() && state.db.is_hibernated_by_operator(id).await? {
         return Err(ApiError::Forbidden("the operator has hibernated this cluster and must wake it first"));
@@ -74,12 +74,12 @@ pub(super) async fn check_not_hibernated_by_operator(
 
 async fn set(
     state: &Arc<ManagerState>,
-    at: &ClusterContext,
+    ctx: &ClusterContext,
     reason: Option<&str>,
 ) -> ApiResult<(StatusCode, Json<Cluster>)> {
-    let id = at.cluster.id;
-    if !state.db.set_hibernation(id, reason, at.caller.is_operator()).await? {
-        check_not_hibernated_by_operator(state, &at.caller, id).await?;
+    let id = ctx.cluster.id;
+    if !state.db.set_hibernation(id, reason, ctx.caller.is_operator()).await? {
+        check_not_hibernated_by_operator(state, &ctx.caller, id).await?;
         return Err(ApiError::Conflict("the cluster is being created or deleted".to_owned()));
     }
     state.changes.notify();

@@ -105,16 +105,17 @@ async fn handle_with_key(
         hash.update(&body);
         hex::encode(hash.finalize())
     };
-    let at = IdempotencyRowKey { caller: caller.key(), key };
-    let cipher = ResponseCipher::new(&caller, &at.key)?;
-    let started = match claim_key(&state, &at, &request_hash).await? {
-        KeyClaim::Acquired(started) => started,
+    let row_key = IdempotencyRowKey { caller: caller.key(), key };
+    let cipher = ResponseCipher::new(&caller, &row_key.key)?;
+    let key_lease = match claim_key(&state, &row_key, &request_hash).await? {
+        KeyClaim::Acquired(key_lease) => key_lease,
         KeyClaim::Completed(status, encrypted) => return cipher.decrypt(status, &encrypted),
     };
-    parts.extensions.insert(NewId { id: started.id, is_retry: started.is_retry });
+    parts.extensions.insert(NewId { id: key_lease.id, is_retry: key_lease.is_retry });
     let request = Request::from_parts(parts, Body::from(body));
     // Run in a separate task, so that the outcome is recorded even if the client disconnects.
-    let work = tokio::spawn(async move { run_handler(&state, &at, &cipher, started, request, next).await });
+    let work =
+        tokio::spawn(async move { run_handler(&state, &row_key, &cipher, key_lease, request, next).await });
     work.await.map_err(|error| ApiError::Internal(Box::new(error)))
 }
 
@@ -133,14 +134,18 @@ struct KeyLease {
 
 /// Claims the key for this request, or returns the stored response. Fails if the key is in use or belongs to
 /// a different request.
-async fn claim_key(state: &ManagerState, at: &IdempotencyRowKey, request_hash: &str) -> ApiResult<KeyClaim> {
+async fn claim_key(
+    state: &ManagerState,
+    row_key: &IdempotencyRowKey,
+    request_hash: &str,
+) -> ApiResult<KeyClaim> {
     // Retry if a concurrent request deletes or inserts the row between two statements.
     for _ in 0..3 {
         let now = state.now();
         let (id, lease) = (Uuid::now_v7(), saturating_add(now, LEASE_DURATION));
-        if let Some(row) = state.db.idempotency_row(at).await? {
+        if let Some(row) = state.db.idempotency_row(row_key).await? {
             if saturating_add(row.created_at, KEY_RETENTION) <= now {
-                state.db.delete_idempotency_key(at, row.created_at).await?;
+                state.db.delete_idempotency_key(row_key, row.created_at).await?;
                 continue;
             }
             if row.request_hash != request_hash {
@@ -149,7 +154,7 @@ async fn claim_key(state: &ManagerState, at: &IdempotencyRowKey, request_hash: &
             if let Some((status, encrypted)) = row.response {
                 return Ok(KeyClaim::Completed(status, encrypted));
             }
-            if row.lease > now || !state.db.take_lease(at, row.lease, lease).await? {
+            if row.lease > now || !state.db.take_lease(row_key, row.lease, lease).await? {
                 return Err(ApiError::StillRunning);
             }
             let id = row.resource_id.parse().map_err(|error| ApiError::Internal(Box::new(error)))?;
@@ -160,10 +165,10 @@ async fn claim_key(state: &ManagerState, at: &IdempotencyRowKey, request_hash: &
                 lease,
             }));
         }
-        if state.db.count_idempotency_keys(&at.caller).await? >= MAX_KEYS {
+        if state.db.count_idempotency_keys(&row_key.caller).await? >= MAX_KEYS {
             return Err(ApiError::RateLimited(Duration::from_secs(60)));
         }
-        if state.db.insert_idempotency_key(at, request_hash, &id.to_string(), now, lease).await? {
+        if state.db.insert_idempotency_key(row_key, request_hash, &id.to_string(), now, lease).await? {
             return Ok(KeyClaim::Acquired(KeyLease { id, is_retry: false, created_at: now, lease }));
         }
     }
@@ -172,52 +177,52 @@ async fn claim_key(state: &ManagerState, at: &IdempotencyRowKey, request_hash: &
 
 async fn run_handler(
     state: &ManagerState,
-    at: &IdempotencyRowKey,
+    row_key: &IdempotencyRowKey,
     cipher: &ResponseCipher,
-    started: KeyLease,
+    key_lease: KeyLease,
     request: Request,
     next: Next,
 ) -> Response {
-    let mut lease = started.lease;
+    let mut lease = key_lease.lease;
     let response = {
         let mut handler = std::pin::pin!(next.run(request));
         loop {
             tokio::select! {
                 response = &mut handler => break response,
                 () = tokio::time::sleep(LEASE_RENEW_INTERVAL) => {
-                    let longer = saturating_add(state.now(), LEASE_DURATION);
+                    let renewed = saturating_add(state.now(), LEASE_DURATION);
                     // Ignore a lost lease or a database failure. Continuing is safe, because any later
                     // attempt uses the same ID.
-                    if let Ok(true) = state.db.take_lease(at, lease, longer).await {
-                        lease = longer;
+                    if let Ok(true) = state.db.take_lease(row_key, lease, renewed).await {
+                        lease = renewed;
                     }
                 }
             }
         }
     };
-    match record(state, at, cipher, &started, lease, response).await {
+    match record_response(state, row_key, cipher, &key_lease, lease, response).await {
         Ok(response) => response,
         Err(failure) => failure.into_response(),
     }
 }
 
-async fn record(
+async fn record_response(
     state: &ManagerState,
-    at: &IdempotencyRowKey,
+    row_key: &IdempotencyRowKey,
     cipher: &ResponseCipher,
-    started: &KeyLease,
+    key_lease: &KeyLease,
     lease: Timestamp,
     response: Response,
 ) -> ApiResult<Response> {
     let status = response.status();
     if status.is_client_error() {
-        state.db.delete_idempotency_key(at, started.created_at).await?;
+        state.db.delete_idempotency_key(row_key, key_lease.created_at).await?;
         return Ok(response);
     }
     if !status.is_success() {
         // The request may have partly succeeded. Keep the ID, and release the lease so that a retry can start
         // immediately.
-        state.db.take_lease(at, lease, state.now()).await?;
+        state.db.take_lease(row_key, lease, state.now()).await?;
         return Ok(response);
     }
     let (parts, body) = response.into_parts();
@@ -229,7 +234,7 @@ async fn record(
             headers: parts.headers.iter().map(|(name, value)| (name.to_string(), text(value))).collect(),
             body: STANDARD.encode(&body),
         };
-        state.db.store_response(at, status.as_u16(), &cipher.encrypt(&stored)?).await?;
+        state.db.store_response(row_key, status.as_u16(), &cipher.encrypt(&stored)?).await?;
     }
     Ok(Response::from_parts(parts, Body::from(body)))
 }
@@ -259,17 +264,20 @@ impl ResponseCipher {
     }
 
     fn decrypt(&self, status: u16, encrypted: &str) -> ApiResult<Response> {
-        let damaged = || ApiError::Internal("failed to decrypt the stored response".into());
-        let bytes = STANDARD.decode(encrypted).map_err(|_| damaged())?;
-        let (nonce, rest) = bytes.split_at_checked(NONCE_LEN).ok_or_else(damaged)?;
-        let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| damaged())?;
-        let mut rest = rest.to_vec();
-        let plain = self.key.open_in_place(nonce, Aad::from(&self.aad), &mut rest).map_err(|_| damaged())?;
+        let decrypt_error = || ApiError::Internal("failed to decrypt the stored response".into());
+        let bytes = STANDARD.decode(encrypted).map_err(|_| decrypt_error())?;
+        let (nonce, ciphertext) = bytes.split_at_checked(NONCE_LEN).ok_or_else(decrypt_error)?;
+        let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| decrypt_error())?;
+        let mut ciphertext = ciphertext.to_vec();
+        let plaintext = self
+            .key
+            .open_in_place(nonce, Aad::from(&self.aad), &mut ciphertext)
+            .map_err(|_| decrypt_error())?;
         let stored: StoredResponse =
-            serde_json::from_slice(plain).map_err(|error| ApiError::Internal(Box::new(error)))?;
-        let body = STANDARD.decode(stored.body).map_err(|_| damaged())?;
+            serde_json::from_slice(plaintext).map_err(|error| ApiError::Internal(Box::new(error)))?;
+        let body = STANDARD.decode(stored.body).map_err(|_| decrypt_error())?;
         let mut response = Response::new(Body::from(body));
-        *response.status_mut() = StatusCode::from_u16(status).map_err(|_| damaged())?;
+        *response.status_mut() = StatusCode::from_u16(status).map_err(|_| decrypt_error())?;
         for (name, value) in stored.headers {
             // The server regenerates these headers.
             if name == header::DATE.as_str() || name == header::CONTENT_LENGTH.as_str() {

@@ -176,12 +176,16 @@ async fn serve_connection(
 pub(crate) fn router(state: Arc<ManagerState>) -> Router {
     let mut router = Router::new();
     for route in routes::all() {
-        let admit = middleware::from_fn_with_state((state.clone(), route.access), access::authorize);
-        let once = middleware::from_fn_with_state(state.clone(), idempotency::once);
+        let authorize_layer =
+            middleware::from_fn_with_state((state.clone(), route.access), access::authorize);
+        let idempotency_layer = middleware::from_fn_with_state(state.clone(), idempotency::once);
         // The proxy streams its bodies, so they cannot be stored for idempotency.
-        let handler =
-            if routes::is_streamed(route.path) { route.handler } else { route.handler.route_layer(once) };
-        router = router.route(route.path, handler.route_layer(admit));
+        let handler = if routes::is_streamed(route.path) {
+            route.handler
+        } else {
+            route.handler.route_layer(idempotency_layer)
+        };
+        router = router.route(route.path, handler.route_layer(authorize_layer));
     }
     router
         .fallback(fallback)
@@ -212,9 +216,9 @@ async fn buffer_body(request: Request, next: Next) -> Response {
         return next.run(request).await;
     }
     let (parts, body) = request.into_parts();
-    let whole = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, MAX_BODY_BYTES));
-    let Ok(whole) = whole.await else { return ApiError::BodyTimeout.into_response() };
-    match whole {
+    let buffered = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, MAX_BODY_BYTES));
+    let Ok(buffered) = buffered.await else { return ApiError::BodyTimeout.into_response() };
+    match buffered {
         Ok(bytes) => next.run(Request::from_parts(parts, bytes.into())).await,
         Err(_) => ApiError::TooLarge.into_response(),
     }
@@ -224,7 +228,7 @@ async fn buffer_body(request: Request, next: Next) -> Response {
 async fn observe(state: AppState, request: Request, next: Next) -> Response {
     // A client can send any method name, and each would create a new metric series.
     let method = match request.method().as_str() {
-        known @ ("GET" | "HEAD" | "POST" | "PUT" | "PATCH" | "DELETE" | "OPTIONS") => known.to_owned(),
+        standard @ ("GET" | "HEAD" | "POST" | "PUT" | "PATCH" | "DELETE" | "OPTIONS") => standard.to_owned(),
         _ => "other".to_owned(),
     };
     let route = request
@@ -277,17 +281,17 @@ mod tests {
             let status = if is_http2 {
                 let (mut sender, connection) =
                     conn::http2::handshake(TokioExecutor::new(), TokioIo::new(client)).await.unwrap();
-                let driven = tokio::spawn(connection);
+                let connection_task = tokio::spawn(connection);
                 let status = sender.send_request(request).await.unwrap().status();
                 drop(sender);
-                driven.await.unwrap().unwrap();
+                connection_task.await.unwrap().unwrap();
                 status
             } else {
                 let (mut sender, connection) = conn::http1::handshake(TokioIo::new(client)).await.unwrap();
-                let driven = tokio::spawn(connection);
+                let connection_task = tokio::spawn(connection);
                 let status = sender.send_request(request).await.unwrap().status();
                 drop(sender);
-                driven.await.unwrap().unwrap();
+                connection_task.await.unwrap().unwrap();
                 status
             };
             assert_eq!(status, 200, "{is_http2}");

@@ -120,14 +120,16 @@ impl Modify for Common {
             "A session secret. Requests that make changes must come from this server's own pages.",
         );
         components.add_security_scheme("cookie", SecurityScheme::ApiKey(ApiKey::Cookie(cookie)));
-        let none: [&str; 0] = [];
-        document.security =
-            Some(vec![SecurityRequirement::new("bearer", none), SecurityRequirement::new("cookie", none)]);
+        let no_scopes: [&str; 0] = [];
+        document.security = Some(vec![
+            SecurityRequirement::new("bearer", no_scopes),
+            SecurityRequirement::new("cookie", no_scopes),
+        ]);
         for route in routes::all() {
             let Some(item) = document.paths.paths.get_mut(&openapi_path(&route)) else { continue };
             for (method, operation) in operations(item) {
-                if route.method.as_ref().is_none_or(|one| *one == method) {
-                    complete(operation, &route, &method);
+                if route.method.as_ref().is_none_or(|route_method| *route_method == method) {
+                    add_common_parts(operation, &route, &method);
                 }
             }
         }
@@ -145,14 +147,14 @@ fn inline_cluster_spec(schema: &mut RefOr<Schema>) {
                 inline_cluster_spec(items);
             }
         }
-        Schema::AllOf(all) => {
-            if let [RefOr::Ref(flattened), RefOr::T(Schema::Object(object))] = all.items.as_slice()
+        Schema::AllOf(all_of) => {
+            if let [RefOr::Ref(flattened), RefOr::T(Schema::Object(object))] = all_of.items.as_slice()
                 && flattened.ref_location == Ref::from_schema_name(ClusterSpec::name()).ref_location
                 && let RefOr::T(Schema::Object(spec)) = ClusterSpec::schema()
             {
                 let mut object = object.clone();
                 object.properties.extend(spec.properties);
-                object.description = all.description.take();
+                object.description = all_of.description.take();
                 *schema = Schema::Object(object);
             }
         }
@@ -166,37 +168,37 @@ pub(crate) fn openapi_path(route: &RouteSpec) -> String {
 }
 
 fn operations(item: &mut PathItem) -> Vec<(Method, &mut Operation)> {
-    let all = [
+    let by_method = [
         (Method::GET, &mut item.get),
         (Method::POST, &mut item.post),
         (Method::PUT, &mut item.put),
         (Method::PATCH, &mut item.patch),
         (Method::DELETE, &mut item.delete),
     ];
-    all.into_iter().filter_map(|(method, operation)| Some((method, operation.as_mut()?))).collect()
+    by_method.into_iter().filter_map(|(method, operation)| Some((method, operation.as_mut()?))).collect()
 }
 
-fn complete(operation: &mut Operation, route: &RouteSpec, method: &Method) {
+fn add_common_parts(operation: &mut Operation, route: &RouteSpec, method: &Method) {
     let is_public = route.access == RequiredAccess::Public;
-    let keyed = *method == Method::POST && !is_public && !routes::is_streamed(route.path);
+    let takes_idempotency_key = *method == Method::POST && !is_public && !routes::is_streamed(route.path);
     if is_public {
         operation.security = Some(vec![SecurityRequirement::default()]);
     }
-    if keyed {
+    if takes_idempotency_key {
         operation.parameters.get_or_insert_default().push(idempotency_key());
     }
     let takes_query =
         operation.parameters.iter().flatten().any(|parameter| parameter.parameter_in == ParameterIn::Query);
     let takes_path =
         operation.parameters.iter().flatten().any(|parameter| parameter.parameter_in == ParameterIn::Path);
-    let of_cluster = operation.parameters.iter().flatten().any(|parameter| parameter.name == "cluster");
+    let is_cluster_route = operation.parameters.iter().flatten().any(|parameter| parameter.name == "cluster");
     let takes_body = operation.request_body.is_some();
     let is_scoped =
         !matches!(route.access, RequiredAccess::Public | RequiredAccess::SignedIn | RequiredAccess::AnyAdmin);
     for (status, applies, description) in [
         (
             "400",
-            takes_body || takes_query || keyed,
+            takes_body || takes_query || takes_idempotency_key,
             "A value is invalid. `errors` lists each invalid field of the body.",
         ),
         ("401", !is_public, "The credentials are missing, invalid or expired."),
@@ -206,18 +208,18 @@ fn complete(operation: &mut Operation, route: &RouteSpec, method: &Method) {
             "The caller's role does not allow this, or a cookie was sent with a cross-origin request.",
         ),
         ("404", is_scoped || takes_path, "The resource does not exist or is not visible to the caller."),
-        ("408", takes_body || keyed, "The body did not arrive in time."),
-        ("409", keyed, "An earlier request with this Idempotency-Key is still in progress."),
+        ("408", takes_body || takes_idempotency_key, "The body did not arrive in time."),
+        ("409", takes_idempotency_key, "An earlier request with this Idempotency-Key is still in progress."),
         (
             "409",
-            of_cluster,
+            is_cluster_route,
             "The cluster's state does not allow this, for example because it is being deleted.",
         ),
-        ("413", takes_body || keyed, "The body is larger than 64 KiB."),
+        ("413", takes_body || takes_idempotency_key, "The body is larger than 64 KiB."),
         ("415", takes_body, "The body is not JSON."),
         (
             "422",
-            keyed,
+            takes_idempotency_key,
             "The Idempotency-Key was used for a different request, or fields contradict each other.",
         ),
         ("429", !method.is_safe(), "Too many requests. Retry after the number of seconds in Retry-After."),

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, header};
-use base_ids::{OperationId, TenantId};
+use base_ids::{ClusterId, OperationId};
 use fleet_model::{
     DEFAULT_VERSION, MachineType, NodePool, NodePoolRef, Operation, OperationKind, OperationState, Page,
     Problem, Receipt, Version,
@@ -46,14 +46,14 @@ impl<S: Send + Sync> FromRequestParts<S> for StateQuery {
         (status = 401, body = Problem), (status = 404, body = Problem)))]
 pub(super) async fn list(
     state: AppState,
-    at: OrganizationContext,
-    only: StateQuery,
+    ctx: OrganizationContext,
+    filter: StateQuery,
     query: PageQuery,
 ) -> ApiResult<Json<Page<Operation>>> {
     let limit = query.limit()?;
     let items = state
         .db
-        .operations(at.organization.id, at.only_cluster(), only.state, query.after(), limit + 1)
+        .operations(ctx.organization.id, ctx.only_cluster(), filter.state, query.after(), limit + 1)
         .await?;
     Ok(page(items, limit, |item| item.id.to_string()))
 }
@@ -63,10 +63,10 @@ pub(super) async fn list(
     responses((status = 200, body = Operation), (status = 401, body = Problem), (status = 404, body = Problem)))]
 pub(super) async fn get(
     state: AppState,
-    at: OrganizationContext,
+    ctx: OrganizationContext,
     Path(path): Path<(String, String)>,
 ) -> ApiResult<Json<Operation>> {
-    find(&state, &at, &path.1).await.map(|found| Json(found.operation))
+    find_operation(&state, &ctx, &path.1).await.map(|row| Json(row.operation))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/operations/{operation}/cancel", operation_id = "cancel_operation",
@@ -77,64 +77,67 @@ pub(super) async fn get(
         (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn cancel(
     state: AppState,
-    at: OrganizationContext,
-    new: NewId,
+    ctx: OrganizationContext,
+    new_id: NewId,
     Path(path): Path<(String, String)>,
 ) -> ApiResult<Json<Operation>> {
-    let found = find(&state, &at, &path.1).await?;
-    if new.is_retry && found.operation.state == OperationState::Cancelled {
-        return Ok(Json(found.operation));
+    let operation_row = find_operation(&state, &ctx, &path.1).await?;
+    if new_id.is_retry && operation_row.operation.state == OperationState::Cancelled {
+        return Ok(Json(operation_row.operation));
     }
-    let action = match plan_cancel(found.operation.kind, found.operation.state) {
+    let action = match plan_cancel(operation_row.operation.kind, operation_row.operation.state) {
         CancelAction::Refuse(reason) => return Err(ApiError::Conflict(reason.to_owned())),
         action => action,
     };
-    let row = state.db.cluster_row(found.cluster_id).await?.ok_or_else(target_missing)?;
-    let at = ClusterContext {
-        caller: at.caller,
-        organization: at.organization,
-        role: at.role,
+    let row = state.db.cluster_row(operation_row.cluster_id).await?.ok_or_else(target_missing)?;
+    let ctx = ClusterContext {
+        caller: ctx.caller,
+        organization: ctx.organization,
+        role: ctx.role,
         cluster: row.cluster,
     };
-    revert(&state, &at, &found, action).await?;
+    revert(&state, &ctx, &operation_row, action).await?;
     // The reversing operation has already ended this one. Replace its generic message with the requester's
     // name.
-    let by = OperationProgress {
+    let progress = OperationProgress {
         state: OperationState::Cancelled,
-        percent: found.operation.progress,
-        message: format!("cancelled by {}", at.caller.name()),
+        percent: operation_row.operation.progress,
+        message: format!("cancelled by {}", ctx.caller.name()),
     };
-    state.db.mark_canceled(found.operation.id, &by, state.now()).await?;
+    state.db.mark_canceled(operation_row.operation.id, &progress, state.now()).await?;
     state.changes.notify();
-    let ended = state.db.operation(at.organization.id, found.operation.id).await?;
-    Ok(Json(ended.ok_or(ApiError::NotFound("operation"))?.operation))
+    let canceled = state.db.operation(ctx.organization.id, operation_row.operation.id).await?;
+    Ok(Json(canceled.ok_or(ApiError::NotFound("operation"))?.operation))
 }
 
 /// Starts reversing an operation.
 async fn revert(
     state: &Arc<ManagerState>,
-    at: &ClusterContext,
-    found: &OperationRow,
+    ctx: &ClusterContext,
+    operation_row: &OperationRow,
     action: CancelAction,
 ) -> ApiResult<()> {
     let pool = async || {
-        let id = found.node_pool.ok_or_else(target_missing)?;
-        state.db.pool(at.cluster.id, &NodePoolRef::Id(id)).await?.ok_or_else(target_missing)
+        let id = operation_row.node_pool.ok_or_else(target_missing)?;
+        state.db.pool(ctx.cluster.id, &NodePoolRef::Id(id)).await?.ok_or_else(target_missing)
     };
     match action {
         CancelAction::Refuse(_) => {}
-        CancelAction::KeepReplicas => super::replication::reverse(state, at, found).await?,
-        CancelAction::DeleteCluster => drop(clusters::delete(state, at.organization.id, &at.cluster).await?),
+        CancelAction::KeepReplicas => super::replication::reverse(state, ctx, operation_row).await?,
+        CancelAction::DeleteCluster => {
+            drop(clusters::delete(state, ctx.organization.id, &ctx.cluster).await?)
+        }
         CancelAction::DeletePool => {
             let pool = pool().await?;
-            let new = new_pool_operation(state, at, OperationKind::NodePoolDelete, &pool, None);
-            drop(delete_pool(state, &at.cluster, &pool, new).await?);
+            let deletion = new_pool_operation(state, ctx, OperationKind::NodePoolDelete, &pool, None);
+            drop(delete_pool(state, &ctx.cluster, &pool, deletion).await?);
         }
         CancelAction::ResizeBack => {
             let before = pool().await?;
-            let after = NodePool { size: found.size_before.ok_or_else(target_missing)?, ..before.clone() };
+            let after =
+                NodePool { size: operation_row.size_before.ok_or_else(target_missing)?, ..before.clone() };
             // A concurrent request has set another size, which also ended this operation.
-            if !try_update(state, at, &before, &after).await? {
+            if !try_update(state, ctx, &before, &after).await? {
                 return Err(ApiError::Conflict("the node pool was changed at the same time".to_owned()));
             }
         }
@@ -146,15 +149,19 @@ fn target_missing() -> ApiError {
     ApiError::Conflict("the operation's target no longer exists".to_owned())
 }
 
-async fn find(state: &ManagerState, at: &OrganizationContext, id: &str) -> ApiResult<OperationRow> {
+async fn find_operation(
+    state: &ManagerState,
+    ctx: &OrganizationContext,
+    id: &str,
+) -> ApiResult<OperationRow> {
     let missing = || ApiError::NotFound("operation");
     let id: OperationId = id.parse().map_err(|_| missing())?;
-    let found = state.db.operation(at.organization.id, id).await?.ok_or_else(missing)?;
+    let row = state.db.operation(ctx.organization.id, id).await?.ok_or_else(missing)?;
     // A token that is limited to one cluster sees only that cluster's operations.
-    if at.only_cluster().is_some_and(|only| only != found.cluster_id) {
+    if ctx.only_cluster().is_some_and(|allowed_id| allowed_id != row.cluster_id) {
         return Err(missing());
     }
-    Ok(found)
+    Ok(row)
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/receipts", operation_id = "list_receipts",
@@ -163,11 +170,11 @@ async fn find(state: &ManagerState, at: &OrganizationContext, id: &str) -> ApiRe
         (status = 404, body = Problem)))]
 pub(super) async fn receipts(
     state: AppState,
-    at: OrganizationContext,
+    ctx: OrganizationContext,
     query: PageQuery,
 ) -> ApiResult<Json<Page<Receipt>>> {
     let limit = query.limit()?;
-    let items = state.db.receipts(at.organization.id, at.only_cluster(), query.after(), limit + 1).await?;
+    let items = state.db.receipts(ctx.organization.id, ctx.only_cluster(), query.after(), limit + 1).await?;
     Ok(page(items, limit, |item| item.cluster.to_string()))
 }
 
@@ -176,16 +183,16 @@ pub(super) async fn receipts(
     responses((status = 200, body = Receipt), (status = 401, body = Problem), (status = 404, body = Problem)))]
 pub(super) async fn receipt(
     state: AppState,
-    at: OrganizationContext,
+    ctx: OrganizationContext,
     Path(path): Path<(String, String)>,
 ) -> ApiResult<Json<Receipt>> {
     let missing = || ApiError::NotFound("receipt");
-    let id: TenantId = path.1.parse().map_err(|_| missing())?;
-    if at.only_cluster().is_some_and(|only| only != id) {
+    let id: ClusterId = path.1.parse().map_err(|_| missing())?;
+    if ctx.only_cluster().is_some_and(|allowed_id| allowed_id != id) {
         return Err(missing());
     }
-    let mut found = state.db.receipts(at.organization.id, Some(id), "", 1).await?;
-    found.pop().map(Json).ok_or_else(missing)
+    let mut matching = state.db.receipts(ctx.organization.id, Some(id), "", 1).await?;
+    matching.pop().map(Json).ok_or_else(missing)
 }
 
 /// Get the public key for verifying receipts. No authentication is required.
@@ -193,8 +200,8 @@ pub(super) async fn receipt(
     responses((status = 200, description = "The public key (JWK, RFC 7517) that verifies receipt signatures.",
         content_type = "application/jwk+json", body = Object)))]
 pub(super) async fn receipt_key(state: AppState) -> ([(HeaderName, HeaderValue); 1], String) {
-    let kind = HeaderValue::from_static("application/jwk+json");
-    ([(header::CONTENT_TYPE, kind)], state.receipts.public_key().to_string())
+    let content_type = HeaderValue::from_static("application/jwk+json");
+    ([(header::CONTENT_TYPE, content_type)], state.receipts.public_key().to_string())
 }
 
 #[utoipa::path(get, path = "/api/v1/versions", operation_id = "list_versions", params(PageQuery),

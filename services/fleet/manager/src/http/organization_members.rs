@@ -26,11 +26,11 @@ const LAST_ADMIN: &str = "this is the organization's last admin; make another me
     responses((status = 200, body = Page<Member>)))]
 pub(super) async fn list(
     state: AppState,
-    at: OrganizationContext,
+    ctx: OrganizationContext,
     query: PageQuery,
 ) -> ApiResult<Json<Page<Member>>> {
     let limit = query.limit()?;
-    let items = state.db.members(at.organization.id, query.after(), limit + 1).await?;
+    let items = state.db.members(ctx.organization.id, query.after(), limit + 1).await?;
     Ok(page(items, limit, |item| item.user.email.to_string()))
 }
 
@@ -42,22 +42,22 @@ pub(super) async fn list(
         (status = 409, body = Problem, description = "The user is already a member, or the organization has reached its member limit.")))]
 pub(super) async fn create(
     state: AppState,
-    at: OrganizationContext,
+    ctx: OrganizationContext,
     JsonBody(request): JsonBody<CreateMember>,
 ) -> ApiResult<(StatusCode, Json<Member>)> {
     check_member_role(request.role)?;
-    let fresh = secret::generate(secret::INVITATION_PREFIX);
+    let new_secret = secret::generate(secret::INVITATION_PREFIX);
     let now = state.now();
     let invitation = NewInvitation {
-        id: &fresh.id,
-        secret_hash: &fresh.hash,
+        id: &new_secret.id,
+        secret_hash: &new_secret.hash,
         expires_at: saturating_add(now, INVITATION_LIFETIME),
     };
-    let organization = &at.organization;
+    let organization = &ctx.organization;
     let conflict = |reason: String| Err(ApiError::Conflict(reason));
     match state.db.invite(organization.id, &request.email, request.role, &invitation, now).await {
         Ok(InviteOutcome::Done(member)) => {
-            Ok((StatusCode::CREATED, Json(Member { invitation: Some(fresh.plaintext), ..*member })))
+            Ok((StatusCode::CREATED, Json(Member { invitation: Some(new_secret.plaintext), ..*member })))
         }
         Ok(InviteOutcome::IsMember) => {
             conflict(format!("{} is already a member of {}", request.email, organization.name))
@@ -77,16 +77,16 @@ pub(super) async fn create(
         (status = 409, body = Problem, description = "The last admin cannot be demoted.")))]
 pub(super) async fn update(
     state: AppState,
-    at: OrganizationContext,
+    ctx: OrganizationContext,
     Path((_organization, user)): Path<(String, String)>,
     JsonBody(request): JsonBody<UpdateMember>,
 ) -> ApiResult<Json<Member>> {
     check_member_role(request.role)?;
-    let user = user_id(&user)?;
-    to_result(state.db.set_role(at.organization.id, user, request.role, state.now()).await?)?;
+    let user = parse_user_id(&user)?;
+    to_result(state.db.set_role(ctx.organization.id, user, request.role, state.now()).await?)?;
     // A demotion revokes kubeconfigs, which must reach the clusters.
     state.wake_driver.notify_one();
-    let member = state.db.member(at.organization.id, user).await?;
+    let member = state.db.member(ctx.organization.id, user).await?;
     member.map(Json).ok_or(ApiError::NotFound("member"))
 }
 
@@ -98,10 +98,10 @@ pub(super) async fn update(
         (status = 409, body = Problem, description = "The last admin cannot be removed.")))]
 pub(super) async fn delete(
     state: AppState,
-    at: OrganizationContext,
+    ctx: OrganizationContext,
     Path((_organization, user)): Path<(String, String)>,
 ) -> ApiResult<StatusCode> {
-    to_result(state.db.remove_member(at.organization.id, user_id(&user)?, state.now()).await?)?;
+    to_result(state.db.remove_member(ctx.organization.id, parse_user_id(&user)?, state.now()).await?)?;
     state.wake_driver.notify_one();
     Ok(StatusCode::NO_CONTENT)
 }
@@ -115,7 +115,7 @@ fn check_member_role(role: Role) -> ApiResult<()> {
     }
 }
 
-fn user_id(text: &str) -> ApiResult<UserId> {
+fn parse_user_id(text: &str) -> ApiResult<UserId> {
     text.parse().map_err(|_| ApiError::NotFound("member"))
 }
 

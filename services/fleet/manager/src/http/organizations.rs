@@ -24,9 +24,9 @@ pub(super) async fn list(
     let items = if caller.is_operator() {
         state.db.organizations(query.after(), limit + 1).await?
     } else {
-        let theirs = caller.organizations().iter().map(|(organization, _)| organization.clone());
-        let after = theirs.filter(|organization| organization.name.as_str() > query.after());
-        after.take(usize::try_from(limit + 1).unwrap_or(usize::MAX)).collect()
+        let memberships = caller.organizations().iter().map(|(organization, _)| organization.clone());
+        let remaining = memberships.filter(|organization| organization.name.as_str() > query.after());
+        remaining.take(usize::try_from(limit + 1).unwrap_or(usize::MAX)).collect()
     };
     Ok(page(items, limit, |item| item.name.to_string()))
 }
@@ -37,17 +37,17 @@ pub(super) async fn list(
         (status = 404, body = Problem), (status = 409, body = Problem), (status = 415, body = Problem)))]
 pub(super) async fn create(
     state: AppState,
-    new: NewId,
+    new_id: NewId,
     JsonBody(request): JsonBody<CreateOrganization>,
 ) -> ApiResult<(StatusCode, Json<Organization>)> {
     let organization =
-        Organization { id: OrgId::from_uuid(new.id), name: request.name, created_at: state.now() };
+        Organization { id: OrgId::from_uuid(new_id.id), name: request.name, created_at: state.now() };
     match state.db.insert_organization(&organization).await {
         Ok(()) => Ok((StatusCode::CREATED, Json(organization))),
         Err(DbError::Constraint) => {
             let existing = state.db.organization(&organization.name).await?;
-            if let Some(ours) = existing.filter(|existing| existing.id == organization.id) {
-                return Ok((StatusCode::CREATED, Json(ours)));
+            if let Some(already_created) = existing.filter(|existing| existing.id == organization.id) {
+                return Ok((StatusCode::CREATED, Json(already_created)));
             }
             Err(ApiError::Conflict(format!("an organization named {} already exists", organization.name)))
         }
@@ -58,16 +58,16 @@ pub(super) async fn create(
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}", params(("organization" = String, Path)),
     operation_id = "get_organization",
     responses((status = 200, body = Organization), (status = 401, body = Problem), (status = 404, body = Problem)))]
-pub(super) async fn get(at: OrganizationContext) -> Json<Organization> {
-    Json(at.organization)
+pub(super) async fn get(ctx: OrganizationContext) -> Json<Organization> {
+    Json(ctx.organization)
 }
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}", params(("organization" = String, Path)),
     operation_id = "delete_organization",
     responses((status = 204), (status = 401, body = Problem), (status = 403, body = Problem),
         (status = 404, body = Problem), (status = 409, body = Problem)))]
-pub(super) async fn delete(state: AppState, at: OrganizationContext) -> ApiResult<StatusCode> {
-    match state.db.delete_organization(at.organization.id).await {
+pub(super) async fn delete(state: AppState, ctx: OrganizationContext) -> ApiResult<StatusCode> {
+    match state.db.delete_organization(ctx.organization.id).await {
         Ok(true) => Ok(StatusCode::NO_CONTENT),
         Ok(false) => Err(ApiError::NotFound("organization")),
         Err(DbError::Constraint) => {

@@ -34,11 +34,11 @@ const RESERVED_LABELS: [&str; 3] = ["kubernetes.io/hostname", "kubernetes.io/os"
         (status = 404, body = Problem)))]
 pub(super) async fn list(
     state: AppState,
-    at: ClusterContext,
+    ctx: ClusterContext,
     query: PageQuery,
 ) -> ApiResult<Json<Page<NodePool>>> {
     let limit = query.limit()?;
-    let items = state.db.pools(at.cluster.id, query.after(), limit + 1).await?;
+    let items = state.db.pools(ctx.cluster.id, query.after(), limit + 1).await?;
     Ok(page(items, limit, |item| item.name.to_string()))
 }
 
@@ -52,25 +52,26 @@ pub(super) async fn list(
         (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn create(
     state: AppState,
-    at: ClusterContext,
-    new: NewId,
+    ctx: ClusterContext,
+    new_id: NewId,
     JsonBody(request): JsonBody<CreateNodePool>,
 ) -> ApiResult<(StatusCode, HeaderMap, Json<NodePool>)> {
-    check(&state, &at.cluster, &request)?;
-    let id = NodePoolId::from_uuid(new.id);
-    let began = if new.is_retry && state.db.pool(at.cluster.id, &NodePoolRef::Id(id)).await?.is_some() {
-        None
-    } else {
-        insert(&state, &at, id, request).await?
-    };
-    notify_changed(&state, &at.cluster);
-    let pool = reread(&state, &at.cluster, id).await?;
-    let headers = pool.operation.or(began).map(operation_header).unwrap_or_default();
+    validate_create(&state, &ctx.cluster, &request)?;
+    let id = NodePoolId::from_uuid(new_id.id);
+    let started_operation =
+        if new_id.is_retry && state.db.pool(ctx.cluster.id, &NodePoolRef::Id(id)).await?.is_some() {
+            None
+        } else {
+            insert(&state, &ctx, id, request).await?
+        };
+    notify_changed(&state, &ctx.cluster);
+    let pool = reload_pool(&state, &ctx.cluster, id).await?;
+    let headers = pool.operation.or(started_operation).map(operation_header).unwrap_or_default();
     Ok((StatusCode::CREATED, headers, Json(pool)))
 }
 
 /// Validates the constraints that the request's types do not express.
-fn check(state: &ManagerState, cluster: &Cluster, request: &CreateNodePool) -> ApiResult<()> {
+fn validate_create(state: &ManagerState, cluster: &Cluster, request: &CreateNodePool) -> ApiResult<()> {
     let (provider, machine_type) = (request.provider.as_deref(), request.machine_type.as_deref());
     let mut errors = FieldErrors::default();
     errors.check("/name", check_name(&request.name));
@@ -83,11 +84,11 @@ fn check(state: &ManagerState, cluster: &Cluster, request: &CreateNodePool) -> A
     let mut errors = FieldErrors::default();
     let provider = provider.or(provider_of(cluster));
     if let Some(cell) = cluster.cells.first()
-        && let Err(fault) = state.providers.check(*cell, provider, machine_type).and_then(|()| {
+        && let Err(problem) = state.providers.check(*cell, provider, machine_type).and_then(|()| {
             state.providers.check_machines_allowed(*cell, provider, cluster.organization.as_str())
         })
     {
-        errors.add_nested("", vec![fault]);
+        errors.add_nested("", vec![problem]);
     }
     errors.into_result()
 }
@@ -96,16 +97,16 @@ fn check(state: &ManagerState, cluster: &Cluster, request: &CreateNodePool) -> A
 /// earlier attempt of the same request has already done so.
 async fn insert(
     state: &ManagerState,
-    at: &ClusterContext,
+    ctx: &ClusterContext,
     id: NodePoolId,
     request: CreateNodePool,
 ) -> ApiResult<Option<OperationId>> {
-    let cell = at.cluster.cells.first().copied();
-    let named = request.provider.or_else(|| provider_of(&at.cluster).map(str::to_owned));
-    let provider = named.or_else(|| state.providers.default_of(cell?)).unwrap_or_default();
+    let cell = ctx.cluster.cells.first().copied();
+    let requested_provider = request.provider.or_else(|| provider_of(&ctx.cluster).map(str::to_owned));
+    let provider = requested_provider.or_else(|| state.providers.default_provider(cell?)).unwrap_or_default();
     let pool = NodePool {
         id,
-        cluster: at.cluster.name.clone(),
+        cluster: ctx.cluster.name.clone(),
         name: request.name,
         size: request.size,
         provider,
@@ -119,8 +120,8 @@ async fn insert(
         created_at: state.now(),
         operation: None,
     };
-    let operation = new_pool_operation(state, at, OperationKind::NodePoolCreate, &pool, None);
-    match state.db.insert_pool(at.cluster.id, &pool, &operation).await {
+    let operation = new_pool_operation(state, ctx, OperationKind::NodePoolCreate, &pool, None);
+    match state.db.insert_pool(ctx.cluster.id, &pool, &operation).await {
         Ok(PoolChange::Done) => Ok(Some(operation.operation.id)),
         Ok(PoolChange::TooMany) => {
             Err(ApiError::Conflict(format!("a cluster can have at most {MAX_POOLS} node pools")))
@@ -130,9 +131,9 @@ async fn insert(
         }
         Err(DbError::Constraint) => {
             // An earlier attempt that lost the idempotency key's lease may have inserted it concurrently.
-            match state.db.pool(at.cluster.id, &NodePoolRef::Id(id)).await? {
+            match state.db.pool(ctx.cluster.id, &NodePoolRef::Id(id)).await? {
                 Some(_) => Ok(None),
-                None => Err(name_in_use(&at.cluster, &pool)),
+                None => Err(name_in_use(&ctx.cluster, &pool)),
             }
         }
         Err(error) => Err(error.into()),
@@ -144,10 +145,10 @@ async fn insert(
     responses((status = 200, body = NodePool), (status = 401, body = Problem), (status = 404, body = Problem)))]
 pub(super) async fn get(
     state: AppState,
-    at: ClusterContext,
+    ctx: ClusterContext,
     Path(path): Path<(String, String, String)>,
 ) -> ApiResult<Json<NodePool>> {
-    find(&state, &at, &path.2).await.map(Json)
+    find_pool(&state, &ctx, &path.2).await.map(Json)
 }
 
 #[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools/{nodepool}", operation_id = "update_node_pool",
@@ -158,18 +159,18 @@ pub(super) async fn get(
         (status = 413, body = Problem), (status = 415, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn update(
     state: AppState,
-    at: ClusterContext,
+    ctx: ClusterContext,
     Path(path): Path<(String, String, String)>,
     JsonBody(change): JsonBody<UpdateNodePool>,
 ) -> ApiResult<Json<NodePool>> {
-    let mut before = find(&state, &at, &path.2).await?;
+    let mut before = find_pool(&state, &ctx, &path.2).await?;
     // Apply the patch to the latest state, and retry if a concurrent request changed it.
     for _ in 0..MAX_PATCH_ATTEMPTS {
         let after = patched(&before, &change)?;
-        if after == before || try_update(&state, &at, &before, &after).await? {
-            return reread(&state, &at.cluster, before.id).await.map(Json);
+        if after == before || try_update(&state, &ctx, &before, &after).await? {
+            return reload_pool(&state, &ctx.cluster, before.id).await.map(Json);
         }
-        before = reread(&state, &at.cluster, before.id).await?;
+        before = reload_pool(&state, &ctx.cluster, before.id).await?;
     }
     Err(concurrent_modification())
 }
@@ -200,12 +201,12 @@ fn patched(pool: &NodePool, change: &UpdateNodePool) -> ApiResult<NodePool> {
         (status = 409, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn delete(
     state: AppState,
-    at: ClusterContext,
+    ctx: ClusterContext,
     Path(path): Path<(String, String, String)>,
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Operation>)> {
-    let pool = find(&state, &at, &path.2).await?;
-    let operation = new_pool_operation(&state, &at, OperationKind::NodePoolDelete, &pool, None);
-    delete_pool(&state, &at.cluster, &pool, operation).await.map(accepted)
+    let pool = find_pool(&state, &ctx, &path.2).await?;
+    let operation = new_pool_operation(&state, &ctx, OperationKind::NodePoolDelete, &pool, None);
+    delete_pool(&state, &ctx.cluster, &pool, operation).await.map(accepted)
 }
 
 /// Starts deleting a pool, or returns the deletion that is already running.
@@ -213,12 +214,12 @@ pub(super) async fn delete_pool(
     state: &Arc<ManagerState>,
     cluster: &Cluster,
     pool: &NodePool,
-    new: OperationRow,
+    deletion: OperationRow,
 ) -> ApiResult<Operation> {
-    match state.db.delete_pool(cluster.id, pool.id, &new, state.now()).await? {
+    match state.db.delete_pool(cluster.id, pool.id, &deletion, state.now()).await? {
         PoolChange::Done => {
             notify_changed(state, cluster);
-            Ok(new.operation)
+            Ok(deletion.operation)
         }
         PoolChange::Deleting(operation) => Ok(*operation),
         PoolChange::NoPool | PoolChange::TooMany | PoolChange::Conflict => {
@@ -232,22 +233,22 @@ pub(super) async fn delete_pool(
 /// matches `before`.
 pub(super) async fn try_update(
     state: &Arc<ManagerState>,
-    at: &ClusterContext,
+    ctx: &ClusterContext,
     before: &NodePool,
     after: &NodePool,
 ) -> ApiResult<bool> {
     let operation = (after.size != before.size)
-        .then(|| new_pool_operation(state, at, OperationKind::NodePoolResize, after, Some(before.size)));
-    match state.db.update_pool(at.cluster.id, before, after, operation.as_ref(), state.now()).await {
+        .then(|| new_pool_operation(state, ctx, OperationKind::NodePoolResize, after, Some(before.size)));
+    match state.db.update_pool(ctx.cluster.id, before, after, operation.as_ref(), state.now()).await {
         Ok(PoolChange::Done) => {
-            notify_changed(state, &at.cluster);
+            notify_changed(state, &ctx.cluster);
             Ok(true)
         }
         Ok(PoolChange::Conflict) => Ok(false),
         Ok(PoolChange::NoCluster) => Err(being_deleted("cluster")),
         Ok(PoolChange::Deleting(_)) => Err(being_deleted("node pool")),
         Ok(PoolChange::NoPool | PoolChange::TooMany) => Err(ApiError::NotFound("node pool")),
-        Err(DbError::Constraint) => Err(name_in_use(&at.cluster, after)),
+        Err(DbError::Constraint) => Err(name_in_use(&ctx.cluster, after)),
         Err(error) => Err(error.into()),
     }
 }
@@ -255,16 +256,16 @@ pub(super) async fn try_update(
 /// Builds a new running operation on a pool.
 pub(super) fn new_pool_operation(
     state: &ManagerState,
-    at: &ClusterContext,
+    ctx: &ClusterContext,
     kind: OperationKind,
     pool: &NodePool,
     size_before: Option<u32>,
 ) -> OperationRow {
-    let mut new = new_operation(state, at.organization.id, kind, &at.cluster);
-    new.operation.target = pool.name.to_string();
-    new.node_pool = Some(pool.id);
-    new.size_before = size_before;
-    new
+    let mut row = new_operation(state, ctx.organization.id, kind, &ctx.cluster);
+    row.operation.target = pool.name.to_string();
+    row.node_pool = Some(pool.id);
+    row.size_before = size_before;
+    row
 }
 
 fn notify_changed(state: &Arc<ManagerState>, cluster: &Cluster) {
@@ -272,13 +273,13 @@ fn notify_changed(state: &Arc<ManagerState>, cluster: &Cluster) {
     drop(drive_soon(state, cluster.id));
 }
 
-async fn find(state: &ManagerState, at: &ClusterContext, pool: &str) -> ApiResult<NodePool> {
+async fn find_pool(state: &ManagerState, ctx: &ClusterContext, pool: &str) -> ApiResult<NodePool> {
     let missing = || ApiError::NotFound("node pool");
     let pool: NodePoolRef = pool.parse().map_err(|_| missing())?;
-    state.db.pool(at.cluster.id, &pool).await?.ok_or_else(missing)
+    state.db.pool(ctx.cluster.id, &pool).await?.ok_or_else(missing)
 }
 
-async fn reread(state: &ManagerState, cluster: &Cluster, id: NodePoolId) -> ApiResult<NodePool> {
+async fn reload_pool(state: &ManagerState, cluster: &Cluster, id: NodePoolId) -> ApiResult<NodePool> {
     state.db.pool(cluster.id, &NodePoolRef::Id(id)).await?.ok_or(ApiError::NotFound("node pool"))
 }
 
@@ -291,12 +292,12 @@ fn check_size(size: u32) -> Result<(), String> {
 }
 
 fn check_pool_labels(labels: &Labels) -> Vec<FieldProblem> {
-    let mut found = check_labels(labels);
+    let mut problems = check_labels(labels);
     for key in RESERVED_LABELS.into_iter().filter(|key| labels.contains_key(*key)) {
         let reason = format!("label {key:?} is set by the machine and cannot be overridden");
-        found.push(FieldProblem::new(pointer_step(key), reason));
+        problems.push(FieldProblem::new(pointer_step(key), reason));
     }
-    found
+    problems
 }
 
 /// Returns the cluster's cloud provider, which is the default for its pools.

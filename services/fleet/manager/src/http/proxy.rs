@@ -32,51 +32,60 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
     responses((status = 200, description = "The cluster's response, with its original status code.", content_type = "application/json", body = Object),
         (status = "default", description = "The cluster's response.", content_type = "application/json", body = Object),
         (status = 401, body = Problem), (status = 404, body = Problem), (status = 429, body = Problem), (status = 503, body = Problem)))]
-pub(super) async fn forward(state: AppState, at: ClusterContext, request: Request) -> ApiResult<Response> {
-    let permit = state.proxied.clone().try_acquire_owned().map_err(|_| ApiError::RateLimited(RETRY_AFTER))?;
-    let person = ClusterUser::new(at.cluster.id, at.caller.name(), at.role);
-    let granted = grant(&state, &at.cluster, person.clone()).await?;
+pub(super) async fn forward(state: AppState, ctx: ClusterContext, request: Request) -> ApiResult<Response> {
+    let permit =
+        state.proxy_permits.clone().try_acquire_owned().map_err(|_| ApiError::RateLimited(RETRY_AFTER))?;
+    let cluster_user = ClusterUser::new(ctx.cluster.id, ctx.caller.name(), ctx.role);
+    let cluster_token = get_or_issue_token(&state, &ctx.cluster, cluster_user.clone()).await?;
     let target = ProxyTarget {
-        cluster: at.cluster.id,
-        addresses: state.routes.addresses(&at.cluster.server_name),
-        server_name: at.cluster.server_name.clone(),
-        ca_pem: granted.ca_pem,
+        cluster: ctx.cluster.id,
+        addresses: state.routes.addresses(&ctx.cluster.server_name),
+        server_name: ctx.cluster.server_name.clone(),
+        ca_pem: cluster_token.ca_pem,
     };
-    let uri = upstream_uri(request.uri(), &at.cluster.server_name).ok_or(ApiError::NotFound("path"))?;
+    let uri = upstream_uri(request.uri(), &ctx.cluster.server_name).ok_or(ApiError::NotFound("path"))?;
     let (mut parts, body) = request.into_parts();
-    parts.headers = request_headers(&parts.headers, &granted.token);
+    parts.headers = request_headers(&parts.headers, &cluster_token.token);
     parts.uri = uri;
     parts.version = Version::HTTP_2;
     parts.extensions.clear();
-    let response = state.links.send(&target, Request::from_parts(parts, body)).await.map_err(unreachable)?;
+    let response = state
+        .cluster_connections
+        .send(&target, Request::from_parts(parts, body))
+        .await
+        .map_err(unreachable_error)?;
     let (mut parts, body) = response.into_parts();
     if parts.status == StatusCode::UNAUTHORIZED {
-        state.tokens.remove(&person);
+        state.tokens.remove(&cluster_user);
     }
     parts.headers = response_headers(&parts.headers);
     parts.extensions.clear();
     // A watch can last a long time, so end it if the caller loses their role.
-    let body = Body::new(body).into_data_stream().take_until(access_revoked(state.0.clone(), at));
-    let body = body.map(move |piece| {
-        let _held = &permit;
-        piece
+    let body = Body::new(body).into_data_stream().take_until(access_revoked(state.0.clone(), ctx));
+    let body = body.map(move |chunk| {
+        let _permit = &permit;
+        chunk
     });
     Ok(Response::from_parts(parts, Body::from_stream(body)))
 }
 
-/// Returns a cluster token for `person`, from the cache or newly issued by a cell.
-async fn grant(state: &ManagerState, cluster: &Cluster, person: ClusterUser) -> ApiResult<ClusterToken> {
+/// Returns a cluster token for `cluster_user`, from the cache or newly issued by a cell.
+async fn get_or_issue_token(
+    state: &ManagerState,
+    cluster: &Cluster,
+    cluster_user: ClusterUser,
+) -> ApiResult<ClusterToken> {
     if cluster.state == ClusterState::Deleting {
         return Err(ApiError::Unavailable("the cluster is being deleted".to_owned()));
     }
-    if let Some(granted) = state.tokens.find(&person, state.now()) {
-        return Ok(granted);
+    if let Some(cluster_token) = state.tokens.find(&cluster_user, state.now()) {
+        return Ok(cluster_token);
     }
     require_ready(cluster)?;
     let request = IssueTokenRequest {
         cluster_id: cluster.id.to_string(),
-        user: person.user.clone(),
-        groups: vec![person.group.to_owned()],
+        user: cluster_user.user.clone(),
+        groups: vec![cluster_user.group.to_owned()],
         lifetime_seconds: LIFETIME_SECONDS,
     };
     let issued = cell_calls::call_one(state, cluster, |mut cell| {
@@ -84,36 +93,38 @@ async fn grant(state: &ManagerState, cluster: &Cluster, person: ClusterUser) -> 
         async move { cell.issue_token(request).await }
     })
     .await?;
-    let granted = ClusterToken {
+    let cluster_token = ClusterToken {
         token: issued.token,
         ca_pem: issued.ca_pem,
         expires_at_seconds: issued.expires_at_seconds,
     };
-    state.tokens.insert(person, granted.clone());
-    Ok(granted)
+    state.tokens.insert(cluster_user, cluster_token.clone());
+    Ok(cluster_token)
 }
 
 /// Builds the upstream URI from the cluster's server name and the unmodified path after `…/proxy/`.
 fn upstream_uri(uri: &Uri, server_name: &str) -> Option<Uri> {
     // "" api v1 organizations {organization} clusters {cluster} proxy {path}
-    let rest = uri.path().splitn(9, '/').nth(8)?;
+    let upstream_path = uri.path().splitn(9, '/').nth(8)?;
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-    format!("https://{server_name}/{rest}{query}").parse().ok()
+    format!("https://{server_name}/{upstream_path}{query}").parse().ok()
 }
 
 /// Resolves when the caller's role is reduced or removed.
-async fn access_revoked(state: Arc<ManagerState>, at: ClusterContext) {
+async fn access_revoked(state: Arc<ManagerState>, ctx: ClusterContext) {
     loop {
         tokio::time::sleep(auth::RECHECK_INTERVAL).await;
         // If the check fails, keep the stream open.
-        let Ok(role) = auth::current_role(&state, &at.caller, &at.organization.name).await else { continue };
-        if role.is_none_or(|role| role < at.role) {
+        let Ok(role) = auth::current_role(&state, &ctx.caller, &ctx.organization.name).await else {
+            continue;
+        };
+        if role.is_none_or(|role| role < ctx.role) {
             return;
         }
     }
 }
 
-fn unreachable(error: LinkError) -> ApiError {
+fn unreachable_error(error: LinkError) -> ApiError {
     tracing::warn!(error = %base_error::chain(&error), "failed to reach cluster");
     ApiError::Unavailable("the cluster is not responding; try again".to_owned())
 }
@@ -124,7 +135,7 @@ mod tests {
 
     #[test]
     fn forwards_path_unmodified() {
-        let front = "https://manager/api/v1/organizations/acme/clusters/demo/proxy";
+        let prefix = "https://manager/api/v1/organizations/acme/clusters/demo/proxy";
         for (path, expected) in [
             ("/api/v1/pods?watch=true&x=%2F", Some("https://c/api/v1/pods?watch=true&x=%2F")),
             ("/api/v1/namespaces/a%2Fb", Some("https://c/api/v1/namespaces/a%2Fb")),
@@ -133,9 +144,9 @@ mod tests {
             ("/", Some("https://c/")),
             ("", None),
         ] {
-            let uri: Uri = format!("{front}{path}").parse().unwrap();
-            let found = upstream_uri(&uri, "c").map(|uri| uri.to_string());
-            assert_eq!(found.as_deref(), expected, "{path}");
+            let uri: Uri = format!("{prefix}{path}").parse().unwrap();
+            let actual = upstream_uri(&uri, "c").map(|uri| uri.to_string());
+            assert_eq!(actual.as_deref(), expected, "{path}");
         }
     }
 }

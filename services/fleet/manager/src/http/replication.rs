@@ -33,14 +33,14 @@ type Accepted = (StatusCode, HeaderMap, Json<Operation>);
         (status = 413, body = Problem), (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn resize(
     state: AppState,
-    at: ClusterContext,
-    new: NewId,
+    ctx: ClusterContext,
+    new_id: NewId,
     JsonBody(request): JsonBody<ResizeCluster>,
 ) -> ApiResult<Accepted> {
     let mut errors = FieldErrors::default();
     errors.check("/replicas", check_replicas(request.replicas));
     errors.into_result()?;
-    change(&state, &at, new, Some(request.replicas), plan).await.map(accepted)
+    start_change(&state, &ctx, new_id, Some(request.replicas), plan).await.map(accepted)
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/move", operation_id = "move_replica",
@@ -52,17 +52,19 @@ pub(super) async fn resize(
         (status = 413, body = Problem), (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn move_replica(
     state: AppState,
-    at: ClusterContext,
-    new: NewId,
+    ctx: ClusterContext,
+    new_id: NewId,
     JsonBody(request): JsonBody<MoveReplica>,
 ) -> ApiResult<Accepted> {
     let cells = state.db.cells().await?;
-    let id = |name: &Slug| {
-        let found = cells.iter().find(|cell| cell.name == *name).map(|cell| cell.id);
-        found.ok_or_else(|| ApiError::Conflict(format!("the fleet has no cell named {name}")))
+    let cell_id = |name: &Slug| {
+        let matching = cells.iter().find(|cell| cell.name == *name).map(|cell| cell.id);
+        matching.ok_or_else(|| ApiError::Conflict(format!("the fleet has no cell named {name}")))
     };
-    let (from, to) = (id(&request.from)?, request.to.as_ref().map(id).transpose()?);
-    change(&state, &at, new, None, |replicas, fleet| plan_move(replicas, fleet, from, to)).await.map(accepted)
+    let (from, to) = (cell_id(&request.from)?, request.to.as_ref().map(cell_id).transpose()?);
+    start_change(&state, &ctx, new_id, None, |replicas, fleet| plan_move(replicas, fleet, from, to))
+        .await
+        .map(accepted)
 }
 
 #[utoipa::path(patch, path = "/api/v1/cells/{cell}", operation_id = "update_cell",
@@ -86,41 +88,41 @@ pub(super) async fn update_cell(
 /// Reverses a change, which is possible until the set of voters has changed.
 pub(super) async fn reverse(
     state: &ManagerState,
-    at: &ClusterContext,
-    found: &OperationRow,
+    ctx: &ClusterContext,
+    operation_row: &OperationRow,
 ) -> ApiResult<()> {
-    if found.operation.kind == OperationKind::ClusterMove && at.role != Role::Operator {
+    if operation_row.operation.kind == OperationKind::ClusterMove && ctx.role != Role::Operator {
         return Err(ApiError::Conflict("only the operator can cancel a move".to_owned()));
     }
     let placement =
-        state.db.placement(at.cluster.id).await?.filter(|placement| !placement.replicas.is_settled());
+        state.db.placement(ctx.cluster.id).await?.filter(|placement| !placement.replicas.is_settled());
     let mut placement = placement.ok_or_else(|| {
         ApiError::Conflict("the change can no longer be canceled: the voters have changed already".to_owned())
     })?;
-    if let Some(before) = found.size_before.and_then(|size| u8::try_from(size).ok()) {
+    if let Some(before) = operation_row.size_before.and_then(|size| u8::try_from(size).ok()) {
         placement.replicas.desired = before;
     }
     if state.db.reverse_change(&placement).await? { Ok(()) } else { Err(concurrent_modification()) }
 }
 
 /// Starts the change that `decide` plans: a resize if `desired` is set, otherwise a move.
-async fn change(
+async fn start_change(
     state: &Arc<ManagerState>,
-    at: &ClusterContext,
-    new: NewId,
+    ctx: &ClusterContext,
+    new_id: NewId,
     desired: Option<u8>,
     decide: impl Fn(&ClusterReplicas, &ObservedCells) -> Result<MembershipChange, PlanError>,
 ) -> ApiResult<Operation> {
     let kind = if desired.is_some() { OperationKind::ClusterResize } else { OperationKind::ClusterMove };
-    let mut row = new_operation(state, at.organization.id, kind, &at.cluster);
-    row.operation.id = OperationId::from_uuid(new.id);
-    if new.is_retry
-        && let Some(begun) = state.db.operation(at.organization.id, row.operation.id).await?
+    let mut row = new_operation(state, ctx.organization.id, kind, &ctx.cluster);
+    row.operation.id = OperationId::from_uuid(new_id.id);
+    if new_id.is_retry
+        && let Some(existing) = state.db.operation(ctx.organization.id, row.operation.id).await?
     {
-        return Ok(begun.operation);
+        return Ok(existing.operation);
     }
     for attempt in 0..MAX_PATCH_ATTEMPTS {
-        let placement = state.db.placement(at.cluster.id).await?;
+        let placement = state.db.placement(ctx.cluster.id).await?;
         let mut placement = placement
             .ok_or_else(|| ApiError::Conflict("the cluster is being created or deleted".to_owned()))?;
         if placement.changing {
@@ -130,8 +132,8 @@ async fn change(
         }
         row.size_before = Some(u32::from(placement.replicas.desired));
         placement.replicas.desired = desired.unwrap_or(placement.replicas.desired);
-        let fleet = replication::fleet(state, &state.db.cells().await?);
-        match decide(&replication::observed(state, &placement, &fleet), &fleet) {
+        let fleet = replication::observed_cells(state, &state.db.cells().await?);
+        match decide(&replication::observed_replicas(state, &placement, &fleet), &fleet) {
             Ok(change) if state.db.change_replicas(&placement, &change, Some(&row)).await? => {
                 replication::spawn_change(state, placement.cluster);
                 return Ok(row.operation);

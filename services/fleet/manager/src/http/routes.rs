@@ -160,7 +160,7 @@ pub(crate) fn all() -> Vec<RouteSpec> {
     ]
 }
 
-fn route<H, T>(method: Method, path: &'static str, need: RequiredAccess, handler: H) -> RouteSpec
+fn route<H, T>(method: Method, path: &'static str, required: RequiredAccess, handler: H) -> RouteSpec
 where
     H: Handler<T, Arc<ManagerState>>,
     T: 'static,
@@ -173,22 +173,22 @@ where
         Method::PATCH => MethodFilter::PATCH,
         _ => MethodFilter::DELETE,
     };
-    RouteSpec { method: Some(method), path, access: need, handler: on(filter, handler) }
+    RouteSpec { method: Some(method), path, access: required, handler: on(filter, handler) }
 }
 
 /// Builds a route for all methods that Kubernetes clients use. They are listed explicitly because axum's
 /// `any` is a fallback, to which route layers do not apply.
-fn route_any<H, T>(path: &'static str, need: RequiredAccess, handler: H) -> RouteSpec
+fn route_any<H, T>(path: &'static str, required: RequiredAccess, handler: H) -> RouteSpec
 where
     H: Handler<T, Arc<ManagerState>>,
     T: 'static,
 {
-    let all = MethodFilter::GET
+    let all_methods = MethodFilter::GET
         .or(MethodFilter::HEAD)
         .or(MethodFilter::POST)
         .or(MethodFilter::PUT)
         .or(MethodFilter::PATCH)
         .or(MethodFilter::DELETE)
         .or(MethodFilter::OPTIONS);
-    RouteSpec { method: None, path, access: need, handler: on(all, handler) }
+    RouteSpec { method: None, path, access: required, handler: on(all_methods, handler) }
 }

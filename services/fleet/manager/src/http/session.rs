@@ -34,17 +34,17 @@ pub(super) async fn create(
         .throttle
         .take(&request.email, Some(peer.0.ip()), state.clock.monotonic())
         .map_err(ApiError::RateLimited)?;
-    let known = match request.email.parse::<EmailAddress>() {
+    let user_row = match request.email.parse::<EmailAddress>() {
         Ok(email) => state.db.user_by_email(&email).await?,
         Err(_) => None,
     };
-    let hash = known.as_ref().and_then(|row| row.password_hash.as_deref());
+    let hash = user_row.as_ref().and_then(|row| row.password_hash.as_deref());
     let matches = state.passwords.matches(&request.password, hash).await?;
-    let Some(row) = known.filter(|_| matches) else {
+    let Some(row) = user_row.filter(|_| matches) else {
         return Err(ApiError::WrongPassword(INVALID_CREDENTIALS));
     };
     state.throttle.refund(&attempt, state.clock.monotonic());
-    signed_in(&state, row.user).await
+    sign_in_response(&state, row.user).await
 }
 
 #[utoipa::path(get, path = "/api/v1/session", operation_id = "get_session", tag = "session",
@@ -62,7 +62,7 @@ pub(super) async fn delete(state: AppState, caller: Caller) -> ApiResult<Respons
     };
     state.db.delete_session(session).await?;
     let mut response = StatusCode::NO_CONTENT.into_response();
-    response.headers_mut().insert(SET_COOKIE, cookie("", 0)?);
+    response.headers_mut().insert(SET_COOKIE, session_cookie("", 0)?);
     Ok(response)
 }
 
@@ -90,8 +90,8 @@ pub(super) async fn change_password(
         return Err(ApiError::Forbidden("the current password is incorrect"));
     }
     state.throttle.refund(&attempt, state.clock.monotonic());
-    let fresh = state.passwords.hash(&request.new).await?;
-    if !state.db.change_password(user.id, &hash.unwrap_or_default(), &fresh, session).await? {
+    let new_hash = state.passwords.hash(&request.new).await?;
+    if !state.db.change_password(user.id, &hash.unwrap_or_default(), &new_hash, session).await? {
         return Err(ApiError::Conflict("the password was changed at the same time".to_owned()));
     }
     Ok(StatusCode::NO_CONTENT)
@@ -132,7 +132,7 @@ pub(super) async fn accept(
             state.db.accept_invitation(id, user.id, None).await?
         }
         None => {
-            let name = person_name(&request.name)?;
+            let name = validate_display_name(&request.name)?;
             password::check(&request.password)
                 .map_err(|error| ApiError::field("/password", error.to_string()))?;
             let hash = state.passwords.hash(&request.password).await?;
@@ -144,12 +144,12 @@ pub(super) async fn accept(
     if !accepted {
         return Err(missing());
     }
-    signed_in(&state, user).await
+    sign_in_response(&state, user).await
 }
 
-async fn signed_in(state: &ManagerState, user: fleet_model::User) -> ApiResult<Response> {
+async fn sign_in_response(state: &ManagerState, user: fleet_model::User) -> ApiResult<Response> {
     let session = auth::start_session(state, user).await?;
-    let cookie = cookie(&session.secret, auth::MAX_SESSION_LIFETIME.as_secs())?;
+    let cookie = session_cookie(&session.secret, auth::MAX_SESSION_LIFETIME.as_secs())?;
     let mut response = (StatusCode::CREATED, Json(session)).into_response();
     response.headers_mut().insert(SET_COOKIE, cookie);
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -157,22 +157,24 @@ async fn signed_in(state: &ManagerState, user: fleet_model::User) -> ApiResult<R
 }
 
 /// Builds the session cookie. The `__Host-` prefix makes browsers require this exact host, TLS and `Path=/`.
-fn cookie(secret: &str, max_age_seconds: u64) -> ApiResult<HeaderValue> {
+fn session_cookie(secret: &str, max_age_seconds: u64) -> ApiResult<HeaderValue> {
     let text =
         format!("{COOKIE}={secret}; Path=/; Secure; HttpOnly; SameSite=Strict; Max-Age={max_age_seconds}");
     HeaderValue::try_from(text).map_err(|error| ApiError::Internal(Box::new(error)))
 }
 
 /// Validates a user's display name: a single line without control or bidirectional override characters.
-fn person_name(name: &str) -> ApiResult<String> {
+fn validate_display_name(name: &str) -> ApiResult<String> {
     let name = name.trim();
     if name.is_empty() {
         return Err(ApiError::Contradiction { field: "/name", reason: "a new account needs a name" });
     }
-    let reorders =
+    let is_bidi_control =
         |c: char| matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let is_valid = (1..=100).contains(&name.chars().count())
-        && !name.chars().any(|c| c.is_control() || reorders(c) || matches!(c, '\u{2028}' | '\u{2029}'));
+        && !name
+            .chars()
+            .any(|c| c.is_control() || is_bidi_control(c) || matches!(c, '\u{2028}' | '\u{2029}'));
     if is_valid {
         return Ok(name.to_owned());
     }

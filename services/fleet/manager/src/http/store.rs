@@ -22,8 +22,8 @@ use crate::{ManagerState, cell_calls};
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/storage", operation_id = "get_storage",
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, description = "The cluster's storage usage, quota and alarms.", body = StorageStatus), (status = 503, body = Problem)))]
-pub(super) async fn get(state: AppState, at: ClusterContext) -> ApiResult<Json<StorageStatus>> {
-    call_store(&state, &at.cluster, UpdateStorage::default()).await
+pub(super) async fn get(state: AppState, ctx: ClusterContext) -> ApiResult<Json<StorageStatus>> {
+    call_store(&state, &ctx.cluster, UpdateStorage::default()).await
 }
 
 #[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}/storage", operation_id = "update_storage",
@@ -31,31 +31,31 @@ pub(super) async fn get(state: AppState, at: ClusterContext) -> ApiResult<Json<S
     responses((status = 200, description = "The new quota is in effect.", body = StorageStatus), (status = 503, body = Problem)))]
 pub(super) async fn update(
     state: AppState,
-    at: ClusterContext,
+    ctx: ClusterContext,
     JsonBody(change): JsonBody<UpdateStorage>,
 ) -> ApiResult<Json<StorageStatus>> {
     let mut errors = FieldErrors::default();
-    for (field, given) in [("/quota_bytes", change.quota_bytes), ("/quota_keys", change.quota_keys)] {
-        let is_valid = given.is_none_or(|quota| (1..=UpdateStorage::MAX_QUOTA).contains(&quota));
+    for (field, requested) in [("/quota_bytes", change.quota_bytes), ("/quota_keys", change.quota_keys)] {
+        let is_valid = requested.is_none_or(|quota| (1..=UpdateStorage::MAX_QUOTA).contains(&quota));
         errors.check(
             field,
             is_valid.then_some(()).ok_or(format!("must be between 1 and {}", UpdateStorage::MAX_QUOTA)),
         );
     }
     errors.into_result()?;
-    call_store(&state, &at.cluster, change).await
+    call_store(&state, &ctx.cluster, change).await
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/storage/rotate-key", operation_id = "rotate_data_key",
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, description = "Every replica is encrypted with a new data key.", body = RotateKeyResult),
         (status = 503, description = "A replica did not finish the rotation. No data is lost, and it is safe to retry.", body = Problem)))]
-pub(super) async fn rotate_key(state: AppState, at: ClusterContext) -> ApiResult<Json<RotateKeyResult>> {
-    let cells = cell_calls::cells(&state, &at.cluster).await?;
+pub(super) async fn rotate_key(state: AppState, ctx: ClusterContext) -> ApiResult<Json<RotateKeyResult>> {
+    let cells = cell_calls::cells(&state, &ctx.cluster).await?;
     let mut rotations = Vec::new();
     for cell in &cells {
         let mut client = state.cells.client(cell).map_err(DriveError::from)?;
-        let request = RotateDataKeyRequest { cluster_id: at.cluster.id.to_string() };
+        let request = RotateDataKeyRequest { cluster_id: ctx.cluster.id.to_string() };
         rotations.push(async move { client.rotate_data_key(request).await });
     }
     for (response, cell) in join_all(rotations).await.into_iter().zip(&cells) {
@@ -84,12 +84,12 @@ pub(super) async fn rewrap(
     let mut client = state.cells.client(&cell).map_err(DriveError::from)?;
     let response =
         client.rewrap_keys(RewrapKeysRequest { after: request.after.map(|id| id.to_string()) }).await;
-    let done = response.map_err(|status| cell_error(&cell, &status))?.into_inner();
-    let next: Result<_, base_ids::ParseIdError> = done.continue_after.map(|id| id.parse()).transpose();
+    let result = response.map_err(|status| cell_error(&cell, &status))?.into_inner();
+    let next: Result<_, base_ids::ParseIdError> = result.continue_after.map(|id| id.parse()).transpose();
     Ok(Json(RewrapKeysResult {
-        rewrapped: done.rewrapped,
-        current: done.current,
-        problems: done.problems,
+        rewrapped: result.rewrapped,
+        current: result.current,
+        problems: result.problems,
         continue_after: next.map_err(|error| ApiError::Internal(error.into()))?,
     }))
 }
@@ -108,8 +108,8 @@ async fn call_store(
         async move { cell.store(request).await }
     });
     let response = call.await?;
-    let [bytes, keys] = [response.bytes, response.keys].map(|given| {
-        let fleet_rpc::QuotaUsage { used, quota, alarm } = given.unwrap_or_default();
+    let [bytes, keys] = [response.bytes, response.keys].map(|usage| {
+        let fleet_rpc::QuotaUsage { used, quota, alarm } = usage.unwrap_or_default();
         QuotaUsage { used, quota, alarm }
     });
     Ok(Json(StorageStatus { revision: response.revision, bytes, keys }))

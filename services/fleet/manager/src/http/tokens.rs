@@ -32,12 +32,12 @@ pub(super) async fn list(
 ) -> ApiResult<Json<Page<ApiToken>>> {
     let limit = query.limit()?;
     let Query(filter) = filter.map_err(|error| ApiError::Invalid(error.body_text()))?;
-    let named = match &filter.organization {
-        Some(name) => Some(administered(&state, &caller, name).await?.name),
+    let organization_name = match &filter.organization {
+        Some(name) => Some(administered_organization(&state, &caller, name).await?.name),
         None => None,
     };
-    let mut scope = scope(&caller);
-    scope.organization = named.as_ref().or(scope.organization);
+    let mut scope = token_scope(&caller);
+    scope.organization = organization_name.as_ref().or(scope.organization);
     let items = state.db.tokens(scope, query.after(), limit + 1).await?;
     Ok(page(items, limit, |item| item.id.clone()))
 }
@@ -47,7 +47,7 @@ pub(super) async fn list(
 pub(super) async fn create(
     state: AppState,
     caller: Caller,
-    new: NewId,
+    new_id: NewId,
     JsonBody(request): JsonBody<CreateToken>,
 ) -> ApiResult<(StatusCode, Json<CreatedToken>)> {
     let mut errors = FieldErrors::default();
@@ -73,7 +73,7 @@ pub(super) async fn create(
             let reason = "organization is required for this role";
             return Err(ApiError::Contradiction { field: "/organization", reason });
         }
-        (_, Some(name)) => Some(administered(&state, &caller, name.as_str()).await?.id),
+        (_, Some(name)) => Some(administered_organization(&state, &caller, name.as_str()).await?.id),
     };
     let cluster = match (&request.cluster, organization) {
         (None, _) => None,
@@ -87,20 +87,20 @@ pub(super) async fn create(
             return Err(ApiError::Contradiction { field: "/role", reason });
         }
         (Some(cluster), Some(organization)) => {
-            let found = state.db.cluster(organization, cluster).await?;
-            Some(found.ok_or(ApiError::NotFound("cluster"))?.id)
+            let stored_cluster = state.db.cluster(organization, cluster).await?;
+            Some(stored_cluster.ok_or(ApiError::NotFound("cluster"))?.id)
         }
     };
     // A retry replaces its own token, so it does not count against the limit.
     if let Some(organization) = organization
-        && !new.is_retry
+        && !new_id.is_retry
         && state.db.token_count(organization).await? >= MAX_TOKENS
     {
         let reason = format!("an organization can have at most {MAX_TOKENS} API tokens; delete unused ones");
         return Err(ApiError::Conflict(reason));
     }
     let scope = NewTokenScope {
-        id: new.id.simple().to_string(),
+        id: new_id.id.simple().to_string(),
         organization,
         cluster,
         created_by: caller.responsible_user(),
@@ -118,14 +118,14 @@ pub(super) async fn get(
     caller: Caller,
     Path(id): Path<String>,
 ) -> ApiResult<Json<ApiToken>> {
-    let found = state.db.token_in(scope(&caller), &id).await?;
-    found.map(Json).ok_or(ApiError::NotFound("token"))
+    let token = state.db.token_in_scope(token_scope(&caller), &id).await?;
+    token.map(Json).ok_or(ApiError::NotFound("token"))
 }
 
 #[utoipa::path(delete, path = "/api/v1/tokens/{token}", params(("token" = String, Path)),
     operation_id = "delete_token", tag = "tokens", responses((status = 204), (status = 404, body = Problem)))]
 pub(super) async fn delete(state: AppState, caller: Caller, Path(id): Path<String>) -> ApiResult<StatusCode> {
-    if state.db.delete_token(scope(&caller), &id, state.now()).await? {
+    if state.db.delete_token(token_scope(&caller), &id, state.now()).await? {
         // Deleting a token revokes its kubeconfigs, which must reach the clusters.
         state.wake_driver.notify_one();
         Ok(StatusCode::NO_CONTENT)
@@ -135,7 +135,11 @@ pub(super) async fn delete(state: AppState, caller: Caller, Path(id): Path<Strin
 }
 
 /// Returns the organization if the caller may manage its tokens.
-async fn administered(state: &ManagerState, caller: &Caller, name: &str) -> ApiResult<Organization> {
+async fn administered_organization(
+    state: &ManagerState,
+    caller: &Caller,
+    name: &str,
+) -> ApiResult<Organization> {
     let missing = || ApiError::NotFound("organization");
     let name: Slug = name.parse().map_err(|_| missing())?;
     let role = caller.role_in(&name).ok_or_else(missing)?;
@@ -147,7 +151,7 @@ async fn administered(state: &ManagerState, caller: &Caller, name: &str) -> ApiR
 
 /// Returns the tokens that the caller manages: one organization's for a token, all administered
 /// organizations' for a user, and all for the operator.
-fn scope(caller: &Caller) -> TokenScope<'_> {
+fn token_scope(caller: &Caller) -> TokenScope<'_> {
     if caller.is_operator() {
         return TokenScope::default();
     }

@@ -13,8 +13,8 @@ use super::driver::DriveError;
 use crate::{ManagerState, cell_calls};
 
 /// If the cluster is a fork, fills it from its source's backup. Idempotent.
-pub(super) async fn fill(state: &ManagerState, cluster: &Cluster) -> Result<(), DriveError> {
-    let Some(origin) = state.db.origin(cluster.id).await? else { return Ok(()) };
+pub(super) async fn fill_fork(state: &ManagerState, cluster: &Cluster) -> Result<(), DriveError> {
+    let Some(origin) = state.db.fork_origin(cluster.id).await? else { return Ok(()) };
     let request = RestoreClusterRequest {
         cluster_id: cluster.id.to_string(),
         request_id: cluster.id.to_string(),
@@ -61,9 +61,9 @@ where
         response => return response,
     };
     let cells = state.db.cells().await?;
-    let other =
+    let fallback_cell =
         cells.iter().find(|cell| !cluster.cells.contains(&cell.id) && state.observed.is_reachable(cell.id));
-    let response = call(state.cells.client(other.ok_or(failure)?)?).await;
+    let response = call(state.cells.client(fallback_cell.ok_or(failure)?)?).await;
     response.map(Response::into_inner).map_err(|status| classify_error(DriveError::Cell(status)))
 }
 

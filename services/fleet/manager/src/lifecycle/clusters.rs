@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::{OperationId, OrgId, Slug, TenantId};
+use base_ids::{ClusterId, OperationId, OrgId, Slug};
 use fleet_model::labels::check_labels;
 use fleet_model::replication::check_replicas;
 use fleet_model::{
@@ -33,42 +33,43 @@ const CREATE_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn create(
     state: &Arc<ManagerState>,
     organization: &Organization,
-    id: TenantId,
+    id: ClusterId,
     is_retry: bool,
     request: CreateCluster,
     origin: Option<ForkOrigin>,
 ) -> Result<(Cluster, Option<OperationId>), ApiError> {
-    check(&request)?;
-    let began = if is_retry && state.db.cluster_row(id).await?.is_some() {
+    validate_create(&request)?;
+    let started_operation = if is_retry && state.db.cluster_row(id).await?.is_some() {
         None
     } else {
         insert(state, organization, id, request, origin).await?
     };
     // This runs in a separate task, so it continues if the client disconnects.
-    let driven = drive_soon(state, id);
-    let _ = tokio::time::timeout(CREATE_WAIT_TIMEOUT, driven).await;
+    let reconcile_task = drive_soon(state, id);
+    let _ = tokio::time::timeout(CREATE_WAIT_TIMEOUT, reconcile_task).await;
     let row = state.db.cluster_row(id).await?;
-    if let Some(began) = began.filter(|_| origin.is_some())
-        && let Some(found) = state.db.operation(organization.id, began).await?
-        && found.operation.state == OperationState::Failed
+    if let Some(started_operation) = started_operation.filter(|_| origin.is_some())
+        && let Some(operation_row) = state.db.operation(organization.id, started_operation).await?
+        && operation_row.operation.state == OperationState::Failed
     {
-        return Err(ApiError::Conflict(found.operation.message));
+        return Err(ApiError::Conflict(operation_row.operation.message));
     }
     let row = row.ok_or(ApiError::NotFound("cluster"))?;
-    let operation = row.cluster.operation.or(began);
+    let operation = row.cluster.operation.or(started_operation);
     Ok((row.cluster, operation))
 }
 
 /// Validates the constraints that the request's types do not express.
-fn check(request: &CreateCluster) -> Result<(), ApiError> {
+fn validate_create(request: &CreateCluster) -> Result<(), ApiError> {
     let mut errors = FieldErrors::default();
     errors.check("/name", check_name(&request.name));
     errors.add_nested("/labels", check_labels(&request.labels));
     if let Some(version) =
         request.kubernetes_version.as_deref().filter(|version_name| *version_name != DEFAULT_VERSION)
     {
-        let fault = format!("version {version:?} is not offered; the available version is {DEFAULT_VERSION}");
-        errors.check::<(), _>("/kubernetes_version", Err(fault));
+        let problem =
+            format!("version {version:?} is not offered; the available version is {DEFAULT_VERSION}");
+        errors.check::<(), _>("/kubernetes_version", Err(problem));
     }
     errors.check("/replicas", request.replicas.map_or(Ok(()), check_replicas));
     errors.check("/provider", request.provider.as_deref().map_or(Ok(()), check_identifier));
@@ -81,7 +82,7 @@ fn check(request: &CreateCluster) -> Result<(), ApiError> {
 async fn insert(
     state: &Arc<ManagerState>,
     organization: &Organization,
-    id: TenantId,
+    id: ClusterId,
     request: CreateCluster,
     origin: Option<ForkOrigin>,
 ) -> Result<Option<OperationId>, ApiError> {
@@ -90,15 +91,15 @@ async fn insert(
     if let Some(name) = &request.provider {
         let mut errors = FieldErrors::default();
         // Any of the cells may become the leader, so all of them must have the cloud provider.
-        if let Some(fault) =
+        if let Some(problem) =
             cells.iter().find_map(|cell| state.providers.check(*cell, Some(name), None).err())
         {
-            errors.add_nested("", vec![fault]);
+            errors.add_nested("", vec![problem]);
         }
         errors.into_result()?;
     }
-    let first = || state.providers.default_of(*cells.first()?);
-    let provider = request.provider.or_else(first).unwrap_or_default();
+    let default_provider = || state.providers.default_provider(*cells.first()?);
+    let provider = request.provider.or_else(default_provider).unwrap_or_default();
     let cluster = Cluster {
         id,
         organization: organization.name.clone(),
@@ -176,8 +177,8 @@ pub(crate) async fn delete(
     organization: OrgId,
     cluster: &Cluster,
 ) -> Result<Operation, ApiError> {
-    let new = new_operation(state, organization, OperationKind::ClusterDelete, cluster);
-    match state.db.delete_cluster(cluster.id, &new, state.now()).await? {
+    let deletion = new_operation(state, organization, OperationKind::ClusterDelete, cluster);
+    match state.db.delete_cluster(cluster.id, &deletion, state.now()).await? {
         DeletionOutcome::Started => {
             state.changes.notify();
             let (state, id) = (state.clone(), cluster.id);
@@ -187,7 +188,7 @@ pub(crate) async fn delete(
                 let _ = routing::publish_one(&state, id).await;
                 state.deletions.run(organization, async { drive_soon(&state, id).await }).await
             });
-            Ok(new.operation)
+            Ok(deletion.operation)
         }
         DeletionOutcome::Running(operation) => Ok(*operation),
         DeletionOutcome::NotFound => Err(ApiError::NotFound("cluster")),

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_clock::Timestamp;
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use fleet_model::{ClusterState, OperationKind, ReceiptResource};
 use fleet_rpc::{Assignment, DrainClusterRequest, DrainClusterResponse, Revocation};
 use futures::stream::{self, StreamExt};
@@ -61,7 +61,7 @@ pub enum DriveError {
 
 pub(crate) async fn run(state: Arc<ManagerState>) {
     loop {
-        let busy = match round(&state).await {
+        let busy = match run_round(&state).await {
             Ok(busy) => busy,
             Err(error) => {
                 tracing::error!(error = %base_error::chain(&error), "failed to list unfinished clusters");
@@ -74,7 +74,7 @@ pub(crate) async fn run(state: Arc<ManagerState>) {
 }
 
 /// Reconciles all unfinished clusters once. Returns true if an operation is still running.
-async fn round(state: &Arc<ManagerState>) -> Result<bool, DbError> {
+async fn run_round(state: &Arc<ManagerState>) -> Result<bool, DbError> {
     let clusters = state.db.unfinished_clusters(MAX_CLUSTERS_PER_ROUND).await?;
     stream::iter(clusters)
         .for_each_concurrent(CONCURRENCY, |id| {
@@ -94,12 +94,12 @@ async fn round(state: &Arc<ManagerState>) -> Result<bool, DbError> {
 }
 
 /// Takes steps until the cluster is reconciled or a step must wait. Idempotent.
-pub(crate) async fn drive(state: &ManagerState, id: TenantId) -> Result<(), DriveError> {
-    state.cluster_locks.run(id, steps(state, id)).await
+pub(crate) async fn drive(state: &ManagerState, id: ClusterId) -> Result<(), DriveError> {
+    state.cluster_locks.run(id, run_steps(state, id)).await
 }
 
 /// Reconciles a cluster now instead of in the driver's next round.
-pub(crate) fn drive_soon(state: &Arc<ManagerState>, id: TenantId) -> tokio::task::JoinHandle<()> {
+pub(crate) fn drive_soon(state: &Arc<ManagerState>, id: ClusterId) -> tokio::task::JoinHandle<()> {
     let state = state.clone();
     tokio::spawn(async move {
         if let Err(error) = drive(&state, id).await {
@@ -114,17 +114,17 @@ pub(crate) fn drive_soon(state: &Arc<ManagerState>, id: TenantId) -> tokio::task
     })
 }
 
-async fn steps(state: &ManagerState, id: TenantId) -> Result<(), DriveError> {
+async fn run_steps(state: &ManagerState, id: ClusterId) -> Result<(), DriveError> {
     loop {
         let Some(row) = state.db.cluster_row(id).await? else { return Ok(()) };
-        let done = match plan::next(&row) {
+        let step_result = match plan::next(&row) {
             ClusterStep::Nothing => return Ok(()),
             ClusterStep::Assign => assign(state, &row).await,
             ClusterStep::Drain => drain(state, &row).await,
             ClusterStep::Remove => remove(state, &row).await,
         };
         state.changes.notify();
-        match done {
+        match step_result {
             Ok(true) => {}
             Ok(false) => return Ok(()),
             // The fork can never be filled. It has not served any client, so deleting it loses nothing.
@@ -148,7 +148,8 @@ async fn assign(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveErr
     let pools = state.db.desired_pools(cluster.id).await?;
     // Read after the cluster's row, so that they include every revocation of this generation.
     let revocations = state.db.revocations(row.organization_id).await?;
-    let revocation = |one: RevocationRow| Revocation { user: one.user, before_unix_ms: one.before_ms };
+    let revocation =
+        |stored: RevocationRow| Revocation { user: stored.user, before_unix_ms: stored.before_ms };
     let assignment = Assignment {
         cluster_id: cluster.id.to_string(),
         name: cluster.name.to_string(),
@@ -168,7 +169,7 @@ async fn assign(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveErr
     // Cells may create the cluster only until all of them have confirmed it once.
     cell_calls::assign(state, cluster, assignment, row.assigned_generation == 0).await?;
     if row.assigned_generation == 0 {
-        backup::fill(state, cluster).await?;
+        backup::fill_fork(state, cluster).await?;
     }
     // If the cluster was deleted in the meantime, it does not become ready, and the next step drains it.
     if state.db.confirm_assignment(cluster.id, row.generation, state.now()).await? {
@@ -222,7 +223,7 @@ async fn drain(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveErro
             .await?;
         return Ok(false);
     }
-    let resources: Vec<ReceiptResource> = drained.resources.into_iter().map(resource).collect();
+    let resources: Vec<ReceiptResource> = drained.resources.into_iter().map(to_receipt_resource).collect();
     state.db.set_drained(id, &resources).await?;
     let progress = OperationProgress::running(60, "removing the cluster's data");
     state.db.update_cluster_operation(id, OperationKind::ClusterDelete, &progress).await?;
@@ -245,15 +246,15 @@ async fn is_beyond_repair(state: &ManagerState, row: &ClusterRow, lost: &[CellId
     row.cluster.cells.iter().all(is_unrecoverable)
 }
 
-fn resource(made: fleet_rpc::CloudResource) -> ReceiptResource {
-    let at = |unix_ms| Timestamp::from_millisecond(unix_ms).unwrap_or(Timestamp::UNIX_EPOCH);
+fn to_receipt_resource(deleted: fleet_rpc::CloudResource) -> ReceiptResource {
+    let to_timestamp = |unix_ms| Timestamp::from_millisecond(unix_ms).unwrap_or(Timestamp::UNIX_EPOCH);
     ReceiptResource {
-        kind: made.kind,
-        id: made.id,
-        name: made.name,
-        provider: made.provider,
-        created_at: at(made.created_unix_ms),
-        deleted_at: at(made.deleted_unix_ms),
+        kind: deleted.kind,
+        id: deleted.id,
+        name: deleted.name,
+        provider: deleted.provider,
+        created_at: to_timestamp(deleted.created_unix_ms),
+        deleted_at: to_timestamp(deleted.deleted_unix_ms),
     }
 }
 
@@ -287,20 +288,20 @@ async fn remove(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveErr
         created_at: cluster.created_at,
         deleted_at: now,
     }));
-    let receipt = state.receipts.sign(cluster, resources, unconfirmed(state, row).await?, now)?;
-    state.db.finish_cluster(row, &receipt).await?;
+    let receipt = state.receipts.sign(cluster, resources, unconfirmed_deletions(state, row).await?, now)?;
+    state.db.finish_cluster_deletion(row, &receipt).await?;
     routing::publish_one(state, row.cluster.id).await?;
     Ok(true)
 }
 
 /// Lists the resources whose deletion could not be confirmed, for the receipt.
-async fn unconfirmed(state: &ManagerState, row: &ClusterRow) -> Result<Vec<String>, DbError> {
-    let copies = state.db.stale_replicas(Some(row.cluster.id)).await?.into_iter();
-    let copies = copies.map(|copy| {
-        format!("the replica on the lost cell {} is deleted only if that cell returns", copy.cell)
+async fn unconfirmed_deletions(state: &ManagerState, row: &ClusterRow) -> Result<Vec<String>, DbError> {
+    let stale_replicas = state.db.stale_replicas(Some(row.cluster.id)).await?.into_iter();
+    let stale_replicas = stale_replicas.map(|replica| {
+        format!("the replica on the lost cell {} is deleted only if that cell returns", replica.cell)
     });
-    let cloud = "any machines and load balancers of this cluster remain at the cloud provider";
-    Ok(copies.chain(row.drained.is_none().then(|| cloud.to_owned())).collect())
+    let cloud_note = "any machines and load balancers of this cluster remain at the cloud provider";
+    Ok(stale_replicas.chain(row.drained.is_none().then(|| cloud_note.to_owned())).collect())
 }
 
 /// Records on the running operation why it is not progressing.

@@ -17,7 +17,7 @@ pub(crate) struct KeyedSemaphore<K> {
 struct KeyQueue {
     permits: Arc<Semaphore>,
     /// Number of running and waiting tasks.
-    members: usize,
+    task_count: usize,
 }
 
 impl<K: Ord + Copy> KeyedSemaphore<K> {
@@ -29,9 +29,9 @@ impl<K: Ord + Copy> KeyedSemaphore<K> {
     pub(crate) async fn run<T>(&self, key: K, work: impl Future<Output = T>) -> T {
         let permits = {
             let mut queues = self.queues.lock();
-            let empty = || KeyQueue { permits: Arc::new(Semaphore::new(self.max_concurrent)), members: 0 };
+            let empty = || KeyQueue { permits: Arc::new(Semaphore::new(self.max_concurrent)), task_count: 0 };
             let queue = queues.entry(key).or_insert_with(empty);
-            queue.members += 1;
+            queue.task_count += 1;
             queue.permits.clone()
         };
         let _member = QueueGuard(self, key);
@@ -46,7 +46,7 @@ impl<K: Ord> Drop for QueueGuard<'_, K> {
     fn drop(&mut self) {
         let mut queues = self.0.queues.lock();
         match queues.get_mut(&self.1) {
-            Some(queue) if queue.members > 1 => queue.members -= 1,
+            Some(queue) if queue.task_count > 1 => queue.task_count -= 1,
             _ => drop(queues.remove(&self.1)),
         }
     }

@@ -44,8 +44,8 @@ async fn choose_cells(
         // The first cell creates the Raft group and becomes its leader. Rotate the list to spread leaders
         // over equally loaded cells.
         let first = candidates.iter().find(|cell| Some(&cell.id) == chosen.first());
-        let turn = first.map_or(0, |cell| cell.clusters as usize % chosen.len());
-        chosen.rotate_left(turn);
+        let offset = first.map_or(0, |cell| cell.clusters as usize % chosen.len());
+        chosen.rotate_left(offset);
         chosen
     }))
 }

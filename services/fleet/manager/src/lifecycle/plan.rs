@@ -40,28 +40,31 @@ pub(crate) fn pool_progress(kind: OperationKind, pool: Option<&PoolPlanState>) -
             },
         };
     };
-    let because = pool.status_message().map(|reason| format!("; {reason}")).unwrap_or_default();
+    let reason_suffix = pool.status_message().map(|reason| format!("; {reason}")).unwrap_or_default();
     if kind == OperationKind::NodePoolDelete {
-        let left = pool.machines.len();
+        let remaining = pool.machines.len();
         return OperationProgress::running(
-            if left == 0 { 90 } else { 10 },
-            format!("{} left{because}", machines(left)),
+            if remaining == 0 { 90 } else { 10 },
+            format!("{} left{reason_suffix}", format_machine_count(remaining)),
         );
     }
     if pool.is_settled() {
-        return OperationProgress::done(format!("{} joined", machines(pool.size as usize)));
+        return OperationProgress::done(format!("{} joined", format_machine_count(pool.size as usize)));
     }
-    let (have, ready) = (pool.machines.len(), pool.ready());
+    let (machine_count, ready) = (pool.machines.len(), pool.ready_count());
     let percent =
-        |done: u32, of: u32| u8::try_from(u64::from(done) * 100 / u64::from(of.max(1))).unwrap_or(99);
-    let surplus = have.saturating_sub(pool.size as usize);
+        |done: u32, total: u32| u8::try_from(u64::from(done) * 100 / u64::from(total.max(1))).unwrap_or(99);
+    let surplus = machine_count.saturating_sub(pool.size as usize);
     let mut progress = if surplus > 0 && ready >= pool.size {
-        let message = format!("{} to remove{because}", machines(surplus));
-        OperationProgress::running(percent(pool.size, u32::try_from(have).unwrap_or(u32::MAX)), message)
+        let message = format!("{} to remove{reason_suffix}", format_machine_count(surplus));
+        OperationProgress::running(
+            percent(pool.size, u32::try_from(machine_count).unwrap_or(u32::MAX)),
+            message,
+        )
     } else {
         OperationProgress::running(
             percent(ready, pool.size),
-            format!("{ready} of {} joined{because}", machines(pool.size as usize)),
+            format!("{ready} of {} joined{reason_suffix}", format_machine_count(pool.size as usize)),
         )
     };
     if pool.refused {
@@ -70,7 +73,7 @@ pub(crate) fn pool_progress(kind: OperationKind, pool: Option<&PoolPlanState>) -
     progress
 }
 
-fn machines(count: usize) -> String {
+fn format_machine_count(count: usize) -> String {
     if count == 1 { "1 machine".to_owned() } else { format!("{count} machines") }
 }
 
@@ -111,7 +114,7 @@ mod tests {
     use super::*;
 
     fn row(state: ClusterState, generation: i64, assigned: i64, drained: bool) -> ClusterRow {
-        let id = base_ids::TenantId::generate();
+        let id = base_ids::ClusterId::generate();
         ClusterRow {
             cluster: Cluster {
                 id,
@@ -246,8 +249,9 @@ mod tests {
             (NodePoolDelete, Running, None),
             (ClusterCreate, Succeeded, None),
         ] {
-            let found = Some(cancel(kind, state)).filter(|cancel| !matches!(cancel, CancelAction::Refuse(_)));
-            assert_eq!(found, expected, "{kind:?} {state:?}");
+            let actual =
+                Some(cancel(kind, state)).filter(|cancel| !matches!(cancel, CancelAction::Refuse(_)));
+            assert_eq!(actual, expected, "{kind:?} {state:?}");
         }
     }
 }

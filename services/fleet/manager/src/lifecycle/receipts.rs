@@ -38,10 +38,10 @@ pub(crate) struct ReceiptSigner {
 impl ReceiptSigner {
     /// Loads the signing key from the database, creating it if there is none.
     pub(crate) async fn open(db: &ManagerDb) -> Result<ReceiptSigner, ReceiptError> {
-        let fresh = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new())
+        let generated = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new())
             .map_err(|_| ReceiptError::Key)?;
         // The first manager's key is stored, and all managers use the stored key.
-        let stored = db.get_or_insert_key(KEY_NAME, &STANDARD.encode(fresh.as_ref())).await?;
+        let stored = db.get_or_insert_key(KEY_NAME, &STANDARD.encode(generated.as_ref())).await?;
         let der = STANDARD.decode(stored).map_err(|_| ReceiptError::Key)?;
         ReceiptSigner::from_pkcs8(&der)
     }
@@ -95,23 +95,23 @@ fn signed_part(receipt: &Receipt) -> String {
     if let Some(object) = value.as_object_mut() {
         object.remove("signature");
     }
-    canonical(&value)
+    canonical_json(&value)
 }
 
 /// Implements RFC 8785 for the types in receipts: objects, arrays and strings, but no numbers.
-fn canonical(value: &Value) -> String {
+fn canonical_json(value: &Value) -> String {
     match value {
         Value::Object(members) => {
             let mut members: Vec<_> = members.iter().collect();
             members.sort_by_key(|(name, _)| name.encode_utf16().collect::<Vec<u16>>());
             let members: Vec<String> = members
                 .into_iter()
-                .map(|(name, value)| format!("{}:{}", Value::from(name.as_str()), canonical(value)))
+                .map(|(name, value)| format!("{}:{}", Value::from(name.as_str()), canonical_json(value)))
                 .collect();
             format!("{{{}}}", members.join(","))
         }
         Value::Array(items) => {
-            let items: Vec<String> = items.iter().map(canonical).collect();
+            let items: Vec<String> = items.iter().map(canonical_json).collect();
             format!("[{}]", items.join(","))
         }
         other => other.to_string(),
@@ -132,7 +132,7 @@ mod tests {
         let der =
             EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new()).unwrap();
         let receipts = ReceiptSigner::from_pkcs8(der.as_ref()).unwrap();
-        let id = base_ids::TenantId::generate();
+        let id = base_ids::ClusterId::generate();
         let cluster: Cluster = serde_json::from_value(json!({
             "id": id, "organization": "acme", "name": "demo", "state": "deleting",
             "kubernetes_version": "v1.36.0", "server_name": "x", "created_at": "2026-12-01T00:00:00Z",
@@ -153,8 +153,8 @@ mod tests {
         );
         assert_eq!(signed_part(&receipt), expected);
         let jwk = receipts.public_key();
-        let half = |name: &str| URL_SAFE_NO_PAD.decode(jwk[name].as_str().unwrap()).unwrap();
-        let point = [vec![4], half("x"), half("y")].concat();
+        let coordinate = |name: &str| URL_SAFE_NO_PAD.decode(jwk[name].as_str().unwrap()).unwrap();
+        let point = [vec![4], coordinate("x"), coordinate("y")].concat();
         let verify = |text: &str| {
             let signature = URL_SAFE_NO_PAD.decode(&receipt.signature).unwrap();
             UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, &point).verify(text.as_bytes(), &signature)

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use fleet_model::{FieldProblem, Machine, MachineState, MachineType};
 use fleet_rpc::{ClusterReport, NodePoolReport, ProviderReport, ReportRequest};
 use futures::future::join_all;
@@ -28,21 +28,21 @@ const NO_CLUSTER: &str = "-";
 pub(crate) struct ProviderCatalog(RwLock<BTreeMap<CellId, Vec<ProviderReport>>>);
 
 impl ProviderCatalog {
-    fn update(&self, cell: CellId, found: Vec<ProviderReport>) {
-        self.0.write().insert(cell, found);
+    fn update(&self, cell: CellId, reports: Vec<ProviderReport>) {
+        self.0.write().insert(cell, reports);
     }
 
     /// Returns all distinct machine types, sorted by provider.
     pub(crate) fn machine_types(&self) -> Vec<MachineType> {
         let mut types = BTreeMap::new();
         for provider in self.0.read().values().flatten() {
-            for (nth, offered) in provider.machine_types.iter().enumerate() {
+            for (index, offered) in provider.machine_types.iter().enumerate() {
                 types.entry((provider.name.clone(), offered.name.clone())).or_insert(MachineType {
                     name: offered.name.clone(),
                     provider: provider.name.clone(),
                     cpu_millis: u64::from(offered.cpu_millis),
                     memory_bytes: offered.memory_bytes,
-                    default: nth == 0,
+                    default: index == 0,
                 });
             }
         }
@@ -50,7 +50,7 @@ impl ProviderCatalog {
     }
 
     /// Returns the cell's default cloud provider, or `None` if it has none or has not reported yet.
-    pub(crate) fn default_of(&self, cell: CellId) -> Option<String> {
+    pub(crate) fn default_provider(&self, cell: CellId) -> Option<String> {
         Some(self.0.read().get(&cell)?.first()?.name.clone())
     }
 
@@ -88,15 +88,18 @@ impl ProviderCatalog {
         provider: Option<&str>,
         machine_type: Option<&str>,
     ) -> Result<(), FieldProblem> {
-        let known = self.0.read();
-        let Some(known) = known.get(&cell) else { return Ok(()) };
+        let providers = self.0.read();
+        let Some(providers) = providers.get(&cell) else { return Ok(()) };
         let names = |names: Vec<&str>| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-        let found = match provider {
-            Some(name) => known.iter().find(|one| one.name == name).ok_or_else(|| {
-                let all = names(known.iter().map(|one| one.name.as_str()).collect());
-                FieldProblem::new("/provider", format!("unknown cloud provider {name:?}; available: {all}"))
+        let selected = match provider {
+            Some(name) => providers.iter().find(|candidate| candidate.name == name).ok_or_else(|| {
+                let available = names(providers.iter().map(|candidate| candidate.name.as_str()).collect());
+                FieldProblem::new(
+                    "/provider",
+                    format!("unknown cloud provider {name:?}; available: {available}"),
+                )
             })?,
-            None => match known.first() {
+            None => match providers.first() {
                 Some(first) => first,
                 None => {
                     let reason = "this fleet has no cloud provider that can create machines";
@@ -104,11 +107,13 @@ impl ProviderCatalog {
                 }
             },
         };
-        let types: Vec<&str> = found.machine_types.iter().map(|one| one.name.as_str()).collect();
+        let types: Vec<&str> =
+            selected.machine_types.iter().map(|candidate| candidate.name.as_str()).collect();
         match machine_type {
             Some(requested) if !types.is_empty() && !types.contains(&requested) => {
                 let offered = names(types);
-                let reason = format!("{requested:?} is not offered by {}; it offers: {offered}", found.name);
+                let reason =
+                    format!("{requested:?} is not offered by {}; it offers: {offered}", selected.name);
                 Err(FieldProblem::new("/machine_type", reason))
             }
             _ => Ok(()),
@@ -129,7 +134,7 @@ pub(crate) async fn run(state: Arc<ManagerState>) {
     let mut changes = state.changes.subscribe();
     loop {
         changes.mark_unchanged();
-        let busy = match collect(&state).await {
+        let busy = match collect_reports(&state).await {
             Ok(busy) => busy,
             Err(error) => {
                 tracing::error!(error = %base_error::chain(&error), "failed to collect reports");
@@ -145,17 +150,17 @@ pub(crate) async fn run(state: Arc<ManagerState>) {
 }
 
 /// Polls all cells once. Returns true if an operation is still running.
-async fn collect(state: &ManagerState) -> Result<bool, DbError> {
-    let mut clusters_by_cell: HashMap<CellId, Vec<TenantId>> = HashMap::new();
+async fn collect_reports(state: &ManagerState) -> Result<bool, DbError> {
+    let mut clusters_by_cell: HashMap<CellId, Vec<ClusterId>> = HashMap::new();
     for (cluster, cell) in state.db.clusters_with_pools().await? {
         clusters_by_cell.entry(cell).or_default().push(cluster);
     }
     let cells = state.db.cells().await?;
-    let rounds = cells.iter().map(|cell| {
+    let polls = cells.iter().map(|cell| {
         let clusters = clusters_by_cell.remove(&cell.id).unwrap_or_default();
         poll_cell(state, cell, clusters)
     });
-    for outcome in join_all(rounds).await {
+    for outcome in join_all(polls).await {
         outcome?;
     }
     update_operations(state).await?;
@@ -163,13 +168,13 @@ async fn collect(state: &ManagerState) -> Result<bool, DbError> {
 }
 
 /// Polls one cell for all of its clusters that have pools.
-async fn poll_cell(state: &ManagerState, cell: &CellRow, clusters: Vec<TenantId>) -> Result<(), DbError> {
-    let mut calls: Vec<Vec<String>> =
+async fn poll_cell(state: &ManagerState, cell: &CellRow, clusters: Vec<ClusterId>) -> Result<(), DbError> {
+    let mut batches: Vec<Vec<String>> =
         clusters.chunks(CLUSTERS_PER_CALL).map(|ids| ids.iter().map(ToString::to_string).collect()).collect();
-    if calls.is_empty() {
-        calls.push(vec![NO_CLUSTER.to_owned()]);
+    if batches.is_empty() {
+        batches.push(vec![NO_CLUSTER.to_owned()]);
     }
-    while let Some(mut cluster_ids) = calls.pop() {
+    while let Some(mut cluster_ids) = batches.pop() {
         let Ok(mut client) = state.cells.client(cell) else { return Ok(()) };
         let request = ReportRequest { cluster_ids: cluster_ids.clone() };
         let response = tokio::time::timeout(REPORT_TIMEOUT, client.report(request)).await;
@@ -187,7 +192,7 @@ async fn poll_cell(state: &ManagerState, cell: &CellRow, clusters: Vec<TenantId>
                             "failed to get report: response too large"
                         )
                     }
-                    many => calls.extend([cluster_ids.split_off(many / 2), cluster_ids]),
+                    count => batches.extend([cluster_ids.split_off(count / 2), cluster_ids]),
                 }
                 continue;
             }
@@ -214,7 +219,7 @@ async fn poll_cell(state: &ManagerState, cell: &CellRow, clusters: Vec<TenantId>
 
 /// Stores the leader's report about a cluster's pools.
 async fn apply_report(state: &ManagerState, report: ClusterReport) -> Result<(), DbError> {
-    let (Ok(id), Some(cloud)) = (report.cluster_id.parse::<TenantId>(), report.cloud) else { return Ok(()) };
+    let (Ok(id), Some(cloud)) = (report.cluster_id.parse::<ClusterId>(), report.cloud) else { return Ok(()) };
     // Read the pools before the generation, so that a report of that generation reflects every change to
     // them. In the other order, a pool created and deleted in between would look as if the leader had
     // reported it empty.
@@ -228,19 +233,19 @@ async fn apply_report(state: &ManagerState, report: ClusterReport) -> Result<(),
     let mut removed = false;
     for pool in pools {
         let reported = reports.get(&pool.id.to_string());
-        let mut now = pool.pool.clone();
+        let mut updated = pool.pool.clone();
         if let Some(reported) = reported {
-            now.machines = reported.machines.iter().filter_map(machine).collect();
-            now.message = reported.message.clone();
-            now.refused = reported.refused;
-        } else if now.deleting {
-            now.machines.clear();
+            updated.machines = reported.machines.iter().filter_map(to_machine).collect();
+            updated.message = reported.message.clone();
+            updated.refused = reported.refused;
+        } else if updated.deleting {
+            updated.machines.clear();
         }
-        now.settled |= now.is_settled();
+        updated.settled |= updated.is_settled();
         // A leader that knows about the deletion reports no machines left.
-        if now.deleting && now.machines.is_empty() {
+        if updated.deleting && updated.machines.is_empty() {
             removed |= state.db.finish_pool_deletion(pool.id, state.now()).await?;
-        } else if now != pool.pool && state.db.report_pool(pool.id, &now).await? {
+        } else if updated != pool.pool && state.db.report_pool(pool.id, &updated).await? {
             state.changes.notify();
         }
     }
@@ -258,24 +263,24 @@ async fn update_operations(state: &ManagerState) -> Result<(), DbError> {
         let Some(id) = operation.node_pool else { continue };
         let pool: Option<PoolPlanState> = state.db.pool_row(cluster, id).await?.map(|row| row.pool);
         let progress = plan::pool_progress(operation.kind, pool.as_ref());
-        let same = progress.state == fleet_model::OperationState::Running
+        let is_unchanged = progress.state == fleet_model::OperationState::Running
             && progress.percent == operation.progress
             && progress.message == operation.message;
-        if !same && state.db.update_operation(operation.id, &progress, state.now()).await? {
+        if !is_unchanged && state.db.update_operation(operation.id, &progress, state.now()).await? {
             state.changes.notify();
         }
     }
     Ok(())
 }
 
-fn machine(reported: &fleet_rpc::MachineReport) -> Option<Machine> {
-    let some = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+fn to_machine(reported: &fleet_rpc::MachineReport) -> Option<Machine> {
+    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     Some(Machine {
         id: reported.id.clone(),
         name: reported.name.clone(),
         state: MachineState::parse(&reported.state)?,
-        address: some(&reported.address),
-        message: some(&reported.message),
+        address: non_empty(&reported.address),
+        message: non_empty(&reported.message),
     })
 }
 
@@ -293,30 +298,44 @@ mod tests {
 
     #[test]
     fn rejects_unknown_provider_and_machine_type() {
-        let (with, without, silent) = (CellId::generate(), CellId::generate(), CellId::generate());
+        let (with_providers, without_providers, silent) =
+            (CellId::generate(), CellId::generate(), CellId::generate());
         let providers = ProviderCatalog::default();
-        providers.update(with, vec![provider("local", &["small", "large"]), provider("aws", &[])]);
-        providers.update(without, Vec::new());
+        providers.update(with_providers, vec![provider("local", &["small", "large"]), provider("aws", &[])]);
+        providers.update(without_providers, Vec::new());
         for (cell, requested, machine_type, expected) in [
-            (with, None, None, "fine"),
-            (with, Some("local"), Some("large"), "fine"),
-            (with, Some("aws"), Some("m7g.large"), "fine"),
+            (with_providers, None, None, "fine"),
+            (with_providers, Some("local"), Some("large"), "fine"),
+            (with_providers, Some("aws"), Some("m7g.large"), "fine"),
             (
-                with,
+                with_providers,
                 None,
                 Some("huge"),
                 "/machine_type: \"huge\" is not offered by local; it offers: small, large",
             ),
-            (with, Some("gcp"), None, "/provider: unknown cloud provider \"gcp\"; available: local, aws"),
-            (without, None, None, "/provider: this fleet has no cloud provider that can create machines"),
+            (
+                with_providers,
+                Some("gcp"),
+                None,
+                "/provider: unknown cloud provider \"gcp\"; available: local, aws",
+            ),
+            (
+                without_providers,
+                None,
+                None,
+                "/provider: this fleet has no cloud provider that can create machines",
+            ),
             (silent, Some("gcp"), None, "fine"),
         ] {
             let actual = providers.check(cell, requested, machine_type);
-            let actual = actual.map_or_else(|fault| fault.to_string(), |()| "fine".to_owned());
+            let actual = actual.map_or_else(|problem| problem.to_string(), |()| "fine".to_owned());
             assert_eq!(actual, expected);
         }
         let types = providers.machine_types();
-        let names: Vec<_> = types.iter().map(|one| (one.name.as_str(), one.default)).collect();
+        let names: Vec<_> = types
+            .iter()
+            .map(|machine_type_info| (machine_type_info.name.as_str(), machine_type_info.default))
+            .collect();
         assert_eq!(names, [("large", false), ("small", true)]);
     }
 }

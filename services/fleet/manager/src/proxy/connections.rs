@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::http::{Request, Response};
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -46,7 +46,7 @@ pub(crate) enum LinkError {
 /// The addresses and TLS identity of a cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct ProxyTarget {
-    pub(crate) cluster: TenantId,
+    pub(crate) cluster: ClusterId,
     pub(crate) server_name: String,
     /// In order of preference.
     pub(crate) addresses: Vec<SocketAddr>,
@@ -61,7 +61,7 @@ struct CachedConnection {
 
 /// The cache of connections to clusters.
 #[derive(Default)]
-pub(crate) struct ClusterConnections(Mutex<HashMap<TenantId, CachedConnection>>);
+pub(crate) struct ClusterConnections(Mutex<HashMap<ClusterId, CachedConnection>>);
 
 impl std::fmt::Debug for ClusterConnections {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -73,35 +73,40 @@ impl ClusterConnections {
     /// Forwards a request. The response body is streamed.
     pub(crate) async fn send(
         &self,
-        to: &ProxyTarget,
+        target: &ProxyTarget,
         request: Request<Body>,
     ) -> Result<Response<Incoming>, LinkError> {
-        let mut sender = self.connected(to).await?;
+        let mut sender = self.get_or_connect(target).await?;
         sender.ready().await?;
         Ok(sender.send_request(request).await?)
     }
 
-    async fn connected(&self, to: &ProxyTarget) -> Result<SendRequest<Body>, LinkError> {
+    async fn get_or_connect(&self, target: &ProxyTarget) -> Result<SendRequest<Body>, LinkError> {
         {
-            let mut links = self.0.lock();
-            links.retain(|_, link| !link.sender.is_closed() && link.last_used.elapsed() < IDLE_TIMEOUT);
+            let mut connections = self.0.lock();
+            connections.retain(|_, connection| {
+                !connection.sender.is_closed() && connection.last_used.elapsed() < IDLE_TIMEOUT
+            });
             // Do not reuse a connection to a cell that no longer serves the cluster.
-            if let Some(link) = links.get_mut(&to.cluster).filter(|link| to.addresses.contains(&link.address))
+            if let Some(connection) = connections
+                .get_mut(&target.cluster)
+                .filter(|connection| target.addresses.contains(&connection.address))
             {
-                link.last_used = Instant::now();
-                return Ok(link.sender.clone());
+                connection.last_used = Instant::now();
+                return Ok(connection.sender.clone());
             }
         }
         // Two concurrent requests may both dial, and the later connection is cached. That is rare and
         // harmless.
-        let (sender, address) = dial(to).await?;
-        let mut links = self.0.lock();
-        if links.len() >= MAX_CONNECTIONS {
-            let oldest = links.iter().min_by_key(|(_, link)| link.last_used).map(|(id, _)| *id);
-            oldest.map(|id| links.remove(&id));
+        let (sender, address) = dial(target).await?;
+        let mut connections = self.0.lock();
+        if connections.len() >= MAX_CONNECTIONS {
+            let oldest =
+                connections.iter().min_by_key(|(_, connection)| connection.last_used).map(|(id, _)| *id);
+            oldest.map(|id| connections.remove(&id));
         }
-        links.insert(
-            to.cluster,
+        connections.insert(
+            target.cluster,
             CachedConnection { sender: sender.clone(), address, last_used: Instant::now() },
         );
         Ok(sender)
@@ -109,12 +114,12 @@ impl ClusterConnections {
 }
 
 /// Opens an uncached connection, which closes when its sender is dropped.
-pub(crate) async fn dial(to: &ProxyTarget) -> Result<(SendRequest<Body>, SocketAddr), LinkError> {
-    let tls = TlsConnector::from(base_net::tls::client(&to.ca_pem, None, &["h2"])?);
-    let name =
-        ServerName::try_from(to.server_name.clone()).map_err(|_| LinkError::Name(to.server_name.clone()))?;
-    let mut failed = None;
-    for &address in &to.addresses {
+pub(crate) async fn dial(target: &ProxyTarget) -> Result<(SendRequest<Body>, SocketAddr), LinkError> {
+    let tls = TlsConnector::from(base_net::tls::client(&target.ca_pem, None, &["h2"])?);
+    let name = ServerName::try_from(target.server_name.clone())
+        .map_err(|_| LinkError::Name(target.server_name.clone()))?;
+    let mut last_error = None;
+    for &address in &target.addresses {
         let attempt = async {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
@@ -124,7 +129,7 @@ pub(crate) async fn dial(to: &ProxyTarget) -> Result<(SendRequest<Body>, SocketA
         let stream = match outcome.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
             Ok(stream) => stream,
             Err(error) => {
-                failed = Some(error);
+                last_error = Some(error);
                 continue;
             }
         };
@@ -141,10 +146,10 @@ pub(crate) async fn dial(to: &ProxyTarget) -> Result<(SendRequest<Body>, SocketA
         });
         return Ok((sender, address));
     }
-    Err(failed.map_or(LinkError::NoRoute, LinkError::Connect))
+    Err(last_error.map_or(LinkError::NoRoute, LinkError::Connect))
 }
 
 /// Parses the addresses of a route in order, skipping invalid ones.
-pub(crate) fn addresses(given: &[String]) -> Vec<SocketAddr> {
-    given.iter().filter_map(|text| text.parse().ok()).collect()
+pub(crate) fn parse_addresses(texts: &[String]) -> Vec<SocketAddr> {
+    texts.iter().filter_map(|text| text.parse().ok()).collect()
 }

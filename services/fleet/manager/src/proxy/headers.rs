@@ -32,8 +32,8 @@ const BLOCKED_RESPONSE_HEADERS: [&str; 6] = [
 const BLOCKED_RESPONSE_PREFIXES: [&str; 1] = ["access-control-"];
 
 /// Returns the headers to send to the cluster, with `token` as the credential.
-pub(crate) fn request_headers(given: &HeaderMap, token: &str) -> HeaderMap {
-    let mut headers = filter_headers(given, &BLOCKED_REQUEST_HEADERS, &BLOCKED_REQUEST_PREFIXES);
+pub(crate) fn request_headers(original: &HeaderMap, token: &str) -> HeaderMap {
+    let mut headers = filter_headers(original, &BLOCKED_REQUEST_HEADERS, &BLOCKED_REQUEST_PREFIXES);
     // A cell's token contains only base64 and dots, so it is always a valid header value.
     if let Ok(mut value) = HeaderValue::from_str(&format!("Bearer {token}")) {
         value.set_sensitive(true);
@@ -43,8 +43,8 @@ pub(crate) fn request_headers(given: &HeaderMap, token: &str) -> HeaderMap {
 }
 
 /// Returns the headers to send back to the user.
-pub(crate) fn response_headers(given: &HeaderMap) -> HeaderMap {
-    let mut headers = filter_headers(given, &BLOCKED_RESPONSE_HEADERS, &BLOCKED_RESPONSE_PREFIXES);
+pub(crate) fn response_headers(original: &HeaderMap) -> HeaderMap {
+    let mut headers = filter_headers(original, &BLOCKED_RESPONSE_HEADERS, &BLOCKED_RESPONSE_PREFIXES);
     // Sandbox the response, so that a pod's page reached through the API's proxy cannot act as the viewer.
     headers.insert(
         header::CONTENT_SECURITY_POLICY,
@@ -61,27 +61,27 @@ pub(crate) fn response_headers(given: &HeaderMap) -> HeaderMap {
     headers
 }
 
-fn filter_headers(given: &HeaderMap, blocked: &[&str], prefixes: &[&str]) -> HeaderMap {
+fn filter_headers(original: &HeaderMap, blocked: &[&str], prefixes: &[&str]) -> HeaderMap {
     // `Connection` can list further hop-by-hop headers.
-    let named: Vec<String> = given
+    let connection_headers: Vec<String> = original
         .get_all(header::CONNECTION)
         .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
         .map(|name| name.trim().to_ascii_lowercase())
         .collect();
-    let mut passed = HeaderMap::with_capacity(given.len());
-    for (name, value) in given {
+    let mut filtered = HeaderMap::with_capacity(original.len());
+    for (name, value) in original {
         let text = name.as_str();
         let is_blocked = HOP_BY_HOP.contains(&text)
             || blocked.contains(&text)
             || prefixes.iter().any(|prefix| text.starts_with(prefix))
-            || named.iter().any(|one| one == text);
+            || connection_headers.iter().any(|listed| listed == text);
         if !is_blocked {
-            passed.append(name.clone(), value.clone());
+            filtered.append(name.clone(), value.clone());
         }
     }
-    passed
+    filtered
 }
 
 #[cfg(test)]
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn strips_credentials_and_identity_from_requests() {
-        let given = headers(&[
+        let original = headers(&[
             ("Accept", "application/json"),
             ("Authorization", "Bearer rs_1_2"),
             ("Cookie", "__Host-roadstead=rss_1_2"),
@@ -116,7 +116,7 @@ mod tests {
             ("Content-Type", "application/merge-patch+json"),
             ("Kubectl-Command", "get"),
         ]);
-        let sent = request_headers(&given, "abc");
+        let sent = request_headers(&original, "abc");
         let mut names: Vec<&str> = sent.keys().map(HeaderName::as_str).collect();
         names.sort_unstable();
         assert_eq!(names, ["accept", "authorization", "content-type", "kubectl-command"]);
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn strips_origin_affecting_headers_from_responses() {
-        let given = headers(&[
+        let original = headers(&[
             ("Content-Type", "text/html"),
             ("Set-Cookie", "__Host-roadstead=mine"),
             ("Set-Cookie", "b=2"),
@@ -137,8 +137,8 @@ mod tests {
             ("Warning", "299 - \"two\""),
             ("Cache-Control", "no-cache, private"),
         ]);
-        let back = response_headers(&given);
-        assert_eq!(back.get_all("warning").iter().count(), 2);
+        let returned = response_headers(&original);
+        assert_eq!(returned.get_all("warning").iter().count(), 2);
         for (name, expected) in [
             ("content-type", Some("text/html")),
             ("set-cookie", None),
@@ -148,7 +148,7 @@ mod tests {
             ("cache-control", Some("no-cache, private")),
             ("content-security-policy", Some("default-src 'none'; frame-ancestors 'none'; sandbox")),
         ] {
-            assert_eq!(back.get(name).map(|value| value.to_str().unwrap()), expected, "{name}");
+            assert_eq!(returned.get(name).map(|value| value.to_str().unwrap()), expected, "{name}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use base_clock::Timestamp;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use fleet_model::Role;
 use parking_lot::Mutex;
 
@@ -29,13 +29,13 @@ pub(crate) struct ClusterToken {
 /// A user's identity in one cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ClusterUser {
-    pub(crate) cluster: TenantId,
+    pub(crate) cluster: ClusterId,
     pub(crate) user: String,
     pub(crate) group: &'static str,
 }
 
 impl ClusterUser {
-    pub(crate) fn new(cluster: TenantId, user: String, role: Role) -> ClusterUser {
+    pub(crate) fn new(cluster: ClusterId, user: String, role: Role) -> ClusterUser {
         ClusterUser { cluster, user, group: group(role) }
     }
 }
@@ -52,23 +52,24 @@ fn group(role: Role) -> &'static str {
 pub(crate) struct TokenCache(Mutex<HashMap<ClusterUser, ClusterToken>>);
 
 impl TokenCache {
-    pub(crate) fn find(&self, person: &ClusterUser, now: Timestamp) -> Option<ClusterToken> {
-        let known = self.0.lock();
-        let granted = known.get(person)?;
-        (granted.expires_at_seconds - MIN_REMAINING_SECONDS > now.as_second()).then(|| granted.clone())
+    pub(crate) fn find(&self, cluster_user: &ClusterUser, now: Timestamp) -> Option<ClusterToken> {
+        let cache = self.0.lock();
+        let cluster_token = cache.get(cluster_user)?;
+        (cluster_token.expires_at_seconds - MIN_REMAINING_SECONDS > now.as_second())
+            .then(|| cluster_token.clone())
     }
 
     /// Removes a token that the cluster rejected. Its user may have been removed and added again since.
-    pub(crate) fn remove(&self, person: &ClusterUser) {
-        self.0.lock().remove(person);
+    pub(crate) fn remove(&self, cluster_user: &ClusterUser) {
+        self.0.lock().remove(cluster_user);
     }
 
-    pub(crate) fn insert(&self, person: ClusterUser, granted: ClusterToken) {
-        let mut known = self.0.lock();
-        if known.len() >= MAX_TOKENS {
-            known.clear();
+    pub(crate) fn insert(&self, cluster_user: ClusterUser, cluster_token: ClusterToken) {
+        let mut cache = self.0.lock();
+        if cache.len() >= MAX_TOKENS {
+            cache.clear();
         }
-        known.insert(person, granted);
+        cache.insert(cluster_user, cluster_token);
     }
 }
 
@@ -79,12 +80,13 @@ mod tests {
     #[test]
     fn caches_token_per_user_until_near_expiry() {
         let tokens = TokenCache::default();
-        let cluster = TenantId::generate();
+        let cluster = ClusterId::generate();
         let ann = ClusterUser::new(cluster, "ann@example.com".to_owned(), Role::Admin);
-        let granted = ClusterToken { token: "t".to_owned(), ca_pem: String::new(), expires_at_seconds: 1000 };
-        tokens.insert(ann.clone(), granted);
+        let cluster_token =
+            ClusterToken { token: "t".to_owned(), ca_pem: String::new(), expires_at_seconds: 1000 };
+        tokens.insert(ann.clone(), cluster_token);
         let at = |seconds| Timestamp::from_second(seconds).unwrap();
-        for (row, person, now, found) in [
+        for (row, cluster_user, now, is_cached) in [
             ("fresh", ann.clone(), 400, true),
             ("about to end", ann.clone(), 880, false),
             (
@@ -101,12 +103,12 @@ mod tests {
             ),
             (
                 "another cluster",
-                ClusterUser::new(TenantId::generate(), ann.user.clone(), Role::Admin),
+                ClusterUser::new(ClusterId::generate(), ann.user.clone(), Role::Admin),
                 400,
                 false,
             ),
         ] {
-            assert_eq!(tokens.find(&person, at(now)).is_some(), found, "{row}");
+            assert_eq!(tokens.find(&cluster_user, at(now)).is_some(), is_cached, "{row}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_backoff::ExponentialBackoff;
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use fleet_model::OperationKind;
 use fleet_model::replication::{MembershipChange, plan};
 use fleet_rpc::membership_client::MembershipClient;
@@ -30,7 +30,7 @@ const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const ROUTE_PROPAGATION_DELAY: Duration = Duration::from_millis(500);
 
 /// Runs until the change completes or the cluster is deleted.
-pub(super) async fn run(state: &Arc<ManagerState>, cluster: TenantId) {
+pub(super) async fn run(state: &Arc<ManagerState>, cluster: ClusterId) {
     let (mut delays, mut generation) = (RETRY_BACKOFF.delays(), 0);
     loop {
         let outcome = match state.db.placement(cluster).await {
@@ -71,7 +71,7 @@ async fn step(state: &ManagerState, placement: &ReplicaPlacement) -> Result<(), 
         if let Err(error) = set_voters(state, &cells, placement).await {
             return if replan(state, &cells, placement).await? { Ok(()) } else { Err(error) };
         }
-        let (mut leader, request) = prepare(state, &cells, placement).await?;
+        let (mut leader, request) = prepare_leader_request(state, &cells, placement).await?;
         leader.remove_learners(request).await.map_err(DriveError::Cell)?;
         state.db.finish_change(placement, state.now()).await?;
         return Ok(());
@@ -81,7 +81,7 @@ async fn step(state: &ManagerState, placement: &ReplicaPlacement) -> Result<(), 
     }
     for cell in &placement.replicas.joining {
         let request = GetMembershipRequest { cluster_id: cluster.to_string() };
-        if let Err(status) = client(state, &cells, *cell)?.get_membership(request).await {
+        if let Err(status) = membership_client(state, &cells, *cell)?.get_membership(request).await {
             report_progress(state, cluster, 20, "new replicas are catching up").await?;
             return Err(DriveError::Cell(status));
         }
@@ -99,12 +99,12 @@ async fn replan(
     cells: &[CellRow],
     placement: &ReplicaPlacement,
 ) -> Result<bool, DbError> {
-    let fleet = super::fleet(state, cells);
-    let more = plan(&super::observed(state, placement, &fleet), &fleet).unwrap_or_default();
-    if more == MembershipChange::default() {
+    let fleet = super::observed_cells(state, cells);
+    let extension = plan(&super::observed_replicas(state, placement, &fleet), &fleet).unwrap_or_default();
+    if extension == MembershipChange::default() {
         return Ok(false);
     }
-    state.db.change_replicas(placement, &more, None).await.map(|_| true)
+    state.db.change_replicas(placement, &extension, None).await.map(|_| true)
 }
 
 /// Makes the remaining replicas the voters. This also invalidates every earlier request.
@@ -113,30 +113,31 @@ async fn set_voters(
     cells: &[CellRow],
     placement: &ReplicaPlacement,
 ) -> Result<(), DriveError> {
-    let (mut leader, request) = prepare(state, cells, placement).await?;
+    let (mut leader, request) = prepare_leader_request(state, cells, placement).await?;
     leader.set_voters(request).await.map(drop).map_err(DriveError::Cell)
 }
 
 /// Finds the leader and builds a request that is valid only for its current membership version.
-async fn prepare(
+async fn prepare_leader_request(
     state: &ManagerState,
     cells: &[CellRow],
     placement: &ReplicaPlacement,
 ) -> Result<(MembershipClient<Channel>, ChangeMembershipRequest), DriveError> {
     let (cluster_id, staying) = (placement.cluster.to_string(), placement.replicas.staying());
-    let all = [&staying[..], &placement.replicas.leaving[..]].concat();
-    for cell in state.observed.by_preference(placement.cluster, &all) {
+    let all_cells = [&staying[..], &placement.replicas.leaving[..]].concat();
+    for cell in state.observed.by_preference(placement.cluster, &all_cells) {
         if !state.observed.is_reachable(cell) {
             continue;
         }
-        let mut client = client(state, cells, cell)?;
+        let mut client = membership_client(state, cells, cell)?;
         let request = GetMembershipRequest { cluster_id: cluster_id.clone() };
-        let Ok(Ok(found)) = tokio::time::timeout(LEADER_QUERY_TIMEOUT, client.get_membership(request)).await
+        let Ok(Ok(membership)) =
+            tokio::time::timeout(LEADER_QUERY_TIMEOUT, client.get_membership(request)).await
         else {
             continue;
         };
-        let found = found.into_inner();
-        if !found.leads || found.epoch != u64::from(placement.epoch) {
+        let membership = membership.into_inner();
+        if !membership.leads || membership.epoch != u64::from(placement.epoch) {
             continue;
         }
         // Read the rows after the version. A manager that acts on newer rows raises the version first, so
@@ -145,17 +146,17 @@ async fn prepare(
             .db
             .placement(placement.cluster)
             .await?
-            .is_none_or(|now| now.generation != placement.generation)
+            .is_none_or(|current| current.generation != placement.generation)
         {
             return Err(DriveError::Cell(tonic::Status::aborted("the cluster was changed meanwhile")));
         }
         let cell_ids = staying.iter().map(ToString::to_string).collect();
-        return Ok((client, ChangeMembershipRequest { cluster_id, version: found.version, cell_ids }));
+        return Ok((client, ChangeMembershipRequest { cluster_id, version: membership.version, cell_ids }));
     }
     Err(DriveError::Cell(tonic::Status::unavailable("the cluster has no leader")))
 }
 
-pub(super) fn client(
+pub(super) fn membership_client(
     state: &ManagerState,
     cells: &[CellRow],
     id: CellId,
@@ -166,7 +167,7 @@ pub(super) fn client(
 
 async fn report_progress(
     state: &ManagerState,
-    cluster: TenantId,
+    cluster: ClusterId,
     percent: u8,
     message: &str,
 ) -> Result<(), DbError> {

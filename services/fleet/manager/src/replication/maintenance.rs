@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use fleet_model::Cluster;
 use fleet_model::replication::{CellState, ClusterReplicas, LeaderTransfer, balance};
 use fleet_rpc::{
@@ -12,7 +12,7 @@ use fleet_rpc::{
 };
 use futures::stream::{self, StreamExt};
 
-use super::change::client;
+use super::change::membership_client;
 use crate::db::{CellRow, DbError, StaleReplica};
 use crate::lifecycle::driver::DriveError;
 use crate::{ManagerState, routing};
@@ -27,13 +27,13 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) async fn run(state: Arc<ManagerState>) {
     loop {
         tokio::time::sleep(ROUND_INTERVAL).await;
-        if let Ok(Err(error)) = tokio::time::timeout(ROUND_TIMEOUT, round(&state)).await {
+        if let Ok(Err(error)) = tokio::time::timeout(ROUND_TIMEOUT, run_round(&state)).await {
             tracing::warn!(error = %base_error::chain(&error), "failed to run replica maintenance");
         }
     }
 }
 
-async fn round(state: &ManagerState) -> Result<(), DbError> {
+async fn run_round(state: &ManagerState) -> Result<(), DbError> {
     let cells = state.db.cells().await?;
     for cell in &cells {
         if state.observed.is_reachable(cell.id) {
@@ -46,12 +46,15 @@ async fn round(state: &ManagerState) -> Result<(), DbError> {
 async fn balance_leaders(state: &ManagerState, cells: &[CellRow]) -> Result<(), DbError> {
     let placements = state.db.replicated_placements().await?.into_iter();
     let clusters: Vec<_> = placements
-        .map(|one| {
-            (one.cluster, ClusterReplicas { leader: state.observed.leader(one.cluster), ..one.replicas })
+        .map(|placement| {
+            (
+                placement.cluster,
+                ClusterReplicas { leader: state.observed.leader(placement.cluster), ..placement.replicas },
+            )
         })
         .collect();
     let transfer = |LeaderTransfer { cluster, from, to }| async move {
-        let Ok(mut leader) = client(state, cells, from) else { return };
+        let Ok(mut leader) = membership_client(state, cells, from) else { return };
         let request = TransferLeadershipRequest { cluster_id: cluster.to_string(), cell_id: to.to_string() };
         if let Err(status) = leader.transfer_leadership(request).await {
             tracing::debug!(
@@ -61,22 +64,25 @@ async fn balance_leaders(state: &ManagerState, cells: &[CellRow]) -> Result<(), 
             );
         }
     };
-    stream::iter(balance(&clusters, &super::fleet(state, cells)))
+    stream::iter(balance(&clusters, &super::observed_cells(state, cells)))
         .for_each_concurrent(CONCURRENCY, transfer)
         .await;
     Ok(())
 }
 
 /// Deletes stale replicas on reachable cells, for one cluster or for all.
-pub(super) async fn remove_stale(state: &ManagerState, only: Option<TenantId>) -> Result<(), DbError> {
-    let mut stale = state.db.stale_replicas(only).await?;
-    stale.retain(|one| state.observed.is_reachable(one.cell));
+pub(super) async fn remove_stale(
+    state: &ManagerState,
+    only_cluster: Option<ClusterId>,
+) -> Result<(), DbError> {
+    let mut stale = state.db.stale_replicas(only_cluster).await?;
+    stale.retain(|replica| state.observed.is_reachable(replica.cell));
     let cells = &state.db.cells().await?;
-    let remove = |one: StaleReplica| async move {
-        if let Err(error) = remove_one(state, cells, one).await {
+    let remove = |replica: StaleReplica| async move {
+        if let Err(error) = remove_stale_replica(state, cells, replica).await {
             tracing::info!(
-                tenant = %one.cluster,
-                cell = %one.cell,
+                tenant = %replica.cluster,
+                cell = %replica.cell,
                 error = %base_error::chain(&error),
                 "failed to delete stale replica; will retry"
             );
@@ -86,10 +92,14 @@ pub(super) async fn remove_stale(state: &ManagerState, only: Option<TenantId>) -
     Ok(())
 }
 
-async fn remove_one(state: &ManagerState, cells: &[CellRow], stale: StaleReplica) -> Result<(), DriveError> {
+async fn remove_stale_replica(
+    state: &ManagerState,
+    cells: &[CellRow],
+    stale: StaleReplica,
+) -> Result<(), DriveError> {
     let request =
         RemoveReplicaRequest { cluster_id: stale.cluster.to_string(), generation: stale.generation };
-    client(state, cells, stale.cell)?.remove_replica(request).await.map_err(DriveError::Cell)?;
+    membership_client(state, cells, stale.cell)?.remove_replica(request).await.map_err(DriveError::Cell)?;
     // A replica that outlived its cluster's deletion may have started a new backup when its cell returned.
     if state.db.cluster_row(stale.cluster).await?.is_none() {
         let cell = cells.iter().find(|cell| cell.id == stale.cell).ok_or(DriveError::NoCell)?;
@@ -112,7 +122,7 @@ pub(crate) async fn before_removal(state: &ManagerState, cluster: &Cluster) -> R
     let lost = lost_cells(state, &cells);
     for stale in state.db.stale_replicas(Some(cluster.id)).await? {
         if !lost.contains(&stale.cell) {
-            remove_one(state, &cells, stale).await?;
+            remove_stale_replica(state, &cells, stale).await?;
         }
     }
     let lost_cell = cluster.cells.iter().find(|cell| lost.contains(cell));
@@ -129,10 +139,10 @@ pub(crate) async fn record_recoveries(
     cells: &[CellRow],
     cell: CellId,
 ) -> Result<(), DbError> {
-    let Ok(mut client) = client(state, cells, cell) else { return Ok(()) };
+    let Ok(mut client) = membership_client(state, cells, cell) else { return Ok(()) };
     let Ok(response) = client.list_recovered(ListRecoveredRequest {}).await else { return Ok(()) };
     for (cluster, epoch) in response.into_inner().epochs {
-        let Ok(cluster) = cluster.parse::<TenantId>() else { continue };
+        let Ok(cluster) = cluster.parse::<ClusterId>() else { continue };
         let Some(placement) = state.db.placement(cluster).await? else { continue };
         let is_replica =
             placement.replicas.staying().contains(&cell) || placement.replicas.leaving.contains(&cell);

@@ -13,7 +13,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use fleet_model::OperationKind;
 use fleet_model::replication::{
     CellState, ClusterReplicas, MembershipChange, ObservedCell, ObservedCells, PlanError, plan,
@@ -39,7 +39,7 @@ const MAX_CONCURRENT_CHANGES: usize = 16;
 /// A change that runs longer is stuck or very large, and stops counting against the limit
 /// (`docs/architecture.md`).
 const SLOW_CHANGE_THRESHOLD: Duration = Duration::from_secs(30);
-/// Maximum number of clusters that [`stuck`] lists: about one screen, at one query each.
+/// Maximum number of clusters that [`stuck_clusters`] lists: about one screen, at one query each.
 const MAX_STUCK_LISTED: usize = 20;
 
 /// This manager's state between rounds. Concurrent work by another manager on the same cluster is harmless.
@@ -47,14 +47,14 @@ const MAX_STUCK_LISTED: usize = 20;
 pub(crate) struct ReplicationState {
     pub(crate) wake: Notify,
     /// The changes that have a running task, with their start times.
-    running: Mutex<HashMap<TenantId, Instant>>,
+    running: Mutex<HashMap<ClusterId, Instant>>,
     /// The monotonic time at which each cell became unreachable.
     unreachable_since: Mutex<HashMap<CellId, Duration>>,
 }
 
 pub(crate) async fn run(state: Arc<ManagerState>) {
     loop {
-        if let Err(error) = round(&state).await {
+        if let Err(error) = run_round(&state).await {
             tracing::warn!(error = %base_error::chain(&error), "failed to check for replicas to move");
         }
         tokio::time::sleep(MIN_ROUND_INTERVAL).await;
@@ -62,8 +62,8 @@ pub(crate) async fn run(state: Arc<ManagerState>) {
     }
 }
 
-async fn round(state: &Arc<ManagerState>) -> Result<(), DbError> {
-    let mut fleet = fleet(state, &state.db.cells().await?);
+async fn run_round(state: &Arc<ManagerState>) -> Result<(), DbError> {
+    let mut fleet = observed_cells(state, &state.db.cells().await?);
     let mut placements = state.db.unsettled_placements().await?;
     for (id, cell) in &fleet {
         if cell.evacuating && cell.replicas > 0 {
@@ -73,7 +73,7 @@ async fn round(state: &Arc<ManagerState>) -> Result<(), DbError> {
     let mut visited = HashSet::new();
     placements.retain(|placement| visited.insert(placement.cluster));
     for placement in placements {
-        if placement.changing || begin(state, &placement, &mut fleet).await? {
+        if placement.changing || start_change_if_needed(state, &placement, &mut fleet).await? {
             spawn_change(state, placement.cluster);
         }
     }
@@ -81,20 +81,20 @@ async fn round(state: &Arc<ManagerState>) -> Result<(), DbError> {
 }
 
 /// Starts the change that a cluster needs, if there is one and it is possible now.
-async fn begin(
+async fn start_change_if_needed(
     state: &ManagerState,
     placement: &ReplicaPlacement,
     fleet: &mut ObservedCells,
 ) -> Result<bool, DbError> {
-    let busy = state
+    let active_changes = state
         .replication
         .running
         .lock()
         .values()
         .filter(|since| since.elapsed() < SLOW_CHANGE_THRESHOLD)
         .count();
-    let change = plan(&observed(state, placement, fleet), fleet).unwrap_or_default();
-    if busy >= MAX_CONCURRENT_CHANGES || change == MembershipChange::default() {
+    let change = plan(&observed_replicas(state, placement, fleet), fleet).unwrap_or_default();
+    if active_changes >= MAX_CONCURRENT_CHANGES || change == MembershipChange::default() {
         return Ok(false);
     }
     let Some(row) = state.db.cluster_row(placement.cluster).await? else { return Ok(false) };
@@ -106,7 +106,7 @@ async fn begin(
 }
 
 /// Spawns the task for a cluster's change, unless it is already running.
-pub(crate) fn spawn_change(state: &Arc<ManagerState>, cluster: TenantId) {
+pub(crate) fn spawn_change(state: &Arc<ManagerState>, cluster: ClusterId) {
     let mut running = state.replication.running.lock();
     if running.contains_key(&cluster) {
         return;
@@ -121,18 +121,20 @@ pub(crate) fn spawn_change(state: &Arc<ManagerState>, cluster: TenantId) {
 }
 
 /// Lists the first clusters that cannot leave `cell` because they have no quorum, each with the reason.
-pub(crate) async fn stuck(state: &ManagerState, cell: CellId) -> Result<Vec<String>, DbError> {
-    let fleet = fleet(state, &state.db.cells().await?);
+pub(crate) async fn stuck_clusters(state: &ManagerState, cell: CellId) -> Result<Vec<String>, DbError> {
+    let fleet = observed_cells(state, &state.db.cells().await?);
     let mut placements = state.db.placements_on(cell).await?;
-    placements.retain(|one| plan(&observed(state, one, &fleet), &fleet) == Err(PlanError::NoQuorum));
-    placements.sort_by_key(|one| one.cluster);
+    placements.retain(|candidate| {
+        plan(&observed_replicas(state, candidate, &fleet), &fleet) == Err(PlanError::NoQuorum)
+    });
+    placements.sort_by_key(|candidate| candidate.cluster);
     placements.truncate(MAX_STUCK_LISTED);
     let mut stuck = Vec::new();
     for placement in placements {
         let Some(cluster) = state.db.cluster_row(placement.cluster).await?.map(|row| row.cluster) else {
             continue;
         };
-        if let Some(reason) = state.observed.unavailable(&cluster) {
+        if let Some(reason) = state.observed.unavailable_reason(&cluster) {
             stuck.push(format!("{} of {} ({}): {reason}", cluster.name, cluster.organization, cluster.id));
         }
     }
@@ -140,7 +142,7 @@ pub(crate) async fn stuck(state: &ManagerState, cell: CellId) -> Result<Vec<Stri
 }
 
 /// Builds the planner's view of the cells.
-pub(crate) fn fleet(state: &ManagerState, cells: &[CellRow]) -> ObservedCells {
+pub(crate) fn observed_cells(state: &ManagerState, cells: &[CellRow]) -> ObservedCells {
     let (mut unreachable_since, now) = (state.replication.unreachable_since.lock(), state.clock.monotonic());
     let to_planner_cell = |row: &CellRow| {
         let reachable = state.observed.is_reachable(row.id);
@@ -164,7 +166,7 @@ pub(crate) fn fleet(state: &ManagerState, cells: &[CellRow]) -> ObservedCells {
 }
 
 /// Builds the planner's view of a cluster from its rows and the cells' reports.
-pub(crate) fn observed(
+pub(crate) fn observed_replicas(
     state: &ManagerState,
     placement: &ReplicaPlacement,
     fleet: &ObservedCells,

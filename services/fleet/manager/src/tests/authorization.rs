@@ -7,7 +7,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use axum::http::Method;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use fleet_model::Role;
 use serde_json::Value;
 
@@ -36,7 +36,7 @@ const LEGEND: &str = "\
 struct TestCaller {
     name: &'static str,
     credentials: TestCredentials,
-    cluster: TenantId,
+    cluster: ClusterId,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -54,8 +54,8 @@ async fn every_route_and_every_caller() {
     let mut lines = Vec::new();
     for route in &rows {
         let method = route.method.clone().unwrap_or(Method::GET);
-        let shown = route.method.as_ref().map_or("ANY", |method| method.as_str());
-        let mut line = format!("{:<92}", format!("{shown} {}", route.path));
+        let method_name = route.method.as_ref().map_or("ANY", |method| method.as_str());
+        let mut line = format!("{:<92}", format!("{method_name} {}", route.path));
         for caller in &callers {
             let response = request_status(&harness, caller, &method, route.path).await;
             write!(line, "{response:<17}").unwrap();
@@ -139,8 +139,10 @@ fn assert_matches_file(table: &str) {
     if table == expected {
         return;
     }
-    for (got, expected) in table.lines().zip(expected.lines()).filter(|(got, expected)| got != expected) {
-        eprintln!("file: {expected}\n now: {got}");
+    for (actual, expected) in
+        table.lines().zip(expected.lines()).filter(|(actual, expected)| actual != expected)
+    {
+        eprintln!("file: {expected}\n now: {actual}");
     }
     panic!("{FILE} is out of date; if the change is intended, run this test with UPDATE_GOLDEN=1");
 }

@@ -14,9 +14,9 @@ pub(super) async fn every_refused_field_is_named(harness: &Harness) {
     harness.cluster(red.id, "mine").await;
     harness.create_operator().await;
     let operator = harness.operator_token().await;
-    let pool = |more: Value| {
+    let pool = |extra_fields: Value| {
         let mut body = json!({"name": "w", "size": 1});
-        body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        body.as_object_mut().unwrap().extend(extra_fields.as_object().unwrap().clone());
         body
     };
     let uuid = "a190163d-8694-739b-aea5-966c26f8ad91";
@@ -93,8 +93,9 @@ pub(super) async fn every_refused_field_is_named(harness: &Harness) {
         let body = (!body.is_null()).then_some(body);
         let response = harness.send(&operator, method, path, body.clone()).await.expect_status(status);
         let errors = response.body["errors"].as_array().cloned().unwrap_or_default();
-        let named: Vec<&str> = errors.iter().map(|one| one["field"].as_str().unwrap()).collect();
-        assert_eq!(named, fields, "{path} {body:?}: {:?}", response.body);
+        let reported_fields: Vec<&str> =
+            errors.iter().map(|field_error| field_error["field"].as_str().unwrap()).collect();
+        assert_eq!(reported_fields, fields, "{path} {body:?}: {:?}", response.body);
         // The `detail` line contains every field error.
         let detail = response.text("detail");
         for error in &errors {

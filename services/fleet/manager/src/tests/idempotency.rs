@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use base_ids::{OrgId, TenantId};
+use base_ids::{ClusterId, OrgId};
 use fleet_model::Organization;
 use serde_json::{Value, json};
 
@@ -11,7 +11,7 @@ use crate::db::{DbRow, FromDbRow, IdempotencyRowKey, MAX_POOLS, ManagerDb, sql};
 
 const ORGANIZATIONS: &str = "/api/v1/organizations";
 
-async fn keyed(
+async fn post_with_key(
     harness: &Harness,
     credentials: &TestCredentials,
     path: &str,
@@ -26,52 +26,54 @@ pub(super) async fn replays_first_response(harness: &Harness) {
     let operator = harness.operator_token().await;
     let other = harness.operator_token().await;
     let token = json!({"description": "ci", "role": "operator"});
-    let first = keyed(harness, &operator, "/api/v1/tokens", "k", &token).await.expect_status(201);
+    let first = post_with_key(harness, &operator, "/api/v1/tokens", "k", &token).await.expect_status(201);
     assert_eq!(first.header("idempotency-replayed"), None);
-    let second = keyed(harness, &operator, "/api/v1/tokens", "k", &token).await.expect_status(201);
+    let second = post_with_key(harness, &operator, "/api/v1/tokens", "k", &token).await.expect_status(201);
     assert_eq!(second.header("idempotency-replayed"), Some("true"));
     assert_eq!(first.body, second.body, "with its secret");
     assert_eq!(first.header("content-type"), second.header("content-type"));
     // Keys are scoped to their caller.
-    let others = keyed(harness, &other, "/api/v1/tokens", "k", &token).await.expect_status(201);
+    let others = post_with_key(harness, &other, "/api/v1/tokens", "k", &token).await.expect_status(201);
     assert_ne!(first.body, others.body);
     // A day later it is a new request.
     harness.advance(24 * 3600);
-    let later = keyed(harness, &operator, "/api/v1/tokens", "k", &token).await.expect_status(201);
+    let later = post_with_key(harness, &operator, "/api/v1/tokens", "k", &token).await.expect_status(201);
     assert_ne!(first.body, later.body);
     for key in ["", &"x".repeat(129), "ta\tb", "ü"] {
-        let refused = keyed(harness, &operator, "/api/v1/tokens", key, &token).await;
+        let refused = post_with_key(harness, &operator, "/api/v1/tokens", key, &token).await;
         assert_eq!(refused.status, 400, "{key:?}");
     }
 }
 
 pub(super) async fn rejects_key_reuse_with_different_request(harness: &Harness) {
     let operator = harness.operator_token().await;
-    keyed(harness, &operator, ORGANIZATIONS, "k", &json!({"name": "acme"})).await.expect_status(201);
-    keyed(harness, &operator, ORGANIZATIONS, "k", &json!({"name": "other"})).await.expect_status(422);
-    keyed(harness, &operator, "/api/v1/tokens", "k", &json!({"name": "acme"})).await.expect_status(422);
+    post_with_key(harness, &operator, ORGANIZATIONS, "k", &json!({"name": "acme"})).await.expect_status(201);
+    post_with_key(harness, &operator, ORGANIZATIONS, "k", &json!({"name": "other"})).await.expect_status(422);
+    post_with_key(harness, &operator, "/api/v1/tokens", "k", &json!({"name": "acme"}))
+        .await
+        .expect_status(422);
     harness.send(&operator, "GET", "/api/v1/organizations/other", None).await.expect_status(404);
 }
 
 pub(super) async fn does_not_store_rejections(harness: &Harness) {
     let operator = harness.operator_token().await;
     harness.organization("acme").await;
-    keyed(harness, &operator, ORGANIZATIONS, "k", &json!({"name": "acme"})).await.expect_status(409);
+    post_with_key(harness, &operator, ORGANIZATIONS, "k", &json!({"name": "acme"})).await.expect_status(409);
     harness.send(&operator, "DELETE", "/api/v1/organizations/acme", None).await.expect_status(204);
-    keyed(harness, &operator, ORGANIZATIONS, "k", &json!({"name": "acme"})).await.expect_status(201);
+    post_with_key(harness, &operator, ORGANIZATIONS, "k", &json!({"name": "acme"})).await.expect_status(201);
 }
 
 /// Simulates a crash between the handler and its record: the key has no response, but the resource exists
 /// under the key's ID.
-async fn crash(db: &ManagerDb, at: &IdempotencyRowKey) -> String {
+async fn simulate_crash(db: &ManagerDb, row_key: &IdempotencyRowKey) -> String {
     db.run(
         sql("UPDATE idempotency SET status = NULL, answer = NULL WHERE caller = $1 AND key = $2")
-            .bind(&at.caller)
-            .bind(&at.key),
+            .bind(&row_key.caller)
+            .bind(&row_key.key),
     )
     .await
     .unwrap();
-    db.idempotency_row(at).await.unwrap().unwrap().resource_id
+    db.idempotency_row(row_key).await.unwrap().unwrap().resource_id
 }
 
 fn key_of(credentials: &TestCredentials, key: &str) -> IdempotencyRowKey {
@@ -84,21 +86,24 @@ pub(super) async fn retry_after_crash_finds_created_resource(harness: &Harness) 
     let operator = harness.operator_token().await;
     let db = &harness.manager.state.db;
     let organization = json!({"name": "acme"});
-    let first = keyed(harness, &operator, ORGANIZATIONS, "org", &organization).await.expect_status(201);
-    let id = crash(db, &key_of(&operator, "org")).await;
+    let first =
+        post_with_key(harness, &operator, ORGANIZATIONS, "org", &organization).await.expect_status(201);
+    let id = simulate_crash(db, &key_of(&operator, "org")).await;
     assert_eq!(first.text("id"), id);
     // The lease blocks retries only briefly.
-    keyed(harness, &operator, ORGANIZATIONS, "org", &organization).await.expect_status(409);
+    post_with_key(harness, &operator, ORGANIZATIONS, "org", &organization).await.expect_status(409);
     harness.advance(10);
-    let second = keyed(harness, &operator, ORGANIZATIONS, "org", &organization).await.expect_status(201);
+    let second =
+        post_with_key(harness, &operator, ORGANIZATIONS, "org", &organization).await.expect_status(201);
     assert_eq!(first.body, second.body);
 
     // The caller never received the secret, so the same token gets a new one.
     let token = json!({"description": "ci", "role": "viewer", "organization": "acme"});
-    let first = keyed(harness, &operator, "/api/v1/tokens", "token", &token).await.expect_status(201);
-    crash(db, &key_of(&operator, "token")).await;
+    let first = post_with_key(harness, &operator, "/api/v1/tokens", "token", &token).await.expect_status(201);
+    simulate_crash(db, &key_of(&operator, "token")).await;
     harness.advance(10);
-    let second = keyed(harness, &operator, "/api/v1/tokens", "token", &token).await.expect_status(201);
+    let second =
+        post_with_key(harness, &operator, "/api/v1/tokens", "token", &token).await.expect_status(201);
     assert_eq!(first.text("id"), second.text("id"));
     harness
         .send(&TestCredentials::Bearer(first.text("secret")), "GET", "/api/v1/session", None)
@@ -122,20 +127,20 @@ pub(super) async fn retry_is_not_rejected_by_its_own_effects(harness: &Harness) 
         harness.send(&operator, "POST", pools, Some(body)).await.expect_status(201);
     }
     let last = json!({"name": "last", "size": 1});
-    let first = keyed(harness, &operator, pools, "pool", &last).await.expect_status(201);
+    let first = post_with_key(harness, &operator, pools, "pool", &last).await.expect_status(201);
     harness.send(&operator, "POST", pools, Some(json!({"name": "more", "size": 0}))).await.expect_status(409);
-    crash(db, &key_of(&operator, "pool")).await;
+    simulate_crash(db, &key_of(&operator, "pool")).await;
     harness.advance(10);
-    let second = keyed(harness, &operator, pools, "pool", &last).await.expect_status(201);
+    let second = post_with_key(harness, &operator, pools, "pool", &last).await.expect_status(201);
     assert_eq!(first.text("id"), second.text("id"));
     assert_eq!(first.header("roadstead-operation"), second.header("roadstead-operation"));
 
     let cancel = format!("/api/v1/organizations/red/operations/{}/cancel", first.text("operation"));
-    let first = keyed(harness, &operator, &cancel, "cancel", &Value::Null).await.expect_status(200);
+    let first = post_with_key(harness, &operator, &cancel, "cancel", &Value::Null).await.expect_status(200);
     assert_eq!(first.text("state"), "cancelled");
-    crash(db, &key_of(&operator, "cancel")).await;
+    simulate_crash(db, &key_of(&operator, "cancel")).await;
     harness.advance(10);
-    let second = keyed(harness, &operator, &cancel, "cancel", &Value::Null).await.expect_status(200);
+    let second = post_with_key(harness, &operator, &cancel, "cancel", &Value::Null).await.expect_status(200);
     assert_eq!(first.body, second.body);
 
     // The cluster itself took the fleet's last slot.
@@ -145,20 +150,26 @@ pub(super) async fn retry_is_not_rejected_by_its_own_effects(harness: &Harness) 
     db.upsert_cell(cell.id, &cell.name, rpc, api, 2).await.unwrap();
     // Simulate a creation that succeeded before the cell was found unreachable.
     let body = json!({"name": "second"});
-    let at = key_of(&operator, "cluster");
-    let made = TenantId::generate();
+    let row_key = key_of(&operator, "cluster");
+    let created_id = ClusterId::generate();
     let now = harness.now();
     let past = now - Duration::from_secs(1);
     assert!(
-        db.insert_idempotency_key(&at, &hash("POST", clusters, &body), &made.to_string(), now, past)
-            .await
-            .unwrap()
+        db.insert_idempotency_key(
+            &row_key,
+            &hash("POST", clusters, &body),
+            &created_id.to_string(),
+            now,
+            past
+        )
+        .await
+        .unwrap()
     );
-    harness.cluster_as(made, red.id, "second").await;
+    harness.cluster_as(created_id, red.id, "second").await;
     harness.send(&operator, "POST", clusters, Some(json!({"name": "third"}))).await.expect_status(503);
-    let response = keyed(harness, &operator, clusters, "cluster", &body).await.expect_status(201);
-    assert_eq!(response.text("id"), made.to_string());
-    assert_ne!(made, id);
+    let response = post_with_key(harness, &operator, clusters, "cluster", &body).await.expect_status(201);
+    assert_eq!(response.text("id"), created_id.to_string());
+    assert_ne!(created_id, id);
 }
 
 /// Computes the request hash that the manager stores with a key.
@@ -172,19 +183,22 @@ pub(super) async fn a_running_request_is_not_started_twice(harness: &Harness) {
     let operator = harness.operator_token().await;
     let db = &harness.manager.state.db;
     let body = json!({"name": "acme"});
-    let at = key_of(&operator, "k");
-    keyed(harness, &operator, ORGANIZATIONS, "k", &body).await.expect_status(201);
-    crash(db, &at).await;
-    let refused = keyed(harness, &operator, ORGANIZATIONS, "k", &body).await.expect_status(409);
+    let row_key = key_of(&operator, "k");
+    post_with_key(harness, &operator, ORGANIZATIONS, "k", &body).await.expect_status(201);
+    simulate_crash(db, &row_key).await;
+    let refused = post_with_key(harness, &operator, ORGANIZATIONS, "k", &body).await.expect_status(409);
     assert!(refused.header("retry-after").is_some());
     // A live request renews its lease, so a retry never takes over.
     for _ in 0..5 {
         harness.advance(8);
-        let row = db.idempotency_row(&at).await.unwrap().unwrap();
-        let longer = harness.now() + base_clock::SignedDuration::from_secs(9);
-        assert!(db.take_lease(&at, row.lease, longer).await.unwrap());
-        assert!(!db.take_lease(&at, row.lease, longer).await.unwrap(), "only one of two renewals succeeds");
-        keyed(harness, &operator, ORGANIZATIONS, "k", &body).await.expect_status(409);
+        let row = db.idempotency_row(&row_key).await.unwrap().unwrap();
+        let renewed = harness.now() + base_clock::SignedDuration::from_secs(9);
+        assert!(db.take_lease(&row_key, row.lease, renewed).await.unwrap());
+        assert!(
+            !db.take_lease(&row_key, row.lease, renewed).await.unwrap(),
+            "only one of two renewals succeeds"
+        );
+        post_with_key(harness, &operator, ORGANIZATIONS, "k", &body).await.expect_status(409);
     }
 }
 
@@ -200,11 +214,11 @@ pub(super) async fn stored_responses_are_encrypted(harness: &Harness) {
     use base64::Engine;
     let operator = harness.operator_token().await;
     let token = json!({"description": "ci", "role": "operator"});
-    let made = keyed(harness, &operator, "/api/v1/tokens", "k", &token).await.expect_status(201);
+    let created = post_with_key(harness, &operator, "/api/v1/tokens", "k", &token).await.expect_status(201);
     let db = &harness.manager.state.db;
     let stored: Option<ResponseColumn> = db.one(sql("SELECT answer FROM idempotency")).await.unwrap();
     let stored = base64::engine::general_purpose::STANDARD.decode(stored.unwrap().0).unwrap();
-    let secret = made.text("secret");
+    let secret = created.text("secret");
     assert!(!stored.windows(16).any(|window| secret.as_bytes().windows(16).any(|part| part == window)));
     // The record is deleted after a day, with other expired rows.
     harness.advance(24 * 3600);

@@ -31,8 +31,8 @@ pub(super) async fn people_sign_in_and_out(harness: &Harness) {
     let credential = TestCredentials::Bearer(session.text("secret"));
     let identity = harness.send(&credential, "GET", SESSION, None).await.expect_status(200).body;
     assert_eq!((&identity["operator"], &identity["memberships"]), (&json!(true), &json!([])), "{identity}");
-    let out = harness.send(&credential, "DELETE", SESSION, None).await.expect_status(204);
-    assert!(out.header("set-cookie").unwrap().contains("Max-Age=0"));
+    let signed_out = harness.send(&credential, "DELETE", SESSION, None).await.expect_status(204);
+    assert!(signed_out.header("set-cookie").unwrap().contains("Max-Age=0"));
     harness.send(&credential, "GET", SESSION, None).await.expect_status(401);
     // Email addresses are case-insensitive.
     harness
@@ -110,37 +110,37 @@ pub(super) async fn sessions_have_idle_and_absolute_expiry(harness: &Harness) {
     harness.advance(4 * HOUR);
     harness.send(&ann, "GET", SESSION, None).await.expect_status(401);
     // A session that is unused for twelve hours expires.
-    let again = harness
+    let second_session = harness
         .send(&TestCredentials::Anonymous, "POST", SESSIONS, credentials("ann@red.example", PASSWORD))
         .await;
-    let again = TestCredentials::Bearer(again.expect_status(201).text("secret"));
+    let second_session = TestCredentials::Bearer(second_session.expect_status(201).text("secret"));
     harness.advance(12 * HOUR - 1);
-    harness.send(&again, "GET", SESSION, None).await.expect_status(200);
+    harness.send(&second_session, "GET", SESSION, None).await.expect_status(200);
     harness.advance(12 * HOUR);
-    harness.send(&again, "GET", SESSION, None).await.expect_status(401);
+    harness.send(&second_session, "GET", SESSION, None).await.expect_status(401);
 }
 
 pub(super) async fn a_new_password_ends_other_sessions(harness: &Harness) {
     const NEW: &str = "wrong horse battery";
     harness.organization("red").await;
-    let here = harness.member("red", "ann@red.example", "viewer").await;
+    let current_session = harness.member("red", "ann@red.example", "viewer").await;
     let sign_in = async |password: &str| {
         harness
             .send(&TestCredentials::Anonymous, "POST", SESSIONS, credentials("ann@red.example", password))
             .await
     };
-    let there = TestCredentials::Bearer(sign_in(PASSWORD).await.expect_status(201).text("secret"));
+    let other_session = TestCredentials::Bearer(sign_in(PASSWORD).await.expect_status(201).text("secret"));
     let change = async |credential: &TestCredentials, current: &str, new: &str| {
         let body = json!({"current": current, "new": new});
         harness.send(credential, "PUT", "/api/v1/session/password", Some(body)).await.status.as_u16()
     };
-    assert_eq!(change(&here, "not the one it is", NEW).await, 403);
-    assert_eq!(change(&here, PASSWORD, "too short").await, 400);
-    assert_eq!(change(&here, PASSWORD, &"x".repeat(129)).await, 400);
+    assert_eq!(change(&current_session, "not the one it is", NEW).await, 403);
+    assert_eq!(change(&current_session, PASSWORD, "too short").await, 400);
+    assert_eq!(change(&current_session, PASSWORD, &"x".repeat(129)).await, 400);
     assert_eq!(change(&harness.operator_token().await, PASSWORD, NEW).await, 403, "a token has no password");
-    assert_eq!(change(&here, PASSWORD, NEW).await, 204);
-    harness.send(&here, "GET", SESSION, None).await.expect_status(200);
-    harness.send(&there, "GET", SESSION, None).await.expect_status(401);
+    assert_eq!(change(&current_session, PASSWORD, NEW).await, 204);
+    harness.send(&current_session, "GET", SESSION, None).await.expect_status(200);
+    harness.send(&other_session, "GET", SESSION, None).await.expect_status(401);
     sign_in(PASSWORD).await.expect_status(401);
     sign_in(NEW).await.expect_status(201);
 }
@@ -196,8 +196,8 @@ pub(super) async fn an_invitation_works_once(harness: &Harness) {
     accept(&invitation, PASSWORD).await.expect_status(404);
     let bob = TestCredentials::Bearer(session.text("secret"));
     harness.send(&bob, "GET", "/api/v1/organizations/red", None).await.expect_status(200);
-    let again = json!({"email": "bob@red.example", "role": "viewer"});
-    harness.send(&admin, "POST", MEMBERS, Some(again)).await.expect_status(409);
+    let repeated_invite = json!({"email": "bob@red.example", "role": "viewer"});
+    harness.send(&admin, "POST", MEMBERS, Some(repeated_invite)).await.expect_status(409);
     // Expired.
     let late = json!({"email": "late@red.example", "role": "viewer"});
     let late = harness
@@ -228,13 +228,13 @@ pub(super) async fn accepting_invitation_requires_existing_password(harness: &Ha
     accept("mallory's own choice").await.expect_status(401);
     let session = accept(PASSWORD).await.expect_status(201);
     assert_eq!(session.body["user"]["name"], "ann@red.example");
-    let both = harness
+    let identity = harness
         .send(&TestCredentials::Bearer(session.text("secret")), "GET", SESSION, None)
         .await
         .expect_status(200)
         .body;
     assert_eq!(
-        both["memberships"],
+        identity["memberships"],
         json!([{"organization": "blue", "role": "admin"}, {"organization": "red", "role": "admin"}])
     );
 }
@@ -243,29 +243,35 @@ pub(super) async fn last_admin_cannot_be_removed_or_demoted(harness: &Harness) {
     harness.organization("red").await;
     let ann = harness.member("red", "ann@red.example", "admin").await;
     let (ann_id, operator) = (harness.user_id("ann@red.example").await, harness.operator_token().await);
-    let at = |id: &str| format!("{MEMBERS}/{id}");
+    let member_path = |id: &str| format!("{MEMBERS}/{id}");
     // An invited user does not count as an admin yet.
     let invite = json!({"email": "bob@red.example", "role": "admin"});
     harness.send(&ann, "POST", MEMBERS, Some(invite)).await.expect_status(201);
     for credential in [&ann, &operator] {
-        harness.send(credential, "DELETE", &at(&ann_id), None).await.expect_status(409);
+        harness.send(credential, "DELETE", &member_path(&ann_id), None).await.expect_status(409);
         harness
-            .send(credential, "PATCH", &at(&ann_id), Some(json!({"role": "viewer"})))
+            .send(credential, "PATCH", &member_path(&ann_id), Some(json!({"role": "viewer"})))
             .await
             .expect_status(409);
         harness
-            .send(credential, "PATCH", &at(&ann_id), Some(json!({"role": "admin"})))
+            .send(credential, "PATCH", &member_path(&ann_id), Some(json!({"role": "admin"})))
             .await
             .expect_status(200);
     }
     let bob_id = harness.user_id("bob@red.example").await;
-    harness.send(&ann, "DELETE", &at(&bob_id), None).await.expect_status(204);
-    harness.send(&ann, "DELETE", &at(&bob_id), None).await.expect_status(404);
+    harness.send(&ann, "DELETE", &member_path(&bob_id), None).await.expect_status(204);
+    harness.send(&ann, "DELETE", &member_path(&bob_id), None).await.expect_status(404);
     let carl = harness.member("red", "carl@red.example", "admin").await;
-    harness.send(&carl, "PATCH", &at(&ann_id), Some(json!({"role": "viewer"}))).await.expect_status(200);
+    harness
+        .send(&carl, "PATCH", &member_path(&ann_id), Some(json!({"role": "viewer"})))
+        .await
+        .expect_status(200);
     harness.send(&ann, "GET", MEMBERS, None).await.expect_status(403);
-    harness.send(&carl, "PATCH", &at(&ann_id), Some(json!({"role": "operator"}))).await.expect_status(400);
-    harness.send(&carl, "DELETE", &at(&ann_id), None).await.expect_status(204);
+    harness
+        .send(&carl, "PATCH", &member_path(&ann_id), Some(json!({"role": "operator"})))
+        .await
+        .expect_status(400);
+    harness.send(&carl, "DELETE", &member_path(&ann_id), None).await.expect_status(204);
     harness.send(&ann, "GET", "/api/v1/organizations/red", None).await.expect_status(404);
 }
 
@@ -275,7 +281,7 @@ pub(super) async fn token_cannot_exceed_its_creator(harness: &Harness) {
     let admin = harness.member("red", "ann@red.example", "admin").await;
     let developer = harness.member("red", "dev@red.example", "developer").await;
     let in_an_hour = harness.now() + base_clock::SignedDuration::from_hours(1);
-    let short = harness.token(Some(red.id), fleet_model::Role::Admin, None, Some(in_an_hour)).await;
+    let short_lived = harness.token(Some(red.id), fleet_model::Role::Admin, None, Some(in_an_hour)).await;
     let operator = harness.operator_token().await;
     let request = |role: &str, organization: Option<&str>| json!({"description": "ci", "role": role, "organization": organization});
     for (credential, body, expected) in [
@@ -286,8 +292,8 @@ pub(super) async fn token_cannot_exceed_its_creator(harness: &Harness) {
         (&admin, request("admin", Some("blue")), 404),
         (&admin, request("admin", None), 422),
         (&developer, request("viewer", Some("red")), 403),
-        (&short, request("operator", None), 403),
-        (&short, request("viewer", Some("blue")), 404),
+        (&short_lived, request("operator", None), 403),
+        (&short_lived, request("viewer", Some("blue")), 404),
         (&operator, request("operator", None), 201),
         (&operator, request("admin", Some("blue")), 201),
     ] {
@@ -297,7 +303,8 @@ pub(super) async fn token_cannot_exceed_its_creator(harness: &Harness) {
     // A token cannot outlive its creator either.
     for seconds in [None, Some(24 * 3600)] {
         let body = json!({"description": "", "role": "viewer", "organization": "red", "expires_in_seconds": seconds});
-        let created = harness.send(&short, "POST", "/api/v1/tokens", Some(body)).await.expect_status(201);
+        let created =
+            harness.send(&short_lived, "POST", "/api/v1/tokens", Some(body)).await.expect_status(201);
         assert_eq!(created.text("expires_at"), in_an_hour.to_string());
         let created = TestCredentials::Bearer(created.text("secret"));
         harness.send(&created, "GET", SESSION, None).await.expect_status(200);
@@ -307,8 +314,9 @@ pub(super) async fn token_cannot_exceed_its_creator(harness: &Harness) {
     let organizations: Vec<&Value> =
         listed["items"].as_array().unwrap().iter().map(|token| &token["organization"]).collect();
     assert!(organizations.len() >= 4 && organizations.iter().all(|name| **name == "red"), "{listed}");
-    let all = harness.send(&operator, "GET", "/api/v1/tokens", None).await.expect_status(200).body;
-    for token in all["items"].as_array().unwrap().iter().filter(|token| token["organization"] != "red") {
+    let all_tokens = harness.send(&operator, "GET", "/api/v1/tokens", None).await.expect_status(200).body;
+    for token in all_tokens["items"].as_array().unwrap().iter().filter(|token| token["organization"] != "red")
+    {
         let path = format!("/api/v1/tokens/{}", token["id"].as_str().unwrap());
         harness.send(&admin, "DELETE", &path, None).await.expect_status(404);
     }
@@ -343,20 +351,21 @@ pub(super) async fn token_loses_access_with_its_creator(harness: &Harness) {
 
 pub(super) async fn cluster_scoped_token_sees_no_other_cluster(harness: &Harness) {
     let red = harness.organization("red").await;
-    let (mine, other) = (harness.cluster(red.id, "mine").await, harness.cluster(red.id, "other").await);
+    let (own_cluster, other) =
+        (harness.cluster(red.id, "mine").await, harness.cluster(red.id, "other").await);
     let admin = harness.member("red", "ann@red.example", "admin").await;
     let request = |cluster: &str, role: &str| json!({"description": "", "role": role, "organization": "red", "cluster": cluster});
     let create = async |body| harness.send(&admin, "POST", "/api/v1/tokens", Some(body)).await;
     create(request("none", "developer")).await.expect_status(404);
     create(request("mine", "admin")).await.expect_status(422);
-    let by_id = create(request(&mine.to_string(), "viewer")).await.expect_status(201);
+    let by_id = create(request(&own_cluster.to_string(), "viewer")).await.expect_status(201);
     let created = create(request("mine", "developer")).await.expect_status(201);
     assert_eq!(by_id.text("cluster"), created.text("cluster"));
     let token = TestCredentials::Bearer(created.text("secret"));
     let clusters = "/api/v1/organizations/red/clusters";
     for (path, expected) in [
         (format!("{clusters}/mine"), 200),
-        (format!("{clusters}/{mine}"), 200),
+        (format!("{clusters}/{own_cluster}"), 200),
         (format!("{clusters}/other"), 404),
         (format!("{clusters}/{other}"), 404),
         (format!("{clusters}/nothing"), 404),
@@ -370,7 +379,7 @@ pub(super) async fn cluster_scoped_token_sees_no_other_cluster(harness: &Harness
     harness.send(&token, "POST", clusters, Some(json!({"name": "more"}))).await.expect_status(403);
     // Deleting the cluster deletes the token.
     let db = &harness.manager.state.db;
-    db.run(sql("DELETE FROM clusters WHERE id = $1").bind(mine)).await.unwrap();
+    db.run(sql("DELETE FROM clusters WHERE id = $1").bind(own_cluster)).await.unwrap();
     harness.send(&token, "GET", SESSION, None).await.expect_status(401);
 }
 
@@ -464,8 +473,8 @@ pub(super) async fn unused_invited_user_is_deleted(harness: &Harness) {
         harness.send(&operator, "DELETE", &format!("{MEMBERS}/{id}"), None).await.expect_status(204);
     }
     db.delete_expired(harness.now(), harness.now()).await.unwrap();
-    let found = async |email: &str| db.user_by_email(&email.parse().unwrap()).await.unwrap().is_some();
-    assert_eq!((found("ann@red.example").await, found("gone@red.example").await), (true, false));
+    let user_exists = async |email: &str| db.user_by_email(&email.parse().unwrap()).await.unwrap().is_some();
+    assert_eq!((user_exists("ann@red.example").await, user_exists("gone@red.example").await), (true, false));
 }
 
 /// An expired token stays listed for a month, so that users can find out why a program stopped working.
@@ -516,8 +525,9 @@ pub(super) async fn lists_come_in_pages(harness: &Harness) {
                 None => break,
             }
         }
-        let whole = harness.send(&operator, "GET", path, None).await.expect_status(200).body;
-        let whole: Vec<String> = whole["items"].as_array().unwrap().iter().map(Value::to_string).collect();
-        assert_eq!((collected.len(), &collected), (count, &whole), "{path}");
+        let unpaged = harness.send(&operator, "GET", path, None).await.expect_status(200).body;
+        let unpaged: Vec<String> =
+            unpaged["items"].as_array().unwrap().iter().map(Value::to_string).collect();
+        assert_eq!((collected.len(), &collected), (count, &unpaged), "{path}");
     }
 }

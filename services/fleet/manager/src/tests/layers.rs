@@ -50,12 +50,12 @@ fn upward_imports(file: &str, source: &str) -> Vec<String> {
     let module: Vec<&str> = file.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
     let code: String =
         source.split_inclusive('\n').filter(|line| !line.trim_start().starts_with("//")).collect();
-    let mut found = Vec::new();
+    let mut upward = Vec::new();
     for root in ["crate::".to_owned(), "super::".repeat(module.len())] {
         let names = code.split(root.as_str()).skip(1).flat_map(first_segments);
-        found.extend(names.filter(|name| layer(name) > layer(module[0])).map(str::to_owned));
+        upward.extend(names.filter(|name| layer(name) > layer(module[0])).map(str::to_owned));
     }
-    found
+    upward
 }
 
 fn source_files(dir: &Path) -> Vec<PathBuf> {

@@ -1,6 +1,6 @@
 //! Tests the rows of clusters, pools and operations. No cell responds, so accepted operations keep running.
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use fleet_model::{Cluster, ClusterState, Machine, MachineState, OperationKind, OperationState};
 use serde_json::{Value, json};
 
@@ -23,7 +23,7 @@ async fn send(
 }
 
 /// Creates a cluster as if its cell had confirmed it.
-async fn cluster(harness: &Harness) -> (TestCredentials, TenantId) {
+async fn cluster(harness: &Harness) -> (TestCredentials, ClusterId) {
     let red = harness.organization("red").await;
     let id = harness.cluster(red.id, "demo").await;
     let credential = harness.member("red", "ann@red.example", "developer").await;
@@ -43,7 +43,7 @@ pub(super) async fn spec_is_read_from_old_and_new_rows(harness: &Harness) {
     assert_eq!(dual_stack("demo").await, true);
 
     let old = state.db.cluster_row(id).await.unwrap().unwrap();
-    let new = Cluster { id: TenantId::generate(), name: "copy".parse().unwrap(), ..old.cluster };
+    let new = Cluster { id: ClusterId::generate(), name: "copy".parse().unwrap(), ..old.cluster };
     let operation = new_operation(state, old.organization_id, OperationKind::ClusterCreate, &new);
     state.db.insert_cluster(old.organization_id, &new, &operation, None).await.unwrap();
     state.db.run(sql("UPDATE clusters SET dual_stack = 0")).await.unwrap();
@@ -108,16 +108,17 @@ pub(super) async fn pools_follow_requests_and_reports(harness: &Harness) {
     assert_eq!(pool.body["size"], json!(2), "the previous size is restored");
 
     // A repeated delete request returns the same operation.
-    let begun = send(harness, &ann, "DELETE", &format!("{POOLS}/x"), Value::Null).await.expect_status(202);
-    let again = send(harness, &ann, "DELETE", &format!("{POOLS}/x"), Value::Null).await.expect_status(202);
-    assert_eq!(begun.text("id"), again.text("id"));
+    let deletion = send(harness, &ann, "DELETE", &format!("{POOLS}/x"), Value::Null).await.expect_status(202);
+    let repeated = send(harness, &ann, "DELETE", &format!("{POOLS}/x"), Value::Null).await.expect_status(202);
+    assert_eq!(deletion.text("id"), repeated.text("id"));
     send(harness, &ann, "PATCH", &format!("{POOLS}/x"), json!({"size": 5})).await.expect_status(409);
-    let cancel = format!("{OPERATIONS}/{}/cancel", begun.text("id"));
+    let cancel = format!("{OPERATIONS}/{}/cancel", deletion.text("id"));
     send(harness, &ann, "POST", &cancel, Value::Null).await.expect_status(409);
     assert!(db.finish_pool_deletion(rows[0].id, harness.manager.state.clock.now()).await.unwrap());
     send(harness, &ann, "GET", &format!("{POOLS}/x"), Value::Null).await.expect_status(404);
-    let done = send(harness, &ann, "GET", &format!("{OPERATIONS}/{}", begun.text("id")), Value::Null).await;
-    assert_eq!(done.text("state"), "succeeded");
+    let finished =
+        send(harness, &ann, "GET", &format!("{OPERATIONS}/{}", deletion.text("id")), Value::Null).await;
+    assert_eq!(finished.text("state"), "succeeded");
 }
 
 pub(super) async fn a_cluster_is_changed_in_place_and_ends_in_a_receipt(harness: &Harness) {
@@ -146,10 +147,10 @@ pub(super) async fn a_cluster_is_changed_in_place_and_ends_in_a_receipt(harness:
 
     let pools = format!("{path}/nodepools");
     send(harness, &ann, "POST", &pools, json!({"name": "w", "size": 0})).await.expect_status(201);
-    let begun = send(harness, &ann, "DELETE", &path, Value::Null).await.expect_status(202);
-    let again = send(harness, &ann, "DELETE", &path, Value::Null).await.expect_status(202);
-    assert_eq!(begun.text("id"), again.text("id"));
-    assert_eq!(begun.header("roadstead-operation"), Some(begun.text("id").as_str()));
+    let deletion = send(harness, &ann, "DELETE", &path, Value::Null).await.expect_status(202);
+    let repeated = send(harness, &ann, "DELETE", &path, Value::Null).await.expect_status(202);
+    assert_eq!(deletion.text("id"), repeated.text("id"));
+    assert_eq!(deletion.header("roadstead-operation"), Some(deletion.text("id").as_str()));
     send(harness, &ann, "PATCH", &path, json!({"name": "late"})).await.expect_status(409);
     send(harness, &ann, "POST", &pools, json!({"name": "late", "size": 0})).await.expect_status(409);
     let running = send(harness, &ann, "GET", &format!("{OPERATIONS}?state=running"), Value::Null)
@@ -177,14 +178,15 @@ pub(super) async fn a_cluster_is_changed_in_place_and_ends_in_a_receipt(harness:
     assert_eq!(row.drained, Some(Vec::new()));
     let now = state.clock.now();
     let receipt = state.receipts.sign(&row.cluster, Vec::new(), Vec::new(), now).unwrap();
-    state.db.finish_cluster(&row, &receipt).await.unwrap();
-    state.db.finish_cluster(&row, &receipt).await.unwrap();
+    state.db.finish_cluster_deletion(&row, &receipt).await.unwrap();
+    state.db.finish_cluster_deletion(&row, &receipt).await.unwrap();
     send(harness, &ann, "GET", &path, Value::Null).await.expect_status(404);
     let stored =
         send(harness, &ann, "GET", &format!("/api/v1/organizations/red/receipts/{id}"), Value::Null).await;
     assert_eq!(stored.expect_status(200).text("signature"), receipt.signature);
-    let done = send(harness, &ann, "GET", &format!("{OPERATIONS}/{}", begun.text("id")), Value::Null).await;
-    assert_eq!((done.text("state").as_str(), &done.body["progress"]), ("succeeded", &json!(100)));
+    let finished =
+        send(harness, &ann, "GET", &format!("{OPERATIONS}/{}", deletion.text("id")), Value::Null).await;
+    assert_eq!((finished.text("state").as_str(), &finished.body["progress"]), ("succeeded", &json!(100)));
 
     // A member of another organization sees none of this.
     harness.organization("blue").await;
@@ -203,7 +205,7 @@ pub(super) async fn failed_creation_records_reason_and_spares_ready_cluster(harn
     let (state, (_, id)) = (&harness.manager.state, cluster(harness).await);
     let row = state.db.cluster_row(id).await.unwrap().unwrap();
     let (organization, ready) = (row.organization_id, row.cluster);
-    let (id, name) = (TenantId::generate(), "fork".parse().unwrap());
+    let (id, name) = (ClusterId::generate(), "fork".parse().unwrap());
     let fork = Cluster { id, name, state: ClusterState::Creating, ..ready.clone() };
     let creation = new_operation(state, organization, OperationKind::ClusterCreate, &fork);
     state.db.insert_cluster(organization, &fork, &creation, None).await.unwrap();

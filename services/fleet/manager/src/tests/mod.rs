@@ -23,7 +23,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::{HeaderMap, Request, StatusCode};
 use base_clock::{ManualClock, Timestamp};
-use base_ids::{CellId, OrgId, Slug, TenantId};
+use base_ids::{CellId, ClusterId, OrgId, Slug};
 use base_net::pki::{Ca, CertificateProfile, YEAR};
 use base_net::tasks::TaskGroup;
 use dev_testkit::TestPostgres;
@@ -162,15 +162,15 @@ impl Harness {
             client: true,
             lifetime: YEAR,
         };
-        let any = SocketAddr::from(([127, 0, 0, 1], 0));
+        let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
         let config = ManagerConfig {
-            listen: any,
-            rpc_listen: any,
+            listen: any_port,
+            rpc_listen: any_port,
             database,
             https: ca.issue(&profile).unwrap(),
             fleet_ca_pem: ca.cert_pem().to_owned(),
             fleet: ca.issue(&profile).unwrap(),
-            gateway_addresses: vec![any],
+            gateway_addresses: vec![any_port],
         };
         let clock = ManualClock::new("2026-12-01T00:00:00Z".parse::<Timestamp>().unwrap());
         let tasks = TaskGroup::new();
@@ -208,9 +208,9 @@ impl Harness {
             TestCredentials::Bearer(secret) => {
                 request = request.header("authorization", format!("Bearer {secret}"))
             }
-            TestCredentials::Cookie(secret, more) => {
+            TestCredentials::Cookie(secret, extra_headers) => {
                 request = request.header("cookie", format!("theme=dark; __Host-roadstead={secret}"));
-                for (name, value) in more {
+                for (name, value) in extra_headers {
                     request = request.header(*name, *value);
                 }
             }
@@ -255,11 +255,11 @@ impl Harness {
     pub(super) async fn member(&self, organization: &str, email: &str, role: &str) -> TestCredentials {
         let operator = self.operator_token().await;
         let path = format!("/api/v1/organizations/{organization}/members");
-        let made = self
+        let created = self
             .send(&operator, "POST", &path, Some(json!({"email": email, "role": role})))
             .await
             .expect_status(201);
-        let accept = json!({"invitation": made.text("invitation"), "name": email, "password": PASSWORD});
+        let accept = json!({"invitation": created.text("invitation"), "name": email, "password": PASSWORD});
         let session = self
             .send(&TestCredentials::Anonymous, "POST", "/api/v1/invitations/accept", Some(accept))
             .await
@@ -278,14 +278,14 @@ impl Harness {
     }
 
     /// Creates a `ready` cluster on an unreachable cell.
-    pub(super) async fn cluster(&self, organization: OrgId, name: &str) -> TenantId {
-        let id = TenantId::generate();
+    pub(super) async fn cluster(&self, organization: OrgId, name: &str) -> ClusterId {
+        let id = ClusterId::generate();
         self.cluster_as(id, organization, name).await;
         id
     }
 
     /// Like `cluster`, with a given ID.
-    pub(super) async fn cluster_as(&self, id: TenantId, organization: OrgId, name: &str) {
+    pub(super) async fn cluster_as(&self, id: ClusterId, organization: OrgId, name: &str) {
         let db = &self.manager.state.db;
         let cell = match db.cells().await.unwrap().first() {
             Some(cell) => cell.id,
@@ -322,23 +322,23 @@ impl Harness {
         &self,
         organization: Option<OrgId>,
         role: Role,
-        cluster: Option<TenantId>,
+        cluster: Option<ClusterId>,
         expires_at: Option<Timestamp>,
     ) -> TestCredentials {
-        let fresh = secret::generate(secret::TOKEN_PREFIX);
-        let new = NewToken {
-            id: &fresh.id,
+        let new_secret = secret::generate(secret::TOKEN_PREFIX);
+        let new_token = NewToken {
+            id: &new_secret.id,
             description: "test",
             role,
             organization,
             cluster,
             created_by: None,
-            secret_hash: &fresh.hash,
+            secret_hash: &new_secret.hash,
             created_at: self.now(),
             expires_at,
         };
-        self.manager.state.db.put_token(&new).await.unwrap();
-        TestCredentials::Bearer(fresh.plaintext)
+        self.manager.state.db.put_token(&new_token).await.unwrap();
+        TestCredentials::Bearer(new_secret.plaintext)
     }
 
     pub(super) fn now(&self) -> Timestamp {

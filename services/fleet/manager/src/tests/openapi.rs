@@ -50,21 +50,21 @@ fn every_operation_is_described_completely() {
         if operation.is_null() {
             continue;
         }
-        let here = format!("{method} {}", route.path);
-        assert!(ids.insert(operation["operationId"].as_str().unwrap().to_owned()), "{here}: id used twice");
+        let label = format!("{method} {}", route.path);
+        assert!(ids.insert(operation["operationId"].as_str().unwrap().to_owned()), "{label}: id used twice");
         let responses = operation["responses"].as_object().unwrap();
-        assert!(responses.keys().any(|status| status.starts_with('2')), "{here}: no success");
+        assert!(responses.keys().any(|status| status.starts_with('2')), "{label}: no success");
         if route.access != RequiredAccess::Public {
-            assert!(responses.contains_key("401"), "{here}: 401");
+            assert!(responses.contains_key("401"), "{label}: 401");
         }
         for (status, response) in responses {
-            assert!(response["description"].is_string(), "{here} {status}: no description");
+            assert!(response["description"].is_string(), "{label} {status}: no description");
             if status.starts_with(['4', '5']) {
                 let content = response["content"].as_object().unwrap();
                 assert_eq!(
                     content.keys().collect::<Vec<_>>(),
                     ["application/problem+json"],
-                    "{here} {status}"
+                    "{label} {status}"
                 );
             }
         }
@@ -74,23 +74,23 @@ fn every_operation_is_described_completely() {
 
 #[test]
 fn every_reference_resolves() {
-    fn references<'a>(value: &'a Value, found: &mut Vec<&'a str>) {
+    fn references<'a>(value: &'a Value, collected: &mut Vec<&'a str>) {
         match value {
             Value::Object(map) => {
                 if let Some(Value::String(reference)) = map.get("$ref") {
-                    found.push(reference);
+                    collected.push(reference);
                 }
-                map.values().for_each(|value| references(value, found));
+                map.values().for_each(|value| references(value, collected));
             }
-            Value::Array(items) => items.iter().for_each(|value| references(value, found)),
+            Value::Array(items) => items.iter().for_each(|value| references(value, collected)),
             _ => {}
         }
     }
     let document = document();
-    let mut found = Vec::new();
-    references(&document, &mut found);
-    assert!(!found.is_empty());
-    for reference in found {
+    let mut collected = Vec::new();
+    references(&document, &mut collected);
+    assert!(!collected.is_empty());
+    for reference in collected {
         let pointer = reference.trim_start_matches('#');
         assert!(document.pointer(pointer).is_some(), "{reference}");
     }

@@ -103,8 +103,8 @@ pub(super) async fn two_admins_cannot_both_leave(harness: &Harness) {
     let leave = async |credential: &TestCredentials, id: &str| {
         harness.send(credential, "DELETE", &format!("{MEMBERS}/{id}"), None).await.status.as_u16()
     };
-    let (one, two) = futures::join!(leave(&ann, &ann_id), leave(&bob, &bob_id));
-    let statuses = [one, two];
+    let (ann_status, bob_status) = futures::join!(leave(&ann, &ann_id), leave(&bob, &bob_id));
+    let statuses = [ann_status, bob_status];
     assert_eq!((count(&statuses, 204), count(&statuses, 409)), (1, 1), "{statuses:?}");
 }
 
@@ -118,12 +118,12 @@ pub(super) async fn removed_member_loses_access_immediately(harness: &Harness) {
         harness.send(&ann, "DELETE", &path, None).await.expect_status(204);
     };
     // Bob's concurrent requests either succeed or are rejected. None causes a server error.
-    let act = join_all((0..8).map(|number| {
+    let bob_requests = join_all((0..8).map(|number| {
         let body = json!({"email": format!("friend{number}@red.example"), "role": "admin"});
         let bob = &bob;
         async move { harness.send(bob, "POST", MEMBERS, Some(body)).await.status.as_u16() }
     }));
-    let ((), statuses) = futures::join!(remove, act);
+    let ((), statuses) = futures::join!(remove, bob_requests);
     assert!(statuses.iter().all(|status| matches!(status, 201 | 404)), "{statuses:?}");
     let body = json!({"email": "late@red.example", "role": "admin"});
     harness.send(&bob, "POST", MEMBERS, Some(body)).await.expect_status(404);

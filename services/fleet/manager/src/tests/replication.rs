@@ -24,8 +24,9 @@ pub(super) async fn allows_one_change_until_it_ends_or_is_canceled(harness: &Har
     harness.send(&ann, "POST", RESIZE, Some(json!({"replicas": 4}))).await.expect_status(400);
     harness.send(&ann, "POST", RESIZE, Some(json!({"replicas": 5}))).await.expect_status(409);
 
-    let now = async || db.placement(id).await.unwrap().unwrap();
-    let (mut placement, cluster) = (now().await, db.cluster_row(id).await.unwrap().unwrap().cluster);
+    let current_placement = async || db.placement(id).await.unwrap().unwrap();
+    let (mut placement, cluster) =
+        (current_placement().await, db.cluster_row(id).await.unwrap().unwrap().cluster);
     let mut operation = new_operation(state, red.id, OperationKind::ClusterResize, &cluster);
     (placement.replicas.desired, operation.size_before) = (3, Some(1));
     let grow = MembershipChange { join, leave: Vec::new() };
@@ -41,14 +42,14 @@ pub(super) async fn allows_one_change_until_it_ends_or_is_canceled(harness: &Har
 
     let cancel = format!("/api/v1/organizations/red/operations/{}/cancel", operation.operation.id);
     harness.send(&ann, "POST", &cancel, None).await.expect_status(200);
-    assert!(db.voters_changed(&now().await).await.unwrap());
-    assert!(db.finish_change(&now().await, harness.now()).await.unwrap());
-    let after = now().await;
+    assert!(db.voters_changed(&current_placement().await).await.unwrap());
+    assert!(db.finish_change(&current_placement().await, harness.now()).await.unwrap());
+    let after = current_placement().await;
     assert_eq!((after.replicas.desired, &after.replicas.members, after.changing), (1, &cluster.cells, false));
     assert_eq!(db.stale_replicas(None).await.unwrap().len(), 2);
 
     assert!(db.record_recovery(&after, cluster.cells[0], 1, harness.now()).await.unwrap());
-    assert_eq!(now().await.epoch, 1);
+    assert_eq!(current_placement().await.epoch, 1);
 }
 
 pub(super) async fn long_unreachable_cell_is_evacuated(harness: &Harness) {
@@ -58,7 +59,7 @@ pub(super) async fn long_unreachable_cell_is_evacuated(harness: &Harness) {
     let cells = state.db.cells().await.unwrap();
     for (seconds, evacuating) in [(0, false), (590, false), (20, true)] {
         harness.advance(seconds);
-        let fleet_view = crate::replication::fleet(state, &cells);
+        let fleet_view = crate::replication::observed_cells(state, &cells);
         assert_eq!(fleet_view[&cells[0].id].evacuating, evacuating, "{seconds} s later");
     }
 }

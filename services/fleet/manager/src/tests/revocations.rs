@@ -46,10 +46,10 @@ pub(super) async fn demotion_and_removal_revoke_kubeconfigs(harness: &Harness) {
         assert_eq!(request_kubeconfig(harness, &bob, body.clone()).await, expected, "{body:?}");
     }
     assert_eq!(request_kubeconfig(harness, &ann, None).await, 503);
-    let (kept, by_kept) = token(&bob, "kept").await;
+    let (kept_id, kept_token) = token(&bob, "kept").await;
     let (unused, _) = token(&bob, "unused").await;
-    let (gone, by_gone) = token(&ann, "gone").await;
-    for program in [&by_kept, &by_gone] {
+    let (deleted_id, deleted_token) = token(&ann, "gone").await;
+    for program in [&kept_token, &deleted_token] {
         assert_eq!(request_kubeconfig(harness, program, None).await, 503);
     }
     let (users, first) = state().await;
@@ -57,13 +57,13 @@ pub(super) async fn demotion_and_removal_revoke_kubeconfigs(harness: &Harness) {
 
     // Delete a token that has a kubeconfig, and one that has none.
     let stranger = harness.member("blue", "eve@blue.example", "admin").await;
-    harness.send(&stranger, "DELETE", &format!("/api/v1/tokens/{gone}"), None).await.expect_status(404);
+    harness.send(&stranger, "DELETE", &format!("/api/v1/tokens/{deleted_id}"), None).await.expect_status(404);
     assert_eq!(state().await, (vec![], first), "a request from another organization revokes nothing");
     harness.advance(10);
     let deleted_ms = harness.now().as_millisecond();
-    harness.send(&ann, "DELETE", &format!("/api/v1/tokens/{gone}"), None).await.expect_status(204);
+    harness.send(&ann, "DELETE", &format!("/api/v1/tokens/{deleted_id}"), None).await.expect_status(204);
     harness.send(&bob, "DELETE", &format!("/api/v1/tokens/{unused}"), None).await.expect_status(204);
-    assert_eq!(state().await, (vec![(format!("token:{gone}"), deleted_ms)], first + 1));
+    assert_eq!(state().await, (vec![(format!("token:{deleted_id}"), deleted_ms)], first + 1));
 
     // A demotion revokes his kubeconfigs and those of his tokens. An unchanged role or a promotion does not.
     harness.advance(10);
@@ -72,13 +72,13 @@ pub(super) async fn demotion_and_removal_revoke_kubeconfigs(harness: &Harness) {
         harness.send(&ann, "PATCH", &bob_path, Some(json!({"role": role}))).await.expect_status(200);
     }
     let expected = |bob_ms| {
-        let mut all = vec![
+        let mut revocations = vec![
             ("bob@red.example".to_owned(), bob_ms),
-            (format!("token:{gone}"), deleted_ms),
-            (format!("token:{kept}"), bob_ms),
+            (format!("token:{deleted_id}"), deleted_ms),
+            (format!("token:{kept_id}"), bob_ms),
         ];
-        all.sort();
-        all
+        revocations.sort();
+        revocations
     };
     assert_eq!(state().await, (expected(demoted_ms), first + 2));
 

@@ -139,14 +139,16 @@ impl NodeCredentials {
                 Err(AgentError::File { subject: "this node's identity", path: dir.join(file), cause })
             }
         };
-        let (Some(ca_pem), Some(both)) = (read("ca.crt")?, read("client.pem")?) else { return Ok(None) };
-        let Some(client) = split_pem(&both) else {
+        let (Some(ca_pem), Some(combined_pem)) = (read("ca.crt")?, read("client.pem")?) else {
+            return Ok(None);
+        };
+        let Some(client) = split_pem(&combined_pem) else {
             warn!(dir = %dir.display(), "this node's identity is damaged; getting a new one");
             return Ok(None);
         };
-        let found = node_name_from_cert(&client.cert_pem)?;
-        if found != config.name {
-            return Err(AgentError::OtherNode { dir, found, name: config.name.clone() });
+        let stored_name = node_name_from_cert(&client.cert_pem)?;
+        if stored_name != config.name {
+            return Err(AgentError::OtherNode { dir, found: stored_name, name: config.name.clone() });
         }
         let pins = config.bootstrap.iter().flat_map(|bootstrap| &bootstrap.ca_cert_hashes);
         let pins: Vec<String> = pins.cloned().collect();
@@ -181,9 +183,9 @@ pub fn join_pem(issued: &CertificateAndKey) -> String {
     format!("{}\n{}", issued.cert_pem.trim_end(), issued.key_pem)
 }
 
-pub fn split_pem(both: &str) -> Option<CertificateAndKey> {
-    let at = both.find("-----BEGIN PRIVATE KEY-----")?;
-    let (cert_pem, key_pem) = both.split_at(at);
+pub fn split_pem(combined_pem: &str) -> Option<CertificateAndKey> {
+    let key_start = combined_pem.find("-----BEGIN PRIVATE KEY-----")?;
+    let (cert_pem, key_pem) = combined_pem.split_at(key_start);
     let issued = CertificateAndKey { cert_pem: cert_pem.to_owned(), key_pem: key_pem.to_owned() };
     let usable = pki::certs_from_pem(&issued.cert_pem).is_ok_and(|certs| !certs.is_empty())
         && pki::key_from_pem(&issued.key_pem).is_ok();
@@ -205,8 +207,8 @@ pub fn with_certificate<T>(
 /// Returns a certificate's `notBefore` and `notAfter`.
 pub fn validity(cert_pem: &str) -> Result<(Timestamp, Timestamp), AgentError> {
     with_certificate(cert_pem, |certificate| {
-        let to_timestamp = |at: x509_parser::time::ASN1Time| {
-            Timestamp::from_second(at.timestamp()).map_err(|error| error.to_string())
+        let to_timestamp = |time: x509_parser::time::ASN1Time| {
+            Timestamp::from_second(time.timestamp()).map_err(|error| error.to_string())
         };
         Ok((
             to_timestamp(certificate.validity().not_before)?,
@@ -254,13 +256,15 @@ pub async fn load_or_bootstrap(
         return Err(error);
     }
     refuse_taken_name(&client, &token, &config.name).await?;
-    let profile = CertificateProfile { client: true, ..profile(&config.name) };
+    let profile = CertificateProfile { client: true, ..node_cert_profile(&config.name) };
     let issued =
-        request(&client, &profile, CLIENT_SIGNER, "client auth").await.map_err(|error| match error {
-            AgentError::Api { cause, .. } if status_code(&cause) == Some(401) => {
-                AgentError::TokenUnknown { id: token.id.clone() }
+        request_certificate(&client, &profile, CLIENT_SIGNER, "client auth").await.map_err(|error| {
+            match error {
+                AgentError::Api { cause, .. } if status_code(&cause) == Some(401) => {
+                    AgentError::TokenUnknown { id: token.id.clone() }
+                }
+                other => other,
             }
-            other => other,
         })?;
     let credentials = NodeCredentials { ca_pem, client: issued };
     credentials.store(config)?;
@@ -269,7 +273,7 @@ pub async fn load_or_bootstrap(
 }
 
 /// Returns the certificate subject of the node `name`.
-pub fn profile(name: &str) -> CertificateProfile {
+pub fn node_cert_profile(name: &str) -> CertificateProfile {
     CertificateProfile {
         common_name: format!("{NODE_PREFIX}{name}"),
         organizations: vec!["system:nodes".to_owned()],
@@ -278,7 +282,7 @@ pub fn profile(name: &str) -> CertificateProfile {
 }
 
 /// Sends a CSR and waits for its certificate.
-pub async fn request(
+pub async fn request_certificate(
     client: &kube::Client,
     profile: &CertificateProfile,
     signer: &str,
@@ -298,18 +302,18 @@ pub async fn request(
         status: None,
     };
     let requests: Api<CertificateSigningRequest> = Api::all(client.clone());
-    let failed = |subject| move |cause| AgentError::Api { subject, cause };
+    let api_error = |subject| move |cause| AgentError::Api { subject, cause };
     requests
         .create(&PostParams::default(), &object)
         .await
-        .map_err(failed("sending a certificate request"))?;
+        .map_err(api_error("sending a certificate request"))?;
     let started = tokio::time::Instant::now();
     let mut delays =
         ExponentialBackoff { initial: Duration::from_millis(50), max: Duration::from_secs(3) }.delays();
     let mut hinted = false;
     while started.elapsed() < APPROVAL_TIMEOUT {
-        let now = requests.get(&name).await.map_err(failed("reading a certificate request"))?;
-        if let Some(status) = now.status {
+        let current = requests.get(&name).await.map_err(api_error("reading a certificate request"))?;
+        if let Some(status) = current.status {
             if let Some(certificate) = status.certificate {
                 let cert_pem = String::from_utf8(certificate.0).map_err(|error| AgentError::Certificate {
                     subject: "the certificate that was issued",
@@ -318,7 +322,7 @@ pub async fn request(
                 return Ok(CertificateAndKey { cert_pem, key_pem });
             }
             let refused = |kind: &str| kind == "Denied" || kind == "Failed";
-            if let Some(condition) = status.conditions.iter().flatten().find(|one| refused(&one.type_)) {
+            if let Some(condition) = status.conditions.iter().flatten().find(|entry| refused(&entry.type_)) {
                 let reason = condition.message.clone().or(condition.reason.clone()).unwrap_or_default();
                 return Err(AgentError::Denied { name, reason });
             }
@@ -347,16 +351,16 @@ struct BootstrapToken {
 }
 
 impl BootstrapToken {
-    fn parse(given: &str) -> Result<BootstrapToken, AgentError> {
-        let fine = |part: &str, len: usize| {
+    fn parse(text: &str) -> Result<BootstrapToken, AgentError> {
+        let is_valid_part = |part: &str, len: usize| {
             part.len() == len && part.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit())
         };
-        match given.split_once('.') {
-            Some((id, secret)) if fine(id, 6) && fine(secret, 16) => {
+        match text.split_once('.') {
+            Some((id, secret)) if is_valid_part(id, 6) && is_valid_part(secret, 16) => {
                 Ok(BootstrapToken { id: id.to_owned(), secret: secret.to_owned() })
             }
             // Show only the start, because the rest may contain the secret.
-            _ => Err(AgentError::InvalidToken { given: given.chars().take(6).collect::<String>() + "…" }),
+            _ => Err(AgentError::InvalidToken { given: text.chars().take(6).collect::<String>() + "…" }),
         }
     }
 }
@@ -376,14 +380,14 @@ async fn discover(
             Err(AgentError::TokenUnknown { .. }) if started.elapsed() < SIGNING_TIMEOUT => {
                 tokio::time::sleep(SIGNING_POLL_INTERVAL).await;
             }
-            proven => break proven?,
+            result => break result?,
         }
     };
     check_pins(&ca_pem, hashes)?;
     // An attacker could relay the signed document, but cannot present a certificate from this CA.
     let trusted = ApiConnector::with_ca(target.clone(), &ca_pem, None)?.client(None)?;
-    let again = verified_ca(&read_cluster_info(&trusted, target).await?, token)?;
-    if again != ca_pem {
+    let confirmed_ca_pem = verified_ca(&read_cluster_info(&trusted, target).await?, token)?;
+    if confirmed_ca_pem != ca_pem {
         return Err(AgentError::ClusterInfo { reason: "its CA changed between two reads".to_owned() });
     }
     Ok(ca_pem)
@@ -462,8 +466,8 @@ fn check_pins(ca_pem: &str, hashes: &[String]) -> Result<(), AgentError> {
     if is_pinned(ca_pem, hashes)? {
         return Ok(());
     }
-    let found = key_hashes(ca_pem)?.iter().map(hex::encode).collect::<Vec<_>>().join(", sha256:");
-    Err(AgentError::WrongCaHash { found })
+    let actual_hashes = key_hashes(ca_pem)?.iter().map(hex::encode).collect::<Vec<_>>().join(", sha256:");
+    Err(AgentError::WrongCaHash { found: actual_hashes })
 }
 
 fn is_pinned(ca_pem: &str, hashes: &[String]) -> Result<bool, AgentError> {
@@ -473,8 +477,8 @@ fn is_pinned(ca_pem: &str, hashes: &[String]) -> Result<bool, AgentError> {
         let bytes = bytes.filter(|bytes| bytes.len() == 32);
         expected.push(bytes.ok_or_else(|| AgentError::InvalidCaHash { given: hash.clone() })?);
     }
-    let found = key_hashes(ca_pem)?;
-    Ok(found.iter().any(|found| expected.iter().any(|expected| expected == found)))
+    let actual = key_hashes(ca_pem)?;
+    Ok(actual.iter().any(|actual| expected.iter().any(|expected| expected == actual)))
 }
 
 /// SHA-256 of each certificate's public key.
@@ -492,15 +496,15 @@ pub async fn check_clock(client: &kube::Client, target: &ServerTarget) -> Result
     let Ok(request) = request else { return Ok(()) };
     let response = client.send(request).await.map_err(|error| unreachable_or_untrusted(target, error))?;
     let date = response.headers().get(http::header::DATE).and_then(|value| value.to_str().ok());
-    let Some(theirs) = date.and_then(|date| jiff::fmt::rfc2822::parse(date).ok()) else { return Ok(()) };
-    match skew(Timestamp::now(), theirs.timestamp()) {
+    let Some(server_time) = date.and_then(|date| jiff::fmt::rfc2822::parse(date).ok()) else { return Ok(()) };
+    match skew(Timestamp::now(), server_time.timestamp()) {
         None => Ok(()),
         Some((seconds, direction)) => Err(AgentError::ClockSkew { seconds, direction }),
     }
 }
 
-fn skew(ours: Timestamp, theirs: Timestamp) -> Option<(i64, &'static str)> {
-    let ahead = ours.as_second() - theirs.as_second();
+fn skew(local_time: Timestamp, server_time: Timestamp) -> Option<(i64, &'static str)> {
+    let ahead = local_time.as_second() - server_time.as_second();
     (ahead.abs() > MAX_CLOCK_SKEW_SECONDS)
         .then_some((ahead.abs(), if ahead > 0 { "ahead of" } else { "behind" }))
 }
@@ -525,7 +529,7 @@ async fn refuse_taken_name(
         }
     };
     let conditions = node.status.and_then(|status| status.conditions).unwrap_or_default();
-    let ready = conditions.iter().any(|one| one.type_ == "Ready" && one.status == "True");
+    let ready = conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True");
     if ready { Err(AgentError::NameTaken { name: name.to_owned() }) } else { Ok(()) }
 }
 

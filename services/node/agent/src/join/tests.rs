@@ -46,36 +46,36 @@ fn pins_are_hashes_of_public_keys() {
     let (_, parsed) = x509_parser::certificate::X509Certificate::from_der(&der).unwrap();
     let right = format!("sha256:{}", hex::encode(Sha256::digest(parsed.public_key().raw)));
     let wrong = format!("sha256:{}", "0".repeat(64));
-    for (pins, fine) in [
+    for (pins, is_accepted) in [
         (vec![right.clone()], true),
         (vec![wrong.clone(), right], true),
         (vec![wrong], false),
         (vec!["sha256:12".to_owned()], false),
         (vec!["md5:00".to_owned()], false),
     ] {
-        assert_eq!(check_pins(ca.cert_pem(), &pins).is_ok(), fine, "{pins:?}");
+        assert_eq!(check_pins(ca.cert_pem(), &pins).is_ok(), is_accepted, "{pins:?}");
     }
 }
 
 #[test]
 fn validates_token_format_and_clock_skew() {
-    for (given, fine) in [
+    for (text, is_valid) in [
         (TOKEN, true),
         ("abcdef", false),
         ("ABCDEF.0123456789abcdef", false),
         ("abcdef.0123456789abcde", false),
         ("abcdef.0123456789abcdef.x", false),
     ] {
-        assert_eq!(BootstrapToken::parse(given).is_ok(), fine, "{given}");
+        assert_eq!(BootstrapToken::parse(text).is_ok(), is_valid, "{text}");
     }
-    let at = |second| Timestamp::from_second(second).unwrap();
-    for (ours, theirs, expected) in [
+    let timestamp = |second| Timestamp::from_second(second).unwrap();
+    for (local_time, server_time, expected) in [
         (1000, 1000, None),
         (1000, 1100, None),
         (1000, 2000, Some((1000, "behind"))),
         (2000, 1000, Some((1000, "ahead of"))),
     ] {
-        assert_eq!(skew(at(ours), at(theirs)), expected);
+        assert_eq!(skew(timestamp(local_time), timestamp(server_time)), expected);
     }
 }
 
@@ -88,10 +88,10 @@ fn certificate_and_key_round_trip_through_one_pem() {
         ..CertificateProfile::default()
     };
     let issued = ca.issue(&profile).unwrap();
-    let back = split_pem(&join_pem(&issued)).unwrap();
-    assert_eq!((back.cert_pem.trim(), back.key_pem), (issued.cert_pem.trim(), issued.key_pem));
+    let parsed = split_pem(&join_pem(&issued)).unwrap();
+    assert_eq!((parsed.cert_pem.trim(), parsed.key_pem), (issued.cert_pem.trim(), issued.key_pem));
     assert!(split_pem("-----BEGIN PRIVATE KEY-----\nrubbish").is_none());
-    let (from, until) = validity(&back.cert_pem).unwrap();
+    let (from, until) = validity(&parsed.cert_pem).unwrap();
     assert!(from < Timestamp::now() && until > Timestamp::now());
 }
 
@@ -100,8 +100,9 @@ async fn clock_skew_is_reported_even_if_tls_fails() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     let ca = pki::Ca::generate("kubernetes").unwrap();
-    let issued =
-        ca.issue(&CertificateProfile { server: true, lifetime: pki::YEAR, ..profile("server") }).unwrap();
+    let issued = ca
+        .issue(&CertificateProfile { server: true, lifetime: pki::YEAR, ..node_cert_profile("server") })
+        .unwrap();
     base_net::tls::install_crypto_provider();
     let (chain, key) = (pki::certs_from_pem(&issued.cert_pem), pki::key_from_pem(&issued.key_pem));
     let tls =

@@ -25,24 +25,24 @@ const KINDS: [AdminPolicyKind; 2] = [
     AdminPolicyKind {
         name: "AdminNetworkPolicy",
         plural: "adminnetworkpolicies",
-        tier: |cluster| &mut cluster.admin,
+        tier: |inputs| &mut inputs.admin,
     },
     AdminPolicyKind {
         name: "BaselineAdminNetworkPolicy",
         plural: "baselineadminnetworkpolicies",
-        tier: |cluster| &mut cluster.baseline,
+        tier: |inputs| &mut inputs.baseline,
     },
 ];
 
 pub fn start(network: &NetworkComponents, tasks: &TaskGroup) {
     for kind in KINDS {
-        tasks.spawn(policies(network.clone(), kind));
+        tasks.spawn(watch_policies(network.clone(), kind));
     }
-    tasks.spawn(machines(network.clone()));
+    tasks.spawn(watch_nodes(network.clone()));
 }
 
 /// Handles a slice event. Returns true if a CRD was added or removed. Its marker slice has the CRD's name.
-pub fn apply_slice_event(cluster: &mut PolicyInputs, event: &ObjectEvent<'_, EndpointSlice>) -> bool {
+pub fn apply_slice_event(inputs: &mut PolicyInputs, event: &ObjectEvent<'_, EndpointSlice>) -> bool {
     let mut changed = false;
     for kind in KINDS {
         let is_marker = |(namespace, name): &ObjectKey| {
@@ -54,64 +54,63 @@ pub fn apply_slice_event(cluster: &mut PolicyInputs, event: &ObjectEvent<'_, End
             ObjectEvent::Synced(present) => present.iter().any(is_marker),
             ObjectEvent::Applied(..) | ObjectEvent::Deleted(..) => continue,
         };
-        changed |= std::mem::replace(&mut (kind.tier)(cluster).defined, defined) != defined;
+        changed |= std::mem::replace(&mut (kind.tier)(inputs).defined, defined) != defined;
     }
     changed
 }
 
-async fn policies(
-    NetworkComponents { reader, enforcer, .. }: NetworkComponents,
+async fn watch_policies(
+    NetworkComponents { watch_clients, enforcer, .. }: NetworkComponents,
     AdminPolicyKind { name, plural, tier }: AdminPolicyKind,
 ) {
     let resource =
         ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(POLICY_GROUP, "v1alpha1", name), plural);
     loop {
-        enforcer.wait_until(|cluster| tier(cluster).defined).await;
+        enforcer.wait_until(|inputs| tier(inputs).defined).await;
         let watch = run_watch::<DynamicObject>(
-            reader.apis(|client| Api::all_with(client, &resource)),
+            watch_clients.apis(|client| Api::all_with(client, &resource)),
             None,
             |event| {
-                enforcer.update(|cluster| {
-                    apply_event(&mut tier(cluster).policies, &event, |one| {
-                        AdminPolicy::from_spec(&one.data["spec"])
+                enforcer.update(|inputs| {
+                    apply_event(&mut tier(inputs).policies, &event, |policy| {
+                        AdminPolicy::from_spec(&policy.data["spec"])
                     })
                 });
             },
         );
         // Policies are deleted before their CRD. Deleting only the slice must not disable them.
-        let is_over =
-            |cluster: &mut PolicyInputs| !tier(cluster).defined && tier(cluster).policies.is_empty();
+        let is_unused = |inputs: &mut PolicyInputs| !tier(inputs).defined && tier(inputs).policies.is_empty();
         tokio::select! {
             () = watch => {}
-            () = enforcer.wait_until(is_over) => {}
+            () = enforcer.wait_until(is_unused) => {}
         }
-        enforcer.update(|cluster| {
-            tier(cluster).policies = WatchedObjects::default();
+        enforcer.update(|inputs| {
+            tier(inputs).policies = WatchedObjects::default();
             true
         });
     }
 }
 
-async fn machines(NetworkComponents { reader, enforcer, .. }: NetworkComponents) {
-    let machine = |node: &Node| {
+async fn watch_nodes(NetworkComponents { watch_clients, enforcer, .. }: NetworkComponents) {
+    let node_info = |node: &Node| {
         let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
         Some(NodeInfo {
             labels: node.labels().clone(),
-            addresses: addresses.filter_map(|one| one.address.parse().ok()).collect(),
-            pod_cidrs: nodes::peer(node).pod_cidrs,
+            addresses: addresses.filter_map(|entry| entry.address.parse().ok()).collect(),
+            pod_cidrs: nodes::peer_from_node(node).pod_cidrs,
         })
     };
     loop {
-        enforcer.wait_until(|cluster| cluster.has_admin_policies()).await;
-        let watch = run_watch::<Node>(reader.apis(Api::all), None, |event| {
-            enforcer.update(|cluster| apply_event(&mut cluster.nodes, &event, machine));
+        enforcer.wait_until(|inputs| inputs.has_admin_policies()).await;
+        let watch = run_watch::<Node>(watch_clients.apis(Api::all), None, |event| {
+            enforcer.update(|inputs| apply_event(&mut inputs.nodes, &event, node_info));
         });
         tokio::select! {
             () = watch => {}
-            () = enforcer.wait_until(|cluster| !cluster.has_admin_policies()) => {}
+            () = enforcer.wait_until(|inputs| !inputs.has_admin_policies()) => {}
         }
-        enforcer.update(|cluster| {
-            cluster.nodes = WatchedObjects::default();
+        enforcer.update(|inputs| {
+            inputs.nodes = WatchedObjects::default();
             true
         });
     }

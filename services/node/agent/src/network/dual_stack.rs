@@ -30,7 +30,7 @@ const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Returns the IPv6 address that the node at `address` should also report, if any.
-pub async fn second_address(
+pub async fn ipv6_node_address(
     config: &NodeConfig,
     connector: &ApiConnector,
     address: IpAddr,
@@ -41,19 +41,23 @@ pub async fn second_address(
     if config.node_ipv6.is_some() {
         return Ok(config.node_ipv6);
     }
-    let Some(found) = node_network::underlay::ipv6_on_same_interface(address).await? else { return Ok(None) };
+    let Some(ipv6_address) = node_network::underlay::ipv6_on_same_interface(address).await? else {
+        return Ok(None);
+    };
     let api = Api::all(connector.client_as(KUBE_PROXY));
-    Ok(is_dual_stack(&config.data_dir.join(CACHE_FILE), || has_two_families(&api)).await.then_some(found))
+    Ok(is_dual_stack(&config.data_dir.join(CACHE_FILE), || has_two_families(&api))
+        .await
+        .then_some(ipv6_address))
 }
 
 /// Returns true if the cluster is dual-stack. The result is cached in `file`, so that a start without the API
 /// server does not change the node's addresses.
 async fn is_dual_stack<F: Future<Output = Option<bool>>>(file: &Path, mut query: impl FnMut() -> F) -> bool {
-    let remembered = std::fs::read(file).ok().map(|text| text.is_empty());
+    let cached = std::fs::read(file).ok().map(|text| text.is_empty());
     let deadline = Instant::now() + FIRST_LOOKUP_TIMEOUT;
     let dual_stack = loop {
-        if let Some(known) = timeout(REQUEST_TIMEOUT, query()).await.ok().flatten().or(remembered) {
-            break known;
+        if let Some(result) = timeout(REQUEST_TIMEOUT, query()).await.ok().flatten().or(cached) {
+            break result;
         }
         if Instant::now() >= deadline {
             warn!(
@@ -63,7 +67,7 @@ async fn is_dual_stack<F: Future<Output = Option<bool>>>(file: &Path, mut query:
         }
         sleep(RETRY_DELAY).await;
     };
-    if remembered != Some(dual_stack)
+    if cached != Some(dual_stack)
         && let Err(error) = std::fs::write(file, if dual_stack { "" } else { SINGLE_STACK })
     {
         warn!(
@@ -79,7 +83,7 @@ async fn has_two_families(api: &Api<WithoutConditions<ServiceCIDR>>) -> Option<b
     // kube-proxy may list them, but not get one.
     let default = ListParams::default().fields("metadata.name=kubernetes");
     let listed = api.list(&default).await.ok()?;
-    listed.into_iter().find_map(|one| one.0.spec?.cidrs).map(|cidrs| cidrs.len() > 1)
+    listed.into_iter().find_map(|service_cidr| service_cidr.0.spec?.cidrs).map(|cidrs| cidrs.len() > 1)
 }
 
 #[cfg(test)]
@@ -97,11 +101,12 @@ mod tests {
             (vec![Some(false)], false, Duration::ZERO),
             (vec![], false, Duration::ZERO),
         ] {
-            let (began, mut left) = (Instant::now(), responses.iter().copied());
-            let found =
-                is_dual_stack(&dir.path().join(CACHE_FILE), || std::future::ready(left.next().flatten()))
-                    .await;
-            assert_eq!((found, began.elapsed()), (expected, waited), "{responses:?}");
+            let (began, mut remaining) = (Instant::now(), responses.iter().copied());
+            let actual = is_dual_stack(&dir.path().join(CACHE_FILE), || {
+                std::future::ready(remaining.next().flatten())
+            })
+            .await;
+            assert_eq!((actual, began.elapsed()), (expected, waited), "{responses:?}");
         }
     }
 }

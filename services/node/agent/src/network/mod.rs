@@ -2,7 +2,7 @@
 //!
 //! `services` updates the proxy and DNS, `policies` updates the policy enforcer, and `nodes` maintains the
 //! routes to other nodes' pods. All three use `watch`. Rules and routes stay in place for running pods when
-//! the agent stops, until [`clean`] removes them.
+//! the agent stops, until [`clean_up`] removes them.
 
 mod admin_policies;
 pub mod dual_stack;
@@ -40,19 +40,19 @@ const SERVICES_TABLE: &str = "roadstead-services";
 #[derive(Clone)]
 pub struct NetworkComponents {
     config: NodeConfig,
-    reader: WatchClients,
+    watch_clients: WatchClients,
     proxy: ServiceProxy,
     dns: DnsServer,
     enforcer: PolicyEnforcer,
 }
 
-/// Starts all network components for the node at `address`. `api_at` is the local listener of the
-/// `kubernetes` Service.
+/// Starts all network components for the node at `address`. `api_listener` is the local address that accepts
+/// connections to the `kubernetes` Service.
 pub async fn start(
     config: &NodeConfig,
     connector: &ApiConnector,
     address: IpAddr,
-    api_at: SocketAddr,
+    api_listener: SocketAddr,
     resolvers: &ResolvConf,
     tasks: &TaskGroup,
 ) -> Result<NetworkComponents, AgentError> {
@@ -64,38 +64,39 @@ pub async fn start(
         resolvers: resolvers.servers.iter().map(|server| SocketAddr::new(*server, 53)).collect(),
     });
     let subject = "cluster DNS";
-    let bound = listen(subject, address, DNS_PORT, |at| dns.bind(at)).await?;
-    let dns_at = bound.local_addr().map_err(|cause| AgentError::Listen {
+    let bound = listen(subject, address, DNS_PORT, |bind_address| dns.bind(bind_address)).await?;
+    let dns_listener = bound.local_addr().map_err(|cause| AgentError::Listen {
         subject,
         address: (address, 0).into(),
         cause,
     })?;
     tasks.spawn_graceful(bound.run(tasks.stopping()));
 
-    let proxy = proxy(config, api_at, dns_at);
-    let reader = WatchClients { as_proxy: connector.client_as(KUBE_PROXY), as_node: connector.client(None)? };
+    let proxy = build_service_proxy(config, api_listener, dns_listener);
+    let watch_clients =
+        WatchClients { as_proxy: connector.client_as(KUBE_PROXY), as_node: connector.client(None)? };
     let network = NetworkComponents {
         config: config.clone(),
-        reader,
+        watch_clients,
         proxy: proxy.clone(),
         dns,
         enforcer: PolicyEnforcer::default(),
     };
     if config.network.policies {
-        policies::start(&network, api_at, dns_at, tasks);
+        policies::start(&network, api_listener, dns_listener, tasks);
     } else {
         PolicyEnforcer::remove().await?;
     }
     tasks.spawn(async move { proxy.run().await });
-    tasks.spawn(services::services(network.clone()));
-    tasks.spawn(services::slices(network.clone()));
-    tasks.spawn(services::dns_settings(network.clone()));
+    tasks.spawn(services::watch_services(network.clone()));
+    tasks.spawn(services::watch_slices(network.clone()));
+    tasks.spawn(services::watch_dns_settings(network.clone()));
     nodes::start(&network, underlay, tasks);
     Ok(network)
 }
 
 /// Removes all rules, routes and links of a stopped node.
-pub async fn clean() -> Result<(), CommandError> {
+pub async fn clean_up() -> Result<(), CommandError> {
     ServiceProxy::remove(SERVICES_TABLE)
         .await
         .and(Underlay::remove().await)
@@ -107,21 +108,25 @@ pub fn conf_dir(config: &NodeConfig) -> PathBuf {
     config.network.cni_conf_dir.clone().unwrap_or_else(|| config.data_dir.join("cni/net.d"))
 }
 
-fn proxy(config: &NodeConfig, api_at: SocketAddr, dns_at: SocketAddr) -> ServiceProxy {
-    let own = |address, port, protocol, to| LocalService { address, port, protocol, to };
+fn build_service_proxy(
+    config: &NodeConfig,
+    api_listener: SocketAddr,
+    dns_listener: SocketAddr,
+) -> ServiceProxy {
+    let local_service = |address, port, protocol, to| LocalService { address, port, protocol, listener: to };
     let (api, dns) = (config.cluster.api_service, config.cluster.dns_service);
     let services = vec![
-        own(api, 443, Protocol::Tcp, api_at),
-        own(dns, 53, Protocol::Udp, dns_at),
-        own(dns, 53, Protocol::Tcp, dns_at),
+        local_service(api, 443, Protocol::Tcp, api_listener),
+        local_service(dns, 53, Protocol::Udp, dns_listener),
+        local_service(dns, 53, Protocol::Tcp, dns_listener),
     ];
-    let mut facts = ProxyNodeConfig {
+    let mut node_config = ProxyNodeConfig {
         pod_cidrs: vec![config.cluster.pod_cidr, config.cluster.ipv6.pod_cidr],
         ..ProxyNodeConfig::default()
     };
     if config.network.services {
-        facts.service_cidrs = vec![config.cluster.service_cidr, config.cluster.ipv6.service_cidr];
-        facts.healthz_port = Some(HEALTHZ_PORT);
+        node_config.service_cidrs = vec![config.cluster.service_cidr, config.cluster.ipv6.service_cidr];
+        node_config.healthz_port = Some(HEALTHZ_PORT);
     }
-    ServiceProxy::new(SERVICES_TABLE, &config.name, facts, services)
+    ServiceProxy::new(SERVICES_TABLE, &config.name, node_config, services)
 }

@@ -36,7 +36,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The Node data that the network needs. Heartbeats do not change it.
 #[derive(Clone, Default)]
 struct NodesState {
-    complete: bool,
+    synced: bool,
     pod_cidrs: Vec<Subnet>,
     condition: Option<NodeCondition>,
     peers: Peers,
@@ -46,8 +46,8 @@ pub fn start(network: &NetworkComponents, underlay: Underlay, tasks: &TaskGroup)
     let (sender, nodes) = watch::channel(NodesState::default());
     tasks.spawn(reconcile_underlay(network.clone(), underlay, nodes));
     let network = network.clone();
-    tasks.spawn(run_watch::<Node>(network.reader.apis(Api::all), None, move |event| {
-        sender.send_if_modified(|nodes| nodes.apply_event(event, &network) && nodes.complete);
+    tasks.spawn(run_watch::<Node>(network.watch_clients.apis(Api::all), None, move |event| {
+        sender.send_if_modified(|nodes| nodes.apply_event(event, &network) && nodes.synced);
     }));
 }
 
@@ -64,23 +64,23 @@ impl NodesState {
                     draining,
                 );
                 self.condition = condition(node, CONDITION).cloned();
-                let pod_cidrs = peer(node).pod_cidrs;
+                let pod_cidrs = peer_from_node(node).pod_cidrs;
                 if pod_cidrs.is_empty() {
                     return false;
                 }
-                network.enforcer.update(|cluster| {
-                    std::mem::replace(&mut cluster.pod_cidrs, pod_cidrs.clone()) != pod_cidrs
+                network.enforcer.update(|inputs| {
+                    std::mem::replace(&mut inputs.pod_cidrs, pod_cidrs.clone()) != pod_cidrs
                 });
                 std::mem::replace(&mut self.pod_cidrs, pod_cidrs) != self.pod_cidrs
             }
             ObjectEvent::Applied((_, name), node) => {
-                let peer = peer(node);
+                let peer = peer_from_node(node);
                 self.peers.insert(name, peer.clone()) != Some(peer)
             }
             ObjectEvent::Deleted((_, name), _) => self.peers.remove(&name).is_some(),
             ObjectEvent::Synced(present) => {
                 self.peers.retain(|name, _| present.contains(&(String::new(), name.clone())));
-                self.complete = true;
+                self.synced = true;
                 true
             }
         }
@@ -92,32 +92,32 @@ async fn reconcile_underlay(
     mut underlay: Underlay,
     mut nodes: watch::Receiver<NodesState>,
 ) {
-    if nodes.wait_for(|nodes| nodes.complete && !nodes.pod_cidrs.is_empty()).await.is_err() {
+    if nodes.wait_for(|nodes| nodes.synced && !nodes.pod_cidrs.is_empty()).await.is_err() {
         return;
     }
     let (mut apply_at, mut probe_at) = (Instant::now(), Instant::now());
     loop {
         // Only `changed` marks an update as seen, so that no update is skipped.
-        let now = nodes.borrow().clone();
+        let state = nodes.borrow().clone();
         if apply_at <= Instant::now() {
             apply_at = Instant::now() + SYNC_INTERVAL;
-            let applied = underlay.apply(&now.pod_cidrs, &now.peers).await;
+            let applied = underlay.apply(&state.pod_cidrs, &state.peers).await;
             if let Err(error) = &applied {
                 warn!(error = %base_error::chain(&error), "failed to apply all routes to other nodes' pods");
             }
             // Without IPv6 no pod could get its addresses. Omitting the CNI file keeps the node NotReady, so
             // that no pods are scheduled to it.
             if !matches!(applied, Err(UnderlayError::NoIpv6)) {
-                write_cni(&network, &now.pod_cidrs, underlay.pod_mtu());
+                write_cni(&network, &state.pod_cidrs, underlay.pod_mtu());
             }
         }
         if probe_at <= Instant::now() {
-            match underlay.probe(&now.pod_cidrs, &now.peers, PING_TIMEOUT).await {
+            match underlay.probe(&state.pod_cidrs, &state.peers, PING_TIMEOUT).await {
                 Ok(true) => apply_at = Instant::now(),
                 Ok(false) => {}
                 Err(error) => warn!(error = %base_error::chain(&error), "failed to ping other nodes"),
             }
-            report(&network, &underlay, now.condition.as_ref()).await;
+            report_condition(&network, &underlay, state.condition.as_ref()).await;
             probe_at =
                 Instant::now() + if underlay.has_suspect_peer() { PING_TIMEOUT } else { SYNC_INTERVAL };
         }
@@ -147,15 +147,15 @@ fn write_cni(NetworkComponents { config, .. }: &NetworkComponents, pod_cidrs: &[
 
 /// Writes the condition if it differs from `current`. A node that has always reached its peers has no such
 /// condition.
-async fn report(network: &NetworkComponents, underlay: &Underlay, current: Option<&NodeCondition>) {
+async fn report_condition(network: &NetworkComponents, underlay: &Underlay, current: Option<&NodeCondition>) {
     let (status, reason, message) = match &underlay.unreachable()[..] {
         [] if current.is_none() || underlay.has_suspect_peer() => return,
         [] => ("False", "NodesAnswer", "the pod networks of all Ready nodes are reachable".to_owned()),
         names => {
-            let more = if names.len() > MAX_NAMED_NODES { " and others" } else { "" };
+            let suffix = if names.len() > MAX_NAMED_NODES { " and others" } else { "" };
             let names = names[..names.len().min(MAX_NAMED_NODES)].join(", ");
             let hint = "nodes must reach one another's InternalIP, on UDP port 4789 for VXLAN";
-            ("True", "NoAnswer", format!("no response from the pod network of {names}{more}: {hint}"))
+            ("True", "NoAnswer", format!("no response from the pod network of {names}{suffix}: {hint}"))
         }
     };
     if current.is_some_and(|current| current.message.as_ref() == Some(&message)) {
@@ -169,21 +169,21 @@ async fn report(network: &NetworkComponents, underlay: &Underlay, current: Optio
         "type": CONDITION, "status": status, "reason": reason, "message": message,
         "lastHeartbeatTime": now, "lastTransitionTime": since.unwrap_or(&now),
     }]}}));
-    let api = Api::<Node>::all(network.reader.as_node.clone());
+    let api = Api::<Node>::all(network.watch_clients.as_node.clone());
     let written =
         timeout(WRITE_TIMEOUT, api.patch_status(&network.config.name, &PatchParams::default(), &patch)).await;
     warn!(on_node = matches!(written, Ok(Ok(_))), "{message}");
 }
 
-pub fn peer(node: &Node) -> PeerNode {
+pub fn peer_from_node(node: &Node) -> PeerNode {
     let cidrs =
         node.spec.iter().flat_map(|spec| spec.pod_cidrs.as_deref().unwrap_or(spec.pod_cidr.as_slice()));
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     PeerNode {
         pod_cidrs: cidrs.filter_map(|cidr| cidr.parse().ok()).collect(),
         addresses: addresses
-            .filter(|one| one.type_ == "InternalIP")
-            .filter_map(|one| one.address.parse().ok())
+            .filter(|entry| entry.type_ == "InternalIP")
+            .filter_map(|entry| entry.address.parse().ok())
             .collect(),
         created_s: node.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
         ready: condition(node, "Ready").is_some_and(|ready| ready.status == "True"),
@@ -191,5 +191,5 @@ pub fn peer(node: &Node) -> PeerNode {
 }
 
 fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
-    node.status.as_ref()?.conditions.iter().flatten().find(|one| one.type_ == kind)
+    node.status.as_ref()?.conditions.iter().flatten().find(|entry| entry.type_ == kind)
 }

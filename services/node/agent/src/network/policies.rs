@@ -19,26 +19,32 @@ use super::{NetworkComponents, admin_policies};
 /// Maximum time a new pod waits for its policies before the kubelet reports an error and retries.
 const POLICY_APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub fn start(network: &NetworkComponents, api_at: SocketAddr, dns_at: SocketAddr, tasks: &TaskGroup) {
-    let NetworkComponents { config, reader, enforcer, .. } = network.clone();
-    enforcer.update(|cluster| {
+pub fn start(
+    network: &NetworkComponents,
+    api_listener: SocketAddr,
+    dns_listener: SocketAddr,
+    tasks: &TaskGroup,
+) {
+    let NetworkComponents { config, watch_clients, enforcer, .. } = network.clone();
+    enforcer.update(|inputs| {
         let api = NodeLocalService {
-            listener: api_at,
+            listener: api_listener,
             protocol: "TCP",
             virtual_addresses: vec![(config.cluster.api_service, 443).into()],
             identity: None,
         };
-        let dns = |protocol, port_name| kube_dns(dns_at, config.cluster.dns_service, protocol, port_name);
-        cluster.cluster_cidrs = vec![config.cluster.pod_cidr, config.cluster.ipv6.pod_cidr];
-        cluster.local_services = vec![api, dns("UDP", "dns"), dns("TCP", "dns-tcp")];
+        let dns =
+            |protocol, port_name| kube_dns(dns_listener, config.cluster.dns_service, protocol, port_name);
+        inputs.cluster_cidrs = vec![config.cluster.pod_cidr, config.cluster.ipv6.pod_cidr];
+        inputs.local_services = vec![api, dns("UDP", "dns"), dns("TCP", "dns-tcp")];
         true
     });
     admin_policies::start(network, tasks);
-    tasks.spawn(pods_and_namespaces(network.clone()));
+    tasks.spawn(watch_pods_and_namespaces(network.clone()));
     tasks.spawn(async move {
-        let policies = run_watch::<NetworkPolicy>(reader.apis(Api::all), None, |event| {
-            enforcer.update(|cluster| {
-                apply_event(&mut cluster.policies, &event, |policy| {
+        let policies = run_watch::<NetworkPolicy>(watch_clients.apis(Api::all), None, |event| {
+            enforcer.update(|inputs| {
+                apply_event(&mut inputs.policies, &event, |policy| {
                     Some(policy.spec.clone().unwrap_or_default())
                 })
             });
@@ -50,7 +56,7 @@ pub fn start(network: &NetworkComponents, api_at: SocketAddr, dns_at: SocketAddr
 impl NetworkComponents {
     /// Returns the hook that the kubelet awaits between creating a pod's sandbox and starting its first
     /// container.
-    pub fn on_addresses(&self) -> Option<PodAddressHook> {
+    pub fn pod_address_hook(&self) -> Option<PodAddressHook> {
         let enforcer = self.config.network.policies.then(|| self.enforcer.clone())?;
         Some(Arc::new(move |pod: &Pod, addresses| {
             let reason =
@@ -63,51 +69,53 @@ impl NetworkComponents {
 
 /// Handles a slice event. Slices carry the pods of other nodes, and the endpoints by which policies refer to
 /// the API server.
-pub fn apply_slice_event(cluster: &mut PolicyInputs, event: &ObjectEvent<'_, EndpointSlice>) -> bool {
-    match (event, cluster.local_services.iter_mut().find(|one| one.identity.is_none())) {
+pub fn apply_slice_event(inputs: &mut PolicyInputs, event: &ObjectEvent<'_, EndpointSlice>) -> bool {
+    match (event, inputs.local_services.iter_mut().find(|item| item.identity.is_none())) {
         (ObjectEvent::Applied((namespace, name), slice), Some(api))
             if namespace == "default" && name == "kubernetes" =>
         {
             api.virtual_addresses.truncate(1);
             for port in slice.ports.iter().flatten().filter_map(|port| port.port?.try_into().ok()) {
                 let addresses =
-                    slice.endpoints.iter().flatten().filter_map(|one| one.addresses.first()?.parse().ok());
+                    slice.endpoints.iter().flatten().filter_map(|item| item.addresses.first()?.parse().ok());
                 api.virtual_addresses.extend(addresses.map(|address| SocketAddr::new(address, port)));
             }
             true
         }
         _ => {
-            apply_event(&mut cluster.groups, event, PodGroup::from_slice)
-                | admin_policies::apply_slice_event(cluster, event)
+            apply_event(&mut inputs.groups, event, PodGroup::from_slice)
+                | admin_policies::apply_slice_event(inputs, event)
         }
     }
 }
 
-async fn pods_and_namespaces(NetworkComponents { config, reader, enforcer, .. }: NetworkComponents) {
+async fn watch_pods_and_namespaces(
+    NetworkComponents { config, watch_clients, enforcer, .. }: NetworkComponents,
+) {
     loop {
-        enforcer.wait_until(|cluster| cluster.has_policies()).await;
-        let here = Some(format!("spec.nodeName={}", config.name));
-        let pods = run_watch::<Pod>(vec![Api::all(reader.as_node.clone())], here, |event| {
-            enforcer.update(|cluster| {
-                let before = cluster.sandboxes.len();
+        enforcer.wait_until(|inputs| inputs.has_policies()).await;
+        let node_selector = Some(format!("spec.nodeName={}", config.name));
+        let pods = run_watch::<Pod>(vec![Api::all(watch_clients.as_node.clone())], node_selector, |event| {
+            enforcer.update(|inputs| {
+                let sandbox_count = inputs.sandboxes.len();
                 if let ObjectEvent::Deleted(_, pod) = event {
-                    cluster.sandboxes.retain(|sandbox| Some(&sandbox.uid) != pod.metadata.uid.as_ref());
+                    inputs.sandboxes.retain(|sandbox| Some(&sandbox.uid) != pod.metadata.uid.as_ref());
                 }
-                apply_event(&mut cluster.pods, &event, LocalPod::from_pod)
-                    || cluster.sandboxes.len() != before
+                apply_event(&mut inputs.pods, &event, LocalPod::from_pod)
+                    || inputs.sandboxes.len() != sandbox_count
             });
         });
-        let namespaces = run_watch::<Namespace>(reader.apis(Api::all), None, |event| {
-            enforcer.update(|cluster| {
-                apply_event(&mut cluster.namespaces, &event, |one| Some(one.labels().clone()))
+        let namespaces = run_watch::<Namespace>(watch_clients.apis(Api::all), None, |event| {
+            enforcer.update(|inputs| {
+                apply_event(&mut inputs.namespaces, &event, |namespace| Some(namespace.labels().clone()))
             });
         });
         tokio::select! {
             _ = futures::future::join(pods, namespaces) => {}
-            () = enforcer.wait_until(|cluster| !cluster.has_policies()) => {}
+            () = enforcer.wait_until(|inputs| !inputs.has_policies()) => {}
         }
-        enforcer.update(|cluster| {
-            (cluster.pods, cluster.namespaces) = Default::default();
+        enforcer.update(|inputs| {
+            (inputs.pods, inputs.namespaces) = Default::default();
             true
         });
     }

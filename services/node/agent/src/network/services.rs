@@ -15,8 +15,8 @@ use super::{NetworkComponents, policies};
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
-pub async fn services(NetworkComponents { config, reader, proxy, dns, .. }: NetworkComponents) {
-    run_watch::<WithoutConditions<Service>>(reader.apis(Api::all), None, |event| match event {
+pub async fn watch_services(NetworkComponents { config, watch_clients, proxy, dns, .. }: NetworkComponents) {
+    run_watch::<WithoutConditions<Service>>(watch_clients.apis(Api::all), None, |event| match event {
         ObjectEvent::Applied(_, WithoutConditions(service)) => {
             if config.network.services {
                 proxy.update_service(service);
@@ -35,24 +35,26 @@ pub async fn services(NetworkComponents { config, reader, proxy, dns, .. }: Netw
     .await;
 }
 
-pub async fn slices(NetworkComponents { config, reader, proxy, dns, enforcer }: NetworkComponents) {
+pub async fn watch_slices(
+    NetworkComponents { config, watch_clients, proxy, dns, enforcer }: NetworkComponents,
+) {
     // The proxy and DNS index a slice by its Service, which changes if its label changes.
     let mut owners: HashMap<ObjectKey, String> = HashMap::new();
-    let take_from = |service: String, slice: &EndpointSlice| {
+    let remove_from_service = |service: String, slice: &EndpointSlice| {
         let mut former = EndpointSlice { metadata: slice.metadata.clone(), ..EndpointSlice::default() };
         former.labels_mut().insert(SERVICE_NAME.to_owned(), service);
         proxy.delete_slice(&former);
         dns.remove_slice(&former);
     };
-    run_watch::<EndpointSlice>(reader.apis(Api::all), None, |event| {
+    run_watch::<EndpointSlice>(watch_clients.apis(Api::all), None, |event| {
         if config.network.policies {
-            enforcer.update(|cluster| policies::apply_slice_event(cluster, &event));
+            enforcer.update(|inputs| policies::apply_slice_event(inputs, &event));
         }
         match event {
             ObjectEvent::Applied(key, slice) => {
                 let owner = slice.labels().get(SERVICE_NAME);
                 if let Some(former) = owners.remove(&key).filter(|former| Some(former) != owner) {
-                    take_from(former, slice);
+                    remove_from_service(former, slice);
                 }
                 owners.extend(owner.map(|owner| (key, owner.clone())));
                 if config.network.services {
@@ -62,7 +64,7 @@ pub async fn slices(NetworkComponents { config, reader, proxy, dns, enforcer }: 
             }
             ObjectEvent::Deleted(key, slice) => {
                 if let Some(former) = owners.remove(&key) {
-                    take_from(former, slice);
+                    remove_from_service(former, slice);
                 }
             }
             ObjectEvent::Synced(present) => {
@@ -75,8 +77,8 @@ pub async fn slices(NetworkComponents { config, reader, proxy, dns, enforcer }: 
     .await;
 }
 
-pub async fn dns_settings(NetworkComponents { config, reader, dns, .. }: NetworkComponents) {
-    let apis = reader.apis(|client| Api::namespaced(client, "kube-system"));
+pub async fn watch_dns_settings(NetworkComponents { config, watch_clients, dns, .. }: NetworkComponents) {
+    let apis = watch_clients.apis(|client| Api::namespaced(client, "kube-system"));
     run_watch::<ConfigMap>(apis, Some("metadata.name=kube-dns".to_owned()), |event| match event {
         ObjectEvent::Applied(_, map) => {
             match DnsSettings::parse(&map.data.clone().unwrap_or_default(), config.cluster.dns_service) {

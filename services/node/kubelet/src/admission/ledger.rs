@@ -49,7 +49,7 @@ impl AllocationLedger {
         if allocations
             .values()
             .flat_map(|other| &other.ports)
-            .any(|taken| allocation.ports.iter().any(|port| ports_conflict(port, taken)))
+            .any(|used_port| allocation.ports.iter().any(|port| ports_conflict(port, used_port)))
         {
             let message =
                 "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
@@ -57,18 +57,21 @@ impl AllocationLedger {
         }
         // Remove all preemptible pods, then add them back from the highest QoS class down while the new pod
         // still fits.
-        let (mut preemptible, staying): (Vec<_>, Vec<_>) =
+        let (mut preemptible, remaining): (Vec<_>, Vec<_>) =
             allocations.iter().partition(|(_, other)| allocation.critical && !other.critical);
-        let mut staying: Vec<&PodAllocation> = staying.into_iter().map(|(_, other)| other).collect();
-        if let Some(short) = shortage(&allocation.requests, &staying, allocatable) {
-            return Err(PodTermination::new(format!("OutOf{}", short.resource), short.message()));
+        let mut remaining: Vec<&PodAllocation> = remaining.into_iter().map(|(_, other)| other).collect();
+        if let Some(insufficient) = find_shortage(&allocation.requests, &remaining, allocatable) {
+            return Err(PodTermination::new(
+                format!("OutOf{}", insufficient.resource),
+                insufficient.message(),
+            ));
         }
         preemptible.sort_by_key(|(_, other)| std::cmp::Reverse(other.qos_class));
         let mut victims = Vec::new();
         for (uid, other) in preemptible {
-            staying.push(other);
-            if shortage(&allocation.requests, &staying, allocatable).is_some() {
-                staying.pop();
+            remaining.push(other);
+            if find_shortage(&allocation.requests, &remaining, allocatable).is_some() {
+                remaining.pop();
                 victims.push(uid.clone());
             }
         }
@@ -87,10 +90,10 @@ impl AllocationLedger {
         let allocation = PodAllocation::for_pod(pod);
         let mut allocations = self.allocations.lock();
         let Some(old) = allocations.get(pod.uid()) else { return Ok(()) };
-        let mut growing = allocation.requests.clone();
-        growing.retain(|name, amount| old.requests.get(name) < Some(&*amount));
+        let mut increased = allocation.requests.clone();
+        increased.retain(|name, amount| old.requests.get(name) < Some(&*amount));
         if let Some(InsufficientResource { resource, requested, capacity, .. }) =
-            shortage(&growing, &[], allocatable)
+            find_shortage(&increased, &[], allocatable)
         {
             let message = format!(
                 "Node didn't have enough capacity: {resource}, requested: {requested}, capacity: {capacity}"
@@ -99,8 +102,8 @@ impl AllocationLedger {
         }
         let others: Vec<&PodAllocation> =
             allocations.iter().filter(|(uid, _)| *uid != pod.uid()).map(|(_, other)| other).collect();
-        if let Some(short) = shortage(&growing, &others, allocatable) {
-            return Err(PendingResize { reason: "Deferred", message: short.message() });
+        if let Some(insufficient) = find_shortage(&increased, &others, allocatable) {
+            return Err(PendingResize { reason: "Deferred", message: insufficient.message() });
         }
         allocations.insert(pod.uid().to_owned(), allocation);
         self.changed.send_replace(());
@@ -123,7 +126,7 @@ impl AllocationLedger {
     pub fn burstable_cpu_millis(&self) -> i64 {
         let allocations = self.allocations.lock();
         let burstable = allocations.values().filter(|allocation| allocation.qos_class == QosClass::Burstable);
-        burstable.map(|allocation| count(&allocation.requests, "cpu")).fold(0, i64::saturating_add)
+        burstable.map(|allocation| amount_of(&allocation.requests, "cpu")).fold(0, i64::saturating_add)
     }
 }
 
@@ -149,7 +152,7 @@ impl InsufficientResource {
     }
 }
 
-fn shortage(
+fn find_shortage(
     requests: &ResourceAmounts,
     others: &[&PodAllocation],
     allocatable: &ResourceAmounts,
@@ -157,8 +160,8 @@ fn shortage(
     // An extended resource that the node does not list is cluster-level, and is tracked by a scheduler
     // extender.
     requests.keys().filter(|name| !name.contains('/') || allocatable.contains_key(*name)).find_map(|name| {
-        let (requested, capacity) = (count(requests, name), count(allocatable, name));
-        let used = others.iter().map(|other| count(&other.requests, name)).fold(0, i64::saturating_add);
+        let (requested, capacity) = (amount_of(requests, name), amount_of(allocatable, name));
+        let used = others.iter().map(|other| amount_of(&other.requests, name)).fold(0, i64::saturating_add);
         (requested.saturating_add(used) > capacity).then(|| InsufficientResource {
             resource: name.clone(),
             requested,
@@ -168,14 +171,14 @@ fn shortage(
     })
 }
 
-fn count(amounts: &ResourceAmounts, resource: &str) -> i64 {
+fn amount_of(amounts: &ResourceAmounts, resource: &str) -> i64 {
     amounts.get(resource).map_or(0, if resource == "cpu" { Amount::milli } else { Amount::value })
 }
 
-fn ports_conflict(one: &PortMapping, other: &PortMapping) -> bool {
-    let everywhere = |port: &PortMapping| matches!(port.host_ip.as_str(), "" | "0.0.0.0");
-    (one.host_port, one.protocol) == (other.host_port, other.protocol)
-        && (one.host_ip == other.host_ip || everywhere(one) || everywhere(other))
+fn ports_conflict(first: &PortMapping, second: &PortMapping) -> bool {
+    let is_wildcard = |port: &PortMapping| matches!(port.host_ip.as_str(), "" | "0.0.0.0");
+    (first.host_port, first.protocol) == (second.host_port, second.protocol)
+        && (first.host_ip == second.host_ip || is_wildcard(first) || is_wildcard(second))
 }
 
 #[cfg(test)]
@@ -195,7 +198,7 @@ mod tests {
 
     fn test_allocatable() -> ResourceAmounts {
         [("cpu", 4), ("memory", 100), ("pods", 5)]
-            .map(|(name, all)| (name.to_owned(), Amount::whole(all)))
+            .map(|(name, amount)| (name.to_owned(), Amount::whole(amount)))
             .into()
     }
 
@@ -216,9 +219,10 @@ mod tests {
             ("critical-2", json!({}), "in p4"),
             ("critical-3", cpu("4"), "OutOfcpu"),
         ] {
-            let found = ledger.admit(&pod(uid, container), &test_allocatable());
-            let found = found.map_or_else(|end| end.reason, |victims| format!("in {}", victims.join(" ")));
-            assert_eq!(found.trim(), expected, "{uid}");
+            let actual = ledger.admit(&pod(uid, container), &test_allocatable());
+            let actual = actual
+                .map_or_else(|rejection| rejection.reason, |victims| format!("in {}", victims.join(" ")));
+            assert_eq!(actual.trim(), expected, "{uid}");
         }
     }
 

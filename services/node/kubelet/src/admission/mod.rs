@@ -43,7 +43,9 @@ pub async fn admit(
         true => Some(Api::<Node>::all(kubelet.config.client.clone()).get(&kubelet.config.node_name).await?),
         false => None,
     };
-    if let Some(rejection) = rules::check_pod(pod, node.as_ref(), &kubelet.config.pods, &kubelet.runtime) {
+    if let Some(rejection) =
+        rules::check_pod(pod, node.as_ref(), &kubelet.config.pods, &kubelet.runtime_features)
+    {
         return Ok(Some(rejection));
     }
     // Other components write extended resources into the Node.
@@ -67,14 +69,14 @@ async fn preempt(kubelet: &KubeletContext, pods: &PodManager, victims: &[String]
     if victims.is_empty() {
         return;
     }
-    let end = PodTermination {
+    let termination = PodTermination {
         disruption: true,
         ..PodTermination::new("Preempting", "Preempted in order to admit critical pod")
     };
-    let mut ending = Vec::new();
-    for (victim, _) in pods.all().iter().filter(|(one, _)| victims.iter().any(|uid| uid == one.uid())) {
-        kubelet.events.pod(victim, None, EventType::Warning, &end.reason, &end.message);
-        ending.push(pods.terminate(victim.uid(), end.clone()));
+    let mut terminations = Vec::new();
+    for (victim, _) in pods.all().iter().filter(|(pod, _)| victims.iter().any(|uid| uid == pod.uid())) {
+        kubelet.events.pod(victim, None, EventType::Warning, &termination.reason, &termination.message);
+        terminations.push(pods.terminate(victim.uid(), termination.clone()));
     }
-    futures::future::join_all(ending).await;
+    futures::future::join_all(terminations).await;
 }

@@ -32,11 +32,13 @@ const IPC_SYSCTLS: [&str; 4] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mq
 /// Returns true if admission needs the Node object. Always false for static pods, which start without an API
 /// server.
 pub fn needs_node(pod: &Pod) -> bool {
-    let selects = |spec: &PodSpec| {
-        spec.node_selector.is_some() || spec.affinity.as_ref().is_some_and(|all| all.node_affinity.is_some())
+    let has_node_constraints = |spec: &PodSpec| {
+        spec.node_selector.is_some()
+            || spec.affinity.as_ref().is_some_and(|affinity| affinity.node_affinity.is_some())
     };
     !pod.is_static()
-        && (pod.spec().is_some_and(selects) || pod_requests(pod).keys().any(|name| name.contains('/')))
+        && (pod.spec().is_some_and(has_node_constraints)
+            || pod_requests(pod).keys().any(|name| name.contains('/')))
 }
 
 /// Returns true if the Node has a NoExecute taint that the pod does not tolerate. Static pods need no
@@ -85,12 +87,13 @@ pub fn check_pod(
 
 fn sysctl_forbidden_reason(sysctl: &str, spec: &PodSpec, allowed: &[String]) -> Option<&'static str> {
     let matches = |pattern: String| {
-        pattern.strip_suffix('*').map_or(pattern == sysctl, |start| sysctl.starts_with(start))
+        pattern.strip_suffix('*').map_or(pattern == sysctl, |prefix| sysctl.starts_with(prefix))
     };
-    let listed = SAFE_SYSCTLS.contains(&sysctl) || allowed.iter().map(|one| sysctl_name(one)).any(matches);
+    let listed =
+        SAFE_SYSCTLS.contains(&sysctl) || allowed.iter().map(|entry| sysctl_name(entry)).any(matches);
     if listed && sysctl.starts_with("net.") {
         (spec.host_network == Some(true)).then_some("not allowed with host Net enabled")
-    } else if listed && IPC_SYSCTLS.iter().any(|start| sysctl.starts_with(start)) {
+    } else if listed && IPC_SYSCTLS.iter().any(|prefix| sysctl.starts_with(prefix)) {
         (spec.host_ipc == Some(true)).then_some("not allowed with host IPC enabled")
     } else {
         // A sysctl that is not namespaced would change the host, so it is forbidden even if it is listed.
@@ -111,8 +114,13 @@ mod tests {
             let node = json!({ "spec": { "taints": [{ "key": "gpu", "effect": effect }] } });
             let pod = json!({ "spec": { "tolerations": [{ "key": tolerated, "operator": "Exists" }] } });
             let (node, pod) = (serde_json::from_value(node).unwrap(), serde_json::from_value(pod).unwrap());
-            let found = check_pod(&pod, Some(&node), &PodSettings::default(), &RuntimeFeatures::default());
-            assert_eq!(found.map(|end| end.reason).unwrap_or_default(), reason, "{effect} {tolerated}");
+            let rejection =
+                check_pod(&pod, Some(&node), &PodSettings::default(), &RuntimeFeatures::default());
+            assert_eq!(
+                rejection.map(|termination| termination.reason).unwrap_or_default(),
+                reason,
+                "{effect} {tolerated}"
+            );
         }
     }
 
@@ -121,7 +129,7 @@ mod tests {
         let node = serde_json::from_value(json!({ "metadata": { "labels": { "disk": "ssd" } } })).unwrap();
         let allowed_unsafe_sysctls = vec!["net.core.*".to_owned(), "vm.*".to_owned()];
         let settings = PodSettings { allowed_unsafe_sysctls, ..PodSettings::default() };
-        let sets = |name: &str| json!({ "sysctls": [{ "name": name, "value": "1" }] });
+        let with_sysctl = |name: &str| json!({ "sysctls": [{ "name": name, "value": "1" }] });
         for (spec, reason) in [
             (json!({ "os": { "name": "linux" }, "nodeSelector": { "disk": "ssd" } }), ""),
             (json!({ "os": { "name": "windows" } }), "PodOSNotSupported"),
@@ -130,22 +138,22 @@ mod tests {
                 json!({ "securityContext": { "supplementalGroupsPolicy": "Strict" } }),
                 "SupplementalGroupsPolicyNotSupported",
             ),
-            (json!({ "securityContext": sets("kernel/shm_rmid_forced") }), ""),
+            (json!({ "securityContext": with_sysctl("kernel/shm_rmid_forced") }), ""),
             (
-                json!({ "securityContext": sets("kernel.shm_rmid_forced"), "hostIPC": true }),
+                json!({ "securityContext": with_sysctl("kernel.shm_rmid_forced"), "hostIPC": true }),
                 "SysctlForbidden",
             ),
-            (json!({ "securityContext": sets("kernel.msgmax") }), "SysctlForbidden"),
-            (json!({ "securityContext": sets("net.core.somaxconn") }), ""),
+            (json!({ "securityContext": with_sysctl("kernel.msgmax") }), "SysctlForbidden"),
+            (json!({ "securityContext": with_sysctl("net.core.somaxconn") }), ""),
             (
-                json!({ "securityContext": sets("net.core.somaxconn"), "hostNetwork": true }),
+                json!({ "securityContext": with_sysctl("net.core.somaxconn"), "hostNetwork": true }),
                 "SysctlForbidden",
             ),
-            (json!({ "securityContext": sets("vm.swappiness") }), "SysctlForbidden"),
+            (json!({ "securityContext": with_sysctl("vm.swappiness") }), "SysctlForbidden"),
         ] {
             let pod = serde_json::from_value(json!({ "spec": spec })).unwrap();
-            let found = check_pod(&pod, Some(&node), &settings, &RuntimeFeatures::default());
-            assert_eq!(found.map(|end| end.reason).unwrap_or_default(), reason, "{spec}");
+            let rejection = check_pod(&pod, Some(&node), &settings, &RuntimeFeatures::default());
+            assert_eq!(rejection.map(|termination| termination.reason).unwrap_or_default(), reason, "{spec}");
         }
     }
 }

@@ -79,7 +79,10 @@ impl NodePressure {
 
 fn tolerates_memory_pressure(pod: &Pod) -> bool {
     let taint = TaintView { key: "node.kubernetes.io/memory-pressure", value: "", effect: "NoSchedule" };
-    pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten()).any(|one| tolerates(one, taint))
+    pod.spec
+        .iter()
+        .flat_map(|spec| spec.tolerations.iter().flatten())
+        .any(|toleration| tolerates(toleration, taint))
 }
 
 /// Runs the eviction loop. Never returns.
@@ -112,20 +115,20 @@ async fn observe_signals(
         (EvictionSignal::Pids, stats::node::pids()),
     ];
     // A signal that cannot be measured causes no eviction. Some file systems do not count inodes.
-    let known = |(signal, level): (EvictionSignal, Option<ResourceLevel>)| {
+    let if_measured = |(signal, level): (EvictionSignal, Option<ResourceLevel>)| {
         Some((signal, level.filter(|level| level.capacity > 0)?))
     };
-    let levels: BTreeMap<_, _> = levels.into_iter().filter_map(known).collect();
+    let levels: BTreeMap<_, _> = levels.into_iter().filter_map(if_measured).collect();
     let shortage = history.observe(&kubelet.config.machine, &levels, kubelet.config.clock.monotonic());
-    kubelet.pressure.send_if_modified(|now| {
-        std::mem::replace(&mut now.conditions, history.conditions()) != now.conditions
+    kubelet.pressure.send_if_modified(|pressure| {
+        std::mem::replace(&mut pressure.conditions, history.conditions()) != pressure.conditions
     });
     shortage
 }
 
 /// Evicts pods that exceed their storage limits. Returns true if a pod was evicted.
 async fn enforce_storage_limits(kubelet: &Arc<KubeletContext>, pods: &PodManager) -> bool {
-    let mut limited = evictable(pods);
+    let mut limited = evictable_pods(pods);
     limited.retain(|pod| ranking::has_storage_limit(pod));
     let disks = disk::measure(kubelet, &limited).await;
     let mut evictions = Vec::new();
@@ -156,11 +159,11 @@ async fn relieve_pressure(
     kubelet.events.node(&kubelet.config.node_name, EventType::Warning, "EvictionThresholdMet", message);
     if shortage.signal.condition() == DISK_PRESSURE {
         gc::reclaim(kubelet, pods).await;
-        let Some(still) = observe_signals(kubelet, history).await else { return };
-        shortage = still;
+        let Some(remaining_shortage) = observe_signals(kubelet, history).await else { return };
+        shortage = remaining_shortage;
     }
     let ThresholdBreach { signal, threshold, available } = shortage;
-    let candidates = evictable(pods);
+    let candidates = evictable_pods(pods);
     let usages = measure_pod_usage(kubelet, &candidates, signal).await;
     let Some((pod, usage)) = candidates.iter().zip(usages).min_by_key(|(_, usage)| usage.rank()) else {
         return;
@@ -213,9 +216,10 @@ async fn measure_pod_usage(
     pods.iter().enumerate().map(measure).collect()
 }
 
-fn evictable(pods: &PodManager) -> Vec<Arc<Pod>> {
-    let all = pods.all().into_iter().filter(|(_, view)| view.status.reason.as_deref() != Some(EVICTED));
-    all.map(|(pod, _)| pod).filter(|pod| !pod.is_terminal() && !pod.is_critical()).collect()
+fn evictable_pods(pods: &PodManager) -> Vec<Arc<Pod>> {
+    let not_evicted =
+        pods.all().into_iter().filter(|(_, snapshot)| snapshot.status.reason.as_deref() != Some(EVICTED));
+    not_evicted.map(|(pod, _)| pod).filter(|pod| !pod.is_terminal() && !pod.is_critical()).collect()
 }
 
 /// Evicts a pod and waits until its processes and volumes are released, so that the next check does not evict
@@ -262,14 +266,14 @@ mod tests {
 
     #[test]
     fn node_under_pressure_rejects_pods_it_would_evict_first() {
-        let plain = json!({ "containers": [{ "name": "a" }] });
+        let best_effort = json!({ "containers": [{ "name": "a" }] });
         let burstable =
             json!({ "containers": [{ "name": "a", "resources": { "requests": { "memory": "1Mi" } } }] });
         let tolerant = json!({ "containers": [], "tolerations": [{ "operator": "Exists" }] });
         let critical = json!({ "containers": [], "priority": 2_000_000_000 });
-        for (conditions, shutting_down, spec, refused) in [
-            (&[][..], false, &plain, None),
-            (&[MEMORY_PRESSURE], false, &plain, Some(EVICTED)),
+        for (conditions, shutting_down, spec, expected_reason) in [
+            (&[][..], false, &best_effort, None),
+            (&[MEMORY_PRESSURE], false, &best_effort, Some(EVICTED)),
             (&[MEMORY_PRESSURE], false, &burstable, None),
             (&[MEMORY_PRESSURE], false, &tolerant, None),
             (&[MEMORY_PRESSURE, DISK_PRESSURE], false, &burstable, Some(EVICTED)),
@@ -281,7 +285,7 @@ mod tests {
             let rejection = pressure.check_pod(&serde_json::from_value(json!({ "spec": spec })).unwrap());
             assert_eq!(
                 rejection.as_ref().map(|termination| &termination.reason[..]),
-                refused,
+                expected_reason,
                 "{pressure:?} {spec}"
             );
         }

@@ -35,13 +35,14 @@ impl PodUsage {
 /// Returns true if the pod has a limit that [`exceeded_limit`] checks. The disk usage of other pods is not
 /// measured.
 pub fn has_storage_limit(pod: &Pod) -> bool {
-    pod.containers().any(|(_, one)| storage_limit(one).is_some()) || size_limits(pod).next().is_some()
+    pod.containers().any(|(_, container)| storage_limit(container).is_some())
+        || size_limits(pod).next().is_some()
 }
 
 /// Returns upstream's message for the first local ephemeral storage limit that the pod exceeds.
 pub fn exceeded_limit(pod: &Pod, disk: &PodDisk) -> Option<String> {
     for (name, limit) in size_limits(pod) {
-        if disk.empty_dirs.get(name).is_some_and(|used| used.bytes > bytes(limit)) {
+        if disk.empty_dirs.get(name).is_some_and(|used| used.bytes > limit_bytes(limit)) {
             return Some(format!("Usage of EmptyDir volume {name:?} exceeds the limit {:?}. ", limit.0));
         }
     }
@@ -54,7 +55,7 @@ pub fn exceeded_limit(pod: &Pod, disk: &PodDisk) -> Option<String> {
     pod.containers().find_map(|(_, container)| {
         let name = &container.name;
         let (limit, used) = (storage_limit(container)?, disk.containers.get(name)?);
-        (used.rootfs.bytes + used.logs.bytes > bytes(limit))
+        (used.rootfs.bytes + used.logs.bytes > limit_bytes(limit))
             .then(|| format!("Container {name} exceeded its local ephemeral storage limit {:?}. ", limit.0))
     })
 }
@@ -66,16 +67,23 @@ pub fn format_binary(amount: u64) -> String {
 }
 
 fn storage_limit(container: &Container) -> Option<&Quantity> {
-    container.resources.as_ref()?.limits.as_ref()?.get("ephemeral-storage").filter(|limit| bytes(limit) > 0)
+    container
+        .resources
+        .as_ref()?
+        .limits
+        .as_ref()?
+        .get("ephemeral-storage")
+        .filter(|limit| limit_bytes(limit) > 0)
 }
 
 fn size_limits(pod: &Pod) -> impl Iterator<Item = (&String, &Quantity)> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let limits = volumes.filter_map(|one| Some((&one.name, one.empty_dir.as_ref()?.size_limit.as_ref()?)));
-    limits.filter(|(_, limit)| bytes(limit) > 0)
+    let limits =
+        volumes.filter_map(|volume| Some((&volume.name, volume.empty_dir.as_ref()?.size_limit.as_ref()?)));
+    limits.filter(|(_, limit)| limit_bytes(limit) > 0)
 }
 
-fn bytes(limit: &Quantity) -> u64 {
+fn limit_bytes(limit: &Quantity) -> u64 {
     quantity::value(limit).map_or(0, i64::unsigned_abs)
 }
 

@@ -81,11 +81,11 @@ impl TryFrom<Quantity> for ThresholdValue {
             // Upstream's other way to turn a threshold off.
             Some("100") => Some(ThresholdValue::Absolute(0)),
             Some(percent) => {
-                percent.parse().ok().filter(|one| (0.0..100.0).contains(one)).map(ThresholdValue::Percent)
+                percent.parse().ok().filter(|value| (0.0..100.0).contains(value)).map(ThresholdValue::Percent)
             }
-            None => {
-                quantity::value(&text).and_then(|one| u64::try_from(one).ok()).map(ThresholdValue::Absolute)
-            }
+            None => quantity::value(&text)
+                .and_then(|value| u64::try_from(value).ok())
+                .map(ThresholdValue::Absolute),
         };
         amount.ok_or_else(|| format!("{:?} is neither a quantity nor a percentage", text.0))
     }
@@ -136,20 +136,20 @@ impl ThresholdHistory {
     ) -> Option<ThresholdBreach> {
         let transition = config.eviction_pressure_transition_period.unsigned_abs();
         self.last_pressure.retain(|_, last| now.saturating_sub(*last) < transition);
-        let before = std::mem::take(&mut self.soft_since);
+        let previous_soft_since = std::mem::take(&mut self.soft_since);
         let reclaiming = std::mem::take(&mut self.reclaiming);
         let mut shortage = None;
         for (&signal, &ResourceLevel { available, capacity }) in levels {
             let minimum_reclaim = config.minimum_reclaim(signal, capacity);
-            let is_met = |one: &EvictionThreshold| {
-                available < one.min_available
-                    || (reclaiming.contains(&(signal, one.grace))
-                        && available - one.min_available < minimum_reclaim)
+            let is_met = |candidate: &EvictionThreshold| {
+                available < candidate.min_available
+                    || (reclaiming.contains(&(signal, candidate.grace))
+                        && available - candidate.min_available < minimum_reclaim)
             };
             for threshold in config.thresholds(signal, capacity).filter(is_met) {
                 self.last_pressure.insert(signal.condition(), now);
                 if let Some(grace) = threshold.grace {
-                    let since = before.get(&signal).copied().unwrap_or(now);
+                    let since = previous_soft_since.get(&signal).copied().unwrap_or(now);
                     self.soft_since.insert(signal, since);
                     if now.saturating_sub(since) < grace {
                         continue;
@@ -209,7 +209,7 @@ mod tests {
             ]);
             let shortage = history.observe(&config, &levels, Duration::from_secs(second));
             assert_eq!(
-                shortage.map(|one| (one.signal, one.threshold.min_available >> 20)),
+                shortage.map(|breach| (breach.signal, breach.threshold.min_available >> 20)),
                 evicts,
                 "at {second}"
             );

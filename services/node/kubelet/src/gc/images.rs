@@ -95,7 +95,7 @@ mod tests {
             let used = used.split(' ').map(str::to_owned).collect();
             let chosen = unused.choose(&images, &used, goal, Duration::from_mins(minute));
             assert_eq!(
-                chosen.iter().map(|one| &one.id[..]).collect::<Vec<_>>().join(" "),
+                chosen.iter().map(|image| &image.id[..]).collect::<Vec<_>>().join(" "),
                 expected,
                 "at {minute}"
             );

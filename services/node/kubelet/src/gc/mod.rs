@@ -36,12 +36,12 @@ pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
     }
     loop {
         remove_dead_containers(&kubelet, &pods, false).await;
-        let short_bytes = stats::node::image_fs(&kubelet).await.map_or(0, |fs| {
+        let bytes_to_free = stats::node::image_fs(&kubelet).await.map_or(0, |fs| {
             let (low_watermark, target) = config.image_gc_bytes(fs.bytes.capacity);
             if fs.bytes.available < low_watermark { target - fs.bytes.available } else { 0 }
         });
-        match remove_images(&kubelet, &pods, short_bytes).await {
-            Ok(freed_bytes) if freed_bytes < short_bytes => {
+        match remove_images(&kubelet, &pods, bytes_to_free).await {
+            Ok(freed_bytes) if freed_bytes < bytes_to_free => {
                 let message = "Failed to garbage collect required amount of images.";
                 kubelet.events.node(
                     &kubelet.config.node_name,
@@ -81,11 +81,11 @@ pub async fn reclaim(kubelet: &KubeletContext, pods: &PodManager) {
 pub async fn rotate_logs(kubelet: Arc<KubeletContext>, pods: PodManager) {
     loop {
         tokio::time::sleep(kubelet.config.machine.interval()).await;
-        for (pod, view) in pods.all() {
-            for one in view.observed.running() {
-                let path =
-                    log_dir(&kubelet.sandbox_settings.logs, &pod).join(log_path(&one.name, one.attempt));
-                if let Err(error) = rotate_log(&kubelet, &one.id, &path).await {
+        for (pod, snapshot) in pods.all() {
+            for container in snapshot.observed.running() {
+                let path = log_dir(&kubelet.sandbox_settings.logs, &pod)
+                    .join(log_path(&container.name, container.attempt));
+                if let Err(error) = rotate_log(&kubelet, &container.id, &path).await {
                     tracing::warn!(
                         path = %path.display(),
                         error = %base_error::chain(&error),
@@ -98,14 +98,14 @@ pub async fn rotate_logs(kubelet: Arc<KubeletContext>, pods: PodManager) {
 }
 
 async fn rotate_log(kubelet: &KubeletContext, id: &str, path: &Path) -> io::Result<()> {
-    let moved = logs::rotate(path, kubelet.config.clock.now())?;
+    let rotated_path = logs::rotate(path, kubelet.config.clock.now())?;
     // The file is also missing if the previous kubelet was killed right after renaming it.
     if path.exists() {
         return Ok(());
     }
     let reopened = kubelet.cri.reopen_container_log(id).await;
-    if let Some(moved) = moved.filter(|_| reopened.is_err() && !path.exists()) {
-        fs::rename(moved, path)?;
+    if let Some(rotated_path) = rotated_path.filter(|_| reopened.is_err() && !path.exists()) {
+        fs::rename(rotated_path, path)?;
     }
     reopened.map_err(io::Error::other)
 }
@@ -113,11 +113,13 @@ async fn rotate_log(kubelet: &KubeletContext, id: &str, path: &Path) -> io::Resu
 /// Removes container logs that can no longer be requested. Also removes the containers and logs of evicted
 /// pods or, with `urgent`, of all terminal pods, but only after their final status has been reported.
 async fn remove_dead_containers(kubelet: &KubeletContext, pods: &PodManager, urgent: bool) {
-    for (pod, view) in pods.all() {
+    for (pod, snapshot) in pods.all() {
         let was_evicted = pod.status.as_ref().is_some_and(|status| status.reason.as_deref() == Some(EVICTED));
-        let all = pod.is_terminal() && (urgent || was_evicted);
-        for one in view.observed.containers.iter().filter(|one| all && !one.is_running()) {
-            if let Err(error) = kubelet.cri.remove_container(&one.id).await {
+        let remove_all = pod.is_terminal() && (urgent || was_evicted);
+        for container in
+            snapshot.observed.containers.iter().filter(|container| remove_all && !container.is_running())
+        {
+            if let Err(error) = kubelet.cri.remove_container(&container.id).await {
                 tracing::warn!(
                     pod = pod.name(),
                     error = %base_error::chain(&error),
@@ -127,11 +129,13 @@ async fn remove_dead_containers(kubelet: &KubeletContext, pods: &PodManager, urg
         }
         for dir in list_dir(&log_dir(&kubelet.sandbox_settings.logs, &pod)) {
             // Keep the previous attempt for `kubectl logs --previous`.
-            let kept_from =
-                view.observed.latest(file_name(&dir)).map_or(0, |latest| latest.attempt.saturating_sub(1));
+            let oldest_kept_attempt = snapshot
+                .observed
+                .latest(file_name(&dir))
+                .map_or(0, |latest| latest.attempt.saturating_sub(1));
             for file in list_dir(&dir) {
                 let attempt = file_name(&file).split('.').next().and_then(|text| text.parse::<u32>().ok());
-                if (all || attempt.is_some_and(|attempt| attempt < kept_from))
+                if (remove_all || attempt.is_some_and(|attempt| attempt < oldest_kept_attempt))
                     && let Err(error) = fs::remove_file(&file)
                 {
                     tracing::debug!(
@@ -149,7 +153,7 @@ async fn remove_dead_containers(kubelet: &KubeletContext, pods: &PodManager, urg
 async fn remove_images(
     kubelet: &KubeletContext,
     pods: &PodManager,
-    free_bytes: u64,
+    bytes_to_free: u64,
 ) -> Result<u64, CriError> {
     let images = kubelet.cri.list_images().await?;
     let mut used = HashSet::new();
@@ -158,22 +162,26 @@ async fn remove_images(
     }
     // Also keep images that pods will start later or mount as volumes. Only the runtime can resolve a name to
     // an image.
-    let mut named = BTreeSet::new();
+    let mut referenced_names = BTreeSet::new();
     for (pod, _) in pods.all().iter().filter(|(pod, _)| !pod.is_terminal()) {
-        named.extend(pod.all_containers().into_iter().filter_map(|(_, container)| container.image));
+        referenced_names
+            .extend(pod.all_containers().into_iter().filter_map(|(_, container)| container.image));
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-        named.extend(volumes.filter_map(|volume| volume.image.as_ref()?.reference.clone()));
+        referenced_names.extend(volumes.filter_map(|volume| volume.image.as_ref()?.reference.clone()));
     }
-    for name in named {
+    for name in referenced_names {
         match kubelet.cri.image_status(&name).await {
             Err(error) if error.is_unavailable() => return Err(error),
-            found => used.extend(found.ok().flatten().map(|image| image.id)),
+            response => used.extend(response.ok().flatten().map(|image| image.id)),
         }
     }
     let config = &kubelet.config.machine;
     let maximum_age = Some(config.image_maximum_gc_age.unsigned_abs()).filter(|age| !age.is_zero());
-    let goal =
-        ImageGcGoal { free_bytes, minimum_age: config.image_minimum_gc_age.unsigned_abs(), maximum_age };
+    let goal = ImageGcGoal {
+        free_bytes: bytes_to_free,
+        minimum_age: config.image_minimum_gc_age.unsigned_abs(),
+        maximum_age,
+    };
     let chosen = kubelet.unused_images.lock().choose(&images, &used, goal, kubelet.config.clock.monotonic());
     let mut freed_bytes = 0;
     for image in chosen {

@@ -27,36 +27,42 @@ pub async fn admit(kubelet: &KubeletContext, pods: &PodManager, pod: &Pod) -> Re
     while !pod.is_static() && !pods.is_synced() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let failed = |error: anyhow::Error| AllocationError::Failed(format!("{error:#}"));
-    let devices = plugins.healthy(&Vec::from_iter(peak.devices.keys())).await;
+    let to_allocation_error = |error: anyhow::Error| AllocationError::Failed(format!("{error:#}"));
+    let devices = plugins.healthy_devices(&Vec::from_iter(peak.devices.keys())).await;
     let _guard = hardware.allocation_lock.lock().await;
-    hardware.release_terminated(pods).map_err(failed)?;
+    hardware.release_terminated(pods).map_err(to_allocation_error)?;
     let mut allocator = PodAllocator::new(
         &hardware.machine,
         &devices,
-        hardware.assignments.read().values().flatten().map(|(_, one)| &one.grant),
+        hardware.assignments.read().values().flatten().map(|(_, assignment)| &assignment.grant),
     );
-    let (pod_nodes, mut held) = (allocator.align_pod(&peak)?, BTreeMap::new());
-    let need_of = request_calculator(pod, settings, |name| plugins.has_resource(name));
+    let (pod_nodes, mut pod_assignments) = (allocator.align_pod(&peak)?, BTreeMap::new());
+    let request_for = request_calculator(pod, settings, |name| plugins.has_resource(name));
     for (role, container) in Vec::from_iter(pod.containers()) {
-        let need = need_of(&requests(container.resources.as_ref()));
-        let nodes = pod_nodes.clone().map_or_else(|| allocator.align(&need), Ok)?;
+        let request = request_for(&requests(container.resources.as_ref()));
+        let nodes = pod_nodes.clone().map_or_else(|| allocator.align(&request), Ok)?;
         let mut preferred = BTreeMap::new();
-        for (resource, &count) in &need.devices {
+        for (resource, &count) in &request.devices {
             let (must_include, others) = allocator.candidates(resource, count, &nodes);
             preferred.insert(
                 resource.clone(),
-                plugins.preferred(resource, count, must_include, others).await.map_err(failed)?,
+                plugins
+                    .preferred_devices(resource, count, must_include, others)
+                    .await
+                    .map_err(to_allocation_error)?,
             );
         }
         let (grant, mut allocations) =
-            (allocator.allocate(&need, &nodes, &preferred, role == ContainerRole::Init)?, Vec::new());
+            (allocator.allocate(&request, &nodes, &preferred, role == ContainerRole::Init)?, Vec::new());
         for (resource, ids) in &grant.devices {
-            allocations.push(plugins.allocate(resource, ids).await.map_err(failed)?);
+            allocations.push(plugins.allocate(resource, ids).await.map_err(to_allocation_error)?);
         }
-        held.insert(container.name.clone(), ContainerAssignment { grant, allocations });
+        pod_assignments.insert(container.name.clone(), ContainerAssignment { grant, allocations });
     }
-    hardware.assignments.update(|all| all.extend([(pod.uid().to_owned(), held)])).map_err(failed)
+    hardware
+        .assignments
+        .update(|assignments| assignments.extend([(pod.uid().to_owned(), pod_assignments)]))
+        .map_err(to_allocation_error)
 }
 
 /// Rejects a resize of a Guaranteed pod if a static policy pins the changed resource, as upstream does.
@@ -65,8 +71,9 @@ pub fn may_resize(old: &Pod, new: &Pod, settings: &PinningSettings) -> Result<()
         ("cpu", settings.pins_cpus(), "CPU Manager policy \"static\""),
         ("memory", settings.pins_memory(), "Memory Manager policy \"Static\""),
     ] {
-        let amount =
-            |(_, one): (ContainerRole, &Container)| requests(one.resources.as_ref()).remove(resource);
+        let amount = |(_, container): (ContainerRole, &Container)| {
+            requests(container.resources.as_ref()).remove(resource)
+        };
         if pins
             && qos_class(new) == QosClass::Guaranteed
             && old.containers().map(amount).ne(new.containers().map(amount))
@@ -81,8 +88,11 @@ pub fn may_resize(old: &Pod, new: &Pod, settings: &PinningSettings) -> Result<()
 /// Returns the maximum that the pod's containers request at one time.
 fn peak_request(pod: &Pod, settings: &PinningSettings, is_device: impl Fn(&str) -> bool) -> ExclusiveRequest {
     // Fractional CPU requests must not add up to an exclusive CPU.
-    let peak = amounts::peak(pod, |set| {
-        requests(set).into_iter().filter(|(name, amount)| name != "cpu" || amount.is_whole()).collect()
+    let peak = amounts::peak(pod, |requirements| {
+        requests(requirements)
+            .into_iter()
+            .filter(|(name, amount)| name != "cpu" || amount.is_whole())
+            .collect()
     });
     request_calculator(pod, settings, is_device)(&peak)
 }
@@ -95,25 +105,25 @@ fn request_calculator(
     is_device: impl Fn(&str) -> bool,
 ) -> impl Fn(&ResourceAmounts) -> ExclusiveRequest {
     let is_pinned = qos_class(pod) == QosClass::Guaranteed && requests(pod_level(pod)).is_empty();
-    let by_claim = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
-    let mappings = by_claim.into_iter().flat_map(|claim| &claim.request_mappings);
-    let claimed = BTreeSet::from_iter(mappings.map(|one| &one.resource_name));
+    let claim_status = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
+    let mappings = claim_status.into_iter().flat_map(|claim| &claim.request_mappings);
+    let claimed = BTreeSet::from_iter(mappings.map(|mapping| &mapping.resource_name));
     move |requested| {
-        let mut need = ExclusiveRequest::default();
+        let mut request = ExclusiveRequest::default();
         for (name, amount) in requested {
-            let whole = amount.value().unsigned_abs();
+            let units = amount.value().unsigned_abs();
             if name == "cpu" && settings.pins_cpus() && amount.is_whole() && is_pinned {
-                need.cpus = whole as usize;
+                request.cpus = units as usize;
             } else if (name == "memory" || name.starts_with("hugepages-"))
                 && settings.pins_memory()
                 && is_pinned
             {
-                need.memory.insert(name.clone(), whole);
+                request.memory.insert(name.clone(), units);
             } else if is_device(name) && !claimed.contains(name) {
-                need.devices.insert(name.clone(), whole as usize);
+                request.devices.insert(name.clone(), units as usize);
             }
         }
-        need
+        request
     }
 }
 
@@ -127,28 +137,31 @@ mod tests {
     #[test]
     fn computes_requests_for_thousands_of_containers() {
         let settings = from_value(json!({ "cpuManagerPolicy": "static" })).unwrap();
-        let one = json!({ "resources": { "limits": { "cpu": "1", "memory": "5" } } });
-        let pod: Pod = from_value(json!({ "spec": { "containers": vec![one; 8000] } })).unwrap();
-        let need_of = request_calculator(&pod, &settings, |_| false);
-        assert!(pod.containers().all(|(_, one)| need_of(&requests(one.resources.as_ref())).cpus == 1));
+        let container = json!({ "resources": { "limits": { "cpu": "1", "memory": "5" } } });
+        let pod: Pod = from_value(json!({ "spec": { "containers": vec![container; 8000] } })).unwrap();
+        let request_for = request_calculator(&pod, &settings, |_| false);
+        assert!(
+            pod.containers()
+                .all(|(_, container)| request_for(&requests(container.resources.as_ref())).cpus == 1)
+        );
     }
 
     #[test]
     fn only_guaranteed_pods_are_pinned_but_all_get_devices() {
         let settings =
             from_value(json!({ "cpuManagerPolicy": "static", "memoryManagerPolicy": "Static" })).unwrap();
-        let one = |cpu: &str| json!({ "resources": { "limits": { "cpu": cpu, "memory": "5", "a.com/gpu": "1", "a.com/seat": "1" } } });
+        let container = |cpu: &str| json!({ "resources": { "limits": { "cpu": cpu, "memory": "5", "a.com/gpu": "1", "a.com/seat": "1" } } });
         for (spec, expected) in [
-            (json!({ "containers": [one("2"), one("1000m")] }), (3, 10, 2)),
-            (json!({ "containers": [one("500m"), one("1500m")] }), (0, 10, 2)),
-            (json!({ "initContainers": [one("3")], "containers": [one("1")] }), (3, 5, 1)),
-            (json!({ "containers": [one("1"), {}] }), (0, 0, 1)),
-            (json!({ "resources": one("1")["resources"], "containers": [one("1")] }), (0, 0, 1)),
+            (json!({ "containers": [container("2"), container("1000m")] }), (3, 10, 2)),
+            (json!({ "containers": [container("500m"), container("1500m")] }), (0, 10, 2)),
+            (json!({ "initContainers": [container("3")], "containers": [container("1")] }), (3, 5, 1)),
+            (json!({ "containers": [container("1"), {}] }), (0, 0, 1)),
+            (json!({ "resources": container("1")["resources"], "containers": [container("1")] }), (0, 0, 1)),
         ] {
             let pod = from_value(json!({ "spec": spec })).unwrap();
-            let need = peak_request(&pod, &settings, |name| name == "a.com/gpu");
+            let request = peak_request(&pod, &settings, |name| name == "a.com/gpu");
             assert_eq!(
-                (need.cpus, need.memory.values().sum::<u64>(), need.devices.values().sum::<usize>()),
+                (request.cpus, request.memory.values().sum::<u64>(), request.devices.values().sum::<usize>()),
                 expected,
                 "{spec}"
             );

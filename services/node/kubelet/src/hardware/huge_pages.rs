@@ -54,14 +54,15 @@ mod tests {
         let sizes = HugePages::read(sysfs.path());
         assert_eq!(sizes[0].bytes, 16 << 20);
         let pages = |amount: &str| json!({ "limits": { "hugepages-2Mi": amount } });
-        for (whole, expected_mib) in [(json!(null), [4, 0, 4]), (pages("8Mi"), [4, 8, 8])] {
-            let spec = json!({ "resources": whole, "containers": [{ "resources": pages("4Mi") }, {}] });
+        for (pod_resources, expected_mib) in [(json!(null), [4, 0, 4]), (pages("8Mi"), [4, 8, 8])] {
+            let spec =
+                json!({ "resources": pod_resources, "containers": [{ "resources": pages("4Mi") }, {}] });
             let pod: Pod = serde_json::from_value(json!({ "spec": spec })).unwrap();
-            let found = pod
+            let actual = pod
                 .containers()
-                .flat_map(|(_, one)| container_limits(&sizes, &pod, one))
+                .flat_map(|(_, item)| container_limits(&sizes, &pod, item))
                 .chain(pod_limits(&sizes, &pod));
-            assert_eq!(Vec::from_iter(found.map(|one| one.limit >> 20)), expected_mib);
+            assert_eq!(Vec::from_iter(actual.map(|item| item.limit >> 20)), expected_mib);
         }
     }
 }

@@ -34,7 +34,7 @@ use crate::resources::cgroups::CgroupManager;
 /// Tracks the exclusive resources of one node.
 pub struct HardwareManager {
     pub plugins: Arc<DevicePluginManager>,
-    pub drivers: Arc<DraManager>,
+    pub dra: Arc<DraManager>,
     pub huge_pages: Vec<HugePages>,
     machine: PinningMachine,
     /// By pod UID and container name.
@@ -66,7 +66,7 @@ impl HardwareManager {
         Ok(HardwareManager {
             machine,
             assignments: Checkpoint::open(config.root_dir.join("hardware.json"))?,
-            drivers: DraManager::open(&config.root_dir, &config.node_name, config.client.clone(), tasks)?,
+            dra: DraManager::open(&config.root_dir, &config.node_name, config.client.clone(), tasks)?,
             plugins: DevicePluginManager::start(&config.root_dir, tasks)?,
             huge_pages: huge_pages::offered(&config.capacity),
             allocation_lock: Mutex::default(),
@@ -80,24 +80,30 @@ impl HardwareManager {
     }
 
     fn assignment(&self, pod_uid: &str, container: &str) -> ContainerAssignment {
-        self.assignments.read().get(pod_uid).and_then(|all| all.get(container)).cloned().unwrap_or_default()
+        self.assignments
+            .read()
+            .get(pod_uid)
+            .and_then(|by_container| by_container.get(container))
+            .cloned()
+            .unwrap_or_default()
     }
 
     fn shared_pool(&self) -> IdSet {
-        self.machine.shared_pool(self.assignments.read().values().flatten().map(|(_, one)| &one.grant))
+        self.machine
+            .shared_pool(self.assignments.read().values().flatten().map(|(_, assignment)| &assignment.grant))
     }
 
     fn release_terminated(&self, pods: &PodManager) -> Result<()> {
-        let mut ended = Vec::from_iter(self.assignments.read().keys().cloned());
-        ended.retain(|uid| pods.has_terminated(uid));
-        self.assignments.update(|held| held.retain(|uid, _| !ended.contains(uid)))
+        let mut terminated = Vec::from_iter(self.assignments.read().keys().cloned());
+        terminated.retain(|uid| pods.has_terminated(uid));
+        self.assignments.update(|assignments| assignments.retain(|uid, _| !terminated.contains(uid)))
     }
 }
 
 impl node_csi::PluginHandler for HardwareManager {
     fn add(&self, socket: &Path, info: &PluginInfo, endpoint: PathBuf) -> Option<Result<(), String>> {
         let added = match info.r#type.as_str() {
-            "DRAPlugin" => self.drivers.add(socket, &info.name, endpoint, &info.supported_versions),
+            "DRAPlugin" => self.dra.add(socket, &info.name, endpoint, &info.supported_versions),
             "DevicePlugin" => self.plugins.add(&info.name, endpoint, &info.supported_versions),
             _ => return None,
         };
@@ -105,7 +111,7 @@ impl node_csi::PluginHandler for HardwareManager {
     }
 
     fn remove(&self, socket: &Path) {
-        self.drivers.remove(socket);
+        self.dra.remove(socket);
     }
 }
 
@@ -127,7 +133,7 @@ pub async fn configure_container(
     }
     config
         .cdi_devices
-        .extend(hardware.drivers.cdi_devices(pod, container).into_iter().map(|name| CdiDevice { name }));
+        .extend(hardware.dra.cdi_devices(pod, container).into_iter().map(|name| CdiDevice { name }));
     if !config.cdi_devices.is_empty() && !edits::supports_cdi(&kubelet.cri.version().await?.runtime_version) {
         edits::resolve_cdi(&edits::CDI_DIRS, config)?;
     }
@@ -142,7 +148,7 @@ pub async fn configure_container(
         return Ok(pool);
     }
     // Move other containers off these CPUs first.
-    apply_pool(kubelet).await;
+    apply_shared_pool(kubelet).await;
     (resources.cpuset_cpus, resources.cpu_quota) = (grant.cpus.to_string(), NO_QUOTA);
     Ok(None)
 }
@@ -153,25 +159,25 @@ pub const NO_QUOTA: i64 = -1;
 /// Adjusts the pod's cgroup for exclusive CPUs and huge pages. Call it whenever the pod's limits have been
 /// set.
 pub fn apply_pod_limits(kubelet: &KubeletContext, pod: &Pod) -> std::io::Result<()> {
-    if pod.containers().any(|(_, one)| kubelet.hardware.has_exclusive_cpus(pod.uid(), &one.name)) {
+    if pod.containers().any(|(_, entry)| kubelet.hardware.has_exclusive_cpus(pod.uid(), &entry.name)) {
         kubelet.cgroups.remove_cpu_quota(pod)?;
     }
     let limits = huge_pages::pod_limits(&kubelet.hardware.huge_pages, pod);
-    limits.iter().try_for_each(|one| kubelet.cgroups.limit_huge_pages(pod, &one.page_size, one.limit))
+    limits.iter().try_for_each(|entry| kubelet.cgroups.limit_huge_pages(pod, &entry.page_size, entry.limit))
 }
 
 /// Reapplies the shared pool if it changed while a container was starting with `pool`.
 pub async fn on_container_started(kubelet: &KubeletContext, pool: Option<IdSet>) {
     if pool.is_some() {
         kubelet.hardware.applied_pool.lock().await.take_if(|applied| Some(&*applied) != pool.as_ref());
-        apply_pool(kubelet).await;
+        apply_shared_pool(kubelet).await;
     }
 }
 
 /// Periodically releases the resources of terminated pods. Never returns.
 pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
     let interval = kubelet.config.machine.interval();
-    let pinned = async {
+    let release_pinned = async {
         loop {
             if let Err(error) = kubelet.hardware.release_terminated(&pods) {
                 tracing::warn!(
@@ -179,14 +185,14 @@ pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
                     "failed to release CPUs and devices of terminated pods; will retry"
                 );
             }
-            apply_pool(&kubelet).await;
+            apply_shared_pool(&kubelet).await;
             tokio::time::sleep(interval).await;
         }
     };
     // A separate loop, because a driver may hang.
-    let claimed = async {
+    let unprepare_claims = async {
         loop {
-            for uid in kubelet.hardware.drivers.pods().into_iter().filter(|uid| pods.has_terminated(uid)) {
+            for uid in kubelet.hardware.dra.pods().into_iter().filter(|uid| pods.has_terminated(uid)) {
                 if let Err(error) = unprepare_if_no_sandbox(&kubelet, &uid).await {
                     tracing::warn!(
                         uid,
@@ -198,7 +204,7 @@ pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
             tokio::time::sleep(interval).await;
         }
     };
-    tokio::join!(pinned, claimed);
+    tokio::join!(release_pinned, unprepare_claims);
 }
 
 /// Unprepares the claims of a pod that was deleted while the kubelet was down. For other pods, the worker
@@ -206,14 +212,14 @@ pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
 async fn unprepare_if_no_sandbox(kubelet: &KubeletContext, uid: &str) -> Result<()> {
     if kubelet.cri.list_pod_sandboxes([(label::POD_UID.to_owned(), uid.to_owned())].into()).await?.is_empty()
     {
-        kubelet.hardware.drivers.unprepare(uid).await?;
+        kubelet.hardware.dra.unprepare(uid).await?;
     }
     Ok(())
 }
 
 /// Moves running containers without exclusive CPUs to the current shared pool. The next call retries
 /// failures.
-async fn apply_pool(kubelet: &KubeletContext) {
+async fn apply_shared_pool(kubelet: &KubeletContext) {
     if !kubelet.config.machine.pinning.pins_cpus() {
         return;
     }
@@ -225,16 +231,18 @@ async fn apply_pool(kubelet: &KubeletContext) {
     *applied = None;
     let Ok(containers) = kubelet.cri.list_containers(HashMap::new()).await else { return };
     let mut all_moved = true;
-    for one in containers.iter().filter(|one| one.state() == ContainerState::ContainerRunning) {
-        let owner = one.labels.get(label::POD_UID).zip(one.labels.get(label::CONTAINER));
+    for container in
+        containers.iter().filter(|container| container.state() == ContainerState::ContainerRunning)
+    {
+        let owner = container.labels.get(label::POD_UID).zip(container.labels.get(label::CONTAINER));
         if owner.is_none_or(|(uid, name)| kubelet.hardware.has_exclusive_cpus(uid, name)) {
             continue;
         }
         // Unset fields are left unchanged.
         let resources = LinuxContainerResources { cpuset_cpus: pool.to_string(), ..Default::default() };
-        if let Err(error) = kubelet.cri.update_container_resources(&one.id, resources).await {
+        if let Err(error) = kubelet.cri.update_container_resources(&container.id, resources).await {
             tracing::warn!(
-                id = one.id,
+                id = container.id,
                 error = %base_error::chain(&error),
                 "failed to move a container to the shared CPU pool; will retry"
             );
@@ -252,12 +260,12 @@ fn read_machine(config: &KubeletConfig, cgroups: &CgroupManager) -> Result<Pinni
     let allowed: IdSet = std::fs::read_to_string(file)?.parse().map_err(anyhow::Error::msg)?;
     let topology = MachineTopology::read(Path::new("/sys/devices/system"), &allowed)
         .context("failed to read the CPU and memory topology from sysfs")?;
-    let (all, left) = (&config.capacity, config.machine.allocatable(&config.capacity));
+    let (capacity, allocatable) = (&config.capacity, config.machine.allocatable(&config.capacity));
     PinningMachine::new(
         config.machine.pinning.clone(),
         topology,
-        all.cpu_millis - left.cpu_millis,
-        all.memory_bytes - left.memory_bytes,
+        capacity.cpu_millis - allocatable.cpu_millis,
+        capacity.memory_bytes - allocatable.memory_bytes,
     )
     .map_err(anyhow::Error::msg)
 }

@@ -47,7 +47,9 @@ impl ImageAccess {
     pub fn allows(&self, image: &Image, credentials: &[AuthConfig]) -> bool {
         let records = self.records.lock();
         match records.pulled.get(&image.id) {
-            Some(known) => credentials.iter().map(Some).chain([None]).any(|one| known.contains(&digest(one))),
+            Some(digests) => {
+                credentials.iter().map(Some).chain([None]).any(|auth| digests.contains(&digest(auth)))
+            }
             None => {
                 let mut names = image.repo_tags.iter().chain(&image.repo_digests);
                 !names.any(|name| records.unfinished.contains_key(&super::repository(name)))
@@ -56,26 +58,27 @@ impl ImageAccess {
     }
 
     /// Records that a pull is about to start.
-    pub fn begin(&self, repository: &str, credentials: Option<&AuthConfig>) -> Result<(), String> {
+    pub fn begin_pull(&self, repository: &str, credentials: Option<&AuthConfig>) -> Result<(), String> {
         if credentials.is_none() {
             return Ok(());
         }
-        self.change(|records| *records.unfinished.entry(repository.to_owned()).or_default() += 1)
+        self.update_and_save(|records| *records.unfinished.entry(repository.to_owned()).or_default() += 1)
     }
 
     /// Records the end of a pull. `id` is the image ID if it succeeded.
-    pub fn finish(
+    pub fn finish_pull(
         &self,
         repository: &str,
         credentials: Option<&AuthConfig>,
         id: Option<&str>,
     ) -> Result<(), String> {
-        self.change(|records| {
+        self.update_and_save(|records| {
             if let Some(id) = id {
-                let (known, new) = (records.pulled.entry(id.to_owned()).or_default(), digest(credentials));
-                if !known.contains(&new) {
-                    known.insert(0, new);
-                    known.truncate(MAX_CREDENTIALS_PER_IMAGE);
+                let (digests, new_digest) =
+                    (records.pulled.entry(id.to_owned()).or_default(), digest(credentials));
+                if !digests.contains(&new_digest) {
+                    digests.insert(0, new_digest);
+                    digests.truncate(MAX_CREDENTIALS_PER_IMAGE);
                 }
             }
             if let Some(count) = records.unfinished.get_mut(repository).filter(|_| credentials.is_some()) {
@@ -90,7 +93,7 @@ impl ImageAccess {
         self.records.lock().pulled.retain(|id, _| present.iter().any(|image| image.id == *id));
     }
 
-    fn change(&self, change: impl FnOnce(&mut PullRecords)) -> Result<(), String> {
+    fn update_and_save(&self, change: impl FnOnce(&mut PullRecords)) -> Result<(), String> {
         let mut records = self.records.lock();
         change(&mut records);
         let bytes = serde_json::to_vec(&*records).map_err(|error| error.to_string())?;
@@ -117,14 +120,16 @@ mod tests {
         let access = || ImageAccess::open(dir.path().join("pulls.json")).unwrap();
         let image = Image { id: "id".into(), repo_tags: vec!["r.test/app:1".into()], ..Image::default() };
         let user = |password: &str| AuthConfig { password: password.into(), ..AuthConfig::default() };
-        let allowed =
-            || [vec![user("right")], vec![user("wrong")], vec![]].map(|has| access().allows(&image, &has));
+        let allowed = || {
+            [vec![user("right")], vec![user("wrong")], vec![]]
+                .map(|credentials| access().allows(&image, &credentials))
+        };
         assert_eq!(allowed(), [true; 3], "preloaded");
-        access().begin("r.test/app", Some(&user("right"))).unwrap();
+        access().begin_pull("r.test/app", Some(&user("right"))).unwrap();
         assert_eq!(allowed(), [false; 3], "the unfinished pull may have fetched it");
-        access().finish("r.test/app", Some(&user("right")), Some("id")).unwrap();
+        access().finish_pull("r.test/app", Some(&user("right")), Some("id")).unwrap();
         assert_eq!(allowed(), [true, false, false]);
-        access().finish("r.test/app", None, Some("id")).unwrap();
+        access().finish_pull("r.test/app", None, Some("id")).unwrap();
         assert_eq!(allowed(), [true; 3], "public after all");
     }
 }

@@ -27,16 +27,18 @@ pub struct DockerAuth {
 pub fn from_secret(secret: &Secret, repository: &str) -> Vec<AuthConfig> {
     let file = |name: &str| secret.data.as_ref()?.get(name);
     let entries = match file(".dockerconfigjson") {
-        Some(new) => serde_json::from_slice::<DockerConfig>(&new.0).ok().map(|config| config.auths),
-        None => file(".dockercfg").and_then(|old| serde_json::from_slice(&old.0).ok()),
+        Some(config_json) => {
+            serde_json::from_slice::<DockerConfig>(&config_json.0).ok().map(|config| config.auths)
+        }
+        None => file(".dockercfg").and_then(|legacy_config| serde_json::from_slice(&legacy_config.0).ok()),
     };
     matching_entries(entries.unwrap_or_default(), repository)
 }
 
 /// Returns the `entries` that match `repository`, the most specific first.
 pub fn matching_entries(entries: BTreeMap<String, DockerAuth>, repository: &str) -> Vec<AuthConfig> {
-    let fitting = entries.into_iter().rev().filter(|(key, _)| key_matches(key, repository));
-    fitting.map(|(_, entry)| entry.decoded()).collect()
+    let matching = entries.into_iter().rev().filter(|(key, _)| key_matches(key, repository));
+    matching.map(|(_, entry)| entry.decoded()).collect()
 }
 
 impl DockerAuth {
@@ -61,14 +63,14 @@ pub fn key_matches(key: &str, repository: &str) -> bool {
     let (host, path) = repository.split_once('/').unwrap_or((repository, ""));
     let (pattern, pattern_port) = pattern.rsplit_once(':').unwrap_or((pattern, ""));
     let (host, port) = host.rsplit_once(':').unwrap_or((host, ""));
-    let fits = |(pattern, label): (&str, &str)| match pattern.split_once('*') {
+    let label_matches = |(pattern, label): (&str, &str)| match pattern.split_once('*') {
         Some((start, end)) => label.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
         None => pattern == label,
     };
     port == pattern_port
         && path.starts_with(prefix)
         && pattern.split('.').count() == host.split('.').count()
-        && pattern.split('.').zip(host.split('.')).all(fits)
+        && pattern.split('.').zip(host.split('.')).all(label_matches)
 }
 
 #[cfg(test)]
@@ -94,11 +96,11 @@ mod tests {
             ("eu.example.org.evil.test/app", ""),
             ("example.org/app", ""),
         ] {
-            let found: Vec<_> = from_secret(&secret, repository)
+            let actual: Vec<_> = from_secret(&secret, repository)
                 .iter()
-                .map(|one| format!("{}:{}", one.username, one.password))
+                .map(|auth| format!("{}:{}", auth.username, auth.password))
                 .collect();
-            assert_eq!(found.join(" "), expected, "{repository}");
+            assert_eq!(actual.join(" "), expected, "{repository}");
         }
     }
 }

@@ -27,7 +27,7 @@ impl ImageRequest {
     /// Without a policy, as in a static pod, the API's default applies: `latest` is always pulled.
     pub fn new(reference: Option<&str>, policy: Option<&str>) -> ImageRequest {
         let reference = reference.unwrap_or_default();
-        let is_latest = reference.ends_with(":latest") || untagged(reference) == reference;
+        let is_latest = reference.ends_with(":latest") || strip_tag_and_digest(reference) == reference;
         let policy = policy.unwrap_or(if is_latest { "Always" } else { "IfNotPresent" });
         ImageRequest { reference: reference.to_owned(), policy: policy.to_owned() }
     }
@@ -51,7 +51,7 @@ pub async fn check_presence(
     just_pulled: bool,
 ) -> Result<ImagePresence, CriError> {
     let ImageRequest { reference: name, policy } = request;
-    if !is_reference(name) {
+    if !is_valid_reference(name) {
         let message = format!("Failed to apply default image tag \"{name}\": couldn't parse image name");
         return Ok(ImagePresence::Rejected("InvalidImageName", message));
     }
@@ -75,11 +75,11 @@ pub async fn check_presence(
 /// are none.
 pub async fn pull(kubelet: &KubeletContext, pod: &Pod, image: &str) -> Result<(), String> {
     let repository = repository(image);
-    let own = pod_credentials(kubelet, pod, image).await;
-    let (mut node_credentials, mut remarks) = (Vec::new(), Vec::new());
+    let secret_credentials = pod_credentials(kubelet, pod, image).await;
+    let (mut node_credentials, mut provider_errors) = (Vec::new(), Vec::new());
     for provider in &kubelet.credential_providers {
         match provider.credentials(&repository, kubelet.config.clock.monotonic()).await {
-            Ok(found) => node_credentials.extend(found),
+            Ok(provided) => node_credentials.extend(provided),
             Err(error) => {
                 tracing::warn!(
                     provider = provider.name,
@@ -87,36 +87,41 @@ pub async fn pull(kubelet: &KubeletContext, pod: &Pod, image: &str) -> Result<()
                     error = %base_error::chain(&*error),
                     "failed to run credential provider"
                 );
-                remarks.push(format!("; credential provider {} failed, see the node's log", provider.name));
+                provider_errors
+                    .push(format!("; credential provider {} failed, see the node's log", provider.name));
             }
         }
     }
-    // Each try has the credentials to send, and those that later pods need to use the image (none after a
-    // pull with the node's).
-    let mut tries: Vec<_> = own.iter().map(|auth| (Some(auth), Some(auth))).collect();
-    tries.extend(node_credentials.iter().map(|auth| (Some(auth), None)));
-    if tries.is_empty() {
-        tries.push((None, None));
+    // Each attempt is a pair: the credentials to send, and the credentials that later pods need to use the
+    // image. The second is `None` for the node's credentials, which every pod may use.
+    let mut attempts: Vec<_> = secret_credentials.iter().map(|auth| (Some(auth), Some(auth))).collect();
+    attempts.extend(node_credentials.iter().map(|auth| (Some(auth), None)));
+    if attempts.is_empty() {
+        attempts.push((None, None));
     }
     let mut failure = String::new();
-    for (sent, needed) in tries {
-        kubelet.image_access.begin(&repository, needed)?;
-        let pulled = kubelet.cri.pull_image(image, sent.cloned()).await;
-        kubelet.image_access.finish(&repository, needed, pulled.as_deref().ok())?;
+    for (sent_auth, required_auth) in attempts {
+        kubelet.image_access.begin_pull(&repository, required_auth)?;
+        let pulled = kubelet.cri.pull_image(image, sent_auth.cloned()).await;
+        kubelet.image_access.finish_pull(&repository, required_auth, pulled.as_deref().ok())?;
         match pulled {
             Ok(_) => return Ok(()),
             Err(error) => failure = error.message,
         }
     }
-    Err(failure + &remarks.concat())
+    Err(failure + &provider_errors.concat())
 }
 
 async fn pod_credentials(kubelet: &KubeletContext, pod: &Pod, image: &str) -> Vec<AuthConfig> {
-    let mut found = Vec::new();
-    for name in pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten()).map(|one| &one.name)
+    let mut auths = Vec::new();
+    for name in pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.image_pull_secrets.iter().flatten())
+        .map(|reference| &reference.name)
     {
         match kubelet.cluster.get_secret(pod.namespace(), name).await {
-            Ok(Some(secret)) => found.extend(credentials::from_secret(&secret, &repository(image))),
+            Ok(Some(secret)) => auths.extend(credentials::from_secret(&secret, &repository(image))),
             // The image may be public.
             Ok(None) | Err(_) => {
                 let message = format!(
@@ -126,16 +131,16 @@ async fn pod_credentials(kubelet: &KubeletContext, pod: &Pod, image: &str) -> Ve
             }
         }
     }
-    found
+    auths
 }
 
 /// A rough syntax check of an image reference. containerd does the full validation.
-fn is_reference(name: &str) -> bool {
+fn is_valid_reference(name: &str) -> bool {
     let path = name.split('@').next().unwrap_or_default();
     let allowed = |byte: u8| {
         byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-' | b'/' | b':' | b'[' | b']')
     };
-    let repository = untagged(name);
+    let repository = strip_tag_and_digest(name);
     let after_host = repository
         .split_once('/')
         .map_or(repository, |(host, rest)| if host.contains(['.', ':']) { rest } else { repository });
@@ -147,14 +152,14 @@ fn is_reference(name: &str) -> bool {
 }
 
 /// Strips the tag and digest.
-fn untagged(image: &str) -> &str {
+fn strip_tag_and_digest(image: &str) -> &str {
     let name = image.split('@').next().unwrap_or_default();
     name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name)
 }
 
 /// Returns the repository as `host/path`. The host is Docker Hub unless the first component is a host name.
 fn repository(image: &str) -> String {
-    let name = untagged(image);
+    let name = strip_tag_and_digest(image);
     let path = match name.split_once('/') {
         // The rest is a path even if it looks like a host. That host's credentials must not be sent to Docker
         // Hub.
@@ -181,10 +186,10 @@ mod tests {
             ("localhost:5000/a/b@sha256:00", "localhost:5000/a/b", "IfNotPresent"),
             ("Registry.Example.org:1/a", "Registry.Example.org:1/a", "Always"),
         ] {
-            assert!(is_reference(image), "{image}");
+            assert!(is_valid_reference(image), "{image}");
             assert_eq!(repository(image), expected);
             assert_eq!(ImageRequest::new(Some(image), None).policy, policy, "{image}");
         }
-        assert_eq!(["Busybox", "", "a b", "demo:"].map(is_reference), [false; 4]);
+        assert_eq!(["Busybox", "", "a b", "demo:"].map(is_valid_reference), [false; 4]);
     }
 }

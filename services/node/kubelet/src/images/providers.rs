@@ -87,33 +87,36 @@ struct CacheEntry {
 /// Loads the providers that the settings configure. Relative paths are resolved against `root`.
 pub fn load(root: &Path, settings: &PodSettings) -> Result<Vec<CredentialProvider>> {
     let Some(config) = &settings.image_credential_provider_config else { return Ok(Vec::new()) };
-    let programs = settings.image_credential_provider_bin_dir.as_ref();
-    let programs = root.join(programs.context("imageCredentialProviderBinDir is not set")?);
-    let mut all: Vec<CredentialProvider> = Vec::new();
-    for file in files(root.join(config)) {
-        for provider in read(&file, &programs).with_context(|| file.display().to_string())? {
+    let bin_dir = settings.image_credential_provider_bin_dir.as_ref();
+    let bin_dir = root.join(bin_dir.context("imageCredentialProviderBinDir is not set")?);
+    let mut providers: Vec<CredentialProvider> = Vec::new();
+    for file in config_files(root.join(config)) {
+        for provider in read_config_file(&file, &bin_dir).with_context(|| file.display().to_string())? {
             ensure!(
-                all.iter().all(|other| other.name != provider.name),
+                providers.iter().all(|other| other.name != provider.name),
                 "duplicate provider name {}",
                 provider.name
             );
-            all.push(provider);
+            providers.push(provider);
         }
     }
-    ensure!(!all.is_empty(), "{} defines no providers", config.display());
-    Ok(all)
+    ensure!(!providers.is_empty(), "{} defines no providers", config.display());
+    Ok(providers)
 }
 
 /// Returns `path` itself or, if it is a directory, its configuration files in name order.
-fn files(path: PathBuf) -> Vec<PathBuf> {
+fn config_files(path: PathBuf) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(&path) else { return vec![path] };
     let mut files: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
-    files.retain(|file| file.extension().is_some_and(|end| end == "json" || end == "yaml" || end == "yml"));
+    files.retain(|file| {
+        file.extension()
+            .is_some_and(|extension| extension == "json" || extension == "yaml" || extension == "yml")
+    });
     files.sort();
     files
 }
 
-fn read(file: &Path, programs: &Path) -> Result<Vec<CredentialProvider>> {
+fn read_config_file(file: &Path, bin_dir: &Path) -> Result<Vec<CredentialProvider>> {
     let ProviderConfigFile { kind, mut providers } = serde_yaml::from_slice(&fs::read(file)?)?;
     ensure!(kind == "CredentialProviderConfig", "kind must be CredentialProviderConfig");
     for CredentialProvider { name, api_version, match_images, program, .. } in &mut providers {
@@ -121,10 +124,10 @@ fn read(file: &Path, programs: &Path) -> Result<Vec<CredentialProvider>> {
         ensure!(matches!(version, Some("v1" | "v1beta1" | "v1alpha1")), "{api_version} is not supported");
         ensure!(!name.contains('/'), "{name} is a path, not a name");
         ensure!(!match_images.is_empty(), "{name} has no matchImages");
-        *program = programs.join(name);
-        let runs =
+        *program = bin_dir.join(name);
+        let is_executable =
             program.metadata().is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0);
-        ensure!(runs, "{} is not an executable file", program.display());
+        ensure!(is_executable, "{} is not an executable file", program.display());
     }
     Ok(providers)
 }
@@ -138,9 +141,9 @@ impl CredentialProvider {
         }
         let entries = async {
             let mut cache = self.cache.lock().await;
-            cache.retain(|one| now < one.expires_at);
-            if let Some(one) = cache.iter().find(|one| one.is_for(repository)) {
-                return anyhow::Ok(one.response.auth.clone());
+            cache.retain(|cached| now < cached.expires_at);
+            if let Some(cached) = cache.iter().find(|cached| cached.is_for(repository)) {
+                return anyhow::Ok(cached.response.auth.clone());
             }
             let response = self.exec(repository).await?;
             let (entries, cache_duration) =
@@ -165,7 +168,7 @@ impl CredentialProvider {
     async fn exec(&self, repository: &str) -> Result<ProviderResponse> {
         let mut child = tokio::process::Command::new(&self.program)
             .args(self.args.iter().flatten())
-            .envs(self.env.iter().flatten().map(|one| (&one.name, &one.value)))
+            .envs(self.env.iter().flatten().map(|variable| (&variable.name, &variable.value)))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -176,8 +179,11 @@ impl CredentialProvider {
             // A provider may respond without reading its input.
             let _ = input.write_all(format!("{request}\n").as_bytes()).await;
         }
-        let (stdout, stderr, status) =
-            tokio::try_join!(output(child.stdout.take()), output(child.stderr.take()), child.wait())?;
+        let (stdout, stderr, status) = tokio::try_join!(
+            read_output(child.stdout.take()),
+            read_output(child.stderr.take()),
+            child.wait()
+        )?;
         ensure!(status.success(), "{status}: {}", String::from_utf8_lossy(&stderr).trim());
         // The parser's own message could quote a password.
         serde_json::from_slice::<ProviderResponse>(&stdout)
@@ -199,7 +205,7 @@ impl CacheEntry {
     }
 }
 
-async fn output(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
+async fn read_output(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
     let (mut pipe, mut bytes) = (pipe.ok_or(io::ErrorKind::BrokenPipe)?.take(MAX_OUTPUT_BYTES), Vec::new());
     pipe.read_to_end(&mut bytes).await?;
     if pipe.limit() == 0 { Err(io::Error::other("the provider's output is too large")) } else { Ok(bytes) }
@@ -213,10 +219,10 @@ mod tests {
 
     const V1: &str = "credentialprovider.kubelet.k8s.io/v1";
 
-    /// Returns a provider that runs the shell, with the fields in `more` added.
-    fn shell(more: Value) -> Result<CredentialProvider> {
+    /// Returns a provider that runs the shell, with `extra_fields` added to its configuration.
+    fn shell(extra_fields: Value) -> Result<CredentialProvider> {
         let mut provider = json!({ "name": "sh", "apiVersion": V1, "matchImages": ["*.ecr.*.test"], "defaultCacheDuration": "1m" });
-        provider.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        provider.as_object_mut().unwrap().extend(extra_fields.as_object().unwrap().clone());
         let (dir, file) =
             (tempfile::tempdir()?, json!({ "kind": "CredentialProviderConfig", "providers": [provider] }));
         fs::write(dir.path().join("ecr.json"), file.to_string())?;
@@ -242,21 +248,21 @@ mod tests {
             });
             // Each run returns a different password: its process ID.
             let provider = shell(json!({ "args": ["-c", format!("printf '{response}' $$")] })).unwrap();
-            let ask =
+            let lookup =
                 async |image, at_s| provider.credentials(image, Duration::from_secs(at_s)).await.unwrap();
-            let (first, second) = tokio::join!(ask("1.ecr.eu.test/a", 0), ask(next, after_s));
+            let (first, second) = tokio::join!(lookup("1.ecr.eu.test/a", 0), lookup(next, after_s));
             assert_eq!(
                 (second.len(), first == second),
                 (1, is_cached),
                 "{scope} {cache_duration:?} {next} {after_s}"
             );
-            assert_eq!(ask("other.test/a", 0).await, []);
+            assert_eq!(lookup("other.test/a", 0).await, []);
         }
     }
 
     #[tokio::test]
     async fn provider_errors_are_reported_without_secrets() {
-        for (more, expected) in [
+        for (extra_fields, expected) in [
             (json!({ "name": "absent" }), "/bin/absent is not an executable file"),
             (json!({ "name": "../bin/sh" }), "is a path"),
             (json!({ "apiVersion": "v2" }), "v2 is not supported"),
@@ -266,7 +272,7 @@ mod tests {
             (json!({ "args": ["-c", "echo '\"sesame\"'"] }), "not a CredentialProviderResponse"),
             (json!({ "args": ["-c", "exec yes"] }), "output is too large"),
         ] {
-            let lookup = async { shell(more)?.credentials("1.ecr.eu.test/a", Duration::ZERO).await };
+            let lookup = async { shell(extra_fields)?.credentials("1.ecr.eu.test/a", Duration::ZERO).await };
             let message = format!("{:#}", lookup.await.unwrap_err());
             assert!(message.contains(expected) && !message.contains("sesame"), "{message}");
         }

@@ -29,7 +29,7 @@ pub fn image_volumes(kubelet: &KubeletContext, pod: &Pod) -> Vec<ImageVolume> {
             name: name.clone(),
             image: ImageRequest::new(source.reference.as_deref(), source.pull_policy.as_deref()),
             view: ImageView {
-                snapshotter: kubelet.runtime.snapshotter.clone(),
+                snapshotter: kubelet.runtime_features.snapshotter.clone(),
                 key: format!("{}-{name}", pod.uid()),
             },
             path: kubelet.volumes.pod_dir(pod.uid()).join("volumes/kubernetes.io~image").join(name),

@@ -13,14 +13,14 @@ pub struct BackoffPolicy {
 }
 
 /// Backoff for container restarts and image pulls.
-pub const RESTARTS: BackoffPolicy = BackoffPolicy {
+pub const RESTART_BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: SignedDuration::from_secs(10),
     max: SignedDuration::from_secs(300),
     reset_after: SignedDuration::from_secs(600),
 };
 
 /// Backoff for volume mounts. Matches upstream's retries of volume operations.
-pub const MOUNTS: BackoffPolicy = BackoffPolicy {
+pub const MOUNT_BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: SignedDuration::from_millis(500),
     max: SignedDuration::from_secs(122),
     reset_after: SignedDuration::from_secs(600),
@@ -36,7 +36,7 @@ pub struct RetryBackoff {
 
 impl Default for RetryBackoff {
     fn default() -> RetryBackoff {
-        RetryBackoff::new(RESTARTS)
+        RetryBackoff::new(RESTART_BACKOFF)
     }
 }
 
@@ -45,20 +45,22 @@ impl RetryBackoff {
         RetryBackoff { policy, last: None }
     }
 
-    /// Returns the time to wait until after a failure at `failed`, or `None` to retry immediately.
-    pub fn wait_until(&self, failed: Timestamp, now: Timestamp) -> Option<Timestamp> {
-        let (delay, at) = self.last?;
-        let until = failed + delay;
-        (!self.should_reset(failed, at) && now < until).then_some(until)
+    /// Returns the time to wait until after a failure at `failed_at`, or `None` to retry immediately.
+    pub fn wait_until(&self, failed_at: Timestamp, now: Timestamp) -> Option<Timestamp> {
+        let (delay, last_failed_at) = self.last?;
+        let until = failed_at + delay;
+        (!self.should_reset(failed_at, last_failed_at) && now < until).then_some(until)
     }
 
-    /// Returns the state after a failure at `failed`, with the next delay.
-    pub fn next(&self, failed: Timestamp) -> RetryBackoff {
+    /// Returns the state after a failure at `failed_at`, with the next delay.
+    pub fn after_failure(&self, failed_at: Timestamp) -> RetryBackoff {
         let delay = match self.last {
-            Some((delay, at)) if !self.should_reset(failed, at) => (delay * 2).min(self.policy.max),
+            Some((delay, last_failed_at)) if !self.should_reset(failed_at, last_failed_at) => {
+                (delay * 2).min(self.policy.max)
+            }
             _ => self.policy.initial,
         };
-        RetryBackoff { policy: self.policy, last: Some((delay, failed)) }
+        RetryBackoff { policy: self.policy, last: Some((delay, failed_at)) }
     }
 
     /// Returns the current delay.
@@ -66,8 +68,8 @@ impl RetryBackoff {
         self.last.map_or(SignedDuration::ZERO, |(delay, _)| delay)
     }
 
-    fn should_reset(&self, failed: Timestamp, last: Timestamp) -> bool {
-        failed.duration_since(last) > self.policy.reset_after
+    fn should_reset(&self, failed_at: Timestamp, last_failed_at: Timestamp) -> bool {
+        failed_at.duration_since(last_failed_at) > self.policy.reset_after
     }
 }
 
@@ -82,20 +84,20 @@ mod tests {
         assert_eq!(backoff.wait_until(at(0), at(0)), None, "the first restart is immediate");
         // Each row has the time of a failure and the end of the resulting delay.
         for (failed, until) in [(1, 11), (12, 32), (33, 73), (74, 154), (155, 315), (316, 616), (617, 917)] {
-            backoff = if failed == 1 { backoff.next(at(0)) } else { backoff };
+            backoff = if failed == 1 { backoff.after_failure(at(0)) } else { backoff };
             assert_eq!(backoff.wait_until(at(failed), at(failed)), Some(at(until)), "{failed}");
             assert_eq!(backoff.wait_until(at(failed), at(until)), None, "{failed}");
-            backoff = backoff.next(at(failed));
+            backoff = backoff.after_failure(at(failed));
         }
         assert_eq!(backoff.wait_until(at(617 + 601), at(617 + 601)), None);
-        assert_eq!(backoff.next(at(617 + 601)).delay(), RESTARTS.initial);
+        assert_eq!(backoff.after_failure(at(617 + 601)).delay(), RESTART_BACKOFF.initial);
     }
 
     #[test]
     fn mount_delay_grows_from_half_a_second_to_two_minutes() {
-        let (mut backoff, mut now) = (RetryBackoff::new(MOUNTS), Timestamp::UNIX_EPOCH);
+        let (mut backoff, mut now) = (RetryBackoff::new(MOUNT_BACKOFF), Timestamp::UNIX_EPOCH);
         for pause_ms in [500, 1000, 2000, 4000, 8000, 16_000, 32_000, 64_000, 122_000, 122_000] {
-            backoff = backoff.next(now);
+            backoff = backoff.after_failure(now);
             assert_eq!(backoff.delay(), SignedDuration::from_millis(pause_ms));
             now += backoff.delay();
         }

@@ -95,7 +95,7 @@ impl ObservedPod {
         self.containers.iter().find(|container| container.name == name)
     }
     /// Returns all containers with this name, newest first.
-    pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a ObservedContainer> {
+    pub fn instances<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a ObservedContainer> {
         self.containers.iter().filter(move |container| container.name == name)
     }
     pub fn running(&self) -> impl Iterator<Item = &ObservedContainer> {
@@ -139,7 +139,7 @@ pub async fn observe(
                 Ok(status) => {
                     let network = status.network.unwrap_or_default();
                     ips.extend(Some(network.ip).filter(|ip| !ip.is_empty()));
-                    ips.extend(network.additional_ips.into_iter().map(|more| more.ip));
+                    ips.extend(network.additional_ips.into_iter().map(|additional| additional.ip));
                 }
                 Err(error) if error.is_not_found() => continue,
                 Err(error) => return Err(error),
@@ -155,8 +155,8 @@ pub async fn observe(
         });
     }
     for container in containers {
-        if let Some(known) = exited.get(&container.id) {
-            observed.containers.push(known.clone());
+        if let Some(cached) = exited.get(&container.id) {
+            observed.containers.push(cached.clone());
             continue;
         }
         let status = match cri.container_status(&container.id).await {
@@ -164,19 +164,17 @@ pub async fn observe(
             Err(error) if error.is_not_found() => continue,
             Err(error) => return Err(error),
         };
-        let observed_one = observe_container(&container.pod_sandbox_id, status, logs).await;
-        if observed_one.exit().is_some() {
-            exited.insert(observed_one.id.clone(), observed_one.clone());
+        let instance = observe_container(&container.pod_sandbox_id, status, logs).await;
+        if instance.exit().is_some() {
+            exited.insert(instance.id.clone(), instance.clone());
         }
-        observed.containers.push(observed_one);
+        observed.containers.push(instance);
     }
     // Sort by attempt first, because the clock may have been set back between two attempts.
     observed.sandboxes.sort_by_key(|sandbox| std::cmp::Reverse((sandbox.attempt, sandbox.created_ns)));
-    observed
-        .containers
-        .sort_by_key(|observed_one| std::cmp::Reverse((observed_one.attempt, observed_one.created_ns)));
+    observed.containers.sort_by_key(|instance| std::cmp::Reverse((instance.attempt, instance.created_ns)));
     let existing: BTreeMap<&str, ()> =
-        observed.containers.iter().map(|observed_one| (observed_one.id.as_str(), ())).collect();
+        observed.containers.iter().map(|instance| (instance.id.as_str(), ())).collect();
     exited.retain(|id, _| existing.contains_key(id.as_str()));
     Ok(observed)
 }

@@ -31,25 +31,26 @@ pub const CONTAINER_ID_PREFIX: &str = "containerd://";
 pub fn adopt(pod: &Pod, observed: &ObservedPod, worker_state: &mut WorkerState) {
     worker_state.applied_pod_resources = pod_level(pod).cloned();
     for (_, container) in pod.containers() {
-        if let Some(one) = observed.latest(&container.name) {
+        if let Some(entry) = observed.latest(&container.name) {
             worker_state
                 .applied_resources
-                .insert(one.id.clone(), container.resources.clone().unwrap_or_default());
+                .insert(entry.id.clone(), container.resources.clone().unwrap_or_default());
         }
     }
     let Some(status) = &pod.status else { return };
-    for one in container_statuses(status) {
-        let Some(id) = one.container_id.as_deref().and_then(|id| id.strip_prefix(CONTAINER_ID_PREFIX)) else {
+    for entry in container_statuses(status) {
+        let Some(id) = entry.container_id.as_deref().and_then(|id| id.strip_prefix(CONTAINER_ID_PREFIX))
+        else {
             continue;
         };
-        let probed = worker_state.probes.entry(id.to_owned()).or_default();
-        probed.startup = one.started.filter(|started| *started);
-        probed.readiness = one.ready.then_some(true);
+        let probe_results = worker_state.probes.entry(id.to_owned()).or_default();
+        probe_results.startup = entry.started.filter(|started| *started);
+        probe_results.readiness = entry.ready.then_some(true);
     }
     let conditions = status.conditions.as_deref().unwrap_or_default();
-    let resize = conditions.iter().find(|one| one.type_ == "PodResizeInProgress");
+    let resize = conditions.iter().find(|entry| entry.type_ == "PodResizeInProgress");
     worker_state.resize_in_progress =
-        resize.map(|one| ResizeInProgress { generation: one.observed_generation, failure: None });
+        resize.map(|entry| ResizeInProgress { generation: entry.observed_generation, failure: None });
     let disruption = conditions.iter().any(is_disruption);
     if let Some(reason) = status.reason.as_ref().filter(|reason| disruption || *reason == "Evicted") {
         worker_state.termination.get_or_insert(PodTermination {
@@ -62,53 +63,53 @@ pub fn adopt(pod: &Pod, observed: &ObservedPod, worker_state: &mut WorkerState) 
 /// Adds an exited container to `observed` for each container that is in `reported` but missing from the
 /// runtime.
 pub fn recover_lost_containers(observed: &mut ObservedPod, reported: &PodStatus, now: Timestamp) {
-    for one in container_statuses(reported) {
-        if observed.latest(&one.name).is_none()
-            && let Some(ended) = exited_from_status(one, now)
+    for status in container_statuses(reported) {
+        if observed.latest(&status.name).is_none()
+            && let Some(exited) = exited_from_status(status, now)
         {
-            observed.containers.push(ended);
+            observed.containers.push(exited);
         }
     }
 }
 
 /// Converts a reported status to an exited container. Returns `None` if it never ran.
-fn exited_from_status(one: &ContainerStatus, now: Timestamp) -> Option<ObservedContainer> {
-    let id = one.container_id.as_deref()?.strip_prefix(CONTAINER_ID_PREFIX)?.to_owned();
-    let state = one.state.clone().unwrap_or_default();
+fn exited_from_status(status: &ContainerStatus, now: Timestamp) -> Option<ObservedContainer> {
+    let id = status.container_id.as_deref()?.strip_prefix(CONTAINER_ID_PREFIX)?.to_owned();
+    let state = status.state.clone().unwrap_or_default();
     let exit = match (state.terminated, state.running) {
-        (Some(ended), _) => exit_from_terminated(ended, now),
+        (Some(terminated), _) => exit_from_terminated(terminated, now),
         (None, Some(running)) => ContainerExit {
-            started: running.started_at.map(|at| at.0),
+            started: running.started_at.map(|time| time.0),
             finished: now,
             code: UNKNOWN_CODE,
             reason: UNKNOWN_REASON.to_owned(),
             message: UNKNOWN_MESSAGE.to_owned(),
         },
         // The container is waiting for a restart.
-        (None, None) => exit_from_terminated(one.last_state.clone()?.terminated?, now),
+        (None, None) => exit_from_terminated(status.last_state.clone()?.terminated?, now),
     };
     Some(ObservedContainer {
         id,
-        name: one.name.clone(),
+        name: status.name.clone(),
         // It belongs to no usable sandbox.
         sandbox: String::new(),
-        attempt: u32::try_from(one.restart_count).unwrap_or(0),
+        attempt: u32::try_from(status.restart_count).unwrap_or(0),
         run: 0,
         spec_hash: String::new(),
-        image: one.image.clone(),
-        image_ref: one.image_id.clone(),
+        image: status.image.clone(),
+        image_ref: status.image_id.clone(),
         user: None,
         created_ns: 0,
         state: ObservedState::Exited(exit),
     })
 }
 
-fn exit_from_terminated(ended: ContainerStateTerminated, now: Timestamp) -> ContainerExit {
+fn exit_from_terminated(terminated: ContainerStateTerminated, now: Timestamp) -> ContainerExit {
     ContainerExit {
-        started: ended.started_at.map(|at| at.0),
-        finished: ended.finished_at.map_or(now, |at| at.0),
-        code: ended.exit_code,
-        reason: ended.reason.unwrap_or_default(),
-        message: ended.message.unwrap_or_default(),
+        started: terminated.started_at.map(|time| time.0),
+        finished: terminated.finished_at.map_or(now, |time| time.0),
+        code: terminated.exit_code,
+        reason: terminated.reason.unwrap_or_default(),
+        message: terminated.message.unwrap_or_default(),
     }
 }

@@ -16,21 +16,22 @@ const RESTART_ALL: &str = "RestartAllContainers";
 /// Returns the run in which containers are started now. Containers of earlier runs are killed and their exits
 /// are ignored.
 pub fn current_run(pod: &Pod, observed: &ObservedPod) -> u32 {
-    let latest = observed.containers.iter().map(|one| one.run).max().unwrap_or(0);
-    let calls_for_next = |container: &Container| {
+    let latest_run = observed.containers.iter().map(|instance| instance.run).max().unwrap_or(0);
+    let triggers_next_run = |container: &Container| {
         let exit = observed
             .latest(&container.name)
-            .filter(|one| one.run == latest)
+            .filter(|instance| instance.run == latest_run)
             .and_then(ObservedContainer::exit);
-        exit.and_then(|exit| rule(container, exit.code)).is_some_and(|rule| rule.action == RESTART_ALL)
+        exit.and_then(|exit| matching_rule(container, exit.code))
+            .is_some_and(|rule| rule.action == RESTART_ALL)
     };
-    latest + u32::from(pod.containers().any(|(_, container)| calls_for_next(container)))
+    latest_run + u32::from(pod.containers().any(|(_, container)| triggers_next_run(container)))
 }
 
 /// Returns true if any container has a `RestartAllContainers` rule.
 pub fn may_restart_all(pod: &Pod) -> bool {
     pod.containers()
-        .flat_map(|(_, one)| one.restart_policy_rules.iter().flatten())
+        .flat_map(|(_, container)| container.restart_policy_rules.iter().flatten())
         .any(|rule| rule.action == RESTART_ALL)
 }
 
@@ -40,32 +41,34 @@ pub fn policy<'a>(pod: &'a Pod, container: &'a Container) -> &'a str {
 }
 
 /// Returns the exit code of a container that has exited and will not be restarted.
-pub fn final_code(
+pub fn final_exit_code(
     pod: &Pod,
     role: ContainerRole,
     container: &Container,
     observed: &ObservedPod,
     worker_state: &WorkerState,
 ) -> Option<i32> {
-    let one = observed.latest(&container.name)?;
-    let code = one.exit()?.code;
-    let again = match (role, policy(pod, container)) {
+    let instance = observed.latest(&container.name)?;
+    let code = instance.exit()?.code;
+    let will_restart = match (role, policy(pod, container)) {
         (ContainerRole::Ephemeral, _) => false,
-        _ if one.run < current_run(pod, observed) || worker_state.replaced.contains(&one.id) => true,
+        _ if instance.run < current_run(pod, observed) || worker_state.replaced.contains(&instance.id) => {
+            true
+        }
         (ContainerRole::Init, _) if code == 0 => false,
-        _ if rule(container, code).is_some() => true,
+        _ if matching_rule(container, code).is_some() => true,
         (_, "Never") => false,
         (_, "OnFailure") => code != 0,
         _ => true,
     };
-    (!again).then_some(code)
+    (!will_restart).then_some(code)
 }
 
 /// Returns true if no container will run again. Does not consider deletion of the pod.
 pub fn is_finished(pod: &Pod, observed: &ObservedPod, worker_state: &WorkerState) -> bool {
     let codes = |selected_role: ContainerRole| {
-        let of_role = pod.containers().filter(move |(role, _)| *role == selected_role);
-        of_role.map(|(role, container)| final_code(pod, role, container, observed, worker_state))
+        let containers = pod.containers().filter(move |(role, _)| *role == selected_role);
+        containers.map(|(role, container)| final_exit_code(pod, role, container, observed, worker_state))
     };
     pod.is_terminal()
         || codes(ContainerRole::Init).flatten().any(|code| code != 0)
@@ -73,7 +76,7 @@ pub fn is_finished(pod: &Pod, observed: &ObservedPod, worker_state: &WorkerState
 }
 
 /// Returns the first restart rule that matches the exit code.
-fn rule(container: &Container, code: i32) -> Option<&ContainerRestartRule> {
+fn matching_rule(container: &Container, code: i32) -> Option<&ContainerRestartRule> {
     container.restart_policy_rules.iter().flatten().find(|rule| {
         let Some(codes) = &rule.exit_codes else { return false };
         codes.values.as_deref().unwrap_or_default().contains(&code) == (codes.operator == "In")

@@ -60,7 +60,7 @@ pub struct PodSnapshot {
 pub struct WorkerHandle {
     pub desired: watch::Sender<DesiredPod>,
     pub wake: Arc<Notify>,
-    pub view: watch::Receiver<PodSnapshot>,
+    pub snapshot: watch::Receiver<PodSnapshot>,
     pub state: Arc<Mutex<WorkerState>>,
 }
 
@@ -71,17 +71,17 @@ pub struct PodWorker {
     pub status: StatusWriter,
     /// Monotonic time of the last request to delete the Pod.
     pub deletion_requested_at: Option<Duration>,
-    /// By container id.
+    /// By container ID and probe kind.
     pub probers: HashMap<(String, ProbeKind), AbortHandle>,
     /// By container name.
     pub pulls: HashMap<String, AbortHandle>,
     background_tasks: JoinSet<()>,
     desired: watch::Receiver<DesiredPod>,
     /// The Pod as of the last sync.
-    document: Arc<Pod>,
+    last_pod: Arc<Pod>,
     allocation: ResourceAllocation,
-    view: watch::Sender<PodSnapshot>,
-    exited: ExitedCache,
+    snapshot: watch::Sender<PodSnapshot>,
+    exited_cache: ExitedCache,
     /// True once the pod has been adopted, admitted or rejected.
     admission_done: bool,
 }
@@ -96,13 +96,13 @@ enum SyncOutcome {
 impl PodWorker {
     /// Creates the worker and its handle for a new pod.
     pub fn new(kubelet: Arc<KubeletContext>, pod: Arc<Pod>) -> (PodWorker, WorkerHandle) {
-        let (desired_to, desired) =
+        let (desired_tx, desired) =
             watch::channel(DesiredPod { pod: pod.clone(), removed: false, mirror: None });
-        let (view, view_from) = watch::channel(PodSnapshot::default());
+        let (snapshot, snapshot_rx) = watch::channel(PodSnapshot::default());
         let handle = WorkerHandle {
-            desired: desired_to,
+            desired: desired_tx,
             wake: Arc::default(),
-            view: view_from,
+            snapshot: snapshot_rx,
             state: Arc::default(),
         };
         let allocation = ResourceAllocation::reported(&pod);
@@ -119,10 +119,10 @@ impl PodWorker {
             pulls: HashMap::new(),
             background_tasks: JoinSet::new(),
             desired,
-            document: pod,
+            last_pod: pod,
             allocation,
-            view,
-            exited: ExitedCache::new(),
+            snapshot,
+            exited_cache: ExitedCache::new(),
             admission_done: false,
             kubelet,
         };
@@ -134,10 +134,10 @@ impl PodWorker {
         loop {
             let mut ledger_changes = self.kubelet.ledger.changes();
             // Boxed, because the sync future takes many kilobytes that an idle pod should not hold.
-            let again = match Box::pin(self.sync(pods)).await {
+            let delay = match Box::pin(self.sync(pods)).await {
                 SyncOutcome::Progress => continue,
                 SyncOutcome::Finished => break,
-                SyncOutcome::Wait(again) => again,
+                SyncOutcome::Wait(delay) => delay,
             };
             let resize_pending = self.state.lock().resize_pending.is_some();
             tokio::select! {
@@ -145,7 +145,7 @@ impl PodWorker {
                 Ok(()) = ledger_changes.changed(), if resize_pending => {}
                 Some(_) = self.background_tasks.join_next() => {}
                 () = self.wake.notified() => {}
-                () = tokio::time::sleep(again) => {}
+                () = tokio::time::sleep(delay) => {}
             }
         }
     }
@@ -157,30 +157,34 @@ impl PodWorker {
 
     async fn sync(&mut self, pods: &PodManager) -> SyncOutcome {
         let desired = self.desired.borrow_and_update().clone();
-        let (kubelet, document) = (self.kubelet.clone(), &desired.pod);
-        let stalled = |message: &str, error: &dyn std::error::Error| {
+        let (kubelet, api_pod) = (self.kubelet.clone(), &desired.pod);
+        let retry_later = |message: &str, error: &dyn std::error::Error| {
             tracing::warn!(
-                pod = document.name(),
-                namespace = document.namespace(),
+                pod = api_pod.name(),
+                namespace = api_pod.namespace(),
                 error = %base_error::chain(error),
                 "{message}"
             );
             SyncOutcome::Wait(RETRY_DELAY)
         };
-        let mut observed =
-            match observe(&kubelet.cri, document.uid(), &kubelet.sandbox_settings.logs, &mut self.exited)
-                .await
-            {
-                Ok(observed) => observed,
-                Err(error) => return stalled("failed to read the pod's state from the runtime", &error),
-            };
+        let mut observed = match observe(
+            &kubelet.cri,
+            api_pod.uid(),
+            &kubelet.sandbox_settings.logs,
+            &mut self.exited_cache,
+        )
+        .await
+        {
+            Ok(observed) => observed,
+            Err(error) => return retry_later("failed to read the pod's state from the runtime", &error),
+        };
         if !self.admission_done
             && let Err(error) = self.admit_or_adopt(pods, &self.working_copy(&desired), &observed).await
         {
-            return stalled("failed to get the Node for pod admission", &error);
+            return retry_later("failed to get the Node for pod admission", &error);
         }
-        self.handle_pod_update(document);
-        self.allocate(document);
+        self.handle_pod_update(api_pod);
+        self.allocate_resize(api_pod);
         let pod = &Arc::new(self.working_copy(&desired));
         let now = kubelet.config.clock.now();
         if let Some(reported) = &pod.status {
@@ -207,10 +211,10 @@ impl PodWorker {
         if !plan.actions.is_empty() {
             return SyncOutcome::Progress;
         }
-        let timer = plan
-            .resync_at
-            .map_or(RESYNC_INTERVAL, |at| Duration::try_from(at.duration_since(now)).unwrap_or_default());
-        SyncOutcome::Wait(timer.clamp(Duration::from_millis(10), RESYNC_INTERVAL))
+        let delay = plan.resync_at.map_or(RESYNC_INTERVAL, |resync_at| {
+            Duration::try_from(resync_at.duration_since(now)).unwrap_or_default()
+        });
+        SyncOutcome::Wait(delay.clamp(Duration::from_millis(10), RESYNC_INTERVAL))
     }
 
     /// Returns the pod with its allocated resources and the status last computed here, which may be newer
@@ -220,7 +224,7 @@ impl PodWorker {
         if desired.removed {
             pod.metadata.deletion_timestamp.get_or_insert(Time(Timestamp::UNIX_EPOCH));
         }
-        let reported = &self.view.borrow().status;
+        let reported = &self.snapshot.borrow().status;
         if reported.phase.is_some() {
             pod.status = Some(status::merged(&pod, reported));
         }
@@ -254,7 +258,7 @@ impl PodWorker {
     /// Resets the pulls and backoffs that a change of the Pod has made obsolete, and refreshes volumes if its
     /// labels or annotations changed.
     fn handle_pod_update(&mut self, new: &Arc<Pod>) {
-        let old = std::mem::replace(&mut self.document, new.clone());
+        let old = std::mem::replace(&mut self.last_pod, new.clone());
         let mut state = self.state.lock();
         for ((_, old), (_, new)) in old.containers().zip(new.containers()) {
             if old.image != new.image {
@@ -272,22 +276,23 @@ impl PodWorker {
     }
 
     /// Tries to allocate a resize if the desired resources differ from the allocated ones.
-    fn allocate(&mut self, document: &Pod) {
+    fn allocate_resize(&mut self, api_pod: &Pod) {
         let (kubelet, mut state) = (&self.kubelet, self.state.lock());
-        let (desired, waited) = (ResourceAllocation::desired(document), state.resize_pending.take());
+        let (desired, previously_pending) =
+            (ResourceAllocation::desired(api_pod), state.resize_pending.take());
         if state.terminating_since.is_some() {
             return;
         }
         if !desired.is_same(&self.allocation) {
             let allowed =
-                may_resize(&self.allocation.applied_to(document), document, &kubelet.config.machine.pinning);
+                may_resize(&self.allocation.applied_to(api_pod), api_pod, &kubelet.config.machine.pinning);
             if let Err(pending) =
-                allowed.and_then(|()| kubelet.ledger.resize(document, &admission::allocatable(kubelet)))
+                allowed.and_then(|()| kubelet.ledger.resize(api_pod, &admission::allocatable(kubelet)))
             {
-                if waited.as_ref() != Some(&pending) {
+                if previously_pending.as_ref() != Some(&pending) {
                     let message = format!("Pod resize {}: {}", pending.reason, pending.message);
                     kubelet.events.pod(
-                        document,
+                        api_pod,
                         None,
                         EventType::Warning,
                         &format!("Resize{}", pending.reason),
@@ -297,9 +302,9 @@ impl PodWorker {
                 state.resize_pending = Some(pending);
                 return;
             }
-            kubelet.events.pod(document, None, EventType::Normal, "ResizeStarted", "Pod resize started");
+            kubelet.events.pod(api_pod, None, EventType::Normal, "ResizeStarted", "Pod resize started");
             state.resize_in_progress =
-                Some(ResizeInProgress { generation: document.metadata.generation, failure: None });
+                Some(ResizeInProgress { generation: api_pod.metadata.generation, failure: None });
             state.refresh_volumes();
         }
         self.allocation = desired;
@@ -316,14 +321,14 @@ impl PodWorker {
         state.handle_clock_jump(now, kubelet.config.clock.monotonic());
         state.prune(observed);
         if !plan::is_terminating(pod, observed, &state)
-            && plan::deadline(pod).is_some_and(|deadline| deadline <= now)
+            && plan::active_deadline(pod).is_some_and(|deadline| deadline <= now)
         {
-            let end = PodTermination::new(
+            let termination = PodTermination::new(
                 "DeadlineExceeded",
                 "Pod was active on the node longer than the specified deadline",
             );
-            kubelet.events.pod(pod, None, EventType::Normal, &end.reason, &end.message);
-            state.termination = Some(end);
+            kubelet.events.pod(pod, None, EventType::Normal, &termination.reason, &termination.message);
+            state.termination = Some(termination);
         }
         if plan::is_terminating(pod, observed, &state) {
             state.terminating_since.get_or_insert(now);
@@ -351,11 +356,11 @@ impl PodWorker {
         if desired.removed || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
             self.kubelet.ledger.release(desired.pod.uid());
         }
-        let document = if desired.pod.is_static() { desired.mirror.as_ref() } else { Some(&desired.pod) };
-        if let Some(document) = document.filter(|_| !desired.removed) {
-            self.status.set(document.clone(), status.clone());
+        let api_pod = if desired.pod.is_static() { desired.mirror.as_ref() } else { Some(&desired.pod) };
+        if let Some(api_pod) = api_pod.filter(|_| !desired.removed) {
+            self.status.set(api_pod.clone(), status.clone());
         }
-        self.view.send_replace(PodSnapshot { observed: observed.clone(), status });
+        self.snapshot.send_replace(PodSnapshot { observed: observed.clone(), status });
     }
 
     /// Removes the sandboxes, containers and files of a deleted pod. Returns false if it must be retried.
@@ -371,8 +376,8 @@ impl PodWorker {
             }
         }
         // Remove containers whose sandbox was removed earlier.
-        for one in &observed.containers {
-            if let Err(error) = self.kubelet.cri.remove_container(&one.id).await {
+        for instance in &observed.containers {
+            if let Err(error) = self.kubelet.cri.remove_container(&instance.id).await {
                 tracing::debug!(
                     pod = pod.name(),
                     error = %base_error::chain(&error),

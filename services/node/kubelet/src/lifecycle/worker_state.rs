@@ -68,22 +68,23 @@ impl WorkerState {
         self.hooks.get(id).is_none_or(|hook| *hook == HookState::Done)
     }
 
-    /// Records that the container `id` was created. `after` is the exit time of the previous attempt.
-    pub fn record_created(&mut self, id: &str, container: &Container, after: Option<Timestamp>) {
+    /// Records that the container `id` was created. `previous_exit_at` is the exit time of the previous
+    /// attempt.
+    pub fn record_created(&mut self, id: &str, container: &Container, previous_exit_at: Option<Timestamp>) {
         self.failed_starts.remove(&container.name);
         self.images.remove(&container.name);
         self.applied_resources.insert(id.to_owned(), container.resources.clone().unwrap_or_default());
-        if let Some(failed) = after {
+        if let Some(failed_at) = previous_exit_at {
             let backoff = self.restarts.entry(container.name.clone()).or_default();
-            *backoff = backoff.next(failed);
+            *backoff = backoff.after_failure(failed_at);
         }
     }
 
     /// Makes the next sync refresh the volumes.
     pub fn refresh_volumes(&mut self) {
         match &mut self.volumes {
-            VolumesState::Ready { refresh_at: Some(at) } => *at = Timestamp::UNIX_EPOCH,
-            VolumesState::Failed { failure, .. } => failure.until = Timestamp::UNIX_EPOCH,
+            VolumesState::Ready { refresh_at: Some(refresh_time) } => *refresh_time = Timestamp::UNIX_EPOCH,
+            VolumesState::Failed { failure, .. } => failure.retry_at = Timestamp::UNIX_EPOCH,
             _ => {}
         }
     }
@@ -91,12 +92,12 @@ impl WorkerState {
     /// Detects a jump of the wall clock, shifts grace periods by it, and clears all retry delays. Otherwise a
     /// short delay would last until the clock caught up again.
     pub fn handle_clock_jump(&mut self, now: Timestamp, monotonic: Duration) {
-        let Some((then, monotonic_then)) = self.last_sync.replace((now, monotonic)) else { return };
-        let jump = now.duration_since(then + monotonic.saturating_sub(monotonic_then));
+        let Some((last_wall_time, last_monotonic)) = self.last_sync.replace((now, monotonic)) else { return };
+        let jump = now.duration_since(last_wall_time + monotonic.saturating_sub(last_monotonic));
         if jump.abs() < CLOCK_JUMP_THRESHOLD {
             return;
         }
-        self.stopping.values_mut().chain(&mut self.terminating_since).for_each(|at| *at += jump);
+        self.stopping.values_mut().chain(&mut self.terminating_since).for_each(|time| *time += jump);
         self.restarts.clear();
         self.failed_starts.clear();
         self.images.retain(|_, image| !matches!(image, ImageState::Failed { .. }));
@@ -109,15 +110,15 @@ impl WorkerState {
 
     /// Drops the state of containers and sandboxes that have exited or been removed.
     pub fn prune(&mut self, observed: &ObservedPod) {
-        let find = |id: &String| observed.containers.iter().find(|one| one.id == *id);
-        let may_run = |id: &String| find(id).is_some_and(|one| one.exit().is_none());
+        let find = |id: &String| observed.containers.iter().find(|item| item.id == *id);
+        let may_run = |id: &String| find(id).is_some_and(|item| item.exit().is_none());
         self.probes.retain(|id, _| may_run(id));
         self.pre_stops.retain(|id, _| may_run(id));
         self.stopping.retain(|id, _| may_run(id));
         self.applied_resources.retain(|id, _| may_run(id));
         self.hooks.retain(|id, _| find(id).is_some());
         self.replaced.retain(|id| find(id).is_some());
-        self.stopped_sandboxes.retain(|id| observed.sandboxes.iter().any(|one| one.id == *id));
+        self.stopped_sandboxes.retain(|id| observed.sandboxes.iter().any(|item| item.id == *id));
     }
 }
 
@@ -126,8 +127,8 @@ impl WorkerState {
 pub struct RetryableFailure {
     pub reason: String,
     pub message: String,
-    pub at: Timestamp,
-    pub until: Timestamp,
+    pub failed_at: Timestamp,
+    pub retry_at: Timestamp,
 }
 
 #[derive(Debug, Clone, PartialEq)]

@@ -39,15 +39,15 @@ impl ManifestDirectory {
                 continue;
             }
             let Ok(text) = std::fs::read(&path) else { continue };
-            let (known, pod) = self.files.entry(path.clone()).or_default();
-            if *known != text {
+            let (last_text, pod) = self.files.entry(path.clone()).or_default();
+            if *last_text != text {
                 match parse(&text, &self.node) {
                     Ok(parsed) => *pod = Some(Arc::new(parsed)),
                     Err(reason) => {
                         tracing::warn!(file = %path.display(), reason, "failed to parse static pod manifest")
                     }
                 }
-                *known = text;
+                *last_text = text;
             }
         }
         self.files.values().filter_map(|(_, pod)| pod.clone()).collect()
@@ -59,10 +59,10 @@ fn parse(text: &[u8], node: &str) -> Result<Pod, String> {
     quote_amounts(&mut document, false);
     document.sort_all_objects();
     let uid = hex::encode(&Sha256::digest(format!("{node} {document}"))[..16]);
-    let written: Pod = serde_json::from_value(document).map_err(|error| error.to_string())?;
-    validate(&written)?;
+    let manifest: Pod = serde_json::from_value(document).map_err(|error| error.to_string())?;
+    validate(&manifest)?;
 
-    let ObjectMeta { name, namespace, labels, annotations, .. } = written.metadata;
+    let ObjectMeta { name, namespace, labels, annotations, .. } = manifest.metadata;
     let mut annotations = annotations.unwrap_or_default();
     annotations.insert(CONFIG_SOURCE_ANNOTATION.to_owned(), "file".to_owned());
     annotations.insert("kubernetes.io/config.hash".to_owned(), uid.clone());
@@ -74,7 +74,7 @@ fn parse(text: &[u8], node: &str) -> Result<Pod, String> {
         annotations: Some(annotations),
         ..ObjectMeta::default()
     };
-    let mut spec = written.spec.unwrap_or_default();
+    let mut spec = manifest.spec.unwrap_or_default();
     spec.node_name = Some(node.to_owned());
     // Taints never evict a static pod, so they should not repeatedly delete its mirror pod either.
     let (operator, effect) = (Some("Exists".to_owned()), Some("NoExecute".to_owned()));
@@ -87,24 +87,26 @@ fn parse(text: &[u8], node: &str) -> Result<Pod, String> {
 fn validate(pod: &Pod) -> Result<(), String> {
     let spec = pod.spec().filter(|spec| !spec.containers.is_empty()).ok_or("the pod has no containers")?;
     let volumes = spec.volumes.as_deref().unwrap_or_default();
-    let parts = pod.containers().map(|(_, one)| &one.name).chain(volumes.iter().map(|one| &one.name));
-    for name in parts.chain(&pod.metadata.namespace).map(String::as_str).chain([pod.name()]) {
-        let plain = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
-        if !name.starts_with(plain) || !name.chars().all(|letter| plain(letter) || "-.".contains(letter)) {
+    let names = pod.containers().map(|(_, item)| &item.name).chain(volumes.iter().map(|item| &item.name));
+    for name in names.chain(&pod.metadata.namespace).map(String::as_str).chain([pod.name()]) {
+        let is_alphanumeric = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
+        if !name.starts_with(is_alphanumeric)
+            || !name.chars().all(|letter| is_alphanumeric(letter) || "-.".contains(letter))
+        {
             return Err(format!("{name:?} is not a valid name"));
         }
     }
-    let is_local = |one: &Volume| {
-        one.host_path.is_some()
-            || one.empty_dir.is_some()
-            || one.downward_api.is_some()
-            || one.image.is_some()
+    let is_local = |item: &Volume| {
+        item.host_path.is_some()
+            || item.empty_dir.is_some()
+            || item.downward_api.is_some()
+            || item.image.is_some()
     };
-    let refers = spec.service_account_name.is_some()
+    let references_api_objects = spec.service_account_name.is_some()
         || spec.image_pull_secrets.is_some()
         || !volumes.iter().all(is_local)
-        || pod.containers().any(|(_, one)| env::references(one) != (Vec::new(), Vec::new()));
-    if refers { Err("static pods may not reference API objects".to_owned()) } else { Ok(()) }
+        || pod.containers().any(|(_, item)| env::references(item) != (Vec::new(), Vec::new()));
+    if references_api_objects { Err("static pods may not reference API objects".to_owned()) } else { Ok(()) }
 }
 
 /// Converts numbers under `resources` to strings. `cpu: 0.5` is a number in YAML but a string in the API

@@ -56,13 +56,16 @@ impl PodManager {
         {
             worker.desired.send_if_modified(|desired| {
                 let pod = &desired.pod;
-                let shows = |mirror: &&Arc<Pod>| {
+                let is_its_mirror = |mirror: &&Arc<Pod>| {
                     mirrored_uid(mirror) == Some(pod.uid())
                         && mirror.has_same_name(pod)
                         && !mirror.is_deleted()
                 };
-                let mirror =
-                    table.mirrors.values().find(shows).and_then(|mirror| surplus.remove(mirror.uid()));
+                let mirror = table
+                    .mirrors
+                    .values()
+                    .find(is_its_mirror)
+                    .and_then(|mirror| surplus.remove(mirror.uid()));
                 if mirror.is_none() && !desired.removed {
                     unmirrored.push(pod.clone());
                 }

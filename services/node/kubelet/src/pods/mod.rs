@@ -70,23 +70,24 @@ impl PodManager {
     /// Returns the pod with this name and its worker's last snapshot.
     pub fn find(&self, namespace: &str, name: &str) -> Option<(Arc<Pod>, PodSnapshot)> {
         let table = self.table.lock();
-        let found = table.workers.values().filter_map(|worker| {
+        let matching = table.workers.values().filter_map(|worker| {
             let pod = worker.desired.borrow().pod.clone();
-            (pod.namespace() == namespace && pod.name() == name).then(|| (pod, worker.view.borrow().clone()))
+            (pod.namespace() == namespace && pod.name() == name)
+                .then(|| (pod, worker.snapshot.borrow().clone()))
         });
         // If two pods have the same name, the older one is being deleted.
-        found.max_by_key(|(pod, _)| pod.metadata.creation_timestamp.as_ref().map(|at| at.0))
+        matching.max_by_key(|(pod, _)| pod.metadata.creation_timestamp.as_ref().map(|time| time.0))
     }
 
     pub fn all(&self) -> Vec<(Arc<Pod>, PodSnapshot)> {
         let table = self.table.lock();
-        let mut all: Vec<_> = table
+        let mut pods: Vec<_> = table
             .workers
             .values()
-            .map(|one| (one.desired.borrow().pod.clone(), one.view.borrow().clone()))
+            .map(|worker| (worker.desired.borrow().pod.clone(), worker.snapshot.borrow().clone()))
             .collect();
-        all.sort_by(|(a, _), (b, _)| (a.namespace(), a.name()).cmp(&(b.namespace(), b.name())));
-        all
+        pods.sort_by(|(a, _), (b, _)| (a.namespace(), a.name()).cmp(&(b.namespace(), b.name())));
+        pods
     }
 
     /// Terminates a pod on the node's behalf. Termination starts immediately; the returned future waits for a
@@ -96,16 +97,16 @@ impl PodManager {
         uid: &str,
         termination: PodTermination,
     ) -> impl Future<Output = ()> + Send + use<> {
-        let view = self.table.lock().workers.get(uid).map(|worker| {
+        let snapshot = self.table.lock().workers.get(uid).map(|worker| {
             worker.state.lock().termination.get_or_insert(termination);
             worker.wake.notify_one();
-            worker.view.clone()
+            worker.snapshot.clone()
         });
         async move {
-            let Some(mut view) = view else { return };
+            let Some(mut snapshot) = snapshot else { return };
             // If the worker has exited, nothing is running either.
-            let _ = view
-                .wait_for(|view| matches!(view.status.phase.as_deref(), Some("Succeeded" | "Failed")))
+            let _ = snapshot
+                .wait_for(|snapshot| matches!(snapshot.status.phase.as_deref(), Some("Succeeded" | "Failed")))
                 .await;
         }
     }
@@ -115,10 +116,10 @@ impl PodManager {
     pub fn has_terminated(&self, uid: &str) -> bool {
         let table = self.table.lock();
         table.workers.get(uid).map_or(table.synced, |worker| {
-            let is_over =
-                matches!(worker.view.borrow().status.phase.as_deref(), Some("Succeeded" | "Failed"));
+            let is_terminal =
+                matches!(worker.snapshot.borrow().status.phase.as_deref(), Some("Succeeded" | "Failed"));
             let desired = worker.desired.borrow();
-            is_over || desired.removed || desired.pod.is_terminal()
+            is_terminal || desired.removed || desired.pod.is_terminal()
         })
     }
 
@@ -127,9 +128,9 @@ impl PodManager {
     }
 
     async fn watch_api_server(self) {
-        let mine = format!("spec.nodeName={}", self.kubelet.config.node_name);
+        let node_selector = format!("spec.nodeName={}", self.kubelet.config.node_name);
         let api = Api::<Pod>::all(self.kubelet.config.client.clone());
-        let mut watch = watcher(api, watcher::Config::default().fields(&mine)).boxed();
+        let mut watch = watcher(api, watcher::Config::default().fields(&node_selector)).boxed();
         let (mut listed, mut failures) = (Vec::new(), 0);
         while let Some(event) = watch.next().await {
             // `Init` is emitted before the list is attempted, so it does not indicate success.
@@ -167,7 +168,7 @@ impl PodManager {
         self.table.lock().mirrors.retain(|uid, _| is_listed(uid));
         // Pods that are already running get their resources first.
         pods.sort_by_key(|pod| {
-            (!pod.is_acknowledged(), pod.metadata.creation_timestamp.as_ref().map(|at| at.0))
+            (!pod.is_acknowledged(), pod.metadata.creation_timestamp.as_ref().map(|time| time.0))
         });
         pods.into_iter().for_each(|pod| self.apply(pod));
         self.table.lock().synced = true;
@@ -175,10 +176,12 @@ impl PodManager {
     }
 
     fn replace_static(&self, pods: Vec<Arc<Pod>>) {
-        self.keep_only(|known| !known.is_static() || pods.iter().any(|pod| pod.uid() == known.uid()));
+        self.keep_only(|existing| {
+            !existing.is_static() || pods.iter().any(|pod| pod.uid() == existing.uid())
+        });
         for pod in pods {
             // A new version waits for the old one to terminate, because it needs the same ports and files.
-            let has_name = |known: &Pod| known.is_static() && known.has_same_name(&pod);
+            let has_name = |existing: &Pod| existing.is_static() && existing.has_same_name(&pod);
             let is_taken =
                 self.table.lock().workers.values().any(|worker| has_name(&worker.desired.borrow().pod));
             if !is_taken {

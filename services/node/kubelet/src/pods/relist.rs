@@ -43,14 +43,14 @@ impl PodManager {
         let cri = &self.kubelet.cri;
         for attempt in 1..=MAX_EXIT_CHECKS {
             tokio::time::sleep(Duration::from_millis(1 << attempt)).await;
-            let (ended, labels) = if let Ok(container) = cri.container_status(&id).await {
+            let (has_exited, labels) = if let Ok(container) = cri.container_status(&id).await {
                 (container.state() == ContainerState::ContainerExited, container.labels)
             } else if let Ok(sandbox) = cri.pod_sandbox_status(&id).await {
                 (sandbox.state() == PodSandboxState::SandboxNotready, sandbox.labels)
             } else {
                 return;
             };
-            if let Some(uid) = labels.get(label::POD_UID).filter(|_| ended) {
+            if let Some(uid) = labels.get(label::POD_UID).filter(|_| has_exited) {
                 self.table.lock().workers.get(uid).inspect(|worker| worker.wake.notify_one());
                 return;
             }
@@ -58,27 +58,27 @@ impl PodManager {
     }
 
     pub(super) async fn run_relist(self) {
-        let mut known = RuntimeStates::new();
+        let mut previous = RuntimeStates::new();
         loop {
-            let Ok(observed) = self.list().await else {
+            let Ok(observed) = self.list_runtime_states().await else {
                 tokio::time::sleep(RESUBSCRIBE_INTERVAL).await;
                 continue;
             };
-            self.compare(&known, &observed);
-            known = observed;
+            self.handle_runtime_changes(&previous, &observed);
+            previous = observed;
             // Wait for the interval or an early trigger.
             let _ = tokio::time::timeout(RELIST_INTERVAL, self.relist.notified()).await;
         }
     }
 
-    async fn list(&self) -> Result<RuntimeStates, CriError> {
+    async fn list_runtime_states(&self) -> Result<RuntimeStates, CriError> {
         let cri = &self.kubelet.cri;
         let (sandboxes, containers) =
             tokio::try_join!(cri.list_pod_sandboxes(HashMap::new()), cri.list_containers(HashMap::new()))?;
-        let sandboxes = sandboxes.into_iter().map(|one| (one.labels, one.id, one.state));
+        let sandboxes = sandboxes.into_iter().map(|item| (item.labels, item.id, item.state));
         let mut states = RuntimeStates::new();
         for (mut labels, id, state) in
-            sandboxes.chain(containers.into_iter().map(|one| (one.labels, one.id, one.state)))
+            sandboxes.chain(containers.into_iter().map(|item| (item.labels, item.id, item.state)))
         {
             if let Some(uid) = labels.remove(label::POD_UID) {
                 states.entry(uid).or_default().insert(id, state);
@@ -87,9 +87,9 @@ impl PodManager {
         Ok(states)
     }
 
-    fn compare(&self, known: &RuntimeStates, observed: &RuntimeStates) {
+    fn handle_runtime_changes(&self, previous: &RuntimeStates, observed: &RuntimeStates) {
         let mut table = self.table.lock();
-        for (_, worker) in table.workers.iter().filter(|(uid, _)| known.get(*uid) != observed.get(*uid)) {
+        for (_, worker) in table.workers.iter().filter(|(uid, _)| previous.get(*uid) != observed.get(*uid)) {
             worker.wake.notify_one();
         }
         for uid in observed.keys() {
@@ -116,9 +116,9 @@ impl PodManager {
         let labels = HashMap::from([(label::POD_UID.to_owned(), uid.to_owned())]);
         let (sandboxes, containers) =
             tokio::try_join!(cri.list_pod_sandboxes(labels.clone()), cri.list_containers(labels))?;
-        let stops = containers.iter().map(|one| {
-            let grace_s = one.annotations.get(label::GRACE).and_then(|grace| grace.parse().ok());
-            cri.stop_container(&one.id, grace_s.unwrap_or(DEFAULT_GRACE_S))
+        let stops = containers.iter().map(|container| {
+            let grace_s = container.annotations.get(label::GRACE).and_then(|grace| grace.parse().ok());
+            cri.stop_container(&container.id, grace_s.unwrap_or(DEFAULT_GRACE_S))
         });
         futures::future::try_join_all(stops).await?;
         for sandbox in sandboxes {

@@ -35,17 +35,17 @@ pub fn to_resource_list(amounts: &ResourceAmounts) -> Option<ResourceList> {
 }
 
 /// Returns the requests. A missing request defaults to the limit.
-pub fn requests(set: Option<&ResourceRequirements>) -> ResourceAmounts {
-    let stated = set.and_then(|set| set.requests.as_ref());
-    let mut amounts = limits(set);
-    amounts.retain(|name, _| stated.is_none_or(|stated| !stated.contains_key(name)));
-    amounts.extend(parse(stated));
+pub fn requests(resources: Option<&ResourceRequirements>) -> ResourceAmounts {
+    let explicit = resources.and_then(|resources| resources.requests.as_ref());
+    let mut amounts = limits(resources);
+    amounts.retain(|name, _| explicit.is_none_or(|explicit| !explicit.contains_key(name)));
+    amounts.extend(parse(explicit));
     amounts
 }
 
 /// The limits that are set.
-pub fn limits(set: Option<&ResourceRequirements>) -> ResourceAmounts {
-    parse(set.and_then(|set| set.limits.as_ref()))
+pub fn limits(resources: Option<&ResourceRequirements>) -> ResourceAmounts {
+    parse(resources.and_then(|resources| resources.limits.as_ref()))
 }
 
 /// `spec.resources`
@@ -68,8 +68,8 @@ pub fn pod_limits(pod: &Pod) -> ResourceAmounts {
     let mut total = positive(PodView::from(pod).limits());
     let pod_level = limits(pod_level(pod));
     for (_, container) in pod.containers() {
-        let own = limits(container.resources.as_ref());
-        total.retain(|name, _| own.contains_key(name) || pod_level.contains_key(name));
+        let container_limits = limits(container.resources.as_ref());
+        total.retain(|name, _| container_limits.contains_key(name) || pod_level.contains_key(name));
     }
     total
 }
@@ -86,18 +86,30 @@ mod tests {
 
     #[test]
     fn pod_totals_are_the_peak_of_concurrent_containers() {
-        let one = |cpu: &str| json!({ "name": "c", "resources": { "limits": { "cpu": cpu } } });
-        let mut side = one("1");
+        let container = |cpu: &str| json!({ "name": "c", "resources": { "limits": { "cpu": cpu } } });
+        let mut side = container("1");
         side["restartPolicy"] = json!("Always");
-        let whole = json!({ "requests": { "cpu": "2" }, "limits": { "cpu": "4" } });
+        let pod_resources = json!({ "requests": { "cpu": "2" }, "limits": { "cpu": "4" } });
         for (spec, request, limit) in [
-            (json!({ "containers": [one("1"), one("500m")] }), 1500, Some(1500)),
-            (json!({ "containers": [one("1"), { "name": "free" }] }), 1000, None),
-            (json!({ "initContainers": [one("3"), side], "containers": [one("1")] }), 3000, Some(3000)),
-            (json!({ "initContainers": [side, one("3")], "containers": [one("1")] }), 4000, Some(4000)),
-            (json!({ "overhead": { "cpu": "100m" }, "containers": [one("1")] }), 1100, Some(1100)),
+            (json!({ "containers": [container("1"), container("500m")] }), 1500, Some(1500)),
+            (json!({ "containers": [container("1"), { "name": "free" }] }), 1000, None),
+            (
+                json!({ "initContainers": [container("3"), side], "containers": [container("1")] }),
+                3000,
+                Some(3000),
+            ),
+            (
+                json!({ "initContainers": [side, container("3")], "containers": [container("1")] }),
+                4000,
+                Some(4000),
+            ),
+            (json!({ "overhead": { "cpu": "100m" }, "containers": [container("1")] }), 1100, Some(1100)),
             (json!({ "overhead": { "cpu": "100m" }, "containers": [{ "name": "free" }] }), 100, None),
-            (json!({ "resources": whole, "containers": [one("1"), { "name": "free" }] }), 2000, Some(4000)),
+            (
+                json!({ "resources": pod_resources, "containers": [container("1"), { "name": "free" }] }),
+                2000,
+                Some(4000),
+            ),
         ] {
             let pod = serde_json::from_value(json!({ "spec": spec })).unwrap();
             let cpu = |amounts: ResourceAmounts| amounts.get("cpu").map(Amount::milli);

@@ -38,7 +38,7 @@ impl CgroupManager {
     pub fn detect(root: &str) -> io::Result<CgroupManager> {
         let table = fs::read_to_string("/proc/self/mountinfo")?;
         let root = root.trim_matches('/').to_owned();
-        Ok(CgroupManager { root, layout: layout(&table) })
+        Ok(CgroupManager { root, layout: parse_layout(&table) })
     }
 
     pub fn is_v2(&self) -> bool {
@@ -107,8 +107,8 @@ impl CgroupManager {
 
     /// Removes the pod's CPU quota.
     pub fn remove_cpu_quota(&self, pod: &Pod) -> io::Result<()> {
-        let (name, none) = if self.is_v2() { ("cpu.max", "max") } else { ("cpu.cfs_quota_us", "-1") };
-        self.set(&self.pod_path(pod), name, none)
+        let (name, unlimited) = if self.is_v2() { ("cpu.max", "max") } else { ("cpu.cfs_quota_us", "-1") };
+        self.set(&self.pod_path(pod), name, unlimited)
     }
 
     /// Limits the pod to `bytes` of huge pages of a `size` such as `2MB`.
@@ -126,9 +126,9 @@ impl CgroupManager {
         } else {
             ["cpu.cfs_quota_us", "memory.limit_in_bytes"]
         };
-        let wider = |desired: Option<i64>, file| Some(desired?.max(self.read_number(&path, file)?));
-        limits.cpu_quota_us = wider(limits.cpu_quota_us, cpu);
-        limits.memory_bytes = wider(limits.memory_bytes, memory);
+        let larger_limit = |desired: Option<i64>, file| Some(desired?.max(self.read_number(&path, file)?));
+        limits.cpu_quota_us = larger_limit(limits.cpu_quota_us, cpu);
+        limits.memory_bytes = larger_limit(limits.memory_bytes, memory);
         self.set_limits(&path, limits)
     }
 
@@ -205,7 +205,7 @@ impl CgroupManager {
     /// Reads the first number of a control file. Returns `None` for no limit.
     fn read_number(&self, path: &str, name: &str) -> Option<i64> {
         let text = read(&self.control_file(path, name)?).ok()?;
-        text.split_whitespace().next()?.parse().ok().filter(|figure| *figure >= 0)
+        text.split_whitespace().next()?.parse().ok().filter(|number| *number >= 0)
     }
 
     /// Returns the path of a control file of the cgroup at `path`, if it exists. `name` starts with the
@@ -214,7 +214,7 @@ impl CgroupManager {
         let (controller, _) = name.split_once('.')?;
         let mount = match &self.layout {
             CgroupLayout::V1 { hierarchies, .. } => {
-                &hierarchies.iter().find(|(_, all)| has_controller(all, controller))?.0
+                &hierarchies.iter().find(|(_, controllers)| has_controller(controllers, controller))?.0
             }
             CgroupLayout::V2(mount) => mount,
         };
@@ -245,16 +245,16 @@ impl CgroupManager {
     }
 }
 
-fn layout(mountinfo: &str) -> CgroupLayout {
+fn parse_layout(mountinfo: &str) -> CgroupLayout {
     let mut hierarchies = Vec::new();
     let mut unified = None;
     for line in mountinfo.lines() {
-        let Some((left, right)) = line.split_once(" - ") else { continue };
-        let mount = left.split(' ').nth(4).unwrap_or_default();
-        let mut right = right.split(' ');
-        match right.next() {
+        let Some((mount_fields, fs_fields)) = line.split_once(" - ") else { continue };
+        let mount = mount_fields.split(' ').nth(4).unwrap_or_default();
+        let mut fs_fields = fs_fields.split(' ');
+        match fs_fields.next() {
             Some("cgroup") => {
-                let options = right.nth(1).unwrap_or_default();
+                let options = fs_fields.nth(1).unwrap_or_default();
                 hierarchies.push((PathBuf::from(mount), options.to_owned()));
             }
             Some("cgroup2") => unified = Some(PathBuf::from(mount)),
@@ -269,20 +269,20 @@ fn layout(mountinfo: &str) -> CgroupLayout {
 }
 
 fn has_controller(controllers: &str, controller: &str) -> bool {
-    controllers.split(',').any(|one| one == controller)
+    controllers.split(',').any(|name| name == controller)
 }
 
 fn create_v1(mount: &Path, path: &str, controllers: &str) -> io::Result<PathBuf> {
     let mut dir = mount.to_owned();
-    for step in path.split('/').filter(|step| !step.is_empty()) {
-        let above = dir.clone();
-        dir.push(step);
+    for segment in path.split('/').filter(|segment| !segment.is_empty()) {
+        let parent = dir.clone();
+        dir.push(segment);
         create_dir(&dir)?;
         if has_controller(controllers, "cpuset") {
             for file in ["cpuset.cpus", "cpuset.mems"] {
-                let own = read(&dir.join(file))?;
-                if own.trim().is_empty() {
-                    write(&dir.join(file), read(&above.join(file))?.trim())?;
+                let current = read(&dir.join(file))?;
+                if current.trim().is_empty() {
+                    write(&dir.join(file), read(&parent.join(file))?.trim())?;
                 }
             }
         }
@@ -292,7 +292,7 @@ fn create_v1(mount: &Path, path: &str, controllers: &str) -> io::Result<PathBuf>
 
 fn create_v2(mount: &Path, path: &str) -> io::Result<PathBuf> {
     let mut dir = mount.to_owned();
-    for step in path.split('/').filter(|step| !step.is_empty()) {
+    for segment in path.split('/').filter(|segment| !segment.is_empty()) {
         for controller in ["cpu", "cpuset", "memory", "pids", "io", "hugetlb"] {
             // Available controllers differ between kernels, so each is enabled separately.
             if let Err(cause) = write(&dir.join("cgroup.subtree_control"), &format!("+{controller}")) {
@@ -304,7 +304,7 @@ fn create_v2(mount: &Path, path: &str) -> io::Result<PathBuf> {
                 );
             }
         }
-        dir.push(step);
+        dir.push(segment);
         create_dir(&dir)?;
     }
     Ok(dir)
@@ -317,8 +317,8 @@ fn kill_below(dir: &Path) {
         let killed = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
         tracing::info!(pid, ?killed, cgroup = %dir.display(), "killing a process left in a pod's cgroup");
     }
-    let below = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    below.filter(|path| path.is_dir()).for_each(|path| kill_below(&path));
+    let children = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    children.filter(|path| path.is_dir()).for_each(|path| kill_below(&path));
 }
 
 /// Removes a cgroup and those below it; they must have no processes.
@@ -372,17 +372,17 @@ mod tests {
         fs::create_dir_all(&dir).unwrap();
         let files = ["cpu.weight", "cpu.max", "memory.max", "pids.max"].map(|name| dir.join(name));
         files.iter().for_each(|file| write(file, "max").unwrap());
-        let found = || files.each_ref().map(|file| read(file).unwrap());
+        let actual = || files.each_ref().map(|file| read(file).unwrap());
         let pod = |cpu: &str, memory: &str| -> Pod {
             let spec = serde_json::json!({ "resources": { "limits": { "cpu": cpu, "memory": memory } } });
             serde_json::from_value(serde_json::json!({ "metadata": { "uid": "u1" }, "spec": spec })).unwrap()
         };
         cgroups.create(&pod("1", "2M"), Some(64)).unwrap();
-        assert_eq!(found(), ["39", "100000 100000", "2000000", "64"]);
+        assert_eq!(actual(), ["39", "100000 100000", "2000000", "64"]);
         cgroups.raise_limits(&pod("2", "1M")).unwrap();
-        assert_eq!(found(), ["79", "200000 100000", "2000000", "64"]);
+        assert_eq!(actual(), ["79", "200000 100000", "2000000", "64"]);
         cgroups.apply_limits(&pod("2", "1M")).unwrap();
-        assert_eq!(found(), ["79", "200000 100000", "1000000", "64"]);
+        assert_eq!(actual(), ["79", "200000 100000", "1000000", "64"]);
     }
 
     #[test]
@@ -401,7 +401,7 @@ mod tests {
         for (table, expected) in
             [(v1, CgroupLayout::V1 { hierarchies, unified }), (v2, CgroupLayout::V2("/sys/fs/cgroup".into()))]
         {
-            assert_eq!(layout(table), expected);
+            assert_eq!(parse_layout(table), expected);
         }
     }
 }

@@ -71,12 +71,12 @@ pub struct PodLimits {
 
 /// Returns the cgroup limits for the pod's total requests and limits.
 pub fn pod_limits(pod: &Pod) -> PodLimits {
-    let all = linux_resources(&amounts::pod_requests(pod), &amounts::pod_limits(pod));
+    let total = linux_resources(&amounts::pod_requests(pod), &amounts::pod_limits(pod));
     PodLimits {
-        cpu_shares: all.cpu_shares,
-        cpu_quota_us: Some(all.cpu_quota).filter(|quota| *quota > 0),
+        cpu_shares: total.cpu_shares,
+        cpu_quota_us: Some(total.cpu_quota).filter(|quota| *quota > 0),
         cpu_period_us: CPU_PERIOD_US,
-        memory_bytes: Some(all.memory_limit_in_bytes).filter(|bytes| *bytes > 0),
+        memory_bytes: Some(total.memory_limit_in_bytes).filter(|bytes| *bytes > 0),
     }
 }
 
@@ -102,19 +102,19 @@ fn oom_score_adj(pod: &Pod, container: &Container, host: HostResources) -> i64 {
         QosClass::Guaranteed => -997,
         QosClass::BestEffort => 1000,
         QosClass::Burstable => {
-            let request_of = |one: &Container| memory(&requests(one.resources.as_ref()));
+            let request_of = |candidate: &Container| memory(&requests(candidate.resources.as_ref()));
             let mut request = request_of(container);
             if pod
                 .containers()
-                .any(|(role, one)| role == ContainerRole::Sidecar && one.name == container.name)
+                .any(|(role, candidate)| role == ContainerRole::Sidecar && candidate.name == container.name)
             {
                 // A sidecar must not be killed before the main containers.
-                let mains = pod.containers().filter(|(role, _)| *role == ContainerRole::Main);
-                request = request.max(mains.map(|(_, main)| request_of(main)).min().unwrap_or(0));
+                let main_containers = pod.containers().filter(|(role, _)| *role == ContainerRole::Main);
+                request = request.max(main_containers.map(|(_, main)| request_of(main)).min().unwrap_or(0));
             }
             // A pod-level request in excess of the containers' requests is divided equally among them.
-            let beyond = (memory(&requests(pod_level(pod))) - memory(&amounts::peak(pod, requests))).max(0);
-            let request = request.saturating_add(beyond / pod.containers().count().max(1) as i64);
+            let excess = (memory(&requests(pod_level(pod))) - memory(&amounts::peak(pod, requests))).max(0);
+            let request = request.saturating_add(excess / pod.containers().count().max(1) as i64);
             (1000 - share_of(1000, request, host)).clamp(3, 999)
         }
     }
@@ -123,16 +123,16 @@ fn oom_score_adj(pod: &Pod, container: &Container, host: HostResources) -> i64 {
 /// Returns a container's swap limit. Only containers that can burst get swap, in proportion to their memory
 /// request.
 fn swap_bytes(pod: &Pod, container: &Container, host: HostResources) -> i64 {
-    let own = container.resources.as_ref();
-    let request = memory(&requests(own));
+    let resources = container.resources.as_ref();
+    let request = memory(&requests(resources));
     let may_swap =
-        qos_class(pod) == QosClass::Burstable && !pod.is_critical() && request != memory(&limits(own));
+        qos_class(pod) == QosClass::Burstable && !pod.is_critical() && request != memory(&limits(resources));
     if may_swap { share_of(host.swap_bytes.unwrap_or(0), request, host) } else { 0 }
 }
 
-/// Scales `all` by the fraction of the node's memory that `memory_bytes` represents.
-fn share_of(all: u64, memory_bytes: i64, host: HostResources) -> i64 {
-    let share = i128::from(all) * i128::from(memory_bytes) / i128::from(host.memory_bytes.max(1));
+/// Scales `total` by the fraction of the node's memory that `memory_bytes` represents.
+fn share_of(total: u64, memory_bytes: i64, host: HostResources) -> i64 {
+    let share = i128::from(total) * i128::from(memory_bytes) / i128::from(host.memory_bytes.max(1));
     i64::try_from(share).unwrap_or(i64::MAX)
 }
 
@@ -190,7 +190,7 @@ mod tests {
         let quarter = json!({ "name": "main", "resources": { "requests": { "memory": "256Mi" } } });
         let fixed = json!({ "name": "main", "resources": { "limits": { "memory": "256Mi" } } });
         let side = json!({ "name": "side", "restartPolicy": "Always" });
-        let whole = json!({ "limits": { "cpu": "1", "memory": "1Gi" } });
+        let pod_resources = json!({ "limits": { "cpu": "1", "memory": "1Gi" } });
         for (spec, oom, swap) in [
             (json!({ "containers": [quarter] }), 750, "1000"),
             (json!({ "containers": [fixed] }), 750, "0"),
@@ -200,7 +200,7 @@ mod tests {
                 875,
                 "0",
             ),
-            (json!({ "resources": whole, "containers": [quarter] }), -997, "0"),
+            (json!({ "resources": pod_resources, "containers": [quarter] }), -997, "0"),
             (
                 json!({ "priorityClassName": "system-node-critical", "priority": 2_000_001_000, "containers": [quarter] }),
                 -997,

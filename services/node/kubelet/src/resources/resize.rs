@@ -38,8 +38,9 @@ pub struct ResizeInProgress {
 impl ResourceAllocation {
     /// Returns the resources in the pod's spec.
     pub fn desired(pod: &Pod) -> ResourceAllocation {
-        let containers =
-            pod.containers().map(|(_, one)| (one.name.clone(), one.resources.clone().unwrap_or_default()));
+        let containers = pod
+            .containers()
+            .map(|(_, container)| (container.name.clone(), container.resources.clone().unwrap_or_default()));
         ResourceAllocation { containers: containers.collect(), pod: pod_level(pod).cloned() }
     }
 
@@ -47,9 +48,11 @@ impl ResourceAllocation {
     pub fn reported(pod: &Pod) -> ResourceAllocation {
         let mut allocation = ResourceAllocation::desired(pod);
         let Some(status) = &pod.status else { return allocation };
-        for one in container_statuses(status) {
-            if let (Some(own), Some(reported)) = (allocation.containers.get_mut(&one.name), &one.resources) {
-                own.clone_from(reported);
+        for container_status in container_statuses(status) {
+            if let (Some(allocated), Some(reported)) =
+                (allocation.containers.get_mut(&container_status.name), &container_status.resources)
+            {
+                allocated.clone_from(reported);
             }
         }
         if allocation.pod.is_some() && status.resources.is_some() {
@@ -60,9 +63,12 @@ impl ResourceAllocation {
 
     /// Compares by value, regardless of how quantities are written.
     pub fn is_same(&self, other: &ResourceAllocation) -> bool {
-        let same = |a, b| requests(a) == requests(b) && limits(a) == limits(b);
-        same(self.pod.as_ref(), other.pod.as_ref())
-            && self.containers.iter().all(|(name, own)| same(Some(own), other.containers.get(name)))
+        let is_equal = |a, b| requests(a) == requests(b) && limits(a) == limits(b);
+        is_equal(self.pod.as_ref(), other.pod.as_ref())
+            && self
+                .containers
+                .iter()
+                .all(|(name, resources)| is_equal(Some(resources), other.containers.get(name)))
     }
 
     /// Returns a copy of `pod` with these resources.

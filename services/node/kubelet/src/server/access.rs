@@ -107,13 +107,16 @@ impl RequestAuthorizer {
                 (None, Some((_, token))) => ClientCredential::Token(token),
                 (None, None) => return unauthorized(),
             };
-        let needed = required_permission(&request.method, request.uri.path());
-        let key: [u8; 32] = Sha256::digest(format!("{credential:?} {needed:?}")).into();
+        let permission = required_permission(&request.method, request.uri.path());
+        let key: [u8; 32] = Sha256::digest(format!("{credential:?} {permission:?}")).into();
         let now = self.kubelet.config.clock.monotonic();
-        if let Some((_, decision)) = self.decisions.lock().get(&key).filter(|(until, _)| now < *until) {
+        if let Some((_, decision)) =
+            self.decisions.lock().get(&key).filter(|(expires_at, _)| now < *expires_at)
+        {
             return decision.clone();
         }
-        let Ok(Ok(decision)) = tokio::time::timeout(REVIEW_TIMEOUT, self.review(credential, needed)).await
+        let Ok(Ok(decision)) =
+            tokio::time::timeout(REVIEW_TIMEOUT, self.review(credential, permission)).await
         else {
             return Err((
                 StatusCode::INTERNAL_SERVER_ERROR,
@@ -122,7 +125,7 @@ impl RequestAuthorizer {
         };
         let mut decisions = self.decisions.lock();
         if decisions.len() >= MAX_CACHED_DECISIONS {
-            decisions.retain(|_, (until, decision)| now < *until && decision.is_ok());
+            decisions.retain(|_, (expires_at, decision)| now < *expires_at && decision.is_ok());
         }
         if decisions.len() < MAX_CACHED_DECISIONS {
             decisions.insert(

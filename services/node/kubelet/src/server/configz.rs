@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use crate::config::KubeletConfig;
 
 /// Returns the `pods` and `machine` sections, plus the kubelet's other configured and fixed settings.
-pub fn page(config: &KubeletConfig) -> Value {
-    let mut all = json!({
+pub fn render(config: &KubeletConfig) -> Value {
+    let mut settings = json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
         "address": config.serving.listen.ip(),
@@ -31,22 +31,22 @@ pub fn page(config: &KubeletConfig) -> Value {
     for section in [serde_json::to_value(&config.pods), serde_json::to_value(&config.machine)] {
         let Ok(Value::Object(section)) = section.map(to_go_json) else { continue };
         for (name, value) in section {
-            if all.get(&name).is_none() && name != "swapBehavior" {
-                all[name] = value;
+            if settings.get(&name).is_none() && name != "swapBehavior" {
+                settings[name] = value;
             }
         }
     }
     // Upstream writes this policy in lower case, unlike the memory manager's.
-    all["cpuManagerPolicy"] = all["cpuManagerPolicy"].as_str().map(str::to_lowercase).into();
-    json!({ "kubeletconfig": all })
+    settings["cpuManagerPolicy"] = settings["cpuManagerPolicy"].as_str().map(str::to_lowercase).into();
+    json!({ "kubeletconfig": settings })
 }
 
 /// Removes null fields and converts ISO 8601 durations (`PT1M30S`) to Go's format (`1m30s`).
 fn to_go_json(value: Value) -> Value {
     match value {
         Value::Object(fields) => {
-            let set = fields.into_iter().filter(|(_, value)| !value.is_null());
-            set.map(|(name, value)| (name, to_go_json(value))).collect()
+            let non_null = fields.into_iter().filter(|(_, value)| !value.is_null());
+            non_null.map(|(name, value)| (name, to_go_json(value))).collect()
         }
         Value::String(text) if text.starts_with("PT") && text.parse::<jiff::SignedDuration>().is_ok() => {
             text.trim_start_matches("PT").to_lowercase().into()

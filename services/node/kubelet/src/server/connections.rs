@@ -67,7 +67,8 @@ pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router
                 tracing::debug!(%peer, "failed to complete TLS handshake");
                 return;
             };
-            let caller = stream.get_ref().1.peer_certificates().and_then(|chain| caller(chain.first()?));
+            let caller =
+                stream.get_ref().1.peer_certificates().and_then(|chain| client_identity(chain.first()?));
             // Only a connection without a client certificate keeps counting against the per-address limit.
             let _ip_permit = caller.is_none().then_some(ip_permit);
             let service = tower::ServiceExt::<Request>::map_request(
@@ -141,7 +142,7 @@ impl ResolvesServerCert for RotatingCertResolver {
     }
 }
 
-fn caller(certificate: &rustls::pki_types::CertificateDer<'_>) -> Option<ClientIdentity> {
+fn client_identity(certificate: &rustls::pki_types::CertificateDer<'_>) -> Option<ClientIdentity> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let text = |value: &x509_parser::x509::AttributeTypeAndValue<'_>| value.as_str().ok().map(str::to_owned);
     let subject = parsed.subject();
@@ -167,6 +168,6 @@ mod tests {
         let certificate = &certs_from_pem(&issued.cert_pem).unwrap()[0];
         let expected =
             ClientIdentity { name: "kube-admin".into(), groups: vec!["admins".into(), "others".into()] };
-        assert_eq!(caller(certificate), Some(expected));
+        assert_eq!(client_identity(certificate), Some(expected));
     }
 }

@@ -79,9 +79,9 @@ pub async fn start(
 ) -> Result<std::net::SocketAddr, ServerError> {
     let ServingConfig { listen, identity, client_ca_pem } = kubelet.config.serving.clone();
     let tls = connections::tls(identity, &client_ca_pem)?;
-    let failed = |cause| ServerError::Listen { address: listen, cause };
-    let listener = TcpListener::bind(listen).await.map_err(failed)?;
-    let address = listener.local_addr().map_err(failed)?;
+    let listen_error = |cause| ServerError::Listen { address: listen, cause };
+    let listener = TcpListener::bind(listen).await.map_err(listen_error)?;
+    let address = listener.local_addr().map_err(listen_error)?;
     let app = ServerState { kubelet: kubelet.clone(), pods, log_cursors: Arc::default() };
     kubelet.tasks.spawn(connections::accept(listener, TlsAcceptor::from(Arc::new(tls)), router(app)));
     Ok(address)
@@ -91,7 +91,7 @@ fn router(app: ServerState) -> Router {
     Router::new()
         .route(
             "/configz",
-            get(async |State(app): State<ServerState>| axum::Json(configz::page(&app.kubelet.config))),
+            get(async |State(app): State<ServerState>| axum::Json(configz::render(&app.kubelet.config))),
         )
         .route("/pods", get(list_pods))
         .route("/runningpods/", get(list_pods))
@@ -124,9 +124,9 @@ async fn healthz(State(app): State<ServerState>) -> Response {
 }
 
 async fn list_pods(State(app): State<ServerState>) -> Response {
-    let with_status = |(pod, view): (Arc<Pod>, PodSnapshot)| {
+    let with_status = |(pod, snapshot): (Arc<Pod>, PodSnapshot)| {
         let mut pod = (*pod).clone();
-        pod.status = Some(view.status);
+        pod.status = Some(snapshot.status);
         pod
     };
     let items: Vec<Pod> = app.pods.all().into_iter().map(with_status).collect();
@@ -167,10 +167,10 @@ impl QueryParams {
         QueryParams(pairs.map(|axum::extract::Query(pairs)| pairs).unwrap_or_default())
     }
     fn get(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
+        self.0.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
-    fn all(&self, name: &str) -> Vec<String> {
-        self.0.iter().filter(|(own, _)| own == name).map(|(_, value)| value.clone()).collect()
+    fn get_all(&self, name: &str) -> Vec<String> {
+        self.0.iter().filter(|(key, _)| key == name).map(|(_, value)| value.clone()).collect()
     }
     fn flag(&self, names: &[&str]) -> bool {
         names.iter().any(|name| matches!(self.get(name), Some("1" | "true")))
@@ -180,63 +180,64 @@ impl QueryParams {
 type PathParams = Path<HashMap<String, String>>;
 
 /// Returns the pod named in the path. If the path includes a UID, it must match.
-fn find(
+fn find_pod(
     app: &ServerState,
-    names: &HashMap<String, String>,
+    path_params: &HashMap<String, String>,
 ) -> Result<(Arc<Pod>, PodSnapshot), Box<Response>> {
-    let name = |key: &str| names.get(key).map(String::as_str).unwrap_or_default();
-    let found = app.pods.find(name("namespace"), name("pod"));
-    let found = found.filter(|(pod, _)| names.get("uid").is_none_or(|uid| pod.uid() == uid));
-    found.ok_or_else(|| Box::new((StatusCode::NOT_FOUND, "pod does not exist").into_response()))
+    let name = |key: &str| path_params.get(key).map(String::as_str).unwrap_or_default();
+    let entry = app.pods.find(name("namespace"), name("pod"));
+    let entry = entry.filter(|(pod, _)| path_params.get("uid").is_none_or(|uid| pod.uid() == uid));
+    entry.ok_or_else(|| Box::new((StatusCode::NOT_FOUND, "pod does not exist").into_response()))
 }
 
 async fn container_logs(
     State(app): State<ServerState>,
-    Path(names): PathParams,
+    Path(path_params): PathParams,
     RawQuery(query): RawQuery,
     upgrade: Result<WebSocketUpgrade, axum::extract::ws::rejection::WebSocketUpgradeRejection>,
 ) -> Response {
     let query = QueryParams::parse(query);
-    let container = names.get("container").cloned().unwrap_or_default();
-    let (pod, view) = match find(&app, &names) {
-        Ok(found) => found,
+    let container = path_params.get("container").cloned().unwrap_or_default();
+    let (pod, snapshot) = match find_pod(&app, &path_params) {
+        Ok(entry) => entry,
         Err(response) => return *response,
     };
     let options = match log_options(&query, app.kubelet.config.clock.now()) {
         Ok(options) => options,
         Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
     };
-    if !pod.all_containers().iter().any(|(_, one)| one.name == container) {
+    if !pod.all_containers().iter().any(|(_, item)| item.name == container) {
         let message = format!("container {container} is not valid for pod {}", pod.name());
         return (StatusCode::BAD_REQUEST, message).into_response();
     }
     let previous = query.flag(&["previous"]);
     let dir = log_dir(&app.kubelet.sandbox_settings.logs, &pod);
-    let Some((id, attempt)) = select_log(&view, &container, previous, &dir) else {
+    let Some((id, attempt)) = select_log(&snapshot, &container, previous, &dir) else {
         let message = if previous {
             format!("previous terminated container \"{container}\" in pod \"{}\" not found", pod.name())
         } else {
-            let reason = waiting_reason(&view, &container).unwrap_or_else(|| "ContainerCreating".to_owned());
+            let reason =
+                waiting_reason(&snapshot, &container).unwrap_or_else(|| "ContainerCreating".to_owned());
             format!("container \"{container}\" in pod \"{}\" is waiting to start: {reason}", pod.name())
         };
         return (StatusCode::BAD_REQUEST, message).into_response();
     };
     let path = dir.join(log_path(&container, attempt));
-    let (to, from) = mpsc::channel::<Bytes>(LOG_QUEUE_CAPACITY);
+    let (sender, from) = mpsc::channel::<Bytes>(LOG_QUEUE_CAPACITY);
     let pods = app.pods.clone();
-    let read = (is_stdin_once(&pod, &container) && options == logs::LogOptions::default())
+    let cursors = (is_stdin_once(&pod, &container) && options == logs::LogOptions::default())
         .then_some(app.log_cursors);
     app.kubelet.tasks.spawn(async move {
-        let runs = || {
-            let found = pods.find(pod.namespace(), pod.name());
-            found.is_some_and(|(_, view)| view.observed.running().any(|one| one.id == id))
+        let is_running = || {
+            let entry = pods.find(pod.namespace(), pod.name());
+            entry.is_some_and(|(_, snapshot)| snapshot.observed.running().any(|item| item.id == id))
         };
-        match (logs::read(&path, &options, runs, &to).await, read) {
-            (Ok(from), Some(read)) => {
-                let mut read = read.lock();
-                read.retain(|one| one.path != path);
-                read.truncate(MAX_LOG_CURSORS - 1);
-                read.push_front(LogCursor { path, offset: from });
+        match (logs::read(&path, &options, is_running, &sender).await, cursors) {
+            (Ok(from), Some(cursors)) => {
+                let mut cursors = cursors.lock();
+                cursors.retain(|item| item.path != path);
+                cursors.truncate(MAX_LOG_CURSORS - 1);
+                cursors.push_front(LogCursor { path, offset: from });
             }
             (Ok(_), None) => {}
             (Err(error), _) => tracing::debug!(
@@ -247,7 +248,9 @@ async fn container_logs(
         }
     });
     if let Ok(upgrade) = upgrade {
-        return upgrade.protocols(["binary.k8s.io"]).on_upgrade(move |socket| streams::lines(socket, from));
+        return upgrade
+            .protocols(["binary.k8s.io"])
+            .on_upgrade(move |socket| streams::send_log_lines(socket, from));
     }
     let lines = futures::stream::unfold(from, |mut from| async move {
         from.recv().await.map(|line| (Ok::<_, std::convert::Infallible>(line), from))
@@ -286,34 +289,34 @@ fn log_options(query: &QueryParams, now: Timestamp) -> Result<logs::LogOptions, 
 
 /// Returns the ID and attempt number of the container whose log is requested.
 fn select_log(
-    view: &PodSnapshot,
+    snapshot: &PodSnapshot,
     container: &str,
     previous: bool,
     dir: &std::path::Path,
 ) -> Option<(String, u32)> {
-    let latest = view.observed.latest(container);
-    let found = match previous {
+    let latest = snapshot.observed.latest(container);
+    let selected = match previous {
         // While a container waits for its restart, the one that crashed is its last state.
-        true if waiting_reason(view, container).is_some() => {
-            view.observed.all(container).find(|one| one.exit().is_some())
+        true if waiting_reason(snapshot, container).is_some() => {
+            snapshot.observed.instances(container).find(|instance| instance.exit().is_some())
         }
-        true => view.observed.all(container).skip(1).find(|one| one.exit().is_some()),
+        true => snapshot.observed.instances(container).skip(1).find(|instance| instance.exit().is_some()),
         false => latest,
     };
-    if let Some(one) = found {
-        return Some((one.id.clone(), one.attempt));
+    if let Some(instance) = selected {
+        return Some((instance.id.clone(), instance.attempt));
     }
     // The runtime no longer has the container, but its log file may still exist.
-    let before = latest.filter(|_| previous)?.attempt.checked_sub(1)?;
-    dir.join(log_path(container, before)).exists().then(|| (String::new(), before))
+    let previous_attempt = latest.filter(|_| previous)?.attempt.checked_sub(1)?;
+    dir.join(log_path(container, previous_attempt)).exists().then(|| (String::new(), previous_attempt))
 }
 
-fn waiting_reason(view: &PodSnapshot, container: &str) -> Option<String> {
-    let status = &view.status;
-    let all =
+fn waiting_reason(snapshot: &PodSnapshot, container: &str) -> Option<String> {
+    let status = &snapshot.status;
+    let lists =
         [&status.init_container_statuses, &status.container_statuses, &status.ephemeral_container_statuses];
-    let found = all.into_iter().flatten().flatten().find(|one| one.name == container);
-    found.and_then(|one| one.state.as_ref()?.waiting.as_ref()?.reason.clone())
+    let container_status = lists.into_iter().flatten().flatten().find(|entry| entry.name == container);
+    container_status.and_then(|entry| entry.state.as_ref()?.waiting.as_ref()?.reason.clone())
 }
 
 fn stream_options(query: &QueryParams) -> streams::StreamOptions {
@@ -327,20 +330,20 @@ fn stream_options(query: &QueryParams) -> streams::StreamOptions {
 
 async fn exec(
     state: State<ServerState>,
-    Path(names): PathParams,
+    Path(path_params): PathParams,
     RawQuery(query): RawQuery,
     request: Request,
 ) -> Response {
     let State(app) = state;
     let query = QueryParams::parse(query);
     let options = stream_options(&query);
-    let one = match find_running_container(&app, &names) {
-        Ok(one) => one,
+    let instance = match find_running_container(&app, &path_params) {
+        Ok(instance) => instance,
         Err(response) => return *response,
     };
     let command = ExecRequest {
-        container_id: one.id,
-        cmd: query.all("command"),
+        container_id: instance.id,
+        cmd: query.get_all("command"),
         tty: options.tty,
         stdin: options.stdin,
         stdout: options.stdout,
@@ -358,18 +361,18 @@ async fn exec(
 
 async fn attach(
     state: State<ServerState>,
-    Path(names): PathParams,
+    Path(path_params): PathParams,
     RawQuery(query): RawQuery,
     request: Request,
 ) -> Response {
     let State(app) = state;
     let options = stream_options(&QueryParams::parse(query));
-    let one = match find_running_container(&app, &names) {
-        Ok(one) => one,
+    let item = match find_running_container(&app, &path_params) {
+        Ok(item) => item,
         Err(response) => return *response,
     };
     let command = AttachRequest {
-        container_id: one.id,
+        container_id: item.id,
         stdin: options.stdin,
         tty: options.tty,
         stdout: options.stdout,
@@ -378,12 +381,12 @@ async fn attach(
     // `kubectl run -i` attaches to a container that is already running and may have written all its output. A
     // `stdinOnce` container exists for the first client that attaches, so its earlier output is replayed to
     // that client. Newer clients read the log first, and get only the rest.
-    let replay = find(&app, &names).ok().and_then(|(pod, view)| {
-        let name = names.get("container")?;
-        let attempt = view.observed.latest(name)?.attempt;
+    let replay = find_pod(&app, &path_params).ok().and_then(|(pod, snapshot)| {
+        let name = path_params.get("container")?;
+        let attempt = snapshot.observed.latest(name)?.attempt;
         let path = log_dir(&app.kubelet.sandbox_settings.logs, &pod).join(log_path(name, attempt));
-        let read = app.log_cursors.lock().iter().find(|one| one.path == path).cloned();
-        let replay = read.unwrap_or(LogCursor { path, offset: 0 });
+        let cursor = app.log_cursors.lock().iter().find(|item| item.path == path).cloned();
+        let replay = cursor.unwrap_or(LogCursor { path, offset: 0 });
         (is_stdin_once(&pod, name) && options.stdin && !options.tty).then_some(replay)
     });
     match app.kubelet.cri.attach(command).await {
@@ -394,18 +397,20 @@ async fn attach(
 
 /// Returns true if the container sets `stdinOnce`.
 fn is_stdin_once(pod: &Pod, container: &str) -> bool {
-    pod.all_containers().iter().any(|(_, one)| one.name == container && one.stdin_once == Some(true))
+    pod.all_containers()
+        .iter()
+        .any(|(_, candidate)| candidate.name == container && candidate.stdin_once == Some(true))
 }
 
 /// Returns the running container named in the path.
 fn find_running_container(
     app: &ServerState,
-    names: &HashMap<String, String>,
+    path_params: &HashMap<String, String>,
 ) -> Result<ObservedContainer, Box<Response>> {
-    let (_, view) = find(app, names)?;
-    let container = names.get("container").map(String::as_str).unwrap_or_default();
-    let one = view.observed.latest(container).filter(|one| one.is_running()).cloned();
-    one.ok_or_else(|| {
+    let (_, snapshot) = find_pod(app, path_params)?;
+    let container = path_params.get("container").map(String::as_str).unwrap_or_default();
+    let instance = snapshot.observed.latest(container).filter(|instance| instance.is_running()).cloned();
+    instance.ok_or_else(|| {
         Box::new((StatusCode::NOT_FOUND, format!("container not found (\"{container}\")")).into_response())
     })
 }
@@ -423,30 +428,30 @@ async fn stream_command(
     }
     let (mut parts, _) = request.into_parts();
     match WebSocketUpgrade::from_request_parts(&mut parts, &()).await {
-        Ok(upgrade) => upgrade
-            .protocols(streams::COMMAND_PROTOCOLS)
-            .on_upgrade(move |socket| async move { streams::command(socket, &url, options, replay).await }),
+        Ok(upgrade) => upgrade.protocols(streams::COMMAND_PROTOCOLS).on_upgrade(move |socket| async move {
+            streams::relay_command(socket, &url, options, replay).await
+        }),
         Err(rejection) => rejection.into_response(),
     }
 }
 
 async fn port_forward(
     state: State<ServerState>,
-    Path(names): PathParams,
+    Path(path_params): PathParams,
     RawQuery(query): RawQuery,
     request: Request,
 ) -> Response {
     let State(app) = state;
     let query = QueryParams::parse(query);
-    let view = match find(&app, &names) {
-        Ok((_, view)) => view,
+    let snapshot = match find_pod(&app, &path_params) {
+        Ok((_, snapshot)) => snapshot,
         Err(response) => return *response,
     };
-    let Some(sandbox) = view.observed.sandboxes.first().filter(|sandbox| sandbox.ready) else {
+    let Some(sandbox) = snapshot.observed.sandboxes.first().filter(|sandbox| sandbox.ready) else {
         return (StatusCode::BAD_REQUEST, "the pod has no running sandbox").into_response();
     };
     let ports: Vec<String> =
-        query.all("port").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
+        query.get_all("port").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
     let ports: Result<Vec<u16>, _> = ports.iter().map(|port| port.parse::<u16>()).collect();
     let Ok(ports) = ports else { return (StatusCode::BAD_REQUEST, "port is not a number").into_response() };
     let forward = PortForwardRequest {
@@ -469,9 +474,9 @@ async fn port_forward(
         let tunneled =
             socket.protocol().is_some_and(|protocol| protocol.as_bytes() == streams::TUNNEL.as_bytes());
         if tunneled {
-            streams::tunnel(socket, &url).await
+            streams::relay_tunnel(socket, &url).await
         } else {
-            streams::ports(socket, &url, &ports).await
+            streams::relay_ports(socket, &url, &ports).await
         }
     })
 }
@@ -486,7 +491,7 @@ async fn relay_spdy(mut request: Request, url: &str) -> Response {
     let offered = request.headers().get_all("x-stream-protocol-version").iter();
     let offered = offered.filter_map(|value| value.to_str().ok()).flat_map(|list| list.split(','));
     let offered: Vec<String> =
-        offered.map(|one| one.trim().to_owned()).filter(|one| !one.is_empty()).collect();
+        offered.map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect();
     let upgraded = match spdy::upgrade(url, &offered).await {
         Ok(upgraded) => upgraded,
         Err(error) => return internal_error(&error),
@@ -494,7 +499,7 @@ async fn relay_spdy(mut request: Request, url: &str) -> Response {
     let client = hyper::upgrade::on(&mut request);
     let protocol = upgraded.protocol.clone();
     tokio::spawn(async move {
-        let spdy::UpgradedConnection { stream, early, .. } = upgraded;
+        let spdy::UpgradedConnection { stream, buffered: early, .. } = upgraded;
         let relayed = async {
             let mut client = TokioIo::new(client.await.map_err(io::Error::other)?);
             client.write_all(&early).await?;
@@ -525,29 +530,29 @@ mod tests {
     #[test]
     fn parses_log_and_stream_options_from_query() {
         let now: Timestamp = "2026-11-30T21:00:00Z".parse().unwrap();
-        let plain = logs::LogOptions::default();
+        let defaults = logs::LogOptions::default();
         for (query, expected) in [
-            ("", Ok(plain.clone())),
+            ("", Ok(defaults.clone())),
             (
                 "follow=true&timestamps=true",
-                Ok(logs::LogOptions { follow: true, timestamps: true, ..plain.clone() }),
+                Ok(logs::LogOptions { follow: true, timestamps: true, ..defaults.clone() }),
             ),
             (
                 "tailLines=3&limitBytes=5",
-                Ok(logs::LogOptions { tail_lines: Some(3), limit_bytes: Some(5), ..plain.clone() }),
+                Ok(logs::LogOptions { tail_lines: Some(3), limit_bytes: Some(5), ..defaults.clone() }),
             ),
             (
                 "sinceSeconds=60",
                 Ok(logs::LogOptions {
                     since: Some("2026-11-30T20:59:00Z".parse().unwrap()),
-                    ..plain.clone()
+                    ..defaults.clone()
                 }),
             ),
             (
                 "sinceTime=2026-11-30T20%3A00%3A00Z",
                 Ok(logs::LogOptions {
                     since: Some("2026-11-30T20:00:00Z".parse().unwrap()),
-                    ..plain.clone()
+                    ..defaults.clone()
                 }),
             ),
             ("tailLines=-1", Err("tailLines: \"-1\" is not a number".to_owned())),
@@ -556,7 +561,7 @@ mod tests {
             assert_eq!(log_options(&QueryParams::parse(Some(query.to_owned())), now), expected, "{query}");
         }
         let command = QueryParams::parse(Some("command=sh&command=-c&command=a%20b%26c&input=1".to_owned()));
-        assert_eq!(command.all("command"), ["sh", "-c", "a b&c"]);
+        assert_eq!(command.get_all("command"), ["sh", "-c", "a b&c"]);
         assert!(stream_options(&command).stdin && !stream_options(&command).stdout);
     }
 }

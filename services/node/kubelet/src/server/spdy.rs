@@ -59,7 +59,7 @@ pub enum SpdyFrame {
 pub struct UpgradedConnection {
     pub stream: TcpStream,
     /// Bytes that were received after the response head.
-    pub early: Bytes,
+    pub buffered: Bytes,
     /// The protocol that the server selected.
     pub protocol: Option<String>,
 }
@@ -85,8 +85,8 @@ pub async fn upgrade(url: &str, protocols: &[String]) -> io::Result<UpgradedConn
         stream.write_all(request.as_bytes()).await?;
         let mut buffer = BytesMut::with_capacity(1024);
         let end = loop {
-            if let Some(at) = buffer.windows(4).position(|window| window == b"\r\n\r\n") {
-                break at + 4;
+            if let Some(position) = buffer.windows(4).position(|window| window == b"\r\n\r\n") {
+                break position + 4;
             }
             if buffer.len() > MAX_HEAD_BYTES {
                 return Err(upgrade_error("response head is too large".to_owned()));
@@ -104,7 +104,7 @@ pub async fn upgrade(url: &str, protocols: &[String]) -> io::Result<UpgradedConn
         let protocol = lines.filter_map(|line| line.split_once(':'));
         let protocol = protocol.filter(|(name, _)| name.eq_ignore_ascii_case("x-stream-protocol-version"));
         let protocol = protocol.map(|(_, value)| value.trim().to_owned()).next();
-        Ok(UpgradedConnection { stream, early: buffer.freeze(), protocol })
+        Ok(UpgradedConnection { stream, buffered: buffer.freeze(), protocol })
     };
     match tokio::time::timeout(DIAL_TIMEOUT, exchange).await {
         Ok(result) => result,
@@ -114,29 +114,29 @@ pub async fn upgrade(url: &str, protocols: &[String]) -> io::Result<UpgradedConn
 
 /// The sending half.
 pub struct SpdySender {
-    to: OwnedWriteHalf,
-    opened: u32,
+    writer: OwnedWriteHalf,
+    opened_streams: u32,
 }
 
 /// The receiving half.
 pub struct SpdyReceiver {
-    from: Box<dyn AsyncRead + Send + Unpin>,
+    reader: Box<dyn AsyncRead + Send + Unpin>,
 }
 
 impl UpgradedConnection {
     pub fn into_spdy(self) -> (SpdySender, SpdyReceiver) {
-        let (from, to): (OwnedReadHalf, OwnedWriteHalf) = self.stream.into_split();
-        let from = AsyncReadExt::chain(io::Cursor::new(self.early), from);
-        (SpdySender { to, opened: 0 }, SpdyReceiver::new(from))
+        let (reader, writer): (OwnedReadHalf, OwnedWriteHalf) = self.stream.into_split();
+        let reader = AsyncReadExt::chain(io::Cursor::new(self.buffered), reader);
+        (SpdySender { writer, opened_streams: 0 }, SpdyReceiver::new(reader))
     }
 }
 
 impl SpdySender {
     /// Opens a stream with these headers and returns its ID.
     pub async fn open(&mut self, headers: &[(&str, &str)]) -> io::Result<u32> {
-        let id = self.opened * 2 + 1;
-        let block = header_block(headers, self.opened == 0);
-        self.opened += 1;
+        let id = self.opened_streams * 2 + 1;
+        let block = header_block(headers, self.opened_streams == 0);
+        self.opened_streams += 1;
         let mut frame = BytesMut::with_capacity(block.len() + 18);
         frame.put_u16(VERSION);
         frame.put_u16(SYN_STREAM);
@@ -145,27 +145,27 @@ impl SpdySender {
         frame.put_u32(0);
         frame.put_u16(0);
         frame.put_slice(&block);
-        self.to.write_all(&frame).await?;
+        self.writer.write_all(&frame).await?;
         Ok(id)
     }
 
-    pub async fn data(&mut self, stream: u32, data: &[u8]) -> io::Result<()> {
-        for piece in data.chunks(MAX_SEND_FRAME_BYTES) {
-            let mut frame = BytesMut::with_capacity(piece.len() + 8);
+    pub async fn send_data(&mut self, stream: u32, data: &[u8]) -> io::Result<()> {
+        for chunk in data.chunks(MAX_SEND_FRAME_BYTES) {
+            let mut frame = BytesMut::with_capacity(chunk.len() + 8);
             frame.put_u32(stream);
-            put_flags_and_length(&mut frame, 0, piece.len());
-            frame.put_slice(piece);
-            self.to.write_all(&frame).await?;
+            put_flags_and_length(&mut frame, 0, chunk.len());
+            frame.put_slice(chunk);
+            self.writer.write_all(&frame).await?;
         }
         Ok(())
     }
 
     /// Closes the sending side of a stream.
-    pub async fn end(&mut self, stream: u32) -> io::Result<()> {
+    pub async fn close_stream(&mut self, stream: u32) -> io::Result<()> {
         let mut frame = BytesMut::with_capacity(8);
         frame.put_u32(stream);
         put_flags_and_length(&mut frame, FLAG_FIN, 0);
-        self.to.write_all(&frame).await
+        self.writer.write_all(&frame).await
     }
 
     pub async fn pong(&mut self, id: u32) -> io::Result<()> {
@@ -174,46 +174,46 @@ impl SpdySender {
         frame.put_u16(PING);
         put_flags_and_length(&mut frame, 0, 4);
         frame.put_u32(id);
-        self.to.write_all(&frame).await
+        self.writer.write_all(&frame).await
     }
 }
 
 impl SpdyReceiver {
-    pub fn new(from: impl AsyncRead + Send + Unpin + 'static) -> SpdyReceiver {
-        SpdyReceiver { from: Box::new(from) }
+    pub fn new(reader: impl AsyncRead + Send + Unpin + 'static) -> SpdyReceiver {
+        SpdyReceiver { reader: Box::new(reader) }
     }
 
     /// Returns the next relevant frame, or `None` when the connection is closed.
     pub async fn next(&mut self) -> io::Result<Option<SpdyFrame>> {
         loop {
             let mut head = [0; 8];
-            match self.from.read_exact(&mut head).await {
+            match self.reader.read_exact(&mut head).await {
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
                 Err(error) => return Err(error),
             }
             let mut fields = &head[..];
-            let first = fields.get_u32();
+            let first_word = fields.get_u32();
             let flags = fields.get_u8();
             let length = usize::try_from(fields.get_uint(3)).unwrap_or(usize::MAX);
             if length > MAX_FRAME_BYTES {
                 return Err(io::Error::other(format!("SPDY frame of {length} bytes is too large")));
             }
             let mut body = vec![0; length];
-            self.from.read_exact(&mut body).await?;
-            if let Some(frame) = frame(first, flags, body) {
+            self.reader.read_exact(&mut body).await?;
+            if let Some(frame) = parse_frame(first_word, flags, body) {
                 return Ok(Some(frame));
             }
         }
     }
 }
 
-fn frame(first: u32, flags: u8, body: Vec<u8>) -> Option<SpdyFrame> {
-    let is_control = first & 0x8000_0000 != 0;
+fn parse_frame(first_word: u32, flags: u8, body: Vec<u8>) -> Option<SpdyFrame> {
+    let is_control = first_word & 0x8000_0000 != 0;
     if !is_control {
-        return Some(SpdyFrame::Data { stream: first, data: body.into(), last: flags & FLAG_FIN != 0 });
+        return Some(SpdyFrame::Data { stream: first_word, data: body.into(), last: flags & FLAG_FIN != 0 });
     }
-    let kind = u16::try_from(first & 0xffff).unwrap_or(0);
+    let kind = u16::try_from(first_word & 0xffff).unwrap_or(0);
     let mut fields = body.as_slice();
     match kind {
         GO_AWAY => Some(SpdyFrame::GoAway),
@@ -230,20 +230,20 @@ fn put_flags_and_length(frame: &mut BytesMut, flags: u8, length: usize) {
 }
 
 /// Encodes headers as the next part of the connection's single zlib stream.
-fn header_block(headers: &[(&str, &str)], first: bool) -> Vec<u8> {
-    let mut plain = Vec::new();
-    plain.put_u32(u32::try_from(headers.len()).unwrap_or(u32::MAX));
+fn header_block(headers: &[(&str, &str)], is_first: bool) -> Vec<u8> {
+    let mut uncompressed = Vec::new();
+    uncompressed.put_u32(u32::try_from(headers.len()).unwrap_or(u32::MAX));
     for part in headers.iter().flat_map(|(name, value)| [name, value]) {
-        plain.put_u32(u32::try_from(part.len()).unwrap_or(u32::MAX));
-        plain.put_slice(part.as_bytes());
+        uncompressed.put_u32(u32::try_from(part.len()).unwrap_or(u32::MAX));
+        uncompressed.put_slice(part.as_bytes());
     }
     // Our headers are a few dozen bytes; a stored block holds 65,535.
-    let length = u16::try_from(plain.len()).unwrap_or(u16::MAX);
-    let mut block = if first { ZLIB_START.to_vec() } else { Vec::new() };
+    let length = u16::try_from(uncompressed.len()).unwrap_or(u16::MAX);
+    let mut block = if is_first { ZLIB_START.to_vec() } else { Vec::new() };
     block.push(0);
     block.put_u16_le(length);
     block.put_u16_le(!length);
-    block.extend_from_slice(&plain[..usize::from(length)]);
+    block.extend_from_slice(&uncompressed[..usize::from(length)]);
     // An empty block is a zlib flush. Without it, Go's reader waits for more input before it returns any
     // data.
     block.extend_from_slice(&[0, 0, 0, 0xff, 0xff]);
@@ -265,7 +265,7 @@ mod tests {
             (0x8003_0007, 0, vec![0; 8], Some(SpdyFrame::GoAway)),
             (0x8003_0002, 0, vec![0; 20], None),
         ] {
-            assert_eq!(frame(first, flags, body), expected, "{first:x}");
+            assert_eq!(parse_frame(first, flags, body), expected, "{first:x}");
         }
     }
 
@@ -275,9 +275,9 @@ mod tests {
         let second = header_block(&[("a", "bc")], false);
         assert_eq!(first[..6], ZLIB_START);
         assert_eq!(first[6..], second);
-        let plain = [0, 0, 0, 1, 0, 0, 0, 1, b'a', 0, 0, 0, 2, b'b', b'c'];
+        let uncompressed = [0, 0, 0, 1, 0, 0, 0, 1, b'a', 0, 0, 0, 2, b'b', b'c'];
         assert_eq!(second[..5], [0, 15, 0, 0xf0, 0xff]);
-        assert_eq!(second[5..20], plain);
+        assert_eq!(second[5..20], uncompressed);
         assert_eq!(second[20..], [0, 0, 0, 0xff, 0xff]);
     }
 }

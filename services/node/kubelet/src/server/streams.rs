@@ -66,9 +66,9 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 fn split(socket: WebSocket) -> (ClientSink, ClientStream) {
     let base64 = socket
         .protocol()
-        .is_some_and(|protocol| [V4_TEXT, V1_TEXT].iter().any(|one| one.as_bytes() == protocol.as_bytes()));
-    let (to, from) = socket.split();
-    (ClientSink { socket: to, base64 }, ClientStream { socket: from, base64 })
+        .is_some_and(|protocol| [V4_TEXT, V1_TEXT].iter().any(|name| name.as_bytes() == protocol.as_bytes()));
+    let (sink, stream) = socket.split();
+    (ClientSink { socket: sink, base64 }, ClientStream { socket: stream, base64 })
 }
 
 struct ClientSink {
@@ -133,10 +133,10 @@ struct ChannelMap(Vec<(u8, u32)>);
 
 impl ChannelMap {
     fn stream(&self, channel: u8) -> Option<u32> {
-        self.0.iter().find(|(own, _)| *own == channel).map(|(_, stream)| *stream)
+        self.0.iter().find(|(candidate, _)| *candidate == channel).map(|(_, stream)| *stream)
     }
     fn channel(&self, stream: u32) -> Option<u8> {
-        self.0.iter().find(|(_, own)| *own == stream).map(|(channel, _)| *channel)
+        self.0.iter().find(|(_, candidate)| *candidate == stream).map(|(channel, _)| *channel)
     }
 }
 
@@ -162,22 +162,22 @@ const MISSED_OUTPUT_CHECK_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Relays a command's streams until it exits. With `replay`, the session also receives the output that the
 /// container logged before the session started.
-pub async fn command(socket: WebSocket, url: &str, options: StreamOptions, replay: Option<LogCursor>) {
-    let protocol = socket.protocol().map(|known| known.as_bytes().to_vec());
-    let is_protocol = |one: &str| protocol.as_deref() == Some(one.as_bytes());
+pub async fn relay_command(socket: WebSocket, url: &str, options: StreamOptions, replay: Option<LogCursor>) {
+    let protocol = socket.protocol().map(|negotiated| negotiated.as_bytes().to_vec());
+    let is_protocol = |name: &str| protocol.as_deref() == Some(name.as_bytes());
     let v5 = is_protocol(V5);
     let status_as_json = v5 || is_protocol(V4) || is_protocol(V4_TEXT);
     let (mut client, mut messages) = split(socket);
     let result = async {
-        let (mut to, from) = spdy::upgrade(url, &[REMOTE_COMMAND.to_owned()]).await?.into_spdy();
-        let streams = open_command(&mut to, options).await?;
+        let (mut sender, receiver) = spdy::upgrade(url, &[REMOTE_COMMAND.to_owned()]).await?.into_spdy();
+        let streams = open_command(&mut sender, options).await?;
         // An empty message signals to the client that the session is established.
         let lowest = [STDOUT, STDERR, ERROR].into_iter().find(|channel| streams.stream(*channel).is_some());
         send(&mut client, lowest.unwrap_or(ERROR), &[]).await?;
         let (pong, pongs) = mpsc::channel(MAX_PENDING_PONGS);
         tokio::select! {
-            ended = command_output(&mut client, frames(from), pong, &streams, replay.as_ref(), status_as_json) => ended,
-            () = command_input(&mut messages, to, pongs, &streams, v5) => Ok(()),
+            output_result = command_output(&mut client, spawn_frame_reader(receiver), pong, &streams, replay.as_ref(), status_as_json) => output_result,
+            () = command_input(&mut messages, sender, pongs, &streams, v5) => Ok(()),
         }
     };
     let result: io::Result<()> = result.await;
@@ -197,7 +197,7 @@ pub async fn command(socket: WebSocket, url: &str, options: StreamOptions, repla
 
 /// Opens the command's streams. Kubernetes' server starts the command only after all requested streams are
 /// open.
-async fn open_command(to: &mut spdy::SpdySender, options: StreamOptions) -> io::Result<ChannelMap> {
+async fn open_command(sender: &mut spdy::SpdySender, options: StreamOptions) -> io::Result<ChannelMap> {
     let mut streams = Vec::new();
     for (channel, kind, is_requested) in [
         (ERROR, "error", true),
@@ -207,7 +207,7 @@ async fn open_command(to: &mut spdy::SpdySender, options: StreamOptions) -> io::
         (RESIZE, "resize", options.tty),
     ] {
         if is_requested {
-            streams.push((channel, to.open(&[("streamtype", kind)]).await?));
+            streams.push((channel, sender.open(&[("streamtype", kind)]).await?));
         }
     }
     Ok(ChannelMap(streams))
@@ -248,10 +248,10 @@ async fn command_output(
                         }
                     }
                     if last {
-                        open.retain(|one| *one != channel);
+                        open.retain(|open_channel| *open_channel != channel);
                     }
                 }
-                Some(Ok(SpdyFrame::Reset { stream })) => open.retain(|one| Some(*one) != streams.channel(stream)),
+                Some(Ok(SpdyFrame::Reset { stream })) => open.retain(|open_channel| Some(*open_channel) != streams.channel(stream)),
                 // A full queue means that stdin is blocked, so the pong could not be sent anyway.
                 Some(Ok(SpdyFrame::Ping { id })) => drop(pong.try_send(id)),
                 Some(Ok(SpdyFrame::GoAway)) | None => break,
@@ -274,7 +274,7 @@ async fn command_output(
 /// Relays the client's input to the runtime until the client disconnects.
 async fn command_input(
     messages: &mut ClientStream,
-    to: spdy::SpdySender,
+    sender: spdy::SpdySender,
     pongs: mpsc::Receiver<u32>,
     streams: &ChannelMap,
     v5: bool,
@@ -284,7 +284,7 @@ async fn command_input(
         [channel @ (STDIN | RESIZE), ..] => streams.stream(*channel).map(InputAction::Data),
         _ => None,
     };
-    input(messages, to, pongs, route).await;
+    relay_input(messages, sender, pongs, route).await;
 }
 
 /// Bytes of stdout and stderr sent to a session, replayed from the log and live.
@@ -302,7 +302,7 @@ impl SentOutput {
             STDOUT => self.live[0] += data.len(),
             STDERR => self.live[1] += data.len(),
             // A `Status`, whose status is Success or Failure.
-            ERROR => self.failure |= data.windows(9).any(|word| word == b"\"Failure\""),
+            ERROR => self.failure |= data.windows(9).any(|window| window == b"\"Failure\""),
             _ => {}
         }
     }
@@ -324,7 +324,9 @@ async fn replay_output(
     next: &[u8],
 ) -> io::Result<[usize; 2]> {
     let mut output = logs::read_after(log, MAX_REPLAY_BYTES).await;
-    if let Some(output) = [STDOUT, STDERR].iter().position(|one| *one == channel).map(|at| &mut output[at]) {
+    if let Some(output) =
+        [STDOUT, STDERR].iter().position(|candidate| *candidate == channel).map(|index| &mut output[index])
+    {
         output.truncate(output.len() - overlap(output, next));
     }
     for (channel, output) in [STDOUT, STDERR].into_iter().zip(&output) {
@@ -362,11 +364,11 @@ async fn send_missed_output(client: &mut ClientSink, log: &LogCursor, sent: &Sen
 
 /// Forwards `ports`. Each has a data channel and an error channel, and both start with the port number in two
 /// bytes.
-pub async fn ports(socket: WebSocket, url: &str, ports: &[u16]) {
+pub async fn relay_ports(socket: WebSocket, url: &str, ports: &[u16]) {
     let (mut client, mut messages) = split(socket);
     let result = async {
-        let (mut to, from) = spdy::upgrade(url, &[PORT_FORWARD.to_owned()]).await?.into_spdy();
-        let streams = open_ports(&mut to, ports).await?;
+        let (mut sender, receiver) = spdy::upgrade(url, &[PORT_FORWARD.to_owned()]).await?.into_spdy();
+        let streams = open_ports(&mut sender, ports).await?;
         // In the order in which clients wait for them: each port's data, then its error.
         let mut channels: Vec<u8> = streams.0.iter().map(|(channel, _)| *channel).collect();
         channels.sort_unstable();
@@ -377,8 +379,8 @@ pub async fn ports(socket: WebSocket, url: &str, ports: &[u16]) {
         let (pong, pongs) = mpsc::channel(MAX_PENDING_PONGS);
         let route = |message: &[u8]| streams.stream(*message.first()?).map(InputAction::Data);
         tokio::select! {
-            ended = ports_output(&mut client, frames(from), pong, &streams) => ended,
-            () = input(&mut messages, to, pongs, route) => Ok(()),
+            output_result = ports_output(&mut client, spawn_frame_reader(receiver), pong, &streams) => output_result,
+            () = relay_input(&mut messages, sender, pongs, route) => Ok(()),
         }
     };
     let result: io::Result<()> = result.await;
@@ -388,7 +390,7 @@ pub async fn ports(socket: WebSocket, url: &str, ports: &[u16]) {
     close(client, messages).await;
 }
 
-async fn open_ports(to: &mut spdy::SpdySender, ports: &[u16]) -> io::Result<ChannelMap> {
+async fn open_ports(sender: &mut spdy::SpdySender, ports: &[u16]) -> io::Result<ChannelMap> {
     let mut streams = Vec::new();
     for (index, port) in ports.iter().enumerate() {
         let (port_text, request) = (port.to_string(), index.to_string());
@@ -396,7 +398,7 @@ async fn open_ports(to: &mut spdy::SpdySender, ports: &[u16]) -> io::Result<Chan
             let headers =
                 [("streamtype", kind), ("port", port_text.as_str()), ("requestid", request.as_str())];
             let channel = u8::try_from(index * 2 + usize::from(kind == "error")).map_err(io::Error::other)?;
-            streams.push((channel, to.open(&headers).await?));
+            streams.push((channel, sender.open(&headers).await?));
         }
     }
     Ok(ChannelMap(streams))
@@ -415,9 +417,9 @@ async fn ports_output(
                 if let Some(channel) = streams.channel(stream).filter(|_| !data.is_empty()) {
                     send(client, channel, &data).await?;
                 }
-                open.retain(|one| !(last && *one == stream));
+                open.retain(|open_stream| !(last && *open_stream == stream));
             }
-            Some(Ok(SpdyFrame::Reset { stream })) => open.retain(|one| *one != stream),
+            Some(Ok(SpdyFrame::Reset { stream })) => open.retain(|open_stream| *open_stream != stream),
             Some(Ok(SpdyFrame::Ping { id })) => drop(pong.try_send(id)),
             Some(Ok(SpdyFrame::GoAway)) | None => break,
             Some(Err(error)) => return Err(error),
@@ -427,17 +429,18 @@ async fn ports_output(
 }
 
 /// Relays a WebSocket that carries SPDY, without changing its bytes.
-pub async fn tunnel(socket: WebSocket, url: &str) {
+pub async fn relay_tunnel(socket: WebSocket, url: &str) {
     let (mut client, mut messages) = split(socket);
     let result = async {
-        let UpgradedConnection { stream, early, .. } = spdy::upgrade(url, &[PORT_FORWARD.to_owned()]).await?;
-        let (mut from, mut to) = stream.into_split();
+        let UpgradedConnection { stream, buffered: early, .. } =
+            spdy::upgrade(url, &[PORT_FORWARD.to_owned()]).await?;
+        let (mut reader, mut writer) = stream.into_split();
         let output = async {
             if !early.is_empty() {
                 client.send(Message::Binary(early)).await.map_err(io::Error::other)?;
             }
             let mut buffer = BytesMut::with_capacity(TUNNEL_BYTES);
-            while from.read_buf(&mut buffer).await? > 0 {
+            while reader.read_buf(&mut buffer).await? > 0 {
                 client.send(Message::Binary(buffer.split().freeze())).await.map_err(io::Error::other)?;
                 buffer.reserve(TUNNEL_BYTES);
             }
@@ -445,13 +448,13 @@ pub async fn tunnel(socket: WebSocket, url: &str) {
         };
         let input = async {
             while let Some(data) = next_binary(&mut messages).await {
-                if let Err(error) = to.write_all(&data).await {
+                if let Err(error) = writer.write_all(&data).await {
                     return drain(&mut messages, error).await;
                 }
             }
         };
         tokio::select! {
-            ended = output => ended,
+            output_result = output => output_result,
             () = input => Ok(()),
         }
     };
@@ -463,9 +466,9 @@ pub async fn tunnel(socket: WebSocket, url: &str) {
 }
 
 /// Sends log lines as WebSocket messages, for `binary.k8s.io` clients.
-pub async fn lines(socket: WebSocket, mut from: mpsc::Receiver<Bytes>) {
+pub async fn send_log_lines(socket: WebSocket, mut receiver: mpsc::Receiver<Bytes>) {
     let (mut client, messages) = split(socket);
-    while let Some(line) = from.recv().await {
+    while let Some(line) = receiver.recv().await {
         if client.send(Message::Binary(line)).await.is_err() {
             return;
         }
@@ -474,18 +477,18 @@ pub async fn lines(socket: WebSocket, mut from: mpsc::Receiver<Bytes>) {
 }
 
 /// Reads frames in a separate task, because reading a frame is not cancel-safe.
-fn frames(mut from: spdy::SpdyReceiver) -> mpsc::Receiver<io::Result<SpdyFrame>> {
-    let (to, frames) = mpsc::channel(FRAME_QUEUE_CAPACITY);
+fn spawn_frame_reader(mut receiver: spdy::SpdyReceiver) -> mpsc::Receiver<io::Result<SpdyFrame>> {
+    let (sender, frames) = mpsc::channel(FRAME_QUEUE_CAPACITY);
     tokio::spawn(async move {
         loop {
-            let (item, over) = match from.next().await {
+            let (item, is_last) = match receiver.next().await {
                 Ok(Some(frame)) => (Ok(frame), false),
                 Ok(None) => return,
                 Err(error) => (Err(error), true),
             };
             tokio::select! {
-                sent = to.send(item) => if sent.is_err() || over { return },
-                () = to.closed() => return,
+                sent = sender.send(item) => if sent.is_err() || is_last { return },
+                () = sender.closed() => return,
             }
         }
     });
@@ -508,9 +511,9 @@ enum InputAction {
 
 /// Relays the client's messages to the runtime and responds to the runtime's pings, until the client
 /// disconnects.
-async fn input(
+async fn relay_input(
     messages: &mut ClientStream,
-    mut to: spdy::SpdySender,
+    mut sender: spdy::SpdySender,
     mut pongs: mpsc::Receiver<u32>,
     route: impl Fn(&[u8]) -> Option<InputAction>,
 ) {
@@ -519,12 +522,12 @@ async fn input(
             message = next_binary(messages) => {
                 let Some(message) = message else { return };
                 match route(&message) {
-                    Some(InputAction::Data(stream)) => to.data(stream, &message[1..]).await,
-                    Some(InputAction::End(stream)) => to.end(stream).await,
+                    Some(InputAction::Data(stream)) => sender.send_data(stream, &message[1..]).await,
+                    Some(InputAction::End(stream)) => sender.close_stream(stream).await,
                     None => Ok(()),
                 }
             }
-            Some(id) = pongs.recv() => to.pong(id).await,
+            Some(id) = pongs.recv() => sender.pong(id).await,
         };
         if let Err(error) = sent {
             return drain(messages, error).await;

@@ -47,7 +47,7 @@ fn parse(v2: bool, file: impl Fn(&str) -> Option<String>) -> Option<CgroupUsage>
     let number = |name: &str| file(name)?.trim().parse::<u64>().ok();
     let memory_bytes = number(if v2 { "memory.current" } else { "memory.usage_in_bytes" })?;
     let (memory, cpu) = (file("memory.stat")?, file("cpu.stat").unwrap_or_default());
-    let memory = |old: &str, new: &str| field(&memory, if v2 { new } else { old }).unwrap_or(0);
+    let memory = |v1_key: &str, v2_key: &str| field(&memory, if v2 { v2_key } else { v1_key }).unwrap_or(0);
     let cpu = |name: &str| field(&cpu, name).unwrap_or(0);
     let limit = number(if v2 { "memory.max" } else { "memory.limit_in_bytes" });
     Some(CgroupUsage {
@@ -101,7 +101,8 @@ mod tests {
         for (is_v2, files, expected) in
             [(false, &v1[..], Some(usage)), (true, &v2, Some(usage)), (true, &[], None)]
         {
-            let file = |name: &str| files.iter().find(|one| one.0 == name).map(|one| one.1.to_owned());
+            let file =
+                |name: &str| files.iter().find(|entry| entry.0 == name).map(|entry| entry.1.to_owned());
             assert_eq!(parse(is_v2, file), expected);
         }
     }

@@ -34,11 +34,14 @@ pub struct ContainerDisk {
 
 impl PodDisk {
     pub fn total(&self) -> DiskUsage {
-        let parts =
-            self.containers.values().flat_map(|one| [&one.rootfs, &one.logs]).chain(self.empty_dirs.values());
-        parts.fold(self.mounted_files, |sum, one| DiskUsage {
-            bytes: sum.bytes + one.bytes,
-            inodes: sum.inodes + one.inodes,
+        let parts = self
+            .containers
+            .values()
+            .flat_map(|usage| [&usage.rootfs, &usage.logs])
+            .chain(self.empty_dirs.values());
+        parts.fold(self.mounted_files, |sum, usage| DiskUsage {
+            bytes: sum.bytes + usage.bytes,
+            inodes: sum.inodes + usage.inodes,
         })
     }
 }

@@ -86,21 +86,21 @@ impl StatsSnapshot {
         let sample = |path: String, started| {
             Some(CgroupSample { usage: cgroup::read(&kubelet.cgroups, &path)?, path, started })
         };
-        let pods = pods.all().into_iter().filter_map(|(pod, view)| {
-            let sandbox = view.observed.sandboxes.iter().find(|sandbox| sandbox.ready)?;
+        let pods = pods.all().into_iter().filter_map(|(pod, snapshot)| {
+            let sandbox = snapshot.observed.sandboxes.iter().find(|sandbox| sandbox.ready)?;
             let path = kubelet.cgroups.pod_path(&pod);
-            let containers = view.observed.containers.iter().filter_map(|one| {
-                let ObservedState::Running { started } = one.state else { return None };
-                let sample = sample(format!("{path}/{}", one.id), started)?;
+            let containers = snapshot.observed.containers.iter().filter_map(|instance| {
+                let ObservedState::Running { started } = instance.state else { return None };
+                let sample = sample(format!("{path}/{}", instance.id), started)?;
                 Some(ContainerSample {
-                    name: one.name.clone(),
-                    id: one.id.clone(),
-                    image: one.image.clone(),
+                    name: instance.name.clone(),
+                    id: instance.id.clone(),
+                    image: instance.image.clone(),
                     sample,
                 })
             });
             let containers = containers.collect();
-            let started = view.status.start_time.as_ref().map_or(time, |at| at.0);
+            let started = snapshot.status.start_time.as_ref().map_or(time, |start_time| start_time.0);
             Some(PodSample { pod, sandbox: sandbox.id.clone(), sample: sample(path, started)?, containers })
         });
         let node = CgroupSample {
@@ -112,7 +112,7 @@ impl StatsSnapshot {
     }
 
     fn samples(&self) -> impl Iterator<Item = &CgroupSample> {
-        let containers = self.pods.iter().flat_map(|pod| &pod.containers).map(|one| &one.sample);
+        let containers = self.pods.iter().flat_map(|pod| &pod.containers).map(|container| &container.sample);
         self.pods.iter().map(|pod| &pod.sample).chain(containers).chain([&self.node])
     }
 
@@ -141,10 +141,10 @@ impl PodSample {
                     continue;
                 };
                 let level = |unit| {
-                    let one = usage.iter().find(|one| one.unit() == unit)?;
+                    let entry = usage.iter().find(|entry| entry.unit() == unit)?;
                     Some(ResourceLevel {
-                        available: one.available.try_into().ok()?,
-                        capacity: one.total.try_into().ok()?,
+                        available: entry.available.try_into().ok()?,
+                        capacity: entry.total.try_into().ok()?,
                     })
                 };
                 level(Unit::Bytes)

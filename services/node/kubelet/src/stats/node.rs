@@ -59,8 +59,8 @@ pub fn node_fs(kubelet: &KubeletContext) -> Option<FilesystemStats> {
 /// Returns the file system that holds images and containers' writable layers.
 pub async fn image_fs(kubelet: &KubeletContext) -> Option<FilesystemStats> {
     let query = || async {
-        let all = kubelet.cri.image_fs_info().await.unwrap_or_default();
-        all.into_iter().find_map(|one| Some(one.fs_id?.mountpoint.into())).ok_or(())
+        let filesystems = kubelet.cri.image_fs_info().await.unwrap_or_default();
+        filesystems.into_iter().find_map(|usage| Some(usage.fs_id?.mountpoint.into())).ok_or(())
     };
     let dir = kubelet.stats.image_dir.get_or_try_init(query).await.ok()?;
     FilesystemStats::read(dir, kubelet.config.capacity.ephemeral_storage_bytes)
@@ -73,9 +73,9 @@ pub fn memory(kubelet: &KubeletContext) -> Option<ResourceLevel> {
     let machine_available = field(&read("/proc/meminfo"), "MemAvailable:")? * 1024;
     let pods_available = config
         .machine
-        .for_pods(&config.capacity)
+        .capacity_for_pods(&config.capacity)
         .memory_bytes
-        .saturating_sub(pods(kubelet).working_set_bytes);
+        .saturating_sub(pods_usage(kubelet).working_set_bytes);
     Some(ResourceLevel {
         available: machine_available.min(pods_available),
         capacity: config.capacity.memory_bytes,
@@ -90,17 +90,17 @@ pub fn pids() -> Option<ResourceLevel> {
 }
 
 /// Returns the usage of all pods together.
-pub fn pods(kubelet: &KubeletContext) -> CgroupUsage {
+pub fn pods_usage(kubelet: &KubeletContext) -> CgroupUsage {
     cgroup::read(&kubelet.cgroups, &kubelet.cgroups.pods_path()).unwrap_or_default()
 }
 
 pub fn usage(kubelet: &KubeletContext) -> CgroupUsage {
     let memory_limit_bytes = Some(kubelet.config.capacity.memory_bytes);
-    let machine = machine(&read("/proc/stat"), &read("/proc/meminfo"));
+    let machine = parse_machine_usage(&read("/proc/stat"), &read("/proc/meminfo"));
     if machine.memory_limit_bytes == memory_limit_bytes {
         machine
     } else {
-        CgroupUsage { memory_limit_bytes, ..pods(kubelet) }
+        CgroupUsage { memory_limit_bytes, ..pods_usage(kubelet) }
     }
 }
 
@@ -108,20 +108,25 @@ pub fn usage(kubelet: &KubeletContext) -> CgroupUsage {
 pub fn interfaces(pid: u32) -> Vec<InterfaceStats> {
     read(&format!("/proc/{pid}/net/dev"))
         .lines()
-        .filter_map(interface)
-        .filter(|one| one.name != "lo")
+        .filter_map(parse_interface)
+        .filter(|stats| stats.name != "lo")
         .collect()
 }
 
-fn interface(line: &str) -> Option<InterfaceStats> {
+fn parse_interface(line: &str) -> Option<InterfaceStats> {
     let (name, counters) = line.split_once(':')?;
-    let counters: Vec<u64> = counters.split_whitespace().filter_map(|one| one.parse().ok()).collect();
-    let four = |from: usize| counters.get(from..)?.first_chunk().copied();
-    Some(InterfaceStats { name: name.trim().to_owned(), received: four(0)?, transmitted: four(8)? })
+    let counters: Vec<u64> = counters.split_whitespace().filter_map(|field| field.parse().ok()).collect();
+    let four_counters = |from: usize| counters.get(from..)?.first_chunk().copied();
+    Some(InterfaceStats {
+        name: name.trim().to_owned(),
+        received: four_counters(0)?,
+        transmitted: four_counters(8)?,
+    })
 }
 
-fn machine(stat: &str, meminfo: &str) -> CgroupUsage {
-    let ticks: Vec<u64> = stat.split_whitespace().skip(1).map_while(|one| one.parse().ok()).collect();
+fn parse_machine_usage(stat: &str, meminfo: &str) -> CgroupUsage {
+    let ticks: Vec<u64> =
+        stat.split_whitespace().skip(1).map_while(|column_text| column_text.parse().ok()).collect();
     // User, nice, system, and interrupts of both kinds.
     let busy: u64 = [0, 1, 2, 5, 6].into_iter().filter_map(|column| ticks.get(column)).sum();
     let bytes = |name: &str| field(meminfo, name).unwrap_or(0) * 1024;
@@ -148,14 +153,14 @@ mod tests {
     #[test]
     fn the_machine_is_read_from_proc() {
         let meminfo = "MemTotal:   100 kB\nMemFree:    30 kB\nInactive(file):   20 kB\n";
-        let usage = machine("cpu  50 10 30 9000 700 4 6 80 0 0\ncpu0 1 1 1\n", meminfo);
+        let usage = parse_machine_usage("cpu  50 10 30 9000 700 4 6 80 0 0\ncpu0 1 1 1\n", meminfo);
         assert_eq!(
             (usage.cpu_ns, usage.memory_bytes, usage.working_set_bytes),
             (1_000_000_000, 70 << 10, 50 << 10)
         );
         let expected =
             InterfaceStats { name: "eth0".into(), received: [1, 2, 3, 4], transmitted: [5, 6, 7, 8] };
-        assert_eq!(interface("  eth0: 1 2 3 4 0 0 0 0 5 6 7 8 0 0 0 0"), Some(expected));
-        assert_eq!(interface("Inter-|   Receive"), None);
+        assert_eq!(parse_interface("  eth0: 1 2 3 4 0 0 0 0 5 6 7 8 0 0 0 0"), Some(expected));
+        assert_eq!(parse_interface("Inter-|   Receive"), None);
     }
 }

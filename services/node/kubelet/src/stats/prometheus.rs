@@ -28,15 +28,15 @@ pub fn resource(snapshot: &StatsSnapshot) -> String {
         }
     };
     add("node", &[], &snapshot.node);
-    for one in &snapshot.pods {
-        let (namespace, pod) = (("namespace", one.pod.namespace()), ("pod", one.pod.name()));
-        add("pod", &[namespace, pod], &one.sample);
-        for container in &one.containers {
+    for pod_sample in &snapshot.pods {
+        let (namespace, pod) = (("namespace", pod_sample.pod.namespace()), ("pod", pod_sample.pod.name()));
+        add("pod", &[namespace, pod], &pod_sample.sample);
+        for container in &pod_sample.containers {
             add("container", &[("container", &container.name), namespace, pod], &container.sample);
         }
     }
     page.add("resource_scrape_error", &[], 0);
-    page.text()
+    page.into_text()
 }
 
 /// Renders the cAdvisor series that common dashboards and alerts use.
@@ -44,21 +44,27 @@ pub fn cadvisor(kubelet: &KubeletContext, snapshot: &StatsSnapshot) -> String {
     let mut page = MetricsPage { time_ms: Some(snapshot.time.as_millisecond()), ..MetricsPage::default() };
     page.add("machine_cpu_cores", &[], kubelet.config.capacity.cpu_millis as f64 / 1e3);
     page.add("machine_memory_bytes", &[], kubelet.config.capacity.memory_bytes);
-    page.cgroup(&[], &snapshot.node);
-    for one in &snapshot.pods {
-        let (namespace, pod) = (("namespace", one.pod.namespace()), ("pod", one.pod.name()));
-        page.cgroup(&[namespace, pod], &one.sample);
-        for it in &one.containers {
-            page.cgroup(
-                &[("container", &it.name), ("image", &it.image), ("name", &it.id), namespace, pod],
-                &it.sample,
+    page.add_cgroup(&[], &snapshot.node);
+    for pod_sample in &snapshot.pods {
+        let (namespace, pod) = (("namespace", pod_sample.pod.namespace()), ("pod", pod_sample.pod.name()));
+        page.add_cgroup(&[namespace, pod], &pod_sample.sample);
+        for container in &pod_sample.containers {
+            page.add_cgroup(
+                &[
+                    ("container", &container.name),
+                    ("image", &container.image),
+                    ("name", &container.id),
+                    namespace,
+                    pod,
+                ],
+                &container.sample,
             );
         }
-        for InterfaceStats { name, received, transmitted } in one.interfaces(kubelet) {
+        for InterfaceStats { name, received, transmitted } in pod_sample.interfaces(kubelet) {
             let labels = [
-                ("id", one.sample.path.as_str()),
+                ("id", pod_sample.sample.path.as_str()),
                 ("interface", &name),
-                ("name", &one.sandbox),
+                ("name", &pod_sample.sandbox),
                 namespace,
                 pod,
             ];
@@ -71,7 +77,7 @@ pub fn cadvisor(kubelet: &KubeletContext, snapshot: &StatsSnapshot) -> String {
             }
         }
     }
-    page.text()
+    page.into_text()
 }
 
 /// Renders the kubelet's own metrics and the usage of claims.
@@ -85,9 +91,9 @@ pub async fn kubelet(kubelet: &KubeletContext, pods: &PodManager) -> String {
     let (claims, mut reported) = (snapshot.claims(kubelet).await, BTreeSet::new());
     for (pod, claims) in snapshot.pods.iter().zip(&claims) {
         let namespace = pod.pod.namespace();
-        for one in claims.iter().filter(|one| reported.insert((namespace, &one.claim))) {
-            let (bytes, inodes) = (one.filesystem.bytes, one.filesystem.inodes);
-            let labels = [("namespace", namespace), ("persistentvolumeclaim", &one.claim)];
+        for sample in claims.iter().filter(|sample| reported.insert((namespace, &sample.claim))) {
+            let (bytes, inodes) = (sample.filesystem.bytes, sample.filesystem.inodes);
+            let labels = [("namespace", namespace), ("persistentvolumeclaim", &sample.claim)];
             for (name, value) in [
                 ("available_bytes", bytes.available),
                 ("capacity_bytes", bytes.capacity),
@@ -100,7 +106,7 @@ pub async fn kubelet(kubelet: &KubeletContext, pods: &PodManager) -> String {
             }
         }
     }
-    page.text()
+    page.into_text()
 }
 
 #[derive(Default)]
@@ -111,7 +117,7 @@ struct MetricsPage {
 }
 
 impl MetricsPage {
-    fn cgroup(&mut self, labels: &Labels<'_>, sample: &CgroupSample) {
+    fn add_cgroup(&mut self, labels: &Labels<'_>, sample: &CgroupSample) {
         let (labels, usage) = ([labels, &[("id", &sample.path)]].concat(), sample.usage);
         self.add(
             "container_cpu_usage_seconds_total",
@@ -144,7 +150,7 @@ impl MetricsPage {
         *family += &format!("{name}{labels} {value}{time}\n");
     }
 
-    fn text(self) -> String {
+    fn into_text(self) -> String {
         self.families.into_values().collect()
     }
 }
@@ -165,6 +171,6 @@ mod tests {
         page.add("a_total", &[], 3);
         let expected =
             "# TYPE a_total counter\na_total{x=\"1\",y=\"\\\"\"} 0.5 7\na_total 3 7\n# TYPE b gauge\nb 2 7\n";
-        assert_eq!(page.text(), expected);
+        assert_eq!(page.into_text(), expected);
     }
 }

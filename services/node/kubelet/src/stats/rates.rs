@@ -18,7 +18,7 @@ pub struct CpuRates(HashMap<String, [CpuReading; 2]>);
 
 #[derive(Debug, Clone, Copy)]
 struct CpuReading {
-    at: Duration,
+    time: Duration,
     cpu_ns: u64,
 }
 
@@ -27,16 +27,17 @@ impl CpuRates {
     pub fn update<'a>(
         &mut self,
         counters: impl Iterator<Item = (&'a str, u64)>,
-        at: Duration,
+        time: Duration,
     ) -> HashMap<String, u64> {
-        let before = std::mem::take(&mut self.0);
+        let previous = std::mem::take(&mut self.0);
         let mut rates = HashMap::new();
         for (path, cpu_ns) in counters {
-            let (now, age) = (CpuReading { at, cpu_ns }, |reading: CpuReading| at.saturating_sub(reading.at));
-            let [older, newer] = match before.get(path).copied() {
+            let (now, age) =
+                (CpuReading { time, cpu_ns }, |reading: CpuReading| time.saturating_sub(reading.time));
+            let [older, newer] = match previous.get(path).copied() {
                 Some([_, newer]) if age(newer) > MAX_READING_AGE || cpu_ns < newer.cpu_ns => [now, now],
                 Some([_, newer]) if age(newer) >= TARGET_WINDOW => [newer, now],
-                known => known.unwrap_or([now, now]),
+                readings => readings.unwrap_or([now, now]),
             };
             self.0.insert(path.to_owned(), [older, newer]);
             if age(older) >= MIN_WINDOW {
@@ -66,8 +67,8 @@ mod tests {
             (27, 5, None, "the cgroup was recreated"),
             (500, 900, None, "the last reading is too old"),
         ] {
-            let found = rates.update([("a", cpu_ns)].into_iter(), Duration::from_secs(second));
-            assert_eq!(found.get("a").copied(), expected, "{reason}");
+            let actual = rates.update([("a", cpu_ns)].into_iter(), Duration::from_secs(second));
+            assert_eq!(actual.get("a").copied(), expected, "{reason}");
         }
     }
 }

@@ -20,7 +20,7 @@ pub async fn summary(kubelet: &Arc<KubeletContext>, pods: &PodManager, only_cpu_
         // Hold the lock, so that readings are recorded in order.
         let mut rates = kubelet.stats.rates.lock();
         let snapshot = StatsSnapshot::take(kubelet, pods);
-        let counters = snapshot.samples().map(|one| (one.path.as_str(), one.usage.cpu_ns));
+        let counters = snapshot.samples().map(|item| (item.path.as_str(), item.usage.cpu_ns));
         let nanocores = rates.update(counters, kubelet.config.clock.monotonic());
         (snapshot, nanocores)
     };
@@ -32,9 +32,9 @@ pub async fn summary(kubelet: &Arc<KubeletContext>, pods: &PodManager, only_cpu_
         snapshot.pods.retain(|pod| {
             pod.containers
                 .iter()
-                .map(|one| &one.sample)
+                .map(|item| &item.sample)
                 .chain([&pod.sample])
-                .all(|one| nanocores.contains_key(&one.path))
+                .all(|item| nanocores.contains_key(&item.path))
         });
     }
     let writer = SummaryWriter { time: rfc3339(snapshot.time), nanocores };
@@ -52,8 +52,8 @@ pub async fn summary(kubelet: &Arc<KubeletContext>, pods: &PodManager, only_cpu_
     node_stats["runtime"] = json!({ "imageFs": writer.filesystem(image_fs, None) });
     node_stats["rlimit"] = json!({ "time": writer.time, "maxpid": pids.capacity, "curproc": pids.used() });
     node_stats["network"] = writer.network(&node::interfaces(std::process::id()));
-    let documents: Vec<_> = snapshot.pods.iter().map(|one| one.pod.clone()).collect();
-    let (disks, claims) = tokio::join!(disk::measure(kubelet, &documents), snapshot.claims(kubelet));
+    let measured_pods: Vec<_> = snapshot.pods.iter().map(|item| item.pod.clone()).collect();
+    let (disks, claims) = tokio::join!(disk::measure(kubelet, &measured_pods), snapshot.claims(kubelet));
     for ((pod, stats), (disk, claims)) in
         snapshot.pods.iter().zip(&mut pod_stats).zip(disks.iter().zip(&claims))
     {
@@ -77,12 +77,12 @@ struct SummaryWriter {
 }
 
 impl SummaryWriter {
-    fn pod(&self, one: &PodSample) -> Value {
-        let mut stats = self.sample(&one.sample);
+    fn pod(&self, item: &PodSample) -> Value {
+        let mut stats = self.sample(&item.sample);
         stats["podRef"] =
-            json!({ "name": one.pod.name(), "namespace": one.pod.namespace(), "uid": one.pod.uid() });
+            json!({ "name": item.pod.name(), "namespace": item.pod.namespace(), "uid": item.pod.uid() });
         stats["containers"] =
-            one.containers.iter().map(|one| named(&one.name, self.sample(&one.sample))).collect();
+            item.containers.iter().map(|item| with_name(&item.name, self.sample(&item.sample))).collect();
         stats
     }
 
@@ -113,10 +113,10 @@ impl SummaryWriter {
         claims: &[ClaimSample],
     ) -> Value {
         let empty_dirs =
-            disk.empty_dirs.iter().map(|(name, used)| named(name, self.filesystem(node_fs, Some(*used))));
-        let claims = claims.iter().map(|one| {
-            let mut stats = named(&one.volume, self.filesystem(one.filesystem, None));
-            stats["pvcRef"] = json!({ "name": one.claim, "namespace": pod.pod.namespace() });
+            disk.empty_dirs.iter().map(|(name, used)| with_name(name, self.filesystem(node_fs, Some(*used))));
+        let claims = claims.iter().map(|sample| {
+            let mut stats = with_name(&sample.volume, self.filesystem(sample.filesystem, None));
+            stats["pvcRef"] = json!({ "name": sample.claim, "namespace": pod.pod.namespace() });
             stats
         });
         empty_dirs.chain(claims).collect()
@@ -141,22 +141,25 @@ impl SummaryWriter {
     }
 
     fn network(&self, interfaces: &[InterfaceStats]) -> Value {
-        let counters = |one: &InterfaceStats| {
-            let ([rx_bytes, _, rx_errors, _], [tx_bytes, _, tx_errors, _]) = (one.received, one.transmitted);
-            named(
-                &one.name,
+        let counters = |interface: &InterfaceStats| {
+            let ([rx_bytes, _, rx_errors, _], [tx_bytes, _, tx_errors, _]) =
+                (interface.received, interface.transmitted);
+            with_name(
+                &interface.name,
                 json!({ "rxBytes": rx_bytes, "rxErrors": rx_errors, "txBytes": tx_bytes, "txErrors": tx_errors }),
             )
         };
-        let mut stats =
-            interfaces.iter().find(|one| one.name == "eth0").map_or(json!({ "name": "" }), counters);
+        let mut stats = interfaces
+            .iter()
+            .find(|interface| interface.name == "eth0")
+            .map_or(json!({ "name": "" }), counters);
         stats["time"] = json!(self.time);
         stats["interfaces"] = interfaces.iter().map(counters).collect();
         stats
     }
 }
 
-fn named(name: &str, mut stats: Value) -> Value {
+fn with_name(name: &str, mut stats: Value) -> Value {
     stats["name"] = json!(name);
     stats
 }

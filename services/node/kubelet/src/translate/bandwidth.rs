@@ -42,8 +42,12 @@ mod tests {
             ("", None),
         ] {
             for key in ANNOTATIONS {
-                let mut all = HashMap::from([(key.to_owned(), text.to_owned())]);
-                assert_eq!(normalize(&mut all).ok().map(|()| all[key].as_str()), expected, "{text}");
+                let mut annotations = HashMap::from([(key.to_owned(), text.to_owned())]);
+                assert_eq!(
+                    normalize(&mut annotations).ok().map(|()| annotations[key].as_str()),
+                    expected,
+                    "{text}"
+                );
             }
         }
     }

@@ -33,7 +33,7 @@ pub struct ContainerStart<'a> {
     /// The container whose PID namespace an ephemeral container joins.
     pub target_id: Option<String>,
     /// The pod's own user namespace.
-    pub users: Option<UserNamespace>,
+    pub user_namespace: Option<UserNamespace>,
     pub host: qos::HostResources,
 }
 
@@ -49,7 +49,7 @@ pub fn config(start: &ContainerStart<'_>) -> Result<ContainerConfig, String> {
     let ContainerStart { pod, container, attempt, .. } = *start;
     let value_of = |name: &str| start.environment.get(name).cloned();
     let expanded = |list: &Option<Vec<String>>| -> Vec<String> {
-        list.iter().flatten().map(|word| expand(word, &value_of)).collect()
+        list.iter().flatten().map(|arg| expand(arg, &value_of)).collect()
     };
     let message_path = container.termination_message_path.as_deref().filter(|path| !path.is_empty());
     let message_path = message_path.unwrap_or(DEFAULT_MESSAGE_PATH);

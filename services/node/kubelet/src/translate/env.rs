@@ -28,12 +28,12 @@ pub struct EnvSources {
 pub fn references(container: &Container) -> (Vec<String>, Vec<String>) {
     let (mut maps, mut secrets) = (Vec::new(), Vec::new());
     for from in container.env_from.iter().flatten() {
-        maps.extend(from.config_map_ref.as_ref().map(|one| one.name.clone()));
-        secrets.extend(from.secret_ref.as_ref().map(|one| one.name.clone()));
+        maps.extend(from.config_map_ref.as_ref().map(|item| item.name.clone()));
+        secrets.extend(from.secret_ref.as_ref().map(|item| item.name.clone()));
     }
-    for source in container.env.iter().flatten().filter_map(|one| one.value_from.as_ref()) {
-        maps.extend(source.config_map_key_ref.as_ref().map(|one| one.name.clone()));
-        secrets.extend(source.secret_key_ref.as_ref().map(|one| one.name.clone()));
+    for source in container.env.iter().flatten().filter_map(|item| item.value_from.as_ref()) {
+        maps.extend(source.config_map_key_ref.as_ref().map(|item| item.name.clone()));
+        secrets.extend(source.secret_key_ref.as_ref().map(|item| item.name.clone()));
     }
     (maps, secrets)
 }
@@ -42,24 +42,24 @@ pub fn references(container: &Container) -> (Vec<String>, Vec<String>) {
 pub fn environment(
     pod: &Pod,
     container: &Container,
-    lookup: &EnvSources,
+    sources: &EnvSources,
 ) -> Result<BTreeMap<String, String>, String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let mut own: BTreeMap<String, String> = BTreeMap::new();
+    let mut variables: BTreeMap<String, String> = BTreeMap::new();
     for from in container.env_from.iter().flatten() {
         let prefix = from.prefix.as_deref().unwrap_or_default();
-        let values = if let Some(one) = &from.config_map_ref {
-            let found = lookup.config_maps.get(&one.name).cloned().flatten();
-            if found.is_none() && !one.optional.unwrap_or(false) {
-                return Err(format!("configmap \"{}\" not found", one.name));
+        let values = if let Some(reference) = &from.config_map_ref {
+            let object = sources.config_maps.get(&reference.name).cloned().flatten();
+            if object.is_none() && !reference.optional.unwrap_or(false) {
+                return Err(format!("configmap \"{}\" not found", reference.name));
             }
-            found.and_then(|found| found.data).unwrap_or_default()
-        } else if let Some(one) = &from.secret_ref {
-            let found = lookup.secrets.get(&one.name).cloned().flatten();
-            if found.is_none() && !one.optional.unwrap_or(false) {
-                return Err(format!("secret \"{}\" not found", one.name));
+            object.and_then(|object| object.data).unwrap_or_default()
+        } else if let Some(reference) = &from.secret_ref {
+            let object = sources.secrets.get(&reference.name).cloned().flatten();
+            if object.is_none() && !reference.optional.unwrap_or(false) {
+                return Err(format!("secret \"{}\" not found", reference.name));
             }
-            let data = found.and_then(|found| found.data).unwrap_or_default();
+            let data = object.and_then(|object| object.data).unwrap_or_default();
             data.into_iter()
                 .map(|(key, ByteString(value))| (key, String::from_utf8_lossy(&value).into_owned()))
                 .collect()
@@ -68,25 +68,25 @@ pub fn environment(
         };
         // A name cannot contain `=` or NUL. Upstream also skips such keys.
         let usable = values.into_iter().filter(|(key, _)| !key.is_empty() && !key.contains(['=', '\0']));
-        own.extend(usable.map(|(key, value)| (format!("{prefix}{key}"), value)));
+        variables.extend(usable.map(|(key, value)| (format!("{prefix}{key}"), value)));
     }
     for entry in container.env.iter().flatten() {
         let value = match (&entry.value, &entry.value_from) {
             (Some(value), _) if !value.is_empty() => {
-                expand(value, &|name| own.get(name).or_else(|| lookup.services.get(name)).cloned())
+                expand(value, &|name| variables.get(name).or_else(|| sources.services.get(name)).cloned())
             }
-            (_, Some(source)) => match resolve_value_from(pod, container, namespace, source, lookup)? {
+            (_, Some(source)) => match resolve_value_from(pod, container, namespace, source, sources)? {
                 Some(value) => value,
                 None => continue,
             },
             _ => String::new(),
         };
-        own.insert(entry.name.clone(), value);
+        variables.insert(entry.name.clone(), value);
     }
-    for (name, value) in &lookup.services {
-        own.entry(name.clone()).or_insert_with(|| value.clone());
+    for (name, value) in &sources.services {
+        variables.entry(name.clone()).or_insert_with(|| value.clone());
     }
-    Ok(own)
+    Ok(variables)
 }
 
 /// Resolves one `valueFrom`. Returns `None` if it is optional and missing.
@@ -95,42 +95,54 @@ fn resolve_value_from(
     container: &Container,
     namespace: &str,
     source: &EnvVarSource,
-    lookup: &EnvSources,
+    sources: &EnvSources,
 ) -> Result<Option<String>, String> {
     if let Some(field) = &source.field_ref {
-        return downward::field(pod, &field.field_path, Some(&lookup.addresses)).map(Some);
+        return downward::field(pod, &field.field_path, Some(&sources.addresses)).map(Some);
     }
     if let Some(resource) = &source.resource_field_ref {
-        return downward::resource(pod, Some(&container.name), resource, &lookup.allocatable).map(Some);
+        return downward::resource(pod, Some(&container.name), resource, &sources.allocatable).map(Some);
     }
-    if let Some(one) = &source.config_map_key_ref {
-        let optional = one.optional.unwrap_or(false);
-        let Some(Some(found)) = lookup.config_maps.get(&one.name) else {
-            return if optional { Ok(None) } else { Err(format!("configmap \"{}\" not found", one.name)) };
+    if let Some(selector) = &source.config_map_key_ref {
+        let optional = selector.optional.unwrap_or(false);
+        let Some(Some(object)) = sources.config_maps.get(&selector.name) else {
+            return if optional {
+                Ok(None)
+            } else {
+                Err(format!("configmap \"{}\" not found", selector.name))
+            };
         };
-        return match found.data.as_ref().and_then(|data| data.get(&one.key)) {
+        return match object.data.as_ref().and_then(|data| data.get(&selector.key)) {
             Some(value) => Ok(Some(value.clone())),
             None if optional => Ok(None),
-            None => Err(format!("couldn't find key {} in ConfigMap {namespace}/{}", one.key, one.name)),
+            None => {
+                Err(format!("couldn't find key {} in ConfigMap {namespace}/{}", selector.key, selector.name))
+            }
         };
     }
-    if let Some(one) = &source.secret_key_ref {
-        let optional = one.optional.unwrap_or(false);
-        let Some(Some(found)) = lookup.secrets.get(&one.name) else {
-            return if optional { Ok(None) } else { Err(format!("secret \"{}\" not found", one.name)) };
+    if let Some(selector) = &source.secret_key_ref {
+        let optional = selector.optional.unwrap_or(false);
+        let Some(Some(object)) = sources.secrets.get(&selector.name) else {
+            return if optional { Ok(None) } else { Err(format!("secret \"{}\" not found", selector.name)) };
         };
-        return match found.data.as_ref().and_then(|data| data.get(&one.key)) {
+        return match object.data.as_ref().and_then(|data| data.get(&selector.key)) {
             Some(ByteString(value)) => Ok(Some(String::from_utf8_lossy(value).into_owned())),
             None if optional => Ok(None),
-            None => Err(format!("couldn't find key {} in Secret {namespace}/{}", one.key, one.name)),
+            None => {
+                Err(format!("couldn't find key {} in Secret {namespace}/{}", selector.key, selector.name))
+            }
         };
     }
-    if let Some(one) = &source.file_key_ref {
-        let text = lookup.files.get(&(one.volume_name.clone(), one.path.clone())).map_or("", String::as_str);
-        return match super::env_file::value(text, &one.key)? {
-            None if one.optional != Some(true) => {
-                Err(format!("environment variable key \"{}\" not found in file \"{}\"", one.key, one.path))
-            }
+    if let Some(selector) = &source.file_key_ref {
+        let text = sources
+            .files
+            .get(&(selector.volume_name.clone(), selector.path.clone()))
+            .map_or("", String::as_str);
+        return match super::env_file::value(text, &selector.key)? {
+            None if selector.optional != Some(true) => Err(format!(
+                "environment variable key \"{}\" not found in file \"{}\"",
+                selector.key, selector.path
+            )),
             value => Ok(value.map(str::to_owned)),
         };
     }
@@ -142,9 +154,9 @@ fn resolve_value_from(
 pub fn expand(text: &str, value_of: &dyn Fn(&str) -> Option<String>) -> String {
     let mut expanded = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(at) = rest.find('$') {
-        expanded.push_str(&rest[..at]);
-        let after = &rest[at + 1..];
+    while let Some(position) = rest.find('$') {
+        expanded.push_str(&rest[..position]);
+        let after = &rest[position + 1..];
         if let Some(after) = after.strip_prefix('$') {
             expanded.push('$');
             rest = after;
@@ -174,10 +186,12 @@ pub fn services(pod: &Pod, services: &[std::sync::Arc<Service>]) -> BTreeMap<Str
             && service.metadata.name.as_deref() == Some("kubernetes")
     };
     // A Service named `kubernetes` in the pod's namespace overrides the API server's.
-    for service in services.iter().filter(|one| is_kubernetes(one)) {
+    for service in services.iter().filter(|candidate| is_kubernetes(candidate)) {
         variables.extend(service_variables(service));
     }
-    for service in services.iter().filter(|one| links && one.metadata.namespace.as_deref() == Some(namespace))
+    for service in services
+        .iter()
+        .filter(|candidate| links && candidate.metadata.namespace.as_deref() == Some(namespace))
     {
         variables.extend(service_variables(service));
     }
@@ -263,14 +277,14 @@ mod tests {
         let mut document = container.clone();
         document["name"] = "main".into();
         let container_view: Container = serde_json::from_value(document).unwrap();
-        let found = environment(&pod, &container_view, &lookup);
+        let actual = environment(&pod, &container_view, &lookup);
         let mut expected_map: Result<BTreeMap<String, String>, String> = expected
             .map(|rows| rows.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect())
             .map_err(str::to_owned);
         if let Ok(map) = &mut expected_map {
             map.entry("SVC".to_owned()).or_insert_with(|| "10.96.0.1".to_owned());
         }
-        assert_eq!(found, expected_map, "{container}");
+        assert_eq!(actual, expected_map, "{container}");
     }
 
     #[test]
@@ -320,8 +334,8 @@ mod tests {
             json!({ "metadata": { "namespace": "blue" }, "spec": { "containers": [] } }),
         )
         .unwrap();
-        let found = services(&pod, &[std::sync::Arc::new(service)]);
-        let rows: Vec<String> = found.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let variables = services(&pod, &[std::sync::Arc::new(service)]);
+        let rows: Vec<String> = variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
         assert_eq!(
             rows,
             [

@@ -33,12 +33,12 @@ const MAX_SEARCHES: usize = 32;
 /// Maximum host name length: 64 bytes including the terminating NUL.
 const MAX_HOSTNAME: usize = 63;
 
-/// The sandbox's configuration; `users` is the pod's own user namespace, if it has one.
+/// Returns the sandbox's configuration. `user_namespace` is the pod's own user namespace, if it has one.
 pub fn config(
     pod: &Pod,
     attempt: u32,
     cgroup: &str,
-    users: Option<UserNamespace>,
+    user_namespace: Option<UserNamespace>,
     settings: &SandboxSettings,
 ) -> PodSandboxConfig {
     let mut labels: HashMap<String, String> = pod.metadata.labels.clone().into_iter().flatten().collect();
@@ -51,8 +51,10 @@ pub fn config(
         .insert(CONFIG_SOURCE_ANNOTATION.to_owned(), if pod.is_static() { "file" } else { "api" }.to_owned());
 
     let sysctls = pod.spec().and_then(|spec| spec.security_context.as_ref()?.sysctls.as_ref());
-    let sysctls =
-        sysctls.into_iter().flatten().map(|one| (security::sysctl_name(&one.name), one.value.clone()));
+    let sysctls = sysctls
+        .into_iter()
+        .flatten()
+        .map(|sysctl| (security::sysctl_name(&sysctl.name), sysctl.value.clone()));
     let overhead = amounts::overhead(pod);
     PodSandboxConfig {
         metadata: Some(PodSandboxMetadata {
@@ -69,7 +71,7 @@ pub fn config(
         annotations,
         linux: Some(LinuxPodSandboxConfig {
             cgroup_parent: cgroup.to_owned(),
-            security_context: Some(security::sandbox_context(pod, users)),
+            security_context: Some(security::sandbox_context(pod, user_namespace)),
             overhead: Some(qos::linux_resources(&overhead, &overhead)),
             resources: Some(qos::linux_resources(
                 &amounts::peak(pod, amounts::requests),
@@ -155,10 +157,11 @@ fn dns(pod: &Pod, settings: &SandboxSettings) -> DnsConfig {
         // Without cluster DNS, fall back to the node's resolver.
         "ClusterFirst" | "ClusterFirstWithHostNet" if !settings.cluster_dns.is_empty() => {
             let domain = &settings.cluster_domain;
-            let own = [format!("{}.svc.{domain}", pod.namespace()), format!("svc.{domain}"), domain.clone()];
+            let cluster_searches =
+                [format!("{}.svc.{domain}", pod.namespace()), format!("svc.{domain}"), domain.clone()];
             DnsConfig {
                 servers: settings.cluster_dns.iter().map(IpAddr::to_string).collect(),
-                searches: own.into_iter().chain(node.searches).collect(),
+                searches: cluster_searches.into_iter().chain(node.searches).collect(),
                 options: vec!["ndots:5".to_owned()],
             }
         }
@@ -173,17 +176,21 @@ fn dns(pod: &Pod, settings: &SandboxSettings) -> DnsConfig {
                 option.split_once(':').map_or((option.as_str(), None), |(name, value)| (name, Some(value)));
             options.insert(name.to_owned(), value.map(str::to_owned));
         }
-        let named = pod_dns.options.into_iter().flatten().filter_map(|one| Some((one.name?, one.value)));
+        let named = pod_dns
+            .options
+            .into_iter()
+            .flatten()
+            .filter_map(|pod_option| Some((pod_option.name?, pod_option.value)));
         options.extend(named.map(|(name, value)| (name, value.filter(|value| !value.is_empty()))));
         let print = |(name, value): (String, Option<String>)| {
             value.map_or(name.clone(), |value| format!("{name}:{value}"))
         };
         config.options = options.into_iter().map(print).collect();
     }
-    let mut known = std::collections::BTreeSet::new();
-    config.servers.retain(|server| known.insert(server.clone()));
-    known.clear();
-    config.searches.retain(|search| known.insert(search.clone()));
+    let mut unique = std::collections::BTreeSet::new();
+    config.servers.retain(|server| unique.insert(server.clone()));
+    unique.clear();
+    config.searches.retain(|search| unique.insert(search.clone()));
     config.servers.truncate(MAX_SERVERS);
     config.searches.truncate(MAX_SEARCHES);
     config
@@ -271,8 +278,8 @@ mod tests {
                 "10.96.0.10 1.1.1.1|blue.svc.cluster.local svc.cluster.local cluster.local example.org|ndots:3",
             ),
         ] {
-            let found = dns(&pod(spec.clone()), &test_settings());
-            let line = [found.servers, found.searches, found.options].map(|list| list.join(" ")).join("|");
+            let actual = dns(&pod(spec.clone()), &test_settings());
+            let line = [actual.servers, actual.searches, actual.options].map(|list| list.join(" ")).join("|");
             assert_eq!(line, expected, "{spec}");
         }
     }
@@ -298,7 +305,7 @@ mod tests {
             let pod = pod(spec.clone());
             assert_eq!(hostname(&pod, "cluster.local"), name, "{spec}");
             let hosts = hosts(&pod, &["10.244.0.9".to_owned()], "", "cluster.local");
-            assert!(hosts.lines().any(|have| have == line), "{spec}: {hosts}");
+            assert!(hosts.lines().any(|hosts_line| hosts_line == line), "{spec}: {hosts}");
         }
     }
 }

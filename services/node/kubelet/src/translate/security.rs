@@ -31,19 +31,18 @@ const MASKED_PATHS: &[&str] = &[
 const READ_ONLY_PATHS: &[&str] = &["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
 /// Returns the sandbox's security context, which applies to the pause process and limits all containers.
-pub fn sandbox_context(pod: &Pod, users: Option<UserNamespace>) -> LinuxSandboxSecurityContext {
+pub fn sandbox_context(pod: &Pod, user_namespace: Option<UserNamespace>) -> LinuxSandboxSecurityContext {
     let pod_context = pod_security_context(pod);
     LinuxSandboxSecurityContext {
-        namespace_options: Some(namespaces(pod, users)),
-        run_as_user: number(pod_context.run_as_user),
-        run_as_group: number(pod_context.run_as_user.and(pod_context.run_as_group)),
+        namespace_options: Some(namespaces(pod, user_namespace)),
+        run_as_user: to_int64_value(pod_context.run_as_user),
+        run_as_group: to_int64_value(pod_context.run_as_user.and(pod_context.run_as_group)),
         readonly_rootfs: false,
         supplemental_groups: groups(&pod_context),
         supplemental_groups_policy: groups_policy(&pod_context).into(),
-        privileged: pod
-            .all_containers()
-            .into_iter()
-            .any(|(_, one)| one.security_context.and_then(|own| own.privileged) == Some(true)),
+        privileged: pod.all_containers().into_iter().any(|(_, container)| {
+            container.security_context.and_then(|context| context.privileged) == Some(true)
+        }),
         seccomp: Some(profile("RuntimeDefault", None)),
         apparmor: None,
         selinux_options: pod_context.se_linux_options.map(selinux),
@@ -53,12 +52,12 @@ pub fn sandbox_context(pod: &Pod, users: Option<UserNamespace>) -> LinuxSandboxS
 /// Returns a container's security context, or an error if it violates `runAsNonRoot`.
 pub fn container_context(start: &ContainerStart<'_>) -> Result<LinuxContainerSecurityContext, String> {
     let pod_context = pod_security_context(start.pod);
-    let own = start.container.security_context.clone().unwrap_or_default();
-    let privileged = own.privileged.unwrap_or(false);
+    let context = start.container.security_context.clone().unwrap_or_default();
+    let privileged = context.privileged.unwrap_or(false);
     let (user, group) =
-        (own.run_as_user.or(pod_context.run_as_user), own.run_as_group.or(pod_context.run_as_group));
-    if own.run_as_non_root.or(pod_context.run_as_non_root).unwrap_or(false) {
-        must_not_be_root(start, user)?;
+        (context.run_as_user.or(pod_context.run_as_user), context.run_as_group.or(pod_context.run_as_group));
+    if context.run_as_non_root.or(pod_context.run_as_non_root).unwrap_or(false) {
+        verify_non_root(start, user)?;
     }
     // The runtime rejects a group without a user, so use the image's user name or UID.
     let (user, username) = match (user, group, start.image.username.as_str()) {
@@ -66,13 +65,13 @@ pub fn container_context(start: &ContainerStart<'_>) -> Result<LinuxContainerSec
         (None, Some(_), name) => (None, name),
         (user, ..) => (user, ""),
     };
-    let mut namespaces = namespaces(start.pod, start.users.clone());
+    let mut namespaces = namespaces(start.pod, start.user_namespace.clone());
     if let Some(target) = &start.target_id {
         namespaces.pid = NamespaceMode::Target.into();
         namespaces.target_id = target.clone();
     }
-    let capabilities = own.capabilities.unwrap_or_default();
-    let unmasked = privileged || own.proc_mount.as_deref() == Some("Unmasked");
+    let capabilities = context.capabilities.unwrap_or_default();
+    let unmasked = privileged || context.proc_mount.as_deref() == Some("Unmasked");
     let paths = |list: &[&str]| list.iter().filter(|_| !unmasked).map(|path| (*path).to_owned()).collect();
     let in_dir = |file: String| Path::join(&start.seccomp_dir, file).display().to_string();
     Ok(LinuxContainerSecurityContext {
@@ -82,25 +81,27 @@ pub fn container_context(start: &ContainerStart<'_>) -> Result<LinuxContainerSec
         }),
         privileged,
         namespace_options: Some(namespaces),
-        run_as_user: number(user),
-        run_as_group: number(group),
+        run_as_user: to_int64_value(user),
+        run_as_group: to_int64_value(group),
         run_as_username: username.to_owned(),
-        readonly_rootfs: own.read_only_root_filesystem.unwrap_or(false),
+        readonly_rootfs: context.read_only_root_filesystem.unwrap_or(false),
         supplemental_groups: groups(&pod_context),
         supplemental_groups_policy: groups_policy(&pod_context).into(),
-        no_new_privs: own.allow_privilege_escalation == Some(false) && !privileged,
+        no_new_privs: context.allow_privilege_escalation == Some(false) && !privileged,
         masked_paths: paths(MASKED_PATHS),
         readonly_paths: paths(READ_ONLY_PATHS),
-        seccomp: Some(match own.seccomp_profile.or(pod_context.seccomp_profile).filter(|_| !privileged) {
-            Some(requested) => profile(&requested.type_, requested.localhost_profile.map(in_dir)),
-            None => profile("Unconfined", None),
-        }),
+        seccomp: Some(
+            match context.seccomp_profile.or(pod_context.seccomp_profile).filter(|_| !privileged) {
+                Some(requested) => profile(&requested.type_, requested.localhost_profile.map(in_dir)),
+                None => profile("Unconfined", None),
+            },
+        ),
         // A runtime without AppArmor rejects the container instead of running it unconfined.
-        apparmor: own
+        apparmor: context
             .app_armor_profile
             .or(pod_context.app_armor_profile)
             .map(|requested| profile(&requested.type_, requested.localhost_profile)),
-        selinux_options: own.se_linux_options.or(pod_context.se_linux_options).map(selinux),
+        selinux_options: context.se_linux_options.or(pod_context.se_linux_options).map(selinux),
     })
 }
 
@@ -113,7 +114,7 @@ pub fn sysctl_name(name: &str) -> String {
     name.split('/').map(|part| part.replace('.', "/")).collect::<Vec<_>>().join(".")
 }
 
-fn namespaces(pod: &Pod, users: Option<UserNamespace>) -> NamespaceOption {
+fn namespaces(pod: &Pod, user_namespace: Option<UserNamespace>) -> NamespaceOption {
     let flag = |get: fn(&PodSpec) -> Option<bool>| pod.spec().and_then(get).unwrap_or(false);
     let host_or = |host: bool, other: NamespaceMode| if host { NamespaceMode::Node } else { other };
     let pid =
@@ -123,11 +124,11 @@ fn namespaces(pod: &Pod, users: Option<UserNamespace>) -> NamespaceOption {
         ipc: host_or(flag(|spec| spec.host_ipc), NamespaceMode::Pod).into(),
         pid: host_or(flag(|spec| spec.host_pid), pid).into(),
         target_id: String::new(),
-        userns_options: users,
+        userns_options: user_namespace,
     }
 }
 
-fn must_not_be_root(start: &ContainerStart<'_>, user: Option<i64>) -> Result<(), String> {
+fn verify_non_root(start: &ContainerStart<'_>, user: Option<i64>) -> Result<(), String> {
     let subject = format!(
         "(pod: \"{}_{}({})\", container: {})",
         start.pod.name(),
@@ -182,7 +183,7 @@ fn selinux(SELinuxOptions { user, role, type_, level }: SELinuxOptions) -> SeLin
     SeLinuxOption { user, role, r#type, level }
 }
 
-fn number(value: Option<i64>) -> Option<Int64Value> {
+fn to_int64_value(value: Option<i64>) -> Option<Int64Value> {
     value.map(|value| Int64Value { value })
 }
 

@@ -22,7 +22,7 @@ static ALLOCATION_LOCK: Mutex<()> = Mutex::new(());
 pub fn get_or_allocate(pod_dir: &Path) -> Result<UserNamespace, String> {
     let _guard = ALLOCATION_LOCK.lock();
     let host_id = match first_id(pod_dir) {
-        Some(known) => known,
+        Some(existing) => existing,
         None => allocate_range(pod_dir)
             .map_err(|cause| format!("failed to allocate IDs for the pod's user namespace: {cause:#}"))?,
     };
@@ -33,9 +33,9 @@ pub fn get_or_allocate(pod_dir: &Path) -> Result<UserNamespace, String> {
 fn allocate_range(pod_dir: &Path) -> Result<u32, Box<dyn std::error::Error>> {
     std::fs::create_dir_all(pod_dir)?;
     let pods = std::fs::read_dir(pod_dir.join(".."))?;
-    let taken: BTreeSet<u32> = pods.flatten().filter_map(|pod| first_id(&pod.path())).collect();
+    let used: BTreeSet<u32> = pods.flatten().filter_map(|pod| first_id(&pod.path())).collect();
     let free =
-        (1..u32::MAX / IDS_PER_POD).map(|index| index * IDS_PER_POD).find(|first| !taken.contains(first));
+        (1..u32::MAX / IDS_PER_POD).map(|index| index * IDS_PER_POD).find(|first| !used.contains(first));
     let free = free.ok_or("all ID ranges are in use")?;
     base_files::write_private(&pod_dir.join(RANGE_FILE), free.to_string().as_bytes())?;
     Ok(free)

@@ -170,9 +170,9 @@ impl FakeApi {
     async fn list(&self, path: &str) -> Response<Body> {
         let state = self.state.lock().await;
         let plural = path.rsplit('/').next().unwrap_or_default();
-        let is_one = |key: &str| key.rsplit('/').nth(1) == Some(plural);
+        let is_in_collection = |key: &str| key.rsplit('/').nth(1) == Some(plural);
         let items: Vec<&Value> =
-            state.objects.iter().filter(|(key, _)| is_one(key)).map(|(_, object)| object).collect();
+            state.objects.iter().filter(|(key, _)| is_in_collection(key)).map(|(_, object)| object).collect();
         let meta = json!({ "resourceVersion": state.revision.to_string() });
         json_response(
             StatusCode::OK,
@@ -188,8 +188,8 @@ impl FakeApi {
             .chain(tokio_stream_of(self.changes.subscribe()))
             .take_until(async move { unavailable.wait_for(|unavailable| *unavailable).await.is_ok() });
         let lines = changes.filter_map(move |(path, event)| {
-            let mine = path.rsplit('/').nth(1) == Some(plural.as_str());
-            let line = mine.then(|| Ok(Frame::data(event)));
+            let is_watched = path.rsplit('/').nth(1) == Some(plural.as_str());
+            let line = is_watched.then(|| Ok(Frame::data(event)));
             async move { line }
         });
         Response::new(BodyExt::boxed_unsync(StreamBody::new(lines)))
@@ -197,9 +197,11 @@ impl FakeApi {
 }
 
 fn tokio_stream_of<T: Clone + Send + 'static>(
-    from: broadcast::Receiver<T>,
+    receiver: broadcast::Receiver<T>,
 ) -> impl futures::Stream<Item = T> + Send {
-    futures::stream::unfold(from, |mut from| async move { from.recv().await.ok().map(|item| (item, from)) })
+    futures::stream::unfold(receiver, |mut receiver| async move {
+        receiver.recv().await.ok().map(|item| (item, receiver))
+    })
 }
 
 fn json_response(status: StatusCode, object: &Value) -> Response<Body> {

@@ -32,8 +32,8 @@ fn a_pod_lives_and_dies() {
         println!("skipped: namespaces and containerd need root");
         return;
     }
-    let first = "ip link set lo up && mount -t tmpfs tmpfs /run && ";
-    match rerun_in_namespaces(&["--net"], first).expect("setpriv and unshare are part of util-linux") {
+    let setup_script = "ip link set lo up && mount -t tmpfs tmpfs /run && ";
+    match rerun_in_namespaces(&["--net"], setup_script).expect("setpriv and unshare are part of util-linux") {
         Some(status) => assert!(status.success()),
         None => {
             let runtime =
@@ -154,11 +154,14 @@ async fn pod_lifecycle(dir: std::path::PathBuf) {
 
     // An exited container is restarted, and the previous log stays readable.
     let (_, _) = exec(&kubelet, &ca, &["sh", "-c", "kill -TERM 1"], None).await;
-    let again = wait_for_pod(&cluster, "restarted", |pod| {
+    let restarted = wait_for_pod(&cluster, "restarted", |pod| {
         pod.pointer("/status/containerStatuses/0/restartCount") == Some(&json!(1)) && is_ready(pod)
     })
     .await;
-    assert_eq!(again.pointer("/status/containerStatuses/0/lastState/terminated/exitCode"), Some(&json!(0)));
+    assert_eq!(
+        restarted.pointer("/status/containerStatuses/0/lastState/terminated/exitCode"),
+        Some(&json!(0))
+    );
     let log = https_get(
         &kubelet,
         &ca,
@@ -172,7 +175,7 @@ async fn pod_lifecycle(dir: std::path::PathBuf) {
     let mut deleted = cluster.get(POD).await.unwrap();
     deleted["metadata"]["deletionTimestamp"] = json!("2026-11-30T22:00:00Z");
     deleted["metadata"]["deletionGracePeriodSeconds"] = json!(5);
-    let ending = Instant::now();
+    let deleted_at = Instant::now();
     cluster.put(POD, deleted).await;
     for _ in 0..200 {
         if cluster.get(POD).await.is_none() {
@@ -181,7 +184,7 @@ async fn pod_lifecycle(dir: std::path::PathBuf) {
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
     assert!(cluster.get(POD).await.is_none(), "the deletion was confirmed");
-    println!("delete to gone: {} ms", ending.elapsed().as_millis());
+    println!("delete to gone: {} ms", deleted_at.elapsed().as_millis());
     let uid = pod()["metadata"]["uid"].as_str().unwrap().to_owned();
     let pod_dir = dir.join("kubelet/pods").join(&uid);
     for _ in 0..100 {
@@ -243,7 +246,10 @@ async fn wait_for_pod(cluster: &FakeApi, description: &str, condition: impl Fn(&
 
 fn is_ready(pod: &Value) -> bool {
     let conditions = pod.pointer("/status/conditions").and_then(Value::as_array);
-    conditions.into_iter().flatten().any(|one| one["type"] == "Ready" && one["status"] == "True")
+    conditions
+        .into_iter()
+        .flatten()
+        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
 fn container_id(pod: &Value) -> String {
@@ -286,9 +292,9 @@ fn config(dir: &Path, cluster: &FakeApi, ca: &Ca) -> KubeletConfig {
         lifetime: YEAR,
         ..CertificateProfile::default()
     };
-    let (identity_to, identity) = watch::channel(Some(ca.issue(&profile).unwrap()));
+    let (identity_tx, identity) = watch::channel(Some(ca.issue(&profile).unwrap()));
     // Keep the sender alive, as the agent does while it rotates the certificate.
-    std::mem::forget(identity_to);
+    std::mem::forget(identity_tx);
     KubeletConfig {
         node_name: "n1".into(),
         root_dir: dir.join("kubelet"),
@@ -309,7 +315,7 @@ fn config(dir: &Path, cluster: &FakeApi, ca: &Ca) -> KubeletConfig {
         taints: Vec::new(),
         pods: Default::default(),
         machine: Default::default(),
-        on_addresses: None,
+        pod_address_hook: None,
         serving: ServingConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
             identity,

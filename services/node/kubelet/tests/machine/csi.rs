@@ -18,16 +18,16 @@ pub async fn csi_driver_publishes_and_unpublishes_volumes(rig: &mut NodeRig) {
     let hung = [1, 2, 3, 4, 5].map(|n| rig.config.root_dir.join(format!("plugins_registry/{n}.sock")));
     let _listeners = hung.each_ref().map(|path| std::os::unix::net::UnixListener::bind(path).unwrap());
     let driver = FakeCsiDriver::serve(&rig.config.root_dir, &rig.host_dir("disks"));
-    registers(rig, &driver).await;
+    check_registration(rig, &driver).await;
     hung.iter().try_for_each(fs::remove_file).unwrap();
     let uid = mounts_once_attached(rig, &driver).await;
-    tokio::join!(grows(rig, &driver), serves_inline_volumes(rig, &driver));
+    tokio::join!(check_expansion(rig, &driver), serves_inline_volumes(rig, &driver));
     is_cleaned_up_after_a_restart(rig, &driver, &uid).await;
     fs::remove_file(rig.config.root_dir.join(SOCKET)).unwrap();
-    rig.until(CSI_NODE, "/spec/drivers/0", Value::Null).await;
+    rig.wait_for_field(CSI_NODE, "/spec/drivers/0", Value::Null).await;
 }
 
-async fn registers(rig: &NodeRig, driver: &FakeCsiDriver) {
+async fn check_registration(rig: &NodeRig, driver: &FakeCsiDriver) {
     let spec = json!({
         "podInfoOnMount": true, "requiresRepublish": true, "fsGroupPolicy": "File",
         "volumeLifecycleModes": ["Persistent", "Ephemeral"], "tokenRequests": [{ "audience": "vault" }],
@@ -47,8 +47,8 @@ async fn mounts_once_attached(rig: &NodeRig, driver: &FakeCsiDriver) -> String {
     let volume = rig.claim("csi", json!({ "spec": { "csi": source } })).await;
     let uid = rig.create_pod_with("first", volume.clone()).await;
     rig.create_pod_with("second", volume).await;
-    rig.until(NODE, "/status/volumesInUse/0", format!("kubernetes.io/csi/{NAME}^d1")).await;
-    rig.until(ATTACHMENTS, "/items/0/spec/nodeName", "n1").await;
+    rig.wait_for_field(NODE, "/status/volumesInUse/0", format!("kubernetes.io/csi/{NAME}^d1")).await;
+    rig.wait_for_field(ATTACHMENTS, "/items/0/spec/nodeName", "n1").await;
     assert_eq!(driver.call_count("stage"), 0);
     let name = rig.field(ATTACHMENTS, "/items/0/metadata/name").await;
     let attached = json!({ "status": { "attached": true, "attachmentMetadata": { "device": "sdb" } } });
@@ -68,7 +68,7 @@ async fn mounts_once_attached(rig: &NodeRig, driver: &FakeCsiDriver) -> String {
     uid
 }
 
-async fn grows(rig: &NodeRig, driver: &FakeCsiDriver) {
+async fn check_expansion(rig: &NodeRig, driver: &FakeCsiDriver) {
     let claim = format!("{DEFAULT}/persistentvolumeclaims/csi/status");
     rig.patch(&format!("{VOLUMES}/csi"), json!({ "spec": { "capacity": { "storage": "2Gi" } } })).await;
     rig.patch(
@@ -76,7 +76,7 @@ async fn grows(rig: &NodeRig, driver: &FakeCsiDriver) {
         json!({ "status": { "conditions": [{ "type": "FileSystemResizePending", "status": "True" }] } }),
     )
     .await;
-    rig.until(&claim, "/status/capacity/storage", "2Gi").await;
+    rig.wait_for_field(&claim, "/status/capacity/storage", "2Gi").await;
     assert!(driver.call_count("expand to 2 GiB") > 0);
     assert_eq!(rig.field(&claim, "/status/conditions/0").await, Value::Null);
     assert!(driver.call_count("publish for first") > 1, "the volume is republished, as the driver requires");
@@ -110,12 +110,12 @@ async fn is_cleaned_up_after_a_restart(rig: &mut NodeRig, driver: &FakeCsiDriver
     assert!(rig.field(NODE, "/status/volumesInUse/0").await.is_string(), "it must not be detached");
 
     driver.skip_unpublish.store(false, Ordering::SeqCst);
-    let left = [format!("pods/{uid}"), format!("logs/pods/default_first_{uid}")];
+    let leftover_dirs = [format!("pods/{uid}"), format!("logs/pods/default_first_{uid}")];
     rig.eventually("the pod's directories are removed", async || {
-        !left.iter().any(|one| rig.config.root_dir.join(one).exists())
+        !leftover_dirs.iter().any(|dir| rig.config.root_dir.join(dir).exists())
     })
     .await;
     assert_eq!(driver.call_count("unstage d1"), 1);
-    rig.until(NODE, "/status/volumesInUse", Value::Null).await;
+    rig.wait_for_field(NODE, "/status/volumesInUse", Value::Null).await;
     assert_eq!(fs::read_to_string(rig.host_dir("disks").join("d1/table")).unwrap(), "rows\n");
 }

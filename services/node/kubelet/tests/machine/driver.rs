@@ -73,7 +73,7 @@ impl FakeCsiDriver {
     }
 
     fn unbind(&self, target: &str) {
-        self.mounted.lock().retain(|one| *one != self.path(target) || !unmount(one));
+        self.mounted.lock().retain(|mount_point| *mount_point != self.path(target) || !unmount(mount_point));
     }
 }
 
@@ -111,9 +111,10 @@ impl Node for FakeCsiDriver {
     }
 
     async fn node_get_capabilities(&self, _: Request<Empty>) -> RpcResult<NodeGetCapabilitiesResponse> {
-        let all = [rpc::Type::StageUnstageVolume, rpc::Type::ExpandVolume, rpc::Type::GetVolumeStats];
-        let capabilities =
-            all.map(|one| NodeServiceCapability { rpc: Some(Rpc { r#type: one.into() }) }).to_vec();
+        let rpc_types = [rpc::Type::StageUnstageVolume, rpc::Type::ExpandVolume, rpc::Type::GetVolumeStats];
+        let capabilities = rpc_types
+            .map(|rpc_type| NodeServiceCapability { rpc: Some(Rpc { r#type: rpc_type.into() }) })
+            .to_vec();
         Ok(Response::new(NodeGetCapabilitiesResponse { capabilities }))
     }
 
@@ -133,17 +134,17 @@ impl Node for FakeCsiDriver {
 
     async fn node_publish_volume(&self, request: Request<NodePublishVolumeRequest>) -> RpcResult<Empty> {
         let received = request.into_inner();
-        let fact = |name: &str| &received.volume_context[&format!("csi.storage.k8s.io/{name}")];
-        let tokens: serde_json::Value = serde_json::from_str(fact("serviceAccount.tokens")).unwrap();
+        let context_value = |name: &str| &received.volume_context[&format!("csi.storage.k8s.io/{name}")];
+        let tokens: serde_json::Value = serde_json::from_str(context_value("serviceAccount.tokens")).unwrap();
         assert!(tokens["vault"]["token"].is_string());
-        let inline = fact("ephemeral") == "true";
+        let inline = context_value("ephemeral") == "true";
         let source = if inline {
             self.disks.join(&received.volume_context["disk"])
         } else {
             self.path(&received.staging_target_path)
         };
         self.bind(&source, &received.target_path);
-        self.record_call(format!("publish for {}", fact("pod.name")))
+        self.record_call(format!("publish for {}", context_value("pod.name")))
     }
 
     async fn node_unpublish_volume(&self, request: Request<NodeUnpublishVolumeRequest>) -> RpcResult<Empty> {

@@ -12,8 +12,8 @@ use crate::machine::vendor::{DRIVER, FakeDeviceVendor, RESOURCE};
 
 pub async fn guaranteed_container_gets_exclusive_cpu(rig: &mut NodeRig) {
     rig.create_pod("sharing", json!({}), limits(json!({ "memory": "32Mi" }))).await;
-    let all = cpus(rig, "sharing").await;
-    let reserved = IdSet::from_iter(all.first().copied());
+    let all_cpus = cpus(rig, "sharing").await;
+    let reserved = IdSet::from_iter(all_cpus.first().copied());
     let settings = json!({
         "cpuManagerPolicy": "static",
         "reservedSystemCPUs": reserved,
@@ -22,19 +22,19 @@ pub async fn guaranteed_container_gets_exclusive_cpu(rig: &mut NodeRig) {
         "topologyManagerPolicy": "single-numa-node",
     });
     rig.restart(settings.clone()).await;
-    let whole = limits(json!({ "cpu": "1", "memory": "32Mi" }));
-    let init = json!({ "name": "init", "image": "roadstead.local/demo:1", "command": ["sh", "-c", ":"], "resources": whole["resources"] });
-    rig.create_pod("pinned", json!({ "initContainers": [init] }), whole).await;
-    let own = cpus(rig, "pinned").await;
-    assert!(own.len() == 1 && own != reserved, "{own}");
-    assert_eq!(cpus(rig, "sharing").await, &all - &own);
+    let guaranteed = limits(json!({ "cpu": "1", "memory": "32Mi" }));
+    let init = json!({ "name": "init", "image": "roadstead.local/demo:1", "command": ["sh", "-c", ":"], "resources": guaranteed["resources"] });
+    rig.create_pod("pinned", json!({ "initContainers": [init] }), guaranteed).await;
+    let exclusive = cpus(rig, "pinned").await;
+    assert!(exclusive.len() == 1 && exclusive != reserved, "{exclusive}");
+    assert_eq!(cpus(rig, "sharing").await, &all_cpus - &exclusive);
     let pinned = oci_resources(rig, "pinned").await;
     assert!(pinned["cpu"]["quota"] == -1 && pinned["cpu"]["mems"].is_string(), "{pinned}");
     assert_eq!(oci_resources(rig, "sharing").await["memory"]["limit"], 32 << 20, "other limits stay");
 
     rig.restart(settings).await;
     rig.create_pod("later", json!({}), json!({})).await;
-    assert_eq!((cpus(rig, "later").await, cpus(rig, "pinned").await), (&all - &own, own));
+    assert_eq!((cpus(rig, "later").await, cpus(rig, "pinned").await), (&all_cpus - &exclusive, exclusive));
     let mut containers = rig.field(&pod("pinned"), "/spec/containers").await;
     for list in ["requests", "limits"] {
         containers[0]["resources"][list]["cpu"] = json!("500m");
@@ -46,36 +46,40 @@ pub async fn guaranteed_container_gets_exclusive_cpu(rig: &mut NodeRig) {
     rig.eventually("the resize is refused", refused).await;
 
     rig.delete_pod("pinned").await;
-    rig.eventually("the pool grows", async || cpus(rig, "later").await == all).await;
+    rig.eventually("the pool grows", async || cpus(rig, "later").await == all_cpus).await;
     tokio::join!(rig.delete_pod("sharing"), rig.delete_pod("later"));
     rig.restart(json!({})).await;
 }
 
 pub async fn plugin_device_is_allocated_to_one_container(rig: &mut NodeRig) {
-    let (vendor, one) = (Arc::new(FakeDeviceVendor::default()), limits(json!({ RESOURCE: "1" })));
+    let (vendor, one_gpu) = (Arc::new(FakeDeviceVendor::default()), limits(json!({ RESOURCE: "1" })));
     let allocatable = "/status/allocatable/example.com~1gpu";
     vendor.healthy.send_replace("abc");
     vendor.register(&rig.config.root_dir).await;
-    rig.until(NODE, allocatable, "3").await;
+    rig.wait_for_field(NODE, allocatable, "3").await;
     vendor.healthy.send_replace("ab");
-    rig.until(NODE, allocatable, "2").await;
+    rig.wait_for_field(NODE, allocatable, "2").await;
     assert_eq!(rig.field(NODE, "/status/capacity").await[RESOURCE], "3");
-    rig.create_pod("first", json!({}), one.clone()).await;
+    rig.create_pod("first", json!({}), one_gpu.clone()).await;
     assert_eq!(rig.sh("first", "test -c /dev/gpu-$GPU && echo $GPU /vendor/g*").await, "b /vendor/gpu.sock");
     assert_eq!(vendor.take_calls(), "allocate b, start b");
 
     // The pod arrives before the plug-in has registered again.
     rig.restart(json!({})).await;
-    rig.until(NODE, allocatable, "0").await;
-    rig.create_pod("second", json!({}), one.clone()).await;
+    rig.wait_for_field(NODE, allocatable, "0").await;
+    rig.create_pod("second", json!({}), one_gpu.clone()).await;
     vendor.register(&rig.config.root_dir).await;
     assert_eq!(rig.sh("second", "echo $GPU").await, "a");
     rig.delete_pod("first").await;
-    rig.create_pod("third", json!({}), one).await;
+    rig.create_pod("third", json!({}), one_gpu).await;
     assert_eq!(rig.sh("third", "echo $GPU").await, "b");
-    rig.until(NODE, allocatable, "2").await;
+    rig.wait_for_field(NODE, allocatable, "2").await;
     vendor.healthy.send_replace("");
-    tokio::join!(rig.until(NODE, allocatable, "0"), rig.delete_pod("second"), rig.delete_pod("third"));
+    tokio::join!(
+        rig.wait_for_field(NODE, allocatable, "0"),
+        rig.delete_pod("second"),
+        rig.delete_pod("third")
+    );
 }
 
 pub async fn claim_stays_prepared_until_its_last_pod_is_deleted(rig: &mut NodeRig) {
@@ -95,7 +99,7 @@ pub async fn claim_stays_prepared_until_its_last_pod_is_deleted(rig: &mut NodeRi
         rig.create(&format!("{DEFAULT}/pods"), name, json!({ "spec": spec })).await;
     };
     schedule("both", json!({ "name": "c" })).await;
-    rig.until_warned("DRA driver gpu.example.com is not registered").await;
+    rig.wait_for_warning("DRA driver gpu.example.com is not registered").await;
     let vendor = Arc::new(FakeDeviceVendor::default());
     vendor.serve(&rig.config.root_dir.join("plugins_registry/gpu.sock"));
     assert_eq!(rig.sh("both", "echo /dev/gpu*").await, "/dev/gpu-left /dev/gpu-right");

@@ -23,9 +23,9 @@ use crate::machine::rig::NodeRig;
 #[test]
 fn a_node_looks_after_its_volumes_and_its_machine() {
     assert!(is_root(), "namespaces and containerd need root");
-    let first = "ip link set lo up && mount --make-rshared / && mount -t tmpfs tmpfs /run && \
+    let setup_script = "ip link set lo up && mount --make-rshared / && mount -t tmpfs tmpfs /run && \
                  mount -t tmpfs tmpfs /var/log && ";
-    if let Some(status) = rerun_in_namespaces(&["--net"], first).unwrap() {
+    if let Some(status) = rerun_in_namespaces(&["--net"], setup_script).unwrap() {
         return assert!(status.success());
     }
     let fleet = TestFleet::start(FleetOptions::default()).unwrap();

@@ -20,9 +20,10 @@ pub async fn a_pod_over_its_storage_limit_is_evicted(rig: &NodeRig) {
             .await;
     assert_eq!(condition(&status, "DisruptionTarget"), Value::Null);
     let log = rig.config.root_dir.join(format!("logs/pods/default_verbose_{uid}/main/0.log"));
-    let own = [("io.kubernetes.pod.uid".to_owned(), uid)];
-    let freed =
-        async || !log.exists() && rig.cri.list_containers(own.clone().into()).await.unwrap().is_empty();
+    let pod_labels = [("io.kubernetes.pod.uid".to_owned(), uid)];
+    let freed = async || {
+        !log.exists() && rig.cri.list_containers(pod_labels.clone().into()).await.unwrap().is_empty()
+    };
     rig.eventually("its log and container are removed", freed).await;
 }
 
@@ -30,12 +31,12 @@ pub async fn a_pod_over_its_storage_limit_is_evicted(rig: &NodeRig) {
 pub async fn pod_that_causes_pressure_is_evicted(rig: &mut NodeRig) {
     rig.create_pod("modest", json!({}), json!({})).await;
     start_pod_that_records_termination(rig, "critical", "system-node-critical", "0").await;
-    rig.until(&pod("modest"), "/status/phase", "Running").await;
+    rig.wait_for_field(&pod("modest"), "/status/phase", "Running").await;
     start(rig, "glutton", "dd if=/dev/zero bs=300M count=1 | sleep 999", json!({}), json!({})).await;
     let status =
         expect_failed(rig, "glutton", "Evicted", "low on resource: memory. Threshold quantity: 192Mi").await;
     assert_eq!(condition(&status, "DisruptionTarget")["reason"], "TerminationByKubelet");
-    rig.until_condition("MemoryPressure", "True").await;
+    rig.wait_for_condition("MemoryPressure", "True").await;
     rig.create_pod("late", json!({}), json!({})).await;
     expect_failed(rig, "late", "Evicted", "The node had condition: [MemoryPressure]").await;
 
@@ -51,14 +52,14 @@ pub async fn pod_that_causes_pressure_is_evicted(rig: &mut NodeRig) {
         &pulled,
     ]);
     assert!(ctr.status().unwrap().success());
-    let has = async |name: &str| rig.cri.image_status(name).await.unwrap().is_some();
-    rig.eventually("the image is known by its digest", async || has(&pulled).await).await;
+    let has_image = async |name: &str| rig.cri.image_status(name).await.unwrap().is_some();
+    rig.eventually("the image is known by its digest", async || has_image(&pulled).await).await;
     let burstable = json!({ "requests": { "memory": "1Mi" } });
     start(rig, "filler", "dd if=/dev/zero of=/v/x bs=1M count=48", json!({}), burstable).await;
     expect_failed(rig, "filler", "Evicted", "low on resource: ephemeral-storage").await;
-    rig.until_condition("DiskPressure", "True").await;
+    rig.wait_for_condition("DiskPressure", "True").await;
     assert_eq!(
-        (has(&pulled).await, has("roadstead.local/demo:3").await),
+        (has_image(&pulled).await, has_image("roadstead.local/demo:3").await),
         (false, true),
         "imported images stay"
     );
@@ -69,19 +70,19 @@ pub async fn pod_that_causes_pressure_is_evicted(rig: &mut NodeRig) {
     // The eviction reason shows that the pod survived both earlier shortages.
     rig.restart(json!({ "evictionSoft": { "pid.available": "1G" }, "evictionSoftGracePeriod": { "pid.available": "200ms" } })).await;
     expect_failed(rig, "modest", "Evicted", "low on resource: pids").await;
-    rig.until_condition("PIDPressure", "True").await;
+    rig.wait_for_condition("PIDPressure", "True").await;
 }
 
 pub async fn critical_pods_terminate_last_at_shutdown(rig: &mut NodeRig) {
     rig.restart(json!({ "shutdownGracePeriod": "2m", "shutdownGracePeriodCriticalPods": "1m" })).await;
-    rig.until_condition("PIDPressure", "False").await;
+    rig.wait_for_condition("PIDPressure", "False").await;
     start_pod_that_records_termination(rig, "ordinary", "", "0.5").await;
     rig.kubelet.shut_down().await;
     assert_eq!(std::fs::read_to_string(rig.host_dir("ends").join("order")).unwrap(), "ordinary\ncritical\n");
     for name in ["ordinary", "critical"] {
         expect_failed(rig, name, "Terminated", "imminent node shutdown").await;
     }
-    rig.until_condition("Ready", "False").await;
+    rig.wait_for_condition("Ready", "False").await;
     rig.create_pod("too-late", json!({}), json!({})).await;
     expect_failed(rig, "too-late", "NodeShutdown", "the node is shutting down").await;
 }
@@ -110,7 +111,7 @@ async fn start_pod_that_records_termination(rig: &NodeRig, name: &str, class: &s
 }
 
 async fn expect_failed(rig: &NodeRig, name: &str, reason: &str, message: &str) -> Value {
-    rig.until(&pod(name), "/status/phase", "Failed").await;
+    rig.wait_for_field(&pod(name), "/status/phase", "Failed").await;
     let status = rig.field(&pod(name), "/status").await;
     assert!(
         status["reason"] == reason && status["message"].as_str().unwrap().contains(message),

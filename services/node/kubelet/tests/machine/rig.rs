@@ -49,8 +49,8 @@ impl NodeRig {
             containerd,
             dir,
         };
-        rig.until(&format!("{DEFAULT}/serviceaccounts/default"), "/metadata/name", "default").await;
-        rig.until_condition("Ready", "True").await;
+        rig.wait_for_field(&format!("{DEFAULT}/serviceaccounts/default"), "/metadata/name", "default").await;
+        rig.wait_for_condition("Ready", "True").await;
         rig
     }
 
@@ -94,9 +94,9 @@ impl NodeRig {
         object.pointer(pointer).filter(|_| code == 200).cloned().unwrap_or_default()
     }
 
-    pub async fn eventually(&self, description: &str, holds: impl AsyncFn() -> bool) {
+    pub async fn eventually(&self, description: &str, predicate: impl AsyncFn() -> bool) {
         let started = Instant::now();
-        while !holds().await {
+        while !predicate().await {
             assert!(
                 started.elapsed() < TIMEOUT,
                 "timed out waiting until: {description}\n{}",
@@ -107,7 +107,7 @@ impl NodeRig {
         println!("after {} ms: {description}", started.elapsed().as_millis());
     }
 
-    pub async fn until(&self, path: &str, pointer: &str, expected: impl Into<Value>) {
+    pub async fn wait_for_field(&self, path: &str, pointer: &str, expected: impl Into<Value>) {
         let expected = expected.into();
         self.eventually(&format!("{path} {pointer} is {expected}"), async || {
             self.field(path, pointer).await == expected
@@ -115,19 +115,20 @@ impl NodeRig {
         .await;
     }
 
-    pub async fn until_condition(&self, kind: &str, status: &str) {
-        let holds = async || condition(&self.field(NODE, "/status").await, kind)["status"] == status;
-        self.eventually(&format!("{kind} is {status}"), holds).await;
+    pub async fn wait_for_condition(&self, kind: &str, status: &str) {
+        let predicate = async || condition(&self.field(NODE, "/status").await, kind)["status"] == status;
+        self.eventually(&format!("{kind} is {status}"), predicate).await;
     }
 
-    pub async fn until_warned(&self, text: &str) {
+    pub async fn wait_for_warning(&self, text: &str) {
         self.eventually(text, async || self.warnings().await.contains(text)).await;
     }
 
     async fn warnings(&self) -> String {
         let events = self.field(&format!("{DEFAULT}/events?fieldSelector=type=Warning"), "/items").await;
-        let line =
-            |one: &Value| format!("{}: {}", one["involvedObject"]["name"], one["message"].as_str().unwrap());
+        let line = |event: &Value| {
+            format!("{}: {}", event["involvedObject"]["name"], event["message"].as_str().unwrap())
+        };
         events.as_array().unwrap().iter().map(line).collect::<Vec<_>>().join("\n")
     }
 
@@ -150,17 +151,17 @@ impl NodeRig {
 
     pub async fn delete_pod(&self, name: &str) {
         self.api.call(Method::DELETE, &format!("{}?gracePeriodSeconds=1", pod(name)), None).await.unwrap();
-        self.until(&pod(name), "", Value::Null).await;
+        self.wait_for_field(&pod(name), "", Value::Null).await;
     }
 
     /// Waits for the pod to run, then runs a script in it and returns the output.
     pub async fn sh(&self, name: &str, script: &str) -> String {
-        self.until(&pod(name), "/status/phase", "Running").await;
+        self.wait_for_field(&pod(name), "/status/phase", "Running").await;
         let id = self.field(&pod(name), "/status/containerStatuses/0/containerID").await;
         let id = id.as_str().unwrap().trim_start_matches("containerd://");
         let command = ["sh", "-c", &format!("exec 2>&1; {script}")].map(str::to_owned).to_vec();
-        let ran = self.cri.exec_sync(id, command, TIMEOUT).await.unwrap();
-        String::from_utf8_lossy(&ran.stdout).trim().to_owned()
+        let response = self.cri.exec_sync(id, command, TIMEOUT).await.unwrap();
+        String::from_utf8_lossy(&response.stdout).trim().to_owned()
     }
 
     /// Creates a bound PersistentVolume and claim with the same name, and returns the pod volume for it.
@@ -171,7 +172,8 @@ impl NodeRig {
         let mut spec = claim_spec(name);
         spec["volumeMode"] = self.create(VOLUMES, name, volume).await["spec"]["volumeMode"].take();
         self.create(&format!("{DEFAULT}/persistentvolumeclaims"), name, json!({ "spec": spec })).await;
-        self.until(&format!("{DEFAULT}/persistentvolumeclaims/{name}"), "/status/phase", "Bound").await;
+        self.wait_for_field(&format!("{DEFAULT}/persistentvolumeclaims/{name}"), "/status/phase", "Bound")
+            .await;
         json!({ "name": name, "persistentVolumeClaim": { "claimName": name } })
     }
 }
@@ -190,7 +192,7 @@ pub fn condition(status: &Value, kind: &str) -> Value {
         .as_array()
         .into_iter()
         .flatten()
-        .find(|one| one["type"] == kind)
+        .find(|entry| entry["type"] == kind)
         .cloned()
         .unwrap_or_default()
 }
@@ -207,14 +209,14 @@ pub fn unmount(path: &Path) -> bool {
 }
 
 fn machine(settings: Value) -> node_kubelet::MachineConfig {
-    let mut all = json!({
+    let mut merged = json!({
         "housekeepingInterval": "200ms",
         "systemReserved": { "memory": "64Mi" },
         "evictionHard": { "memory.available": "192Mi", "nodefs.available": "24Mi" },
         "imageMinimumGCAge": "0s",
     });
-    all.as_object_mut().unwrap().extend(settings.as_object().unwrap().clone());
-    serde_json::from_value(all).unwrap()
+    merged.as_object_mut().unwrap().extend(settings.as_object().unwrap().clone());
+    serde_json::from_value(merged).unwrap()
 }
 
 async fn containerd(dir: &Path) -> Containerd {
@@ -281,6 +283,6 @@ async fn config(fleet: &TestFleet, dir: &Path, ca: &Ca) -> KubeletConfig {
         clock: base_clock::SystemClock::shared(),
         machine: machine(json!({})),
         pods: Default::default(),
-        on_addresses: None,
+        pod_address_hook: None,
     }
 }

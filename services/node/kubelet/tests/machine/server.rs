@@ -89,14 +89,15 @@ pub async fn configz_uses_upstream_field_names(rig: &NodeRig) {
 
 pub async fn a_collector_finds_logs_in_var_log(rig: &NodeRig) {
     std::fs::write("/var/log/syslog", "booted").unwrap();
-    let places = [
+    let host_paths = [
         ("all", "/var/log", "/var/log"),
         ("pods", "/var/log/pods", "/own/pods"),
         ("links", "/var/log/containers/", "/own/containers"),
     ];
-    let volumes = places
+    let volumes = host_paths
         .map(|(name, path, _)| json!({ "name": name, "hostPath": { "path": path, "type": "Directory" } }));
-    let mounts = places.map(|(name, _, at)| json!({ "name": name, "mountPath": at, "readOnly": true }));
+    let mounts = host_paths
+        .map(|(name, _, mount_path)| json!({ "name": name, "mountPath": mount_path, "readOnly": true }));
     let uid =
         rig.create_pod("collector", json!({ "volumes": volumes }), json!({ "volumeMounts": mounts })).await;
     assert_eq!(rig.sh("collector", "echo ahoy > /proc/1/fd/1; cat /var/log/syslog").await, "booted");
@@ -131,12 +132,12 @@ pub async fn a_large_log_is_rotated(rig: &NodeRig) {
     rig.sh("talker", "head -c 10600000 /dev/zero > /proc/1/fd/1").await;
     let dir = rig.config.root_dir.join(format!("logs/pods/default_talker_{uid}/main"));
     rig.eventually("there is a second file", async || dir.read_dir().unwrap().count() == 2).await;
-    let goes_on = async || {
+    let logging_continues = async || {
         rig.sh("talker", "echo after > /proc/1/fd/1").await;
         let (_, log) = get(rig, API_SERVER, "/containerLogs/default/talker/main").await;
         log.contains("after\n") && log.len() < 1 << 20
     };
-    rig.eventually("logging continues in the new file", goes_on).await;
+    rig.eventually("logging continues in the new file", logging_continues).await;
     rig.delete_pod("talker").await;
     rig.eventually("the logs are removed with the pod", async || !dir.exists()).await;
 }

@@ -116,13 +116,13 @@ impl DevicePlugin for FakeDeviceVendor {
             host_path: "/var/lib/kubelet/device-plugins".into(),
             read_only: true,
         };
-        let one = Allocation {
+        let allocation = Allocation {
             envs: [("GPU".into(), ids)].into(),
             devices: vec![file],
             mounts: vec![mount],
             ..Default::default()
         };
-        Ok(Allocations { containers: vec![one] }.into())
+        Ok(Allocations { containers: vec![allocation] }.into())
     }
 
     async fn pre_start_container(&self, request: Request<DeviceIds>) -> RpcResult<Empty> {

@@ -8,10 +8,10 @@ use crate::machine::rig::{DEFAULT, NodeRig, VOLUMES, claim_spec, mount_tmpfs};
 
 pub async fn claim_data_is_kept_until_the_claim_is_deleted(rig: &NodeRig) {
     let claims = format!("{DEFAULT}/persistentvolumeclaims");
-    let placed = json!({ "annotations": { "volume.kubernetes.io/selected-node": "n1" } });
+    let metadata = json!({ "annotations": { "volume.kubernetes.io/selected-node": "n1" } });
     let mut spec = claim_spec("");
     spec["storageClassName"] = json!("local-path");
-    let claim = rig.create(&claims, "data", json!({ "metadata": placed, "spec": spec })).await;
+    let claim = rig.create(&claims, "data", json!({ "metadata": metadata, "spec": spec })).await;
     let provisioned = format!("pvc-{}", claim["metadata"]["uid"].as_str().unwrap());
     let data = json!({ "name": "data", "persistentVolumeClaim": { "claimName": "data" } });
     let (disk, scratch) = (rig.host_dir("disk"), rig.host_dir("scratch"));
@@ -34,12 +34,12 @@ pub async fn claim_data_is_kept_until_the_claim_is_deleted(rig: &NodeRig) {
     assert_eq!(rig.sh("reader", "stat -c '%g %a' /v/table").await, "2000 664");
     rig.api.call(http::Method::DELETE, &format!("{claims}/data"), None).await.unwrap();
     rig.create_pod_with("astray", rig.claim("far", local(json!(disk), "Filesystem", "n2")).await).await;
-    rig.until_warned("node affinity of PV far").await;
+    rig.wait_for_warning("node affinity of PV far").await;
     assert_eq!(rig.sh("reader", "cat /v/table").await, "rows", "data is not deleted while a pod uses it");
     let dir = rig.config.root_dir.join("local-path").join(&provisioned);
     assert!(dir.exists());
     tokio::join!(rig.delete_pod("reader"), rig.delete_pod("astray"));
-    rig.until(&format!("{VOLUMES}/{provisioned}"), "", Value::Null).await;
+    rig.wait_for_field(&format!("{VOLUMES}/{provisioned}"), "", Value::Null).await;
     assert!(!dir.exists());
 }
 
@@ -83,7 +83,7 @@ pub async fn mounts_respect_read_only_sub_path_and_propagation(rig: &NodeRig) {
     ] {
         assert_eq!(rig.sh("mounts", script).await, expected, "{script}");
     }
-    rig.until_warned("failed to mount subPath \"out\"").await;
+    rig.wait_for_warning("failed to mount subPath \"out\"").await;
     tokio::join!(rig.delete_pod("mounts"), rig.delete_pod("escape"));
     assert!(host.join("part/inner/kept").exists(), "the machine keeps its mounts and its files");
 }

@@ -74,27 +74,30 @@ pub(super) fn mac_of(pod_cidr: &Subnet) -> String {
 /// of its device.
 pub(super) fn local_endpoint_commands(
     links: &[NetworkLink],
-    own: &[Subnet],
+    local_cidrs: &[Subnet],
     has_vxlan: bool,
     mtu: u32,
 ) -> CommandBatch {
     let mut commands = CommandBatch::default();
-    if let Some(mac) = own.first().filter(|_| has_vxlan).map(mac_of) {
-        let is_right = |link: &NetworkLink| link.mac == mac && link.mtu == mtu && link.is_up;
-        if !device(links).is_some_and(is_right) {
+    if let Some(mac) = local_cidrs.first().filter(|_| has_vxlan).map(mac_of) {
+        let is_configured = |link: &NetworkLink| link.mac == mac && link.mtu == mtu && link.is_up;
+        if !device(links).is_some_and(is_configured) {
             commands.ip += &format!("link set {DEVICE} address {mac} mtu {mtu} up\n");
             commands.flushes_neighbors = true;
         }
     }
-    let holder = if has_vxlan { DEVICE } else { "lo" };
-    let mut missing: Vec<IpAddr> = own.iter().map(Subnet::base).collect();
+    let target_link = if has_vxlan { DEVICE } else { "lo" };
+    let mut missing: Vec<IpAddr> = local_cidrs.iter().map(Subnet::base).collect();
     let mut removals = String::new();
     for link in links.iter().filter(|link| [DEVICE, "lo"].contains(&link.name.as_str())) {
-        for address in
-            link.addresses.iter().filter(|one| one.metric == Some(OWNER_TAG.into())).map(|one| one.local)
+        for address in link
+            .addresses
+            .iter()
+            .filter(|candidate| candidate.metric == Some(OWNER_TAG.into()))
+            .map(|candidate| candidate.local)
         {
-            if link.name == holder && missing.contains(&address) {
-                missing.retain(|one| *one != address);
+            if link.name == target_link && missing.contains(&address) {
+                missing.retain(|candidate| *candidate != address);
             } else {
                 removals += &format!("address delete {} dev {}\n", Subnet::from(address), link.name);
             }
@@ -102,10 +105,10 @@ pub(super) fn local_endpoint_commands(
     }
     for address in missing {
         let nodad = if address.is_ipv6() { " nodad" } else { "" };
-        commands.ip += &format!("address replace {address} dev {holder} metric {OWNER_TAG}{nodad}\n");
+        commands.ip += &format!("address replace {address} dev {target_link} metric {OWNER_TAG}{nodad}\n");
     }
     // Remove addresses last, because the kernel deletes a link's routes together with its last address.
-    commands.last = removals;
+    commands.address_removals = removals;
     commands
 }
 
@@ -171,16 +174,17 @@ impl ForwardingState {
             };
         }
         // Treat a route with a different MTU as missing, so that it is replaced.
-        self.routes
-            .retain(|to, _| self.mtus.get(to) == desired.mtus.get(to) || !desired.routes.contains_key(to));
-        for (to, route) in differences(&self.routes, &desired.routes) {
+        self.routes.retain(|cidr, _| {
+            self.mtus.get(cidr) == desired.mtus.get(cidr) || !desired.routes.contains_key(cidr)
+        });
+        for (cidr, route) in differences(&self.routes, &desired.routes) {
             let change = match route {
-                Some(PodRoute::Via(node)) => format!("replace {to} via {node}"),
-                Some(PodRoute::Vxlan) => format!("replace {to} via {} dev {DEVICE} onlink", to.base()),
-                Some(PodRoute::Unreachable) => format!("replace unreachable {to}"),
-                None => format!("delete {to}"),
+                Some(PodRoute::Via(node)) => format!("replace {cidr} via {node}"),
+                Some(PodRoute::Vxlan) => format!("replace {cidr} via {} dev {DEVICE} onlink", cidr.base()),
+                Some(PodRoute::Unreachable) => format!("replace unreachable {cidr}"),
+                None => format!("delete {cidr}"),
             };
-            let mtu = desired.mtus.get(to).map(|mtu| format!(" mtu {mtu}")).unwrap_or_default();
+            let mtu = desired.mtus.get(cidr).map(|mtu| format!(" mtu {mtu}")).unwrap_or_default();
             commands.ip += &format!("route {change}{mtu} protocol {OWNER_TAG}\n");
         }
     }
@@ -202,7 +206,7 @@ fn differences<'a, K: Ord, V: PartialEq>(
 pub(super) struct CommandBatch {
     bridge: String,
     ip: String,
-    last: String,
+    address_removals: String,
     /// True if the batch sets the link's MAC address, which flushes its neighbor entries.
     flushes_neighbors: bool,
 }
@@ -211,7 +215,7 @@ impl CommandBatch {
     /// Runs all commands, even if some of them fail.
     pub async fn run(self) -> Result<(), CommandError> {
         let mut result = Ok(());
-        for (program, lines) in [("bridge", self.bridge), ("ip", self.ip + &self.last)] {
+        for (program, lines) in [("bridge", self.bridge), ("ip", self.ip + &self.address_removals)] {
             if !lines.is_empty() {
                 result = result.and(run(program, &["-force", "-batch", "-"], Some(&lines)).await.map(drop));
             }

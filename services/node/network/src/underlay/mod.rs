@@ -33,7 +33,7 @@ use crate::{CommandError, Subnet, nft};
 const DEVICE: &str = "roadstead-vx";
 const VNI: u32 = 82;
 const PORT: u16 = 4789;
-/// The nftables table that masquerades, and guards the VXLAN port.
+/// The nftables table that masquerades pod traffic and restricts access to the VXLAN port.
 const TABLE: &str = "roadstead-pods";
 
 /// Maximum number of nodes pinged per round, so that a cluster's probe traffic grows linearly with its size,
@@ -166,15 +166,15 @@ impl Underlay {
         self.pod_mtu
     }
 
-    /// Reconciles the kernel's state, from any previous state, for a node with the pod CIDRs `own` and the
-    /// given `peers`.
+    /// Reconciles the kernel's state, from any previous state, for a node with the pod CIDRs `local_cidrs`
+    /// and the given `peers`.
     ///
     /// # Errors
-    /// Returns `NoIpv6` if `own` has an IPv6 CIDR that the kernel cannot forward, and `Command` if `ip`,
-    /// `bridge`, `nft` or a netlink query fails.
-    pub async fn apply(&mut self, own: &[Subnet], peers: &Peers) -> Result<(), UnderlayError> {
+    /// Returns `NoIpv6` if `local_cidrs` has an IPv6 CIDR that the kernel cannot forward, and `Command` if
+    /// `ip`, `bridge`, `nft` or a netlink query fails.
+    pub async fn apply(&mut self, local_cidrs: &[Subnet], peers: &Peers) -> Result<(), UnderlayError> {
         let links = netlink::links().await?;
-        if own.iter().any(|cidr| !cidr.is_ipv4()) {
+        if local_cidrs.iter().any(|cidr| !cidr.is_ipv4()) {
             kernel::enable_ipv6_forwarding(&links).map_err(|_| UnderlayError::NoIpv6)?;
         }
         let has_vxlan = self.mode != UnderlayMode::Routes;
@@ -185,64 +185,77 @@ impl Underlay {
             // Keep the transport that an earlier run chose. Probing from scratch would interrupt pod traffic.
             let route = peer.pod_cidrs.first().and_then(|cidr| observed.routes.get(cidr));
             self.reachability.entry(name.clone()).or_insert_with(|| {
-                let mut reach = PeerReachability::new(route == Some(&PodRoute::Vxlan));
-                reach.mtu = peer.pod_cidrs.first().and_then(|cidr| observed.mtus.get(cidr)).copied();
-                reach
+                let mut reachability = PeerReachability::new(route == Some(&PodRoute::Vxlan));
+                reachability.mtu = peer.pod_cidrs.first().and_then(|cidr| observed.mtus.get(cidr)).copied();
+                reachability
             });
         }
-        let plan = UnderlayPlan::compute(self, own, &uplink(&links, self.address)?.subnets(), peers);
+        let plan = UnderlayPlan::compute(self, local_cidrs, &uplink(&links, self.address)?.subnets(), peers);
         if plan.rules != self.rules || !nft::has_chain(TABLE, "postrouting").await {
             nft::apply(&plan.rules).await?;
             self.rules = plan.rules;
         }
-        let mut commands = kernel::local_endpoint_commands(&links, own, has_vxlan, self.pod_mtu);
+        let mut commands = kernel::local_endpoint_commands(&links, local_cidrs, has_vxlan, self.pod_mtu);
         observed.append_diff(&plan.forwarding, &mut commands);
         Ok(commands.run().await?)
     }
 
     /// Runs one round of pings, which takes at most three times `timeout`. Returns true if the path to a node
     /// must change, in which case the caller must call [`Underlay::apply`].
-    pub async fn probe(&mut self, own: &[Subnet], peers: &Peers, timeout: Duration) -> io::Result<bool> {
-        let Some(own) = own.first() else { return Ok(false) };
+    pub async fn probe(
+        &mut self,
+        local_cidrs: &[Subnet],
+        peers: &Peers,
+        timeout: Duration,
+    ) -> io::Result<bool> {
+        let Some(local_cidrs) = local_cidrs.first() else { return Ok(false) };
         let mut due = Vec::new();
-        for (name, reach) in &mut self.reachability {
+        for (name, reachability) in &mut self.reachability {
             let ranges =
                 peers.get(name).filter(|peer| peer.ready).into_iter().flat_map(|peer| &peer.pod_cidrs);
-            match ranges.copied().find(|cidr| cidr.family() == own.family()) {
-                Some(cidr) => due.push((name, cidr.base(), reach)),
-                None => reach.reset_misses(),
+            match ranges.copied().find(|cidr| cidr.family() == local_cidrs.family()) {
+                Some(cidr) => due.push((name, cidr.base(), reachability)),
+                None => reachability.reset_misses(),
             }
         }
-        due.sort_by_key(|(_, _, reach)| reach.round);
+        due.sort_by_key(|(_, _, reachability)| reachability.round);
         due.truncate(PROBES_PER_ROUND);
-        let unresponsive =
-            probe::find_unresponsive(own.base(), due.iter().map(|(_, to, _)| *to).collect(), timeout).await?;
+        let unresponsive = probe::find_unresponsive(
+            local_cidrs.base(),
+            due.iter().map(|(_, target, _)| *target).collect(),
+            timeout,
+        )
+        .await?;
         self.round += 1;
         let (mut changed, mut unmeasured) = (false, Vec::new());
-        for (name, to, reach) in due {
-            let before = (reach.uses_vxlan, reach.probes_vxlan);
-            reach.record(!unresponsive.contains(&to), own.base() < to);
-            reach.round = self.round;
-            changed |= self.mode == UnderlayMode::Auto && (reach.uses_vxlan, reach.probes_vxlan) != before;
-            if self.mode == UnderlayMode::Auto && reach.uses_vxlan != before.0 {
-                info!(node = name, vxlan = reach.uses_vxlan, "changed the transport to a node's pods");
-                reach.measure_at = 0;
+        for (name, target, reachability) in due {
+            let previous_transport = (reachability.uses_vxlan, reachability.probes_vxlan);
+            reachability.record(!unresponsive.contains(&target), local_cidrs.base() < target);
+            reachability.round = self.round;
+            changed |= self.mode == UnderlayMode::Auto
+                && (reachability.uses_vxlan, reachability.probes_vxlan) != previous_transport;
+            if self.mode == UnderlayMode::Auto && reachability.uses_vxlan != previous_transport.0 {
+                info!(node = name, vxlan = reachability.uses_vxlan, "changed the transport to a node's pods");
+                reachability.measure_at = 0;
             }
-            if !unresponsive.contains(&to) && reach.measure_at <= self.round {
-                unmeasured.push((name, to, reach));
+            if !unresponsive.contains(&target) && reachability.measure_at <= self.round {
+                unmeasured.push((name, target, reachability));
             }
         }
-        unmeasured.sort_by_key(|(_, _, reach)| reach.measure_at);
+        unmeasured.sort_by_key(|(_, _, reachability)| reachability.measure_at);
         unmeasured.truncate(MTU_PROBES_PER_ROUND);
         let max_size = u16::try_from(self.pod_mtu).unwrap_or(u16::MAX);
-        let sizes =
-            join_all(unmeasured.iter().map(|(_, to, _)| mtu::measure(own.base(), *to, max_size, timeout)))
-                .await;
-        for ((name, _, reach), size) in unmeasured.into_iter().zip(sizes) {
-            reach.measure_at = self.round + MTU_PROBE_INTERVAL_ROUNDS;
+        let sizes = join_all(
+            unmeasured
+                .iter()
+                .map(|(_, target, _)| mtu::measure(local_cidrs.base(), *target, max_size, timeout)),
+        )
+        .await;
+        for ((name, _, reachability), size) in unmeasured.into_iter().zip(sizes) {
+            reachability.measure_at = self.round + MTU_PROBE_INTERVAL_ROUNDS;
             let Ok(Some(size)) = size else { continue };
             let mtu = (size < max_size).then_some(size.into());
-            if std::mem::replace(&mut reach.mtu, mtu) != mtu {
+            if std::mem::replace(&mut reachability.mtu, mtu) != mtu {
                 info!(node = name, mtu = size, "measured the path MTU to a node's pods");
                 changed = true;
             }
@@ -259,7 +272,7 @@ impl Underlay {
     pub fn unreachable(&self) -> Vec<&str> {
         self.reachability
             .iter()
-            .filter(|(_, reach)| reach.is_unreachable())
+            .filter(|(_, reachability)| reachability.is_unreachable())
             .map(|(name, _)| name.as_str())
             .collect()
     }

@@ -18,48 +18,57 @@ pub(super) struct UnderlayPlan {
 
 impl UnderlayPlan {
     /// Computes the plan. `on_link` holds the subnets of the interface that has the node's address.
-    pub fn compute(underlay: &Underlay, own: &[Subnet], on_link: &[Subnet], peers: &Peers) -> UnderlayPlan {
+    pub fn compute(
+        underlay: &Underlay,
+        local_cidrs: &[Subnet],
+        on_link: &[Subnet],
+        peers: &Peers,
+    ) -> UnderlayPlan {
         let Underlay { mode, cluster_cidr, address, .. } = *underlay;
-        let ipv6 = underlay.ipv6.filter(|_| own.iter().any(|cidr| !cidr.is_ipv4()));
+        let ipv6 = underlay.ipv6.filter(|_| local_cidrs.iter().any(|cidr| !cidr.is_ipv4()));
         let cluster_cidrs: Vec<Subnet> =
             ipv6.iter().map(|ipv6| ipv6.pod_cidr).chain([cluster_cidr]).collect();
         let mut forwarding = ForwardingState::default();
-        forwarding.routes.extend(own.iter().map(|cidr| (*cidr, PodRoute::Unreachable)));
+        forwarding.routes.extend(local_cidrs.iter().map(|cidr| (*cidr, PodRoute::Unreachable)));
         // Many machines have no IPv6 default route. Without a route, their own connections to a Service fail
         // before DNAT is applied.
         let services = ipv6.filter(|_| mode != UnderlayMode::Routes).map(|ipv6| ipv6.service_cidr);
         forwarding.routes.extend(services.map(|cidr| (cidr, PodRoute::Vxlan)));
         // Traffic is not masqueraded if the destination can reply directly to a pod's address.
-        let mut no_masquerade = [own, &cluster_cidrs].concat();
+        let mut no_masquerade = [local_cidrs, &cluster_cidrs].concat();
         // A node can register with any CIDR. It must not use that to attract traffic that is not meant for
         // pods.
         let is_plausible = |cidr: &&Subnet| {
-            let Some(ours) = own.iter().find(|ours| ours.family() == cidr.family()) else { return false };
-            !ours.overlaps(cidr)
+            let Some(local_cidr) = local_cidrs.iter().find(|local_cidr| local_cidr.family() == cidr.family())
+            else {
+                return false;
+            };
+            !local_cidr.overlaps(cidr)
                 && !cidr.contains(address)
-                && cluster_cidrs.iter().all(|all| all.covers(cidr) || !all.covers(ours))
+                && cluster_cidrs.iter().all(|range| range.covers(cidr) || !range.covers(local_cidr))
         };
         // CIDRs whose packets can arrive on only one interface, so that a strict reverse-path check applies.
-        let mut single_path = own.to_vec();
+        let mut single_path = local_cidrs.to_vec();
         for (name, peer) in non_conflicting_peers(peers, is_plausible) {
-            let mtu = underlay.reachability.get(name).and_then(|reach| reach.mtu);
-            let is_on_link =
-                peer.addresses.iter().any(|one| on_link.iter().any(|subnet| subnet.contains(*one)));
+            let mtu = underlay.reachability.get(name).and_then(|reachability| reachability.mtu);
+            let is_on_link = peer
+                .addresses
+                .iter()
+                .any(|peer_address| on_link.iter().any(|subnet| subnet.contains(*peer_address)));
             let (uses_vxlan, probes_vxlan) =
                 match underlay.reachability.get(name).filter(|_| mode == UnderlayMode::Auto) {
-                    Some(reach) => (reach.uses_vxlan, reach.probes_vxlan),
+                    Some(reachability) => (reachability.uses_vxlan, reachability.probes_vxlan),
                     None => (mode == UnderlayMode::Vxlan, mode == UnderlayMode::Vxlan),
                 };
             let addresses_of = |family| {
-                peer.addresses
-                    .iter()
-                    .copied()
-                    .filter(move |one| IpFamily::from_address(*one) == family && *one != address)
+                peer.addresses.iter().copied().filter(move |peer_address| {
+                    IpFamily::from_address(*peer_address) == family && *peer_address != address
+                })
             };
             for cidr in peer.pod_cidrs.iter().filter(is_plausible) {
                 no_masquerade.push(*cidr);
                 let direct_hop = addresses_of(cidr.family())
-                    .find(|one| on_link.iter().any(|subnet| subnet.contains(*one)));
+                    .find(|peer_address| on_link.iter().any(|subnet| subnet.contains(*peer_address)));
                 no_masquerade.extend(direct_hop.filter(|_| !uses_vxlan).map(Subnet::from));
                 let remote = addresses_of(IpFamily::from_address(address))
                     .next()
@@ -88,7 +97,7 @@ impl UnderlayPlan {
             }
         }
         let nodes = peers.values().flat_map(|peer| &peer.addresses).copied().collect();
-        UnderlayPlan { forwarding, rules: rules(own, &no_masquerade, &single_path, &nodes) }
+        UnderlayPlan { forwarding, rules: render_rules(local_cidrs, &no_masquerade, &single_path, &nodes) }
     }
 }
 
@@ -102,20 +111,20 @@ fn non_conflicting_peers(
     let mut claimed = BTreeMap::<IpAddr, Subnet>::new();
     peers.retain(|(_, peer)| {
         let ranges = || peer.pod_cidrs.iter().filter(&is_plausible);
-        let is_first = ranges().all(|cidr| {
-            let around = [claimed.range(..cidr.base()).next_back(), claimed.range(cidr.base()..).next()];
-            !around.into_iter().flatten().any(|(_, other)| other.overlaps(cidr))
+        let is_unclaimed = ranges().all(|cidr| {
+            let adjacent = [claimed.range(..cidr.base()).next_back(), claimed.range(cidr.base()..).next()];
+            !adjacent.into_iter().flatten().any(|(_, other)| other.overlaps(cidr))
         });
-        if is_first {
+        if is_unclaimed {
             claimed.extend(ranges().map(|cidr| (cidr.base(), *cidr)));
         }
-        is_first
+        is_unclaimed
     });
     peers
 }
 
-fn rules(
-    own: &[Subnet],
+fn render_rules(
+    local_cidrs: &[Subnet],
     no_masquerade: &[Subnet],
     single_path: &[Subnet],
     nodes: &BTreeSet<IpAddr>,
@@ -123,10 +132,10 @@ fn rules(
     let (mut masquerade, mut from_nodes, mut forged) = (String::new(), String::new(), String::new());
     for family in IpFamily::BOTH {
         let ip = family.keyword();
-        let ranges = |all: &[Subnet]| {
-            nft::list(Subnet::outermost(all.iter().copied().filter(|one| one.family() == family)))
+        let ranges = |cidrs: &[Subnet]| {
+            nft::list(Subnet::outermost(cidrs.iter().copied().filter(|cidr| cidr.family() == family)))
         };
-        if let (Some(pods), Some(no_masquerade)) = (ranges(own), ranges(no_masquerade)) {
+        if let (Some(pods), Some(no_masquerade)) = (ranges(local_cidrs), ranges(no_masquerade)) {
             masquerade +=
                 &format!("{ip} saddr {pods} {ip} daddr != {no_masquerade} masquerade fully-random\n");
         }

@@ -37,7 +37,7 @@ pub(super) struct PeerReachability {
     /// The round from which the path MTU is due to be measured again.
     pub measure_at: u64,
     /// True if the current transport has worked. It is then kept during a short outage.
-    proven: bool,
+    has_worked: bool,
     misses: u32,
 }
 
@@ -49,21 +49,22 @@ impl PeerReachability {
             round: 0,
             mtu: None,
             measure_at: 0,
-            proven: uses_vxlan,
+            has_worked: uses_vxlan,
             misses: 0,
         }
     }
 
     /// Records the result of a ping. A reply needs a working transport on both nodes. The search cycle of the
-    /// node with the `lower` address is one round longer, so that the two searches cannot stay out of phase
+    /// node with the lower address is one round longer, so that the two searches cannot stay out of phase
     /// forever.
-    pub fn record(&mut self, replied: bool, lower: bool) {
+    pub fn record(&mut self, replied: bool, has_lower_address: bool) {
         self.misses = if replied { 0 } else { self.misses.wrapping_add(1) };
-        self.proven = replied || (self.proven && !self.is_unreachable());
+        self.has_worked = replied || (self.has_worked && !self.is_unreachable());
         if replied {
             self.uses_vxlan = self.probes_vxlan;
-        } else if !self.proven {
-            self.probes_vxlan = self.misses % (MISSES_PER_SEARCH + u32::from(lower)) >= MISSES_BEFORE_VXLAN;
+        } else if !self.has_worked {
+            self.probes_vxlan =
+                self.misses % (MISSES_PER_SEARCH + u32::from(has_lower_address)) >= MISSES_BEFORE_VXLAN;
         }
     }
 
@@ -114,8 +115,8 @@ impl PingSocket {
         UdpSocket::from_std(socket.into()).map(PingSocket)
     }
 
-    pub async fn connect(&self, from: IpAddr) -> io::Result<()> {
-        self.0.connect((from, 0)).await
+    pub async fn connect(&self, peer: IpAddr) -> io::Result<()> {
+        self.0.connect((peer, 0)).await
     }
 
     /// Sends an echo request of `size` bytes, including headers, with the size as its sequence number.
@@ -135,11 +136,12 @@ impl PingSocket {
         let mut packet = [0u8; 68];
         while let Ok(received) = timeout_at(deadline, self.0.recv_from(&mut packet)).await {
             let from = received?.1.ip();
-            let (reply, start) =
+            let (reply_type, start) =
                 if from.is_ipv4() { (0, usize::from(packet[0] & 0x0f) * 4) } else { (129, 0) };
-            let word = |at: usize| u16::from_be_bytes([packet[start + at], packet[start + at + 1]]);
-            if packet[start] == reply && word(4) == IDENTIFIER {
-                return Ok(Some((from, word(6))));
+            let read_u16 =
+                |offset: usize| u16::from_be_bytes([packet[start + offset], packet[start + offset + 1]]);
+            if packet[start] == reply_type && read_u16(4) == IDENTIFIER {
+                return Ok(Some((from, read_u16(6))));
             }
         }
         Ok(None)
@@ -152,16 +154,18 @@ mod tests {
 
     #[test]
     fn two_nodes_converge_on_the_working_transport_from_any_offset() {
-        for (works, head_start) in (0..30).flat_map(|head_start| [(true, head_start), (false, head_start)]) {
+        for (vxlan_works, head_start) in
+            (0..30).flat_map(|head_start| [(true, head_start), (false, head_start)])
+        {
             let (mut low, mut high) = (PeerReachability::new(false), PeerReachability::new(false));
             (0..head_start).for_each(|_| low.record(false, true));
             for _ in 0..200 {
-                low.record(low.probes_vxlan == works && high.probes_vxlan == works, true);
-                high.record(low.probes_vxlan == works && high.probes_vxlan == works, false);
+                low.record(low.probes_vxlan == vxlan_works && high.probes_vxlan == vxlan_works, true);
+                high.record(low.probes_vxlan == vxlan_works && high.probes_vxlan == vxlan_works, false);
             }
             assert!(
-                [low, high].iter().all(|one| !one.is_suspect() && one.uses_vxlan == works),
-                "{works} {head_start}"
+                [low, high].iter().all(|peer| !peer.is_suspect() && peer.uses_vxlan == vxlan_works),
+                "{vxlan_works} {head_start}"
             );
         }
     }

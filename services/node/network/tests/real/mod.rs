@@ -54,11 +54,11 @@ async fn node_namespaces_reach_each_other_and_are_cleaned_up() {
 
     // Simulate a killed run: the node is not stopped, so the next start must clean it up.
     drop(first);
-    let again = HostNetwork::create(&run_id, DEFAULT_RANGE.parse().unwrap()).await.unwrap();
-    assert_eq!(again.gateway(), host.gateway());
-    let left = run("ip", &["netns", "list"], None).await.unwrap();
-    assert!(!left.contains(run_id.as_str()), "{left}");
-    again.remove().await.unwrap();
+    let recreated = HostNetwork::create(&run_id, DEFAULT_RANGE.parse().unwrap()).await.unwrap();
+    assert_eq!(recreated.gateway(), host.gateway());
+    let namespaces = run("ip", &["netns", "list"], None).await.unwrap();
+    assert!(!namespaces.contains(run_id.as_str()), "{namespaces}");
+    recreated.remove().await.unwrap();
     let links = run("ip", &["link", "show"], None).await.unwrap();
     assert!(!links.contains(run_id.as_str()), "{links}");
     let rules = run("nft", &["list", "tables"], None).await.unwrap();

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 struct TestNode {
     host: NetnsHost,
     pod: NetnsHost,
-    own: PeerNode,
+    as_peer: PeerNode,
     peers: Peers,
     underlay: Underlay,
     dir: tempfile::TempDir,
@@ -32,32 +32,32 @@ fn node_pair(subnets: [u8; 2], mode: UnderlayMode) -> Option<(NetnsHost, [TestNo
         created_s: 0,
     };
     let nodes = [(1, "one"), (2, "two")].map(|(number, name)| {
-        let (host, pod, own) = (NetnsHost::create(), NetnsHost::create(), peer(number));
+        let (host, pod, as_peer) = (NetnsHost::create(), NetnsHost::create(), peer(number));
         network.sh(&format!("ip link add n{number} master lan up type veth peer name eth0 netns {}", host.path()));
-        let (address, subnet) = (own.addresses[0], subnets[number - 1]);
+        let (address, subnet) = (as_peer.addresses[0], subnets[number - 1]);
         host.sh(&format!("ip link set eth0 mtu 1400 up; ip addr add {address}/24 dev eth0; ip route add default via 192.0.{subnet}.254"));
         host.serve("node", 80);
         pod.serve(name, 80);
-        let (underlay, peers) = (underlay(&host, &own, mode), [("other".to_owned(), peer(3 - number))].into());
-        let mut node = TestNode { host, pod, own, peers, underlay, dir: tempfile::tempdir().unwrap() };
+        let (underlay, peers) = (underlay(&host, &as_peer, mode), [("other".to_owned(), peer(3 - number))].into());
+        let mut node = TestNode { host, pod, as_peer, peers, underlay, dir: tempfile::tempdir().unwrap() };
         node.apply();
         node
     });
     Some((network, nodes))
 }
 
-fn underlay(host: &NetnsHost, own: &PeerNode, mode: UnderlayMode) -> Underlay {
-    host.block_on(Underlay::new(own.addresses[0], mode, "10.244.0.0/16".parse().unwrap())).unwrap()
+fn underlay(host: &NetnsHost, as_peer: &PeerNode, mode: UnderlayMode) -> Underlay {
+    host.block_on(Underlay::new(as_peer.addresses[0], mode, "10.244.0.0/16".parse().unwrap())).unwrap()
 }
 
 impl TestNode {
     fn apply(&mut self) {
-        self.host.block_on(self.underlay.apply(&self.own.pod_cidrs, &self.peers)).unwrap();
+        self.host.block_on(self.underlay.apply(&self.as_peer.pod_cidrs, &self.peers)).unwrap();
     }
 
     /// Runs one probe round and returns true if the other node replied.
     fn probe(&mut self, timeout: Duration) -> bool {
-        if self.host.block_on(self.underlay.probe(&self.own.pod_cidrs, &self.peers, timeout)).unwrap() {
+        if self.host.block_on(self.underlay.probe(&self.as_peer.pod_cidrs, &self.peers, timeout)).unwrap() {
             self.apply();
         }
         !self.underlay.has_suspect_peer()
@@ -66,7 +66,7 @@ impl TestNode {
     /// Runs the configured CNI plug-ins for the pod, as a container runtime does.
     fn cni(&self, command: &str, runtime: &Value) {
         let dir = self.dir.path();
-        let (pod_cidrs, mtu) = (self.own.pod_cidrs.clone(), self.underlay.pod_mtu());
+        let (pod_cidrs, mtu) = (self.as_peer.pod_cidrs.clone(), self.underlay.pod_mtu());
         cni::write(&CniConfig {
             conf_dir: dir.into(),
             bin_dir: "/usr/lib/cni".into(),
@@ -95,11 +95,11 @@ impl TestNode {
 
     #[track_caller]
     fn assert_no_trace_of(&self, traces: &[&str]) {
-        let all = self.host.sh(
+        let state = self.host.sh(
             "ip addr; ip route show table all; ip neigh show nud permanent; bridge fdb; nft list ruleset",
         );
         for trace in traces {
-            assert!(!all.contains(trace), "{trace} is left in {all}");
+            assert!(!state.contains(trace), "{trace} is left in {state}");
         }
     }
 }
@@ -119,48 +119,49 @@ fn transfer(from: &NetnsHost, to: &NetnsHost, address: &str, bytes: usize) -> Du
 
 #[test]
 fn dual_stack_pods_connect_across_a_router_and_are_cleaned_up() {
-    let Some((_network, [mut one, two])) = node_pair([2, 3], UnderlayMode::Auto) else { return };
-    one.cni("ADD", &Value::Null);
-    two.cni("ADD", &Value::Null);
-    assert!(one.pod.sh("ip link show eth0").contains("mtu 1350"));
+    let Some((_network, [mut node_a, node_b])) = node_pair([2, 3], UnderlayMode::Auto) else { return };
+    node_a.cni("ADD", &Value::Null);
+    node_b.cni("ADD", &Value::Null);
+    assert!(node_a.pod.sh("ip link show eth0").contains("mtu 1350"));
     for (from, to, expected) in [
-        (&one.pod, "10.244.2.2:80", "two 10.244.1.2"),
-        (&one.pod, "[fd00:2::2]:80", "two fd00:1::2"),
-        (&two.pod, "udp 10.244.1.2:80", "one 10.244.2.2"),
-        (&one.host, "10.244.2.2:80", "two 10.244.1.0"),
-        (&one.pod, "192.0.3.2:80", "node 192.0.2.1"),
-        (&one.pod, "192.0.2.254:80", "outside 192.0.2.1"),
+        (&node_a.pod, "10.244.2.2:80", "two 10.244.1.2"),
+        (&node_a.pod, "[fd00:2::2]:80", "two fd00:1::2"),
+        (&node_b.pod, "udp 10.244.1.2:80", "one 10.244.2.2"),
+        (&node_a.host, "10.244.2.2:80", "two 10.244.1.0"),
+        (&node_a.pod, "192.0.3.2:80", "node 192.0.2.1"),
+        (&node_a.pod, "192.0.2.254:80", "outside 192.0.2.1"),
     ] {
         from.expect_eventually(to, expected);
     }
-    transfer(&one.pod, &two.pod, "10.244.2.2", 1 << 20);
+    transfer(&node_a.pod, &node_b.pod, "10.244.2.2", 1 << 20);
 
-    one.host.sh("ip link delete roadstead-vx; nft flush ruleset");
-    one.apply();
-    assert!(one.probe(TEST_TIMEOUT));
-    one.pod.expect("192.0.2.254:80", "outside");
+    node_a.host.sh("ip link delete roadstead-vx; nft flush ruleset");
+    node_a.apply();
+    assert!(node_a.probe(TEST_TIMEOUT));
+    node_a.pod.expect("192.0.2.254:80", "outside");
 
-    one.peers.clear();
-    one.apply();
-    one.assert_no_trace_of(&["10.244.2.", "fd00:2:", "192.0.3.2"]);
-    two.cni("DEL", &Value::Null);
-    two.host.block_on(Underlay::remove()).unwrap();
-    two.assert_no_trace_of(&["10.244.", "fd00:", "roadstead", "veth"]);
+    node_a.peers.clear();
+    node_a.apply();
+    node_a.assert_no_trace_of(&["10.244.2.", "fd00:2:", "192.0.3.2"]);
+    node_b.cni("DEL", &Value::Null);
+    node_b.host.block_on(Underlay::remove()).unwrap();
+    node_b.assert_no_trace_of(&["10.244.", "fd00:", "roadstead", "veth"]);
 }
 
 #[test]
 fn only_nodes_reach_the_vxlan_port() {
-    let Some((network, [one, two])) = node_pair([2, 2], UnderlayMode::Vxlan) else { return };
-    let pod = one.host.attach("veth0", &[("10.244.1.2", "10.244.1.1")]);
+    let Some((network, [node_a, node_b])) = node_pair([2, 2], UnderlayMode::Vxlan) else { return };
+    let pod = node_a.host.attach("veth0", &[("10.244.1.2", "10.244.1.1")]);
     // Replace the VXLAN device with a socket, to observe which packets reach the port.
-    two.host.sh("ip link delete roadstead-vx");
-    let port = two.host.enter(|| UdpSocket::bind("0.0.0.0:4789")).unwrap();
+    node_b.host.sh("ip link delete roadstead-vx");
+    let port = node_b.host.enter(|| UdpSocket::bind("0.0.0.0:4789")).unwrap();
     port.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
-    two.host.sh(
+    node_b.host.sh(
         "nft 'add table ip service; add chain ip service to { type nat hook prerouting priority dstnat; }
         add rule ip service to udp dport 30000 dnat to 192.0.2.2:4789'",
     );
-    for (from, to, mark) in [(&network, 4789, 1), (&pod, 4789, 2), (&pod, 30000, 4), (&one.host, 4789, 3)] {
+    for (from, to, mark) in [(&network, 4789, 1), (&pod, 4789, 2), (&pod, 30000, 4), (&node_a.host, 4789, 3)]
+    {
         from.expect("192.0.2.2:80", "node");
         from.enter(|| {
             UdpSocket::bind("0.0.0.0:0")?.send_to(&[8, 0, 0, 0, 0, 0, 82, 0, mark], ("192.0.2.2", to))
@@ -174,41 +175,43 @@ fn only_nodes_reach_the_vxlan_port() {
 
 #[test]
 fn falls_back_to_vxlan_or_reports_the_peer_when_pod_packets_are_dropped() {
-    let Some((_network, [mut one, mut two])) = node_pair([2, 2], UnderlayMode::Auto) else { return };
+    let Some((_network, [mut node_a, mut node_b])) = node_pair([2, 2], UnderlayMode::Auto) else { return };
     let route = |node: &TestNode| node.host.sh("ip route show 10.244.2.0/24");
-    let brief = Duration::from_millis(20);
-    assert!(one.probe(TEST_TIMEOUT) && route(&one).contains("via 192.0.2.2"));
-    for node in [&one, &two] {
+    let short_timeout = Duration::from_millis(20);
+    assert!(node_a.probe(TEST_TIMEOUT) && route(&node_a).contains("via 192.0.2.2"));
+    for node in [&node_a, &node_b] {
         node.host.sh(
             "nft 'add table ip cloud; add chain ip cloud check { type filter hook prerouting priority raw; }
             add rule ip cloud check iif eth0 ip saddr 10.244.0.0/16 drop'",
         );
     }
-    wait_until("a working transport is found", || one.probe(brief) & two.probe(brief));
-    assert!(route(&one).contains("roadstead-vx"));
-    one.underlay = underlay(&one.host, &one.own, UnderlayMode::Auto);
-    one.apply();
-    assert!(one.probe(TEST_TIMEOUT), "a restart must keep the transport");
+    wait_until("a working transport is found", || node_a.probe(short_timeout) & node_b.probe(short_timeout));
+    assert!(route(&node_a).contains("roadstead-vx"));
+    node_a.underlay = underlay(&node_a.host, &node_a.as_peer, UnderlayMode::Auto);
+    node_a.apply();
+    assert!(node_a.probe(TEST_TIMEOUT), "a restart must keep the transport");
 
-    two.host.sh("nft add rule ip cloud check udp dport 4789 drop");
+    node_b.host.sh("nft add rule ip cloud check udp dport 4789 drop");
     wait_until("the peer is reported as unreachable", || {
-        !one.probe(brief) && one.underlay.unreachable() == ["other"]
+        !node_a.probe(short_timeout) && node_a.underlay.unreachable() == ["other"]
     });
     for _ in 0..13 {
         assert!(
-            !one.probe(brief) && route(&one).contains("roadstead-vx"),
+            !node_a.probe(short_timeout) && route(&node_a).contains("roadstead-vx"),
             "probing changed the route of pod traffic"
         );
     }
-    two.host.sh("nft delete table ip cloud");
-    wait_until("the peer is reachable again", || one.probe(brief) && one.underlay.unreachable().is_empty());
+    node_b.host.sh("nft delete table ip cloud");
+    wait_until("the peer is reachable again", || {
+        node_a.probe(short_timeout) && node_a.underlay.unreachable().is_empty()
+    });
 }
 
 #[test]
 fn host_ports_and_bandwidth_limits_are_added_and_removed_with_the_pod() {
-    let Some((network, [mut one, two])) = node_pair([2, 2], UnderlayMode::Routes) else { return };
-    one.own.pod_cidrs.truncate(1);
-    one.host.sh("ip addr add 192.0.2.11/24 dev eth0");
+    let Some((network, [mut node_a, node_b])) = node_pair([2, 2], UnderlayMode::Routes) else { return };
+    node_a.as_peer.pod_cidrs.truncate(1);
+    node_a.host.sh("ip addr add 192.0.2.11/24 dev eth0");
     let runtime = json!({
         "portMappings": [
             {"hostPort": 8000, "containerPort": 80, "protocol": "tcp", "hostIP": "192.0.2.11"},
@@ -216,8 +219,8 @@ fn host_ports_and_bandwidth_limits_are_added_and_removed_with_the_pod() {
         ],
         "bandwidth": {"ingressRate": 8_000_000, "ingressBurst": 400_000, "egressRate": 8_000_000, "egressBurst": 400_000},
     });
-    one.cni("ADD", &runtime);
-    assert!(one.pod.sh("ip link show eth0").contains("mtu 1400"));
+    node_a.cni("ADD", &runtime);
+    assert!(node_a.pod.sh("ip link show eth0").contains("mtu 1400"));
     for (to, expected) in [
         ("192.0.2.11:8000", "one 192.0.2.254"),
         ("192.0.2.1:8000", "refused"),
@@ -226,36 +229,38 @@ fn host_ports_and_bandwidth_limits_are_added_and_removed_with_the_pod() {
     ] {
         network.expect(to, expected);
     }
-    one.pod.expect("192.0.2.2:80", "node 10.244.1.2");
+    node_a.pod.expect("192.0.2.2:80", "node 10.244.1.2");
     // The limit is 1 MB/s. The assertion is a lower bound, so a slow machine cannot fail it.
-    for (from, to, address) in [(&one.pod, &two.host, "192.0.2.2"), (&two.host, &one.pod, "10.244.1.2")] {
+    for (from, to, address) in
+        [(&node_a.pod, &node_b.host, "192.0.2.2"), (&node_b.host, &node_a.pod, "10.244.1.2")]
+    {
         assert!(transfer(from, to, address, 400_000) > Duration::from_millis(250));
     }
-    one.cni("DEL", &runtime);
-    one.host.block_on(Underlay::remove()).unwrap();
-    one.assert_no_trace_of(&["10.244.", "fd00:", "CNI-DN", "bwp", "veth"]);
+    node_a.cni("DEL", &runtime);
+    node_a.host.block_on(Underlay::remove()).unwrap();
+    node_a.assert_no_trace_of(&["10.244.", "fd00:", "CNI-DN", "bwp", "veth"]);
 }
 
 #[test]
 fn unavailable_vxlan_is_an_error_except_in_auto_mode() {
     let Some(host) = is_available().then(NetnsHost::create) else { return };
-    let _taken = host.enter(|| UdpSocket::bind("0.0.0.0:4789")).unwrap();
-    let new =
+    let _port_holder = host.enter(|| UdpSocket::bind("0.0.0.0:4789")).unwrap();
+    let create_underlay =
         |mode| host.block_on(Underlay::new([127, 0, 0, 1].into(), mode, "10.244.0.0/16".parse().unwrap()));
-    let output = new(UnderlayMode::Vxlan).unwrap_err().to_string();
+    let output = create_underlay(UnderlayMode::Vxlan).unwrap_err().to_string();
     assert!(
         output.contains("CONFIG_VXLAN, or UDP port 4789 is in use") && !output.contains('\n'),
         "{output}"
     );
-    assert_eq!(new(UnderlayMode::Auto).unwrap().pod_mtu(), 65535);
+    assert_eq!(create_underlay(UnderlayMode::Auto).unwrap().pod_mtu(), 65535);
 }
 
 #[test]
 fn pods_and_neighbors_cannot_spoof_a_pod_address() {
-    let Some((network, [one, two])) = node_pair([2, 3], UnderlayMode::Auto) else { return };
-    let pod = one.host.attach("veth0", &[("10.244.1.2", "10.244.1.1")]);
-    let victim = two.host.attach("veth0", &[("10.244.2.2", "10.244.2.1")]);
-    let _beside = two.host.attach("veth1", &[("10.244.2.3", "10.244.2.1")]);
+    let Some((network, [node_a, node_b])) = node_pair([2, 3], UnderlayMode::Auto) else { return };
+    let pod = node_a.host.attach("veth0", &[("10.244.1.2", "10.244.1.1")]);
+    let victim = node_b.host.attach("veth0", &[("10.244.2.2", "10.244.2.1")]);
+    let _neighbor = node_b.host.attach("veth1", &[("10.244.2.3", "10.244.2.1")]);
     network.sh("ip route add 10.244.2.0/24 via 192.0.3.2");
     victim.serve("victim", 80);
     let socket = victim.enter(|| UdpSocket::bind("0.0.0.0:9")).unwrap();
@@ -277,20 +282,22 @@ fn pods_and_neighbors_cannot_spoof_a_pod_address() {
 #[test]
 fn measures_the_mtu_of_a_path_that_drops_large_packets() {
     for (mode, mtu) in [(UnderlayMode::Vxlan, "mtu 1290"), (UnderlayMode::Routes, "mtu 1340")] {
-        let Some((network, [mut one, two])) = node_pair([2, 2], mode) else { return };
-        one.cni("ADD", &Value::Null);
-        two.cni("ADD", &Value::Null);
+        let Some((network, [mut node_a, node_b])) = node_pair([2, 2], mode) else { return };
+        node_a.cni("ADD", &Value::Null);
+        node_b.cni("ADD", &Value::Null);
         // Disable GSO, because unsegmented packets pass any virtual link regardless of its MTU.
-        one.pod.sh("ip link set eth0 gso_max_segs 1");
+        node_a.pod.sh("ip link set eth0 gso_max_segs 1");
         network.sh("ip link set n1 mtu 1340");
         let route = |node: &TestNode| node.host.sh("ip route show 10.244.2.0/24");
-        let brief = Duration::from_millis(100);
-        wait_until("the path is measured", || one.probe(brief) && route(&one).contains(mtu));
-        transfer(&one.pod, &two.pod, "10.244.2.2", 1 << 18);
-        one.underlay = underlay(&one.host, &one.own, mode);
-        one.apply();
-        assert!(route(&one).contains(mtu), "a restart must keep the measured MTU");
+        let short_timeout = Duration::from_millis(100);
+        wait_until("the path is measured", || node_a.probe(short_timeout) && route(&node_a).contains(mtu));
+        transfer(&node_a.pod, &node_b.pod, "10.244.2.2", 1 << 18);
+        node_a.underlay = underlay(&node_a.host, &node_a.as_peer, mode);
+        node_a.apply();
+        assert!(route(&node_a).contains(mtu), "a restart must keep the measured MTU");
         network.sh("ip link set n1 mtu 1500");
-        wait_until("the MTU limit is removed", || one.probe(brief) && !route(&one).contains("mtu"));
+        wait_until("the MTU limit is removed", || {
+            node_a.probe(short_timeout) && !route(&node_a).contains("mtu")
+        });
     }
 }

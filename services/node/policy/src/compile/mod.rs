@@ -25,43 +25,47 @@ use crate::ruleset::{NftSet, PolicyChain, Ruleset, TrafficPath};
 /// Returns the ruleset for `cluster`, or `None` if the required watches are not synced yet.
 pub(crate) fn compile(cluster: &PolicyInputs) -> Option<Ruleset> {
     let mut ruleset = Ruleset::default();
-    // The set of installed admin policy kinds arrives with `groups`.
-    let is_awaited =
+    // Wait for `groups` too: the control plane reports the installed admin policy kinds through the same
+    // watch.
+    let has_unsynced_tier =
         [&cluster.admin, &cluster.baseline].iter().any(|tier| tier.defined && !tier.policies.synced);
-    if is_awaited || !cluster.policies.synced || !cluster.groups.synced {
+    if has_unsynced_tier || !cluster.policies.synced || !cluster.groups.synced {
         return None;
     }
     if !cluster.has_policies() {
         return Some(ruleset);
     }
-    let listed = [
+    let synced_flags = [
         cluster.namespaces.synced,
         cluster.pods.synced,
         cluster.nodes.synced || !cluster.has_admin_policies(),
     ];
-    if listed.contains(&false) || cluster.pod_cidrs.is_empty() {
+    if synced_flags.contains(&false) || cluster.pod_cidrs.is_empty() {
         return None;
     }
     // Policies identify pods by address, so drop packets with a spoofed source. The `ptp` CNI plug-in names
     // its links `veth*`.
-    ruleset.rule(PolicyChain::Prerouting, "iifname \"veth*\" fib saddr . iif oif missing drop");
+    ruleset.add_rule(PolicyChain::Prerouting, "iifname \"veth*\" fib saddr . iif oif missing drop");
     for chain in [PolicyChain::Forward, PolicyChain::Input] {
-        ruleset.rule(chain, "ct state established,related accept");
+        ruleset.add_rule(chain, "ct state established,related accept");
     }
     // A pod that may not reach its node still needs neighbor discovery to find its gateway.
-    ruleset.rule(PolicyChain::Input, "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept");
+    ruleset.add_rule(PolicyChain::Input, "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept");
     if cluster.has_admin_policies() {
         // Admin policies can block traffic from a pod to its node, but they cannot match link-local
         // addresses.
-        for end in ["saddr", "daddr"] {
-            ruleset.rule(PolicyChain::Input, format!("iifname \"veth*\" ip6 {end} fe80::/10 drop"));
+        for address_field in ["saddr", "daddr"] {
+            ruleset.add_rule(
+                PolicyChain::Input,
+                format!("iifname \"veth*\" ip6 {address_field} fe80::/10 drop"),
+            );
         }
     }
     for cidr in &cluster.pod_cidrs {
         RuleCompiler::new(cluster, *cidr, &mut ruleset).compile();
     }
     for chain in [PolicyChain::FromPods, PolicyChain::ToPods] {
-        ruleset.rule(chain, "counter drop");
+        ruleset.add_rule(chain, "counter drop");
     }
     Some(ruleset)
 }
@@ -97,7 +101,7 @@ impl PolicyDirection {
         };
         let isolates = match or_empty(&spec.policy_types) {
             [] => self == PolicyDirection::Ingress || !rules.is_empty(),
-            types => types.iter().any(|one| one == name),
+            types => types.iter().any(|policy_type| policy_type == name),
         };
         isolates.then_some(rules)
     }
@@ -117,7 +121,7 @@ struct RuleCompiler<'a> {
     cidr: Subnet,
     /// The nftables keyword of the family: `ip` or `ip6`.
     ip: &'static str,
-    local: BTreeMap<IpAddr, &'a PodIdentity>,
+    local_pods: BTreeMap<IpAddr, &'a PodIdentity>,
     /// The pods of all nodes, by namespace.
     pods_by_namespace: BTreeMap<&'a str, Vec<(&'a PodIdentity, Vec<IpAddr>)>>,
     /// Maps a description of a set's content to its name, because many policies have the same peers.
@@ -150,7 +154,7 @@ impl<'a> RuleCompiler<'a> {
             cluster,
             cidr,
             ip: cidr.family().keyword(),
-            local,
+            local_pods: local,
             pods_by_namespace,
             shared_sets: HashMap::new(),
             ruleset,
@@ -159,78 +163,88 @@ impl<'a> RuleCompiler<'a> {
 
     fn compile(mut self) {
         let (ip, cidr) = (self.ip, self.cidr);
-        let known = self.set("known", None, texts(self.local.keys()));
-        for end in ["saddr", "daddr"] {
-            self.ruleset
-                .rule(PolicyChain::Forward, format!("{ip} {end} {cidr} {ip} {end} != {known} counter drop"));
+        let known_addresses = self.add_set("known", None, address_strings(self.local_pods.keys()));
+        for address_field in ["saddr", "daddr"] {
+            self.ruleset.add_rule(
+                PolicyChain::Forward,
+                format!("{ip} {address_field} {cidr} {ip} {address_field} != {known_addresses} counter drop"),
+            );
         }
         // Traffic from a pod to itself is always allowed. It can pass through here by way of a Service.
-        let pairs = self.local.keys().map(|address| format!("{address} . {address}")).collect();
-        let itself = self.set("itself", Some(cidr.family().address_type()), pairs);
-        self.ruleset.rule(PolicyChain::Forward, format!("{ip} saddr . {ip} daddr {itself} accept"));
+        let pairs = self.local_pods.keys().map(|address| format!("{address} . {address}")).collect();
+        let self_pairs = self.add_set("itself", Some(cidr.family().address_type()), pairs);
+        self.ruleset.add_rule(PolicyChain::Forward, format!("{ip} saddr . {ip} daddr {self_pairs} accept"));
         for local_service in self
             .cluster
             .local_services
             .iter()
-            .filter(|one| IpFamily::from_address(one.listener.ip()) == cidr.family())
+            .filter(|service| IpFamily::from_address(service.listener.ip()) == cidr.family())
         {
-            let allowed = self.local.iter().filter(|(_, pod)| self.may_reach(pod, local_service));
-            let allowed = texts(allowed.map(|(address, _)| address));
-            let allowed = self.set("clients", None, allowed);
-            let (protocol, at) = (local_service.protocol.to_lowercase(), local_service.listener);
-            let to = format!("{ip} daddr {} {protocol} dport {}", at.ip(), at.port());
+            let allowed = self.local_pods.iter().filter(|(_, pod)| self.may_reach(pod, local_service));
+            let allowed = address_strings(allowed.map(|(address, _)| address));
+            let allowed = self.add_set("clients", None, allowed);
+            let (protocol, listener) = (local_service.protocol.to_lowercase(), local_service.listener);
+            let listener_match = format!("{ip} daddr {} {protocol} dport {}", listener.ip(), listener.port());
             // The node also has addresses in the pod CIDR, so its own traffic is excluded.
-            self.ruleset.rule(
+            self.ruleset.add_rule(
                 PolicyChain::Input,
-                format!("{to} iif != lo {ip} saddr {cidr} {ip} saddr != {allowed} counter drop"),
+                format!("{listener_match} iif != lo {ip} saddr {cidr} {ip} saddr != {allowed} counter drop"),
             );
-            self.ruleset.rule(PolicyChain::Input, format!("{to} accept"));
+            self.ruleset.add_rule(PolicyChain::Input, format!("{listener_match} accept"));
         }
-        self.direction(PolicyDirection::Egress);
-        self.direction(PolicyDirection::Ingress);
+        self.compile_direction(PolicyDirection::Egress);
+        self.compile_direction(PolicyDirection::Ingress);
     }
 
-    fn direction(&mut self, direction: PolicyDirection) {
-        let (ip, (chain, own_end, peer_end)) = (self.ip, direction.chain_and_fields());
+    fn compile_direction(&mut self, direction: PolicyDirection) {
+        let (ip, (chain, pod_field, peer_field)) = (self.ip, direction.chain_and_fields());
         let mut isolated = BTreeSet::new();
         for ((namespace, name), spec) in &self.cluster.policies.items {
             let Some(rules) = direction.rules(spec) else { continue };
-            let selected = self.local.iter().filter(|(_, pod)| selects(namespace, spec, pod));
-            let selected = texts(selected.map(|(address, _)| address));
+            let selected = self.local_pods.iter().filter(|(_, pod)| policy_selects_pod(namespace, spec, pod));
+            let selected = address_strings(selected.map(|(address, _)| address));
             isolated.extend(selected.iter().cloned());
             if selected.is_empty() || rules.is_empty() {
                 continue;
             }
-            let selected = self.set("selected", None, selected);
+            let selected = self.add_set("selected", None, selected);
             let comment = comment(&format!("{namespace}/{name}"));
             for (peers, ports) in rules {
-                let peers = alternatives(peers, |peer| self.peer(namespace, peer, peer_end));
-                let ports = self.ports(ports);
+                let peers = alternatives(peers, |peer| self.peer_match(namespace, peer, peer_field));
+                let ports = self.port_matches(ports);
                 for (peer, port) in peers.iter().flat_map(|peer| ports.iter().map(move |port| (peer, port))) {
-                    self.ruleset
-                        .rule(chain, format!("{ip} {own_end} {selected} {peer} {port} return {comment}"));
+                    self.ruleset.add_rule(
+                        chain,
+                        format!("{ip} {pod_field} {selected} {peer} {port} return {comment}"),
+                    );
                 }
             }
         }
-        let isolated = self.set("isolated", None, isolated);
+        let isolated = self.add_set("isolated", None, isolated);
         if !self.cluster.has_admin_policies() {
             self.ruleset
-                .rule(PolicyChain::Forward, format!("{ip} {own_end} {isolated} jump {}", chain.name()));
+                .add_rule(PolicyChain::Forward, format!("{ip} {pod_field} {isolated} jump {}", chain.name()));
         } else if direction == PolicyDirection::Ingress {
-            self.tiers(TrafficPath::Ingress, &isolated);
+            self.compile_admin_tiers(TrafficPath::Ingress, &isolated);
         } else {
-            self.tiers(TrafficPath::Egress, &isolated);
-            self.tiers(TrafficPath::ToNode, &isolated);
+            self.compile_admin_tiers(TrafficPath::Egress, &isolated);
+            self.compile_admin_tiers(TrafficPath::ToNode, &isolated);
         }
     }
 
     /// Returns the match expression for a peer, or `None` if the peer matches nothing in this family.
-    fn peer(&mut self, namespace: &str, peer: &NetworkPolicyPeer, end: &str) -> Option<String> {
+    fn peer_match(
+        &mut self,
+        namespace: &str,
+        peer: &NetworkPolicyPeer,
+        address_field: &str,
+    ) -> Option<String> {
         let ip = self.ip;
         if let Some(block) = &peer.ip_block {
-            let (cidr, except) = ranges(block).filter(|(cidr, _)| cidr.family() == self.cidr.family())?;
-            let except = nft::list(except).map(|except| format!(" {ip} {end} != {except}"));
-            return Some(format!("{ip} {end} {cidr}{}", except.unwrap_or_default()));
+            let (cidr, except) =
+                parse_ip_block(block).filter(|(cidr, _)| cidr.family() == self.cidr.family())?;
+            let except = nft::list(except).map(|except| format!(" {ip} {address_field} != {except}"));
+            return Some(format!("{ip} {address_field} {cidr}{}", except.unwrap_or_default()));
         }
         let description = format!("{peer:?} {:?}", peer.namespace_selector.is_none().then_some(namespace));
         let set = self.shared_set(description, "peers", None, |this| {
@@ -240,15 +254,15 @@ impl<'a> RuleCompiler<'a> {
                 .filter(|(other, _)| this.selects_namespace(namespace, peer, other));
             let pods = namespaces
                 .flat_map(|(_, pods)| pods)
-                .filter(|(pod, _)| matches(peer.pod_selector.as_ref(), &pod.labels));
-            texts(pods.flat_map(|(_, addresses)| addresses))
+                .filter(|(pod, _)| selector_matches(peer.pod_selector.as_ref(), &pod.labels));
+            address_strings(pods.flat_map(|(_, addresses)| addresses))
         });
-        Some(format!("{ip} {end} {set}"))
+        Some(format!("{ip} {address_field} {set}"))
     }
 
     /// Returns alternative match expressions for `ports`: per protocol, one for all named ports and one for
     /// all numbered ports. Each becomes one rule per peer, so the policy must not control their number.
-    fn ports(&mut self, ports: &[NetworkPolicyPort]) -> Vec<String> {
+    fn port_matches(&mut self, ports: &[NetworkPolicyPort]) -> Vec<String> {
         if ports.is_empty() {
             return vec![String::new()];
         }
@@ -258,10 +272,10 @@ impl<'a> RuleCompiler<'a> {
             let Some(protocol) = protocol(port) else { continue };
             match &port.port {
                 Some(IntOrString::String(name)) => named.entry(protocol).or_default().extend([name]),
-                _ => numbered.entry(protocol).or_default().extend(numbers(port)),
+                _ => numbered.entry(protocol).or_default().extend(port_range(port)),
             }
         }
-        let mut found = Vec::new();
+        let mut expressions = Vec::new();
         for (protocol, names) in named {
             // A named port resolves according to the destination pod.
             let set =
@@ -274,44 +288,50 @@ impl<'a> RuleCompiler<'a> {
                     }
                     elements
                 });
-            found.push(format!("{} daddr . {} dport {set}", self.ip, protocol.to_lowercase()));
+            expressions.push(format!("{} daddr . {} dport {set}", self.ip, protocol.to_lowercase()));
         }
         for (protocol, ranges) in numbered {
-            found.extend(
-                nft::list(merged(ranges)).map(|list| format!("{} dport {list}", protocol.to_lowercase())),
+            expressions.extend(
+                nft::list(merge_port_ranges(ranges))
+                    .map(|list| format!("{} dport {list}", protocol.to_lowercase())),
             );
         }
-        found
+        expressions
     }
 
-    /// Returns true if `peer`, from a policy in `namespace`, selects pods in the namespace `other`.
-    fn selects_namespace(&self, namespace: &str, peer: &NetworkPolicyPeer, other: &str) -> bool {
+    /// Returns true if `peer`, from a policy in `namespace`, selects pods in the namespace `candidate`.
+    fn selects_namespace(&self, namespace: &str, peer: &NetworkPolicyPeer, candidate: &str) -> bool {
         let Some(selector) = &peer.namespace_selector else {
-            return namespace == other && peer.pod_selector.is_some();
+            return namespace == candidate && peer.pod_selector.is_some();
         };
-        let labels = self.cluster.namespaces.items.get(&(String::new(), other.to_owned()));
-        labels.is_some_and(|labels| matches(Some(selector), labels))
+        let labels = self.cluster.namespaces.items.get(&(String::new(), candidate.to_owned()));
+        labels.is_some_and(|labels| selector_matches(Some(selector), labels))
     }
 
     fn may_reach(&self, pod: &PodIdentity, local_service: &NodeLocalService) -> bool {
-        let other = local_service.identity.as_ref();
-        let is_peer = |peer: &NetworkPolicyPeer, at: &SocketAddr| match &peer.ip_block {
-            Some(block) => ranges(block).is_some_and(|(cidr, except)| {
-                cidr.contains(at.ip()) && !except.iter().any(|one| one.contains(at.ip()))
+        let service_identity = local_service.identity.as_ref();
+        let is_peer = |peer: &NetworkPolicyPeer, address: &SocketAddr| match &peer.ip_block {
+            Some(block) => parse_ip_block(block).is_some_and(|(cidr, except)| {
+                cidr.contains(address.ip())
+                    && !except.iter().any(|exception| exception.contains(address.ip()))
             }),
-            None => other.is_some_and(|other| {
-                self.selects_namespace(&pod.namespace, peer, &other.namespace)
-                    && matches(peer.pod_selector.as_ref(), &other.labels)
+            None => service_identity.is_some_and(|service_identity| {
+                self.selects_namespace(&pod.namespace, peer, &service_identity.namespace)
+                    && selector_matches(peer.pod_selector.as_ref(), &service_identity.labels)
             }),
         };
         let allows = |(peers, ports): &PeersAndPorts<'_>| {
-            local_service.virtual_addresses.iter().any(|at| {
-                (peers.is_empty() || peers.iter().any(|peer| is_peer(peer, at)))
-                    && ports_match(ports, local_service, at.port())
+            local_service.virtual_addresses.iter().any(|address| {
+                (peers.is_empty() || peers.iter().any(|peer| is_peer(peer, address)))
+                    && ports_match(ports, local_service, address.port())
             })
         };
-        let policies =
-            self.cluster.policies.items.iter().filter(|((namespace, _), spec)| selects(namespace, spec, pod));
+        let policies = self
+            .cluster
+            .policies
+            .items
+            .iter()
+            .filter(|((namespace, _), spec)| policy_selects_pod(namespace, spec, pod));
         let policies: Vec<_> = policies.filter_map(|(_, spec)| PolicyDirection::Egress.rules(spec)).collect();
         self.tier_allows(&self.cluster.admin, pod, local_service)
             .or_else(|| (!policies.is_empty()).then(|| policies.iter().flatten().any(allows)))
@@ -323,23 +343,23 @@ impl<'a> RuleCompiler<'a> {
         &mut self,
         description: String,
         role: &str,
-        second: Option<&str>,
+        second_type: Option<&str>,
         elements: impl FnOnce(&Self) -> BTreeSet<String>,
     ) -> String {
         if let Some(set) = self.shared_sets.get(&description) {
             return set.clone();
         }
-        let set = self.set(role, second, elements(self));
+        let set = self.add_set(role, second_type, elements(self));
         self.shared_sets.insert(description, set.clone());
         set
     }
 
-    /// Adds a set of addresses, or of pairs of an address and a `second` type. Returns the reference to use
-    /// in rules. All sets with the same role have the same type, so a set name never changes its type.
-    fn set(&mut self, role: &str, second: Option<&str>, elements: BTreeSet<String>) -> String {
+    /// Adds a set of addresses, or of pairs of an address and a value of `second_type`. Returns the reference
+    /// to use in rules. All sets with the same role have the same type, so a set name never changes its type.
+    fn add_set(&mut self, role: &str, second_type: Option<&str>, elements: BTreeSet<String>) -> String {
         let family = self.cidr.family();
         let name = format!("{role}{}-{}", family.version(), self.ruleset.sets.len());
-        let types: Vec<&str> = [family.address_type()].into_iter().chain(second).collect();
+        let types: Vec<&str> = [family.address_type()].into_iter().chain(second_type).collect();
         self.ruleset.sets.insert(name.clone(), NftSet { types: types.join(" . "), elements });
         format!("@{name}")
     }
@@ -352,8 +372,8 @@ fn ports_match(ports: &[NetworkPolicyPort], local_service: &NodeLocalService, nu
         Some(IntOrString::String(name)) => local_service
             .identity
             .iter()
-            .any(|it| it.ports_named(name, local_service.protocol).contains(&number)),
-        _ => numbers(port).is_some_and(|range| range.contains(&number)),
+            .any(|identity| identity.ports_named(name, local_service.protocol).contains(&number)),
+        _ => port_range(port).is_some_and(|range| range.contains(&number)),
     };
     ports.is_empty() || ports.iter().any(matches_port)
 }
@@ -366,24 +386,24 @@ fn comment(policy: &str) -> String {
 
 /// Returns the match expressions for `items`. An empty list yields one empty expression, which matches
 /// everything.
-fn alternatives<T>(items: &[T], each: impl FnMut(&T) -> Option<String>) -> Vec<String> {
-    if items.is_empty() { vec![String::new()] } else { items.iter().filter_map(each).collect() }
+fn alternatives<T>(items: &[T], to_expression: impl FnMut(&T) -> Option<String>) -> Vec<String> {
+    if items.is_empty() { vec![String::new()] } else { items.iter().filter_map(to_expression).collect() }
 }
 
-fn selects(namespace: &str, spec: &NetworkPolicySpec, pod: &PodIdentity) -> bool {
-    pod.namespace == namespace && matches(spec.pod_selector.as_ref(), &pod.labels)
+fn policy_selects_pod(namespace: &str, spec: &NetworkPolicySpec, pod: &PodIdentity) -> bool {
+    pod.namespace == namespace && selector_matches(spec.pod_selector.as_ref(), &pod.labels)
 }
 
 /// Returns true if `labels` match the selector. A missing selector matches everything.
-fn matches(selector: Option<&LabelSelector>, labels: &Labels) -> bool {
+fn selector_matches(selector: Option<&LabelSelector>, labels: &Labels) -> bool {
     let Some(selector) = selector else { return true };
     selector.match_labels.iter().flatten().all(|(key, value)| labels.get(key) == Some(value))
         && or_empty(&selector.match_expressions).iter().all(|expression| {
             let value = labels.get(&expression.key);
-            let listed = value.is_some_and(|value| or_empty(&expression.values).contains(value));
+            let is_listed = value.is_some_and(|value| or_empty(&expression.values).contains(value));
             match expression.operator.as_str() {
-                "In" => listed,
-                "NotIn" => !listed,
+                "In" => is_listed,
+                "NotIn" => !is_listed,
                 "Exists" => value.is_some(),
                 "DoesNotExist" => value.is_none(),
                 _ => false,
@@ -393,18 +413,18 @@ fn matches(selector: Option<&LabelSelector>, labels: &Labels) -> bool {
 
 /// Parses an `ipBlock` into its CIDR and exceptions. Returns `None` if any part is invalid, so that the block
 /// allows nothing.
-fn ranges(block: &IPBlock) -> Option<(Subnet, Vec<Subnet>)> {
+fn parse_ip_block(block: &IPBlock) -> Option<(Subnet, Vec<Subnet>)> {
     let cidr: Subnet = block.cidr.parse().ok()?;
     let except: Vec<Subnet> =
-        or_empty(&block.except).iter().map(|one| one.parse().ok()).collect::<Option<_>>()?;
-    except.iter().all(|one| cidr.covers(one)).then(|| (cidr, Subnet::outermost(except)))
+        or_empty(&block.except).iter().map(|exception| exception.parse().ok()).collect::<Option<_>>()?;
+    except.iter().all(|exception| cidr.covers(exception)).then(|| (cidr, Subnet::outermost(except)))
 }
 
 fn protocol(port: &NetworkPolicyPort) -> Option<&'static str> {
-    ["TCP", "UDP", "SCTP"].into_iter().find(|known| *known == port.protocol.as_deref().unwrap_or("TCP"))
+    ["TCP", "UDP", "SCTP"].into_iter().find(|name| *name == port.protocol.as_deref().unwrap_or("TCP"))
 }
 
-fn numbers(port: &NetworkPolicyPort) -> Option<RangeInclusive<u16>> {
+fn port_range(port: &NetworkPolicyPort) -> Option<RangeInclusive<u16>> {
     let range = match port.port {
         None => 0..=u16::MAX,
         Some(IntOrString::Int(first)) => {
@@ -416,12 +436,12 @@ fn numbers(port: &NetworkPolicyPort) -> Option<RangeInclusive<u16>> {
 }
 
 /// Formats port ranges for nft, which accepts neither overlapping ranges nor a range of one port.
-fn merged(mut ranges: Vec<RangeInclusive<u16>>) -> Vec<String> {
+fn merge_port_ranges(mut ranges: Vec<RangeInclusive<u16>>) -> Vec<String> {
     ranges.sort_by_key(|range| *range.start());
-    ranges.dedup_by(|next, kept| {
-        let overlaps = next.start() <= kept.end();
+    ranges.dedup_by(|next, previous| {
+        let overlaps = next.start() <= previous.end();
         if overlaps {
-            *kept = *kept.start()..=*kept.end().max(next.end());
+            *previous = *previous.start()..=*previous.end().max(next.end());
         }
         overlaps
     });
@@ -434,7 +454,7 @@ fn or_empty<T>(list: &Option<Vec<T>>) -> &[T] {
     list.as_deref().unwrap_or_default()
 }
 
-fn texts<'a>(addresses: impl Iterator<Item = &'a IpAddr>) -> BTreeSet<String> {
+fn address_strings<'a>(addresses: impl Iterator<Item = &'a IpAddr>) -> BTreeSet<String> {
     addresses.map(IpAddr::to_string).collect()
 }
 
@@ -462,7 +482,7 @@ mod tests {
 
     #[test]
     fn admin_policies_drop_link_local_traffic_except_neighbor_discovery() {
-        for (kind, pod_cidr, closed) in [
+        for (kind, pod_cidr, expects_drop) in [
             ("admin", "fd52::/64", true),
             // A link has link-local addresses even if pods do not use IPv6.
             ("admin", "10.244.0.0/24", true),
@@ -471,9 +491,14 @@ mod tests {
         ] {
             let table = table(kind, pod_cidr);
             let discovery = table.find("nd-neighbor-advert } accept").unwrap();
-            for end in ["saddr", "daddr"] {
-                let dropped = table.find(&format!("input iifname \"veth*\" ip6 {end} fe80::/10 drop"));
-                assert_eq!(dropped.map(|at| at > discovery), closed.then_some(true), "{kind}: {table}");
+            for address_field in ["saddr", "daddr"] {
+                let dropped =
+                    table.find(&format!("input iifname \"veth*\" ip6 {address_field} fe80::/10 drop"));
+                assert_eq!(
+                    dropped.map(|offset| offset > discovery),
+                    expects_drop.then_some(true),
+                    "{kind}: {table}"
+                );
             }
         }
     }

@@ -34,25 +34,27 @@ const NFT_GOTO: i32 = -4;
 /// queued and must not be reused.
 pub(crate) fn commit(netlink: &NetlinkSocket, table: &str, edits: &[ElementEdit]) -> io::Result<()> {
     let mut batch = message(NFNL_MSG_BATCH_BEGIN, 0, 0, NFNL_SUBSYS_NFTABLES, &[]);
-    for (at, edit) in edits.iter().enumerate() {
+    for (index, edit) in edits.iter().enumerate() {
         let (map, family, key) = &edit.element;
         let (key_fields, value) = map.layout();
-        let mut element = nested(NFTA_SET_ELEM_KEY, &concatenation(key, key_fields)?);
+        let mut element = nested(NFTA_SET_ELEM_KEY, &encode_concatenation(key, key_fields)?);
         match (&edit.value, value) {
             (None, _) | (_, MapValue::Nothing) => {}
-            (Some(text), MapValue::Verdict) => element.extend(nested(NFTA_SET_ELEM_DATA, &verdict(text))),
+            (Some(text), MapValue::Verdict) => {
+                element.extend(nested(NFTA_SET_ELEM_DATA, &encode_verdict(text)))
+            }
             (Some(text), MapValue::Fields(fields)) => {
-                element.extend(nested(NFTA_SET_ELEM_DATA, &concatenation(text, fields)?))
+                element.extend(nested(NFTA_SET_ELEM_DATA, &encode_concatenation(text, fields)?))
             }
         }
         let attributes = [
-            name(NFTA_SET_ELEM_LIST_TABLE, table),
-            name(NFTA_SET_ELEM_LIST_SET, &map.name(*family)),
+            string_attribute(NFTA_SET_ELEM_LIST_TABLE, table),
+            string_attribute(NFTA_SET_ELEM_LIST_SET, &map.name(*family)),
             nested(NFTA_SET_ELEM_LIST_ELEMENTS, &nested(NFTA_LIST_ELEM, &element)),
         ];
         let verb = if edit.value.is_some() { NFT_MSG_NEWSETELEM } else { NFT_MSG_DELSETELEM };
         // The kernel reports errors without `NLM_F_ACK`, and before it acknowledges the last edit.
-        let flags = if at + 1 == edits.len() { NLM_F_ACK } else { 0 };
+        let flags = if index + 1 == edits.len() { NLM_F_ACK } else { 0 };
         batch.extend(message(
             (NFNL_SUBSYS_NFTABLES << 8) | verb,
             flags,
@@ -67,7 +69,7 @@ pub(crate) fn commit(netlink: &NetlinkSocket, table: &str, edits: &[ElementEdit]
 
 /// Encodes a concatenation such as `10.96.0.5 . tcp . 80` for the kernel. Each field is padded to whole
 /// 4-byte registers.
-fn concatenation(text: &str, fields: &[ElementField]) -> io::Result<Vec<u8>> {
+fn encode_concatenation(text: &str, fields: &[ElementField]) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     for (word, field) in text.split(" . ").zip(fields) {
         match field {
@@ -89,16 +91,16 @@ fn concatenation(text: &str, fields: &[ElementField]) -> io::Result<Vec<u8>> {
     Ok(attribute(NFTA_DATA_VALUE, &bytes))
 }
 
-/// `goto CHAIN` or `drop`.
-fn verdict(text: &str) -> Vec<u8> {
+/// Encodes a verdict for the kernel. `text` is `goto CHAIN` or `drop`.
+fn encode_verdict(text: &str) -> Vec<u8> {
     let code = |code: i32| attribute(NFTA_VERDICT_CODE, &code.to_be_bytes());
     let attributes = match text.strip_prefix("goto ") {
-        Some(chain) => [code(NFT_GOTO), name(NFTA_VERDICT_CHAIN, chain)].concat(),
+        Some(chain) => [code(NFT_GOTO), string_attribute(NFTA_VERDICT_CHAIN, chain)].concat(),
         None => code(NF_DROP),
     };
     nested(NFTA_DATA_VERDICT, &attributes)
 }
 
-fn name(kind: u16, text: &str) -> Vec<u8> {
+fn string_attribute(kind: u16, text: &str) -> Vec<u8> {
     attribute(kind, &[text.as_bytes(), &[0]].concat())
 }

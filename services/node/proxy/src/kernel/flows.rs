@@ -33,7 +33,7 @@ pub(crate) fn delete_stale(targets: &UdpTargets) -> io::Result<()> {
     let netlink = NetlinkSocket::open()?;
     let mut deletions = Vec::new();
     let dump = message(IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, 0, &[]);
-    netlink.exchange(&dump, |flow| deletions.extend(deletion(flow, targets)))?;
+    netlink.exchange(&dump, |flow| deletions.extend(delete_request_if_stale(flow, targets)))?;
     for deletion in deletions {
         match netlink.exchange(&deletion, |_| {}) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {} // the entry has expired in the meantime
@@ -44,11 +44,11 @@ pub(crate) fn delete_stale(targets: &UdpTargets) -> io::Result<()> {
 }
 
 /// Returns the request that deletes `flow`, if the flow is stale.
-fn deletion(flow: &[u8], targets: &UdpTargets) -> Option<Vec<u8>> {
+fn delete_request_if_stale(flow: &[u8], targets: &UdpTargets) -> Option<Vec<u8>> {
     let ([family, ..], attributes) = flow.split_first_chunk::<4>()?;
     let original = find_attribute(attributes, CTA_TUPLE_ORIG)?;
-    let destination = udp_end(original, DESTINATION)?;
-    let endpoint = udp_end(find_attribute(attributes, CTA_TUPLE_REPLY)?, SOURCE)?;
+    let destination = parse_udp_address(original, DESTINATION)?;
+    let endpoint = parse_udp_address(find_attribute(attributes, CTA_TUPLE_REPLY)?, SOURCE)?;
     let endpoints_for = |address| {
         targets.get(&UdpTarget {
             family: IpFamily::from_address(destination.ip()),
@@ -57,10 +57,10 @@ fn deletion(flow: &[u8], targets: &UdpTargets) -> Option<Vec<u8>> {
         })
     };
     // A remote host may use the same port number as a node port, so check that the address is local.
-    let is_ours = || UdpSocket::bind((destination.ip(), 0)).is_ok();
+    let is_local_address = || UdpSocket::bind((destination.ip(), 0)).is_ok();
     let stale = match endpoints_for(Some(destination.ip())) {
         Some(endpoints) => !endpoints.contains(&endpoint),
-        None => !endpoints_for(None)?.contains(&endpoint) && is_ours(),
+        None => !endpoints_for(None)?.contains(&endpoint) && is_local_address(),
     };
     stale.then(|| {
         let zone =
@@ -75,7 +75,7 @@ fn deletion(flow: &[u8], targets: &UdpTargets) -> Option<Vec<u8>> {
     })
 }
 
-fn udp_end(tuple: &[u8], [v4, v6, port]: TupleAttributes) -> Option<SocketAddr> {
+fn parse_udp_address(tuple: &[u8], [v4, v6, port]: TupleAttributes) -> Option<SocketAddr> {
     let (addresses, transport) =
         (find_attribute(tuple, CTA_TUPLE_IP)?, find_attribute(tuple, CTA_TUPLE_PROTO)?);
     if find_attribute(transport, CTA_PROTO_NUM)? != [IPPROTO_UDP] {

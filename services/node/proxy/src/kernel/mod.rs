@@ -45,9 +45,9 @@ impl NetlinkSocket {
         Ok(NetlinkSocket(socket))
     }
 
-    /// Sends `request` and calls `each` for every response until the first acknowledgment, error or end of
-    /// dump.
-    fn exchange(&self, request: &[u8], mut each: impl FnMut(&[u8])) -> io::Result<()> {
+    /// Sends `request` and calls `on_response` for every response until the first acknowledgment, error or
+    /// end of dump.
+    fn exchange(&self, request: &[u8], mut on_response: impl FnMut(&[u8])) -> io::Result<()> {
         rustix::net::send(&self.0, request, SendFlags::empty())?;
         let mut buffer = vec![0; DATAGRAM_BYTES];
         loop {
@@ -62,7 +62,7 @@ impl NetlinkSocket {
                     let code = body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
                     return if code < 0 { Err(io::Error::from_raw_os_error(-code)) } else { Ok(()) };
                 }
-                each(body);
+                on_response(body);
                 rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
             }
         }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use base_ids::{Slug, TenantId};
+use base_ids::{ClusterId, Slug};
 use clap::{Args, Subcommand};
 use fleet_cell::ProviderConfig;
 
@@ -77,7 +77,7 @@ pub enum CellCommand {
         config: PathBuf,
         /// ID of a cluster to recover. May be repeated
         #[arg(long = "cluster", value_name = "ID", required = true)]
-        clusters: Vec<TenantId>,
+        clusters: Vec<ClusterId>,
         /// Confirm that writes missing from this replica are lost, and that all other replicas are deleted if
         /// they return
         #[arg(long, required = true)]

@@ -62,20 +62,20 @@ fn the_reference_page_is_current() {
 
 /// Returns all visible commands with their full names, such as `roadstead cluster create`, in help order.
 fn commands() -> Vec<(String, Command)> {
-    fn collect(prefix: &str, parent: &Command, all: &mut Vec<(String, Command)>) {
+    fn collect(prefix: &str, parent: &Command, collected: &mut Vec<(String, Command)>) {
         for command in parent.get_subcommands() {
             if !command.is_hide_set() && command.get_name() != "help" {
                 let name = format!("{prefix} {}", command.get_name());
-                all.push((name.clone(), command.clone()));
-                collect(&name, command, all);
+                collected.push((name.clone(), command.clone()));
+                collect(&name, command, collected);
             }
         }
     }
     let mut root = Cli::command();
     root.build();
-    let mut all = Vec::new();
-    collect("roadstead", &root, &mut all);
-    all
+    let mut collected = Vec::new();
+    collect("roadstead", &root, &mut collected);
+    collected
 }
 
 fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {

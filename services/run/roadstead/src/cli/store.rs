@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use clap::{Args, Subcommand};
 use fleet_model::ClusterRef;
 
@@ -67,7 +67,7 @@ pub struct InspectArgs {
     pub directory: PathBuf,
     /// List this cluster's keys instead of the cell's replicas
     #[arg(long, value_name = "ID")]
-    pub cluster: Option<TenantId>,
+    pub cluster: Option<ClusterId>,
     /// List only keys with this prefix, such as /registry/pods/default/
     #[arg(long, requires = "cluster")]
     pub prefix: Option<String>,

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use base_ids::{OperationId, Slug, TenantId};
+use base_ids::{ClusterId, OperationId, Slug};
 use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use fleet_model::labels::{check_key, check_value};
 use fleet_model::{ClusterRef, EmailAddress, MAX_POOL_SIZE, NodePoolRef, OperationState, Role, Taint};
@@ -268,7 +268,7 @@ pub enum ClusterCommand {
     ]))]
     Receipts {
         /// ID of the deleted cluster
-        id: Option<TenantId>,
+        id: Option<ClusterId>,
         #[command(flatten)]
         org_args: OrgArgs,
         #[command(flatten)]
@@ -595,14 +595,14 @@ fn parse_size(text: &str) -> Result<u32, String> {
 }
 
 pub(super) fn parse_server(text: &str) -> Result<String, String> {
-    let rest = text.strip_prefix("https://").unwrap_or_default().trim_end_matches('/');
-    if rest.is_empty()
-        || rest.contains('/')
-        || rest.chars().any(|one| one.is_whitespace() || one.is_control())
+    let authority = text.strip_prefix("https://").unwrap_or_default().trim_end_matches('/');
+    if authority.is_empty()
+        || authority.contains('/')
+        || authority.chars().any(|character| character.is_whitespace() || character.is_control())
     {
         return Err("the address must have the form https://HOST:PORT".to_owned());
     }
-    Ok(format!("https://{rest}"))
+    Ok(format!("https://{authority}"))
 }
 
 fn parse_label(text: &str) -> Result<(String, String), String> {
@@ -619,14 +619,14 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
         Some(number) => (number, &text[number.len()..]),
         None => (text, "s"),
     };
-    let seconds = match unit {
+    let unit_seconds = match unit {
         "m" => 60,
         "h" => 3600,
         "d" => 86_400,
         _ => 1,
     };
     let number: u64 = number.parse().map_err(|_| invalid())?;
-    number.checked_mul(seconds).map(Duration::from_secs).ok_or_else(invalid)
+    number.checked_mul(unit_seconds).map(Duration::from_secs).ok_or_else(invalid)
 }
 
 #[cfg(test)]

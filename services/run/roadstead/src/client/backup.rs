@@ -7,7 +7,7 @@ use super::output::{TableColumns, print_list, print_one, print_raw, print_stderr
 use super::{FleetSession, wait};
 use crate::cli::BackupCommand;
 
-const WINDOWS: TableColumns<RestoreWindow> = TableColumns {
+const WINDOW_COLUMNS: TableColumns<RestoreWindow> = TableColumns {
     names: &["FROM", "TO", "FIRST-REVISION", "LAST-REVISION"],
     row: |RestoreWindow { first, last }| {
         vec![
@@ -19,7 +19,7 @@ const WINDOWS: TableColumns<RestoreWindow> = TableColumns {
     },
 };
 
-const RESTORED: TableColumns<RestoreResult> = TableColumns {
+const RESTORE_COLUMNS: TableColumns<RestoreResult> = TableColumns {
     names: &["AS-OF", "REVISION", "WRITTEN", "DELETED", "PREVIOUS-REVISION"],
     row: |done| {
         let numbers = [done.point.revision, done.written, done.deleted, done.previous_revision];
@@ -27,7 +27,7 @@ const RESTORED: TableColumns<RestoreResult> = TableColumns {
     },
 };
 
-const FORKS: TableColumns<Fork> = TableColumns {
+const FORK_COLUMNS: TableColumns<Fork> = TableColumns {
     names: &["NAME", "STATE", "ID", "AS-OF", "REVISION"],
     row: |Fork { cluster, point }| {
         vec![
@@ -56,19 +56,19 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
             if points.restoring {
                 print_stderr("restoring: a restore is in progress");
             }
-            print_list(output_args.output, &points.windows, &WINDOWS)
+            print_list(output_args.output, &points.windows, &WINDOW_COLUMNS)
         }
         BackupCommand::Restore { cluster, to, with_rbac, org_args, output_args } => {
-            let done = client
+            let result = client
                 .restore(&fleet.org(&org_args)?, &cluster, &RestoreCluster { point: to, with_rbac })
                 .await?;
-            if done.rbac_withheld > 0 {
+            if result.rbac_withheld > 0 {
                 print_stderr(&format!(
                     "roles and bindings not restored: {}; use --with-rbac to restore them",
-                    done.rbac_withheld
+                    result.rbac_withheld
                 ));
             }
-            print_one(output_args.output, &done, &RESTORED)
+            print_one(output_args.output, &result, &RESTORE_COLUMNS)
         }
         BackupCommand::Fork { source, name, at, replicas, org_args, wait, output_args } => {
             let org = fleet.org(&org_args)?;
@@ -78,14 +78,14 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
                 wait::with_progress(client, &org, id, wait.timeout).await?;
                 fork.cluster = client.cluster(&org, fork.cluster.id).await?;
             }
-            print_one(output_args.output, &fork, &FORKS)
+            print_one(output_args.output, &fork, &FORK_COLUMNS)
         }
         BackupCommand::Undelete { cluster, resource, name, namespace, org_args, output_args } => {
             let request = Undelete { resource, namespace, name };
             print_one(
                 output_args.output,
                 &client.undelete(&fleet.org(&org_args)?, &cluster, &request).await?,
-                &RESTORED,
+                &RESTORE_COLUMNS,
             )
         }
         BackupCommand::View { cluster, at, org_args } => {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use base_ids::{Slug, TenantId};
+use base_ids::{ClusterId, Slug};
 use fleet_model::CellInfo;
 use fleet_model::replication::CellState;
 
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const STUCK_ADVICE: &str = "if such a cluster's cells or key do not come back, either run `cluster fork` to copy it from its backup \
  and then `cluster delete`, or run `cell recover` on a remaining replica";
 
-const CELLS: TableColumns<CellInfo> = TableColumns {
+const CELL_COLUMNS: TableColumns<CellInfo> = TableColumns {
     names: &["NAME", "STATE", "REACHABLE", "DISK", "REPLICAS", "LEADERS", "ID"],
     row: |cell| {
         vec![
@@ -49,7 +49,7 @@ pub async fn cell(args: CellArgs) -> Result<()> {
     };
     match verb {
         CellCommand::List { output_args } => {
-            print_list(output_args.output, &connect(connection)?.client.cells().await?, &CELLS)
+            print_list(output_args.output, &connect(connection)?.client.cells().await?, &CELL_COLUMNS)
         }
         CellCommand::Drain { cell, leaders, wait } => {
             evacuate(connection, &cell, CellState::Draining, leaders, &wait).await
@@ -75,7 +75,7 @@ async fn evacuate(
 ) -> Result<()> {
     let client = connect(connection)?.client;
     let mut cell = client.set_cell_state(name, state).await?;
-    let (began, mut last_line) = (Instant::now(), String::new());
+    let (started, mut last_line) = (Instant::now(), String::new());
     let mut stuck = Vec::new();
     loop {
         if !leaders_only && !cell.stuck.is_empty() && cell.stuck != stuck {
@@ -95,7 +95,7 @@ async fn evacuate(
             return Ok(print_line(&line)?);
         }
         ensure!(
-            began.elapsed() < wait.timeout,
+            started.elapsed() < wait.timeout,
             "{line}; a replica can move only when another cell has room and most of its cluster's \
              replicas are reachable"
         );
@@ -108,21 +108,21 @@ async fn evacuate(
             .cells()
             .await?
             .into_iter()
-            .find(|one| one.id == cell.id)
+            .find(|candidate| candidate.id == cell.id)
             .context("the cell no longer exists")?;
     }
 }
 
-async fn recover(config: &Path, clusters: &[TenantId]) -> Result<()> {
+async fn recover(config: &Path, clusters: &[ClusterId]) -> Result<()> {
     let outcomes = fleet_cell::force_new_groups(&service::read_config(config)?, clusters).await;
     let mut failed = 0;
     for (cluster, outcome) in
         clusters.iter().zip(outcomes.context("the cell must be stopped and its files must be intact")?)
     {
         match outcome {
-            Ok(found) => print_line(&format!(
+            Ok(recovered) => print_line(&format!(
                 "cluster {cluster} will continue with {} objects in epoch {} when this cell starts",
-                found.keys, found.epoch
+                recovered.keys, recovered.epoch
             ))?,
             Err(error) => {
                 failed += 1;

@@ -18,7 +18,7 @@ use super::output::{
 use super::{connect, wait};
 use crate::cli::{ClusterCommand, ConnectionArgs, LabelChange, OperationCommand, WaitArgs};
 
-const CLUSTERS: TableColumns<fleet_model::Cluster> = TableColumns {
+const CLUSTER_COLUMNS: TableColumns<fleet_model::Cluster> = TableColumns {
     names: &["NAME", "STATE", "ACTIVITY", "VERSION", "REPLICAS", "ID", "AGE"],
     row: |cluster| {
         let (state, activity) = match cluster.unavailable {
@@ -38,16 +38,16 @@ const CLUSTERS: TableColumns<fleet_model::Cluster> = TableColumns {
 };
 
 /// The cluster columns plus the cloud provider, for fleets that have several.
-const CLUSTERS_WITH_PROVIDER: TableColumns<fleet_model::Cluster> = TableColumns {
+const CLUSTER_COLUMNS_WITH_PROVIDER: TableColumns<fleet_model::Cluster> = TableColumns {
     names: &["NAME", "STATE", "ACTIVITY", "VERSION", "REPLICAS", "PROVIDER", "ID", "AGE"],
     row: |cluster| {
-        let mut row = (CLUSTERS.row)(cluster);
+        let mut row = (CLUSTER_COLUMNS.row)(cluster);
         row.insert(5, if cluster.provider.is_empty() { "-".to_owned() } else { cluster.provider.clone() });
         row
     },
 };
 
-const OPERATIONS: TableColumns<fleet_model::Operation> = TableColumns {
+const OPERATION_COLUMNS: TableColumns<fleet_model::Operation> = TableColumns {
     names: &["ID", "KIND", "TARGET", "STATE", "PROGRESS", "MESSAGE", "AGE"],
     row: |operation| {
         vec![
@@ -62,7 +62,7 @@ const OPERATIONS: TableColumns<fleet_model::Operation> = TableColumns {
     },
 };
 
-const JOIN_TOKENS: TableColumns<fleet_model::JoinTokenInfo> = TableColumns {
+const JOIN_TOKEN_COLUMNS: TableColumns<fleet_model::JoinTokenInfo> = TableColumns {
     names: &["ID", "EXPIRES", "DESCRIPTION"],
     row: |token| {
         let expires = token.expires_at.map_or_else(|| "never".to_owned(), |at| at.to_string());
@@ -70,12 +70,12 @@ const JOIN_TOKENS: TableColumns<fleet_model::JoinTokenInfo> = TableColumns {
     },
 };
 
-const VERSIONS: TableColumns<fleet_model::Version> = TableColumns {
+const VERSION_COLUMNS: TableColumns<fleet_model::Version> = TableColumns {
     names: &["VERSION", "DEFAULT"],
     row: |version| vec![version.version.clone(), if version.default { "yes" } else { "" }.to_owned()],
 };
 
-const RECEIPTS: TableColumns<fleet_model::Receipt> = TableColumns {
+const RECEIPT_COLUMNS: TableColumns<fleet_model::Receipt> = TableColumns {
     names: &["CLUSTER", "NAME", "DELETED", "RESOURCES"],
     row: |receipt| {
         vec![
@@ -121,14 +121,14 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
                 wait::with_progress(client, &org, id, wait.timeout).await?;
                 created = client.cluster(&org, created.id).await?;
             }
-            print_one(output_args.output, &created, &CLUSTERS)
+            print_one(output_args.output, &created, &CLUSTER_COLUMNS)
         }
         ClusterCommand::List { org_args, output_args } => {
             let clusters = client.clusters(&fleet.org(&org_args)?).await?;
             let columns = if has_multiple_providers(client, &clusters).await {
-                &CLUSTERS_WITH_PROVIDER
+                &CLUSTER_COLUMNS_WITH_PROVIDER
             } else {
-                &CLUSTERS
+                &CLUSTER_COLUMNS
             };
             clusters.iter().for_each(warn_if_unavailable);
             print_list(output_args.output, &clusters, columns)
@@ -136,7 +136,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         ClusterCommand::Get { cluster, org_args, output_args } => {
             let cluster = client.cluster(&fleet.org(&org_args)?, &cluster).await?;
             warn_if_unavailable(&cluster);
-            print_one(output_args.output, &cluster, &CLUSTERS)
+            print_one(output_args.output, &cluster, &CLUSTER_COLUMNS)
         }
         ClusterCommand::Update { cluster, name, labels, org_args, output_args } => {
             let change = UpdateCluster { name, labels: labels_patch(labels) };
@@ -146,7 +146,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             print_one(
                 output_args.output,
                 &client.update_cluster(&fleet.org(&org_args)?, &cluster, &change).await?,
-                &CLUSTERS,
+                &CLUSTER_COLUMNS,
             )
         }
         ClusterCommand::Hibernate { cluster, reason, org_args, output_args } => {
@@ -154,13 +154,13 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             print_one(
                 output_args.output,
                 &client.hibernate_cluster(&fleet.org(&org_args)?, &cluster, &request).await?,
-                &CLUSTERS,
+                &CLUSTER_COLUMNS,
             )
         }
         ClusterCommand::Wake { cluster, org_args, output_args } => print_one(
             output_args.output,
             &client.wake_cluster(&fleet.org(&org_args)?, &cluster).await?,
-            &CLUSTERS,
+            &CLUSTER_COLUMNS,
         ),
         ClusterCommand::Resize { cluster, replicas, org_args, wait } => {
             let operation = client.resize_cluster(&fleet.org(&org_args)?, &cluster, replicas).await?;
@@ -194,7 +194,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         ClusterCommand::JoinTokens { cluster, org_args, output_args } => print_list(
             output_args.output,
             &client.join_tokens(&fleet.org(&org_args)?, &cluster).await?,
-            &JOIN_TOKENS,
+            &JOIN_TOKEN_COLUMNS,
         ),
         ClusterCommand::DeleteJoinToken { cluster, id, org_args } => {
             client.delete_join_token(&fleet.org(&org_args)?, &cluster, &id).await?;
@@ -203,14 +203,16 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         ClusterCommand::Storage(command) => super::store::run_storage_command(&fleet, command).await,
         ClusterCommand::Backup(command) => super::backup::run_backup_command(&fleet, command).await,
         ClusterCommand::Versions { output_args } => {
-            print_list(output_args.output, &client.versions().await?, &VERSIONS)
+            print_list(output_args.output, &client.versions().await?, &VERSION_COLUMNS)
         }
         ClusterCommand::Receipts { id: None, org_args, output_args } => {
-            print_list(output_args.output, &client.receipts(&fleet.org(&org_args)?).await?, &RECEIPTS)
+            print_list(output_args.output, &client.receipts(&fleet.org(&org_args)?).await?, &RECEIPT_COLUMNS)
         }
-        ClusterCommand::Receipts { id: Some(id), org_args, output_args } => {
-            print_one(output_args.output, &client.receipt(&fleet.org(&org_args)?, id).await?, &RECEIPTS)
-        }
+        ClusterCommand::Receipts { id: Some(id), org_args, output_args } => print_one(
+            output_args.output,
+            &client.receipt(&fleet.org(&org_args)?, id).await?,
+            &RECEIPT_COLUMNS,
+        ),
     }
 }
 
@@ -230,14 +232,15 @@ fn kubeadm_commands(created: &fleet_model::JoinToken) -> String {
 
 /// Returns true if the clusters, or else the available machine types, involve more than one cloud provider.
 async fn has_multiple_providers(client: &ManagerClient, clusters: &[fleet_model::Cluster]) -> bool {
-    let differ = |names: Vec<&str>| names.iter().any(|name| *name != names[0]);
-    let used = clusters.iter().map(|one| one.provider.as_str()).filter(|name| !name.is_empty()).collect();
-    if differ(used) {
+    let has_different_names = |names: Vec<&str>| names.iter().any(|name| *name != names[0]);
+    let used_providers =
+        clusters.iter().map(|item| item.provider.as_str()).filter(|name| !name.is_empty()).collect();
+    if has_different_names(used_providers) {
         return true;
     }
     // Ignore errors: this only decides about an optional column.
     let types = client.machine_types().await.unwrap_or_default();
-    differ(types.iter().map(|one| one.provider.as_str()).collect())
+    has_different_names(types.iter().map(|item| item.provider.as_str()).collect())
 }
 
 pub async fn operation(connection: &ConnectionArgs, command: OperationCommand) -> Result<()> {
@@ -247,18 +250,20 @@ pub async fn operation(connection: &ConnectionArgs, command: OperationCommand) -
         OperationCommand::List { state, org_args, output_args } => print_list(
             output_args.output,
             &client.operations(&fleet.org(&org_args)?, state).await?,
-            &OPERATIONS,
+            &OPERATION_COLUMNS,
         ),
-        OperationCommand::Get { id, org_args, output_args } => {
-            print_one(output_args.output, &client.operation(&fleet.org(&org_args)?, id).await?, &OPERATIONS)
-        }
+        OperationCommand::Get { id, org_args, output_args } => print_one(
+            output_args.output,
+            &client.operation(&fleet.org(&org_args)?, id).await?,
+            &OPERATION_COLUMNS,
+        ),
         OperationCommand::Wait { id, timeout, org_args } => {
             wait::with_progress(client, &fleet.org(&org_args)?, id, timeout).await.map(drop)
         }
         OperationCommand::Cancel { id, org_args, output_args } => print_one(
             output_args.output,
             &client.cancel_operation(&fleet.org(&org_args)?, id).await?,
-            &OPERATIONS,
+            &OPERATION_COLUMNS,
         ),
     }
 }

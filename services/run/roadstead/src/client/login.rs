@@ -38,8 +38,8 @@ pub struct StoredLogin {
 }
 
 /// Loads the stored session, if there is one.
-pub fn stored() -> Result<Option<StoredLogin>> {
-    let Some(path) = path() else { return Ok(None) };
+pub fn load_stored_login() -> Result<Option<StoredLogin>> {
+    let Some(path) = login_file_path() else { return Ok(None) };
     match std::fs::read(&path) {
         Ok(bytes) => serde_json::from_slice(&bytes).map(Some).with_context(|| {
             format!("{} is damaged; sign in again with `roadstead login URL`", path.display())
@@ -49,7 +49,7 @@ pub fn stored() -> Result<Option<StoredLogin>> {
     }
 }
 
-fn path() -> Option<PathBuf> {
+fn login_file_path() -> Option<PathBuf> {
     let directory = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let config = directory("ROADSTEAD_CONFIG")
         .or_else(|| directory("XDG_CONFIG_HOME").map(|config| config.join("roadstead")))
@@ -74,7 +74,7 @@ pub async fn login(args: LoginArgs) -> Result<()> {
             let request = AcceptInvitation {
                 invitation: SecretString::new(read_secret_file(file)?),
                 name: args.name.clone(),
-                password: password(&args, "New password (at least 12 characters): ")?,
+                password: read_password(&args, "New password (at least 12 characters): ")?,
             };
             let session = ManagerClient::accept_invitation(&server, &ca_pem, &request).await?;
             (session.secret, Some(session.expires_at))
@@ -84,30 +84,35 @@ pub async fn login(args: LoginArgs) -> Result<()> {
                 Some(email) => email.to_string(),
                 None => prompt_line("Email: ")?,
             };
-            let password = password(&args, "Password: ")?;
-            let session =
-                ManagerClient::sign_in(&server, &ca_pem, &email, password).await.map_err(wrong_password)?;
+            let password = read_password(&args, "Password: ")?;
+            let session = ManagerClient::sign_in(&server, &ca_pem, &email, password)
+                .await
+                .map_err(explain_sign_in_error)?;
             (session.secret, Some(session.expires_at))
         }
     };
     // Verify the token before storing it.
     let identity = ManagerClient::new(&server, &ca_pem, &token)?.identity().await?;
     let organization = match identity.memberships.as_slice() {
-        [only] => Some(only.organization.clone()),
+        [sole_membership] => Some(sole_membership.organization.clone()),
         _ => None,
     };
-    let path = path()
+    let path = login_file_path()
         .ok_or_else(|| anyhow!("cannot store the session because HOME is not set; set ROADSTEAD_CONFIG"))?;
     let directory = path.parent().unwrap_or(Path::new("."));
     ensure_private_dir(directory)?;
     let saved = StoredLogin { server: server.clone(), ca_pem, token, organization, expires_at };
     write_private(&path, &serde_json::to_vec_pretty(&saved)?)?;
-    Ok(print_line(&format!("signed in to {server} as {}", name(&identity)))?)
+    Ok(print_line(&format!("signed in to {server} as {}", display_name(&identity)))?)
 }
 
-/// Ends the session and deletes the stored copy, even if the manager is unreachable.
+/// Asks the manager to end the session, then deletes the stored login.
+///
+/// If that request fails, for example because the manager is unreachable, the stored login is still deleted
+/// and a warning is printed. The session then stays valid until it expires. A stored API token is never
+/// revoked.
 pub async fn logout() -> Result<()> {
-    let Some(saved) = stored()? else {
+    let Some(saved) = load_stored_login()? else {
         return Ok(print_line("not signed in")?);
     };
     if saved.token.starts_with("rss_") {
@@ -119,7 +124,7 @@ pub async fn logout() -> Result<()> {
             }
         }
     }
-    if let Some(path) = path() {
+    if let Some(path) = login_file_path() {
         std::fs::remove_file(&path).with_context(|| format!("failed to remove {}", path.display()))?;
     }
     Ok(print_line(&format!("signed out of {}", saved.server))?)
@@ -132,14 +137,14 @@ pub async fn whoami(connection: &ConnectionArgs, output_args: &OutputArgs) -> Re
         OutputFormat::Json => print_line(&serde_json::to_string_pretty(&identity)?)?,
         OutputFormat::Yaml => print_raw(&serde_yaml::to_string(&identity)?)?,
         OutputFormat::Table => {
-            print_line(&format!("{} at {}", name(&identity), fleet.client.server()))?;
+            print_line(&format!("{} at {}", display_name(&identity), fleet.client.server()))?;
             if identity.operator {
                 print_line("operator: full access to every organization")?;
             } else {
                 let columns = TableColumns {
                     names: &["ORGANIZATION", "ROLE"],
-                    row: |one: &fleet_model::Membership| {
-                        vec![one.organization.to_string(), one.role.as_str().to_owned()]
+                    row: |membership: &fleet_model::Membership| {
+                        vec![membership.organization.to_string(), membership.role.as_str().to_owned()]
                     },
                 };
                 print_list(OutputFormat::Table, &identity.memberships, &columns)?;
@@ -149,7 +154,7 @@ pub async fn whoami(connection: &ConnectionArgs, output_args: &OutputArgs) -> Re
     Ok(())
 }
 
-fn name(identity: &Identity) -> String {
+fn display_name(identity: &Identity) -> String {
     match (&identity.user, &identity.token) {
         (Some(user), _) => user.email.to_string(),
         (None, Some(token)) => {
@@ -159,15 +164,16 @@ fn name(identity: &Identity) -> String {
     }
 }
 
-/// Like the manager, use one message for an unknown user and a wrong password.
-fn wrong_password(error: ClientError) -> anyhow::Error {
+/// Adds advice to a 401 from signing in. Like the manager, it uses one message for an unknown user and a
+/// wrong password.
+fn explain_sign_in_error(error: ClientError) -> anyhow::Error {
     if error.status() == Some(401) {
         return anyhow::Error::from(error).context("incorrect email or password; try again");
     }
     error.into()
 }
 
-fn password(args: &LoginArgs, prompt: &str) -> Result<SecretString> {
+fn read_password(args: &LoginArgs, prompt: &str) -> Result<SecretString> {
     let text = if args.password_stdin {
         let mut text = String::new();
         std::io::stdin()

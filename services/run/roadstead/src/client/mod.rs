@@ -54,13 +54,13 @@ impl FleetSession {
 /// Connects to a fleet. In order of precedence, settings come from options and environment variables, the
 /// directory given with `--data`, the stored session, and `./.roadstead`.
 fn connect(connection: &ConnectionArgs) -> Result<FleetSession> {
-    let stored = if connection.data.is_none() { login::stored()? } else { None };
+    let stored = if connection.data.is_none() { login::load_stored_login()? } else { None };
     // Use the stored session only for its own server, so that its secret is never sent to another.
     let stored =
         stored.filter(|login| connection.server.as_ref().is_none_or(|server| *server == login.server));
     if let Some(login) = stored {
         let token = match &connection.token_file {
-            Some(file) => read(file, "API token", true)?,
+            Some(file) => read_connection_file(file, "API token", true)?,
             None => login.token,
         };
         let (ca, ca_source) = match &connection.ca_file {
@@ -76,29 +76,29 @@ fn connect(connection: &ConnectionArgs) -> Result<FleetSession> {
     let ca_file = connection.ca_file.clone().unwrap_or_else(|| layout.fleet_ca());
     let server = match &connection.server {
         Some(server) => server.clone(),
-        None => read(&layout.manager_url(), "manager's address", false)?.trim().to_owned(),
+        None => read_connection_file(&layout.manager_url(), "manager's address", false)?.trim().to_owned(),
     };
     if !server.starts_with("https://") {
         bail!("the server must have the form https://HOST:PORT, not {server:?}");
     }
     let ca = read_ca(&ca_file, connection.ca_file.is_some())?;
-    let token = read(&token_file, "API token", connection.token_file.is_some())?;
+    let token = read_connection_file(&token_file, "API token", connection.token_file.is_some())?;
     let client = ManagerClient::new(&server, &ca, &token)?.with_ca_source(&ca_file.display().to_string());
     Ok(FleetSession { client, organization: None })
 }
 
-fn read_ca(path: &Path, named: bool) -> Result<String> {
-    let pem = read(path, "CA certificate", named)?;
+fn read_ca(path: &Path, is_explicit: bool) -> Result<String> {
+    let pem = read_connection_file(path, "CA certificate", is_explicit)?;
     fleet_client::check_ca(&pem).with_context(|| path.display().to_string())?;
     Ok(pem)
 }
 
-/// Reads a file. A missing file is an I/O error if the user `named` it, and otherwise means that the user is
-/// not signed in.
-fn read(path: &Path, description: &str, named: bool) -> Result<String> {
+/// Reads a file. A missing file is an I/O error if the user gave its path (`is_explicit`), and otherwise
+/// means that the user is not signed in.
+fn read_connection_file(path: &Path, description: &str, is_explicit: bool) -> Result<String> {
     match std::fs::read_to_string(path) {
         Ok(text) => Ok(text),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !named => {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !is_explicit => {
             Err(CliError::NotSignedIn(format!(
                 "not signed in, and no {description} in {}; sign in with `roadstead login URL`, or pass \
                  the data directory of a running `roadstead up` with --data",

@@ -79,7 +79,7 @@ fn print<T: Serialize>(
         OutputFormat::Yaml => print_raw(&serde_yaml::to_string(document)?)?,
         OutputFormat::Table => {
             let rows: Vec<Vec<String>> = items.iter().map(columns.row).collect();
-            print_raw(&table(columns.names, &rows))?;
+            print_raw(&format_table(columns.names, &rows))?;
         }
     }
     Ok(())
@@ -98,10 +98,10 @@ pub(super) fn age(since: Timestamp) -> String {
 
 /// Replaces control characters, so that untrusted text cannot control the terminal.
 pub(super) fn sanitize(text: &str) -> String {
-    text.chars().map(|one| if one.is_control() { '?' } else { one }).collect()
+    text.chars().map(|character| if character.is_control() { '?' } else { character }).collect()
 }
 
-fn table(columns: &[&str], rows: &[Vec<String>]) -> String {
+fn format_table(columns: &[&str], rows: &[Vec<String>]) -> String {
     let width = |column: usize| {
         let cells = rows.iter().map(|row| row[column].chars().count());
         cells.chain([columns[column].len()]).max().unwrap_or_default()
@@ -125,6 +125,6 @@ mod tests {
     #[test]
     fn aligns_columns_and_escapes_control_characters() {
         let rows = [vec!["a".to_owned(), "x\u{1b}[2J".to_owned()], vec!["longer".to_owned(), String::new()]];
-        assert_eq!(table(&["NAME", "B"], &rows), "NAME     B\na        x?[2J\nlonger\n");
+        assert_eq!(format_table(&["NAME", "B"], &rows), "NAME     B\na        x?[2J\nlonger\n");
     }
 }

@@ -11,10 +11,10 @@ use super::exit::CliError;
 use super::output::{TableColumns, age, print_line, print_list, print_one};
 use crate::cli::{ConnectionArgs, MemberCommand, OrgCommand, OutputFormat, TokenCommand};
 
-const ORGANIZATIONS: TableColumns<fleet_model::Organization> =
+const ORGANIZATION_COLUMNS: TableColumns<fleet_model::Organization> =
     TableColumns { names: &["NAME", "AGE"], row: |org| vec![org.name.to_string(), age(org.created_at)] };
 
-const MEMBERS: TableColumns<fleet_model::Member> = TableColumns {
+const MEMBER_COLUMNS: TableColumns<fleet_model::Member> = TableColumns {
     names: &["EMAIL", "NAME", "ROLE", "STATE", "AGE"],
     row: |member| {
         vec![
@@ -27,7 +27,7 @@ const MEMBERS: TableColumns<fleet_model::Member> = TableColumns {
     },
 };
 
-const TOKENS: TableColumns<fleet_model::ApiToken> = TableColumns {
+const TOKEN_COLUMNS: TableColumns<fleet_model::ApiToken> = TableColumns {
     names: &["ID", "ROLE", "ORGANIZATION", "CLUSTER", "EXPIRES", "DESCRIPTION"],
     row: |token| {
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
@@ -36,34 +36,34 @@ const TOKENS: TableColumns<fleet_model::ApiToken> = TableColumns {
             token.role.as_str().to_owned(),
             or_dash(token.organization.as_ref().map(ToString::to_string)),
             or_dash(token.cluster.as_ref().map(ToString::to_string)),
-            expiry(token.expires_at),
+            format_expiry(token.expires_at),
             token.description.clone(),
         ]
     },
 };
 
-fn expiry(at: Option<Timestamp>) -> String {
-    match at {
+fn format_expiry(expires_at: Option<Timestamp>) -> String {
+    match expires_at {
         None => "never".to_owned(),
-        Some(at) if at <= Timestamp::now() => format!("{at} (expired)"),
-        Some(at) => at.to_string(),
+        Some(expires_at) if expires_at <= Timestamp::now() => format!("{expires_at} (expired)"),
+        Some(expires_at) => expires_at.to_string(),
     }
 }
 
-const CREATED: TableColumns<fleet_model::CreatedToken> =
+const CREATED_TOKEN_COLUMNS: TableColumns<fleet_model::CreatedToken> =
     TableColumns { names: &["SECRET"], row: |created| vec![created.secret.clone()] };
 
 pub async fn org(connection: &ConnectionArgs, command: OrgCommand) -> Result<()> {
     let client = connect(connection)?.client;
     match command {
         OrgCommand::Create { name, output_args } => {
-            print_one(output_args.output, &client.create_organization(&name).await?, &ORGANIZATIONS)
+            print_one(output_args.output, &client.create_organization(&name).await?, &ORGANIZATION_COLUMNS)
         }
         OrgCommand::List { output_args } => {
-            print_list(output_args.output, &client.organizations().await?, &ORGANIZATIONS)
+            print_list(output_args.output, &client.organizations().await?, &ORGANIZATION_COLUMNS)
         }
         OrgCommand::Get { name, output_args } => {
-            print_one(output_args.output, &client.organization(&name).await?, &ORGANIZATIONS)
+            print_one(output_args.output, &client.organization(&name).await?, &ORGANIZATION_COLUMNS)
         }
         OrgCommand::Delete { name } => {
             client.delete_organization(&name).await?;
@@ -78,7 +78,7 @@ pub async fn member(connection: &ConnectionArgs, command: MemberCommand) -> Resu
     match command {
         MemberCommand::Create { email, role, org_args, output_args } => {
             let created = client.create_member(&fleet.org(&org_args)?, &CreateMember { email, role }).await?;
-            print_one(output_args.output, &created, &MEMBERS)?;
+            print_one(output_args.output, &created, &MEMBER_COLUMNS)?;
             if let Some(invitation) = created.invitation.filter(|_| output_args.output == OutputFormat::Table)
             {
                 print_line(&format!(
@@ -88,23 +88,23 @@ pub async fn member(connection: &ConnectionArgs, command: MemberCommand) -> Resu
             Ok(())
         }
         MemberCommand::List { org_args, output_args } => {
-            print_list(output_args.output, &client.members(&fleet.org(&org_args)?).await?, &MEMBERS)
+            print_list(output_args.output, &client.members(&fleet.org(&org_args)?).await?, &MEMBER_COLUMNS)
         }
         MemberCommand::Update { email, role, org_args, output_args } => {
             let org = fleet.org(&org_args)?;
-            let user = find(client, &org, &email).await?;
-            print_one(output_args.output, &client.update_member(&org, user, role).await?, &MEMBERS)
+            let user = find_member_id(client, &org, &email).await?;
+            print_one(output_args.output, &client.update_member(&org, user, role).await?, &MEMBER_COLUMNS)
         }
         MemberCommand::Delete { email, org_args } => {
             let org = fleet.org(&org_args)?;
-            let user = find(client, &org, &email).await?;
+            let user = find_member_id(client, &org, &email).await?;
             client.delete_member(&org, user).await?;
             Ok(print_line(&format!("{email} was removed from {org}"))?)
         }
     }
 }
 
-async fn find(client: &ManagerClient, org: &Slug, email: &EmailAddress) -> Result<UserId> {
+async fn find_member_id(client: &ManagerClient, org: &Slug, email: &EmailAddress) -> Result<UserId> {
     let members = client.members(org).await?;
     match members.into_iter().find(|member| member.user.email == *email) {
         Some(member) => Ok(member.user.id),
@@ -123,13 +123,13 @@ pub async fn token(connection: &ConnectionArgs, command: TokenCommand) -> Result
                 // Print only the secret, so that the output can be redirected to a token file.
                 return Ok(print_line(&created.secret)?);
             }
-            print_one(output, &created, &CREATED)
+            print_one(output, &created, &CREATED_TOKEN_COLUMNS)
         }
         TokenCommand::Get { id, output_args } => {
-            print_one(output_args.output, &client.token(&id).await?, &TOKENS)
+            print_one(output_args.output, &client.token(&id).await?, &TOKEN_COLUMNS)
         }
         TokenCommand::List { org, output_args } => {
-            print_list(output_args.output, &client.tokens(org.as_ref()).await?, &TOKENS)
+            print_list(output_args.output, &client.tokens(org.as_ref()).await?, &TOKEN_COLUMNS)
         }
         TokenCommand::Delete { id } => {
             client.delete_token(&id).await?;

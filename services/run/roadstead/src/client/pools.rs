@@ -8,7 +8,7 @@ use super::output::{TableColumns, age, print_line, print_list, print_one, print_
 use super::{connect, wait};
 use crate::cli::{ConnectionArgs, NodePoolCommand, OutputFormat};
 
-const POOLS: TableColumns<fleet_model::NodePool> = TableColumns {
+const POOL_COLUMNS: TableColumns<fleet_model::NodePool> = TableColumns {
     names: &["NAME", "STATE", "READY", "TYPE", "PROVIDER", "MESSAGE", "AGE"],
     row: |pool| {
         let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
@@ -24,7 +24,7 @@ const POOLS: TableColumns<fleet_model::NodePool> = TableColumns {
     },
 };
 
-const MACHINES: TableColumns<fleet_model::Machine> = TableColumns {
+const MACHINE_COLUMNS: TableColumns<fleet_model::Machine> = TableColumns {
     names: &["MACHINE", "STATE", "ADDRESS", "ID", "MESSAGE"],
     row: |machine| {
         vec![
@@ -37,7 +37,7 @@ const MACHINES: TableColumns<fleet_model::Machine> = TableColumns {
     },
 };
 
-const MACHINE_TYPES: TableColumns<fleet_model::MachineType> = TableColumns {
+const MACHINE_TYPE_COLUMNS: TableColumns<fleet_model::MachineType> = TableColumns {
     names: &["PROVIDER", "TYPE", "CPU", "MEMORY", "DEFAULT"],
     row: |kind| {
         vec![
@@ -73,20 +73,20 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
                 wait::with_progress(client, &org, id, wait.timeout).await?;
                 created = client.node_pool(&org, &cluster_args.cluster, created.id).await?;
             }
-            print_one(output_args.output, &created, &POOLS)
+            print_one(output_args.output, &created, &POOL_COLUMNS)
         }
         NodePoolCommand::List { cluster_args, output_args } => print_list(
             output_args.output,
             &client.node_pools(&fleet.org(&cluster_args.org_args)?, &cluster_args.cluster).await?,
-            &POOLS,
+            &POOL_COLUMNS,
         ),
         NodePoolCommand::Get { pool, cluster_args, output_args } => {
-            let found =
+            let fetched_pool =
                 client.node_pool(&fleet.org(&cluster_args.org_args)?, &cluster_args.cluster, &pool).await?;
-            print_one(output_args.output, &found, &POOLS)?;
-            if output_args.output == OutputFormat::Table && !found.machines.is_empty() {
+            print_one(output_args.output, &fetched_pool, &POOL_COLUMNS)?;
+            if output_args.output == OutputFormat::Table && !fetched_pool.machines.is_empty() {
                 print_line("")?;
-                print_list(OutputFormat::Table, &found.machines, &MACHINES)?;
+                print_list(OutputFormat::Table, &fetched_pool.machines, &MACHINE_COLUMNS)?;
             }
             Ok(())
         }
@@ -99,7 +99,7 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
             print_one(
                 output_args.output,
                 &client.update_node_pool(&org, &cluster_args.cluster, &pool, &change).await?,
-                &POOLS,
+                &POOL_COLUMNS,
             )
         }
         NodePoolCommand::Resize { pool, size, cluster_args, wait, output_args } => {
@@ -110,7 +110,7 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
                 wait::with_progress(client, &org, id, wait.timeout).await?;
                 changed = client.node_pool(&org, &cluster_args.cluster, changed.id).await?;
             }
-            print_one(output_args.output, &changed, &POOLS)
+            print_one(output_args.output, &changed, &POOL_COLUMNS)
         }
         NodePoolCommand::Delete { pool, cluster_args, wait } => {
             let org = fleet.org(&cluster_args.org_args)?;
@@ -122,7 +122,7 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
             if types.is_empty() && output_args.output == OutputFormat::Table {
                 print_stderr("no cloud provider of this fleet has reported any machine types");
             }
-            print_list(output_args.output, &types, &MACHINE_TYPES)
+            print_list(output_args.output, &types, &MACHINE_TYPE_COLUMNS)
         }
     }
 }

@@ -12,7 +12,7 @@ use super::{FleetSession, connect};
 use crate::cli::{ConnectionArgs, FleetCommand, InspectArgs, StorageCommand};
 use crate::service;
 
-const STATUS: TableColumns<StorageStatus> = TableColumns {
+const STORAGE_COLUMNS: TableColumns<StorageStatus> = TableColumns {
     names: &["REVISION", "BYTES", "KEYS", "ALARM"],
     row: |status| {
         let [bytes, keys] = [status.bytes, status.keys].map(|one| format!("{}/{}", one.used, one.quota));
@@ -26,7 +26,7 @@ const STATUS: TableColumns<StorageStatus> = TableColumns {
     },
 };
 
-const REPLICAS: TableColumns<ReplicaInfo> = TableColumns {
+const REPLICA_COLUMNS: TableColumns<ReplicaInfo> = TableColumns {
     names: &["CLUSTER", "REVISION", "KEYS", "BYTES", "LOG-BYTES", "CHECKPOINT-BYTES", "STATE"],
     row: |replica| {
         let applied =
@@ -39,7 +39,7 @@ const REPLICAS: TableColumns<ReplicaInfo> = TableColumns {
     },
 };
 
-const KEYS: TableColumns<KeyInfo> = TableColumns {
+const KEY_COLUMNS: TableColumns<KeyInfo> = TableColumns {
     names: &["KEY", "CREATED", "MODIFIED", "BYTES"],
     // Escape the keys, because tenants choose them and they are printed on the operator's terminal.
     row: |key| {
@@ -55,15 +55,17 @@ const KEYS: TableColumns<KeyInfo> = TableColumns {
 pub(super) async fn run_storage_command(fleet: &FleetSession, verb: StorageCommand) -> Result<()> {
     let client = &fleet.client;
     match verb {
-        StorageCommand::Storage { cluster, org_args, output_args } => {
-            print_one(output_args.output, &client.store(&fleet.org(&org_args)?, &cluster).await?, &STATUS)
-        }
+        StorageCommand::Storage { cluster, org_args, output_args } => print_one(
+            output_args.output,
+            &client.store(&fleet.org(&org_args)?, &cluster).await?,
+            &STORAGE_COLUMNS,
+        ),
         StorageCommand::SetQuota { cluster, mib, keys, org_args, output_args } => {
             let change = UpdateStorage { quota_bytes: mib.map(|mib| mib << 20), quota_keys: keys };
             print_one(
                 output_args.output,
                 &client.update_store(&fleet.org(&org_args)?, &cluster, &change).await?,
-                &STATUS,
+                &STORAGE_COLUMNS,
             )
         }
         StorageCommand::RotateKey { cluster, org_args } => {
@@ -84,12 +86,12 @@ async fn rewrap(client: &ManagerClient) -> Result<()> {
     for cell in client.cells().await?.iter().filter(|cell| cell.state != CellState::Lost || cell.clusters > 0)
     {
         match client.rewrap_keys(&cell.name).await {
-            Ok(done) => {
+            Ok(result) => {
                 print_line(&format!(
                     "{}: {} rewrapped, {} up to date",
-                    cell.name, done.rewrapped, done.current
+                    cell.name, result.rewrapped, result.current
                 ))?;
-                problems.extend(done.problems.iter().map(|problem| format!("{}: {problem}", cell.name)));
+                problems.extend(result.problems.iter().map(|problem| format!("{}: {problem}", cell.name)));
             }
             Err(error) => problems.push(format!("{:#}", anyhow::Error::new(error))),
         }
@@ -101,10 +103,10 @@ async fn rewrap(client: &ManagerClient) -> Result<()> {
 
 pub(super) fn inspect(args: InspectArgs) -> Result<()> {
     let config = args.directory.join("config.json");
-    let known = if config.exists() { service::read_config(&config)? } else { KeySource::default() };
+    let configured = if config.exists() { service::read_config(&config)? } else { KeySource::default() };
     let source = KeySource {
-        key_encryption_key: args.key_encryption_key.or(known.key_encryption_key),
-        kms_plugin: args.kms_plugin.or(known.kms_plugin),
+        key_encryption_key: args.key_encryption_key.or(configured.key_encryption_key),
+        kms_plugin: args.kms_plugin.or(configured.kms_plugin),
     };
     let inspector = CellInspector::open(&args.directory, &source)?;
     match (args.cluster, args.key) {
@@ -113,11 +115,11 @@ pub(super) fn inspect(args: InspectArgs) -> Result<()> {
         }
         (Some(cluster), None) => {
             let keys = inspector.keys(cluster, &args.prefix.unwrap_or_default(), args.revision)?;
-            print_list(args.output_args.output, &keys, &KEYS)
+            print_list(args.output_args.output, &keys, &KEY_COLUMNS)
         }
         (None, _) => {
             let replicas = inspector.replicas();
-            print_list(args.output_args.output, &replicas, &REPLICAS)?;
+            print_list(args.output_args.output, &replicas, &REPLICA_COLUMNS)?;
             let unreadable = replicas.iter().filter(|replica| replica.problem.is_some()).count();
             ensure!(unreadable == 0, "{unreadable} of {} replicas cannot be read", replicas.len());
             Ok(())

@@ -28,12 +28,12 @@ pub(super) async fn with_progress(
 
 struct ProgressLine {
     terminal: bool,
-    last: String,
+    last_line: String,
 }
 
 impl ProgressLine {
     fn new(terminal: bool) -> ProgressLine {
-        ProgressLine { terminal, last: String::new() }
+        ProgressLine { terminal, last_line: String::new() }
     }
 
     fn show(&mut self, operation: &Operation) {
@@ -44,7 +44,7 @@ impl ProgressLine {
             operation.progress,
             sanitize(&operation.message)
         );
-        if line == self.last {
+        if line == self.last_line {
             return;
         }
         if self.terminal {
@@ -53,11 +53,11 @@ impl ProgressLine {
         } else {
             print_stderr(&line);
         }
-        self.last = line;
+        self.last_line = line;
     }
 
     fn end(&self) {
-        if self.terminal && !self.last.is_empty() {
+        if self.terminal && !self.last_line.is_empty() {
             print_stderr("");
         }
     }

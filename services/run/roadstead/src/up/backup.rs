@@ -24,7 +24,7 @@ pub(super) fn resolve_config(
     if options.no_backup {
         return Ok(None);
     }
-    let (file, own_directory) = (layout.root().join("archive.json"), layout.root().join("archive"));
+    let (file, default_directory) = (layout.root().join("archive.json"), layout.root().join("archive"));
     let mut config = match read_text(&file)? {
         Some(text) => {
             serde_json::from_str(&text).with_context(|| format!("{} is damaged", file.display()))?
@@ -42,11 +42,11 @@ pub(super) fn resolve_config(
     config.key = options.backup_key.as_ref().map_or(Ok(config.key), absolute)?;
     config.retention_seconds =
         options.backup_retention.map_or(config.retention_seconds, |time| time.as_secs());
-    let remembered = serde_json::to_vec_pretty(&config)?;
+    let saved_json = serde_json::to_vec_pretty(&config)?;
     config.directory = layout.root().join(config.directory);
     config.key = layout.root().join(config.key);
-    if config.directory == own_directory {
-        ensure_private_dir(&own_directory)?;
+    if config.directory == default_directory {
+        ensure_private_dir(&default_directory)?;
     } else if !config.directory.is_dir() {
         print_stderr(&format!(
             "{} is not a directory; backups are paused until it exists",
@@ -59,20 +59,20 @@ pub(super) fn resolve_config(
             "the disk of {directory} has less than {mib} MiB free; backups are paused until it has more"
         ));
     }
-    let is_with_data = |key: &Path| key.starts_with(layout.root());
-    if !has_kms && is_with_data(&config.key) && key_encryption_key.is_some_and(|key| !is_with_data(key)) {
+    let is_in_data_dir = |key: &Path| key.starts_with(layout.root());
+    if !has_kms && is_in_data_dir(&config.key) && key_encryption_key.is_some_and(|key| !is_in_data_dir(key)) {
         print_stderr(&format!(
             "{} can decrypt all backups; move it out of the data directory too, and pass --backup-key",
             config.key.display()
         ));
     }
-    let usable = if has_kms { Ok(()) } else { config.ensure_key() };
-    usable.with_context(|| {
+    let key_check = if has_kms { Ok(()) } else { config.ensure_key() };
+    key_check.with_context(|| {
         format!(
             "failed to load the backup key from {}; restore it, or pass --no-backup",
             config.key.display()
         )
     })?;
-    write_private(&file, &remembered)?;
+    write_private(&file, &saved_json)?;
     Ok(Some(config))
 }

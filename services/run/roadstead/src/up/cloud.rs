@@ -32,21 +32,22 @@ pub async fn start(
     let dir = layout.cloud_local();
     ensure_private_dir(&dir)?;
     let config_file = dir.join("config.json");
-    let known: Option<cloud_local::LocalProviderConfig> = match read_text(&config_file)? {
+    let previous: Option<cloud_local::LocalProviderConfig> = match read_text(&config_file)? {
         Some(text) => Some(serde_json::from_str(&text).with_context(|| {
             format!("{} is damaged; restore it, or use another data directory", config_file.display())
         })?),
         None => None,
     };
-    let existing = known
-        .as_ref()
-        .map(|known| CertificateAndKey { cert_pem: known.cert_pem.clone(), key_pem: known.key_pem.clone() });
+    let existing = previous.as_ref().map(|previous| CertificateAndKey {
+        cert_pem: previous.cert_pem.clone(),
+        key_pem: previous.key_pem.clone(),
+    });
     let certificate = reuse_or_issue(ca, &local_provider_profile(), existing)?;
     let gateway = match network {
         Some(network) => SocketAddr::new(network.host_address, options.gateway.port()),
         None => options.gateway,
     };
-    let listen = known.map_or(SocketAddr::from(([127, 0, 0, 1], 0)), |config| config.listen);
+    let listen = previous.map_or(SocketAddr::from(([127, 0, 0, 1], 0)), |config| config.listen);
     let mut config = cloud_local::LocalProviderConfig {
         listen,
         // If the port is free, this equals the saved value, so the file needs no rewrite.
@@ -62,14 +63,14 @@ pub async fn start(
         balancer_pool: cloud_local::pool_for_directory(layout.root()),
     };
     write_private(&config_file, &serde_json::to_vec_pretty(&config)?)?;
-    let recipe = ChildSpec {
+    let child_spec = ChildSpec {
         name: "cloud-local".to_owned(),
         program: binary.to_owned(),
         arguments: vec!["cloud-local".to_owned(), "--config".to_owned(), config_file.display().to_string()],
         log: layout.log("cloud-local"),
     };
     // Pin the port from now on, so that cells find the provider after a restart.
-    let (CloudReady { rpc }, _running) = recipe.keep_running(tasks).await?;
+    let (CloudReady { rpc }, _running) = child_spec.keep_running(tasks).await?;
     config.listen = rpc;
     config.any_port_if_taken = false;
     write_private(&config_file, &serde_json::to_vec_pretty(&config)?)?;
@@ -77,14 +78,14 @@ pub async fn start(
     // A pod on a local machine can become root on this host, so each organization needs the operator's consent.
     let mut allowed = options.local_machines_for.clone();
     if !options.no_demo {
-        allowed.push(super::demo()?);
+        allowed.push(super::demo_name()?);
     }
     Ok(ProviderConfig { name: cloud_local::NAME.to_owned(), address: rpc, machines_only_for: Some(allowed) })
 }
 
 /// Validates the `--cloud` options before anything starts.
 pub fn check(options: &UpArgs) -> Result<()> {
-    if options.clouds.iter().any(|one| one.name == cloud_local::NAME) {
+    if options.clouds.iter().any(|provider| provider.name == cloud_local::NAME) {
         let reason = format!(
             "--cloud {0}=…: the name {0} is used by the local provider; choose another name",
             cloud_local::NAME
@@ -102,10 +103,10 @@ pub fn register_external(options: &UpArgs, layout: &DataDirLayout, ca: &Ca) -> R
         let dir = layout.clouds().join(&provider.name);
         ensure_private_dir(&dir)?;
         let file = dir.join(IDENTITY_FILE);
-        let known: Option<ProviderIdentity> =
+        let previous: Option<ProviderIdentity> =
             read_text(&file)?.and_then(|text| serde_json::from_str(&text).ok());
-        let existing =
-            known.map(|known| CertificateAndKey { cert_pem: known.cert_pem, key_pem: known.key_pem });
+        let existing = previous
+            .map(|previous| CertificateAndKey { cert_pem: previous.cert_pem, key_pem: previous.key_pem });
         let issued = reuse_or_issue(ca, &external_provider_profile(provider.address), existing)?;
         let identity = ProviderIdentity {
             name: provider.name.clone(),
@@ -137,7 +138,7 @@ fn omitted_providers(options: &UpArgs, layout: &DataDirLayout) -> Vec<String> {
     let entries = std::fs::read_dir(layout.clouds()).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
     let mut names: Vec<String> =
-        names.filter(|name| !options.clouds.iter().any(|one| one.name == *name)).collect();
+        names.filter(|name| !options.clouds.iter().any(|provider| provider.name == *name)).collect();
     names.sort();
     names
 }

@@ -44,7 +44,7 @@ const DEMO_READY_TIMEOUT: Duration = Duration::from_secs(30);
 pub async fn run(options: UpArgs) -> Result<()> {
     let started = Instant::now();
     cloud::check(&options)?;
-    let layout = DataDirLayout::new(&absolute(&options.data)?);
+    let layout = DataDirLayout::new(&create_and_canonicalize(&options.data)?);
     let _lock = lock_dir(layout.root())?;
     ensure_private_dir(&layout.logs())?;
     let mut telemetry = base_telemetry::TelemetryOptions::from_env("roadstead-manager");
@@ -61,14 +61,14 @@ pub async fn run(options: UpArgs) -> Result<()> {
     let outcome = tokio::select! {
         outcome = bring_up(&options, &layout, &fleet, started) => outcome.map(|()| true),
         // A single signal during startup stops the fleet.
-        () = signals.first() => {
+        () = signals.recv() => {
             print_stderr("stopped before startup finished");
             Ok(false)
         }
     };
     let outcome = match outcome {
         Ok(true) => {
-            signals.first().await;
+            signals.recv().await;
             progress("stopping");
             Ok(())
         }
@@ -222,9 +222,9 @@ async fn start_manager(
 /// Returns the manager's previous gRPC address if it is free. Reusing it avoids rewriting the files that
 /// contain it, which would fail on a full disk.
 fn last_rpc_address(layout: &DataDirLayout) -> SocketAddr {
-    let known = read_text(&layout.gateway().join("config.json")).ok().flatten();
-    let known = known.and_then(|text| serde_json::from_str::<fleet_gateway::GatewayConfig>(&text).ok());
-    known
+    let previous = read_text(&layout.gateway().join("config.json")).ok().flatten();
+    let previous = previous.and_then(|text| serde_json::from_str::<fleet_gateway::GatewayConfig>(&text).ok());
+    previous
         .map(|config| config.manager)
         .filter(|address| address.ip().is_loopback() && std::net::TcpListener::bind(address).is_ok())
         .unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0)))
@@ -244,7 +244,7 @@ async fn start_cell(
     let dir = layout.cell(number);
     ensure_private_dir(&dir)?;
     let config_file = dir.join("config.json");
-    let known: Option<fleet_cell::CellConfig> = match read_text(&config_file)? {
+    let previous: Option<fleet_cell::CellConfig> = match read_text(&config_file)? {
         Some(text) => Some(serde_json::from_str(&text).with_context(|| {
             format!("{} is damaged; restore it, or use another data directory", config_file.display())
         })?),
@@ -252,16 +252,17 @@ async fn start_cell(
     };
     // The ID must survive restarts, because clusters are assigned to it. Other cells identify this cell by
     // its certificate.
-    let id = known.as_ref().map_or_else(CellId::generate, |config| config.id);
+    let id = previous.as_ref().map_or_else(CellId::generate, |config| config.id);
     let cert_profile = cell_profile(fleet_cell::certificate_name(id));
-    let existing = known
-        .as_ref()
-        .map(|known| CertificateAndKey { cert_pem: known.cert_pem.clone(), key_pem: known.key_pem.clone() });
+    let existing = previous.as_ref().map(|previous| CertificateAndKey {
+        cert_pem: previous.cert_pem.clone(),
+        key_pem: previous.key_pem.clone(),
+    });
     let certificate = reuse_or_issue(ca, &cert_profile, existing)?;
     let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
     let key_encryption_key = match &options.key_encryption_key {
         Some(path) => Some(std::path::absolute(path)?),
-        None => known.as_ref().and_then(|config| config.key_encryption_key.clone()),
+        None => previous.as_ref().and_then(|config| config.key_encryption_key.clone()),
     };
     let kms_plugin = match &options.kms_plugin {
         // Also accept the `unix:` form that an EncryptionConfiguration uses.
@@ -269,14 +270,14 @@ async fn start_cell(
             Ok(path) => Path::new("/").join(path),
             Err(_) => std::path::absolute(path)?,
         }),
-        None => known.as_ref().and_then(|config| config.kms_plugin.clone()),
+        None => previous.as_ref().and_then(|config| config.kms_plugin.clone()),
     };
     let mut config = fleet_cell::CellConfig {
         id,
         data_dir: dir,
         // Reuse the previous ports if possible, so that a gateway finds the cell even without the manager.
-        rpc_listen: known.as_ref().map_or(any_port, |config| config.rpc_listen),
-        api_listen: known.as_ref().map_or(any_port, |config| config.api_listen),
+        rpc_listen: previous.as_ref().map_or(any_port, |config| config.rpc_listen),
+        api_listen: previous.as_ref().map_or(any_port, |config| config.api_listen),
         any_port_if_taken: true,
         egress: EgressConfig {
             allow: options.egress_allow.clone(),
@@ -302,13 +303,14 @@ async fn start_cell(
     };
     write_private(&config_file, &serde_json::to_vec_pretty(&config)?)?;
     let name: Slug = format!("cell-{number}").parse()?;
-    let recipe = ChildSpec {
+    let child_spec = ChildSpec {
         name: name.to_string(),
         program: binary.to_owned(),
         arguments: vec!["cell".to_owned(), "--config".to_owned(), config_file.display().to_string()],
         log: layout.log(name.as_str()),
     };
-    let (ready, RunningChild { ready: mut restarts }): (CellReady, _) = recipe.keep_running(tasks).await?;
+    let (ready, RunningChild { ready: mut restarts }): (CellReady, _) =
+        child_spec.keep_running(tasks).await?;
     let unserved = manager.register_cell(config.id, &name, ready.rpc, ready.api, CELL_CAPACITY).await?;
     report_unserved(&name, &unserved);
     (config.rpc_listen, config.api_listen) = (ready.rpc, ready.api);
@@ -335,10 +337,10 @@ async fn start_cell(
 /// Prints the clusters that a cell cannot serve. They do not stop startup, because a damaged cluster must not
 /// affect the others (`docs/architecture.md`).
 fn report_unserved(cell: &Slug, unserved: &[UnservedCluster]) {
-    for one in unserved {
+    for cluster in unserved {
         progress(&format!(
             "{cell} does not serve cluster {} of {} ({}): {}",
-            one.name, one.organization, one.cluster, one.reason
+            cluster.name, cluster.organization, cluster.cluster, cluster.reason
         ));
     }
 }
@@ -355,9 +357,10 @@ async fn start_gateway(
     ensure_private_dir(&dir)?;
     let config_file = dir.join("config.json");
     // Overwrite an unreadable file, because it holds no persistent state.
-    let known: Option<fleet_gateway::GatewayConfig> =
+    let previous: Option<fleet_gateway::GatewayConfig> =
         read_text(&config_file)?.and_then(|text| serde_json::from_str(&text).ok());
-    let existing = known.map(|known| CertificateAndKey { cert_pem: known.cert_pem, key_pem: known.key_pem });
+    let existing =
+        previous.map(|previous| CertificateAndKey { cert_pem: previous.cert_pem, key_pem: previous.key_pem });
     let certificate = reuse_or_issue(ca, &gateway_profile(), existing)?;
     let config = fleet_gateway::GatewayConfig {
         listen: listen.to_vec(),
@@ -368,20 +371,20 @@ async fn start_gateway(
         state_file: dir.join("routes.json"),
     };
     write_private(&config_file, &serde_json::to_vec_pretty(&config)?)?;
-    let recipe = ChildSpec {
+    let child_spec = ChildSpec {
         name: "gateway".to_owned(),
         program: binary.to_owned(),
         arguments: vec!["gateway".to_owned(), "--config".to_owned(), config_file.display().to_string()],
         log: layout.log("gateway"),
     };
-    let (GatewayReady {}, _running) = recipe.keep_running(tasks).await?;
+    let (GatewayReady {}, _running) = child_spec.keep_running(tasks).await?;
     Ok(())
 }
 
 /// Returns a client with the operator's token, which is created at the first start.
 async fn admin_client(layout: &DataDirLayout, ca: &Ca, manager: &Manager) -> Result<ManagerClient> {
-    let known = read_text(&layout.admin_token())?;
-    let token = match known {
+    let previous = read_text(&layout.admin_token())?;
+    let token = match previous {
         Some(token) if manager.accepts(token.trim()).await? => token,
         _ => {
             let request = CreateToken {
@@ -417,10 +420,10 @@ async fn ensure_operator(layout: &DataDirLayout, manager: &Manager) -> Result<()
             File::open("/dev/urandom")
                 .and_then(|mut file| file.read_exact(&mut bytes))
                 .context("failed to read random bytes")?;
-            let fresh = bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+            let generated = bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
             // Write the file first. An account whose password is stored nowhere would be unusable.
-            write_private(&file, format!("{fresh}\n").as_bytes())?;
-            fresh
+            write_private(&file, format!("{generated}\n").as_bytes())?;
+            generated
         }
     };
     manager.create_operator(&email, "Operator", &SecretString::new(password)).await.with_context(|| {
@@ -428,7 +431,7 @@ async fn ensure_operator(layout: &DataDirLayout, manager: &Manager) -> Result<()
     })
 }
 
-fn demo() -> Result<Slug> {
+fn demo_name() -> Result<Slug> {
     Ok("demo".parse()?)
 }
 
@@ -442,7 +445,7 @@ async fn demo_to_serve(
     // With three or more cells, replicate the demo cluster.
     let replicas = (options.cells >= 3).then_some(3);
     let cluster = demo_cluster(client, replicas, options.dual_stack).await?;
-    let damaged = unserved.iter().filter(|one| one.cluster == cluster.id).count();
+    let damaged = unserved.iter().filter(|entry| entry.cluster == cluster.id).count();
     if damaged > 0 && damaged >= cluster.cells.len() {
         progress("cluster demo is not served and gets no nodes; everything else is running");
         return Ok(None);
@@ -452,8 +455,8 @@ async fn demo_to_serve(
 
 /// Returns the cluster `demo` of the organization `demo`, creating both if they are missing.
 async fn demo_cluster(client: &ManagerClient, replicas: Option<u8>, dual_stack: bool) -> Result<Cluster> {
-    let name = demo()?;
-    let conflict =
+    let name = demo_name()?;
+    let is_conflict =
         |error: &ClientError| matches!(error, ClientError::Problem(problem) if problem.status == 409);
     // Look the cluster up first: a fleet that is full or still starting rejects a create request even if the
     // cluster exists.
@@ -467,7 +470,7 @@ async fn demo_cluster(client: &ManagerClient, replicas: Option<u8>, dual_stack: 
         Err(error) if error.is_not_found() => {
             match client.create_organization(&name).await {
                 Ok(_) => {}
-                Err(error) if conflict(&error) => {}
+                Err(error) if is_conflict(&error) => {}
                 Err(error) => return Err(error.into()),
             }
             let mut request = CreateCluster { replicas, ..CreateCluster::named(name.clone()) };
@@ -503,8 +506,8 @@ async fn demo_kubeconfig(
     let is_usable =
         read_text(&path)?.is_some_and(|text| is_current(&text, options.gateway, &cluster.server_name));
     if !is_usable {
-        let fresh = client.kubeconfig(&cluster.organization, &cluster.name).await?.kubeconfig;
-        write_private(&path, fresh.as_bytes())?;
+        let issued = client.kubeconfig(&cluster.organization, &cluster.name).await?.kubeconfig;
+        write_private(&path, issued.as_bytes())?;
     }
     Ok(path)
 }
@@ -518,14 +521,14 @@ fn is_current(kubeconfig: &str, gateway: SocketAddr, server_name: &str) -> bool 
     let Ok(parsed) = serde_yaml::from_str::<serde_yaml::Value>(kubeconfig) else { return false };
     let cluster = &parsed["clusters"][0]["cluster"];
     let certificate = parsed["users"][0]["user"]["client-certificate-data"].as_str().unwrap_or_default();
-    let left = STANDARD
+    let remaining = STANDARD
         .decode(certificate)
         .ok()
         .and_then(|pem| base_net::pki::expires_at(&String::from_utf8_lossy(&pem)))
-        .and_then(|end| end.duration_since(SystemTime::now()).ok());
+        .and_then(|expiry| expiry.duration_since(SystemTime::now()).ok());
     cluster["server"].as_str() == Some(&format!("https://{gateway}"))
         && cluster["tls-server-name"].as_str() == Some(server_name)
-        && left.is_some_and(|left| left > KUBECONFIG_MIN_VALIDITY)
+        && remaining.is_some_and(|remaining| remaining > KUBECONFIG_MIN_VALIDITY)
 }
 
 pub(crate) fn progress(message: &str) {
@@ -537,7 +540,7 @@ fn print_status(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
-fn absolute(path: &Path) -> Result<PathBuf> {
+fn create_and_canonicalize(path: &Path) -> Result<PathBuf> {
     // Leave the permissions of an existing directory alone, since it may be shared (`--data /tmp`). Private
     // files below it have their own permissions.
     if !path.is_dir() {
@@ -561,10 +564,10 @@ mod tests {
         std::fs::write(&file, "{").unwrap();
         assert_eq!(last_rpc_address(&layout), any_port, "the previous address is unreadable");
 
-        let taken = std::net::TcpListener::bind(any_port).unwrap();
+        let listener = std::net::TcpListener::bind(any_port).unwrap();
         let config = fleet_gateway::GatewayConfig {
             listen: Vec::new(),
-            manager: taken.local_addr().unwrap(),
+            manager: listener.local_addr().unwrap(),
             ca_pem: String::new(),
             cert_pem: String::new(),
             key_pem: String::new(),
@@ -572,7 +575,7 @@ mod tests {
         };
         std::fs::write(&file, serde_json::to_vec(&config).unwrap()).unwrap();
         assert_eq!(last_rpc_address(&layout), any_port, "the previous address is in use");
-        drop(taken);
+        drop(listener);
         assert_eq!(last_rpc_address(&layout), config.manager);
         std::fs::remove_dir_all(dir).unwrap();
     }

@@ -79,7 +79,7 @@ pub async fn start(
     let server = SocketAddr::new(network.host_address, options.gateway.port());
     let starting = (1..=options.nodes).map(|number| async move {
         let name = format!("node-{number}");
-        start_one(number, &name, layout, network, client, cluster, server, binary, tasks)
+        start_node(number, &name, layout, network, client, cluster, server, binary, tasks)
             .await
             .with_context(|| format!("{name} failed to start (see {})", layout.log(&name).display()))?;
         progress(&format!("{name} ready"));
@@ -89,7 +89,7 @@ pub async fn start(
 }
 
 #[allow(clippy::too_many_arguments, reason = "one caller, right above; a struct would only rename them")]
-async fn start_one(
+async fn start_node(
     number: u8,
     name: &str,
     layout: &DataDirLayout,
@@ -122,7 +122,7 @@ async fn start_one(
         taints: Vec::new(),
     };
     let PreparedNode { program, arguments, .. } = node.prepare(&network.host, binary).await?;
-    let recipe = ChildSpec { name: name.to_owned(), program, arguments, log: layout.log(name) };
-    let (NodeReady { .. }, _running) = recipe.keep_running(tasks).await?;
+    let child_spec = ChildSpec { name: name.to_owned(), program, arguments, log: layout.log(name) };
+    let (NodeReady { .. }, _running) = child_spec.keep_running(tasks).await?;
     Ok(())
 }

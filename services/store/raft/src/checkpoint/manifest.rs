@@ -31,7 +31,7 @@ pub(super) struct PartInfo {
 
 pub(super) struct ManifestEntry {
     /// The entry's offset in the outline.
-    pub(super) at: usize,
+    pub(super) outline_offset: usize,
     pub(super) revision: Revision,
     pub(super) span: PartSpan,
 }
@@ -46,18 +46,21 @@ pub(super) struct PartSpan {
 
 impl CheckpointManifest {
     /// Returns, for each entry of `next`, its reusable location, or `None` if it must be written.
-    pub(super) fn reusable(&self, next: &ImageOutline, mode: CheckpointMode) -> Vec<Option<PartSpan>> {
-        let known: HashMap<Revision, PartSpan> =
-            self.entries.iter().map(|placed| (placed.revision, placed.span)).collect();
+    pub(super) fn reusable_spans(&self, next: &ImageOutline, mode: CheckpointMode) -> Vec<Option<PartSpan>> {
+        let span_by_revision: HashMap<Revision, PartSpan> = self
+            .entries
+            .iter()
+            .map(|manifest_entry| (manifest_entry.revision, manifest_entry.span))
+            .collect();
         let spans: Vec<_> =
-            next.entries.iter().map(|(_, entry)| known.get(&entry.modified).copied()).collect();
+            next.entries.iter().map(|(_, entry)| span_by_revision.get(&entry.modified).copied()).collect();
         let mut live: BTreeMap<u64, u64> = BTreeMap::new();
         for span in spans.iter().flatten() {
             *live.entry(span.part).or_default() += span.length as u64;
         }
         let usage = |(part, live)| Some(PartUsage { part, live, bytes: self.parts.get(&part)?.bytes });
-        let kept = parts_to_keep(live.into_iter().filter_map(usage).collect(), mode);
-        spans.into_iter().map(|span| span.filter(|span| kept.contains(&span.part))).collect()
+        let reused_parts = parts_to_keep(live.into_iter().filter_map(usage).collect(), mode);
+        spans.into_iter().map(|span| span.filter(|span| reused_parts.contains(&span.part))).collect()
     }
 
     pub(super) fn parts_bytes(&self) -> u64 {
@@ -75,9 +78,9 @@ impl CheckpointManifest {
         }
         writer.bytes(&self.outline);
         writer.varint(self.entries.len() as u64);
-        let mut before = 0;
-        for ManifestEntry { at, revision, span } in &self.entries {
-            writer.varint((at - std::mem::replace(&mut before, *at)) as u64);
+        let mut previous_offset = 0;
+        for ManifestEntry { outline_offset, revision, span } in &self.entries {
+            writer.varint((outline_offset - std::mem::replace(&mut previous_offset, *outline_offset)) as u64);
             writer.varint(revision.0);
             writer.varint(span.part);
             writer.varint(span.offset as u64);
@@ -93,7 +96,7 @@ impl CheckpointManifest {
             u32::try_from(reader.varint()?).map_err(|_| reader.invalid("value exceeds 32 bits"))
         };
         let mut reader = WireReader::new(bytes);
-        reader.version(FORMAT)?;
+        reader.expect_format(FORMAT)?;
         let mut parts = BTreeMap::new();
         for _ in 0..reader.count(3)? {
             parts.insert(
@@ -102,18 +105,19 @@ impl CheckpointManifest {
             );
         }
         let outline = reader.slice()?.to_vec();
-        let (mut entries, mut at) = (Vec::new(), 0);
+        let (mut entries, mut outline_offset) = (Vec::new(), 0);
         for _ in 0..reader.count(5)? {
-            at += read_u32(&mut reader)? as usize;
+            outline_offset += read_u32(&mut reader)? as usize;
             let (revision, part) = (Revision(reader.varint()?), reader.varint()?);
             let (offset, length) = (read_u32(&mut reader)? as usize, read_u32(&mut reader)? as usize);
-            if at > outline.len() || parts.get(&part).is_none_or(|part| (offset + length) as u64 > part.bytes)
+            if outline_offset > outline.len()
+                || parts.get(&part).is_none_or(|part| (offset + length) as u64 > part.bytes)
             {
                 return Err(reader.invalid("an entry is out of bounds"));
             }
-            entries.push(ManifestEntry { at, revision, span: PartSpan { part, offset, length } });
+            entries.push(ManifestEntry { outline_offset, revision, span: PartSpan { part, offset, length } });
         }
-        reader.end()?;
+        reader.expect_end()?;
         Ok(CheckpointManifest { parts, outline, entries })
     }
 }
@@ -138,8 +142,8 @@ fn parts_to_keep(mut parts: Vec<PartUsage>, mode: CheckpointMode) -> BTreeSet<u6
             parts.retain(|usage| {
                 copied += usage.live;
                 // Always rewrite the emptiest part, regardless of its size, to guarantee progress.
-                let fits = copied <= copy_bytes || copied == usage.live;
-                !fits || usage.live > usage.bytes - usage.bytes / 8
+                let within_copy_limit = copied <= copy_bytes || copied == usage.live;
+                !within_copy_limit || usage.live > usage.bytes - usage.bytes / 8
             });
         }
         CheckpointMode::Rewrite => parts.clear(),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::sync::Arc;
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use parking_lot::Mutex;
 use store_log::FileSystem;
 use store_mvcc::{DecodeError, ImageOutline, WireWriter};
@@ -26,42 +26,43 @@ pub(super) struct PartStore {
     files: Arc<dyn FileSystem>,
     /// The existing parts of each tenant. The directory is listed only once, because it holds the files of
     /// all tenants.
-    numbers: Mutex<HashMap<TenantId, BTreeSet<u64>>>,
+    numbers: Mutex<HashMap<ClusterId, BTreeSet<u64>>>,
 }
 
 impl PartStore {
     pub(super) fn scan(files: Arc<dyn FileSystem>) -> io::Result<PartStore> {
-        let mut numbers: HashMap<TenantId, BTreeSet<u64>> = HashMap::new();
-        for (tenant, number) in files.list()?.iter().filter_map(|name| parse(name)) {
+        let mut numbers: HashMap<ClusterId, BTreeSet<u64>> = HashMap::new();
+        for (tenant, number) in files.list()?.iter().filter_map(|name| parse_file_name(name)) {
             numbers.entry(tenant).or_default().insert(number);
         }
         Ok(PartStore { files, numbers: Mutex::new(numbers) })
     }
 
-    pub(super) fn tenants(&self) -> Vec<TenantId> {
+    pub(super) fn tenants(&self) -> Vec<ClusterId> {
         self.numbers.lock().keys().copied().collect()
     }
 
-    pub(super) fn numbers(&self, tenant: TenantId) -> BTreeSet<u64> {
+    pub(super) fn numbers(&self, tenant: ClusterId) -> BTreeSet<u64> {
         self.numbers.lock().get(&tenant).cloned().unwrap_or_default()
     }
 
-    /// Writes the entries of `outline` that cannot be reused from `last`. They are durable on return.
+    /// Writes the entries of `outline` that cannot be reused from `previous_manifest`. They are durable on
+    /// return.
     pub(super) fn write(
         &self,
         cipher: Option<&ReplicaCipher>,
-        tenant: TenantId,
+        tenant: ClusterId,
         outline: ImageOutline,
-        mut last: CheckpointManifest,
+        mut previous_manifest: CheckpointManifest,
         mode: CheckpointMode,
     ) -> io::Result<CheckpointManifest> {
-        let length = |number: u64| self.files.open(&name(tenant, number))?.length();
+        let length = |number: u64| self.files.open(&file_name(tenant, number))?.length();
         // Parts that were lost while the replica was running are rewritten from memory.
-        last.parts.retain(|number, part| length(*number).is_ok_and(|bytes| bytes == part.bytes));
-        let mut spans = last.reusable(&outline, mode);
-        let kept: BTreeSet<u64> = spans.iter().flatten().map(|span| span.part).collect();
-        let mut parts = last.parts;
-        parts.retain(|number, _| kept.contains(number));
+        previous_manifest.parts.retain(|number, part| length(*number).is_ok_and(|bytes| bytes == part.bytes));
+        let mut spans = previous_manifest.reusable_spans(&outline, mode);
+        let reused_parts: BTreeSet<u64> = spans.iter().flatten().map(|span| span.part).collect();
+        let mut parts = previous_manifest.parts;
+        parts.retain(|number, _| reused_parts.contains(number));
         // Sort by age: entries that were written together tend to be deleted together.
         let mut missing: Vec<usize> = (0..spans.len()).filter(|index| spans[*index].is_none()).collect();
         missing.sort_by_cached_key(|index| outline.entries[*index].1.modified);
@@ -75,21 +76,22 @@ impl PartStore {
                 outline.entries[index].1.encode(&mut writer);
                 spans[index] = Some(PartSpan { part, offset, length: writer.offset() - offset });
             }
-            parts.insert(part, self.write_one(cipher, tenant, part, writer.finish())?);
+            parts.insert(part, self.write_part(cipher, tenant, part, writer.finish())?);
         }
         self.files.sync_directory()?;
-        let entries = outline.entries.iter().zip(spans).map(|((at, entry), span)| ManifestEntry {
-            at: *at,
-            revision: entry.modified,
-            span: span.expect("the part was reused or written above"),
-        });
+        let entries =
+            outline.entries.iter().zip(spans).map(|((outline_offset, entry), span)| ManifestEntry {
+                outline_offset: *outline_offset,
+                revision: entry.modified,
+                span: span.expect("the part was reused or written above"),
+            });
         Ok(CheckpointManifest { parts, entries: entries.collect(), outline: outline.bytes })
     }
 
-    fn write_one(
+    fn write_part(
         &self,
         cipher: Option<&ReplicaCipher>,
-        tenant: TenantId,
+        tenant: ClusterId,
         number: u64,
         mut bytes: Vec<u8>,
     ) -> io::Result<PartInfo> {
@@ -97,7 +99,7 @@ impl PartStore {
             cipher.encrypt(EncryptionContext::Part(number), 0, &mut bytes);
         }
         self.numbers.lock().entry(tenant).or_default().insert(number);
-        let file = self.files.create(&name(tenant, number), 0)?;
+        let file = self.files.create(&file_name(tenant, number), 0)?;
         file.write_at(0, &bytes)?;
         file.sync()?;
         Ok(PartInfo { bytes: bytes.len() as u64, checksum: crc32fast::hash(&bytes) })
@@ -107,21 +109,21 @@ impl PartStore {
     pub(super) fn read(
         &self,
         cipher: Option<&ReplicaCipher>,
-        tenant: TenantId,
+        tenant: ClusterId,
         manifest: &CheckpointManifest,
     ) -> Result<Vec<u8>, HostError> {
         let entries_bytes: usize = manifest.entries.iter().map(|entry| entry.span.length).sum();
         let mut image = vec![0; manifest.outline.len() + entries_bytes];
         let mut holes: BTreeMap<u64, Vec<(usize, PartSpan)>> = BTreeMap::new();
         let (mut copied, mut shift) = (0, 0);
-        for ManifestEntry { at, span, .. } in &manifest.entries {
-            image[copied + shift..at + shift].copy_from_slice(&manifest.outline[copied..*at]);
-            holes.entry(span.part).or_default().push((at + shift, *span));
-            (copied, shift) = (*at, shift + span.length);
+        for ManifestEntry { outline_offset: start, span, .. } in &manifest.entries {
+            image[copied + shift..start + shift].copy_from_slice(&manifest.outline[copied..*start]);
+            holes.entry(span.part).or_default().push((start + shift, *span));
+            (copied, shift) = (*start, shift + span.length);
         }
         image[copied + shift..].copy_from_slice(&manifest.outline[copied..]);
         for (number, part) in &manifest.parts {
-            let name = name(tenant, *number);
+            let name = file_name(tenant, *number);
             let path = || self.files.path(&name);
             let damaged = |detail| HostError::Checkpoint {
                 path: path(),
@@ -138,16 +140,16 @@ impl PartStore {
             {
                 return Err(damaged("a part is encrypted with another key"));
             }
-            for (at, PartSpan { offset, length, .. }) in holes.remove(number).unwrap_or_default() {
-                image[at..at + length].copy_from_slice(&bytes[offset..offset + length]);
+            for (start, PartSpan { offset, length, .. }) in holes.remove(number).unwrap_or_default() {
+                image[start..start + length].copy_from_slice(&bytes[offset..offset + length]);
             }
         }
         Ok(image)
     }
 
     /// Removes the tenant's parts except those for which `keep` returns true.
-    pub(super) fn retain(&self, tenant: TenantId, keep: impl Fn(&u64) -> bool) -> io::Result<()> {
-        let (kept, obsolete): (BTreeSet<u64>, BTreeSet<u64>) =
+    pub(super) fn retain(&self, tenant: ClusterId, keep: impl Fn(&u64) -> bool) -> io::Result<()> {
+        let (retained, obsolete): (BTreeSet<u64>, BTreeSet<u64>) =
             self.numbers(tenant).into_iter().partition(keep);
         if obsolete.is_empty() {
             return Ok(());
@@ -155,21 +157,21 @@ impl PartStore {
         // First make the manifest that no longer references them durable.
         self.files.sync_directory()?;
         for number in obsolete {
-            remove_file(&*self.files, &name(tenant, number))?;
+            remove_file(&*self.files, &file_name(tenant, number))?;
         }
-        match kept.is_empty() {
+        match retained.is_empty() {
             true => self.numbers.lock().remove(&tenant),
-            false => self.numbers.lock().insert(tenant, kept),
+            false => self.numbers.lock().insert(tenant, retained),
         };
         self.files.sync_directory()
     }
 }
 
-pub(super) fn name(tenant: TenantId, number: u64) -> String {
+pub(super) fn file_name(tenant: ClusterId, number: u64) -> String {
     format!("{tenant}.{number}.part")
 }
 
-fn parse(name: &str) -> Option<(TenantId, u64)> {
+fn parse_file_name(name: &str) -> Option<(ClusterId, u64)> {
     let (tenant, number) = name.strip_suffix(".part")?.split_once('.')?;
     Some((tenant.parse().ok()?, number.parse().ok()?))
 }

@@ -2,12 +2,12 @@
 //!
 //! Adding a replica and rebuilding one are the same operation: [`RaftHost::join_as_learner`].
 //!
-//! Not here: the leader's side (`admission`, `reconfigure`).
+//! Not here: the leader's side (`sender_check`, `reconfigure`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use futures::future::join_all;
 use store_log::{LogChange, LogPosition};
 use store_mvcc::{KeySpace, Revision, WireWriter};
@@ -33,7 +33,7 @@ const REVISIONS_SKIPPED: u64 = 1_000_000_000;
 
 impl RaftHost {
     /// Sets the cells that the tenant is assigned to. The value is kept in memory until [`RaftHost::delete`].
-    pub fn set_assigned_cells(&self, tenant: TenantId, assigned: AssignedCells) {
+    pub fn set_assigned_cells(&self, tenant: ClusterId, assigned: AssignedCells) {
         let mut assignments = self.resources.registry.assignments.write();
         if assigned.staying.iter().chain(&assigned.leaving).all(|cell| *cell == self.config.cell) {
             assignments.remove(&tenant);
@@ -45,10 +45,10 @@ impl RaftHost {
     /// Returns the replicas that no longer take part in their groups, with the reason: removed, from an
     /// earlier epoch, or missing acknowledged entries. The caller should delete each one or rebuild it with
     /// [`RaftHost::join_as_learner`].
-    pub fn removed_replicas(&self) -> Vec<(TenantId, String)> {
+    pub fn removed_replicas(&self) -> Vec<(ClusterId, String)> {
         let removed = self.resources.registry.removed.read();
         let current =
-            removed.iter().filter(|(tenant, (replica, _))| self.identity(**tenant) == Some(*replica));
+            removed.iter().filter(|(tenant, (replica, _))| self.replica_id(**tenant) == Some(*replica));
         current.map(|(tenant, (_, reason))| (*tenant, reason.clone())).collect()
     }
 
@@ -65,31 +65,34 @@ impl RaftHost {
     /// that case.
     pub async fn join_as_learner(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         peers: &[CellId],
     ) -> Result<RaftGroup, MembershipError> {
-        if let Some(member) = self.opened(tenant) {
+        if let Some(member) = self.opened_member(tenant) {
             member.close().await;
         }
         self.check_can_create(tenant).await?;
-        let described = self.describe(tenant, peers).await;
-        let epoch =
-            described.iter().map(|(_, status)| status.epoch).chain(self.identity(tenant).map(epoch_of)).max();
-        let mut refusal = "no other replica is the leader".to_owned();
+        let statuses = self.query_group_status(tenant, peers).await;
+        let epoch = statuses
+            .iter()
+            .map(|(_, status)| status.epoch)
+            .chain(self.replica_id(tenant).map(epoch_of))
+            .max();
+        let mut failure_reason = "no other replica is the leader".to_owned();
         // There can be several if an old leader does not know yet that it was replaced.
         for (leader, group) in
-            described.iter().filter(|(_, status)| status.is_leader && Some(status.epoch) == epoch)
+            statuses.iter().filter(|(_, status)| status.is_leader && Some(status.epoch) == epoch)
         {
             match self.call_as_non_member(tenant, *leader, PeerRequest::Join { version: group.version }).await
             {
-                Some(PeerResponse::Admitted { number }) => {
+                Some(PeerResponse::Admitted { replica_id: number }) => {
                     return Ok(self.recreate_replica(tenant, number, peers).await?);
                 }
-                Some(PeerResponse::Failed { reason }) => refusal = reason,
-                _ => refusal = format!("the leader on cell {leader} does not respond"),
+                Some(PeerResponse::Failed { reason }) => failure_reason = reason,
+                _ => failure_reason = format!("the leader on cell {leader} does not respond"),
             }
         }
-        Err(unavailable(refusal))
+        Err(unavailable(failure_reason))
     }
 
     /// Makes this cell's replica the only member of its group, in a new epoch, and returns the epoch.
@@ -98,17 +101,17 @@ impl RaftHost {
     ///
     /// # Errors
     /// Fails if the group is open, or if the replica is unreadable or lacks the cluster's first command.
-    pub async fn force_new_group(&self, tenant: TenantId) -> Result<u64, HostError> {
+    pub async fn force_new_group(&self, tenant: ClusterId) -> Result<u64, HostError> {
         let refused = |reason: &str| HostError::Consensus { tenant, reason: reason.to_owned() };
-        if self.opened(tenant).is_some_and(|member| !member.is_closed()) {
+        if self.opened_member(tenant).is_some_and(|member| !member.is_closed()) {
             return Err(refused("the replica is still open"));
         }
         let replica = self.load(tenant).await?.replica.clone();
         let state = self.log.state(replica.group)?.unwrap_or_default();
         let in_log = state.last.or(state.purged);
-        let last = in_log.into_iter().chain(replica.applied()).max_by_key(|at| at.index);
+        let last = in_log.into_iter().chain(replica.applied()).max_by_key(|position| position.index);
         let last = last
-            .filter(|at| at.index >= FIRST_COMMAND_INDEX)
+            .filter(|position| position.index >= FIRST_COMMAND_INDEX)
             .ok_or_else(|| refused("this replica is empty"))?;
         let vote = replica.vote().map_err(|error| refused(&error.to_string()))?;
         let term = vote.map_or(0, |vote| vote.leader_id.term).max(last.term) + TERMS_SKIPPED;
@@ -119,27 +122,27 @@ impl RaftHost {
         let membership = membership.map_err(|error| refused(&error.to_string()))?;
         let mut committed = WireWriter::default();
         codec::write_position(&mut committed, Some(last));
-        let voted =
+        let vote_change =
             |vote: Vote| LogChange::Metadata { slot: metadata::VOTE, value: codec::encode_vote(&vote) };
         // Write the identity first. After a crash at any point, the replica has left the old group and
         // recovery can be repeated.
-        let leave = vec![
+        let leave_changes = vec![
             LogChange::Metadata { slot: metadata::IDENTITY, value: metadata::encode_identity(id) },
             LogChange::Metadata { slot: metadata::COMMITTED, value: committed.finish().into() },
-            voted(Vote::new(term, replica.id)),
+            vote_change(Vote::new(term, replica.id)),
         ];
-        self.log.commit(replica.group, leave).await?;
+        self.log.commit(replica.group, leave_changes).await?;
         drop(replica);
-        let at = LogPosition { term, index: last.index + 1 };
-        self.restart_history(tenant, at, membership).await?;
-        let begin = vec![LogChange::PurgeTo(at), voted(Vote::new_committed(term, id))];
-        self.log.commit(group_of(tenant), begin).await?;
+        let position = LogPosition { term, index: last.index + 1 };
+        self.restart_history(tenant, position, membership).await?;
+        let begin_changes = vec![LogChange::PurgeTo(position), vote_change(Vote::new_committed(term, id))];
+        self.log.commit(group_of(tenant), begin_changes).await?;
         Ok(epoch)
     }
 
     /// Returns the epoch if this replica started it with a completed [`RaftHost::force_new_group`].
-    pub fn recovered_epoch(&self, tenant: TenantId) -> Option<u64> {
-        let id = self.identity(tenant)?;
+    pub fn recovered_epoch(&self, tenant: ClusterId) -> Option<u64> {
+        let id = self.replica_id(tenant)?;
         let epoch = Some(epoch_of(id)).filter(|epoch| *epoch > 0 && id == first_replica_id(*epoch))?;
         let vote = codec::decode_vote(&self.log.metadata(group_of(tenant), metadata::VOTE)?).ok()?;
         (epoch_of(vote.leader_id.voted_for) == epoch).then_some(epoch)
@@ -149,28 +152,28 @@ impl RaftHost {
     /// first one.
     pub(super) async fn check_not_founded(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         cells: &[CellId],
     ) -> Result<(), HostError> {
-        if self.identity(tenant).is_some() {
+        if self.replica_id(tenant).is_some() {
             return Err(HostError::Exists(tenant));
         }
-        let described = self.describe(tenant, cells).await;
-        if described.iter().any(|(_, group)| group.founded) {
+        let statuses = self.query_group_status(tenant, cells).await;
+        if statuses.iter().any(|(_, group)| group.founded) {
             Err(HostError::AlreadyFounded(tenant))
         } else {
             Ok(())
         }
     }
 
-    pub(super) fn identity(&self, tenant: TenantId) -> Option<ReplicaId> {
+    pub(super) fn replica_id(&self, tenant: ClusterId) -> Option<ReplicaId> {
         metadata::decode_identity(&self.log.metadata(group_of(tenant), metadata::IDENTITY)?).ok()
     }
 
     /// Writes all committed state into a checkpoint at `applied`, with a new membership and without history.
     async fn restart_history(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         applied: LogPosition,
         members: Membership,
     ) -> Result<(), HostError> {
@@ -189,7 +192,7 @@ impl RaftHost {
 
     /// Checks that a new replica can be created. The existing one must not be deleted while the disk is full
     /// or the key provider is unavailable.
-    async fn check_can_create(&self, tenant: TenantId) -> Result<(), MembershipError> {
+    async fn check_can_create(&self, tenant: ClusterId) -> Result<(), MembershipError> {
         if !self.log.is_accepting() {
             return Err(unavailable("no space left for the log"));
         }
@@ -201,7 +204,7 @@ impl RaftHost {
 
     async fn recreate_replica(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         id: ReplicaId,
         peers: &[CellId],
     ) -> Result<RaftGroup, HostError> {
@@ -215,7 +218,7 @@ impl RaftHost {
             Ok(()) | Err(HostError::Unknown(_)) => {}
             Err(error) => return Err(error),
         }
-        let empty = async {
+        let create_empty = async {
             let checkpoints = self.checkpoints.clone();
             let created = crate::blocking::spawn(move || checkpoints.create_cipher(tenant));
             created.await.map_err(|_| HostError::Closed)??;
@@ -224,11 +227,11 @@ impl RaftHost {
             self.log.commit(group_of(tenant), vec![identity]).await?;
             self.load(tenant).await
         };
-        self.register_new(tenant, empty).await
+        self.register_new(tenant, create_empty).await
     }
 
     /// Requests the group's status from `cells`. Cells that lack the group or do not respond are omitted.
-    async fn describe(&self, tenant: TenantId, cells: &[CellId]) -> Vec<(CellId, GroupStatus)> {
+    async fn query_group_status(&self, tenant: ClusterId, cells: &[CellId]) -> Vec<(CellId, GroupStatus)> {
         let query = |cell: CellId| async move {
             match self.call_as_non_member(tenant, cell, PeerRequest::Describe).await? {
                 PeerResponse::Described(description) => Some((cell, description)),
@@ -242,12 +245,12 @@ impl RaftHost {
 
     async fn call_as_non_member(
         &self,
-        tenant: TenantId,
+        tenant: ClusterId,
         cell: CellId,
         request: PeerRequest,
     ) -> Option<PeerResponse> {
-        let call =
+        let response =
             self.config.transport.as_ref()?.call(cell, tenant, request.encode(MessageAddress::NON_MEMBER));
-        PeerResponse::decode(&tokio::time::timeout(PEER_TIMEOUT, call).await.ok()?.ok()?).ok()
+        PeerResponse::decode(&tokio::time::timeout(PEER_TIMEOUT, response).await.ok()?.ok()?).ok()
     }
 }

@@ -10,7 +10,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Weak;
 use std::time::Duration;
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use store_mvcc::QuotaAlarms;
 use tokio::time::Instant;
 
@@ -44,35 +44,39 @@ struct DiskFootprint {
 fn reclaimable_bytes(usage: DiskFootprint, reserve_bytes: u64) -> Option<u64> {
     // If more than a sixth is garbage, some part is empty enough for `CheckpointMode::Compact`.
     let garbage = (usage.checkpoint + usage.log).saturating_sub(usage.live + usage.live / 6);
-    // Moving live entries out of the log frees nothing directly, but lets segments be freed. It must leave
-    // space for groups that do free some.
+    // Moving live entries from the log into a checkpoint frees no space directly, but lets log segments be
+    // freed. Do it only if the checkpoint leaves half of the reserve for groups whose compaction does free
+    // space.
     let pins_segments = usage.log >= MIN_RECLAIM_BYTES && usage.unsaved < reserve_bytes / 2;
     (garbage >= MIN_RECLAIM_BYTES || pins_segments).then_some(garbage)
 }
 
 /// Runs maintenance until the host is dropped.
 pub(super) async fn run(host: Weak<RaftHost>) {
-    let (mut tried, mut alarmed) = (HashMap::new(), HashSet::new());
+    let (mut last_attempts, mut alarmed) = (HashMap::new(), HashSet::new());
     loop {
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         let Some(host) = host.upgrade() else { return };
         log_quota_alarms(&host, &mut alarmed);
         match host.log.is_accepting() {
-            true => tried.clear(),
-            false => reclaim_disk_space(&host, &mut tried).await,
+            true => last_attempts.clear(),
+            false => reclaim_disk_space(&host, &mut last_attempts).await,
         }
     }
 }
 
-async fn reclaim_disk_space(host: &RaftHost, tried: &mut HashMap<TenantId, (DiskFootprint, Instant)>) {
+async fn reclaim_disk_space(
+    host: &RaftHost,
+    last_attempts: &mut HashMap<ClusterId, (DiskFootprint, Instant)>,
+) {
     let mut members = host.members();
     members.sort_by_cached_key(|member| std::cmp::Reverse(reclaimable_bytes(footprint(&member.replica), 0)));
     let copy_bytes = u64::from(host.config.log.segment_bytes) / 4;
     for member in members {
         let (tenant, current) = (member.tenant(), footprint(&member.replica));
-        let recently_tried = tried
-            .get(&tenant)
-            .is_some_and(|(previous, at)| *previous == current && at.elapsed() < COMPACTION_RETRY_DELAY);
+        let recently_tried = last_attempts.get(&tenant).is_some_and(|(previous, attempted_at)| {
+            *previous == current && attempted_at.elapsed() < COMPACTION_RETRY_DELAY
+        });
         if recently_tried || member.is_closed() || host.log.is_accepting() {
             continue;
         }
@@ -82,7 +86,7 @@ async fn reclaim_disk_space(host: &RaftHost, tried: &mut HashMap<TenantId, (Disk
             None if member.replica.is_short_of_space() => CheckpointMode::Incremental,
             None => continue,
         };
-        tried.insert(tenant, (current, Instant::now()));
+        last_attempts.insert(tenant, (current, Instant::now()));
         let Some(applied) = member.replica.applied() else { continue };
         if let Err(error) = member.trim_log(applied.index, mode, PURGE_TIMEOUT).await {
             tracing::warn!(%tenant, error = %base_error::chain(&error), "failed to reclaim disk space");
@@ -99,7 +103,7 @@ fn footprint(replica: &LocalReplica) -> DiskFootprint {
     }
 }
 
-fn log_quota_alarms(host: &RaftHost, alarmed: &mut HashSet<TenantId>) {
+fn log_quota_alarms(host: &RaftHost, alarmed: &mut HashSet<ClusterId>) {
     for member in host.members() {
         let (tenant, space) = (member.tenant(), member.space());
         if space.alarms() == QuotaAlarms::default() {
@@ -123,9 +127,10 @@ impl RaftMember {
     ) -> Result<(), WriteError> {
         let failed = |error: &dyn std::error::Error| unavailable(error.to_string());
         let replica = self.replica.clone();
-        storage::blocking(move || replica.save_as(mode)).await.map_err(|error| failed(&error))?;
+        storage::run_blocking(move || replica.save_as(mode)).await.map_err(|error| failed(&error))?;
         let (log, group) = (&self.replica.log, self.replica.group);
-        let purged = || log.state(group).ok().flatten().and_then(|state| state.purged).map(|at| at.index);
+        let purged =
+            || log.state(group).ok().flatten().and_then(|state| state.purged).map(|position| position.index);
         let trim = async {
             if let Some(saved) = self.replica.saved_checkpoint() {
                 self.try_purge_direct(saved.applied).await?;
@@ -163,8 +168,8 @@ mod tests {
         ];
         for (row, sizes, expected) in rows {
             let [checkpoint, log, live, unsaved, reserve] = sizes.map(|mib: u64| mib << 20);
-            let found = reclaimable_bytes(DiskFootprint { checkpoint, log, live, unsaved }, reserve);
-            assert_eq!(found.map(|bytes| bytes >> 20), expected, "{row}");
+            let actual = reclaimable_bytes(DiskFootprint { checkpoint, log, live, unsaved }, reserve);
+            assert_eq!(actual.map(|bytes| bytes >> 20), expected, "{row}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::TenantId;
+use base_ids::ClusterId;
 
 use super::RaftHost;
 use crate::HostError;
@@ -29,10 +29,10 @@ impl RaftHost {
     ///
     /// An open group has its key in memory, so its key file is repaired even if the file or the old
     /// key-encryption key was lost.
-    pub async fn rewrap_key(&self, tenant: TenantId) -> Result<bool, HostError> {
+    pub async fn rewrap_key(&self, tenant: ClusterId) -> Result<bool, HostError> {
         let keys = self.checkpoints.keys.clone();
         let rewrapped = crate::blocking::spawn(move || keys.rewrap(tenant)).await;
-        let open = self.opened(tenant).filter(|member| !member.is_closed());
+        let open = self.opened_member(tenant).filter(|member| !member.is_closed());
         match (rewrapped.map_err(|_| HostError::Closed)?, open) {
             (Err(_), Some(member)) => change_keys(&member.replica, |_| {}).await.map(|()| true),
             (rewrapped, _) => rewrapped,
@@ -42,27 +42,30 @@ impl RaftHost {
     /// Re-encrypts all on-disk data of this replica with a new data key and destroys the old key. The group
     /// must be open, and writes continue meanwhile. After an error or a crash, the next call completes the
     /// rotation.
-    pub async fn rotate_key(&self, tenant: TenantId) -> Result<(), HostError> {
-        let unfinished = |source| HostError::Rotation { tenant, source };
-        let member = self.opened(tenant).ok_or(HostError::Unknown(tenant))?;
+    pub async fn rotate_key(&self, tenant: ClusterId) -> Result<(), HostError> {
+        let rotation_error = |source| HostError::Rotation { tenant, source };
+        let member = self.opened_member(tenant).ok_or(HostError::Unknown(tenant))?;
         let replica = &member.replica;
         let _rotating = replica.rotating.lock().await;
-        let _guard = member.open().await.map_err(unfinished)?;
-        let add = |keys: &mut Vec<u8>| {
+        let _guard = member.open().await.map_err(rotation_error)?;
+        let add_new_key = |keys: &mut Vec<u8>| {
             if keys.len() == KEY_BYTES {
                 keys.splice(..0, encryption::new_key());
             }
         };
-        change_keys(replica, add).await?;
+        change_keys(replica, add_new_key).await?;
         let last_encrypted = replica.cipher.as_ref().map_or(0, |cipher| cipher.take_highest_index());
         let logged = self.log.state(replica.group)?.unwrap_or_default().next_index().saturating_sub(1);
-        let last_old = last_encrypted.max(logged);
-        let applied = tokio::time::timeout(ROTATION_STEP_TIMEOUT, replica.wait_applied(last_old)).await;
-        applied.map_err(|_| unfinished(unavailable(format!("entry {last_old} is not committed"))))?;
+        let last_old_key_index = last_encrypted.max(logged);
+        let applied =
+            tokio::time::timeout(ROTATION_STEP_TIMEOUT, replica.wait_applied(last_old_key_index)).await;
+        applied.map_err(|_| {
+            rotation_error(unavailable(format!("entry {last_old_key_index} is not committed")))
+        })?;
         member
-            .trim_log(last_old, CheckpointMode::Rewrite, ROTATION_STEP_TIMEOUT)
+            .trim_log(last_old_key_index, CheckpointMode::Rewrite, ROTATION_STEP_TIMEOUT)
             .await
-            .map_err(unfinished)?;
+            .map_err(rotation_error)?;
         change_keys(replica, |keys| keys.truncate(KEY_BYTES)).await
     }
 }
@@ -70,7 +73,9 @@ impl RaftHost {
 async fn change_keys(replica: &Arc<LocalReplica>, change: fn(&mut Vec<u8>)) -> Result<(), HostError> {
     let (replica, tenant) = (replica.clone(), replica.tenant);
     let changed = crate::blocking::spawn(move || match &replica.cipher {
-        Some(cipher) => replica.with_files_locked(|| replica.checkpoints.keys.change(tenant, cipher, change)),
+        Some(cipher) => {
+            replica.with_files_locked(|| replica.checkpoints.keys.change_keys(tenant, cipher, change))
+        }
         None => Err(HostError::Key { tenant, source: io::Error::other("none is configured") }),
     });
     changed.await.map_err(|_| HostError::Closed)?

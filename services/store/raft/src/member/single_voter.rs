@@ -48,7 +48,7 @@ impl RaftMember {
         command: &Arc<WriteCommand>,
         encoded: &Bytes,
     ) -> Result<Option<ApplyResult>, WriteError> {
-        let Some(raft_lock) = self.without_raft().await else { return Ok(None) };
+        let Some(raft_lock) = self.lock_if_raft_closed().await else { return Ok(None) };
         if !self.disk_accepts(command) {
             return Err(WriteError::NoSpace);
         }
@@ -62,13 +62,14 @@ impl RaftMember {
     /// Purges the entries up to `saved`, which a durable checkpoint covers, without Raft. Returns false if
     /// Raft is required.
     pub(crate) async fn try_purge_direct(&self, saved: LogPosition) -> Result<bool, WriteError> {
-        let Some(_raft_lock) = self.without_raft().await else { return Ok(false) };
+        let Some(_raft_lock) = self.lock_if_raft_closed().await else { return Ok(false) };
         // Hold the lock so that an older purge cannot be submitted after a newer one.
         let _lock = self.direct_writes.lock();
         let (log, group) = (&self.replica.log, self.replica.group);
-        let purged = log.state(group).map_err(failed)?.and_then(|state| state.purged);
+        let purged = log.state(group).map_err(unavailable_error)?.and_then(|state| state.purged);
         if purged.is_none_or(|purged| purged.index < saved.index) {
-            log.submit(group, vec![LogChange::PurgeTo(saved)], SyncUrgency::Soon, drop).map_err(failed)?;
+            log.submit(group, vec![LogChange::PurgeTo(saved)], SyncUrgency::Soon, drop)
+                .map_err(unavailable_error)?;
         }
         Ok(true)
     }
@@ -77,19 +78,19 @@ impl RaftMember {
     pub(super) async fn drain_direct_writes(&self) -> Result<(), WriteError> {
         let Some(last) = self.direct_writes.lock().as_ref().map(|writes| writes.last) else { return Ok(()) };
         let applied = tokio::time::timeout(DRAIN_TIMEOUT, self.replica.wait_applied(last.index)).await;
-        applied.map_err(|_| failed("earlier writes are not on disk yet"))?;
+        applied.map_err(|_| unavailable_error("earlier writes are not on disk yet"))?;
         self.direct_writes.lock().take();
         Ok(())
     }
 
     /// Returns a guard if this replica has no peers and its Raft is closed. Raft stays closed while the guard
     /// is held.
-    async fn without_raft(&self) -> Option<RwLockReadGuard<'_, ()>> {
+    async fn lock_if_raft_closed(&self) -> Option<RwLockReadGuard<'_, ()>> {
         if self.has_peers() {
             return None;
         }
         let raft_lock = self.raft_lock.read().await;
-        (self.open.read().is_none() && !self.has_peers() && !self.is_closed()).then_some(raft_lock)
+        (self.open_raft.read().is_none() && !self.has_peers() && !self.is_closed()).then_some(raft_lock)
     }
 
     /// Queues the group's next entry. Returns `None` if Raft must first resolve the state of the log.
@@ -107,17 +108,18 @@ impl RaftMember {
                 slot.insert(DirectWrites { generation, last, waiting: VecDeque::new() })
             }
         };
-        let (at, payload) =
+        let (position, payload) =
             (LogPosition { index: writes.last.index + 1, ..writes.last }, Payload::Normal(proposal));
-        let record = codec::encode_record(self.replica.cipher.as_ref(), at, &payload);
+        let record = codec::encode_record(self.replica.cipher.as_ref(), position, &payload);
         let ((synced_sender, synced), (response, response_receiver)) =
             (oneshot::channel(), oneshot::channel());
         let done = move |result| drop(synced_sender.send(result));
         let (log, group) = (&self.replica.log, self.replica.group);
-        log.submit(group, vec![LogChange::Append(record)], SyncUrgency::Now, done).map_err(failed)?;
-        writes.last = at;
+        log.submit(group, vec![LogChange::Append(record)], SyncUrgency::Now, done)
+            .map_err(unavailable_error)?;
+        writes.last = position;
         writes.waiting.push_back(PendingWrite {
-            entry: Entry { log_id: log_id(at), payload },
+            entry: Entry { log_id: log_id(position), payload },
             synced,
             response,
         });
@@ -136,10 +138,10 @@ impl RaftMember {
     /// if their callers stop waiting.
     async fn apply_direct_writes(self: Arc<Self>, generation: u64) {
         while let Some(PendingWrite { entry, synced, response }) = self.next_pending_write(generation) {
-            let synced = synced.await.unwrap_or(Err(LogError::Closed)).map_err(failed);
+            let synced = synced.await.unwrap_or(Err(LogError::Closed)).map_err(unavailable_error);
             let outcome = synced.and_then(|()| {
-                let reply = self.replica.apply(generation, &entry).map_err(failed)?;
-                reply.0.ok_or_else(|| failed("the entry was applied before"))
+                let reply = self.replica.apply(generation, &entry).map_err(unavailable_error)?;
+                reply.0.ok_or_else(|| unavailable_error("the entry was applied before"))
             });
             drop(response.send(outcome));
             self.checkpoint_if_due();
@@ -157,6 +159,6 @@ impl RaftMember {
     }
 }
 
-fn failed(error: impl ToString) -> WriteError {
+fn unavailable_error(error: impl ToString) -> WriteError {
     unavailable(error.to_string())
 }

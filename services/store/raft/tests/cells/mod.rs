@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -37,7 +37,7 @@ pub struct TestNetwork {
     /// Size of the longest message in bytes.
     pub longest: AtomicU64,
     /// The time at which each cell first requested pre-votes in each group.
-    pub first_pre_vote: Mutex<HashMap<(CellId, TenantId), Instant>>,
+    pub first_pre_vote: Mutex<HashMap<(CellId, ClusterId), Instant>>,
 }
 
 impl std::fmt::Debug for TestNetwork {
@@ -66,8 +66,8 @@ impl TestNetwork {
         self.duplicate_every.store(0, Ordering::Relaxed);
         self.lose_every.store(0, Ordering::Relaxed);
     }
-    pub fn slow_down(&self, cell: CellId, by: Duration) {
-        self.slow.lock().insert(cell, by);
+    pub fn slow_down(&self, cell: CellId, delay: Duration) {
+        self.slow.lock().insert(cell, delay);
     }
     pub fn duplicate_and_lose(&self, duplicate_every: u64, lose_every: u64) {
         self.duplicate_every.store(duplicate_every, Ordering::Relaxed);
@@ -98,7 +98,7 @@ impl PeerTransport for TestTransport {
     fn call(
         &self,
         to: CellId,
-        tenant: TenantId,
+        tenant: ClusterId,
         message: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let (net, me, dead) = (self.net.clone(), self.me, self.is_dead());
@@ -111,7 +111,7 @@ impl PeerTransport for TestTransport {
             if matches!(message[..], [3, 0..0x80, 0..0x80, 3, ..]) {
                 net.first_pre_vote.lock().entry((me, tenant)).or_insert_with(Instant::now);
             }
-            let happens = |every: &AtomicU64| {
+            let is_nth_message = |every: &AtomicU64| {
                 let every = every.load(Ordering::Relaxed);
                 every > 0 && number.is_multiple_of(every)
             };
@@ -122,16 +122,16 @@ impl PeerTransport for TestTransport {
                 return Err(unreachable());
             }
             let (host, boot) = net.hosts.lock().get(&to).cloned().ok_or_else(unreachable)?;
-            let late = net.slow.lock().get(&to).copied();
-            if let Some(late) = late {
-                tokio::time::sleep(late).await;
+            let delay = net.slow.lock().get(&to).copied();
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
             }
-            if happens(&net.lose_every) {
+            if is_nth_message(&net.lose_every) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 return Err(broken("lost"));
             }
             let response = host.receive(tenant, me, &message).await;
-            if happens(&net.duplicate_every) {
+            if is_nth_message(&net.duplicate_every) {
                 tokio::spawn(async move {
                     tokio::time::sleep(Duration::from_millis(30)).await;
                     host.receive(tenant, me, &message).await;
@@ -171,7 +171,7 @@ pub struct TestCells {
     disks: Vec<(MemoryFiles, MemoryFiles)>,
     configure: fn(&mut HostConfig),
     boots: u64,
-    pub tenant: TenantId,
+    pub tenant: ClusterId,
 }
 
 impl TestCells {
@@ -181,7 +181,7 @@ impl TestCells {
         ids.sort();
         let disks = (0..3).map(|_| (MemoryFiles::new(), MemoryFiles::new())).collect();
         let mut cells =
-            TestCells { net: Arc::default(), ids, disks, configure, boots: 0, tenant: TenantId::generate() };
+            TestCells { net: Arc::default(), ids, disks, configure, boots: 0, tenant: ClusterId::generate() };
         for index in 0..3 {
             cells.boot(index).await;
         }
@@ -261,9 +261,9 @@ impl TestCells {
     }
 
     /// Waits for a leader and returns the index of its cell.
-    pub async fn leader(&self, among: &[usize]) -> usize {
+    pub async fn leader(&self, candidates: &[usize]) -> usize {
         for _ in 0..400 {
-            for index in among {
+            for index in candidates {
                 if self.group(*index).await.leader_term().is_some() {
                     return *index;
                 }

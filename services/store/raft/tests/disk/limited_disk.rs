@@ -66,22 +66,22 @@ struct MeteredDirectory {
 }
 
 impl MeteredDirectory {
-    fn step<T>(&self, grows: u64, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    fn step<T>(&self, growth_bytes: u64, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let gate = self.disk.meter.lock().gate.clone();
-        let (hold, held) = mpsc::channel();
+        let (hold, released) = mpsc::channel();
         if self.metered && gate.is_some_and(|gate| gate.send(hold).is_ok()) {
-            held.recv().expect_err("a hold is only dropped");
+            released.recv().expect_err("a hold is only dropped");
         }
         let mut meter = self.disk.meter.lock();
-        let needed = bytes_in(&self.disk.log) + bytes_in(&self.disk.checkpoints) + grows;
+        let needed = bytes_in(&self.disk.log) + bytes_in(&self.disk.checkpoints) + growth_bytes;
         if meter.capacity_bytes.is_some_and(|capacity| needed > capacity) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         if self.metered {
-            if let Some(left) = &mut meter.steps_left {
-                *left = left.checked_sub(1).ok_or_else(|| io::Error::other("the power is gone"))?;
+            if let Some(remaining) = &mut meter.steps_left {
+                *remaining = remaining.checked_sub(1).ok_or_else(|| io::Error::other("the power is gone"))?;
             }
-            meter.checkpoint_bytes_written += grows;
+            meter.checkpoint_bytes_written += growth_bytes;
         }
         change()
     }
@@ -119,8 +119,8 @@ impl StorageFile for MeteredFile {
         self.1.read_at(offset, buffer)
     }
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let grows = (offset + bytes.len() as u64).saturating_sub(self.length()?);
-        self.0.step(grows, || self.1.write_at(offset, bytes))
+        let growth_bytes = (offset + bytes.len() as u64).saturating_sub(self.length()?);
+        self.0.step(growth_bytes, || self.1.write_at(offset, bytes))
     }
     fn sync(&self) -> io::Result<()> {
         self.0.step(0, || self.1.sync())

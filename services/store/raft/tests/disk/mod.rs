@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use store_log::FileSystem;
 use store_log::memory::CrashMode;
 use store_mvcc::{KeyPrecondition, StoreKey, StoredValue, WriteCommand, WriteOp};
@@ -19,8 +19,8 @@ const TENANT: u128 = 7;
 /// Just below the size at which commands are compressed.
 const VALUE_BYTES: u64 = 8000;
 
-fn tenant() -> TenantId {
-    TenantId::from_uuid(uuid::Uuid::from_u128(TENANT))
+fn tenant() -> ClusterId {
+    ClusterId::from_uuid(uuid::Uuid::from_u128(TENANT))
 }
 
 async fn boot(disk: &LimitedDisk) -> Arc<RaftHost> {
@@ -54,8 +54,8 @@ fn delete(number: u64) -> WriteOp {
 }
 
 async fn write(group: &RaftGroup, ops: impl IntoIterator<Item = WriteOp>) -> Result<(), WriteError> {
-    for some in Vec::from_iter(ops).chunks(16) {
-        let writes = some
+    for chunk in Vec::from_iter(ops).chunks(16) {
+        let writes = chunk
             .iter()
             .map(|op| group.write(WriteCommand { ops: vec![op.clone()], ..WriteCommand::default() }));
         futures::future::join_all(writes).await.into_iter().try_for_each(|written| written.map(drop))?;
@@ -64,7 +64,7 @@ async fn write(group: &RaftGroup, ops: impl IntoIterator<Item = WriteOp>) -> Res
 }
 
 /// Returns a checksum of the entries, revisions and history.
-fn content(group: &RaftGroup) -> u32 {
+fn content_checksum(group: &RaftGroup) -> u32 {
     crc32fast::hash(&group.space().image().encode())
 }
 
@@ -92,10 +92,14 @@ async fn checkpoint_writes_only_changes_and_stays_near_live_size() {
             if round < 6 { touched.map(put).collect() } else { (50..500).map(delete).collect() };
         write(&group, ops).await.expect("written");
         host.checkpoint(tenant()).await.expect("a checkpoint");
-        let (held, live) =
+        let (stored_bytes, live) =
             (bytes_in(&disk.checkpoints) + host.log_stats().live_bytes, group.space().usage().bytes);
-        assert!(held < 2 * live, "round {round}: a restart reads {held} bytes for {live}");
-        assert_eq!(content(&after_power_loss(&disk).await.expect("whole")), content(&group), "round {round}");
+        assert!(stored_bytes < 2 * live, "round {round}: a restart reads {stored_bytes} bytes for {live}");
+        assert_eq!(
+            content_checksum(&after_power_loss(&disk).await.expect("whole")),
+            content_checksum(&group),
+            "round {round}"
+        );
     }
     assert_eq!(files_ending(&disk, ".part").len(), 0);
 }
@@ -112,7 +116,7 @@ async fn checkpoints_are_triggered_automatically_and_trim_the_log() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
-    assert_eq!(content(&after_power_loss(&disk).await.expect("whole")), content(&group));
+    assert_eq!(content_checksum(&after_power_loss(&disk).await.expect("whole")), content_checksum(&group));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,15 +139,15 @@ async fn writes_finish_while_any_step_of_a_checkpoint_is_blocked() {
         assert!(steps > 5, "only {steps} steps were blocked");
     };
     tokio::join!(checkpoint, writes);
-    assert_eq!(content(&after_power_loss(&disk).await.expect("whole")), content(&group));
+    assert_eq!(content_checksum(&after_power_loss(&disk).await.expect("whole")), content_checksum(&group));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn power_may_be_lost_at_any_step_of_a_checkpoint_or_a_rotation() {
-    let (before, _host, group) = with_values(140).await;
+    let (original_disk, _host, group) = with_values(140).await;
     write(&group, (0..20).map(put)).await.expect("written");
     for step in 0.. {
-        let disk = before.crash();
+        let disk = original_disk.crash();
         let host = boot(&disk).await;
         host.open_group(tenant()).await.expect("whole");
         disk.meter.lock().steps_left = Some(step);
@@ -151,7 +155,11 @@ async fn power_may_be_lost_at_any_step_of_a_checkpoint_or_a_rotation() {
         let disk = disk.crash();
         host.close().await;
         let host = boot(&disk).await;
-        assert_eq!(content(&host.open_group(tenant()).await.expect("whole")), content(&group), "step {step}");
+        assert_eq!(
+            content_checksum(&host.open_group(tenant()).await.expect("whole")),
+            content_checksum(&group),
+            "step {step}"
+        );
         host.rotate_key(tenant()).await.expect("the next rotation");
         assert_eq!(files_ending(&disk, "").len(), 3, "step {step}: key, manifest and one part");
         host.delete(tenant()).await.expect("deleted");
@@ -201,8 +209,8 @@ async fn deletes_reclaim_space_on_a_completely_full_disk() {
         disk.fill();
         host = boot(&disk).await;
         group = host.open_group(tenant()).await.expect("it opens on a full disk");
-        let doomed = (first..next).chain((0..1000).filter(|number| number % 3 == round));
-        write(&group, doomed.map(delete)).await.expect("deletes still succeed");
+        let to_delete = (first..next).chain((0..1000).filter(|number| number % 3 == round));
+        write(&group, to_delete.map(delete)).await.expect("deletes still succeed");
         let started = Instant::now();
         while let Err(error) = write(&group, [put(2)]).await {
             assert!(
@@ -213,8 +221,11 @@ async fn deletes_reclaim_space_on_a_completely_full_disk() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
-    let found = after_power_loss(&disk).await.expect("whole");
-    assert_eq!((found.space().usage().keys, found.space().revision()), (333, group.space().revision()));
+    let recovered = after_power_loss(&disk).await.expect("whole");
+    assert_eq!(
+        (recovered.space().usage().keys, recovered.space().revision()),
+        (333, group.space().revision())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -230,7 +241,7 @@ async fn lost_or_altered_part_is_reported_and_rewritten_by_a_running_replica() {
     }
     write(&group, [put(0)]).await.expect("written");
     host.checkpoint(tenant()).await.expect("a checkpoint");
-    assert_eq!(content(&after_power_loss(&disk).await.expect("mended")), content(&group));
+    assert_eq!(content_checksum(&after_power_loss(&disk).await.expect("mended")), content_checksum(&group));
 }
 
 /// Tries every frame of the cluster. Without its identity frame, the group could be mistaken for an
@@ -238,18 +249,18 @@ async fn lost_or_altered_part_is_reported_and_rewritten_by_a_running_replica() {
 #[tokio::test(flavor = "multi_thread")]
 async fn flipped_bit_in_the_log_damages_one_cluster_and_keeps_its_key() {
     const SEGMENT: &str = "0000000001.segment";
-    let (whole, neighbor) = (LimitedDisk::default(), TenantId::generate());
-    let host = boot(&whole).await;
+    let (intact_disk, neighbor) = (LimitedDisk::default(), ClusterId::generate());
+    let host = boot(&intact_disk).await;
     for tenant in [tenant(), neighbor] {
         host.create(tenant, cells::create("a")).await.expect("create");
     }
-    let log = whole.log.content(SEGMENT).expect("a segment");
-    let groups: Vec<usize> =
-        (0..4096).step_by(8).filter(|at| log[*at..].starts_with(&TENANT.to_be_bytes())).collect();
-    assert!(groups.len() >= 5, "a vote, three entries and the identity");
-    for at in groups {
-        let disk = whole.crash();
-        disk.log.corrupt(SEGMENT, |bytes| bytes[at + 32] ^= 1);
+    let log = intact_disk.log.content(SEGMENT).expect("a segment");
+    let group_offsets: Vec<usize> =
+        (0..4096).step_by(8).filter(|offset| log[*offset..].starts_with(&TENANT.to_be_bytes())).collect();
+    assert!(group_offsets.len() >= 5, "a vote, three entries and the identity");
+    for offset in group_offsets {
+        let disk = intact_disk.crash();
+        disk.log.corrupt(SEGMENT, |bytes| bytes[offset + 32] ^= 1);
         let host = boot(&disk).await;
         write(&host.open_group(neighbor).await.expect("whole"), [put(0)]).await.expect("written");
         let error = host.open_group(tenant()).await.expect_err("damage");
@@ -271,10 +282,10 @@ async fn lost_data_key_is_reported_and_not_replaced() {
             host.rotate_key(tenant()).await.expect("a checkpoint, and an empty log");
         }
         disk.checkpoints.remove(&files_ending(&disk, ".key")[0]).expect("removed");
-        let found = disk.crash();
-        let error = boot(&found).await.open_group(tenant()).await.expect_err("no key");
+        let crashed_disk = disk.crash();
+        let error = boot(&crashed_disk).await.open_group(tenant()).await.expect_err("no key");
         assert!(matches!(error, HostError::DataKey { .. }), "{error:?}");
-        assert_eq!(files_ending(&found, ".key").len(), 0);
+        assert_eq!(files_ending(&crashed_disk, ".key").len(), 0);
         assert!(host.rewrap_key(tenant()).await.expect("the running host has it in memory"));
         after_power_loss(&disk).await.expect("mended");
     }
@@ -297,10 +308,10 @@ async fn retired_data_key_decrypts_nothing() {
 async fn data_keys_are_rotated_under_load() {
     let mut cells = cells::TestCells::start(|_| {}).await;
     let leader = cells.leader(&[0, 1, 2]).await;
-    let (follower, away) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (follower, stopped) = ((leader + 1) % 3, (leader + 2) % 3);
     let group = cells.group(leader).await;
     write(&group, (0..140).map(put)).await.expect("written");
-    cells.kill(away, CrashMode::Lost).await;
+    cells.kill(stopped, CrashMode::Lost).await;
     let done = AtomicBool::new(false);
     let load = async {
         let mut next = 140;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use futures::future::join_all;
 use store_log::memory::{CrashMode, MemoryFiles};
 use store_raft::{AssignedCells, HostError, MembershipError, RaftGroup};
@@ -31,9 +31,9 @@ async fn join(cells: &TestCells, index: usize) {
 }
 
 /// Changes the membership as the manager does, but without deleting the removed replicas.
-async fn change(cells: &TestCells, from: &[usize], to: &[usize]) {
-    let (all, desired) = ([from, to].concat(), ids(cells, to));
-    for index in &all {
+async fn change_membership(cells: &TestCells, from: &[usize], to: &[usize]) {
+    let (involved, desired) = ([from, to].concat(), ids(cells, to));
+    for index in &involved {
         cells.host(*index).set_assigned_cells(
             cells.tenant,
             AssignedCells { staying: desired.clone(), leaving: ids(cells, from) },
@@ -43,7 +43,7 @@ async fn change(cells: &TestCells, from: &[usize], to: &[usize]) {
         join(cells, *index).await;
     }
     let members = eventually("change", async || {
-        let leader = cells.group(cells.leader(&all).await).await;
+        let leader = cells.group(cells.leader(&involved).await).await;
         leader.set_voters(leader.membership().version, &desired).await?;
         leader.remove_learners(leader.membership().version, &desired).await.map(|()| leader.membership())
     });
@@ -89,7 +89,7 @@ async fn group_grows_shrinks_and_moves_and_survives_a_crash_after_each() {
             // Purge its log, so that the next replicas receive a snapshot.
             cells.host(*only).checkpoint(cells.tenant).await.expect("a checkpoint");
         }
-        change(&cells, from, to).await;
+        change_membership(&cells, from, to).await;
         for index in from.iter().filter(|index| !to.contains(index)) {
             cells.host(*index).delete(cells.tenant).await.expect("delete");
         }
@@ -118,12 +118,14 @@ async fn concurrent_change_and_replayed_join_are_rejected() {
     write(&cells, 0, "a").await;
     let (host, leader) = (cells.host(0), cells.group(0).await);
     // The bytes are: format, no sender, any recipient, join, membership version 0.
-    let ask = async || host.receive(cells.tenant, cells.ids[3], &[3, 0, 0, 9, 0]).await;
-    assert!(String::from_utf8_lossy(&ask().await).contains("is not assigned to cell"));
+    let send_join = async || host.receive(cells.tenant, cells.ids[3], &[3, 0, 0, 9, 0]).await;
+    assert!(String::from_utf8_lossy(&send_join().await).contains("is not assigned to cell"));
     host.set_assigned_cells(cells.tenant, AssignedCells { staying: cells.ids.clone(), leaving: Vec::new() });
-    eventually("admitted", async || Some(ask().await).filter(|response| response[1] == 15).ok_or(())).await;
+    eventually("admitted", async || Some(send_join().await).filter(|response| response[1] == 15).ok_or(()))
+        .await;
     assert!(
-        String::from_utf8_lossy(&ask().await).contains("join refused: the request is about membership 0")
+        String::from_utf8_lossy(&send_join().await)
+            .contains("join refused: the request is about membership 0")
     );
 
     // That learner was never created, so it never catches up.
@@ -144,7 +146,7 @@ async fn a_dead_cell_is_replaced_and_stays_out_when_it_returns() {
     cells.add().await;
     write(&cells, 1, "a").await;
     cells.kill(0, CrashMode::Lost).await;
-    change(&cells, &[1, 2], &[1, 2, 3]).await;
+    change_membership(&cells, &[1, 2], &[1, 2, 3]).await;
     let leader = cells.group(cells.leader(&[1, 2, 3]).await).await;
     let term = leader.leader_term();
     cells.boot(0).await;
@@ -232,7 +234,7 @@ async fn forced_new_group_excludes_the_old_members() {
         assert_removed(&cells, index, "epoch 1").await;
     }
     assert!(cells.group(0).await.write(create("split")).await.is_err());
-    change(&cells, &[2], &[0, 1, 2]).await;
+    change_membership(&cells, &[2], &[0, 1, 2]).await;
     write(&cells, 0, "c").await;
     let group = cells.group(0).await;
     assert_eq!((contents(&group).len(), group.membership().epoch), (3, 1));
@@ -270,12 +272,12 @@ async fn concurrent_elections_are_limited() {
     tokio::time::sleep(Duration::from_secs(10)).await;
     let campaigns =
         cells.net.first_pre_vote.lock().clone().into_iter().filter(|((cell, _), _)| *cell == cells.ids[1]);
-    let mut after: Vec<Duration> = campaigns.map(|(_, at)| at - lost).collect();
-    after.sort();
-    assert!(after.len() >= groups.len(), "not all groups have campaigned: {after:?}");
+    let mut delays: Vec<Duration> = campaigns.map(|(_, started_at)| started_at - lost).collect();
+    delays.sort();
+    assert!(delays.len() >= groups.len(), "not all groups have campaigned: {delays:?}");
     assert!(
-        after[BATCH] > Duration::from_millis(400),
-        "more than one batch campaigned concurrently: {after:?}"
+        delays[BATCH] > Duration::from_millis(400),
+        "more than one batch campaigned concurrently: {delays:?}"
     );
     tokio::time::resume();
     cells.net.heal();
@@ -286,7 +288,7 @@ async fn concurrent_elections_are_limited() {
 async fn led_by_the_first(cells: &TestCells, count: usize) -> Vec<RaftGroup> {
     let mut groups = Vec::new();
     for _ in 0..count {
-        let (tenant, hosts) = (TenantId::generate(), [0, 1, 2].map(|index| cells.host(index)));
+        let (tenant, hosts) = (ClusterId::generate(), [0, 1, 2].map(|index| cells.host(index)));
         let joined = tokio::try_join!(hosts[1].join(tenant, &cells.ids), hosts[2].join(tenant, &cells.ids));
         groups.push(joined.expect("join").0);
         hosts[0].create_replicated(tenant, &cells.ids, create("first")).await.expect("found");

@@ -55,8 +55,8 @@ async fn any_replica_takes_writes_and_reads_its_own_and_others() {
                 "visible on another replica after a read index"
             );
             // A rejection is the same on every replica.
-            let again = other.write(create(&name)).await;
-            match again {
+            let duplicate = other.write(create(&name)).await;
+            match duplicate {
                 Err(WriteError::Rejected(store_mvcc::ApplyError::Conflict { found, .. })) => {
                     assert_eq!(found.expect("the existing entry").modified, Revision(revision));
                 }
@@ -75,9 +75,9 @@ async fn any_replica_takes_writes_and_reads_its_own_and_others() {
 async fn linearizable_reads_cause_no_sync() {
     let cells = TestCells::start(default_config).await;
     let syncs = || [0, 1, 2].map(|index| cells.host(index).log_stats().syncs);
-    let founded = syncs();
+    let initial_syncs = syncs();
     let written = cells.group(0).await.write(create("a")).await.expect("a write")[0].revision;
-    assert_ne!(syncs(), founded);
+    assert_ne!(syncs(), initial_syncs);
     // The write's last syncs may affect some rounds. Syncs caused by reads would affect all of them.
     for round in 0.. {
         let before = syncs();
@@ -133,8 +133,8 @@ async fn a_deleted_replica_does_not_come_back() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         senders.iter().for_each(tokio::task::JoinHandle::abort);
         assert_eq!(host.open_raft_count(), 0, "replica {index} is still running");
-        let again = host.open_group(cells.tenant).await;
-        assert!(matches!(again, Err(HostError::Unknown(_))), "{again:?}");
+        let reopened = host.open_group(cells.tenant).await;
+        assert!(matches!(reopened, Err(HostError::Unknown(_))), "{reopened:?}");
         assert!(matches!(host.delete(cells.tenant).await, Err(HostError::Unknown(_))));
     }
     cells.close().await;
@@ -150,7 +150,7 @@ async fn a_dead_leader_is_followed_by_another() {
     let mut slowest = Duration::ZERO;
     for round in 0..6 {
         let before = format!("{round}-before");
-        let at = cells.group(leader).await.write(create(&before)).await.expect("a write")[0].revision;
+        let revision = cells.group(leader).await.write(create(&before)).await.expect("a write")[0].revision;
         cells.kill(leader, CrashMode::Lost).await;
         let began = Instant::now();
         let others = [(leader + 1) % 3, (leader + 2) % 3];
@@ -161,7 +161,7 @@ async fn a_dead_leader_is_followed_by_another() {
             .expect("a write succeeds without the failed replica");
         slowest = slowest.max(began.elapsed());
         assert!(group.space().get(&key(&before)).is_some(), "round {round}: acknowledged and lost");
-        let mut watch = group.space().watch("things", at).expect("it resumes where it was");
+        let mut watch = group.space().watch("things", revision).expect("it resumes where it was");
         let batch = watch.next().await.expect("events");
         assert_eq!(batch.events[0].entry.key.name.as_ref(), format!("{round}-after"));
         let dead = leader;
@@ -271,8 +271,8 @@ async fn one_broken_link_does_not_depose_the_leader() {
 async fn a_replica_that_was_away_for_long_is_sent_a_snapshot() {
     let mut cells = TestCells::start(default_config).await;
     let leader = cells.leader(&[0, 1, 2]).await;
-    let away = (leader + 1) % 3;
-    cells.kill(away, CrashMode::Lost).await;
+    let stopped = (leader + 1) % 3;
+    cells.kill(stopped, CrashMode::Lost).await;
     let group = cells.group(leader).await;
     let body = "x".repeat(2_000);
     for batch in 0..60 {
@@ -284,15 +284,15 @@ async fn a_replica_that_was_away_for_long_is_sent_a_snapshot() {
     }
     // More entries were written than are retained for lagging replicas.
     cells.host(leader).checkpoint(cells.tenant).await.expect("a checkpoint");
-    cells.boot(away).await;
-    let late = cells.group(away).await;
-    wait_for_revision(&late, group.space().revision()).await;
-    assert_eq!(contents(&late), contents(&group));
+    cells.boot(stopped).await;
+    let lagging = cells.group(stopped).await;
+    wait_for_revision(&lagging, group.space().revision()).await;
+    assert_eq!(contents(&lagging), contents(&group));
     // The snapshot includes the event history, so a watch can resume there too.
     let recent = Revision(group.space().revision().0 - 5);
-    let mut watch = late.space().watch("things", recent).expect("the history is transferred");
+    let mut watch = lagging.space().watch("things", recent).expect("the history is transferred");
     assert_eq!(watch.next().await.expect("events").events[0].revision, Revision(recent.0 + 1));
-    late.write(create("from the late one")).await.expect("a write");
+    lagging.write(create("from the late one")).await.expect("a write");
     cells.close().await;
 }
 
@@ -390,8 +390,8 @@ async fn acknowledged_writes_survive_combined_faults() {
     assert!(acknowledged.len() > 200, "only {} writes went through", acknowledged.len());
     for (name, revision) in &acknowledged {
         let entry = last.space().get(&key(name));
-        let found = entry.unwrap_or_else(|| panic!("{name} was acknowledged and is lost"));
-        assert_eq!(found.modified, *revision, "{name} moved in history");
+        let stored = entry.unwrap_or_else(|| panic!("{name} was acknowledged and is lost"));
+        assert_eq!(stored.modified, *revision, "{name} moved in history");
     }
     // Every write creates one key, so equal counts mean that none was applied twice.
     assert_eq!(last.space().revision().0, last.space().usage().keys);
@@ -429,7 +429,8 @@ async fn messages_from_non_members_are_rejected() {
 async fn single_replica_group_suspends_raft_on_a_host_with_peers() {
     let cells = TestCells::start(default_config).await;
     let host = cells.host(0);
-    let single = host.create(base_ids::TenantId::generate(), WriteCommand::default()).await.expect("a group");
+    let single =
+        host.create(base_ids::ClusterId::generate(), WriteCommand::default()).await.expect("a group");
     single.write(create("before")).await.expect("a write");
     single.remove_learners(0, &[]).await.expect("no change, but it opens Raft");
     assert_eq!(host.open_raft_count(), 2);

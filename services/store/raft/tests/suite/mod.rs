@@ -8,7 +8,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use futures::FutureExt;
 use store_mvcc::{
     ApplyError, EventKind, KeyPrecondition, KeySpace, KeySpaceLimits, ReadError, Revision, StorageQuota,
@@ -26,7 +26,7 @@ const LIMITS: KeySpaceLimits = KeySpaceLimits {
 /// One kind of group under test, with the state needed to reopen it or switch replicas.
 struct GroupFixture {
     group: RaftGroup,
-    disk: Option<(tempfile::TempDir, Arc<RaftHost>, TenantId)>,
+    disk: Option<(tempfile::TempDir, Arc<RaftHost>, ClusterId)>,
     reopens: bool,
     replicated: Option<ReplicatedFixture>,
 }
@@ -84,9 +84,9 @@ async fn on_three_cells(fault: Option<fn(&cells::TestCells, CellId)>) -> GroupFi
     let mut indexes = vec![0, 1, 2];
     let leader = cells.leader(&indexes).await;
     if let Some(fault) = fault {
-        let away = (leader + 1) % 3;
-        fault(&cells, cells.ids[away]);
-        indexes.retain(|index| *index != away);
+        let faulty = (leader + 1) % 3;
+        fault(&cells, cells.ids[faulty]);
+        indexes.retain(|index| *index != faulty);
     }
     let group = cells.group(leader).await;
     GroupFixture {
@@ -114,7 +114,7 @@ fn config() -> HostConfig {
 async fn on_disk(reopens: bool) -> GroupFixture {
     let directory = tempfile::tempdir().expect("a directory");
     let host = RaftHost::open(directory.path(), config()).await.expect("open");
-    let tenant = TenantId::generate();
+    let tenant = ClusterId::generate();
     let group = host.create(tenant, WriteCommand::default()).await.expect("create");
     GroupFixture { group, disk: Some((directory, host, tenant)), reopens, replicated: None }
 }
@@ -181,13 +181,13 @@ fn outcome(result: Result<Vec<store_mvcc::AppliedOp>, WriteError>) -> String {
 #[test]
 fn failed_precondition_rejects_the_whole_command() {
     for_each_fixture(|mut fixture| async move {
-        let at = |revision| KeyPrecondition::At(Revision(revision));
+        let at_revision = |revision| KeyPrecondition::At(Revision(revision));
         let rows: Vec<(Vec<WriteOp>, &str)> = vec![
             (vec![put("a", "1", KeyPrecondition::Absent)], "at 1"),
             (vec![put("a", "2", KeyPrecondition::Absent)], "conflict in op 0, found 1"),
-            (vec![put("a", "2", at(1))], "at 2"),
-            (vec![put("a", "3", at(1))], "conflict in op 0, found 2"),
-            (vec![put("b", "1", at(2))], "conflict in op 0, found nothing"),
+            (vec![put("a", "2", at_revision(1))], "at 2"),
+            (vec![put("a", "3", at_revision(1))], "conflict in op 0, found 2"),
+            (vec![put("b", "1", at_revision(2))], "conflict in op 0, found nothing"),
             (vec![put("b", "1", KeyPrecondition::Any), put("c", "1", KeyPrecondition::Absent)], "at 3,4"),
             (
                 vec![put("d", "1", KeyPrecondition::Any), put("c", "1", KeyPrecondition::Absent)],
@@ -195,9 +195,9 @@ fn failed_precondition_rejects_the_whole_command() {
             ),
             (vec![delete("d", KeyPrecondition::Any)], "at 4"),
             (vec![delete("d", KeyPrecondition::Absent)], "at 4"),
-            (vec![delete("a", at(1))], "conflict in op 0, found 2"),
-            (vec![delete("a", at(2))], "at 5"),
-            (vec![delete("a", at(2))], "conflict in op 0, found nothing"),
+            (vec![delete("a", at_revision(1))], "conflict in op 0, found 2"),
+            (vec![delete("a", at_revision(2))], "at 5"),
+            (vec![delete("a", at_revision(2))], "conflict in op 0, found nothing"),
             (vec![put("a", "9", KeyPrecondition::Absent)], "at 6"),
         ];
         for (index, (ops, expected)) in rows.into_iter().enumerate() {
@@ -206,8 +206,8 @@ fn failed_precondition_rejects_the_whole_command() {
         }
         let group = fixture.next_group().await;
         assert_eq!(group.read_index().await.expect("a barrier"), Revision(6));
-        let held: Vec<_> = ["a", "b", "c", "d"].map(|name| body(group.space(), name)).into();
-        assert_eq!(held, [Some("9".into()), Some("1".into()), Some("1".into()), None]);
+        let bodies: Vec<_> = ["a", "b", "c", "d"].map(|name| body(group.space(), name)).into();
+        assert_eq!(bodies, [Some("9".into()), Some("1".into()), Some("1".into()), None]);
     });
 }
 
@@ -263,10 +263,10 @@ fn watches_see_every_event_once_and_in_order() {
                 vec![put("a", &round.to_string(), KeyPrecondition::Any), put("b", "x", KeyPrecondition::Any)];
             group.write(command(ops)).await.expect("a write");
             group.write(command(vec![delete("b", KeyPrecondition::Any)])).await.expect("a delete");
-            let mut fresh = 0;
-            while fresh < 3 {
+            let mut received = 0;
+            while received < 3 {
                 let batch = watch.next().await.expect("events");
-                fresh += batch.events.len();
+                received += batch.events.len();
                 for event in batch.events {
                     let before = event.previous.as_ref().map(|entry| entry.modified.0);
                     actual.push((event.revision.0, event.kind, event.entry.key.name.to_string(), before));
@@ -320,10 +320,10 @@ fn delete_expired_deletes_entries_that_are_due() {
             };
             group.write(command(vec![op])).await.expect("a write");
         }
-        for (now_ms, deleted, left) in [(9, 0, 3), (10, 1, 2), (10, 0, 2), (25, 1, 1), (99, 0, 1)] {
+        for (now_ms, deleted, remaining) in [(9, 0, 3), (10, 1, 2), (10, 0, 2), (25, 1, 1), (99, 0, 1)] {
             let group = fixture.next_leading().await;
             assert_eq!(group.delete_expired(now_ms).await.expect("a sweep"), deleted, "at {now_ms}");
-            assert_eq!(group.space().usage().keys, left, "at {now_ms}");
+            assert_eq!(group.space().usage().keys, remaining, "at {now_ms}");
         }
         let burst = (0..1_200).map(|number| WriteOp::Put {
             key: key(&number.to_string()),
@@ -375,12 +375,12 @@ fn many_writers_each_get_their_own_revision() {
                 revisions
             })
         });
-        let mut all: Vec<u64> = Vec::new();
+        let mut all_revisions: Vec<u64> = Vec::new();
         for write in writes.collect::<Vec<_>>() {
-            all.extend(write.await.expect("a writer"));
+            all_revisions.extend(write.await.expect("a writer"));
         }
-        all.sort_unstable();
-        assert_eq!(all, (1..=320).collect::<Vec<u64>>());
+        all_revisions.sort_unstable();
+        assert_eq!(all_revisions, (1..=320).collect::<Vec<u64>>());
         let group = fixture.next_group().await;
         assert_eq!(group.space().usage().keys, 320);
     });
@@ -390,37 +390,40 @@ fn many_writers_each_get_their_own_revision() {
 async fn tenants_are_created_reopened_and_deleted() {
     let directory = tempfile::tempdir().expect("a directory");
     let bootstrap = || command(vec![put("first", "1", KeyPrecondition::Absent)]);
-    let [kept, deleted, never] = [(); 3].map(|()| TenantId::generate());
+    let [retained, deleted, never_created] = [(); 3].map(|()| ClusterId::generate());
     {
         let host = RaftHost::open(directory.path(), config()).await.expect("open");
-        for tenant in [kept, deleted] {
+        for tenant in [retained, deleted] {
             let group = host.create(tenant, bootstrap()).await.expect("create");
             assert_eq!(group.read_index().await.expect("a barrier"), Revision(1));
         }
-        assert!(matches!(host.create(kept, bootstrap()).await, Err(HostError::Exists(_))));
-        let twice = command(vec![put("x", "1", KeyPrecondition::At(Revision(7)))]);
-        assert!(matches!(host.create(never, twice).await, Err(HostError::Bootstrap { .. })));
-        assert!(matches!(host.open_group(never).await, Err(HostError::Unknown(_))));
-        assert!(matches!(host.delete(never).await, Err(HostError::Unknown(_))));
+        assert!(matches!(host.create(retained, bootstrap()).await, Err(HostError::Exists(_))));
+        let invalid_bootstrap = command(vec![put("x", "1", KeyPrecondition::At(Revision(7)))]);
+        assert!(matches!(
+            host.create(never_created, invalid_bootstrap).await,
+            Err(HostError::Bootstrap { .. })
+        ));
+        assert!(matches!(host.open_group(never_created).await, Err(HostError::Unknown(_))));
+        assert!(matches!(host.delete(never_created).await, Err(HostError::Unknown(_))));
         let second = RaftHost::open(directory.path(), config()).await;
         let message = second.err().map(|error| std::error::Error::source(&error).map(ToString::to_string));
         let message = message.flatten().expect("the directory is taken");
         assert!(message.contains(&format!("process {}", std::process::id())), "{message}");
         host.checkpoint(deleted).await.expect("a checkpoint");
         host.delete(deleted).await.expect("delete");
-        assert_eq!(host.tenants(), [kept]);
+        assert_eq!(host.tenants(), [retained]);
         host.close().await;
     }
     let host = RaftHost::open(directory.path(), config()).await.expect("reopen");
-    assert_eq!(host.tenants(), [kept]);
+    assert_eq!(host.tenants(), [retained]);
     assert!(matches!(host.open_group(deleted).await, Err(HostError::Unknown(_))));
-    let group = host.open_group(kept).await.expect("open the group");
+    let group = host.open_group(retained).await.expect("open the group");
     assert_eq!(body(group.space(), "first"), Some("1".into()));
     // All callers get the same group, and a new one after it was closed.
-    let again = host.open_group(kept).await.expect("open the group");
-    assert!(Arc::ptr_eq(group.space(), again.space()));
+    let second_handle = host.open_group(retained).await.expect("open the group");
+    assert!(Arc::ptr_eq(group.space(), second_handle.space()));
     group.close().await;
-    let fresh = host.open_group(kept).await.expect("open the group");
+    let fresh = host.open_group(retained).await.expect("open the group");
     fresh.write(command(vec![put("b", "1", KeyPrecondition::Absent)])).await.expect("a write");
     // The ID of a deleted tenant can be reused and starts empty.
     let group = host.create(deleted, WriteCommand::default()).await.expect("create");
@@ -430,7 +433,7 @@ async fn tenants_are_created_reopened_and_deleted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_checkpoint_shortens_the_log_and_keeps_the_history() {
     let directory = tempfile::tempdir().expect("a directory");
-    let tenant = TenantId::generate();
+    let tenant = ClusterId::generate();
     let mut host = RaftHost::open(directory.path(), config()).await.expect("open");
     host.create(tenant, WriteCommand::default()).await.expect("create");
     for round in 0..4u64 {
@@ -460,7 +463,7 @@ async fn a_checkpoint_shortens_the_log_and_keeps_the_history() {
 /// Rotating a key opens Raft while writes that bypass it are in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn suspending_and_opening_raft_is_invisible_to_clients() {
-    let (directory, tenant) = (tempfile::tempdir().expect("a directory"), TenantId::generate());
+    let (directory, tenant) = (tempfile::tempdir().expect("a directory"), ClusterId::generate());
     let config = HostConfig { suspend_after: Duration::ZERO, limits: KeySpaceLimits::default(), ..config() };
     let host = RaftHost::open(directory.path(), config.clone()).await.expect("open");
     let group = host.create(tenant, WriteCommand::default()).await.expect("create");
@@ -490,8 +493,8 @@ async fn suspending_and_opening_raft_is_invisible_to_clients() {
     }
     write("last".to_owned()).await;
     let _ = tokio::task::unconstrained(write("abandoned".to_owned())).now_or_never();
-    let (mut received, all) = (0, 4 * 201 + 2);
-    while received < all {
+    let (mut received, total) = (0, 4 * 201 + 2);
+    while received < total {
         for event in watch.next().await.expect("events").events {
             received += 1;
             assert_eq!(event.revision, Revision(received));
@@ -499,7 +502,7 @@ async fn suspending_and_opening_raft_is_invisible_to_clients() {
     }
     host.close().await;
     let host = RaftHost::open(directory.path(), config).await.expect("reopen");
-    assert_eq!(host.open_group(tenant).await.expect("the group").space().usage().keys, all);
+    assert_eq!(host.open_group(tenant).await.expect("the group").space().usage().keys, total);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -526,7 +529,7 @@ async fn acknowledged_writes_survive_power_loss() {
         CrashMode::Reordered { bytes: 100 },
         CrashMode::Lost,
     ];
-    let tenant = TenantId::generate();
+    let tenant = ClusterId::generate();
     let (mut log, mut checkpoints) = (MemoryFiles::new(), MemoryFiles::new());
     let mut host = open_on(&log, &checkpoints).await;
     host.create(tenant, WriteCommand::default()).await.expect("create");
@@ -575,7 +578,7 @@ async fn deletes_reclaim_space_on_a_full_disk() {
     use store_log::memory::{DiskFaults, MemoryFiles};
     let (log, checkpoints) = (MemoryFiles::new(), MemoryFiles::new());
     let host = open_on(&log, &checkpoints).await;
-    let tenant = TenantId::generate();
+    let tenant = ClusterId::generate();
     host.create(tenant, WriteCommand::default()).await.expect("create");
     let group = host.open_group(tenant).await.expect("open the group");
     log.set_faults(DiskFaults { full: true, ..DiskFaults::default() });

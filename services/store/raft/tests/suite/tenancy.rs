@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::{CellId, TenantId};
+use base_ids::{CellId, ClusterId};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use store_log::memory::{CrashMode, MemoryFiles};
@@ -27,7 +27,7 @@ const SYNC: Duration = Duration::from_millis(10);
 async fn deleting_a_cluster_removes_all_its_data_and_spares_similar_ids() {
     // All IDs have the same length, so an ID that is a prefix of another is padded with zeros.
     let ids = [0xab << 120, 0xabab << 112, (0xabab << 112) + 1, 0xababab << 104];
-    let tenants = ids.map(|id| TenantId::from_uuid(Uuid::from_u128(id)));
+    let tenants = ids.map(|id| ClusterId::from_uuid(Uuid::from_u128(id)));
     for deleted in tenants {
         let mut disk = TestDisk::default();
         let host = disk.boot().await;
@@ -58,7 +58,7 @@ async fn deleting_a_cluster_removes_all_its_data_and_spares_similar_ids() {
 
 #[tokio::test(start_paused = true)]
 async fn corrupt_checkpoint_full_quota_and_stuck_group_do_not_delay_others() {
-    let [neighbor, corrupt, full, stuck] = [(); 4].map(|()| TenantId::generate());
+    let [neighbor, corrupt, full, stuck] = [(); 4].map(|()| ClusterId::generate());
     let mut disk = TestDisk::default();
     let host = disk.boot().await;
     for tenant in [neighbor, corrupt, full] {
@@ -72,8 +72,8 @@ async fn corrupt_checkpoint_full_quota_and_stuck_group_do_not_delay_others() {
     for result in run_beside_neighbor(&neighbor, 20, async || host.open_group(corrupt).await).await {
         assert!(matches!(result, Err(HostError::Checkpoint { .. })), "{result:?}");
     }
-    let (full, more) = (host.open_group(full).await.unwrap(), put_bytes("more", &noise(2_000)));
-    for result in run_beside_neighbor(&neighbor, 20, async || full.write(more.clone()).await).await {
+    let (full, extra_write) = (host.open_group(full).await.unwrap(), put_bytes("more", &noise(2_000)));
+    for result in run_beside_neighbor(&neighbor, 20, async || full.write(extra_write.clone()).await).await {
         assert!(matches!(result, Err(WriteError::Rejected(ApplyError::OverQuota { .. }))), "{result:?}");
     }
     // Its peers never respond, and it receives more than the host's in-flight limit of 64 MiB.
@@ -130,8 +130,9 @@ impl TestDisk {
 
     /// Returns the names of the files that contain `trace`.
     fn scan(&self, trace: &[u8]) -> Vec<String> {
-        let all = files(&self.log).into_iter().chain(files(&self.checkpoints));
-        all.filter(|(_, bytes)| bytes.windows(trace.len()).any(|part| part == trace))
+        let all_files = files(&self.log).into_iter().chain(files(&self.checkpoints));
+        all_files
+            .filter(|(_, bytes)| bytes.windows(trace.len()).any(|part| part == trace))
             .map(|(name, _)| name)
             .collect()
     }
@@ -142,7 +143,7 @@ impl TestDisk {
 struct UnresponsiveTransport;
 
 impl PeerTransport for UnresponsiveTransport {
-    fn call(&self, _: CellId, _: TenantId, _: Bytes) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+    fn call(&self, _: CellId, _: ClusterId, _: Bytes) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         Box::pin(std::future::pending())
     }
 
@@ -152,7 +153,7 @@ impl PeerTransport for UnresponsiveTransport {
 }
 
 /// Returns a checksum of each tenant's entries, revisions and history.
-async fn hashes(host: &RaftHost) -> BTreeMap<TenantId, u32> {
+async fn hashes(host: &RaftHost) -> BTreeMap<ClusterId, u32> {
     let mut hashes = BTreeMap::new();
     for tenant in host.tenants() {
         let image = host.open_group(tenant).await.unwrap().space().image();

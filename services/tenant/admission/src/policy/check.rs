@@ -42,9 +42,9 @@ impl ExpressionChecker {
     ///
     /// # Errors
     /// Returns the compile error. The variable is added in any case.
-    pub fn variable(&mut self, name: &str, source: &str) -> Result<(), String> {
-        let names = OptionalDeclarations { params: self.params, authorizer: true, patches: false };
-        self.variables.add(name, source, names)
+    pub fn add_variable(&mut self, name: &str, source: &str) -> Result<(), String> {
+        let declarations = OptionalDeclarations { params: self.params, authorizer: true, patches: false };
+        self.variables.add(name, source, declarations)
     }
 
     /// Compiles `source` for `purpose`.
@@ -52,7 +52,7 @@ impl ExpressionChecker {
     /// # Errors
     /// Returns upstream's error detail if it does not compile or has the wrong result type.
     pub fn check(&self, purpose: ExpressionPurpose, source: &str) -> Result<(), String> {
-        let names = OptionalDeclarations {
+        let declarations = OptionalDeclarations {
             params: self.params,
             authorizer: purpose != ExpressionPurpose::Message,
             patches: matches!(purpose, ExpressionPurpose::Configuration | ExpressionPurpose::JsonPatch),
@@ -64,8 +64,9 @@ impl ExpressionChecker {
             ExpressionPurpose::Configuration => ResultType::ApplyConfiguration,
             ExpressionPurpose::JsonPatch => ResultType::JsonPatch,
         };
-        let none = PolicyVariables::default();
-        let variables = if purpose == ExpressionPurpose::MatchCondition { &none } else { &self.variables };
-        variables.compile(source, names, result_type).map(drop)
+        let no_variables = PolicyVariables::default();
+        let variables =
+            if purpose == ExpressionPurpose::MatchCondition { &no_variables } else { &self.variables };
+        variables.compile(source, declarations, result_type).map(drop)
     }
 }

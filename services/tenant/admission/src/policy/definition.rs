@@ -74,53 +74,56 @@ impl CompiledPolicy {
     pub(crate) fn parse(object: &Object) -> CompiledPolicy {
         let spec = object.field("spec").unwrap_or_default();
         let text = |value: &Value, name: &str| value[name].as_str().unwrap_or_default().to_owned();
-        let all = |name: &str| spec[name].as_array().cloned().unwrap_or_default();
+        let items = |name: &str| spec[name].as_array().cloned().unwrap_or_default();
         let fails_closed = spec["failurePolicy"] != "Ignore";
         let has_params = spec["paramKind"].is_object();
-        let names = OptionalDeclarations { params: has_params, authorizer: true, patches: false };
+        let declarations = OptionalDeclarations { params: has_params, authorizer: true, patches: false };
         let mut variables = PolicyVariables::default();
-        for variable in all("variables") {
+        for variable in items("variables") {
             // A compile error is reported when the variable is used.
             let _reported_on_use =
-                variables.add(&text(&variable, "name"), &text(&variable, "expression"), names);
+                variables.add(&text(&variable, "name"), &text(&variable, "expression"), declarations);
         }
-        let expression = |source: String, names: OptionalDeclarations, result_type: ResultType| {
-            CompiledExpression { program: variables.compile(&source, names, result_type), source }
+        let expression = |source: String, declarations: OptionalDeclarations, result_type: ResultType| {
+            CompiledExpression { program: variables.compile(&source, declarations, result_type), source }
         };
-        let validations = all("validations")
+        let validations = items("validations")
             .iter()
-            .map(|one| PolicyValidation {
-                expression: expression(text(one, "expression"), names, ResultType::Bool),
-                message: text(one, "message"),
-                message_expression: Some(text(one, "messageExpression"))
+            .map(|entry| PolicyValidation {
+                expression: expression(text(entry, "expression"), declarations, ResultType::Bool),
+                message: text(entry, "message"),
+                message_expression: Some(text(entry, "messageExpression"))
                     .filter(|source| !source.is_empty())
                     .map(|source| {
                         expression(
                             source,
-                            OptionalDeclarations { authorizer: false, ..names },
+                            OptionalDeclarations { authorizer: false, ..declarations },
                             ResultType::String,
                         )
                     }),
-                reason: text(one, "reason"),
+                reason: text(entry, "reason"),
             })
             .collect();
-        let annotations = all("auditAnnotations")
+        let annotations = items("auditAnnotations")
             .iter()
-            .map(|one| {
-                (text(one, "key"), expression(text(one, "valueExpression"), names, ResultType::StringOrNull))
+            .map(|entry| {
+                (
+                    text(entry, "key"),
+                    expression(text(entry, "valueExpression"), declarations, ResultType::StringOrNull),
+                )
             })
             .collect();
-        let patching = OptionalDeclarations { patches: true, ..names };
-        let mutations = all("mutations")
+        let patching = OptionalDeclarations { patches: true, ..declarations };
+        let mutations = items("mutations")
             .iter()
-            .map(|one| match one["patchType"].as_str() {
+            .map(|entry| match entry["patchType"].as_str() {
                 Some("JSONPatch") => PolicyMutation::JsonPatch(expression(
-                    text(&one["jsonPatch"], "expression"),
+                    text(&entry["jsonPatch"], "expression"),
                     patching,
                     ResultType::JsonPatch,
                 )),
                 _ => {
-                    let source = text(&one["applyConfiguration"], "expression");
+                    let source = text(&entry["applyConfiguration"], "expression");
                     PolicyMutation::Apply(expression(source, patching, ResultType::ApplyConfiguration))
                 }
             })
@@ -176,8 +179,8 @@ impl PolicyBinding {
                 namespace: text(reference, "namespace"),
                 selector: reference
                     .get("selector")
-                    .filter(|one| one.is_object())
-                    .map(|one| MatchSelector::parse(Some(one))),
+                    .filter(|selector| selector.is_object())
+                    .map(|selector| MatchSelector::parse(Some(selector))),
                 required: reference["parameterNotFoundAction"] == "Deny",
             }),
             actions: actions.filter_map(Value::as_str).map(str::to_owned).collect(),

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use serde_json::{Map, Value};
 
 use super::definition::{CompiledPolicy, PolicyMutation};
-use super::select::{PolicySource, matches, namespace_of, params};
+use super::select::{PolicySource, match_request, namespace_of, resolve_params};
 use super::validating::is_review;
 use crate::attributes::{AdmissionAttributes, AdmissionOperation};
 use crate::chain::AdmissionPlugin;
@@ -70,26 +70,26 @@ impl AdmissionPlugin for MutatingAdmissionPolicy {
         object: Option<&mut Document>,
         old: Option<&Document>,
     ) -> Result<(), Status> {
-        let all = self.0.bound_policies(attributes).await;
-        if all.is_empty() || is_exempt(attributes) || is_review(attributes) {
+        let policies = self.0.bound_policies(attributes).await;
+        if policies.is_empty() || is_exempt(attributes) || is_review(attributes) {
             return Ok(());
         }
         // A delete has no object to mutate.
         let Some(object) = object.filter(|_| attributes.operation != AdmissionOperation::Delete) else {
             return Ok(());
         };
-        let mut problems: Vec<PolicyFailure> = Vec::new();
+        let mut failures: Vec<PolicyFailure> = Vec::new();
         let mut invocations = Vec::new();
         let mut yield_timer = YieldTimer::new();
-        for (policy, bindings) in &all {
+        for (policy, bindings) in &policies {
             yield_timer.yield_if_due().await;
             let mut fail = |binding: Option<&str>, error: String| {
                 if policy.fails_closed {
                     let message = denial_message(&policy.name, binding, &error);
-                    problems.push(PolicyFailure { message, reason: StatusReason::Forbidden });
+                    failures.push(PolicyFailure { message, reason: StatusReason::Forbidden });
                 }
             };
-            let matched = match matches(&policy.matcher, attributes, Some(object), old) {
+            let matched = match match_request(&policy.matcher, attributes, Some(object), old) {
                 Ok(Some(matched)) => matched,
                 Ok(None) => continue,
                 Err(error) => {
@@ -98,19 +98,19 @@ impl AdmissionPlugin for MutatingAdmissionPolicy {
                 }
             };
             for binding in bindings {
-                let narrowed = match &binding.matcher {
+                let binding_matches = match &binding.matcher {
                     Some(matcher) => {
-                        matches(matcher, attributes, Some(object), old).map(|found| found.is_some())
+                        match_request(matcher, attributes, Some(object), old).map(|result| result.is_some())
                     }
                     None => Ok(true),
                 };
-                let found = match narrowed {
+                let result = match binding_matches {
                     Ok(false) => continue,
-                    Ok(true) => params(policy, binding, attributes).await,
+                    Ok(true) => resolve_params(policy, binding, attributes).await,
                     Err(error) => Err(error),
                 };
-                match found {
-                    Ok(found) => invocations.extend(found.into_iter().map(|params| PolicyInvocation {
+                match result {
+                    Ok(result) => invocations.extend(result.into_iter().map(|params| PolicyInvocation {
                         policy,
                         binding: &binding.name,
                         matched: matched.clone(),
@@ -130,7 +130,7 @@ impl AdmissionPlugin for MutatingAdmissionPolicy {
                 patched |= outcome.patched;
                 if invocation.policy.fails_closed {
                     let policy = &invocation.policy.name;
-                    problems.extend(outcome.problems.into_iter().map(|error| PolicyFailure {
+                    failures.extend(outcome.errors.into_iter().map(|error| PolicyFailure {
                         message: denial_message(policy, Some(invocation.binding), &error),
                         reason: StatusReason::Invalid,
                     }));
@@ -143,11 +143,11 @@ impl AdmissionPlugin for MutatingAdmissionPolicy {
             }
             attributes.reinvocation.leave(MutatingPlugin::Policies, Some(object));
         }
-        let Some(first) = problems.first() else { return Ok(()) };
+        let Some(first) = failures.first() else { return Ok(()) };
         let mut status = attributes.forbidden("admission request denied by policy");
         status.message = first.message.clone();
         status.reason = Some(first.reason);
-        for PolicyFailure { message, .. } in problems {
+        for PolicyFailure { message, .. } in failures {
             status = status.with_cause(StatusCause { message, ..StatusCause::default() });
         }
         Err(status)
@@ -167,7 +167,7 @@ struct MutationOutcome {
     /// True if at least one mutation was applied, even if it changed nothing.
     patched: bool,
     /// The errors, which the failure policy either ignores or turns into a denial.
-    problems: Vec<String>,
+    errors: Vec<String>,
 }
 
 /// Applies one policy's mutations. A returned error fails the request regardless of the failure policy.
@@ -192,14 +192,14 @@ async fn invoke(
         match input.run(holds).await {
             Ok(true) => {}
             Ok(false) => return Ok(outcome),
-            Err(error) => return Ok(MutationOutcome { problems: vec![error], ..outcome }),
+            Err(error) => return Ok(MutationOutcome { errors: vec![error], ..outcome }),
         }
     }
     let id = invocation.id();
-    if attributes.reinvocation.skips(MutatingPlugin::Policies, &id) {
+    if attributes.reinvocation.should_skip(MutatingPlugin::Policies, &id) {
         return Ok(outcome);
     }
-    let by = format!("policy {:?}", policy.name);
+    let mutator = format!("policy {:?}", policy.name);
     for mutation in &policy.mutations {
         // Evaluate synchronously, so that no CEL value is held across an await.
         let mutated = || {
@@ -210,7 +210,7 @@ async fn invoke(
             Ok(None) => outcome.patched = true,
             Ok(Some(mut patched)) => {
                 outcome.patched = true;
-                keep_kind(&mut patched, &versioned, &by)?;
+                keep_kind(&mut patched, &versioned, &mutator)?;
                 // Each mutation sees the result of the previous one, with defaults applied.
                 if patched != versioned {
                     normalize(attributes, matched, &mut patched)?;
@@ -218,7 +218,7 @@ async fn invoke(
                     input.set_object(&versioned);
                 }
             }
-            Err(error) => outcome.problems.push(error),
+            Err(error) => outcome.errors.push(error),
         }
     }
     if versioned != before {
@@ -262,7 +262,7 @@ fn apply_mutation<'a>(
     match mutation {
         PolicyMutation::JsonPatch(_) => json_patch(&value, versioned),
         PolicyMutation::Apply(_) => {
-            check_names(&value, "Object").map_err(|error| format!("type mismatch: {error}"))?;
+            check_type_names(&value, "Object").map_err(|error| format!("type mismatch: {error}"))?;
             let config = value.to_json().map_err(|cause| cause.0)?;
             let mut config = Document::from_value(config)
                 .ok_or_else(|| "unsupported return type from ApplyConfiguration expression".to_owned())?;
@@ -297,7 +297,7 @@ fn json_patch(value: &Cel<'_>, versioned: &Document) -> Result<Option<Document>,
         }
         if let Some(value) = patch.get("value") {
             if let Cel::Struct(object) = value {
-                check_names(value, &object.name).map_err(|error| format!("type mismatch: {error}"))?;
+                check_type_names(value, &object.name).map_err(|error| format!("type mismatch: {error}"))?;
             }
             let value = value.to_json().map_err(|cause| {
                 format!(
@@ -323,7 +323,7 @@ fn json_patch(value: &Cel<'_>, versioned: &Document) -> Result<Option<Document>,
 
 /// Checks that each initializer's type name matches its field path, so that `Object.spec{...}` occurs only at
 /// `spec`. No other check detects a wrong initializer.
-fn check_names(value: &Cel<'_>, expected: &str) -> Result<(), String> {
+fn check_type_names(value: &Cel<'_>, expected: &str) -> Result<(), String> {
     match value {
         Cel::Struct(object) => {
             if &*object.name != expected {
@@ -333,7 +333,7 @@ fn check_names(value: &Cel<'_>, expected: &str) -> Result<(), String> {
                 ));
             }
             for (field, value) in &object.fields {
-                check_names(value, &format!("{expected}.{field}"))?;
+                check_type_names(value, &format!("{expected}.{field}"))?;
             }
             Ok(())
         }
@@ -344,17 +344,17 @@ fn check_names(value: &Cel<'_>, expected: &str) -> Result<(), String> {
                 if !matches!(item, Cel::Struct(_) | Cel::List(_) | Cel::Map(_)) {
                     break;
                 }
-                check_names(&item, expected)?;
+                check_type_names(&item, expected)?;
             }
             Ok(())
         }
         Cel::Map(map) => {
             for value in map.keys().iter().filter_map(|key| map.get(key)) {
-                check_names(&value.map_err(|cause| cause.to_string())?, expected)?;
+                check_type_names(&value.map_err(|cause| cause.to_string())?, expected)?;
             }
             Ok(())
         }
-        Cel::Optional(Some(inner)) => check_names(inner, expected),
+        Cel::Optional(Some(inner)) => check_type_names(inner, expected),
         _ => Ok(()),
     }
 }

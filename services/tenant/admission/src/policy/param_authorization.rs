@@ -23,8 +23,9 @@ impl AdmissionPlugin for ParamAuthorization {
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
-        let written = matches!(attributes.operation, AdmissionOperation::Create | AdmissionOperation::Update);
-        let applies = written && attributes.subresource.is_empty() && &*attributes.gvr.group == GROUP;
+        let is_write =
+            matches!(attributes.operation, AdmissionOperation::Create | AdmissionOperation::Update);
+        let applies = is_write && attributes.subresource.is_empty() && &*attributes.gvr.group == GROUP;
         let Some(new) = object.filter(|_| applies) else { return Ok(Vec::new()) };
         let (field, denial) = match &*attributes.gvr.resource {
             "validatingadmissionpolicies" | "mutatingadmissionpolicies" => {
@@ -32,11 +33,11 @@ impl AdmissionPlugin for ParamAuthorization {
             }
             "validatingadmissionpolicybindings" => (
                 "spec.paramRef",
-                check_binding(attributes, new, old, &policies("validatingadmissionpolicies"), false),
+                check_binding(attributes, new, old, &policy_gvr("validatingadmissionpolicies"), false),
             ),
             "mutatingadmissionpolicybindings" => (
                 "spec.paramRef",
-                check_binding(attributes, new, old, &policies("mutatingadmissionpolicies"), true),
+                check_binding(attributes, new, old, &policy_gvr("mutatingadmissionpolicies"), true),
             ),
             _ => return Ok(Vec::new()),
         };
@@ -50,7 +51,7 @@ impl AdmissionPlugin for ParamAuthorization {
     }
 }
 
-fn policies(resource: &'static str) -> Gvr {
+fn policy_gvr(resource: &'static str) -> Gvr {
     Gvr::new(GROUP, "v1", resource)
 }
 
@@ -70,12 +71,12 @@ fn param_resource(attributes: &AdmissionAttributes<'_>, kind: Option<&serde_json
         let any = || "*".to_owned();
         return ParamResource { group: any(), version: any(), resource: any(), unresolved: false };
     };
-    let found = attributes.lookup.resource_of(&gvk);
+    let resolved = attributes.lookup.resource_of(&gvk);
     ParamResource {
         group: gvk.group.to_string(),
         version: gvk.version.to_string(),
-        unresolved: found.is_none(),
-        resource: found.map_or("*".to_owned(), |(gvr, _)| gvr.resource.to_string()),
+        unresolved: resolved.is_none(),
+        resource: resolved.map_or("*".to_owned(), |(gvr, _)| gvr.resource.to_string()),
     }
 }
 
@@ -129,14 +130,14 @@ fn check_binding(
 ) -> Option<String> {
     let reference = new.get("spec.paramRef").filter(|reference| reference.is_object())?;
     let policy = new.get_str("spec.policyName").unwrap_or_default();
-    let same = |old: &Document| {
+    let is_unchanged = |old: &Document| {
         old.get("spec.paramRef") == Some(reference) && old.get_str("spec.policyName") == Some(policy)
     };
-    if old.is_some_and(same) {
+    if old.is_some_and(is_unchanged) {
         return None;
     }
-    let found = attributes.lookup.get(policies, None, policy);
-    let kind = found.as_ref().and_then(|policy| policy.field("spec.paramKind"));
+    let stored_policy = attributes.lookup.get(policies, None, policy);
+    let kind = stored_policy.as_ref().and_then(|policy| policy.field("spec.paramKind"));
     let kind = kind.filter(serde_json::Value::is_object);
     let resource = param_resource(attributes, kind.as_ref());
     let text = |name: &str| reference[name].as_str().unwrap_or_default();
@@ -145,16 +146,16 @@ fn check_binding(
         return None;
     }
     let user = format_user(attributes.user);
-    let everywhere =
+    let suffix =
         format!("and user {user} does not have {verb:?} permission for all groups, versions and resources");
     Some(match kind {
-        _ if found.is_none() => {
-            format!("unable to get policy {policy} to determine minimum required permissions {everywhere}")
+        _ if stored_policy.is_none() => {
+            format!("unable to get policy {policy} to determine minimum required permissions {suffix}")
         }
         Some(kind) if resource.unresolved => {
             let text = |name: &str| kind[name].as_str().unwrap_or_default();
             format!(
-                "unable to resolve paramKind &{{{} {}}} to determine minimum required permissions {everywhere}",
+                "unable to resolve paramKind &{{{} {}}} to determine minimum required permissions {suffix}",
                 text("apiVersion"),
                 text("kind")
             )
@@ -230,7 +231,7 @@ mod tests {
             "unable to get policy none to determine minimum required permissions and user &{bob  [dev] map[]} does not have \"list\" permission for all groups, versions and resources",
         )
         .await;
-        let same = binding("p", named);
-        check("mutatingadmissionpolicybindings", same.clone(), Some(same), "").await;
+        let unchanged = binding("p", named);
+        check("mutatingadmissionpolicybindings", unchanged.clone(), Some(unchanged), "").await;
     }
 }

@@ -48,13 +48,15 @@ impl PolicySource {
         for binding in self.bindings.get_or_parse(&stored, PolicyBinding::parse).await {
             bindings.entry(binding.policy.clone()).or_default().push(binding);
         }
-        let with_own = |policy: Arc<CompiledPolicy>| bindings.remove(&policy.name).map(|own| (policy, own));
-        policies.into_iter().filter_map(with_own).collect()
+        let with_bindings = |policy: Arc<CompiledPolicy>| {
+            bindings.remove(&policy.name).map(|policy_bindings| (policy, policy_bindings))
+        };
+        policies.into_iter().filter_map(with_bindings).collect()
     }
 }
 
 /// Returns the resource under which the request matches. A matcher without rules matches all resources.
-pub(super) fn matches(
+pub(super) fn match_request(
     matcher: &RequestMatcher,
     attributes: &AdmissionAttributes<'_>,
     object: Option<&Document>,
@@ -70,7 +72,7 @@ pub(super) fn matches(
 
 /// Returns the parameter objects of a binding, as JSON with `apiVersion` and `kind`. A single `None` means
 /// one run without parameters. An empty list means that none was found and the request is allowed.
-pub(super) async fn params(
+pub(super) async fn resolve_params(
     policy: &CompiledPolicy,
     binding: &PolicyBinding,
     attributes: &AdmissionAttributes<'_>,
@@ -79,15 +81,15 @@ pub(super) async fn params(
     let unknown = || format!("paramKind kind `{}` not known", policy.param_kind_text);
     let kind = policy.param_kind.as_ref().ok_or_else(unknown)?;
     let (gvr, namespaced) = attributes.lookup.resource_of(kind).ok_or_else(unknown)?;
-    let own = attributes.effective_namespace();
+    let request_namespace = attributes.effective_namespace();
     let namespace = match (namespaced, reference.namespace.as_str()) {
-        (true, "") if own.is_empty() => {
+        (true, "") if request_namespace.is_empty() => {
             return Err(
                 "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources"
                     .to_owned(),
             );
         }
-        (true, "") => Some(own),
+        (true, "") => Some(request_namespace),
         (true, named) => Some(named),
         (false, "") => None,
         (false, _) => {
@@ -102,17 +104,17 @@ pub(super) async fn params(
         (None, Some(selector)) => selector.labels().clone(),
         _ => LabelSelector::default(),
     };
-    let found = attributes.lookup.read(&gvr, namespace, named, &label_selector).await;
-    let found = found.map_err(|status| status.message)?;
-    if found.is_empty() && reference.required {
+    let documents = attributes.lookup.read(&gvr, namespace, named, &label_selector).await;
+    let documents = documents.map_err(|status| status.message)?;
+    if documents.is_empty() && reference.required {
         return Err("no params found for policy binding with `Deny` parameterNotFoundAction".to_owned());
     }
-    let whole = |mut document: Document| {
+    let with_type_meta = |mut document: Document| {
         document.set("apiVersion", kind.api_version());
         document.set("kind", kind.kind.to_string());
         Some(document.into_value())
     };
-    Ok(found.into_iter().map(whole).collect())
+    Ok(documents.into_iter().map(with_type_meta).collect())
 }
 
 /// Returns the request's Namespace, for `namespaceObject`. Returns `None` for cluster-scoped objects,
@@ -125,8 +127,9 @@ pub(super) fn namespace_of(
     if namespace.is_empty() || attributes.is_resource_or_subresource("", "namespaces") {
         return Ok(None);
     }
-    let found = attributes.lookup.get(&NAMESPACES, None, namespace);
-    let found = found.ok_or_else(|| api_machinery::Status::not_found(&NAMESPACES, namespace))?;
-    let document = found.to_document().map_err(|cause| api_machinery::Status::internal(cause.to_string()))?;
+    let stored = attributes.lookup.get(&NAMESPACES, None, namespace);
+    let stored = stored.ok_or_else(|| api_machinery::Status::not_found(&NAMESPACES, namespace))?;
+    let document =
+        stored.to_document().map_err(|cause| api_machinery::Status::internal(cause.to_string()))?;
     Ok(Some(document))
 }

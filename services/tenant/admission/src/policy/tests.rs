@@ -14,8 +14,8 @@ fn rules(resource: &str) -> Value {
     json!([{"operations": ["CREATE", "UPDATE"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": [resource]}])
 }
 
-fn with(mut base: Value, more: &Value) -> Value {
-    base.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+fn merge(mut base: Value, extra_fields: &Value) -> Value {
+    base.as_object_mut().unwrap().extend(extra_fields.as_object().unwrap().clone());
     base
 }
 
@@ -27,7 +27,7 @@ fn validating(spec: &Value, binding: &Value) -> FakeCluster {
         let labels = json!({"size": name, "all": "yes"});
         cluster.put("v1/configmaps", json!({"metadata": {"name": name, "namespace": "ns", "labels": labels}, "data": {"max": max.to_string()}}));
     }
-    let spec = with(
+    let spec = merge(
         json!({"failurePolicy": "Fail", "matchConstraints": {"resourceRules": rules("deployments")}}),
         spec,
     );
@@ -35,7 +35,7 @@ fn validating(spec: &Value, binding: &Value) -> FakeCluster {
         &format!("{GROUP}/validatingadmissionpolicies"),
         json!({"metadata": {"name": "p"}, "spec": spec}),
     );
-    let binding = with(json!({"policyName": "p", "validationActions": ["Deny"]}), binding);
+    let binding = merge(json!({"policyName": "p", "validationActions": ["Deny"]}), binding);
     cluster.put(
         &format!("{GROUP}/validatingadmissionpolicybindings"),
         json!({"metadata": {"name": "b"}, "spec": binding}),
@@ -72,21 +72,21 @@ async fn validations_allow_or_deny_with_the_expected_message() {
             denied("failed expression: object.spec.replicas <= 5"),
         ),
         (
-            json!({"validations": [with(small.clone(), &json!({"message": "too many"}))]}),
+            json!({"validations": [merge(small.clone(), &json!({"message": "too many"}))]}),
             json!({}),
             6,
             422,
             denied("too many"),
         ),
         (
-            json!({"validations": [with(small.clone(), &json!({"reason": "Forbidden", "message": "too many"}))]}),
+            json!({"validations": [merge(small.clone(), &json!({"reason": "Forbidden", "message": "too many"}))]}),
             json!({}),
             6,
             403,
             denied("too many"),
         ),
         (
-            json!({"validations": [with(small.clone(), &json!({"messageExpression": "'got ' + string(object.spec.replicas)", "message": "too many"}))]}),
+            json!({"validations": [merge(small.clone(), &json!({"messageExpression": "'got ' + string(object.spec.replicas)", "message": "too many"}))]}),
             json!({}),
             6,
             422,
@@ -94,21 +94,21 @@ async fn validations_allow_or_deny_with_the_expected_message() {
         ),
         // A blank, multi-line or failing message expression falls back to the default message.
         (
-            json!({"validations": [with(small.clone(), &json!({"messageExpression": "' '", "message": "too many"}))]}),
+            json!({"validations": [merge(small.clone(), &json!({"messageExpression": "' '", "message": "too many"}))]}),
             json!({}),
             6,
             422,
             denied("too many"),
         ),
         (
-            json!({"validations": [with(small.clone(), &json!({"messageExpression": "'a\\nb'"}))]}),
+            json!({"validations": [merge(small.clone(), &json!({"messageExpression": "'a\\nb'"}))]}),
             json!({}),
             6,
             422,
             denied("failed expression: object.spec.replicas <= 5"),
         ),
         (
-            json!({"validations": [with(small.clone(), &json!({"messageExpression": "object.nothing", "message": "too many"}))]}),
+            json!({"validations": [merge(small.clone(), &json!({"messageExpression": "object.nothing", "message": "too many"}))]}),
             json!({}),
             6,
             422,
@@ -221,7 +221,7 @@ async fn validations_allow_or_deny_with_the_expected_message() {
             String::new(),
         ),
         (
-            with(by_params, &json!({"paramKind": {"apiVersion": "no/v1", "kind": "Such"}})),
+            merge(by_params, &json!({"paramKind": {"apiVersion": "no/v1", "kind": "Such"}})),
             param(json!({"name": "x"})),
             6,
             422,
@@ -261,11 +261,11 @@ async fn warn_and_audit_actions_do_not_deny() {
         request.warnings.take(),
         ["Validation failed for ValidatingAdmissionPolicy 'p' with binding 'b': never"]
     );
-    let notes = request.annotations.take();
-    assert_eq!(notes.get("p/count").map(String::as_str), Some("3"));
-    assert!(!notes.contains_key("p/none"));
+    let annotations = request.annotations.take();
+    assert_eq!(annotations.get("p/count").map(String::as_str), Some("3"));
+    assert!(!annotations.contains_key("p/none"));
     let failure: Value =
-        serde_json::from_str(&notes["validation.policy.admission.k8s.io/validation_failure"]).unwrap();
+        serde_json::from_str(&annotations["validation.policy.admission.k8s.io/validation_failure"]).unwrap();
     let expected = json!([{"message": "never", "policy": "p", "binding": "b", "expressionIndex": 0, "validationActions": ["Warn", "Audit"]}]);
     assert_eq!(failure, expected);
 }
@@ -275,7 +275,7 @@ fn mutating(policies: &[(&str, Value)]) -> FakeCluster {
     let mut cluster = FakeCluster::default();
     cluster.put("v1/namespaces", json!({"metadata": {"name": "ns"}}));
     for (name, spec) in policies {
-        let spec = with(
+        let spec = merge(
             json!({"failurePolicy": "Fail", "reinvocationPolicy": "Never", "matchConstraints": {"resourceRules": rules("deployments")}}),
             spec,
         );
@@ -300,22 +300,22 @@ fn patch(expression: &str) -> Value {
 
 #[tokio::test]
 async fn mutations_change_the_object_as_specified() {
-    let one = |mutation: Value| vec![("p", json!({"mutations": [mutation]}))];
+    let single_policy = |mutation: Value| vec![("p", json!({"mutations": [mutation]}))];
     let denied = |message: &str| format!("policy 'p' with binding 'p' denied request: {message}");
     for (policies, pointer, expected) in [
         (
-            one(apply("Object{spec: Object.spec{replicas: object.spec.replicas + 1}}")),
+            single_policy(apply("Object{spec: Object.spec{replicas: object.spec.replicas + 1}}")),
             "/spec/replicas",
             Ok(json!(4)),
         ),
         (
-            one(apply("Object{metadata: Object.metadata{labels: {'team': 'blue'}}}")),
+            single_policy(apply("Object{metadata: Object.metadata{labels: {'team': 'blue'}}}")),
             "/metadata/labels",
             Ok(json!({"app": "web", "team": "blue"})),
         ),
         // A keyed list is merged: the new container is added to the existing ones.
         (
-            one(apply(
+            single_policy(apply(
                 "Object{spec: Object.spec{template: Object.spec.template{spec: Object.spec.template.spec{containers: [Object.spec.template.spec.containers{name: 'side', image: 's'}]}}}}",
             )),
             "/spec/template/spec/containers/1/name",
@@ -323,7 +323,7 @@ async fn mutations_change_the_object_as_specified() {
         ),
         // An atomic list is rejected, because items that are not repeated would be lost.
         (
-            one(apply(
+            single_policy(apply(
                 "Object{spec: Object.spec{template: Object.spec.template{spec: Object.spec.template.spec{containers: [Object.spec.template.spec.containers{name: 'c', args: ['a']}]}}}}",
             )),
             "",
@@ -332,26 +332,26 @@ async fn mutations_change_the_object_as_specified() {
             )),
         ),
         (
-            one(apply("Object{spec: Object.wrong{replicas: 1}}")),
+            single_policy(apply("Object{spec: Object.wrong{replicas: 1}}")),
             "",
             Err(denied(
                 "type mismatch: unexpected type name \"Object.wrong\", expected \"Object.spec\", which matches field name path from root Object type",
             )),
         ),
         (
-            one(patch("[JSONPatch{op: 'replace', path: '/spec/replicas', value: 7}]")),
+            single_policy(patch("[JSONPatch{op: 'replace', path: '/spec/replicas', value: 7}]")),
             "/spec/replicas",
             Ok(json!(7)),
         ),
         (
-            one(patch(
+            single_policy(patch(
                 "[JSONPatch{op: 'add', path: '/metadata/labels/' + jsonpatch.escapeKey('a/b'), value: 'c'}]",
             )),
             "/metadata/labels/a~1b",
             Ok(json!("c")),
         ),
         (
-            one(patch(
+            single_policy(patch(
                 "[JSONPatch{op: 'add', path: '/spec/strategy', value: Object.spec.strategy{type: 'Recreate'}}]",
             )),
             "/spec/strategy/type",
@@ -359,21 +359,21 @@ async fn mutations_change_the_object_as_specified() {
         ),
         // A failed `test` operation changes nothing and is not an error.
         (
-            one(patch(
+            single_policy(patch(
                 "[JSONPatch{op: 'test', path: '/spec/replicas', value: 9}, JSONPatch{op: 'replace', path: '/spec/replicas', value: 7}]",
             )),
             "/spec/replicas",
             Ok(json!(3)),
         ),
         (
-            one(patch("[JSONPatch{op: 'remove', path: '/nothing'}]")),
+            single_policy(patch("[JSONPatch{op: 'remove', path: '/nothing'}]")),
             "",
             Err(denied(
                 "JSON Patch: error in remove for path: '/nothing': Unable to remove nonexistent key: nothing: missing value",
             )),
         ),
         (
-            one(patch("[JSONPatch{op: 'replace', path: '/spec/replicas', value: object.nothing}]")),
+            single_policy(patch("[JSONPatch{op: 'replace', path: '/spec/replicas', value: object.nothing}]")),
             "",
             Err(denied(
                 "expression '[JSONPatch{op: 'replace', path: '/spec/replicas', value: object.nothing}]' resulted in error: no such key: nothing",

@@ -47,38 +47,40 @@ pub fn expression_warnings(policy: &Document, definitions: CrdLookup<'_>) -> Vec
     let params = param_kind
         .and_then(|kind| Gvk::parse(&text(kind, "apiVersion"), &text(kind, "kind")))
         .and_then(|gvk| type_of_kind(&gvk, definitions));
-    let names = OptionalDeclarations { params: param_kind.is_some(), authorizer: true, patches: false };
-    let known: Vec<(Gvk, Arc<DeclType>, PolicyVariables)> = types_of(policy, definitions)
+    let declarations =
+        OptionalDeclarations { params: param_kind.is_some(), authorizer: true, patches: false };
+    let checked_types: Vec<(Gvk, Arc<DeclType>, PolicyVariables)> = matched_kinds(policy, definitions)
         .into_iter()
         .filter_map(|gvk| {
             let object = type_of_kind(&gvk, definitions)?;
             let mut variables = PolicyVariables::default();
             for variable in policy.get_array("spec.variables").iter().take(MAX_EXPRESSIONS) {
                 let (name, source) = (text(variable, "name"), text(variable, "expression"));
-                variables.add_typed(&name, &source, names, Some((&object, params.as_ref())));
+                variables.add_typed(&name, &source, declarations, Some((&object, params.as_ref())));
             }
             Some((gvk, object, variables))
         })
         .collect();
     let check = |source: &str| -> Option<String> {
         let mut messages = Vec::new();
-        for (Gvk { group, version, kind }, object, variables) in &known {
+        for (Gvk { group, version, kind }, object, variables) in &checked_types {
             let typed = Some((object, params.as_ref()));
-            if let Err(error) = variables.compile_with(source, names, ResultType::Any, typed) {
+            if let Err(error) = variables.compile_with(source, declarations, ResultType::Any, typed) {
                 messages.push(format!("{group}/{version}, Kind={kind}: {error}\n"));
             }
         }
         (!messages.is_empty()).then(|| messages.join("\n"))
     };
     let mut warnings = Vec::new();
-    for (at, validation) in policy.get_array("spec.validations").iter().take(MAX_EXPRESSIONS).enumerate() {
+    for (index, validation) in policy.get_array("spec.validations").iter().take(MAX_EXPRESSIONS).enumerate() {
         for field in ["expression", "messageExpression"] {
             let source = text(validation, field);
             if let Some(warning) =
                 Some(source).filter(|source| !source.is_empty()).and_then(|source| check(&source))
             {
-                warnings
-                    .push(json!({"fieldRef": format!("spec.validations[{at}].{field}"), "warning": warning}));
+                warnings.push(
+                    json!({"fieldRef": format!("spec.validations[{index}].{field}"), "warning": warning}),
+                );
             }
         }
     }
@@ -90,25 +92,26 @@ fn type_of_kind(gvk: &Gvk, definitions: CrdLookup<'_>) -> Option<Arc<DeclType>> 
 }
 
 /// Returns the kinds that the policy's rules name without wildcards, sorted.
-fn types_of(policy: &Document, definitions: CrdLookup<'_>) -> BTreeSet<Gvk> {
-    let mut found = BTreeSet::new();
-    let mut left = MAX_LOOKUPS;
+fn matched_kinds(policy: &Document, definitions: CrdLookup<'_>) -> BTreeSet<Gvk> {
+    let mut matched = BTreeSet::new();
+    let mut remaining_lookups = MAX_LOOKUPS;
     for rule in policy.get_array("spec.matchConstraints.resourceRules") {
-        let all = |name: &str| -> Vec<&str> {
+        let string_list = |name: &str| -> Vec<&str> {
             rule[name].as_array().into_iter().flatten().filter_map(Value::as_str).collect()
         };
-        let (groups, versions, resources) = (all("apiGroups"), all("apiVersions"), all("resources"));
-        if groups.iter().chain(&versions).any(|one| one.contains('*')) {
+        let (groups, versions, resources) =
+            (string_list("apiGroups"), string_list("apiVersions"), string_list("resources"));
+        if groups.iter().chain(&versions).any(|pattern| pattern.contains('*')) {
             continue;
         }
         for group in &groups {
             for version in &versions {
-                for resource in resources.iter().filter(|one| !one.contains(['*', '/'])) {
-                    if left == 0 || found.len() == MAX_TYPES {
-                        return found;
+                for resource in resources.iter().filter(|pattern| !pattern.contains(['*', '/'])) {
+                    if remaining_lookups == 0 || matched.len() == MAX_TYPES {
+                        return matched;
                     }
-                    left -= 1;
-                    found.extend(match kinds().find(group, version, resource) {
+                    remaining_lookups -= 1;
+                    matched.extend(match kinds().find(group, version, resource) {
                         Some(info) => Some(info.gvk.clone()),
                         None => kind_of_custom(group, version, resource, definitions),
                     });
@@ -116,49 +119,49 @@ fn types_of(policy: &Document, definitions: CrdLookup<'_>) -> BTreeSet<Gvk> {
             }
         }
     }
-    found
+    matched
 }
 
 /// Returns the CEL type of a built-in kind. It is built once per kind and process.
 fn builtin_type(gvk: &Gvk) -> Option<Arc<DeclType>> {
     static CACHE: LazyLock<Mutex<HashMap<MessageId, Arc<DeclType>>>> = LazyLock::new(Mutex::default);
     let message = kinds().kind_message(gvk)?.id;
-    if let Some(found) = CACHE.lock().get(&message) {
-        return Some(found.clone());
+    if let Some(cached) = CACHE.lock().get(&message) {
+        return Some(cached.clone());
     }
-    let made = object(message, 0);
-    Some(CACHE.lock().entry(message).or_insert(made).clone())
+    let built = message_type(message, 0);
+    Some(CACHE.lock().entry(message).or_insert(built).clone())
 }
 
 fn kind_of_custom(group: &str, version: &str, resource: &str, definitions: CrdLookup<'_>) -> Option<Gvk> {
-    let found = definitions(group, CrdQuery::Resource(resource))?;
-    served(&found, version)?;
-    let kind = found.get_str("spec.names.kind")?.to_owned();
+    let definition = definitions(group, CrdQuery::Resource(resource))?;
+    served_version(&definition, version)?;
+    let kind = definition.get_str("spec.names.kind")?.to_owned();
     Some(Gvk { group: group.to_owned().into(), version: version.to_owned().into(), kind: kind.into() })
 }
 
-fn served<'a>(definition: &'a Document, version: &str) -> Option<&'a Value> {
+fn served_version<'a>(definition: &'a Document, version: &str) -> Option<&'a Value> {
     let mut versions = definition.get_array("spec.versions").iter();
-    versions.find(|one| one["name"] == version && one["served"] == true)
+    versions.find(|entry| entry["name"] == version && entry["served"] == true)
 }
 
 /// Returns the CEL type of a custom kind: its schema plus the standard object metadata.
 fn custom_type(gvk: &Gvk, definitions: CrdLookup<'_>) -> Option<Arc<DeclType>> {
-    let found = definitions(&gvk.group, CrdQuery::Kind(&gvk.kind))?;
-    let schema = served(&found, &gvk.version)?.pointer("/schema/openAPIV3Schema")?;
+    let definition = definitions(&gvk.group, CrdQuery::Kind(&gvk.kind))?;
+    let schema = served_version(&definition, &gvk.version)?.pointer("/schema/openAPIV3Schema")?;
     let decl = DeclType::from_schema(schema, true, &gvk.kind)?;
-    let DeclShape::Object(own) = &decl.shape else { return Some(Arc::new(decl)) };
-    let mut fields = own.fields.clone();
-    let every = builtin_type(&Gvk::new("", "v1", "ConfigMap"))?;
-    if let DeclShape::Object(every) = &every.shape {
+    let DeclShape::Object(custom) = &decl.shape else { return Some(Arc::new(decl)) };
+    let mut fields = custom.fields.clone();
+    let builtin = builtin_type(&Gvk::new("", "v1", "ConfigMap"))?;
+    if let DeclShape::Object(builtin) = &builtin.shape {
         for name in ["apiVersion", "kind", "metadata"] {
-            fields.extend(every.fields.get(name).map(|field| (name.to_owned(), field.clone())));
+            fields.extend(builtin.fields.get(name).map(|field| (name.to_owned(), field.clone())));
         }
     }
     Some(Arc::new(DeclType::object(gvk.kind.to_string(), fields, 2)))
 }
 
-fn object(id: MessageId, depth: usize) -> Arc<DeclType> {
+fn message_type(id: MessageId, depth: usize) -> Arc<DeclType> {
     if depth >= MAX_DEPTH {
         return Arc::new(DeclType::dynamic());
     }
@@ -181,7 +184,7 @@ fn object(id: MessageId, depth: usize) -> Arc<DeclType> {
 }
 
 fn field_type(field: &FieldInfo, depth: usize) -> DeclType {
-    let one = match field.kind {
+    let item_type = match field.kind {
         FieldKind::String => DeclType::string(None),
         FieldKind::Bool => DeclType::boolean(),
         FieldKind::Int32 | FieldKind::Int64 => DeclType::integer(),
@@ -190,14 +193,14 @@ fn field_type(field: &FieldInfo, depth: usize) -> DeclType {
         FieldKind::Time | FieldKind::MicroTime => {
             DeclType { ty: Type::Timestamp, shape: DeclShape::DateTime, ..DeclType::string(None) }
         }
-        FieldKind::Message(id) => Arc::unwrap_or_clone(object(id, depth + 1)),
+        FieldKind::Message(id) => Arc::unwrap_or_clone(message_type(id, depth + 1)),
         // Int-or-string values, quantities and arbitrary JSON.
         _ => DeclType::dynamic(),
     };
     match field.cardinality {
-        Cardinality::One => one,
-        Cardinality::List => DeclType::list(one, ListKind::Atomic, None),
-        Cardinality::Map => DeclType::map(one, None),
+        Cardinality::One => item_type,
+        Cardinality::List => DeclType::list(item_type, ListKind::Atomic, None),
+        Cardinality::Map => DeclType::map(item_type, None),
     }
 }
 
@@ -281,7 +284,7 @@ mod tests {
             let warnings = expression_warnings(&Document::from_value(policy).unwrap(), &widgets);
             let actual: Vec<(&str, &str)> = warnings
                 .iter()
-                .map(|one| (one["fieldRef"].as_str().unwrap(), one["warning"].as_str().unwrap()))
+                .map(|warning| (warning["fieldRef"].as_str().unwrap(), warning["warning"].as_str().unwrap()))
                 .collect();
             assert_eq!(actual.len(), expected.len(), "{validation}: {actual:?}");
             for ((field, text), (expected_field, expected_text)) in actual.iter().zip(&expected) {
@@ -295,15 +298,15 @@ mod tests {
 
     #[test]
     fn resource_lookups_are_limited() {
-        let all: Vec<String> = (0..5_000).map(|number| format!("x{number}")).collect();
-        let rule = json!({"apiGroups": all, "apiVersions": all, "resources": all});
+        let names: Vec<String> = (0..5_000).map(|number| format!("x{number}")).collect();
+        let rule = json!({"apiGroups": names, "apiVersions": names, "resources": names});
         let policy = json!({"spec": {"matchConstraints": {"resourceRules": [rule]}}});
         let lookups = std::cell::Cell::new(0);
-        let nothing = |_: &str, _: CrdQuery<'_>| {
+        let count_lookup = |_: &str, _: CrdQuery<'_>| {
             lookups.set(lookups.get() + 1);
             None
         };
-        assert!(expression_warnings(&Document::from_value(policy).unwrap(), &nothing).is_empty());
+        assert!(expression_warnings(&Document::from_value(policy).unwrap(), &count_lookup).is_empty());
         assert_eq!(lookups.get(), MAX_LOOKUPS);
     }
 }

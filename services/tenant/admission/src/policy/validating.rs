@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use serde_json::{Value, json};
 
 use super::definition::{CompiledPolicy, PolicyBinding, PolicyValidation};
-use super::select::{PolicySource, matches, namespace_of, params};
+use super::select::{PolicySource, match_request, namespace_of, resolve_params};
 use crate::attributes::{AdmissionAttributes, SideWrite};
 use crate::chain::AdmissionPlugin;
 use crate::expression::{CelInput, EvaluationScope, ExpressionError};
@@ -60,19 +60,19 @@ impl AdmissionPlugin for ValidatingAdmissionPolicy {
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
-        let all = self.0.bound_policies(attributes).await;
-        if all.is_empty() || is_exempt(attributes) || is_review(attributes) {
+        let policies = self.0.bound_policies(attributes).await;
+        if policies.is_empty() || is_exempt(attributes) || is_review(attributes) {
             return Ok(Vec::new());
         }
         let mut denials = Vec::new();
         let mut yield_timer = YieldTimer::new();
-        for (policy, bindings) in &all {
+        for (policy, bindings) in &policies {
             yield_timer.yield_if_due().await;
             let misconfigured = |error: String, binding: Option<&'_ str>| {
                 let subject = if binding.is_some() { "binding" } else { "policy" };
                 (format!("failed to configure {subject}: {error}"), policy.fails_closed)
             };
-            let matched = match matches(&policy.matcher, attributes, object, old) {
+            let matched = match match_request(&policy.matcher, attributes, object, old) {
                 Ok(Some(matched)) => matched,
                 Ok(None) => continue,
                 Err(error) => {
@@ -100,7 +100,7 @@ impl AdmissionPlugin for ValidatingAdmissionPolicy {
                     })
                 };
                 if let Some(matcher) = &binding.matcher {
-                    match matches(matcher, attributes, object, old) {
+                    match match_request(matcher, attributes, object, old) {
                         Ok(Some(_)) => {}
                         Ok(None) => continue,
                         Err(error) => {
@@ -109,7 +109,7 @@ impl AdmissionPlugin for ValidatingAdmissionPolicy {
                         }
                     }
                 }
-                let params = match params(policy, binding, attributes).await {
+                let params = match resolve_params(policy, binding, attributes).await {
                     Ok(params) => params,
                     Err(error) => {
                         denials.extend(misconfigured_binding(error));
@@ -225,7 +225,7 @@ struct ValidationOutcome {
 
 /// Evaluates one policy for one request and one parameter object.
 fn evaluate(policy: &CompiledPolicy, input: &CelInput, params: Option<&Value>) -> ValidationOutcome {
-    let nothing =
+    let empty_outcome =
         || ValidationOutcome { results: Vec::new(), annotations: Vec::new(), failed_annotations: Vec::new() };
     // A failed expression counts as false under `failurePolicy: Fail`, and as true otherwise.
     let error = |message: String| match policy.fails_closed {
@@ -235,11 +235,11 @@ fn evaluate(policy: &CompiledPolicy, input: &CelInput, params: Option<&Value>) -
     if !policy.conditions.is_empty() {
         match policy.conditions.evaluate(input, params, &policy.variables) {
             Ok(true) => {}
-            Ok(false) => return nothing(),
-            Err(cause) => return ValidationOutcome { results: vec![error(cause)], ..nothing() },
+            Ok(false) => return empty_outcome(),
+            Err(cause) => return ValidationOutcome { results: vec![error(cause)], ..empty_outcome() },
         }
     }
-    let mut outcome = nothing();
+    let mut outcome = empty_outcome();
     let scope = EvaluationScope::new(input, params, &policy.variables);
     let mut budget = CostBudget::new(limits::RUNTIME_BUDGET);
     let mut results = Vec::with_capacity(policy.validations.len());
@@ -253,18 +253,18 @@ fn evaluate(policy: &CompiledPolicy, input: &CelInput, params: Option<&Value>) -
     }
     // Compute messages only for failed validations, using the remaining budget.
     let scope = EvaluationScope::new(input, params, &policy.variables);
-    let mut spent = false;
+    let mut is_budget_exhausted = false;
     for (validation, result) in policy.validations.iter().zip(results) {
         outcome.results.push(match result {
             Err(cause) => error(cause.to_string()),
             Ok(true) => ValidationResult::Passed,
-            Ok(false) if spent => {
+            Ok(false) if is_budget_exhausted => {
                 error(format!("failed messageExpression: {}", ExpressionError::BudgetExceeded))
             }
-            Ok(false) => match message(validation, &scope, &mut budget) {
+            Ok(false) => match failure_message(validation, &scope, &mut budget) {
                 Ok(message) => ValidationResult::Failed { message, reason: validation.reason.clone() },
                 Err(cause) => {
-                    spent = true;
+                    is_budget_exhausted = true;
                     error(format!("failed messageExpression: {cause}"))
                 }
             },
@@ -298,7 +298,7 @@ fn truncate_annotation(text: &str) -> &str {
 
 /// Returns the message for a failed validation. The only error is an exhausted budget, which affects the
 /// whole policy.
-fn message<'a>(
+fn failure_message<'a>(
     validation: &'a PolicyValidation,
     scope: &EvaluationScope<'a>,
     budget: &mut CostBudget,

@@ -47,8 +47,8 @@ impl CircuitBreaker {
         if !self.is_open() {
             return Some(CallPermit { breaker: self, probe: false, _permit: permit });
         }
-        let free = !self.probing.swap(true, Ordering::AcqRel);
-        free.then(|| CallPermit { breaker: self, probe: true, _permit: permit })
+        let is_only_probe = !self.probing.swap(true, Ordering::AcqRel);
+        is_only_probe.then(|| CallPermit { breaker: self, probe: true, _permit: permit })
     }
 
     fn is_open(&self) -> bool {

@@ -66,16 +66,17 @@ pub(crate) async fn call(
         let error = "could not create admission objects: webhook does not accept known AdmissionReview versions (v1, v1beta1)";
         return Err(WebhookError::CallFailed { code: 400, message: error.to_owned() });
     };
-    let to = hook.destination.as_ref().map_err(|cause| WebhookError::CallFailed {
+    let destination = hook.destination.as_ref().map_err(|cause| WebhookError::CallFailed {
         code: 500,
         message: format!("could not get REST client: {cause}"),
     })?;
-    let left = attributes.options.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-    let timeout = left.map_or(hook.timeout, |left| left.min(hook.timeout));
-    let target = to.target(&format!("timeout={}s", timeout.as_secs_f64().ceil()));
+    let remaining =
+        attributes.options.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+    let timeout = remaining.map_or(hook.timeout, |remaining| remaining.min(hook.timeout));
+    let target = destination.target(&format!("timeout={}s", timeout.as_secs_f64().ceil()));
     let unusable = |error: String| WebhookError::CallFailed { code: 503, message: error };
     let failed = |cause: &dyn std::fmt::Display| {
-        unusable(format!("failed to call webhook: Post \"{}{target}\": {cause}", to.base()))
+        unusable(format!("failed to call webhook: Post \"{}{target}\": {cause}", destination.base()))
     };
     let Some(permit) = hook.breaker.acquire().await else {
         return Err(failed(
@@ -95,7 +96,7 @@ pub(crate) async fn call(
         .body(Bytes::from(body))
         .map_err(|cause| failed(&cause))?;
     let limits = CallLimits { timeout, response_bytes: MAX_RESPONSE_BYTES };
-    let response = match outbound.call(to, request, limits).await {
+    let response = match outbound.call(destination, request, limits).await {
         Ok(response) => {
             permit.record_response();
             response

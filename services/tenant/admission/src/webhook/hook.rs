@@ -48,7 +48,8 @@ pub(crate) fn parse_all(configuration: &Object) -> Vec<ParsedWebhook> {
         let id = format!("{}/{name}/{count}", configuration.header.name);
         *count += 1;
         let versions = hook.get("admissionReviewVersions").and_then(Value::as_array).into_iter().flatten();
-        let supported = |version: &Value| ["v1", "v1beta1"].into_iter().find(|known| version == known);
+        let supported =
+            |version: &Value| ["v1", "v1beta1"].into_iter().find(|candidate| version == candidate);
         let seconds = hook.get("timeoutSeconds").and_then(Value::as_u64).unwrap_or(DEFAULT_TIMEOUT_SECONDS);
         let fails_open = text("failurePolicy") == "Ignore";
         ParsedWebhook {

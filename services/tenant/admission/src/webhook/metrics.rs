@@ -83,7 +83,12 @@ pub(super) struct CallInfo<'a> {
 }
 
 impl WebhookMetrics {
-    pub(super) fn record_call(&self, info: &CallInfo<'_>, took: Duration, failure: Option<&WebhookError>) {
+    pub(super) fn record_call(
+        &self,
+        info: &CallInfo<'_>,
+        duration: Duration,
+        failure: Option<&WebhookError>,
+    ) {
         let CallInfo { hook, r#type, operation, fails_open } = *info;
         if !self.try_track_name(hook) {
             return;
@@ -107,7 +112,7 @@ impl WebhookMetrics {
         }
         let rejected = if error_type.is_some() { "true" } else { "false" };
         let labels = CallLabels { name, r#type, operation, rejected };
-        self.durations.get_or_create(&labels).observe(took.as_secs_f64());
+        self.durations.get_or_create(&labels).observe(duration.as_secs_f64());
         self.requests.get_or_create(&(labels, CodeLabel { code })).inc();
     }
 
@@ -118,19 +123,19 @@ impl WebhookMetrics {
 
     /// Adds the metrics to a registry that has the prefix `apiserver_`.
     pub fn register(&self, registry: &mut Registry) {
-        let own = registry.sub_registry_with_prefix("admission_webhook");
-        own.register(
+        let webhook_registry = registry.sub_registry_with_prefix("admission_webhook");
+        webhook_registry.register(
             "admission_duration_seconds",
             "Admission webhook call duration in seconds",
             self.durations.clone(),
         );
-        own.register("request", "Requests sent to admission webhooks", self.requests.clone());
-        own.register(
+        webhook_registry.register("request", "Requests sent to admission webhooks", self.requests.clone());
+        webhook_registry.register(
             "rejection_count",
             "Requests rejected because of an admission webhook",
             self.rejections.clone(),
         );
-        own.register(
+        webhook_registry.register(
             "fail_open_count",
             "Admission webhook failures that were ignored because of the failure policy",
             self.fail_open.clone(),

@@ -43,8 +43,8 @@ pub(crate) use review::user_info;
 const MUTATING: Gvr = Gvr::new("admissionregistration.k8s.io", "v1", "mutatingwebhookconfigurations");
 const VALIDATING: Gvr = Gvr::new("admissionregistration.k8s.io", "v1", "validatingwebhookconfigurations");
 
-const MUTATION: &str = "mutation.webhook.admission.k8s.io/";
-const PATCH: &str = "patch.webhook.admission.k8s.io/";
+const MUTATION_ANNOTATION_PREFIX: &str = "mutation.webhook.admission.k8s.io/";
+const PATCH_ANNOTATION_PREFIX: &str = "patch.webhook.admission.k8s.io/";
 const VALIDATION_FAILED_OPEN: &str = "failed-open.validating.webhook.admission.k8s.io/";
 
 /// Calls the mutating webhooks of one cluster.
@@ -102,7 +102,7 @@ fn call_info<'a>(
 }
 
 /// Returns `None` if the webhook does not match the request.
-async fn invocation<'a>(
+async fn prepare_invocation<'a>(
     hook: &'a ParsedWebhook,
     attributes: &AdmissionAttributes<'_>,
     object: Option<&Document>,
@@ -110,14 +110,14 @@ async fn invocation<'a>(
     versioned: &mut VersionedObjects,
 ) -> Result<Option<WebhookInvocation<'a>>, Status> {
     let Some(matched) = hook.matcher.matches(attributes, object, old)? else { return Ok(None) };
-    let known = versioned.iter().find(|(gvk, _)| *gvk == matched.gvk).map(|(_, both)| both.clone());
-    let [object, old] = match known {
-        Some(both) => both,
+    let cached = versioned.iter().find(|(gvk, _)| *gvk == matched.gvk).map(|(_, objects)| objects.clone());
+    let [object, old] = match cached {
+        Some(objects) => objects,
         None => {
-            let both = both_in_version(attributes, [object, old], &matched.gvk).await?;
-            let both = both.map(|document| document.map(Arc::new));
-            versioned.push((matched.gvk.clone(), both.clone()));
-            both
+            let objects = both_in_version(attributes, [object, old], &matched.gvk).await?;
+            let objects = objects.map(|document| document.map(Arc::new));
+            versioned.push((matched.gvk.clone(), objects.clone()));
+            objects
         }
     };
     if !hook.conditions.is_empty() {
@@ -150,12 +150,13 @@ impl AdmissionPlugin for MutatingAdmissionWebhook {
         let (mut yield_timer, mut versioned) = (YieldTimer::new(), VersionedObjects::new());
         for (index, hook) in hooks.enumerate() {
             yield_timer.yield_if_due().await;
-            let webhook_call = invocation(hook, attributes, object.as_deref(), old, &mut versioned).await?;
+            let webhook_call =
+                prepare_invocation(hook, attributes, object.as_deref(), old, &mut versioned).await?;
             let Some(webhook_call) = webhook_call else { continue };
-            if attributes.reinvocation.skips(MutatingPlugin::Webhooks, &hook.id) {
+            if attributes.reinvocation.should_skip(MutatingPlugin::Webhooks, &hook.id) {
                 continue;
             }
-            let round = u8::from(attributes.reinvocation.is_second());
+            let round = u8::from(attributes.reinvocation.is_second_pass());
             let position = format!("round_{round}_index_{index}");
             let started = Instant::now();
             let mut changed = false;
@@ -171,10 +172,10 @@ impl AdmissionPlugin for MutatingAdmissionWebhook {
                         hook.name
                     ))));
                 };
-                changed = apply(attributes, &webhook_call, &patch, object).await?;
+                changed = apply_patch(attributes, &webhook_call, &patch, object).await?;
                 let note = json!({"configuration": hook.configuration, "webhook": hook.name, "patch": patch,
                     "patchType": "JSONPatch"});
-                attributes.annotations.add(format!("{PATCH}{position}"), note.to_string());
+                attributes.annotations.add(format!("{PATCH_ANNOTATION_PREFIX}{position}"), note.to_string());
                 Ok(())
             };
             let failure = outcome.await.err();
@@ -184,7 +185,7 @@ impl AdmissionPlugin for MutatingAdmissionWebhook {
                 failure.as_ref(),
             );
             let note = json!({"configuration": hook.configuration, "webhook": hook.name, "mutated": changed});
-            attributes.annotations.add(format!("{MUTATION}{position}"), note.to_string());
+            attributes.annotations.add(format!("{MUTATION_ANNOTATION_PREFIX}{position}"), note.to_string());
             if changed {
                 versioned.clear();
                 attributes.reinvocation.record_change(MutatingPlugin::Webhooks);
@@ -196,9 +197,10 @@ impl AdmissionPlugin for MutatingAdmissionWebhook {
                 None => {}
                 Some(WebhookError::CallFailed { message: error, .. }) if hook.fails_open => {
                     tracing::info!(webhook = %hook.name, error, "failed to call mutating webhook; ignoring it because failurePolicy is Ignore");
-                    attributes
-                        .annotations
-                        .add(format!("failed-open.{MUTATION}{position}"), hook.name.as_str());
+                    attributes.annotations.add(
+                        format!("failed-open.{MUTATION_ANNOTATION_PREFIX}{position}"),
+                        hook.name.as_str(),
+                    );
                 }
                 Some(error) => return Err(error.into_status(&hook.name)),
             }
@@ -210,7 +212,7 @@ impl AdmissionPlugin for MutatingAdmissionWebhook {
 
 /// Applies the patch to the version that the webhook received, and converts the result back into `object`.
 /// Returns true if the object changed.
-async fn apply(
+async fn apply_patch(
     attributes: &AdmissionAttributes<'_>,
     webhook_call: &WebhookInvocation<'_>,
     patch: &Value,
@@ -220,11 +222,11 @@ async fn apply(
     let before = Value::Object(versioned.0.clone());
     let patched =
         api_patch::json_patch(&before, patch).map_err(|cause| Status::internal(cause.to_string()))?;
-    let by = format!("admission webhook {:?}", webhook_call.hook.name);
+    let mutator = format!("admission webhook {:?}", webhook_call.hook.name);
     let mut patched = Document::from_value(patched).ok_or_else(|| {
-        Status::internal(format!("the patch from {by} produced a value that is not a JSON object"))
+        Status::internal(format!("the patch from {mutator} produced a value that is not a JSON object"))
     })?;
-    keep_kind(&mut patched, versioned, &by)?;
+    keep_kind(&mut patched, versioned, &mutator)?;
     if patched == **versioned {
         return Ok(false);
     }
@@ -246,8 +248,8 @@ pub(crate) async fn adopt_patched(
         attributes.lookup.normalize(&matched.gvr, patched)?;
     }
     restore_invalid_managed_fields(attributes, patched, object);
-    let back = Gvk::parse(object.api_version(), object.kind()).unwrap_or_else(|| matched.gvk.clone());
-    *object = in_version(attributes, patched, &back).await?;
+    let original_gvk = Gvk::parse(object.api_version(), object.kind()).unwrap_or_else(|| matched.gvk.clone());
+    *object = in_version(attributes, patched, &original_gvk).await?;
     Ok(())
 }
 
@@ -289,10 +291,10 @@ impl AdmissionPlugin for ValidatingAdmissionWebhook {
             (YieldTimer::new(), VersionedObjects::new(), Vec::new());
         for hook in configurations.iter().flat_map(|configuration| configuration.iter()) {
             yield_timer.yield_if_due().await;
-            pending.extend(invocation(hook, attributes, object, old, &mut versioned).await?);
+            pending.extend(prepare_invocation(hook, attributes, object, old, &mut versioned).await?);
         }
-        for (part, some) in pending.chunks(MAX_CONCURRENT_CALLS).enumerate() {
-            let calls = some.iter().zip(part * MAX_CONCURRENT_CALLS..).map(|(pending, index)| async move {
+        for (batch_index, batch) in pending.chunks(MAX_CONCURRENT_CALLS).enumerate() {
+            let calls = batch.iter().zip(batch_index * MAX_CONCURRENT_CALLS..).map(|(pending, index)| async move {
                 let WebhookInvocation { hook, matched, object, old } = pending;
                 let (object, old) = (object.as_deref(), old.as_deref());
                 let started = Instant::now();

@@ -166,9 +166,9 @@ pub(crate) fn parse_decision(
     let response = review.response.ok_or_else(|| invalid("webhook response was absent".to_owned()))?;
     // Upstream never validated `v1beta1` responses this strictly, and existing webhooks depend on that.
     let strict = version == "v1";
-    let given = response.uid.as_deref().unwrap_or_default();
-    if strict && given != uid {
-        return Err(invalid(format!("expected response.uid={uid:?}, got {given:?}")));
+    let actual_value = response.uid.as_deref().unwrap_or_default();
+    if strict && actual_value != uid {
+        return Err(invalid(format!("expected response.uid={uid:?}, got {actual_value:?}")));
     }
     let expected = format!("{GROUP}/{version}");
     if strict && (review.api_version != expected || review.kind != "AdmissionReview") {
@@ -180,7 +180,7 @@ pub(crate) fn parse_decision(
     }
     let patch = response.patch.as_deref().unwrap_or_default();
     let patch_type = match (&response.patch_type, strict) {
-        (given, true) => given.as_deref(),
+        (actual_value, true) => actual_value.as_deref(),
         (_, false) if patch.is_empty() => None,
         (_, false) => Some("JSONPatch"),
     };
@@ -205,12 +205,12 @@ pub(crate) fn parse_decision(
             return Err(invalid("webhook returned invalid response.patchType of \"\"".to_owned()));
         }
         (encoded, Some(kind)) => {
-            let operations = decode(encoded)?;
-            let some = operations.as_array().is_none_or(|all| !all.is_empty());
-            if response.allowed && some && kind != "JSONPatch" {
+            let operations = decode_patch(encoded)?;
+            let has_operations = operations.as_array().is_none_or(|items| !items.is_empty());
+            if response.allowed && has_operations && kind != "JSONPatch" {
                 return Err(format!("unsupported patch type {kind:?}"));
             }
-            some.then_some(operations)
+            has_operations.then_some(operations)
         }
     };
     Ok(WebhookDecision {
@@ -235,7 +235,7 @@ fn parse_response(body: &[u8]) -> Result<AdmissionReviewResponse, String> {
         ));
     };
     let response = value.get("response").and_then(Value::as_object);
-    for (name, fits, ty) in [
+    for (name, has_type, ty) in [
         ("uid", Value::is_string as fn(&Value) -> bool, "types.UID"),
         ("allowed", Value::is_boolean, "bool"),
         ("status", Value::is_object, "v1.Status"),
@@ -243,11 +243,11 @@ fn parse_response(body: &[u8]) -> Result<AdmissionReviewResponse, String> {
         ("auditAnnotations", Value::is_object, "map[string]string"),
         ("warnings", Value::is_array, "[]string"),
     ] {
-        let given = response.and_then(|response| response.get(name)).filter(|given| !given.is_null());
-        if let Some(given) = given.filter(|given| !fits(given)) {
-            let given = go::json_type(given);
+        let actual = response.and_then(|response| response.get(name)).filter(|actual| !actual.is_null());
+        if let Some(actual) = actual.filter(|actual| !has_type(actual)) {
+            let actual = go::json_type(actual);
             return Err(format!(
-                "json: cannot unmarshal {given} into Go struct field AdmissionResponse.response.{name} of type {ty}"
+                "json: cannot unmarshal {actual} into Go struct field AdmissionResponse.response.{name} of type {ty}"
             ));
         }
     }
@@ -261,7 +261,7 @@ fn decode_base64(patch: &str) -> Result<Vec<u8>, String> {
     STANDARD.decode(patch).map_err(|cause| api_patch::illegal_base64(patch, &cause))
 }
 
-fn decode(encoded: &str) -> Result<Value, String> {
+fn decode_patch(encoded: &str) -> Result<Value, String> {
     let bytes = decode_base64(encoded).map_err(|error| format!("failed to call webhook: {error}"))?;
     let undecodable = |cause: String| format!("received undecodable patch in webhook response: {cause}");
     let operations: Value = serde_json::from_slice(&bytes).map_err(|cause| undecodable(cause.to_string()))?;
@@ -278,29 +278,29 @@ fn decode(encoded: &str) -> Result<Value, String> {
 
 /// Builds the status for a denial. It is always a failure, regardless of the status that the webhook sent.
 fn denial_status(hook: &str, status: Option<Value>) -> Status {
-    let by = format!("admission webhook {hook:?} denied the request");
-    let mut given = status.filter(Value::is_object).unwrap_or_else(|| json!({}));
-    let text = |name: &str| given.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let prefix = format!("admission webhook {hook:?} denied the request");
+    let mut webhook_status = status.filter(Value::is_object).unwrap_or_else(|| json!({}));
+    let text = |name: &str| webhook_status.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
     let (message, reason) = (text("message"), text("reason"));
     let message = match (message.as_str(), reason.as_str()) {
-        ("", "") => format!("{by} without explanation"),
-        ("", reason) => format!("{by}: {reason}"),
-        (message, _) => format!("{by}: {message}"),
+        ("", "") => format!("{prefix} without explanation"),
+        ("", reason) => format!("{prefix}: {reason}"),
+        (message, _) => format!("{prefix}: {message}"),
     };
-    let code = given.get("code").and_then(Value::as_u64).filter(|code| (400..1000).contains(code));
-    given["code"] = code.unwrap_or(400).into();
-    given["status"] = "Failure".into();
-    given["message"] = message.as_str().into();
-    given["metadata"] = json!({});
+    let code = webhook_status.get("code").and_then(Value::as_u64).filter(|code| (400..1000).contains(code));
+    webhook_status["code"] = code.unwrap_or(400).into();
+    webhook_status["status"] = "Failure".into();
+    webhook_status["message"] = message.as_str().into();
+    webhook_status["metadata"] = json!({});
     if reason.is_empty()
-        && let Some(fields) = given.as_object_mut()
+        && let Some(fields) = webhook_status.as_object_mut()
     {
         fields.remove("reason");
     }
-    let denied: Status = serde_json::from_value(given).unwrap_or_else(|_| {
-        let mut plain = Status::bad_request(message);
-        plain.reason = None;
-        plain
+    let denied: Status = serde_json::from_value(webhook_status).unwrap_or_else(|_| {
+        let mut fallback = Status::bad_request(message);
+        fallback.reason = None;
+        fallback
     });
     // Many webhooks put a sentence in `reason`, and clients display it.
     if denied.reason == Some(StatusReason::Unknown) { denied.with_custom_reason(&reason) } else { denied }
@@ -377,9 +377,9 @@ mod tests {
     #[test]
     fn validates_webhook_responses() {
         let review = |response: Value| json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "response": response});
-        let ok = |more: Value| {
+        let ok = |extra_fields: Value| {
             let mut response = json!({"uid": "u", "allowed": true});
-            response.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+            response.as_object_mut().unwrap().extend(extra_fields.as_object().unwrap().clone());
             review(response)
         };
         let patch = base64(r#"[{"op": "add", "path": "/a", "value": 1}]"#);

@@ -47,15 +47,15 @@ impl TestWebhookServer {
         TestWebhookServer { server, received, outbound }
     }
 
-    /// Returns a webhook definition that calls `path`, with the extra fields in `more`.
-    fn hook(&self, name: &str, path: &str, more: Value) -> Value {
+    /// Returns a webhook definition that calls `path`, with `extra_fields` added.
+    fn hook(&self, name: &str, path: &str, extra_fields: Value) -> Value {
         let mut hook = json!({
             "name": name, "admissionReviewVersions": ["v1"], "sideEffects": "None", "timeoutSeconds": 1,
             "failurePolicy": "Fail",
             "clientConfig": {"url": format!("https://{}{path}", self.server.address), "caBundle": base64(&self.server.ca_pem)},
             "rules": [{"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*", "*/*"]}],
         });
-        hook.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        hook.as_object_mut().unwrap().extend(extra_fields.as_object().unwrap().clone());
         hook
     }
 
@@ -99,8 +99,8 @@ fn respond(_request: &Request<Bytes>, review: &Value) -> Response<Bytes> {
         "/500" => return Response::builder().status(500).body(Bytes::from_static(b"boom")).unwrap(),
         "/404" => return Response::builder().status(404).body(Bytes::new()).unwrap(),
         "/302" => {
-            let to = "https://169.254.169.254/";
-            return Response::builder().status(302).header("location", to).body(Bytes::new()).unwrap();
+            let location = "https://169.254.169.254/";
+            return Response::builder().status(302).header("location", location).body(Bytes::new()).unwrap();
         }
         "/garbage" => return Response::new(Bytes::from_static(b"<html>")),
         _ => {}
@@ -131,7 +131,7 @@ async fn webhook_result_determines_client_response() {
     let failed = |error: &str| {
         format!("500 Internal error occurred: failed calling webhook \"h.example.com\": {error}")
     };
-    for (path, more, dry_run, expected) in [
+    for (path, extra_fields, dry_run, expected) in [
         ("/allow", json!({}), false, "yes".to_owned()),
         (
             "/deny",
@@ -204,7 +204,7 @@ async fn webhook_result_determines_client_response() {
         ),
     ] {
         let mut cluster = FakeCluster::default();
-        let hook = hooks.hook("h.example.com", path, more.clone());
+        let hook = hooks.hook("h.example.com", path, extra_fields.clone());
         for kind in [MUTATING, VALIDATING] {
             cluster.put(kind, json!({"metadata": {"name": "c"}, "webhooks": [hook]}));
         }
@@ -218,7 +218,7 @@ async fn webhook_result_determines_client_response() {
         for actual in [admitted, validated] {
             let actual = actual
                 .map_or_else(|status| format!("{} {}", status.code, status.message), |()| "yes".to_owned());
-            assert_eq!(actual, expected, "{path} {more}");
+            assert_eq!(actual, expected, "{path} {extra_fields}");
         }
     }
 }
@@ -239,7 +239,7 @@ async fn rejects_response_with_wrong_uid() {
 #[tokio::test]
 async fn mutating_webhooks_run_in_order_and_are_reinvoked() {
     let hooks = TestWebhookServer::start().await;
-    let again = json!({"reinvocationPolicy": "IfNeeded"});
+    let if_needed = json!({"reinvocationPolicy": "IfNeeded"});
     for (webhooks, data, expected, order) in [
         // Webhooks run sequentially, in the order of their configurations' names.
         (
@@ -256,30 +256,30 @@ async fn mutating_webhooks_run_in_order_and_are_reinvoked() {
         ),
         // Without a change there is no reinvocation.
         (
-            vec![("1", "/patch-a", again.clone())],
+            vec![("1", "/patch-a", if_needed.clone())],
             json!({"a": "mine"}),
             json!({"a": "mine"}),
             vec!["/patch-a"],
         ),
         // A webhook's own change does not cause its reinvocation.
-        (vec![("1", "/patch-a", again.clone())], json!({}), json!({"a": "yes"}), vec!["/patch-a"]),
+        (vec![("1", "/patch-a", if_needed.clone())], json!({}), json!({"a": "yes"}), vec!["/patch-a"]),
         // A later webhook changed the object.
         (
-            vec![("1", "/patch-a", again.clone()), ("2", "/patch-b", again.clone())],
+            vec![("1", "/patch-a", if_needed.clone()), ("2", "/patch-b", if_needed.clone())],
             json!({}),
             json!({"a": "yes", "b": "yes"}),
             vec!["/patch-a", "/patch-b", "/patch-a"],
         ),
         (
-            vec![("1", "/allow", again), ("2", "/patch-b", json!({}))],
+            vec![("1", "/allow", if_needed), ("2", "/patch-b", json!({}))],
             json!({}),
             json!({"b": "yes"}),
             vec!["/allow", "/patch-b", "/allow"],
         ),
     ] {
         let mut cluster = FakeCluster::default();
-        for (configuration, path, more) in &webhooks {
-            let hook = hooks.hook("h.example.com", path, more.clone());
+        for (configuration, path, extra_fields) in &webhooks {
+            let hook = hooks.hook("h.example.com", path, extra_fields.clone());
             cluster.put(MUTATING, json!({"metadata": {"name": configuration}, "webhooks": [hook]}));
         }
         let request = request(&cluster, AdmissionOperation::Create, "v1/configmaps", "", "ns", "x");
@@ -383,7 +383,7 @@ async fn records_warnings_and_audit_annotations() {
     let validating = ValidatingAdmissionWebhook::new(hooks.outbound.clone(), WebhookMetrics::default());
     validating.validate(&request.attributes(), Some(&object), None).await.unwrap();
     assert_eq!(request.warnings.take(), ["think twice"]);
-    let notes = request.annotations.take();
+    let annotations = request.annotations.take();
     for (key, expected) in [
         ("w.example.com/who", "me".to_owned()),
         (
@@ -396,9 +396,9 @@ async fn records_warnings_and_audit_annotations() {
         ),
         ("failed-open.validating.webhook.admission.k8s.io/round_0_index_0", "o.example.com".to_owned()),
     ] {
-        assert_eq!(notes.get(key), Some(&expected), "{notes:?}");
+        assert_eq!(annotations.get(key), Some(&expected), "{annotations:?}");
     }
-    assert!(notes.contains_key("patch.webhook.admission.k8s.io/round_0_index_1"), "{notes:?}");
+    assert!(annotations.contains_key("patch.webhook.admission.k8s.io/round_0_index_1"), "{annotations:?}");
 }
 
 #[tokio::test]
@@ -406,7 +406,9 @@ async fn validating_webhooks_are_called_concurrently() {
     let hooks = TestWebhookServer::start().await;
     let mut cluster = FakeCluster::default();
     let slow: Vec<Value> = (0..4)
-        .map(|at| hooks.hook(&format!("h{at}.example.com"), "/slow", json!({"failurePolicy": "Ignore"})))
+        .map(|index| {
+            hooks.hook(&format!("h{index}.example.com"), "/slow", json!({"failurePolicy": "Ignore"}))
+        })
         .collect();
     cluster.put(VALIDATING, json!({"metadata": {"name": "c"}, "webhooks": slow}));
     let request = request(&cluster, AdmissionOperation::Create, "v1/configmaps", "", "ns", "x");
@@ -451,7 +453,7 @@ async fn unresponsive_webhook_fails_fast_except_for_one_probe() {
 async fn records_metrics_for_each_outcome() {
     let hooks = TestWebhookServer::start().await;
     let ignore = json!({"failurePolicy": "Ignore"});
-    for (path, more, expected) in [
+    for (path, extra_fields, expected) in [
         (
             "/allow",
             json!({}),
@@ -480,7 +482,7 @@ async fn records_metrics_for_each_outcome() {
         ),
     ] {
         let mut cluster = FakeCluster::default();
-        let hook = hooks.hook("h.example.com", path, more);
+        let hook = hooks.hook("h.example.com", path, extra_fields);
         cluster.put(MUTATING, json!({"metadata": {"name": "c"}, "webhooks": [hook]}));
         let request = request(&cluster, AdmissionOperation::Create, "v1/configmaps", "", "ns", "x");
         let metrics = WebhookMetrics::default();

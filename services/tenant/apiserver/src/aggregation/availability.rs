@@ -23,7 +23,7 @@ use crate::control_plane::ControlPlane;
 use crate::service_directory::ServiceDirectory;
 
 const API_SERVICES: Gvr = Gvr::new("apiregistration.k8s.io", "v1", "apiservices");
-const DEFINITIONS: &str = "customresourcedefinitions";
+const CRD_COLLECTION: &str = "customresourcedefinitions";
 /// Labels the APIServices that this controller created and may delete: `true`, or `onstart` for built-in
 /// groups.
 const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
@@ -38,9 +38,10 @@ pub async fn run(plane: Arc<ControlPlane>, term: Term) {
     let space = plane.registry().group().space().clone();
     let mut built_in_registered = false;
     loop {
-        let watches = (space.watch(COLLECTION, space.revision()), space.watch(DEFINITIONS, space.revision()));
-        let (mut services, mut definitions) = match watches {
-            (Ok(services), Ok(definitions)) => (services, definitions),
+        let watches =
+            (space.watch(COLLECTION, space.revision()), space.watch(CRD_COLLECTION, space.revision()));
+        let (mut services, mut crds) = match watches {
+            (Ok(services), Ok(crds)) => (services, crds),
             (Err(ReadError::Closed), _) | (_, Err(ReadError::Closed)) => return,
             // A snapshot from a peer replaced the state in the meantime.
             _ => continue,
@@ -60,18 +61,21 @@ pub async fn run(plane: Arc<ControlPlane>, term: Term) {
                     }
                 }
             }
-            let again_in = reconcile(&plane, &api, &space).await;
-            let again_in =
-                if built_in_registered { again_in } else { Some(again_in.unwrap_or(HEALTHY_INTERVAL)) };
+            let requeue_after = reconcile(&plane, &api, &space).await;
+            let requeue_after = if built_in_registered {
+                requeue_after
+            } else {
+                Some(requeue_after.unwrap_or(HEALTHY_INTERVAL))
+            };
             let timer = async {
-                match again_in {
+                match requeue_after {
                     Some(wait) => tokio::time::sleep(wait).await,
                     None => std::future::pending().await,
                 }
             };
             let changed = tokio::select! {
                 changed = services.next() => changed.map(drop),
-                changed = definitions.next() => changed.map(drop),
+                changed = crds.next() => changed.map(drop),
                 () = backends_changed(&plane, &space, since) => Ok(()),
                 () = timer => Ok(()),
             };
@@ -87,14 +91,14 @@ pub async fn run(plane: Arc<ControlPlane>, term: Term) {
 /// Waits until the Service of an aggregated API or its endpoints change. Never returns if there are no
 /// aggregated APIs, or if the watch fails: the caller also has a timer.
 async fn backends_changed(plane: &ControlPlane, space: &Arc<KeySpace>, since: Revision) {
-    let registered = aggregation::api_service_index(plane);
-    if registered.aggregated.is_empty() {
+    let index = aggregation::api_service_index(plane);
+    if index.aggregated.is_empty() {
         return std::future::pending().await;
     }
     let is_backend = |namespace: &str, name: &str| {
-        registered.aggregated.iter().any(|one| one.namespace == namespace && one.service == name)
+        index.aggregated.iter().any(|api| api.namespace == namespace && api.service == name)
     };
-    let concerned = |event: &StoreEvent| {
+    let affects_backend = |event: &StoreEvent| {
         let (namespace, name) = event.entry.key.name.split_once('/').unwrap_or_default();
         if &*event.entry.key.collection == "services" {
             return is_backend(namespace, name);
@@ -102,10 +106,10 @@ async fn backends_changed(plane: &ControlPlane, space: &Arc<KeySpace>, since: Re
         let Ok(slice) = object_from_entry(&event.entry) else { return false };
         slice.header.labels.get("kubernetes.io/service-name").is_some_and(|name| is_backend(namespace, name))
     };
-    let next = |collection: &'static str| async move {
+    let wait_for_change = |collection: &'static str| async move {
         if let Ok(mut watch) = space.watch(collection, since) {
             while let Ok(batch) = watch.next().await {
-                if batch.events.iter().any(|event| concerned(event)) {
+                if batch.events.iter().any(|event| affects_backend(event)) {
                     return;
                 }
             }
@@ -113,8 +117,8 @@ async fn backends_changed(plane: &ControlPlane, space: &Arc<KeySpace>, since: Re
         std::future::pending().await
     };
     tokio::select! {
-        () = next("services") => {}
-        () = next("endpointslices") => {}
+        () = wait_for_change("services") => {}
+        () = wait_for_change("endpointslices") => {}
     }
 }
 
@@ -132,18 +136,18 @@ async fn reconcile(plane: &Arc<ControlPlane>, api: &SharedApi, space: &Arc<KeySp
         );
         return Some(RETRY_INTERVAL);
     }
-    let elsewhere: Vec<(Arc<Object>, AggregatedApi)> = objects
+    let remote_apis: Vec<(Arc<Object>, AggregatedApi)> = objects
         .iter()
         .filter_map(|object| Some((object.clone(), AggregatedApi::from_api_service(object)?)))
         .collect();
-    if elsewhere.is_empty() {
+    if remote_apis.is_empty() {
         return None;
     }
     let services = ServiceDirectory(space.clone());
-    let checks = elsewhere.iter().map(|(object, service)| async {
-        let found = check_availability(plane, &services, service).await;
-        let fine = found.0;
-        if let Err(status) = update_status(plane, api, object, found).await {
+    let checks = remote_apis.iter().map(|(object, service)| async {
+        let availability = check_availability(plane, &services, service).await;
+        let is_available = availability.0;
+        if let Err(status) = update_status(plane, api, object, availability).await {
             tracing::debug!(
                 service = %service.name,
                 error = %base_error::chain(&status),
@@ -151,10 +155,10 @@ async fn reconcile(plane: &Arc<ControlPlane>, api: &SharedApi, space: &Arc<KeySp
             );
             return false;
         }
-        fine
+        is_available
     });
-    let all_fine = join_all(checks).await.into_iter().all(|fine| fine);
-    Some(if all_fine { HEALTHY_INTERVAL } else { RETRY_INTERVAL })
+    let all_available = join_all(checks).await.into_iter().all(|is_available| is_available);
+    Some(if all_available { HEALTHY_INTERVAL } else { RETRY_INTERVAL })
 }
 
 type AvailabilityResult = (bool, &'static str, String);
@@ -163,9 +167,9 @@ type AvailabilityResult = (bool, &'static str, String);
 async fn check_availability(
     plane: &ControlPlane,
     services: &ServiceDirectory,
-    to: &AggregatedApi,
+    api: &AggregatedApi,
 ) -> AvailabilityResult {
-    let (namespace, name, port) = (&to.namespace, &to.service, to.port);
+    let (namespace, name, port) = (&api.namespace, &api.service, api.port);
     let Some(service) = services.service(namespace, name) else {
         return (false, "ServiceNotFound", format!("service/{name} in {namespace:?} is not present"));
     };
@@ -186,10 +190,10 @@ async fn check_availability(
             return (false, "MissingEndpoints", detail);
         }
     }
-    let at = ["spec.externalName", "spec.clusterIP"].iter().find_map(|one| service.get_str(one));
-    let at = at.unwrap_or_default();
-    let url = format!("https://{at}:{port}{}", to.path());
-    let detail = match aggregation::fetch_path(plane, to, &to.path(), aggregation::MAX_LIST_BYTES).await {
+    let host = ["spec.externalName", "spec.clusterIP"].iter().find_map(|field| service.get_str(field));
+    let host = host.unwrap_or_default();
+    let url = format!("https://{host}:{port}{}", api.path());
+    let detail = match aggregation::fetch_path(plane, api, &api.path(), aggregation::MAX_LIST_BYTES).await {
         Ok((code, _)) if code.is_success() => return (true, "Passed", "all checks passed".to_owned()),
         Ok((code, _)) => format!("bad status from {url}: {}", code.as_u16()),
         Err(cause) => format!("Get {url:?}: {cause}"),
@@ -224,19 +228,19 @@ fn set_available_condition(
     now: &str,
 ) -> bool {
     let status = if available { "True" } else { "False" };
-    let Some(known) = conditions.iter_mut().find(|one| one["type"] == "Available") else {
+    let Some(existing) = conditions.iter_mut().find(|condition| condition["type"] == "Available") else {
         conditions.push(json!({"type": "Available", "status": status, "reason": reason, "message": message,
             "lastTransitionTime": now}));
         return true;
     };
-    let before = known.clone();
-    if known["status"] != status {
-        known["status"] = status.into();
-        known["lastTransitionTime"] = now.into();
+    let before = existing.clone();
+    if existing["status"] != status {
+        existing["status"] = status.into();
+        existing["lastTransitionTime"] = now.into();
     }
-    known["reason"] = reason.into();
-    known["message"] = message.into();
-    *known != before
+    existing["reason"] = reason.into();
+    existing["message"] = message.into();
+    *existing != before
 }
 
 /// Reconciles the APIServices of built-in groups, once at startup. Those written by an earlier release are
@@ -249,27 +253,28 @@ async fn register_built_in(plane: &ControlPlane, api: &SharedApi, space: &KeySpa
         .filter_map(|entry| object_from_entry(entry).ok())
         .collect();
     for (_, service) in desired {
-        let Some(known) = existing.iter().find(|one| *one.header.name == *service.name()) else {
+        let Some(current) = existing.iter().find(|api_service| *api_service.header.name == *service.name())
+        else {
             register(plane, api, service.clone()).await?;
             continue;
         };
-        if known.field("spec").as_ref() == service.get("spec")
-            || !known.header.labels.contains_key(AUTOMANAGED_LABEL)
+        if current.field("spec").as_ref() == service.get("spec")
+            || !current.header.labels.contains_key(AUTOMANAGED_LABEL)
         {
             continue;
         }
-        let mut renewed = known.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
-        renewed.set("apiVersion", API_SERVICES.api_version());
-        renewed.set("kind", "APIService");
-        renewed.set("spec", service.get("spec").cloned().unwrap_or_default());
-        api.update(&API_SERVICES, None, renewed).await?;
+        let mut updated = current.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
+        updated.set("apiVersion", API_SERVICES.api_version());
+        updated.set("kind", "APIService");
+        updated.set("spec", service.get("spec").cloned().unwrap_or_default());
+        api.update(&API_SERVICES, None, updated).await?;
     }
-    let is_obsolete = |one: &&Arc<Object>| {
-        one.header.labels.get(AUTOMANAGED_LABEL).is_some_and(|how| how == "onstart")
-            && desired.iter().all(|(_, service)| *one.header.name != *service.name())
+    let is_obsolete = |api_service: &&Arc<Object>| {
+        api_service.header.labels.get(AUTOMANAGED_LABEL).is_some_and(|value| value == "onstart")
+            && desired.iter().all(|(_, service)| *api_service.header.name != *service.name())
     };
-    for one in existing.iter().filter(is_obsolete) {
-        unregister(api, one).await?;
+    for api_service in existing.iter().filter(is_obsolete) {
+        unregister(api, api_service).await?;
     }
     Ok(())
 }
@@ -278,11 +283,11 @@ async fn register_built_in(plane: &ControlPlane, api: &SharedApi, space: &KeySpa
 async fn register(plane: &ControlPlane, api: &SharedApi, mut service: Document) -> Result<(), Status> {
     service.set("apiVersion", API_SERVICES.api_version());
     service.set("kind", "APIService");
-    let made = match api.create(&API_SERVICES, service, CreateOptions::default()).await {
+    let created = match api.create(&API_SERVICES, service, CreateOptions::default()).await {
         Err(status) if status.is_already_exists() => return Ok(()),
-        made => made?,
+        created => created?,
     };
-    update_status(plane, api, &made, (true, "Local", "Local APIServices are always available".to_owned()))
+    update_status(plane, api, &created, (true, "Local", "Local APIServices are always available".to_owned()))
         .await
 }
 
@@ -303,13 +308,13 @@ async fn register_custom(
     let desired: BTreeSet<(String, String)> = catalog
         .served()
         .iter()
-        .filter(|one| one.is_served() && !one.is_terminating())
-        .map(|one| (one.info().gvr.group.to_string(), one.info().gvr.version.to_string()))
+        .filter(|item| item.is_served() && !item.is_terminating())
+        .map(|item| (item.info().gvr.group.to_string(), item.info().gvr.version.to_string()))
         .collect();
     for (group, version) in &desired {
         let name = format!("{version}.{group}");
         // An existing APIService takes precedence.
-        if existing.iter().any(|one| *one.header.name == *name) {
+        if existing.iter().any(|item| *item.header.name == *name) {
             continue;
         }
         let service = json!({
@@ -318,17 +323,20 @@ async fn register_custom(
         });
         register(plane, api, Document::from_value(service).unwrap_or_default()).await?;
     }
-    for one in existing {
-        let of = (text(one, "spec.group"), text(one, "spec.version"));
-        let ours = one.header.labels.get(AUTOMANAGED_LABEL).is_some_and(|how| how == "true");
-        if ours && !desired.contains(&of) && AggregatedApi::from_api_service(one).is_none() {
-            unregister(api, one).await?;
+    for item in existing {
+        let group_version = (string_field(item, "spec.group"), string_field(item, "spec.version"));
+        let is_automanaged = item.header.labels.get(AUTOMANAGED_LABEL).is_some_and(|value| value == "true");
+        if is_automanaged
+            && !desired.contains(&group_version)
+            && AggregatedApi::from_api_service(item).is_none()
+        {
+            unregister(api, item).await?;
         }
     }
     Ok(())
 }
 
-fn text(object: &Object, path: &str) -> String {
+fn string_field(object: &Object, path: &str) -> String {
     object.field(path).and_then(|value| value.as_str().map(str::to_owned)).unwrap_or_default()
 }
 

@@ -79,30 +79,30 @@ impl<T> ResponseCache<T> {
     async fn get(
         &self,
         plane: &ControlPlane,
-        of: &AggregatedApi,
+        api: &AggregatedApi,
         fetch: impl Future<Output = Result<T, String>>,
     ) -> FetchResult<T> {
-        let slot = self.0.lock().entry(of.name.clone()).or_default().clone();
+        let slot = self.0.lock().entry(api.name.clone()).or_default().clone();
         let mut slot = slot.lock().await;
         let now = plane.clock.monotonic();
         if let Some(cached) = &*slot
-            && cached.revision == of.revision
+            && cached.revision == api.revision
             && now.saturating_sub(cached.fetched_at) < CACHE_TTL
         {
             return cached.result.clone();
         }
         let result = fetch.await.map(Arc::new);
-        if let Err(why) = &result {
-            tracing::info!(service = %of.name, why, "failed to fetch discovery or OpenAPI from aggregated API");
+        if let Err(reason) = &result {
+            tracing::info!(service = %api.name, reason, "failed to fetch discovery or OpenAPI from aggregated API");
         }
-        *slot = Some(CacheEntry { revision: of.revision, fetched_at: now, result: result.clone() });
+        *slot = Some(CacheEntry { revision: api.revision, fetched_at: now, result: result.clone() });
         result
     }
 
     /// Evicts the entries of deleted APIServices.
     fn retain_registered(&self, registered: &ApiServiceIndex) {
-        let known = |name: &String| registered.aggregated.iter().any(|one| one.name == *name);
-        self.0.lock().retain(|name, _| known(name));
+        let is_registered = |name: &String| registered.aggregated.iter().any(|api| api.name == *name);
+        self.0.lock().retain(|name, _| is_registered(name));
     }
 }
 
@@ -111,17 +111,17 @@ pub async fn discover(plane: &ControlPlane) -> (Arc<ApiServiceIndex>, Vec<Discov
     let registered = api_service_index(plane);
     let cache = &plane.aggregated.discovery_cache.resources;
     cache.retain_registered(&registered);
-    let asked = registered.aggregated.iter().enumerate().map(|(at, one)| async move {
-        if !one.available || at >= MAX_QUERIED_VERSIONS {
+    let fetches = registered.aggregated.iter().enumerate().map(|(position, api)| async move {
+        if !api.available || position >= MAX_QUERIED_VERSIONS {
             return None;
         }
-        let ask = async {
-            let list = fetch_json(plane, one, &one.path(), MAX_LIST_BYTES).await?;
-            Ok(parse_resource_list(&list, &one.group, &one.version))
+        let fetch = async {
+            let list = fetch_json(plane, api, &api.path(), MAX_LIST_BYTES).await?;
+            Ok(parse_resource_list(&list, &api.group, &api.version))
         };
-        cache.get(plane, one, ask).await.ok()
+        cache.get(plane, api, fetch).await.ok()
     });
-    let discovered = join_all(asked).await;
+    let discovered = join_all(fetches).await;
     (registered, discovered)
 }
 
@@ -129,21 +129,21 @@ pub async fn discover(plane: &ControlPlane) -> (Arc<ApiServiceIndex>, Vec<Discov
 pub async fn openapi_hashes(plane: &ControlPlane) -> Vec<(String, Arc<str>)> {
     let registered = api_service_index(plane);
     plane.aggregated.discovery_cache.openapi_v3.retain_registered(&registered);
-    let asked = available(&registered).map(|one| async move {
-        let hash = match &*openapi_v3(plane, one).await? {
+    let fetches = available_apis(&registered).map(|api| async move {
+        let hash = match &*openapi_v3(plane, api).await? {
             Some(hash) => hash.as_str().into(),
-            None => openapi_v2(plane, one).await?.v3_hash(),
+            None => openapi_v2(plane, api).await?.v3_hash(),
         };
-        Some((format!("apis/{}", one.api_version()), hash))
+        Some((format!("apis/{}", api.api_version()), hash))
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    join_all(fetches).await.into_iter().flatten().collect()
 }
 
 /// Returns a server's OpenAPI 2 document if it does not support OpenAPI 3.
-pub async fn openapi_v2_fallback(plane: &ControlPlane, of: &AggregatedApi) -> Option<Arc<AggregatedSpec>> {
-    match *openapi_v3(plane, of).await? {
+pub async fn openapi_v2_fallback(plane: &ControlPlane, api: &AggregatedApi) -> Option<Arc<AggregatedSpec>> {
+    match *openapi_v3(plane, api).await? {
         Some(_) => None,
-        None => openapi_v2(plane, of).await,
+        None => openapi_v2(plane, api).await,
     }
 }
 
@@ -151,12 +151,12 @@ pub async fn openapi_v2_fallback(plane: &ControlPlane, of: &AggregatedApi) -> Op
 pub async fn openapi_parts(plane: &ControlPlane) -> Vec<Arc<AggregatedSpec>> {
     let registered = api_service_index(plane);
     plane.aggregated.discovery_cache.openapi_v2.retain_registered(&registered);
-    let asked = available(&registered).map(|one| openapi_v2(plane, one));
-    let mut left = MAX_TOTAL_OPENAPI_BYTES;
-    let mut parts: Vec<Arc<AggregatedSpec>> = join_all(asked).await.into_iter().flatten().collect();
-    parts.retain(|part| match left.checked_sub(part.len()) {
+    let fetches = available_apis(&registered).map(|api| openapi_v2(plane, api));
+    let mut remaining_bytes = MAX_TOTAL_OPENAPI_BYTES;
+    let mut parts: Vec<Arc<AggregatedSpec>> = join_all(fetches).await.into_iter().flatten().collect();
+    parts.retain(|part| match remaining_bytes.checked_sub(part.len()) {
         Some(rest) => {
-            left = rest;
+            remaining_bytes = rest;
             true
         }
         None => false,
@@ -165,40 +165,40 @@ pub async fn openapi_parts(plane: &ControlPlane) -> Vec<Arc<AggregatedSpec>> {
 }
 
 /// Returns the available APIServices to query, up to `MAX_QUERIED_VERSIONS`.
-fn available(registered: &ApiServiceIndex) -> impl Iterator<Item = &Arc<AggregatedApi>> {
-    registered.aggregated.iter().filter(|one| one.available).take(MAX_QUERIED_VERSIONS)
+fn available_apis(registered: &ApiServiceIndex) -> impl Iterator<Item = &Arc<AggregatedApi>> {
+    registered.aggregated.iter().filter(|api| api.available).take(MAX_QUERIED_VERSIONS)
 }
 
-async fn openapi_v3(plane: &ControlPlane, of: &AggregatedApi) -> Option<Arc<Option<String>>> {
-    let ask = async {
-        let (code, body) = fetch_path(plane, of, "/openapi/v3", MAX_LIST_BYTES).await?;
+async fn openapi_v3(plane: &ControlPlane, api: &AggregatedApi) -> Option<Arc<Option<String>>> {
+    let fetch = async {
+        let (code, body) = fetch_path(plane, api, "/openapi/v3", MAX_LIST_BYTES).await?;
         if code == StatusCode::NOT_FOUND {
             return Ok(None);
         }
         let index = parse_response("/openapi/v3", code, &body)?;
-        let own = format!("apis/{}", of.api_version());
-        let url = index["paths"][&own]["serverRelativeURL"].as_str();
+        let document_path = format!("apis/{}", api.api_version());
+        let url = index["paths"][&document_path]["serverRelativeURL"].as_str();
         let hash = url.and_then(|url| Some(url.split_once("?hash=")?.1.to_owned()));
-        hash.ok_or_else(|| format!("/openapi/v3 has no {own}")).map(Some)
+        hash.ok_or_else(|| format!("/openapi/v3 has no {document_path}")).map(Some)
     };
-    plane.aggregated.discovery_cache.openapi_v3.get(plane, of, ask).await.ok()
+    plane.aggregated.discovery_cache.openapi_v3.get(plane, api, fetch).await.ok()
 }
 
-async fn openapi_v2(plane: &ControlPlane, of: &AggregatedApi) -> Option<Arc<AggregatedSpec>> {
-    let ask = async {
-        let document = fetch_json(plane, of, "/openapi/v2", MAX_OPENAPI_BYTES).await?;
-        Ok(AggregatedSpec::read(document, &format!("{}/", of.path())))
+async fn openapi_v2(plane: &ControlPlane, api: &AggregatedApi) -> Option<Arc<AggregatedSpec>> {
+    let fetch = async {
+        let document = fetch_json(plane, api, "/openapi/v2", MAX_OPENAPI_BYTES).await?;
+        Ok(AggregatedSpec::read(document, &format!("{}/", api.path())))
     };
-    plane.aggregated.discovery_cache.openapi_v2.get(plane, of, ask).await.ok()
+    plane.aggregated.discovery_cache.openapi_v2.get(plane, api, fetch).await.ok()
 }
 
 async fn fetch_json(
     plane: &ControlPlane,
-    of: &AggregatedApi,
+    api: &AggregatedApi,
     path: &str,
     max_bytes: usize,
 ) -> Result<Value, String> {
-    let (code, body) = fetch_path(plane, of, path, max_bytes).await?;
+    let (code, body) = fetch_path(plane, api, path, max_bytes).await?;
     parse_response(path, code, &body)
 }
 
@@ -212,11 +212,11 @@ fn parse_response(path: &str, code: StatusCode, body: &[u8]) -> Result<Value, St
 /// Sends a GET for `path` to an aggregated server, as the aggregator. The response is limited to `max_bytes`.
 pub async fn fetch_path(
     plane: &ControlPlane,
-    of: &AggregatedApi,
+    api: &AggregatedApi,
     path: &str,
     max_bytes: usize,
 ) -> Result<(StatusCode, Bytes), String> {
-    let destination = of.destination(plane)?;
+    let destination = api.destination(plane)?;
     // If this server is registered as its own backend, it would wait for itself.
     if loopback::is_loopback(&destination) {
         return Err("the APIService refers to this API server itself".to_owned());
@@ -225,12 +225,12 @@ pub async fn fetch_path(
         .header(ACCEPT, "application/json")
         .body(Bytes::new())
         .map_err(|cause| cause.to_string())?;
-    let own = UserInfo {
+    let aggregator_user = UserInfo {
         name: "system:kube-aggregator".to_owned(),
         groups: vec![UserInfo::MASTERS.to_owned()],
         ..UserInfo::default()
     };
-    forward::set_identity_headers(request.headers_mut(), &own);
+    forward::set_identity_headers(request.headers_mut(), &aggregator_user);
     let limits = CallLimits { timeout: FETCH_TIMEOUT, response_bytes: max_bytes };
     let response = plane.outbound().call(&destination, request, limits).await;
     let response = response.map_err(|cause| cause.to_string())?;
@@ -241,21 +241,29 @@ pub async fn fetch_path(
 fn parse_resource_list(list: &Value, group: &str, version: &str) -> Vec<ResourceInfo> {
     let text = |value: &Value, name: &str| value[name].as_str().unwrap_or_default().to_owned();
     let texts = |value: &Value, name: &str| -> Vec<Cow<'static, str>> {
-        let all = value[name].as_array().into_iter().flatten();
-        all.filter_map(Value::as_str).take(MAX_NAMES).map(|text| Cow::Owned(text.to_owned())).collect()
+        let items = value[name].as_array().into_iter().flatten();
+        items.filter_map(Value::as_str).take(MAX_NAMES).map(|text| Cow::Owned(text.to_owned())).collect()
     };
-    let gvk = |one: &Value| Gvk {
-        group: one["group"].as_str().filter(|own| !own.is_empty()).unwrap_or(group).to_owned().into(),
-        version: one["version"].as_str().filter(|own| !own.is_empty()).unwrap_or(version).to_owned().into(),
-        kind: text(one, "kind").into(),
+    let gvk = |resource: &Value| Gvk {
+        group: resource["group"].as_str().filter(|own| !own.is_empty()).unwrap_or(group).to_owned().into(),
+        version: resource["version"]
+            .as_str()
+            .filter(|own| !own.is_empty())
+            .unwrap_or(version)
+            .to_owned()
+            .into(),
+        kind: text(resource, "kind").into(),
     };
-    let mut found: Vec<ResourceInfo> = Vec::new();
-    for one in list["resources"].as_array().into_iter().flatten().take(MAX_RESOURCES) {
-        let name = text(one, "name");
-        if let Some((of, part)) = name.split_once('/') {
-            if let Some(parent) = found.iter_mut().find(|parent| parent.gvr.resource == of) {
-                let subresource =
-                    Subresource { name: part.to_owned().into(), gvk: gvk(one), verbs: texts(one, "verbs") };
+    let mut resources: Vec<ResourceInfo> = Vec::new();
+    for resource in list["resources"].as_array().into_iter().flatten().take(MAX_RESOURCES) {
+        let name = text(resource, "name");
+        if let Some((parent_name, subresource_name)) = name.split_once('/') {
+            if let Some(parent) = resources.iter_mut().find(|parent| parent.gvr.resource == parent_name) {
+                let subresource = Subresource {
+                    name: subresource_name.to_owned().into(),
+                    gvk: gvk(resource),
+                    verbs: texts(resource, "verbs"),
+                };
                 parent.subresources.push(subresource);
             }
             continue;
@@ -265,23 +273,23 @@ fn parse_resource_list(list: &Value, group: &str, version: &str) -> Vec<Resource
             version: version.to_owned().into(),
             resource: name.clone().into(),
         };
-        found.push(ResourceInfo {
-            singular: text(one, "singularName").into(),
-            short_names: texts(one, "shortNames"),
-            categories: texts(one, "categories"),
-            list_kind: format!("{}List", text(one, "kind")).into(),
-            namespaced: one["namespaced"] == true,
-            verbs: texts(one, "verbs"),
+        resources.push(ResourceInfo {
+            singular: text(resource, "singularName").into(),
+            short_names: texts(resource, "shortNames"),
+            categories: texts(resource, "categories"),
+            list_kind: format!("{}List", text(resource, "kind")).into(),
+            namespaced: resource["namespaced"] == true,
+            verbs: texts(resource, "verbs"),
             subresources: Vec::new(),
             collection: format!("{group}/{name}").into(),
             storage: gvr.clone(),
             storage_hash_gvk: None,
             message: kinds().custom(),
-            gvk: gvk(one),
+            gvk: gvk(resource),
             gvr,
         });
     }
-    found
+    resources
 }
 
 #[cfg(test)]
@@ -298,21 +306,21 @@ mod tests {
             {"name": "lost/status", "namespaced": true, "kind": "Lost", "verbs": ["get"]},
             {"name": "scales", "namespaced": false, "kind": "Scale", "group": "autoscaling", "version": "v1", "verbs": []},
         ]});
-        let shown: Vec<String> = parse_resource_list(&list, "wardle.example.com", "v1alpha1")
+        let actual: Vec<String> = parse_resource_list(&list, "wardle.example.com", "v1alpha1")
             .iter()
-            .map(|one| {
+            .map(|resource| {
                 format!(
                     "{} {} {} {} {:?}",
-                    one.gvr,
-                    one.gvk,
-                    one.namespaced,
-                    one.subresources.len(),
-                    one.short_names
+                    resource.gvr,
+                    resource.gvk,
+                    resource.namespaced,
+                    resource.subresources.len(),
+                    resource.short_names
                 )
             })
             .collect();
         assert_eq!(
-            shown,
+            actual,
             [
                 "wardle.example.com/v1alpha1/flunders wardle.example.com/v1alpha1, Kind=Flunder true 1 [\"fl\"]",
                 "wardle.example.com/v1alpha1/scales autoscaling/v1, Kind=Scale false 0 []",
@@ -325,7 +333,7 @@ mod tests {
         let verbs = vec!["get"; 100];
         let resources: Vec<Value> =
             (0..20_000).map(|n| json!({"name": n.to_string(), "verbs": verbs})).collect();
-        let read = parse_resource_list(&json!({"resources": resources}), "wardle.example.com", "v1alpha1");
-        assert_eq!((read.len(), read[0].verbs.len()), (MAX_RESOURCES, MAX_NAMES));
+        let parsed = parse_resource_list(&json!({"resources": resources}), "wardle.example.com", "v1alpha1");
+        assert_eq!((parsed.len(), parsed[0].verbs.len()), (MAX_RESOURCES, MAX_NAMES));
     }
 }

@@ -16,8 +16,8 @@ use crate::handlers::discovery::DocumentCache;
 /// server's resource list changes.
 pub struct MergedDiscovery {
     catalog: Arc<CrdCatalog>,
-    registered: Arc<ApiServiceIndex>,
-    /// One entry per remote APIService, in the order of `registered`.
+    api_services: Arc<ApiServiceIndex>,
+    /// One entry per remote APIService, in the order of `api_services`.
     discovered: Vec<DiscoveredResources>,
     pub documents: DocumentCache,
 }
@@ -30,15 +30,15 @@ impl MergedDiscovery {
         }
         let (registered, discovered) = discovery_cache::discover(plane).await;
         let catalog = plane.registry().crd_catalog();
-        let mut known = plane.aggregated.merged.lock();
-        if let Some(known) =
-            known.as_ref().filter(|known| known.is_built_from(&catalog, &registered, &discovered))
+        let mut cached = plane.aggregated.merged.lock();
+        if let Some(cached) =
+            cached.as_ref().filter(|cached| cached.is_built_from(&catalog, &registered, &discovered))
         {
-            return Some(known.clone());
+            return Some(cached.clone());
         }
         let documents = DocumentCache::new(&catalog);
-        let merged = Arc::new(MergedDiscovery { catalog, registered, discovered, documents });
-        Some(known.insert(merged).clone())
+        let merged = Arc::new(MergedDiscovery { catalog, api_services: registered, discovered, documents });
+        Some(cached.insert(merged).clone())
     }
 
     fn is_built_from(
@@ -47,39 +47,39 @@ impl MergedDiscovery {
         registered: &Arc<ApiServiceIndex>,
         discovered: &[DiscoveredResources],
     ) -> bool {
-        let same = |(a, b): (&DiscoveredResources, &DiscoveredResources)| match (a, b) {
+        let is_same_list = |(a, b): (&DiscoveredResources, &DiscoveredResources)| match (a, b) {
             (Some(a), Some(b)) => Arc::ptr_eq(a, b),
             (None, None) => true,
             _ => false,
         };
         Arc::ptr_eq(&self.catalog, catalog)
-            && Arc::ptr_eq(&self.registered, registered)
-            && self.discovered.iter().zip(discovered).all(same)
+            && Arc::ptr_eq(&self.api_services, registered)
+            && self.discovered.iter().zip(discovered).all(is_same_list)
     }
 
     /// Adds aggregated groups to the local `/apis` document. A version is listed even if its server is
     /// unavailable.
-    pub fn group_list(&self, mut own: Value) -> Value {
-        let Some(groups) = own["groups"].as_array_mut() else { return own };
+    pub fn group_list(&self, mut local: Value) -> Value {
+        let Some(groups) = local["groups"].as_array_mut() else { return local };
         let name = |group: &Value| group["name"].as_str().unwrap_or_default().to_owned();
-        let new = |name: &str| json!({"name": name, "versions": []});
+        let new_group = |name: &str| json!({"name": name, "versions": []});
         self.merge(
             groups,
             name,
-            new,
-            |one, _| json!({"groupVersion": one.api_version(), "version": one.version}),
+            new_group,
+            |api, _| json!({"groupVersion": api.api_version(), "version": api.version}),
         );
         for group in groups {
             group["preferredVersion"] = group["versions"][0].clone();
         }
-        own
+        local
     }
 
     /// Builds `/apis/GROUP` from the local list of all groups.
-    pub fn group(&self, own: Value, group: &str) -> Option<Value> {
-        let mut list = self.group_list(own);
-        let found = list["groups"].as_array_mut()?.iter_mut().find(|one| one["name"] == group)?;
-        let mut body = found.take();
+    pub fn group(&self, local: Value, group: &str) -> Option<Value> {
+        let mut list = self.group_list(local);
+        let group_entry = list["groups"].as_array_mut()?.iter_mut().find(|entry| entry["name"] == group)?;
+        let mut body = group_entry.take();
         body["kind"] = "APIGroup".into();
         body["apiVersion"] = "v1".into();
         Some(body)
@@ -87,39 +87,39 @@ impl MergedDiscovery {
 
     /// Adds aggregated groups to the local aggregated discovery document. A version whose server returned no
     /// resource list is marked stale, which tells clients that resources may be missing.
-    pub fn aggregated(&self, mut own: Value) -> Value {
-        let Some(groups) = own["items"].as_array_mut() else { return own };
+    pub fn aggregated(&self, mut local: Value) -> Value {
+        let Some(groups) = local["items"].as_array_mut() else { return local };
         let name = |group: &Value| group["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-        let new = |name: &str| json!({"metadata": {"name": name}, "versions": []});
-        self.merge(groups, name, new, |one, discovered| match discovered {
+        let new_group = |name: &str| json!({"metadata": {"name": name}, "versions": []});
+        self.merge(groups, name, new_group, |api, discovered| match discovered {
             Some(resources) => {
                 let resources: Vec<&ResourceInfo> = resources.iter().collect();
-                discovery::aggregated_version(&resources, &one.group, &one.version)
+                discovery::aggregated_version(&resources, &api.group, &api.version)
             }
-            None => json!({"version": one.version, "freshness": "Stale"}),
+            None => json!({"version": api.version, "freshness": "Stale"}),
         });
-        own
+        local
     }
 
     fn merge(
         &self,
         groups: &mut Vec<Value>,
         name: impl Fn(&Value) -> String,
-        new: impl Fn(&str) -> Value,
-        entry: impl Fn(&AggregatedApi, Option<&Vec<ResourceInfo>>) -> Value,
+        new_group: impl Fn(&str) -> Value,
+        version_entry: impl Fn(&AggregatedApi, Option<&Vec<ResourceInfo>>) -> Value,
     ) {
-        let registered = &self.registered;
-        for (one, discovered) in registered.aggregated.iter().zip(&self.discovered) {
-            let at = groups.iter().position(|group| name(group) == one.group).unwrap_or_else(|| {
-                groups.push(new(&one.group));
+        let registered = &self.api_services;
+        for (api, discovered) in registered.aggregated.iter().zip(&self.discovered) {
+            let position = groups.iter().position(|group| name(group) == api.group).unwrap_or_else(|| {
+                groups.push(new_group(&api.group));
                 groups.len() - 1
             });
-            let Some(versions) = groups[at]["versions"].as_array_mut() else { continue };
+            let Some(versions) = groups[position]["versions"].as_array_mut() else { continue };
             // An APIService with a backend takes precedence, even over a custom resource.
-            versions.retain(|known| known["version"] != one.version.as_str());
-            versions.push(entry(one, discovered.as_deref()));
+            versions.retain(|existing| existing["version"] != api.version.as_str());
+            versions.push(version_entry(api, discovered.as_deref()));
             versions.sort_by_cached_key(|version| {
-                registered.rank(&one.group, version["version"].as_str().unwrap_or_default())
+                registered.version_sort_key(&api.group, version["version"].as_str().unwrap_or_default())
             });
         }
         groups.sort_by_cached_key(|group| {
@@ -131,8 +131,8 @@ impl MergedDiscovery {
     /// Returns the paths to add to the index at `/`.
     pub fn paths(&self) -> Vec<String> {
         let mut paths: Vec<String> = Vec::new();
-        for one in &self.registered.aggregated {
-            paths.extend([format!("/apis/{}", one.group), one.path()]);
+        for api in &self.api_services.aggregated {
+            paths.extend([format!("/apis/{}", api.group), api.path()]);
         }
         paths
     }

@@ -38,69 +38,70 @@ impl ProxyError {
 
 /// Forwards a request to the aggregated API server and returns its response.
 pub async fn handle(
-    call: &ApiRequest,
-    to: &AggregatedApi,
+    request: &ApiRequest,
+    api: &AggregatedApi,
     inbound: RequestPayload,
 ) -> Result<Response, Status> {
-    if !to.available {
+    if !api.available {
         return Ok(ProxyError(503, "service unavailable".to_owned()).response());
     }
-    if let Some(converted) = openapi::serve_converted_v3(call, to).await {
+    if let Some(converted) = openapi::serve_converted_v3(request, api).await {
         return converted;
     }
-    let passed = proxy_request(call, to, inbound);
-    let answered = if call.info.resource.is_none() {
-        tokio::time::timeout(DISCOVERY_TIMEOUT, passed)
+    let proxied = proxy_request(request, api, inbound);
+    let result = if request.info.resource.is_none() {
+        tokio::time::timeout(DISCOVERY_TIMEOUT, proxied)
             .await
             .unwrap_or_else(|_| Err(ProxyError::unreachable("context deadline exceeded")))
     } else {
-        passed.await
+        proxied.await
     };
-    Ok(answered.unwrap_or_else(|refusal| refusal.response()))
+    Ok(result.unwrap_or_else(|error| error.response()))
 }
 
 async fn proxy_request(
-    call: &ApiRequest,
-    to: &AggregatedApi,
+    api_request: &ApiRequest,
+    api: &AggregatedApi,
     inbound: RequestPayload,
 ) -> Result<Response, ProxyError> {
-    let upgrading = call.headers.contains_key(UPGRADE);
+    let upgrading = api_request.headers.contains_key(UPGRADE);
     let unreachable = |cause: String| match upgrading {
         true => ProxyError(503, format!("error dialing backend: {cause}")),
         false => ProxyError::unreachable(cause),
     };
-    let destination = to.destination(&call.plane).map_err(unreachable)?;
-    let connected = call.plane.outbound().connect(&destination, CONNECT_TIMEOUT).await;
+    let destination = api.destination(&api_request.plane).map_err(unreachable)?;
+    let connected = api_request.plane.outbound().connect(&destination, CONNECT_TIMEOUT).await;
     let connection = connected.map_err(|cause| match cause {
-        OutboundError::NoEndpoint(why) => {
-            tracing::debug!(service = %to.name, why, "aggregated API has no ready endpoint");
+        OutboundError::NoEndpoint(reason) => {
+            tracing::debug!(service = %api.name, reason, "aggregated API has no ready endpoint");
             ProxyError(503, "service unavailable".to_owned())
         }
         cause => unreachable(cause.to_string()),
     })?;
     let authority = connection.authority.clone();
-    let mut sender = kubelet::handshake(&call.plane, connection.stream).await.map_err(unreachable)?;
-    let target = match call.uri.query() {
-        Some(query) => format!("{}?{query}", call.uri.path()),
-        None => call.uri.path().to_owned(),
+    let mut sender = kubelet::handshake(&api_request.plane, connection.stream).await.map_err(unreachable)?;
+    let target = match api_request.uri.query() {
+        Some(query) => format!("{}?{query}", api_request.uri.path()),
+        None => api_request.uri.path().to_owned(),
     };
-    let headers = forwarded_headers(call, &authority, upgrading);
+    let headers = forwarded_headers(api_request, &authority, upgrading);
     let body = if upgrading { empty() } else { inbound.body };
-    let wrong = |status: Status| ProxyError(status.code, status.message);
-    let request = upgrade::build_request(call.method.clone(), &target, headers, body).map_err(wrong)?;
+    let to_proxy_error = |status: Status| ProxyError(status.code, status.message);
+    let request =
+        upgrade::build_request(api_request.method.clone(), &target, headers, body).map_err(to_proxy_error)?;
     let response = sender.send_request(request).await.map_err(|cause| unreachable(cause.to_string()))?;
     let response = response.map(erase);
     let code = response.status();
     if upgrading && code == StatusCode::SWITCHING_PROTOCOLS {
-        return upgrade::relay_upgraded(call, inbound.upgrade, response).map_err(wrong);
+        return upgrade::relay_upgraded(api_request, inbound.upgrade, response).map_err(to_proxy_error);
     }
     if upgrading && code.as_u16() < 400 {
         return Err(ProxyError(503, format!("invalid upgrade response: status code {}", code.as_u16())));
     }
     if code.is_redirection() && response.headers().contains_key(LOCATION) {
         // A redirect would let the backend send a client, with its credentials, to any address.
-        let why = "the backend attempted to redirect this request, which is not permitted";
-        return Err(ProxyError(502, why.to_owned()));
+        let reason = "the backend attempted to redirect this request, which is not permitted";
+        return Err(ProxyError(502, reason.to_owned()));
     }
     let (mut parts, body) = response.into_parts();
     reverse_proxy::strip_hop_by_hop(&mut parts.headers);
@@ -108,24 +109,24 @@ async fn proxy_request(
     Ok(http::Response::from_parts(parts, body))
 }
 
-fn forwarded_headers(call: &ApiRequest, authority: &str, upgrading: bool) -> HeaderMap {
-    let mut headers = call.headers.clone();
+fn forwarded_headers(request: &ApiRequest, authority: &str, upgrading: bool) -> HeaderMap {
+    let mut headers = request.headers.clone();
     upgrade::strip_credentials(&mut headers);
     if !upgrading {
         reverse_proxy::strip_hop_by_hop(&mut headers);
     }
     // The body may be forwarded in chunks that differ from the client's.
     headers.remove(CONTENT_LENGTH);
-    set_identity_headers(&mut headers, &call.user);
+    set_identity_headers(&mut headers, &request.user);
     let mut set = |name: HeaderName, value: &str| {
         if let Ok(value) = HeaderValue::from_str(value) {
             headers.insert(name, value);
         }
     };
     set(HOST, authority);
-    set(HeaderName::from_static("audit-id"), &call.request_id);
+    set(HeaderName::from_static("audit-id"), &request.request_id);
     if !upgrading {
-        set(HeaderName::from_static("x-forwarded-uri"), call.uri.path());
+        set(HeaderName::from_static("x-forwarded-uri"), request.uri.path());
         set(HeaderName::from_static("x-forwarded-host"), authority);
         set(HeaderName::from_static("x-forwarded-proto"), "https");
     }
@@ -173,11 +174,11 @@ mod tests {
         user.uid = "7".to_owned();
         user.extra.insert("Example.com/Scopes".to_owned(), vec!["a".to_owned(), "b".to_owned()]);
         set_identity_headers(&mut headers, &user);
-        let mut shown: Vec<String> =
+        let mut actual: Vec<String> =
             headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect();
-        shown.sort();
+        actual.sort();
         assert_eq!(
-            shown,
+            actual,
             [
                 "x-remote-extra-example.com%2fscopes: a",
                 "x-remote-extra-example.com%2fscopes: b",

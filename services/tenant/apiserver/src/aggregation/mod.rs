@@ -44,7 +44,7 @@ pub const COLLECTION: &str = "apiservices";
 /// A cluster's cached information about its aggregated API servers.
 #[derive(Default)]
 pub struct AggregationState {
-    registered: Mutex<Option<Arc<ApiServiceIndex>>>,
+    index: Mutex<Option<Arc<ApiServiceIndex>>>,
     discovery_cache: discovery_cache::DiscoveryCache,
     /// The merged discovery documents, cached until an input changes.
     merged: Mutex<Option<Arc<MergedDiscovery>>>,
@@ -57,11 +57,11 @@ pub struct ApiServiceIndex {
     /// The group versions that aggregated servers serve, in order of preference.
     pub aggregated: Vec<Arc<AggregatedApi>>,
     /// The position in `aggregated` of each `group/version`.
-    positions: HashMap<String, usize>,
+    position_by_version: HashMap<String, usize>,
     /// `versionPriority` by `group/version`, including locally served versions.
-    versions: HashMap<String, i64>,
+    version_priorities: HashMap<String, i64>,
     /// The highest `groupPriorityMinimum` of any version of each group.
-    groups: HashMap<String, i64>,
+    group_priorities: HashMap<String, i64>,
 }
 
 /// Maximum number of APIServices that are indexed. Each version of a custom group has one, and no real
@@ -105,16 +105,22 @@ impl ApiServiceIndex {
             *highest = number("groupPriorityMinimum").max(*highest);
             aggregated.extend(AggregatedApi::from_api_service(&object).map(Arc::new));
         }
-        let mut index =
-            ApiServiceIndex { snapshot, aggregated: Vec::new(), positions: HashMap::new(), versions, groups };
+        let mut index = ApiServiceIndex {
+            snapshot,
+            aggregated: Vec::new(),
+            position_by_version: HashMap::new(),
+            version_priorities: versions,
+            group_priorities: groups,
+        };
         // Built-in group versions are always served locally, regardless of any APIService.
         aggregated.retain(|api| !is_built_in(&api.group, &api.version));
         aggregated.sort_by_cached_key(|api| {
-            let version = index.rank(&api.group, &api.version);
+            let version = index.version_sort_key(&api.group, &api.version);
             (Reverse(index.group_priority(&api.group)), api.group.clone(), version)
         });
         aggregated.truncate(MAX_AGGREGATED_APIS);
-        index.positions = aggregated.iter().enumerate().map(|(at, api)| (api.api_version(), at)).collect();
+        index.position_by_version =
+            aggregated.iter().enumerate().map(|(position, api)| (api.api_version(), position)).collect();
         index.aggregated = aggregated;
         index
     }
@@ -124,13 +130,13 @@ impl ApiServiceIndex {
             // The aggregator's own group has no APIService and sorts before all others.
             return i64::MAX;
         }
-        self.groups.get(group).copied().unwrap_or(DEFAULT_PRIORITIES.0)
+        self.group_priorities.get(group).copied().unwrap_or(DEFAULT_PRIORITIES.0)
     }
 
     /// Returns a sort key for the versions of a group, with the preferred version first.
-    fn rank(&self, group: &str, version: &str) -> impl Ord + use<> {
-        let known = self.versions.get(&format!("{group}/{version}")).copied();
-        (Reverse(known.unwrap_or(DEFAULT_PRIORITIES.1)), Reverse(discovery::version_priority(version)))
+    fn version_sort_key(&self, group: &str, version: &str) -> impl Ord + use<> {
+        let priority = self.version_priorities.get(&format!("{group}/{version}")).copied();
+        (Reverse(priority.unwrap_or(DEFAULT_PRIORITIES.1)), Reverse(discovery::version_priority(version)))
     }
 }
 
@@ -168,20 +174,20 @@ impl AggregatedApi {
     }
 
     pub fn destination(&self, plane: &ControlPlane) -> Result<Destination, String> {
-        let index = DestinationLocation::Service {
+        let location = DestinationLocation::Service {
             namespace: self.namespace.clone(),
             name: self.service.clone(),
             port: self.port,
             path: "/".to_owned(),
         };
-        let identity = match plane.front_proxy.get() {
+        let identity = match plane.front_proxy_identity.get() {
             Some(identity) => identity.clone(),
             None => {
                 let issued = plane.pki().front_proxy_client().map_err(|cause| cause.to_string())?;
-                plane.front_proxy.get_or_init(|| Arc::new(issued)).clone()
+                plane.front_proxy_identity.get_or_init(|| Arc::new(issued)).clone()
             }
         };
-        Ok(Destination { location: index, trust: self.trust.clone(), identity: Some(identity) })
+        Ok(Destination { location, trust: self.trust.clone(), identity: Some(identity) })
     }
 
     /// `wardle.example.com/v1alpha1`
@@ -197,14 +203,14 @@ impl AggregatedApi {
 
 /// Returns the index of the cluster's current APIServices.
 pub fn api_service_index(plane: &ControlPlane) -> Arc<ApiServiceIndex> {
-    let state = plane.registry().group().space().snapshot(COLLECTION);
-    let known = plane.aggregated.registered.lock().clone();
-    if let Some(known) = known.filter(|known| known.snapshot.entries.ptr_eq(&state.entries)) {
-        return known;
+    let snapshot = plane.registry().group().space().snapshot(COLLECTION);
+    let cached = plane.aggregated.index.lock().clone();
+    if let Some(cached) = cached.filter(|cached| cached.snapshot.entries.ptr_eq(&snapshot.entries)) {
+        return cached;
     }
     // Build outside the lock, because a waiter would block a thread that all clusters share.
-    let index = Arc::new(ApiServiceIndex::from_snapshot(state));
-    *plane.aggregated.registered.lock() = Some(index.clone());
+    let index = Arc::new(ApiServiceIndex::from_snapshot(snapshot));
+    *plane.aggregated.index.lock() = Some(index.clone());
     index
 }
 
@@ -220,9 +226,9 @@ pub fn api_for_group_version(plane: &ControlPlane, group: &str, version: &str) -
     if is_built_in(group, version) {
         return None;
     }
-    let registered = api_service_index(plane);
-    let at = *registered.positions.get(&format!("{group}/{version}"))?;
-    registered.aggregated.get(at).cloned()
+    let index = api_service_index(plane);
+    let position = *index.position_by_version.get(&format!("{group}/{version}"))?;
+    index.aggregated.get(position).cloned()
 }
 
 fn is_built_in(group: &str, version: &str) -> bool {

@@ -48,17 +48,17 @@ const ACCEPT_METADATA_LIST: &str =
 /// Returns the resources of all aggregated servers, each in one version only.
 pub async fn served_resources(plane: &ControlPlane) -> tenant_client::AggregatedApis {
     let (registered, discovered) = discovery_cache::discover(plane).await;
-    let mut all = tenant_client::AggregatedApis::default();
-    let mut known = HashSet::new();
-    for (one, discovered) in registered.aggregated.iter().zip(discovered) {
+    let mut apis = tenant_client::AggregatedApis::default();
+    let mut seen_resources = HashSet::new();
+    for (api, discovered) in registered.aggregated.iter().zip(discovered) {
         let Some(resources) = discovered else {
-            all.unavailable.push(one.api_version());
+            apis.unavailable.push(api.api_version());
             continue;
         };
         for info in resources.iter() {
-            let is_new = known.insert((info.gvr.group.clone(), info.gvr.resource.clone()));
-            if is_new && all.served.len() < MAX_WATCHED_RESOURCES {
-                all.served.push(AggregatedResource {
+            let is_new = seen_resources.insert((info.gvr.group.clone(), info.gvr.resource.clone()));
+            if is_new && apis.served.len() < MAX_WATCHED_RESOURCES {
+                apis.served.push(AggregatedResource {
                     gvr: info.gvr.clone(),
                     gvk: info.gvk.clone(),
                     namespaced: info.namespaced,
@@ -67,23 +67,23 @@ pub async fn served_resources(plane: &ControlPlane) -> tenant_client::Aggregated
             }
         }
     }
-    all
+    apis
 }
 
 /// A client of one aggregated group version, acting as one user.
 pub struct RemoteClient<'a> {
     pub plane: &'a Arc<ControlPlane>,
     pub user: &'a UserInfo,
-    pub to: Arc<AggregatedApi>,
+    pub api: Arc<AggregatedApi>,
 }
 
 impl RemoteClient<'_> {
-    fn path(&self, of: &Gvr, namespace: Option<&str>, name: &str) -> String {
-        let mut path = self.to.path();
+    fn path(&self, gvr: &Gvr, namespace: Option<&str>, name: &str) -> String {
+        let mut path = self.api.path();
         if let Some(namespace) = namespace {
             path += &format!("/namespaces/{}", encode(namespace));
         }
-        path += &format!("/{}", of.resource);
+        path += &format!("/{}", gvr.resource);
         if !name.is_empty() {
             path += &format!("/{}", encode(name));
         }
@@ -105,10 +105,10 @@ impl RemoteClient<'_> {
         headers: HeaderMap,
         body: Option<Value>,
     ) -> Result<Value, Status> {
-        if !self.to.available {
+        if !self.api.available {
             return Err(Status::unavailable("service unavailable"));
         }
-        let destination = self.to.destination(self.plane).map_err(Status::unavailable)?;
+        let destination = self.api.destination(self.plane).map_err(Status::unavailable)?;
         let body = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
         let mut request = http::Request::builder()
             .method(method)
@@ -125,19 +125,19 @@ impl RemoteClient<'_> {
         serde_json::from_slice(response.body()).map_err(|cause| Status::internal(cause.to_string()))
     }
 
-    pub async fn get(&self, of: &Gvr, namespace: Option<&str>, name: &str) -> Result<Arc<Object>, Status> {
+    pub async fn get(&self, gvr: &Gvr, namespace: Option<&str>, name: &str) -> Result<Arc<Object>, Status> {
         let headers = self.headers(ACCEPT_METADATA, "application/json");
-        let value = self.send(Method::GET, &self.path(of, namespace, name), headers, None).await?;
-        metadata_only_object(of, value)
+        let value = self.send(Method::GET, &self.path(gvr, namespace, name), headers, None).await?;
+        metadata_only_object(gvr, value)
     }
 
-    pub async fn list(&self, of: &Gvr, options: &ListOptions) -> Result<ObjectList, Status> {
-        let path = self.path(of, options.namespace.as_deref(), "");
+    pub async fn list(&self, gvr: &Gvr, options: &ListOptions) -> Result<ObjectList, Status> {
+        let path = self.path(gvr, options.namespace.as_deref(), "");
         let mut list = ObjectList { revision: 0, items: Vec::new() };
-        let mut next = String::new();
-        let mut counted = 0;
+        let mut continue_token = String::new();
+        let mut object_count = 0;
         loop {
-            let target = format!("{path}?limit={PAGE_SIZE}&continue={}", encode(&next));
+            let target = format!("{path}?limit={PAGE_SIZE}&continue={}", encode(&continue_token));
             let mut page = self
                 .send(Method::GET, &target, self.headers(ACCEPT_METADATA_LIST, "application/json"), None)
                 .await?;
@@ -146,21 +146,21 @@ impl RemoteClient<'_> {
                 _ => Vec::new(),
             };
             // Count short pages as full, so that pagination always ends.
-            counted += items.len().max(PAGE_SIZE);
-            if counted > MAX_LIST_OBJECTS {
-                let why = format!("{} has more than {MAX_LIST_OBJECTS} objects", of.group_resource());
-                return Err(Status::internal(why));
+            object_count += items.len().max(PAGE_SIZE);
+            if object_count > MAX_LIST_OBJECTS {
+                let reason = format!("{} has more than {MAX_LIST_OBJECTS} objects", gvr.group_resource());
+                return Err(Status::internal(reason));
             }
             for item in items {
-                let object = metadata_only_object(of, item)?;
+                let object = metadata_only_object(gvr, item)?;
                 if options.labels.matches(&object.header.labels) {
                     list.items.push(object);
                 }
             }
             let text = |name: &str| page["metadata"][name].as_str().unwrap_or_default().to_owned();
             list.revision = text("resourceVersion").parse().unwrap_or(0);
-            next = text("continue");
-            if next.is_empty() {
+            continue_token = text("continue");
+            if continue_token.is_empty() {
                 return Ok(list);
             }
         }
@@ -168,7 +168,7 @@ impl RemoteClient<'_> {
 
     pub async fn patch(
         &self,
-        of: &Gvr,
+        gvr: &Gvr,
         namespace: Option<&str>,
         name: &str,
         patch: &PatchRequest,
@@ -180,13 +180,13 @@ impl RemoteClient<'_> {
             PatchRequest::Apply { .. } => return Err(Status::method_not_allowed()),
         };
         let headers = self.headers(ACCEPT_METADATA, content_type);
-        let target = self.path(of, namespace, name);
-        metadata_only_object(of, self.send(Method::PATCH, &target, headers, Some(body.clone())).await?)
+        let target = self.path(gvr, namespace, name);
+        metadata_only_object(gvr, self.send(Method::PATCH, &target, headers, Some(body.clone())).await?)
     }
 
     pub async fn delete(
         &self,
-        of: &Gvr,
+        gvr: &Gvr,
         namespace: Option<&str>,
         name: &str,
         options: &DeleteOptions,
@@ -209,23 +209,23 @@ impl RemoteClient<'_> {
             }
         }
         let headers = self.headers("application/json", "application/json");
-        self.send(Method::DELETE, &self.path(of, namespace, name), headers, Some(body)).await.map(drop)
+        self.send(Method::DELETE, &self.path(gvr, namespace, name), headers, Some(body)).await.map(drop)
     }
 
-    pub async fn watch(&self, of: &Gvr, options: &WatchOptions) -> Result<WatchStream, Status> {
-        if !self.to.available {
+    pub async fn watch(&self, gvr: &Gvr, options: &WatchOptions) -> Result<WatchStream, Status> {
+        if !self.api.available {
             return Err(Status::unavailable("service unavailable"));
         }
         let unreachable =
             |cause: String| Status::unavailable(format!("error trying to reach service: {cause}"));
-        let destination = self.to.destination(self.plane).map_err(unreachable)?;
+        let destination = self.api.destination(self.plane).map_err(unreachable)?;
         let connection = self.plane.outbound().connect(&destination, CONNECT_TIMEOUT).await;
         let connection = connection.map_err(|cause| unreachable(cause.to_string()))?;
         let mut headers = self.headers(ACCEPT_METADATA, "application/json");
         let host = HeaderValue::from_str(&connection.authority);
         headers.extend(host.map(|host| (http::header::HOST, host)));
         let mut sender = kubelet::handshake(self.plane, connection.stream).await.map_err(unreachable)?;
-        let path = self.path(of, options.namespace.as_deref(), "");
+        let path = self.path(gvr, options.namespace.as_deref(), "");
         let target = format!("{path}?watch=true&allowWatchBookmarks=true&resourceVersion={}", options.after);
         let request = upgrade::build_request(Method::GET, &target, headers, empty())?;
         let response = sender.send_request(request).await.map_err(|cause| unreachable(cause.to_string()))?;
@@ -234,28 +234,28 @@ impl RemoteClient<'_> {
         if !code.is_success() {
             return Err(status_from_response(code, &read_within(body, 64 * 1024).await.unwrap_or_default()));
         }
-        let of = of.clone();
-        let events = lines(body.into_data_stream().boxed()).map(move |line| parse_event(&of, &line?));
+        let gvr = gvr.clone();
+        let events = lines(body.into_data_stream().boxed()).map(move |line| parse_event(&gvr, &line?));
         Ok(events.boxed())
     }
 }
 
 /// Splits a body into lines, without the newlines.
 fn lines(body: BoxStream<'static, Result<Bytes, BodyError>>) -> BoxStream<'static, Result<Vec<u8>, Status>> {
-    let broken = |cause: BodyError| Status::unavailable(cause.to_string());
-    let state = (body.map_err(broken), Vec::new());
-    futures::stream::try_unfold(state, |(mut body, mut read)| async move {
+    let to_status = |cause: BodyError| Status::unavailable(cause.to_string());
+    let state = (body.map_err(to_status), Vec::new());
+    futures::stream::try_unfold(state, |(mut body, mut buffer)| async move {
         loop {
-            if let Some(end) = read.iter().position(|byte| *byte == b'\n') {
-                let rest = read.split_off(end + 1);
-                read.truncate(end);
-                return Ok(Some((read, (body, rest))));
+            if let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+                let rest = buffer.split_off(end + 1);
+                buffer.truncate(end);
+                return Ok(Some((buffer, (body, rest))));
             }
-            if read.len() > MAX_EVENT_BYTES {
+            if buffer.len() > MAX_EVENT_BYTES {
                 return Err(Status::internal("watch event is too large"));
             }
             match body.try_next().await? {
-                Some(more) => read.extend_from_slice(&more),
+                Some(chunk) => buffer.extend_from_slice(&chunk),
                 None => return Ok(None),
             }
         }
@@ -263,7 +263,7 @@ fn lines(body: BoxStream<'static, Result<Bytes, BodyError>>) -> BoxStream<'stati
     .boxed()
 }
 
-fn parse_event(of: &Gvr, line: &[u8]) -> Result<WatchEvent, Status> {
+fn parse_event(gvr: &Gvr, line: &[u8]) -> Result<WatchEvent, Status> {
     let mut event: Value =
         serde_json::from_slice(line).map_err(|cause| Status::internal(cause.to_string()))?;
     let mut member = |name: &str| event.get_mut(name).map(Value::take).unwrap_or_default();
@@ -272,7 +272,7 @@ fn parse_event(of: &Gvr, line: &[u8]) -> Result<WatchEvent, Status> {
         let unknown = || Status::internal("the watch ended with an error");
         return Err(serde_json::from_value(body).unwrap_or_else(|_| unknown()));
     }
-    let object = metadata_only_object(of, body)?;
+    let object = metadata_only_object(gvr, body)?;
     match kind.as_str() {
         Some("ADDED") => Ok(WatchEvent::Added(object)),
         Some("MODIFIED") => Ok(WatchEvent::Modified(object)),
@@ -283,21 +283,21 @@ fn parse_event(of: &Gvr, line: &[u8]) -> Result<WatchEvent, Status> {
 }
 
 /// Reduces an object to the metadata that controllers read: identity, owners and finalizers.
-fn metadata_only_object(of: &Gvr, value: Value) -> Result<Arc<Object>, Status> {
-    let wrong = |cause: String| {
-        Status::internal(format!("invalid {} from aggregated API server: {cause}", of.group_resource()))
+fn metadata_only_object(gvr: &Gvr, value: Value) -> Result<Arc<Object>, Status> {
+    let invalid_object = |cause: String| {
+        Status::internal(format!("invalid {} from aggregated API server: {cause}", gvr.group_resource()))
     };
-    let sent = Document::from_value(value).ok_or_else(|| wrong("not an object".to_owned()))?;
+    let received = Document::from_value(value).ok_or_else(|| invalid_object("not an object".to_owned()))?;
     let mut document = Document::default();
-    document.set("apiVersion", of.api_version());
-    let mut metadata = sent.metadata().cloned().unwrap_or_default();
-    for unseen in ["annotations", "managedFields"] {
-        metadata.remove(unseen);
+    document.set("apiVersion", gvr.api_version());
+    let mut metadata = received.metadata().cloned().unwrap_or_default();
+    for unused_field in ["annotations", "managedFields"] {
+        metadata.remove(unused_field);
     }
     document.set("metadata", metadata);
-    let object = Object::from_document(&document).map_err(|cause| wrong(cause.to_string()))?;
+    let object = Object::from_document(&document).map_err(|cause| invalid_object(cause.to_string()))?;
     if object.body().len() > MAX_OBJECT_BYTES {
-        return Err(wrong(format!("an object with more than {MAX_OBJECT_BYTES} bytes of metadata")));
+        return Err(invalid_object(format!("an object with more than {MAX_OBJECT_BYTES} bytes of metadata")));
     }
     Ok(Arc::new(object))
 }
@@ -322,7 +322,7 @@ mod tests {
 
     #[tokio::test]
     async fn parses_events_across_chunk_boundaries() {
-        let of = Gvr::new("wardle.example.com", "v1alpha1", "flunders");
+        let gvr = Gvr::new("wardle.example.com", "v1alpha1", "flunders");
         let sent = concat!(
             r#"{"type":"ADDED","object":{"metadata":{"name":"a","resourceVersion":"7"}}}"#,
             "\n",
@@ -332,10 +332,10 @@ mod tests {
             "\n",
         );
         for size in [1, 7, 80, 1000] {
-            let pieces: Vec<_> = sent.as_bytes().chunks(size).map(|one| Ok(Bytes::from(one))).collect();
+            let chunks: Vec<_> = sent.as_bytes().chunks(size).map(|chunk| Ok(Bytes::from(chunk))).collect();
             let events =
-                lines(futures::stream::iter(pieces).boxed()).map(|line| parse_event(&of, &line.unwrap()));
-            let shown: Vec<String> = events
+                lines(futures::stream::iter(chunks).boxed()).map(|line| parse_event(&gvr, &line.unwrap()));
+            let actual: Vec<String> = events
                 .map(|event| match event {
                     Ok(WatchEvent::Added(object)) => {
                         format!("{}@{}", object.header.name, object.header.revision)
@@ -346,20 +346,20 @@ mod tests {
                 })
                 .collect()
                 .await;
-            assert_eq!(shown, ["a@7", "9", "410"], "in pieces of {size}");
+            assert_eq!(actual, ["a@7", "9", "410"], "in pieces of {size}");
         }
     }
 
     #[test]
     fn keeps_only_bounded_metadata() {
-        let of = Gvr::new("wardle.example.com", "v1alpha1", "flunders");
+        let gvr = Gvr::new("wardle.example.com", "v1alpha1", "flunders");
         let long = "x".repeat(100_000);
-        let kept = metadata_only_object(
-            &of,
+        let reduced = metadata_only_object(
+            &gvr,
             json!({"metadata": {"name": "a", "annotations": {"a": long}}, "spec": long}),
         );
-        assert!(kept.unwrap().body().len() < 100);
-        let refused = metadata_only_object(&of, json!({"metadata": {"name": "a", "finalizers": [long]}}));
+        assert!(reduced.unwrap().body().len() < 100);
+        let refused = metadata_only_object(&gvr, json!({"metadata": {"name": "a", "finalizers": [long]}}));
         assert!(refused.unwrap_err().message.contains("8192 bytes"));
     }
 }

@@ -47,21 +47,22 @@ impl<'a> ExpectedType<'a> {
 /// Reads and decodes the request's object. `validation` decides whether unknown and duplicate fields are
 /// ignored, produce warnings or are rejected.
 pub async fn object(
-    call: &ApiRequest,
+    request: &ApiRequest,
     body: Body,
-    shape: &ExpectedType<'_>,
+    expected_type: &ExpectedType<'_>,
     validation: FieldValidation,
 ) -> Result<Document, Status> {
-    let expected = shape.kind;
-    let content_type = ContentType::parse(call.header("content-type"));
+    let expected = expected_type.kind;
+    let content_type = ContentType::parse(request.header("content-type"));
     let media = content_type.media()?;
-    if media == MediaType::Protobuf && shape.is_custom() {
+    if media == MediaType::Protobuf && expected_type.is_custom() {
         let accepted = [MediaType::Json.content_type(), MediaType::Yaml.content_type()];
         return Err(Status::unsupported_media_type(&content_type.essence, &accepted));
     }
-    let raw = call.read_body(body).await?;
-    let body = to_json(media, &raw, expected).map_err(|cause| unrecognized(expected, &cause, &raw))?;
-    decode(body, &raw, shape, validation, &call.warnings)
+    let raw = request.read_body(body).await?;
+    let body =
+        to_json(media, &raw, expected).map_err(|cause| unrecognized_body_error(expected, &cause, &raw))?;
+    decode(body, &raw, expected_type, validation, &request.warnings)
 }
 
 struct JsonBody {
@@ -74,8 +75,8 @@ fn to_json(media: MediaType, raw: &Bytes, expected: &Gvk) -> Result<JsonBody, St
     let text = match media {
         MediaType::Json => repair_unicode(raw.clone()),
         MediaType::Yaml => {
-            let read = yaml::read(raw).map_err(|cause| cause.to_string())?;
-            return Ok(JsonBody { text: read.value.to_string().into(), yaml: Some(read) });
+            let parsed = yaml::read(raw).map_err(|cause| cause.to_string())?;
+            return Ok(JsonBody { text: parsed.value.to_string().into(), yaml: Some(parsed) });
         }
         MediaType::Protobuf => transcode::protobuf_to_json(raw, expected)?.into(),
     };
@@ -90,50 +91,55 @@ fn repair_unicode(json: Bytes) -> Bytes {
 fn decode(
     JsonBody { text: json, yaml }: JsonBody,
     raw: &Bytes,
-    shape: &ExpectedType<'_>,
+    expected_type: &ExpectedType<'_>,
     validation: FieldValidation,
     warnings: &WarningRecorder,
 ) -> Result<Document, Status> {
-    let expected = shape.kind;
-    let given = parse_type_meta(&json).map_err(|why| unrecognized(expected, &why, raw))?;
-    if shape.is_custom() && given.kind.is_empty() {
+    let expected = expected_type.kind;
+    let type_meta =
+        parse_type_meta(&json).map_err(|reason| unrecognized_body_error(expected, &reason, raw))?;
+    if expected_type.is_custom() && type_meta.kind.is_empty() {
         let cause = format!("Object 'Kind' is missing in '{}'", String::from_utf8_lossy(&json));
-        return Err(unrecognized(expected, &cause, raw));
+        return Err(unrecognized_body_error(expected, &cause, raw));
     }
-    let gvk = given.with_defaults(expected).map_err(|why| unrecognized(expected, &why, raw))?;
-    let as_given = |cause: &str| {
-        let (Gvk { kind, version, .. }, wanted) = (&gvk, &expected.kind);
-        Status::bad_request(format!("{kind} in version {version:?} cannot be handled as a {wanted}: {cause}"))
+    let gvk = type_meta
+        .with_defaults(expected)
+        .map_err(|reason| unrecognized_body_error(expected, &reason, raw))?;
+    let cannot_handle = |cause: &str| {
+        let (Gvk { kind, version, .. }, expected_kind) = (&gvk, &expected.kind);
+        Status::bad_request(format!(
+            "{kind} in version {version:?} cannot be handled as a {expected_kind}: {cause}"
+        ))
     };
-    if shape.is_custom() {
+    if expected_type.is_custom() {
         // A custom object decodes with any kind. The kind is validated later, like a field.
-        check_type(&Gvk { kind: expected.kind.clone(), ..gvk.clone() }, shape, &as_given)?;
+        check_type(&Gvk { kind: expected.kind.clone(), ..gvk.clone() }, expected_type, &cannot_handle)?;
     } else {
-        check_type(&gvk, shape, &as_given)?;
+        check_type(&gvk, expected_type, &cannot_handle)?;
     }
     let json = if *json == *b"null" { Bytes::from_static(b"{}") } else { json };
-    let DecodedBody { mut document, strict_errors: mut problems } = decode_strict(shape.message, &json)
-        .map_err(|cause| match cause {
-            PatchError::Malformed(why) => as_given(&why),
+    let DecodedBody { mut document, strict_errors: mut problems } =
+        decode_strict(expected_type.message, &json).map_err(|cause| match cause {
+            PatchError::Malformed(reason) => cannot_handle(&reason),
             other => other.to_status(),
         })?;
-    if let Some(schema) = shape.schema {
-        problems.extend(schema.prune(&mut document).map_err(|cause| as_given(&cause))?);
+    if let Some(schema) = expected_type.schema {
+        problems.extend(schema.prune(&mut document).map_err(|cause| cannot_handle(&cause))?);
     }
     match validation {
         FieldValidation::Ignore => {}
         FieldValidation::Warn => {
-            let repeated = yaml.map(|read| read.duplicate_keys).unwrap_or_default();
+            let repeated = yaml.map(|parsed| parsed.duplicate_keys).unwrap_or_default();
             repeated.into_iter().chain(problems).for_each(|problem| warnings.add(problem));
         }
         FieldValidation::Strict => {
-            problems.splice(..0, yaml.and_then(|read| read.strict_error()));
+            problems.splice(..0, yaml.and_then(|parsed| parsed.strict_error()));
             if !problems.is_empty() {
-                return Err(as_given(&strict_error(&problems)));
+                return Err(cannot_handle(&strict_error(&problems)));
             }
         }
     }
-    if shape.is_custom() && gvk.kind != expected.kind {
+    if expected_type.is_custom() && gvk.kind != expected.kind {
         let error =
             FieldPath::new("kind").invalid(gvk.kind.to_string(), format!("must be {}", expected.kind));
         return Err(Status::invalid(&expected.group, &gvk.kind, document.name(), &[error]));
@@ -165,12 +171,13 @@ impl TypeMeta {
 
 /// Extracts `apiVersion` and `kind`. Errors use upstream's wording.
 fn parse_type_meta(json: &[u8]) -> Result<TypeMeta, String> {
-    let wrong = |why: String| format!("couldn't get version/kind; json parse error: {why}");
-    let malformed = |cause: serde_json::Error| wrong(syntax_error(json).unwrap_or_else(|| cause.to_string()));
+    let parse_error = |reason: String| format!("couldn't get version/kind; json parse error: {reason}");
+    let malformed =
+        |cause: serde_json::Error| parse_error(syntax_error(json).unwrap_or_else(|| cause.to_string()));
     if json.trim_ascii_start().first() != Some(&b'{') {
         return match serde_json::from_slice(json).map_err(malformed)? {
             Value::Null => Ok(TypeMeta::default()),
-            other => Err(wrong(format!(
+            other => Err(parse_error(format!(
                 "json: cannot unmarshal {} into Go value of type struct {{ APIVersion string \"json:\\\"apiVersion,omitempty\\\"\"; Kind string \"json:\\\"kind,omitempty\\\"\" }}",
                 go::json_type(&other)
             ))),
@@ -181,8 +188,10 @@ fn parse_type_meta(json: &[u8]) -> Result<TypeMeta, String> {
         Value::Null => Ok(String::new()),
         Value::String(text) => Ok(text),
         other => {
-            let found = go::json_type(&other);
-            Err(wrong(format!("json: cannot unmarshal {found} into Go struct field .{name} of type string")))
+            let json_type = go::json_type(&other);
+            Err(parse_error(format!(
+                "json: cannot unmarshal {json_type} into Go struct field .{name} of type string"
+            )))
         }
     };
     Ok(TypeMeta { api_version: text("apiVersion", api_version)?, kind: text("kind", kind)? })
@@ -192,7 +201,7 @@ fn parse_type_meta(json: &[u8]) -> Result<TypeMeta, String> {
 struct RawTypeMeta(Value, Value);
 
 impl<'de> serde::Deserialize<'de> for RawTypeMeta {
-    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<RawTypeMeta, D::Error> {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<RawTypeMeta, D::Error> {
         struct TypeMetaVisitor;
         impl<'de> serde::de::Visitor<'de> for TypeMetaVisitor {
             type Value = RawTypeMeta;
@@ -203,39 +212,43 @@ impl<'de> serde::Deserialize<'de> for RawTypeMeta {
                 self,
                 mut members: A,
             ) -> Result<RawTypeMeta, A::Error> {
-                let mut typed = RawTypeMeta(Value::Null, Value::Null);
+                let mut type_meta = RawTypeMeta(Value::Null, Value::Null);
                 while let Some(name) = members.next_key::<std::borrow::Cow<'_, str>>()? {
                     match &*name {
-                        "apiVersion" => typed.0 = members.next_value()?,
-                        "kind" => typed.1 = members.next_value()?,
+                        "apiVersion" => type_meta.0 = members.next_value()?,
+                        "kind" => type_meta.1 = members.next_value()?,
                         _ => drop(members.next_value::<serde::de::IgnoredAny>()?),
                     }
                 }
-                Ok(typed)
+                Ok(type_meta)
             }
         }
-        from.deserialize_map(TypeMetaVisitor)
+        deserializer.deserialize_map(TypeMetaVisitor)
     }
 }
 
 /// Checks that the body's type matches the type that the URL implies.
-fn check_type(gvk: &Gvk, shape: &ExpectedType<'_>, as_given: &dyn Fn(&str) -> Status) -> Result<(), Status> {
-    let expected = shape.kind;
-    let (version, wanted) = (gvk.api_version(), expected.api_version());
+fn check_type(
+    gvk: &Gvk,
+    expected_type: &ExpectedType<'_>,
+    cannot_handle: &dyn Fn(&str) -> Status,
+) -> Result<(), Status> {
+    let expected = expected_type.kind;
+    let (version, expected_version) = (gvk.api_version(), expected.api_version());
     if gvk == expected || (gvk.kind == expected.kind && is_alias(&version, expected)) {
         return Ok(());
     }
     let is_known = api_kinds::kinds().kind_message(gvk).is_some();
-    if gvk.kind == expected.kind && (is_known || shape.is_custom()) {
+    if gvk.kind == expected.kind && (is_known || expected_type.is_custom()) {
         return Err(Status::bad_request(format!(
-            "the API version in the data ({version}) does not match the expected API version ({wanted})"
+            "the API version in the data ({version}) does not match the expected API version ({expected_version})"
         )));
     }
-    let Gvk { kind, version: of, .. } = gvk;
-    Err(as_given(&if is_known {
+    let Gvk { kind, version: body_version, .. } = gvk;
+    Err(cannot_handle(&if is_known {
         // The Go package of upstream's internal version of the kind.
         let group = expected.group.split('.').next().filter(|group| !group.is_empty()).unwrap_or("core");
-        format!("converting ({of}.{kind}) to ({group}.{}): unknown conversion", expected.kind)
+        format!("converting ({body_version}.{kind}) to ({group}.{}): unknown conversion", expected.kind)
     } else {
         format!("no kind {kind:?} is registered for version {version:?} in scheme {SCHEME:?}")
     }))
@@ -253,11 +266,11 @@ fn is_alias(api_version: &str, expected: &Gvk) -> bool {
 }
 
 /// Builds upstream's error for a body whose kind cannot be determined.
-fn unrecognized(expected: &Gvk, cause: &str, raw: &[u8]) -> Status {
-    const SHOWN: usize = 30;
-    let dots = if raw.len() > SHOWN { " ..." } else { "" };
-    let start = &raw[..raw.len().min(SHOWN)];
-    let shown = match raw.first() {
+fn unrecognized_body_error(expected: &Gvk, cause: &str, raw: &[u8]) -> Status {
+    const PREVIEW_BYTES: usize = 30;
+    let dots = if raw.len() > PREVIEW_BYTES { " ..." } else { "" };
+    let start = &raw[..raw.len().min(PREVIEW_BYTES)];
+    let preview = match raw.first() {
         None => "<empty>".to_owned(),
         Some(b'{') => format!("{}{dots}", String::from_utf8_lossy(start)),
         Some(_) => {
@@ -266,24 +279,24 @@ fn unrecognized(expected: &Gvk, cause: &str, raw: &[u8]) -> Status {
         }
     };
     Status::bad_request(format!(
-        "the object provided is unrecognized (must be of type {}): {cause} ({shown})",
+        "the object provided is unrecognized (must be of type {}): {cause} ({preview})",
         expected.kind
     ))
 }
 
 /// Decodes `DeleteOptions` if the request has a body. Any group is accepted, because clients send their
 /// resource's group.
-pub async fn delete_options(call: &ApiRequest, body: Body) -> Result<Option<Value>, Status> {
-    let raw = call.read_body(body).await?;
+pub async fn delete_options(request: &ApiRequest, body: Body) -> Result<Option<Value>, Status> {
+    let raw = request.read_body(body).await?;
     if raw.is_empty() {
         return Ok(None);
     }
     let expected = Gvk::new("", "v1", "DeleteOptions");
-    let media = ContentType::parse(call.header("content-type")).media()?;
+    let media = ContentType::parse(request.header("content-type")).media()?;
     let json = to_json(media, &raw, &expected).map_err(Status::bad_request)?.text;
-    let given = parse_type_meta(&json).map_err(Status::bad_request)?;
-    let has_version = !given.api_version.is_empty();
-    let gvk = given.with_defaults(&expected).map_err(Status::bad_request)?;
+    let type_meta = parse_type_meta(&json).map_err(Status::bad_request)?;
+    let has_version = !type_meta.api_version.is_empty();
+    let gvk = type_meta.with_defaults(&expected).map_err(Status::bad_request)?;
     if gvk.kind != expected.kind {
         let version = if has_version { gvk.api_version() } else { "meta.k8s.io/v1".to_owned() };
         let kind = &gvk.kind;
@@ -300,7 +313,7 @@ pub async fn delete_options(call: &ApiRequest, body: Body) -> Result<Option<Valu
     let message = kinds.kind_message(&expected).map_or(kinds.custom(), |message| message.id);
     // Unknown fields are ignored here.
     let decoded = decode_strict(message, &json).map_err(|cause| match cause {
-        PatchError::Malformed(why) => Status::bad_request(why),
+        PatchError::Malformed(reason) => Status::bad_request(reason),
         other => other.to_status(),
     })?;
     Ok(Some(decoded.document.into_value()))
@@ -308,58 +321,62 @@ pub async fn delete_options(call: &ApiRequest, body: Body) -> Result<Option<Valu
 
 /// Decodes a patch according to its content type.
 pub async fn patch(
-    call: &ApiRequest,
+    request: &ApiRequest,
     body: Body,
     strategic: bool,
     options: &WriteOptions,
 ) -> Result<PatchRequest, Status> {
-    let kind = ContentType::parse(call.header("content-type")).essence;
+    let content_type = ContentType::parse(request.header("content-type")).essence;
     let mut accepted = vec![JSON_PATCH, MERGE_PATCH];
     if strategic {
         accepted.push(STRATEGIC_PATCH);
     }
     accepted.push(APPLY_PATCH);
-    if !accepted.contains(&kind.as_str()) {
+    if !accepted.contains(&content_type.as_str()) {
         if !strategic {
-            return Err(Status::unsupported_media_type(&kind, &accepted));
+            return Err(Status::unsupported_media_type(&content_type, &accepted));
         }
         let mut status =
             Status::failure(415, StatusReason::UnsupportedMediaType, "415: Unsupported Media Type");
         status.details = Some(Default::default());
         return Err(status);
     }
-    let raw = call.read_body(body).await?;
-    if kind == APPLY_PATCH {
-        let refuse = |cause: String| Status::bad_request(format!("error decoding YAML: {cause}"));
-        let unread = |cause: &dyn std::fmt::Display| format!("error converting YAML to JSON: {cause}");
-        let read = yaml::read(&raw).map_err(|cause| refuse(unread(&cause)))?;
-        match (options.field_validation, read.strict_error()) {
+    let raw = request.read_body(body).await?;
+    if content_type == APPLY_PATCH {
+        let bad_request = |cause: String| Status::bad_request(format!("error decoding YAML: {cause}"));
+        let conversion_error =
+            |cause: &dyn std::fmt::Display| format!("error converting YAML to JSON: {cause}");
+        let parsed = yaml::read(&raw).map_err(|cause| bad_request(conversion_error(&cause)))?;
+        match (options.field_validation, parsed.strict_error()) {
             (FieldValidation::Warn, _) => {
-                read.duplicate_keys.iter().for_each(|key| call.warnings.add(key.clone()))
+                parsed.duplicate_keys.iter().for_each(|key| request.warnings.add(key.clone()))
             }
-            (FieldValidation::Strict, Some(why)) => {
-                return Err(Status::bad_request(format!("error strict decoding YAML: {}", unread(&why))));
+            (FieldValidation::Strict, Some(reason)) => {
+                return Err(Status::bad_request(format!(
+                    "error strict decoding YAML: {}",
+                    conversion_error(&reason)
+                )));
             }
             _ => {}
         }
-        let document = match read.value {
+        let document = match parsed.value {
             Value::Null => Value::Object(Default::default()),
             document @ Value::Object(_) => document,
             other => {
-                let why = not_an_object(&other);
-                return Err(refuse(format!("error unmarshaling JSON: while decoding JSON: {why}")));
+                let reason = not_an_object(&other);
+                return Err(bad_request(format!("error unmarshaling JSON: while decoding JSON: {reason}")));
             }
         };
         let manager = options.field_manager.clone().unwrap_or_default();
         return Ok(PatchRequest::Apply { document, manager, force: options.force });
     }
-    let strategic = kind == STRATEGIC_PATCH;
-    let refuse = |why: String| {
-        Status::bad_request(if strategic { why } else { format!("error decoding patch: {why}") })
+    let strategic = content_type == STRATEGIC_PATCH;
+    let bad_request = |reason: String| {
+        Status::bad_request(if strategic { reason } else { format!("error decoding patch: {reason}") })
     };
-    let (value, duplicates) = api_patch::parse(&repair_unicode(raw)).map_err(refuse)?;
-    if kind == JSON_PATCH {
-        let operations = operations(value).map_err(refuse)?;
+    let (value, duplicates) = api_patch::parse(&repair_unicode(raw)).map_err(bad_request)?;
+    if content_type == JSON_PATCH {
+        let operations = json_patch_operations(value).map_err(bad_request)?;
         if operations.len() > MAX_PATCH_OPERATIONS {
             return Err(Status::too_large(format!(
                 "The allowed maximum operations in a JSON patch is {MAX_PATCH_OPERATIONS}, got {}",
@@ -372,13 +389,13 @@ pub async fn patch(
         Value::Null if strategic => Value::Object(Default::default()),
         Value::Null => return Err(Status::bad_request("Invalid JSON Patch")),
         changes @ Value::Object(_) => changes,
-        other => return Err(refuse(not_an_object(&other))),
+        other => return Err(bad_request(not_an_object(&other))),
     };
     match options.field_validation {
-        FieldValidation::Warn => duplicates.into_iter().for_each(|problem| call.warnings.add(problem)),
+        FieldValidation::Warn => duplicates.into_iter().for_each(|problem| request.warnings.add(problem)),
         FieldValidation::Strict if !duplicates.is_empty() => {
-            let shown = go::format_value(&changes);
-            let error = FieldPath::new("patch").invalid(shown, strict_error(&duplicates));
+            let formatted = go::format_value(&changes);
+            let error = FieldPath::new("patch").invalid(formatted, strict_error(&duplicates));
             return Err(Status::invalid("", "", "", &[error]));
         }
         _ => {}
@@ -389,24 +406,24 @@ pub async fn patch(
 /// Upstream's bound on operations in one JSON patch.
 const MAX_PATCH_OPERATIONS: usize = 10_000;
 
-fn operations(patch: Value) -> Result<Vec<Value>, String> {
-    let wrong = |found: &Value, wanted: &str| {
-        format!("json: cannot unmarshal {} into Go value of type {wanted}", go::json_type(found))
+fn json_patch_operations(patch: Value) -> Result<Vec<Value>, String> {
+    let unmarshal_error = |value: &Value, go_type: &str| {
+        format!("json: cannot unmarshal {} into Go value of type {go_type}", go::json_type(value))
     };
     match patch {
         Value::Null => Ok(Vec::new()),
-        Value::Array(all) => match all.iter().find(|one| !one.is_object()) {
-            Some(other) => Err(wrong(other, "handlers.jsonPatchOp")),
-            None => Ok(all),
+        Value::Array(items) => match items.iter().find(|item| !item.is_object()) {
+            Some(other) => Err(unmarshal_error(other, "handlers.jsonPatchOp")),
+            None => Ok(items),
         },
-        other => Err(wrong(&other, "[]handlers.jsonPatchOp")),
+        other => Err(unmarshal_error(&other, "[]handlers.jsonPatchOp")),
     }
 }
 
-fn not_an_object(found: &Value) -> String {
-    format!("json: cannot unmarshal {} into Go value of type map[string]interface {{}}", go::json_type(found))
+fn not_an_object(value: &Value) -> String {
+    format!("json: cannot unmarshal {} into Go value of type map[string]interface {{}}", go::json_type(value))
 }
 
-pub fn is_apply(call: &ApiRequest) -> bool {
-    ContentType::parse(call.header("content-type")).essence == APPLY_PATCH
+pub fn is_apply(request: &ApiRequest) -> bool {
+    ContentType::parse(request.header("content-type")).essence == APPLY_PATCH
 }

@@ -27,13 +27,13 @@ use crate::transport::body::{Response, full};
 pub(crate) const GZIP_MIN_BYTES: usize = 128 * 1024;
 
 const STATUS: Gvk = Gvk::new("", "v1", "Status");
-pub(crate) const PARTIAL: Gvk = Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadata");
-pub(crate) const PARTIAL_LIST: Gvk = Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadataList");
+pub(crate) const PARTIAL_METADATA: Gvk = Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadata");
+pub(crate) const PARTIAL_METADATA_LIST: Gvk = Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadataList");
 
 /// Encoding options for one response.
 #[derive(Debug, Clone, Copy)]
 pub struct ResponseFormat {
-    pub chosen: NegotiatedFormat,
+    pub negotiated: NegotiatedFormat,
     pub gzip: bool,
     pub include: IncludeObject,
     /// For ages in tables.
@@ -42,49 +42,49 @@ pub struct ResponseFormat {
 
 /// Encodes one stored object.
 pub fn object(
-    form: &ResponseFormat,
+    format: &ResponseFormat,
     code: u16,
     resource: &ResourceHandle,
     object: &Arc<Object>,
 ) -> Result<Response, Status> {
-    let (json, gvk) = match form.chosen.shape {
+    let (json, gvk) = match format.negotiated.representation {
         Representation::Object => (object.to_json(&resource.gvk), resource.gvk.clone()),
         Representation::PartialMetadata => {
             let mut out = Vec::new();
             partial_metadata(object, &mut out);
-            (out, PARTIAL)
+            (out, PARTIAL_METADATA)
         }
         Representation::Table => {
             let items = std::slice::from_ref(object);
             let head = ObjectList { revision: object.header.revision, ..ObjectList::default() };
             return Ok(table(
-                form,
+                format,
                 code,
-                tables::render(resource, items, &head, form.include, true, form.now),
+                tables::render(resource, items, &head, format.include, true, format.now),
             ));
         }
     };
-    finish(form, code, json, &gvk)
+    response_from_json(format, code, json, &gvk)
 }
 
 /// Encodes a document that is not stored and has its own `apiVersion` and `kind`.
-pub fn document(form: &ResponseFormat, code: u16, document: &Document) -> Result<Response, Status> {
+pub fn document(format: &ResponseFormat, code: u16, document: &Document) -> Result<Response, Status> {
     let gvk = Gvk::parse(document.api_version(), document.kind()).unwrap_or(STATUS);
     let json = serde_json::to_vec(document).map_err(|cause| Status::internal(cause.to_string()))?;
-    finish(form, code, json, &gvk)
+    response_from_json(format, code, json, &gvk)
 }
 
 /// Encodes a `Status`: an error, or the result of a successful delete.
-pub fn status(status: &Status, chosen: NegotiatedFormat) -> Response {
-    status_with_code(status, if status.code == 0 { 500 } else { status.code }, chosen)
+pub fn status(status: &Status, negotiated: NegotiatedFormat) -> Response {
+    status_with_code(status, if status.code == 0 { 500 } else { status.code }, negotiated)
 }
 
 /// Like `status`, but uses `code` as the HTTP status regardless of `status.code`.
-pub fn status_with_code(status: &Status, code: u16, chosen: NegotiatedFormat) -> Response {
+pub fn status_with_code(status: &Status, code: u16, negotiated: NegotiatedFormat) -> Response {
     let json = serde_json::to_vec(status).unwrap_or_default();
-    let form =
-        ResponseFormat { chosen, gzip: false, include: IncludeObject::None, now: Timestamp::UNIX_EPOCH };
-    let mut response = finish(&form, code, json.clone(), &STATUS)
+    let format =
+        ResponseFormat { negotiated, gzip: false, include: IncludeObject::None, now: Timestamp::UNIX_EPOCH };
+    let mut response = response_from_json(&format, code, json.clone(), &STATUS)
         .unwrap_or_else(|_| bytes(false, code, MediaType::Json.content_type(), json));
     let seconds = status.details.as_ref().map_or(0, |details| details.retry_after_seconds);
     if seconds > 0 {
@@ -115,36 +115,41 @@ fn metadata_of(object: &Object) -> String {
         .map_or_else(|_| "{}".to_owned(), |outer| outer.metadata.get().to_owned())
 }
 
-pub(crate) fn table(form: &ResponseFormat, code: u16, json: Vec<u8>) -> Response {
-    let content_type = match form.chosen.media {
+pub(crate) fn table(format: &ResponseFormat, code: u16, json: Vec<u8>) -> Response {
+    let content_type = match format.negotiated.media {
         MediaType::Yaml => "application/yaml",
         // Upstream sends no media type parameters here, and clients inspect the body.
         _ => "application/json",
     };
-    let body = match form.chosen.media {
+    let body = match format.negotiated.media {
         MediaType::Yaml => transcode::json_to_yaml(&json).unwrap_or(json),
-        _ => with_newline(form.chosen, json),
+        _ => with_newline(format.negotiated, json),
     };
-    bytes(form.gzip, code, content_type, body)
+    bytes(format.gzip, code, content_type, body)
 }
 
 /// Converts JSON to the negotiated encoding and builds the response.
-pub(crate) fn finish(form: &ResponseFormat, code: u16, json: Vec<u8>, gvk: &Gvk) -> Result<Response, Status> {
-    let body = body(form.chosen, json, gvk)?;
-    Ok(bytes(form.gzip, code, form.chosen.media.content_type(), body))
+pub(crate) fn response_from_json(
+    format: &ResponseFormat,
+    code: u16,
+    json: Vec<u8>,
+    gvk: &Gvk,
+) -> Result<Response, Status> {
+    let body = body(format.negotiated, json, gvk)?;
+    Ok(bytes(format.gzip, code, format.negotiated.media.content_type(), body))
 }
 
 /// Converts JSON to the negotiated encoding.
-pub fn body(chosen: NegotiatedFormat, json: Vec<u8>, gvk: &Gvk) -> Result<Vec<u8>, Status> {
-    match chosen.media {
-        MediaType::Json => Ok(with_newline(chosen, json)),
+pub fn body(negotiated: NegotiatedFormat, json: Vec<u8>, gvk: &Gvk) -> Result<Vec<u8>, Status> {
+    match negotiated.media {
+        MediaType::Json => Ok(with_newline(negotiated, json)),
         MediaType::Yaml => transcode::json_to_yaml(&json),
         MediaType::Protobuf => transcode::json_to_protobuf(gvk, &json),
     }
 }
 
-fn with_newline(chosen: NegotiatedFormat, json: Vec<u8>) -> Vec<u8> {
-    let mut json = if chosen.pretty { transcode::indent(&json) } else { json };
+fn with_newline(negotiated: NegotiatedFormat, json: Vec<u8>) -> Vec<u8> {
+    let mut json = if negotiated.pretty { transcode::indent(&json) } else { json };
     json.push(b'\n');
     json
 }
@@ -179,14 +184,14 @@ fn compress(body: &Bytes) -> Option<Bytes> {
 
 /// Encodes the object of a watch event as compact JSON.
 pub fn event_object(
-    chosen: NegotiatedFormat,
+    negotiated: NegotiatedFormat,
     resource: &ResourceHandle,
     object: &Arc<Object>,
     include: IncludeObject,
     columns: bool,
     now: Timestamp,
 ) -> Vec<u8> {
-    match chosen.shape {
+    match negotiated.representation {
         Representation::Object => object.to_json(&resource.gvk),
         Representation::PartialMetadata => {
             let mut out = Vec::new();
@@ -202,7 +207,7 @@ pub fn event_object(
 
 /// Encodes the object of a bookmark event, which carries only a resource version.
 pub fn bookmark_object(
-    chosen: NegotiatedFormat,
+    negotiated: NegotiatedFormat,
     resource: &ResourceHandle,
     revision: u64,
     initial_events_end: bool,
@@ -211,7 +216,7 @@ pub fn bookmark_object(
     if initial_events_end {
         metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
     }
-    let value = match chosen.shape {
+    let value = match negotiated.representation {
         Representation::Object => json!({
             "kind": resource.gvk.kind, "apiVersion": resource.gvk.api_version(), "metadata": metadata,
         }),

@@ -23,7 +23,9 @@ use serde_json::{Value, json};
 use tenant_registry::{ListScan, ObjectList, ResourceHandle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::codec::encode::{self, GZIP_MIN_BYTES, PARTIAL, PARTIAL_LIST, ResponseFormat, partial_metadata};
+use crate::codec::encode::{
+    self, GZIP_MIN_BYTES, PARTIAL_METADATA, PARTIAL_METADATA_LIST, ResponseFormat, partial_metadata,
+};
 use crate::codec::negotiate::{MediaType, Representation};
 use crate::codec::tables::{self, IncludeObject};
 use crate::codec::transcode;
@@ -47,76 +49,88 @@ const ROW_BYTES: usize = 2 * 1024;
 static BUFFER_BUDGET: LazyLock<Arc<Semaphore>> =
     LazyLock::new(|| Arc::new(Semaphore::new(BUFFER_BUDGET_KIB)));
 
-/// A list, or one page of it, in the form the client chose.
+/// Encodes a list, or one page of it, in the negotiated format.
 pub async fn respond(
-    form: &ResponseFormat,
+    format: &ResponseFormat,
     resource: &ResourceHandle,
     list: ObjectList,
 ) -> Result<Response, Status> {
-    respond_with_scan(form, resource, list, ListScan::default()).await
+    respond_with_scan(format, resource, list, ListScan::default()).await
 }
 
-/// Like `respond`, for a list whose items continue in `rest`. JSON streaming starts before those are read.
+/// Like `respond`, for a list whose items continue in `remaining_scan`. JSON streaming starts before those
+/// are read.
 pub async fn respond_with_scan(
-    form: &ResponseFormat,
+    format: &ResponseFormat,
     resource: &ResourceHandle,
     list: ObjectList,
-    mut rest: ListScan,
+    mut remaining_scan: ListScan,
 ) -> Result<Response, Status> {
-    let shape = form.chosen.shape;
-    let mut items = ListEncoder { metadata: metadata(&list), resource: resource.clone(), shape, list };
-    if form.chosen.media == MediaType::Json && !form.chosen.pretty && shape != Representation::Table {
-        while items.stored_bytes() <= MAX_UNSTREAMED_BYTES {
-            match rest.next() {
-                Some(more) => items.list.items.extend(more?),
-                None => return encode::finish(form, 200, items.json(), &items.gvk()),
+    let representation = format.negotiated.representation;
+    let mut encoder =
+        ListEncoder { metadata: list_metadata(&list), resource: resource.clone(), representation, list };
+    if format.negotiated.media == MediaType::Json
+        && !format.negotiated.pretty
+        && representation != Representation::Table
+    {
+        while encoder.stored_bytes() <= MAX_UNSTREAMED_BYTES {
+            match remaining_scan.next() {
+                Some(batch) => encoder.list.items.extend(batch?),
+                None => return encode::response_from_json(format, 200, encoder.json(), &encoder.gvk()),
             }
         }
-        return Ok(streamed_response(form, MediaType::Json, json_chunks(items, rest)));
+        return Ok(streamed_response(format, MediaType::Json, json_chunks(encoder, remaining_scan)));
     }
-    rest.append_to(&mut items.list)?;
-    let stored = items.stored_bytes();
-    match form.chosen.media {
-        _ if shape == Representation::Table => {
-            let each = if form.include == IncludeObject::Object {
-                stored
+    remaining_scan.append_to(&mut encoder.list)?;
+    let stored_bytes = encoder.stored_bytes();
+    match format.negotiated.media {
+        _ if representation == Representation::Table => {
+            let estimated_bytes = if format.include == IncludeObject::Object {
+                stored_bytes
             } else {
-                items.list.items.len() * ROW_BYTES
+                encoder.list.items.len() * ROW_BYTES
             };
-            let permit = reserve_or_reject(each)?;
-            let list = &items.list;
-            let json = tables::render(resource, &list.items, list, form.include, true, form.now);
-            Ok(with_reservation(encode::table(form, 200, json), permit))
+            let permit = reserve_or_reject(estimated_bytes)?;
+            let list = &encoder.list;
+            let json = tables::render(resource, &list.items, list, format.include, true, format.now);
+            Ok(with_reservation(encode::table(format, 200, json), permit))
         }
-        MediaType::Protobuf if stored <= MAX_UNSTREAMED_BYTES => {
-            Ok(encode::bytes(form.gzip, 200, MediaType::Protobuf.content_type(), items.protobuf().await?))
+        MediaType::Protobuf if stored_bytes <= MAX_UNSTREAMED_BYTES => {
+            Ok(encode::bytes(format.gzip, 200, MediaType::Protobuf.content_type(), encoder.protobuf().await?))
         }
-        MediaType::Protobuf => match try_reserve(stored) {
+        MediaType::Protobuf => match try_reserve(stored_bytes) {
             Some(permit) => {
-                let whole = encode::bytes(
-                    form.gzip,
+                let response = encode::bytes(
+                    format.gzip,
                     200,
                     MediaType::Protobuf.content_type(),
-                    items.protobuf().await?,
+                    encoder.protobuf().await?,
                 );
-                Ok(with_reservation(whole, Some(permit)))
+                Ok(with_reservation(response, Some(permit)))
             }
             None => {
-                let lengths = items.protobuf_lengths().await?;
-                let head =
-                    transcode::protobuf_list_head(&items.gvk(), &items.metadata, lengths.iter().copied())?;
-                Ok(streamed_response(form, MediaType::Protobuf, protobuf_chunks(head, items)))
+                let lengths = encoder.protobuf_lengths().await?;
+                let head = transcode::protobuf_list_head(
+                    &encoder.gvk(),
+                    &encoder.metadata,
+                    lengths.iter().copied(),
+                )?;
+                Ok(streamed_response(format, MediaType::Protobuf, protobuf_chunks(head, encoder)))
             }
         },
         // Parsing and re-encoding takes several times the stored size.
         _ => {
-            let permit = if stored > MAX_UNSTREAMED_BYTES { reserve_or_reject(stored * 4)? } else { None };
-            Ok(with_reservation(encode::finish(form, 200, items.json(), &items.gvk())?, permit))
+            let permit =
+                if stored_bytes > MAX_UNSTREAMED_BYTES { reserve_or_reject(stored_bytes * 4)? } else { None };
+            Ok(with_reservation(
+                encode::response_from_json(format, 200, encoder.json(), &encoder.gvk())?,
+                permit,
+            ))
         }
     }
 }
 
-fn metadata(list: &ObjectList) -> Value {
+fn list_metadata(list: &ObjectList) -> Value {
     let mut metadata = json!({"resourceVersion": list.revision.to_string()});
     if let Some(token) = &list.continue_token {
         metadata["continue"] = json!(token);
@@ -148,17 +162,18 @@ fn with_reservation(response: Response, permit: Option<OwnedSemaphorePermit>) ->
         None => response,
         Some(permit) => response.map(|body| {
             // Split into chunks, so that the last one is not read before it can be sent.
-            let pieces = body.into_data_stream().flat_map(|whole| futures::stream::iter(slices(whole)));
-            with_stall_timeout(stream(pieces.map(move |piece| {
-                let _held = &permit;
-                piece
+            let chunks =
+                body.into_data_stream().flat_map(|data| futures::stream::iter(split_into_chunks(data)));
+            with_stall_timeout(stream(chunks.map(move |chunk| {
+                let _permit = &permit;
+                chunk
             })))
         }),
     }
 }
 
-fn slices(whole: ChunkResult) -> impl Iterator<Item = ChunkResult> + Send {
-    let (mut rest, mut failed) = match whole {
+fn split_into_chunks(data: ChunkResult) -> impl Iterator<Item = ChunkResult> + Send {
+    let (mut rest, mut failed) = match data {
         Ok(bytes) => (bytes, None),
         Err(cause) => (Bytes::new(), Some(cause)),
     };
@@ -175,7 +190,7 @@ struct ListEncoder {
     list: ObjectList,
     metadata: Value,
     resource: ResourceHandle,
-    shape: Representation,
+    representation: Representation,
 }
 
 impl ListEncoder {
@@ -184,8 +199,8 @@ impl ListEncoder {
     }
 
     fn gvk(&self) -> Gvk {
-        if self.shape == Representation::PartialMetadata {
-            return PARTIAL_LIST;
+        if self.representation == Representation::PartialMetadata {
+            return PARTIAL_METADATA_LIST;
         }
         Gvk {
             group: self.resource.gvk.group.clone(),
@@ -199,7 +214,7 @@ impl ListEncoder {
         self.resource.is_custom().then_some(&self.resource.gvk)
     }
 
-    /// Up to the first item.
+    /// Returns the JSON that precedes the first item.
     fn json_head(&self) -> Vec<u8> {
         let gvk = self.gvk();
         format!(
@@ -218,7 +233,7 @@ impl ListEncoder {
             if index > 0 {
                 out.push(b',');
             }
-            match self.shape {
+            match self.representation {
                 Representation::PartialMetadata => partial_metadata(item, &mut out),
                 _ => item.write_json(self.item_gvk(), &mut out),
             }
@@ -243,9 +258,9 @@ impl ListEncoder {
 
     fn protobuf_item(&self, item: &Object) -> Result<Vec<u8>, Status> {
         let mut json = Vec::new();
-        if self.shape == Representation::PartialMetadata {
+        if self.representation == Representation::PartialMetadata {
             partial_metadata(item, &mut json);
-            transcode::protobuf_item(&PARTIAL, &json)
+            transcode::protobuf_item(&PARTIAL_METADATA, &json)
         } else {
             item.write_json(None, &mut json);
             transcode::protobuf_item(&self.resource.gvk, &json)
@@ -272,12 +287,12 @@ type ChunkResult = Result<Bytes, BodyError>;
 
 /// Yields the same bytes as `ListEncoder::json`, followed by a newline.
 fn json_chunks(
-    mut items: ListEncoder,
+    mut encoder: ListEncoder,
     mut rest: ListScan,
 ) -> impl Iterator<Item = ChunkResult> + Send + 'static {
-    let mut at_hand = std::mem::take(&mut items.list.items).into_iter();
+    let mut current_batch = std::mem::take(&mut encoder.list.items).into_iter();
     let mut first = true;
-    let mut head = items.json_head();
+    let mut head = encoder.json_head();
     // The tail of a zero-copy object, sent after the chunk that precedes it.
     let mut zero_copy_tail: Option<Bytes> = None;
     let mut ended = false;
@@ -291,9 +306,9 @@ fn json_chunks(
         let mut out = std::mem::take(&mut head);
         out.reserve(CHUNK_BYTES + ZERO_COPY_MIN_BYTES);
         while out.len() < CHUNK_BYTES && zero_copy_tail.is_none() && !ended {
-            let Some(item) = at_hand.next() else {
+            let Some(item) = current_batch.next() else {
                 match rest.next() {
-                    Some(Ok(more)) => at_hand = more.into_iter(),
+                    Some(Ok(batch)) => current_batch = batch.into_iter(),
                     // It is too late to send a `Status`. Clients treat a truncated body as an error.
                     Some(Err(status)) => {
                         ended = true;
@@ -309,12 +324,12 @@ fn json_chunks(
             if !std::mem::take(&mut first) {
                 out.push(b',');
             }
-            match items.shape {
+            match encoder.representation {
                 Representation::PartialMetadata => partial_metadata(&item, &mut out),
                 _ if item.body().len() >= ZERO_COPY_MIN_BYTES => {
-                    zero_copy_tail = Some(item.split_json(items.item_gvk(), &mut out))
+                    zero_copy_tail = Some(item.split_json(encoder.item_gvk(), &mut out))
                 }
-                _ => item.write_json(items.item_gvk(), &mut out),
+                _ => item.write_json(encoder.item_gvk(), &mut out),
             }
         }
         Some(Ok(out.into()))
@@ -322,8 +337,11 @@ fn json_chunks(
 }
 
 /// Yields the same bytes as `ListEncoder::protobuf`.
-fn protobuf_chunks(head: Vec<u8>, items: ListEncoder) -> impl Iterator<Item = ChunkResult> + Send + 'static {
-    let mut next = 0;
+fn protobuf_chunks(
+    head: Vec<u8>,
+    encoder: ListEncoder,
+) -> impl Iterator<Item = ChunkResult> + Send + 'static {
+    let mut next_index = 0;
     let mut head = head;
     let mut ended = false;
     std::iter::from_fn(move || {
@@ -331,12 +349,12 @@ fn protobuf_chunks(head: Vec<u8>, items: ListEncoder) -> impl Iterator<Item = Ch
             return None;
         }
         let mut out = std::mem::take(&mut head);
-        while let Some(item) = items.list.items.get(next) {
+        while let Some(item) = encoder.list.items.get(next_index) {
             if out.len() >= CHUNK_BYTES {
                 return Some(Ok(out.into()));
             }
-            next += 1;
-            match items.protobuf_item(item) {
+            next_index += 1;
+            match encoder.protobuf_item(item) {
                 Ok(encoded) => {
                     out.extend(protobuf::item_head(encoded.len()));
                     out.extend_from_slice(&encoded);
@@ -356,16 +374,16 @@ fn protobuf_chunks(head: Vec<u8>, items: ListEncoder) -> impl Iterator<Item = Ch
 }
 
 fn streamed_response(
-    form: &ResponseFormat,
+    format: &ResponseFormat,
     media: MediaType,
-    pieces: impl Iterator<Item = ChunkResult> + Send + 'static,
+    chunks: impl Iterator<Item = ChunkResult> + Send + 'static,
 ) -> Response {
     const { assert!(MAX_UNSTREAMED_BYTES >= GZIP_MIN_BYTES) };
-    let body = if form.gzip { stream(yielding(gzip_chunks(pieces))) } else { stream(yielding(pieces)) };
+    let body = if format.gzip { stream(yielding(gzip_chunks(chunks))) } else { stream(yielding(chunks)) };
     let mut response = Response::new(with_stall_timeout(body));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(media.content_type()));
-    if form.gzip {
+    if format.gzip {
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
     }
@@ -374,33 +392,33 @@ fn streamed_response(
 
 /// Yields to other tasks for each chunk, however fast the client reads.
 fn yielding(
-    pieces: impl Iterator<Item = ChunkResult> + Send + 'static,
+    chunks: impl Iterator<Item = ChunkResult> + Send + 'static,
 ) -> impl Stream<Item = ChunkResult> + Send {
-    futures::stream::iter(pieces).then(|piece| async {
+    futures::stream::iter(chunks).then(|chunk| async {
         tokio::task::yield_now().await;
-        piece
+        chunk
     })
 }
 
 /// Compresses a sequence of chunks incrementally.
 fn gzip_chunks(
-    mut pieces: impl Iterator<Item = ChunkResult> + Send + 'static,
+    mut chunks: impl Iterator<Item = ChunkResult> + Send + 'static,
 ) -> impl Iterator<Item = ChunkResult> + Send {
     let mut encoder = Some(GzEncoder::new(Vec::new(), Compression::fast()));
     std::iter::from_fn(move || {
         loop {
-            let packing = encoder.as_mut()?;
-            match pieces.next() {
-                Some(Ok(piece)) => {
-                    if let Err(cause) = packing.write_all(&piece) {
+            let gzip = encoder.as_mut()?;
+            match chunks.next() {
+                Some(Ok(chunk)) => {
+                    if let Err(cause) = gzip.write_all(&chunk) {
                         return Some(Err(cause));
                     }
-                    if packing.get_ref().len() >= CHUNK_BYTES / 4 {
-                        return Some(Ok(std::mem::take(packing.get_mut()).into()));
+                    if gzip.get_ref().len() >= CHUNK_BYTES / 4 {
+                        return Some(Ok(std::mem::take(gzip.get_mut()).into()));
                     }
                 }
                 Some(Err(cause)) => return Some(Err(cause)),
-                None => return encoder.take().map(|last| last.finish().map(Bytes::from)),
+                None => return encoder.take().map(|finished| finished.finish().map(Bytes::from)),
             }
         }
     })

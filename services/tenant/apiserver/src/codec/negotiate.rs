@@ -30,8 +30,8 @@ impl MediaType {
             MediaType::Protobuf => "application/vnd.kubernetes.protobuf",
         }
     }
-    /// From a media type without parameters.
-    fn named(essence: &str) -> Option<MediaType> {
+    /// Parses a media type without parameters.
+    fn from_essence(essence: &str) -> Option<MediaType> {
         [MediaType::Json, MediaType::Yaml, MediaType::Protobuf]
             .into_iter()
             .find(|media| media.content_type() == essence)
@@ -59,7 +59,7 @@ pub enum DiscoveryFormat {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NegotiatedFormat {
     pub media: MediaType,
-    pub shape: Representation,
+    pub representation: Representation,
     /// True if the requested kind is a list kind.
     pub is_list_kind: bool,
     /// Two-space indentation; JSON only.
@@ -69,7 +69,7 @@ pub struct NegotiatedFormat {
 impl NegotiatedFormat {
     pub const JSON: NegotiatedFormat = NegotiatedFormat {
         media: MediaType::Json,
-        shape: Representation::Object,
+        representation: Representation::Object,
         is_list_kind: false,
         pretty: false,
     };
@@ -80,7 +80,7 @@ impl NegotiatedFormat {
 pub struct SupportedFormats {
     pub media: &'static [MediaType],
     /// Supports Table and PartialObjectMetadata, which require object metadata.
-    pub shapes: bool,
+    pub alternate_representations: bool,
     /// True for custom resources, which support protobuf only for their metadata.
     pub schemaless: bool,
     /// True for collections, which can also be streamed.
@@ -88,10 +88,15 @@ pub struct SupportedFormats {
 }
 
 impl SupportedFormats {
-    pub const OBJECTS: SupportedFormats =
-        SupportedFormats { media: MediaType::ALL, shapes: true, schemaless: false, is_collection: false };
+    pub const OBJECTS: SupportedFormats = SupportedFormats {
+        media: MediaType::ALL,
+        alternate_representations: true,
+        schemaless: false,
+        is_collection: false,
+    };
     /// For reviews, errors and other responses with a single representation.
-    pub const PLAIN: SupportedFormats = SupportedFormats { shapes: false, ..SupportedFormats::OBJECTS };
+    pub const PLAIN: SupportedFormats =
+        SupportedFormats { alternate_representations: false, ..SupportedFormats::OBJECTS };
     pub const JSON: SupportedFormats =
         SupportedFormats { media: &[MediaType::Json], ..SupportedFormats::PLAIN };
 
@@ -109,7 +114,7 @@ impl SupportedFormats {
 pub struct Accept {
     clauses: Vec<AcceptClause>,
     /// True if the header is present, even if it has no valid clause.
-    given: bool,
+    has_header: bool,
     pretty: bool,
 }
 
@@ -122,22 +127,27 @@ struct AcceptClause {
 }
 
 impl AcceptClause {
-    /// The last one counts.
+    /// Returns the value of a parameter. If it is repeated, the last value counts.
     fn parameter(&self, name: &str) -> Option<&str> {
         self.parameters.iter().rfind(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
     fn matches(&self, media: MediaType) -> bool {
-        let of = media.content_type();
-        self.range == of
+        let content_type = media.content_type();
+        self.range == content_type
             || self.range == "*/*"
-            || self.range.strip_suffix('*').is_some_and(|start| start.ends_with('/') && of.starts_with(start))
+            || self
+                .range
+                .strip_suffix('*')
+                .is_some_and(|start| start.ends_with('/') && content_type.starts_with(start))
     }
 
     fn is_before(&self, other: &AcceptClause) -> bool {
-        let any = |clause: &AcceptClause| clause.range.starts_with('*');
-        let any_of = |clause: &AcceptClause| clause.range.ends_with('*');
-        self.quality > other.quality || (!any(self) && any(other)) || (!any_of(self) && any_of(other))
+        let has_wildcard_type = |clause: &AcceptClause| clause.range.starts_with('*');
+        let has_wildcard_subtype = |clause: &AcceptClause| clause.range.ends_with('*');
+        self.quality > other.quality
+            || (!has_wildcard_type(self) && has_wildcard_type(other))
+            || (!has_wildcard_subtype(self) && has_wildcard_subtype(other))
     }
 }
 
@@ -152,41 +162,42 @@ impl Accept {
             header.unwrap_or_default().split(',').take(MAX_CLAUSES).filter_map(parse_clause).collect();
         // Use insertion sort, as Go does for short slices. The comparison is not a total order, so the
         // algorithm matters.
-        for from in 1..clauses.len() {
-            let mut at = from;
-            while at > 0 && clauses[at].is_before(&clauses[at - 1]) {
-                clauses.swap(at, at - 1);
-                at -= 1;
+        for start in 1..clauses.len() {
+            let mut index = start;
+            while index > 0 && clauses[index].is_before(&clauses[index - 1]) {
+                clauses.swap(index, index - 1);
+                index -= 1;
             }
         }
         let pretty = match query.non_empty("pretty") {
             Some(value) => matches!(value, "1" | "t" | "T" | "true" | "TRUE" | "True"),
             None => user_agent.is_some_and(|agent| {
-                ["curl", "Wget", "Mozilla/5.0"].iter().any(|one| agent.starts_with(one))
+                ["curl", "Wget", "Mozilla/5.0"].iter().any(|prefix| agent.starts_with(prefix))
             }),
         };
-        Accept { clauses, given: header.is_some_and(|header| !header.is_empty()), pretty }
+        Accept { clauses, has_header: header.is_some_and(|header| !header.is_empty()), pretty }
     }
 
-    /// The first clause that `offer` can satisfy; no header means JSON. 406 when nothing fits.
-    pub fn choose(&self, offer: SupportedFormats) -> Result<NegotiatedFormat, Status> {
-        if !offer.schemaless {
-            self.route(offer)?;
+    /// Returns the format of the first clause that `supported` can satisfy, or JSON if there is no header.
+    /// Fails with 406 if no clause is supported.
+    pub fn choose(&self, supported: SupportedFormats) -> Result<NegotiatedFormat, Status> {
+        if !supported.schemaless {
+            self.check_routable(supported)?;
         }
-        self.negotiate(offer)
+        self.negotiate(supported)
     }
 
     /// Applies the check of upstream's router, which requires full media type names or `*/*`.
-    pub fn route(&self, offer: SupportedFormats) -> Result<(), Status> {
-        let known = |clause: &AcceptClause| {
-            clause.range == "*/*" || offer.media.map_types().contains(&&*clause.range)
+    pub fn check_routable(&self, supported: SupportedFormats) -> Result<(), Status> {
+        let is_supported = |clause: &AcceptClause| {
+            clause.range == "*/*" || supported.media.content_types().contains(&&*clause.range)
         };
-        if self.given && !self.clauses.iter().any(known) {
-            let streams = MediaType::STREAMS.map(|media| format!(", {}", streamed(media)));
+        if self.has_header && !self.clauses.iter().any(is_supported) {
+            let streams = MediaType::STREAMS.map(|media| format!(", {}", watch_content_type(media)));
             let mut status = Status::not_acceptable(format!(
                 "406: Not Acceptable\n\nAvailable representations: {}{}",
-                offer.media.map_types().join(", "),
-                if offer.is_collection { streams.concat() } else { String::new() }
+                supported.media.content_types().join(", "),
+                if supported.is_collection { streams.concat() } else { String::new() }
             ));
             status.details = Some(Default::default());
             return Err(status);
@@ -194,52 +205,61 @@ impl Accept {
         Ok(())
     }
 
-    /// [`Accept::choose`] where no router is in front.
-    pub fn negotiate(&self, offer: SupportedFormats) -> Result<NegotiatedFormat, Status> {
-        if !self.given {
+    /// Like [`Accept::choose`], but without the check of upstream's router.
+    pub fn negotiate(&self, supported: SupportedFormats) -> Result<NegotiatedFormat, Status> {
+        if !self.has_header {
             return Ok(NegotiatedFormat { pretty: self.pretty, ..NegotiatedFormat::JSON });
         }
         let chosen = self.clauses.iter().find_map(|clause| {
-            let mut meant = offer.media.iter().filter(|media| clause.matches(**media));
-            meant.find_map(|media| self.satisfy(clause, *media, offer))
+            let mut matching = supported.media.iter().filter(|media| clause.matches(**media));
+            matching.find_map(|media| self.format_for_clause(clause, *media, supported))
         });
-        chosen.ok_or_else(|| not_acceptable(&offer.media.map_types()))
+        chosen.ok_or_else(|| not_acceptable(&supported.media.content_types()))
     }
 
     /// Negotiates a watch format. YAML has no framing, so a client that prefers it gets 406.
-    pub fn choose_stream(&self, offer: SupportedFormats) -> Result<NegotiatedFormat, Status> {
-        let chosen = self.choose(offer)?;
+    pub fn choose_stream(&self, supported: SupportedFormats) -> Result<NegotiatedFormat, Status> {
+        let chosen = self.choose(supported)?;
         if chosen.media == MediaType::Yaml {
-            return Err(not_acceptable(&MediaType::STREAMS.map(streamed).each_ref().map(String::as_str)));
+            return Err(not_acceptable(
+                &MediaType::STREAMS.map(watch_content_type).each_ref().map(String::as_str),
+            ));
         }
         Ok(chosen)
     }
 
-    fn satisfy(
+    fn format_for_clause(
         &self,
         clause: &AcceptClause,
         media: MediaType,
-        offer: SupportedFormats,
+        supported: SupportedFormats,
     ) -> Option<NegotiatedFormat> {
-        let asked = |name: &str| clause.parameter(name);
-        let (shape, of_list) = match (asked("as"), asked("g"), asked("v")) {
+        let parameter = |name: &str| clause.parameter(name);
+        let (representation, is_list_kind) = match (parameter("as"), parameter("g"), parameter("v")) {
             (None, None, None) => (Representation::Object, false),
-            (Some(kind), Some("meta.k8s.io"), Some("v1" | "v1beta1")) if offer.shapes => match kind {
-                "Table" if media != MediaType::Protobuf => (Representation::Table, false),
-                "PartialObjectMetadata" => (Representation::PartialMetadata, false),
-                "PartialObjectMetadataList" => (Representation::PartialMetadata, true),
-                _ => return None,
-            },
+            (Some(kind), Some("meta.k8s.io"), Some("v1" | "v1beta1"))
+                if supported.alternate_representations =>
+            {
+                match kind {
+                    "Table" if media != MediaType::Protobuf => (Representation::Table, false),
+                    "PartialObjectMetadata" => (Representation::PartialMetadata, false),
+                    "PartialObjectMetadataList" => (Representation::PartialMetadata, true),
+                    _ => return None,
+                }
+            }
             _ => return None,
         };
-        let streams = asked("stream").is_none_or(|how| how == "watch" && media != MediaType::Yaml);
-        let known_version = asked("sv").is_none_or(|version| version == "v1" && offer.shapes);
-        let has_schema = !offer.schemaless || media != MediaType::Protobuf || shape != Representation::Object;
-        let pretty = (asked("pretty") == Some("1") || self.pretty) && media == MediaType::Json;
-        (streams && known_version && has_schema).then_some(NegotiatedFormat {
+        let stream_supported =
+            parameter("stream").is_none_or(|value| value == "watch" && media != MediaType::Yaml);
+        let known_version =
+            parameter("sv").is_none_or(|version| version == "v1" && supported.alternate_representations);
+        let has_schema =
+            !supported.schemaless || media != MediaType::Protobuf || representation != Representation::Object;
+        let pretty = (parameter("pretty") == Some("1") || self.pretty) && media == MediaType::Json;
+        (stream_supported && known_version && has_schema).then_some(NegotiatedFormat {
             media,
-            shape,
-            is_list_kind: of_list,
+            representation,
+            is_list_kind,
             pretty,
         })
     }
@@ -278,11 +298,11 @@ impl Accept {
     }
     /// Returns true if there is no header, so any format is acceptable.
     pub fn is_empty(&self) -> bool {
-        !self.given
+        !self.has_header
     }
 }
 
-fn streamed(media: MediaType) -> String {
+fn watch_content_type(media: MediaType) -> String {
     format!("{};stream=watch", media.content_type())
 }
 
@@ -331,22 +351,22 @@ impl ContentType {
         let essence = if essence.is_empty() && !header.is_empty() { ";" } else { essence };
         ContentType { essence: essence.to_ascii_lowercase() }
     }
-    /// For a body that is an object. Absent means JSON, as upstream has it.
+    /// Returns the media type of a body that holds an object. A missing header means JSON, as upstream.
     pub fn media(&self) -> Result<MediaType, Status> {
         if self.essence.is_empty() {
             return Ok(MediaType::Json);
         }
-        MediaType::named(&self.essence).ok_or_else(|| {
-            Status::unsupported_media_type(&self.essence, &SupportedFormats::OBJECTS.media.map_types())
+        MediaType::from_essence(&self.essence).ok_or_else(|| {
+            Status::unsupported_media_type(&self.essence, &SupportedFormats::OBJECTS.media.content_types())
         })
     }
 }
 
 trait MapTypes {
-    fn map_types(&self) -> Vec<&'static str>;
+    fn content_types(&self) -> Vec<&'static str>;
 }
 impl MapTypes for &'static [MediaType] {
-    fn map_types(&self) -> Vec<&'static str> {
+    fn content_types(&self) -> Vec<&'static str> {
         self.iter().map(|media| media.content_type()).collect()
     }
 }
@@ -362,7 +382,7 @@ mod tests {
 
     #[test]
     fn selects_best_supported_clause() {
-        for (accept, offer, expected) in [
+        for (accept, supported, expected) in [
             (None, SupportedFormats::OBJECTS, "json itself"),
             (Some("*/*"), SupportedFormats::OBJECTS, "json itself"),
             (Some("application/json"), SupportedFormats::OBJECTS, "json itself"),
@@ -401,21 +421,21 @@ mod tests {
                 "protobuf metadata",
             ),
         ] {
-            let got = match Accept::parse(accept, &QueryParams::default(), None).choose(offer) {
+            let actual = match Accept::parse(accept, &QueryParams::default(), None).choose(supported) {
                 Err(status) => status.code.to_string(),
-                Ok(chosen) => shown(chosen),
+                Ok(chosen) => describe(chosen),
             };
-            assert_eq!(got, expected, "{accept:?}");
+            assert_eq!(actual, expected, "{accept:?}");
         }
     }
 
-    fn shown(chosen: NegotiatedFormat) -> String {
+    fn describe(chosen: NegotiatedFormat) -> String {
         let media = match chosen.media {
             MediaType::Json => "json",
             MediaType::Yaml => "yaml",
             MediaType::Protobuf => "protobuf",
         };
-        let shape = match chosen.shape {
+        let shape = match chosen.representation {
             Representation::Object => "itself",
             Representation::Table => "table",
             Representation::PartialMetadata => "metadata",
@@ -435,7 +455,7 @@ mod tests {
         ] {
             let chosen = Accept::parse(Some(accept), &QueryParams::default(), None)
                 .choose_stream(SupportedFormats::OBJECTS);
-            assert_eq!(chosen.map_or_else(|status| status.message, shown), expected, "{accept}");
+            assert_eq!(chosen.map_or_else(|status| status.message, describe), expected, "{accept}");
         }
     }
 

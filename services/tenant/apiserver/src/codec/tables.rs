@@ -22,10 +22,10 @@ pub enum IncludeObject {
 }
 
 impl IncludeObject {
-    /// Parses `includeObject`. The parameter is ignored unless `shape` is a table.
-    pub fn from_query(query: &QueryParams, shape: Representation) -> Result<IncludeObject, Status> {
+    /// Parses `includeObject`. The parameter is ignored unless `representation` is a table.
+    pub fn from_query(query: &QueryParams, representation: Representation) -> Result<IncludeObject, Status> {
         match query.get("includeObject").unwrap_or_default() {
-            _ if shape != Representation::Table => Ok(IncludeObject::Metadata),
+            _ if representation != Representation::Table => Ok(IncludeObject::Metadata),
             "" | "Metadata" => Ok(IncludeObject::Metadata),
             "None" => Ok(IncludeObject::None),
             "Object" => Ok(IncludeObject::Object),
@@ -46,28 +46,29 @@ pub fn render(
     now: Timestamp,
 ) -> Vec<u8> {
     let custom = resource.custom().map(printer_columns);
-    let all: &[TableColumn] = custom.map_or_else(|| table::columns(resource), CustomColumns::columns);
+    let column_definitions: &[TableColumn] =
+        custom.map_or_else(|| table::columns(resource), CustomColumns::columns);
     let head = TableHeader {
         api_version: "meta.k8s.io/v1",
         resource_version: Some(list.revision),
         continue_token: list.continue_token.as_deref(),
         remaining: list.remaining,
-        columns: columns.then_some(all),
+        columns: columns.then_some(column_definitions),
     };
-    let put = |object: &Object, out: &mut Vec<u8>| match include {
+    let write_object = |object: &Object, out: &mut Vec<u8>| match include {
         IncludeObject::None => {}
         IncludeObject::Metadata => partial_metadata(object, out),
         IncludeObject::Object => object.write_json(Some(&resource.gvk), out),
     };
     let rows = items.iter().map(|item| {
-        let mut member = Vec::new();
-        put(item, &mut member);
+        let mut embedded = Vec::new();
+        write_object(item, &mut embedded);
         match custom {
-            Some(custom) => (custom.cells(item, now), None, member),
+            Some(custom) => (custom.cells(item, now), None, embedded),
             None => {
                 // A core Event and its `events.k8s.io` form have the same row.
                 let stored = stored_object(resource, item);
-                (table::cells(resource, &stored, now), table::conditions(resource, &stored), member)
+                (table::cells(resource, &stored, now), table::conditions(resource, &stored), embedded)
             }
         }
     });

@@ -64,7 +64,7 @@ pub fn indent(json: &[u8]) -> Vec<u8> {
         out.push(b'\n');
         out.extend(std::iter::repeat_n(b' ', depth * 2));
     };
-    for (at, &byte) in json.iter().enumerate() {
+    for (index, &byte) in json.iter().enumerate() {
         if in_string {
             out.push(byte);
             match byte {
@@ -82,7 +82,7 @@ pub fn indent(json: &[u8]) -> Vec<u8> {
             }
             b'{' | b'[' => {
                 out.push(byte);
-                let empty = json.get(at + 1).is_some_and(|next| matches!(next, b'}' | b']'));
+                let empty = json.get(index + 1).is_some_and(|next| matches!(next, b'}' | b']'));
                 depth += 1;
                 if !empty {
                     newline(&mut out, depth);
@@ -90,7 +90,7 @@ pub fn indent(json: &[u8]) -> Vec<u8> {
             }
             b'}' | b']' => {
                 depth = depth.saturating_sub(1);
-                if !at.checked_sub(1).is_some_and(|before| matches!(json[before], b'{' | b'[')) {
+                if !index.checked_sub(1).is_some_and(|before| matches!(json[before], b'{' | b'[')) {
                     newline(&mut out, depth);
                 }
                 out.push(byte);

@@ -41,7 +41,7 @@ pub enum ReconcileAction {
 
 /// Reconciles the flow control objects of `plane` in the background.
 pub fn spawn_reconcile(plane: &Arc<ControlPlane>) {
-    let on = plane.clone();
+    let task_plane = plane.clone();
     plane.tasks.spawn(async move {
         let user = UserInfo {
             name: "system:apiserver".to_owned(),
@@ -49,9 +49,9 @@ pub fn spawn_reconcile(plane: &Arc<ControlPlane>) {
             ..UserInfo::default()
         };
         // No fencing is needed: replicas that reconcile concurrently make the same changes.
-        let api = on.client(user, None);
+        let api = task_plane.client(user, None);
         for _ in 0..MAX_PASSES {
-            match reconcile_once(&api, &base_clock::rfc3339(on.clock.now())).await {
+            match reconcile_once(&api, &base_clock::rfc3339(task_plane.clock.now())).await {
                 Ok(true) => break,
                 Ok(false) => {}
                 Err(status) => {
@@ -64,73 +64,79 @@ pub fn spawn_reconcile(plane: &Arc<ControlPlane>) {
             }
         }
         tokio::time::sleep(MIN_INTERVAL).await;
-        on.flow.finish_reconcile();
+        task_plane.flow_control.finish_reconcile();
     });
 }
 
 /// Runs one pass. Returns true if there was nothing to do.
 async fn reconcile_once(api: &SharedApi, now: &str) -> Result<bool, Status> {
     let mut existing: [Vec<Document>; 2] = Default::default();
-    for (of, documents) in RESOURCES.iter().zip(&mut existing) {
-        for object in api.list(of, ListOptions::default()).await?.items {
+    for (resource, documents) in RESOURCES.iter().zip(&mut existing) {
+        for object in api.list(resource, ListOptions::default()).await?.items {
             documents.push(object.to_document().map_err(|cause| Status::internal(cause.to_string()))?);
         }
     }
     let actions = plan(&existing[0], &existing[1]);
     for action in &actions {
-        let done = match action.clone() {
-            ReconcileAction::Create(of, object) => {
-                api.create(&of, object, CreateOptions::default()).await.map(drop)
+        let result = match action.clone() {
+            ReconcileAction::Create(resource, object) => {
+                api.create(&resource, object, CreateOptions::default()).await.map(drop)
             }
-            ReconcileAction::Update(of, object) => {
-                api.update(&of, None, with_type_meta(&of, object)).await.map(drop)
+            ReconcileAction::Update(resource, object) => {
+                api.update(&resource, None, with_type_meta(&resource, object)).await.map(drop)
             }
             ReconcileAction::UpdateStatus(mut schema) => {
-                if let Some(condition) = schema.get_mut("status.conditions").and_then(|all| all.get_mut(0)) {
+                if let Some(condition) =
+                    schema.get_mut("status.conditions").and_then(|conditions| conditions.get_mut(0))
+                {
                     condition["lastTransitionTime"] = now.into();
                 }
                 api.update(&RESOURCES[0], Some("status"), with_type_meta(&RESOURCES[0], schema))
                     .await
                     .map(drop)
             }
-            ReconcileAction::Delete(of, name) => api.delete(&of, None, &name, DeleteOptions::default()).await,
+            ReconcileAction::Delete(resource, name) => {
+                api.delete(&resource, None, &name, DeleteOptions::default()).await
+            }
         };
-        match done {
+        match result {
             // Another writer was faster. The next pass sees the result.
             Err(status) if status.is_conflict() || status.is_already_exists() || status.is_not_found() => {}
-            done => done?,
+            result => result?,
         }
     }
     Ok(actions.is_empty())
 }
 
-fn with_type_meta(of: &Gvr, mut object: Document) -> Document {
-    object.set("apiVersion", of.api_version());
-    object.set("kind", if *of == RESOURCES[0] { "FlowSchema" } else { "PriorityLevelConfiguration" });
+fn with_type_meta(resource: &Gvr, mut object: Document) -> Document {
+    object.set("apiVersion", resource.api_version());
+    object.set("kind", if *resource == RESOURCES[0] { "FlowSchema" } else { "PriorityLevelConfiguration" });
     object
 }
 
 /// Returns the actions that bring the objects to their desired state.
 pub fn plan(schemas: &[Document], levels: &[Document]) -> Vec<ReconcileAction> {
     let mut actions = Vec::new();
-    for (of, existing) in RESOURCES.iter().zip([schemas, levels]) {
-        let desired = || flow_control().iter().filter(|(gvr, _)| gvr == of).map(|(_, object)| object);
+    for (resource, existing) in RESOURCES.iter().zip([schemas, levels]) {
+        let desired = || flow_control().iter().filter(|(gvr, _)| gvr == resource).map(|(_, object)| object);
         for object in desired() {
-            match existing.iter().find(|one| one.name() == object.name()) {
-                None => actions.push(ReconcileAction::Create(of.clone(), object.clone())),
-                Some(found) => {
+            match existing.iter().find(|candidate| candidate.name() == object.name()) {
+                None => actions.push(ReconcileAction::Create(resource.clone(), object.clone())),
+                Some(current) => {
                     actions.extend(
-                        updated_object(found, object)
-                            .map(|object| ReconcileAction::Update(of.clone(), object)),
+                        updated_object(current, object)
+                            .map(|object| ReconcileAction::Update(resource.clone(), object)),
                     );
                 }
             }
         }
         // Delete the defaults of earlier releases that no longer exist.
-        let unwanted = existing.iter().filter(|one| {
-            desired().all(|object| object.name() != one.name()) && auto_update(one) == Some(true)
+        let unwanted = existing.iter().filter(|candidate| {
+            desired().all(|object| object.name() != candidate.name()) && auto_update(candidate) == Some(true)
         });
-        actions.extend(unwanted.map(|one| ReconcileAction::Delete(of.clone(), one.name().to_owned())));
+        actions.extend(
+            unwanted.map(|candidate| ReconcileAction::Delete(resource.clone(), candidate.name().to_owned())),
+        );
     }
     let levels: HashSet<&str> = levels.iter().map(Document::name).collect();
     actions.extend(
@@ -142,29 +148,29 @@ pub fn plan(schemas: &[Document], levels: &[Document]) -> Vec<ReconcileAction> {
     actions
 }
 
-/// Returns the updated object, or `None` if `found` needs no change.
-fn updated_object(found: &Document, desired: &Document) -> Option<Document> {
+/// Returns the updated object, or `None` if `existing` needs no change.
+fn updated_object(existing: &Document, desired: &Document) -> Option<Document> {
     let mandatory = MANDATORY_FLOWS.contains(&desired.name());
     // An object without the annotation is auto-updated if its spec was never changed.
-    let ours = mandatory || auto_update(found).unwrap_or(found.generation() <= 1);
+    let is_auto_updated = mandatory || auto_update(existing).unwrap_or(existing.generation() <= 1);
     let mut spec = desired.spec().cloned().unwrap_or_default();
-    if let (Some(desired), Some(found)) = (spec.get_mut("exempt"), found.get("spec.exempt")) {
+    if let (Some(desired), Some(existing)) = (spec.get_mut("exempt"), existing.get("spec.exempt")) {
         // Users may configure the shares and lending of the exempt level.
-        *desired = found.clone();
+        *desired = existing.clone();
     }
-    let same = !ours || found.spec() == Some(&spec);
-    if same && auto_update(found) == Some(ours) {
+    let spec_is_current = !is_auto_updated || existing.spec() == Some(&spec);
+    if spec_is_current && auto_update(existing) == Some(is_auto_updated) {
         return None;
     }
-    let mut revised = found.clone();
-    if !same {
+    let mut revised = existing.clone();
+    if !spec_is_current {
         revised.set("spec", spec);
     }
     let annotations = revised.metadata_mut().entry("annotations").or_insert_with(|| json!({}));
     if !annotations.is_object() {
         *annotations = json!({});
     }
-    annotations[AUTO_UPDATE] = ours.to_string().into();
+    annotations[AUTO_UPDATE] = is_auto_updated.to_string().into();
     Some(revised)
 }
 
@@ -181,15 +187,17 @@ fn auto_update(object: &Document) -> Option<bool> {
 /// Returns `schema` with an updated `Dangling` condition, or `None` if the condition is current.
 fn with_dangling_condition(schema: &Document, levels: &HashSet<&str>) -> Option<Document> {
     let level = schema.get_str("spec.priorityLevelConfiguration.name").unwrap_or_default();
-    let names = format!("This FlowSchema references the PriorityLevelConfiguration object named {level:?}");
+    let message_prefix =
+        format!("This FlowSchema references the PriorityLevelConfiguration object named {level:?}");
     let condition = if levels.contains(level) {
-        json!({"type": "Dangling", "status": "False", "reason": "Found", "message": format!("{names} and it exists")})
+        json!({"type": "Dangling", "status": "False", "reason": "Found", "message": format!("{message_prefix} and it exists")})
     } else {
         json!({"type": "Dangling", "status": "True", "reason": "NotFound",
-            "message": format!("{names} but there is no such object")})
+            "message": format!("{message_prefix} but there is no such object")})
     };
-    let is_current =
-        |one: &Value| ["type", "status", "reason", "message"].iter().all(|key| one[key] == condition[key]);
+    let is_current = |existing: &Value| {
+        ["type", "status", "reason", "message"].iter().all(|key| existing[key] == condition[key])
+    };
     if schema.get_array("status.conditions").iter().any(is_current) {
         return None;
     }
@@ -202,31 +210,31 @@ fn with_dangling_condition(schema: &Document, levels: &HashSet<&str>) -> Option<
 mod tests {
     use super::*;
 
-    fn defaults(of: &str) -> Vec<Document> {
-        let all = flow_control().iter().filter(|(gvr, _)| *gvr.resource == *of);
-        all.map(|(_, object)| object.clone()).collect()
+    fn defaults(resource: &str) -> Vec<Document> {
+        let objects = flow_control().iter().filter(|(gvr, _)| *gvr.resource == *resource);
+        objects.map(|(_, object)| object.clone()).collect()
     }
 
     /// Applies `change` to the default objects and checks the resulting plan.
     fn check(change: impl FnOnce(&mut Vec<Document>, &mut Vec<Document>), expected: &[&str]) {
         let (mut schemas, mut levels) = (defaults(SCHEMAS), defaults(LEVELS));
         change(&mut schemas, &mut levels);
-        let shown = plan(&schemas, &levels).into_iter().map(|action| match action {
-            ReconcileAction::Create(of, object) => format!("create {} {}", of.resource, object.name()),
-            ReconcileAction::Delete(of, name) => format!("delete {} {name}", of.resource),
+        let actual = plan(&schemas, &levels).into_iter().map(|action| match action {
+            ReconcileAction::Create(gvr, object) => format!("create {} {}", gvr.resource, object.name()),
+            ReconcileAction::Delete(gvr, name) => format!("delete {} {name}", gvr.resource),
             ReconcileAction::UpdateStatus(schema) => {
                 format!("note {} {}", schema.name(), schema.get_array("status.conditions")[0]["status"])
             }
-            ReconcileAction::Update(of, object) => {
-                let ours = auto_update(&object).unwrap_or_default();
-                format!("update {} {} ours={ours}", of.resource, object.name())
+            ReconcileAction::Update(gvr, object) => {
+                let is_auto_updated = auto_update(&object).unwrap_or_default();
+                format!("update {} {} ours={is_auto_updated}", gvr.resource, object.name())
             }
         });
-        assert_eq!(shown.collect::<Vec<_>>(), expected);
+        assert_eq!(actual.collect::<Vec<_>>(), expected);
     }
 
-    fn named<'a>(all: &'a mut [Document], name: &str) -> &'a mut Document {
-        all.iter_mut().find(|one| one.name() == name).unwrap()
+    fn named<'a>(objects: &'a mut [Document], name: &str) -> &'a mut Document {
+        objects.iter_mut().find(|object| object.name() == name).unwrap()
     }
 
     fn set_auto_update(object: &mut Document, auto: &str) {
@@ -280,16 +288,16 @@ mod tests {
 
     #[test]
     fn user_schemas_only_get_a_dangling_condition() {
-        let own = |level: &str, annotations: Value| {
+        let user_schema = |level: &str, annotations: Value| {
             let object = json!({"metadata": {"name": "own", "annotations": annotations},
                 "spec": {"priorityLevelConfiguration": {"name": level}}});
             Document::from_value(object).unwrap()
         };
-        check(|schemas, _| schemas.push(own("gone", json!({}))), &["note own \"True\""]);
-        check(|schemas, _| schemas.push(own("system", json!({}))), &["note own \"False\""]);
+        check(|schemas, _| schemas.push(user_schema("gone", json!({}))), &["note own \"True\""]);
+        check(|schemas, _| schemas.push(user_schema("system", json!({}))), &["note own \"False\""]);
         let old = json!({AUTO_UPDATE: "true"});
         check(
-            |schemas, _| schemas.push(own("system", old)),
+            |schemas, _| schemas.push(user_schema("system", old)),
             &["delete flowschemas own", "note own \"False\""],
         );
     }

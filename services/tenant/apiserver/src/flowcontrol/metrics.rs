@@ -20,9 +20,9 @@ use super::rules::{PriorityLevel, RequestClass};
 const MAX_LABEL_PAIRS: usize = 256;
 
 /// Upstream's buckets.
-const SECONDS: [f64; 13] = [0.0, 0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 15.0, 30.0];
-const LENGTHS: [f64; 8] = [0.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1000.0];
-const WIDTHS: [f64; 8] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 100.0];
+const DURATION_BUCKETS: [f64; 13] = [0.0, 0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 15.0, 30.0];
+const QUEUE_LENGTH_BUCKETS: [f64; 8] = [0.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1000.0];
+const WIDTH_BUCKETS: [f64; 8] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 100.0];
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct FlowLabels {
@@ -51,10 +51,10 @@ pub struct FlowMetrics {
     running_seats: Family<FlowLabels, Gauge>,
     wait_duration: Histograms<ExtendedFlowLabels>,
     execution_duration: Histograms<ExtendedFlowLabels>,
-    lengths: Histograms<FlowLabels>,
+    queue_lengths: Histograms<FlowLabels>,
     widths: Histograms<FlowLabels>,
     pairs: Mutex<HashMap<PairNames, Arc<PairSeries>>>,
-    overload: Mutex<HashMap<Arc<str>, RejectionTracker>>,
+    rejection_trackers: Mutex<HashMap<Arc<str>, RejectionTracker>>,
 }
 
 /// Cached metric handles for one (level, schema) pair.
@@ -67,13 +67,13 @@ struct PairSeries {
     wait_duration: [Histogram; 2],
     /// Execution times of regular requests and of watch initialization.
     execution_duration: [Histogram; 2],
-    lengths: Histogram,
+    queue_lengths: Histogram,
     widths: Histogram,
 }
 
 impl Default for FlowMetrics {
     fn default() -> FlowMetrics {
-        let seconds: fn() -> Histogram = || Histogram::new(SECONDS);
+        let seconds: fn() -> Histogram = || Histogram::new(DURATION_BUCKETS);
         FlowMetrics {
             dispatched: Family::default(),
             rejected: Family::default(),
@@ -83,10 +83,10 @@ impl Default for FlowMetrics {
             running_seats: Family::default(),
             wait_duration: Family::new_with_constructor(seconds),
             execution_duration: Family::new_with_constructor(seconds),
-            lengths: Family::new_with_constructor(|| Histogram::new(LENGTHS)),
-            widths: Family::new_with_constructor(|| Histogram::new(WIDTHS)),
+            queue_lengths: Family::new_with_constructor(|| Histogram::new(QUEUE_LENGTH_BUCKETS)),
+            widths: Family::new_with_constructor(|| Histogram::new(WIDTH_BUCKETS)),
             pairs: Mutex::default(),
-            overload: Mutex::default(),
+            rejection_trackers: Mutex::default(),
         }
     }
 }
@@ -107,17 +107,17 @@ impl FlowMetrics {
         }
         let full = pairs.len() >= MAX_LABEL_PAIRS;
         // Pairs beyond the limit share a series with empty labels.
-        let pair = if full { pair("", "") } else { pair(&key.0, &key.1) };
-        let and = |label, value| (pair.clone(), [(label, value)]);
+        let pair = if full { flow_labels("", "") } else { flow_labels(&key.0, &key.1) };
+        let with_label = |label, value| (pair.clone(), [(label, value)]);
         let series = Arc::new(PairSeries {
             dispatched: self.dispatched.get_or_create(&pair).clone(),
             waiting: [&self.waiting, &self.waiting_seats].map(|family| family.get_or_create(&pair).clone()),
             running: [&self.running, &self.running_seats].map(|family| family.get_or_create(&pair).clone()),
             wait_duration: ["true", "false"]
-                .map(|runs| self.wait_duration.get_or_create(&and("execute", runs)).clone()),
+                .map(|executed| self.wait_duration.get_or_create(&with_label("execute", executed)).clone()),
             execution_duration: ["regular", "watch"]
-                .map(|kind| self.execution_duration.get_or_create(&and("type", kind)).clone()),
-            lengths: self.lengths.get_or_create(&pair).clone(),
+                .map(|kind| self.execution_duration.get_or_create(&with_label("type", kind)).clone()),
+            queue_lengths: self.queue_lengths.get_or_create(&pair).clone(),
             widths: self.widths.get_or_create(&pair).clone(),
         });
         if !full {
@@ -129,14 +129,14 @@ impl FlowMetrics {
     /// Counts a rejected request and returns its `Retry-After` in seconds.
     pub fn reject(&self, class: &RequestClass<'_>, reason: &'static str, now: Instant) -> u64 {
         let (level, schema) = (&class.level.name, &class.schema.name);
-        let known = self.pairs.lock().contains_key(&(level.clone(), schema.clone()));
-        let pair = if known { pair(level, schema) } else { pair("", "") };
+        let has_series = self.pairs.lock().contains_key(&(level.clone(), schema.clone()));
+        let pair = if has_series { flow_labels(level, schema) } else { flow_labels("", "") };
         self.rejected.get_or_create(&(pair, [("reason", reason)])).inc();
-        let mut overload = self.overload.lock();
-        if overload.len() >= MAX_LABEL_PAIRS && !overload.contains_key(level) {
-            overload.clear();
+        let mut trackers = self.rejection_trackers.lock();
+        if trackers.len() >= MAX_LABEL_PAIRS && !trackers.contains_key(level) {
+            trackers.clear();
         }
-        overload.entry(level.clone()).or_insert_with(|| RejectionTracker::new(now)).reject(now)
+        trackers.entry(level.clone()).or_insert_with(|| RejectionTracker::new(now)).reject(now)
     }
 
     /// Registers the metrics. `levels` pairs each level with its current seat limit.
@@ -167,16 +167,18 @@ impl FlowMetrics {
             self.execution_duration.clone(),
         );
         let length = "Queue length after a request was enqueued";
-        registry.register("request_queue_length_after_enqueue", length, self.lengths.clone());
+        registry.register("request_queue_length_after_enqueue", length, self.queue_lengths.clone());
         registry.register("work_estimated_seats", "Seats that requests take", self.widths.clone());
         let limits: [Family<LevelLabel, Gauge>; 4] = Default::default();
         for (level, current) in levels {
             let label = LevelLabel { priority_level: level.name.to_string() };
-            let of = level.limits;
+            let level_limits = level.limits;
             // Exempt levels borrow without limit. Upstream reports the server's total seats as their
             // borrowing limit.
-            let upper = of.max_seats.min(of.nominal + super::rules::TOTAL_SEATS as u32);
-            for (family, seats) in limits.iter().zip([of.nominal, of.min_seats, upper, current.min(upper)]) {
+            let upper = level_limits.max_seats.min(level_limits.nominal + super::rules::TOTAL_SEATS as u32);
+            for (family, seats) in
+                limits.iter().zip([level_limits.nominal, level_limits.min_seats, upper, current.min(upper)])
+            {
                 family.get_or_create(&label).set(seats.into());
             }
         }
@@ -192,7 +194,7 @@ impl FlowMetrics {
     }
 }
 
-fn pair(level: &str, schema: &str) -> FlowLabels {
+fn flow_labels(level: &str, schema: &str) -> FlowLabels {
     FlowLabels { priority_level: level.to_owned(), flow_schema: schema.to_owned() }
 }
 
@@ -206,19 +208,19 @@ pub struct RequestRecorder {
 impl RequestRecorder {
     /// Counts the request as queued, at position `length`, until the guard is dropped.
     pub fn start_waiting(&self, length: usize) -> WaitGuard<'_> {
-        self.series.lengths.observe(length as f64);
-        add(&self.series.waiting, self.width);
+        self.series.queue_lengths.observe(length as f64);
+        add_to_gauges(&self.series.waiting, self.width);
         WaitGuard { request: self, since: Instant::now(), dispatched: false }
     }
     /// Counts the request as executing until the guard is dropped.
     pub fn start_executing(self, watching: bool) -> ExecutionGuard {
         self.series.dispatched.inc();
-        add(&self.series.running, self.width);
+        add_to_gauges(&self.series.running, self.width);
         ExecutionGuard { request: self, since: Instant::now(), watching }
     }
 }
 
-fn add([requests, seats]: &[Gauge; 2], width: i64) {
+fn add_to_gauges([requests, seats]: &[Gauge; 2], width: i64) {
     requests.inc_by(width.signum());
     seats.inc_by(width);
 }
@@ -232,7 +234,7 @@ pub struct WaitGuard<'a> {
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        add(&self.request.series.waiting, -self.request.width);
+        add_to_gauges(&self.request.series.waiting, -self.request.width);
         self.request.series.wait_duration[usize::from(!self.dispatched)]
             .observe(self.since.elapsed().as_secs_f64());
     }
@@ -247,7 +249,7 @@ pub struct ExecutionGuard {
 
 impl Drop for ExecutionGuard {
     fn drop(&mut self) {
-        add(&self.request.series.running, -self.request.width);
+        add_to_gauges(&self.request.series.running, -self.request.width);
         self.request.series.execution_duration[usize::from(self.watching)]
             .observe(self.since.elapsed().as_secs_f64());
     }
@@ -273,9 +275,9 @@ impl RejectionTracker {
     /// Records a rejection and returns `Retry-After`, which is reevaluated every `retry_after` seconds.
     /// Upstream: `dropped_requests_tracker.go`.
     fn reject(&mut self, now: Instant) -> u64 {
-        let passed = (now - self.since).as_secs();
-        if passed >= self.retry_after {
-            let rejected = if passed >= 2 * self.retry_after { 0 } else { self.rejected };
+        let elapsed_seconds = (now - self.since).as_secs();
+        if elapsed_seconds >= self.retry_after {
+            let rejected = if elapsed_seconds >= 2 * self.retry_after { 0 } else { self.rejected };
             if rejected >= 3 * self.retry_after {
                 self.retry_after = (2 * self.retry_after).min(MAX_RETRY_AFTER_SECONDS);
             } else if rejected < self.retry_after {
@@ -302,7 +304,7 @@ mod tests {
         let flood = (0..600).map(|tenth| start + Duration::from_millis(100 * tenth));
         let delays: Vec<u64> = flood.map(|now| overload.reject(now)).collect();
         assert_eq!([delays[0], delays[9], delays[10], delays[30], delays[599]], [1, 1, 2, 4, 32]);
-        let calm = (1..40).map(|one| start + Duration::from_secs(60 + 40 * one));
+        let calm = (1..40).map(|step| start + Duration::from_secs(60 + 40 * step));
         assert_eq!(calm.map(|now| overload.reject(now)).last(), Some(1));
     }
 }

@@ -58,7 +58,7 @@ type SharedSeats = Arc<Mutex<SeatAllocator<oneshot::Sender<()>>>>;
 /// Compiled rules and the snapshots that they were built from.
 struct CompiledConfig {
     /// The latest revision at which the snapshots were known to be current.
-    checked: Revision,
+    checked_revision: Revision,
     schemas: CollectionSnapshot,
     levels: CollectionSnapshot,
     rules: Arc<FlowRules>,
@@ -74,13 +74,13 @@ pub struct Classification {
 }
 
 impl Classification {
-    const NAMES: [HeaderName; 2] = [
+    const HEADER_NAMES: [HeaderName; 2] = [
         HeaderName::from_static("x-kubernetes-pf-flowschema-uid"),
         HeaderName::from_static("x-kubernetes-pf-prioritylevel-uid"),
     ];
 
     pub fn add_to(self, headers: &mut HeaderMap) {
-        for (name, value) in Classification::NAMES.into_iter().zip(self.uids) {
+        for (name, value) in Classification::HEADER_NAMES.into_iter().zip(self.uids) {
             if let Some(value) = value {
                 headers.insert(name, value);
             }
@@ -114,43 +114,46 @@ impl FlowControl {
         info: &RequestInfo,
         width: u32,
         max_wait: Duration,
-        classified: &mut Classification,
+        classification: &mut Classification,
     ) -> Result<Option<Seat>, FlowRejection> {
         let compiled = self.refresh();
         // A catch-all rule always exists. Without any rule there would be no limit.
         let Some(class) = compiled.rules.classify(user, info) else { return Ok(None) };
-        classified.uids =
-            [uid(&compiled.schemas, &class.schema.name), uid(&compiled.levels, &class.level.name)];
+        classification.uids = [
+            uid_header(&compiled.schemas, &class.schema.name),
+            uid_header(&compiled.levels, &class.level.name),
+        ];
         let limits = class.level.limits;
-        let widest = limits.queue.map_or(limits.nominal.max(1), |queue| queue.max_width);
-        let place = SeatClaim {
+        let max_width = limits.queue.map_or(limits.nominal.max(1), |queue| queue.max_width);
+        let claim = SeatClaim {
             level: class.level.name.clone(),
             flow: flow_hash(&class),
-            width: if limits.exempt { width } else { width.min(widest) },
+            width: if limits.exempt { width } else { width.min(max_width) },
         };
-        let request = self.metrics.start_request(&class, place.width);
+        let recorder = self.metrics.start_request(&class, claim.width);
         let watching = info.verb == "watch";
         let mut receiver = None;
-        let entered = self.seats.lock().enter(class.level, compiled.rules.lendable, &place, || {
+        let entered = self.seats.lock().enter(class.level, compiled.rules.lendable, &claim, || {
             let (sender, granted) = oneshot::channel();
             receiver = Some(granted);
             sender
         });
-        let seat = |runs| Seat { seats: self.seats.clone(), claim: place.clone(), _execution: runs };
+        let seat =
+            |execution| Seat { seats: self.seats.clone(), claim: claim.clone(), _execution: execution };
         match (entered, receiver) {
-            (EnterOutcome::Seated, _) => Ok(Some(seat(request.start_executing(watching)))),
-            (EnterOutcome::Queued { number, behind }, Some(granted)) => {
+            (EnterOutcome::Seated, _) => Ok(Some(seat(recorder.start_executing(watching)))),
+            (EnterOutcome::Queued { ticket: number, position: behind }, Some(granted)) => {
                 let since = Instant::now();
-                let mut waits = request.start_waiting(behind + 1);
-                let mut waiting =
-                    QueuedRequest { seats: &self.seats, claim: &place, number, granted, seated: false };
-                let result = tokio::time::timeout(max_wait, &mut waiting.granted).await;
-                waiting.seated = matches!(result, Ok(Ok(())));
-                waits.dispatched = waiting.seated;
-                drop(waits);
-                classified.waited = since.elapsed();
-                if waiting.seated {
-                    return Ok(Some(seat(request.start_executing(watching))));
+                let mut wait_guard = recorder.start_waiting(behind + 1);
+                let mut queued =
+                    QueuedRequest { seats: &self.seats, claim: &claim, number, granted, seated: false };
+                let result = tokio::time::timeout(max_wait, &mut queued.granted).await;
+                queued.seated = matches!(result, Ok(Ok(())));
+                wait_guard.dispatched = queued.seated;
+                drop(wait_guard);
+                classification.waited = since.elapsed();
+                if queued.seated {
+                    return Ok(Some(seat(recorder.start_executing(watching))));
                 }
                 Err(self.rejected(&class, "time-out"))
             }
@@ -209,15 +212,16 @@ impl FlowControl {
 
     fn current(&self) -> Option<Arc<CompiledConfig>> {
         let compiled = self.compiled.load_full()?;
-        if self.space.revision() == compiled.checked {
+        if self.space.revision() == compiled.checked_revision {
             return Some(compiled);
         }
         let (schemas, levels) = self.snapshots();
         // Two empty maps needn't share a root.
-        let same = |now: &CollectionSnapshot, then: &CollectionSnapshot| {
-            now.entries.ptr_eq(&then.entries) || (now.entries.is_empty() && then.entries.is_empty())
+        let is_unchanged = |current: &CollectionSnapshot, previous: &CollectionSnapshot| {
+            current.entries.ptr_eq(&previous.entries)
+                || (current.entries.is_empty() && previous.entries.is_empty())
         };
-        (same(&schemas, &compiled.schemas) && same(&levels, &compiled.levels))
+        (is_unchanged(&schemas, &compiled.schemas) && is_unchanged(&levels, &compiled.levels))
             .then(|| self.store_compiled(schemas, levels, compiled.rules.clone()))
     }
 
@@ -232,15 +236,15 @@ impl FlowControl {
         rules: Arc<FlowRules>,
     ) -> Arc<CompiledConfig> {
         let checked = schemas.revision.min(levels.revision);
-        let compiled = Arc::new(CompiledConfig { checked, schemas, levels, rules });
+        let compiled = Arc::new(CompiledConfig { checked_revision: checked, schemas, levels, rules });
         self.compiled.store(Some(compiled.clone()));
         compiled
     }
 }
 
 /// Returns the object's UID. As upstream, it is empty for a mandatory object that is not stored.
-fn uid(of: &CollectionSnapshot, name: &str) -> Option<HeaderValue> {
-    let Some(entry) = of.entries.get(name) else { return Some(HeaderValue::from_static("")) };
+fn uid_header(snapshot: &CollectionSnapshot, name: &str) -> Option<HeaderValue> {
+    let Some(entry) = snapshot.entries.get(name) else { return Some(HeaderValue::from_static("")) };
     let stamp = ObjectStamp::decode(&entry.value.stamp).ok()?;
     HeaderValue::from_str(stamp.uid.hyphenated().encode_lower(&mut [0; 36])).ok()
 }
@@ -248,18 +252,18 @@ fn uid(of: &CollectionSnapshot, name: &str) -> Option<HeaderValue> {
 /// Hashes the flow with a random per-process key, so that a client cannot choose a name that collides with
 /// another flow.
 fn flow_hash(class: &RequestClass<'_>) -> u64 {
-    static KEYED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-    KEYED.hash_one((&class.schema.name, class.flow))
+    static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+    HASHER.hash_one((&class.schema.name, class.flow))
 }
 
 /// Dispatches waiting requests while seats are free. They are notified outside the lock, because that wakes
 /// tasks.
 fn dispatch_waiting(seats: &SharedSeats) {
     loop {
-        let Some((place, sender)) = seats.lock().dispatch_next() else { return };
+        let Some((claim, sender)) = seats.lock().dispatch_next() else { return };
         if sender.send(()).is_err() {
             // The request was canceled after it was dispatched.
-            seats.lock().release(&place);
+            seats.lock().release(&claim);
         }
     }
 }
@@ -361,7 +365,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn rejects_on_timeout_and_full_queue() {
         let flow = narrow();
-        let held = enter(&flow, "a").await.unwrap();
+        let seat = enter(&flow, "a").await.unwrap();
         let late = async {
             tokio::task::yield_now().await;
             enter(&flow, "a").await
@@ -373,7 +377,7 @@ mod tests {
         }
         let next = async {
             tokio::task::yield_now().await;
-            drop(held);
+            drop(seat);
         };
         let (waited, ()) = tokio::join!(enter(&flow, "a"), next);
         assert!(waited.is_ok());
@@ -391,14 +395,14 @@ mod tests {
             "apiserver_flowcontrol_current_inqueue_requests{priority_level=\"narrow\",flow_schema=\"all\"} 0",
             "apiserver_flowcontrol_current_executing_seats{priority_level=\"narrow\",flow_schema=\"all\"} 1",
         ] {
-            assert!(text.lines().any(|one| one == line), "{line}\nin\n{text}");
+            assert!(text.lines().any(|actual| actual == line), "{line}\nin\n{text}");
         }
     }
 
     #[tokio::test]
     async fn canceled_requests_leave_no_state() {
         let flow = narrow();
-        let held = enter(&flow, "a").await.unwrap();
+        let seat = enter(&flow, "a").await.unwrap();
         for _ in 0..10 {
             tokio::select! {
                 biased;
@@ -406,7 +410,7 @@ mod tests {
                 () = tokio::task::yield_now() => {}
             }
         }
-        drop(held);
+        drop(seat);
         assert!(enter(&flow, "b").await.unwrap().is_some());
     }
 }

@@ -107,9 +107,9 @@ impl FlowRules {
         });
         let mut hasher = DefaultHasher::new();
         source.hash(&mut hasher);
-        let identity = hasher.finish();
-        let known = SHARED.lock().get(&identity).and_then(Weak::upgrade);
-        if let Some(rules) = known.filter(|rules| rules.source == source) {
+        let source_hash = hasher.finish();
+        let existing = SHARED.lock().get(&source_hash).and_then(Weak::upgrade);
+        if let Some(rules) = existing.filter(|rules| rules.source == source) {
             return rules;
         }
         let rules = Arc::new(FlowRules::compile(source));
@@ -117,7 +117,7 @@ impl FlowRules {
         if shared.len() >= 1024 && shared.len().is_power_of_two() {
             shared.retain(|_, rules| rules.strong_count() > 0);
         }
-        shared.insert(identity, Arc::downgrade(&rules));
+        shared.insert(source_hash, Arc::downgrade(&rules));
         rules
     }
 
@@ -128,7 +128,7 @@ impl FlowRules {
                 .filter_map(|(_, body)| serde_json::from_slice(body).ok())
                 .collect::<Vec<Document>>()
         });
-        let are_complete = ensurer::plan(&schemas, &levels).is_empty();
+        let is_reconciled = ensurer::plan(&schemas, &levels).is_empty();
         let [mut schemas, mut levels] = source.clone();
         // Without the mandatory objects some requests would match nothing, so add them if they are missing.
         for (objects, resource) in [(&mut schemas, SCHEMAS), (&mut levels, LEVELS)] {
@@ -140,26 +140,26 @@ impl FlowRules {
                 }
             }
         }
-        let found: Vec<(Arc<str>, LevelSpec)> = specs(&levels).collect();
-        let shares: f64 = found.iter().map(|(_, spec)| f64::from(spec.common().shares())).sum();
-        let levels: Vec<PriorityLevel> = found
+        let level_specs: Vec<(Arc<str>, LevelSpec)> = parse_specs(&levels).collect();
+        let shares: f64 = level_specs.iter().map(|(_, spec)| f64::from(spec.common().shares())).sum();
+        let levels: Vec<PriorityLevel> = level_specs
             .iter()
             .map(|(name, spec)| PriorityLevel { name: name.clone(), limits: spec.limits(shares) })
             .collect();
         let level_indexes: HashMap<&str, usize> =
-            levels.iter().enumerate().map(|(at, level)| (&*level.name, at)).collect();
-        let mut schemas: Vec<FlowSchema> = specs::<SchemaSpec>(&schemas)
+            levels.iter().enumerate().map(|(index, level)| (&*level.name, index)).collect();
+        let mut schemas: Vec<FlowSchema> = parse_specs::<SchemaSpec>(&schemas)
             .filter_map(|(name, spec)| {
                 // Ignore a schema whose level does not exist. Its status reports this.
                 let level = *level_indexes.get(&*spec.priority_level_configuration.name)?;
                 let SchemaSpec { matching_precedence: precedence, distinguisher_method, rules, .. } = spec;
-                let flows = distinguisher_method.map(|method| method.r#type);
-                Some(FlowSchema { name, precedence, distinguisher: flows, rules, level })
+                let distinguisher = distinguisher_method.map(|method| method.r#type);
+                Some(FlowSchema { name, precedence, distinguisher, rules, level })
             })
             .collect();
         schemas.sort_by(|a, b| (a.precedence, &a.name).cmp(&(b.precedence, &b.name)));
         let lendable = levels.iter().map(|level| level.limits.nominal - level.limits.min_seats).sum();
-        FlowRules { schemas, levels, lendable, is_reconciled: are_complete, source }
+        FlowRules { schemas, levels, lendable, is_reconciled, source }
     }
 
     pub fn classify<'a>(&'a self, user: &'a UserInfo, info: &'a RequestInfo) -> Option<RequestClass<'a>> {
@@ -169,7 +169,7 @@ impl FlowRules {
         let flow = match schema.distinguisher {
             None => "",
             Some(Distinguisher::ByUser) => &user.name,
-            Some(Distinguisher::ByNamespace) => info.resource.as_ref().map_or("", |at| &at.namespace),
+            Some(Distinguisher::ByNamespace) => info.resource.as_ref().map_or("", |target| &target.namespace),
         };
         Some(RequestClass { schema, level: self.levels.get(schema.level)?, flow })
     }
@@ -180,7 +180,7 @@ impl FlowRules {
 }
 
 /// Parses the spec of each object, skipping invalid ones.
-fn specs<T: DeserializeOwned>(objects: &[(Arc<str>, Bytes)]) -> impl Iterator<Item = (Arc<str>, T)> {
+fn parse_specs<T: DeserializeOwned>(objects: &[(Arc<str>, Bytes)]) -> impl Iterator<Item = (Arc<str>, T)> {
     #[derive(Deserialize)]
     struct SpecOnly<T> {
         spec: T,
@@ -280,8 +280,8 @@ struct PathRule {
     paths: Vec<String>,
 }
 
-fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Vec<T>, D::Error> {
-    Option::deserialize(from).map(Option::unwrap_or_default)
+fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
+    Option::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
 impl FlowSchema {
@@ -289,7 +289,7 @@ impl FlowSchema {
         self.rules.iter().any(|rule| {
             rule.subjects.iter().any(|subject| subject.matches(user))
                 && match &info.resource {
-                    Some(at) => rule.resource_rules.iter().any(|rule| rule.matches(&info.verb, at)),
+                    Some(target) => rule.resource_rules.iter().any(|rule| rule.matches(&info.verb, target)),
                     None => rule.non_resource_rules.iter().any(|rule| rule.matches(&info.verb, &info.path)),
                 }
         })
@@ -299,12 +299,12 @@ impl FlowSchema {
 impl Subject {
     fn matches(&self, user: &UserInfo) -> bool {
         match self {
-            Subject::User { user: wanted } => wanted.name == "*" || wanted.name == user.name,
+            Subject::User { user: subject } => subject.name == "*" || subject.name == user.name,
             Subject::Group { group } => group.name == "*" || user.is_in_group(&group.name),
-            Subject::ServiceAccount { service_account: wanted } => {
+            Subject::ServiceAccount { service_account: subject } => {
                 let account = user.name.strip_prefix("system:serviceaccount:");
                 account.and_then(|account| account.split_once(':')).is_some_and(|(namespace, name)| {
-                    namespace == wanted.namespace && (wanted.name == "*" || wanted.name == name)
+                    namespace == subject.namespace && (subject.name == "*" || subject.name == name)
                 })
             }
         }
@@ -312,37 +312,41 @@ impl Subject {
 }
 
 impl ResourceRule {
-    fn matches(&self, verb: &str, at: &ResourcePath) -> bool {
-        let resource = |wanted: &String| match wanted.split_once('/') {
-            None => at.subresource.is_empty() && *wanted == at.resource,
-            Some((resource, subresource)) => resource == at.resource && subresource == at.subresource,
+    fn matches(&self, verb: &str, target: &ResourcePath) -> bool {
+        let resource = |pattern: &String| match pattern.split_once('/') {
+            None => target.subresource.is_empty() && *pattern == target.resource,
+            Some((resource, subresource)) => resource == target.resource && subresource == target.subresource,
         };
-        has(&self.verbs, verb)
-            && (is_all(&self.resources) || self.resources.iter().any(resource))
-            && has(&self.api_groups, &at.group)
-            && if at.namespace.is_empty() { self.cluster_scope } else { has(&self.namespaces, &at.namespace) }
+        contains_or_wildcard(&self.verbs, verb)
+            && (is_wildcard(&self.resources) || self.resources.iter().any(resource))
+            && contains_or_wildcard(&self.api_groups, &target.group)
+            && if target.namespace.is_empty() {
+                self.cluster_scope
+            } else {
+                contains_or_wildcard(&self.namespaces, &target.namespace)
+            }
     }
 }
 
 impl PathRule {
     fn matches(&self, verb: &str, path: &str) -> bool {
-        has(&self.verbs, verb)
-            && self.paths.iter().any(|wanted| {
+        contains_or_wildcard(&self.verbs, verb)
+            && self.paths.iter().any(|pattern| {
                 // `/healthz` also matches the paths below it.
-                let above = wanted.trim_end_matches('*').trim_end_matches('/');
-                wanted == "*"
-                    || wanted == path
-                    || path.strip_prefix(above).is_some_and(|below| below.starts_with('/'))
+                let prefix = pattern.trim_end_matches('*').trim_end_matches('/');
+                pattern == "*"
+                    || pattern == path
+                    || path.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('/'))
             })
     }
 }
 
-fn is_all(list: &[String]) -> bool {
+fn is_wildcard(list: &[String]) -> bool {
     matches!(list, [only] if only == "*")
 }
 
-fn has(list: &[String], wanted: &str) -> bool {
-    is_all(list) || list.iter().any(|one| one == wanted)
+fn contains_or_wildcard(list: &[String], value: &str) -> bool {
+    is_wildcard(list) || list.iter().any(|item| item == value)
 }
 
 // ---- levels ----
@@ -408,8 +412,8 @@ impl LevelSpec {
         let common = self.common();
         // The casts are safe: values are between 0 and `TOTAL_SEATS`, and percentages are validated.
         let nominal = (TOTAL_SEATS * f64::from(common.shares()) / all_shares.max(1.0)).ceil();
-        let part = |percent: u32| (nominal * f64::from(percent) / 100.0).round();
-        let lendable = part(common.lendable_percent.unwrap_or_default().min(100));
+        let percent_of_nominal = |percent: u32| (nominal * f64::from(percent) / 100.0).round();
+        let lendable = percent_of_nominal(common.lendable_percent.unwrap_or_default().min(100));
         let Some(limited) = &self.limited else {
             let min_seats = (nominal - lendable) as u32;
             return LevelLimits {
@@ -420,14 +424,18 @@ impl LevelSpec {
                 queue: None,
             };
         };
-        let borrowed = limited.borrowing_limit_percent.map_or(TOTAL_SEATS, part);
+        let borrowed = limited.borrowing_limit_percent.map_or(TOTAL_SEATS, percent_of_nominal);
         let queuing = limited.limit_response.as_ref().and_then(|response| response.queuing.as_ref());
         let queue = queuing.map(|QueuingConfig { queues, hand_size, queue_length_limit }| {
-            let room =
+            let capacity =
                 |queues: u32| (queues as usize).saturating_mul(*queue_length_limit as usize).min(MAX_WAITING);
-            let part = (nominal * MAX_WIDTH_FRACTION).ceil() as u32;
-            let max_width = part.min(nominal as u32 / (*hand_size).max(1)).max(1);
-            QueueLimits { max_waiting: room(*queues), max_waiting_per_flow: room(*hand_size), max_width }
+            let percent_of_nominal = (nominal * MAX_WIDTH_FRACTION).ceil() as u32;
+            let max_width = percent_of_nominal.min(nominal as u32 / (*hand_size).max(1)).max(1);
+            QueueLimits {
+                max_waiting: capacity(*queues),
+                max_waiting_per_flow: capacity(*hand_size),
+                max_width,
+            }
         });
         LevelLimits {
             exempt: false,
@@ -448,12 +456,12 @@ mod tests {
     use crate::request::query::QueryParams;
 
     fn rules(schemas: &[(&str, Value)], levels: &[(&str, Value)]) -> FlowRules {
-        let source = [(SCHEMAS, schemas), (LEVELS, levels)].map(|(resource, own)| {
-            let own = own.iter().map(|(name, spec)| {
+        let source = [(SCHEMAS, schemas), (LEVELS, levels)].map(|(resource, extra)| {
+            let extra = extra.iter().map(|(name, spec)| {
                 (Arc::<str>::from(*name), Bytes::from(json!({"metadata": {}, "spec": spec}).to_string()))
             });
             let defaults = bootstrap::flow_control().iter().filter(|(gvr, _)| *gvr.resource == *resource);
-            defaults.map(|(_, object)| (object.name().into(), object.to_stored().0)).chain(own).collect()
+            defaults.map(|(_, object)| (object.name().into(), object.to_stored().0)).chain(extra).collect()
         });
         FlowRules::compile(source)
     }
@@ -561,7 +569,7 @@ mod tests {
     #[test]
     fn seat_limits_match_upstream() {
         let rules = rules(&[], &[]);
-        let shown: Vec<String> = rules
+        let actual: Vec<String> = rules
             .levels()
             .iter()
             .map(|PriorityLevel { name, limits }| {
@@ -580,7 +588,7 @@ mod tests {
             "workload-low 245 24 37",
             "global-default 49 24 8",
         ] {
-            assert!(shown.iter().any(|one| one == expected), "{expected} in {shown:?}");
+            assert!(actual.iter().any(|line| line == expected), "{expected} in {actual:?}");
         }
     }
 

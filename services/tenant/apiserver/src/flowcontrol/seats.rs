@@ -48,7 +48,7 @@ pub struct SeatAllocator<T> {
 #[derive(Debug)]
 struct LevelState<T> {
     limits: LevelLimits,
-    taken: u32,
+    seats_in_use: u32,
     waiting: usize,
     flows: HashMap<u64, FlowState<T>>,
     /// Flows with waiting requests, in dispatch order: (seats held, last dispatch, flow).
@@ -64,7 +64,7 @@ struct FlowState<T> {
 
 #[derive(Debug)]
 struct QueuedWaiter<T> {
-    number: u64,
+    ticket: u64,
     width: u32,
     notifier: T,
 }
@@ -72,10 +72,11 @@ struct QueuedWaiter<T> {
 #[derive(Debug, PartialEq, Eq)]
 pub enum EnterOutcome {
     Seated,
-    /// Queued with ticket `number`, after `behind` other requests of the same flow.
+    /// Queued with a `ticket` that identifies the request for cancellation. `position` is the number of
+    /// requests of the same flow that are ahead of it.
     Queued {
-        number: u64,
-        behind: usize,
+        ticket: u64,
+        position: usize,
     },
     Rejected(RejectReason),
 }
@@ -97,87 +98,87 @@ impl<T> SeatAllocator<T> {
         notifier: impl FnOnce() -> T,
     ) -> EnterOutcome {
         self.lendable = lendable;
-        let busy = self.levels.entry(level.name.clone()).or_insert_with(|| LevelState::new(level.limits));
-        busy.limits = level.limits;
-        if level.limits.exempt || (busy.waiting == 0 && self.may_take(&level.name, claim.width)) {
+        let state = self.levels.entry(level.name.clone()).or_insert_with(|| LevelState::new(level.limits));
+        state.limits = level.limits;
+        if level.limits.exempt || (state.waiting == 0 && self.may_take(&level.name, claim.width)) {
             self.take(&level.name, claim.flow, claim.width);
             return EnterOutcome::Seated;
         }
-        let Some(busy) = self.levels.get_mut(&level.name) else {
+        let Some(state) = self.levels.get_mut(&level.name) else {
             return EnterOutcome::Rejected(RejectReason::ConcurrencyLimit);
         };
-        let Some(queue) = busy.limits.queue else {
-            self.forget_idle(&level.name);
+        let Some(queue) = state.limits.queue else {
+            self.remove_if_idle(&level.name);
             return EnterOutcome::Rejected(RejectReason::ConcurrencyLimit);
         };
-        let behind = busy.flows.get(&claim.flow).map_or(0, |flow| flow.queue.len());
-        if busy.waiting >= queue.max_waiting || behind >= queue.max_waiting_per_flow {
-            self.forget_idle(&level.name);
+        let position = state.flows.get(&claim.flow).map_or(0, |flow| flow.queue.len());
+        if state.waiting >= queue.max_waiting || position >= queue.max_waiting_per_flow {
+            self.remove_if_idle(&level.name);
             return EnterOutcome::Rejected(RejectReason::QueueFull);
         }
         self.sequence += 1;
-        let number = self.sequence;
-        let flow = busy.flows.entry(claim.flow).or_insert_with(|| FlowState {
+        let ticket = self.sequence;
+        let flow = state.flows.entry(claim.flow).or_insert_with(|| FlowState {
             held: 0,
-            last_dispatch: number,
+            last_dispatch: ticket,
             queue: VecDeque::new(),
         });
-        flow.queue.push_back(QueuedWaiter { number, width: claim.width, notifier: notifier() });
-        busy.waiting += 1;
-        busy.order.insert((flow.held, flow.last_dispatch, claim.flow));
-        EnterOutcome::Queued { number, behind }
+        flow.queue.push_back(QueuedWaiter { ticket, width: claim.width, notifier: notifier() });
+        state.waiting += 1;
+        state.order.insert((flow.held, flow.last_dispatch, claim.flow));
+        EnterOutcome::Queued { ticket, position }
     }
 
     /// Releases seats. Call `dispatch_next` afterward to admit waiting requests.
     pub fn release(&mut self, claim: &SeatClaim) {
-        if let Some(busy) = self.levels.get_mut(&claim.level) {
-            busy.taken = busy.taken.saturating_sub(claim.width);
-            busy.update_held(claim.flow, |held| held.saturating_sub(claim.width));
+        if let Some(state) = self.levels.get_mut(&claim.level) {
+            state.seats_in_use = state.seats_in_use.saturating_sub(claim.width);
+            state.update_held(claim.flow, |held| held.saturating_sub(claim.width));
         }
-        self.forget_idle(&claim.level);
+        self.remove_if_idle(&claim.level);
     }
 
     /// Removes a request from its queue. Does nothing if it was already dispatched.
-    pub fn cancel(&mut self, claim: &SeatClaim, number: u64) {
-        let Some(busy) = self.levels.get_mut(&claim.level) else { return };
-        let Some(flow) = busy.flows.get_mut(&claim.flow) else { return };
-        let Some(at) = flow.queue.iter().position(|waiter| waiter.number == number) else { return };
-        flow.queue.remove(at);
-        busy.waiting -= 1;
+    pub fn cancel(&mut self, claim: &SeatClaim, ticket: u64) {
+        let Some(state) = self.levels.get_mut(&claim.level) else { return };
+        let Some(flow) = state.flows.get_mut(&claim.flow) else { return };
+        let Some(position) = flow.queue.iter().position(|waiter| waiter.ticket == ticket) else { return };
+        flow.queue.remove(position);
+        state.waiting -= 1;
         if flow.queue.is_empty() {
-            busy.order.remove(&(flow.held, flow.last_dispatch, claim.flow));
-            busy.update_held(claim.flow, |held| held);
+            state.order.remove(&(flow.held, flow.last_dispatch, claim.flow));
+            state.update_held(claim.flow, |held| held);
         }
-        self.forget_idle(&claim.level);
+        self.remove_if_idle(&claim.level);
     }
 
     /// Dispatches the next waiting request if seats are free. Call it repeatedly until it returns `None`.
     pub fn dispatch_next(&mut self) -> Option<(SeatClaim, T)> {
-        let waiting = self.levels.iter().filter_map(|(name, busy)| Some((name, busy, busy.next_width()?)));
+        let waiting = self.levels.iter().filter_map(|(name, state)| Some((name, state, state.next_width()?)));
         let mut best: Option<(f64, Arc<str>)> = None;
         // A level below its nominal share has priority over all borrowers.
-        let mut claimed = false;
-        for (name, busy, width) in waiting {
-            let load = f64::from(busy.taken + width) / f64::from(busy.limits.nominal.max(1));
+        let mut owner_is_waiting = false;
+        for (name, state, width) in waiting {
+            let load = f64::from(state.seats_in_use + width) / f64::from(state.limits.nominal.max(1));
             if !self.may_take(name, width) {
-                claimed |= load <= 1.0;
-            } else if best.as_ref().is_none_or(|(least, _)| load < *least) {
+                owner_is_waiting |= load <= 1.0;
+            } else if best.as_ref().is_none_or(|(lowest_load, _)| load < *lowest_load) {
                 best = Some((load, name.clone()));
             }
         }
         let (load, name) = best?;
-        if claimed && load > 1.0 {
+        if owner_is_waiting && load > 1.0 {
             return None;
         }
-        let busy = self.levels.get_mut(&name)?;
-        let (_, _, id) = busy.order.pop_first()?;
-        let flow = busy.flows.get_mut(&id)?;
+        let state = self.levels.get_mut(&name)?;
+        let (_, _, id) = state.order.pop_first()?;
+        let flow = state.flows.get_mut(&id)?;
         let waiter = flow.queue.pop_front()?;
         self.sequence += 1;
         flow.last_dispatch = self.sequence;
-        busy.waiting -= 1;
+        state.waiting -= 1;
         if !flow.queue.is_empty() {
-            busy.order.insert((flow.held, flow.last_dispatch, id));
+            state.order.insert((flow.held, flow.last_dispatch, id));
         }
         self.take(&name, id, waiter.width);
         Some((SeatClaim { level: name, flow: id, width: waiter.width }, waiter.notifier))
@@ -185,29 +186,29 @@ impl<T> SeatAllocator<T> {
 
     /// Returns true if `width` seats, owned or borrowed, are available to `level`.
     fn may_take(&self, level: &Arc<str>, width: u32) -> bool {
-        let Some(busy) = self.levels.get(level) else { return false };
-        let needed = busy.taken.saturating_add(width);
+        let Some(state) = self.levels.get(level) else { return false };
+        let needed = state.seats_in_use.saturating_add(width);
         // A request that is wider than its level's limit runs when the level is otherwise idle.
-        if needed > busy.limits.max_seats && busy.taken > 0 {
+        if needed > state.limits.max_seats && state.seats_in_use > 0 {
             return false;
         }
-        let above = |busy: &LevelState<T>, taken: u32| taken.saturating_sub(busy.limits.min_seats);
-        if above(busy, needed) == 0 {
+        let above_minimum = |state: &LevelState<T>, seats: u32| seats.saturating_sub(state.limits.min_seats);
+        if above_minimum(state, needed) == 0 {
             return true;
         }
-        let lent: u32 = self.levels.values().map(|busy| above(busy, busy.taken)).sum();
-        let more = above(busy, needed) - above(busy, busy.taken);
-        lent.saturating_add(more) <= self.lendable
+        let lent: u32 = self.levels.values().map(|state| above_minimum(state, state.seats_in_use)).sum();
+        let additional = above_minimum(state, needed) - above_minimum(state, state.seats_in_use);
+        lent.saturating_add(additional) <= self.lendable
     }
 
     fn take(&mut self, level: &Arc<str>, flow: u64, width: u32) {
-        let Some(busy) = self.levels.get_mut(level) else { return };
-        busy.taken = busy.taken.saturating_add(width);
-        busy.update_held(flow, |held| held.saturating_add(width));
+        let Some(state) = self.levels.get_mut(level) else { return };
+        state.seats_in_use = state.seats_in_use.saturating_add(width);
+        state.update_held(flow, |held| held.saturating_add(width));
     }
 
-    fn forget_idle(&mut self, level: &Arc<str>) {
-        if self.levels.get(level).is_some_and(|busy| busy.taken == 0 && busy.waiting == 0) {
+    fn remove_if_idle(&mut self, level: &Arc<str>) {
+        if self.levels.get(level).is_some_and(|state| state.seats_in_use == 0 && state.waiting == 0) {
             self.levels.remove(level);
         }
     }
@@ -216,7 +217,8 @@ impl<T> SeatAllocator<T> {
     pub fn current_limit(&self, level: &PriorityLevel, lendable: u32) -> u32 {
         let limits = level.limits;
         let others = self.levels.iter().filter(|(name, _)| **name != level.name);
-        let lent: u32 = others.map(|(_, busy)| busy.taken.saturating_sub(busy.limits.min_seats)).sum();
+        let lent: u32 =
+            others.map(|(_, state)| state.seats_in_use.saturating_sub(state.limits.min_seats)).sum();
         (limits.min_seats + lendable.saturating_sub(lent)).min(limits.max_seats)
     }
 
@@ -228,7 +230,7 @@ impl<T> SeatAllocator<T> {
 
 impl<T> LevelState<T> {
     fn new(limits: LevelLimits) -> LevelState<T> {
-        LevelState { limits, taken: 0, waiting: 0, flows: HashMap::new(), order: BTreeSet::new() }
+        LevelState { limits, seats_in_use: 0, waiting: 0, flows: HashMap::new(), order: BTreeSet::new() }
     }
 
     fn next_width(&self) -> Option<u32> {
@@ -259,7 +261,7 @@ mod tests {
     use super::super::rules::QueueLimits;
     use super::*;
 
-    fn level(name: &str, nominal: u32, least: u32, most: u32, waiting: usize) -> PriorityLevel {
+    fn level(name: &str, nominal: u32, min_seats: u32, max_seats: u32, waiting: usize) -> PriorityLevel {
         let queue = (waiting > 0).then_some(QueueLimits {
             max_waiting: waiting,
             max_waiting_per_flow: waiting / 2,
@@ -267,7 +269,7 @@ mod tests {
         });
         PriorityLevel {
             name: name.into(),
-            limits: LevelLimits { exempt: false, nominal, min_seats: least, max_seats: most, queue },
+            limits: LevelLimits { exempt: false, nominal, min_seats, max_seats, queue },
         }
     }
 
@@ -284,95 +286,98 @@ mod tests {
         fn claim(&self, level: &str, flow: u64, width: u32) -> SeatClaim {
             SeatClaim { level: level.into(), flow, width }
         }
-        fn enter(&mut self, word: &'static str, level: &str, flow: u64, width: u32) -> EnterOutcome {
+        fn enter(&mut self, label: &'static str, level: &str, flow: u64, width: u32) -> EnterOutcome {
             let lendable =
                 self.levels.iter().map(|level| level.limits.nominal - level.limits.min_seats).sum();
             let claim = self.claim(level, flow, width);
-            let level = self.levels.iter().find(|one| *one.name == *level).unwrap();
-            self.seats.enter(level, lendable, &claim, || word)
+            let level = self.levels.iter().find(|candidate| *candidate.name == *level).unwrap();
+            self.seats.enter(level, lendable, &claim, || label)
         }
         fn leave(&mut self, level: &str, flow: u64, width: u32) -> Vec<&'static str> {
             let claim = self.claim(level, flow, width);
             self.seats.release(&claim);
-            std::iter::from_fn(|| self.seats.dispatch_next()).map(|(_, word)| word).collect()
+            std::iter::from_fn(|| self.seats.dispatch_next()).map(|(_, label)| label).collect()
         }
     }
 
     #[test]
     fn flow_with_fewest_seats_is_dispatched_first() {
-        let mut hall = Harness::new(vec![level("a", 3, 3, 3, 10)]);
+        let mut harness = Harness::new(vec![level("a", 3, 3, 3, 10)]);
         for _ in 0..3 {
-            assert_eq!(hall.enter("", "a", 1, 1), EnterOutcome::Seated);
+            assert_eq!(harness.enter("", "a", 1, 1), EnterOutcome::Seated);
         }
-        for (word, flow) in [("greedy 1", 1), ("greedy 2", 1), ("modest 1", 2), ("modest 2", 2), ("late", 3)]
+        for (label, flow) in [("greedy 1", 1), ("greedy 2", 1), ("modest 1", 2), ("modest 2", 2), ("late", 3)]
         {
-            assert!(matches!(hall.enter(word, "a", flow, 1), EnterOutcome::Queued { .. }), "{word}");
+            assert!(matches!(harness.enter(label, "a", flow, 1), EnterOutcome::Queued { .. }), "{label}");
         }
-        let order: Vec<_> = (0..3).flat_map(|_| hall.leave("a", 1, 1)).collect();
+        let order: Vec<_> = (0..3).flat_map(|_| harness.leave("a", 1, 1)).collect();
         // When the first seat was reassigned, greedy held two seats, and modest and late held none.
         assert_eq!(order, ["modest 1", "late", "greedy 1"]);
-        assert_eq!(hall.leave("a", 2, 1), ["modest 2"]);
-        assert_eq!(hall.leave("a", 1, 1), ["greedy 2"]);
+        assert_eq!(harness.leave("a", 2, 1), ["modest 2"]);
+        assert_eq!(harness.leave("a", 1, 1), ["greedy 2"]);
         for flow in [1, 2, 3] {
-            assert!(hall.leave("a", flow, 1).is_empty());
+            assert!(harness.leave("a", flow, 1).is_empty());
         }
-        assert!(hall.seats.is_idle(), "{:?}", hall.seats);
+        assert!(harness.seats.is_idle(), "{:?}", harness.seats);
     }
 
     #[test]
     fn lent_seats_return_to_their_owner_first() {
-        let mut hall = Harness::new(vec![level("lends", 4, 1, 100, 10), level("borrows", 2, 2, 100, 10)]);
+        let mut harness = Harness::new(vec![level("lends", 4, 1, 100, 10), level("borrows", 2, 2, 100, 10)]);
         for _ in 0..5 {
-            assert_eq!(hall.enter("", "borrows", 1, 1), EnterOutcome::Seated);
+            assert_eq!(harness.enter("", "borrows", 1, 1), EnterOutcome::Seated);
         }
         assert!(
-            matches!(hall.enter("more", "borrows", 1, 1), EnterOutcome::Queued { .. }),
+            matches!(harness.enter("more", "borrows", 1, 1), EnterOutcome::Queued { .. }),
             "one is never lent"
         );
-        assert_eq!(hall.enter("", "lends", 2, 1), EnterOutcome::Seated);
-        assert!(matches!(hall.enter("back", "lends", 2, 1), EnterOutcome::Queued { .. }));
-        assert_eq!(hall.leave("borrows", 1, 1), ["back"]);
-        assert_eq!(hall.leave("borrows", 1, 1), ["more"]);
+        assert_eq!(harness.enter("", "lends", 2, 1), EnterOutcome::Seated);
+        assert!(matches!(harness.enter("back", "lends", 2, 1), EnterOutcome::Queued { .. }));
+        assert_eq!(harness.leave("borrows", 1, 1), ["back"]);
+        assert_eq!(harness.leave("borrows", 1, 1), ["more"]);
     }
 
     #[test]
     fn wide_request_is_not_starved() {
-        let mut hall = Harness::new(vec![level("a", 3, 3, 3, 10)]);
+        let mut harness = Harness::new(vec![level("a", 3, 3, 3, 10)]);
         for _ in 0..3 {
-            hall.enter("", "a", 1, 1);
+            harness.enter("", "a", 1, 1);
         }
-        hall.enter("wide", "a", 2, 3);
-        hall.enter("narrow", "a", 3, 1);
-        assert!(hall.leave("a", 1, 1).is_empty(), "narrow ones do not overtake it");
-        assert!(hall.leave("a", 1, 1).is_empty());
-        assert_eq!(hall.leave("a", 1, 1), ["wide"]);
-        assert_eq!(hall.leave("a", 2, 3), ["narrow"]);
+        harness.enter("wide", "a", 2, 3);
+        harness.enter("narrow", "a", 3, 1);
+        assert!(harness.leave("a", 1, 1).is_empty(), "narrow ones do not overtake it");
+        assert!(harness.leave("a", 1, 1).is_empty());
+        assert_eq!(harness.leave("a", 1, 1), ["wide"]);
+        assert_eq!(harness.leave("a", 2, 3), ["narrow"]);
     }
 
     #[test]
     fn queues_are_bounded() {
-        let mut hall = Harness::new(vec![level("queues", 1, 1, 1, 4), level("refuses", 1, 1, 1, 0)]);
-        assert_eq!(hall.enter("", "refuses", 1, 1), EnterOutcome::Seated);
-        assert_eq!(hall.enter("", "refuses", 2, 1), EnterOutcome::Rejected(RejectReason::ConcurrencyLimit));
-        assert_eq!(hall.enter("", "queues", 1, 1), EnterOutcome::Seated);
-        let first = hall.enter("a", "queues", 1, 1);
-        let EnterOutcome::Queued { number, behind: 0 } = first else { panic!("{first:?}") };
-        assert!(matches!(hall.enter("b", "queues", 1, 1), EnterOutcome::Queued { behind: 1, .. }));
+        let mut harness = Harness::new(vec![level("queues", 1, 1, 1, 4), level("refuses", 1, 1, 1, 0)]);
+        assert_eq!(harness.enter("", "refuses", 1, 1), EnterOutcome::Seated);
         assert_eq!(
-            hall.enter("c", "queues", 1, 1),
+            harness.enter("", "refuses", 2, 1),
+            EnterOutcome::Rejected(RejectReason::ConcurrencyLimit)
+        );
+        assert_eq!(harness.enter("", "queues", 1, 1), EnterOutcome::Seated);
+        let first = harness.enter("a", "queues", 1, 1);
+        let EnterOutcome::Queued { ticket: number, position: 0 } = first else { panic!("{first:?}") };
+        assert!(matches!(harness.enter("b", "queues", 1, 1), EnterOutcome::Queued { position: 1, .. }));
+        assert_eq!(
+            harness.enter("c", "queues", 1, 1),
             EnterOutcome::Rejected(RejectReason::QueueFull),
             "two of a flow"
         );
-        hall.seats.cancel(&hall.claim("queues", 1, 1), number);
+        harness.seats.cancel(&harness.claim("queues", 1, 1), number);
         assert!(
-            matches!(hall.enter("d", "queues", 1, 1), EnterOutcome::Queued { behind: 1, .. }),
+            matches!(harness.enter("d", "queues", 1, 1), EnterOutcome::Queued { position: 1, .. }),
             "one gave up"
         );
         for flow in [2, 3] {
-            assert!(matches!(hall.enter("", "queues", flow, 1), EnterOutcome::Queued { .. }));
+            assert!(matches!(harness.enter("", "queues", flow, 1), EnterOutcome::Queued { .. }));
         }
         assert_eq!(
-            hall.enter("", "queues", 4, 1),
+            harness.enter("", "queues", 4, 1),
             EnterOutcome::Rejected(RejectReason::QueueFull),
             "four in all"
         );
@@ -381,14 +386,18 @@ mod tests {
     #[test]
     fn exempt_level_is_unlimited() {
         let exempt = LevelLimits { exempt: true, nominal: 0, min_seats: 0, max_seats: u32::MAX, queue: None };
-        let mut hall = Harness::new(vec![
+        let mut harness = Harness::new(vec![
             PriorityLevel { name: "exempt".into(), limits: exempt },
             level("a", 2, 1, 2, 4),
         ]);
         for _ in 0..100 {
-            assert_eq!(hall.enter("", "exempt", 1, 1), EnterOutcome::Seated);
+            assert_eq!(harness.enter("", "exempt", 1, 1), EnterOutcome::Seated);
         }
-        assert_eq!(hall.enter("", "a", 1, 1), EnterOutcome::Seated, "a level always keeps its minimum seats");
-        assert!(matches!(hall.enter("", "a", 1, 1), EnterOutcome::Queued { .. }));
+        assert_eq!(
+            harness.enter("", "a", 1, 1),
+            EnterOutcome::Seated,
+            "a level always keeps its minimum seats"
+        );
+        assert!(matches!(harness.enter("", "a", 1, 1), EnterOutcome::Queued { .. }));
     }
 }

@@ -17,10 +17,12 @@ const MAX_ESTIMATED_BYTES: usize = 1_000_000;
 const SAMPLE_SIZE: usize = 16;
 
 pub fn estimate_width(registry: &Registry, info: &RequestInfo, query: &QueryParams) -> u32 {
-    let Some(at) = info.resource.as_ref().filter(|at| at.name.is_empty() && at.subresource.is_empty()) else {
+    let Some(target) =
+        info.resource.as_ref().filter(|target| target.name.is_empty() && target.subresource.is_empty())
+    else {
         return 1;
     };
-    let everything = match info.verb.as_str() {
+    let reads_collection = match info.verb.as_str() {
         "list" => true,
         // A watch starts with a list unless it resumes from a resource version.
         "watch" => {
@@ -28,10 +30,10 @@ pub fn estimate_width(registry: &Registry, info: &RequestInfo, query: &QueryPara
         }
         _ => false,
     };
-    if !everything {
+    if !reads_collection {
         return 1;
     }
-    let Some(resource) = registry.find(&at.group, &at.version, &at.resource) else { return 1 };
+    let Some(resource) = registry.find(&target.group, &target.version, &target.resource) else { return 1 };
     let limit = query.int("limit").ok().flatten().and_then(|limit| usize::try_from(limit).ok());
     let snapshot = registry.group().space().snapshot(&resource.collection);
     let bytes = estimate_bytes(&snapshot, limit.filter(|limit| *limit > 0));

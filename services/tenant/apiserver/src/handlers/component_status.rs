@@ -26,38 +26,40 @@ const COMPONENTS: [(&str, Option<&str>); 3] = [
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn handle(
-    call: &ApiRequest,
-    at: &ResourcePath,
+    request: &ApiRequest,
+    target: &ResourcePath,
     resource: &ResourceHandle,
 ) -> Result<Response, Status> {
-    let form = call.negotiate(SupportedFormats::OBJECTS)?;
-    call.warnings.add("v1 ComponentStatus is deprecated in v1.19+");
-    let group = call.plane.registry().group();
+    let format = request.negotiate(SupportedFormats::OBJECTS)?;
+    request.warnings.add("v1 ComponentStatus is deprecated in v1.19+");
+    let group = request.plane.registry().group();
     let store_error = match tokio::time::timeout(STORE_TIMEOUT, group.read_index()).await {
         Ok(result) => result.err().map(|cause| cause.to_string()),
         Err(_) => Some(format!("no response within {} s", STORE_TIMEOUT.as_secs())),
     };
     let mut items = Vec::new();
-    for (name, lease) in COMPONENTS.into_iter().filter(|(name, _)| at.name.is_empty() || at.name == *name) {
+    for (name, lease) in
+        COMPONENTS.into_iter().filter(|(name, _)| target.name.is_empty() || target.name == *name)
+    {
         let missing = lease.filter(|lease| {
             group.space().get(&StoreKey::new("leases", format!("kube-system/{lease}"))).is_none()
         });
         let error = store_error.clone().or(missing.map(|lease| format!("Lease {lease} has no holder")));
-        items.push(status(name, error)?);
+        items.push(component_status(name, error)?);
     }
-    if call.info.verb == "get" {
-        let found = items.first().ok_or_else(|| Status::not_found(&resource.gvr, &at.name))?;
-        return encode::object(&form, 200, resource, found);
+    if request.info.verb == "get" {
+        let item = items.first().ok_or_else(|| Status::not_found(&resource.gvr, &target.name))?;
+        return encode::object(&format, 200, resource, item);
     }
     lists::respond(
-        &form,
+        &format,
         resource,
         ObjectList { revision: group.space().revision().0, items, ..ObjectList::default() },
     )
     .await
 }
 
-fn status(name: &str, error: Option<String>) -> Result<Arc<Object>, Status> {
+fn component_status(name: &str, error: Option<String>) -> Result<Arc<Object>, Status> {
     let (healthy, field, text) = match error {
         None => ("True", "message", "ok".to_owned()),
         Some(error) => ("False", "error", error),

@@ -63,7 +63,7 @@ static SHARED: LazyLock<DocumentCache> = LazyLock::new(DocumentCache::default);
 impl DocumentCache {
     pub fn new(catalog: &CrdCatalog) -> DocumentCache {
         DocumentCache {
-            custom: catalog.served().iter().map(|one| one.discovery_info()).collect(),
+            custom: catalog.served().iter().map(|resource| resource.discovery_info()).collect(),
             ..DocumentCache::default()
         }
     }
@@ -79,14 +79,14 @@ impl DocumentCache {
     fn get_or_build(
         &self,
         key: &str,
-        make: impl FnOnce(&[&ResourceInfo]) -> Option<Value>,
+        build: impl FnOnce(&[&ResourceInfo]) -> Option<Value>,
     ) -> Option<Arc<CachedDocument>> {
-        if let Some(found) = self.discovery.lock().get(key) {
-            return Some(found.clone());
+        if let Some(cached) = self.discovery.lock().get(key) {
+            return Some(cached.clone());
         }
         // Build outside the lock. If two callers race, one result is kept.
-        let made = Arc::new(CachedDocument::new(&make(&self.resources())?));
-        Some(self.discovery.lock().entry(key.to_owned()).or_insert(made).clone())
+        let built = Arc::new(CachedDocument::new(&build(&self.resources())?));
+        Some(self.discovery.lock().entry(key.to_owned()).or_insert(built).clone())
     }
 
     /// All resources, built-in ones first.
@@ -98,133 +98,148 @@ impl DocumentCache {
 /// Handles a discovery request. Returns `None` if the path is not a discovery document.
 ///
 /// `merged` is present if the cluster has aggregated APIs.
-pub fn handle(call: &ApiRequest, merged: Option<&MergedDiscovery>) -> Option<Result<Response, Status>> {
-    let path = call.info.path.trim_end_matches('/');
+pub fn handle(request: &ApiRequest, merged: Option<&MergedDiscovery>) -> Option<Result<Response, Status>> {
+    let path = request.info.path.trim_end_matches('/');
     let parts: Vec<&str> = path.split('/').skip(1).collect();
     match parts[..] {
-        ["api"] => Some(root(call, DiscoveryRoot::Api, merged)),
-        ["apis"] => Some(root(call, DiscoveryRoot::Apis, merged)),
-        ["api", version] => Some(resource_list(call, "", version)),
-        ["apis", group] => Some(one_group(call, group, merged)),
-        ["apis", group, version] => Some(resource_list(call, group, version)),
+        ["api"] => Some(serve_root(request, DiscoveryRoot::Api, merged)),
+        ["apis"] => Some(serve_root(request, DiscoveryRoot::Apis, merged)),
+        ["api", version] => Some(serve_resource_list(request, "", version)),
+        ["apis", group] => Some(serve_group(request, group, merged)),
+        ["apis", group, version] => Some(serve_resource_list(request, group, version)),
         _ => None,
     }
 }
 
 /// Serves `/api` and `/apis` as legacy or aggregated discovery.
-fn root(
-    call: &ApiRequest,
+fn serve_root(
+    request: &ApiRequest,
     root: DiscoveryRoot,
     merged: Option<&MergedDiscovery>,
 ) -> Result<Response, Status> {
-    let catalog = call.plane.registry().crd_catalog();
+    let catalog = request.plane.registry().crd_catalog();
     let merged = merged.filter(|_| root == DiscoveryRoot::Apis);
     let documents = merged.map_or_else(|| DocumentCache::for_catalog(&catalog), |merged| &merged.documents);
-    let mut response = match call.accept.discovery() {
+    let mut response = match request.accept.discovery() {
         // Upstream serves `/apis/` with a different handler, which only supports legacy discovery.
-        DiscoveryFormat::Aggregated(chosen) if call.info.path != "/apis/" => {
+        DiscoveryFormat::Aggregated(negotiated) if request.info.path != "/apis/" => {
             let key = if root == DiscoveryRoot::Api { "/api in one" } else { "/apis in one" };
-            let fixed = documents.get_or_build(key, |all| {
-                let own = discovery::aggregated(all, root);
+            let document = documents.get_or_build(key, |resources| {
+                let local = discovery::aggregated(resources, root);
                 Some(match merged {
-                    Some(merged) => merged.aggregated(own),
-                    None => own,
+                    Some(merged) => merged.aggregated(local),
+                    None => local,
                 })
             });
-            let fixed = fixed.ok_or_else(Status::no_route)?;
-            let mut response = send(call, &fixed, &AGGREGATED_DISCOVERY_GVK, chosen)?;
+            let document = document.ok_or_else(Status::no_route)?;
+            let mut response = document_response(request, &document, &AGGREGATED_DISCOVERY_GVK, negotiated)?;
             if let Some(content_type) = response.headers_mut().get_mut(CONTENT_TYPE) {
-                let of = chosen.media.content_type();
+                let media_type = negotiated.media.content_type();
                 let Gvk { group, version, kind } = &AGGREGATED_DISCOVERY_GVK;
-                let full = format!("{of};g={group};v={version};as={kind}");
-                *content_type = HeaderValue::from_str(&full).unwrap_or(HeaderValue::from_static(of));
+                let full = format!("{media_type};g={group};v={version};as={kind}");
+                *content_type = HeaderValue::from_str(&full).unwrap_or(HeaderValue::from_static(media_type));
             }
             response
         }
         _ if root == DiscoveryRoot::Api => {
-            let chosen = call.accept.choose(SupportedFormats::PLAIN)?;
+            let negotiated = request.accept.choose(SupportedFormats::PLAIN)?;
             // Not cached, because it contains the address that the client used.
-            let host = call.uri.authority().map(http::uri::Authority::as_str).or(call.header("host"));
-            let fixed = CachedDocument::new(&discovery::api_versions(host.unwrap_or_default()));
-            send(call, &fixed, &legacy_gvk("APIVersions"), chosen)?
+            let host = request.uri.authority().map(http::uri::Authority::as_str).or(request.header("host"));
+            let document = CachedDocument::new(&discovery::api_versions(host.unwrap_or_default()));
+            document_response(request, &document, &legacy_gvk("APIVersions"), negotiated)?
         }
         _ => {
-            let chosen = call.accept.negotiate(SupportedFormats::PLAIN)?;
-            let fixed = documents.get_or_build("/apis", |all| {
-                let own = discovery::group_list(all);
+            let negotiated = request.accept.negotiate(SupportedFormats::PLAIN)?;
+            let document = documents.get_or_build("/apis", |resources| {
+                let local = discovery::group_list(resources);
                 Some(match merged {
-                    Some(merged) => merged.group_list(own),
-                    None => own,
+                    Some(merged) => merged.group_list(local),
+                    None => local,
                 })
             });
-            send(call, &*fixed.ok_or_else(Status::no_route)?, &legacy_gvk("APIGroupList"), chosen)?
+            document_response(
+                request,
+                &*document.ok_or_else(Status::no_route)?,
+                &legacy_gvk("APIGroupList"),
+                negotiated,
+            )?
         }
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
 }
 
-fn one_group(call: &ApiRequest, group: &str, merged: Option<&MergedDiscovery>) -> Result<Response, Status> {
-    let catalog = call.plane.registry().crd_catalog();
+fn serve_group(
+    request: &ApiRequest,
+    group: &str,
+    merged: Option<&MergedDiscovery>,
+) -> Result<Response, Status> {
+    let catalog = request.plane.registry().crd_catalog();
     let documents = merged.map_or_else(|| DocumentCache::for_catalog(&catalog), |merged| &merged.documents);
-    let fixed = documents.get_or_build(call.info.path.trim_end_matches('/'), |all| match merged {
-        Some(merged) => merged.group(discovery::group_list(all), group),
-        None => discovery::group(all, group),
-    });
-    let fixed = fixed.ok_or_else(Status::no_route)?;
-    // Upstream's aggregator serves all groups except its own.
-    let chosen = choose(call, group == "apiregistration.k8s.io")?;
-    send(call, &fixed, &legacy_gvk("APIGroup"), chosen)
-}
-
-fn resource_list(call: &ApiRequest, group: &str, version: &str) -> Result<Response, Status> {
-    let catalog = call.plane.registry().crd_catalog();
-    let fixed = DocumentCache::for_catalog(&catalog)
-        .get_or_build(call.info.path.trim_end_matches('/'), |all| {
-            discovery::resource_list(all, group, version)
+    let document =
+        documents.get_or_build(request.info.path.trim_end_matches('/'), |resources| match merged {
+            Some(merged) => merged.group(discovery::group_list(resources), group),
+            None => discovery::group(resources, group),
         });
-    let fixed = fixed.ok_or_else(Status::no_route)?;
-    // Upstream serves custom resources and their discovery outside its router.
-    let is_custom = catalog.served().iter().any(|one| *one.info().gvr.group == *group);
-    send(call, &fixed, &legacy_gvk("APIResourceList"), choose(call, !is_custom)?)
+    let document = document.ok_or_else(Status::no_route)?;
+    // Upstream's aggregator serves all groups except its own.
+    let negotiated = negotiate_format(request, group == "apiregistration.k8s.io")?;
+    document_response(request, &document, &legacy_gvk("APIGroup"), negotiated)
 }
 
-fn choose(call: &ApiRequest, is_routed: bool) -> Result<NegotiatedFormat, Status> {
+fn serve_resource_list(request: &ApiRequest, group: &str, version: &str) -> Result<Response, Status> {
+    let catalog = request.plane.registry().crd_catalog();
+    let document = DocumentCache::for_catalog(&catalog)
+        .get_or_build(request.info.path.trim_end_matches('/'), |resources| {
+            discovery::resource_list(resources, group, version)
+        });
+    let document = document.ok_or_else(Status::no_route)?;
+    // Upstream serves custom resources and their discovery outside its router.
+    let is_custom = catalog.served().iter().any(|resource| *resource.info().gvr.group == *group);
+    document_response(
+        request,
+        &document,
+        &legacy_gvk("APIResourceList"),
+        negotiate_format(request, !is_custom)?,
+    )
+}
+
+fn negotiate_format(request: &ApiRequest, is_routed: bool) -> Result<NegotiatedFormat, Status> {
     if is_routed {
-        call.accept.choose(SupportedFormats::PLAIN)
+        request.accept.choose(SupportedFormats::PLAIN)
     } else {
-        call.accept.negotiate(SupportedFormats::PLAIN)
+        request.accept.negotiate(SupportedFormats::PLAIN)
     }
 }
 
 /// Sends the document in the requested encoding. Compact JSON comes straight from the cache.
-fn send(
-    call: &ApiRequest,
-    fixed: &CachedDocument,
+fn document_response(
+    request: &ApiRequest,
+    document: &CachedDocument,
     kind: &Gvk,
-    chosen: NegotiatedFormat,
+    negotiated: NegotiatedFormat,
 ) -> Result<Response, Status> {
-    let content_type = chosen.media.content_type();
-    if chosen == NegotiatedFormat::JSON {
-        return Ok(with_etag(call, &fixed.etag, || {
-            encode::bytes(call.gzip, 200, content_type, fixed.body.clone())
+    let content_type = negotiated.media.content_type();
+    if negotiated == NegotiatedFormat::JSON {
+        return Ok(with_etag(request, &document.etag, || {
+            encode::bytes(request.gzip, 200, content_type, document.body.clone())
         }));
     }
-    let json = fixed.body.trim_ascii_end().to_vec();
-    let body = encode::body(chosen, json, kind)?;
-    Ok(with_etag(call, &encode::etag(&body), || encode::bytes(call.gzip, 200, content_type, body)))
+    let json = document.body.trim_ascii_end().to_vec();
+    let body = encode::body(negotiated, json, kind)?;
+    Ok(with_etag(request, &encode::etag(&body), || encode::bytes(request.gzip, 200, content_type, body)))
 }
 
 /// Returns 304 if the client already has `etag`, otherwise the result of `make`. Sets the `ETag` header.
-pub fn with_etag(call: &ApiRequest, etag: &str, make: impl FnOnce() -> Response) -> Response {
-    let known = call
+pub fn with_etag(request: &ApiRequest, etag: &str, make: impl FnOnce() -> Response) -> Response {
+    let client_has_etag = request
         .headers
         .get_all(IF_NONE_MATCH)
         .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|line| line.split(','))
-        .any(|one| one.trim().trim_start_matches("W/") == etag || one.trim() == "*");
-    let mut response = if known {
+        .any(|tag| tag.trim().trim_start_matches("W/") == etag || tag.trim() == "*");
+    let mut response = if client_has_etag {
         let mut response = Response::new(empty());
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         response

@@ -35,72 +35,73 @@ impl HealthEndpoint {
                 return Some(HealthEndpoint { root, checks, selected: None });
             }
             let name = path.strip_prefix(root)?.strip_prefix('/')?;
-            let one = checks.iter().find(|one| **one == name)?;
-            Some(HealthEndpoint { root, checks, selected: Some(one) })
+            let check = checks.iter().find(|check| **check == name)?;
+            Some(HealthEndpoint { root, checks, selected: Some(check) })
         })
     }
 }
 
 /// Returns the check paths for the index at `/`.
 pub fn paths() -> impl Iterator<Item = String> {
-    ROOTS.iter().flat_map(|&(root, checks)| checks.iter().map(move |one| format!("{root}/{one}")))
+    ROOTS.iter().flat_map(|&(root, checks)| checks.iter().map(move |check| format!("{root}/{check}")))
 }
 
-pub async fn handle(call: &ApiRequest, check: &HealthEndpoint) -> Response {
-    if let Some(name) = check.selected {
+pub async fn handle(request: &ApiRequest, endpoint: &HealthEndpoint) -> Response {
+    if let Some(name) = endpoint.selected {
         // A user who may read an individual check may also see why it failed.
-        return match run(call, name).await {
+        return match run_check(request, name).await {
             Ok(()) => plain_response(200, "text/plain; charset=utf-8", "ok"),
-            Err(why) => text(500, format!("internal server error: {why}\n")),
+            Err(reason) => text_response(500, format!("internal server error: {reason}\n")),
         };
     }
-    let excluded: BTreeSet<&str> = call.query.all("exclude").collect();
+    let excluded: BTreeSet<&str> = request.query.all("exclude").collect();
     let mut lines = String::new();
-    let mut all_fine = true;
-    for &name in check.checks {
+    let mut all_passed = true;
+    for &name in endpoint.checks {
         if excluded.contains(name) {
             lines += &format!("[+]{name} excluded: ok\n");
             continue;
         }
-        match run(call, name).await {
+        match run_check(request, name).await {
             Ok(()) => lines += &format!("[+]{name} ok\n"),
-            Err(why) => {
-                tracing::info!(tenant = %call.plane.tenant, check = name, why, "health check failed");
+            Err(reason) => {
+                tracing::info!(tenant = %request.plane.tenant, check = name, reason, "health check failed");
                 // As upstream, the response names the check, but only the log has the reason.
                 lines += &format!("[-]{name} failed: reason withheld\n");
-                all_fine = false;
+                all_passed = false;
             }
         }
     }
-    let unknown = excluded.iter().filter(|one| !check.checks.contains(one));
-    let unknown: Vec<String> = unknown.map(|one| format!("{one:?}")).collect();
+    let unknown = excluded.iter().filter(|excluded_name| !endpoint.checks.contains(excluded_name));
+    let unknown: Vec<String> = unknown.map(|excluded_name| format!("{excluded_name:?}")).collect();
     if !unknown.is_empty() {
         let unknown = unknown.join(",");
         lines += &format!("warn: some health checks cannot be excluded: no matches for {unknown}\n");
     }
-    let name = check.root.trim_start_matches('/');
-    match (all_fine, call.query.get("verbose")) {
-        (true, None) => text(200, "ok".to_owned()),
-        (true, Some(_)) => text(200, format!("{lines}{name} check passed\n")),
-        (false, _) => text(500, format!("{lines}{name} check failed\n")),
+    let name = endpoint.root.trim_start_matches('/');
+    match (all_passed, request.query.get("verbose")) {
+        (true, None) => text_response(200, "ok".to_owned()),
+        (true, Some(_)) => text_response(200, format!("{lines}{name} check passed\n")),
+        (false, _) => text_response(500, format!("{lines}{name} check failed\n")),
     }
 }
 
-fn text(code: u16, body: String) -> Response {
+fn text_response(code: u16, body: String) -> Response {
     let mut response = plain_response(code, "text/plain; charset=utf-8", body);
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
-async fn run(call: &ApiRequest, name: &str) -> Result<(), String> {
+async fn run_check(request: &ApiRequest, name: &str) -> Result<(), String> {
     match name {
-        "raft" => match tokio::time::timeout(STORE_TIMEOUT, call.plane.registry().group().read_index()).await
-        {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(cause)) => Err(cause.to_string()),
-            Err(_) => Err(format!("no response within {} s", STORE_TIMEOUT.as_secs())),
-        },
-        "shutdown" if call.plane.tasks.stopping().is_cancelled() => {
+        "raft" => {
+            match tokio::time::timeout(STORE_TIMEOUT, request.plane.registry().group().read_index()).await {
+                Ok(Ok(_)) => Ok(()),
+                Ok(Err(cause)) => Err(cause.to_string()),
+                Err(_) => Err(format!("no response within {} s", STORE_TIMEOUT.as_secs())),
+            }
+        }
+        "shutdown" if request.plane.tasks.stopping().is_cancelled() => {
             Err("process is shutting down".to_owned())
         }
         // The other checks pass if the server responds. No informer can lag, because reads use the store

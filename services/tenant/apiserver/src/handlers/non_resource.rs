@@ -33,52 +33,52 @@ const INDEX_PATHS: [&str; 14] = [
     "/version",
 ];
 
-pub async fn handle(call: &ApiRequest) -> Result<Response, Status> {
-    let path = call.info.path.as_str();
-    let is_allowed = call.method == Method::GET || accepts_any_method(path);
+pub async fn handle(request: &ApiRequest) -> Result<Response, Status> {
+    let path = request.info.path.as_str();
+    let is_allowed = request.method == Method::GET || accepts_any_method(path);
     if !is_allowed && !path.starts_with("/api") {
         return Err(Status::method_not_allowed());
     }
     match path {
         "/" | "/index.html" => {
-            return Ok(index(call, MergedDiscovery::current(&call.plane).await.as_deref()));
+            return Ok(index(request, MergedDiscovery::current(&request.plane).await.as_deref()));
         }
         "/version" | "/version/" => {
-            call.accept.route(SupportedFormats::JSON)?;
-            return Ok(json_response(call, &version()));
+            request.accept.check_routable(SupportedFormats::JSON)?;
+            return Ok(json_response(request, &version()));
         }
-        "/metrics" => return Ok(metrics(call)),
+        "/metrics" => return Ok(metrics(request)),
         "/.well-known/openid-configuration" => {
-            let document = call.plane.pki().issuer().discovery().to_string();
+            let document = request.plane.pki().issuer().discovery().to_string();
             return Ok(plain_response(200, "application/json", document));
         }
         "/openid/v1/jwks" => {
-            let keys = call.plane.pki().issuer().jwks().to_string();
+            let keys = request.plane.pki().issuer().jwks().to_string();
             return Ok(plain_response(200, "application/jwk-set+json", keys));
         }
         _ => {}
     }
     if let Some(check) = health::HealthEndpoint::from_path(path) {
-        return Ok(health::handle(call, &check).await);
+        return Ok(health::handle(request, &check).await);
     }
-    let found = match path.strip_prefix("/openapi/") {
-        Some(document) => openapi::handle(call, document).await,
+    let result = match path.strip_prefix("/openapi/") {
+        Some(document) => openapi::handle(request, document).await,
         None => {
             // Fetch the discovery documents of aggregated API servers only for paths that include them.
             let merged =
-                if path.starts_with("/apis") { MergedDiscovery::current(&call.plane).await } else { None };
-            discovery::handle(call, merged.as_deref())
+                if path.starts_with("/apis") { MergedDiscovery::current(&request.plane).await } else { None };
+            discovery::handle(request, merged.as_deref())
         }
     };
-    let missing = found.as_ref().is_none_or(|found| found.as_ref().is_err_and(Status::is_not_found));
-    if missing && !is_under_served_group(call) {
+    let missing = result.as_ref().is_none_or(|result| result.as_ref().is_err_and(Status::is_not_found));
+    if missing && !is_under_served_group(request) {
         return Ok(page_not_found());
     }
     // A path that does not exist returns 404 rather than 405.
     if !missing && !is_allowed {
         return Err(Status::method_not_allowed());
     }
-    found.unwrap_or_else(|| Err(Status::no_route()))
+    result.unwrap_or_else(|| Err(Status::no_route()))
 }
 
 /// Returns the plain-text 404 response for a path that has no handler.
@@ -104,27 +104,27 @@ fn accepts_any_method(path: &str) -> bool {
 }
 
 /// Returns true if the path is under a served API group. A 404 is then a `Status` instead of plain text.
-pub fn is_under_served_group(call: &ApiRequest) -> bool {
-    let mut parts = call.info.path.split('/').skip(1);
+pub fn is_under_served_group(request: &ApiRequest) -> bool {
+    let mut parts = request.info.path.split('/').skip(1);
     match (parts.next(), parts.next()) {
         (Some("api"), _) | (Some("apis"), Some(resource_metrics::GROUP)) => true,
         (Some("apis"), Some(group)) => {
-            let catalog = call.plane.registry().crd_catalog();
-            kinds().groups().iter().any(|(known, _)| *known == group)
-                || catalog.served().iter().any(|one| *one.info().gvr.group == *group)
+            let catalog = request.plane.registry().crd_catalog();
+            kinds().groups().iter().any(|(name, _)| *name == group)
+                || catalog.served().iter().any(|resource| *resource.info().gvr.group == *group)
         }
         _ => false,
     }
 }
 
-fn index(call: &ApiRequest, merged: Option<&MergedDiscovery>) -> Response {
+fn index(request: &ApiRequest, merged: Option<&MergedDiscovery>) -> Response {
     let mut paths: Vec<String> = INDEX_PATHS.iter().map(|&path| path.to_owned()).collect();
-    paths.extend(discovery::group_paths(&call.plane.registry().crd_catalog()));
+    paths.extend(discovery::group_paths(&request.plane.registry().crd_catalog()));
     paths.extend(merged.map(MergedDiscovery::paths).unwrap_or_default());
     paths.extend(health::paths());
     paths.sort();
     paths.dedup();
-    json_response(call, &json!({"paths": paths}))
+    json_response(request, &json!({"paths": paths}))
 }
 
 pub fn version() -> Value {
@@ -148,14 +148,15 @@ pub fn version() -> Value {
     })
 }
 
-fn metrics(call: &ApiRequest) -> Response {
-    let registered = aggregation::api_service_index(&call.plane);
-    let aggregated = registered.aggregated.iter().map(|one| (one.name.as_str(), one.available));
-    let text = call.plane.metrics.expose(&call.plane.flow, call.plane.registry(), aggregated);
-    encode::bytes(call.gzip, 200, "text/plain; version=0.0.4; charset=utf-8; escaping=underscores", text)
+fn metrics(request: &ApiRequest) -> Response {
+    let index = aggregation::api_service_index(&request.plane);
+    let aggregated = index.aggregated.iter().map(|api| (api.name.as_str(), api.available));
+    let text =
+        request.plane.metrics.expose(&request.plane.flow_control, request.plane.registry(), aggregated);
+    encode::bytes(request.gzip, 200, "text/plain; version=0.0.4; charset=utf-8; escaping=underscores", text)
 }
 
-fn json_response(call: &ApiRequest, value: &Value) -> Response {
+fn json_response(request: &ApiRequest, value: &Value) -> Response {
     let bytes = serde_json::to_vec_pretty(value).unwrap_or_default();
-    encode::bytes(call.gzip, 200, "application/json", bytes)
+    encode::bytes(request.gzip, 200, "application/json", bytes)
 }

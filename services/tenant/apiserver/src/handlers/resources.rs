@@ -22,256 +22,274 @@ use crate::request::options::{self, WriteOptions};
 use crate::transport::body::Response;
 
 pub async fn handle(
-    call: &ApiRequest,
-    at: &ResourcePath,
+    request: &ApiRequest,
+    target: &ResourcePath,
     payload: RequestPayload,
 ) -> Result<Response, Status> {
-    if let Some(resource) = resource_metrics::find(at) {
-        return Box::pin(resource_metrics::handle(call, at, resource)).await;
+    if let Some(resource) = resource_metrics::find(target) {
+        return Box::pin(resource_metrics::handle(request, target, resource)).await;
     }
-    let resource = &call.plane.registry().find_served(&at.group, &at.version, &at.resource).await?;
-    check_scope(resource, at, &call.info.verb)?;
-    check_name(at)?;
-    if !at.subresource.is_empty() {
-        let subresource = resource.subresource(&at.subresource).ok_or_else(Status::no_route)?;
-        return handle_subresource(call, at, resource, subresource, payload).await;
+    let resource =
+        &request.plane.registry().find_served(&target.group, &target.version, &target.resource).await?;
+    check_scope(resource, target, &request.info.verb)?;
+    check_name(target)?;
+    if !target.subresource.is_empty() {
+        let subresource = resource.subresource(&target.subresource).ok_or_else(Status::no_route)?;
+        return handle_subresource(request, target, resource, subresource, payload).await;
     }
     // The deprecated `/watch/` prefix sets the verb to `watch` for every HTTP method, but only GET is
     // allowed.
-    let is_non_get_watch = call.info.verb == "watch" && call.method != Method::GET;
-    if matches!(call.method, Method::OPTIONS | Method::HEAD)
+    let is_non_get_watch = request.info.verb == "watch" && request.method != Method::GET;
+    if matches!(request.method, Method::OPTIONS | Method::HEAD)
         || is_non_get_watch
-        || !resource.allows(&call.info.verb)
+        || !resource.allows(&request.info.verb)
     {
         return Err(Status::method_not_allowed());
     }
     // Authorization checked the name in the URL. Reject a create that has a name there, or an update that has
     // none, because it could act on a different object than the authorized one.
-    if at.named_in_path != matches!(call.info.verb.as_str(), "get" | "update" | "patch" | "delete")
-        && call.info.verb != "watch"
+    if target.named_in_path != matches!(request.info.verb.as_str(), "get" | "update" | "patch" | "delete")
+        && request.info.verb != "watch"
     {
         return Err(Status::method_not_allowed());
     }
     if let Some(warning) = deprecation_warning(resource) {
-        call.warnings.add(warning);
+        request.warnings.add(warning);
     }
     if !resource.is_custom() {
-        if tenant_auth::review::GROUPS.contains(&at.group.as_str()) {
-            return reviews::handle(call, at, resource, payload.body).await;
+        if tenant_auth::review::GROUPS.contains(&target.group.as_str()) {
+            return reviews::handle(request, target, resource, payload.body).await;
         }
         if resource.gvk.kind == "ComponentStatus" {
-            return component_status::handle(call, at, resource).await;
+            return component_status::handle(request, target, resource).await;
         }
         if resource.gvk.kind == "Binding" {
-            return bind(call, at, resource, payload).await;
+            return bind(request, target, resource, payload).await;
         }
     }
-    let registry = call.plane.registry();
+    let registry = request.plane.registry();
     let gvr = &resource.gvr;
-    let namespace = namespace_of(resource, at);
-    match call.info.verb.as_str() {
+    let namespace = namespace_of(resource, target);
+    match request.info.verb.as_str() {
         "get" => {
-            let form = call.negotiate_for(resource, false)?;
-            let ctx = call.context(&WriteOptions::default());
-            let options = options::get(&call.query);
-            let object = registry.get(&ctx, gvr, namespace, &at.name, &options).await?;
-            encode::object(&form, 200, resource, &object)
+            let format = request.negotiate_for(resource, false)?;
+            let ctx = request.context(&WriteOptions::default());
+            let options = options::get(&request.query);
+            let object = registry.get(&ctx, gvr, namespace, &target.name, &options).await?;
+            encode::object(&format, 200, resource, &object)
         }
         "list" => {
-            let form = call.negotiate_for(resource, true)?;
-            let ctx = call.context(&WriteOptions::default());
-            let options = options::list(&call.query)?;
+            let format = request.negotiate_for(resource, true)?;
+            let ctx = request.context(&WriteOptions::default());
+            let options = options::list(&request.query)?;
             let (list, rest) = registry.scan(&ctx, gvr, namespace, &options).await?;
-            lists::respond_with_scan(&form, resource, list, rest).await
+            lists::respond_with_scan(&format, resource, list, rest).await
         }
         "watch" => {
-            let ctx = call.context(&WriteOptions::default());
-            watch::handle(call, at, resource, payload.upgrade, &ctx).await
+            let ctx = request.context(&WriteOptions::default());
+            watch::handle(request, target, resource, payload.upgrade, &ctx).await
         }
         "create" => {
-            let form = call.negotiate_for(resource, false)?;
-            let options = options::write(&call.query, "CreateOptions", false)?;
+            let format = request.negotiate_for(resource, false)?;
+            let options = options::write(&request.query, "CreateOptions", false)?;
             let document = decode::object(
-                call,
+                request,
                 payload.body,
                 &ExpectedType::for_resource(resource),
                 options.field_validation,
             )
             .await?;
-            let written = registry.create(&call.context(&options), gvr, namespace, document).await?;
-            encode::object(&form, 201, resource, &written.object)
+            let written = registry.create(&request.context(&options), gvr, namespace, document).await?;
+            encode::object(&format, 201, resource, &written.object)
         }
         "update" => {
-            let form = call.negotiate_for(resource, false)?;
-            let options = options::write(&call.query, "UpdateOptions", false)?;
+            let format = request.negotiate_for(resource, false)?;
+            let options = options::write(&request.query, "UpdateOptions", false)?;
             let document = decode::object(
-                call,
+                request,
                 payload.body,
                 &ExpectedType::for_resource(resource),
                 options.field_validation,
             )
             .await?;
-            let ctx = call.context(&options);
-            let written = registry.update(&ctx, gvr, namespace, &at.name, document).await?;
-            encode::object(&form, if written.created { 201 } else { 200 }, resource, &written.object)
+            let ctx = request.context(&options);
+            let written = registry.update(&ctx, gvr, namespace, &target.name, document).await?;
+            encode::object(&format, if written.created { 201 } else { 200 }, resource, &written.object)
         }
         "patch" => {
-            let form = call.negotiate_for(resource, false)?;
-            let options = options::write(&call.query, "PatchOptions", decode::is_apply(call))?;
-            let patch = decode::patch(call, payload.body, !resource.is_custom(), &options).await?;
-            let ctx = call.context(&options);
-            let written = registry.patch(&ctx, gvr, namespace, &at.name, &patch).await?;
-            encode::object(&form, if written.created { 201 } else { 200 }, resource, &written.object)
+            let format = request.negotiate_for(resource, false)?;
+            let options = options::write(&request.query, "PatchOptions", decode::is_apply(request))?;
+            let patch = decode::patch(request, payload.body, !resource.is_custom(), &options).await?;
+            let ctx = request.context(&options);
+            let written = registry.patch(&ctx, gvr, namespace, &target.name, &patch).await?;
+            encode::object(&format, if written.created { 201 } else { 200 }, resource, &written.object)
         }
         "delete" => {
-            let form = call.negotiate_for(resource, false)?;
-            let body = decode::delete_options(call, payload.body).await?;
-            let (options, dry_run) = options::delete(&call.query, body.as_ref())?;
-            let ctx = call.context(&WriteOptions { dry_run, ..WriteOptions::default() });
-            match registry.delete(&ctx, gvr, namespace, &at.name, &options).await? {
-                DeleteOutcome::Removed(output) => encode_output(&form, 200, resource, output),
-                DeleteOutcome::Pending(object) => encode::object(&form, 200, resource, &object),
+            let format = request.negotiate_for(resource, false)?;
+            let body = decode::delete_options(request, payload.body).await?;
+            let (options, dry_run) = options::delete(&request.query, body.as_ref())?;
+            let ctx = request.context(&WriteOptions { dry_run, ..WriteOptions::default() });
+            match registry.delete(&ctx, gvr, namespace, &target.name, &options).await? {
+                DeleteOutcome::Removed(output) => encode_output(&format, 200, resource, output),
+                DeleteOutcome::Pending(object) => encode::object(&format, 200, resource, &object),
             }
         }
         "deletecollection" => {
-            let form = call.negotiate_for(resource, true)?;
-            let body = decode::delete_options(call, payload.body).await?;
-            let (options, dry_run) = options::delete(&call.query, body.as_ref())?;
-            let list = options::list(&call.query)?;
-            let ctx = call.context(&WriteOptions { dry_run, ..WriteOptions::default() });
+            let format = request.negotiate_for(resource, true)?;
+            let body = decode::delete_options(request, payload.body).await?;
+            let (options, dry_run) = options::delete(&request.query, body.as_ref())?;
+            let list = options::list(&request.query)?;
+            let ctx = request.context(&WriteOptions { dry_run, ..WriteOptions::default() });
             let deleted = registry.delete_collection(&ctx, gvr, namespace, &list, &options).await?;
-            lists::respond(&form, resource, deleted).await
+            lists::respond(&format, resource, deleted).await
         }
         _ => Err(Status::method_not_allowed()),
     }
 }
 
 async fn handle_subresource(
-    call: &ApiRequest,
-    at: &ResourcePath,
+    request: &ApiRequest,
+    target: &ResourcePath,
     resource: &ResourceHandle,
     subresource: &Subresource,
     payload: RequestPayload,
 ) -> Result<Response, Status> {
-    if at.name.is_empty() || (at.rest.as_deref().is_some_and(|rest| rest != "/") && at.subresource != "proxy")
+    if target.name.is_empty()
+        || (target.rest.as_deref().is_some_and(|rest| rest != "/") && target.subresource != "proxy")
     {
         return Err(Status::no_route());
     }
     // OPTIONS and HEAD have no verb in discovery, but a proxy backend may support them.
-    let is_allowed = match call.method {
-        Method::OPTIONS | Method::HEAD => at.subresource == "proxy",
-        _ => subresource.allows(&call.info.verb),
+    let is_allowed = match request.method {
+        Method::OPTIONS | Method::HEAD => target.subresource == "proxy",
+        _ => subresource.allows(&request.info.verb),
     };
     if !is_allowed {
         return Err(Status::method_not_allowed());
     }
     let gvr = &resource.gvr;
-    let namespace = namespace_of(resource, at);
-    if connect_admission::is_connect(&at.subresource) {
-        connect_admission::admit(call, at, resource, subresource).await?;
+    let namespace = namespace_of(resource, target);
+    if connect_admission::is_connect(&target.subresource) {
+        connect_admission::admit(request, target, resource, subresource).await?;
     }
-    match at.subresource.as_str() {
-        "log" => return kubelet::log(call, at, payload).await,
-        "exec" | "attach" | "portforward" => return kubelet::stream(call, at, payload).await,
-        "proxy" => return reverse_proxy::handle(call, at, payload).await,
-        "token" => return reviews::create_token(call, at, resource, subresource, payload.body).await,
+    match target.subresource.as_str() {
+        "log" => return kubelet::log(request, target, payload).await,
+        "exec" | "attach" | "portforward" => return kubelet::stream(request, target, payload).await,
+        "proxy" => return reverse_proxy::handle(request, target, payload).await,
+        "token" => return reviews::create_token(request, target, resource, subresource, payload.body).await,
         _ => {}
     }
-    let registry = call.plane.registry();
+    let registry = request.plane.registry();
     // Subresources such as `status` have their parent's kind and schema.
     let has_parent_kind = subresource.gvk == resource.gvk;
-    let form = call.negotiate(if has_parent_kind {
+    let format = request.negotiate(if has_parent_kind {
         SupportedFormats::for_resource(resource)
     } else {
         SupportedFormats::OBJECTS
     })?;
     let message = kinds().kind_message(&subresource.gvk).filter(|_| !has_parent_kind);
-    let shape = match message {
+    let expected_type = match message {
         Some(message) => ExpectedType { kind: &subresource.gvk, message: message.id, schema: None },
         None => ExpectedType { kind: &subresource.gvk, ..ExpectedType::for_resource(resource) },
     };
-    let (code, output) = match call.info.verb.as_str() {
+    let (code, output) = match request.info.verb.as_str() {
         "get" => {
-            let ctx = call.context(&WriteOptions::default());
-            let options = options::get(&call.query);
-            (200, registry.get_subresource(&ctx, gvr, namespace, &at.name, &at.subresource, &options).await?)
+            let ctx = request.context(&WriteOptions::default());
+            let options = options::get(&request.query);
+            (
+                200,
+                registry
+                    .get_subresource(&ctx, gvr, namespace, &target.name, &target.subresource, &options)
+                    .await?,
+            )
         }
         "create" => {
-            let options = options::write(&call.query, "CreateOptions", false)?;
-            let document = decode::object(call, payload.body, &shape, options.field_validation).await?;
-            let ctx = call.context(&options);
+            let options = options::write(&request.query, "CreateOptions", false)?;
+            let document =
+                decode::object(request, payload.body, &expected_type, options.field_validation).await?;
+            let ctx = request.context(&options);
             (
                 201,
                 registry
-                    .create_subresource(&ctx, gvr, namespace, &at.name, &at.subresource, document)
+                    .create_subresource(&ctx, gvr, namespace, &target.name, &target.subresource, document)
                     .await?,
             )
         }
         "update" => {
-            let options = options::write(&call.query, "UpdateOptions", false)?;
-            let document = decode::object(call, payload.body, &shape, options.field_validation).await?;
-            let ctx = call.context(&options);
+            let options = options::write(&request.query, "UpdateOptions", false)?;
+            let document =
+                decode::object(request, payload.body, &expected_type, options.field_validation).await?;
+            let ctx = request.context(&options);
             (
                 200,
                 registry
-                    .update_subresource(&ctx, gvr, namespace, &at.name, &at.subresource, document)
+                    .update_subresource(&ctx, gvr, namespace, &target.name, &target.subresource, document)
                     .await?,
             )
         }
         "patch" => {
-            let options = options::write(&call.query, "PatchOptions", decode::is_apply(call))?;
-            let patch = decode::patch(call, payload.body, !resource.is_custom(), &options).await?;
-            let ctx = call.context(&options);
-            (200, registry.patch_subresource(&ctx, gvr, namespace, &at.name, &at.subresource, &patch).await?)
+            let options = options::write(&request.query, "PatchOptions", decode::is_apply(request))?;
+            let patch = decode::patch(request, payload.body, !resource.is_custom(), &options).await?;
+            let ctx = request.context(&options);
+            (
+                200,
+                registry
+                    .patch_subresource(&ctx, gvr, namespace, &target.name, &target.subresource, &patch)
+                    .await?,
+            )
         }
         _ => return Err(Status::method_not_allowed()),
     };
-    encode_output(&form, code, resource, output)
+    encode_output(&format, code, resource, output)
 }
 
 /// Handles `POST …/bindings`, the legacy form of `pods/<name>/binding`.
 async fn bind(
-    call: &ApiRequest,
-    at: &ResourcePath,
+    request: &ApiRequest,
+    target: &ResourcePath,
     resource: &ResourceHandle,
     payload: RequestPayload,
 ) -> Result<Response, Status> {
-    let form = call.negotiate(SupportedFormats::PLAIN)?;
-    let options = options::write(&call.query, "CreateOptions", false)?;
-    let binding =
-        decode::object(call, payload.body, &ExpectedType::for_resource(resource), options.field_validation)
-            .await?;
+    let format = request.negotiate(SupportedFormats::PLAIN)?;
+    let options = options::write(&request.query, "CreateOptions", false)?;
+    let binding = decode::object(
+        request,
+        payload.body,
+        &ExpectedType::for_resource(resource),
+        options.field_validation,
+    )
+    .await?;
     let name = binding.name().to_owned();
     if name.is_empty() {
         return Err(Status::bad_request("Name parameter required."));
     }
-    let ctx = call.context(&options);
-    let namespace = Some(at.namespace.as_str());
-    let output = call
+    let ctx = request.context(&options);
+    let namespace = Some(target.namespace.as_str());
+    let output = request
         .plane
         .registry()
         .create_subresource(&ctx, &kubelet::PODS, namespace, &name, "binding", binding)
         .await?;
-    encode_output(&form, 201, resource, output)
+    encode_output(&format, 201, resource, output)
 }
 
 pub fn encode_output(
-    form: &ResponseFormat,
+    format: &ResponseFormat,
     code: u16,
     resource: &ResourceHandle,
     output: RegistryResponse,
 ) -> Result<Response, Status> {
     match output {
-        RegistryResponse::Object(object) => encode::object(form, code, resource, &object),
-        RegistryResponse::Document(document) => encode::document(form, code, &document),
+        RegistryResponse::Object(object) => encode::object(format, code, resource, &object),
+        RegistryResponse::Document(document) => encode::document(format, code, &document),
         RegistryResponse::Status(status) => {
             let mut status = *status;
             // A success `Status` includes the code after a create, but not after a delete.
             if status.status == "Success" {
                 status.code = if code == 200 { 0 } else { code };
-                return Ok(encode::status_with_code(&status, code, form.chosen));
+                return Ok(encode::status_with_code(&status, code, format.negotiated));
             }
-            Ok(encode::status(&status, form.chosen))
+            Ok(encode::status(&status, format.negotiated))
         }
     }
 }
@@ -279,24 +297,30 @@ pub fn encode_output(
 /// Checks that the URL matches the resource's scope. Namespaced resources need a namespace, except for list
 /// and watch, and cluster-scoped resources must not have one. Resources that are never stored have no named
 /// objects.
-fn check_scope(resource: &ResourceInfo, at: &ResourcePath, verb: &str) -> Result<(), Status> {
+fn check_scope(resource: &ResourceInfo, target: &ResourcePath, verb: &str) -> Result<(), Status> {
     let has_objects = resource.allows("get") || !resource.subresources.is_empty();
-    if at.named_in_path && !has_objects {
+    if target.named_in_path && !has_objects {
         return Err(Status::no_route());
     }
     if !resource.namespaced {
-        // The request was authorized in `at.namespace`, so it may only act on that Namespace (CVE-2019-11247).
-        let own =
-            resource.gvr.resource == "namespaces" && resource.gvr.group.is_empty() && !at.inside_namespace;
-        return if at.namespace.is_empty() || own { Ok(()) } else { Err(Status::no_route()) };
+        // The request was authorized in `target.namespace`, so it may only act on that Namespace
+        // (CVE-2019-11247).
+        let is_authorized_namespace = resource.gvr.resource == "namespaces"
+            && resource.gvr.group.is_empty()
+            && !target.inside_namespace;
+        return if target.namespace.is_empty() || is_authorized_namespace {
+            Ok(())
+        } else {
+            Err(Status::no_route())
+        };
     }
-    if !at.namespace.is_empty() {
+    if !target.namespace.is_empty() {
         return Ok(());
     }
     match verb {
         _ if !resource.allows("list") => Err(Status::no_route()),
         "list" | "watch" => Ok(()),
-        _ if at.named_in_path || resource.is_custom() => Err(Status::no_route()),
+        _ if target.named_in_path || resource.is_custom() => Err(Status::no_route()),
         // The collection exists, but create and delete are not allowed across all namespaces.
         _ => Err(Status::method_not_allowed()),
     }
@@ -304,19 +328,19 @@ fn check_scope(resource: &ResourceInfo, at: &ResourcePath, verb: &str) -> Result
 
 /// Rejects names that are not valid path segments. A name with `/` returns 404, because upstream splits the
 /// path after decoding it.
-fn check_name(at: &ResourcePath) -> Result<(), Status> {
-    let reason = match at.name.as_str() {
+fn check_name(target: &ResourcePath) -> Result<(), Status> {
+    let reason = match target.name.as_str() {
         name if name.contains('/') => return Err(Status::no_route()),
         "." => "may not be '.'",
         ".." => "may not be '..'",
         name if name.contains('%') => "may not contain '%'",
         _ => return Ok(()),
     };
-    Err(Status::bad_request(format!("Name parameter invalid: {:?}: {reason}", at.name)))
+    Err(Status::bad_request(format!("Name parameter invalid: {:?}: {reason}", target.name)))
 }
 
-fn namespace_of<'a>(resource: &ResourceInfo, at: &'a ResourcePath) -> Option<&'a str> {
-    (resource.namespaced && !at.namespace.is_empty()).then_some(at.namespace.as_str())
+fn namespace_of<'a>(resource: &ResourceInfo, target: &'a ResourcePath) -> Option<&'a str> {
+    (resource.namespaced && !target.namespace.is_empty()).then_some(target.namespace.as_str())
 }
 
 /// Returns the warning to send with every response for a deprecated resource.
@@ -335,12 +359,12 @@ fn deprecation_warning(resource: &ResourceHandle) -> Option<Cow<'_, str>> {
 
 impl ApiRequest {
     /// Negotiates the response format. Call it first, so that a 406 has no side effects.
-    pub fn negotiate(&self, offer: SupportedFormats) -> Result<ResponseFormat, Status> {
-        let chosen = self.accept.choose(offer)?;
+    pub fn negotiate(&self, supported: SupportedFormats) -> Result<ResponseFormat, Status> {
+        let negotiated = self.accept.choose(supported)?;
         Ok(ResponseFormat {
-            chosen,
+            negotiated,
             gzip: self.gzip,
-            include: IncludeObject::from_query(&self.query, chosen.shape)?,
+            include: IncludeObject::from_query(&self.query, negotiated.representation)?,
             now: self.plane.clock.now(),
         })
     }
@@ -348,19 +372,19 @@ impl ApiRequest {
     /// Negotiates the format for one object of `resource`, or for a list if `is_list` is true. Returns 406 if
     /// the client requests `PartialObjectMetadata` for a list, or the reverse.
     fn negotiate_for(&self, resource: &ResourceHandle, is_list: bool) -> Result<ResponseFormat, Status> {
-        let listed = self.info.verb == "list";
-        let form = self.negotiate(SupportedFormats {
-            is_collection: listed,
+        let is_list_verb = self.info.verb == "list";
+        let format = self.negotiate(SupportedFormats {
+            is_collection: is_list_verb,
             ..SupportedFormats::for_resource(resource)
         })?;
-        if form.chosen.shape != negotiate::Representation::PartialMetadata
-            || form.chosen.is_list_kind == is_list
+        if format.negotiated.representation != negotiate::Representation::PartialMetadata
+            || format.negotiated.is_list_kind == is_list
         {
-            return Ok(form);
+            return Ok(format);
         }
-        let (suffix, is) = if is_list { ("", "a list") } else { ("List", "not a list") };
+        let (suffix, description) = if is_list { ("", "a list") } else { ("List", "not a list") };
         Err(Status::not_acceptable(format!(
-            "you requested PartialObjectMetadata{suffix}, but the requested object is {is} ({})",
+            "you requested PartialObjectMetadata{suffix}, but the requested object is {description} ({})",
             go_type(resource, is_list)
         )))
     }
@@ -399,8 +423,8 @@ fn go_type(resource: &ResourceHandle, is_list: bool) -> String {
 
 /// Returns the default field manager name. As in upstream, it is the user agent up to the first `/`.
 fn manager_from_user_agent(agent: &str) -> String {
-    let word = agent.split('/').next().unwrap_or_default();
-    let printable = word.chars().filter(|c| !c.is_control());
+    let product = agent.split('/').next().unwrap_or_default();
+    let printable = product.chars().filter(|c| !c.is_control());
     let mut name = String::new();
     for c in printable {
         if name.len() + c.len_utf8() > 128 {
@@ -429,7 +453,7 @@ mod tests {
 
     #[test]
     fn url_must_match_resource_scope() {
-        let at = |resource: &str, namespace: &str, named: bool| ResourcePath {
+        let resource_path = |resource: &str, namespace: &str, named: bool| ResourcePath {
             version: "v1".to_owned(),
             resource: resource.to_owned(),
             namespace: namespace.to_owned(),
@@ -437,13 +461,13 @@ mod tests {
             ..ResourcePath::default()
         };
         for (path, verb, expected) in [
-            (at("pods", "blue", true), "get", 200),
-            (at("pods", "", false), "list", 200),
-            (at("pods", "", false), "create", 405),
-            (at("pods", "", true), "get", 404),
-            (at("nodes", "blue", true), "get", 404),
-            (at("nodes", "", true), "get", 200),
-            (at("namespaces", "blue", true), "get", 200),
+            (resource_path("pods", "blue", true), "get", 200),
+            (resource_path("pods", "", false), "list", 200),
+            (resource_path("pods", "", false), "create", 405),
+            (resource_path("pods", "", true), "get", 404),
+            (resource_path("nodes", "blue", true), "get", 404),
+            (resource_path("nodes", "", true), "get", 200),
+            (resource_path("namespaces", "blue", true), "get", 200),
         ] {
             let actual = check_scope(kinds().find("", "v1", &path.resource).unwrap(), &path, verb)
                 .map_or_else(|status| status.code, |()| 200);

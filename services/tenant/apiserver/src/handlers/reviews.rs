@@ -16,21 +16,21 @@ use crate::request::options;
 use crate::transport::body::{Body, Response};
 
 pub async fn handle(
-    call: &ApiRequest,
-    at: &ResourcePath,
+    request: &ApiRequest,
+    target: &ResourcePath,
     resource: &ResourceInfo,
     body: Body,
 ) -> Result<Response, Status> {
-    let form = call.negotiate(SupportedFormats::PLAIN)?;
-    let options = options::write(&call.query, "CreateOptions", false)?;
+    let format = request.negotiate(SupportedFormats::PLAIN)?;
+    let options = options::write(&request.query, "CreateOptions", false)?;
     let mut review_object =
-        decode::object(call, body, &ExpectedType::built_in(resource), options.field_validation).await?;
-    let plane = &call.plane;
-    let ctx = call.context(&options);
+        decode::object(request, body, &ExpectedType::built_in(resource), options.field_validation).await?;
+    let plane = &request.plane;
+    let ctx = request.context(&options);
     let name = review_object.name().to_owned();
     plane
         .registry()
-        .admit_subresource(&ctx, resource, &resource.gvk, &at.namespace, &name, "", &mut review_object)
+        .admit_subresource(&ctx, resource, &resource.gvk, &target.namespace, &name, "", &mut review_object)
         .await?;
     match &*resource.gvk.kind {
         // For these kinds, upstream responds with a new object instead of echoing the request.
@@ -44,43 +44,51 @@ pub async fn handle(
         _ => {}
     }
     let result = review::evaluate(
-        &at.resource,
+        &target.resource,
         &plane.authenticator,
-        &plane.authority,
-        &call.user,
-        &at.namespace,
+        &plane.authorizer,
+        &request.user,
+        &target.namespace,
         review_object,
     );
     let document = result.ok_or_else(Status::no_route)??;
-    encode::document(&form, 201, &document)
+    encode::document(&format, 201, &document)
 }
 
 /// Handles `serviceaccounts/<name>/token`.
 pub async fn create_token(
-    call: &ApiRequest,
-    at: &ResourcePath,
+    api_request: &ApiRequest,
+    target: &ResourcePath,
     resource: &ResourceInfo,
     subresource: &Subresource,
     body: Body,
 ) -> Result<Response, Status> {
-    let form = call.negotiate(SupportedFormats::PLAIN)?;
-    let options = options::write(&call.query, "CreateOptions", false)?;
+    let format = api_request.negotiate(SupportedFormats::PLAIN)?;
+    let options = options::write(&api_request.query, "CreateOptions", false)?;
     let message = kinds().kind_message(&subresource.gvk).map_or(resource.message, |message| message.id);
-    let shape = ExpectedType { kind: &subresource.gvk, message, schema: None };
-    let mut request = decode::object(call, body, &shape, options.field_validation).await?;
+    let expected_type = ExpectedType { kind: &subresource.gvk, message, schema: None };
+    let mut request = decode::object(api_request, body, &expected_type, options.field_validation).await?;
     request.set_default("spec.expirationSeconds", 3600);
-    let ctx = call.context(&options);
-    let registry = call.plane.registry();
+    let ctx = api_request.context(&options);
+    let registry = api_request.plane.registry();
     registry
-        .admit_subresource(&ctx, resource, &subresource.gvk, &at.namespace, &at.name, "token", &mut request)
+        .admit_subresource(
+            &ctx,
+            resource,
+            &subresource.gvk,
+            &target.namespace,
+            &target.name,
+            "token",
+            &mut request,
+        )
         .await?;
     let issued = issue_token(
         registry.group().space(),
-        call.plane.pki().issuer(),
-        &at.namespace,
-        &at.name,
+        api_request.plane.pki().issuer(),
+        &target.namespace,
+        &target.name,
         request,
-        call.plane.clock.now(),
+        api_request.plane.clock.now(),
     )?;
-    encode::document(&form, 201, &issued)
+    encode::document(&format, 201, &issued)
 }

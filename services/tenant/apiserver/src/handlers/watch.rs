@@ -42,26 +42,27 @@ const CHUNK_BYTES: usize = 64 * 1024;
 const MAX_CACHED_FRAMES: usize = 8;
 
 pub async fn handle(
-    call: &ApiRequest,
-    at: &ResourcePath,
+    request: &ApiRequest,
+    target: &ResourcePath,
     resource: &ResourceHandle,
     upgrade: Option<OnUpgrade>,
     ctx: &RequestContext,
 ) -> Result<Response, Status> {
-    let chosen = call.accept.choose_stream(SupportedFormats {
+    let negotiated = request.accept.choose_stream(SupportedFormats {
         is_collection: true,
         ..SupportedFormats::for_resource(resource)
     })?;
-    let mut options = options::watch(&call.query)?;
-    if at.named_in_path {
+    let mut options = options::watch(&request.query)?;
+    if target.named_in_path {
         // The deprecated `/watch/…/<name>` form has the name in the path instead of in a field selector.
-        options.fields.terms.push(("metadata.name".to_owned(), at.name.clone(), true));
+        options.fields.terms.push(("metadata.name".to_owned(), target.name.clone(), true));
     }
-    let include = IncludeObject::from_query(&call.query, chosen.shape)?;
-    let namespace = (!at.namespace.is_empty()).then_some(at.namespace.as_str());
-    let lifetime = options::timeout(&call.query)?.unwrap_or_else(|| jittered_timeout(&call.request_id));
+    let include = IncludeObject::from_query(&request.query, negotiated.representation)?;
+    let namespace = (!target.namespace.is_empty()).then_some(target.namespace.as_str());
+    let lifetime =
+        options::watch_timeout(&request.query)?.unwrap_or_else(|| jittered_timeout(&request.request_id));
     let bookmarks = options.allow_bookmarks;
-    let plane = &call.plane;
+    let plane = &request.plane;
     let watch = plane.registry().watch(ctx, &resource.gvr, namespace, &options).await;
     // A compacted or future revision is reported as an error event in the stream, where client-go expects it.
     let watch = match watch {
@@ -70,10 +71,10 @@ pub async fn handle(
     };
     let gvr = &resource.gvr;
     let (stopping, timeout) = (plane.tasks.stopping(), tokio::time::sleep(lifetime));
-    let frames = WatchEncoder {
+    let encoder = WatchEncoder {
         watch,
         resource: resource.clone(),
-        chosen,
+        negotiated,
         include,
         clock: plane.clock.clone(),
         columns_sent: false,
@@ -83,11 +84,11 @@ pub async fn handle(
         events: plane.metrics.watch_events(&gvr.group, &gvr.version, &gvr.resource),
         ended: false,
     };
-    if upgrade::is_websocket(&call.headers) {
-        return upgrade::send_websocket(call, upgrade, frames.into_stream(false), &[]);
+    if upgrade::is_websocket(&request.headers) {
+        return upgrade::send_websocket(request, upgrade, encoder.into_stream(false), &[]);
     }
-    let mut response = Response::new(with_stall_timeout(stream(frames.into_stream(true))));
-    let content_type = match chosen.media {
+    let mut response = Response::new(with_stall_timeout(stream(encoder.into_stream(true))));
+    let content_type = match negotiated.media {
         MediaType::Protobuf => "application/vnd.kubernetes.protobuf;stream=watch",
         _ => "application/json",
     };
@@ -104,7 +105,7 @@ fn jittered_timeout(request_id: &str) -> Duration {
 struct WatchEncoder {
     watch: Result<ResourceWatch, Status>,
     resource: ResourceHandle,
-    chosen: NegotiatedFormat,
+    negotiated: NegotiatedFormat,
     include: IncludeObject,
     clock: base_clock::SharedClock,
     /// A table includes its column definitions only in the first event.
@@ -121,21 +122,21 @@ struct WatchEncoder {
 impl WatchEncoder {
     /// Converts the watch into a stream of chunks. If `batch` is true, frames that are ready share one chunk.
     fn into_stream(self, batch: bool) -> impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static {
-        futures::stream::unfold(self, move |mut frames| async move {
-            let first = frames.next().await?;
+        futures::stream::unfold(self, move |mut encoder| async move {
+            let first = encoder.next().await?;
             if !batch {
-                return Some((Ok(first), frames));
+                return Some((Ok(first), encoder));
             }
             let mut chunk: Option<BytesMut> = None;
-            while chunk.as_ref().map_or(first.len(), BytesMut::len) < CHUNK_BYTES && !frames.ended {
+            while chunk.as_ref().map_or(first.len(), BytesMut::len) < CHUNK_BYTES && !encoder.ended {
                 // Batch only events that are ready, so that this event is not delayed until the next one.
-                let Some(item) = frames.watch.as_mut().ok().and_then(ResourceWatch::next_ready) else {
+                let Some(item) = encoder.watch.as_mut().ok().and_then(ResourceWatch::next_ready) else {
                     break;
                 };
-                let more = frames.frame(&item);
-                chunk.get_or_insert_with(|| BytesMut::from(&first[..])).extend_from_slice(&more);
+                let next_frame = encoder.frame(&item);
+                chunk.get_or_insert_with(|| BytesMut::from(&first[..])).extend_from_slice(&next_frame);
             }
-            Some((Ok(chunk.map_or(first, BytesMut::freeze)), frames))
+            Some((Ok(chunk.map_or(first, BytesMut::freeze)), encoder))
         })
     }
 
@@ -148,7 +149,7 @@ impl WatchEncoder {
             Ok(watch) => watch,
             Err(status) => {
                 self.ended = true;
-                return Some(error_frame(self.chosen, status));
+                return Some(error_frame(self.negotiated, status));
             }
         };
         let item = tokio::select! {
@@ -168,7 +169,7 @@ impl WatchEncoder {
             }
             Some(Err(status)) => {
                 self.ended = true;
-                Some(error_frame(self.chosen, &status))
+                Some(error_frame(self.negotiated, &status))
             }
             Some(Ok(item)) => Some(self.frame(&item)),
         }
@@ -176,7 +177,7 @@ impl WatchEncoder {
 
     fn frame(&mut self, item: &WatchItem) -> Bytes {
         let frame = self.make_frame(item);
-        self.events.sent(frame.len());
+        self.events.record_sent(frame.len());
         frame
     }
 
@@ -184,17 +185,23 @@ impl WatchEncoder {
         match item {
             WatchItem::Bookmark { revision, initial_events_end } => {
                 let object =
-                    encode::bookmark_object(self.chosen, &self.resource, *revision, *initial_events_end);
-                object_frame(self.chosen, "BOOKMARK", object, &self.resource)
+                    encode::bookmark_object(self.negotiated, &self.resource, *revision, *initial_events_end);
+                object_frame(self.negotiated, "BOOKMARK", object, &self.resource)
             }
             WatchItem::Change { change, object, event } => {
                 let make = |columns: bool| {
                     let now = self.clock.now();
-                    let json =
-                        encode::event_object(self.chosen, &self.resource, object, self.include, columns, now);
-                    object_frame(self.chosen, change.as_str(), json, &self.resource)
+                    let json = encode::event_object(
+                        self.negotiated,
+                        &self.resource,
+                        object,
+                        self.include,
+                        columns,
+                        now,
+                    );
+                    object_frame(self.negotiated, change.as_str(), json, &self.resource)
                 };
-                if self.chosen.shape == Representation::Table {
+                if self.negotiated.representation == Representation::Table {
                     // Table frames are not cached, because ages change every second and the columns depend on
                     // the watcher.
                     let columns = !std::mem::replace(&mut self.columns_sent, true);
@@ -206,8 +213,8 @@ impl WatchEncoder {
                         let key = FrameKey {
                             change: *change,
                             api_version: self.api_version.clone(),
-                            media: self.chosen.media,
-                            shape: self.chosen.shape,
+                            media: self.negotiated.media,
+                            representation: self.negotiated.representation,
                         };
                         let cached: &FrameCache = event.memo.get_or_init(FrameCache::default);
                         cached.get_or_make(key, || make(false))
@@ -223,7 +230,7 @@ struct FrameKey {
     change: WatchEventType,
     api_version: Arc<str>,
     media: MediaType,
-    shape: Representation,
+    representation: Representation,
 }
 
 /// The encoded frames of one event, stored in the event's memo.
@@ -233,7 +240,7 @@ struct FrameCache(Mutex<Vec<(FrameKey, Bytes)>>);
 impl FrameCache {
     fn get_or_make(&self, key: FrameKey, make: impl FnOnce() -> Bytes) -> Bytes {
         let mut cached = self.0.lock();
-        if let Some((_, frame)) = cached.iter().find(|(known, _)| *known == key) {
+        if let Some((_, frame)) = cached.iter().find(|(cached_key, _)| *cached_key == key) {
             return frame.clone();
         }
         let frame = make();
@@ -244,23 +251,30 @@ impl FrameCache {
     }
 }
 
-fn error_frame(chosen: NegotiatedFormat, status: &Status) -> Bytes {
+fn error_frame(negotiated: NegotiatedFormat, status: &Status) -> Bytes {
     let json = serde_json::to_vec(status).unwrap_or_default();
-    encode_frame(chosen, "ERROR", json, &STATUS)
+    encode_frame(negotiated, "ERROR", json, &STATUS)
 }
 
-fn object_frame(chosen: NegotiatedFormat, kind: &str, object: Vec<u8>, resource: &ResourceHandle) -> Bytes {
-    match chosen.shape {
-        Representation::Object => encode_frame(chosen, kind, object, &resource.gvk),
+fn object_frame(
+    negotiated: NegotiatedFormat,
+    kind: &str,
+    object: Vec<u8>,
+    resource: &ResourceHandle,
+) -> Bytes {
+    match negotiated.representation {
+        Representation::Object => encode_frame(negotiated, kind, object, &resource.gvk),
         Representation::PartialMetadata => {
-            encode_frame(chosen, kind, object, &Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadata"))
+            encode_frame(negotiated, kind, object, &Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadata"))
         }
-        Representation::Table => encode_frame(chosen, kind, object, &Gvk::new("meta.k8s.io", "v1", "Table")),
+        Representation::Table => {
+            encode_frame(negotiated, kind, object, &Gvk::new("meta.k8s.io", "v1", "Table"))
+        }
     }
 }
 
-fn encode_frame(chosen: NegotiatedFormat, kind: &str, object: Vec<u8>, gvk: &Gvk) -> Bytes {
-    if chosen.media == MediaType::Protobuf {
+fn encode_frame(negotiated: NegotiatedFormat, kind: &str, object: Vec<u8>, gvk: &Gvk) -> Bytes {
+    if negotiated.media == MediaType::Protobuf {
         return match transcode::protobuf_frame(kind, gvk, &object) {
             Ok(frame) => frame.into(),
             Err(status) => {

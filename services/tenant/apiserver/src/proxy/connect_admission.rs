@@ -17,30 +17,31 @@ pub fn is_connect(subresource: &str) -> bool {
 }
 
 pub async fn admit(
-    call: &ApiRequest,
-    at: &ResourcePath,
+    request: &ApiRequest,
+    target: &ResourcePath,
     resource: &ResourceInfo,
     subresource: &Subresource,
 ) -> Result<(), Status> {
-    let mut object = options(&at.subresource, &call.query, at.rest.as_deref());
+    let mut object = connect_options(&target.subresource, &request.query, target.rest.as_deref());
     object.set("apiVersion", subresource.gvk.api_version());
     object.set("kind", subresource.gvk.kind.to_string());
-    let ctx = call.context(&WriteOptions::default());
-    call.plane
+    let ctx = request.context(&WriteOptions::default());
+    request
+        .plane
         .registry()
         .admit_connect(
             &ctx,
             resource,
             &subresource.gvk,
-            &at.namespace,
-            &at.name,
-            &at.subresource,
+            &target.namespace,
+            &target.name,
+            &target.subresource,
             &mut object,
         )
         .await
 }
 
-fn options(subresource: &str, query: &QueryParams, rest: Option<&str>) -> Document {
+fn connect_options(subresource: &str, query: &QueryParams, rest: Option<&str>) -> Document {
     let mut options = Document::default();
     match subresource {
         "proxy" => {
@@ -94,8 +95,8 @@ mod tests {
             ("proxy", "a=b", Some("/metrics"), json!({"path": "/metrics"})),
             ("proxy", "", None, json!({})),
         ] {
-            let got = options(subresource, &QueryParams::parse(Some(query)), rest);
-            assert_eq!(got.into_value(), expected, "{subresource}?{query}");
+            let actual = connect_options(subresource, &QueryParams::parse(Some(query)), rest);
+            assert_eq!(actual.into_value(), expected, "{subresource}?{query}");
         }
     }
 }

@@ -40,56 +40,66 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_ERROR_BYTES: usize = 64 * 1024;
 
 /// `pods/<name>/log`
-pub async fn log(call: &ApiRequest, at: &ResourcePath, inbound: RequestPayload) -> Result<Response, Status> {
-    let query = log_query(&call.query, &at.name)?;
-    let pod = get(call, &PODS, Some(&at.namespace), &at.name).await?;
-    let container = select_container(&pod, call.query.get("container").unwrap_or_default())?;
+pub async fn log(
+    request: &ApiRequest,
+    resource_path: &ResourcePath,
+    payload: RequestPayload,
+) -> Result<Response, Status> {
+    let query = log_query(&request.query, &resource_path.name)?;
+    let pod = get_document(request, &PODS, Some(&resource_path.namespace), &resource_path.name).await?;
+    let container = select_container(&pod, request.query.get("container").unwrap_or_default())?;
     let Some(node) = pod.get_str("spec.nodeName").filter(|node| !node.is_empty()) else {
         // Upstream: a pod without a node has logged nothing yet.
-        return Ok(text(empty()));
+        return Ok(text_response(empty()));
     };
-    let path =
-        format!("/containerLogs/{}/{}/{}", encode(&at.namespace), encode(&at.name), encode(&container));
+    let path = format!(
+        "/containerLogs/{}/{}/{}",
+        encode(&resource_path.namespace),
+        encode(&resource_path.name),
+        encode(&container)
+    );
     let target = if query.is_empty() { path } else { format!("{path}?{query}") };
-    let at_node = address(&call.plane, node).await?;
-    let kubelet = KubeletConnection::connect(&call.plane, node, at_node).await;
-    let mut kubelet = kubelet.map_err(|failed| failed.to_get_status(&target))?;
+    let kubelet_address = address(&request.plane, node).await?;
+    let kubelet = KubeletConnection::connect(&request.plane, node, kubelet_address).await;
+    let mut kubelet = kubelet.map_err(|error| error.to_get_status(&target))?;
     let response = kubelet.send(Method::GET, &target).await?;
-    let response = check_log_response(response, &at.name).await?;
-    if upgrade::is_websocket(&call.headers) {
+    let response = check_log_response(response, &resource_path.name).await?;
+    if upgrade::is_websocket(&request.headers) {
         let chunks = response.into_body().into_data_stream().map_err(|cause| cause.to_string());
         return upgrade::send_websocket(
-            call,
-            inbound.upgrade,
+            request,
+            payload.upgrade,
             chunks,
             &["binary.k8s.io", "base64.binary.k8s.io"],
         );
     }
-    Ok(text(response.into_body()))
+    Ok(text_response(response.into_body()))
 }
 
-fn text(body: Body) -> Response {
+fn text_response(body: Body) -> Response {
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     response
 }
 
-/// `exec`, `attach` and `portforward`: an upgraded connection from end to end.
+/// Serves `exec`, `attach` and `portforward` by relaying an upgraded connection between the client and the
+/// kubelet.
 pub async fn stream(
-    call: &ApiRequest,
-    at: &ResourcePath,
-    inbound: RequestPayload,
+    request: &ApiRequest,
+    resource_path: &ResourcePath,
+    payload: RequestPayload,
 ) -> Result<Response, Status> {
-    if call.info.verb != "create" {
+    if request.info.verb != "create" {
         // A WebSocket is opened with GET, which is authorized as `get`. Running commands in a pod is not a
         // read, so `create` is required for every method (upstream since 1.35).
-        let access = RequestAttributes { verb: "create".to_owned(), ..call.info.access() };
-        call.plane.authority.require(&call.user, &access)?;
+        let access =
+            RequestAttributes { verb: "create".to_owned(), ..request.info.authorization_attributes() };
+        request.plane.authorizer.require(&request.user, &access)?;
     }
-    let pod = get(call, &PODS, Some(&at.namespace), &at.name).await?;
-    let (namespace, name) = (encode(&at.namespace), encode(&at.name));
-    let target = if at.subresource == "portforward" {
-        let ports: Vec<String> = call
+    let pod = get_document(request, &PODS, Some(&resource_path.namespace), &resource_path.name).await?;
+    let (namespace, name) = (encode(&resource_path.namespace), encode(&resource_path.name));
+    let target = if resource_path.subresource == "portforward" {
+        let ports: Vec<String> = request
             .query
             .all("ports")
             .filter(|ports| !ports.is_empty())
@@ -103,27 +113,29 @@ pub async fn stream(
                 "cannot exec into a container in a completed pod; current phase is {phase}"
             )));
         }
-        let container = select_container(&pod, call.query.get("container").unwrap_or_default())?;
-        let query = stream_query(&call.query, at.subresource == "exec")?;
-        format!("/{}/{namespace}/{name}/{}?{query}", at.subresource, encode(&container))
+        let container = select_container(&pod, request.query.get("container").unwrap_or_default())?;
+        let query = stream_query(&request.query, resource_path.subresource == "exec")?;
+        format!("/{}/{namespace}/{name}/{}?{query}", resource_path.subresource, encode(&container))
     };
     let Some(node) = pod.get_str("spec.nodeName").filter(|node| !node.is_empty()) else {
-        return Err(Status::bad_request(format!("pod {} does not have a host assigned", at.name)));
+        return Err(Status::bad_request(format!("pod {} does not have a host assigned", resource_path.name)));
     };
-    let at_node = address(&call.plane, node).await?;
-    upgrade::require_upgrade(call)?;
-    let kubelet = KubeletConnection::connect(&call.plane, node, at_node)
+    let kubelet_address = address(&request.plane, node).await?;
+    upgrade::require_upgrade(request)?;
+    let kubelet = KubeletConnection::connect(&request.plane, node, kubelet_address)
         .await
-        .map_err(|failed| failed.to_dial_status())?;
-    upgrade::tunnel(call, inbound.upgrade, kubelet, &target).await
+        .map_err(|error| error.to_dial_status())?;
+    upgrade::tunnel(request, payload.upgrade, kubelet, &target).await
 }
 
 /// Translates exec and attach parameters to the kubelet's names.
 fn stream_query(query: &QueryParams, exec: bool) -> Result<String, Status> {
     let mut parts = Vec::new();
-    for (ours, theirs) in [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")] {
-        if query.flag(ours) {
-            parts.push(format!("{theirs}=1"));
+    for (api_name, kubelet_name) in
+        [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")]
+    {
+        if query.flag(api_name) {
+            parts.push(format!("{kubelet_name}=1"));
         }
     }
     if parts.is_empty() {
@@ -131,7 +143,7 @@ fn stream_query(query: &QueryParams, exec: bool) -> Result<String, Status> {
     }
     if exec {
         let commands: Vec<String> =
-            query.all("command").map(|word| format!("command={}", encode(word))).collect();
+            query.all("command").map(|argument| format!("command={}", encode(argument))).collect();
         if commands.is_empty() {
             return Err(Status::bad_request("you must specify at least one command for the container"));
         }
@@ -187,12 +199,18 @@ fn log_query(query: &QueryParams, pod: &str) -> Result<String, Status> {
 fn select_container(pod: &Document, requested: &str) -> Result<String, Status> {
     let names = |path: &str| -> Vec<String> {
         let items = pod.get_array(path).iter();
-        items.filter_map(|one| one.get("name").and_then(Value::as_str)).map(str::to_owned).collect()
+        items
+            .filter_map(|container| container.get("name").and_then(Value::as_str))
+            .map(str::to_owned)
+            .collect()
     };
-    let (plain, init) = (names("spec.containers"), names("spec.initContainers"));
+    let (regular, init) = (names("spec.containers"), names("spec.initContainers"));
     if !requested.is_empty() {
         let ephemeral = names("spec.ephemeralContainers");
-        if [&plain, &init, &ephemeral].iter().any(|list| list.iter().any(|one| one == requested)) {
+        if [&regular, &init, &ephemeral]
+            .iter()
+            .any(|list| list.iter().any(|container| container == requested))
+        {
             return Ok(requested.to_owned());
         }
         return Err(Status::bad_request(format!(
@@ -200,14 +218,14 @@ fn select_container(pod: &Document, requested: &str) -> Result<String, Status> {
             pod.name()
         )));
     }
-    match plain.as_slice() {
+    match regular.as_slice() {
         [only] => Ok(only.clone()),
         [] => Err(Status::bad_request(format!("a container name must be specified for pod {}", pod.name()))),
-        many => {
+        candidates => {
             let mut message = format!(
                 "a container name must be specified for pod {}, choose one of: [{}]",
                 pod.name(),
-                many.join(" ")
+                candidates.join(" ")
             );
             if !init.is_empty() {
                 message += &format!(" or one of the init containers: [{}]", init.join(" "));
@@ -218,14 +236,14 @@ fn select_container(pod: &Document, requested: &str) -> Result<String, Status> {
 }
 
 /// Reads an object as the caller and parses it.
-pub async fn get(
-    call: &ApiRequest,
-    of: &Gvr,
+pub async fn get_document(
+    request: &ApiRequest,
+    gvr: &Gvr,
     namespace: Option<&str>,
     name: &str,
 ) -> Result<Document, Status> {
-    let ctx = RequestContext::for_user(call.user.clone());
-    let object = call.plane.registry().get(&ctx, of, namespace, name, &GetOptions::default()).await?;
+    let ctx = RequestContext::for_user(request.user.clone());
+    let object = request.plane.registry().get(&ctx, gvr, namespace, name, &GetOptions::default()).await?;
     parse_stored(&object)
 }
 
@@ -312,15 +330,15 @@ pub async fn address(plane: &Arc<ControlPlane>, node: &str) -> Result<SocketAddr
     let object = plane.registry().get(&RequestContext::default(), &NODES, None, node, &options).await?;
     let document = parse_stored(&object)?;
     preferred_address(&document).ok_or_else(|| {
-        let known = document.get_array("status.addresses").iter();
-        let known: Vec<String> = known
-            .map(|one| {
-                let text = |name: &str| one[name].as_str().unwrap_or_default();
+        let addresses = document.get_array("status.addresses").iter();
+        let addresses: Vec<String> = addresses
+            .map(|entry| {
+                let text = |name: &str| entry[name].as_str().unwrap_or_default();
                 format!("{{{} {}}}", text("type"), text("address"))
             })
             .collect();
-        let known = known.join(" ");
-        Status::unclassified(format!("no preferred addresses found; known addresses: [{known}]"))
+        let addresses = addresses.join(" ");
+        Status::unclassified(format!("no preferred addresses found; known addresses: [{addresses}]"))
     })
 }
 
@@ -331,7 +349,7 @@ impl KubeletConnection {
         node: &str,
         address: SocketAddr,
     ) -> Result<KubeletConnection, KubeletDialError> {
-        let failed = |cause: String| KubeletDialError { address, cause };
+        let dial_error = |cause: String| KubeletDialError { address, cause };
         let authority = address.to_string();
         let attempt = async {
             if !plane.egress.may_reach_inside(address) {
@@ -356,8 +374,8 @@ impl KubeletConnection {
         };
         let sender = match tokio::time::timeout(DIAL_TIMEOUT, attempt).await {
             Ok(Ok(sender)) => sender,
-            Ok(Err(cause)) => return Err(failed(cause)),
-            Err(_) => return Err(failed(format!("dial tcp {authority}: i/o timeout"))),
+            Ok(Err(cause)) => return Err(dial_error(cause)),
+            Err(_) => return Err(dial_error(format!("dial tcp {authority}: i/o timeout"))),
         };
         Ok(KubeletConnection { sender, authority })
     }
@@ -398,7 +416,8 @@ pub async fn dial(
     dialer.dial(node, address).await.map_err(|cause| format!("dial tcp {address}: {cause}"))
 }
 
-/// HTTP/1.1 over `stream`, driven by a task that ends with the connection or the plane.
+/// Performs the HTTP/1.1 handshake over `stream`. A background task drives the connection until it closes or
+/// the control plane stops.
 pub async fn handshake<S>(plane: &Arc<ControlPlane>, stream: S) -> Result<SendRequest<Body>, String>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
@@ -416,11 +435,11 @@ where
 /// Returns the kubelet's address. Prefers the internal IP, because tunnels end inside the node.
 fn preferred_address(node: &Document) -> Option<SocketAddr> {
     let addresses = node.get_array("status.addresses");
-    let ip = ["InternalIP", "ExternalIP"].iter().find_map(|wanted| {
+    let ip = ["InternalIP", "ExternalIP"].iter().find_map(|address_type| {
         addresses
             .iter()
-            .filter(|one| one.get("type").and_then(Value::as_str) == Some(wanted))
-            .find_map(|one| one.get("address").and_then(Value::as_str)?.parse::<IpAddr>().ok())
+            .filter(|entry| entry.get("type").and_then(Value::as_str) == Some(address_type))
+            .find_map(|entry| entry.get("address").and_then(Value::as_str)?.parse::<IpAddr>().ok())
     })?;
     let reported =
         node.get_i64("status.daemonEndpoints.kubeletEndpoint.Port").and_then(|port| u16::try_from(port).ok());
@@ -479,9 +498,9 @@ mod tests {
             ),
             (&["a"], &[], "x", Err("container x is not valid for pod web")),
         ] {
-            let got = select_container(&pod(containers, init), requested);
+            let actual = select_container(&pod(containers, init), requested);
             assert_eq!(
-                got.map_err(|status| status.message),
+                actual.map_err(|status| status.message),
                 expected.map(str::to_owned).map_err(str::to_owned)
             );
         }
@@ -519,8 +538,8 @@ mod tests {
             ("stream=Stdout", Err(422)),
             ("sinceSeconds=1&sinceTime=2026-11-30T21:00:00Z", Err(422)),
         ] {
-            let got = log_query(&QueryParams::parse(Some(raw)), "web").map_err(|status| status.code);
-            assert_eq!(got, expected.map(str::to_owned), "{raw}");
+            let actual = log_query(&QueryParams::parse(Some(raw)), "web").map_err(|status| status.code);
+            assert_eq!(actual, expected.map(str::to_owned), "{raw}");
         }
         for (raw, exec, expected) in [
             (
@@ -532,8 +551,8 @@ mod tests {
             ("stdout=true", false, Ok("output=1")),
             ("command=sh", true, Err(400)),
         ] {
-            let got = stream_query(&QueryParams::parse(Some(raw)), exec).map_err(|status| status.code);
-            assert_eq!(got, expected.map(str::to_owned), "{raw}");
+            let actual = stream_query(&QueryParams::parse(Some(raw)), exec).map_err(|status| status.code);
+            assert_eq!(actual, expected.map(str::to_owned), "{raw}");
         }
     }
 }

@@ -36,7 +36,7 @@ impl LinkRewriter {
         let path = match rest {
             Some(rest) => {
                 let (host, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-                if host.is_empty() || !self.hosts.iter().any(|own| own == host) {
+                if host.is_empty() || !self.hosts.iter().any(|backend_host| backend_host == host) {
                     return None;
                 }
                 path
@@ -191,7 +191,10 @@ impl LinkScanner {
             }
             let tag_name = element.tag_name();
             if let Some((_, names)) = LINK_ATTRIBUTES.iter().find(|(name, _)| *name == tag_name) {
-                let links = element.attributes().iter().filter(|one| names.contains(&one.name().as_str()));
+                let links = element
+                    .attributes()
+                    .iter()
+                    .filter(|attribute| names.contains(&attribute.name().as_str()));
                 for_tags
                     .lock()
                     .links
@@ -215,13 +218,13 @@ mod tests {
         LinkRewriter { base: "/p/proxy".to_owned(), hosts: ["10.1.1.1:80".to_owned(), "api:6443".to_owned()] }
     }
 
-    fn all(page: &mut HtmlRewriter, piece: &[u8]) -> Vec<u8> {
+    fn push_all(page: &mut HtmlRewriter, piece: &[u8]) -> Vec<u8> {
         let mut piece = Bytes::copy_from_slice(piece);
-        let mut passed = Vec::new();
+        let mut output = Vec::new();
         while !piece.is_empty() {
-            passed.extend(page.push(&mut piece).unwrap());
+            output.extend(page.push(&mut piece).unwrap());
         }
-        passed
+        output
     }
 
     #[test]
@@ -269,14 +272,14 @@ mod tests {
                 let mut codec = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
                 codec.write_all(page.as_bytes()).unwrap();
                 for (sent, gzip) in [(page.as_bytes().to_vec(), false), (codec.finish().unwrap(), true)] {
-                    let mut passing = HtmlRewriter::new(links(), gzip);
-                    let mut got = Vec::new();
+                    let mut rewriter = HtmlRewriter::new(links(), gzip);
+                    let mut actual = Vec::new();
                     for piece in sent.chunks(size) {
-                        got.extend(all(&mut passing, piece));
+                        actual.extend(push_all(&mut rewriter, piece));
                     }
-                    got.extend(passing.finish().unwrap());
+                    actual.extend(rewriter.finish().unwrap());
                     assert_eq!(
-                        String::from_utf8(got).unwrap(),
+                        String::from_utf8(actual).unwrap(),
                         expected,
                         "in pieces of {size}, packed: {gzip}"
                     );
@@ -299,7 +302,7 @@ mod tests {
                 let mut rewriter = HtmlRewriter::new(links(), false);
                 let mut actual = Vec::new();
                 for piece in page.replace("LINK", "/y").as_bytes().chunks(size) {
-                    actual.extend(all(&mut rewriter, piece));
+                    actual.extend(push_all(&mut rewriter, piece));
                 }
                 actual.extend(rewriter.finish().unwrap());
                 assert!(
@@ -314,7 +317,7 @@ mod tests {
     fn bytes_that_are_not_utf8_are_preserved() {
         let mut page = HtmlRewriter::new(links(), false);
         assert_eq!(
-            all(&mut page, b"\xe9<a title='\xe9' href='/x'>"),
+            push_all(&mut page, b"\xe9<a title='\xe9' href='/x'>"),
             b"\xe9<a title='\xe9' href='/p/proxy/x'>"
         );
     }
@@ -324,7 +327,7 @@ mod tests {
         let mut page = HtmlRewriter::new(links(), false);
         let mut passed = 0;
         for _ in 0..100 {
-            passed += all(&mut page, &[b"<a href=\"", [b'x'; 8000].as_slice()].concat()).len();
+            passed += push_all(&mut page, &[b"<a href=\"", [b'x'; 8000].as_slice()].concat()).len();
             assert!(page.pending.len() <= MAX_TAG_BYTES + 9000, "{}", page.pending.len());
         }
         assert_eq!(passed + page.finish().unwrap().len(), 100 * 8009);

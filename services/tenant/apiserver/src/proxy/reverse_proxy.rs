@@ -59,63 +59,63 @@ struct ProxyTarget<'a> {
 
 fn parse_name(text: &str) -> Option<ProxyTarget<'_>> {
     let parts: Vec<&str> = text.split(':').collect();
-    let named = match parts[..] {
+    let proxy_target = match parts[..] {
         [name] => ProxyTarget { scheme: "", name, port: "" },
         [name, port] => ProxyTarget { scheme: "", name, port },
         [scheme, name, port] if matches!(scheme, "" | "http" | "https") => ProxyTarget { scheme, name, port },
         _ => return None,
     };
-    (!named.name.is_empty()).then_some(named)
+    (!proxy_target.name.is_empty()).then_some(proxy_target)
 }
 
 pub async fn handle(
-    call: &ApiRequest,
-    at: &ResourcePath,
+    api_request: &ApiRequest,
+    resource_path: &ResourcePath,
     payload: RequestPayload,
 ) -> Result<Response, Status> {
-    if at.rest.is_none() && matches!(call.method, Method::GET | Method::HEAD) {
+    if resource_path.rest.is_none() && matches!(api_request.method, Method::GET | Method::HEAD) {
         // Add a trailing slash so that the backend's relative links resolve under the proxy path.
-        return redirect(call);
+        return redirect(api_request);
     }
-    let Some(named) = parse_name(&at.name) else {
-        let kind = at.resource.trim_end_matches('s');
-        return Err(Status::bad_request(format!("invalid {kind} request {:?}", at.name)));
+    let Some(proxy_target) = parse_name(&resource_path.name) else {
+        let kind = resource_path.resource.trim_end_matches('s');
+        return Err(Status::bad_request(format!("invalid {kind} request {:?}", resource_path.name)));
     };
-    let mut backend = match at.resource.as_str() {
-        "pods" => connect_to_pod(call, at, &named).await?,
-        "services" => connect_to_service(call, at, &named).await?,
-        _ => connect_to_node(call, at, &named).await?,
+    let mut backend = match resource_path.resource.as_str() {
+        "pods" => connect_to_pod(api_request, resource_path, &proxy_target).await?,
+        "services" => connect_to_service(api_request, resource_path, &proxy_target).await?,
+        _ => connect_to_node(api_request, resource_path, &proxy_target).await?,
     };
-    let path = at.rest.as_deref().unwrap_or("/");
-    let target = match call.uri.query() {
+    let path = resource_path.rest.as_deref().unwrap_or("/");
+    let target = match api_request.uri.query() {
         Some(query) => format!("{path}?{query}"),
         None => path.to_owned(),
     };
-    let upgrading = call.headers.contains_key(UPGRADE);
-    let headers = forwarded_headers(call, &backend.authority, upgrading);
+    let upgrading = api_request.headers.contains_key(UPGRADE);
+    let headers = forwarded_headers(api_request, &backend.authority, upgrading);
     let body = if upgrading { empty() } else { payload.body };
-    let request = upgrade::build_request(call.method.clone(), &target, headers, body)?;
+    let request = upgrade::build_request(api_request.method.clone(), &target, headers, body)?;
     let response = backend.send(request).await?;
     if upgrading && response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        return upgrade::relay_upgraded(call, payload.upgrade, response);
+        return upgrade::relay_upgraded(api_request, payload.upgrade, response);
     }
-    rewrite_response(call, at, backend.authority, response)
+    rewrite_response(api_request, resource_path, backend.authority, response)
 }
 
-fn redirect(call: &ApiRequest) -> Result<Response, Status> {
-    let mut to = format!("{}/", call.uri.path());
-    if let Some(query) = call.uri.query() {
-        to += &format!("?{query}");
+fn redirect(request: &ApiRequest) -> Result<Response, Status> {
+    let mut redirect_url = format!("{}/", request.uri.path());
+    if let Some(query) = request.uri.query() {
+        redirect_url += &format!("?{query}");
     }
     let mut response = Response::new(empty());
     *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
-    let location = HeaderValue::from_str(&to).map_err(|_| Status::bad_request("unusable path"))?;
+    let location = HeaderValue::from_str(&redirect_url).map_err(|_| Status::bad_request("unusable path"))?;
     response.headers_mut().insert(LOCATION, location);
     Ok(response)
 }
 
-fn forwarded_headers(call: &ApiRequest, authority: &str, upgrading: bool) -> HeaderMap {
-    let mut headers = call.headers.clone();
+fn forwarded_headers(request: &ApiRequest, authority: &str, upgrading: bool) -> HeaderMap {
+    let mut headers = request.headers.clone();
     upgrade::strip_credentials(&mut headers);
     if !upgrading {
         strip_hop_by_hop(&mut headers);
@@ -123,57 +123,61 @@ fn forwarded_headers(call: &ApiRequest, authority: &str, upgrading: bool) -> Hea
     if let Ok(host) = HeaderValue::from_str(authority) {
         headers.insert(HOST, host);
     }
-    if let Ok(uri) = HeaderValue::from_str(call.uri.path()) {
+    if let Ok(uri) = HeaderValue::from_str(request.uri.path()) {
         headers.insert(HeaderName::from_static("x-forwarded-uri"), uri);
     }
     headers
 }
 
 fn rewrite_response(
-    call: &ApiRequest,
-    at: &ResourcePath,
+    request: &ApiRequest,
+    resource_path: &ResourcePath,
     authority: String,
     response: http::Response<Body>,
 ) -> Result<Response, Status> {
     let (mut parts, body) = response.into_parts();
     strip_hop_by_hop(&mut parts.headers);
     strip_cors(&mut parts.headers);
-    let own = call.uri.path();
-    let base = own.strip_suffix(at.rest.as_deref().unwrap_or_default()).unwrap_or(own);
+    let request_path = request.uri.path();
+    let base =
+        request_path.strip_suffix(resource_path.rest.as_deref().unwrap_or_default()).unwrap_or(request_path);
     let request_host =
-        call.uri.authority().map(Authority::as_str).or(call.header("host")).unwrap_or_default();
+        request.uri.authority().map(Authority::as_str).or(request.header("host")).unwrap_or_default();
     let links = LinkRewriter { base: base.to_owned(), hosts: [authority, request_host.to_owned()] };
     // Rewrite a redirect within the backend so that it stays under the proxy path.
-    if let Some(to) = parts.headers.get(LOCATION).and_then(|to| links.rewrite(to.to_str().ok()?)) {
-        let to = HeaderValue::from_str(&to).map_err(|cause| Status::internal(cause.to_string()))?;
-        parts.headers.insert(LOCATION, to);
+    if let Some(location) =
+        parts.headers.get(LOCATION).and_then(|location| links.rewrite(location.to_str().ok()?))
+    {
+        let location =
+            HeaderValue::from_str(&location).map_err(|cause| Status::internal(cause.to_string()))?;
+        parts.headers.insert(LOCATION, location);
         return Ok(Response::from_parts(parts, body));
     }
     let header = |name| parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let is_page = header(CONTENT_TYPE).split(';').next().is_some_and(|kind| kind.trim() == "text/html");
     let encoding = header(CONTENT_ENCODING);
-    if !is_page || !matches!(encoding, "" | "gzip") || call.method == Method::HEAD {
+    if !is_page || !matches!(encoding, "" | "gzip") || request.method == Method::HEAD {
         return Ok(Response::from_parts(parts, body));
     }
-    let page = HtmlRewriter::new(links, !encoding.is_empty());
+    let rewriter = HtmlRewriter::new(links, !encoding.is_empty());
     parts.headers.remove(CONTENT_LENGTH);
     parts.headers.remove(CONTENT_ENCODING);
-    Ok(Response::from_parts(parts, rewrite_html_body(page, body)))
+    Ok(Response::from_parts(parts, rewrite_html_body(rewriter, body)))
 }
 
 /// Streams an HTML body and rewrites its links to go through the proxy.
-fn rewrite_html_body(page: HtmlRewriter, body: Body) -> Body {
-    let state = (Some(page), body.into_data_stream(), Bytes::new());
-    body::stream(futures::stream::try_unfold(state, |(page, mut body, mut more)| async move {
-        let Some(mut page) = page else { return Ok(None) };
-        if more.is_empty() {
+fn rewrite_html_body(rewriter: HtmlRewriter, body: Body) -> Body {
+    let state = (Some(rewriter), body.into_data_stream(), Bytes::new());
+    body::stream(futures::stream::try_unfold(state, |(rewriter, mut body, mut input)| async move {
+        let Some(mut rewriter) = rewriter else { return Ok(None) };
+        if input.is_empty() {
             match body.try_next().await? {
-                Some(next) => more = next,
-                None => return Ok(Some((page.finish()?.into(), (None, body, more)))),
+                Some(next) => input = next,
+                None => return Ok(Some((rewriter.finish()?.into(), (None, body, input)))),
             }
         }
-        let passed = page.push(&mut more)?;
-        Ok(Some((passed.into(), (Some(page), body, more))))
+        let output = rewriter.push(&mut input)?;
+        Ok(Some((output.into(), (Some(rewriter), body, input))))
     }))
 }
 
@@ -212,25 +216,25 @@ impl ProxyBackend {
     }
 
     async fn connect(
-        call: &ApiRequest,
+        request: &ApiRequest,
         node: &str,
         address: SocketAddr,
         scheme: &str,
     ) -> Result<ProxyBackend, Status> {
         let unreachable =
             |cause: String| Status::unavailable(format!("error trying to reach service: {cause}"));
-        if !call.plane.egress.may_reach_inside(address) {
+        if !request.plane.egress.may_reach_inside(address) {
             return Err(Status::bad_request("address not allowed"));
         }
-        let stream = kubelet::dial(&call.plane, node, address).await.map_err(unreachable)?;
+        let stream = kubelet::dial(&request.plane, node, address).await.map_err(unreachable)?;
         let sender = if scheme == "https" {
             let tls = tokio_rustls::TlsConnector::from(tenant_outbound::unverified_tls_config())
                 .connect(ServerName::IpAddress(address.ip().into()), stream)
                 .await
                 .map_err(|cause| unreachable(format!("tls: {cause}")))?;
-            kubelet::handshake(&call.plane, tls).await
+            kubelet::handshake(&request.plane, tls).await
         } else {
-            kubelet::handshake(&call.plane, stream).await
+            kubelet::handshake(&request.plane, stream).await
         };
         Ok(ProxyBackend {
             sender: BackendSender::Direct(sender.map_err(unreachable)?),
@@ -240,21 +244,25 @@ impl ProxyBackend {
 }
 
 async fn connect_to_pod(
-    call: &ApiRequest,
-    at: &ResourcePath,
-    named: &ProxyTarget<'_>,
+    request: &ApiRequest,
+    resource_path: &ResourcePath,
+    proxy_target: &ProxyTarget<'_>,
 ) -> Result<ProxyBackend, Status> {
-    let pod = kubelet::get(call, &PODS, Some(&at.namespace), named.name).await?;
-    let port = if named.port.is_empty() {
-        first_port(&pod).unwrap_or(if named.scheme == "https" { 443 } else { 80 })
+    let pod =
+        kubelet::get_document(request, &PODS, Some(&resource_path.namespace), proxy_target.name).await?;
+    let port = if proxy_target.port.is_empty() {
+        first_port(&pod).unwrap_or(if proxy_target.scheme == "https" { 443 } else { 80 })
     } else {
-        named.port.parse().map_err(|_| Status::bad_request(format!("invalid pod request {:?}", at.name)))?
+        proxy_target
+            .port
+            .parse()
+            .map_err(|_| Status::bad_request(format!("invalid pod request {:?}", resource_path.name)))?
     };
     let ip = pod.get_str("status.podIP").and_then(|ip| ip.parse::<IpAddr>().ok());
     let node = pod.get_str("spec.nodeName").filter(|node| !node.is_empty());
     match (ip, node) {
         (Some(ip), Some(node)) => {
-            ProxyBackend::connect(call, node, SocketAddr::new(ip, port), named.scheme).await
+            ProxyBackend::connect(request, node, SocketAddr::new(ip, port), proxy_target.scheme).await
         }
         _ => Err(Status::bad_request("address not allowed")),
     }
@@ -268,37 +276,45 @@ fn first_port(pod: &Document) -> Option<u16> {
 }
 
 async fn connect_to_service(
-    call: &ApiRequest,
-    at: &ResourcePath,
-    named: &ProxyTarget<'_>,
+    request: &ApiRequest,
+    resource_path: &ResourcePath,
+    proxy_target: &ProxyTarget<'_>,
 ) -> Result<ProxyBackend, Status> {
-    let service = kubelet::get(call, &SERVICES, Some(&at.namespace), named.name).await?;
-    let Some(port_name) = port_name(&service, named.port) else {
-        let reason = match named.port.parse::<i64>() {
-            Ok(port) => format!("no service port {port} found for service {:?}", named.name),
-            Err(_) => format!("no endpoints available for service {:?}", at.name),
+    let service =
+        kubelet::get_document(request, &SERVICES, Some(&resource_path.namespace), proxy_target.name).await?;
+    let Some(port_name) = port_name(&service, proxy_target.port) else {
+        let reason = match proxy_target.port.parse::<i64>() {
+            Ok(port) => format!("no service port {port} found for service {:?}", proxy_target.name),
+            Err(_) => format!("no endpoints available for service {:?}", resource_path.name),
         };
         return Err(Status::unavailable(reason));
     };
     let labels = LabelSelector {
         requirements: vec![LabelRequirement::In(
             "kubernetes.io/service-name".to_owned(),
-            vec![named.name.to_owned()],
+            vec![proxy_target.name.to_owned()],
         )],
     };
     let options = ListOptions { labels, resource_version: "0".to_owned(), ..ListOptions::default() };
-    let ctx = RequestContext::for_user(call.user.clone());
-    let slices = call.plane.registry().list(&ctx, &ENDPOINT_SLICES, Some(&at.namespace), &options).await?;
+    let ctx = RequestContext::for_user(request.user.clone());
+    let slices = request
+        .plane
+        .registry()
+        .list(&ctx, &ENDPOINT_SLICES, Some(&resource_path.namespace), &options)
+        .await?;
     let mut candidates = Vec::new();
     for slice in &slices.items {
         let slice = kubelet::parse_stored(slice)?;
         candidates.extend(ready_endpoints(&slice, &port_name));
     }
     if candidates.is_empty() {
-        return Err(Status::unavailable(format!("no endpoints available for service {:?}", named.name)));
+        return Err(Status::unavailable(format!(
+            "no endpoints available for service {:?}",
+            proxy_target.name
+        )));
     }
     // Hashing the random request ID spreads the load well enough without a random number generator.
-    let seed = call
+    let seed = request
         .request_id
         .bytes()
         .fold(0usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)));
@@ -306,38 +322,38 @@ async fn connect_to_service(
     let node = match node {
         Some(node) => node,
         // Manually created endpoints may have no node name. Use any connected node.
-        None => call
+        None => request
             .plane
             .dialer
             .as_ref()
             .and_then(|dialer| dialer.connected().into_iter().next())
             .unwrap_or_default(),
     };
-    ProxyBackend::connect(call, &node, address, named.scheme).await
+    ProxyBackend::connect(request, &node, address, proxy_target.scheme).await
 }
 
 async fn connect_to_node(
-    call: &ApiRequest,
-    at: &ResourcePath,
-    named: &ProxyTarget<'_>,
+    request: &ApiRequest,
+    resource_path: &ResourcePath,
+    proxy_target: &ProxyTarget<'_>,
 ) -> Result<ProxyBackend, Status> {
-    let kubelet = kubelet::address(&call.plane, named.name).await?;
-    let port = match named.port {
+    let kubelet = kubelet::address(&request.plane, proxy_target.name).await?;
+    let port = match proxy_target.port {
         "" => kubelet.port(),
-        text => {
-            text.parse().map_err(|_| Status::bad_request(format!("invalid node request {:?}", at.name)))?
-        }
+        text => text
+            .parse()
+            .map_err(|_| Status::bad_request(format!("invalid node request {:?}", resource_path.name)))?,
     };
     let address = SocketAddr::new(kubelet.ip(), port);
-    if !call.plane.egress.may_reach_inside(address) {
+    if !request.plane.egress.may_reach_inside(address) {
         return Err(Status::bad_request("address not allowed"));
     }
     if address != kubelet {
         // Do not present the kubelet client certificate to other ports on the node.
-        return ProxyBackend::connect(call, named.name, address, named.scheme).await;
+        return ProxyBackend::connect(request, proxy_target.name, address, proxy_target.scheme).await;
     }
-    let kubelet = KubeletConnection::connect(&call.plane, named.name, address).await;
-    let kubelet = kubelet.map_err(|failed| failed.to_proxy_status())?;
+    let kubelet = KubeletConnection::connect(&request.plane, proxy_target.name, address).await;
+    let kubelet = kubelet.map_err(|error| error.to_proxy_status())?;
     let authority = kubelet.authority().to_owned();
     Ok(ProxyBackend { sender: BackendSender::Kubelet(kubelet), authority })
 }
@@ -357,7 +373,8 @@ mod tests {
             ("a:b:c:d", None),
             ("", None),
         ] {
-            let actual = parse_name(text).map(|named| (named.scheme, named.name, named.port));
+            let actual = parse_name(text)
+                .map(|proxy_target| (proxy_target.scheme, proxy_target.name, proxy_target.port));
             assert_eq!(actual, expected, "{text:?}");
         }
     }

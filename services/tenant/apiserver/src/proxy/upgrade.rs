@@ -26,22 +26,22 @@ use crate::transport::body::{Body, Response, empty};
 use crate::transport::websocket_frames::FrameSplitter;
 
 pub fn is_websocket(headers: &HeaderMap) -> bool {
-    let has = |name, expected: &str| {
+    let has_token = |name, expected: &str| {
         headers
             .get_all(name)
             .iter()
             .filter_map(|value| value.to_str().ok())
             .flat_map(|line| line.split(','))
-            .any(|one| one.trim().eq_ignore_ascii_case(expected))
+            .any(|token| token.trim().eq_ignore_ascii_case(expected))
     };
-    has(CONNECTION, "upgrade") && has(UPGRADE, "websocket")
+    has_token(CONNECTION, "upgrade") && has_token(UPGRADE, "websocket")
 }
 
 /// Returns `BadRequest` (400) unless the request upgrades to WebSocket or SPDY/3.1. Exec, attach and
 /// port-forward check this before contacting the kubelet.
-pub fn require_upgrade(call: &ApiRequest) -> Result<(), Status> {
-    let upgrade = call.header("upgrade").unwrap_or_default();
-    if is_websocket(&call.headers) || upgrade.eq_ignore_ascii_case("SPDY/3.1") {
+pub fn require_upgrade(request: &ApiRequest) -> Result<(), Status> {
+    let upgrade = request.header("upgrade").unwrap_or_default();
+    if is_websocket(&request.headers) || upgrade.eq_ignore_ascii_case("SPDY/3.1") {
         return Ok(());
     }
     if upgrade.is_empty() {
@@ -52,21 +52,21 @@ pub fn require_upgrade(call: &ApiRequest) -> Result<(), Status> {
 
 /// Forwards the client's upgrade request to `target` on a kubelet and relays between the two connections.
 pub async fn tunnel(
-    call: &ApiRequest,
+    api_request: &ApiRequest,
     upgrade: Option<OnUpgrade>,
     mut kubelet: KubeletConnection,
     target: &str,
 ) -> Result<Response, Status> {
-    let mut headers = call.headers.clone();
+    let mut headers = api_request.headers.clone();
     // The client is already authenticated, and its credentials must not reach the node.
     strip_credentials(&mut headers);
     if let Ok(host) = HeaderValue::from_str(kubelet.authority()) {
         headers.insert(HOST, host);
     }
-    let request = build_request(call.method.clone(), target, headers, empty())?;
+    let request = build_request(api_request.method.clone(), target, headers, empty())?;
     let response = kubelet.forward(request).await?;
     match response.status() {
-        StatusCode::SWITCHING_PROTOCOLS => relay_upgraded(call, upgrade, response),
+        StatusCode::SWITCHING_PROTOCOLS => relay_upgraded(api_request, upgrade, response),
         // Return the kubelet's error unchanged. Clients append it to their own message.
         code if code.as_u16() >= 400 => {
             let (mut parts, body) = response.into_parts();
@@ -80,20 +80,20 @@ pub async fn tunnel(
 /// Returns the backend's 101 response and spawns a task that copies bytes in both directions until both sides
 /// close.
 pub fn relay_upgraded(
-    call: &ApiRequest,
+    request: &ApiRequest,
     upgrade: Option<OnUpgrade>,
     mut response: http::Response<Body>,
 ) -> Result<Response, Status> {
     let client = upgrade.ok_or_else(|| Status::bad_request("Upgrade request required"))?;
     let backend = hyper::upgrade::on(&mut response);
-    let frames = is_websocket(response.headers());
-    let plane = call.plane.clone();
+    let split_frames = is_websocket(response.headers());
+    let plane = request.plane.clone();
     let span = tracing::Span::current();
-    let running = call.long_running_guard.lock().take();
+    let long_running_guard = request.long_running_guard.lock().take();
     let relay = plane.with_cpu_share(async move {
-        let _running = running;
+        let _running = long_running_guard;
         let (client, backend) = match tokio::try_join!(client, backend) {
-            Ok(both) => both,
+            Ok(connections) => connections,
             Err(cause) => {
                 span.in_scope(|| {
                     tracing::debug!(
@@ -105,7 +105,7 @@ pub fn relay_upgraded(
             }
         };
         let (client, backend) = (TokioIo::new(client), TokioIo::new(backend));
-        let relayed = if frames {
+        let relayed = if split_frames {
             base_net::relay(client, FrameSplitter::new(backend)).await
         } else {
             base_net::relay(client, backend).await
@@ -144,7 +144,7 @@ pub fn build_request(
 
 pub fn strip_credentials(headers: &mut HeaderMap) {
     headers.remove(http::header::AUTHORIZATION);
-    let named: Vec<_> = headers
+    let identity_headers: Vec<_> = headers
         .keys()
         .filter(|name| {
             let name = name.as_str();
@@ -152,22 +152,22 @@ pub fn strip_credentials(headers: &mut HeaderMap) {
         })
         .cloned()
         .collect();
-    for name in named {
+    for name in identity_headers {
         headers.remove(name);
     }
     // A bearer token can also be passed as a WebSocket subprotocol.
-    let kept: Vec<String> = headers
+    let protocols: Vec<String> = headers
         .get_all(SEC_WEBSOCKET_PROTOCOL)
         .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|line| line.split(','))
         .map(str::trim)
-        .filter(|one| !one.starts_with("base64url.bearer.authorization.k8s.io."))
+        .filter(|protocol| !protocol.starts_with("base64url.bearer.authorization.k8s.io."))
         .map(str::to_owned)
         .collect();
     if headers.remove(SEC_WEBSOCKET_PROTOCOL).is_some()
-        && !kept.is_empty()
-        && let Ok(value) = HeaderValue::from_str(&kept.join(", "))
+        && !protocols.is_empty()
+        && let Ok(value) = HeaderValue::from_str(&protocols.join(", "))
     {
         headers.insert(SEC_WEBSOCKET_PROTOCOL, value);
     }
@@ -179,7 +179,7 @@ pub fn strip_credentials(headers: &mut HeaderMap) {
 /// `protocols` lists the supported subprotocols. Those that start with `base64.` use base64-encoded text
 /// messages.
 pub fn send_websocket<S, E>(
-    call: &ApiRequest,
+    request: &ApiRequest,
     upgrade: Option<OnUpgrade>,
     chunks: S,
     protocols: &[&'static str],
@@ -189,11 +189,11 @@ where
     E: std::fmt::Display + Send,
 {
     let key =
-        call.header("sec-websocket-key").ok_or_else(|| Status::bad_request("not websocket protocol"))?;
+        request.header("sec-websocket-key").ok_or_else(|| Status::bad_request("not websocket protocol"))?;
     let accept = HeaderValue::from_str(&derive_accept_key(key.as_bytes()))
         .map_err(|_| Status::bad_request("bad WebSocket key"))?;
     let upgrade = upgrade.ok_or_else(|| Status::bad_request("Upgrade request required"))?;
-    let requested: Vec<&str> = call
+    let requested: Vec<&str> = request
         .headers
         .get_all(SEC_WEBSOCKET_PROTOCOL)
         .iter()
@@ -201,7 +201,10 @@ where
         .flat_map(|line| line.split(','))
         .map(str::trim)
         .collect();
-    let chosen = requested.iter().find_map(|one| protocols.iter().find(|known| *known == one)).copied();
+    let chosen = requested
+        .iter()
+        .find_map(|requested_protocol| protocols.iter().find(|supported| *supported == requested_protocol))
+        .copied();
     let mut response = Response::new(empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let headers = response.headers_mut();
@@ -215,9 +218,9 @@ where
     let base64 = chosen.is_some_and(|protocol| protocol.starts_with("base64."));
     // Watch events are text. Logs are arbitrary bytes.
     let text = protocols.is_empty();
-    let running = call.long_running_guard.lock().take();
-    let sending = call.plane.with_cpu_share(async move {
-        let _running = running;
+    let long_running_guard = request.long_running_guard.lock().take();
+    let sending = request.plane.with_cpu_share(async move {
+        let _running = long_running_guard;
         let Ok(upgraded) = upgrade.await else { return };
         let mut socket = WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, None).await;
         let mut chunks = std::pin::pin!(chunks);
@@ -237,7 +240,7 @@ where
                     }
                 }
                 // Client messages are ignored except for close. Reading also responds to pings.
-                from = socket.next() => match from {
+                incoming = socket.next() => match incoming {
                     Some(Ok(Message::Close(_))) | Some(Err(_)) | None => return,
                     Some(Ok(_)) => {}
                 },
@@ -245,6 +248,6 @@ where
         }
         let _ = socket.close(None).await;
     });
-    call.plane.tasks.spawn(sending);
+    request.plane.tasks.spawn(sending);
     Ok(response)
 }

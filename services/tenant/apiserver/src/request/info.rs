@@ -49,7 +49,7 @@ impl RequestInfo {
     /// Parses a request. `path` must still be percent-encoded. A path that does not name a resource is
     /// treated as a non-resource URL.
     pub fn parse(method: &Method, path: &str, query: &QueryParams) -> RequestInfo {
-        let plain = || RequestInfo {
+        let non_resource = || RequestInfo {
             verb: method.as_str().to_ascii_lowercase(),
             path: path.to_owned(),
             resource: None,
@@ -57,15 +57,16 @@ impl RequestInfo {
         let trimmed = path.trim_matches('/');
         let raw: Vec<&str> = if trimmed.is_empty() { Vec::new() } else { trimmed.split('/').collect() };
         // Compare decoded segments so that percent-encoding cannot change the result.
-        let is = |at: usize, word: &str| raw.get(at).is_some_and(|part| decode(part) == word);
+        let segment_is =
+            |position: usize, expected: &str| raw.get(position).is_some_and(|part| decode(part) == expected);
         // A resource URL is at least `/api/v1/x`. `/api/v1` and `/apis/apps/v1` are discovery paths.
-        let (group, mut at) = match raw.len() {
-            3.. if is(0, "api") => (String::new(), 1),
-            4.. if is(0, "apis") => (decode(raw[1]).into_owned(), 2),
-            _ => return plain(),
+        let (group, mut position) = match raw.len() {
+            3.. if segment_is(0, "api") => (String::new(), 1),
+            4.. if segment_is(0, "apis") => (decode(raw[1]).into_owned(), 2),
+            _ => return non_resource(),
         };
-        let version = decode(raw[at]).into_owned();
-        at += 1;
+        let version = decode(raw[position]).into_owned();
+        position += 1;
         let mut verb = match *method {
             Method::POST => "create",
             Method::GET | Method::HEAD => "get",
@@ -75,23 +76,25 @@ impl RequestInfo {
             _ => "",
         };
         // The deprecated watch prefix, which upstream still serves: `/api/v1/watch/namespaces/x/pods`.
-        if is(at, "watch") {
-            if raw.len() < at + 2 {
-                return plain();
+        if segment_is(position, "watch") {
+            if raw.len() < position + 2 {
+                return non_resource();
             }
             verb = "watch";
-            at += 1;
+            position += 1;
         }
         let mut namespace = String::new();
         let mut inside_namespace = false;
-        if is(at, "namespaces") && raw.len() > at + 1 {
-            namespace = decode(raw[at + 1]).into_owned();
-            if raw.len() > at + 2 && !NAMESPACE_SUBRESOURCES.iter().any(|own| is(at + 2, own)) {
+        if segment_is(position, "namespaces") && raw.len() > position + 1 {
+            namespace = decode(raw[position + 1]).into_owned();
+            if raw.len() > position + 2
+                && !NAMESPACE_SUBRESOURCES.iter().any(|subresource| segment_is(position + 2, subresource))
+            {
                 inside_namespace = true;
-                at += 2;
+                position += 2;
             }
         }
-        let parts = &raw[at..];
+        let parts = &raw[position..];
         let segment =
             |index: usize| parts.get(index).map(|part| decode(part).into_owned()).unwrap_or_default();
         let mut resource = ResourcePath {
@@ -129,16 +132,16 @@ impl RequestInfo {
     }
 
     /// Returns the attributes to pass to the authorizer.
-    pub fn access(&self) -> RequestAttributes {
+    pub fn authorization_attributes(&self) -> RequestAttributes {
         let target = match &self.resource {
             None => AuthorizationTarget::Path(self.path.clone()),
-            Some(at) => AuthorizationTarget::Resource {
-                group: at.group.clone(),
-                version: at.version.clone(),
-                resource: at.resource.clone(),
-                subresource: at.subresource.clone(),
-                namespace: at.namespace.clone(),
-                name: at.name.clone(),
+            Some(resource_path) => AuthorizationTarget::Resource {
+                group: resource_path.group.clone(),
+                version: resource_path.version.clone(),
+                resource: resource_path.resource.clone(),
+                subresource: resource_path.subresource.clone(),
+                namespace: resource_path.namespace.clone(),
+                name: resource_path.name.clone(),
             },
         };
         RequestAttributes { verb: self.verb.clone(), target, ..RequestAttributes::default() }
@@ -147,9 +150,9 @@ impl RequestInfo {
     /// Returns true for watch, exec, attach, port-forward, proxy and log requests, which have no request
     /// timeout.
     pub fn is_long_running(&self) -> bool {
-        self.resource.as_ref().is_some_and(|at| {
+        self.resource.as_ref().is_some_and(|target| {
             self.verb == "watch"
-                || matches!(at.subresource.as_str(), "exec" | "attach" | "portforward" | "proxy" | "log")
+                || matches!(target.subresource.as_str(), "exec" | "attach" | "portforward" | "proxy" | "log")
         })
     }
 
@@ -157,8 +160,8 @@ impl RequestInfo {
     /// non-resource URL.
     pub fn scope(&self) -> &'static str {
         match &self.resource {
-            Some(at) if !at.name.is_empty() || self.verb == "create" => "resource",
-            Some(at) if !at.namespace.is_empty() => "namespace",
+            Some(target) if !target.name.is_empty() || self.verb == "create" => "resource",
+            Some(target) if !target.namespace.is_empty() => "namespace",
             Some(_) => "cluster",
             None => "",
         }
@@ -169,8 +172,8 @@ impl RequestInfo {
 fn single_name(selector: &str) -> Option<String> {
     let parsed = api_machinery::FieldSelector::parse(selector).ok()?;
     let name = parsed.single_name()?;
-    let fine = !name.is_empty() && name != "." && name != ".." && !name.contains(['/', '%']);
-    fine.then(|| name.to_owned())
+    let is_valid = !name.is_empty() && name != "." && name != ".." && !name.contains(['/', '%']);
+    is_valid.then(|| name.to_owned())
 }
 
 #[cfg(test)]
@@ -232,14 +235,16 @@ mod tests {
     }
 
     fn summarize(info: &RequestInfo) -> String {
-        let Some(at) = &info.resource else { return format!("{} path", info.verb) };
-        let mut out = format!("{} {}/{} {}", info.verb, at.group, at.version, at.resource);
-        for (label, value) in [("ns", &at.namespace), ("name", &at.name), ("sub", &at.subresource)] {
+        let Some(target) = &info.resource else { return format!("{} path", info.verb) };
+        let mut out = format!("{} {}/{} {}", info.verb, target.group, target.version, target.resource);
+        for (label, value) in
+            [("ns", &target.namespace), ("name", &target.name), ("sub", &target.subresource)]
+        {
             if !value.is_empty() {
                 out += &format!(" {label}={value}");
             }
         }
-        if let Some(rest) = &at.rest {
+        if let Some(rest) = &target.rest {
             out += &format!(" rest={rest}");
         }
         out

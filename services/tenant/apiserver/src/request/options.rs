@@ -15,7 +15,7 @@ use tenant_registry::{FieldValidation, GetOptions, ListOptions, WatchOptions};
 use crate::request::query::QueryParams;
 
 pub fn get(query: &QueryParams) -> GetOptions {
-    GetOptions { resource_version: text(query, "resourceVersion") }
+    GetOptions { resource_version: string_param(query, "resourceVersion") }
 }
 
 pub fn list(query: &QueryParams) -> Result<ListOptions, Status> {
@@ -27,9 +27,9 @@ pub fn list(query: &QueryParams) -> Result<ListOptions, Status> {
         fields: fields(query)?,
         // Upstream treats a negative limit as no limit.
         limit: u64::try_from(limit).unwrap_or(0),
-        continue_token: text(query, "continue"),
-        resource_version: text(query, "resourceVersion"),
-        resource_version_match: text(query, "resourceVersionMatch"),
+        continue_token: string_param(query, "continue"),
+        resource_version: string_param(query, "resourceVersion"),
+        resource_version_match: string_param(query, "resourceVersionMatch"),
         send_initial_events: initial_events(query),
     })
 }
@@ -42,8 +42,8 @@ pub fn watch(query: &QueryParams) -> Result<WatchOptions, Status> {
     Ok(WatchOptions {
         labels: labels(query)?,
         fields: fields(query)?,
-        resource_version: text(query, "resourceVersion"),
-        resource_version_match: text(query, "resourceVersionMatch"),
+        resource_version: string_param(query, "resourceVersion"),
+        resource_version_match: string_param(query, "resourceVersionMatch"),
         send_initial_events: initial_events(query),
         allow_bookmarks: query.flag("allowWatchBookmarks"),
     })
@@ -63,7 +63,7 @@ pub fn fields(query: &QueryParams) -> Result<FieldSelector, Status> {
 const MAX_WATCH_SECONDS: u64 = 365 * 24 * 3600;
 
 /// Returns the watch timeout from `timeoutSeconds`, or `None` if it is absent or not positive.
-pub fn timeout(query: &QueryParams) -> Result<Option<Duration>, Status> {
+pub fn watch_timeout(query: &QueryParams) -> Result<Option<Duration>, Status> {
     let seconds = query.int("timeoutSeconds")?.and_then(|seconds| u64::try_from(seconds).ok());
     // Cap the value so that computing the deadline cannot overflow.
     let seconds = seconds.filter(|seconds| *seconds > 0).map(|seconds| seconds.min(MAX_WATCH_SECONDS));
@@ -123,8 +123,8 @@ fn validate_field_manager(name: &str, errors: &mut Vec<FieldError>) {
     if name.len() > MAX_FIELD_MANAGER_BYTES {
         errors.push(field.too_long(MAX_FIELD_MANAGER_BYTES));
     }
-    for (at, found) in name.char_indices().filter(|(_, found)| found.is_control()) {
-        let message = format!("invalid character U+{:04X} (at position {at})", u32::from(found));
+    for (position, character) in name.char_indices().filter(|(_, character)| character.is_control()) {
+        let message = format!("invalid character U+{:04X} (at position {position})", u32::from(character));
         errors.push(field.invalid(name, message));
     }
 }
@@ -142,11 +142,11 @@ fn dry_run<'a>(values: impl Iterator<Item = &'a str>, errors: &mut Vec<FieldErro
 pub fn delete(query: &QueryParams, body: Option<&Value>) -> Result<(DeleteOptions, bool), Status> {
     let mut errors = Vec::new();
     let mut options = DeleteOptions::default();
-    let (orphan, policy, dry);
+    let (orphan, policy, is_dry_run);
     match body {
         Some(body) => {
             let values = body.get("dryRun").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-            dry = dry_run(values.iter().filter_map(Value::as_str), &mut errors);
+            is_dry_run = dry_run(values.iter().filter_map(Value::as_str), &mut errors);
             orphan = body.get("orphanDependents").and_then(Value::as_bool);
             policy = body.get("propagationPolicy").and_then(Value::as_str).map(str::to_owned);
             options.grace_period_seconds = body.get("gracePeriodSeconds").and_then(Value::as_i64);
@@ -155,7 +155,7 @@ pub fn delete(query: &QueryParams, body: Option<&Value>) -> Result<(DeleteOption
             options.resource_version = precondition("resourceVersion");
         }
         None => {
-            dry = dry_run(query.all("dryRun"), &mut errors);
+            is_dry_run = dry_run(query.all("dryRun"), &mut errors);
             orphan = query.non_empty("orphanDependents").map(|_| query.flag("orphanDependents"));
             policy = query.get("propagationPolicy").map(str::to_owned);
             options.grace_period_seconds = query.int("gracePeriodSeconds")?;
@@ -188,15 +188,15 @@ pub fn delete(query: &QueryParams, body: Option<&Value>) -> Result<(DeleteOption
     if !errors.is_empty() {
         return Err(Status::invalid("meta.k8s.io", "DeleteOptions", "", &errors));
     }
-    Ok((options, dry))
+    Ok((options, is_dry_run))
 }
 
-fn text(query: &QueryParams, name: &str) -> String {
+fn string_param(query: &QueryParams, name: &str) -> String {
     query.get(name).unwrap_or_default().to_owned()
 }
 
 /// Parses the `timeout` parameter as a Go duration. Negative values become zero.
-pub fn duration(text: &str) -> Result<Duration, String> {
+pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     api_machinery::go::parse_duration(text)
         .map(|nanos| Duration::from_nanos(u64::try_from(nanos).unwrap_or(0)))
 }

@@ -15,9 +15,10 @@ impl QueryParams {
     /// Invalid UTF-8 is converted lossily, so it matches nothing.
     pub fn parse(raw: Option<&str>) -> QueryParams {
         let pairs = raw.unwrap_or_default().split('&');
-        let whole = pairs.filter(|pair| !pair.is_empty() && !pair.contains(';') && !has_invalid_escape(pair));
+        let valid_pairs =
+            pairs.filter(|pair| !pair.is_empty() && !pair.contains(';') && !has_invalid_escape(pair));
         QueryParams(
-            whole
+            valid_pairs
                 .map(|pair| {
                     let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
                     (
@@ -71,17 +72,19 @@ pub fn decode(text: &str) -> Cow<'_, str> {
     }
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        let escape = bytes.get(at + 1..at + 3).and_then(|pair| Some(hex(pair[0])? << 4 | hex(pair[1])?));
+    let mut index = 0;
+    while index < bytes.len() {
+        let escape = bytes
+            .get(index + 1..index + 3)
+            .and_then(|pair| Some(hex_digit_value(pair[0])? << 4 | hex_digit_value(pair[1])?));
         match escape {
-            Some(byte) if bytes[at] == b'%' => {
+            Some(byte) if bytes[index] == b'%' => {
                 out.push(byte);
-                at += 3;
+                index += 3;
             }
             _ => {
-                out.push(bytes[at]);
-                at += 1;
+                out.push(bytes[index]);
+                index += 1;
             }
         }
     }
@@ -101,7 +104,7 @@ pub fn encode(text: &str) -> String {
     out
 }
 
-fn hex(digit: u8) -> Option<u8> {
+fn hex_digit_value(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
 }
 

@@ -50,18 +50,18 @@ pub fn stream(items: impl Stream<Item = Result<Bytes, BodyError>> + Send + 'stat
 }
 
 /// Wraps `body` and calls `on_chunk` with the length of each chunk. The callback is dropped with the body.
-pub fn observed(body: Body, on_chunk: impl FnMut(usize) + Send + Unpin + 'static) -> Body {
+pub fn with_chunk_observer(body: Body, on_chunk: impl FnMut(usize) + Send + Unpin + 'static) -> Body {
     ObservedBody { body, on_chunk }.boxed_unsync()
 }
 
-/// Keeps `held` alive while `response` is being streamed.
-pub fn hold_while_streaming(response: Response, held: impl Send + Unpin + 'static) -> Response {
+/// Keeps `guard` alive while `response` is being streamed.
+pub fn hold_while_streaming(response: Response, guard: impl Send + Unpin + 'static) -> Response {
     if http_body::Body::size_hint(response.body()).exact().is_some() {
         return response;
     }
     response.map(|body| {
-        observed(body, move |_| {
-            let _held = &held;
+        with_chunk_observer(body, move |_| {
+            let _held = &guard;
         })
     })
 }
@@ -131,11 +131,11 @@ impl http_body::Body for StallGuardedBody {
             Some(body) => Pin::new(body).poll_frame(context),
             None => return Poll::Ready(Some(Err(BodyError::other("the client stopped reading")))),
         };
-        let waits = if polled.is_pending() { AWAITING_DATA } else { 0 };
-        let before = shared.state.load(Ordering::Relaxed);
-        let mut state = ((before & !AWAITING_DATA) | waits).wrapping_add(POLL_INCREMENT);
+        let awaiting_flag = if polled.is_pending() { AWAITING_DATA } else { 0 };
+        let previous_state = shared.state.load(Ordering::Relaxed);
+        let mut state = ((previous_state & !AWAITING_DATA) | awaiting_flag).wrapping_add(POLL_INCREMENT);
         // A watch that is waiting for events needs no watchdog.
-        if waits == 0 && before & WATCHDOG_RUNNING == 0 {
+        if awaiting_flag == 0 && previous_state & WATCHDOG_RUNNING == 0 {
             state |= WATCHDOG_RUNNING;
             tokio::spawn(stall_watchdog(Arc::downgrade(shared)));
         }
@@ -200,7 +200,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn drops_body_when_client_stops_reading() {
         let held = Arc::new(());
-        let of = |held: &Arc<()>, quiet: bool| {
+        let guarded_body = |held: &Arc<()>, quiet: bool| {
             let held = held.clone();
             let pieces = futures::stream::iter(0..10).then(move |number| {
                 let _held = held.clone();
@@ -213,7 +213,7 @@ mod tests {
             });
             with_stall_timeout(stream(pieces))
         };
-        let mut read = of(&held, false);
+        let mut read = guarded_body(&held, false);
         for _ in 0..5 {
             assert!(read.frame().await.unwrap().is_ok());
             // A slow reader is not cut off.
@@ -223,10 +223,10 @@ mod tests {
         assert_eq!(Arc::strong_count(&held), 1, "the body's resources are released");
         assert!(read.frame().await.unwrap().is_err());
 
-        let mut waits = of(&held, true);
-        assert!(waits.frame().await.unwrap().is_ok());
-        assert!(waits.frame().now_or_never().is_none());
+        let mut idle_body = guarded_body(&held, true);
+        assert!(idle_body.frame().await.unwrap().is_ok());
+        assert!(idle_body.frame().now_or_never().is_none());
         tokio::time::sleep(READER_STALL_TIMEOUT * 10).await;
-        assert!(waits.frame().now_or_never().is_none(), "a reader waiting for data does not time out");
+        assert!(idle_body.frame().now_or_never().is_none(), "a reader waiting for data does not time out");
     }
 }

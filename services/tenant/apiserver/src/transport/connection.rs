@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_fair_cpu::TenantShare;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::drain::DrainOnDrop;
 use futures::FutureExt;
 use hyper::body::Incoming;
@@ -48,8 +48,8 @@ pub enum AcceptError {
 
 /// Builds the HTTP settings, which are the same for every cluster. Tasks spawned by a connection count toward
 /// its tenant's CPU share.
-fn http_builder(lane: &TenantShare) -> Builder<TenantShare> {
-    let mut builder = Builder::new(lane.clone());
+fn http_builder(cpu_share: &TenantShare) -> Builder<TenantShare> {
+    let mut builder = Builder::new(cpu_share.clone());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(Duration::from_secs(30));
     builder
         .http2()
@@ -81,7 +81,7 @@ impl ControlPlane {
             Ok(Ok(stream)) => stream,
         };
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let peer = certificates.iter().map(|one| one.clone().into_owned()).collect();
+        let peer = certificates.iter().map(|certificate| certificate.clone().into_owned()).collect();
         self.serve(stream, peer).await;
         Ok(())
     }
@@ -109,9 +109,9 @@ impl ControlPlane {
 /// Serves HTTP on an established TLS connection, within the tenant's CPU share, until the client disconnects
 /// or `stopping` is canceled.
 pub async fn serve_connection<S, F>(
-    tenant: TenantId,
+    tenant: ClusterId,
     stream: S,
-    lane: &TenantShare,
+    cpu_share: &TenantShare,
     stopping: CancellationToken,
     handler: impl Fn(Request) -> F + Send + 'static,
 ) where
@@ -127,19 +127,19 @@ pub async fn serve_connection<S, F>(
         // Box the future. Otherwise a watch's stream would keep the future's memory for its whole duration.
         handler(request.map(|body| erase(DrainOnDrop::new(body)))).map(Ok::<_, Infallible>).boxed()
     });
-    let http = http_builder(lane);
+    let http = http_builder(cpu_share);
     let mut connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service));
-    let ended = lane.schedule(stream.drive(async {
+    let result = cpu_share.schedule(stream.drive(async {
         tokio::select! {
-            ended = connection.as_mut() => ended,
+            result = connection.as_mut() => result,
             () = stopping.cancelled() => {
                 connection.as_mut().graceful_shutdown();
                 tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, connection.as_mut()).await.unwrap_or(Ok(()))
             }
         }
     }));
-    let ended = ended.await.unwrap_or_else(|cause| Err(cause.into()));
-    if let Err(cause) = ended {
+    let result = result.await.unwrap_or_else(|cause| Err(cause.into()));
+    if let Err(cause) = result {
         // Clients drop connections all the time, so log at debug level only.
         tracing::debug!(%tenant, error = %base_error::chain(&*cause), "connection ended");
     }

@@ -29,36 +29,36 @@ struct FrameTracker {
 impl FrameTracker {
     /// Consumes the prefix of `bytes` that belongs to the current frame and returns its length.
     fn consume(&mut self, bytes: &[u8]) -> usize {
-        let mut passed = 0;
-        while passed < bytes.len() {
+        let mut consumed = 0;
+        while consumed < bytes.len() {
             if self.remaining == 0 {
-                self.header[self.header_len] = bytes[passed];
+                self.header[self.header_len] = bytes[consumed];
                 self.header_len += 1;
-                passed += 1;
-                let Some(left) = self.after_header() else { continue };
-                (self.header_len, self.remaining) = (0, left);
+                consumed += 1;
+                let Some(length) = self.remaining_after_header() else { continue };
+                (self.header_len, self.remaining) = (0, length);
             } else {
-                let rest = u64::try_from(bytes.len() - passed).unwrap_or(u64::MAX).min(self.remaining);
+                let rest = u64::try_from(bytes.len() - consumed).unwrap_or(u64::MAX).min(self.remaining);
                 self.remaining -= rest;
-                passed += usize::try_from(rest).unwrap_or(usize::MAX);
+                consumed += usize::try_from(rest).unwrap_or(usize::MAX);
             }
             if self.remaining == 0 {
                 break;
             }
         }
-        passed
+        consumed
     }
 
     /// Returns the length of the mask and payload once the header is complete.
-    fn after_header(&self) -> Option<u64> {
+    fn remaining_after_header(&self) -> Option<u64> {
         let header = self.header.get(..self.header_len)?;
-        let (second, long) = header.get(1..)?.split_first()?;
-        let payload = match second & 0x7f {
-            126 => u64::from(u16::from_be_bytes(long.try_into().ok()?)),
-            127 => u64::from_be_bytes(long.try_into().ok()?),
+        let (length_byte, extended_length) = header.get(1..)?.split_first()?;
+        let payload = match length_byte & 0x7f {
+            126 => u64::from(u16::from_be_bytes(extended_length.try_into().ok()?)),
+            127 => u64::from_be_bytes(extended_length.try_into().ok()?),
             short => u64::from(short),
         };
-        let mask = if second & 0x80 == 0 { 0 } else { 4 };
+        let mask = if length_byte & 0x80 == 0 { 0 } else { 4 };
         Some(payload.saturating_add(mask))
     }
 }
@@ -85,17 +85,21 @@ impl<S> FrameSplitter<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for FrameSplitter<S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        output: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.unread.is_empty() {
-            let mut fresh = ReadBuf::new(&mut this.buffer);
-            ready!(Pin::new(&mut this.inner).poll_read(cx, &mut fresh))?;
-            this.unread = 0..fresh.filled().len();
+            let mut read_buffer = ReadBuf::new(&mut this.buffer);
+            ready!(Pin::new(&mut this.inner).poll_read(cx, &mut read_buffer))?;
+            this.unread = 0..read_buffer.filled().len();
         }
-        let room = this.unread.len().min(to.remaining());
-        let bytes = &this.buffer[this.unread.start..this.unread.start + room];
+        let available = this.unread.len().min(output.remaining());
+        let bytes = &this.buffer[this.unread.start..this.unread.start + available];
         let len = this.tracker.consume(bytes);
-        to.put_slice(&bytes[..len]);
+        output.put_slice(&bytes[..len]);
         this.unread.start += len;
         Poll::Ready(Ok(()))
     }
@@ -144,32 +148,33 @@ mod tests {
             .into_iter()
             .flat_map(|len| [frame(len, false), frame(len, true)])
             .collect();
-        let all = frames.concat();
-        for piece_len in [1, 2, 7, 1000, 32 * 1024, all.len()] {
-            let pieces =
-                all.chunks(piece_len).map(|piece| Ok::<_, io::Error>(bytes::Bytes::copy_from_slice(piece)));
+        let stream_bytes = frames.concat();
+        for piece_len in [1, 2, 7, 1000, 32 * 1024, stream_bytes.len()] {
+            let pieces = stream_bytes
+                .chunks(piece_len)
+                .map(|piece| Ok::<_, io::Error>(bytes::Bytes::copy_from_slice(piece)));
             let source = tokio_util::io::StreamReader::new(futures::stream::iter(pieces));
-            let mut apart = FrameSplitter::new(source);
+            let mut splitter = FrameSplitter::new(source);
             let mut buffer = vec![0; 4000];
             for (number, frame) in frames.iter().enumerate() {
-                let mut got = Vec::new();
-                while got.len() < frame.len() {
-                    let len = apart.read(&mut buffer).await.unwrap();
+                let mut actual = Vec::new();
+                while actual.len() < frame.len() {
+                    let len = splitter.read(&mut buffer).await.unwrap();
                     assert_ne!(len, 0, "frame {number} ends early");
-                    got.extend_from_slice(&buffer[..len]);
+                    actual.extend_from_slice(&buffer[..len]);
                 }
-                assert!(got == *frame, "frame {number} in pieces of {piece_len}");
+                assert!(actual == *frame, "frame {number} in pieces of {piece_len}");
             }
-            assert_eq!(apart.read(&mut buffer).await.unwrap(), 0);
+            assert_eq!(splitter.read(&mut buffer).await.unwrap(), 0);
         }
     }
 
     /// Impossible frame lengths must not cause a panic.
     #[tokio::test]
     async fn passes_through_invalid_frames() {
-        let rubbish = [[0xff; 10].as_slice(), &[0x7f; 40_000]].concat();
+        let garbage = [[0xff; 10].as_slice(), &[0x7f; 40_000]].concat();
         let mut received = Vec::new();
-        FrameSplitter::new(rubbish.as_slice()).read_to_end(&mut received).await.unwrap();
-        assert!(received == rubbish);
+        FrameSplitter::new(garbage.as_slice()).read_to_end(&mut received).await.unwrap();
+        assert!(received == garbage);
     }
 }

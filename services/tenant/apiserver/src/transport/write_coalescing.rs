@@ -56,8 +56,8 @@ impl<S: AsyncWrite + Unpin> CorkedStream<S> {
     pub async fn drive<T>(&self, connection: impl Future<Output = T>) -> io::Result<T> {
         let mut connection = pin!(connection);
         poll_fn(|cx| {
-            if let Poll::Ready(ended) = connection.as_mut().poll(cx) {
-                return Poll::Ready(Ok(ended));
+            if let Poll::Ready(output) = connection.as_mut().poll(cx) {
+                return Poll::Ready(Ok(output));
             }
             let mut state = self.0.lock();
             if state.buffer.is_none() {
@@ -76,14 +76,14 @@ impl<S: AsyncWrite + Unpin> CorkedStream<S> {
 
 impl<S: AsyncWrite + Unpin> CorkState<S> {
     fn is_full(&self) -> bool {
-        self.buffer.as_ref().is_some_and(|gathered| gathered.len() >= MAX_BUFFERED_BYTES)
+        self.buffer.as_ref().is_some_and(|buffer| buffer.len() >= MAX_BUFFERED_BYTES)
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while let Some(gathered) = self.buffer.as_mut().filter(|gathered| !gathered.is_empty()) {
-            match ready!(Pin::new(&mut self.stream).poll_write(cx, gathered))? {
+        while let Some(buffer) = self.buffer.as_mut().filter(|buffer| !buffer.is_empty()) {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, buffer))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => gathered.advance(written),
+                written => buffer.advance(written),
             }
         }
         Poll::Ready(Ok(()))
@@ -91,8 +91,12 @@ impl<S: AsyncWrite + Unpin> CorkState<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for CorkedStream<S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0.lock().stream).poll_read(cx, to)
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        output: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.lock().stream).poll_read(cx, output)
     }
 }
 
@@ -114,12 +118,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CorkedStream<S> {
         if state.is_full() {
             ready!(state.poll_send(cx))?;
         }
-        let gathered = state.buffer.get_or_insert_with(|| BytesMut::with_capacity(MAX_BUFFERED_BYTES));
-        let before = gathered.len();
+        let buffer = state.buffer.get_or_insert_with(|| BytesMut::with_capacity(MAX_BUFFERED_BYTES));
+        let initial_len = buffer.len();
         for slice in slices {
-            gathered.extend_from_slice(&slice[..slice.len().min(MAX_BUFFERED_BYTES - gathered.len())]);
+            buffer.extend_from_slice(&slice[..slice.len().min(MAX_BUFFERED_BYTES - buffer.len())]);
         }
-        Poll::Ready(Ok(gathered.len() - before))
+        Poll::Ready(Ok(buffer.len() - initial_len))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -153,16 +157,16 @@ mod tests {
     async fn flushed_data_arrives_in_order_under_backpressure() {
         let lengths = [9, 16_393, 16_393, 1, 200_000, 16_393, 16_393, 16_393, 16_393, 30];
         let frames: Vec<Vec<u8>> = (0u8..).zip(lengths).map(|(byte, length)| vec![byte; length]).collect();
-        for room in [100, 16_384, 70_000, 1 << 20] {
-            let (ours, mut theirs) = tokio::io::duplex(room);
+        for capacity in [100, 16_384, 70_000, 1 << 20] {
+            let (local, mut remote) = tokio::io::duplex(capacity);
             let expected = frames.concat();
             let reader = tokio::spawn(async move {
-                let mut got = vec![0; expected.len()];
-                theirs.read_exact(&mut got).await.unwrap();
-                theirs.write_u8(u8::from(got == expected)).await.unwrap();
-                theirs.read_to_end(&mut Vec::new()).await.unwrap()
+                let mut actual = vec![0; expected.len()];
+                remote.read_exact(&mut actual).await.unwrap();
+                remote.write_u8(u8::from(actual == expected)).await.unwrap();
+                remote.read_to_end(&mut Vec::new()).await.unwrap()
             });
-            let cork = CorkedStream::new(BufWriter::new(ours));
+            let cork = CorkedStream::new(BufWriter::new(local));
             cork.enable();
             let mut stream = cork.clone();
             let writer = cork.drive(async {
@@ -170,7 +174,7 @@ mod tests {
                     stream.write_all(frame).await.unwrap();
                     stream.flush().await.unwrap();
                 }
-                assert_eq!(stream.read_u8().await.unwrap(), 1, "room for {room}");
+                assert_eq!(stream.read_u8().await.unwrap(), 1, "room for {capacity}");
                 assert!(cork.0.lock().buffer.is_none(), "a quiet connection keeps no buffer");
                 stream.write_all(&frames[1]).await.unwrap();
                 stream.shutdown().await.unwrap();

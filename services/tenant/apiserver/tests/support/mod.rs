@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_clock::SystemClock;
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::pki::CertificateAndKey;
 use base_net::tasks::TaskGroup;
 use bytes::Bytes;
@@ -80,7 +80,7 @@ pub async fn cluster_with_egress(
     network: &EgressConfig,
 ) -> TestCluster {
     let group = RaftGroup::in_memory(KeySpaceLimits::default());
-    let first = bootstrap::command(&bootstrap::BootstrapOptions {
+    let bootstrap_command = bootstrap::command(&bootstrap::BootstrapOptions {
         now: clock.now(),
         keys: pki.to_entries(),
         client_ca_pem: pki.ca_pem().to_owned(),
@@ -89,10 +89,10 @@ pub async fn cluster_with_egress(
         dual_stack: false,
     })
     .unwrap();
-    group.write(first).await.unwrap();
+    group.write(bootstrap_command).await.unwrap();
     let tasks = TaskGroup::new();
     let plane = ControlPlane::start(ControlPlaneConfig {
-        tenant: TenantId::generate(),
+        tenant: ClusterId::generate(),
         group,
         pki: pki.clone(),
         clock,
@@ -174,10 +174,10 @@ impl TestCluster {
     /// Sends a JSON request as an administrator.
     pub async fn admin_send(&self, method: &str, path: &str, body: Value) -> TestResponse {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let kind = match method {
+        let content_type = match method {
             "PATCH" => "application/merge-patch+json",
             _ => "application/json",
         };
-        self.send(Some(&self.admin()), method, path, &[("content-type", kind)], body).await
+        self.send(Some(&self.admin()), method, path, &[("content-type", content_type)], body).await
     }
 }

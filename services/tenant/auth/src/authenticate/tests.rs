@@ -38,10 +38,10 @@ fn cluster() -> TestCluster {
     TestCluster { pki, key_space, clock, authenticator }
 }
 
-fn pod(more: serde_json::Value) -> serde_json::Value {
+fn pod(extra_metadata: serde_json::Value) -> serde_json::Value {
     let mut pod = json!({"metadata": {"name": "p", "namespace": "blue", "uid": POD_UID},
         "spec": {"serviceAccountName": "web", "nodeName": "n1"}});
-    for (key, value) in more.as_object().unwrap() {
+    for (key, value) in extra_metadata.as_object().unwrap() {
         pod["metadata"][key] = value.clone();
     }
     pod
@@ -160,7 +160,7 @@ fn invalid_bearer_token_is_unauthorized() {
     let user = cluster.authenticate(None, &[("Sec-WebSocket-Protocol", &protocol)]).unwrap();
     assert_eq!(user.name, "system:serviceaccount:blue:web");
 
-    let stranger = ClusterPki::generate().unwrap();
+    let other_pki = ClusterPki::generate().unwrap();
     let account = ObjectRef { name: "web".to_owned(), uid: SA_UID.to_owned() };
     let claims = TokenClaims::new(
         "blue",
@@ -170,9 +170,11 @@ fn invalid_bearer_token_is_unauthorized() {
         cluster.clock.now(),
         600,
     );
-    let stolen = stranger.issuer().sign(&claims).unwrap();
+    let foreign_token = other_pki.issuer().sign(&claims).unwrap();
     let vault = cluster.token(json!({"audiences": ["vault"]}));
-    for (row, token) in [("rubbish", "x"), ("another cluster's", &stolen), ("another audience's", &vault)] {
+    for (row, token) in
+        [("rubbish", "x"), ("another cluster's", &foreign_token), ("another audience's", &vault)]
+    {
         let error = cluster.bearer(token).unwrap_err();
         assert_eq!(error.to_status().code, 401, "{row}");
         assert_eq!(error.to_status().message, "Unauthorized", "{row}");
@@ -215,14 +217,14 @@ fn user_token_authenticates_until_it_expires() {
 #[test]
 fn credentials_issued_before_revocation_are_unauthorized() {
     let c = cluster();
-    let at = |second| std::time::SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(second);
-    let cut: Timestamp = "2026-11-30T21:00:00.5Z".parse().unwrap();
-    let second = u64::try_from(cut.as_second()).unwrap();
+    let time_at = |second| std::time::SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(second);
+    let revoked_at: Timestamp = "2026-11-30T21:00:00.5Z".parse().unwrap();
+    let second = u64::try_from(revoked_at.as_second()).unwrap();
     let certificate = |user: &str, issued| {
-        c.pki.issue_client_at(user, &["kubeadm:cluster-admins"], at(issued), YEAR).unwrap().cert_pem
+        c.pki.issue_client_at(user, &["kubeadm:cluster-admins"], time_at(issued), YEAR).unwrap().cert_pem
     };
     let token = |user: &str, ago| {
-        let issued = cut - jiff::SignedDuration::from_secs(ago);
+        let issued = revoked_at - jiff::SignedDuration::from_secs(ago);
         crate::issue_user_token(c.pki.issuer(), user, &[], issued, 600).unwrap().0
     };
     let rows = [
@@ -251,8 +253,9 @@ fn credentials_issued_before_revocation_are_unauthorized() {
     for (row, certificate, token, _) in &rows {
         assert!(send(certificate, token).is_ok(), "{row}, with nothing revoked");
     }
-    let revocation = UserRevocation { user: "ann@red.example".to_owned(), before_ms: cut.as_millisecond() };
-    c.authenticator.revoke([revocation]);
+    let revocation =
+        UserRevocation { user: "ann@red.example".to_owned(), before_ms: revoked_at.as_millisecond() };
+    c.authenticator.set_revocations([revocation]);
     for (row, certificate, token, is_accepted) in &rows {
         match send(certificate, token) {
             Ok(_) => assert!(is_accepted, "{row} is let in"),
@@ -313,9 +316,9 @@ fn bound_tokens_are_invalid_after_their_object_is_deleted() {
 #[test]
 fn token_request_responses_and_errors_match_upstream() {
     let cluster = cluster();
-    let pod = |more: serde_json::Value| {
+    let pod = |overrides: serde_json::Value| {
         let mut spec = json!({"boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": "p"}});
-        for (key, value) in more.as_object().unwrap() {
+        for (key, value) in overrides.as_object().unwrap() {
             spec["boundObjectRef"][key] = value.clone();
         }
         spec
@@ -489,15 +492,15 @@ fn each_impersonated_attribute_is_authorized() {
     let identity = send(&["impersonate serviceaccounts/ blue/web"], &[account]).unwrap();
     assert!(identity.user.is_in_group("system:serviceaccounts:blue"));
 
-    let all = &[
+    let all_permissions = &[
         "impersonate users/ /bob",
         "impersonate groups/ /ops",
         "impersonate uids/ /7",
         "impersonate userextras/scopes /view",
     ][..];
-    let whole =
+    let all_headers_sent =
         [bob, ("Impersonate-Group", "ops"), ("Impersonate-Uid", "7"), ("Impersonate-Extra-Scopes", "view")];
-    let identity = send(all, &whole).unwrap();
+    let identity = send(all_permissions, &all_headers_sent).unwrap();
     assert_eq!(
         (identity.user.uid.as_str(), identity.user.groups.join(" ")),
         ("7", "ops system:authenticated".to_owned())
@@ -506,9 +509,14 @@ fn each_impersonated_attribute_is_authorized() {
 
     for (row, allowed, pairs, code) in [
         ("nothing allowed", &[][..], &[bob][..], 403),
-        ("the group is not", &["impersonate users/ /bob"], &whole[..2], 403),
-        ("the uid is not", &["impersonate users/ /bob", "impersonate groups/ /ops"], &whole[..3], 403),
-        ("a group without a user", &["impersonate groups/ /ops"], &whole[1..2], 400),
+        ("the group is not", &["impersonate users/ /bob"], &all_headers_sent[..2], 403),
+        (
+            "the uid is not",
+            &["impersonate users/ /bob", "impersonate groups/ /ops"],
+            &all_headers_sent[..3],
+            403,
+        ),
+        ("a group without a user", &["impersonate groups/ /ops"], &all_headers_sent[1..2], 400),
     ] {
         let error = send(allowed, pairs).unwrap_err().to_status();
         assert_eq!(error.code, code, "{row}");

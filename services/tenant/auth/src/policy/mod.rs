@@ -124,14 +124,14 @@ pub fn default_objects() -> &'static [(Gvr, Document)] {
 pub(crate) fn node_rules() -> Vec<PolicyRule> {
     let rows =
         cluster::ROLES.iter().find(|role| role.name == "system:node").map_or(&[][..], |role| role.rules);
-    rows.iter().map(RuleRow::rule).collect()
+    rows.iter().map(RuleRow::policy_rule).collect()
 }
 
 static DEFAULTS: LazyLock<Vec<(Gvr, Document)>> = LazyLock::new(|| {
     let gvr = |resource| Gvr::new(GROUP, "v1", resource);
     let mut objects = Vec::new();
-    for (name, labels, from) in aggregates() {
-        objects.push((gvr("clusterroles"), aggregate(name, labels, &from)));
+    for (name, aggregate_to, rules) in aggregated_roles() {
+        objects.push((gvr("clusterroles"), aggregated_role_document(name, aggregate_to, &rules)));
     }
     let tables = [
         &cluster::TABLE,
@@ -168,31 +168,31 @@ static DEFAULTS: LazyLock<Vec<(Gvr, Document)>> = LazyLock::new(|| {
 
 /// Returns each aggregated role's name, the role that aggregates it in turn, and its rules. The rules are in
 /// the order that the aggregation controller uses (by role name).
-fn aggregates() -> [(&'static str, &'static str, Vec<PolicyRule>); 3] {
+fn aggregated_roles() -> [(&'static str, &'static str, Vec<PolicyRule>); 3] {
     let rules = |aggregate_to: &str| -> Vec<PolicyRule> {
         let rows = cluster::ROLES
             .iter()
             .filter(|role| role.aggregate_to == aggregate_to)
             .flat_map(|role| role.rules);
-        rows.map(RuleRow::rule).collect()
+        rows.map(RuleRow::policy_rule).collect()
     };
     let view = rules("view");
     let mut edit = rules("edit");
-    extend_new(&mut edit, &view);
+    extend_unique(&mut edit, &view);
     let mut admin = edit.clone();
-    extend_new(&mut admin, &rules("admin"));
+    extend_unique(&mut admin, &rules("admin"));
     [("view", "edit", view), ("edit", "admin", edit), ("admin", "", admin)]
 }
 
-fn extend_new(rules: &mut Vec<PolicyRule>, more: &[PolicyRule]) {
-    for rule in more {
+fn extend_unique(rules: &mut Vec<PolicyRule>, additional: &[PolicyRule]) {
+    for rule in additional {
         if !rules.contains(rule) {
             rules.push(rule.clone());
         }
     }
 }
 
-fn aggregate(name: &str, aggregate_to: &str, rules: &[PolicyRule]) -> Document {
+fn aggregated_role_document(name: &str, aggregate_to: &str, rules: &[PolicyRule]) -> Document {
     let selector = json!([{"matchLabels": {format!("{GROUP}/aggregate-to-{name}"): "true"}}]);
     let mut document = document("ClusterRole", metadata(name, "", aggregate_to, UpdatePolicy::AddMissing));
     document.set("aggregationRule", json!({"clusterRoleSelectors": selector}));
@@ -204,7 +204,7 @@ fn role_document(row: &RoleRow, table: &PolicyTable) -> Document {
     let kind = if table.namespace.is_empty() { "ClusterRole" } else { "Role" };
     let mut document =
         document(kind, metadata(row.name, table.namespace, row.aggregate_to, table.update_policy));
-    let rules: Vec<PolicyRule> = row.rules.iter().map(RuleRow::rule).collect();
+    let rules: Vec<PolicyRule> = row.rules.iter().map(RuleRow::policy_rule).collect();
     document.set("rules", rules_value(&rules));
     document
 }
@@ -270,7 +270,7 @@ fn rules_value(rules: &[PolicyRule]) -> Value {
 }
 
 impl RuleRow {
-    fn rule(&self) -> PolicyRule {
+    fn policy_rule(&self) -> PolicyRule {
         let split = |text: &str| -> Vec<String> {
             text.split_whitespace()
                 .map(|word| if word == "core" { String::new() } else { word.to_owned() })
@@ -330,15 +330,15 @@ mod tests {
                 .unwrap();
             serde_json::from_value(document.get("rules").unwrap().clone()).unwrap()
         };
-        for (whole, part) in [
+        for (parent, part) in [
             ("admin", "edit"),
             ("edit", "view"),
             ("admin", "system:aggregate-to-admin"),
             ("edit", "system:aggregate-to-edit"),
             ("view", "system:aggregate-to-view"),
         ] {
-            let whole_rules = rules(whole);
-            assert!(rules(part).iter().all(|rule| whole_rules.contains(rule)), "{whole} ⊇ {part}");
+            let parent_rules = rules(parent);
+            assert!(rules(part).iter().all(|rule| parent_rules.contains(rule)), "{parent} ⊇ {part}");
         }
     }
 }

@@ -17,7 +17,7 @@ pub(super) const PUBLIC: PolicyTable = PolicyTable {
     update_policy: UpdatePolicy::AddMissing,
 };
 
-const LOCK: &str = "create get list update watch";
+const LEADER_ELECTION_VERBS: &str = "create get list update watch";
 
 const SYSTEM_ROLES: &[RoleRow] = &[
     role(
@@ -27,15 +27,15 @@ const SYSTEM_ROLES: &[RoleRow] = &[
     role(
         "system::leader-locking-kube-controller-manager",
         &[
-            allow(LOCK, "coordination.k8s.io", "leases"),
-            allow(LOCK, "coordination.k8s.io", "leasecandidates"),
+            allow(LEADER_ELECTION_VERBS, "coordination.k8s.io", "leases"),
+            allow(LEADER_ELECTION_VERBS, "coordination.k8s.io", "leasecandidates"),
         ],
     ),
     role(
         "system::leader-locking-kube-scheduler",
         &[
-            allow(LOCK, "coordination.k8s.io", "leases"),
-            allow(LOCK, "coordination.k8s.io", "leasecandidates"),
+            allow(LEADER_ELECTION_VERBS, "coordination.k8s.io", "leases"),
+            allow(LEADER_ELECTION_VERBS, "coordination.k8s.io", "leasecandidates"),
         ],
     ),
     role("system:controller:bootstrap-signer", &[allow(READ, "core", "secrets")]),

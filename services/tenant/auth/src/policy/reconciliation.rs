@@ -41,7 +41,7 @@ pub fn reconcile_object(existing: &Document, desired: &Document) -> RbacReconcil
             updated.object_mut(path).entry(key).or_insert_with(|| value.clone());
         }
     }
-    let is_upstreams = desired.label(BOOTSTRAPPING).is_some();
+    let is_upstream_object = desired.label(BOOTSTRAPPING).is_some();
     let lists: &[&str] = match desired.get("aggregationRule") {
         // The aggregation controller fills in the rules.
         Some(_) => &["aggregationRule.clusterRoleSelectors"],
@@ -51,11 +51,11 @@ pub fn reconcile_object(existing: &Document, desired: &Document) -> RbacReconcil
         let (current, defaults) = (existing.get_array(path), desired.get_array(path));
         let missing = match *path {
             "rules" => missing_rules(current, defaults),
-            _ => defaults.iter().filter(|one| !current.contains(one)).cloned().collect(),
+            _ => defaults.iter().filter(|entry| !current.contains(entry)).cloned().collect(),
         };
-        if !is_upstreams && current != defaults {
+        if !is_upstream_object && current != defaults {
             updated.set(path, defaults);
-        } else if is_upstreams && !missing.is_empty() {
+        } else if is_upstream_object && !missing.is_empty() {
             updated.set(path, [current, &missing].concat());
         }
     }
@@ -71,8 +71,8 @@ pub fn reconcile_object(existing: &Document, desired: &Document) -> RbacReconcil
 
 fn missing_rules(current: &[Value], defaults: &[Value]) -> Vec<Value> {
     // A malformed rule grants nothing.
-    let rules = |all: &[Value]| -> Vec<PolicyRule> {
-        all.iter().filter_map(|rule| serde_json::from_value(rule.clone()).ok()).collect()
+    let rules = |values: &[Value]| -> Vec<PolicyRule> {
+        values.iter().filter_map(|rule| serde_json::from_value(rule.clone()).ok()).collect()
     };
     let missing = uncovered_rules(rules(current).iter(), &rules(defaults));
     missing.iter().filter_map(|rule| serde_json::to_value(rule).ok()).collect()
@@ -91,7 +91,7 @@ mod tests {
         let both = json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["get", "list"]});
         let other = json!({"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]});
         let (ann, bob) = (json!({"kind": "User", "name": "ann"}), json!({"kind": "User", "name": "bob"}));
-        let (one, two) =
+        let (role_a, role_b) =
             (json!({"kind": "ClusterRole", "name": "a"}), json!({"kind": "ClusterRole", "name": "b"}));
         let selects = |name: &str| json!({"clusterRoleSelectors": [{"matchLabels": {"to": name}}]});
         let rows = [
@@ -146,47 +146,48 @@ mod tests {
             ),
             (
                 "a subject more",
-                json!({"roleRef": one, "subjects": [ann, bob]}),
-                json!({"roleRef": one, "subjects": [ann]}),
+                json!({"roleRef": role_a, "subjects": [ann, bob]}),
+                json!({"roleRef": role_a, "subjects": [ann]}),
                 json!("keep"),
-                json!({"roleRef": one, "subjects": [ann]}),
+                json!({"roleRef": role_a, "subjects": [ann]}),
             ),
             (
                 "another subject",
-                json!({"roleRef": one, "subjects": [bob]}),
-                json!({"roleRef": one, "subjects": [ann]}),
-                json!({"roleRef": one, "subjects": [bob, ann]}),
-                json!({"roleRef": one, "subjects": [ann]}),
+                json!({"roleRef": role_a, "subjects": [bob]}),
+                json!({"roleRef": role_a, "subjects": [ann]}),
+                json!({"roleRef": role_a, "subjects": [bob, ann]}),
+                json!({"roleRef": role_a, "subjects": [ann]}),
             ),
             (
                 "another role",
-                json!({"roleRef": two}),
-                json!({"roleRef": one}),
+                json!({"roleRef": role_b}),
+                json!({"roleRef": role_a}),
                 json!("replace"),
                 json!("replace"),
             ),
         ];
-        for (case, existing, desired, upstreams, ours) in rows {
-            for (label, expected) in [(Some("rbac-defaults"), upstreams), (None, ours)] {
-                let with = |mut value: Value, update: &str| {
+        for (case, existing, desired, expected_upstream, expected_roadstead) in rows {
+            for (label, expected) in [(Some("rbac-defaults"), expected_upstream), (None, expected_roadstead)]
+            {
+                let with_metadata = |mut value: Value, update: &str| {
                     value["metadata"] = json!({"name": "x", "annotations": {AUTO_UPDATE: update}});
                     if let Some(label) = label {
                         value["metadata"]["labels"] = json!({BOOTSTRAPPING: label});
                     }
                     Document::from_value(value).expect("an object")
                 };
-                let desired = with(desired.clone(), "true");
+                let desired = with_metadata(desired.clone(), "true");
                 let expected = match expected.as_str() {
                     Some("keep") => RbacReconciliation::Keep,
                     Some(_) => RbacReconciliation::Replace,
-                    None => RbacReconciliation::Update(Box::new(with(expected, "true"))),
+                    None => RbacReconciliation::Update(Box::new(with_metadata(expected, "true"))),
                 };
                 assert_eq!(
-                    reconcile_object(&with(existing.clone(), "true"), &desired),
+                    reconcile_object(&with_metadata(existing.clone(), "true"), &desired),
                     expected,
                     "{case}, {label:?}"
                 );
-                let opted_out = reconcile_object(&with(existing.clone(), "false"), &desired);
+                let opted_out = reconcile_object(&with_metadata(existing.clone(), "false"), &desired);
                 assert_eq!(opted_out, RbacReconciliation::Keep, "{case}: autoupdate is false");
             }
         }

@@ -44,8 +44,9 @@ impl AdmissionPlugin for RbacEscalationCheck {
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
-        let writes = matches!(attributes.operation, AdmissionOperation::Create | AdmissionOperation::Update);
-        let Some(new) = object.filter(|_| writes && attributes.subresource.is_empty()) else {
+        let is_write =
+            matches!(attributes.operation, AdmissionOperation::Create | AdmissionOperation::Update);
+        let Some(new) = object.filter(|_| is_write && attributes.subresource.is_empty()) else {
             return Ok(Vec::new());
         };
         let (rbac, user, gvr) = (self.authorizer.rbac(), attributes.user, attributes.gvr);
@@ -86,13 +87,13 @@ impl RbacAuthorizer {
             return Ok(());
         }
         let forbidden = |reason: String| Status::forbidden(gvr, name, &reason);
-        let required = rules(new);
-        self.confirm_held(user, new.namespace(), &required).map_err(forbidden)?;
+        let required = parse_rules(new);
+        self.confirm_no_escalation(user, new.namespace(), &required).map_err(forbidden)?;
         let aggregates = |role: &Document| role.get("aggregationRule").is_some_and(|rule| !rule.is_null());
         if aggregates(new) || old.is_some_and(aggregates) {
             // An aggregated role collects the rules of any role with matching labels, so only a user with all
             // permissions may set it.
-            self.confirm_held(user, "", &PolicyRule::full_authority()).map_err(|_| {
+            self.confirm_no_escalation(user, "", &PolicyRule::full_authority()).map_err(|_| {
                 forbidden("must have cluster-admin privileges to use the aggregationRule".to_owned())
             })?;
         }
@@ -108,7 +109,7 @@ impl RbacAuthorizer {
         &self,
         authorizer: &dyn Authorizer,
         user: &UserInfo,
-        role_gvr: &Gvr,
+        gvr: &Gvr,
         old: Option<&Document>,
         new: &Document,
     ) -> Result<(), Status> {
@@ -125,23 +126,31 @@ impl RbacAuthorizer {
             return Ok(());
         }
         let Some(required) = self.rules_of(kind, namespace, role) else {
-            let role_gvr = Gvr { group: GROUP.into(), version: "v1".into(), resource: resource.into() };
-            return Err(Status::not_found(&role_gvr, role));
+            let gvr = Gvr { group: GROUP.into(), version: "v1".into(), resource: resource.into() };
+            return Err(Status::not_found(&gvr, role));
         };
-        self.confirm_held(user, namespace, &required)
-            .map_err(|reason| Status::forbidden(role_gvr, new.name(), &reason))
+        self.confirm_no_escalation(user, namespace, &required)
+            .map_err(|reason| Status::forbidden(gvr, new.name(), &reason))
     }
 
-    fn confirm_held(&self, user: &UserInfo, namespace: &str, required: &[PolicyRule]) -> Result<(), String> {
+    fn confirm_no_escalation(
+        &self,
+        user: &UserInfo,
+        namespace: &str,
+        required: &[PolicyRule],
+    ) -> Result<(), String> {
         let (grants, unresolved) = self.grants(user, namespace);
         // Rules are expanded into single combinations for comparison. Limit their number, so that one request
         // cannot exhaust the memory of a process that hosts many clusters.
-        let whole = |rule: &&PolicyRule| !grants.iter().any(|grant| grant.rule.covers_piece(rule));
-        let pieces =
-            required.iter().filter(whole).map(PolicyRule::piece_count).fold(0usize, usize::saturating_add);
-        if pieces > MAX_RULE_COMBINATIONS {
+        let needs_splitting = |rule: &&PolicyRule| !grants.iter().any(|grant| grant.rule.covers_piece(rule));
+        let combinations = required
+            .iter()
+            .filter(needs_splitting)
+            .map(PolicyRule::piece_count)
+            .fold(0usize, usize::saturating_add);
+        if combinations > MAX_RULE_COMBINATIONS {
             return Err(format!(
-                "the rules expand to {pieces} combinations of verbs, groups, resources and names, which \
+                "the rules expand to {combinations} combinations of verbs, groups, resources and names, which \
                  can not be compared with the permissions held; the limit is {MAX_RULE_COMBINATIONS}"
             ));
         }
@@ -149,7 +158,7 @@ impl RbacAuthorizer {
         if missing.is_empty() {
             return Ok(());
         }
-        let mut lines: Vec<String> = missing.iter().map(PolicyRule::compact).collect();
+        let mut lines: Vec<String> = missing.iter().map(PolicyRule::compact_string).collect();
         lines.sort();
         let groups: Vec<String> = user.groups.iter().map(|group| format!("{group:?}")).collect();
         let mut message = format!(
@@ -165,7 +174,7 @@ impl RbacAuthorizer {
     }
 }
 
-fn rules(role: &Document) -> Vec<PolicyRule> {
+fn parse_rules(role: &Document) -> Vec<PolicyRule> {
     // The document was already decoded against its schema, so it has no malformed rules. A malformed rule
     // would also grant nothing once stored.
     role.get_array("rules").iter().filter_map(|rule| serde_json::from_value(rule.clone()).ok()).collect()
@@ -195,7 +204,7 @@ fn is_authorized(
 /// Returns true if only garbage collection metadata differs. The garbage collector must be able to finish a
 /// deletion regardless of the role's rules.
 fn only_garbage_collection_differs(old: &Document, new: &Document) -> bool {
-    let bare = |document: &Document| {
+    let without_gc_metadata = |document: &Document| {
         let mut document = document.clone();
         let metadata = document.metadata_mut();
         for field in ["ownerReferences", "finalizers", "managedFields", "resourceVersion", "generation"] {
@@ -203,5 +212,5 @@ fn only_garbage_collection_differs(old: &Document, new: &Document) -> bool {
         }
         document
     };
-    bare(old) == bare(new)
+    without_gc_metadata(old) == without_gc_metadata(new)
 }

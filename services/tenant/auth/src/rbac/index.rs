@@ -75,7 +75,9 @@ impl BindingSubject {
                         .name
                         .strip_prefix("system:serviceaccount:")
                         .and_then(|rest| rest.split_once(':'))
-                        .is_some_and(|(of, name)| of == namespace && name == self.name)
+                        .is_some_and(|(account_namespace, name)| {
+                            account_namespace == namespace && name == self.name
+                        })
             }
             _ => false,
         }
@@ -174,12 +176,12 @@ impl PolicyIndex {
         }
         for entry in cluster_bindings.entries.values() {
             let Some(binding) = parse_cached(&BINDINGS, entry, parse_binding) else { continue };
-            let at = u32::try_from(index.cluster_bindings.len()).unwrap_or(u32::MAX);
+            let position = u32::try_from(index.cluster_bindings.len()).unwrap_or(u32::MAX);
             for subject in &binding.value.subjects {
                 let Some(key) = subject.index_key() else { continue };
                 let positions = index.by_subject.entry(key).or_default();
-                if positions.last() != Some(&at) {
-                    positions.push(at);
+                if positions.last() != Some(&position) {
+                    positions.push(position);
                 }
             }
             index.cluster_bindings.push(binding);
@@ -202,9 +204,9 @@ impl PolicyIndex {
     fn is_built_from(&self, snapshots: &[CollectionSnapshot; 4]) -> bool {
         let [cluster_roles, cluster_bindings, roles, bindings] = snapshots;
         let same_roles = |index: &HashMap<Arc<str>, Arc<ParsedObject<ParsedRole>>>,
-                          of: &CollectionSnapshot| {
-            index.len() == of.entries.len()
-                && of.entries.values().all(|entry| {
+                          snapshot: &CollectionSnapshot| {
+            index.len() == snapshot.entries.len()
+                && snapshot.entries.values().all(|entry| {
                     index
                         .get(&entry.key.name)
                         .is_some_and(|role| is_same_allocation(&role.body, &entry.value.body))
@@ -226,12 +228,12 @@ impl PolicyIndex {
     }
 
     pub(super) fn rules(&self, role: &RoleRef, namespace: &str) -> Option<&ParsedRole> {
-        let found = match role.kind.as_str() {
+        let parsed_role = match role.kind.as_str() {
             "ClusterRole" => self.cluster_roles.get(role.name.as_str()),
             "Role" if !namespace.is_empty() => self.roles.get(format!("{namespace}/{}", role.name).as_str()),
             _ => None,
         };
-        found.map(|parsed| &parsed.value)
+        parsed_role.map(|parsed| &parsed.value)
     }
 
     /// Returns the ClusterRoleBindings that name `user` or one of its groups. A binding can occur more than
@@ -244,7 +246,7 @@ impl PolicyIndex {
         names
             .filter_map(|(is_group, name)| self.by_subject.get(&(is_group, name.clone())))
             .flatten()
-            .filter_map(|&at| self.cluster_bindings.get(at as usize))
+            .filter_map(|&position| self.cluster_bindings.get(position as usize))
             .map(|parsed| &parsed.value)
     }
 
@@ -261,8 +263,8 @@ fn body_address(body: &Bytes) -> (usize, usize) {
     (body.as_ptr() as usize, body.len())
 }
 
-fn is_same_allocation(one: &Bytes, other: &Bytes) -> bool {
-    body_address(one) == body_address(other)
+fn is_same_allocation(a: &Bytes, b: &Bytes) -> bool {
+    body_address(a) == body_address(b)
 }
 
 fn identity_hash(snapshots: &[CollectionSnapshot; 4]) -> u64 {
@@ -280,21 +282,21 @@ fn identity_hash(snapshots: &[CollectionSnapshot; 4]) -> u64 {
 /// Parses the entry, or returns the result from the process-wide cache. An entry that cannot be parsed grants
 /// nothing.
 fn parse_cached<T>(
-    known: &Mutex<ByBody<T>>,
+    cache: &Mutex<ByBody<T>>,
     entry: &StoredEntry,
     parse: impl FnOnce(&StoredEntry) -> Option<T>,
 ) -> Option<Arc<ParsedObject<T>>> {
     let address = body_address(&entry.value.body);
-    if let Some(found) = known.lock().get(&address).and_then(Weak::upgrade) {
-        return Some(found);
+    if let Some(cached) = cache.lock().get(&address).and_then(Weak::upgrade) {
+        return Some(cached);
     }
-    let made = Arc::new(ParsedObject { body: entry.value.body.clone(), value: parse(entry)? });
-    let mut known = known.lock();
-    if known.len() >= 1024 && known.len().is_power_of_two() {
-        known.retain(|_, one| one.strong_count() > 0);
+    let parsed = Arc::new(ParsedObject { body: entry.value.body.clone(), value: parse(entry)? });
+    let mut cache = cache.lock();
+    if cache.len() >= 1024 && cache.len().is_power_of_two() {
+        cache.retain(|_, weak| weak.strong_count() > 0);
     }
-    known.insert(address, Arc::downgrade(&made));
-    Some(made)
+    cache.insert(address, Arc::downgrade(&parsed));
+    Some(parsed)
 }
 
 fn parse_role(entry: &StoredEntry) -> Option<ParsedRole> {

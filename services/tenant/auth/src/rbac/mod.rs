@@ -39,7 +39,7 @@ pub struct RbacAuthorizer {
 /// An index and the snapshots that it was built from.
 struct IndexedPolicy {
     /// The latest revision at which `snapshots` were verified to be current.
-    checked: Revision,
+    verified_revision: Revision,
     snapshots: [CollectionSnapshot; 4],
     index: Arc<PolicyIndex>,
 }
@@ -92,7 +92,7 @@ impl RbacAuthorizer {
     ) -> Vec<String> {
         let index = self.index();
         let mut missing = Vec::new();
-        let mut one = |binding: &ParsedBinding, binding_namespace: &str| {
+        let mut visit_binding = |binding: &ParsedBinding, binding_namespace: &str| {
             let Some(subject) = binding.subject_for(user, binding_namespace) else { return true };
             let Some(role) = index.rules(&binding.role, binding_namespace) else {
                 missing.push(binding.role.not_found());
@@ -103,14 +103,14 @@ impl RbacAuthorizer {
         };
         let mut should_continue = true;
         for binding in index.cluster_bindings(user) {
-            should_continue = one(binding, "");
+            should_continue = visit_binding(binding, "");
             if !should_continue {
                 break;
             }
         }
         if should_continue && !namespace.is_empty() {
             for binding in index.bindings_in(namespace) {
-                if !one(binding, namespace) {
+                if !visit_binding(binding, namespace) {
                     break;
                 }
             }
@@ -120,46 +120,46 @@ impl RbacAuthorizer {
 
     /// Returns the index of the current policy, and rebuilds it if needed.
     fn index(&self) -> Arc<PolicyIndex> {
-        if let Some(index) = self.current() {
+        if let Some(index) = self.current_index() {
             return index;
         }
         let _indexing = self.indexing.lock();
         // Another thread may have rebuilt the index while this one waited for the lock.
-        if let Some(index) = self.current() {
+        if let Some(index) = self.current_index() {
             return index;
         }
         let snapshots = COLLECTIONS.map(|name| self.key_space.snapshot(name));
-        let _before = self.policy.load_full();
+        let _previous_policy = self.policy.load_full();
         let index = PolicyIndex::shared(&snapshots);
         self.store_policy(snapshots, index.clone());
         index
     }
 
     /// Returns the cached index if its snapshots are still current.
-    fn current(&self) -> Option<Arc<PolicyIndex>> {
+    fn current_index(&self) -> Option<Arc<PolicyIndex>> {
         let policy = self.policy.load();
         let policy = policy.as_ref()?;
         let revision = self.key_space.revision();
-        if revision == policy.checked {
+        if revision == policy.verified_revision {
             return Some(policy.index.clone());
         }
-        let now = COLLECTIONS.map(|name| self.key_space.snapshot(name));
-        let same = now.iter().zip(&policy.snapshots).all(|(now, then)| {
+        let latest = COLLECTIONS.map(|name| self.key_space.snapshot(name));
+        let is_unchanged = latest.iter().zip(&policy.snapshots).all(|(latest, cached)| {
             // Two empty maps do not necessarily share a root.
-            now.entries.ptr_eq(&then.entries) || (now.entries.is_empty() && then.entries.is_empty())
+            latest.entries.ptr_eq(&cached.entries) || (latest.entries.is_empty() && cached.entries.is_empty())
         });
-        if !same {
+        if !is_unchanged {
             return None;
         }
         let index = policy.index.clone();
-        self.store_policy(now, index.clone());
+        self.store_policy(latest, index.clone());
         Some(index)
     }
 
     fn store_policy(&self, snapshots: [CollectionSnapshot; 4], index: Arc<PolicyIndex>) {
         // All four snapshots are known to be current only up to the oldest of their revisions.
         let checked = snapshots.iter().map(|snapshot| snapshot.revision).min().unwrap_or_default();
-        self.policy.store(Some(Arc::new(IndexedPolicy { checked, snapshots, index })));
+        self.policy.store(Some(Arc::new(IndexedPolicy { verified_revision: checked, snapshots, index })));
     }
 }
 

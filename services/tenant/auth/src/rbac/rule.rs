@@ -26,26 +26,31 @@ pub struct PolicyRule {
     pub verbs: Vec<String>,
 }
 
-fn null_is_empty<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
-    Ok(Option::deserialize(from)?.unwrap_or_default())
+fn null_is_empty<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-fn has(list: &[String], required: &str) -> bool {
-    list.iter().any(|one| one == required)
+fn contains_value(list: &[String], required: &str) -> bool {
+    list.iter().any(|item| item == required)
 }
 
 impl PolicyRule {
     /// Returns the rules of `cluster-admin`, which allow everything.
     pub fn full_authority() -> [PolicyRule; 2] {
-        let all = || vec!["*".to_owned()];
+        let wildcard = || vec!["*".to_owned()];
         [
-            PolicyRule { verbs: all(), api_groups: all(), resources: all(), ..PolicyRule::default() },
-            PolicyRule { verbs: all(), non_resource_urls: all(), ..PolicyRule::default() },
+            PolicyRule {
+                verbs: wildcard(),
+                api_groups: wildcard(),
+                resources: wildcard(),
+                ..PolicyRule::default()
+            },
+            PolicyRule { verbs: wildcard(), non_resource_urls: wildcard(), ..PolicyRule::default() },
         ]
     }
 
     pub fn allows(&self, access: &RequestAttributes) -> bool {
-        if !has(&self.verbs, "*") && !has(&self.verbs, &access.verb) {
+        if !contains_value(&self.verbs, "*") && !contains_value(&self.verbs, &access.verb) {
             return false;
         }
         match &access.target {
@@ -53,9 +58,9 @@ impl PolicyRule {
                 self.non_resource_urls.iter().any(|owned| url_covers(owned, path))
             }
             AuthorizationTarget::Resource { group, resource, subresource, name, .. } => {
-                (has(&self.api_groups, "*") || has(&self.api_groups, group))
+                (contains_value(&self.api_groups, "*") || contains_value(&self.api_groups, group))
                     && self.resources.iter().any(|owned| resource_matches(owned, resource, subresource))
-                    && (self.resource_names.is_empty() || has(&self.resource_names, name))
+                    && (self.resource_names.is_empty() || contains_value(&self.resource_names, name))
             }
         }
     }
@@ -72,14 +77,14 @@ impl PolicyRule {
     /// each.
     fn pieces(&self) -> Vec<PolicyRule> {
         let mut pieces = Vec::new();
-        let one = |text: &String| vec![text.clone()];
+        let single = |text: &String| vec![text.clone()];
         for verb in &self.verbs {
             for group in &self.api_groups {
                 for resource in &self.resources {
                     let piece = PolicyRule {
-                        verbs: one(verb),
-                        api_groups: one(group),
-                        resources: one(resource),
+                        verbs: single(verb),
+                        api_groups: single(group),
+                        resources: single(resource),
                         ..PolicyRule::default()
                     };
                     if self.resource_names.is_empty() {
@@ -87,15 +92,15 @@ impl PolicyRule {
                     } else {
                         let named = self.resource_names.iter();
                         pieces.extend(
-                            named.map(|name| PolicyRule { resource_names: one(name), ..piece.clone() }),
+                            named.map(|name| PolicyRule { resource_names: single(name), ..piece.clone() }),
                         );
                     }
                 }
             }
             for url in &self.non_resource_urls {
                 pieces.push(PolicyRule {
-                    verbs: one(verb),
-                    non_resource_urls: one(url),
+                    verbs: single(verb),
+                    non_resource_urls: single(url),
                     ..PolicyRule::default()
                 });
             }
@@ -105,20 +110,22 @@ impl PolicyRule {
 
     /// Returns true if this rule alone allows everything that `piece` allows (see [`PolicyRule::pieces`]).
     pub(super) fn covers_piece(&self, piece: &PolicyRule) -> bool {
-        let all = |owned: &[String], required: &[String]| {
-            has(owned, "*") || required.iter().all(|one| has(owned, one))
+        let covers_all = |owned: &[String], required: &[String]| {
+            contains_value(owned, "*") || required.iter().all(|item| contains_value(owned, item))
         };
-        let names = self.resource_names.is_empty()
+        let covers_names = self.resource_names.is_empty()
             || (!piece.resource_names.is_empty()
-                && piece.resource_names.iter().all(|one| has(&self.resource_names, one)));
-        let resource = |required: &String| {
-            has(&self.resources, required)
-                || required.split_once('/').is_some_and(|(_, sub)| has(&self.resources, &format!("*/{sub}")))
+                && piece.resource_names.iter().all(|item| contains_value(&self.resource_names, item)));
+        let covers_resource = |required: &String| {
+            contains_value(&self.resources, required)
+                || required
+                    .split_once('/')
+                    .is_some_and(|(_, sub)| contains_value(&self.resources, &format!("*/{sub}")))
         };
-        all(&self.verbs, &piece.verbs)
-            && all(&self.api_groups, &piece.api_groups)
-            && (has(&self.resources, "*") || piece.resources.iter().all(resource))
-            && names
+        covers_all(&self.verbs, &piece.verbs)
+            && covers_all(&self.api_groups, &piece.api_groups)
+            && (contains_value(&self.resources, "*") || piece.resources.iter().all(covers_resource))
+            && covers_names
             && piece
                 .non_resource_urls
                 .iter()
@@ -127,7 +134,7 @@ impl PolicyRule {
 
     /// Formats the rule as in escalation errors: `{APIGroups:["apps"], Resources:["deployments"],
     /// Verbs:["get"]}`.
-    pub fn compact(&self) -> String {
+    pub fn compact_string(&self) -> String {
         let parts: Vec<String> = [
             ("APIGroups", &self.api_groups),
             ("Resources", &self.resources),
@@ -138,7 +145,7 @@ impl PolicyRule {
         .into_iter()
         .filter(|(_, list)| !list.is_empty())
         .map(|(name, list)| {
-            let quoted: Vec<String> = list.iter().map(|one| format!("{one:?}")).collect();
+            let quoted: Vec<String> = list.iter().map(|item| format!("{item:?}")).collect();
             // Go prints a list of quoted strings with spaces between.
             format!("{name}:[{}]", quoted.join(" "))
         })
@@ -155,7 +162,9 @@ fn resource_matches(owned: &str, resource: &str, subresource: &str) -> bool {
         return owned == resource;
     }
     match owned.split_once('/') {
-        Some((of, sub)) => sub == subresource && (of == "*" || of == resource),
+        Some((owned_resource, sub)) => {
+            sub == subresource && (owned_resource == "*" || owned_resource == resource)
+        }
         None => false,
     }
 }
@@ -175,20 +184,21 @@ pub fn uncovered_rules<'a>(
 ) -> Vec<PolicyRule> {
     let mut missing: Vec<PolicyRule> = Vec::new();
     // A rule that one owned rule covers completely need not be split. For admins this is true of every rule.
-    let partly = required.iter().filter(|rule| !owned.clone().any(|owned| owned.covers_piece(rule)));
-    for piece in partly.flat_map(PolicyRule::pieces) {
+    let not_fully_covered =
+        required.iter().filter(|rule| !owned.clone().any(|owned| owned.covers_piece(rule)));
+    for piece in not_fully_covered.flat_map(PolicyRule::pieces) {
         if owned.clone().any(|rule| rule.covers_piece(&piece)) {
             continue;
         }
-        let same = missing.iter_mut().find(|one| {
-            (&one.api_groups, &one.resources, &one.resource_names, &one.non_resource_urls)
+        let same_target = missing.iter_mut().find(|existing| {
+            (&existing.api_groups, &existing.resources, &existing.resource_names, &existing.non_resource_urls)
                 == (&piece.api_groups, &piece.resources, &piece.resource_names, &piece.non_resource_urls)
         });
-        match same {
-            Some(one) => {
+        match same_target {
+            Some(existing) => {
                 for verb in piece.verbs {
-                    if !has(&one.verbs, &verb) {
-                        one.verbs.push(verb);
+                    if !contains_value(&existing.verbs, &verb) {
+                        existing.verbs.push(verb);
                     }
                 }
             }

@@ -153,9 +153,9 @@ fn bindings_grant_the_rules_of_their_roles() {
         };
         assert_eq!(reason, expected, "{} {request:?}", caller.name);
     }
-    let lost = rbac.authorize(&user("bob", &[]), &access("get", "pods", "blue", "a"));
+    let decision = rbac.authorize(&user("bob", &[]), &access("get", "pods", "blue", "a"));
     let reason = "RBAC: clusterrole.rbac.authorization.k8s.io \"missing\" not found".to_owned();
-    assert_eq!(lost, AuthorizationDecision::NoOpinion { reason });
+    assert_eq!(decision, AuthorizationDecision::NoOpinion { reason });
 }
 
 #[test]
@@ -182,11 +182,12 @@ fn policy_changes_apply_immediately_and_other_writes_do_not_reindex() {
 
 #[test]
 fn clusters_with_the_same_policy_share_its_index() {
-    let (one, two, other) = (cluster(), cluster(), cluster());
+    let (first, second, other) = (cluster(), cluster(), cluster());
     put(&other, "clusterroles", role("", "reader", json!([])));
-    let [one, two, other] = [one, two, other].map(|key_space| RbacAuthorizer::new(key_space).index());
-    assert!(Arc::ptr_eq(&one, &two));
-    assert!(!Arc::ptr_eq(&one, &other));
+    let [first, second, other] =
+        [first, second, other].map(|key_space| RbacAuthorizer::new(key_space).index());
+    assert!(Arc::ptr_eq(&first, &second));
+    assert!(!Arc::ptr_eq(&first, &other));
 }
 
 #[test]
@@ -214,21 +215,21 @@ fn users_cannot_grant_permissions_they_do_not_hold() {
         let result = rbac.check_role_write(&rbac, caller, &roles, None, &role_of(rules));
         assert_eq!(result.is_ok(), is_ok, "{row}: {result:?}");
     }
-    let is_rejected = rbac.check_role_write(&rbac, &ann, &roles, None, &role_of(pods("delete"))).unwrap_err();
+    let error = rbac.check_role_write(&rbac, &ann, &roles, None, &role_of(pods("delete"))).unwrap_err();
     assert_eq!(
-        is_rejected.message,
+        error.message,
         "roles.rbac.authorization.k8s.io \"new\" is forbidden: user \"ann\" (groups=[]) is attempting to grant RBAC permissions not currently held:\n{APIGroups:[\"\"], Resources:[\"pods\"], Verbs:[\"delete\"]}"
     );
 
     let bindings = Gvr::new(GROUP, "v1", "rolebindings");
     let subjects = json!([{"kind": "User", "name": "bob"}]);
-    for (row, caller, to, code) in [
+    for (row, caller, role_ref, code) in [
         ("held", &ann, ("ClusterRole", "reader"), None),
         ("not held", &ann, ("ClusterRole", "everything"), Some(403)),
         ("no such role", &ann, ("Role", "nowhere"), Some(404)),
         ("may bind", &root, ("ClusterRole", "everything"), None),
     ] {
-        let new = Document::from_value(binding("blue", "new", to, subjects.clone())).unwrap();
+        let new = Document::from_value(binding("blue", "new", role_ref, subjects.clone())).unwrap();
         let result = rbac.check_binding_write(&rbac, caller, &bindings, None, &new);
         assert_eq!(result.err().map(|status| status.code), code, "{row}");
     }
@@ -288,17 +289,26 @@ async fn admission_rejects_privilege_escalation() {
     let lookup = EmptyLookup(RbacAuthorizer::new(key_space));
     let everything = json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]);
     let role = Document::from_value(role("blue", "new", everything)).unwrap();
-    let to = binding("blue", "new", ("ClusterRole", "everything"), json!([{"kind": "User", "name": "ann"}]));
-    let to = Document::from_value(to).unwrap();
+    let role_binding =
+        binding("blue", "new", ("ClusterRole", "everything"), json!([{"kind": "User", "name": "ann"}]));
+    let role_binding = Document::from_value(role_binding).unwrap();
     let ann = user("ann", &[]);
     let masters = user("x", &[UserInfo::MASTERS]);
     for (row, operation, resource, caller, object, old, is_rejected) in [
         ("a role", AdmissionOperation::Create, "roles", &ann, &role, None, true),
         ("a cluster role", AdmissionOperation::Update, "clusterroles", &ann, &role, None, true),
-        ("a binding", AdmissionOperation::Create, "rolebindings", &ann, &to, None, true),
-        ("a cluster binding", AdmissionOperation::Create, "clusterrolebindings", &ann, &to, None, true),
+        ("a binding", AdmissionOperation::Create, "rolebindings", &ann, &role_binding, None, true),
+        (
+            "a cluster binding",
+            AdmissionOperation::Create,
+            "clusterrolebindings",
+            &ann,
+            &role_binding,
+            None,
+            true,
+        ),
         ("only finalizers", AdmissionOperation::Update, "roles", &ann, &role, Some(&role), false),
-        ("by a master", AdmissionOperation::Create, "rolebindings", &masters, &to, None, false),
+        ("by a master", AdmissionOperation::Create, "rolebindings", &masters, &role_binding, None, false),
         ("deleting", AdmissionOperation::Delete, "roles", &ann, &role, Some(&role), false),
         ("something else", AdmissionOperation::Create, "things", &ann, &role, None, false),
     ] {

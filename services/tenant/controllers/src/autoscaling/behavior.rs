@@ -31,8 +31,8 @@ impl ScalingHistory {
             self.recommendations.push_back((now, current));
         }
     }
-    pub fn record_scaling(&mut self, by: i64, now: Duration) {
-        push_bounded(&mut self.changes, now, by);
+    pub fn record_scaling(&mut self, delta: i64, now: Duration) {
+        push_bounded(&mut self.changes, now, delta);
     }
 }
 
@@ -64,8 +64,8 @@ impl ScalingBehavior {
     /// Returns the range of metric-to-target ratios that cause no scaling.
     pub fn tolerance(&self) -> RangeInclusive<f64> {
         let tolerance_of = |rules: &Value| {
-            let given = rules.get("tolerance").and_then(|tolerance| Quantity::from_json(tolerance).ok());
-            given.map_or(TOLERANCE, |tolerance| tolerance.ratio(Quantity::whole(1)))
+            let configured = rules.get("tolerance").and_then(|tolerance| Quantity::from_json(tolerance).ok());
+            configured.map_or(TOLERANCE, |tolerance| tolerance.ratio(Quantity::whole(1)))
         };
         1.0 - tolerance_of(&self.down)..=1.0 + tolerance_of(&self.up)
     }
@@ -80,7 +80,7 @@ impl ScalingBehavior {
         now: Duration,
     ) -> ScalingDecision {
         let window = |rules: &Value, default| {
-            recent(
+            values_in_window(
                 &history.recommendations,
                 rules["stabilizationWindowSeconds"].as_u64().unwrap_or(default),
                 now,
@@ -120,9 +120,10 @@ impl ScalingBehavior {
         desired: i64,
         now: Duration,
     ) -> ScalingDecision {
-        let ceiling =
-            allowance(&self.up, 1, history, current, now).map_or((2 * current).max(4), |more| current + more);
-        let floor = allowance(&self.down, -1, history, current, now).map_or(0, |fewer| current - fewer);
+        let ceiling = allowed_change(&self.up, 1, history, current, now)
+            .map_or((2 * current).max(4), |max_added| current + max_added);
+        let floor = allowed_change(&self.down, -1, history, current, now)
+            .map_or(0, |max_removed| current - max_removed);
         let replicas = desired.min(ceiling).min(self.max).max(floor).max(self.min);
         let (reason, message) = match replicas - desired {
             0 => ("DesiredWithinRange", "the desired count is within the acceptable range"),
@@ -146,25 +147,39 @@ impl ScalingBehavior {
 
 /// Returns how many replicas `rules` still allow to be added (`sign` = 1) or removed (`sign` = -1). `None` if
 /// there are no policies.
-fn allowance(rules: &Value, sign: i64, history: &ScalingHistory, current: i64, now: Duration) -> Option<i64> {
-    let left = rules["policies"].as_array().into_iter().flatten().map(|policy| {
-        let moved: i64 = recent(&history.changes, policy["periodSeconds"].as_u64().unwrap_or(0), now).sum();
+fn allowed_change(
+    rules: &Value,
+    sign: i64,
+    history: &ScalingHistory,
+    current: i64,
+    now: Duration,
+) -> Option<i64> {
+    let allowances = rules["policies"].as_array().into_iter().flatten().map(|policy| {
+        let net_change: i64 =
+            values_in_window(&history.changes, policy["periodSeconds"].as_u64().unwrap_or(0), now).sum();
         let value = policy["value"].as_i64().unwrap_or(0);
         let per_period = match policy["type"].as_str() {
-            Some("Percent") => (current - moved).max(0).saturating_mul(value).saturating_add(99) / 100,
+            Some("Percent") => (current - net_change).max(0).saturating_mul(value).saturating_add(99) / 100,
             _ => value,
         };
-        (per_period - sign * moved).max(0)
+        (per_period - sign * net_change).max(0)
     });
     match rules["selectPolicy"].as_str() {
         Some("Disabled") => Some(0),
-        Some("Min") => left.min(),
-        _ => left.max(),
+        Some("Min") => allowances.min(),
+        _ => allowances.max(),
     }
 }
 
-fn recent(entries: &VecDeque<(Duration, i64)>, seconds: u64, now: Duration) -> impl Iterator<Item = i64> {
-    entries.iter().filter(move |(at, _)| now.saturating_sub(*at).as_secs() < seconds).map(|(_, value)| *value)
+fn values_in_window(
+    entries: &VecDeque<(Duration, i64)>,
+    seconds: u64,
+    now: Duration,
+) -> impl Iterator<Item = i64> {
+    entries
+        .iter()
+        .filter(move |(recorded_at, _)| now.saturating_sub(*recorded_at).as_secs() < seconds)
+        .map(|(_, value)| *value)
 }
 
 fn push_bounded(entries: &mut VecDeque<(Duration, i64)>, now: Duration, value: i64) {

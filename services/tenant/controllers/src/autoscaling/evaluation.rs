@@ -76,10 +76,10 @@ struct ScaleReplicas {
 }
 
 pub(super) struct HpaEvaluation<'a> {
-    world: &'a InformerCache,
+    cache: &'a InformerCache,
     object: ObjectDraft<'a>,
     state: &'a mut AutoscalerState,
-    others: &'a BTreeMap<ObjectKey, AutoscalerState>,
+    other_autoscalers: &'a BTreeMap<ObjectKey, AutoscalerState>,
     now: ClockReading,
     plan: ReconcilePlan,
 }
@@ -92,7 +92,7 @@ impl<'a> HpaEvaluation<'a> {
         others: &'a BTreeMap<ObjectKey, AutoscalerState>,
         now: ClockReading,
     ) -> HpaEvaluation<'a> {
-        HpaEvaluation { world: cache, object, state, others, now, plan: ReconcilePlan::empty() }
+        HpaEvaluation { cache, object, state, other_autoscalers: others, now, plan: ReconcilePlan::empty() }
     }
 
     /// Processes the response to the last request and plans the next request.
@@ -113,7 +113,7 @@ impl<'a> HpaEvaluation<'a> {
             },
             (EvaluationStep::ReadingMetric(resource, scale, mut proposals), Some(response)) => {
                 let workload = ScaleTarget {
-                    cache: self.world,
+                    cache: self.cache,
                     pods: self.pods(),
                     spec_replicas: scale.spec.replicas.into(),
                     status_replicas: scale.status.replicas.into(),
@@ -131,10 +131,10 @@ impl<'a> HpaEvaluation<'a> {
     fn begin(&mut self) {
         self.state.spec_changed = false;
         let target = self.object.get("spec.scaleTargetRef").unwrap_or(&Value::Null);
-        match metrics::resource_of(self.world, target) {
+        match metrics::resolve_resource(self.cache, target) {
             Ok(resource) => {
                 let root = if resource.group.is_empty() { "api" } else { "apis" };
-                let name = convert::escape(self.object.text("spec.scaleTargetRef.name"));
+                let name = convert::percent_encode(self.object.text("spec.scaleTargetRef.name"));
                 let (version, namespace) = (resource.api_version(), self.object.namespace());
                 let path =
                     format!("/{root}/{version}/namespaces/{namespace}/{}/{name}/scale", resource.resource);
@@ -211,18 +211,17 @@ impl<'a> HpaEvaluation<'a> {
             )
         })?);
         let (namespace, pods) = (self.object.namespace(), self.pods());
-        let neighbors = self.others.range(ObjectKey::new(res::AUTOSCALERS, namespace, "")..);
+        let neighbors = self.other_autoscalers.range(ObjectKey::new(res::AUTOSCALERS, namespace, "")..);
         let conflicting = neighbors.take_while(|(key, _)| *key.namespace == *namespace).find(|(_, other)| {
-            other
-                .selector
-                .as_ref()
-                .is_some_and(|theirs| pods.iter().any(|pod| theirs.matches(&pod.header.labels)))
+            other.selector.as_ref().is_some_and(|other_selector| {
+                pods.iter().any(|pod| other_selector.matches(&pod.header.labels))
+            })
         });
         let Some((conflicting, _)) = conflicting else { return Ok(()) };
-        let both = format!("[{namespace}/{} {namespace}/{}]", self.object.name(), conflicting.name);
+        let hpa_names = format!("[{namespace}/{} {namespace}/{}]", self.object.name(), conflicting.name);
         Err((
             "AmbiguousSelector",
-            format!("pods by selector {selector} are controlled by multiple HPAs: {both}"),
+            format!("pods by selector {selector} are controlled by multiple HPAs: {hpa_names}"),
         ))
     }
 
@@ -233,7 +232,7 @@ impl<'a> HpaEvaluation<'a> {
         mut proposals: Vec<Result<ReplicaProposal, String>>,
     ) {
         while let Some(metric) = self.metric(proposals.len()) {
-            match metric.path(self.world, &scale.status.selector) {
+            match metric.path(self.cache, &scale.status.selector) {
                 Ok(path) => {
                     self.plan.push(ReconcileAction::Read { path });
                     self.state.step = EvaluationStep::ReadingMetric(resource, scale, proposals);
@@ -255,9 +254,9 @@ impl<'a> HpaEvaluation<'a> {
             .map(|item| item.as_ref().map_or(json!({"type": ""}), |item| item.status.clone()));
         self.object.set("status.currentMetrics", statuses.collect::<Value>());
         let mut failures = Vec::new();
-        for (at, proposal) in proposals.iter().enumerate() {
-            if let (Err(error), Some(metric)) = (proposal, self.metric(at)) {
-                let (reason, subject) = metric.failure();
+        for (index, proposal) in proposals.iter().enumerate() {
+            if let (Err(error), Some(metric)) = (proposal, self.metric(index)) {
+                let (reason, subject) = metric.failure_reason_and_name();
                 self.warn(reason, error);
                 failures.push((reason, subject, error));
             }
@@ -273,10 +272,10 @@ impl<'a> HpaEvaluation<'a> {
                     &format!("the HPA was unable to compute the replica count: {error}"),
                 );
                 let count = format!("{} invalid out of {}", failures.len(), proposals.len());
-                let all = format!(
+                let event_message = format!(
                     "invalid metrics ({count}), first error is: failed to get {subject} metric value: {error}"
                 );
-                self.warn("FailedComputeMetricsReplicas", &all);
+                self.warn("FailedComputeMetricsReplicas", &event_message);
             }
             return self.finish();
         };
@@ -294,12 +293,12 @@ impl<'a> HpaEvaluation<'a> {
             limited.reason,
             limited.message,
         );
-        let above = format!("{} above target", highest.source);
+        let scale_up_reason = format!("{} above target", highest.source);
         self.scale(
             resource,
             scale,
             limited.replicas,
-            if limited.replicas > current { &above } else { "All metrics below target" },
+            if limited.replicas > current { &scale_up_reason } else { "All metrics below target" },
         );
     }
 
@@ -354,8 +353,8 @@ impl<'a> HpaEvaluation<'a> {
 
     /// Writes the status if it has changed. If the write fails, the next period retries it.
     fn finish(&mut self) {
-        if let Some(at) = self.state.scaled_at {
-            self.object.set("status.lastScaleTime", rfc3339(at));
+        if let Some(scaled_at) = self.state.scaled_at {
+            self.object.set("status.lastScaleTime", rfc3339(scaled_at));
         }
         if self.object.status() != self.object.object.field("status").as_ref() {
             self.plan.push(self.object.update_status());
@@ -374,21 +373,21 @@ impl<'a> HpaEvaluation<'a> {
         }
     }
 
-    fn metric(&self, at: usize) -> Option<MetricSpec<'_>> {
-        Some(MetricSpec::new(self.object.get_array("spec.metrics").get(at)?, self.object.namespace()))
+    fn metric(&self, index: usize) -> Option<MetricSpec<'_>> {
+        Some(MetricSpec::new(self.object.get_array("spec.metrics").get(index)?, self.object.namespace()))
     }
 
     fn pods(&self) -> Vec<&Object> {
         let selectors = self.state.selector.iter();
         selectors
-            .flat_map(|item| self.world.select(res::PODS, self.object.namespace(), item))
+            .flat_map(|selector| self.cache.select(res::PODS, self.object.namespace(), selector))
             .map(|pod| &**pod)
             .collect()
     }
 
-    fn set_condition(&mut self, kind: &str, holds: bool, reason: &str, message: &str) {
+    fn set_condition(&mut self, kind: &str, is_true: bool, reason: &str, message: &str) {
         let mut conditions = self.object.get_array("status.conditions").to_vec();
-        let status = if holds { "True" } else { "False" };
+        let status = if is_true { "True" } else { "False" };
         convert::set_condition(&mut conditions, kind, status, reason, message, self.now.wall, false);
         self.object.set("status.conditions", conditions);
     }

@@ -15,7 +15,7 @@ use super::ApiResponse;
 use super::replicas::{PodSample, PodTarget, ScaleTarget};
 use crate::cache::InformerCache;
 use crate::catalog::res;
-use crate::convert::{self, escape};
+use crate::convert::{self, percent_encode};
 
 /// Maximum length of another server's error message when it is copied into conditions and Events.
 const MAX_MESSAGE_CHARS: usize = 512;
@@ -59,10 +59,10 @@ impl<'a> MetricSpec<'a> {
         MetricSpec { kind, spec, field, namespace }
     }
 
-    /// Returns the API path to GET. `pods` is the target's selector.
-    pub fn path(&self, cache: &InformerCache, pods: &str) -> Result<String, String> {
-        let (namespace, pods) = (self.namespace, escape(pods));
-        let (name, series) = (escape(self.text("/metric/name")), escape(&self.selector()));
+    /// Returns the API path to GET. `pod_selector` is the target's selector.
+    pub fn path(&self, cache: &InformerCache, pod_selector: &str) -> Result<String, String> {
+        let (namespace, pod_selector) = (self.namespace, percent_encode(pod_selector));
+        let (name, series) = (percent_encode(self.text("/metric/name")), percent_encode(&self.selector()));
         let has_v1beta2 = cache.get(res::API_SERVICES, "", "v1beta2.custom.metrics.k8s.io").is_some();
         let version = if has_v1beta2 { "v1beta2" } else { "v1beta1" };
         let custom = |subject: &str| {
@@ -72,15 +72,19 @@ impl<'a> MetricSpec<'a> {
         };
         Ok(match self.kind {
             MetricKind::Resource | MetricKind::ContainerResource => {
-                format!("/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?labelSelector={pods}")
+                format!(
+                    "/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?labelSelector={pod_selector}"
+                )
             }
-            MetricKind::Pods => format!("{}&labelSelector={pods}", custom("pods/*")),
+            MetricKind::Pods => format!("{}&labelSelector={pod_selector}", custom("pods/*")),
             MetricKind::Object => {
-                match resource_of(cache, &self.spec[self.field]["describedObject"])?.group_resource() {
+                match resolve_resource(cache, &self.spec[self.field]["describedObject"])?.group_resource() {
                     // Always use the autoscaler's own namespace: it must not read the metrics of another
                     // namespace.
                     resource if resource == "namespaces" => custom("metrics"),
-                    resource => custom(&format!("{resource}/{}", escape(self.text("/describedObject/name")))),
+                    resource => {
+                        custom(&format!("{resource}/{}", percent_encode(self.text("/describedObject/name"))))
+                    }
                 }
             }
             MetricKind::External => {
@@ -105,20 +109,21 @@ impl<'a> MetricSpec<'a> {
                     .map_err(|error| format!("failed to get {} {measure}: {error}", self.text("/name")))
             }
             MetricKind::Pods => {
-                let values = items(response, "custom")
+                let values = parse_items(response, "custom")
                     .map_err(|error| format!("unable to get metric {name}: {error}"))?;
                 let sample = |item: MetricValue| {
-                    (item.described_object.name, PodSample { milli: item.value.0, since: None })
+                    (item.described_object.name, PodSample { milli: item.value.0, window_start: None })
                 };
                 let target =
                     PodTarget::Average(self.target("averageValue").ok_or("no average value target was set")?);
-                let outcome = workload.by_pods(&values.into_iter().map(sample).collect(), &target)?;
-                let current = json!({"averageValue": quantity(outcome.average_milli)});
+                let outcome =
+                    workload.replicas_for_pod_metric(&values.into_iter().map(sample).collect(), &target)?;
+                let current = json!({"averageValue": format_milli(outcome.average_milli)});
                 Ok(self.proposal(outcome.replicas, format!("pods metric {name}"), current))
             }
             MetricKind::Object => {
                 let (kind, object) = (self.text("/describedObject/kind"), self.text("/describedObject/name"));
-                let values = items(response, "custom").map_err(|error| {
+                let values = parse_items(response, "custom").map_err(|error| {
                     format!("unable to get metric {name}: {kind} on {} {object}/{error}", self.namespace)
                 })?;
                 self.propose_for_total(workload, &values[..1], format!("{kind} metric {name}"))
@@ -126,7 +131,7 @@ impl<'a> MetricSpec<'a> {
             MetricKind::External => {
                 let series =
                     Some(self.selector()).filter(|text| !text.is_empty()).unwrap_or_else(|| "nil".to_owned());
-                let values = items(response, "external").map_err(|error| {
+                let values = parse_items(response, "external").map_err(|error| {
                     format!("unable to get external metric {}/{name}/{series}: {error}", self.namespace)
                 })?;
                 self.propose_for_total(workload, &values, format!("external metric {name}({series})"))
@@ -135,7 +140,7 @@ impl<'a> MetricSpec<'a> {
     }
 
     /// Returns the condition reason for a failure of this metric, and the metric's name for the message.
-    pub fn failure(&self) -> (&'static str, String) {
+    pub fn failure_reason_and_name(&self) -> (&'static str, String) {
         match self.kind {
             MetricKind::Resource => ("FailedGetResourceMetric", format!("{} resource", self.text("/name"))),
             MetricKind::ContainerResource => {
@@ -156,7 +161,7 @@ impl<'a> MetricSpec<'a> {
     ) -> Result<ReplicaProposal, String> {
         let resource = self.text("/name");
         let container = (self.kind == MetricKind::ContainerResource).then(|| self.text("/container"));
-        let pods: Vec<PodMetrics> = items(response, "resource")
+        let pods: Vec<PodMetrics> = parse_items(response, "resource")
             .map_err(|error| format!("unable to get metrics for resource {resource}: {error}"))?;
         let samples =
             pods.iter().filter_map(|pod| Some((pod.metadata.name.clone(), pod.sample(resource, container)?)));
@@ -172,8 +177,8 @@ impl<'a> MetricSpec<'a> {
                 return Err("neither an average utilization nor an average value target was set".into());
             }
         };
-        let outcome = workload.by_pods(&samples.collect(), &target)?;
-        let mut current = json!({"averageValue": quantity(outcome.average_milli)});
+        let outcome = workload.replicas_for_pod_metric(&samples.collect(), &target)?;
+        let mut current = json!({"averageValue": format_milli(outcome.average_milli)});
         if let PodTarget::Utilization { .. } = target {
             current["averageUtilization"] = outcome.level.clamp(0, i32::MAX.into()).into();
         }
@@ -191,12 +196,15 @@ impl<'a> MetricSpec<'a> {
         let is_value = self.kind == MetricKind::Object && self.text("/target/type") == "Value";
         let (replicas, current) =
             match (self.target("averageValue").filter(|_| !is_value), self.target("value")) {
-                (Some(each), _) => {
+                (Some(per_replica), _) => {
                     let average = (total as f64 / workload.status_replicas.max(1) as f64).ceil() as i64;
-                    (workload.by_average_value(total, each), json!({"averageValue": quantity(average)}))
+                    (
+                        workload.replicas_for_average_value(total, per_replica),
+                        json!({"averageValue": format_milli(average)}),
+                    )
                 }
                 (None, Some(target)) => {
-                    (workload.by_value(total, target)?, json!({"value": quantity(total)}))
+                    (workload.replicas_for_value(total, target)?, json!({"value": format_milli(total)}))
                 }
                 (None, None) => {
                     return Err("neither a value target nor an average value target was set".into());
@@ -226,14 +234,14 @@ impl<'a> MetricSpec<'a> {
     /// Returns the metric's own selector in query string syntax.
     fn selector(&self) -> String {
         let selector = &self.spec[self.field]["metric"]["selector"];
-        let labels = convert::strings(&selector["matchLabels"])
+        let labels = convert::string_map(&selector["matchLabels"])
             .into_iter()
             .map(|(key, value)| format!("{key}={value}"));
-        let expressions = selector["matchExpressions"].as_array().into_iter().flatten().map(|item| {
-            let key = item["key"].as_str().unwrap_or_default();
+        let expressions = selector["matchExpressions"].as_array().into_iter().flatten().map(|expression| {
+            let key = expression["key"].as_str().unwrap_or_default();
             let values: Vec<&str> =
-                item["values"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-            match item["operator"].as_str().unwrap_or_default() {
+                expression["values"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+            match expression["operator"].as_str().unwrap_or_default() {
                 "Exists" => key.to_owned(),
                 "DoesNotExist" => format!("!{key}"),
                 operator => format!("{key} {} ({})", operator.to_lowercase(), values.join(",")),
@@ -244,12 +252,12 @@ impl<'a> MetricSpec<'a> {
 }
 
 /// Resolves a CrossVersionObjectReference to a built-in, custom or aggregated resource.
-pub(super) fn resource_of(cache: &InformerCache, reference: &Value) -> Result<Gvr, String> {
+pub(super) fn resolve_resource(cache: &InformerCache, reference: &Value) -> Result<Gvr, String> {
     let version = reference["apiVersion"].as_str().unwrap_or("v1");
     let kind = reference["kind"].as_str().unwrap_or_default();
-    let found = cache.catalog().by_kind(version, kind).map(|id| cache.catalog().get(id).gvr.clone());
+    let gvr = cache.catalog().by_kind(version, kind).map(|id| cache.catalog().get(id).gvr.clone());
     let group = version.split_once('/').map_or("", |(group, _)| group);
-    found.ok_or_else(|| format!("no matches for kind {kind:?} in group {group:?}"))
+    gvr.ok_or_else(|| format!("no matches for kind {kind:?} in group {group:?}"))
 }
 
 pub(super) fn parse<T: DeserializeOwned>(response: ApiResponse) -> Result<T, String> {
@@ -262,7 +270,7 @@ pub(super) fn truncate_message(message: &str) -> String {
 }
 
 /// Parses the items of a list response. An empty list is an error.
-fn items<T: DeserializeOwned>(response: ApiResponse, api: &str) -> Result<Vec<T>, String> {
+fn parse_items<T: DeserializeOwned>(response: ApiResponse, api: &str) -> Result<Vec<T>, String> {
     #[derive(Deserialize)]
     struct ItemList<T> {
         items: Option<Vec<T>>,
@@ -274,7 +282,7 @@ fn items<T: DeserializeOwned>(response: ApiResponse, api: &str) -> Result<Vec<T>
         .ok_or_else(|| format!("no metrics returned from {api} metrics API"))
 }
 
-fn quantity(milli: i64) -> String {
+fn format_milli(milli: i64) -> String {
     Quantity::parse(&format!("{milli}m")).unwrap_or_default().to_string()
 }
 
@@ -328,7 +336,7 @@ impl PodMetrics {
         let milli = usages.reduce(|sum, item| Some(sum?.saturating_add(item?)))??;
         Some(PodSample {
             milli,
-            since: self.timestamp.checked_sub(self.window).ok().filter(|_| resource == "cpu"),
+            window_start: self.timestamp.checked_sub(self.window).ok().filter(|_| resource == "cpu"),
         })
     }
 }

@@ -39,7 +39,7 @@ pub(super) struct ScaleTarget<'a> {
 pub(super) struct PodSample {
     pub milli: i64,
     /// Start of the averaging window. Set for CPU only.
-    pub since: Option<Timestamp>,
+    pub window_start: Option<Timestamp>,
 }
 
 /// The target for a per-pod metric.
@@ -83,12 +83,12 @@ impl PodTotals {
 
 impl ScaleTarget<'_> {
     /// Computes the replica count for a per-pod metric. `samples` is keyed by pod name.
-    pub fn by_pods(
+    pub fn replicas_for_pod_metric(
         &self,
         samples: &HashMap<String, PodSample>,
         target: &PodTarget<'_>,
     ) -> Result<PodMetricResult, String> {
-        let (goal, busy, unit) = match *target {
+        let (goal, fallback_level, unit) = match *target {
             PodTarget::Average(milli) => (milli, milli, 1),
             PodTarget::Utilization { percent, .. } => (percent, percent.max(100), 100),
         };
@@ -99,7 +99,9 @@ impl ScaleTarget<'_> {
                 ("Failed", _) => continue,
                 ("Pending", _) => (&mut starting, 0),
                 (_, None) => (&mut missing, 0),
-                (_, Some(PodSample { since: Some(since), .. })) if self.is_warming_up(pod, &view, *since) => {
+                (_, Some(PodSample { window_start: Some(since), .. }))
+                    if self.is_warming_up(pod, &view, *since) =>
+                {
                     (&mut starting, 0)
                 }
                 (_, Some(sample)) => (&mut measured, sample.milli),
@@ -109,7 +111,7 @@ impl ScaleTarget<'_> {
             tally.weight += match *target {
                 PodTarget::Average(_) => 1,
                 PodTarget::Utilization { resource, container, .. } => {
-                    request(pod, resource, container)?.into()
+                    requested_milli(pod, resource, container)?.into()
                 }
             };
         }
@@ -125,27 +127,28 @@ impl ScaleTarget<'_> {
         let average_milli = i64::try_from(measured.amount / unit / i128::from(counted)).unwrap_or(i64::MAX);
 
         // Assume that pods without a usable sample have a value that counteracts the change.
-        let (direction, mut all) = (level.cmp(&goal), measured);
+        let (direction, mut adjusted) = (level.cmp(&goal), measured);
         if direction.is_gt() {
-            all.assume(&missing, 0);
-            all.assume(&starting, 0);
+            adjusted.assume(&missing, 0);
+            adjusted.assume(&starting, 0);
         } else if direction.is_lt() {
-            all.assume(&missing, busy);
+            adjusted.assume(&missing, fallback_level);
         }
-        let replicas = scaled_replicas(all.pods, all.level(), goal);
+        let replicas = scaled_replicas(adjusted.pods, adjusted.level(), goal);
         let is_reversed =
-            all.level().cmp(&goal) != direction || replicas.cmp(&self.spec_replicas) != direction;
-        let stays = self.tolerates(all.level(), goal) || (all.pods > counted && is_reversed);
+            adjusted.level().cmp(&goal) != direction || replicas.cmp(&self.spec_replicas) != direction;
+        let keeps_current =
+            self.is_within_tolerance(adjusted.level(), goal) || (adjusted.pods > counted && is_reversed);
         Ok(PodMetricResult {
-            replicas: if stays { self.spec_replicas } else { replicas },
+            replicas: if keeps_current { self.spec_replicas } else { replicas },
             average_milli,
             level,
         })
     }
 
     /// Computes the replica count for a single value that should equal `target`.
-    pub fn by_value(&self, value: i64, target: i64) -> Result<i64, String> {
-        if self.tolerates(value, target) {
+    pub fn replicas_for_value(&self, value: i64, target: i64) -> Result<i64, String> {
+        if self.is_within_tolerance(value, target) {
             return Ok(self.spec_replicas);
         }
         if self.pods.is_empty() {
@@ -159,29 +162,30 @@ impl ScaleTarget<'_> {
         ))
     }
 
-    /// Computes the replica count for a total of which every replica should handle `each`.
-    pub fn by_average_value(&self, total: i64, each: i64) -> i64 {
-        if self.tolerates(total, each.saturating_mul(self.status_replicas)) {
+    /// Computes the replica count for a total of which every replica should handle `per_replica`.
+    pub fn replicas_for_average_value(&self, total: i64, per_replica: i64) -> i64 {
+        if self.is_within_tolerance(total, per_replica.saturating_mul(self.status_replicas)) {
             self.status_replicas
         } else {
-            scaled_replicas(1, total, each)
+            scaled_replicas(1, total, per_replica)
         }
     }
 
-    fn tolerates(&self, value: i64, target: i64) -> bool {
+    fn is_within_tolerance(&self, value: i64, target: i64) -> bool {
         self.tolerance.contains(&(value as f64 / target as f64))
     }
 
     /// Returns true if the CPU usage measured from `since` may include the pod's startup, and so does not
     /// indicate load.
     fn is_warming_up(&self, pod: &Object, view: &PodView, since: Timestamp) -> bool {
-        let started = convert::time(pod.field("status.startTime").as_ref());
+        let started = convert::parse_time(pod.field("status.startTime").as_ref());
         let (Some(started), Some(ready)) = (started, view.condition("Ready")) else { return true };
-        let (is_unready, changed) = (ready.status == "False", ready.last_transition_time.unwrap_or(started));
+        let (is_unready, transition_time) =
+            (ready.status == "False", ready.last_transition_time.unwrap_or(started));
         if seconds_between(started, self.now) < CPU_INITIALIZATION_SECONDS {
-            is_unready || since < changed
+            is_unready || since < transition_time
         } else {
-            is_unready && seconds_between(started, changed) < INITIAL_READINESS_SECONDS
+            is_unready && seconds_between(started, transition_time) < INITIAL_READINESS_SECONDS
         }
     }
 }
@@ -193,19 +197,23 @@ fn scaled_replicas(count: i64, value: i64, target: i64) -> i64 {
 
 /// Returns the resource request of a pod, or of one of its containers, in milli-units. Sidecars are included.
 /// A pod-level request takes precedence.
-fn request(pod: &Object, resource: &str, container: Option<&str>) -> Result<i64, String> {
+fn requested_milli(pod: &Object, resource: &str, container: Option<&str>) -> Result<i64, String> {
     let (spec, pod) = (pod.field("spec").unwrap_or_default(), &pod.header.name);
-    let requested =
-        |by: &Value| Some(Quantity::from_json(by["resources"]["requests"].get(resource)?).ok()?.milli());
+    let requested = |holder: &Value| {
+        Some(Quantity::from_json(holder["resources"]["requests"].get(resource)?).ok()?.milli())
+    };
     if let (None, Some(milli)) = (container, requested(&spec)) {
         return Ok(milli);
     }
     let list = |name: &str| spec[name].as_array().into_iter().flatten();
-    let running = list("containers").chain(list("initContainers").filter(|item| is_sidecar(*item)));
+    let running =
+        list("containers").chain(list("initContainers").filter(|container_spec| is_sidecar(*container_spec)));
     let mut sum = None;
-    for item in running.filter(|item| container.is_none_or(|name| item["name"] == name)) {
-        let name = item["name"].as_str().unwrap_or_default();
-        let milli = requested(item)
+    for container_spec in
+        running.filter(|container_spec| container.is_none_or(|name| container_spec["name"] == name))
+    {
+        let name = container_spec["name"].as_str().unwrap_or_default();
+        let milli = requested(container_spec)
             .ok_or_else(|| format!("missing request for {resource} in container {name} of Pod {pod}"))?;
         sum = Some(milli.saturating_add(sum.unwrap_or(0)));
     }

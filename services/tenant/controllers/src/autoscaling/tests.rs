@@ -12,9 +12,9 @@ fn setup(replicas: usize, spec: Value) -> ControllerFixture<HpaController> {
         fixture.put(res::PODS, &format!("p{number}"), merged(pod, started(-1000, "True", -900)));
     }
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
-    let usual = json!({"scaleTargetRef": target, "maxReplicas": 20, "metrics": [cpu()],
+    let default_spec = json!({"scaleTargetRef": target, "maxReplicas": 20, "metrics": [cpu()],
         "behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}}});
-    fixture.put(res::AUTOSCALERS, "a", json!({"spec": merged(usual, spec)}));
+    fixture.put(res::AUTOSCALERS, "a", json!({"spec": merged(default_spec, spec)}));
     fixture
 }
 fn container(name: &str) -> Value {
@@ -38,9 +38,9 @@ fn usage(millicores: &[i64]) -> Value {
     });
     json!({"items": pods.collect::<Value>()})
 }
-fn values(all: &[i64]) -> Value {
+fn values(samples: &[i64]) -> Value {
     let item = |(number, value): (usize, &i64)| json!({"describedObject": {"name": format!("p{number}")}, "value": value.to_string()});
-    json!({"items": all.iter().enumerate().map(item).collect::<Value>()})
+    json!({"items": samples.iter().enumerate().map(item).collect::<Value>()})
 }
 
 /// Responds to the reads of one evaluation: first the scale, then `metrics`.
@@ -175,7 +175,7 @@ fn requests_each_metric_type_at_its_path() {
 
 #[test]
 fn bounds_and_failing_metrics_show_in_the_conditions() {
-    let (both, item) = (
+    let (two_metrics, item) = (
         json!({"metrics": [cpu(), queue()]}),
         json!({"metrics": [queue()], "minReplicas": 3, "maxReplicas": 5}),
     );
@@ -194,13 +194,19 @@ fn bounds_and_failing_metrics_show_in_the_conditions() {
         (4, &item, vec![json!({"items": 7})], 4, "SucceededGetScale FailedGetExternalMetric"),
         (
             2,
-            &both,
+            &two_metrics,
             vec![usage(&[50, 50]), values(&[1])],
             2,
             "ReadyForNewScale ValidMetricFound DesiredWithinRange",
         ),
-        (2, &both, vec![usage(&[]), values(&[1])], 2, "SucceededGetScale FailedGetResourceMetric"),
-        (2, &both, vec![usage(&[]), values(&[9])], 4, "SucceededRescale ValidMetricFound ScaleUpLimit"),
+        (2, &two_metrics, vec![usage(&[]), values(&[1])], 2, "SucceededGetScale FailedGetResourceMetric"),
+        (
+            2,
+            &two_metrics,
+            vec![usage(&[]), values(&[9])],
+            4,
+            "SucceededRescale ValidMetricFound ScaleUpLimit",
+        ),
         (2, &json!({"metrics": vec![cpu(); 65]}), vec![], 2, "SucceededGetScale TooManyMetrics"),
     ] {
         assert_eq!(evaluate(&mut setup(replicas, spec.clone()), &responses), (expected, reasons.to_owned()));

@@ -29,7 +29,7 @@ const TOKEN_TYPE: &str = "bootstrap.kubernetes.io/token";
 struct BootstrapToken {
     id: String,
     secret: String,
-    signs: bool,
+    can_sign: bool,
     expires: Option<Timestamp>,
 }
 
@@ -48,11 +48,11 @@ fn parse_token(secret: &Object) -> Option<BootstrapToken> {
         return None;
     }
     // Treat an unparsable expiration time as expired, which is the safe choice.
-    let expires = text("expiration").map(|at| at.parse().unwrap_or(Timestamp::UNIX_EPOCH));
+    let expires = text("expiration").map(|timestamp| timestamp.parse().unwrap_or(Timestamp::UNIX_EPOCH));
     Some(BootstrapToken {
         id,
         secret: text("token-secret")?,
-        signs: text("usage-bootstrap-signing").is_some_and(|usage| usage == "true"),
+        can_sign: text("usage-bootstrap-signing").is_some_and(|usage| usage == "true"),
         expires,
     })
 }
@@ -62,7 +62,7 @@ fn time_to_expiry(token: &BootstrapToken, now: Timestamp) -> Option<Duration> {
     u64::try_from(seconds).ok().map(Duration::from_secs)
 }
 fn is_expired(token: &BootstrapToken, now: Timestamp) -> bool {
-    token.expires.is_some_and(|at| at <= now)
+    token.expires.is_some_and(|expires_at| expires_at <= now)
 }
 
 pub struct ClusterInfoSigner {
@@ -94,14 +94,14 @@ impl Controller for ClusterInfoSigner {
         enqueue: &mut dyn FnMut(ObjectKey),
     ) {
         let header = &change.object.header;
-        let concerned = match change.resource {
+        let is_relevant = match change.resource {
             res::NAMESPACES => &*header.name == PUBLIC_NAMESPACE && change.old.is_none(),
             res::CONFIG_MAPS => {
                 &*header.name == CLUSTER_INFO && header.namespace.as_deref() == Some(PUBLIC_NAMESPACE)
             }
             _ => header.name.starts_with("bootstrap-token-"),
         };
-        if concerned {
+        if is_relevant {
             enqueue(ObjectKey::new(res::CONFIG_MAPS, PUBLIC_NAMESPACE, CLUSTER_INFO));
         }
     }
@@ -129,19 +129,19 @@ impl Controller for ClusterInfoSigner {
             return ReconcilePlan::empty();
         };
         let mut plan = ReconcilePlan::empty();
-        let before = document.get("data").and_then(Value::as_object).cloned().unwrap_or_default();
-        let mut data: Map<String, Value> = before
+        let old_data = document.get("data").and_then(Value::as_object).cloned().unwrap_or_default();
+        let mut data: Map<String, Value> = old_data
             .iter()
             .filter(|(name, _)| !name.starts_with(SIGNATURE_KEY_PREFIX))
             .map(|(n, v)| (n.clone(), v.clone()))
             .collect();
         for secret in cache.in_namespace(res::SECRETS, "kube-system") {
-            let Some(token) = parse_token(secret).filter(|token| token.signs) else { continue };
+            let Some(token) = parse_token(secret).filter(|token| token.can_sign) else { continue };
             if is_expired(&token, now.wall) {
                 continue;
             }
-            if let Some(left) = time_to_expiry(&token, now.wall) {
-                plan.requeue_within(left);
+            if let Some(remaining) = time_to_expiry(&token, now.wall) {
+                plan.requeue_within(remaining);
             }
             data.insert(
                 format!("{SIGNATURE_KEY_PREFIX}{}", token.id),
@@ -156,7 +156,7 @@ impl Controller for ClusterInfoSigner {
                 namespace: Some(PUBLIC_NAMESPACE.to_owned()),
                 object: document,
             });
-        } else if data != before {
+        } else if data != old_data {
             document.set("data", data);
             plan.push(ReconcileAction::Update { gvr, subresource: None, object: document });
         }
@@ -167,8 +167,8 @@ impl Controller for ClusterInfoSigner {
 /// Returns a detached JWS. The payload, which is the kubeconfig, is stored next to it in the ConfigMap.
 fn sign(payload: &str, id: &str, secret: &str) -> String {
     let header = URL_SAFE_NO_PAD.encode(json!({"alg": "HS256", "kid": id}).to_string());
-    let signed = format!("{header}.{}", URL_SAFE_NO_PAD.encode(payload));
-    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), signed.as_bytes());
+    let signing_input = format!("{header}.{}", URL_SAFE_NO_PAD.encode(payload));
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), signing_input.as_bytes());
     format!("{header}..{}", URL_SAFE_NO_PAD.encode(tag.as_ref()))
 }
 
@@ -203,13 +203,13 @@ impl Controller for TokenCleaner {
         }
         let Some(token) = parse_token(secret) else { return ReconcilePlan::empty() };
         if is_expired(&token, now.wall) {
-            let mut deletion = convert::deletion(cache, res::SECRETS, secret);
+            let mut deletion = convert::delete_request(cache, res::SECRETS, secret);
             deletion.resource_version = Some(secret.header.revision.to_string());
             return ReconcilePlan::from_actions(vec![ReconcileAction::Delete(deletion)]);
         }
         let mut plan = ReconcilePlan::empty();
-        if let Some(left) = time_to_expiry(&token, now.wall) {
-            plan.requeue_within(left);
+        if let Some(remaining) = time_to_expiry(&token, now.wall) {
+            plan.requeue_within(remaining);
         }
         plan
     }

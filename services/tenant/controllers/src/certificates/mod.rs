@@ -24,7 +24,9 @@ use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, Obje
 use crate::convert;
 use crate::pending_work::TimerKind;
 
-use policy::{ApprovalDecision, ApprovalPermission, CLIENT, KUBELET_CLIENT, KUBELET_SERVING, LEGACY};
+use policy::{
+    API_CLIENT_SIGNER, ApprovalDecision, ApprovalPermission, KUBELET_CLIENT, KUBELET_SERVING, LEGACY_SIGNER,
+};
 
 #[derive(Default)]
 pub struct CsrController {
@@ -82,24 +84,27 @@ impl Controller for CsrController {
         let resource = cache.catalog().get(res::SIGNING_REQUESTS);
         let Some(document) = convert::document(resource, object) else { return ReconcilePlan::empty() };
         let conditions = document.get_array("status.conditions").to_vec();
-        let has = |kind: &str| convert::condition(&conditions, kind).is_some();
-        let done = has("Denied")
-            || has("Failed")
+        let has_condition = |kind: &str| convert::condition(&conditions, kind).is_some();
+        let is_finished = has_condition("Denied")
+            || has_condition("Failed")
             || document.get_str("status.certificate").is_some_and(|c| !c.is_empty());
-        let since = conditions.iter().filter_map(|item| convert::time(item.get("lastUpdateTime"))).max();
+        let since = conditions
+            .iter()
+            .filter_map(|signer_name| convert::parse_time(signer_name.get("lastUpdateTime")))
+            .max();
         let since = since.unwrap_or(object.header.created);
-        let keep = if done { FINISHED_RETENTION } else { PENDING_RETENTION };
+        let retention = if is_finished { FINISHED_RETENTION } else { PENDING_RETENTION };
         let age = u64::try_from(convert::seconds_between(since, now.wall)).unwrap_or(0);
-        if age >= keep.as_secs() {
-            return ReconcilePlan::from_actions(vec![ReconcileAction::Delete(convert::deletion(
+        if age >= retention.as_secs() {
+            return ReconcilePlan::from_actions(vec![ReconcileAction::Delete(convert::delete_request(
                 cache,
                 res::SIGNING_REQUESTS,
                 object,
             ))]);
         }
         let mut plan = ReconcilePlan::empty();
-        plan.requeue_within(keep.saturating_sub(Duration::from_secs(age)));
-        if done {
+        plan.requeue_within(retention.saturating_sub(Duration::from_secs(age)));
+        if is_finished {
             return plan;
         }
         let update = |subresource: &'static str, document: Document| ReconcileAction::Update {
@@ -107,7 +112,7 @@ impl Controller for CsrController {
             subresource: Some(subresource),
             object: document,
         };
-        if !has("Approved") {
+        if !has_condition("Approved") {
             let node =
                 |name: &str| cache.get(res::NODES, "", name).and_then(|node| node.field("status.addresses"));
             let service_cidrs: Vec<IpNet> = cache
@@ -118,13 +123,15 @@ impl Controller for CsrController {
                 .flatten()
                 .filter_map(|cidr| cidr.parse().ok())
                 .collect();
-            let granted = match policy::evaluate(&document, &service_cidrs, node) {
+            let approval_message = match policy::evaluate(&document, &service_cidrs, node) {
                 ApprovalDecision::Undecided => None,
                 ApprovalDecision::Approve(message) => Some(message),
                 ApprovalDecision::CheckAccess(permissions) => match self.reviewed.remove(key) {
                     None => {
                         plan.actions.extend(
-                            permissions.iter().map(|permission| review(&document, permission.subresource)),
+                            permissions
+                                .iter()
+                                .map(|permission| access_review(&document, permission.subresource)),
                         );
                         return plan;
                     }
@@ -137,7 +144,7 @@ impl Controller for CsrController {
                     }
                 },
             };
-            if let Some(message) = granted {
+            if let Some(message) = approval_message {
                 plan.push(update(
                     "approval",
                     with_condition(document, "Approved", "AutoApproved", message, now.wall),
@@ -146,13 +153,14 @@ impl Controller for CsrController {
             return plan;
         }
         let signer = document.get_str("spec.signerName").unwrap_or_default();
-        let Some(profile) =
-            [KUBELET_CLIENT, KUBELET_SERVING, CLIENT, LEGACY].into_iter().find(|item| *item == signer)
+        let Some(profile) = [KUBELET_CLIENT, KUBELET_SERVING, API_CLIENT_SIGNER, LEGACY_SIGNER]
+            .into_iter()
+            .find(|signer_name| *signer_name == signer)
         else {
             return plan;
         };
-        let refused = self.unsignable.get(key).cloned().or_else(|| policy::validation_error(&document));
-        plan.push(match refused {
+        let signing_error = self.unsignable.get(key).cloned().or_else(|| policy::validation_error(&document));
+        plan.push(match signing_error {
             Some(message) => update(
                 "status",
                 with_condition(document, "Failed", "SignerValidationFailure", &message, now.wall),
@@ -180,7 +188,7 @@ impl Controller for CsrController {
 }
 
 /// Builds a SubjectAccessReview that checks whether the requester may `create` the subresource.
-fn review(request: &Document, subresource: &'static str) -> ReconcileAction {
+fn access_review(request: &Document, subresource: &'static str) -> ReconcileAction {
     let text = |path: &str| request.get_str(path).unwrap_or_default().to_owned();
     let groups = request.get_array("spec.groups").iter().filter_map(Value::as_str).map(str::to_owned);
     ReconcileAction::ReviewAccess {

@@ -14,11 +14,11 @@ use x509_parser::prelude::{FromDer, GeneralName, ParsedExtension, X509Certificat
 
 pub(super) const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 pub(super) const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
-pub(super) const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
-pub(super) const LEGACY: &str = "kubernetes.io/legacy-unknown";
+pub(super) const API_CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
+pub(super) const LEGACY_SIGNER: &str = "kubernetes.io/legacy-unknown";
 
 const NODE_PREFIX: &str = "system:node:";
-const NODES: &str = "system:nodes";
+const NODES_GROUP: &str = "system:nodes";
 
 /// Key in the user's `extra` that holds the node name if the bootstrap token was issued for one specific
 /// machine.
@@ -51,12 +51,12 @@ pub(super) enum ApprovalDecision {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct RequestedIdentity {
-    name: String,
+    common_name: String,
     organizations: Vec<String>,
     dns: Vec<String>,
     ips: Vec<IpAddr>,
     /// Number of other subject alternative names, such as email addresses and URIs. Nodes need none of them.
-    others: usize,
+    other_san_count: usize,
 }
 
 /// Decides whether to approve `request`. `addresses_of` returns a node's `status.addresses` if the node
@@ -72,18 +72,20 @@ pub(super) fn evaluate(
     if validation_error(request).is_some() {
         return ApprovalDecision::Undecided;
     }
-    let token_of = request.get("spec.extra").and_then(|extra| extra.get(TOKEN_NODE_EXTRA_KEY)).map(strings);
-    if token_of.is_some_and(|nodes| nodes.iter().any(|node| requested.name != format!("{NODE_PREFIX}{node}")))
+    let token_nodes =
+        request.get("spec.extra").and_then(|extra| extra.get(TOKEN_NODE_EXTRA_KEY)).map(strings);
+    if token_nodes
+        .is_some_and(|nodes| nodes.iter().any(|node| requested.common_name != format!("{NODE_PREFIX}{node}")))
     {
         return ApprovalDecision::Undecided;
     }
     match request.get_str("spec.signerName").unwrap_or_default() {
-        KUBELET_CLIENT if user == requested.name => {
+        KUBELET_CLIENT if user == requested.common_name => {
             ApprovalDecision::CheckAccess(&[SELF_NODE_CLIENT, NODE_CLIENT])
         }
         KUBELET_CLIENT => ApprovalDecision::CheckAccess(&[NODE_CLIENT]),
-        KUBELET_SERVING if user == requested.name && groups.contains(&NODES) => {
-            let name = requested.name.strip_prefix(NODE_PREFIX).unwrap_or_default();
+        KUBELET_SERVING if user == requested.common_name && groups.contains(&NODES_GROUP) => {
+            let name = requested.common_name.strip_prefix(NODE_PREFIX).unwrap_or_default();
             let Some(addresses) = addresses_of(name) else { return ApprovalDecision::Undecided };
             if is_own_identity(name, &addresses, &requested, service_cidrs) {
                 ApprovalDecision::Approve(
@@ -100,30 +102,30 @@ pub(super) fn evaluate(
 /// Returns the reason why the request is invalid for its signer, or `None` if it can be signed.
 pub(super) fn validation_error(request: &Document) -> Option<String> {
     let signer = request.get_str("spec.signerName").unwrap_or_default();
-    if signer == CLIENT || signer == LEGACY {
+    if signer == API_CLIENT_SIGNER || signer == LEGACY_SIGNER {
         return None;
     }
     let Some(requested) = parse_request(request) else {
         return Some("spec.request is not a certificate request".to_owned());
     };
     let usages: BTreeSet<&str> = request.get_array("spec.usages").iter().filter_map(Value::as_str).collect();
-    let (needed, sans) =
+    let (required_usage, requires_sans) =
         if signer == KUBELET_SERVING { ("server auth", true) } else { ("client auth", false) };
-    let mut allowed_usages = BTreeSet::from([needed, "digital signature"]);
-    let plain = usages == allowed_usages;
+    let mut allowed_usages = BTreeSet::from([required_usage, "digital signature"]);
+    let has_minimal_usages = usages == allowed_usages;
     allowed_usages.insert("key encipherment");
-    let named = !requested.dns.is_empty() || !requested.ips.is_empty();
-    let message = if requested.organizations != [NODES] {
+    let has_sans = !requested.dns.is_empty() || !requested.ips.is_empty();
+    let message = if requested.organizations != [NODES_GROUP] {
         "the organization must be system:nodes"
-    } else if requested.name.strip_prefix(NODE_PREFIX).is_none_or(str::is_empty) {
+    } else if requested.common_name.strip_prefix(NODE_PREFIX).is_none_or(str::is_empty) {
         "the common name must begin with system:node: and name a node"
-    } else if !plain && usages != allowed_usages {
+    } else if !has_minimal_usages && usages != allowed_usages {
         "the usages are not valid for this signer"
-    } else if requested.others > 0 {
+    } else if requested.other_san_count > 0 {
         "only DNS and IP subjectAltNames are allowed"
-    } else if sans && !named {
+    } else if requires_sans && !has_sans {
         "at least one DNS or IP subjectAltName is required"
-    } else if !sans && named {
+    } else if !requires_sans && has_sans {
         "subjectAltNames are not allowed"
     } else {
         return None;
@@ -170,7 +172,7 @@ fn parse_request(request: &Document) -> Option<RequestedIdentity> {
     let (_, parsed) = X509CertificationRequest::from_der(&block.contents).ok()?;
     let subject = &parsed.certification_request_info.subject;
     let mut requested = RequestedIdentity {
-        name: subject.iter_common_name().next()?.as_str().ok()?.to_owned(),
+        common_name: subject.iter_common_name().next()?.as_str().ok()?.to_owned(),
         organizations: subject
             .iter_organization()
             .filter_map(|item| item.as_str().ok().map(str::to_owned))
@@ -182,15 +184,15 @@ fn parse_request(request: &Document) -> Option<RequestedIdentity> {
         for name in &names.general_names {
             match name {
                 GeneralName::DNSName(dns) => requested.dns.push((*dns).to_owned()),
-                GeneralName::IPAddress(bytes) => requested.ips.push(address(bytes)?),
-                _ => requested.others += 1,
+                GeneralName::IPAddress(bytes) => requested.ips.push(ip_from_bytes(bytes)?),
+                _ => requested.other_san_count += 1,
             }
         }
     }
     Some(requested)
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+fn ip_from_bytes(bytes: &[u8]) -> Option<IpAddr> {
     match bytes.len() {
         4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
         16 => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
@@ -256,7 +258,7 @@ mod tests {
             (KUBELET_SERVING, "system:node:n1", nodes, node, &[], server, "no"),
             (KUBELET_SERVING, "system:node:n2", nodes, node, &["n1"], server, "no"),
             (KUBELET_SERVING, "system:node:n1", nodes, node, &["n1"], client, "no"),
-            (CLIENT, "system:node:n1", nodes, node, &[], client, "no"),
+            (API_CLIENT_SIGNER, "system:node:n1", nodes, node, &[], client, "no"),
         ] {
             let addresses = json!([{"type": "InternalIP", "address": "10.0.0.1"},
                 {"type": "Hostname", "address": "n1"}, {"type": "InternalDNS", "address": "n2"}]);
@@ -280,14 +282,14 @@ mod tests {
     fn machine_token_is_valid_only_for_its_node() {
         let token = &["system:bootstrappers", "system:authenticated"][..];
         let subject = ("system:node:n1", "system:nodes");
-        let ours = ApprovalDecision::CheckAccess(&[NODE_CLIENT]);
+        let check_access = ApprovalDecision::CheckAccess(&[NODE_CLIENT]);
         for (extra, expected) in [
-            (json!({}), ours),
-            (json!({"roadstead.dev/node": ["n1"]}), ours),
+            (json!({}), check_access),
+            (json!({"roadstead.dev/node": ["n1"]}), check_access),
             (json!({"roadstead.dev/node": ["n2"]}), ApprovalDecision::Undecided),
             (json!({"roadstead.dev/node": ["n1", "n2"]}), ApprovalDecision::Undecided),
             (json!({"roadstead.dev/node": [7]}), ApprovalDecision::Undecided),
-            (json!({"other": ["n2"]}), ours),
+            (json!({"other": ["n2"]}), check_access),
         ] {
             let mut request =
                 request(KUBELET_CLIENT, "system:bootstrap:abcdef", token, subject, &[], "client auth");
@@ -326,8 +328,14 @@ mod tests {
             ("n1", "0.0.0.0", false),
         ] {
             let user = format!("system:node:{node}");
-            let request =
-                request(KUBELET_SERVING, &user, &[NODES], (&user, NODES), &[claimed], "server auth");
+            let request = request(
+                KUBELET_SERVING,
+                &user,
+                &[NODES_GROUP],
+                (&user, NODES_GROUP),
+                &[claimed],
+                "server auth",
+            );
             let addresses = json!([{"type": "Hostname", "address": claimed}]);
             let decision =
                 evaluate(&request, &service_cidrs, |name| (name == node).then(|| addresses.clone()));

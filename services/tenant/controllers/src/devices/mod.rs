@@ -8,7 +8,7 @@ pub(crate) mod eviction;
 use api_machinery::Object;
 use serde_json::Value;
 
-fn list(object: &Object, path: &str) -> Vec<Value> {
+fn array_field(object: &Object, path: &str) -> Vec<Value> {
     match object.field(path) {
         Some(Value::Array(items)) => items,
         _ => Vec::new(),

@@ -9,11 +9,11 @@ use crate::test_fixture::ControllerFixture;
 pub(super) fn service<C: Controller>(controller: C, pods: usize) -> ControllerFixture<C> {
     let mut fixture = ControllerFixture::new(controller);
     let sidecar = json!({"restartPolicy": "Always", "ports": [{"name": "http", "containerPort": 8080}]});
-    for at in 0..pods {
+    for index in 0..pods {
         let status =
-            json!({"podIP": format!("10.0.0.{at}"), "conditions": [{"type": "Ready", "status": "True"}]});
+            json!({"podIP": format!("10.0.0.{index}"), "conditions": [{"type": "Ready", "status": "True"}]});
         let pod = json!({"metadata": {"labels": {"app": "web"}}, "spec": {"initContainers": [sidecar]}, "status": status});
-        fixture.put_without_sync(res::PODS, &format!("p{at}"), pod);
+        fixture.put_without_sync(res::PODS, &format!("p{index}"), pod);
     }
     let spec = json!({"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": "http"}]});
     fixture.put(res::SERVICES, "web", json!({"spec": spec}));

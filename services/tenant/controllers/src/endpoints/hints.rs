@@ -79,9 +79,10 @@ impl HintMode<'_> {
         if let HintMode::None = self {
             return;
         }
-        let ready: Vec<&mut Value> = endpoints.filter(|item| item["conditions"]["ready"] == true).collect();
+        let ready: Vec<&mut Value> =
+            endpoints.filter(|candidate| candidate["conditions"]["ready"] == true).collect();
         let mut zones: Vec<Option<String>> =
-            ready.iter().map(|item| item["zone"].as_str().map(str::to_owned)).collect();
+            ready.iter().map(|candidate| candidate["zone"].as_str().map(str::to_owned)).collect();
         if let HintMode::Proportional(capacities) = self {
             zones = assign_zones(capacities, zones).unwrap_or_default();
         }
@@ -123,24 +124,24 @@ fn assign_zones(capacities: &ZoneCapacities, mut zones: Vec<Option<String>>) -> 
 
 fn is_automatic(service: &Object) -> bool {
     body_contains(service, "service.kubernetes.io/topology-")
-        && service.field("metadata.annotations").is_some_and(|all| {
-            let mode = all
+        && service.field("metadata.annotations").is_some_and(|annotations| {
+            let mode = annotations
                 .get("service.kubernetes.io/topology-aware-hints")
-                .or(all.get("service.kubernetes.io/topology-mode"));
+                .or(annotations.get("service.kubernetes.io/topology-mode"));
             mode.is_some_and(|mode| mode == "Auto" || mode == "auto")
         })
 }
 
 /// Returns the capacity of each zone. The map is empty if any node lacks a zone label or allocatable CPU.
 fn capacities(cache: &InformerCache) -> ZoneCapacities {
-    let mut all = ZoneCapacities::new();
+    let mut cpu_by_zone = ZoneCapacities::new();
     for (zone, cpu) in cache.all(res::NODES).filter_map(|node| capacity(node)) {
         if zone.is_empty() || cpu == 0 {
             return ZoneCapacities::new();
         }
-        *all.entry(zone.to_owned()).or_default() += u128::from(cpu);
+        *cpu_by_zone.entry(zone.to_owned()).or_default() += u128::from(cpu);
     }
-    all
+    cpu_by_zone
 }
 
 /// Returns the zone and allocatable millicores of a Ready worker node.
@@ -171,9 +172,9 @@ mod tests {
         ] {
             let capacities = ('a'..).map(String::from).zip(cpus.iter().copied()).collect();
             let zones = within.chars().map(|zone| (zone != '?').then(|| zone.to_string())).collect();
-            let shared =
-                assign_zones(&capacities, zones).map(|all| all.into_iter().flatten().collect::<String>());
-            assert_eq!(shared.as_deref(), serving, "{within} on {cpus:?}");
+            let assigned = assign_zones(&capacities, zones)
+                .map(|assignments| assignments.into_iter().flatten().collect::<String>());
+            assert_eq!(assigned.as_deref(), serving, "{within} on {cpus:?}");
         }
     }
 
@@ -203,8 +204,8 @@ mod tests {
                 fixture.advance(10);
                 fixture.reconcile_until_idle();
                 let slice = fixture.read(res::SLICES, &fixture.names(res::SLICES)[0]);
-                let mut hints = [0, 1].map(|at| {
-                    let hints = &slice["endpoints"][at]["hints"];
+                let mut hints = [0, 1].map(|index| {
+                    let hints = &slice["endpoints"][index]["hints"];
                     ["forZones", "forNodes"]
                         .map(|kind| hints[kind][0]["name"].as_str().unwrap_or_default())
                         .join("/")

@@ -162,9 +162,9 @@ pub(crate) fn backends(
 ) -> Result<Vec<ServiceBackend>, ReconcilePlan> {
     let selector = convert::map_selector(spec.selector.as_ref()).filter(|_| spec.kind != "ExternalName");
     let selector = selector.ok_or_else(ReconcilePlan::empty)?;
-    let labels: usize =
+    let label_bytes: usize =
         (&service.header.labels).into_iter().map(|(key, value)| key.len() + value.len()).sum();
-    let mut repeated = 0;
+    let mut repeated_bytes = 0;
     let namespace = service.header.namespace.as_deref().unwrap_or_default();
     let (mut backends, mut port_sets) = (Vec::new(), HashMap::new());
     for pod in cache.select(res::PODS, namespace, &selector) {
@@ -173,16 +173,16 @@ pub(crate) fn backends(
         if view.is_terminated() || ips.is_empty() {
             continue;
         }
-        let list = ports(spec, pod);
+        let list = resolve_ports(spec, pod);
         if list.is_empty() && spec.ports.as_ref().is_some_and(|ports| !ports.is_empty()) {
             continue;
         }
         let text = serde_json::to_string(&list).unwrap_or_default();
         if backends.len() % slices::MAX_ENDPOINTS_PER_SLICE == 0 || !port_sets.contains_key(&text) {
-            repeated += labels + text.len();
+            repeated_bytes += label_bytes + text.len();
         }
-        if repeated > MAX_REPEATED_BYTES {
-            let regarding = convert::regarding(&cache.catalog().get(res::SERVICES).gvk, service);
+        if repeated_bytes > MAX_REPEATED_BYTES {
+            let regarding = convert::involved_object(&cache.catalog().get(res::SERVICES).gvk, service);
             let text = "its endpoints would be too large: give the Service fewer ports or labels, or its pods the same port numbers";
             let warning =
                 ReconcileAction::Event(regarding, EventText::warning("FailedToUpdateEndpoint", text));
@@ -209,11 +209,11 @@ pub(crate) fn backends(
     Ok(backends)
 }
 
-fn ports(spec: &ServiceSpec, pod: &Object) -> Vec<Value> {
+fn resolve_ports(spec: &ServiceSpec, pod: &Object) -> Vec<Value> {
     let by_name = spec.ports.iter().flatten().any(|port| matches!(port.target_port, Some(Value::String(_))));
     let pod_spec = by_name.then(|| pod.field("spec")).flatten().unwrap_or_default();
     let named = named_ports(&pod_spec);
-    let mut found = Vec::new();
+    let mut resolved = Vec::new();
     for port in spec.ports.iter().flatten() {
         let protocol = port.protocol.as_deref().unwrap_or("TCP");
         let number = match &port.target_port {
@@ -230,9 +230,9 @@ fn ports(spec: &ServiceSpec, pod: &Object) -> Vec<Value> {
         if let Some(app_protocol) = &port.app_protocol {
             entry["appProtocol"] = json!(app_protocol);
         }
-        found.push(entry);
+        resolved.push(entry);
     }
-    found
+    resolved
 }
 
 /// Returns container port numbers by name and protocol. The first of several duplicates wins.

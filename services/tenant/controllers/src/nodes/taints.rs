@@ -21,23 +21,23 @@ const BY_CONDITION: &[(&str, &str, &str)] = &[
 /// If `may_evict` is false, its `NoExecute` taints are neither added nor kept.
 pub(super) fn desired_taints(node: &Value, may_evict: bool, now: Timestamp) -> Vec<Value> {
     let conditions = node["status"]["conditions"].as_array().cloned().unwrap_or_default();
-    let is = |kind: &str, status: &str| {
+    let has_condition = |kind: &str, status: &str| {
         conditions.iter().any(|condition| condition["type"] == kind && condition["status"] == status)
     };
-    let mut ours: Vec<(&str, &str)> = Vec::new();
+    let mut desired: Vec<(&str, &str)> = Vec::new();
     for (kind, status, taint) in BY_CONDITION {
-        if is(kind, status) {
-            ours.push((taint, "NoSchedule"));
+        if has_condition(kind, status) {
+            desired.push((taint, "NoSchedule"));
             if *kind == "Ready" && may_evict {
-                ours.push((taint, "NoExecute"));
+                desired.push((taint, "NoExecute"));
             }
         }
     }
     if node["spec"]["unschedulable"] == true {
-        ours.push((UNSCHEDULABLE, "NoSchedule"));
+        desired.push((UNSCHEDULABLE, "NoSchedule"));
     }
     // A kubelet registers with the not-ready taint. Keep it until a Ready condition exists.
-    let undecided = !conditions.iter().any(|condition| condition["type"] == "Ready");
+    let lacks_ready_condition = !conditions.iter().any(|condition| condition["type"] == "Ready");
     let existing = node["spec"]["taints"].as_array().cloned().unwrap_or_default();
     let mut taints = Vec::new();
     for taint in &existing {
@@ -47,11 +47,11 @@ pub(super) fn desired_taints(node: &Value, may_evict: bool, now: Timestamp) -> V
             || BY_CONDITION.iter().any(|(kind, _, name)| {
                 *name == key && (effect == "NoSchedule" || (effect == "NoExecute" && *kind == "Ready"))
             });
-        if !managed || (undecided && key == NOT_READY) || ours.contains(&(key, effect)) {
+        if !managed || (lacks_ready_condition && key == NOT_READY) || desired.contains(&(key, effect)) {
             taints.push(taint.clone());
         }
     }
-    for (key, effect) in ours {
+    for (key, effect) in desired {
         if !taints.iter().any(|taint| taint["key"] == key && taint["effect"] == effect) {
             taints.push(json!({"key": key, "effect": effect, "timeAdded": rfc3339(now)}));
         }
@@ -74,9 +74,9 @@ pub(crate) fn toleration_seconds(tolerations: &[Value], taints: &[Value]) -> Opt
         let (mut tolerated, mut seconds) = (false, None);
         for toleration in matching {
             tolerated = true;
-            if let Some(given) = toleration["tolerationSeconds"].as_i64() {
-                let given = u64::try_from(given).unwrap_or(0);
-                seconds = Some(seconds.map_or(given, |existing: u64| existing.min(given)));
+            if let Some(limit) = toleration["tolerationSeconds"].as_i64() {
+                let limit = u64::try_from(limit).unwrap_or(0);
+                seconds = Some(seconds.map_or(limit, |existing: u64| existing.min(limit)));
             }
         }
         if !tolerated {
@@ -103,11 +103,16 @@ mod tests {
             };
             taints.iter().map(format_taint).collect::<Vec<_>>().join(" ")
         };
-        let own = json!({"key": "gpu", "effect": "NoSchedule"});
+        let user_taint = json!({"key": "gpu", "effect": "NoSchedule"});
         let registered = json!({"key": NOT_READY, "effect": "NoSchedule"});
         for (ready, spec, may_evict, expected_taints) in [
-            ("True", json!({"taints": [own]}), true, "gpu:Schedule"),
-            ("False", json!({"taints": [own]}), true, "gpu:Schedule not-ready:Schedule not-ready:Execute"),
+            ("True", json!({"taints": [user_taint]}), true, "gpu:Schedule"),
+            (
+                "False",
+                json!({"taints": [user_taint]}),
+                true,
+                "gpu:Schedule not-ready:Schedule not-ready:Execute",
+            ),
             ("Unknown", json!({}), true, "unreachable:Schedule unreachable:Execute"),
             (
                 "Unknown",

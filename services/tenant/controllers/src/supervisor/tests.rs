@@ -8,7 +8,7 @@ const KEYS: usize = 50;
 /// Issues one read per key, and stops the supervisor when it has consumed all responses.
 #[derive(Default)]
 struct ReadingController {
-    held: BTreeSet<ObjectKey>,
+    unconsumed: BTreeSet<ObjectKey>,
     used: usize,
     stop: CancellationToken,
 }
@@ -27,10 +27,10 @@ impl Controller for ReadingController {
         _now: ClockReading,
         enqueue: &mut dyn FnMut(ObjectKey),
     ) {
-        (0..KEYS).for_each(|at| enqueue(ObjectKey::new(change.resource, "", &at.to_string())));
+        (0..KEYS).for_each(|index| enqueue(ObjectKey::new(change.resource, "", &index.to_string())));
     }
     fn plan(&mut self, _cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
-        if !self.held.remove(key) {
+        if !self.unconsumed.remove(key) {
             return ReconcilePlan::from_actions(vec![ReconcileAction::Read { path: "/".to_owned() }]);
         }
         self.used += 1;
@@ -40,8 +40,8 @@ impl Controller for ReadingController {
         ReconcilePlan::empty()
     }
     fn on_result(&mut self, key: &ObjectKey, _result: &ActionResult) {
-        self.held.insert(key.clone());
-        assert!(self.held.len() <= self.workers(), "more unconsumed responses than workers");
+        self.unconsumed.insert(key.clone());
+        assert!(self.unconsumed.len() <= self.workers(), "more unconsumed responses than workers");
     }
 }
 

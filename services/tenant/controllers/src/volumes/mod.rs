@@ -92,12 +92,13 @@ impl ClaimUse {
     /// Returns true if this volume uses `claim`. For an ephemeral volume the pod must own the claim, because
     /// an unrelated claim could have the same name.
     fn refers_to(&self, pod: &Object, claim: &Object) -> bool {
-        let is_own = || claim.controller().is_some_and(|owner| owner.uid == pod.header.uid.to_string());
-        *self.claim.name == *claim.header.name && (self.template.is_none() || is_own())
+        let is_owned_by_pod =
+            || claim.controller().is_some_and(|owner| owner.uid == pod.header.uid.to_string());
+        *self.claim.name == *claim.header.name && (self.template.is_none() || is_owned_by_pod())
     }
 }
 
 /// Returns the claims that a pod refers to.
 fn claims_of(pod: &Object) -> Vec<ObjectKey> {
-    ClaimUse::all(pod).into_iter().map(|used| used.claim).collect()
+    ClaimUse::all(pod).into_iter().map(|claim_use| claim_use.claim).collect()
 }

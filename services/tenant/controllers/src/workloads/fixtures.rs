@@ -12,9 +12,9 @@ use crate::test_fixture::{ControllerFixture, merged};
 
 /// Returns a workload with a selector and a template for the image `one`, with `spec` merged in.
 pub(crate) fn workload(spec: Value) -> Value {
-    let usual = json!({"spec": {"selector": {"matchLabels": {"app": "web"}},
+    let defaults = json!({"spec": {"selector": {"matchLabels": {"app": "web"}},
         "template": {"metadata": {"labels": {"app": "web"}}}}});
-    merged(merged(usual, image("one")), json!({"spec": spec}))
+    merged(merged(defaults, image("one")), json!({"spec": spec}))
 }
 
 /// Returns a patch that changes a workload's image.
@@ -97,9 +97,9 @@ impl<C: Controller> ControllerFixture<C> {
     /// Returns a condition as `status reason: message`, or an empty string if it is absent.
     pub fn condition_of(&self, resource: ResourceId, name: &str, kind: &str) -> String {
         let object = self.read(resource, name);
-        let found =
+        let condition =
             object["status"]["conditions"].as_array().into_iter().flatten().find(|item| item["type"] == kind);
-        let parts = found.map(|item| {
+        let parts = condition.map(|item| {
             ["status", "reason", "message"].map(|field| item[field].as_str().unwrap_or_default())
         });
         parts.map(|[status, reason, message]| format!("{status} {reason}: {message}")).unwrap_or_default()

@@ -41,8 +41,9 @@ pub(super) fn enqueue_owners(
             enqueue(ObjectKey::new(resource, namespace, &owner.name));
         }
     }
-    let is_same = old.is_none() && change.old.is_some_and(|old| old.header.labels == header.labels);
-    if new.is_none() && !is_same && change.kind != ChangeKind::Deleted {
+    let is_unchanged_orphan =
+        old.is_none() && change.old.is_some_and(|old| old.header.labels == header.labels);
+    if new.is_none() && !is_unchanged_orphan && change.kind != ChangeKind::Deleted {
         cache
             .selecting(resource, change.object)
             .for_each(|owner| enqueue(ObjectKey::for_object(resource, owner)));
@@ -59,7 +60,7 @@ pub(super) fn selector_mismatch_event(
     cache.selector(owner).filter(|selector| !selector.matches(&child.labels()))?;
     let text = "the selector does not match the objects that would be created: recreate this object with a selector \
      that has no controller-managed label, such as pod-template-hash or controller-revision-hash";
-    let regarding = convert::regarding(&cache.catalog().get(resource).gvk, owner);
+    let regarding = convert::involved_object(&cache.catalog().get(resource).gvk, owner);
     Some(ReconcileAction::Event(regarding, EventText::warning("FailedCreate", text)))
 }
 
@@ -77,35 +78,37 @@ pub(super) fn claim<'a>(
         cache.selector(owner).filter(|item| !item.is_everything()).ok_or_else(ReconcilePlan::empty)?;
     let matches = |child: &Object| selector.matches(&child.header.labels) && accepts(child);
     let namespace = owner.header.namespace.as_deref().unwrap_or_default();
-    let (own, mismatched): (Vec<_>, Vec<_>) = cache
+    let (owned, mismatched): (Vec<_>, Vec<_>) = cache
         .controlled_by(children, namespace, &owner.header.uid)
         .into_iter()
         .partition(|child| matches(child));
     if cache.is_deleting(owner) {
-        return Ok(own);
+        return Ok(owned);
     }
     // A webhook that rewrites labels can make every new child mismatch. Wait, to avoid a busy loop.
     if mismatched.iter().any(|child| is_just_created(child, now)) {
         return Err(ReconcilePlan::after(RECREATE_DELAY));
     }
     let (resource, uid) = (cache.catalog().get(owner_resource), owner.header.uid.to_string());
-    let others = |child: &Object| -> Vec<Value> {
+    let other_owners = |child: &Object| -> Vec<Value> {
         child.header.owners.iter().filter(|item| item.uid != uid).map(|item| json!(item)).collect()
     };
-    let release =
-        |child| convert::patch_metadata(cache, children, child, json!({"ownerReferences": others(child)}));
+    let release = |child| {
+        convert::patch_metadata(cache, children, child, json!({"ownerReferences": other_owners(child)}))
+    };
     let mut plan = ReconcilePlan::empty();
     plan.push_concurrent(mismatched.into_iter().map(|child| release(child)));
 
     let is_orphan =
         |child: &&Arc<Object>| child.controller().is_none() && matches(child) && !cache.is_deleting(child);
     let adopt = |child: &Arc<Object>| {
-        let mut owners = others(child);
+        let mut owners = other_owners(child);
         owners.push(convert::controller_reference(&resource.gvk, owner));
         let mut metadata = json!({"ownerReferences": owners});
         if owner_resource == res::JOBS {
-            let kept = child.header.finalizers.iter().map(|item| &**item).filter(|item| *item != FINALIZER);
-            metadata["finalizers"] = kept.chain([FINALIZER]).collect();
+            let other_finalizers =
+                child.header.finalizers.iter().map(|item| &**item).filter(|item| *item != FINALIZER);
+            metadata["finalizers"] = other_finalizers.chain([FINALIZER]).collect();
         }
         convert::patch_metadata(cache, children, child, metadata)
     };
@@ -114,8 +117,8 @@ pub(super) fn claim<'a>(
     if !adoptions.is_empty() {
         // Check that the owner still exists, because the garbage collector would delete objects adopted by a
         // deleted owner.
-        plan.push(convert::require(cache, owner_resource, owner));
+        plan.push(convert::require_live(cache, owner_resource, owner));
         plan.push_concurrent(adoptions);
     }
-    if plan.has_no_actions() { Ok(own) } else { Err(plan) }
+    if plan.has_no_actions() { Ok(owned) } else { Err(plan) }
 }

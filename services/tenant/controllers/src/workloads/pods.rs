@@ -34,7 +34,7 @@ pub(crate) struct WorkloadPod<'a> {
 }
 
 impl<'a> WorkloadPod<'a> {
-    pub fn all(cache: &InformerCache, objects: Vec<&'a Arc<Object>>) -> Vec<WorkloadPod<'a>> {
+    pub fn from_objects(cache: &InformerCache, objects: Vec<&'a Arc<Object>>) -> Vec<WorkloadPod<'a>> {
         let read = |object: &'a Arc<Object>| WorkloadPod {
             object,
             state: cache.pod_state(object),
@@ -52,7 +52,8 @@ impl<'a> WorkloadPod<'a> {
     /// of related pods on the same node.
     pub fn deletion_rank(&self, pods_on_node: usize, now: ClockReading) -> impl Ord + use<> {
         // Compare ages on a logarithmic scale, so that a scale-down is spread over pods of similar age.
-        let age = |at: Timestamp| (now.wall.as_nanosecond() - at.as_nanosecond()).checked_ilog2();
+        let age =
+            |timestamp: Timestamp| (now.wall.as_nanosecond() - timestamp.as_nanosecond()).checked_ilog2();
         let PodState { bound, phase, ready, ready_since, deletion_cost, restarts, .. } = self.state;
         let (created, uid) = (age(self.object.header.created), self.object.header.uid);
         (
@@ -100,9 +101,9 @@ pub(crate) enum PodPhase {
 impl PodState {
     pub fn from_view(view: &PodView) -> PodState {
         let number = |name: &str| view.metadata.annotations.as_ref()?.get(name)?.parse::<i32>().ok();
-        let holds = |kind: &str| view.condition(kind).filter(|condition| condition.status == "True");
-        let disruption =
-            holds("DisruptionTarget").filter(|item| item.reason.as_deref() != Some("TerminationByKubelet"));
+        let true_condition = |kind: &str| view.condition(kind).filter(|condition| condition.status == "True");
+        let disruption = true_condition("DisruptionTarget")
+            .filter(|item| item.reason.as_deref() != Some("TerminationByKubelet"));
         let containers = view.status.container_statuses.iter().chain(&view.status.init_container_statuses);
         PodState {
             phase: match view.phase() {
@@ -115,11 +116,13 @@ impl PodState {
             bound: !view.node().is_empty(),
             ready: view.is_ready(),
             evicted: view.status.reason.as_deref() == Some("Evicted"),
-            ready_since: holds("Ready").and_then(|ready| ready.last_transition_time),
+            ready_since: true_condition("Ready").and_then(|ready| ready.last_transition_time),
             disrupted_since: disruption.and_then(|item| item.last_transition_time),
             restarts: containers.flatten().map(|status| status.restart_count).sum(),
             deletion_cost: number("controller.kubernetes.io/pod-deletion-cost").unwrap_or(0),
-            index: number("batch.kubernetes.io/job-completion-index").filter(|at| *at >= 0).map(i64::from),
+            index: number("batch.kubernetes.io/job-completion-index")
+                .filter(|index| *index >= 0)
+                .map(i64::from),
         }
     }
     pub fn is_terminated(&self) -> bool {
@@ -132,11 +135,11 @@ impl PodState {
             return self.ready;
         }
         let Some(since) = self.ready_since else { return false };
-        let left = min_ready_seconds - seconds_between(since, now.wall);
-        if left > 0 {
-            plan.requeue_within(Duration::from_secs(left.unsigned_abs()));
+        let remaining_seconds = min_ready_seconds - seconds_between(since, now.wall);
+        if remaining_seconds > 0 {
+            plan.requeue_within(Duration::from_secs(remaining_seconds.unsigned_abs()));
         }
-        left <= 0
+        remaining_seconds <= 0
     }
 }
 
@@ -280,12 +283,12 @@ pub(crate) fn resize(
     }
     let pods = &cache.catalog().get(res::PODS).gvr;
     Some(ReconcileAction::SlowStart(SlowStartBatch {
-        regarding: Some(convert::regarding(&cache.catalog().get(resource).gvk, owner)),
+        regarding: Some(convert::involved_object(&cache.catalog().get(resource).gvk, owner)),
         creates: creates
             .into_iter()
             .map(|pod| (pods.clone(), Some(pod.namespace().to_owned()), pod))
             .collect(),
-        deletes: deletes.iter().map(|pod| convert::deletion(cache, res::PODS, pod.object)).collect(),
+        deletes: deletes.iter().map(|pod| convert::delete_request(cache, res::PODS, pod.object)).collect(),
         created: ("SuccessfulCreate", "Created pod: "),
         create_failed: ("FailedCreate", "Error creating: "),
         deleted: ("SuccessfulDelete", "Deleted pod: "),

@@ -65,47 +65,55 @@ impl RevisionHistory {
         let mut older: Vec<TemplateRevision> =
             claimed.into_iter().filter(|item| !cache.is_deleting(item)).filter_map(read).collect();
         older.sort_by_key(|revision| revision.number);
-        let last = older.last().map_or(0, |revision| revision.number);
+        let max_number = older.last().map_or(0, |revision| revision.number);
         let mut data = json!({"spec": {"template": document.get("spec.template")}});
         data["spec"]["template"]["$patch"] = json!("replace");
         let write = match older.iter().rposition(|revision| hash::semantically_equal(&revision.data, &data)) {
-            Some(at) if older[at].number == last => {
-                return Ok(RevisionHistory { newest: older.remove(at), older });
+            Some(index) if older[index].number == max_number => {
+                return Ok(RevisionHistory { newest: older.remove(index), older });
             }
             _ if cache.is_deleting(owner) => return Err(ReconcilePlan::empty()),
             // After a rollback, make the old revision the newest again.
-            Some(at) => {
+            Some(index) => {
                 let resource = cache.catalog().get(res::REVISIONS);
-                let mut object = convert::document(resource, &older[at].object).unwrap_or_default();
-                object.set("revision", last.saturating_add(1));
+                let mut object = convert::document(resource, &older[index].object).unwrap_or_default();
+                object.set("revision", max_number.saturating_add(1));
                 ReconcileAction::Update { gvr: resource.gvr.clone(), subresource: None, object }
             }
-            None => create(cache, (owner_resource, owner), document, data, last.saturating_add(1), now)?,
+            None => {
+                create(cache, (owner_resource, owner), document, data, max_number.saturating_add(1), now)?
+            }
         };
         Err(ReconcilePlan::from_actions(vec![write]))
     }
 
-    pub fn named(&self, name: &str) -> Option<&TemplateRevision> {
+    pub fn find_by_name(&self, name: &str) -> Option<&TemplateRevision> {
         self.older.iter().chain([&self.newest]).find(|revision| revision.name == name)
     }
 
     /// Returns deletes for the oldest revisions beyond the owner's history limit. Revisions that a pod uses,
-    /// and the one named `kept`, are excluded.
+    /// and the one named `current_name`, are excluded.
     pub fn prune(
         &self,
         cache: &InformerCache,
         owner: &Document,
         pods: &[WorkloadPod<'_>],
-        kept: &str,
+        current_name: &str,
     ) -> Vec<ReconcileAction> {
         let limit =
             usize::try_from(owner.get_i64("spec.revisionHistoryLimit").unwrap_or(10)).unwrap_or(usize::MAX);
         let used: HashSet<&str> =
             pods.iter().filter_map(|pod| pod.object.header.labels.get(REVISION_HASH_LABEL)).collect();
-        let unused = self.older.iter().rev().filter(|item| item.name != kept && !used.contains(&*item.label));
+        let unused = self
+            .older
+            .iter()
+            .rev()
+            .filter(|revision| revision.name != current_name && !used.contains(&*revision.label));
         unused
             .skip(limit)
-            .map(|item| ReconcileAction::Delete(convert::deletion(cache, res::REVISIONS, &item.object)))
+            .map(|revision| {
+                ReconcileAction::Delete(convert::delete_request(cache, res::REVISIONS, &revision.object))
+            })
             .collect()
     }
 }
@@ -126,7 +134,9 @@ fn create(
         match cache.get(res::REVISIONS, document.namespace(), &name) {
             None => break (name, hash),
             // Wait first, because a webhook may be modifying every revision that this controller creates.
-            Some(taken) if is_just_created(taken, now) => return Err(ReconcilePlan::after(RECREATE_DELAY)),
+            Some(conflicting) if is_just_created(conflicting, now) => {
+                return Err(ReconcilePlan::after(RECREATE_DELAY));
+            }
             Some(_) => collision = Some(collision.unwrap_or(0) + 1),
         }
     };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use api_machinery::{Document, Gvr, Object};
 use base_clock::{SystemClock, rfc3339};
-use base_ids::TenantId;
+use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -74,7 +74,7 @@ async fn start_on(
         .with_test_writer()
         .try_init();
     let group = RaftGroup::in_memory(KeySpaceLimits::default());
-    let first = bootstrap::command(&bootstrap::BootstrapOptions {
+    let bootstrap_command = bootstrap::command(&bootstrap::BootstrapOptions {
         now: clock.now(),
         keys: pki.to_entries(),
         client_ca_pem: pki.ca_pem().to_owned(),
@@ -83,9 +83,9 @@ async fn start_on(
         dual_stack: false,
     })
     .unwrap();
-    group.write(first).await.unwrap();
+    group.write(bootstrap_command).await.unwrap();
     let plane = ControlPlane::start(tenant_apiserver::ControlPlaneConfig {
-        tenant: TenantId::generate(),
+        tenant: ClusterId::generate(),
         group,
         pki: pki.clone(),
         clock: clock.clone(),
@@ -103,8 +103,8 @@ async fn start_on(
         ..UserInfo::default()
     };
     let stop = CancellationToken::new();
-    let loops = plane.clone();
-    let api_for = move |component: &str| loops.client(tenant_controllers::identity(component), None);
+    let control_plane = plane.clone();
+    let api_for = move |component: &str| control_plane.client(tenant_controllers::identity(component), None);
     let scheduler = tenant_scheduler::SchedulerOptions { holder: "cell-1".to_owned() };
     tokio::spawn(Scheduler::run(api_for("kube-scheduler"), clock.clone(), scheduler, stop.clone()));
     let mut config = tenant_controllers::ControllerManagerConfig::new("cell-1", pki.ca_pem());
@@ -149,12 +149,12 @@ impl TestCluster {
     async fn node(&self, name: &str) {
         self.create(&NODES, "", json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}}))
             .await;
-        let at = rfc3339(base_clock::Timestamp::now());
+        let timestamp = rfc3339(base_clock::Timestamp::now());
         let amounts = json!({"cpu": "8", "memory": "16Gi", "pods": "110"});
         let status = json!({"status": {"capacity": amounts, "allocatable": amounts,
             "addresses": [{"type": "Hostname", "address": name}, {"type": "InternalIP", "address": "10.0.0.1"}],
             "conditions": [{"type": "Ready", "status": "True", "reason": "KubeletReady", "message": "",
-                "lastHeartbeatTime": at, "lastTransitionTime": at}]}});
+                "lastHeartbeatTime": timestamp, "lastTransitionTime": timestamp}]}});
         self.api.patch(&NODES, Some("status"), None, name, PatchRequest::Merge(status)).await.unwrap();
         self.create(
             &LEASES,
@@ -189,9 +189,9 @@ async fn sync_pod(api: &SharedApi, pod: &Object, last: &mut u8) {
         return;
     }
     let task = value["spec"]["containers"][0]["image"] == "task";
-    let over = ["Succeeded", "Failed"].iter().any(|phase| value["status"]["phase"] == *phase);
+    let is_finished = ["Succeeded", "Failed"].iter().any(|phase| value["status"]["phase"] == *phase);
     if pod.header.deleting_since.is_some() {
-        if !over && !pod.header.finalizers.is_empty() {
+        if !is_finished && !pod.header.finalizers.is_empty() {
             let status = json!({"status": {"phase": "Failed"}});
             let _ = api
                 .patch(&PODS, Some("status"), Some(namespace), &pod.header.name, PatchRequest::Merge(status))
@@ -205,13 +205,13 @@ async fn sync_pod(api: &SharedApi, pod: &Object, last: &mut u8) {
         return;
     }
     *last = last.wrapping_add(1);
-    let at = rfc3339(base_clock::Timestamp::now());
+    let timestamp = rfc3339(base_clock::Timestamp::now());
     let ip = format!("10.244.0.{last}");
     let status = if task {
         json!({"phase": "Succeeded"})
     } else {
-        json!({"phase": "Running", "podIP": ip, "podIPs": [{"ip": ip}], "startTime": at,
-            "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": at}]})
+        json!({"phase": "Running", "podIP": ip, "podIPs": [{"ip": ip}], "startTime": timestamp,
+            "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": timestamp}]})
     };
     let patch = PatchRequest::Strategic(json!({"status": status}));
     let response = api.patch(&PODS, Some("status"), Some(namespace), &pod.header.name, patch).await;
@@ -279,9 +279,9 @@ async fn workloads_run_and_are_deleted_end_to_end() {
     };
     until!("three available", available(&cluster.read(&DEPLOYMENTS, "default", "web").await["status"], 3));
     let endpoints = |slices: Vec<Value>| -> usize {
-        let ours =
+        let web_slices =
             slices.iter().filter(|slice| slice["metadata"]["labels"]["kubernetes.io/service-name"] == "web");
-        ours.map(|slice| slice["endpoints"].as_array().map_or(0, Vec::len)).sum()
+        web_slices.map(|slice| slice["endpoints"].as_array().map_or(0, Vec::len)).sum()
     };
     until!("three endpoints", endpoints(cluster.all(&SLICES, "default").await) == 3);
     until!(
@@ -474,8 +474,8 @@ async fn aggregated_objects_are_deleted_with_their_owners_and_namespaces() {
     wardle.flunders.put("d", "free", json!({}));
     let condition = |namespace: Value, kind: &str| {
         let conditions = namespace["status"]["conditions"].as_array().cloned().unwrap_or_default();
-        let found = conditions.into_iter().find(|item| item["type"] == kind).unwrap_or_default();
-        let text = |name: &str| found[name].as_str().unwrap_or_default().to_owned();
+        let matching = conditions.into_iter().find(|item| item["type"] == kind).unwrap_or_default();
+        let text = |name: &str| matching[name].as_str().unwrap_or_default().to_owned();
         format!("{} {}: {}", text("status"), text("reason"), text("message"))
     };
     cluster.delete(&NAMESPACES, "", "d", PropagationPolicy::Background).await;
@@ -539,13 +539,13 @@ async fn hanging_webhook_is_reported_and_blocks_no_other_workload() {
             .create(&DEPLOYMENTS, "default", workload("Deployment", name, json!({"replicas": replicas})))
             .await;
     }
-    let names_it = |item: &Value| {
+    let mentions_webhook = |item: &Value| {
         item["reason"] == "FailedCreate" && item["message"].to_string().contains("hangs.example.com")
     };
     let conditions =
         async || cluster.read(&DEPLOYMENTS, "default", "held").await["status"]["conditions"].take();
     until!("the other has its pods", cluster.all(&PODS, "default").await.len() == 2);
-    until!("a condition", conditions().await.as_array().is_some_and(|all| all.iter().any(names_it)));
-    until!("an Event", cluster.all(&Gvr::core("events"), "default").await.iter().any(names_it));
+    until!("a condition", conditions().await.as_array().is_some_and(|all| all.iter().any(mentions_webhook)));
+    until!("an Event", cluster.all(&Gvr::core("events"), "default").await.iter().any(mentions_webhook));
     assert!(hanging.set_nonblocking(true).and_then(|()| hanging.accept()).is_ok(), "it was called");
 }

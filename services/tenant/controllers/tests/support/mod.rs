@@ -88,10 +88,10 @@ impl FakeCluster {
                         continue;
                     }
                     last = last.wrapping_add(1);
-                    let at = base_clock::rfc3339(header.created);
+                    let timestamp = base_clock::rfc3339(header.created);
                     let ip = format!("10.244.0.{last}");
                     value["status"] = json!({"phase": "Running", "podIP": ip, "podIPs": [{"ip": ip}],
-                        "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": at}]});
+                        "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": timestamp}]});
                     if image == "task" {
                         value["status"] = json!({"phase": "Succeeded"});
                     }

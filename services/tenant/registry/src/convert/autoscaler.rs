@@ -104,35 +104,36 @@ pub(super) fn to_v1(document: &mut Document) {
     for annotation in [METRICS, CURRENT_METRICS, CONDITIONS, BEHAVIOR] {
         take_annotation(document, annotation);
     }
-    let mut hidden = Map::new();
-    let mut hide = |key: &str, value: Value| hidden.insert(key.to_owned(), Value::from(value.to_string()));
+    let mut annotations = Map::new();
+    let mut annotate =
+        |key: &str, value: Value| annotations.insert(key.to_owned(), Value::from(value.to_string()));
     let mut metrics = take_list(document.0.get_mut("spec"), "metrics");
     if let Some(percent) = metrics.iter().find_map(cpu_utilization) {
         document.set("spec.targetCPUUtilizationPercentage", percent);
     }
     metrics.retain(|metric| cpu_utilization(metric).is_none());
     if !metrics.is_empty() {
-        hide(METRICS, metrics.iter().map(|metric| metric_to_v1(metric, MetricPart::Target)).collect());
+        annotate(METRICS, metrics.iter().map(|metric| metric_to_v1(metric, MetricPart::Target)).collect());
     }
     if let Some(behavior) = document.remove("spec.behavior") {
-        hide(BEHAVIOR, recase_fields(behavior, char::to_ascii_uppercase));
+        annotate(BEHAVIOR, recase_fields(behavior, char::to_ascii_uppercase));
     }
     let current = take_list(document.0.get_mut("status"), "currentMetrics");
     if let Some(percent) = current.iter().filter_map(cpu_utilization).next_back() {
         document.set("status.currentCPUUtilizationPercentage", percent);
     }
     if !current.is_empty() {
-        hide(
+        annotate(
             CURRENT_METRICS,
             current.iter().map(|metric| metric_to_v1(metric, MetricPart::Current)).collect(),
         );
     }
     let conditions = take_list(document.0.get_mut("status"), "conditions");
     if !conditions.is_empty() {
-        hide(CONDITIONS, Value::Array(conditions));
+        annotate(CONDITIONS, Value::Array(conditions));
     }
-    if !hidden.is_empty() {
-        document.object_mut("metadata.annotations").append(&mut hidden);
+    if !annotations.is_empty() {
+        document.object_mut("metadata.annotations").append(&mut annotations);
     }
 }
 
@@ -146,30 +147,30 @@ pub(super) fn to_v2(document: &mut Document) {
         Some(Value::Array(items)) => items,
         _ => Vec::new(),
     };
-    let mut all: Vec<Value> =
+    let mut converted: Vec<Value> =
         list(metrics).iter().map(|metric| metric_to_v2(metric, MetricPart::Target)).collect();
     if let Some(percent) = document.remove("spec.targetCPUUtilizationPercentage") {
         let target = json!({"type": "Utilization", "averageUtilization": percent});
-        all.push(json!({"type": "Resource", "resource": {"name": "cpu", "target": target}}));
+        converted.push(json!({"type": "Resource", "resource": {"name": "cpu", "target": target}}));
     }
-    if !all.is_empty() {
-        document.set("spec.metrics", all);
+    if !converted.is_empty() {
+        document.set("spec.metrics", converted);
     }
     if let Some(behavior) = behavior.map(|behavior| recase_fields(behavior, char::to_ascii_lowercase))
         && behavior.as_object().is_some_and(|members| !members.is_empty())
     {
         document.set("spec.behavior", behavior);
     }
-    let mut all: Vec<Value> =
+    let mut converted: Vec<Value> =
         list(current).iter().map(|metric| metric_to_v2(metric, MetricPart::Current)).collect();
     let percent = document.remove("status.currentCPUUtilizationPercentage");
     // Prefer the annotation if it exists, because it has more detail.
-    if let Some(percent) = percent.filter(|_| all.is_empty()) {
+    if let Some(percent) = percent.filter(|_| converted.is_empty()) {
         let current = json!({"averageUtilization": percent});
-        all.push(json!({"type": "Resource", "resource": {"name": "cpu", "current": current}}));
+        converted.push(json!({"type": "Resource", "resource": {"name": "cpu", "current": current}}));
     }
-    if !all.is_empty() {
-        document.set("status.currentMetrics", all);
+    if !converted.is_empty() {
+        document.set("status.currentMetrics", converted);
     }
     if let Some(conditions) = conditions {
         document.set("status.conditions", conditions);
@@ -179,11 +180,11 @@ pub(super) fn to_v2(document: &mut Document) {
 /// Removes and returns an annotation. Also removes the map if it becomes empty.
 fn take_annotation(document: &mut Document, key: &str) -> Option<String> {
     let annotations = document.get_mut("metadata.annotations")?.as_object_mut()?;
-    let found = annotations.remove(key)?;
+    let value = annotations.remove(key)?;
     if annotations.is_empty() {
         document.remove("metadata.annotations");
     }
-    found.as_str().map(str::to_owned)
+    value.as_str().map(str::to_owned)
 }
 
 fn take_list(object: Option<&mut Value>, name: &str) -> Vec<Value> {
@@ -202,33 +203,33 @@ fn cpu_utilization(metric: &Value) -> Option<i64> {
 }
 
 /// Converts a v2 metric to v1.
-fn metric_to_v1(metric: &Value, side: MetricPart) -> Value {
+fn metric_to_v1(metric: &Value, part: MetricPart) -> Value {
     let mut flat = json!({"type": metric["type"]});
     for (member, target_fields, current_fields) in METRIC_MAPPINGS {
         let Some(source) = metric.get(member) else { continue };
-        let names = if side == MetricPart::Target { target_fields } else { current_fields };
-        let found = names.iter().filter_map(|(deep, name)| {
-            let value = source.pointer(&format!("/{}", deep.replace('.', "/")))?;
+        let names = if part == MetricPart::Target { target_fields } else { current_fields };
+        let fields = names.iter().filter_map(|(v2_path, name)| {
+            let value = source.pointer(&format!("/{}", v2_path.replace('.', "/")))?;
             Some(((*name).to_owned(), value.clone()))
         });
-        flat[member] = Value::Object(found.collect());
+        flat[member] = Value::Object(fields.collect());
     }
     flat
 }
 
 /// Converts a v1 metric to v2.
-fn metric_to_v2(metric: &Value, side: MetricPart) -> Value {
-    let mut whole = Document::default();
-    whole.set("type", metric["type"].clone());
+fn metric_to_v2(metric: &Value, part: MetricPart) -> Value {
+    let mut converted = Document::default();
+    converted.set("type", metric["type"].clone());
     for (member, target_fields, current_fields) in METRIC_MAPPINGS {
         let Some(source) = metric.get(member) else { continue };
-        let names = if side == MetricPart::Target { target_fields } else { current_fields };
-        for (deep, name) in names {
+        let names = if part == MetricPart::Target { target_fields } else { current_fields };
+        for (v2_path, name) in names {
             if let Some(value) = source.get(name) {
-                whole.set(&format!("{member}.{deep}"), value.clone());
+                converted.set(&format!("{member}.{v2_path}"), value.clone());
             }
         }
-        if side == MetricPart::Current {
+        if part == MetricPart::Current {
             continue;
         }
         let has = |name: &str| source.get(name).is_some_and(|value| !value.is_null());
@@ -241,11 +242,11 @@ fn metric_to_v2(metric: &Value, side: MetricPart) -> Value {
         // Upstream's v1 always writes `targetValue`, even if it was not set.
         let target = format!("{member}.target");
         if member == "object" && kind == "AverageValue" && source["targetValue"] == "0" {
-            whole.remove(&format!("{target}.value"));
+            converted.remove(&format!("{target}.value"));
         }
-        whole.set(&format!("{target}.type"), kind);
+        converted.set(&format!("{target}.type"), kind);
     }
-    whole.into_value()
+    converted.into_value()
 }
 
 /// Changes the case of the first letter of every field name and drops null values.
@@ -285,14 +286,14 @@ mod tests {
         let mut document = Document::from_value(v2.clone()).unwrap();
         to_v1(&mut document);
         assert_eq!(document.get_i64("spec.targetCPUUtilizationPercentage"), Some(60));
-        let hidden =
+        let annotation =
             |key: &str| -> Value { serde_json::from_str(document.annotation(key).unwrap()).unwrap() };
         assert_eq!(
-            hidden(METRICS)[2],
+            annotation(METRICS)[2],
             json!({"type": "Resource", "resource": {"name": "memory", "targetAverageUtilization": 5}})
         );
-        assert_eq!(hidden(METRICS)[0]["object"]["target"], json!({"kind": "Service", "name": "s"}));
-        assert_eq!(hidden(BEHAVIOR)["ScaleUp"]["Policies"][0]["PeriodSeconds"], 15);
+        assert_eq!(annotation(METRICS)[0]["object"]["target"], json!({"kind": "Service", "name": "s"}));
+        assert_eq!(annotation(BEHAVIOR)["ScaleUp"]["Policies"][0]["PeriodSeconds"], 15);
         to_v2(&mut document);
         assert_eq!(document.into_value(), v2);
     }

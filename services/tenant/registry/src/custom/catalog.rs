@@ -44,13 +44,17 @@ impl CrdCatalog {
             return None;
         }
         let (_, definition) = self.definitions.get(&*format!("{plural}.{group}"))?;
-        let found = definition.resources().iter().find(|one| one.info().gvr.version == version)?;
-        Some(found.clone().into())
+        let resource =
+            definition.resources().iter().find(|candidate| candidate.info().gvr.version == version)?;
+        Some(resource.clone().into())
     }
 
     /// The resource whose objects have this kind.
     pub fn by_kind(&self, gvk: &Gvk) -> Option<ResourceHandle> {
-        self.served.iter().find(|one| one.info().gvk == *gvk).map(|one| one.clone().into())
+        self.served
+            .iter()
+            .find(|resource| resource.info().gvk == *gvk)
+            .map(|resource| resource.clone().into())
     }
 
     /// Returns all served resources in all versions, sorted by group and resource as in discovery.
@@ -66,19 +70,20 @@ impl CrdCatalog {
         &self.memo
     }
 
-    fn is_built_from(&self, state: &CollectionSnapshot) -> bool {
-        self.source.entries.ptr_eq(&state.entries)
+    fn is_built_from(&self, snapshot: &CollectionSnapshot) -> bool {
+        self.source.entries.ptr_eq(&snapshot.entries)
     }
 
-    /// Builds the catalog for `state`, reusing the definitions that have not changed since `self`.
-    fn rebuild(&self, state: CollectionSnapshot) -> CrdCatalog {
+    /// Builds the catalog for `snapshot`, reusing the definitions that have not changed since `self` was
+    /// built.
+    fn rebuild(&self, snapshot: CollectionSnapshot) -> CrdCatalog {
         let mut definitions = BTreeMap::new();
-        for entry in state.range("", None) {
+        for entry in snapshot.range("", None) {
             let name = &entry.key.name;
-            let before = self.definitions.get(name);
-            let definition = match before {
+            let previous = self.definitions.get(name);
+            let definition = match previous {
                 Some((revision, definition)) if *revision == entry.modified => definition.clone(),
-                _ => match ParsedCrd::read(entry, before.map(|(_, definition)| &**definition)) {
+                _ => match ParsedCrd::read(entry, previous.map(|(_, definition)| &**definition)) {
                     Ok(definition) => Arc::new(definition),
                     // Skip an unreadable CRD so that the others still work. The read error is logged for the
                     // operator.
@@ -87,13 +92,16 @@ impl CrdCatalog {
             };
             definitions.insert(name.clone(), (entry.modified, definition));
         }
-        let all = definitions.values().flat_map(|(_, definition)| definition.resources());
-        let mut served: Vec<Arc<CustomResource>> = all.filter(|one| one.is_served()).cloned().collect();
+        let resources = definitions.values().flat_map(|(_, definition)| definition.resources());
+        let mut served: Vec<Arc<CustomResource>> =
+            resources.filter(|resource| resource.is_served()).cloned().collect();
         served.sort_by(|a, b| {
-            let key = |one: &CustomResource| (one.info().gvr.group.clone(), one.info().gvr.resource.clone());
+            let key = |resource: &CustomResource| {
+                (resource.info().gvr.group.clone(), resource.info().gvr.resource.clone())
+            };
             key(a).cmp(&key(b))
         });
-        CrdCatalog { source: state, definitions, served, memo: MemoSlot::default() }
+        CrdCatalog { source: snapshot, definitions, served, memo: MemoSlot::default() }
     }
 }
 
@@ -101,22 +109,25 @@ impl Registry {
     /// Returns the cluster's custom resources as of this replica's applied state, rebuilding the catalog if a
     /// CRD has changed.
     pub fn crd_catalog(&self) -> Arc<CrdCatalog> {
-        let state = self.group.space().snapshot(CRD_COLLECTION);
-        let known = self.catalog.load_full();
-        if known.is_built_from(&state) {
-            return known;
+        let snapshot = self.group.space().snapshot(CRD_COLLECTION);
+        let cached = self.catalog.load_full();
+        if cached.is_built_from(&snapshot) {
+            return cached;
         }
         let _guard = self.catalog_rebuild_lock.lock();
         // Check again: the previous lock holder may have rebuilt it, and the CRDs may have changed meanwhile.
-        let state = self.group.space().snapshot(CRD_COLLECTION);
-        let known = self.catalog.load_full();
-        if known.is_built_from(&state) {
-            return known;
+        let snapshot = self.group.space().snapshot(CRD_COLLECTION);
+        let cached = self.catalog.load_full();
+        if cached.is_built_from(&snapshot) {
+            return cached;
         }
-        let next =
-            if state.entries.is_empty() { CrdCatalog::empty() } else { Arc::new(known.rebuild(state)) };
-        self.catalog.store(next.clone());
-        next
+        let rebuilt = if snapshot.entries.is_empty() {
+            CrdCatalog::empty()
+        } else {
+            Arc::new(cached.rebuild(snapshot))
+        };
+        self.catalog.store(rebuilt.clone());
+        rebuilt
     }
 }
 

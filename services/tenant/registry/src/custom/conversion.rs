@@ -37,25 +37,27 @@ impl Registry {
     ) -> Result<Vec<Document>, Status> {
         let Some(first) = documents.first() else { return Ok(documents) };
         let prefix = format!("conversion webhook for {}, Kind={}", first.api_version(), first.kind());
-        let failed = |detail: String| Status::internal(format!("{prefix} failed: {detail}"));
+        let webhook_error = |detail: String| Status::internal(format!("{prefix} failed: {detail}"));
         let uid = Uuid::new_v4().to_string();
-        let response =
-            self.call_conversion_webhook(custom, desired_version, &uid, &documents).await.map_err(failed)?;
-        let converted = converted_objects(response, &uid).map_err(failed)?;
+        let response = self
+            .call_conversion_webhook(custom, desired_version, &uid, &documents)
+            .await
+            .map_err(webhook_error)?;
+        let converted = converted_objects(response, &uid).map_err(webhook_error)?;
         if converted.len() != documents.len() {
-            let (got, expected) = (converted.len(), documents.len());
-            return Err(Status::internal(format!("{prefix} returned {got} objects, expected {expected}")));
+            let (actual, expected) = (converted.len(), documents.len());
+            return Err(Status::internal(format!("{prefix} returned {actual} objects, expected {expected}")));
         }
-        let mut done = Vec::with_capacity(documents.len());
-        for (at, (before, after)) in documents.iter().zip(converted).enumerate() {
-            let checked = check_converted(before, after, desired_version);
-            done.push(checked.map_err(|detail| {
+        let mut results = Vec::with_capacity(documents.len());
+        for (index, (original, returned)) in documents.iter().zip(converted).enumerate() {
+            let checked = check_converted(original, returned, desired_version);
+            results.push(checked.map_err(|detail| {
                 Status::internal(format!(
-                    "{prefix} returned invalid converted object at index {at}: {detail}"
+                    "{prefix} returned invalid converted object at index {index}: {detail}"
                 ))
             })?);
         }
-        Ok(done)
+        Ok(results)
     }
 
     async fn call_conversion_webhook(
@@ -79,17 +81,17 @@ impl Registry {
             "request": {"uid": uid, "desiredAPIVersion": desired_version, "objects": documents},
         });
         let target = destination.target(&format!("timeout={}s", TIMEOUT.as_secs()));
-        let shown = format!("Post \"{}{target}\"", destination.base());
+        let error_prefix = format!("Post \"{}{target}\"", destination.base());
         let request = Request::builder()
             .method(Method::POST)
             .uri(target)
             .header(CONTENT_TYPE, "application/json")
             .header(ACCEPT, "application/json, */*")
             .body(Bytes::from(review.to_string()))
-            .map_err(|cause| format!("{shown}: {cause}"))?;
+            .map_err(|cause| format!("{error_prefix}: {cause}"))?;
         let limits = CallLimits { timeout: TIMEOUT, response_bytes: MAX_RESPONSE_BYTES };
         let response = outbound.call(&destination, request, limits).await;
-        let response = response.map_err(|cause| format!("{shown}: {cause}"))?;
+        let response = response.map_err(|cause| format!("{error_prefix}: {cause}"))?;
         if !response.status().is_success() {
             return Err(client_error_message(&response));
         }
@@ -109,13 +111,13 @@ impl Registry {
 
 /// The objects of a `ConversionReview`'s response.
 fn converted_objects(mut review: Value, uid: &str) -> Result<Vec<Value>, String> {
-    let v1 = review["apiVersion"] == "apiextensions.k8s.io/v1";
+    let is_v1 = review["apiVersion"] == "apiextensions.k8s.io/v1";
     let response = &mut review["response"];
     if !response.is_object() {
         return Err("no response provided".to_owned());
     }
     let text = |pointer: &str| response.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
-    if v1 && text("/uid") != uid {
+    if is_v1 && text("/uid") != uid {
         return Err(format!("expected response.uid={uid:?}, got {:?}", text("/uid")));
     }
     if text("/result/status") != "Success" {
@@ -131,46 +133,46 @@ fn converted_objects(mut review: Value, uid: &str) -> Result<Vec<Value>, String>
 }
 
 /// Validates a converted object and restores its original metadata, except for labels and annotations.
-fn check_converted(before: &Document, after: Value, desired_version: &str) -> Result<Document, String> {
-    let mut after = Document::from_value(after).ok_or("the converted value is not an object")?;
-    if after.api_version() != desired_version {
+fn check_converted(original: &Document, converted: Value, desired_version: &str) -> Result<Document, String> {
+    let mut converted = Document::from_value(converted).ok_or("the converted value is not an object")?;
+    if converted.api_version() != desired_version {
         return Err(format!(
             "invalid groupVersion (expected {desired_version}, received {})",
-            after.api_version()
+            converted.api_version()
         ));
     }
-    if after.kind() != before.kind() {
-        return Err(format!("invalid kind (expected {}, received {})", before.kind(), after.kind()));
+    if converted.kind() != original.kind() {
+        return Err(format!("invalid kind (expected {}, received {})", original.kind(), converted.kind()));
     }
-    for (field, had, has) in [
-        ("name", before.name(), after.name()),
-        ("namespace", before.namespace(), after.namespace()),
-        ("UID", before.uid(), after.uid()),
+    for (field, expected, actual) in [
+        ("name", original.name(), converted.name()),
+        ("namespace", original.namespace(), converted.namespace()),
+        ("UID", original.uid(), converted.uid()),
     ] {
-        if had != has {
-            return Err(format!("must have the same {field}: {had} != {has}"));
+        if expected != actual {
+            return Err(format!("must have the same {field}: {expected} != {actual}"));
         }
     }
-    let Some(Value::Object(returned_metadata)) = after.0.remove("metadata") else {
+    let Some(Value::Object(returned_metadata)) = converted.0.remove("metadata") else {
         return Err("missing metadata in converted object".to_owned());
     };
-    let mut metadata = before.metadata().cloned().unwrap_or_default();
+    let mut metadata = original.metadata().cloned().unwrap_or_default();
     for part in ["labels", "annotations"] {
         match returned_metadata.get(part) {
             None | Some(Value::Null) => {
                 metadata.remove(part);
             }
-            Some(Value::Object(texts)) => {
-                if let Some((key, _)) = texts.iter().find(|(_, value)| !value.is_string()) {
+            Some(Value::Object(entries)) => {
+                if let Some((key, _)) = entries.iter().find(|(_, value)| !value.is_string()) {
                     return Err(format!("metadata.{part}[{key}] must be a string in converted object"));
                 }
-                metadata.insert(part.to_owned(), Value::Object(Map::clone(texts)));
+                metadata.insert(part.to_owned(), Value::Object(Map::clone(entries)));
             }
             Some(_) => return Err(format!("invalid metadata.{part} in converted object")),
         }
     }
-    after.0.insert("metadata".to_owned(), Value::Object(metadata));
-    Ok(after)
+    converted.0.insert("metadata".to_owned(), Value::Object(metadata));
+    Ok(converted)
 }
 
 #[cfg(test)]
@@ -207,9 +209,9 @@ mod tests {
             ),
             (json!([]), Err("the converted value is not an object")),
         ] {
-            let got = check_converted(&before, after, "e.com/v2");
+            let actual = check_converted(&before, after, "e.com/v2");
             assert_eq!(
-                got.map(|after| Value::Object(after.metadata().cloned().unwrap())),
+                actual.map(|after| Value::Object(after.metadata().cloned().unwrap())),
                 expected.map_err(str::to_owned)
             );
         }
@@ -225,8 +227,8 @@ mod tests {
             (json!({"uid": "u", "result": {"status": "Failure", "message": "no way"}}), Err("no way")),
             (json!({"uid": "u", "result": {}}), Err("response.result.status was '', not 'Success'")),
         ] {
-            let got = converted_objects(review(response), "u").map(|objects| objects.len());
-            assert_eq!(got, expected.map_err(str::to_owned));
+            let actual = converted_objects(review(response), "u").map(|objects| objects.len());
+            assert_eq!(actual, expected.map_err(str::to_owned));
         }
     }
 }

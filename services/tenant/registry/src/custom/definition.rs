@@ -74,18 +74,20 @@ const TERMINATING_VERBS: [&str; 5] = ["delete", "deletecollection", "get", "list
 const SUBRESOURCE_VERBS: [&str; 3] = ["get", "patch", "update"];
 
 impl ParsedCrd {
-    /// Parses a stored CRD. `before` is the same CRD from the previous catalog. A request may be waiting for
-    /// hundreds of CRDs to be parsed, so their large parts are parsed lazily.
-    pub(super) fn read(entry: &StoredEntry, before: Option<&ParsedCrd>) -> Result<ParsedCrd, Status> {
+    /// Parses a stored CRD. `previous` is the same CRD from the previous catalog. A request may be waiting
+    /// for hundreds of CRDs to be parsed, so their large parts are parsed lazily.
+    pub(super) fn read(entry: &StoredEntry, previous: Option<&ParsedCrd>) -> Result<ParsedCrd, Status> {
         let source = object_from_entry(entry)?;
         let document = api_structural::parse_without_schemas(source.body()).map(Document);
         let document =
             document.ok_or_else(|| Status::internal("failed to parse a stored CustomResourceDefinition"))?;
         let (uid, generation) = (source.header.uid, source.header.generation);
-        let known = before.map(|before| &before.spec).filter(|known| known.uid == uid);
-        let spec = match known.filter(|known| known.generation == generation || known.has_same_spec(&source))
+        let cached_spec =
+            previous.map(|previous| &previous.spec).filter(|cached_spec| cached_spec.uid == uid);
+        let spec = match cached_spec
+            .filter(|cached_spec| cached_spec.generation == generation || cached_spec.has_same_spec(&source))
         {
-            Some(known) => known.clone(),
+            Some(cached_spec) => cached_spec.clone(),
             None => Arc::new(CrdSpec::read(source, &document)),
         };
         let resources = resources(&spec, &document);
@@ -103,10 +105,12 @@ impl CrdSpec {
     fn read(source: Arc<Object>, document: &Document) -> CrdSpec {
         let group = document.get_str("spec.group").unwrap_or_default().to_owned();
         let kind = document.get_str("spec.names.kind").unwrap_or_default();
-        let listed = document.get_array("spec.versions");
-        let versions: Vec<CrdVersion> =
-            listed.iter().map(|one| CrdVersion::read(one, &group, kind, listed)).collect();
-        let storage = listed.iter().position(|one| one["storage"] == true).unwrap_or_default();
+        let raw_versions = document.get_array("spec.versions");
+        let versions: Vec<CrdVersion> = raw_versions
+            .iter()
+            .map(|version| CrdVersion::read(version, &group, kind, raw_versions))
+            .collect();
+        let storage = raw_versions.iter().position(|version| version["storage"] == true).unwrap_or_default();
         let by_webhook = document.get_str("spec.conversion.strategy") == Some("Webhook");
         let webhook = document.get("spec.conversion.webhook").filter(|_| by_webhook).cloned();
         let (uid, generation) = (source.header.uid, source.header.generation);
@@ -128,16 +132,16 @@ impl CrdSpec {
     }
 
     pub(super) fn version(&self, name: &str) -> Option<&CrdVersion> {
-        self.versions.iter().find(|one| one.name == name)
+        self.versions.iter().find(|version| version.name == name)
     }
 
     /// Returns the compiled schema of a version, or `None` if it has none or it no longer compiles.
     pub(super) fn schema<'s>(&'s self, version: &'s CrdVersion) -> Option<&'s CrdSchema> {
         let compile = || {
             let document = self.source.to_document().ok()?;
-            let listed = document.get_array("spec.versions");
-            let found = listed.iter().find(|one| one["name"] == *version.name)?;
-            let schema = found.pointer("/schema/openAPIV3Schema")?;
+            let raw_versions = document.get_array("spec.versions");
+            let raw_version = raw_versions.iter().find(|candidate| candidate["name"] == *version.name)?;
+            let schema = raw_version.pointer("/schema/openAPIV3Schema")?;
             CrdSchema::compile(schema)
                 .inspect_err(|detail| tracing::error!(definition = %self.source.header.name, detail, "failed to compile a stored CRD schema"))
                 .ok()
@@ -147,8 +151,8 @@ impl CrdSpec {
 }
 
 impl CrdVersion {
-    /// Parses one version. `all` holds all versions that the CRD lists.
-    fn read(version: &Value, group: &str, kind: &str, all: &[Value]) -> CrdVersion {
+    /// Parses one version. `all_versions` holds all versions that the CRD lists.
+    fn read(version: &Value, group: &str, kind: &str, all_versions: &[Value]) -> CrdVersion {
         let text = |pointer: &str| version.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
         let name = text("/name").unwrap_or_default();
         let path = |pointer: &str| text(pointer).map(|path| path.trim_start_matches('.').to_owned());
@@ -159,7 +163,7 @@ impl CrdVersion {
         });
         let deprecation = (version["deprecated"] == true).then(|| {
             text("/deprecationWarning")
-                .unwrap_or_else(|| default_deprecation_warning(&name, group, kind, all))
+                .unwrap_or_else(|| default_deprecation_warning(&name, group, kind, all_versions))
         });
         let list = |name: &str| version[name].as_array().cloned().unwrap_or_default();
         let selectable = list("selectableFields")
@@ -182,11 +186,11 @@ impl CrdVersion {
 
 /// Returns the default warning for a deprecated version. It recommends the served, non-deprecated version
 /// with the highest priority above it.
-fn default_deprecation_warning(version: &str, group: &str, kind: &str, all: &[Value]) -> String {
-    let others = all.iter().filter(|other| other["served"] == true && other["deprecated"] != true);
+fn default_deprecation_warning(version: &str, group: &str, kind: &str, all_versions: &[Value]) -> String {
+    let others = all_versions.iter().filter(|other| other["served"] == true && other["deprecated"] != true);
     let names = others.filter_map(|other| other["name"].as_str());
-    let better = names.filter(|name| version_priority(name) > version_priority(version));
-    match better.max_by_key(|name| version_priority(name)) {
+    let preferred = names.filter(|name| version_priority(name) > version_priority(version));
+    match preferred.max_by_key(|name| version_priority(name)) {
         Some(best) => format!("{group}/{version} {kind} is deprecated; use {group}/{best} {kind}"),
         None => format!("{group}/{version} {kind} is deprecated"),
     }
@@ -194,21 +198,21 @@ fn default_deprecation_warning(version: &str, group: &str, kind: &str, all: &[Va
 
 /// The resources of a definition whose names were accepted.
 fn resources(spec: &Arc<CrdSpec>, document: &Document) -> Vec<Arc<CustomResource>> {
-    let holds = |kind: &str| {
+    let has_condition = |kind: &str| {
         let conditions = document.get_array("status.conditions");
-        conditions.iter().any(|one| one["type"] == kind && one["status"] == "True")
+        conditions.iter().any(|item| item["type"] == kind && item["status"] == "True")
     };
     let name = |field: &str| {
         document.get_str(&format!("status.acceptedNames.{field}")).unwrap_or_default().to_owned()
     };
     let (plural, kind) = (name("plural"), name("kind"));
-    let accepted = holds("NamesAccepted") || holds("Established");
+    let accepted = has_condition("NamesAccepted") || has_condition("Established");
     if !accepted || plural.is_empty() || kind.is_empty() || spec.versions.is_empty() {
         return Vec::new();
     }
-    let texts = |field: &str| -> Vec<StaticStr> {
-        let listed = document.get_array(&format!("status.acceptedNames.{field}")).iter();
-        listed.filter_map(Value::as_str).map(|one| Cow::Owned(one.to_owned())).collect()
+    let accepted_names = |field: &str| -> Vec<StaticStr> {
+        let items = document.get_array(&format!("status.acceptedNames.{field}")).iter();
+        items.filter_map(Value::as_str).map(|item| Cow::Owned(item.to_owned())).collect()
     };
     let group = &spec.group;
     let gvr = |version: &str| Gvr {
@@ -222,10 +226,11 @@ fn resources(spec: &Arc<CrdSpec>, document: &Document) -> Vec<Arc<CustomResource
         kind: kind.clone().into(),
     };
     let storage = &spec.versions[spec.storage].name;
-    let terminating = holds("Terminating");
-    let made = spec.versions.iter().enumerate();
-    made.filter(|(at, version)| version.served || *at == spec.storage)
-        .map(|(at, version)| {
+    let terminating = has_condition("Terminating");
+    let versions = spec.versions.iter().enumerate();
+    versions
+        .filter(|(index, version)| version.served || *index == spec.storage)
+        .map(|(index, version)| {
             let verbs = || SUBRESOURCE_VERBS.map(Cow::Borrowed).to_vec();
             let mut subresources = Vec::new();
             if version.status {
@@ -244,8 +249,8 @@ fn resources(spec: &Arc<CrdSpec>, document: &Document) -> Vec<Arc<CustomResource
                 gvk: gvk(&version.name),
                 list_kind: name("listKind").into(),
                 singular: name("singular").into(),
-                short_names: texts("shortNames"),
-                categories: texts("categories"),
+                short_names: accepted_names("shortNames"),
+                categories: accepted_names("categories"),
                 namespaced: document.get_str("spec.scope") == Some("Namespaced"),
                 verbs: VERBS.map(Cow::Borrowed).to_vec(),
                 subresources,
@@ -255,7 +260,7 @@ fn resources(spec: &Arc<CrdSpec>, document: &Document) -> Vec<Arc<CustomResource
                 message: kinds().custom(),
             };
             let memo = MemoSlot::default();
-            Arc::new(CustomResource { info, spec: spec.clone(), version_index: at, terminating, memo })
+            Arc::new(CustomResource { info, spec: spec.clone(), version_index: index, terminating, memo })
         })
         .collect()
 }
@@ -302,14 +307,14 @@ impl CustomResource {
     /// Returns the OpenAPI schema of one object of this version.
     pub fn openapi_schema(&self, dialect: OpenApiVersion) -> Value {
         let fields: Vec<&str> = self.selectable().iter().map(String::as_str).collect();
-        let subject = PublishOptions {
+        let options = PublishOptions {
             group: &self.info.gvk.group,
             version: &self.info.gvk.version,
             kind: &self.info.gvk.kind,
             selectable_fields: &fields,
             preserve_unknown_fields: false,
         };
-        api_structural::publish(self.schema().map(|schema| &***schema.structural()), dialect, subject)
+        api_structural::publish(self.schema().map(|schema| &***schema.structural()), dialect, options)
     }
     /// Returns the CRD's UID and generation, which change whenever its spec changes.
     pub fn spec_version(&self) -> (Uuid, i64) {
@@ -334,7 +339,7 @@ mod tests {
 
     #[test]
     fn deprecation_warning_recommends_a_newer_version() {
-        let all = json!([
+        let versions = json!([
             {"name": "v1alpha1", "served": true, "deprecated": true},
             {"name": "v1alpha2", "served": true, "deprecated": true},
             {"name": "v1beta1", "served": true},
@@ -347,7 +352,7 @@ mod tests {
             ("v1beta3", "e.com/v1beta3 Dep is deprecated"),
         ] {
             assert_eq!(
-                default_deprecation_warning(version, "e.com", "Dep", all.as_array().unwrap()),
+                default_deprecation_warning(version, "e.com", "Dep", versions.as_array().unwrap()),
                 expected
             );
         }

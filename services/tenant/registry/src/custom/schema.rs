@@ -12,10 +12,10 @@ pub struct CrdSchema(Arc<StructuralSchema>);
 
 impl CrdSchema {
     pub(super) fn compile(schema: &Value) -> Result<CrdSchema, String> {
-        let joined = |errors: Vec<FieldError>| {
+        let join_errors = |errors: Vec<FieldError>| {
             errors.iter().map(ToString::to_string).collect::<Vec<String>>().join(", ")
         };
-        StructuralSchema::parse(schema).map(CrdSchema).map_err(joined)
+        StructuralSchema::parse(schema).map(CrdSchema).map_err(join_errors)
     }
 
     /// Removes fields that the schema does not define and returns a `fieldValidation` message for each.
@@ -24,9 +24,9 @@ impl CrdSchema {
     /// Fails if the body is unusable, for example because its metadata is malformed.
     pub fn prune(&self, document: &mut Document) -> Result<Vec<String>, String> {
         let options = PruneOptions { report_unknown: true, ..PruneOptions::default() };
-        let found =
+        let unknown_paths =
             with_value(document, |value| self.0.prune(value, options)).map_err(|error| error.to_string())?;
-        Ok(found.into_iter().map(|path| format!("unknown field {path:?}")).collect())
+        Ok(unknown_paths.into_iter().map(|path| format!("unknown field {path:?}")).collect())
     }
 
     /// Prunes a stored object, which may have been written under an older schema.
@@ -48,14 +48,14 @@ impl CrdSchema {
         &self,
         new: &Document,
         old: Option<&Document>,
-        part: UpdateScope,
+        scope: UpdateScope,
         inline_only: bool,
     ) -> Option<(Vec<FieldError>, Vec<String>)> {
         let value = |document: &Document| Value::Object(document.0.clone());
         let (new, old) = (value(new), old.map(value));
         let verdict = match inline_only {
-            true => self.0.try_validate_inline(&new, old.as_ref(), part)?,
-            false => self.0.validate(&new, old.as_ref(), part),
+            true => self.0.try_validate_inline(&new, old.as_ref(), scope)?,
+            false => self.0.validate(&new, old.as_ref(), scope),
         };
         Some((verdict.errors, verdict.warnings))
     }
@@ -69,10 +69,10 @@ impl CrdSchema {
 /// Runs `work` on the document as a `Value`, without copying it.
 fn with_value<T>(document: &mut Document, work: impl FnOnce(&mut Value) -> T) -> T {
     let mut value = Value::Object(std::mem::take(&mut document.0));
-    let done = work(&mut value);
+    let output = work(&mut value);
     document.0 = match value {
         Value::Object(members) => members,
         _ => Map::new(),
     };
-    done
+    output
 }

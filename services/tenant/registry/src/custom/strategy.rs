@@ -50,12 +50,12 @@ impl Strategy for CustomResource {
         self.validate_against_schema(new, old, write, warnings, true)
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
-        let known: HashSet<&str> = old.map(Document::finalizers).unwrap_or_default().into_iter().collect();
-        let added = new.finalizers().into_iter().filter(|one| !known.contains(one));
+        let existing: HashSet<&str> = old.map(Document::finalizers).unwrap_or_default().into_iter().collect();
+        let added = new.finalizers().into_iter().filter(|finalizer| !existing.contains(finalizer));
         added.filter_map(meta::finalizer_warning).collect()
     }
     fn is_selectable(&self, path: &str) -> bool {
-        self.selectable().iter().any(|one| one == path)
+        self.selectable().iter().any(|field| field == path)
     }
     fn field_value(&self, object: &Object, path: &str) -> String {
         field_text(object, path)
@@ -88,22 +88,23 @@ impl CustomResource {
         inline_only: bool,
     ) -> Option<Vec<FieldError>> {
         let mut errors = Vec::new();
-        let part = if write == WriteScope::Status { UpdateScope::Status } else { UpdateScope::Whole };
+        let scope = if write == WriteScope::Status { UpdateScope::Status } else { UpdateScope::Whole };
         if let Some(schema) = self.schema() {
-            let (found, warned) = schema.validate(new, old, part, inline_only)?;
-            errors.extend(found);
-            warnings.extend(warned);
+            let (schema_errors, schema_warnings) = schema.validate(new, old, scope, inline_only)?;
+            errors.extend(schema_errors);
+            warnings.extend(schema_warnings);
         }
         if let Some(scale) = self.scale() {
-            let written = |path: &String| format!(".{path}");
-            let (spec, status) = (written(&scale.spec_replicas), written(&scale.status_replicas));
-            let selector = scale.selector.as_ref().map(written);
+            let with_leading_dot = |path: &String| format!(".{path}");
+            let (spec, status) =
+                (with_leading_dot(&scale.spec_replicas), with_leading_dot(&scale.status_replicas));
+            let selector = scale.selector.as_ref().map(with_leading_dot);
             let paths = ScalePaths {
                 spec_replicas: &spec,
                 status_replicas: &status,
                 label_selector: selector.as_deref(),
             };
-            errors.extend(api_structural::validate_scale(&Value::Object(new.0.clone()), paths, part));
+            errors.extend(api_structural::validate_scale(&Value::Object(new.0.clone()), paths, scope));
         }
         Some(errors)
     }

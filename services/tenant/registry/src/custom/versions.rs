@@ -34,20 +34,20 @@ impl CustomResource {
     pub(crate) fn serve(&self, entry: &StoredEntry) -> Result<Arc<Object>, Status> {
         let stored = object_from_entry(entry)?;
         let memo = registry::served_memo(entry);
-        let mut last = memo.0.lock();
-        if let Some(last) = &*last
-            && last.spec_version == self.spec_version()
-            && last.version == self.version().name
+        let mut cached = memo.0.lock();
+        if let Some(cached) = &*cached
+            && cached.spec_version == self.spec_version()
+            && cached.version == self.version().name
         {
-            return Ok(last.object.clone());
+            return Ok(cached.object.clone());
         }
-        let made = self.to_served_object(&stored)?;
-        *last = Some(Box::new(ServedObject {
+        let served = self.to_served_object(&stored)?;
+        *cached = Some(Box::new(ServedObject {
             spec_version: self.spec_version(),
             version: self.version().name.clone(),
-            object: made.clone(),
+            object: served.clone(),
         }));
-        Ok(made)
+        Ok(served)
     }
 
     /// Returns true if `stored` must be converted to this version by a webhook.
@@ -91,19 +91,19 @@ impl CustomResource {
     fn to_served_object(&self, stored: &Arc<Object>) -> Result<Arc<Object>, Status> {
         let mut document = self.decode_stored(stored)?;
         self.convert_without_webhook(&mut document, self.version());
-        let made = Object::from_document(&document).map_err(|cause| Status::internal(cause.to_string()))?;
+        let served = Object::from_document(&document).map_err(|cause| Status::internal(cause.to_string()))?;
         // Usually the schema changes nothing, so the stored object can be shared.
-        Ok(if made.body() == stored.body() { stored.clone() } else { Arc::new(made) })
+        Ok(if served.body() == stored.body() { stored.clone() } else { Arc::new(served) })
     }
 
     /// Converts without a webhook: sets `apiVersion` and prunes with the target version's schema.
-    fn convert_without_webhook(&self, document: &mut Document, to: &CrdVersion) {
-        let target_version = format!("{}/{}", self.spec.group, to.name);
+    fn convert_without_webhook(&self, document: &mut Document, target: &CrdVersion) {
+        let target_version = format!("{}/{}", self.spec.group, target.name);
         if document.api_version() == target_version {
             return;
         }
         document.set("apiVersion", target_version);
-        if let Some(schema) = self.spec.schema(to) {
+        if let Some(schema) = self.spec.schema(target) {
             schema.prune_stored(document);
         }
     }
@@ -124,9 +124,9 @@ impl Registry {
             return convert::served_object(resource, &object_from_entry(entry)?);
         };
         if custom.may_need_webhook() {
-            let mut one = vec![object_from_entry(entry)?];
-            self.serve_all(custom, &mut one).await?;
-            return one.pop().ok_or_else(|| Status::internal("conversion returned no object"));
+            let mut objects = vec![object_from_entry(entry)?];
+            self.serve_all(custom, &mut objects).await?;
+            return objects.pop().ok_or_else(|| Status::internal("conversion returned no object"));
         }
         custom.serve(entry)
     }
@@ -203,9 +203,9 @@ impl Registry {
     ) -> Result<(), Status> {
         let target_version = custom.info().gvk.api_version();
         let mut for_webhook = Vec::new();
-        for (at, stored) in objects.iter_mut().enumerate() {
+        for (index, stored) in objects.iter_mut().enumerate() {
             if custom.needs_webhook(stored) {
-                for_webhook.push((at, custom.decode_stored(stored)?));
+                for_webhook.push((index, custom.decode_stored(stored)?));
             } else {
                 *stored = custom.to_served_object(stored)?;
             }
@@ -215,13 +215,13 @@ impl Registry {
         }
         let (indexes, documents): (Vec<usize>, Vec<Document>) = for_webhook.into_iter().unzip();
         let converted = self.convert_by_webhook(custom, &target_version, documents).await?;
-        for (at, mut document) in indexes.into_iter().zip(converted) {
+        for (index, mut document) in indexes.into_iter().zip(converted) {
             if let Some(schema) = custom.schema() {
                 schema.prune_stored(&mut document);
             }
-            let made =
+            let served =
                 Object::from_document(&document).map_err(|cause| Status::internal(cause.to_string()))?;
-            objects[at] = Arc::new(made);
+            objects[index] = Arc::new(served);
         }
         Ok(())
     }

@@ -59,11 +59,11 @@ impl Strategy for ApiServiceStrategy {
         }
         version.report_invalid(&mut errors, names::dns_1035_label(version.text()));
         for (name, max) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1000)] {
-            let at = spec.get(name);
-            let number = at.int().unwrap_or(0);
+            let priority = spec.get(name);
+            let number = priority.int().unwrap_or(0);
             if !(1..=max).contains(&number) {
                 let detail = format!("must be positive and less than {max}");
-                errors.push(at.field.invalid(number, detail));
+                errors.push(priority.field.invalid(number, detail));
             }
         }
         let (service, bundle) = (spec.get("service"), spec.get("caBundle"));

@@ -35,7 +35,7 @@ impl Strategy for DeploymentStrategy {
         }
         new.set_default("spec.revisionHistoryLimit", 10);
         new.set_default("spec.progressDeadlineSeconds", 600);
-        pod_defaults::template(new, TEMPLATE);
+        pod_defaults::default_template(new, TEMPLATE);
     }
     fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         pod_defaults::drop_disabled(new, None, "spec.template.spec");
@@ -54,7 +54,7 @@ impl Strategy for DeploymentStrategy {
     fn validate(&self, new: &Document) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");
         let mut errors = Vec::new();
-        spec.get("replicas").not_negative(&mut errors);
+        spec.get("replicas").check_non_negative(&mut errors);
         if validate_selector(&spec, "deployment", &mut errors) {
             validate_template(&spec, "ReplicaSet", &mut errors);
         }
@@ -67,13 +67,13 @@ impl Strategy for DeploymentStrategy {
             "RollingUpdate" if !rolling.is_set() => {
                 errors.push(rolling.required("this should be defaulted and never be nil"));
             }
-            "RollingUpdate" => rolling_update(&rolling, &mut errors),
+            "RollingUpdate" => validate_rolling_update(&rolling, &mut errors),
             _ => errors.push(strategy.unsupported(&["Recreate", "RollingUpdate"])),
         }
-        spec.get("minReadySeconds").not_negative(&mut errors);
-        spec.get("revisionHistoryLimit").not_negative(&mut errors);
+        spec.get("minReadySeconds").check_non_negative(&mut errors);
+        spec.get("revisionHistoryLimit").check_non_negative(&mut errors);
         let deadline = spec.get("progressDeadlineSeconds");
-        deadline.not_negative(&mut errors);
+        deadline.check_non_negative(&mut errors);
         if deadline.int().is_some_and(|seconds| seconds <= spec.get("minReadySeconds").number()) {
             errors.push(deadline.invalid("must be greater than minReadySeconds"));
         }
@@ -96,58 +96,58 @@ impl Strategy for DeploymentStrategy {
             "collisionCount",
         ];
         let mut errors =
-            replica_counts(new, &counts, &["updatedReplicas", "readyReplicas", "availableReplicas"]);
+            validate_replica_counts(new, &counts, &["updatedReplicas", "readyReplicas", "availableReplicas"]);
         validate_collision_count(new, old, &mut errors);
         errors
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
-        warnings(new, old)
+        workload_warnings(new, old)
     }
 }
 
-fn warnings(new: &Document, old: Option<&Document>) -> Vec<String> {
-    let name = pod_warnings::name(new, "Pod names and hostnames").filter(|_| old.is_none());
+fn workload_warnings(new: &Document, old: Option<&Document>) -> Vec<String> {
+    let name = pod_warnings::name_warning(new, "Pod names and hostnames").filter(|_| old.is_none());
     name.into_iter().chain(pod_warnings::template(new, old, TEMPLATE)).collect()
 }
 
-fn rolling_update(rolling: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_rolling_update(rolling: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
-    count_or_percent(&unavailable, errors);
-    count_or_percent(&surge, errors);
-    if amount(&unavailable) == 0 && amount(&surge) == 0 {
+    validate_count_or_percent(&unavailable, errors);
+    validate_count_or_percent(&surge, errors);
+    if count_or_percent_value(&unavailable) == 0 && count_or_percent_value(&surge) == 0 {
         errors.push(unavailable.invalid("may not be 0 when `maxSurge` is 0"));
     }
-    at_most_100_percent(&unavailable, errors);
+    validate_at_most_100_percent(&unavailable, errors);
 }
 
 /// Validates a non-negative count or a percentage such as `10%`.
-pub(crate) fn count_or_percent(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    match at.value {
+pub(crate) fn validate_count_or_percent(cursor: &FieldCursor<'_>, errors: &mut ErrorList) {
+    match cursor.value {
         Value::Null => {}
-        Value::Number(_) => at.not_negative(errors),
-        Value::String(given) => {
-            let digits = given.strip_suffix('%').unwrap_or("");
+        Value::Number(_) => cursor.check_non_negative(errors),
+        Value::String(text) => {
+            let digits = text.strip_suffix('%').unwrap_or("");
             if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
-                errors.push(at.invalid("a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')"));
+                errors.push(cursor.invalid("a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')"));
             }
         }
-        _ => errors.push(at.invalid("must be an integer or percentage (e.g '5%%')")),
+        _ => errors.push(cursor.invalid("must be an integer or percentage (e.g '5%%')")),
     }
 }
 
-pub(crate) fn at_most_100_percent(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let digits = at.text().strip_suffix('%').unwrap_or_default();
+pub(crate) fn validate_at_most_100_percent(cursor: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let digits = cursor.text().strip_suffix('%').unwrap_or_default();
     let is_number = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
     // A number that is too large to parse is also above 100.
     if is_number && digits.parse::<u64>().map_or(true, |percent| percent > 100) {
-        errors.push(at.invalid("must not be greater than 100%"));
+        errors.push(cursor.invalid("must not be greater than 100%"));
     }
 }
 
 /// Returns the count or the percentage, or 0 if the value is neither.
-fn amount(at: &FieldCursor<'_>) -> i64 {
-    let digits = at.text().strip_suffix('%').unwrap_or(at.text());
-    at.int().or_else(|| digits.parse().ok()).unwrap_or(0)
+fn count_or_percent_value(cursor: &FieldCursor<'_>) -> i64 {
+    let digits = cursor.text().strip_suffix('%').unwrap_or(cursor.text());
+    cursor.int().or_else(|| digits.parse().ok()).unwrap_or(0)
 }
 
 /// Validates the selector and checks that it matches the template. Returns false if it is malformed.
@@ -169,11 +169,11 @@ fn validate_selector(spec: &FieldCursor<'_>, kind_name: &str, errors: &mut Error
             return false;
         }
     }
-    selects_template(spec, errors);
+    validate_selector_matches_template(spec, errors);
     true
 }
 
-fn selects_template(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_selector_matches_template(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (selector_field, labels) = (spec.get("selector"), spec.get("template").get("metadata").get("labels"));
     if !selector_field.is_set() || !selector::matches(selector_field.value, &string_map(labels.value)) {
         let detail = "`selector` does not match template `labels`";
@@ -184,7 +184,7 @@ fn selects_template(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 /// Validates the pod template of a workload whose pods must always be restarted.
 fn validate_template(spec: &FieldCursor<'_>, kind_name: &str, errors: &mut ErrorList) {
     let template = spec.get("template");
-    pod::template(&template, errors);
+    pod::validate_template(&template, errors);
     let pod = template.get("spec");
     if pod.get("restartPolicy").text() != "Always" {
         errors.push(pod.get("restartPolicy").unsupported(&["Always"]));
@@ -194,15 +194,15 @@ fn validate_template(spec: &FieldCursor<'_>, kind_name: &str, errors: &mut Error
 }
 
 fn validate_immutable(new: &Document, old: &Document, path: &str, errors: &mut ErrorList) {
-    errors.extend(meta::immutable(new.get(path), old.get(path), &FieldPath::new(path)));
+    errors.extend(meta::check_immutable(new.get(path), old.get(path), &FieldPath::new(path)));
 }
 
 /// Checks that none of `counts` is negative and none of `parts` exceeds `status.replicas`.
-fn replica_counts(new: &Document, counts: &[&str], parts: &[&str]) -> ErrorList {
+fn validate_replica_counts(new: &Document, counts: &[&str], parts: &[&str]) -> ErrorList {
     let status = FieldCursor::top(new, "status");
     let mut errors = Vec::new();
     for name in counts {
-        status.get(name).not_negative(&mut errors);
+        status.get(name).check_non_negative(&mut errors);
     }
     for part in parts.iter().map(|name| status.get(name)) {
         if part.number() > status.get("replicas").number() {
@@ -220,12 +220,12 @@ fn replica_counts(new: &Document, counts: &[&str], parts: &[&str]) -> ErrorList 
 
 /// Checks that `collisionCount` never decreases, because generated names depend on it.
 fn validate_collision_count(new: &Document, old: &Document, errors: &mut ErrorList) {
-    let (now, before) = (
+    let (new_count, old_count) = (
         FieldCursor::top(new, "status").get("collisionCount"),
         FieldCursor::top(old, "status").get("collisionCount"),
     );
-    if before.is_set() && (!now.is_set() || now.number() < before.number()) {
-        errors.push(now.invalid_number("cannot be decremented"));
+    if old_count.is_set() && (!new_count.is_set() || new_count.number() < old_count.number()) {
+        errors.push(new_count.invalid_number("cannot be decremented"));
     }
 }
 
@@ -262,7 +262,7 @@ impl Strategy for ReplicaStrategy {
             new.set_default("spec.selector", labels.clone());
             new.set_default("metadata.labels", labels);
         }
-        pod_defaults::template(new, TEMPLATE);
+        pod_defaults::default_template(new, TEMPLATE);
     }
     fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         pod_defaults::drop_disabled(new, None, "spec.template.spec");
@@ -273,8 +273,8 @@ impl Strategy for ReplicaStrategy {
     fn validate(&self, new: &Document) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");
         let mut errors = Vec::new();
-        spec.get("replicas").not_negative(&mut errors);
-        spec.get("minReadySeconds").not_negative(&mut errors);
+        spec.get("replicas").check_non_negative(&mut errors);
+        spec.get("minReadySeconds").check_non_negative(&mut errors);
         match self {
             // Upstream's message also says "deployment" for a ReplicaSet.
             ReplicaStrategy::Set => {
@@ -297,7 +297,7 @@ impl Strategy for ReplicaStrategy {
         let parts = ["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
         let mut counts = vec!["replicas", "observedGeneration", "terminatingReplicas"];
         counts.extend(parts);
-        replica_counts(new, &counts, &parts)
+        validate_replica_counts(new, &counts, &parts)
     }
     fn selectable_fields(&self) -> &'static [&'static str] {
         &["status.replicas"]
@@ -308,7 +308,7 @@ impl Strategy for ReplicaStrategy {
         if text.is_empty() { "0".to_owned() } else { text }
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
-        warnings(new, old)
+        workload_warnings(new, old)
     }
 }
 
@@ -323,8 +323,8 @@ fn validate_map_selector(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
         return;
     }
     let labels = template.get("metadata").get("labels");
-    let have = string_map(labels.value);
-    if string_map(selector_field.value).iter().any(|(key, value)| have.get(key) != Some(value)) {
+    let template_labels = string_map(labels.value);
+    if string_map(selector_field.value).iter().any(|(key, value)| template_labels.get(key) != Some(value)) {
         let detail = "`selector` does not match template `labels`";
         errors.push(labels.field.invalid(labels.value.clone(), detail));
     }
@@ -371,7 +371,7 @@ impl Strategy for StatefulSetStrategy {
                 default_string(status, "phase", "Pending");
             }
         }
-        pod_defaults::template(new, TEMPLATE);
+        pod_defaults::default_template(new, TEMPLATE);
     }
     fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         pod_defaults::drop_disabled(new, None, "spec.template.spec");
@@ -383,7 +383,7 @@ impl Strategy for StatefulSetStrategy {
         let mut errors = validate_stateful_set_spec(new);
         let spec = FieldCursor::top(new, "spec");
         for claim in spec.get("volumeClaimTemplates").items() {
-            super::storage::claim_spec(&claim.get("spec"), &mut errors);
+            super::storage::validate_claim_spec(&claim.get("spec"), &mut errors);
         }
         let service = spec.get("serviceName");
         if !service.is_empty() {
@@ -402,14 +402,14 @@ impl Strategy for StatefulSetStrategy {
             "persistentVolumeClaimRetentionPolicy",
             "minReadySeconds",
         ];
-        let fixed = |document: &Document| {
+        let immutable_part = |document: &Document| {
             let mut spec = document.spec().cloned().unwrap_or_default();
             if let Value::Object(spec) = &mut spec {
                 spec.retain(|name, _| !allowed.contains(&name.as_str()));
             }
             spec
         };
-        if fixed(new) != fixed(old) {
+        if immutable_part(new) != immutable_part(old) {
             errors.push(FieldPath::new("spec").forbidden("updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden"));
         }
         errors
@@ -418,22 +418,22 @@ impl Strategy for StatefulSetStrategy {
         let parts = ["readyReplicas", "currentReplicas", "updatedReplicas", "availableReplicas"];
         let mut counts = vec!["replicas", "observedGeneration", "collisionCount"];
         counts.extend(parts);
-        let mut errors = replica_counts(new, &counts, &parts);
+        let mut errors = validate_replica_counts(new, &counts, &parts);
         validate_collision_count(new, old, &mut errors);
         errors
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
-        let mut all = pod_warnings::template(new, old, TEMPLATE);
+        let mut warnings = pod_warnings::template(new, old, TEMPLATE);
         let spec = FieldCursor::top(new, "spec");
         for claim in spec.get("volumeClaimTemplates").items() {
             // Upstream omits `spec` from the path on create, and spells it `Spec` on update.
             let field = if old.is_some() { claim.field.child("Spec") } else { claim.field.clone() };
-            all.extend(volume_warnings::claim_spec(&FieldCursor::new(claim.value.get("spec"), field)));
+            warnings.extend(volume_warnings::claim_spec(&FieldCursor::new(claim.value.get("spec"), field)));
         }
         if spec.get("revisionHistoryLimit").number() < 0 {
-            all.push("spec.revisionHistoryLimit: a negative value retains all historical revisions; a value >= 0 is recommended".to_owned());
+            warnings.push("spec.revisionHistoryLimit: a negative value retains all historical revisions; a value >= 0 is recommended".to_owned());
         }
-        all
+        warnings
     }
 }
 
@@ -452,22 +452,22 @@ fn validate_stateful_set_spec(new: &Document) -> ErrorList {
         }
         "OnDelete" => {}
         "RollingUpdate" => {
-            rolling.get("partition").not_negative(&mut errors);
+            rolling.get("partition").check_non_negative(&mut errors);
             let max_unavailable = rolling.get("maxUnavailable");
-            count_or_percent(&max_unavailable, &mut errors);
-            if max_unavailable.is_set() && amount(&max_unavailable) == 0 {
+            validate_count_or_percent(&max_unavailable, &mut errors);
+            if max_unavailable.is_set() && count_or_percent_value(&max_unavailable) == 0 {
                 errors.push(max_unavailable.invalid("cannot be 0"));
             }
-            at_most_100_percent(&max_unavailable, &mut errors);
+            validate_at_most_100_percent(&max_unavailable, &mut errors);
         }
         _ => errors.push(strategy.invalid("must be 'RollingUpdate' or 'OnDelete'")),
     }
     let policy = spec.get("persistentVolumeClaimRetentionPolicy");
-    policy.get("whenDeleted").one_of(&mut errors, &["Retain", "Delete"]);
-    policy.get("whenScaled").one_of(&mut errors, &["Retain", "Delete"]);
-    spec.get("replicas").not_negative(&mut errors);
-    spec.get("minReadySeconds").not_negative(&mut errors);
-    spec.get("ordinals").get("start").not_negative(&mut errors);
+    policy.get("whenDeleted").check_one_of(&mut errors, &["Retain", "Delete"]);
+    policy.get("whenScaled").check_one_of(&mut errors, &["Retain", "Delete"]);
+    spec.get("replicas").check_non_negative(&mut errors);
+    spec.get("minReadySeconds").check_non_negative(&mut errors);
+    spec.get("ordinals").get("start").check_non_negative(&mut errors);
     if validate_selector(&spec, "statefulset", &mut errors) {
         validate_template(&FieldCursor::top(&with_claims(new), "spec"), "StatefulSet", &mut errors);
     }
@@ -487,10 +487,14 @@ fn with_claims(set: &Document) -> Document {
     if names.is_empty() {
         return set;
     }
-    let claimed = |name: &String| json!({"name": name, "persistentVolumeClaim": {"claimName": name}});
-    let mut volumes: Vec<Value> = names.iter().map(claimed).collect();
-    let own = set.get_array("spec.template.spec.volumes").iter();
-    volumes.extend(own.filter(|one| one["name"].as_str().is_none_or(|name| !names.contains(name))).cloned());
+    let claim_volume = |name: &String| json!({"name": name, "persistentVolumeClaim": {"claimName": name}});
+    let mut volumes: Vec<Value> = names.iter().map(claim_volume).collect();
+    let template_volumes = set.get_array("spec.template.spec.volumes").iter();
+    volumes.extend(
+        template_volumes
+            .filter(|volume| volume["name"].as_str().is_none_or(|name| !names.contains(name)))
+            .cloned(),
+    );
     set.set("spec.template.spec.volumes", volumes);
     set
 }
@@ -523,7 +527,7 @@ impl Strategy for DaemonSetStrategy {
             new.set_default("spec.updateStrategy.rollingUpdate.maxSurge", 0);
         }
         new.set_default("spec.revisionHistoryLimit", 10);
-        pod_defaults::template(new, TEMPLATE);
+        pod_defaults::default_template(new, TEMPLATE);
         if new.annotation(TEMPLATE_GENERATION).is_none() {
             set_template_generation(new, 0);
         }
@@ -551,25 +555,25 @@ impl Strategy for DaemonSetStrategy {
             &selector_field.field,
         );
         if selector_errors.is_empty() {
-            selects_template(&spec, &mut errors);
+            validate_selector_matches_template(&spec, &mut errors);
         }
         errors.extend(selector_errors);
         if selector_field.is_set() && selector::is_empty(Some(selector_field.value)) {
             errors.push(selector_field.invalid("empty selector is invalid for daemonset"));
         }
         validate_template(&spec, "DaemonSet", &mut errors);
-        spec.get("minReadySeconds").not_negative(&mut errors);
+        spec.get("minReadySeconds").check_non_negative(&mut errors);
         let strategy = spec.get("updateStrategy");
         match strategy.get("type").text() {
             "OnDelete" => {}
             "RollingUpdate" => {
                 let rolling = strategy.get("rollingUpdate");
                 let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
-                for at in [&unavailable, &surge] {
-                    count_or_percent(at, &mut errors);
-                    at_most_100_percent(at, &mut errors);
+                for cursor in [&unavailable, &surge] {
+                    validate_count_or_percent(cursor, &mut errors);
+                    validate_at_most_100_percent(cursor, &mut errors);
                 }
-                match (amount(&unavailable), amount(&surge)) {
+                match (count_or_percent_value(&unavailable), count_or_percent_value(&surge)) {
                     (0, 0) => errors.push(unavailable.required("cannot be 0 when maxSurge is 0")),
                     (0, _) | (_, 0) => {}
                     _ => errors.push(surge.invalid("may not be set when maxUnavailable is non-zero")),
@@ -577,7 +581,7 @@ impl Strategy for DaemonSetStrategy {
             }
             _ => errors.push(strategy.unsupported(&["RollingUpdate", "OnDelete"])),
         }
-        spec.get("revisionHistoryLimit").not_negative(&mut errors);
+        spec.get("revisionHistoryLimit").check_non_negative(&mut errors);
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
@@ -599,7 +603,7 @@ impl Strategy for DaemonSetStrategy {
             "numberUnavailable",
             "collisionCount",
         ] {
-            status.get(name).not_negative(&mut errors);
+            status.get(name).check_non_negative(&mut errors);
         }
         validate_collision_count(new, old, &mut errors);
         errors
@@ -619,7 +623,7 @@ pub(crate) struct ControllerRevisionStrategy;
 impl Strategy for ControllerRevisionStrategy {
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        FieldCursor::top(new, "revision").not_negative(&mut errors);
+        FieldCursor::top(new, "revision").check_non_negative(&mut errors);
         match FieldCursor::top(new, "data").value {
             Value::Object(_) => {}
             Value::Null => errors.push(FieldPath::new("data").required("data is mandatory")),
@@ -629,7 +633,7 @@ impl Strategy for ControllerRevisionStrategy {
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        FieldCursor::top(new, "revision").not_negative(&mut errors);
+        FieldCursor::top(new, "revision").check_non_negative(&mut errors);
         validate_immutable(new, old, "data", &mut errors);
         errors
     }

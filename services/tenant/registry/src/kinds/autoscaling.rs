@@ -57,7 +57,7 @@ impl Strategy for HpaStrategy {
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
         let mut errors = Vec::new();
         for name in ["currentReplicas", "desiredReplicas"] {
-            FieldCursor::top(new, "status").get(name).not_negative(&mut errors);
+            FieldCursor::top(new, "status").get(name).check_non_negative(&mut errors);
         }
         errors
     }
@@ -79,9 +79,9 @@ fn validate(new: &Document, old: Option<&Document>) -> ErrorList {
     let mut errors = Vec::new();
     let (min, max) = (spec.get("minReplicas"), spec.get("maxReplicas"));
     // Upstream allows scaling to zero only behind a feature gate.
-    let lowest = i64::from(old.and_then(|old| old.get_i64("spec.minReplicas")) != Some(0));
-    if min.int().is_some_and(|count| count < lowest) {
-        errors.push(min.invalid(format!("must be greater than or equal to {lowest}")));
+    let lower_bound = i64::from(old.and_then(|old| old.get_i64("spec.minReplicas")) != Some(0));
+    if min.int().is_some_and(|count| count < lower_bound) {
+        errors.push(min.invalid(format!("must be greater than or equal to {lower_bound}")));
     }
     match max.int().unwrap_or(0) {
         0 => errors.push(max.required("must be set and greater than 0")),
@@ -89,19 +89,20 @@ fn validate(new: &Document, old: Option<&Document>) -> ErrorList {
         _ => {}
     }
     if min.int().is_some_and(|min| max.int().unwrap_or(0) < min) {
-        let shown = max.int().unwrap_or(0);
-        errors.push(max.field.invalid(shown, "must be greater than or equal to `minReplicas`"));
+        let max_replicas = max.int().unwrap_or(0);
+        errors.push(max.field.invalid(max_replicas, "must be greater than or equal to `minReplicas`"));
     }
     let target = spec.get("scaleTargetRef");
     let unchanged = |path: &str| old.is_some_and(|old| old.get(path) == new.get(path));
-    let version = if unchanged("spec.scaleTargetRef.apiVersion") && unchanged("spec.scaleTargetRef.kind") {
+    let target_rule = if unchanged("spec.scaleTargetRef.apiVersion") && unchanged("spec.scaleTargetRef.kind")
+    {
         ApiVersionRule::Unchecked
     } else if target.get("kind").text() == "ReplicationController" {
         ApiVersionRule::Any
     } else {
         ApiVersionRule::WithGroup
     };
-    validate_reference(&target, version, &mut errors);
+    validate_reference(&target, target_rule, &mut errors);
     let was_invalid = |metric: FieldCursor<'_>| {
         api_version_error(
             metric.get("object").get("describedObject").get("apiVersion").text(),
@@ -109,16 +110,17 @@ fn validate(new: &Document, old: Option<&Document>) -> ErrorList {
         )
         .is_some()
     };
-    let described = match old.map(|old| FieldCursor::top(old, "spec").get("metrics")) {
-        Some(before) if before.items().any(was_invalid) => ApiVersionRule::Unchecked,
+    let described_object_rule = match old.map(|old| FieldCursor::top(old, "spec").get("metrics")) {
+        Some(old_metrics) if old_metrics.items().any(was_invalid) => ApiVersionRule::Unchecked,
         _ => ApiVersionRule::Any,
     };
     let metrics = spec.get("metrics");
     for metric in metrics.items() {
-        self::validate_metric(&metric, described, &mut errors);
+        self::validate_metric(&metric, described_object_rule, &mut errors);
     }
-    let from_outside = |metric: FieldCursor<'_>| matches!(metric.get("type").text(), "Object" | "External");
-    if min.int() == Some(0) && !metrics.items().any(from_outside) {
+    let is_object_or_external =
+        |metric: FieldCursor<'_>| matches!(metric.get("type").text(), "Object" | "External");
+    if min.int() == Some(0) && !metrics.items().any(is_object_or_external) {
         errors.push(metrics.forbidden(
             "must specify at least one Object or External metric to support scaling to zero replicas",
         ));
@@ -132,15 +134,15 @@ fn validate(new: &Document, old: Option<&Document>) -> ErrorList {
     errors
 }
 
-fn validate_reference(at: &FieldCursor<'_>, version: ApiVersionRule, errors: &mut ErrorList) {
+fn validate_reference(reference: &FieldCursor<'_>, rule: ApiVersionRule, errors: &mut ErrorList) {
     for name in ["kind", "name"] {
-        let part = at.get(name);
+        let part = reference.get(name);
         if part.require(errors) {
             part.report_invalid(errors, names::path_segment(part.text(), false));
         }
     }
-    let given = at.get("apiVersion");
-    errors.extend(api_version_error(given.text(), version).map(|detail| given.invalid(detail)));
+    let api_version = reference.get("apiVersion");
+    errors.extend(api_version_error(api_version.text(), rule).map(|detail| api_version.invalid(detail)));
 }
 
 fn api_version_error(text: &str, rule: ApiVersionRule) -> Option<String> {
@@ -167,7 +169,7 @@ fn validate_scaling_rules(rules: &FieldCursor<'_>, errors: &mut ErrorList) {
         }
         _ => {}
     }
-    rules.get("selectPolicy").one_of(errors, &["Disabled", "Max", "Min"]);
+    rules.get("selectPolicy").check_one_of(errors, &["Disabled", "Max", "Min"]);
     let policies = rules.get("policies");
     if policies.is_empty() {
         errors.push(policies.required("must specify at least one Policy"));
@@ -178,13 +180,13 @@ fn validate_scaling_rules(rules: &FieldCursor<'_>, errors: &mut ErrorList) {
             errors.push(kind.unsupported(&["Percent", "Pods"]));
         }
         for name in ["value", "periodSeconds"] {
-            let at = policy.get(name);
-            let number = at.int().unwrap_or(0);
+            let cursor = policy.get(name);
+            let number = cursor.int().unwrap_or(0);
             if number <= 0 {
-                errors.push(at.field.invalid(number, "must be greater than zero"));
+                errors.push(cursor.field.invalid(number, "must be greater than zero"));
             }
             if name == "periodSeconds" && number > MAX_PERIOD_SECONDS {
-                errors.push(at.invalid(format!("must be less than or equal to {MAX_PERIOD_SECONDS}")));
+                errors.push(cursor.invalid(format!("must be less than or equal to {MAX_PERIOD_SECONDS}")));
             }
         }
     }
@@ -194,7 +196,7 @@ fn validate_scaling_rules(rules: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-fn validate_metric(metric: &FieldCursor<'_>, described: ApiVersionRule, errors: &mut ErrorList) {
+fn validate_metric(metric: &FieldCursor<'_>, described_object_rule: ApiVersionRule, errors: &mut ErrorList) {
     let kind = metric.get("type");
     let expected = METRICS.iter().find(|(name, _)| *name == kind.text()).map(|(_, field)| *field);
     if kind.is_empty() {
@@ -209,7 +211,7 @@ fn validate_metric(metric: &FieldCursor<'_>, described: ApiVersionRule, errors: 
         .collect();
     // Only the first source is validated. Additional ones are rejected below.
     if let Some(first) = present.first() {
-        validate_metric_source(first, &metric.get(first), described, errors);
+        validate_metric_source(first, &metric.get(first), described_object_rule, errors);
     }
     if let Some(expected) = expected
         && !metric.get(expected).is_set()
@@ -225,19 +227,19 @@ fn validate_metric(metric: &FieldCursor<'_>, described: ApiVersionRule, errors: 
 
 fn validate_metric_source(
     kind: &str,
-    at: &FieldCursor<'_>,
-    described: ApiVersionRule,
+    source: &FieldCursor<'_>,
+    described_object_rule: ApiVersionRule,
     errors: &mut ErrorList,
 ) {
-    let target = at.get("target");
-    let (value, average) = (target.get("value").is_set(), target.get("averageValue").is_set());
-    let utilization = target.get("averageUtilization").is_set();
+    let target = source.get("target");
+    let (has_value, has_average) = (target.get("value").is_set(), target.get("averageValue").is_set());
+    let has_utilization = target.get("averageUtilization").is_set();
     if kind == "object" {
-        validate_reference(&at.get("describedObject"), described, errors);
+        validate_reference(&source.get("describedObject"), described_object_rule, errors);
     }
     match kind {
         "object" | "external" | "pods" => {
-            let name = at.get("metric").get("name");
+            let name = source.get("metric").get("name");
             if name.is_empty() {
                 errors.push(name.required("must specify a metric name"));
             } else {
@@ -245,13 +247,13 @@ fn validate_metric_source(
             }
         }
         _ => {
-            let name = at.get("name");
+            let name = source.get("name");
             if name.is_empty() {
                 errors.push(name.required("must specify a resource name"));
             } else if kind == "containerResource" {
-                resources::container_name(name.text(), &name.field, errors);
+                resources::validate_container_resource_name(name.text(), &name.field, errors);
             }
-            let container = at.get("container");
+            let container = source.get("container");
             if kind == "containerResource" {
                 if container.is_empty() {
                     errors.push(container.required("must specify a container"));
@@ -263,26 +265,26 @@ fn validate_metric_source(
     }
     self::validate_metric_target(&target, errors);
     match kind {
-        "object" if !value && !average => {
+        "object" if !has_value && !has_average => {
             errors.push(target.get("averageValue").required("must set either a target value or averageValue"))
         }
-        "external" if !value && !average => errors.push(
+        "external" if !has_value && !has_average => errors.push(
             target
                 .get("averageValue")
                 .required("must set either a target value for metric or a per-pod target"),
         ),
-        "external" if value && average => errors.push(
+        "external" if has_value && has_average => errors.push(
             target.get("value").forbidden("may not set both a target value for metric and a per-pod target"),
         ),
-        "pods" if !average => {
+        "pods" if !has_average => {
             errors.push(target.get("averageValue").required("must specify a positive target averageValue"))
         }
-        "resource" | "containerResource" if !utilization && !average => errors.push(
+        "resource" | "containerResource" if !has_utilization && !has_average => errors.push(
             target
                 .get("averageUtilization")
                 .required("must set either a target raw value or a target utilization"),
         ),
-        "resource" | "containerResource" if utilization && average => errors.push(
+        "resource" | "containerResource" if has_utilization && has_average => errors.push(
             target
                 .get("averageValue")
                 .forbidden("may not set both a target raw value and a target utilization"),
@@ -300,9 +302,9 @@ fn validate_metric_target(target: &FieldCursor<'_>, errors: &mut ErrorList) {
         errors.push(kind.invalid("must be either Utilization, Value, or AverageValue"));
     }
     for name in ["value", "averageValue"] {
-        let at = target.get(name);
-        if Quantity::from_json(at.value).is_ok_and(|amount| amount.is_zero() || amount.is_negative()) {
-            errors.push(at.invalid("must be positive"));
+        let cursor = target.get(name);
+        if Quantity::from_json(cursor.value).is_ok_and(|amount| amount.is_zero() || amount.is_negative()) {
+            errors.push(cursor.invalid("must be positive"));
         }
     }
     let utilization = target.get("averageUtilization");

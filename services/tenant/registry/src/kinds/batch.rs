@@ -32,7 +32,7 @@ impl Strategy for JobStrategy {
     }
     fn defaults(&self, new: &mut Document) {
         spec_defaults(new, "spec");
-        pod_defaults::template(new, "spec.template");
+        pod_defaults::default_template(new, "spec.template");
         default_labels_from_template(new);
     }
     fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
@@ -66,16 +66,16 @@ impl Strategy for JobStrategy {
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = Vec::new();
         let labels = FieldCursor::top(old, "spec").get("template").get("metadata").get("labels");
-        let had_both = [JOB_NAME, CONTROLLER_UID].iter().all(|key| labels.get(key).is_set());
-        validate_generated_selector(new, had_both, &mut errors);
+        let had_prefixed_labels = [JOB_NAME, CONTROLLER_UID].iter().all(|key| labels.get(key).is_set());
+        validate_generated_selector(new, had_prefixed_labels, &mut errors);
         validate_job(new, &mut errors);
         // The `completions` of an elastic indexed Job may only change together with `parallelism`.
         let completions = FieldCursor::top(new, "spec").get("completions");
-        let before = FieldCursor::top(old, "spec").get("completions");
+        let old_value = FieldCursor::top(old, "spec").get("completions");
         if new.get_str("spec.completionMode") != Some("Indexed") {
-            completions.require_unchanged(&mut errors, &before);
+            completions.require_unchanged(&mut errors, &old_value);
         } else if completions.is_set()
-            && completions.value != before.value
+            && completions.value != old_value.value
             && new.get("spec.completions") != new.get("spec.parallelism")
         {
             errors.push(completions.invalid("can only be modified in tandem with spec.parallelism"));
@@ -88,17 +88,18 @@ impl Strategy for JobStrategy {
             "spec.managedBy",
             "spec.successPolicy",
         ] {
-            errors.extend(meta::immutable(new.get(path), old.get(path), &FieldPath::new(path)));
+            errors.extend(meta::check_immutable(new.get(path), old.get(path), &FieldPath::new(path)));
         }
-        let (now, before) = (new.get("spec.template"), old.get("spec.template"));
-        let allowed = now.zip(before).is_some_and(|(now, before)| {
-            now == before || (is_fully_suspended(old) && equal_except_scheduling(now, before))
+        let (new_template, old_value) = (new.get("spec.template"), old.get("spec.template"));
+        let allowed = new_template.zip(old_value).is_some_and(|(new_template, old_value)| {
+            new_template == old_value
+                || (is_fully_suspended(old) && equal_except_scheduling(new_template, old_value))
         });
         if !allowed {
             // For a suspended Job, the error is reported on the pod spec.
-            let part = if is_fully_suspended(old) { "spec.template.spec" } else { "spec.template" };
-            let shown = new.get(part).cloned().unwrap_or_default();
-            errors.push(FieldPath::new(part).invalid(shown, meta::IMMUTABLE));
+            let error_path = if is_fully_suspended(old) { "spec.template.spec" } else { "spec.template" };
+            let bad_value = new.get(error_path).cloned().unwrap_or_default();
+            errors.push(FieldPath::new(error_path).invalid(bad_value, meta::IMMUTABLE));
         }
         errors
     }
@@ -118,7 +119,7 @@ impl Strategy for JobStrategy {
         )
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
-        warnings(new, old, "spec")
+        job_warnings(new, old, "spec")
     }
 }
 
@@ -137,26 +138,26 @@ fn default_labels_from_template(job: &mut Document) {
 }
 
 /// Checks that the generated selector and pod labels are present and unchanged.
-fn validate_generated_selector(job: &Document, with_domain: bool, errors: &mut ErrorList) {
+fn validate_generated_selector(job: &Document, require_prefixed_labels: bool, errors: &mut ErrorList) {
     let selector_field = FieldCursor::top(job, "spec").get("selector");
     if has_manual_selector(job) || !selector_field.is_set() {
         return;
     }
     let labels = FieldCursor::top(job, "spec").get("template").get("metadata").get("labels");
     let mut expected = std::collections::BTreeMap::new();
-    for (key, value, old) in [
+    for (key, value, is_legacy) in [
         (LEGACY_CONTROLLER_UID, job.uid(), true),
         (LEGACY_JOB_NAME, job.name(), true),
         (CONTROLLER_UID, job.uid(), false),
         (JOB_NAME, job.name(), false),
     ] {
-        if !old && !with_domain {
+        if !is_legacy && !require_prefixed_labels {
             continue;
         }
         let (field, detail) = (labels.field.key(key), format!("must be '{value}'"));
         match labels.get(key).value.as_str() {
             None => errors.push(field.required(detail)),
-            Some(given) if given != value => errors.push(field.invalid(labels.value.clone(), detail)),
+            Some(actual) if actual != value => errors.push(field.invalid(labels.value.clone(), detail)),
             Some(_) => {}
         }
         expected.insert(key.to_owned(), value.to_owned());
@@ -171,7 +172,7 @@ fn validate_generated_selector(job: &Document, with_domain: bool, errors: &mut E
 /// Runs the checks that apply to both create and update of a Job.
 fn validate_job(job: &Document, errors: &mut ErrorList) {
     let spec = FieldCursor::top(job, "spec");
-    job_spec(&spec, errors);
+    validate_job_spec(&spec, errors);
     let selector_field = spec.get("selector");
     if selector_field.is_set() {
         errors.extend(selector::validate(Some(selector_field.value), &selector_field.field));
@@ -179,9 +180,10 @@ fn validate_job(job: &Document, errors: &mut ErrorList) {
         errors.push(selector_field.required(""));
     }
     let labels = spec.get("template").get("metadata").get("labels");
-    let have = labels.value.as_object().into_iter().flatten();
-    let have = have.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect();
-    if !selector_field.is_set() || !selector::matches(selector_field.value, &have) {
+    let template_labels = labels.value.as_object().into_iter().flatten();
+    let template_labels =
+        template_labels.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect();
+    if !selector_field.is_set() || !selector::matches(selector_field.value, &template_labels) {
         let detail = "`selector` does not match template `labels`";
         errors.push(labels.field.invalid(labels.value.clone(), detail));
     }
@@ -199,9 +201,10 @@ fn validate_job(job: &Document, errors: &mut ErrorList) {
 /// Returns true if the Job is suspended and has no active pods, because it never started or its pods have
 /// stopped.
 fn is_fully_suspended(job: &Document) -> bool {
-    let marked = |one: &Value| one["type"] == "Suspended" && one["status"] == "True";
-    let settled =
-        job.get_str("status.startTime").is_none() || job.get_array("status.conditions").iter().any(marked);
+    let is_suspended_condition =
+        |condition: &Value| condition["type"] == "Suspended" && condition["status"] == "True";
+    let settled = job.get_str("status.startTime").is_none()
+        || job.get_array("status.conditions").iter().any(is_suspended_condition);
     job.get("spec.suspend") == Some(&Value::Bool(true))
         && settled
         && job.get_i64("status.active").unwrap_or(0) == 0
@@ -209,17 +212,18 @@ fn is_fully_suspended(job: &Document) -> bool {
 
 /// Returns true if two pod templates differ only in scheduling fields (including node affinity, labels and
 /// annotations) and container resources. A queueing system may change these while the Job is suspended.
-fn equal_except_scheduling(now: &Value, before: &Value) -> bool {
-    fn fixed(template: &Value) -> Value {
+fn equal_except_scheduling(new: &Value, old: &Value) -> bool {
+    fn immutable_part(template: &Value) -> Value {
         let mut template = template.clone();
         if let Some(Value::Object(metadata)) = template.get_mut("metadata") {
             metadata.remove("labels");
             metadata.remove("annotations");
         }
         // Treat empty metadata like missing metadata.
-        let bare = template.get("metadata").and_then(Value::as_object).is_some_and(|all| all.is_empty());
+        let is_metadata_empty =
+            template.get("metadata").and_then(Value::as_object).is_some_and(|fields| fields.is_empty());
         if let Value::Object(members) = &mut template
-            && bare
+            && is_metadata_empty
         {
             members.remove("metadata");
         }
@@ -240,40 +244,40 @@ fn equal_except_scheduling(now: &Value, before: &Value) -> bool {
         }
         template
     }
-    fixed(now) == fixed(before)
+    immutable_part(new) == immutable_part(old)
 }
 
 /// Warns about a name that makes invalid pod or host names, about a Job too large for index tracking, and
 /// about the pod template. `path` is the path of the Job's spec.
-fn warnings(new: &Document, old: Option<&Document>, path: &str) -> Vec<String> {
+fn job_warnings(new: &Document, old: Option<&Document>, path: &str) -> Vec<String> {
     if old.is_some_and(|old| old.generation() == new.generation()) {
         return Vec::new();
     }
-    let name = pod_warnings::name(new, "Pod names and hostnames").filter(|_| old.is_none());
-    let mut all: Vec<String> = name.into_iter().collect();
+    let name = pod_warnings::name_warning(new, "Pod names and hostnames").filter(|_| old.is_none());
+    let mut warnings: Vec<String> = name.into_iter().collect();
     let count = |name: &str| new.get_i64(&format!("{path}.{name}")).unwrap_or(0);
     let indexed = new.get_str(&format!("{path}.completionMode")) == Some("Indexed");
     if indexed && count("completions") > 100_000 && count("parallelism") > 10_000 {
-        all.push(format!("{path}: In Indexed Jobs with a number of completions higher than 10^5 and a parallelism higher than 10^4, Kubernetes might not be able to track completedIndexes when a big number of indexes fail"));
+        warnings.push(format!("{path}: In Indexed Jobs with a number of completions higher than 10^5 and a parallelism higher than 10^4, Kubernetes might not be able to track completedIndexes when a big number of indexes fail"));
     }
-    all.extend(pod_warnings::template(new, old, &format!("{path}.template")));
-    all
+    warnings.extend(pod_warnings::template(new, old, &format!("{path}.template")));
+    warnings
 }
 
 fn spec_defaults(new: &mut Document, path: &str) {
-    let at = |name: &str| format!("{path}.{name}");
-    let unset = |new: &Document, name: &str| new.get(&at(name)).is_none_or(Value::is_null);
-    if unset(new, "completions") && unset(new, "parallelism") {
-        new.set(&at("completions"), 1);
+    let field_path = |name: &str| format!("{path}.{name}");
+    let is_unset = |new: &Document, name: &str| new.get(&field_path(name)).is_none_or(Value::is_null);
+    if is_unset(new, "completions") && is_unset(new, "parallelism") {
+        new.set(&field_path("completions"), 1);
     }
-    new.set_default(&at("parallelism"), 1);
-    let per_index = !unset(new, "backoffLimitPerIndex");
-    new.set_default(&at("backoffLimit"), if per_index { i32::MAX } else { 6 });
-    new.set_default(&at("completionMode"), "NonIndexed");
-    new.set_default(&at("suspend"), false);
-    let policy = if unset(new, "podFailurePolicy") { "TerminatingOrFailed" } else { "Failed" };
-    new.set_default(&at("podReplacementPolicy"), policy);
-    new.set_default(&at("manualSelector"), false);
+    new.set_default(&field_path("parallelism"), 1);
+    let per_index = !is_unset(new, "backoffLimitPerIndex");
+    new.set_default(&field_path("backoffLimit"), if per_index { i32::MAX } else { 6 });
+    new.set_default(&field_path("completionMode"), "NonIndexed");
+    new.set_default(&field_path("suspend"), false);
+    let policy = if is_unset(new, "podFailurePolicy") { "TerminatingOrFailed" } else { "Failed" };
+    new.set_default(&field_path("podReplacementPolicy"), policy);
+    new.set_default(&field_path("manualSelector"), false);
     failure_policy_defaults(new, path);
 }
 
@@ -285,7 +289,7 @@ fn failure_policy_defaults(new: &mut Document, path: &str) {
     }
 }
 
-fn job_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_job_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     for name in [
         "parallelism",
         "completions",
@@ -295,10 +299,10 @@ fn job_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
         "maxFailedIndexes",
         "ttlSecondsAfterFinished",
     ] {
-        spec.get(name).not_negative(errors);
+        spec.get(name).check_non_negative(errors);
     }
     let mode = spec.get("completionMode");
-    mode.one_of(errors, &["NonIndexed", "Indexed"]);
+    mode.check_one_of(errors, &["NonIndexed", "Indexed"]);
     if mode.text() == "Indexed" {
         if !spec.get("completions").is_set() {
             errors.push(spec.get("completions").required("when completion mode is Indexed"));
@@ -319,10 +323,10 @@ fn job_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
             errors.push(max.invalid("requires indexed completion mode"));
         }
     }
-    let failure = spec.get("podFailurePolicy");
-    job::policies(spec, errors);
+    let failure_policy = spec.get("podFailurePolicy");
+    job::validate_policies(spec, errors);
     let template = spec.get("template");
-    pod::template(&template, errors);
+    pod::validate_template(&template, errors);
     let policy = template.get("spec").get("restartPolicy");
     if !matches!(policy.text(), "OnFailure" | "Never") {
         if policy.is_empty() || policy.text() == "Always" {
@@ -330,7 +334,7 @@ fn job_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
         } else {
             errors.push(policy.unsupported(&["OnFailure", "Never"]));
         }
-    } else if failure.is_set() && policy.text() != "Never" {
+    } else if failure_policy.is_set() && policy.text() != "Never" {
         errors.push(policy.invalid("only \"Never\" is supported when podFailurePolicy is specified"));
     }
 }
@@ -351,7 +355,7 @@ impl Strategy for CronJobStrategy {
         new.set_default("spec.successfulJobsHistoryLimit", 3);
         new.set_default("spec.failedJobsHistoryLimit", 1);
         failure_policy_defaults(new, "spec.jobTemplate.spec");
-        pod_defaults::template(new, "spec.jobTemplate.spec.template");
+        pod_defaults::default_template(new, "spec.jobTemplate.spec.template");
     }
     fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         pod_defaults::drop_disabled(new, None, "spec.jobTemplate.spec.template.spec");
@@ -360,7 +364,7 @@ impl Strategy for CronJobStrategy {
         pod_defaults::drop_disabled(new, Some(old), "spec.jobTemplate.spec.template.spec");
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = cron_spec(new, None);
+        let mut errors = validate_cron_job_spec(new, None);
         if new.name().len() > MAX_CRON_NAME {
             let detail = format!("must be no more than {MAX_CRON_NAME} characters");
             errors.push(FieldPath::new("metadata.name").invalid(new.name(), detail));
@@ -368,40 +372,40 @@ impl Strategy for CronJobStrategy {
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
-        cron_spec(new, Some(old))
+        validate_cron_job_spec(new, Some(old))
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
-        let mut all = warnings(new, old, "spec.jobTemplate.spec");
+        let mut messages = job_warnings(new, old, "spec.jobTemplate.spec");
         if old.is_some() && new.get_str("spec.schedule").is_some_and(|text| text.contains("TZ")) {
-            all.push("cannot use TZ or CRON_TZ in spec.spec.schedule, use timeZone instead, see https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/ for more details".to_owned());
+            messages.push("cannot use TZ or CRON_TZ in spec.spec.schedule, use timeZone instead, see https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/ for more details".to_owned());
         }
-        all
+        messages
     }
 }
 
-fn cron_spec(new: &Document, old: Option<&Document>) -> ErrorList {
+fn validate_cron_job_spec(new: &Document, old: Option<&Document>) -> ErrorList {
     let spec = FieldCursor::top(new, "spec");
     let mut errors = Vec::new();
     let (schedule, zone) = (spec.get("schedule"), spec.get("timeZone"));
     if schedule.require(&mut errors) {
         errors.extend(CronSchedule::parse(schedule.text()).err().map(|detail| schedule.invalid(detail)));
         // A time zone in the schedule used to be accepted, so existing objects may keep it.
-        let zoned = |text: &str| text.contains("TZ");
-        let was_zoned = old.and_then(|old| old.get_str("spec.schedule")).is_some_and(zoned);
-        if zoned(schedule.text()) && !was_zoned {
+        let has_time_zone = |text: &str| text.contains("TZ");
+        let had_time_zone = old.and_then(|old| old.get_str("spec.schedule")).is_some_and(has_time_zone);
+        if has_time_zone(schedule.text()) && !had_time_zone {
             let detail = "cannot use TZ or CRON_TZ in schedule, use timeZone field instead";
             errors.push(schedule.invalid(detail));
-        } else if zoned(schedule.text()) && zone.is_set() {
+        } else if has_time_zone(schedule.text()) && zone.is_set() {
             errors.push(schedule.invalid("cannot use both timeZone field and TZ or CRON_TZ in schedule"));
         }
     }
-    spec.get("startingDeadlineSeconds").not_negative(&mut errors);
+    spec.get("startingDeadlineSeconds").check_non_negative(&mut errors);
     if zone.is_set() && old.is_none_or(|old| old.get("spec.timeZone") != Some(zone.value)) {
         errors.extend(time_zone::check(zone.text()).into_iter().map(|detail| zone.invalid(detail)));
     }
     spec.get("concurrencyPolicy").must_be_one_of(&mut errors, &["Allow", "Forbid", "Replace"]);
     let job = spec.get("jobTemplate").get("spec");
-    job_spec(&job, &mut errors);
+    validate_job_spec(&job, &mut errors);
     let (selector_field, manual) = (job.get("selector"), job.get("manualSelector"));
     if selector_field.is_set() {
         errors.push(selector_field.invalid("`selector` will be auto-generated"));
@@ -409,8 +413,8 @@ fn cron_spec(new: &Document, old: Option<&Document>) -> ErrorList {
     if manual.flag() {
         errors.push(manual.unsupported(&["nil", "false"]));
     }
-    spec.get("successfulJobsHistoryLimit").not_negative(&mut errors);
-    spec.get("failedJobsHistoryLimit").not_negative(&mut errors);
+    spec.get("successfulJobsHistoryLimit").check_non_negative(&mut errors);
+    spec.get("failedJobsHistoryLimit").check_non_negative(&mut errors);
     errors
 }
 

@@ -84,36 +84,36 @@ impl Strategy for CsrStrategy {
         // Restore the stored approval conditions. If their number changed, leave them for validation to
         // reject.
         for kind in APPROVAL_CONDITIONS {
-            let mut before = conditions(old, kind);
-            if before.len() != conditions(new, kind).len() {
+            let mut old_conditions = conditions(old, kind);
+            if old_conditions.len() != conditions(new, kind).len() {
                 continue;
             }
-            if let Some(Value::Array(all)) = new.get_mut("status.conditions") {
-                for one in all.iter_mut().filter(|one| one["type"] == kind) {
-                    *one = before.remove(0).clone();
+            if let Some(Value::Array(new_conditions)) = new.get_mut("status.conditions") {
+                for condition in new_conditions.iter_mut().filter(|condition| condition["type"] == kind) {
+                    *condition = old_conditions.remove(0).clone();
                 }
             }
         }
         stamp_conditions(new, old, write_ctx.now);
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        check(new, None)
+        validate_csr(new, None)
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
-        check(new, Some(old))
+        validate_csr(new, Some(old))
     }
     fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
-        let mut errors = check(new, Some(old));
+        let mut errors = validate_csr(new, Some(old));
         errors.extend(forbid_condition_removal(new, old));
         for kind in APPROVAL_CONDITIONS {
-            let (now, before) = (conditions(new, kind), conditions(old, kind));
-            let all = FieldPath::new("status.conditions");
-            if now.len() > before.len() {
-                errors.push(all.forbidden(format!("updates may not add a condition of type {kind:?}")));
+            let (new_conditions, previous) = (conditions(new, kind), conditions(old, kind));
+            let field = FieldPath::new("status.conditions");
+            if new_conditions.len() > previous.len() {
+                errors.push(field.forbidden(format!("updates may not add a condition of type {kind:?}")));
             }
         }
-        let (certificate, before) = (certificate(new), certificate(old));
-        if !before.is_empty() && certificate.value != before.value {
+        let (certificate, previous) = (certificate(new), certificate(old));
+        if !previous.is_empty() && certificate.value != previous.value {
             errors.push(certificate.field.forbidden("updates may not modify existing certificate content"));
         }
         errors
@@ -124,7 +124,7 @@ impl Strategy for CsrStrategy {
 }
 
 /// Runs the checks that apply to every write. An unchanged certificate is not validated again.
-fn check(new: &Document, old: Option<&Document>) -> ErrorList {
+fn validate_csr(new: &Document, old: Option<&Document>) -> ErrorList {
     let spec = FieldCursor::top(new, "spec");
     let mut errors = Vec::new();
     let request = spec.get("request");
@@ -136,7 +136,7 @@ fn check(new: &Document, old: Option<&Document>) -> ErrorList {
         errors.push(usages.required(""));
     }
     for usage in usages.items() {
-        usage.one_of(&mut errors, &USAGES);
+        usage.check_one_of(&mut errors, &USAGES);
     }
     let mut seen = HashSet::new();
     errors.extend(usages.items().filter(|usage| !seen.insert(usage.text())).map(|usage| usage.duplicate()));
@@ -166,7 +166,7 @@ fn certificate(document: &Document) -> FieldCursor<'_> {
 }
 
 fn conditions<'a>(document: &'a Document, kind: &str) -> Vec<&'a Value> {
-    document.get_array("status.conditions").iter().filter(|one| one["type"] == kind).collect()
+    document.get_array("status.conditions").iter().filter(|condition| condition["type"] == kind).collect()
 }
 
 /// Checks that the PEM request is valid and signed with its own key.
@@ -218,17 +218,19 @@ fn check_signer(signer: &FieldCursor<'_>, errors: &mut ErrorList) {
     if domain.len() > 253 {
         errors.push(signer.field.too_long(253));
     }
-    let mut labels = |half: &str, check: fn(&str) -> names::Violations| {
+    let mut validate_labels = |part: &str, check: fn(&str) -> names::Violations| {
         // Report only the first invalid label.
-        let wrong = half.split('.').map(|label| (label, check(label))).find(|(_, detail)| !detail.is_empty());
-        for (label, detail) in
-            wrong.into_iter().flat_map(|(label, all)| all.into_iter().map(move |detail| (label, detail)))
+        let first_invalid =
+            part.split('.').map(|label| (label, check(label))).find(|(_, detail)| !detail.is_empty());
+        for (label, detail) in first_invalid
+            .into_iter()
+            .flat_map(|(label, violations)| violations.into_iter().map(move |detail| (label, detail)))
         {
-            errors.push(signer.field.invalid(half, format!("validating label {label:?}: {detail}")));
+            errors.push(signer.field.invalid(part, format!("validating label {label:?}: {detail}")));
         }
     };
-    labels(domain, names::dns_label);
-    labels(path, names::dns_subdomain);
+    validate_labels(domain, names::dns_label);
+    validate_labels(path, names::dns_subdomain);
     if !domain.contains('.') {
         let detail = "should be a domain with at least two segments separated by dots";
         errors.push(signer.field.invalid(domain, detail));
@@ -239,9 +241,9 @@ fn check_signer(signer: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn check_conditions(new: &Document, errors: &mut ErrorList) {
-    let all = FieldCursor::top(new, "status").get("conditions");
-    let (mut seen, mut decided) = (HashSet::new(), None);
-    for condition in all.items() {
+    let condition_list = FieldCursor::top(new, "status").get("conditions");
+    let (mut seen, mut decision) = (HashSet::new(), None);
+    for condition in condition_list.items() {
         let (kind, status) = (condition.get("type"), condition.get("status"));
         kind.require(errors);
         let supported: &[&str] = if TRUE_ONLY_CONDITIONS.contains(&kind.text()) {
@@ -251,11 +253,11 @@ fn check_conditions(new: &Document, errors: &mut ErrorList) {
         };
         status.must_be_one_of(errors, supported);
         if APPROVAL_CONDITIONS.contains(&kind.text()) {
-            if decided.is_some_and(|other| other != kind.text()) {
+            if decision.is_some_and(|other| other != kind.text()) {
                 let detail = "Approved and Denied conditions are mutually exclusive";
-                errors.push(all.field.invalid(kind.text(), detail));
+                errors.push(condition_list.field.invalid(kind.text(), detail));
             }
-            decided = Some(kind.text());
+            decision = Some(kind.text());
         }
         if !seen.insert(kind.text()) {
             errors.push(kind.duplicate());
@@ -265,36 +267,41 @@ fn check_conditions(new: &Document, errors: &mut ErrorList) {
 
 /// Sets the times of conditions that changed.
 pub(crate) fn stamp_conditions(new: &mut Document, old: &Document, now: jiff::Timestamp) {
-    let mut before = HashMap::new();
+    let mut old_transition_times = HashMap::new();
     for condition in old.get_array("status.conditions") {
-        if let Some(since) = condition.get("lastTransitionTime") {
-            before.entry((condition.get("type"), condition.get("status"))).or_insert(since);
+        if let Some(transition_time) = condition.get("lastTransitionTime") {
+            old_transition_times
+                .entry((condition.get("type"), condition.get("status")))
+                .or_insert(transition_time);
         }
     }
     let Some(Value::Array(conditions)) = new.get_mut("status.conditions") else { return };
     for condition in conditions.iter_mut().filter_map(Value::as_object_mut) {
-        let since = before.get(&(condition.get("type"), condition.get("status"))).copied().cloned();
+        let transition_time =
+            old_transition_times.get(&(condition.get("type"), condition.get("status"))).copied().cloned();
         let now = Value::from(base_clock::rfc3339(now));
         if !condition.contains_key("lastUpdateTime") {
             condition.insert("lastUpdateTime".to_owned(), now.clone());
         }
         if !condition.contains_key("lastTransitionTime") {
-            condition.insert("lastTransitionTime".to_owned(), since.unwrap_or(now));
+            condition.insert("lastTransitionTime".to_owned(), transition_time.unwrap_or(now));
         }
     }
 }
 
 /// Validates an update through `approval`. An approval or denial cannot be removed.
 pub(crate) fn validate_approval(new: &Document, old: &Document) -> ErrorList {
-    let mut errors = check(new, Some(old));
+    let mut errors = validate_csr(new, Some(old));
     errors.extend(forbid_condition_removal(new, old));
     errors
 }
 
 fn forbid_condition_removal(new: &Document, old: &Document) -> ErrorList {
-    let lost = TRUE_ONLY_CONDITIONS
+    let removed = TRUE_ONLY_CONDITIONS
         .into_iter()
         .filter(|kind| conditions(old, kind).len() > conditions(new, kind).len());
-    let all = FieldPath::new("status.conditions");
-    lost.map(|kind| all.forbidden(format!("updates may not remove a condition of type {kind:?}"))).collect()
+    let field = FieldPath::new("status.conditions");
+    removed
+        .map(|kind| field.forbidden(format!("updates may not remove a condition of type {kind:?}")))
+        .collect()
 }

@@ -11,11 +11,11 @@ use serde_json::Value;
 use super::pod_defaults::objects_mut;
 use crate::strategy::{Strategy, WriteContext};
 use crate::validation::cursor::FieldCursor;
-use crate::validation::meta::immutable;
+use crate::validation::meta::check_immutable;
 use crate::validation::names;
 
 /// Maximum size of an object's data. It leaves room for metadata within the store's object size limit.
-const MAX_BYTES: usize = 1 << 20;
+const MAX_DATA_BYTES: usize = 1 << 20;
 
 pub(crate) struct ConfigMapStrategy;
 
@@ -24,20 +24,20 @@ impl Strategy for ConfigMapStrategy {
         let mut errors = Vec::new();
         let (data, binary) = (FieldCursor::top(new, "data"), FieldCursor::top(new, "binaryData"));
         let mut bytes = 0;
-        for (key, at) in data.members() {
-            errors.extend(names::config_key(key).into_iter().map(|detail| at.field.invalid(key, detail)));
+        for (key, entry) in data.members() {
+            errors.extend(names::config_key(key).into_iter().map(|detail| entry.field.invalid(key, detail)));
             if binary.get(key).is_set() {
-                errors.push(at.field.invalid(key, "duplicate of key present in binaryData"));
+                errors.push(entry.field.invalid(key, "duplicate of key present in binaryData"));
             }
-            bytes += at.text().len();
+            bytes += entry.text().len();
         }
-        for (key, at) in binary.members() {
-            errors.extend(names::config_key(key).into_iter().map(|detail| at.field.invalid(key, detail)));
-            bytes += at.text().trim_end_matches('=').len() * 3 / 4;
+        for (key, entry) in binary.members() {
+            errors.extend(names::config_key(key).into_iter().map(|detail| entry.field.invalid(key, detail)));
+            bytes += entry.text().trim_end_matches('=').len() * 3 / 4;
         }
-        if bytes > MAX_BYTES {
+        if bytes > MAX_DATA_BYTES {
             // Upstream prints the path of the whole object as `[]`.
-            errors.push(FieldPath::new("[]").too_long(MAX_BYTES));
+            errors.push(FieldPath::new("[]").too_long(MAX_DATA_BYTES));
         }
         errors
     }
@@ -70,9 +70,9 @@ pub(crate) struct SecretStrategy;
 impl Strategy for SecretStrategy {
     fn defaults(&self, new: &mut Document) {
         // `stringData` is write-only. It is merged into `data` and never returned.
-        if let Some(Value::Object(plain)) = new.remove("stringData") {
+        if let Some(Value::Object(string_data)) = new.remove("stringData") {
             let data = new.object_mut("data");
-            for (key, value) in plain {
+            for (key, value) in string_data {
                 data.insert(key, STANDARD.encode(value.as_str().unwrap_or_default()).into());
             }
         }
@@ -84,14 +84,14 @@ impl Strategy for SecretStrategy {
         let mut errors = Vec::new();
         let data = FieldCursor::top(new, "data");
         let mut bytes = 0;
-        for (key, at) in data.members() {
-            errors.extend(names::config_key(key).into_iter().map(|detail| at.field.invalid(key, detail)));
-            bytes += at.text().trim_end_matches('=').len() * 3 / 4;
+        for (key, entry) in data.members() {
+            errors.extend(names::config_key(key).into_iter().map(|detail| entry.field.invalid(key, detail)));
+            bytes += entry.text().trim_end_matches('=').len() * 3 / 4;
         }
-        if bytes > MAX_BYTES {
-            errors.push(data.field.too_long(MAX_BYTES));
+        if bytes > MAX_DATA_BYTES {
+            errors.push(data.field.too_long(MAX_DATA_BYTES));
         }
-        let need = |key: &str| data.field.key(key).required("");
+        let required_error = |key: &str| data.field.key(key).required("");
         let has = |key: &str| data.value.get(key).is_some();
         match new.get_str("type").unwrap_or_default() {
             "kubernetes.io/service-account-token" => {
@@ -100,16 +100,20 @@ impl Strategy for SecretStrategy {
                     errors.push(FieldPath::new("metadata.annotations").key(key).required(""));
                 }
             }
-            "kubernetes.io/dockercfg" => errors.extend(docker_config(&data, ".dockercfg")),
-            "kubernetes.io/dockerconfigjson" => errors.extend(docker_config(&data, ".dockerconfigjson")),
+            "kubernetes.io/dockercfg" => errors.extend(validate_docker_config(&data, ".dockercfg")),
+            "kubernetes.io/dockerconfigjson" => {
+                errors.extend(validate_docker_config(&data, ".dockerconfigjson"))
+            }
             "kubernetes.io/basic-auth" if !has("username") && !has("password") => {
-                errors.extend([need("username"), need("password")]);
+                errors.extend([required_error("username"), required_error("password")]);
             }
             "kubernetes.io/ssh-auth" if data.get("ssh-privatekey").is_empty() => {
-                errors.push(need("ssh-privatekey"));
+                errors.push(required_error("ssh-privatekey"));
             }
             "kubernetes.io/tls" => {
-                errors.extend(["tls.crt", "tls.key"].iter().filter(|key| !has(key)).map(|key| need(key)));
+                errors.extend(
+                    ["tls.crt", "tls.key"].iter().filter(|key| !has(key)).map(|key| required_error(key)),
+                );
             }
             _ => {}
         }
@@ -117,7 +121,7 @@ impl Strategy for SecretStrategy {
     }
     fn validate_update(&self, new: &Document, old: &Document) -> Vec<FieldError> {
         let mut errors = Vec::new();
-        errors.extend(immutable(new.get("type"), old.get("type"), &FieldPath::new("type")));
+        errors.extend(check_immutable(new.get("type"), old.get("type"), &FieldPath::new("type")));
         errors.extend(validate_immutable_data(new, old, &["data"]));
         errors.extend(self.validate(new));
         errors
@@ -136,7 +140,7 @@ impl Strategy for SecretStrategy {
 }
 
 /// Checks that the registry credentials are a JSON object. The error does not include the secret's content.
-fn docker_config(data: &FieldCursor<'_>, key: &str) -> Option<FieldError> {
+fn validate_docker_config(data: &FieldCursor<'_>, key: &str) -> Option<FieldError> {
     let field = data.field.key(key);
     let Some(text) = data.get(key).value.as_str() else { return Some(field.required("")) };
     let bytes = STANDARD.decode(text).ok()?;
@@ -149,12 +153,12 @@ fn docker_config(data: &FieldCursor<'_>, key: &str) -> Option<FieldError> {
         Err(cause) if cause.is_eof() => "unexpected end of JSON input".to_owned(),
         Err(cause) => {
             let lines = bytes.split(|byte| *byte == b'\n').take(cause.line().saturating_sub(1));
-            let at = lines.map(|line| line.len() + 1).sum::<usize>() + cause.column().saturating_sub(1);
-            let (before, odd) = bytes.split_at(at.min(bytes.len()));
+            let offset = lines.map(|line| line.len() + 1).sum::<usize>() + cause.column().saturating_sub(1);
+            let (before, unexpected) = bytes.split_at(offset.min(bytes.len()));
             let expected =
                 if before.trim_ascii_end().ends_with(b"{") { "object key string" } else { "value" };
-            let odd = odd.first().copied().map_or(' ', char::from);
-            format!("invalid character '{odd}' looking for beginning of {expected}")
+            let unexpected = unexpected.first().copied().map_or(' ', char::from);
+            format!("invalid character '{unexpected}' looking for beginning of {expected}")
         }
     };
     Some(field.invalid("<secret contents redacted>", detail))
@@ -164,30 +168,33 @@ fn docker_config(data: &FieldCursor<'_>, key: &str) -> Option<FieldError> {
 fn key_pair_warning(certificate: &[u8], key: &[u8]) -> Option<String> {
     let blocks = |pem: &[u8]| -> Vec<String> {
         let text = String::from_utf8_lossy(pem);
-        let begun = text.split("-----BEGIN ").skip(1);
-        begun.filter_map(|rest| Some(rest.split_once("-----")?.0.to_owned())).collect()
+        let sections = text.split("-----BEGIN ").skip(1);
+        sections.filter_map(|rest| Some(rest.split_once("-----")?.0.to_owned())).collect()
     };
     let is_key = |block: &String| block == "PRIVATE KEY" || block.ends_with(" PRIVATE KEY");
     let is_certificate = |block: &String| block == "CERTIFICATE";
-    let (found, keys) = (blocks(certificate), blocks(key));
+    let (certificate_blocks, key_blocks) = (blocks(certificate), blocks(key));
     let skipped = "PEM blocks of the following types";
-    Some(if found.is_empty() {
+    Some(if certificate_blocks.is_empty() {
         "tls: failed to find any PEM data in certificate input".to_owned()
-    } else if !found.iter().any(is_certificate) && found.len() == 1 && is_key(&found[0]) {
+    } else if !certificate_blocks.iter().any(is_certificate)
+        && certificate_blocks.len() == 1
+        && is_key(&certificate_blocks[0])
+    {
         "tls: failed to find certificate PEM data in certificate input, but did find a private key; PEM inputs may have been switched".to_owned()
-    } else if !found.iter().any(is_certificate) {
-        let found = found.join(" ");
+    } else if !certificate_blocks.iter().any(is_certificate) {
+        let certificate_blocks = certificate_blocks.join(" ");
         format!(
-            "tls: failed to find \"CERTIFICATE\" PEM block in certificate input after skipping {skipped}: [{found}]"
+            "tls: failed to find \"CERTIFICATE\" PEM block in certificate input after skipping {skipped}: [{certificate_blocks}]"
         )
-    } else if keys.is_empty() {
+    } else if key_blocks.is_empty() {
         "tls: failed to find any PEM data in key input".to_owned()
-    } else if !keys.iter().any(is_key) && keys.len() == 1 && is_certificate(&keys[0]) {
+    } else if !key_blocks.iter().any(is_key) && key_blocks.len() == 1 && is_certificate(&key_blocks[0]) {
         "tls: found a certificate rather than a key in the PEM for the private key".to_owned()
-    } else if !keys.iter().any(is_key) {
-        let keys = keys.join(" ");
+    } else if !key_blocks.iter().any(is_key) {
+        let key_blocks = key_blocks.join(" ");
         format!(
-            "tls: failed to find PEM block with type ending in \"PRIVATE KEY\" in key input after skipping {skipped}: [{keys}]"
+            "tls: failed to find PEM block with type ending in \"PRIVATE KEY\" in key input after skipping {skipped}: [{key_blocks}]"
         )
     } else {
         return None;
@@ -206,8 +213,8 @@ impl Strategy for ServiceAccountStrategy {
         clean_secret_references(new);
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
-        let had = old.is_some_and(|old| old.annotation(MOUNTABLE_SECRETS).is_some());
-        if had || new.annotation(MOUNTABLE_SECRETS).is_none() {
+        let had_annotation = old.is_some_and(|old| old.annotation(MOUNTABLE_SECRETS).is_some());
+        if had_annotation || new.annotation(MOUNTABLE_SECRETS).is_none() {
             return Vec::new();
         }
         let detail = "deprecated in v1.32+; prefer separate namespaces to isolate access to mounted secrets";

@@ -23,38 +23,38 @@ const MAX_NODE_ID_BYTES: usize = 256;
 const MAX_DRIVER_NAME_BYTES: usize = 63;
 
 /// Validates a reference to a CSI driver by name.
-pub(crate) fn driver_name(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    if !at.require(errors) {
+pub(crate) fn validate_driver_name(cursor: &FieldCursor<'_>, errors: &mut ErrorList) {
+    if !cursor.require(errors) {
         return;
     }
-    if at.text().len() > MAX_DRIVER_NAME_BYTES {
-        errors.push(at.field.too_long(MAX_DRIVER_NAME_BYTES));
+    if cursor.text().len() > MAX_DRIVER_NAME_BYTES {
+        errors.push(cursor.field.too_long(MAX_DRIVER_NAME_BYTES));
     }
-    at.report_invalid(errors, names::dns_subdomain(&at.text().to_lowercase()));
+    cursor.report_invalid(errors, names::dns_subdomain(&cursor.text().to_lowercase()));
 }
 
 /// Checks the number and total size of a provisioner's parameters.
-pub(crate) fn parameters(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    if at.members().count() > MAX_PARAMETERS {
-        errors.push(at.field.too_long(MAX_PARAMETERS));
+pub(crate) fn validate_parameters(cursor: &FieldCursor<'_>, errors: &mut ErrorList) {
+    if cursor.members().count() > MAX_PARAMETERS {
+        errors.push(cursor.field.too_long(MAX_PARAMETERS));
         return;
     }
     let mut bytes = 0;
-    for (key, value) in at.members() {
+    for (key, value) in cursor.members() {
         if key.is_empty() {
-            errors.push(at.field.invalid("", "field can not be empty."));
+            errors.push(cursor.field.invalid("", "field can not be empty."));
         }
         bytes += key.len() + value.text().len();
     }
     if bytes > MAX_PARAMETER_BYTES {
-        errors.push(at.field.too_long(MAX_PARAMETER_BYTES));
+        errors.push(cursor.field.too_long(MAX_PARAMETER_BYTES));
     }
 }
 
 /// Validates the provisioner or driver name in a class.
-pub(crate) fn provisioner(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    if at.require(errors) {
-        at.report_invalid(errors, names::qualified_name(&at.text().to_lowercase()));
+pub(crate) fn validate_provisioner(cursor: &FieldCursor<'_>, errors: &mut ErrorList) {
+    if cursor.require(errors) {
+        cursor.report_invalid(errors, names::qualified_name(&cursor.text().to_lowercase()));
     }
 }
 
@@ -78,7 +78,7 @@ impl Strategy for CsiDriverStrategy {
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
         let spec = FieldCursor::top(new, "spec");
-        spec.get("fsGroupPolicy").one_of(&mut errors, &["File", "None", "ReadWriteOnceWithFSType"]);
+        spec.get("fsGroupPolicy").check_one_of(&mut errors, &["File", "None", "ReadWriteOnceWithFSType"]);
         let tokens = spec.get("tokenRequests");
         let mut audiences = HashSet::new();
         for token in tokens.items() {
@@ -89,10 +89,10 @@ impl Strategy for CsiDriverStrategy {
             }
             let seconds = token.get("expirationSeconds");
             match seconds.int() {
-                Some(given) if given < 600 => {
+                Some(duration) if duration < 600 => {
                     errors.push(seconds.invalid("may not specify a duration less than 10 minutes"));
                 }
-                Some(given) if given > 1 << 32 => {
+                Some(duration) if duration > 1 << 32 => {
                     errors.push(seconds.invalid("may not specify a duration larger than 2^32 seconds"));
                 }
                 _ => {}
@@ -118,11 +118,11 @@ impl Strategy for CsiDriverStrategy {
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
         // Upstream misspells the first path in its error, and we match it.
-        for (path, shown) in [
+        for (path, error_path) in [
             ("spec.attachRequired", "spec.attachedRequired"),
             ("spec.volumeLifecycleModes", "spec.volumeLifecycleModes"),
         ] {
-            errors.extend(meta::immutable(new.get(path), old.get(path), &FieldPath::new(shown)));
+            errors.extend(meta::check_immutable(new.get(path), old.get(path), &FieldPath::new(error_path)));
         }
         errors
     }
@@ -159,13 +159,13 @@ impl Strategy for CsiNodeStrategy {
         let mut seen = HashSet::new();
         for driver in FieldCursor::top(new, "spec").get("drivers").items() {
             let name = driver.get("name");
-            driver_name(&name, &mut errors);
+            validate_driver_name(&name, &mut errors);
             let id = driver.get("nodeID");
             id.require(&mut errors);
             if id.text().len() > MAX_NODE_ID_BYTES {
                 errors.push(id.invalid(format!("must be {MAX_NODE_ID_BYTES} characters or less")));
             }
-            driver.get("allocatable").get("count").not_negative(&mut errors);
+            driver.get("allocatable").get("count").check_non_negative(&mut errors);
             if !seen.insert(name.text()) {
                 errors.push(name.duplicate());
             }
@@ -188,18 +188,18 @@ impl Strategy for CsiNodeStrategy {
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
         // A registered driver is immutable, except for its allocatable volume count.
-        let fixed = |driver: &Value| {
+        let immutable_part = |driver: &Value| {
             let mut driver = driver.clone();
             if let Value::Object(members) = &mut driver {
                 members.remove("allocatable");
             }
             driver
         };
-        let all = FieldCursor::top(new, "spec").get("drivers").by_name();
-        for before in old.get_array("spec.drivers") {
-            let name = before["name"].as_str().unwrap_or_default();
-            if let Some(now) = all.get(name).map(|now| now.value)
-                && fixed(now) != fixed(before)
+        let new_drivers = FieldCursor::top(new, "spec").get("drivers").by_name();
+        for old_driver in old.get_array("spec.drivers") {
+            let name = old_driver["name"].as_str().unwrap_or_default();
+            if let Some(new_driver) = new_drivers.get(name).map(|new_driver| new_driver.value)
+                && immutable_part(new_driver) != immutable_part(old_driver)
             {
                 const MEMBERS: [(&str, &str, &str); 4] = [
                     ("name", "Name", "\"\""),
@@ -207,7 +207,7 @@ impl Strategy for CsiNodeStrategy {
                     ("topologyKeys", "TopologyKeys", "null"),
                     ("allocatable", "Allocatable", "null"),
                 ];
-                let (field, driver) = (FieldPath::new("spec.drivers"), fixed(now));
+                let (field, driver) = (FieldPath::new("spec.drivers"), immutable_part(new_driver));
                 errors.push(FieldCursor::new(Some(&driver), field).invalid_struct(&MEMBERS, meta::IMMUTABLE));
             }
         }
@@ -242,28 +242,28 @@ impl Strategy for CsiStorageCapacityStrategy {
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
         for name in ["nodeTopology", "storageClassName"] {
-            errors.extend(meta::immutable(new.0.get(name), old.0.get(name), &FieldPath::new(name)));
+            errors.extend(meta::check_immutable(new.0.get(name), old.0.get(name), &FieldPath::new(name)));
         }
         errors
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
         let topology = FieldCursor::top(new, "nodeTopology");
-        let mut all = Vec::new();
+        let mut warnings = Vec::new();
         for expression in topology.get("matchExpressions").items() {
             let key = expression.get("key");
-            all.extend(
+            warnings.extend(
                 pod_warnings::deprecated_label(key.text())
                     .map(|detail| format!("{}: {} is {detail}", key.field, key.text())),
             );
         }
         let labels = topology.get("matchLabels");
         for (label, _) in labels.members() {
-            all.extend(
+            warnings.extend(
                 pod_warnings::deprecated_label(label)
                     .map(|detail| format!("{}: {detail}", labels.field.child(label))),
             );
         }
-        all
+        warnings
     }
 }
 
@@ -305,17 +305,18 @@ impl Strategy for VolumeAttachmentStrategy {
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
         let spec = FieldCursor::top(new, "spec");
-        driver_name(&spec.get("attacher"), &mut errors);
+        validate_driver_name(&spec.get("attacher"), &mut errors);
         let source = spec.get("source");
         let (inline, volume) = (source.get("inlineVolumeSpec"), source.get("persistentVolumeName"));
-        const ONE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
+        const EXACTLY_ONE_MESSAGE: &str =
+            "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
         match (inline.is_set(), volume.is_set()) {
-            (false, false) => errors.push(source.required(ONE)),
-            (true, true) => errors.push(source.forbidden(ONE)),
+            (false, false) => errors.push(source.required(EXACTLY_ONE_MESSAGE)),
+            (true, true) => errors.push(source.forbidden(EXACTLY_ONE_MESSAGE)),
             (false, true) if volume.is_empty() => {
                 errors.push(volume.required("must specify non empty persistentVolumeName"));
             }
-            (true, false) => storage::volume_spec(&inline, None, &mut errors),
+            (true, false) => storage::validate_volume_spec(&inline, None, &mut errors),
             _ => {}
         }
         let node = spec.get("nodeName");
@@ -328,7 +329,7 @@ impl Strategy for VolumeAttachmentStrategy {
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
-        errors.extend(meta::immutable(new.get("spec"), old.get("spec"), &FieldPath::new("spec")));
+        errors.extend(meta::check_immutable(new.get("spec"), old.get("spec"), &FieldPath::new("spec")));
         errors
     }
     fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
@@ -349,11 +350,11 @@ pub(crate) struct VolumeAttributesClassStrategy;
 impl Strategy for VolumeAttributesClassStrategy {
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        provisioner(&FieldCursor::top(new, "driverName"), &mut errors);
-        let given = FieldCursor::top(new, "parameters");
-        parameters(&given, &mut errors);
-        if given.is_empty() {
-            errors.push(given.required("must contain at least one key/value pair"));
+        validate_provisioner(&FieldCursor::top(new, "driverName"), &mut errors);
+        let parameters_field = FieldCursor::top(new, "parameters");
+        validate_parameters(&parameters_field, &mut errors);
+        if parameters_field.is_empty() {
+            errors.push(parameters_field.required("must contain at least one key/value pair"));
         }
         errors
     }

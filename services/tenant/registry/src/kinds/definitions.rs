@@ -72,10 +72,13 @@ impl Strategy for CrdStrategy {
     }
     fn mark_for_deletion(&self, object: &mut Document, now: Timestamp) {
         let mut conditions = object.get_array("status.conditions").to_vec();
-        if conditions.iter().any(|one| one["type"] == "Terminating" && one["status"] == "True") {
+        if conditions
+            .iter()
+            .any(|condition| condition["type"] == "Terminating" && condition["status"] == "True")
+        {
             return;
         }
-        conditions.retain(|one| one["type"] != "Terminating");
+        conditions.retain(|condition| condition["type"] != "Terminating");
         conditions.push(json!({
             "type": "Terminating", "status": "True", "lastTransitionTime": rfc3339(now),
             "reason": "InstanceDeletionPending",
@@ -86,7 +89,7 @@ impl Strategy for CrdStrategy {
 }
 
 fn storage_version(new: &Document) -> Option<&str> {
-    new.get_array("spec.versions").iter().find(|one| one["storage"] == true)?["name"].as_str()
+    new.get_array("spec.versions").iter().find(|version| version["storage"] == true)?["name"].as_str()
 }
 
 /// Ensures that all status fields are present, even if they are empty.
@@ -101,7 +104,7 @@ fn complete_status(new: &mut Document) {
 fn record_storage_version(new: &mut Document) {
     let Some(storage) = storage_version(new).map(str::to_owned) else { return };
     let mut stored = new.get_array("status.storedVersions").to_vec();
-    if !stored.iter().any(|one| *one == storage) {
+    if !stored.iter().any(|version| *version == storage) {
         stored.push(storage.into());
         if !new.0.get("status").is_some_and(Value::is_object) {
             new.set("status", Map::new());

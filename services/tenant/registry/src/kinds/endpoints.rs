@@ -50,18 +50,18 @@ impl Strategy for EndpointsStrategy {
                 }
                 validate_non_special_ip(&ip, &mut errors);
             }
-            let several = subset.get("ports").len() > 1;
+            let has_several_ports = subset.get("ports").len() > 1;
             for port in subset.get("ports").items() {
                 let (name, number) = (port.get("name"), port.get("port"));
                 if !name.is_empty() {
                     name.report_invalid(&mut errors, names::dns_label(name.text()));
-                } else if several {
+                } else if has_several_ports {
                     errors.push(name.required(""));
                 }
                 let reasons = names::port_number(number.number()).into_iter();
                 errors.extend(reasons.map(|detail| number.invalid_number(detail)));
                 port.get("protocol").must_be_one_of(&mut errors, &PROTOCOLS);
-                app_protocol(&port, &mut errors);
+                validate_app_protocol(&port, &mut errors);
             }
         }
         errors
@@ -75,19 +75,20 @@ impl Strategy for EndpointsStrategy {
             return Vec::new();
         }
         let subsets = FieldCursor::top(new, "subsets").items();
-        let all: Vec<FieldCursor<'_>> = subsets
+        let address_lists: Vec<FieldCursor<'_>> = subsets
             .flat_map(|subset| ["addresses", "notReadyAddresses"].map(|name| subset.get(name)))
             .collect();
-        all.iter()
+        address_lists
+            .iter()
             .flat_map(FieldCursor::items)
-            .filter_map(|one| addresses::ip_warning(&one.get("ip")))
+            .filter_map(|address| addresses::ip_warning(&address.get("ip")))
             .collect()
     }
 }
 
 const PROTOCOLS: [&str; 3] = ["SCTP", "TCP", "UDP"];
 
-fn app_protocol(port: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_app_protocol(port: &FieldCursor<'_>, errors: &mut ErrorList) {
     let app = port.get("appProtocol");
     if app.is_set() {
         app.report_invalid(errors, names::qualified_name(app.text()));
@@ -114,31 +115,35 @@ impl Strategy for EndpointSliceStrategy {
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = validate_type_and_ports(new);
-        endpoints(new, &mut errors);
+        validate_endpoints(new, &mut errors);
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = validate_type_and_ports(new);
         if new.0.get("endpoints") != old.0.get("endpoints") {
-            endpoints(new, &mut errors);
+            validate_endpoints(new, &mut errors);
         }
         let field = api_machinery::FieldPath::new("addressType");
-        errors.extend(meta::immutable(new.0.get("addressType"), old.0.get("addressType"), &field));
+        errors.extend(meta::check_immutable(new.0.get("addressType"), old.0.get("addressType"), &field));
         errors
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
-        let mut all = Vec::new();
+        let mut warnings = Vec::new();
         if old.is_none() && new.0.get("addressType").and_then(Value::as_str) == Some("FQDN") {
-            all.push("spec.addressType: FQDN endpoints are deprecated".to_owned());
+            warnings.push("spec.addressType: FQDN endpoints are deprecated".to_owned());
         }
-        let own = ["endpointslice-controller.k8s.io", "endpointslicemirroring-controller.k8s.io"];
-        if !new.label("endpointslice.kubernetes.io/managed-by").is_some_and(|manager| own.contains(&manager))
+        let builtin_managers =
+            ["endpointslice-controller.k8s.io", "endpointslicemirroring-controller.k8s.io"];
+        if !new
+            .label("endpointslice.kubernetes.io/managed-by")
+            .is_some_and(|manager| builtin_managers.contains(&manager))
         {
-            let addresses =
-                FieldCursor::top(new, "endpoints").items().flat_map(|one| one.get("addresses").items());
-            all.extend(addresses.filter_map(|address| addresses::ip_warning(&address)));
+            let addresses = FieldCursor::top(new, "endpoints")
+                .items()
+                .flat_map(|endpoint| endpoint.get("addresses").items());
+            warnings.extend(addresses.filter_map(|address| addresses::ip_warning(&address)));
         }
-        all
+        warnings
     }
 }
 
@@ -170,12 +175,12 @@ fn validate_type_and_ports(new: &Document) -> ErrorList {
             errors.push(name.duplicate());
         }
         port.get("protocol").must_be_one_of(&mut errors, &PROTOCOLS);
-        app_protocol(&port, &mut errors);
+        validate_app_protocol(&port, &mut errors);
     }
     errors
 }
 
-fn endpoints(new: &Document, errors: &mut ErrorList) {
+fn validate_endpoints(new: &Document, errors: &mut ErrorList) {
     let (kind, endpoints) = (FieldCursor::top(new, "addressType"), FieldCursor::top(new, "endpoints"));
     if endpoints.len() > MAX_ENDPOINTS {
         errors.push(endpoints.field.too_many(endpoints.len(), MAX_ENDPOINTS));
@@ -235,18 +240,19 @@ fn endpoints(new: &Document, errors: &mut ErrorList) {
 }
 
 /// Validates a fully qualified domain name, which has at least two labels.
-fn validate_fqdn(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    if !at.require(errors) {
+fn validate_fqdn(address: &FieldCursor<'_>, errors: &mut ErrorList) {
+    if !address.require(errors) {
         return;
     }
-    let name = at.text().strip_suffix('.').unwrap_or(at.text());
+    let name = address.text().strip_suffix('.').unwrap_or(address.text());
     let reasons = names::dns_subdomain(name);
     if !reasons.is_empty() {
-        errors.push(at.field.invalid(name, reasons.join(",")));
+        errors.push(address.field.invalid(name, reasons.join(",")));
     } else if !name.contains('.') {
-        errors
-            .push(at.field.invalid(name, "should be a domain with at least two segments separated by dots"));
+        errors.push(
+            address.field.invalid(name, "should be a domain with at least two segments separated by dots"),
+        );
     } else if let Some(label) = name.split('.').find(|label| !names::dns_label(label).is_empty()) {
-        errors.push(at.field.invalid(label, names::dns_label(label).join(",")));
+        errors.push(address.field.invalid(label, names::dns_label(label).join(",")));
     }
 }

@@ -57,11 +57,12 @@ impl Strategy for EventStrategy {
         _write: WriteScope,
     ) -> Vec<FieldError> {
         let is_core = write_ctx.requested.group.is_empty();
-        let mut errors = check(new, if is_core { "reportingComponent" } else { "reportingController" });
+        let mut errors =
+            validate_common(new, if is_core { "reportingComponent" } else { "reportingController" });
         match old {
             _ if is_core => {}
-            None => check_new(new, &mut errors),
-            Some(old) => check_change(new, old, &mut errors),
+            None => validate_strict_create(new, &mut errors),
+            Some(old) => validate_strict_update(new, old, &mut errors),
         }
         errors
     }
@@ -100,24 +101,24 @@ impl Strategy for EventStrategy {
 }
 
 /// Runs the checks common to both groups. Legacy events, which have no `eventTime`, have almost no rules.
-fn check(new: &Document, reporter: &str) -> Vec<FieldError> {
+fn validate_common(new: &Document, reporter_field: &str) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let involved = FieldCursor::top(new, "involvedObject").get("namespace");
-    let is_old = FieldCursor::top(new, "eventTime").is_empty();
-    let fits = match involved.text() {
+    let is_legacy = FieldCursor::top(new, "eventTime").is_empty();
+    let is_namespace_valid = match involved.text() {
         // An event about a cluster-scoped object must be in `default` or, unless it is a legacy event, in
         // `kube-system`.
-        "" => new.namespace() == "default" || (!is_old && new.namespace() == "kube-system"),
-        namespace => !is_old || namespace == new.namespace(),
+        "" => new.namespace() == "default" || (!is_legacy && new.namespace() == "kube-system"),
+        namespace => !is_legacy || namespace == new.namespace(),
     };
-    if !fits {
+    if !is_namespace_valid {
         errors.push(involved.invalid("does not match event.namespace"));
     }
-    if is_old {
+    if is_legacy {
         return errors;
     }
     let component = new.get_str("reportingComponent").unwrap_or_default();
-    let field = FieldPath::new(reporter);
+    let field = FieldPath::new(reporter_field);
     if component.is_empty() {
         errors.push(field.required(""));
     }
@@ -129,18 +130,18 @@ fn check(new: &Document, reporter: &str) -> Vec<FieldError> {
         ("reason", MAX_SHORT_FIELD_BYTES),
         ("message", MAX_NOTE_BYTES),
     ] {
-        let at = FieldCursor::top(new, name);
+        let cursor = FieldCursor::top(new, name);
         if name != "message" {
-            at.require(&mut errors);
+            cursor.require(&mut errors);
         }
-        if at.text().len() > max {
-            errors.push(at.field.invalid("", format!("can have at most {max} characters")));
+        if cursor.text().len() > max {
+            errors.push(cursor.field.invalid("", format!("can have at most {max} characters")));
         }
     }
     errors
 }
 
-fn check_new(new: &Document, errors: &mut ErrorList) {
+fn validate_strict_create(new: &Document, errors: &mut ErrorList) {
     check_series(new, errors);
     FieldCursor::top(new, "eventTime").require(errors);
     let kind = FieldCursor::top(new, "type");
@@ -148,15 +149,15 @@ fn check_new(new: &Document, errors: &mut ErrorList) {
         errors.push(kind.field.invalid("", format!("has invalid value: {}", kind.text())));
     }
     for name in ["firstTimestamp", "lastTimestamp", "count", "source"] {
-        let at = FieldCursor::top(new, name);
-        let has_content = at.value.as_object().is_none_or(|members| !members.is_empty());
-        if at.is_set() && at.int() != Some(0) && has_content {
-            errors.push(at.field.invalid("", "needs to be unset"));
+        let cursor = FieldCursor::top(new, name);
+        let has_content = cursor.value.as_object().is_none_or(|members| !members.is_empty());
+        if cursor.is_set() && cursor.int() != Some(0) && has_content {
+            errors.push(cursor.field.invalid("", "needs to be unset"));
         }
     }
 }
 
-fn check_change(new: &Document, old: &Document, errors: &mut ErrorList) {
+fn validate_strict_update(new: &Document, old: &Document, errors: &mut ErrorList) {
     if new.get("series") != old.get("series") {
         check_series(new, errors);
     }
@@ -169,13 +170,13 @@ fn check_change(new: &Document, old: &Document, errors: &mut ErrorList) {
         ("resourceVersion", "ResourceVersion", "\"\""),
         ("fieldPath", "FieldPath", "\"\""),
     ];
-    for (name, shown) in IMMUTABLE_FIELDS {
-        let (now, before) = (FieldCursor::top(new, name), old.0.get(name));
-        if now.is_set() && matches!(name, "involvedObject" | "related") {
-            let moved = Some(now.value) != before;
-            errors.extend(moved.then(|| now.invalid_struct(&REFERENCE, meta::IMMUTABLE)));
+    for (name, error_path) in IMMUTABLE_FIELDS {
+        let (new_value, old_value) = (FieldCursor::top(new, name), old.0.get(name));
+        if new_value.is_set() && matches!(name, "involvedObject" | "related") {
+            let has_changed = Some(new_value.value) != old_value;
+            errors.extend(has_changed.then(|| new_value.invalid_struct(&REFERENCE, meta::IMMUTABLE)));
         } else {
-            errors.extend(meta::immutable(new.0.get(name), before, &FieldPath::new(shown)));
+            errors.extend(meta::check_immutable(new.0.get(name), old_value, &FieldPath::new(error_path)));
         }
     }
 }
@@ -185,9 +186,9 @@ fn check_series(new: &Document, errors: &mut ErrorList) {
     if !series.is_set() {
         return;
     }
-    let (count, last) = (series.get("count"), series.get("lastObservedTime"));
+    let (count, last_observed) = (series.get("count"), series.get("lastObservedTime"));
     if count.int().unwrap_or(0) < 2 {
         errors.push(count.field.invalid("", "should be at least 2"));
     }
-    last.require(errors);
+    last_observed.require(errors);
 }

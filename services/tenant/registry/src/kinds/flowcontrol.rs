@@ -49,8 +49,8 @@ impl Strategy for FlowSchemaStrategy {
         }
         let method = spec.get("distinguisherMethod");
         if method.is_set() && !matches!(method.get("type").text(), "ByNamespace" | "ByUser") {
-            let shown = json!({"Type": method.get("type").text()});
-            errors.push(method.get("type").field.not_supported(shown, &["ByNamespace", "ByUser"]));
+            let bad_value = json!({"Type": method.get("type").text()});
+            errors.push(method.get("type").field.not_supported(bad_value, &["ByNamespace", "ByUser"]));
         }
         let level = spec.get("priorityLevelConfiguration").get("name");
         if level.is_empty() {
@@ -61,7 +61,7 @@ impl Strategy for FlowSchemaStrategy {
         for rule in spec.get("rules").items() {
             check_rule(&rule, &mut errors);
         }
-        if mandatory_spec("flowschemas", new.name()).is_some_and(|fixed| new.spec() != Some(&fixed)) {
+        if mandatory_spec("flowschemas", new.name()).is_some_and(|mandatory| new.spec() != Some(&mandatory)) {
             errors.push(spec.invalid(format!("spec of '{}' must equal the fixed value", new.name())));
         }
         check_status(new, &mut errors);
@@ -86,20 +86,20 @@ fn check_rule(rule: &FieldCursor<'_>, errors: &mut ErrorList) {
     if resources.is_empty() && paths.is_empty() {
         errors.push(rule.required("at least one of resourceRules and nonResourceRules has to be non-empty"));
     }
-    for one in resources.items() {
-        check_verbs(&one, errors);
-        for (list, item_name, others) in
+    for policy_rule in resources.items() {
+        check_verbs(&policy_rule, errors);
+        for (list, item_name, plural_name) in
             [("apiGroups", "api group", "api groups"), ("resources", "resource", "resources")]
         {
-            let list = one.get(list);
+            let list = policy_rule.get(list);
             if list.is_empty() {
                 errors.push(list.required(&format!("resource rules must supply at least one {item_name}")));
             } else {
-                check_wildcard(&list, others, errors);
+                check_wildcard(&list, plural_name, errors);
             }
         }
-        let namespaces = one.get("namespaces");
-        if namespaces.is_empty() && !one.get("clusterScope").flag() {
+        let namespaces = policy_rule.get("namespaces");
+        if namespaces.is_empty() && !policy_rule.get("clusterScope").flag() {
             errors.push(
                 namespaces.required(
                     "resource rules that are not cluster scoped must supply at least one namespace",
@@ -114,14 +114,15 @@ fn check_rule(rule: &FieldCursor<'_>, errors: &mut ErrorList) {
             }
         }
     }
-    for one in paths.items() {
-        check_verbs(&one, errors);
-        let urls = one.get("nonResourceURLs");
+    for policy_rule in paths.items() {
+        check_verbs(&policy_rule, errors);
+        let urls = policy_rule.get("nonResourceURLs");
         if urls.is_empty() {
             errors.push(urls.required("nonResourceURLs must contain at least one value"));
         } else if !check_wildcard(&urls, "non-resource URLs", errors) {
-            urls.items()
-                .for_each(|url| errors.extend(path_reason(url.text()).map(|detail| url.invalid(detail))));
+            urls.items().for_each(|url| {
+                errors.extend(non_resource_url_error(url.text()).map(|detail| url.invalid(detail)))
+            });
         }
     }
 }
@@ -138,15 +139,15 @@ fn check_verbs(rule: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 /// Returns true if the list contains `*`, and reports an error if it has other entries too.
-fn check_wildcard(list: &FieldCursor<'_>, others: &str, errors: &mut ErrorList) -> bool {
-    let has_all = list.items().any(|one| one.text() == "*");
-    if has_all && list.len() > 1 {
-        errors.push(list.invalid(format!("if '*' is present, must not specify other {others}")));
+fn check_wildcard(list: &FieldCursor<'_>, plural_name: &str, errors: &mut ErrorList) -> bool {
+    let has_wildcard = list.items().any(|item| item.text() == "*");
+    if has_wildcard && list.len() > 1 {
+        errors.push(list.invalid(format!("if '*' is present, must not specify other {plural_name}")));
     }
-    has_all
+    has_wildcard
 }
 
-fn path_reason(path: &str) -> Option<&'static str> {
+fn non_resource_url_error(path: &str) -> Option<&'static str> {
     let stars = path.matches('*').count();
     match path {
         "" => Some("must not be empty"),
@@ -166,18 +167,20 @@ fn check_subject(subject: &FieldCursor<'_>, errors: &mut ErrorList) {
     const PARTS: [(&str, &str); 3] =
         [("ServiceAccount", "serviceAccount"), ("User", "user"), ("Group", "group")];
     let kind = subject.get("kind");
-    let Some((_, own)) = PARTS.into_iter().find(|(name, _)| *name == kind.text()) else {
+    let Some((_, expected_field)) = PARTS.into_iter().find(|(name, _)| *name == kind.text()) else {
         errors.push(kind.unsupported(&["Group", "ServiceAccount", "User"]));
         return;
     };
-    let part = subject.get(own);
+    let part = subject.get(expected_field);
     let name = part.get("name");
     if !part.is_set() {
-        errors.push(part.required(&format!("{own} is required when subject kind is '{}'", kind.text())));
-    } else if name.require(errors) && own == "serviceAccount" && name.text() != "*" {
+        errors.push(
+            part.required(&format!("{expected_field} is required when subject kind is '{}'", kind.text())),
+        );
+    } else if name.require(errors) && expected_field == "serviceAccount" && name.text() != "*" {
         name.report_invalid(errors, names::dns_subdomain(name.text()));
     }
-    if part.is_set() && own == "serviceAccount" {
+    if part.is_set() && expected_field == "serviceAccount" {
         let namespace = part.get("namespace");
         if namespace.is_empty() {
             errors.push(namespace.required("must specify namespace for service account"));
@@ -185,7 +188,7 @@ fn check_subject(subject: &FieldCursor<'_>, errors: &mut ErrorList) {
             namespace.report_invalid(errors, names::dns_label(namespace.text()));
         }
     }
-    for (name, other) in PARTS.into_iter().filter(|(_, other)| *other != own) {
+    for (name, other) in PARTS.into_iter().filter(|(_, other)| *other != expected_field) {
         if subject.get(other).is_set() {
             let detail = format!("{other} is forbidden when subject kind is not '{name}'");
             errors.push(subject.get(other).forbidden(detail));
@@ -243,7 +246,7 @@ impl Strategy for PriorityLevelStrategy {
                     errors.push(limited.forbidden("must be nil if the type is not Limited"));
                 }
                 check_shares(&exempt, &mut errors);
-                percent(&exempt.get("lendablePercent"), &mut errors);
+                check_percent(&exempt.get("lendablePercent"), &mut errors);
             }
             "Limited" => {
                 if exempt.is_set() {
@@ -257,9 +260,9 @@ impl Strategy for PriorityLevelStrategy {
             }
             _ => errors.push(kind.unsupported(&["Exempt", "Limited"])),
         }
-        if let Some(fixed) = mandatory_spec("prioritylevelconfigurations", new.name()) {
+        if let Some(mandatory) = mandatory_spec("prioritylevelconfigurations", new.name()) {
             // Users may change `spec.exempt`, which sets how much the exempt level lends.
-            let but_exempt = |spec: Option<&Value>| {
+            let without_exempt = |spec: Option<&Value>| {
                 let mut spec = spec.cloned().unwrap_or_default();
                 if let Value::Object(members) = &mut spec {
                     members.remove("exempt");
@@ -267,12 +270,12 @@ impl Strategy for PriorityLevelStrategy {
                 spec
             };
             if new.name() == "exempt" {
-                if but_exempt(new.spec()) != but_exempt(Some(&fixed)) {
+                if without_exempt(new.spec()) != without_exempt(Some(&mandatory)) {
                     errors.push(spec.invalid(
                         "spec of 'exempt' except the 'spec.exempt' field must equal the fixed value",
                     ));
                 }
-            } else if new.spec() != Some(&fixed) {
+            } else if new.spec() != Some(&mandatory) {
                 errors.push(spec.invalid(format!("spec of '{}' must equal the fixed value", new.name())));
             }
         }
@@ -293,9 +296,9 @@ fn check_shares(parent: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-fn percent(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    if at.int().is_some_and(|percent| !(0..=100).contains(&percent)) {
-        errors.push(at.invalid("must be between 0 and 100, inclusive"));
+fn check_percent(cursor: &FieldCursor<'_>, errors: &mut ErrorList) {
+    if cursor.int().is_some_and(|percent| !(0..=100).contains(&percent)) {
+        errors.push(cursor.invalid("must be between 0 and 100, inclusive"));
     }
 }
 
@@ -314,36 +317,36 @@ fn check_limits(limited: &FieldCursor<'_>, errors: &mut ErrorList) {
         "Queue" => check_queues(&queuing, errors),
         _ => errors.push(kind.unsupported(&["Queue", "Reject"])),
     }
-    percent(&limited.get("lendablePercent"), errors);
-    let borrowed = limited.get("borrowingLimitPercent");
-    if borrowed.int().is_some_and(|percent| percent < 0) {
-        errors.push(borrowed.invalid("if specified, must be a non-negative integer"));
+    check_percent(&limited.get("lendablePercent"), errors);
+    let borrowing_limit = limited.get("borrowingLimitPercent");
+    if borrowing_limit.int().is_some_and(|percent| percent < 0) {
+        errors.push(borrowing_limit.invalid("if specified, must be a non-negative integer"));
     }
 }
 
 fn check_queues(queuing: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let positive = |at: &FieldCursor<'_>, errors: &mut ErrorList| {
-        let is_positive = at.int().is_some_and(|number| number > 0);
+    let check_positive = |cursor: &FieldCursor<'_>, errors: &mut ErrorList| {
+        let is_positive = cursor.int().is_some_and(|queue_count| queue_count > 0);
         if !is_positive {
-            errors.push(at.invalid("must be positive"));
+            errors.push(cursor.invalid("must be positive"));
         }
         is_positive
     };
-    positive(&queuing.get("queueLengthLimit"), errors);
+    check_positive(&queuing.get("queueLengthLimit"), errors);
     let (queues, hand) = (queuing.get("queues"), queuing.get("handSize"));
-    let number = queues.int().unwrap_or(0);
-    if positive(&queues, errors) && number > MAX_QUEUES {
+    let queue_count = queues.int().unwrap_or(0);
+    if check_positive(&queues, errors) && queue_count > MAX_QUEUES {
         errors.push(queues.invalid(format!("must not be greater than {MAX_QUEUES}")));
     }
-    if !positive(&hand, errors) {
+    if !check_positive(&hand, errors) {
         return;
     }
-    let size = hand.int().unwrap_or(0);
-    if size > number {
-        errors.push(hand.invalid(format!("should not be greater than queues ({number})")));
-    } else if entropy_bits(number, size) > MAX_HASH_BITS {
+    let hand_size = hand.int().unwrap_or(0);
+    if hand_size > queue_count {
+        errors.push(hand.invalid(format!("should not be greater than queues ({queue_count})")));
+    } else if entropy_bits(queue_count, hand_size) > MAX_HASH_BITS {
         errors.push(hand.invalid(format!(
-            "required entropy bits of deckSize {number} and handSize {size} should not be greater than {MAX_HASH_BITS}"
+            "required entropy bits of deckSize {queue_count} and handSize {hand_size} should not be greater than {MAX_HASH_BITS}"
         )));
     }
 }

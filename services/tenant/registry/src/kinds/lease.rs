@@ -29,8 +29,8 @@ impl Strategy for LeaseStrategy {
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
         let spec = FieldCursor::top(new, "spec");
-        spec.get("leaseDurationSeconds").positive(&mut errors);
-        spec.get("leaseTransitions").not_negative(&mut errors);
+        spec.get("leaseDurationSeconds").check_positive(&mut errors);
+        spec.get("leaseTransitions").check_non_negative(&mut errors);
         errors
     }
 }

@@ -33,10 +33,10 @@ impl Strategy for NamespaceStrategy {
     fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         new.set("status", json!({"phase": "Active"}));
         let finalizers = new.object_mut("spec").entry("finalizers").or_insert_with(|| json!([]));
-        if let Value::Array(all) = finalizers
-            && !all.iter().any(|one| one == "kubernetes")
+        if let Value::Array(names) = finalizers
+            && !names.iter().any(|name| name == "kubernetes")
         {
-            all.push("kubernetes".into());
+            names.push("kubernetes".into());
         }
     }
     fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
@@ -63,7 +63,7 @@ impl Strategy for NamespaceStrategy {
     fn validate(&self, new: &Document) -> Vec<FieldError> {
         let field = api_machinery::FieldPath::new("spec.finalizers");
         let names = new.get_array("spec.finalizers").iter().filter_map(Value::as_str);
-        names.flat_map(|name| meta::finalizer_name(name, &field)).collect()
+        names.flat_map(|name| meta::validate_finalizer_name(name, &field)).collect()
     }
     fn selectable_fields(&self) -> &'static [&'static str] {
         &["status.phase"]

@@ -34,11 +34,12 @@ impl Strategy for IngressStrategy {
         check_ingress(new, Some(old))
     }
     fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
-        let known: HashSet<&str> = load_balancer_ingresses(old).map(|end| end.get("ip").text()).collect();
+        let old_ips: HashSet<&str> =
+            load_balancer_ingresses(old).map(|entry| entry.get("ip").text()).collect();
         let mut errors = Vec::new();
-        for one in load_balancer_ingresses(new) {
-            let (ip, host) = (one.get("ip"), one.get("hostname"));
-            if !ip.is_empty() && !known.contains(ip.text()) {
+        for ingress_point in load_balancer_ingresses(new) {
+            let (ip, host) = (ingress_point.get("ip"), ingress_point.get("hostname"));
+            if !ip.is_empty() && !old_ips.contains(ip.text()) {
                 ip.report_invalid(&mut errors, addresses::ip(ip.text()));
             }
             if !host.is_empty() {
@@ -59,7 +60,7 @@ impl Strategy for IngressStrategy {
             (WriteScope::Status, Some(old)) => {
                 warnings.extend(
                     load_balancer_ingresses(new)
-                        .filter_map(|end| addresses::ip_warning_at(end.get("ip").text(), &end.field)),
+                        .filter_map(|entry| addresses::ip_warning_at(entry.get("ip").text(), &entry.field)),
                 );
                 self.validate_status_update(new, old)
             }
@@ -92,7 +93,7 @@ fn forbid_ip_address(host: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 /// Validates a DNS name with an optional `*.` prefix.
-fn host_name(host: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn check_host_name(host: &FieldCursor<'_>, errors: &mut ErrorList) {
     const WILDCARD: &str = "a wildcard DNS-1123 subdomain must start with '*.', followed by a valid DNS subdomain, which must consist of lower case alphanumeric characters, '-' or '.' and end with an alphanumeric character (e.g. '*.example.com', regex used for validation is '\\*\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
     let text = host.text();
     if !text.contains('*') {
@@ -102,9 +103,9 @@ fn host_name(host: &FieldCursor<'_>, errors: &mut ErrorList) {
     if text.len() > 253 {
         errors.push(host.invalid(names::too_long(253)));
     }
-    let shaped =
+    let is_valid_wildcard =
         text.strip_prefix("*.").is_some_and(|rest| !rest.contains('*') && names::is_dns_subdomain(rest));
-    if !shaped {
+    if !is_valid_wildcard {
         errors.push(host.invalid(WILDCARD));
     }
 }
@@ -124,7 +125,7 @@ fn check_ingress(new: &Document, old: Option<&Document>) -> ErrorList {
         let host = rule.get("host");
         if !host.is_empty() {
             forbid_ip_address(&host, &mut errors);
-            host_name(&host, &mut errors);
+            check_host_name(&host, &mut errors);
         }
         let http = rule.get("http");
         if http.is_set() && http.get("paths").is_empty() {
@@ -134,7 +135,7 @@ fn check_ingress(new: &Document, old: Option<&Document>) -> ErrorList {
     }
     let had_bad_secret_name = old.is_some_and(has_bad_secret_name);
     for entry in spec.get("tls").items() {
-        entry.get("hosts").items().for_each(|host| host_name(&host, &mut errors));
+        entry.get("hosts").items().for_each(|host| check_host_name(&host, &mut errors));
         let secret = entry.get("secretName");
         if !secret.is_empty() && !had_bad_secret_name {
             secret.report_invalid(&mut errors, names::dns_subdomain(secret.text()));
@@ -159,14 +160,14 @@ fn check_path(path: &FieldCursor<'_>, errors: &mut ErrorList) {
             if !is_absolute {
                 errors.push(value.invalid("must be an absolute path"));
             }
-            for bad in ["//", "/./", "/../", "%2f", "%2F"] {
-                if value.text().contains(bad) {
-                    errors.push(value.invalid(format!("must not contain '{bad}'")));
+            for sequence in ["//", "/./", "/../", "%2f", "%2F"] {
+                if value.text().contains(sequence) {
+                    errors.push(value.invalid(format!("must not contain '{sequence}'")));
                 }
             }
-            for bad in ["/..", "/."] {
-                if value.text().ends_with(bad) {
-                    errors.push(value.invalid(format!("cannot end with '{bad}'")));
+            for sequence in ["/..", "/."] {
+                if value.text().ends_with(sequence) {
+                    errors.push(value.invalid(format!("cannot end with '{sequence}'")));
                 }
             }
         }
@@ -193,7 +194,7 @@ fn check_backend(backend: &FieldCursor<'_>, errors: &mut ErrorList) {
         }
         (false, false) => errors.push(backend.field.invalid("", "resource or service backend is required")),
         (false, true) => {
-            typed_reference(&resource, errors);
+            check_typed_reference(&resource, errors);
         }
         (true, false) => {
             let name = service.get("name");
@@ -201,14 +202,14 @@ fn check_backend(backend: &FieldCursor<'_>, errors: &mut ErrorList) {
                 name.report_invalid(errors, names::dns_label(name.text()));
             }
             let port = service.get("port");
-            let (number, named) = (port.get("number"), port.get("name"));
-            match (number.int().unwrap_or(0) != 0, !named.is_empty()) {
+            let (number, port_name) = (port.get("number"), port.get("name"));
+            match (number.int().unwrap_or(0) != 0, !port_name.is_empty()) {
                 (true, true) => {
                     errors.push(backend.field.invalid("", "cannot set both port name & port number"))
                 }
                 (false, false) => errors.push(backend.required("port name or number is required")),
                 (true, false) => number.report_invalid(errors, names::port_number(number.int().unwrap_or(0))),
-                (false, true) => named.report_invalid(errors, names::port_name(named.text())),
+                (false, true) => port_name.report_invalid(errors, names::port_name(port_name.text())),
             }
         }
     }
@@ -230,8 +231,11 @@ impl Strategy for NetworkPolicyStrategy {
             }
         }
         if new.get_array("spec.policyTypes").is_empty() {
-            let out = !new.get_array("spec.egress").is_empty();
-            new.set("spec.policyTypes", if out { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) });
+            let has_egress = !new.get_array("spec.egress").is_empty();
+            new.set(
+                "spec.policyTypes",
+                if has_egress { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) },
+            );
         }
     }
     fn validate(&self, new: &Document) -> ErrorList {
@@ -240,39 +244,41 @@ impl Strategy for NetworkPolicyStrategy {
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         // Rules can be reordered, so a CIDR from anywhere in the old policy is accepted anywhere in the new
         // one.
-        check_policy(new, &ranges(old).into_iter().map(|range| range.text()).collect())
+        check_policy(new, &policy_cidrs(old).into_iter().map(|range| range.text()).collect())
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
         let warnings = |range: FieldCursor<'_>| addresses::cidr_warnings(range.text(), &range.field);
-        ranges(new).into_iter().flat_map(warnings).collect()
+        policy_cidrs(new).into_iter().flat_map(warnings).collect()
     }
 }
 
 const RULE_DIRECTIONS: [(&str, &str); 2] = [("ingress", "from"), ("egress", "to")];
 
 /// Returns every CIDR in a policy, including exceptions.
-fn ranges(policy: &Document) -> Vec<FieldCursor<'_>> {
-    let mut all = Vec::new();
-    for (list, side) in RULE_DIRECTIONS {
+fn policy_cidrs(policy: &Document) -> Vec<FieldCursor<'_>> {
+    let mut cidrs = Vec::new();
+    for (list, peers_field) in RULE_DIRECTIONS {
         for rule in FieldCursor::top(policy, "spec").get(list).items() {
-            for block in rule.get(side).items().map(|peer| peer.get("ipBlock")).filter(FieldCursor::is_set) {
-                all.push(block.get("cidr"));
-                all.extend(block.get("except").items());
+            for block in
+                rule.get(peers_field).items().map(|peer| peer.get("ipBlock")).filter(FieldCursor::is_set)
+            {
+                cidrs.push(block.get("cidr"));
+                cidrs.extend(block.get("except").items());
             }
         }
     }
-    all
+    cidrs
 }
 
-fn check_policy(new: &Document, known: &HashSet<&str>) -> ErrorList {
+fn check_policy(new: &Document, old_cidrs: &HashSet<&str>) -> ErrorList {
     let spec = FieldCursor::top(new, "spec");
     let mut errors = Vec::new();
     let pods = spec.get("podSelector");
     errors.extend(selector::validate(Some(pods.value), &pods.field));
-    for (list, side) in RULE_DIRECTIONS {
+    for (list, peers_field) in RULE_DIRECTIONS {
         for rule in spec.get(list).items() {
             rule.get("ports").items().for_each(|port| check_port(&port, &mut errors));
-            rule.get(side).items().for_each(|peer| check_peer(&peer, known, &mut errors));
+            rule.get(peers_field).items().for_each(|peer| check_peer(&peer, old_cidrs, &mut errors));
         }
     }
     let kinds = spec.get("policyTypes");
@@ -280,50 +286,50 @@ fn check_policy(new: &Document, known: &HashSet<&str>) -> ErrorList {
         errors.push(kinds.invalid("may not specify more than two policyTypes"));
         return errors;
     }
-    kinds.items().for_each(|kind| kind.one_of(&mut errors, &["Ingress", "Egress"]));
+    kinds.items().for_each(|kind| kind.check_one_of(&mut errors, &["Ingress", "Egress"]));
     errors
 }
 
 fn check_port(port: &FieldCursor<'_>, errors: &mut ErrorList) {
-    port.get("protocol").one_of(errors, &["TCP", "UDP", "SCTP"]);
-    let (first, last) = (port.get("port"), port.get("endPort"));
-    match first.value {
+    port.get("protocol").check_one_of(errors, &["TCP", "UDP", "SCTP"]);
+    let (start_port, end_port) = (port.get("port"), port.get("endPort"));
+    match start_port.value {
         Value::Null => {
-            if last.is_set() {
-                errors.push(last.invalid("may not be specified when `port` is not specified"));
+            if end_port.is_set() {
+                errors.push(end_port.invalid("may not be specified when `port` is not specified"));
             }
         }
         Value::String(name) => {
-            if last.is_set() {
-                errors.push(last.invalid("may not be specified when `port` is non-numeric"));
+            if end_port.is_set() {
+                errors.push(end_port.invalid("may not be specified when `port` is non-numeric"));
             }
-            first.report_invalid(errors, names::port_name(name));
+            start_port.report_invalid(errors, names::port_name(name));
         }
         _ => {
-            let number = first.int().unwrap_or(0);
-            first.report_invalid(errors, names::port_number(number));
-            if let Some(end) = last.int() {
+            let number = start_port.int().unwrap_or(0);
+            start_port.report_invalid(errors, names::port_number(number));
+            if let Some(end) = end_port.int() {
                 if end < number {
-                    errors.push(last.field.invalid(number, "must be greater than or equal to `port`"));
+                    errors.push(end_port.field.invalid(number, "must be greater than or equal to `port`"));
                 }
-                last.report_invalid(errors, names::port_number(end));
+                end_port.report_invalid(errors, names::port_number(end));
             }
         }
     }
 }
 
-fn check_peer(peer: &FieldCursor<'_>, known: &HashSet<&str>, errors: &mut ErrorList) {
+fn check_peer(peer: &FieldCursor<'_>, old_cidrs: &HashSet<&str>, errors: &mut ErrorList) {
     let mut selectors = 0;
     for name in ["podSelector", "namespaceSelector"] {
-        let at = peer.get(name);
-        if at.is_set() {
+        let cursor = peer.get(name);
+        if cursor.is_set() {
             selectors += 1;
-            errors.extend(selector::validate(Some(at.value), &at.field));
+            errors.extend(selector::validate(Some(cursor.value), &cursor.field));
         }
     }
     let block = peer.get("ipBlock");
     if block.is_set() {
-        check_block(&block, known, errors);
+        check_block(&block, old_cidrs, errors);
         if selectors > 0 {
             errors.push(peer.forbidden("may not specify both ipBlock and another peer"));
         }
@@ -332,9 +338,9 @@ fn check_peer(peer: &FieldCursor<'_>, known: &HashSet<&str>, errors: &mut ErrorL
     }
 }
 
-fn check_block(block: &FieldCursor<'_>, known: &HashSet<&str>, errors: &mut ErrorList) {
+fn check_block(block: &FieldCursor<'_>, old_cidrs: &HashSet<&str>, errors: &mut ErrorList) {
     let check = |range: &FieldCursor<'_>, errors: &mut ErrorList| {
-        if !known.contains(range.text()) {
+        if !old_cidrs.contains(range.text()) {
             range.report_invalid(errors, addresses::cidr(range.text()));
         }
         addresses::is_cidr(range.text())
@@ -366,14 +372,14 @@ impl Strategy for IpAddressStrategy {
             if !group.is_empty() {
                 group.report_invalid(&mut errors, names::dns_subdomain(group.text()));
             }
-            for (name, needed) in [("resource", true), ("name", true), ("namespace", false)] {
-                let at = parent.get(name);
-                if at.is_empty() {
-                    if needed {
-                        errors.push(at.required(""));
+            for (name, is_required) in [("resource", true), ("name", true), ("namespace", false)] {
+                let cursor = parent.get(name);
+                if cursor.is_empty() {
+                    if is_required {
+                        errors.push(cursor.required(""));
                     }
                 } else {
-                    at.report_invalid(&mut errors, names::path_segment(at.text(), false));
+                    cursor.report_invalid(&mut errors, names::path_segment(cursor.text(), false));
                 }
             }
         }
@@ -421,9 +427,9 @@ impl Strategy for ServiceCidrStrategy {
         }
         if cidrs.len() > 2 {
             let members = [("cidrs", "CIDRs", "null")];
-            let wrong =
+            let error =
                 FieldCursor::top(new, "spec").invalid_struct(&members, "may only hold up to 2 values");
-            errors.push(api_machinery::FieldError { field: cidrs.field.to_string(), ..wrong });
+            errors.push(api_machinery::FieldError { field: cidrs.field.to_string(), ..error });
             return errors;
         }
         for cidr in cidrs.items() {
@@ -431,7 +437,7 @@ impl Strategy for ServiceCidrStrategy {
         }
         let is_ipv6 = |cidr: &Value| cidr.as_str().is_some_and(|text| text.contains(':'));
         if let [first, second] = new.get_array("spec.cidrs")
-            && [first, second].iter().all(|one| addresses::is_cidr(one.as_str().unwrap_or_default()))
+            && [first, second].iter().all(|value| addresses::is_cidr(value.as_str().unwrap_or_default()))
             && is_ipv6(first) == is_ipv6(second)
         {
             errors.push(cidrs.invalid(
@@ -442,15 +448,15 @@ impl Strategy for ServiceCidrStrategy {
     }
     /// Existing CIDRs are immutable. A second CIDR of the other family may be added.
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
-        let (now, before) = (new.get_array("spec.cidrs"), old.get_array("spec.cidrs"));
+        let (new_cidrs, previous) = (new.get_array("spec.cidrs"), old.get_array("spec.cidrs"));
         let cidrs = FieldCursor::top(new, "spec").get("cidrs");
-        let joins = before.len() == 1 && now.len() == 2;
-        if now.len() != before.len() && !joins {
+        let adds_second_family = previous.len() == 1 && new_cidrs.len() == 2;
+        if new_cidrs.len() != previous.len() && !adds_second_family {
             return vec![cidrs.invalid(meta::IMMUTABLE)];
         }
-        let changed = cidrs.items().zip(before).filter(|(at, before)| at.value != *before);
-        let mut errors: ErrorList = changed.map(|(at, _)| at.invalid(meta::IMMUTABLE)).collect();
-        if joins {
+        let changed = cidrs.items().zip(previous).filter(|(cursor, previous)| cursor.value != *previous);
+        let mut errors: ErrorList = changed.map(|(cursor, _)| cursor.invalid(meta::IMMUTABLE)).collect();
+        if adds_second_family {
             errors.extend(self.validate(new));
         }
         errors
@@ -458,13 +464,13 @@ impl Strategy for ServiceCidrStrategy {
 }
 
 /// Validates a reference by group, kind and name to an object of any kind.
-fn typed_reference(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let group = at.get("apiGroup");
+fn check_typed_reference(cursor: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let group = cursor.get("apiGroup");
     if group.is_set() {
         group.report_invalid(errors, names::dns_subdomain(group.text()));
     }
     for name in ["kind", "name"] {
-        let part = at.get(name);
+        let part = cursor.get(name);
         if part.require(errors) {
             part.report_invalid(errors, names::path_segment(part.text(), false));
         }
@@ -496,7 +502,7 @@ impl Strategy for IngressClassStrategy {
         if !parameters.is_set() {
             return errors;
         }
-        typed_reference(&parameters, &mut errors);
+        check_typed_reference(&parameters, &mut errors);
         let (scope, namespace) = (parameters.get("scope"), parameters.get("namespace"));
         match scope.text() {
             "Namespace" if !namespace.is_set() => {
@@ -514,7 +520,7 @@ impl Strategy for IngressClassStrategy {
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let path = "spec.controller";
         let mut errors: ErrorList =
-            meta::immutable(new.get(path), old.get(path), &FieldPath::new(path)).into_iter().collect();
+            meta::check_immutable(new.get(path), old.get(path), &FieldPath::new(path)).into_iter().collect();
         errors.extend(self.validate(new));
         errors
     }

@@ -68,40 +68,40 @@ impl Strategy for NodeStrategy {
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
         let spec = FieldCursor::top(new, "spec");
-        let mut all = Vec::new();
+        let mut warnings = Vec::new();
         for (name, detail) in [
             ("configSource", "the feature is removed"),
             ("externalID", "this field is deprecated, and is unused by Kubernetes"),
         ] {
             if !spec.get(name).is_empty() {
-                all.push(format!("spec.{name}: {detail}"));
+                warnings.push(format!("spec.{name}: {detail}"));
             }
         }
-        all.extend(
+        warnings.extend(
             spec.get("podCIDRs")
                 .items()
                 .flat_map(|range| addresses::cidr_warnings(range.text(), &range.field)),
         );
-        all
+        warnings
     }
     fn selectable_fields(&self) -> &'static [&'static str] {
         &["spec.unschedulable"]
     }
     fn field_value(&self, object: &Object, path: &str) -> String {
-        let set = object.field(path) == Some(Value::Bool(true));
-        set.to_string()
+        let is_set = object.field(path) == Some(Value::Bool(true));
+        is_set.to_string()
     }
 }
 
 /// Runs the checks that apply to every write of a node.
 fn validate_node(new: &Document, errors: &mut ErrorList) {
     let (spec, status) = (FieldCursor::top(new, "spec"), FieldCursor::top(new, "status"));
-    taints(&spec.get("taints"), errors);
+    validate_taints(&spec.get("taints"), errors);
     for list in ["capacity", "allocatable"] {
-        for (name, at) in status.get(list).members() {
+        for (name, quantity) in status.get(list).members() {
             // Upstream's path uses a dot before the name, not brackets.
             let field = FieldPath::new("status").child(list).child(name);
-            resources::amount(name, &FieldCursor::new(Some(at.value), field), errors);
+            resources::validate_quantity(name, &FieldCursor::new(Some(quantity.value), field), errors);
         }
     }
     let swap = status.get("nodeInfo").get("swap").get("capacity");
@@ -109,11 +109,11 @@ fn validate_node(new: &Document, errors: &mut ErrorList) {
         let field = FieldPath::new("metadata.nodeSwapStatus.capacity");
         errors.push(field.invalid(swap.number(), "must be greater than zero"));
     }
-    declared_features(&status.get("declaredFeatures"), errors);
+    validate_declared_features(&status.get("declaredFeatures"), errors);
 }
 
 /// Validates taints. As upstream, errors are reported under `metadata`, where taints used to be.
-fn taints(taints: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_taints(taints: &FieldCursor<'_>, errors: &mut ErrorList) {
     let taints = FieldCursor::new(Some(taints.value), FieldPath::new("metadata.taints"));
     let mut seen = HashSet::new();
     for taint in items_up_to(&taints, scheduling::MAX_TAINTS, errors) {
@@ -133,12 +133,12 @@ fn taints(taints: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 /// Checks that features have the form `MyFeature/part` and are unique and sorted.
-fn declared_features(list: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_declared_features(list: &FieldCursor<'_>, errors: &mut ErrorList) {
     const SHAPE: &str = "must start with an UpperCamelCase segment, with subsequent segments separated by '/' (e.g., MyFeature or MyFeature/mySubFeature), and contain only alphanumeric characters and slashes";
     let part = |part: &str| {
         part.starts_with(|c: char| c.is_ascii_alphabetic()) && part.bytes().all(|b| b.is_ascii_alphanumeric())
     };
-    let mut last: Option<&str> = None;
+    let mut previous: Option<&str> = None;
     for feature in list.items() {
         let name = feature.text();
         let detail = match () {
@@ -150,12 +150,12 @@ fn declared_features(list: &FieldCursor<'_>, errors: &mut ErrorList) {
         };
         errors
             .extend(detail.map(|detail| feature.invalid(format!("invalid feature name {name:?}: {detail}"))));
-        if last == Some(name) {
+        if previous == Some(name) {
             errors.push(feature.duplicate());
-        } else if last.is_some_and(|last| last > name) {
+        } else if previous.is_some_and(|previous| previous > name) {
             errors.push(feature.invalid("list must be sorted alphabetically"));
         }
-        last = Some(name);
+        previous = Some(name);
     }
 }
 
@@ -179,8 +179,8 @@ fn validate_node_update(new: &Document, old: &Document, errors: &mut ErrorList) 
         }
     }
     for (path, name) in [("spec.podCIDRs", "podCIDR"), ("spec.providerID", "providerID")] {
-        let before = old.get(path).filter(|value| !value.is_null() && value.as_str() != Some(""));
-        if before.is_some() && new.get(path) != before {
+        let old_value = old.get(path).filter(|value| !value.is_null() && value.as_str() != Some(""));
+        if old_value.is_some() && new.get(path) != old_value {
             let detail = format!("node updates may not change {name} except from \"\" to valid");
             errors.push(FieldPath::new(path).forbidden(detail));
         }
@@ -211,13 +211,16 @@ impl Strategy for RuntimeClassStrategy {
             handler.report_invalid(&mut errors, names::dns_label(handler.text()));
         }
         let overhead = FieldCursor::top(new, "overhead");
-        pod::overhead(&FieldCursor::new(Some(overhead.get("podFixed").value), overhead.field), &mut errors);
+        pod::validate_overhead(
+            &FieldCursor::new(Some(overhead.get("podFixed").value), overhead.field),
+            &mut errors,
+        );
         let scheduling = FieldCursor::top(new, "scheduling");
         let selector = scheduling.get("nodeSelector");
-        errors.extend(meta::labels(Some(selector.value), &selector.field));
+        errors.extend(meta::validate_labels(Some(selector.value), &selector.field));
         let mut seen = std::collections::HashSet::new();
         for toleration in scheduling.get("tolerations").items() {
-            scheduling::toleration(&toleration, &mut errors);
+            scheduling::validate_toleration(&toleration, &mut errors);
             let key = ["key", "operator", "value", "effect"].map(|name| toleration.get(name).text());
             if !seen.insert(key) {
                 errors.push(toleration.duplicate());
@@ -226,8 +229,8 @@ impl Strategy for RuntimeClassStrategy {
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
-        let (now, before) = (new.0.get("handler"), old.0.get("handler"));
-        meta::immutable(now, before, &FieldPath::new("handler")).into_iter().collect()
+        let (new_handler, old_handler) = (new.0.get("handler"), old.0.get("handler"));
+        meta::check_immutable(new_handler, old_handler, &FieldPath::new("handler")).into_iter().collect()
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
         let selector = FieldCursor::top(new, "scheduling").get("nodeSelector");

@@ -22,7 +22,7 @@ impl Strategy for PodStrategy {
         GenerationPolicy::OnSpec
     }
     fn defaults(&self, new: &mut Document) {
-        pod_defaults::pod(new);
+        pod_defaults::default_pod(new);
     }
     fn prepare_for_create(&self, write_ctx: &WriteContext<'_>, new: &mut Document) {
         pod_defaults::drop_disabled(new, None, "spec");
@@ -55,7 +55,7 @@ impl Strategy for PodStrategy {
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        pod::pod(new, &mut errors);
+        pod::validate_pod(new, &mut errors);
         let spec = FieldCursor::top(new, "spec");
         let ephemeral = spec.get("ephemeralContainers");
         if !ephemeral.is_empty() {
@@ -65,7 +65,11 @@ impl Strategy for PodStrategy {
             let detail = "cannot be set until all schedulingGates have been cleared";
             errors.push(spec.get("nodeName").forbidden(detail));
         }
-        annotations::match_fields(&FieldCursor::top(new, "metadata"), &spec, &mut errors);
+        annotations::validate_annotations_match_fields(
+            &FieldCursor::top(new, "metadata"),
+            &spec,
+            &mut errors,
+        );
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
@@ -79,10 +83,10 @@ impl Strategy for PodStrategy {
         if old.is_some() {
             return Vec::new();
         }
-        let mut all: Vec<String> = app_armor_annotation_warnings(new).collect();
-        all.extend(pod_warnings::name(new, "the Pod's hostname"));
-        all.extend(pod_warnings::pod(new));
-        all
+        let mut warnings: Vec<String> = app_armor_annotation_warnings(new).collect();
+        warnings.extend(pod_warnings::name_warning(new, "the Pod's hostname"));
+        warnings.extend(pod_warnings::pod(new));
+        warnings
     }
     fn status_warnings(&self, new: &Document) -> Vec<String> {
         pod_status::warnings(new)
@@ -153,9 +157,9 @@ fn merge_into_selector(term: &mut Map<String, Value>, labels: &std::collections:
     // A missing selector matches nothing and must stay that way.
     if let Some(Value::Object(selector)) = term.get_mut("labelSelector")
         && !added.is_empty()
-        && let Value::Array(all) = selector.entry("matchExpressions").or_insert_with(|| json!([]))
+        && let Value::Array(expressions) = selector.entry("matchExpressions").or_insert_with(|| json!([]))
     {
-        all.append(&mut added);
+        expressions.append(&mut added);
     }
 }
 
@@ -167,17 +171,17 @@ fn keep_observed_generations(new: &mut Document, old: &Document) {
     {
         new.set("status.observedGeneration", observed.clone());
     }
-    let mut before = std::collections::HashMap::new();
+    let mut old_conditions = std::collections::HashMap::new();
     for condition in old.get_array("status.conditions") {
-        before.entry(condition.get("type")).or_insert(condition);
+        old_conditions.entry(condition.get("type")).or_insert(condition);
     }
     let Some(Value::Array(conditions)) = new.get_mut("status.conditions") else { return };
     for condition in conditions.iter_mut().filter_map(Value::as_object_mut) {
         if !is_zero(condition.get("observedGeneration")) {
             continue;
         }
-        let same = before.get(&condition.get("type"));
-        if let Some(observed) = same.and_then(|one| one.get("observedGeneration")) {
+        let old_condition = old_conditions.get(&condition.get("type"));
+        if let Some(observed) = old_condition.and_then(|previous| previous.get("observedGeneration")) {
             condition.insert("observedGeneration".to_owned(), observed.clone());
         }
     }
@@ -191,13 +195,14 @@ pub(crate) fn set_condition(pod: &mut Document, mut condition: Value, now: Times
         *list = json!([]);
     }
     let Value::Array(list) = list else { return };
-    let found = list.iter_mut().find(|one| one.get("type") == condition.get("type"));
-    match found {
-        Some(before) => {
-            let same = before.get("status") == condition.get("status");
-            let at = before.get("lastTransitionTime").filter(|_| same).cloned().unwrap_or(now);
-            condition["lastTransitionTime"] = at;
-            *before = condition;
+    let matching = list.iter_mut().find(|candidate| candidate.get("type") == condition.get("type"));
+    match matching {
+        Some(existing) => {
+            let has_same_status = existing.get("status") == condition.get("status");
+            let transition_time =
+                existing.get("lastTransitionTime").filter(|_| has_same_status).cloned().unwrap_or(now);
+            condition["lastTransitionTime"] = transition_time;
+            *existing = condition;
         }
         None => {
             condition["lastTransitionTime"] = now;
@@ -207,7 +212,9 @@ pub(crate) fn set_condition(pod: &mut Document, mut condition: Value, now: Times
 }
 
 pub(crate) fn is_ready(pod: &Document) -> bool {
-    pod.get_array("status.conditions").iter().any(|one| one["type"] == "Ready" && one["status"] == "True")
+    pod.get_array("status.conditions")
+        .iter()
+        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
 /// Returns the value for `status.qosClass`.
@@ -219,17 +226,19 @@ pub(crate) fn qos_class(pod: &Document) -> &'static str {
 fn app_armor_from_annotations(pod: &mut Document) {
     let pod_annotations =
         pod.get("metadata.annotations").and_then(Value::as_object).cloned().unwrap_or_default();
-    let of_pod = pod.get("spec.securityContext.appArmorProfile").cloned();
+    let pod_profile = pod.get("spec.securityContext.appArmorProfile").cloned();
     if pod.get_str("spec.os.name") == Some("windows") {
         return;
     }
     for list in ["spec.initContainers", "spec.containers"] {
         for container in pod_defaults::objects_mut(pod.get_mut(list)) {
             let name = container.get("name").and_then(Value::as_str).unwrap_or_default();
-            let given =
+            let annotation =
                 pod_annotations.get(&format!("{}{name}", annotations::APP_ARMOR)).and_then(Value::as_str);
-            let profile = given.and_then(annotations::app_armor_profile);
-            let Some(profile) = profile.filter(|profile| of_pod.as_ref() != Some(profile)) else { continue };
+            let profile = annotation.and_then(annotations::app_armor_profile);
+            let Some(profile) = profile.filter(|profile| pod_profile.as_ref() != Some(profile)) else {
+                continue;
+            };
             let context = container.entry("securityContext").or_insert_with(|| json!({}));
             if let Value::Object(context) = context {
                 context.entry("appArmorProfile").or_insert(profile);
@@ -240,13 +249,14 @@ fn app_armor_from_annotations(pod: &mut Document) {
 
 /// Returns deprecation warnings for AppArmor annotations, except those that repeat the pod-level profile.
 fn app_armor_annotation_warnings(pod: &Document) -> impl Iterator<Item = String> {
-    let of_pod = pod.get("spec.securityContext.appArmorProfile").cloned();
+    let pod_profile = pod.get("spec.securityContext.appArmorProfile").cloned();
     let pod_annotations =
         pod.get("metadata.annotations").and_then(Value::as_object).cloned().unwrap_or_default();
-    let given = pod_annotations.into_iter().filter(|(key, _)| key.starts_with(annotations::APP_ARMOR));
-    let deprecated = given.filter(move |(_, value)| {
+    let app_armor_annotations =
+        pod_annotations.into_iter().filter(|(key, _)| key.starts_with(annotations::APP_ARMOR));
+    let deprecated = app_armor_annotations.filter(move |(_, value)| {
         let profile = annotations::app_armor_profile(value.as_str().unwrap_or_default());
-        profile.is_none() || profile != of_pod
+        profile.is_none() || profile != pod_profile
     });
     let field = api_machinery::FieldPath::new("metadata.annotations");
     deprecated.map(move |(key, _)| pod_warnings::replaced_app_armor(&field.key(&key)))
@@ -259,7 +269,7 @@ impl Strategy for PodTemplateStrategy {
         GenerationPolicy::OnContent
     }
     fn defaults(&self, new: &mut Document) {
-        pod_defaults::template(new, "template");
+        pod_defaults::default_template(new, "template");
     }
     fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         pod_defaults::drop_disabled(new, None, "template.spec");
@@ -269,7 +279,7 @@ impl Strategy for PodTemplateStrategy {
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        pod::template(&FieldCursor::top(new, "template"), &mut errors);
+        pod::validate_template(&FieldCursor::top(new, "template"), &mut errors);
         errors
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 type JsonObject = Map<String, Value>;
 
 /// Applies the defaults of a pod.
-pub(crate) fn pod(new: &mut Document) {
+pub(crate) fn default_pod(new: &mut Document) {
     let spec = new.object_mut("spec");
     for list in ["containers", "initContainers"] {
         for container in objects_mut(spec.get_mut(list)) {
@@ -24,13 +24,13 @@ pub(crate) fn pod(new: &mut Document) {
     if spec.get("terminationGracePeriodSeconds").and_then(Value::as_i64).is_some_and(|seconds| seconds < 0) {
         spec.insert("terminationGracePeriodSeconds".to_owned(), 1.into());
     }
-    pod_level_resources(spec);
+    default_pod_level_resources(spec);
     if spec.get("hostNetwork") == Some(&Value::Bool(true)) {
         for list in ["containers", "initContainers"] {
             for container in objects_mut(spec.get_mut(list)) {
                 for port in objects_mut(container.get_mut("ports")) {
                     if let Some(number) = port.get("containerPort").cloned() {
-                        default_unless(port, "hostPort", number, is_zero);
+                        default_if_unset(port, "hostPort", number, is_zero);
                     }
                 }
             }
@@ -43,7 +43,7 @@ pub(crate) fn pod(new: &mut Document) {
 /// only that field.
 fn sync_pod_ips(pod: &mut Document) {
     let first =
-        |pod: &Document| pod.get_array("status.podIPs").first().and_then(|one| one.get("ip")).cloned();
+        |pod: &Document| pod.get_array("status.podIPs").first().and_then(|entry| entry.get("ip")).cloned();
     match (pod.get("status.podIP").filter(|ip| !ip.is_null()).cloned(), first(pod)) {
         (Some(ip), first) if first.as_ref() != Some(&ip) => pod.set("status.podIPs", json!([{"ip": ip}])),
         (None, Some(first)) => pod.set("status.podIP", first),
@@ -52,7 +52,7 @@ fn sync_pod_ips(pod: &mut Document) {
 }
 
 /// Applies defaults to the pod template at `path` (such as `spec.template`), if there is one.
-pub(crate) fn template(new: &mut Document, path: &str) {
+pub(crate) fn default_template(new: &mut Document, path: &str) {
     if let Some(Value::Object(template)) = new.get_mut(path) {
         let metadata = template.entry("metadata").or_insert_with(|| json!({}));
         if metadata.is_null() {
@@ -79,12 +79,12 @@ fn spec_defaults(spec: &mut JsonObject) {
         spec.insert("serviceAccountName".to_owned(), account);
     }
     for list in ["containers", "initContainers", "ephemeralContainers"] {
-        for one in objects_mut(spec.get_mut(list)) {
-            container(one);
+        for item in objects_mut(spec.get_mut(list)) {
+            default_container(item);
         }
     }
-    for one in objects_mut(spec.get_mut("volumes")) {
-        volume(one);
+    for item in objects_mut(spec.get_mut("volumes")) {
+        default_volume(item);
     }
     // Upstream omits these fields when they are false.
     for flag in ["hostNetwork", "hostPID", "hostIPC"] {
@@ -94,7 +94,7 @@ fn spec_defaults(spec: &mut JsonObject) {
     }
 }
 
-fn container(container: &mut JsonObject) {
+fn default_container(container: &mut JsonObject) {
     let image = container.get("image").and_then(Value::as_str).unwrap_or_default();
     let policy = if tag_is_latest(image) { "Always" } else { "IfNotPresent" };
     default_string(container, "imagePullPolicy", policy);
@@ -106,24 +106,24 @@ fn container(container: &mut JsonObject) {
     }
     for variable in objects_mut(container.get_mut("env")) {
         if let Some(Value::Object(source)) = variable.get_mut("valueFrom") {
-            field_ref(source.get_mut("fieldRef"));
+            default_field_ref(source.get_mut("fieldRef"));
             if let Some(Value::Object(file)) = source.get_mut("fileKeyRef") {
                 file.entry("optional").or_insert(Value::Bool(false));
             }
             if let Some(Value::Object(resource)) = source.get_mut("resourceFieldRef") {
-                divisor(resource);
+                default_divisor(resource);
             }
         }
     }
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
-        if let Some(Value::Object(one)) = container.get_mut(name) {
-            probe(one);
+        if let Some(Value::Object(probe_spec)) = container.get_mut(name) {
+            default_probe(probe_spec);
         }
     }
     if let Some(Value::Object(lifecycle)) = container.get_mut("lifecycle") {
         for name in ["postStart", "preStop"] {
             if let Some(Value::Object(handler)) = lifecycle.get_mut(name) {
-                http_get(handler);
+                default_http_get(handler);
             }
         }
     }
@@ -135,37 +135,37 @@ fn container(container: &mut JsonObject) {
     }
 }
 
-fn probe(probe: &mut JsonObject) {
-    http_get(probe);
+fn default_probe(probe: &mut JsonObject) {
+    default_http_get(probe);
     if let Some(Value::Object(grpc)) = probe.get_mut("grpc") {
         grpc.entry("service").or_insert_with(|| "".into());
     }
     for (name, value) in
         [("timeoutSeconds", 1), ("periodSeconds", 10), ("successThreshold", 1), ("failureThreshold", 3)]
     {
-        default_unless(probe, name, value.into(), is_zero);
+        default_if_unset(probe, name, value.into(), is_zero);
     }
 }
 
-fn http_get(handler: &mut JsonObject) {
+fn default_http_get(handler: &mut JsonObject) {
     if let Some(Value::Object(get)) = handler.get_mut("httpGet") {
         default_string(get, "path", "/");
         default_string(get, "scheme", "HTTP");
     }
 }
 
-fn field_ref(value: Option<&mut Value>) {
+fn default_field_ref(value: Option<&mut Value>) {
     if let Some(Value::Object(field)) = value {
         default_string(field, "apiVersion", "v1");
     }
 }
 
 /// Upstream always serializes the divisor, as zero if it was not set.
-fn divisor(resource: &mut JsonObject) {
+fn default_divisor(resource: &mut JsonObject) {
     resource.entry("divisor").or_insert_with(|| "0".into());
 }
 
-fn volume(volume: &mut JsonObject) {
+fn default_volume(volume: &mut JsonObject) {
     let has_source = volume.iter().any(|(name, value)| name != "name" && !value.is_null());
     if !has_source {
         volume.insert("emptyDir".to_owned(), json!({}));
@@ -181,16 +181,16 @@ fn volume(volume: &mut JsonObject) {
         }
         "downwardAPI" => {
             source.entry("defaultMode").or_insert_with(|| 0o644.into());
-            downward_items(source);
+            default_downward_api_items(source);
         }
         "projected" => {
             source.entry("defaultMode").or_insert_with(|| 0o644.into());
-            for one in objects_mut(source.get_mut("sources")) {
-                if let Some(Value::Object(token)) = one.get_mut("serviceAccountToken") {
+            for projection in objects_mut(source.get_mut("sources")) {
+                if let Some(Value::Object(token)) = projection.get_mut("serviceAccountToken") {
                     token.entry("expirationSeconds").or_insert_with(|| 3600.into());
                 }
-                if let Some(Value::Object(downward)) = one.get_mut("downwardAPI") {
-                    downward_items(downward);
+                if let Some(Value::Object(downward)) = projection.get_mut("downwardAPI") {
+                    default_downward_api_items(downward);
                 }
             }
         }
@@ -229,11 +229,11 @@ fn volume(volume: &mut JsonObject) {
     }
 }
 
-fn downward_items(source: &mut JsonObject) {
+fn default_downward_api_items(source: &mut JsonObject) {
     for item in objects_mut(source.get_mut("items")) {
-        field_ref(item.get_mut("fieldRef"));
+        default_field_ref(item.get_mut("fieldRef"));
         if let Some(Value::Object(resource)) = item.get_mut("resourceFieldRef") {
-            divisor(resource);
+            default_divisor(resource);
         }
     }
 }
@@ -257,10 +257,10 @@ fn requests_from_limits(container: &mut JsonObject) {
 
 /// Defaults pod-level resources. If the pod has limits, its requests default to the sum of the containers'
 /// requests, or else to those limits. Huge page limits default to the sum of the containers' limits.
-fn pod_level_resources(spec: &mut JsonObject) {
+fn default_pod_level_resources(spec: &mut JsonObject) {
     let Some(Value::Object(resources)) = spec.get("resources").cloned() else { return };
-    let whole = Value::Object(std::mem::take(spec));
-    let pod = PodView::from_json_spec(&whole);
+    let spec_value = Value::Object(std::mem::take(spec));
+    let pod = PodView::from_json_spec(&spec_value);
     let amounts = |kind: &str| resources.get(kind).and_then(Value::as_object).cloned().unwrap_or_default();
     let (mut requests, mut limits) = (amounts("requests"), amounts("limits"));
     if !requests.is_empty() || !limits.is_empty() {
@@ -282,8 +282,8 @@ fn pod_level_resources(spec: &mut JsonObject) {
             requests.entry(name.clone()).or_insert_with(|| limit.clone());
         }
     }
-    if let Value::Object(whole) = whole {
-        *spec = whole;
+    if let Value::Object(spec_value) = spec_value {
+        *spec = spec_value;
     }
     for (kind, amounts) in [("requests", requests), ("limits", limits)] {
         if let Some(Value::Object(resources)) = spec.get_mut("resources").filter(|_| !amounts.is_empty()) {
@@ -294,20 +294,20 @@ fn pod_level_resources(spec: &mut JsonObject) {
 
 /// Returns an image's tag. Without one, it is `latest`, or empty if there is a digest. Returns `None` for an
 /// invalid reference.
-fn tag(image: &str) -> Option<&str> {
+fn image_tag(image: &str) -> Option<&str> {
     let (name, digest) = image.split_once('@').map_or((image, None), |(name, digest)| (name, Some(digest)));
     let start = name.rfind('/').map_or(0, |slash| slash + 1);
     let (path, tag) = match name[start..].find(':') {
         Some(colon) => (&name[..start + colon], Some(&name[start + colon + 1..])),
         None => (name, None),
     };
-    let word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
-    let tag_fits = |tag: &str| {
+    let is_word_byte = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
+    let is_valid_tag = |tag: &str| {
         tag.len() <= 128
-            && tag.bytes().next().is_some_and(word)
-            && tag.bytes().all(|b| word(b) || matches!(b, b'.' | b'-'))
+            && tag.bytes().next().is_some_and(is_word_byte)
+            && tag.bytes().all(|b| is_word_byte(b) || matches!(b, b'.' | b'-'))
     };
-    let digest_fits = |digest: &str| {
+    let is_valid_digest = |digest: &str| {
         digest
             .split_once(':')
             .is_some_and(|(_, hex)| hex.len() >= 32 && hex.bytes().all(|b| b.is_ascii_hexdigit()))
@@ -321,18 +321,20 @@ fn tag(image: &str) -> Option<&str> {
         }
         _ => path,
     };
-    let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    let part_fits = |part: &str| {
-        part.bytes().next().is_some_and(plain)
-            && part.bytes().last().is_some_and(plain)
-            && part.bytes().all(|b| plain(b) || matches!(b, b'.' | b'_' | b'-'))
+    let is_lower_alphanumeric = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+    let is_valid_component = |part: &str| {
+        part.bytes().next().is_some_and(is_lower_alphanumeric)
+            && part.bytes().last().is_some_and(is_lower_alphanumeric)
+            && part.bytes().all(|b| is_lower_alphanumeric(b) || matches!(b, b'.' | b'_' | b'-'))
     };
-    let fits = path.split('/').all(part_fits) && tag.is_none_or(tag_fits) && digest.is_none_or(digest_fits);
-    fits.then(|| tag.unwrap_or(if digest.is_some() { "" } else { "latest" }))
+    let is_valid = path.split('/').all(is_valid_component)
+        && tag.is_none_or(is_valid_tag)
+        && digest.is_none_or(is_valid_digest);
+    is_valid.then(|| tag.unwrap_or(if digest.is_some() { "" } else { "latest" }))
 }
 
 fn tag_is_latest(image: &str) -> bool {
-    tag(image) == Some("latest")
+    image_tag(image) == Some("latest")
 }
 
 // ---- fields of disabled features ----
@@ -342,15 +344,18 @@ fn tag_is_latest(image: &str) -> bool {
 pub(crate) fn drop_disabled(new: &mut Document, old: Option<&Document>, path: &str) {
     const SIGNAL: &str = "stopSignal";
     const PROJECTIONS: [&str; 2] = ["clusterTrustBundle", "podCertificate"];
-    let before = old.and_then(|old| old.get(path)).cloned().unwrap_or_default();
+    let old_spec = old.and_then(|old| old.get(path)).cloned().unwrap_or_default();
     let Some(Value::Object(spec)) = new.get_mut(path) else { return };
-    if before.get("schedulingGroup").is_none() {
+    if old_spec.get("schedulingGroup").is_none() {
         spec.remove("schedulingGroup");
     }
     let lists = ["initContainers", "containers", "ephemeralContainers"];
-    let list = |name: &str| before[name].as_array().map_or(&[][..], Vec::as_slice);
-    let signals = lists.iter().flat_map(|name| list(name)).any(|one| !one["lifecycle"][SIGNAL].is_null());
-    for container in lists.iter().filter(|_| !signals) {
+    let list = |name: &str| old_spec[name].as_array().map_or(&[][..], Vec::as_slice);
+    let had_stop_signal = lists
+        .iter()
+        .flat_map(|name| list(name))
+        .any(|old_container| !old_container["lifecycle"][SIGNAL].is_null());
+    for container in lists.iter().filter(|_| !had_stop_signal) {
         for container in objects_mut(spec.get_mut(*container)) {
             if let Some(Value::Object(lifecycle)) = container.get_mut("lifecycle")
                 && lifecycle.remove(SIGNAL).is_some()
@@ -383,10 +388,10 @@ pub(crate) fn objects_mut(value: Option<&mut Value>) -> impl Iterator<Item = &mu
 
 /// Sets a string field if it is missing, null or empty.
 pub(crate) fn default_string(object: &mut JsonObject, name: &str, value: &str) {
-    default_unless(object, name, value.into(), |present| present.as_str().is_some_and(str::is_empty));
+    default_if_unset(object, name, value.into(), |present| present.as_str().is_some_and(str::is_empty));
 }
 
-fn default_unless(
+fn default_if_unset(
     object: &mut JsonObject,
     name: &str,
     value: Value,

@@ -11,7 +11,9 @@ use serde_json::{Map, Value};
 use tenant_admission::policy::{ExpressionChecker, ExpressionPurpose};
 
 use super::pod_defaults::{default_string, objects_mut};
-use super::webhooks::{expression, match_conditions, match_rule, reserved_name_warnings};
+use super::webhooks::{
+    reserved_name_warnings, validate_expression, validate_match_conditions, validate_match_rule,
+};
 use crate::strategy::{GenerationPolicy, Strategy, WriteScope};
 use crate::validation::cursor::{ErrorList, FieldCursor, items_up_to};
 use crate::validation::{names, selector};
@@ -49,7 +51,7 @@ impl Strategy for AdmissionPolicyStrategy {
         self.check(new, Some(old))
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
-        type_checking(new)
+        validate_type_checking(new)
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
         reserved_name_warnings(new)
@@ -73,14 +75,14 @@ impl AdmissionPolicyStrategy {
         spec.get("failurePolicy").must_be_one_of(&mut errors, &["Fail", "Ignore"]);
         let kind = spec.get("paramKind");
         if kind.is_set() {
-            param_kind(&kind, &mut errors);
+            validate_param_kind(&kind, &mut errors);
         }
         let constraints = spec.get("matchConstraints");
         if constraints.is_set() {
-            match_resources(&constraints, &mut errors);
+            validate_match_resources(&constraints, &mut errors);
             constraints.get("resourceRules").require(&mut errors);
             if self.mutating {
-                mutable_operations(&constraints, &mut errors);
+                validate_mutable_operations(&constraints, &mut errors);
             }
         } else {
             errors.push(constraints.required(""));
@@ -95,7 +97,7 @@ impl AdmissionPolicyStrategy {
             ["spec.matchConditions", "spec.paramKind"].map(|path| document.get(path).cloned())
         };
         if old.is_none_or(|old| condition_inputs(old) != condition_inputs(new)) {
-            match_conditions(&spec.get("matchConditions"), &checker, &mut errors);
+            validate_match_conditions(&spec.get("matchConditions"), &checker, &mut errors);
         }
         for variable in items_up_to(&spec.get("variables"), MAX_EXPRESSIONS, &mut errors) {
             let name = variable.get("name");
@@ -107,21 +109,21 @@ impl AdmissionPolicyStrategy {
             let source = variable.get("expression");
             if source.text().trim().is_empty() {
                 errors.push(source.required("expression is not specified"));
-            } else if let Err(detail) = checker.variable(name.text(), source.text()) {
+            } else if let Err(detail) = checker.add_variable(name.text(), source.text()) {
                 errors.push(source.invalid(detail));
             }
         }
         if self.mutating {
-            mutations(&spec, &checker, &mut errors);
+            validate_mutations(&spec, &checker, &mut errors);
         } else {
-            validations(new.name(), &spec, &checker, &mut errors);
+            check_validations(new.name(), &spec, &checker, &mut errors);
         }
         errors
     }
 }
 
 /// Validates a ValidatingAdmissionPolicy's `status`, which its controller writes.
-fn type_checking(new: &Document) -> ErrorList {
+fn validate_type_checking(new: &Document) -> ErrorList {
     let mut errors = Vec::new();
     for warning in FieldCursor::top(new, "status").get("typeChecking").get("expressionWarnings").items() {
         warning.get("warning").require(&mut errors);
@@ -134,11 +136,14 @@ fn type_checking(new: &Document) -> ErrorList {
 }
 
 fn is_identifier(name: &str) -> bool {
-    let fits = |at: usize, c: char| c == '_' || c.is_ascii_alphabetic() || (at > 0 && c.is_ascii_digit());
-    !name.is_empty() && name.char_indices().all(|(at, c)| fits(at, c)) && !api_cel::is_reserved(name)
+    let is_allowed =
+        |index: usize, c: char| c == '_' || c.is_ascii_alphabetic() || (index > 0 && c.is_ascii_digit());
+    !name.is_empty()
+        && name.char_indices().all(|(index, c)| is_allowed(index, c))
+        && !api_cel::is_reserved(name)
 }
 
-fn param_kind(kind: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_param_kind(kind: &FieldCursor<'_>, errors: &mut ErrorList) {
     let version = kind.get("apiVersion");
     if version.require(errors) {
         let (group, name) = match version.text().split_once('/') {
@@ -146,8 +151,8 @@ fn param_kind(kind: &FieldCursor<'_>, errors: &mut ErrorList) {
             Some(parts) => parts,
             None => ("", version.text()),
         };
-        let to_error = |shown: &str, reasons: Vec<String>| {
-            (!reasons.is_empty()).then(|| version.field.invalid(shown, reasons.join(",")))
+        let to_error = |bad_value: &str, reasons: Vec<String>| {
+            (!reasons.is_empty()).then(|| version.field.invalid(bad_value, reasons.join(",")))
         };
         if name.contains('/') {
             errors.push(version.invalid(format!("unexpected GroupVersion string: {}", version.text())));
@@ -172,16 +177,27 @@ fn param_kind(kind: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-fn validations(policy: &str, spec: &FieldCursor<'_>, checker: &ExpressionChecker, errors: &mut ErrorList) {
-    let (all, annotations) = (spec.get("validations"), spec.get("auditAnnotations"));
-    if all.is_empty() && annotations.is_empty() {
+fn check_validations(
+    policy: &str,
+    spec: &FieldCursor<'_>,
+    checker: &ExpressionChecker,
+    errors: &mut ErrorList,
+) {
+    let (validation_list, annotations) = (spec.get("validations"), spec.get("auditAnnotations"));
+    if validation_list.is_empty() && annotations.is_empty() {
         let detail = "validations or auditAnnotations must contain at least one item";
-        errors.extend([all.required(detail), annotations.required(detail)]);
+        errors.extend([validation_list.required(detail), annotations.required(detail)]);
         return;
     }
-    for validation in items_up_to(&all, MAX_EXPRESSIONS, errors) {
+    for validation in items_up_to(&validation_list, MAX_EXPRESSIONS, errors) {
         let source = validation.get("expression");
-        expression(&source, checker, ExpressionPurpose::Validation, "expression is not specified", errors);
+        validate_expression(
+            &source,
+            checker,
+            ExpressionPurpose::Validation,
+            "expression is not specified",
+            errors,
+        );
         let message_source = validation.get("messageExpression");
         if !message_source.text().is_empty() {
             if message_source.text().trim().is_empty() {
@@ -197,7 +213,7 @@ fn validations(policy: &str, spec: &FieldCursor<'_>, checker: &ExpressionChecker
             errors.push(message.invalid("must not contain line breaks"));
         }
         let reasons = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
-        validation.get("reason").one_of(errors, &reasons);
+        validation.get("reason").check_one_of(errors, &reasons);
     }
     if annotations.len() > MAX_ANNOTATIONS {
         errors
@@ -206,16 +222,16 @@ fn validations(policy: &str, spec: &FieldCursor<'_>, checker: &ExpressionChecker
     let mut keys = HashSet::new();
     for annotation in annotations.items().take(MAX_ANNOTATIONS) {
         let key = annotation.get("key");
-        let whole = format!("{policy}/{}", key.text());
-        let reasons = names::qualified_name(&whole);
-        errors.extend(reasons.into_iter().map(|detail| key.field.invalid(whole.as_str(), detail)));
+        let qualified_key = format!("{policy}/{}", key.text());
+        let reasons = names::qualified_name(&qualified_key);
+        errors.extend(reasons.into_iter().map(|detail| key.field.invalid(qualified_key.as_str(), detail)));
         let source = annotation.get("valueExpression");
         if source.text().trim().len() > MAX_ANNOTATION_EXPRESSION {
             errors.push(
                 source.required(&format!("must not exceed {MAX_ANNOTATION_EXPRESSION} bytes in length")),
             );
         } else {
-            expression(
+            validate_expression(
                 &source,
                 checker,
                 ExpressionPurpose::Annotation,
@@ -229,15 +245,15 @@ fn validations(policy: &str, spec: &FieldCursor<'_>, checker: &ExpressionChecker
     }
 }
 
-fn mutations(spec: &FieldCursor<'_>, checker: &ExpressionChecker, errors: &mut ErrorList) {
-    let all = spec.get("mutations");
-    if all.is_empty() {
-        errors.push(all.required("mutations must contain at least one item"));
+fn validate_mutations(spec: &FieldCursor<'_>, checker: &ExpressionChecker, errors: &mut ErrorList) {
+    let mutation_list = spec.get("mutations");
+    if mutation_list.is_empty() {
+        errors.push(mutation_list.required("mutations must contain at least one item"));
     }
-    for mutation in items_up_to(&all, MAX_EXPRESSIONS, errors) {
+    for mutation in items_up_to(&mutation_list, MAX_EXPRESSIONS, errors) {
         let kind = mutation.get("patchType");
         let (patch, config) = (mutation.get("jsonPatch"), mutation.get("applyConfiguration"));
-        let (selected, other, other_name, purpose) = match kind.text() {
+        let (selected_field, other, other_name, purpose) = match kind.text() {
             "JSONPatch" => (patch, config, "applyConfiguration", ExpressionPurpose::JsonPatch),
             "ApplyConfiguration" => (config, patch, "jsonPatch", ExpressionPurpose::Configuration),
             _ => {
@@ -245,10 +261,12 @@ fn mutations(spec: &FieldCursor<'_>, checker: &ExpressionChecker, errors: &mut E
                 continue;
             }
         };
-        if selected.is_set() {
-            expression(&selected.get("expression"), checker, purpose, "", errors);
+        if selected_field.is_set() {
+            validate_expression(&selected_field.get("expression"), checker, purpose, "", errors);
         } else {
-            errors.push(selected.required(&format!("must be specified when patchType is {}", kind.text())));
+            errors.push(
+                selected_field.required(&format!("must be specified when patchType is {}", kind.text())),
+            );
         }
         if other.is_set() {
             let detail = format!("must not be specified when patchType is {}", kind.text());
@@ -286,65 +304,66 @@ impl Strategy for PolicyBindingStrategy {
         if policy.require(&mut errors) {
             policy.report_invalid(&mut errors, names::dns_subdomain(policy.text()));
         }
-        param_ref(&spec.get("paramRef"), &mut errors);
+        validate_param_ref(&spec.get("paramRef"), &mut errors);
         let resources = spec.get("matchResources");
         if resources.is_set() {
-            match_resources(&resources, &mut errors);
+            validate_match_resources(&resources, &mut errors);
             if self.mutating {
-                mutable_operations(&resources, &mut errors);
+                validate_mutable_operations(&resources, &mut errors);
             }
         }
         if !self.mutating {
-            actions(&spec.get("validationActions"), &mut errors);
+            validate_actions(&spec.get("validationActions"), &mut errors);
         }
         errors
     }
 }
 
-fn param_ref(reference: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_param_ref(reference: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !reference.is_set() {
         return;
     }
-    let (name, selected) = (reference.get("name"), reference.get("selector"));
-    let both = (!name.is_empty() && selected.is_set()).then_some("name and selector are mutually exclusive");
+    let (name, selector_field) = (reference.get("name"), reference.get("selector"));
+    let conflict =
+        (!name.is_empty() && selector_field.is_set()).then_some("name and selector are mutually exclusive");
     if !name.is_empty() {
         name.report_invalid(errors, names::path_segment(name.text(), false));
-        errors.extend(both.map(|detail| name.forbidden(detail)));
+        errors.extend(conflict.map(|detail| name.forbidden(detail)));
     }
-    if selected.is_set() {
-        errors.extend(selector::validate(Some(selected.value), &selected.field));
-        errors.extend(both.map(|detail| selected.forbidden(detail)));
+    if selector_field.is_set() {
+        errors.extend(selector::validate(Some(selector_field.value), &selector_field.field));
+        errors.extend(conflict.map(|detail| selector_field.forbidden(detail)));
     }
-    if name.is_empty() && !selected.is_set() {
+    if name.is_empty() && !selector_field.is_set() {
         errors.push(reference.required("one of name or selector must be specified"));
     }
     reference.get("parameterNotFoundAction").must_be_one_of(errors, &["Deny", "Allow"]);
 }
 
-fn actions(at: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_actions(action_list: &FieldCursor<'_>, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
-    for action in at.items() {
-        action.one_of(errors, &["Audit", "Deny", "Warn"]);
+    for action in action_list.items() {
+        action.check_one_of(errors, &["Audit", "Deny", "Warn"]);
         if !seen.insert(action.text()) {
             errors.push(action.duplicate());
         }
     }
     if seen.contains("Deny") && seen.contains("Warn") {
-        errors.push(at.invalid("must not contain both Deny and Warn (repeating the same validation failure information in the API response and headers serves no purpose)"));
+        errors.push(action_list.invalid("must not contain both Deny and Warn (repeating the same validation failure information in the API response and headers serves no purpose)"));
     }
     if seen.is_empty() {
-        errors.push(at.required("at least one validation action is required"));
+        errors.push(action_list.required("at least one validation action is required"));
     }
 }
 
-fn match_resources(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    at.get("matchPolicy").must_be_one_of(errors, &["Equivalent", "Exact"]);
+fn validate_match_resources(constraints: &FieldCursor<'_>, errors: &mut ErrorList) {
+    constraints.get("matchPolicy").must_be_one_of(errors, &["Equivalent", "Exact"]);
     for name in ["namespaceSelector", "objectSelector"] {
-        let selected = at.get(name);
-        errors.extend(selector::validate(Some(selected.value), &selected.field));
+        let selector_field = constraints.get(name);
+        errors.extend(selector::validate(Some(selector_field.value), &selector_field.field));
     }
     for list in ["resourceRules", "excludeResourceRules"] {
-        for rule in at.get(list).items() {
+        for rule in constraints.get(list).items() {
             let mut seen = HashSet::new();
             for name in rule.get("resourceNames").items() {
                 name.report_invalid(errors, names::path_segment(name.text(), false));
@@ -352,18 +371,18 @@ fn match_resources(at: &FieldCursor<'_>, errors: &mut ErrorList) {
                     errors.push(name.duplicate());
                 }
             }
-            match_rule(&rule, errors);
+            validate_match_rule(&rule, errors);
         }
     }
 }
 
 /// Rejects `DELETE` in a mutating policy, because a deletion has no object to mutate.
-fn mutable_operations(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let rules = at.get("resourceRules");
+fn validate_mutable_operations(constraints: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let rules = constraints.get("resourceRules");
     let field = rules.field.child("operations");
     for operation in rules.items().flat_map(|rule| rule.get("operations").items()) {
         FieldCursor::new(Some(operation.value), field.clone())
-            .one_of(errors, &["*", "CONNECT", "CREATE", "UPDATE"]);
+            .check_one_of(errors, &["*", "CONNECT", "CREATE", "UPDATE"]);
     }
 }
 

@@ -6,7 +6,7 @@
 use api_machinery::Document;
 use serde_json::{Map, Value};
 
-use super::apps::{at_most_100_percent, count_or_percent};
+use super::apps::{validate_at_most_100_percent, validate_count_or_percent};
 use crate::strategy::{GenerationPolicy, Strategy, WriteContext};
 use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{conditions, selector};
@@ -24,8 +24,8 @@ impl Strategy for PdbStrategy {
         true
     }
     fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
-        let zero = ["currentHealthy", "desiredHealthy", "disruptionsAllowed", "expectedPods"];
-        let status: Map<String, Value> = zero.iter().map(|name| ((*name).to_owned(), 0.into())).collect();
+        let counters = ["currentHealthy", "desiredHealthy", "disruptionsAllowed", "expectedPods"];
+        let status: Map<String, Value> = counters.iter().map(|name| ((*name).to_owned(), 0.into())).collect();
         new.set("status", status);
     }
     fn validate(&self, new: &Document) -> ErrorList {
@@ -41,16 +41,16 @@ impl Strategy for PdbStrategy {
             ];
             errors.push(spec.invalid_struct(&MEMBERS, "minAvailable and maxUnavailable cannot be both set"));
         }
-        for at in [&min_available, &max_unavailable] {
-            count_or_percent(at, &mut errors);
-            at_most_100_percent(at, &mut errors);
+        for cursor in [&min_available, &max_unavailable] {
+            validate_count_or_percent(cursor, &mut errors);
+            validate_at_most_100_percent(cursor, &mut errors);
         }
         let selector_field = spec.get("selector");
         errors.extend(selector::validate(
             Some(selector_field.value).filter(|value| !value.is_null()),
             &selector_field.field,
         ));
-        spec.get("unhealthyPodEvictionPolicy").one_of(&mut errors, &["AlwaysAllow", "IfHealthyBudget"]);
+        spec.get("unhealthyPodEvictionPolicy").check_one_of(&mut errors, &["AlwaysAllow", "IfHealthyBudget"]);
         errors
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
@@ -58,7 +58,7 @@ impl Strategy for PdbStrategy {
         let status = FieldCursor::top(new, "status");
         conditions::validate(&status.get("conditions"), &mut errors);
         for name in ["disruptionsAllowed", "currentHealthy", "desiredHealthy", "expectedPods"] {
-            status.get(name).not_negative(&mut errors);
+            status.get(name).check_non_negative(&mut errors);
         }
         errors
     }

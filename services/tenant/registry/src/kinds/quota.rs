@@ -53,9 +53,9 @@ impl Strategy for LimitRangeStrategy {
         for item in FieldCursor::top(new, "spec").get("limits").items() {
             let kind = item.get("type");
             let reasons = names::qualified_name(kind.text());
-            let known = kind.text().contains('/')
+            let is_known_type = kind.text().contains('/')
                 || matches!(kind.text(), "Container" | "PersistentVolumeClaim" | "Pod");
-            if reasons.is_empty() && !known {
+            if reasons.is_empty() && !is_known_type {
                 errors.push(kind.invalid("must be a standard limit type or fully qualified"));
             }
             kind.report_invalid(&mut errors, reasons);
@@ -80,23 +80,23 @@ fn validate_limit_item(item: &FieldCursor<'_>, errors: &mut ErrorList) {
         }
         lists.retain(|name| !name.starts_with("default"));
     }
-    let stored = ["min", "max"].iter().any(|name| item.get(name).get("storage").is_set());
-    if kind == "PersistentVolumeClaim" && !stored {
+    let has_storage_bound = ["min", "max"].iter().any(|name| item.get(name).get("storage").is_set());
+    if kind == "PersistentVolumeClaim" && !has_storage_bound {
         let detail = "either minimum or maximum storage value is required, but neither was provided";
         errors.push(item.field.child("limits").required(detail));
     }
-    let mut all = BTreeSet::new();
+    let mut resource_names = BTreeSet::new();
     for name in &lists {
-        for (resource, at) in item.get(name).members() {
+        for (resource, cursor) in item.get(name).members() {
             if matches!(kind, "Pod" | "Container") {
-                resources::container_name(resource, &at.field, errors);
+                resources::validate_container_resource_name(resource, &cursor.field, errors);
             } else {
-                resources::name(resource, &at.field, errors);
+                resources::validate_resource_name(resource, &cursor.field, errors);
             }
-            all.insert(resource);
+            resource_names.insert(resource);
         }
     }
-    for resource in all {
+    for resource in resource_names {
         validate_resource_bounds(item, resource, &lists, errors);
     }
 }
@@ -109,23 +109,23 @@ fn validate_resource_bounds(item: &FieldCursor<'_>, resource: &str, lists: &[&st
     };
     let (min, max, ratio) = (amount("min"), amount("max"), amount("maxLimitRequestRatio"));
     let (default, request) = (amount("default"), amount("defaultRequest"));
-    let mut ordered = |[low, high]: [(&str, Option<Quantity>); 2],
-                       (name, shown): (&str, Option<Quantity>)| {
-        if let (Some(lower), Some(upper), Some(shown)) = (low.1, high.1, shown)
+    let mut check_order = |[low, high]: [(&str, Option<Quantity>); 2],
+                           (name, bad_value): (&str, Option<Quantity>)| {
+        if let (Some(lower), Some(upper), Some(bad_value)) = (low.1, high.1, bad_value)
             && lower > upper
         {
             let detail = format!("{} {lower} is greater than {} {upper}", low.0, high.0);
-            errors.push(item.get(name).field.key(resource).invalid(shown.to_string(), detail));
+            errors.push(item.get(name).field.key(resource).invalid(bad_value.to_string(), detail));
         }
     };
     let (min_value, max_value) = (("min value", min), ("max value", max));
     let (request_value, default_value) = (("default request value", request), ("default value", default));
-    ordered([min_value, max_value], ("min", min));
-    ordered([min_value, request_value], ("defaultRequest", request));
-    ordered([request_value, max_value], ("defaultRequest", request));
-    ordered([request_value, ("default limit value", default)], ("defaultRequest", request));
-    ordered([min_value, default_value], ("default", min));
-    ordered([default_value, max_value], ("default", max));
+    check_order([min_value, max_value], ("min", min));
+    check_order([min_value, request_value], ("defaultRequest", request));
+    check_order([request_value, max_value], ("defaultRequest", request));
+    check_order([request_value, ("default limit value", default)], ("defaultRequest", request));
+    check_order([min_value, default_value], ("default", min));
+    check_order([default_value, max_value], ("default", max));
     if let Some(ratio) = ratio {
         let field = item.get("maxLimitRequestRatio").field.key(resource);
         if ratio < Quantity::whole(1) {
@@ -165,17 +165,18 @@ impl Strategy for ResourceQuotaStrategy {
     fn validate(&self, new: &Document) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");
         let mut errors = Vec::new();
-        amounts(&spec.get("hard"), &mut errors);
-        scopes(&spec, &mut errors);
-        selector(&spec, &mut errors);
+        validate_amounts(&spec.get("hard"), &mut errors);
+        validate_scopes(&spec, &mut errors);
+        validate_scope_selector(&spec, &mut errors);
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
         let scopes = FieldCursor::top(new, "spec").get("scopes");
-        let all =
-            |at: &FieldCursor<'_>| at.items().map(|scope| scope.text().to_owned()).collect::<BTreeSet<_>>();
-        if all(&scopes) != all(&FieldCursor::top(old, "spec").get("scopes")) {
+        let scope_set = |cursor: &FieldCursor<'_>| {
+            cursor.items().map(|scope| scope.text().to_owned()).collect::<BTreeSet<_>>()
+        };
+        if scope_set(&scopes) != scope_set(&FieldCursor::top(old, "spec").get("scopes")) {
             errors.push(scopes.field.invalid(scopes.value.clone(), meta::IMMUTABLE));
         }
         errors
@@ -183,7 +184,7 @@ impl Strategy for ResourceQuotaStrategy {
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
         let mut errors = Vec::new();
         for list in ["hard", "used"] {
-            amounts(&FieldCursor::top(new, "status").get(list), &mut errors);
+            validate_amounts(&FieldCursor::top(new, "status").get(list), &mut errors);
         }
         errors
     }
@@ -195,8 +196,8 @@ impl Strategy for ResourceQuotaStrategy {
         let amount =
             |name: &str| Quantity::from_json(hard.get(name)?).ok().map(|amount| (name.to_owned(), amount));
         let warn = |name: &&str| {
-            let plain = || amount(name).filter(|_| matches!(*name, "cpu" | "memory"));
-            let (request, request_amount) = amount(&format!("requests.{name}")).or_else(plain)?;
+            let unprefixed = || amount(name).filter(|_| matches!(*name, "cpu" | "memory"));
+            let (request, request_amount) = amount(&format!("requests.{name}")).or_else(unprefixed)?;
             let (limit, limit_amount) = amount(&format!("limits.{name}"))?;
             (request_amount > limit_amount).then(|| {
                 format!(
@@ -211,66 +212,69 @@ impl Strategy for ResourceQuotaStrategy {
     }
 }
 
-fn amounts(list: &FieldCursor<'_>, errors: &mut ErrorList) {
-    for (name, at) in list.members() {
-        resources::quota_name(name, &at.field, errors);
-        resources::amount(name, &at, errors);
+fn validate_amounts(list: &FieldCursor<'_>, errors: &mut ErrorList) {
+    for (name, cursor) in list.members() {
+        resources::validate_quota_resource_name(name, &cursor.field, errors);
+        resources::validate_quantity(name, &cursor, errors);
     }
 }
 
 /// Returns true if a quota with this scope can track `resource`. Non-standard resources are always allowed.
-fn applies(scope: &str, resource: &str) -> bool {
-    let known = resources::is_standard_quota_resource(resource);
-    let computed = ["cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory"];
-    !known
+fn scope_applies_to(scope: &str, resource: &str) -> bool {
+    let is_standard = resources::is_standard_quota_resource(resource);
+    let compute_resources =
+        ["cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory"];
+    !is_standard
         || match scope {
             "BestEffort" => resource == "pods",
             "VolumeAttributesClass" => matches!(resource, "persistentvolumeclaims" | "requests.storage"),
-            _ if SCOPES.contains(&scope) => resource == "pods" || computed.contains(&resource),
+            _ if SCOPES.contains(&scope) => resource == "pods" || compute_resources.contains(&resource),
             _ => true,
         }
 }
 
 fn applies_to_all(scope: &str, spec: &FieldCursor<'_>) -> bool {
     let hard = spec.get("hard").value.as_object();
-    !SCOPES.contains(&scope) || hard.into_iter().flatten().all(|(resource, _)| applies(scope, resource))
+    !SCOPES.contains(&scope)
+        || hard.into_iter().flatten().all(|(resource, _)| scope_applies_to(scope, resource))
 }
 
-fn conflicting(scopes: &BTreeSet<&str>) -> usize {
+fn count_scope_conflicts(scopes: &BTreeSet<&str>) -> usize {
     let pairs = [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]];
     pairs.iter().filter(|pair| pair.iter().all(|scope| scopes.contains(scope))).count()
 }
 
-fn scopes(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let at = spec.get("scopes");
-    let mut reject = |detail: &str| errors.push(at.invalid(detail));
-    let all: BTreeSet<&str> = at.items().map(|scope| scope.text()).collect();
-    if all.iter().any(|scope| !SCOPES.contains(scope)) {
+fn validate_scopes(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let cursor = spec.get("scopes");
+    let mut reject = |detail: &str| errors.push(cursor.invalid(detail));
+    let scope_names: BTreeSet<&str> = cursor.items().map(|scope| scope.text()).collect();
+    if scope_names.iter().any(|scope| !SCOPES.contains(scope)) {
         reject("unsupported scope");
     }
-    if all.iter().any(|scope| !applies_to_all(scope, spec)) {
+    if scope_names.iter().any(|scope| !applies_to_all(scope, spec)) {
         reject("unsupported scope applied to resource");
     }
-    for _ in 0..conflicting(&all) {
+    for _ in 0..count_scope_conflicts(&scope_names) {
         reject("conflicting scopes");
     }
 }
 
 /// Validates `scopeSelector`. As upstream, errors in a requirement are reported on the list.
-fn selector(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_scope_selector(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     const EXISTS: &str = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";
     let selector = spec.get("scopeSelector");
     let list = selector.get("matchExpressions");
-    let (mut seen, mut misplaced) = (BTreeSet::new(), false);
-    for one in list.items() {
-        let one = FieldCursor::new(Some(one.value), list.field.clone());
-        let (scope, operator, values) = (one.get("scopeName"), one.get("operator"), one.get("values"));
+    let (mut seen, mut has_inapplicable_scope) = (BTreeSet::new(), false);
+    for requirement in list.items() {
+        let requirement = FieldCursor::new(Some(requirement.value), list.field.clone());
+        let (scope, operator, values) =
+            (requirement.get("scopeName"), requirement.get("operator"), requirement.get("values"));
         if !SCOPES.contains(&scope.text()) {
             errors.push(scope.invalid("unsupported scope"));
         }
-        misplaced |= seen.insert(scope.text()) && !applies_to_all(scope.text(), spec);
-        let valued = matches!(scope.text(), "PriorityClass" | "VolumeAttributesClass");
-        if !valued && SCOPES.contains(&scope.text()) && operator.text() != "Exists" {
+        has_inapplicable_scope |= seen.insert(scope.text()) && !applies_to_all(scope.text(), spec);
+        let takes_values = matches!(scope.text(), "PriorityClass" | "VolumeAttributesClass");
+        if !takes_values && SCOPES.contains(&scope.text()) && operator.text() != "Exists" {
             errors.push(operator.invalid(EXISTS));
         }
         match operator.text() {
@@ -286,10 +290,10 @@ fn selector(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
             _ => errors.push(operator.invalid("not a valid selector operator")),
         }
     }
-    if misplaced {
+    if has_inapplicable_scope {
         errors.push(list.field.invalid(selector.value.clone(), "unsupported scope applied to resource"));
     }
-    for _ in 0..conflicting(&seen) {
+    for _ in 0..count_scope_conflicts(&seen) {
         errors.push(list.field.invalid(spec.get("scopes").value.clone(), "conflicting scopes"));
     }
 }

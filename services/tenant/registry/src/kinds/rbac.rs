@@ -63,12 +63,12 @@ impl Strategy for RoleStrategy {
                         .required("at least one clusterRoleSelector required if aggregationRule is non-nil"),
                 );
             }
-            for one in selectors.items() {
-                let wrong = selector::validate(Some(one.value), &one.field);
-                let is_usable = wrong.is_empty();
-                errors.extend(wrong);
+            for selector_field in selectors.items() {
+                let selector_errors = selector::validate(Some(selector_field.value), &selector_field.field);
+                let is_usable = selector_errors.is_empty();
+                errors.extend(selector_errors);
                 if !is_usable {
-                    errors.push(one.field.invalid(Value::Null, "invalid label selector."));
+                    errors.push(selector_field.field.invalid(Value::Null, "invalid label selector."));
                 }
             }
         }
@@ -96,13 +96,13 @@ impl Strategy for RoleBindingStrategy {
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        let cluster = new.namespace().is_empty();
+        let is_cluster_scoped = new.namespace().is_empty();
         let role = FieldCursor::top(new, "roleRef");
         if role.get("apiGroup").text() != GROUP {
             errors.push(role.get("apiGroup").unsupported(&[GROUP]));
         }
         let kind = role.get("kind");
-        let kinds: &[&str] = if cluster { &["ClusterRole"] } else { &["Role", "ClusterRole"] };
+        let kinds: &[&str] = if is_cluster_scoped { &["ClusterRole"] } else { &["Role", "ClusterRole"] };
         if !kinds.contains(&kind.text()) {
             errors.push(kind.unsupported(kinds));
         }
@@ -122,7 +122,7 @@ impl Strategy for RoleBindingStrategy {
                     if !group.is_empty() {
                         errors.push(group.unsupported(&[""]));
                     }
-                    if cluster && subject.get("namespace").is_empty() {
+                    if is_cluster_scoped && subject.get("namespace").is_empty() {
                         errors.push(subject.get("namespace").required(""));
                     }
                 }

@@ -43,7 +43,8 @@ impl Strategy for PriorityClassStrategy {
                 "maximum allowed value of a user defined priority is {HIGHEST_USER_PRIORITY}"
             )));
         }
-        FieldCursor::top(new, "preemptionPolicy").one_of(&mut errors, &["PreemptLowerPriority", "Never"]);
+        FieldCursor::top(new, "preemptionPolicy")
+            .check_one_of(&mut errors, &["PreemptLowerPriority", "Never"]);
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
@@ -51,15 +52,15 @@ impl Strategy for PriorityClassStrategy {
         if new.0.get("value") != old.0.get("value") {
             errors.push(FieldPath::new("value").forbidden("may not be changed in an update."));
         }
-        let (now, before) = (new.0.get("preemptionPolicy"), old.0.get("preemptionPolicy"));
-        errors.extend(meta::immutable(now, before, &FieldPath::new("preemptionPolicy")));
+        let (new_policy, old_policy) = (new.0.get("preemptionPolicy"), old.0.get("preemptionPolicy"));
+        errors.extend(meta::check_immutable(new_policy, old_policy, &FieldPath::new("preemptionPolicy")));
         errors
     }
 }
 
 fn system_class_error(new: &Document) -> Option<String> {
     let name = new.name();
-    let Some((_, value)) = SYSTEM_CLASSES.into_iter().find(|(known, _)| *known == name) else {
+    let Some((_, value)) = SYSTEM_CLASSES.into_iter().find(|(class_name, _)| *class_name == name) else {
         return Some(format!("{name} is not a known system priority class"));
     };
     if new.get_i64("value") != Some(value) {

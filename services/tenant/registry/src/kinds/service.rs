@@ -60,11 +60,11 @@ impl Strategy for ServiceStrategy {
         }
         for port in objects_mut(new.get_mut("spec.ports")) {
             default_string(port, "protocol", "TCP");
-            let unset = match port.get("targetPort") {
+            let is_unset = match port.get("targetPort") {
                 None | Some(Value::Null) => true,
                 Some(target) => target.as_i64() == Some(0) || target.as_str() == Some(""),
             };
-            if unset && let Some(number) = port.get("port").cloned() {
+            if is_unset && let Some(number) = port.get("port").cloned() {
                 port.insert("targetPort".to_owned(), number);
             }
             if port.get("nodePort").and_then(Value::as_i64) == Some(0) {
@@ -119,7 +119,7 @@ impl Strategy for ServiceStrategy {
         service::validate_update(new, old)
     }
     fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
-        service::status(new, old)
+        service::validate_status_update(new, old)
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
         service::warnings(new)
@@ -137,11 +137,11 @@ impl Strategy for ServiceStrategy {
 
 /// Defaults `clusterIPs` from `clusterIP`. The reverse is not allowed.
 fn normalize_cluster_ips(new: &mut Document) {
-    let single = new.get_str("spec.clusterIP").filter(|ip| !ip.is_empty()).map(str::to_owned);
-    if let Some(single) = single
+    let cluster_ip = new.get_str("spec.clusterIP").filter(|ip| !ip.is_empty()).map(str::to_owned);
+    if let Some(cluster_ip) = cluster_ip
         && new.get_array("spec.clusterIPs").is_empty()
     {
-        new.set("spec.clusterIPs", json!([single]));
+        new.set("spec.clusterIPs", json!([cluster_ip]));
     }
 }
 
@@ -153,15 +153,15 @@ fn port_name(port: &Map<String, Value>) -> &str {
 /// Keeps the allocated addresses and ports if an update omits them.
 fn keep_allocated_values(new: &mut Document, old: &Document) {
     if needs_cluster_ip(old) && needs_cluster_ip(new) {
-        let before = old.get_str("spec.clusterIP").unwrap_or_default();
-        default_string(new.object_mut("spec"), "clusterIP", before);
-        let single = new.get_str("spec.clusterIP").unwrap_or_default().to_owned();
-        let (all, all_before) = (new.get_array("spec.clusterIPs"), old.get_array("spec.clusterIPs"));
-        if single != before && all == all_before {
-            new.set("spec.clusterIPs", json!([single]));
-        } else if single == before && all.is_empty() {
+        let previous = old.get_str("spec.clusterIP").unwrap_or_default();
+        default_string(new.object_mut("spec"), "clusterIP", previous);
+        let cluster_ip = new.get_str("spec.clusterIP").unwrap_or_default().to_owned();
+        let (new_ips, old_ips) = (new.get_array("spec.clusterIPs"), old.get_array("spec.clusterIPs"));
+        if cluster_ip != previous && new_ips == old_ips {
+            new.set("spec.clusterIPs", json!([cluster_ip]));
+        } else if cluster_ip == previous && new_ips.is_empty() {
             // A client that predates dual stack omits `clusterIPs`. That must not release the second address.
-            new.set("spec.clusterIPs", all_before);
+            new.set("spec.clusterIPs", old_ips);
         }
     }
     if needs_node_ports(old) && needs_node_ports(new) {
@@ -169,16 +169,16 @@ fn keep_allocated_values(new: &mut Document, old: &Document) {
         for port in new.get_array("spec.ports") {
             used.extend(port.get("nodePort").and_then(Value::as_i64));
         }
-        let mut before = HashMap::new();
+        let mut previous = HashMap::new();
         for port in old.get_array("spec.ports").iter().filter_map(Value::as_object) {
-            before.entry(port_name(port)).or_insert(port);
+            previous.entry(port_name(port)).or_insert(port);
         }
         for port in objects_mut(new.get_mut("spec.ports")) {
             if port.contains_key("nodePort") {
                 continue;
             }
-            let same = before.get(port_name(port));
-            let number = same.and_then(|one| one.get("nodePort")?.as_i64());
+            let old_port = previous.get(port_name(port));
+            let number = old_port.and_then(|matched| matched.get("nodePort")?.as_i64());
             if let Some(number) = number.filter(|number| !used.contains(number)) {
                 used.insert(number);
                 port.insert("nodePort".to_owned(), number.into());
@@ -204,10 +204,14 @@ fn drop_type_dependent_fields(new: &mut Document, old: &Document) {
     }
     let has_node_ports = |service: &Document| matches!(service_type(service), "NodePort" | "LoadBalancer");
     if has_node_ports(old) && !has_node_ports(new) {
-        let before: HashSet<i64> =
+        let old_node_ports: HashSet<i64> =
             old.get_array("spec.ports").iter().filter_map(|port| port.get("nodePort")?.as_i64()).collect();
         for port in objects_mut(new.get_mut("spec.ports")) {
-            if port.get("nodePort").and_then(Value::as_i64).is_some_and(|number| before.contains(&number)) {
+            if port
+                .get("nodePort")
+                .and_then(Value::as_i64)
+                .is_some_and(|number| old_node_ports.contains(&number))
+            {
                 port.remove("nodePort");
             }
         }

@@ -40,19 +40,19 @@ pub(crate) fn allocate(
     old: Option<&Document>,
 ) -> Result<Vec<WriteOp>, Status> {
     let mut ops = Vec::new();
-    let held_ips = old.map(cluster_ips).unwrap_or_default();
-    let held_ports = old.map(node_ports).unwrap_or_default();
+    let old_ips = old.map(cluster_ips).unwrap_or_default();
+    let old_ports = old.map(node_ports).unwrap_or_default();
     let (mut desired_ips, mut desired_ports) = (BTreeSet::new(), BTreeSet::new());
     if let Some(new) = new {
         allocate_addresses(write_ctx, new, old)?;
-        allocate_node_ports(write_ctx, new, old, &held_ports)?;
+        allocate_node_ports(write_ctx, new, old, &old_ports)?;
         desired_ips = cluster_ips(new);
         desired_ports = node_ports(new);
-        for ip in desired_ips.difference(&held_ips) {
-            ops.push(take_ip(write_ctx, new, *ip)?);
+        for ip in desired_ips.difference(&old_ips) {
+            ops.push(reserve_ip_op(write_ctx, new, *ip)?);
         }
         let owner = format!("{}/{}", new.namespace(), new.name());
-        for port in desired_ports.difference(&held_ports) {
+        for port in desired_ports.difference(&old_ports) {
             ops.push(WriteOp::Put {
                 key: port_key(*port),
                 value: store_mvcc::StoredValue { body: owner.clone().into(), stamp: Default::default() },
@@ -62,7 +62,7 @@ pub(crate) fn allocate(
             });
         }
     }
-    for ip in held_ips.difference(&desired_ips) {
+    for ip in old_ips.difference(&desired_ips) {
         if let Some(resource) = kinds().resource(&IP_ADDRESSES) {
             ops.push(WriteOp::Delete {
                 key: key(resource, "", &ip.to_string()),
@@ -70,7 +70,7 @@ pub(crate) fn allocate(
             });
         }
     }
-    for port in held_ports.difference(&desired_ports) {
+    for port in old_ports.difference(&desired_ports) {
         ops.push(WriteOp::Delete { key: port_key(*port), expect: KeyPrecondition::Any });
     }
     Ok(ops)
@@ -100,16 +100,16 @@ fn cluster_ips(service: &Document) -> BTreeSet<IpAddr> {
 }
 
 fn node_ports(service: &Document) -> BTreeSet<u16> {
-    let mut all = BTreeSet::new();
+    let mut ports = BTreeSet::new();
     // A port stays allocated while it is in the spec, even if the type no longer needs it.
     for port in service.get_array("spec.ports") {
-        all.extend(port.get("nodePort").and_then(Value::as_i64).and_then(|port| u16::try_from(port).ok()));
+        ports.extend(port.get("nodePort").and_then(Value::as_i64).and_then(|port| u16::try_from(port).ok()));
     }
     if needs_health_port(service) {
-        all.extend(service.get_i64("spec.healthCheckNodePort").and_then(|port| u16::try_from(port).ok()));
+        ports.extend(service.get_i64("spec.healthCheckNodePort").and_then(|port| u16::try_from(port).ok()));
     }
-    all.retain(|port| *port != 0);
-    all
+    ports.retain(|port| *port != 0);
+    ports
 }
 
 fn port_key(port: u16) -> StoreKey {
@@ -134,24 +134,24 @@ fn allocate_addresses(
     }
     // Existing addresses are kept. Validation rejects attempts to change them.
     let existing = old.map_or(0, |old| old.get_array(CLUSTER_IPS).len());
-    let mut all = new.get_array(CLUSTER_IPS).to_vec();
-    for (at, family) in new.get_array(FAMILIES).iter().enumerate().skip(existing) {
-        let mut ranges = ranges(write_ctx);
+    let mut addresses = new.get_array(CLUSTER_IPS).to_vec();
+    for (index, family) in new.get_array(FAMILIES).iter().enumerate().skip(existing) {
+        let mut ranges = service_ranges(write_ctx);
         ranges.retain(|range| range.addr().is_ipv6() == (family == "IPv6"));
-        if let Some(text) = all.get(at).and_then(Value::as_str) {
+        if let Some(text) = addresses.get(index).and_then(Value::as_str) {
             check_address(write_ctx, &ranges, text).map_err(|detail| {
                 let detail = format!("failed to allocate IP {text}: {detail}");
-                invalid(new, FieldPath::new(CLUSTER_IPS).invalid(json!(all), detail))
+                invalid(new, FieldPath::new(CLUSTER_IPS).invalid(json!(addresses), detail))
             })?;
         } else {
             let free = ranges.iter().find_map(|range| find_free_address(range, |ip| !in_use(write_ctx, ip)));
             let free =
                 free.ok_or_else(|| Status::internal("failed to allocate a serviceIP: range is full"))?;
-            all.push(free.to_string().into());
+            addresses.push(free.to_string().into());
         }
     }
-    new.set("spec.clusterIP", all.first().cloned());
-    new.set(CLUSTER_IPS, all);
+    new.set("spec.clusterIP", addresses.first().cloned());
+    new.set(CLUSTER_IPS, addresses);
     Ok(())
 }
 
@@ -161,8 +161,10 @@ fn check_address(write_ctx: &WriteContext<'_>, ranges: &[IpNet], text: &str) -> 
         Some(ip) if in_use(write_ctx, ip) => Err("provided IP is already allocated".to_owned()),
         Some(_) => Ok(()),
         None => {
-            let all = ranges.iter().map(IpNet::to_string).collect::<Vec<_>>().join(", ");
-            Err(format!("the provided IP is not in the valid range. The range of valid IPs is {all}"))
+            let valid_ranges = ranges.iter().map(IpNet::to_string).collect::<Vec<_>>().join(", ");
+            Err(format!(
+                "the provided IP is not in the valid range. The range of valid IPs is {valid_ranges}"
+            ))
         }
     }
 }
@@ -175,7 +177,7 @@ fn in_use(write_ctx: &WriteContext<'_>, ip: IpAddr) -> bool {
     write_ctx.lookup.get(&IP_ADDRESSES, None, &ip.to_string()).is_some()
 }
 
-fn take_ip(write_ctx: &WriteContext<'_>, service: &Document, ip: IpAddr) -> Result<WriteOp, Status> {
+fn reserve_ip_op(write_ctx: &WriteContext<'_>, service: &Document, ip: IpAddr) -> Result<WriteOp, Status> {
     let resource = kinds().resource(&IP_ADDRESSES).ok_or_else(Status::no_route)?;
     let object = ip_address(ip, service.namespace(), service.name(), write_ctx.now);
     Ok(WriteOp::Put {
@@ -202,7 +204,7 @@ pub(crate) fn ip_address(ip: IpAddr, namespace: &str, name: &str, now: jiff::Tim
 }
 
 /// Returns the ranges of all ServiceCIDRs that are not being deleted.
-fn ranges(write_ctx: &WriteContext<'_>) -> Vec<IpNet> {
+fn service_ranges(write_ctx: &WriteContext<'_>) -> Vec<IpNet> {
     let mut ranges = Vec::new();
     for object in write_ctx.lookup.list(&SERVICE_CIDRS, None) {
         let cidrs = object.field("spec.cidrs").filter(|_| object.header.deleting_since.is_none());
@@ -222,12 +224,16 @@ fn is_allocatable(range: &IpNet, ip: IpAddr) -> bool {
 fn find_free_address(range: &IpNet, is_free: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
     let size = 1_u128 << (range.max_prefix_len() - range.prefix_len()).min(64);
     let band = (size / 16).clamp(16, STATIC_BAND).min(size / 2);
-    let at = |offset: u128| match range.network() {
+    let address_at = |offset: u128| match range.network() {
         IpAddr::V4(first) => IpAddr::V4(first.saturating_add(offset as u32)),
         IpAddr::V6(first) => IpAddr::V6(first.saturating_add(offset)),
     };
-    let drawn = (0..RANDOM_ATTEMPTS).map(|_| rand::random_range(band..size));
-    drawn.chain(band..size).chain(0..band).map(at).find(|ip| is_allocatable(range, *ip) && is_free(*ip))
+    let random_offsets = (0..RANDOM_ATTEMPTS).map(|_| rand::random_range(band..size));
+    random_offsets
+        .chain(band..size)
+        .chain(0..band)
+        .map(address_at)
+        .find(|ip| is_allocatable(range, *ip) && is_free(*ip))
 }
 
 // ---- node ports ----
@@ -236,50 +242,54 @@ fn allocate_node_ports(
     write_ctx: &WriteContext<'_>,
     new: &mut Document,
     old: Option<&Document>,
-    held: &BTreeSet<u16>,
+    old_ports: &BTreeSet<u16>,
 ) -> Result<(), Status> {
-    let taken = |port: u16| write_ctx.space.get(&port_key(port)).is_some();
-    let own: BTreeSet<u16> = node_ports(new);
+    let allocated = |port: u16| write_ctx.space.get(&port_key(port)).is_some();
+    let requested: BTreeSet<u16> = node_ports(new);
     // Maps each port to its node port. A port that is listed for several protocols shares one node port.
-    let mut given: BTreeMap<i64, i64> = BTreeMap::new();
+    let mut node_port_by_port: BTreeMap<i64, i64> = BTreeMap::new();
     let number = |port: &Value, name: &str| port.get(name).and_then(Value::as_i64).unwrap_or(0);
-    for (at, port) in new.get_array("spec.ports").iter().enumerate() {
-        let (outer, node) = (number(port, "port"), number(port, "nodePort"));
-        if node == 0 {
+    for (index, port) in new.get_array("spec.ports").iter().enumerate() {
+        let (service_port, node_port) = (number(port, "port"), number(port, "nodePort"));
+        if node_port == 0 {
             continue;
         }
-        let field = FieldPath::new("spec.ports").index(at).child("nodePort");
-        check_port(new, &field, node, held, &taken)?;
-        if old.is_none() && given.iter().any(|(other, taken)| *other != outer && *taken == node) {
-            return Err(invalid(new, field.invalid(node, ALLOCATED)));
+        let field = FieldPath::new("spec.ports").index(index).child("nodePort");
+        check_port(new, &field, node_port, old_ports, &allocated)?;
+        if old.is_none()
+            && node_port_by_port
+                .iter()
+                .any(|(other, allocated)| *other != service_port && *allocated == node_port)
+        {
+            return Err(invalid(new, field.invalid(node_port, ALLOCATED)));
         }
-        given.entry(outer).or_insert(node);
+        node_port_by_port.entry(service_port).or_insert(node_port);
     }
-    let mut chosen = own;
+    let mut chosen = requested;
     if needs_node_ports(new) {
         for port in objects_mut(new.get_mut("spec.ports")) {
             if port.get("nodePort").and_then(Value::as_i64).unwrap_or(0) != 0 {
                 continue;
             }
-            let outer = port.get("port").and_then(Value::as_i64).unwrap_or(0);
-            let node = match given.get(&outer).filter(|_| old.is_none()) {
-                Some(node) => *node,
+            let service_port = port.get("port").and_then(Value::as_i64).unwrap_or(0);
+            let node_port = match node_port_by_port.get(&service_port).filter(|_| old.is_none()) {
+                Some(node_port) => *node_port,
                 None => {
-                    let free = free_port(&chosen, &taken)?;
+                    let free = find_free_port(&chosen, &allocated)?;
                     chosen.insert(free);
                     free.into()
                 }
             };
-            given.insert(outer, node);
-            port.insert("nodePort".to_owned(), node.into());
+            node_port_by_port.insert(service_port, node_port);
+            port.insert("nodePort".to_owned(), node_port.into());
         }
     }
     if needs_health_port(new) && service_type(new) == "LoadBalancer" {
         match new.get_i64("spec.healthCheckNodePort").filter(|port| *port != 0) {
             Some(number) => {
-                check_port(new, &FieldPath::new("spec.healthCheckNodePort"), number, held, &taken)?
+                check_port(new, &FieldPath::new("spec.healthCheckNodePort"), number, old_ports, &allocated)?
             }
-            None => new.set("spec.healthCheckNodePort", free_port(&chosen, &taken)?),
+            None => new.set("spec.healthCheckNodePort", find_free_port(&chosen, &allocated)?),
         }
     }
     Ok(())
@@ -289,8 +299,8 @@ fn check_port(
     new: &Document,
     field: &FieldPath,
     number: i64,
-    held: &BTreeSet<u16>,
-    taken: &dyn Fn(u16) -> bool,
+    old_ports: &BTreeSet<u16>,
+    is_allocated: &dyn Fn(u16) -> bool,
 ) -> Result<(), Status> {
     let port = u16::try_from(number).ok().filter(|port| NODE_PORTS.contains(port));
     match port {
@@ -298,20 +308,20 @@ fn check_port(
             let detail = "provided port is not in the valid range. The range of valid ports is 30000-32767";
             Err(invalid(new, field.invalid(number, detail)))
         }
-        Some(port) if !held.contains(&port) && taken(port) => {
+        Some(port) if !old_ports.contains(&port) && is_allocated(port) => {
             Err(invalid(new, field.invalid(number, ALLOCATED)))
         }
         Some(_) => Ok(()),
     }
 }
 
-fn free_port(chosen: &BTreeSet<u16>, taken: &dyn Fn(u16) -> bool) -> Result<u16, Status> {
-    let fine = |port: &u16| !chosen.contains(port) && !taken(*port);
+fn find_free_port(chosen: &BTreeSet<u16>, is_allocated: &dyn Fn(u16) -> bool) -> Result<u16, Status> {
+    let is_free = |port: &u16| !chosen.contains(port) && !is_allocated(*port);
     let mut rng = rand::rng();
     (0..RANDOM_ATTEMPTS)
         .map(|_| rng.random_range(NODE_PORTS))
-        .find(|port| fine(port))
-        .or_else(|| NODE_PORTS.into_iter().find(|port| fine(port)))
+        .find(|port| is_free(port))
+        .or_else(|| NODE_PORTS.into_iter().find(|port| is_free(port)))
         .ok_or_else(|| Status::internal("failed to allocate a nodePort: range is full"))
 }
 
@@ -331,11 +341,11 @@ mod tests {
             ("0.0.0.0/0", 100),
             ("::/0", 100),
         ] {
-            let mut taken = BTreeSet::new();
+            let mut allocated = BTreeSet::new();
             for _ in 0..100 {
-                taken.extend(find_free_address(&range.parse().unwrap(), |ip| !taken.contains(&ip)));
+                allocated.extend(find_free_address(&range.parse().unwrap(), |ip| !allocated.contains(&ip)));
             }
-            assert_eq!(taken.len(), usable, "{range}");
+            assert_eq!(allocated.len(), usable, "{range}");
         }
     }
 }

@@ -26,29 +26,29 @@ pub(super) fn init_ip_families(
     let manual_endpoints =
         is_headless(new) && new.get("spec.selector").and_then(Value::as_object).is_none_or(Map::is_empty);
     let has_ipv6 = dual_stack || manual_endpoints;
-    let usual = if manual_endpoints { "RequireDualStack" } else { "SingleStack" };
-    let policy = new.get_str(POLICY).or_else(|| old?.get_str(POLICY)).unwrap_or(usual).to_owned();
+    let default_policy = if manual_endpoints { "RequireDualStack" } else { "SingleStack" };
+    let policy = new.get_str(POLICY).or_else(|| old?.get_str(POLICY)).unwrap_or(default_policy).to_owned();
     new.set(POLICY, policy.as_str());
 
-    step(|errors| service::cluster_ips(&FieldCursor::top(new, "spec"), old, errors))?;
-    step(|errors| {
-        fit_policy(new, old, &policy, errors);
+    run_validation_step(|errors| service::validate_cluster_ips(&FieldCursor::top(new, "spec"), old, errors))?;
+    run_validation_step(|errors| {
+        reconcile_with_policy(new, old, &policy, errors);
         infer_from_addresses(new, has_ipv6, errors);
     })?;
     if !has_ipv6 {
-        step(|errors| refuse_ipv6(new, &policy, errors))?;
+        run_validation_step(|errors| refuse_ipv6(new, &policy, errors))?;
     }
-    let both = match new.get_array(FAMILIES).first() {
+    let families = match new.get_array(FAMILIES).first() {
         Some(first) if first == "IPv6" => ["IPv6", "IPv4"],
         _ => ["IPv4", "IPv6"],
     };
     let count = if has_ipv6 && policy != "SingleStack" { 2 } else { 1 };
-    new.set(FAMILIES, &both[..count]);
+    new.set(FAMILIES, &families[..count]);
     Ok(())
 }
 
 /// Runs one validation step. Its errors are returned together, and the caller skips the later steps.
-fn step(check: impl FnOnce(&mut ErrorList)) -> Result<(), ErrorList> {
+fn run_validation_step(check: impl FnOnce(&mut ErrorList)) -> Result<(), ErrorList> {
     let mut errors = Vec::new();
     check(&mut errors);
     if errors.is_empty() { Ok(()) } else { Err(errors) }
@@ -56,23 +56,24 @@ fn step(check: impl FnOnce(&mut ErrorList)) -> Result<(), ErrorList> {
 
 /// Drops the second family and address when the policy changes to `SingleStack`, and rejects dropping them
 /// otherwise.
-fn fit_policy(new: &mut Document, old: Option<&Document>, policy: &str, errors: &mut ErrorList) {
-    for (path, one, several) in
+fn reconcile_with_policy(new: &mut Document, old: Option<&Document>, policy: &str, errors: &mut ErrorList) {
+    for (path, singular, plural) in
         [(CLUSTER_IPS, "cluster IP", "cluster IPs"), (FAMILIES, "IP family", "IP families")]
     {
-        let (now, before) = (new.get_array(path), old.map(|old| old.get_array(path)).unwrap_or_default());
-        let detail = match (policy == "SingleStack", now) {
-            (true, [first, _]) if now == before => {
+        let (new_values, old_values) =
+            (new.get_array(path), old.map(|old| old.get_array(path)).unwrap_or_default());
+        let detail = match (policy == "SingleStack", new_values) {
+            (true, [first, _]) if new_values == old_values => {
                 new.set(path, vec![first.clone()]);
                 continue;
             }
             (true, [_, _]) => {
                 format!(
-                    "must be 'RequireDualStack' or 'PreferDualStack' when multiple {several} are specified"
+                    "must be 'RequireDualStack' or 'PreferDualStack' when multiple {plural} are specified"
                 )
             }
-            (false, [_]) if before.len() > 1 => {
-                format!("must be 'SingleStack' to release the secondary {one}")
+            (false, [_]) if old_values.len() > 1 => {
+                format!("must be 'SingleStack' to release the secondary {singular}")
             }
             _ => continue,
         };
@@ -85,11 +86,11 @@ fn infer_from_addresses(new: &mut Document, has_ipv6: bool, errors: &mut ErrorLi
         return;
     }
     let (addresses, mut families) = (new.get_array(CLUSTER_IPS), new.get_array(FAMILIES).to_vec());
-    for (at, address) in addresses.iter().enumerate().skip(families.len()) {
+    for (index, address) in addresses.iter().enumerate().skip(families.len()) {
         let is_ipv6 = address.as_str().is_some_and(|text| text.contains(':'));
         if is_ipv6 && !has_ipv6 {
             let detail = "IPv6 is not configured on this cluster";
-            errors.push(FieldPath::new(CLUSTER_IPS).index(at).invalid(Value::from(addresses), detail));
+            errors.push(FieldPath::new(CLUSTER_IPS).index(index).invalid(Value::from(addresses), detail));
         }
         families.push(if is_ipv6 { "IPv6" } else { "IPv4" }.into());
     }
@@ -102,7 +103,7 @@ fn refuse_ipv6(new: &Document, policy: &str, errors: &mut ErrorList) {
             FieldPath::new(POLICY).invalid(policy, "this cluster is not configured for dual-stack services"),
         );
     }
-    if let Some(at) = new.get_array(FAMILIES).iter().position(|family| family == "IPv6") {
-        errors.push(FieldPath::new(FAMILIES).index(at).invalid("IPv6", "not configured on this cluster"));
+    if let Some(index) = new.get_array(FAMILIES).iter().position(|family| family == "IPv6") {
+        errors.push(FieldPath::new(FAMILIES).index(index).invalid("IPv6", "not configured on this cluster"));
     }
 }

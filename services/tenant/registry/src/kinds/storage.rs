@@ -37,26 +37,26 @@ impl Strategy for PersistentVolumeStrategy {
     }
     fn prepare_for_status_update(&self, write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         const SINCE: &str = "status.lastPhaseTransitionTime";
-        let before = old.get(SINCE).cloned();
-        let set_by_client = new.get(SINCE).is_some_and(|since| Some(since) != before.as_ref());
+        let old_time = old.get(SINCE).cloned();
+        let set_by_client = new.get(SINCE).is_some_and(|since| Some(since) != old_time.as_ref());
         if new.get("status.phase") != old.get("status.phase") {
             if !set_by_client {
                 new.set(SINCE, base_clock::rfc3339(write_ctx.now));
             }
-        } else if let Some(before) = before {
-            new.set_default(SINCE, before);
+        } else if let Some(old_time) = old_time {
+            new.set_default(SINCE, old_time);
         }
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
         let spec = FieldCursor::top(new, "spec");
-        volume_spec(&spec, Some(new.name()), &mut errors);
+        validate_volume_spec(&spec, Some(new.name()), &mut errors);
         // Only the annotation is checked, not the `mountOptions` field.
         if new.annotation(MOUNT_OPTIONS).is_some()
             && !SOURCES_WITH_MOUNT_OPTIONS.iter().any(|kind| spec.get(kind).is_set())
         {
-            let at = FieldPath::new("metadata.annotations").child(MOUNT_OPTIONS);
-            errors.push(at.forbidden("may not specify mount options for this volume type"));
+            let field = FieldPath::new("metadata.annotations").child(MOUNT_OPTIONS);
+            errors.push(field.forbidden("may not specify mount options for this volume type"));
         }
         errors
     }
@@ -68,23 +68,25 @@ impl Strategy for PersistentVolumeStrategy {
             });
             sources.collect::<serde_json::Map<_, _>>().into()
         };
-        let (mut now, before) = (source(new), source(old));
+        let (mut new_source, old_source) = (source(new), source(old));
         // A volume that predates `controllerExpandSecretRef` may add one.
-        if let Some(Value::Object(csi)) = now.get_mut("csi")
-            && before.get("csi").is_some_and(|csi| csi.get("controllerExpandSecretRef").is_none())
+        if let Some(Value::Object(csi)) = new_source.get_mut("csi")
+            && old_source.get("csi").is_some_and(|csi| csi.get("controllerExpandSecretRef").is_none())
         {
             csi.remove("controllerExpandSecretRef");
         }
-        if now != before {
-            let shown = unified_diff(&before, &now);
-            let detail = format!("spec.persistentvolumesource is immutable after creation\n{shown}");
+        if new_source != old_source {
+            let diff = unified_diff(&old_source, &new_source);
+            let detail = format!("spec.persistentvolumesource is immutable after creation\n{diff}");
             errors.push(FieldPath::new("spec.persistentvolumesource").forbidden(detail));
         }
         let mode = "spec.volumeMode";
-        errors.extend(meta::immutable(new.get(mode), old.get(mode), &FieldPath::new("volumeMode")));
-        let (node_affinity, had) =
+        errors.extend(meta::check_immutable(new.get(mode), old.get(mode), &FieldPath::new("volumeMode")));
+        let (node_affinity, old_affinity) =
             (FieldCursor::top(new, "spec").get("nodeAffinity"), old.get("spec.nodeAffinity"));
-        if had.is_some_and(|had| !equal_except_beta_labels(node_affinity.value, had)) {
+        if old_affinity
+            .is_some_and(|old_affinity| !equal_except_beta_labels(node_affinity.value, old_affinity))
+        {
             let detail = "field is immutable, except for updating from beta label to GA";
             errors.push(FieldPath::new("nodeAffinity").invalid(node_affinity.value.clone(), detail));
         }
@@ -96,22 +98,22 @@ impl Strategy for PersistentVolumeStrategy {
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
         let spec = FieldCursor::top(new, "spec");
-        let mut all = Vec::new();
+        let mut warnings = Vec::new();
         for (key, detail) in [
             (CLASS_ANNOTATION, CLASS_REPLACED),
             (MOUNT_OPTIONS, "deprecated since v1.31; use \"mountOptions\" attribute instead"),
         ] {
             if new.annotation(key).is_some() {
-                all.push(format!("metadata.annotations[{key}]: {detail}"));
+                warnings.push(format!("metadata.annotations[{key}]: {detail}"));
             }
         }
         let policy = spec.get("persistentVolumeReclaimPolicy");
         if policy.text() == "Recycle" {
-            all.push(format!("{}: The Recycle reclaim policy is deprecated. Instead, the recommended approach is to use dynamic provisioning.", policy.field));
+            warnings.push(format!("{}: The Recycle reclaim policy is deprecated. Instead, the recommended approach is to use dynamic provisioning.", policy.field));
         }
         let terms = spec.get("nodeAffinity").get("required").get("nodeSelectorTerms");
-        all.extend(terms.items().flat_map(|term| pod_warnings::node_term(&term, false)));
-        for (source, shown, detail) in [
+        warnings.extend(terms.items().flat_map(|term| pod_warnings::node_term(&term, false)));
+        for (source, display_name, detail) in [
             ("cephfs", "cephfs", "deprecated in v1.28, non-functional in v1.31+"),
             ("photonPersistentDisk", "photonPersistentDisk", "deprecated in v1.11, non-functional in v1.16+"),
             ("scaleIO", "scaleIO", "deprecated in v1.16, non-functional in v1.22+"),
@@ -120,10 +122,10 @@ impl Strategy for PersistentVolumeStrategy {
             ("rbd", "rbd", "deprecated in v1.28, non-functional in v1.31+"),
         ] {
             if spec.get(source).is_set() {
-                all.push(format!("spec.{shown}: {detail}"));
+                warnings.push(format!("spec.{display_name}: {detail}"));
             }
         }
-        all
+        warnings
     }
     fn selectable_fields(&self) -> &'static [&'static str] {
         &["name"]
@@ -186,7 +188,7 @@ const CLASS_REPLACED: &str = "deprecated since v1.8; use \"storageClassName\" at
 
 /// Validates a PersistentVolume spec. `volume` is the volume's name, or `None` for an inline spec in a
 /// VolumeAttachment.
-pub(crate) fn volume_spec(spec: &FieldCursor<'_>, volume: Option<&str>, errors: &mut ErrorList) {
+pub(crate) fn validate_volume_spec(spec: &FieldCursor<'_>, volume: Option<&str>, errors: &mut ErrorList) {
     let is_inline = volume.is_none();
     let (capacity, node_affinity, csi) = (spec.get("capacity"), spec.get("nodeAffinity"), spec.get("csi"));
     const NOT_INLINE: &str = "may not be specified in the context of inline volumes";
@@ -202,33 +204,33 @@ pub(crate) fn volume_spec(spec: &FieldCursor<'_>, volume: Option<&str>, errors: 
             errors.push(csi.required("has to be specified in the context of inline volumes"));
         }
     }
-    access_modes(&spec.get("accessModes"), "", errors);
+    validate_access_modes(&spec.get("accessModes"), "", errors);
     if !is_inline {
-        volume_size(&capacity, errors);
+        validate_volume_size(&capacity, errors);
     }
     let policy = spec.get("persistentVolumeReclaimPolicy");
     if !is_inline {
-        policy.one_of(errors, &RECLAIM_POLICIES);
+        policy.check_one_of(errors, &RECLAIM_POLICIES);
     } else if !matches!(policy.text(), "" | "Retain") {
         errors.push(policy.forbidden("may only be Retain in the context of inline volumes"));
     }
     if node_affinity.is_set() {
         match node_affinity.get("required") {
             _ if is_inline => errors.push(node_affinity.forbidden(NOT_INLINE)),
-            required if required.is_set() => scheduling::node_selector(&required, errors),
+            required if required.is_set() => scheduling::validate_node_selector(&required, errors),
             required => errors.push(required.required("must specify required node constraints")),
         }
     }
-    if let Some((kind, at)) = volume_sources::single_source(spec, &SOURCES, errors) {
-        volume_sources::source(
+    if let Some((kind, source_field)) = volume_sources::single_source(spec, &SOURCES, errors) {
+        volume_sources::validate_source(
             kind,
-            &at,
+            &source_field,
             SourceOwner::Persistent { volume: volume.unwrap_or_default() },
             errors,
         );
         if kind == "csi" {
             for name in ["controllerPublish", "controllerExpand", "nodePublish", "nodeExpand"] {
-                secret_reference(&at.get(&format!("{name}SecretRef")), errors);
+                validate_secret_reference(&source_field.get(&format!("{name}SecretRef")), errors);
             }
         }
         if kind == "local" && (is_inline || !node_affinity.is_set()) {
@@ -250,9 +252,9 @@ pub(crate) fn volume_spec(spec: &FieldCursor<'_>, volume: Option<&str>, errors: 
     }
     let mode = spec.get("volumeMode");
     if !is_inline {
-        mode.one_of(errors, &["Block", "Filesystem"]);
+        mode.check_one_of(errors, &["Block", "Filesystem"]);
         if attributes.is_set() {
-            attributes_class(&attributes, &csi, errors);
+            validate_attributes_class(&attributes, &csi, errors);
         }
     } else if mode.is_set() && mode.text() != "Filesystem" {
         let detail = "may not specify volumeMode other than Filesystem in the context of inline volumes";
@@ -260,21 +262,21 @@ pub(crate) fn volume_spec(spec: &FieldCursor<'_>, volume: Option<&str>, errors: 
     }
 }
 
-fn volume_size(capacity: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_volume_size(capacity: &FieldCursor<'_>, errors: &mut ErrorList) {
     if capacity.is_empty() {
         errors.push(capacity.required(""));
     }
     if capacity.members().any(|(name, _)| name != "storage") || !capacity.get("storage").is_set() {
-        let shown = capacity.value.as_object().cloned().unwrap_or_default();
-        errors.push(capacity.field.not_supported(shown, &["storage"]));
+        let bad_value = capacity.value.as_object().cloned().unwrap_or_default();
+        errors.push(capacity.field.not_supported(bad_value, &["storage"]));
     }
     for (_, size) in capacity.members() {
-        not_negative(&size, errors);
+        require_non_negative(&size, errors);
         require_positive(&size, errors);
     }
 }
 
-fn attributes_class(class: &FieldCursor<'_>, csi: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_attributes_class(class: &FieldCursor<'_>, csi: &FieldCursor<'_>, errors: &mut ErrorList) {
     if class.is_empty() {
         errors.push(class.required("an empty string is disallowed"));
     } else {
@@ -285,17 +287,17 @@ fn attributes_class(class: &FieldCursor<'_>, csi: &FieldCursor<'_>, errors: &mut
     }
 }
 
-fn secret_reference(at: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_secret_reference(reference: &FieldCursor<'_>, errors: &mut ErrorList) {
     let checks = [("name", names::dns_subdomain as fn(&str) -> Vec<String>), ("namespace", names::dns_label)];
-    for (name, check) in checks.into_iter().filter(|_| at.is_set()) {
-        let part = at.get(name);
+    for (name, check) in checks.into_iter().filter(|_| reference.is_set()) {
+        let part = reference.get(name);
         if part.require(errors) {
             part.report_invalid(errors, check(part.text()));
         }
     }
 }
 
-fn not_negative(size: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn require_non_negative(size: &FieldCursor<'_>, errors: &mut ErrorList) {
     if let Some(amount) = Quantity::from_json(size.value).ok().filter(Quantity::is_negative) {
         errors.push(size.field.invalid(amount.value(), "must be a valid resource quantity"));
     }
@@ -309,12 +311,12 @@ fn require_positive(size: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 /// Returns true if two node affinities are equal, or differ only by replacing beta labels with their GA
 /// names.
-fn equal_except_beta_labels(now: &Value, before: &Value) -> bool {
-    fn renamed(value: &Value) -> Value {
+fn equal_except_beta_labels(new_affinity: &Value, old_affinity: &Value) -> bool {
+    fn with_ga_labels(value: &Value) -> Value {
         match value {
             Value::Object(members) => {
-                let new = |(name, value): (&String, &Value)| {
-                    let known = value.as_str().filter(|_| name == "key").and_then(|key| match key {
+                let convert_entry = |(name, value): (&String, &Value)| {
+                    let ga_label = value.as_str().filter(|_| name == "key").and_then(|key| match key {
                         "failure-domain.beta.kubernetes.io/zone" => Some("topology.kubernetes.io/zone"),
                         "failure-domain.beta.kubernetes.io/region" => Some("topology.kubernetes.io/region"),
                         "beta.kubernetes.io/os" => Some("kubernetes.io/os"),
@@ -322,28 +324,28 @@ fn equal_except_beta_labels(now: &Value, before: &Value) -> bool {
                         "beta.kubernetes.io/instance-type" => Some("node.kubernetes.io/instance-type"),
                         _ => None,
                     });
-                    (name.clone(), known.map_or_else(|| renamed(value), Value::from))
+                    (name.clone(), ga_label.map_or_else(|| with_ga_labels(value), Value::from))
                 };
-                members.iter().map(new).collect::<serde_json::Map<_, _>>().into()
+                members.iter().map(convert_entry).collect::<serde_json::Map<_, _>>().into()
             }
-            Value::Array(items) => items.iter().map(renamed).collect(),
+            Value::Array(items) => items.iter().map(with_ga_labels).collect(),
             other => other.clone(),
         }
     }
-    now == before || *now == renamed(before)
+    new_affinity == old_affinity || *new_affinity == with_ga_labels(old_affinity)
 }
 
-fn access_modes(modes: &FieldCursor<'_>, detail: &str, errors: &mut ErrorList) {
+fn validate_access_modes(modes: &FieldCursor<'_>, detail: &str, errors: &mut ErrorList) {
     if modes.is_empty() {
         errors.push(modes.required(detail));
     }
-    let known = |mode: &FieldCursor<'_>| ACCESS_MODES.contains(&mode.text());
-    for mode in modes.items().filter(|mode| !known(mode)) {
+    let is_known = |mode: &FieldCursor<'_>| ACCESS_MODES.contains(&mode.text());
+    for mode in modes.items().filter(|mode| !is_known(mode)) {
         errors.push(modes.field.not_supported(mode.text(), &ACCESS_MODES));
     }
     let is_exclusive = |mode: &FieldCursor<'_>| mode.text() == "ReadWriteOncePod";
     if modes.items().any(|mode| is_exclusive(&mode))
-        && modes.items().any(|mode| known(&mode) && !is_exclusive(&mode))
+        && modes.items().any(|mode| is_known(&mode) && !is_exclusive(&mode))
     {
         errors.push(modes.forbidden("may not use ReadWriteOncePod with other access modes"));
     }
@@ -365,7 +367,7 @@ impl Strategy for PvcStrategy {
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        claim_spec(&FieldCursor::top(new, "spec"), &mut errors);
+        validate_claim_spec(&FieldCursor::top(new, "spec"), &mut errors);
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
@@ -374,12 +376,12 @@ impl Strategy for PvcStrategy {
         errors
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
-        claim_status(new)
+        validate_claim_status(new)
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
-        let note = new.annotation(CLASS_ANNOTATION);
-        let note = note.map(|_| format!("metadata.annotations[{CLASS_ANNOTATION}]: {CLASS_REPLACED}"));
-        note.into_iter().chain(volume_warnings::claim_spec(&FieldCursor::top(new, "spec"))).collect()
+        let warning = new.annotation(CLASS_ANNOTATION);
+        let warning = warning.map(|_| format!("metadata.annotations[{CLASS_ANNOTATION}]: {CLASS_REPLACED}"));
+        warning.into_iter().chain(volume_warnings::claim_spec(&FieldCursor::top(new, "spec"))).collect()
     }
     fn selectable_fields(&self) -> &'static [&'static str] {
         &["name"]
@@ -397,26 +399,26 @@ impl Strategy for PvcStrategy {
 fn normalize_data_sources(new: &mut Document, old: Option<&Document>) {
     const SOURCE: &str = "spec.dataSource";
     const REFERENCE: &str = "spec.dataSourceRef";
-    let had = |path: &str| old.is_some_and(|old| old.get(path).is_some());
-    let elsewhere = |new: &Document| {
+    let old_has = |path: &str| old.is_some_and(|old| old.get(path).is_some());
+    let is_cross_namespace = |new: &Document| {
         new.get_str("spec.dataSourceRef.namespace").is_some_and(|namespace| !namespace.is_empty())
     };
-    if elsewhere(new) && !had(REFERENCE) {
+    if is_cross_namespace(new) && !old_has(REFERENCE) {
         new.remove(REFERENCE);
     }
-    if new.get(REFERENCE).is_none() && !had(SOURCE) && !had(REFERENCE) {
+    if new.get(REFERENCE).is_none() && !old_has(SOURCE) && !old_has(REFERENCE) {
         let (kind, group) = (new.get_str("spec.dataSource.kind"), new.get_str("spec.dataSource.apiGroup"));
-        let known = matches!(
+        let is_supported_kind = matches!(
             (kind, group.unwrap_or_default()),
             (Some("PersistentVolumeClaim"), "") | (Some("VolumeSnapshot"), "snapshot.storage.k8s.io")
         );
-        if !known {
+        if !is_supported_kind {
             new.remove(SOURCE);
         }
     }
     match (new.get(SOURCE).cloned(), new.get(REFERENCE).cloned()) {
         (Some(source), None) => new.set(REFERENCE, source),
-        (None, Some(reference)) if !elsewhere(new) => new.set(SOURCE, reference),
+        (None, Some(reference)) if !is_cross_namespace(new) => new.set(SOURCE, reference),
         _ => {}
     }
 }
@@ -426,30 +428,32 @@ fn validate_claim_update(new: &Document, old: &Document, errors: &mut ErrorList)
     const CLASS: &str = "storageClassName";
     let bound = old.get_str("status.phase") == Some("Bound");
     let spec = |document: &Document| document.spec().and_then(Value::as_object).cloned().unwrap_or_default();
-    let (mut now, mut before) = (spec(new), spec(old));
+    let (mut new_spec, mut old_spec) = (spec(new), spec(old));
     // Binding may set the volume name once.
-    if before.get("volumeName").is_none_or(|name| name == "") {
-        now.remove("volumeName");
-        before.remove("volumeName");
+    if old_spec.get("volumeName").is_none_or(|name| name == "") {
+        new_spec.remove("volumeName");
+        old_spec.remove("volumeName");
     }
     // The class may be set later, either from the legacy annotation or because there was no default class.
     let (new_annotation, old_annotation) =
         (new.annotation(CLASS_ANNOTATION), old.annotation(CLASS_ANNOTATION));
     let class = new.get_str("spec.storageClassName");
     let upgraded = old_annotation.is_some()
-        && !before.contains_key(CLASS)
+        && !old_spec.contains_key(CLASS)
         && class == old_annotation
         && (new_annotation.is_none() || new_annotation == old_annotation);
     if !upgraded && new_annotation.unwrap_or_default() != old_annotation.unwrap_or_default() {
         let field = FieldPath::new("metadata.annotations").child(CLASS_ANNOTATION);
         errors.push(field.invalid(new_annotation.unwrap_or_default(), meta::IMMUTABLE));
     }
-    if !before.contains_key(CLASS) && class.is_some() && (old_annotation.is_none() || class == old_annotation)
+    if !old_spec.contains_key(CLASS)
+        && class.is_some()
+        && (old_annotation.is_none() || class == old_annotation)
     {
-        now.remove(CLASS);
+        new_spec.remove(CLASS);
     }
     if bound {
-        for spec in [&mut now, &mut before] {
+        for spec in [&mut new_spec, &mut old_spec] {
             spec.remove("volumeAttributesClassName");
             let requests = spec.get_mut("resources").and_then(|resources| resources.get_mut("requests"));
             if let Some(Value::Object(requests)) = requests {
@@ -457,9 +461,9 @@ fn validate_claim_update(new: &Document, old: &Document, errors: &mut ErrorList)
             }
         }
     }
-    if now != before {
-        let shown = unified_diff(&before.into(), &now.into());
-        errors.push(FieldPath::new("spec").forbidden(format!("spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims\n{shown}")));
+    if new_spec != old_spec {
+        let diff = unified_diff(&old_spec.into(), &new_spec.into());
+        errors.push(FieldPath::new("spec").forbidden(format!("spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims\n{diff}")));
     }
     let size = |document: &Document, path: &str| {
         document.get(path).and_then(|size| Quantity::from_json(size).ok()).unwrap_or(Quantity::ZERO)
@@ -470,7 +474,7 @@ fn validate_claim_update(new: &Document, old: &Document, errors: &mut ErrorList)
         errors.push(FieldPath::new(request_path).forbidden("field can not be less than status.capacity"));
     }
     let mode = "spec.volumeMode";
-    errors.extend(meta::immutable(new.get(mode), old.get(mode), &FieldPath::new("volumeMode")));
+    errors.extend(meta::check_immutable(new.get(mode), old.get(mode), &FieldPath::new("volumeMode")));
     let attributes = "spec.volumeAttributesClassName";
     if new.get(attributes) != old.get(attributes)
         && old.get("status.currentVolumeAttributesClassName").is_some()
@@ -487,7 +491,7 @@ fn validate_claim_update(new: &Document, old: &Document, errors: &mut ErrorList)
     }
 }
 
-fn claim_status(new: &Document) -> ErrorList {
+fn validate_claim_status(new: &Document) -> ErrorList {
     const STATES: [&str; 5] = [
         "ControllerResizeInProgress",
         "ControllerResizeInfeasible",
@@ -497,35 +501,35 @@ fn claim_status(new: &Document) -> ErrorList {
     ];
     let status = FieldCursor::top(new, "status");
     let mut errors = Vec::new();
-    let key = |name: &str, field: &FieldPath, errors: &mut ErrorList| {
+    let check_resource_name = |name: &str, field: &FieldPath, errors: &mut ErrorList| {
         let reasons = names::qualified_name(name);
         if reasons.is_empty() && resources::is_native(name) && name != "storage" {
             errors.push(field.not_supported(name, &["storage"]));
         }
         errors.extend(reasons.into_iter().map(|detail| field.invalid(name, detail)));
     };
-    status.get("capacity").members().for_each(|(_, at)| not_negative(&at, &mut errors));
+    status.get("capacity").members().for_each(|(_, quantity)| require_non_negative(&quantity, &mut errors));
     let states = status.get("allocatedResourceStatuses");
     for (name, state) in states.members() {
-        key(name, &states.field, &mut errors);
+        check_resource_name(name, &states.field, &mut errors);
         if !STATES.contains(&state.text()) {
             errors.push(states.field.not_supported(name, &STATES));
         }
     }
     let allocated = status.get("allocatedResources");
-    for (name, at) in allocated.members() {
-        key(name, &allocated.field, &mut errors);
-        not_negative(&at, &mut errors);
+    for (name, quantity) in allocated.members() {
+        check_resource_name(name, &allocated.field, &mut errors);
+        require_non_negative(&quantity, &mut errors);
     }
     errors
 }
 
 /// Validates a claim's spec. Claim templates in ephemeral volumes and StatefulSets also use this.
-pub(crate) fn claim_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    access_modes(&spec.get("accessModes"), "at least 1 access mode is required", errors);
-    let chosen = spec.get("selector");
-    if chosen.is_set() {
-        errors.extend(selector::validate(Some(chosen.value), &chosen.field));
+pub(crate) fn validate_claim_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+    validate_access_modes(&spec.get("accessModes"), "at least 1 access mode is required", errors);
+    let selector_field = spec.get("selector");
+    if selector_field.is_set() {
+        errors.extend(selector::validate(Some(selector_field.value), &selector_field.field));
     }
     let size = spec.get("resources").get("requests").get("storage");
     // Upstream reports this error on `resources`, without `requests` in the path.
@@ -540,21 +544,21 @@ pub(crate) fn claim_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
             class.report_invalid(errors, names::dns_subdomain(class.text()));
         }
     }
-    spec.get("volumeMode").one_of(errors, &["Block", "Filesystem"]);
+    spec.get("volumeMode").check_one_of(errors, &["Block", "Filesystem"]);
     let (source, reference) = (spec.get("dataSource"), spec.get("dataSourceRef"));
-    for at in [&source, &reference].into_iter().filter(|at| at.is_set()) {
-        at.get("name").require(errors);
-        at.get("kind").require(errors);
-        let (kind, group) = (at.get("kind").text(), at.get("apiGroup"));
+    for data_source in [&source, &reference].into_iter().filter(|data_source| data_source.is_set()) {
+        data_source.get("name").require(errors);
+        data_source.get("kind").require(errors);
+        let (kind, group) = (data_source.get("kind").text(), data_source.get("apiGroup"));
         if !group.is_empty() {
             group.report_invalid(errors, names::dns_subdomain(group.text()));
         } else if kind != "PersistentVolumeClaim" {
             let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
-            errors.push(at.field.invalid(kind, detail));
+            errors.push(data_source.field.invalid(kind, detail));
         }
     }
-    let same = |name: &str| source.get(name).value == reference.get(name).value;
-    if source.is_set() && reference.is_set() && !["apiGroup", "kind", "name"].into_iter().all(same) {
+    let is_equal = |name: &str| source.get(name).value == reference.get(name).value;
+    if source.is_set() && reference.is_set() && !["apiGroup", "kind", "name"].into_iter().all(is_equal) {
         errors.push(spec.field.invalid(json!({}), "must match dataSourceRef"));
     }
 }
@@ -568,16 +572,16 @@ impl Strategy for StorageClassStrategy {
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = Vec::new();
-        csi::provisioner(&FieldCursor::top(new, "provisioner"), &mut errors);
-        csi::parameters(&FieldCursor::top(new, "parameters"), &mut errors);
-        FieldCursor::top(new, "reclaimPolicy").one_of(&mut errors, &["Delete", "Retain"]);
+        csi::validate_provisioner(&FieldCursor::top(new, "provisioner"), &mut errors);
+        csi::validate_parameters(&FieldCursor::top(new, "parameters"), &mut errors);
+        FieldCursor::top(new, "reclaimPolicy").check_one_of(&mut errors, &["Delete", "Retain"]);
         FieldCursor::top(new, "volumeBindingMode")
-            .one_of(&mut errors, &["Immediate", "WaitForFirstConsumer"]);
+            .check_one_of(&mut errors, &["Immediate", "WaitForFirstConsumer"]);
         let topologies = FieldCursor::top(new, "allowedTopologies");
         // Upstream also compares with empty terms, so an empty term is always reported as a duplicate.
         let mut terms = BTreeSet::from([BTreeMap::new()]);
         for term in topologies.items() {
-            topology_term(&term, &mut errors);
+            validate_topology_term(&term, &mut errors);
             if !terms.insert(sorted_topology(term.value)) {
                 errors.push(term.get("matchLabelExpressions").field.duplicate(""));
             }
@@ -587,7 +591,7 @@ impl Strategy for StorageClassStrategy {
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = self.validate(new);
         for name in ["parameters", "provisioner", "reclaimPolicy", "volumeBindingMode"] {
-            errors.extend(meta::immutable(new.0.get(name), old.0.get(name), &FieldPath::new(name)));
+            errors.extend(meta::check_immutable(new.0.get(name), old.0.get(name), &FieldPath::new(name)));
         }
         errors
     }
@@ -604,7 +608,7 @@ impl Strategy for StorageClassStrategy {
     }
 }
 
-fn topology_term(term: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_topology_term(term: &FieldCursor<'_>, errors: &mut ErrorList) {
     let mut keys = std::collections::HashSet::new();
     for expression in term.get("matchLabelExpressions").items() {
         let (key, values) = (expression.get("key"), expression.get("values"));
@@ -628,9 +632,9 @@ fn topology_term(term: &FieldCursor<'_>, errors: &mut ErrorList) {
 fn sorted_topology(term: &Value) -> BTreeMap<&str, BTreeSet<&str>> {
     let expressions = term.get("matchLabelExpressions").and_then(Value::as_array).into_iter().flatten();
     expressions
-        .map(|one| {
-            let values = one.get("values").and_then(Value::as_array).into_iter().flatten();
-            let key = one.get("key").and_then(Value::as_str).unwrap_or_default();
+        .map(|expression| {
+            let values = expression.get("values").and_then(Value::as_array).into_iter().flatten();
+            let key = expression.get("key").and_then(Value::as_str).unwrap_or_default();
             (key, values.filter_map(Value::as_str).collect())
         })
         .collect()

@@ -90,15 +90,15 @@ impl WebhookConfigStrategy {
         let unchanged = old.is_some_and(|old| conditions(old) == conditions(new));
         for webhook in items_up_to(&FieldCursor::top(new, "webhooks"), MAX_WEBHOOKS, &mut errors) {
             let name = webhook.get("name");
-            fully_qualified(&name, &mut errors);
+            validate_webhook_name(&name, &mut errors);
             for rule in webhook.get("rules").items() {
-                match_rule(&rule, &mut errors);
+                validate_match_rule(&rule, &mut errors);
             }
-            webhook.get("failurePolicy").one_of(&mut errors, &["Fail", "Ignore"]);
-            webhook.get("matchPolicy").one_of(&mut errors, &["Equivalent", "Exact"]);
+            webhook.get("failurePolicy").check_one_of(&mut errors, &["Fail", "Ignore"]);
+            webhook.get("matchPolicy").check_one_of(&mut errors, &["Equivalent", "Exact"]);
             let effects = webhook.get("sideEffects");
             if effects.is_set() {
-                effects.one_of(&mut errors, &["None", "NoneOnDryRun"]);
+                effects.check_one_of(&mut errors, &["None", "NoneOnDryRun"]);
             } else {
                 errors.push(effects.required("must specify one of None, NoneOnDryRun"));
             }
@@ -107,22 +107,22 @@ impl WebhookConfigStrategy {
                 errors.push(timeout.invalid("the timeout value must be between 1 and 30 seconds"));
             }
             for name in ["namespaceSelector", "objectSelector"] {
-                let at = webhook.get(name);
-                errors.extend(selector::validate(Some(at.value), &at.field));
+                let selector_field = webhook.get(name);
+                errors.extend(selector::validate(Some(selector_field.value), &selector_field.field));
             }
             if self.mutating {
-                webhook.get("reinvocationPolicy").one_of(&mut errors, &["IfNeeded", "Never"]);
+                webhook.get("reinvocationPolicy").check_one_of(&mut errors, &["IfNeeded", "Never"]);
             }
             let client = webhook.get("clientConfig");
             api_structural::validate_client_config(&client.field, client.value, &mut errors);
             if !unchanged {
-                match_conditions(
+                validate_match_conditions(
                     &webhook.get("matchConditions"),
                     &ExpressionChecker::new(false),
                     &mut errors,
                 );
             }
-            review_versions(&webhook.get("admissionReviewVersions"), &mut errors);
+            validate_review_versions(&webhook.get("admissionReviewVersions"), &mut errors);
             if !name.is_empty() && !seen.insert(name.text()) {
                 errors.push(name.duplicate());
             }
@@ -131,7 +131,7 @@ impl WebhookConfigStrategy {
     }
 }
 
-fn fully_qualified(name: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_webhook_name(name: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !name.require(errors) {
         return;
     }
@@ -143,7 +143,7 @@ fn fully_qualified(name: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-fn review_versions(versions: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_review_versions(versions: &FieldCursor<'_>, errors: &mut ErrorList) {
     if versions.is_empty() {
         errors.push(versions.required("must specify one of v1, v1beta1"));
         return;
@@ -163,25 +163,25 @@ fn review_versions(versions: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 /// Warns about names that upstream reserves for configurations loaded from files.
 pub(super) fn reserved_name_warnings(new: &Document) -> Vec<String> {
-    const FILES: &str = ".static.k8s.io";
+    const STATIC_SUFFIX: &str = ".static.k8s.io";
     let warning = format!(
-        "metadata.name: names ending with {FILES:?} are reserved for static manifest-based configurations and cannot be managed via the API"
+        "metadata.name: names ending with {STATIC_SUFFIX:?} are reserved for static manifest-based configurations and cannot be managed via the API"
     );
-    if new.name().ends_with(FILES) { vec![warning] } else { Vec::new() }
+    if new.name().ends_with(STATIC_SUFFIX) { vec![warning] } else { Vec::new() }
 }
 
 /// Validates a `RuleWithOperations`.
-pub(super) fn match_rule(rule: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let check_wildcard = |at: &FieldCursor<'_>, item_name: &str, errors: &mut ErrorList| {
-        if at.len() > 1 && at.items().any(|one| one.text() == "*") {
-            errors.push(at.invalid(format!("if '*' is present, must not specify other {item_name}")));
+pub(super) fn validate_match_rule(rule: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let check_wildcard = |list: &FieldCursor<'_>, item_name: &str, errors: &mut ErrorList| {
+        if list.len() > 1 && list.items().any(|item| item.text() == "*") {
+            errors.push(list.invalid(format!("if '*' is present, must not specify other {item_name}")));
         }
     };
     let operations = rule.get("operations");
     operations.require(errors);
     check_wildcard(&operations, "operations", errors);
     for operation in operations.items() {
-        operation.one_of(errors, &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"]);
+        operation.check_one_of(errors, &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"]);
     }
     let (groups, versions) = (rule.get("apiGroups"), rule.get("apiVersions"));
     groups.require(errors);
@@ -191,52 +191,56 @@ pub(super) fn match_rule(rule: &FieldCursor<'_>, errors: &mut ErrorList) {
     for version in versions.items() {
         version.require(errors);
     }
-    resources(&rule.get("resources"), errors);
-    rule.get("scope").one_of(errors, &["*", "Cluster", "Namespaced"]);
+    validate_rule_resources(&rule.get("resources"), errors);
+    rule.get("scope").check_one_of(errors, &["*", "Cluster", "Namespaced"]);
 }
 
 /// Validates a rule's resources. An entry may not be listed if a wildcard (`pods/*`, `*/scale`, `*` or `*/*`)
 /// already covers it.
-fn resources(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    at.require(errors);
-    let (mut whole, mut parts) = (HashSet::new(), HashSet::new());
-    let (mut everything, mut all_plain, mut some_plain) = (false, false, false);
-    for one in at.items() {
-        let text = one.text();
-        if !one.require(errors) {
+fn validate_rule_resources(list: &FieldCursor<'_>, errors: &mut ErrorList) {
+    list.require(errors);
+    let (mut wildcard_resources, mut wildcard_subresources) = (HashSet::new(), HashSet::new());
+    let (mut has_double_wildcard, mut has_single_wildcard, mut has_plain_resource) = (false, false, false);
+    for entry in list.items() {
+        let text = entry.text();
+        if !entry.require(errors) {
             continue;
         }
-        everything |= text == "*/*";
-        all_plain |= text == "*";
-        let Some((resource, part)) = text.split_once('/') else {
-            some_plain = text != "*";
+        has_double_wildcard |= text == "*/*";
+        has_single_wildcard |= text == "*";
+        let Some((resource, subresource)) = text.split_once('/') else {
+            has_plain_resource = text != "*";
             continue;
         };
-        if whole.contains(resource) {
-            errors.push(one.invalid(format!("if '{resource}/*' is present, must not specify {text}")));
+        if wildcard_resources.contains(resource) {
+            errors.push(entry.invalid(format!("if '{resource}/*' is present, must not specify {text}")));
         }
-        if parts.contains(part) {
-            errors.push(one.invalid(format!("if '*/{part}' is present, must not specify {text}")));
+        if wildcard_subresources.contains(subresource) {
+            errors.push(entry.invalid(format!("if '*/{subresource}' is present, must not specify {text}")));
         }
-        if part == "*" {
-            whole.insert(resource);
+        if subresource == "*" {
+            wildcard_resources.insert(resource);
         }
         if resource == "*" {
-            parts.insert(part);
+            wildcard_subresources.insert(subresource);
         }
     }
-    if at.len() > 1 && everything {
-        errors.push(at.invalid("if '*/*' is present, must not specify other resources"));
+    if list.len() > 1 && has_double_wildcard {
+        errors.push(list.invalid("if '*/*' is present, must not specify other resources"));
     }
-    if all_plain && some_plain {
-        errors.push(at.invalid("if '*' is present, must not specify other resources without subresources"));
+    if has_single_wildcard && has_plain_resource {
+        errors.push(list.invalid("if '*' is present, must not specify other resources without subresources"));
     }
 }
 
 /// Validates the `matchConditions` of a webhook or policy.
-pub(super) fn match_conditions(at: &FieldCursor<'_>, checker: &ExpressionChecker, errors: &mut ErrorList) {
+pub(super) fn validate_match_conditions(
+    list: &FieldCursor<'_>,
+    checker: &ExpressionChecker,
+    errors: &mut ErrorList,
+) {
     let mut names = HashSet::new();
-    for condition in items_up_to(at, MAX_CONDITIONS, errors) {
+    for condition in items_up_to(list, MAX_CONDITIONS, errors) {
         let source = condition.get("expression");
         let trimmed = source.text().trim();
         if trimmed.is_empty() {
@@ -256,22 +260,22 @@ pub(super) fn match_conditions(at: &FieldCursor<'_>, checker: &ExpressionChecker
 
 /// Validates and compiles one required expression of a policy. Errors include surrounding whitespace only
 /// where upstream's do.
-pub(super) fn expression(
-    at: &FieldCursor<'_>,
+pub(super) fn validate_expression(
+    cursor: &FieldCursor<'_>,
     checker: &ExpressionChecker,
     purpose: ExpressionPurpose,
-    absent: &str,
+    missing_message: &str,
     errors: &mut ErrorList,
 ) {
-    let (whole, trimmed) = (at.text(), at.text().trim());
-    let (source, shown) = match purpose {
+    let (untrimmed, trimmed) = (cursor.text(), cursor.text().trim());
+    let (source, bad_value) = match purpose {
         ExpressionPurpose::Configuration | ExpressionPurpose::JsonPatch => (trimmed, trimmed),
-        ExpressionPurpose::Annotation => (trimmed, whole),
-        _ => (whole, whole),
+        ExpressionPurpose::Annotation => (trimmed, untrimmed),
+        _ => (untrimmed, untrimmed),
     };
     if trimmed.is_empty() {
-        errors.push(at.required(absent));
+        errors.push(cursor.required(missing_message));
     } else if let Err(detail) = checker.check(purpose, source) {
-        errors.push(at.field.invalid(shown, detail));
+        errors.push(cursor.field.invalid(bad_value, detail));
     }
 }

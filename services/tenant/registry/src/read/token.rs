@@ -48,25 +48,26 @@ impl ContinueToken {
     }
     /// Parses a token. The error messages are upstream's.
     pub fn decode(text: &str) -> Result<ContinueToken, String> {
-        let wrong = |detail: &str| format!("continue key is not valid: {detail}");
-        let bytes =
-            LENIENT_BASE64.decode(text).map_err(|cause| wrong(&api_patch::illegal_base64(text, &cause)))?;
+        let invalid_key = |detail: &str| format!("continue key is not valid: {detail}");
+        let bytes = LENIENT_BASE64
+            .decode(text)
+            .map_err(|cause| invalid_key(&api_patch::illegal_base64(text, &cause)))?;
         let token: ContinueToken = serde_json::from_slice(&bytes).map_err(|cause| {
             let detail = api_patch::syntax_error(&bytes).unwrap_or_else(|| cause.to_string());
-            wrong(&detail)
+            invalid_key(&detail)
         })?;
         if token.v != ContinueToken::VERSION {
-            return Err(wrong(&format!("server does not recognize this encoded version {}", token.v)));
+            return Err(invalid_key(&format!("server does not recognize this encoded version {}", token.v)));
         }
         if token.rv == 0 {
-            return Err(wrong("incorrect encoded start resourceVersion (version meta.k8s.io/v1)"));
+            return Err(invalid_key("incorrect encoded start resourceVersion (version meta.k8s.io/v1)"));
         }
         if token.start.is_empty() {
-            return Err(wrong("encoded start key empty (version meta.k8s.io/v1)"));
+            return Err(invalid_key("encoded start key empty (version meta.k8s.io/v1)"));
         }
         let key = token.start.strip_prefix('/').unwrap_or(&token.start);
         if key.split('/').any(|part| matches!(part, "" | "." | "..")) {
-            return Err(wrong(&token.start));
+            return Err(invalid_key(&token.start));
         }
         Ok(token)
     }

@@ -27,7 +27,7 @@ pub(crate) fn ip(text: &str) -> Violations {
 pub(crate) fn canonical_ip(text: &str) -> Violations {
     let reasons = ip(text);
     match text.parse::<IpAddr>() {
-        Ok(address) if reasons.is_empty() => canonical(text, &address.to_string()),
+        Ok(address) if reasons.is_empty() => check_canonical_form(text, &address.to_string()),
         _ => reasons,
     }
 }
@@ -41,7 +41,9 @@ pub(crate) fn cidr(text: &str) -> Violations {
         Err(_) => "must not have leading 0s in IP or prefix length",
         Ok(_) if bits.len() > 1 && bits.starts_with('0') => "must not have leading 0s in IP or prefix length",
         Ok(address) if is_mapped(&address) => "must not have an IPv4-mapped IPv6 address",
-        Ok(_) if range.first() != range.address => "must not have bits set beyond the prefix length",
+        Ok(_) if range.network_address() != range.address => {
+            "must not have bits set beyond the prefix length"
+        }
         Ok(_) => return Vec::new(),
     };
     vec![detail.to_owned()]
@@ -50,7 +52,7 @@ pub(crate) fn cidr(text: &str) -> Violations {
 pub(crate) fn canonical_cidr(text: &str) -> Violations {
     let reasons = cidr(text);
     match IpPrefix::parse(text) {
-        Some(range) if reasons.is_empty() => canonical(text, &range.to_string()),
+        Some(range) if reasons.is_empty() => check_canonical_form(text, &range.to_string()),
         _ => reasons,
     }
 }
@@ -61,11 +63,11 @@ pub(crate) fn interface(text: &str) -> Violations {
         None => {
             vec!["must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)".to_owned()]
         }
-        Some(IpPrefix { address, bits }) => canonical(text, &format!("{address}/{bits}")),
+        Some(IpPrefix { address, bits }) => check_canonical_form(text, &format!("{address}/{bits}")),
     }
 }
 
-fn canonical(text: &str, expected: &str) -> Violations {
+fn check_canonical_form(text: &str, expected: &str) -> Violations {
     if text == expected { Vec::new() } else { vec![format!("must be in canonical form ({expected:?})")] }
 }
 
@@ -82,66 +84,68 @@ pub(crate) fn is_cidr(text: &str) -> bool {
 /// Returns true if `inner` is a strict subset of `outer`.
 pub(crate) fn is_strict_subset(inner: &str, outer: &str) -> bool {
     let (Some(inner), Some(outer)) = (IpPrefix::parse(inner), IpPrefix::parse(outer)) else { return false };
-    let cut = IpPrefix { bits: outer.bits, ..inner };
+    let truncated = IpPrefix { bits: outer.bits, ..inner };
     inner.address.is_ipv4() == outer.address.is_ipv4()
         && outer.bits < inner.bits
-        && cut.first() == outer.first()
+        && truncated.network_address() == outer.network_address()
 }
 
 /// Returns the warning for a non-canonical address that [`ip`] accepts or that predates strict validation.
-pub(crate) fn ip_warning(at: &FieldCursor<'_>) -> Option<String> {
-    ip_warning_at(at.text(), &at.field)
+pub(crate) fn ip_warning(cursor: &FieldCursor<'_>) -> Option<String> {
+    ip_warning_at(cursor.text(), &cursor.field)
 }
 
-pub(crate) fn ip_warning_at(text: &str, at: &FieldPath) -> Option<String> {
+pub(crate) fn ip_warning_at(text: &str, field: &FieldPath) -> Option<String> {
     let address = parse_ip_lenient(text)?;
     if !ip(text).is_empty() {
         let expected = address.to_canonical();
-        return Some(format!("{at}: non-standard IP address {text:?} is invalid: use \"{expected}\""));
+        return Some(format!("{field}: non-standard IP address {text:?} is invalid: use \"{expected}\""));
     }
-    let odd = address.is_ipv6() && address.to_string() != text;
-    odd.then(|| format!("{at}: IPv6 address {text:?} should be in RFC 5952 canonical format (\"{address}\")"))
+    let is_non_canonical = address.is_ipv6() && address.to_string() != text;
+    is_non_canonical.then(|| {
+        format!("{field}: IPv6 address {text:?} should be in RFC 5952 canonical format (\"{address}\")")
+    })
 }
 
 /// Like [`ip_warning`], for a CIDR.
-pub(crate) fn cidr_warnings(text: &str, at: &FieldPath) -> Vec<String> {
+pub(crate) fn cidr_warnings(text: &str, field: &FieldPath) -> Vec<String> {
     let Some(range) = IpPrefix::parse(text) else { return Vec::new() };
-    let mut all = Vec::new();
-    if range.first() != range.address {
+    let mut warnings = Vec::new();
+    if range.network_address() != range.address {
         let single = IpPrefix { bits: range.width(), ..range };
-        all.push(format!(
-            "{at}: CIDR value {text:?} is ambiguous in this context (should be \"{range}\" or \"{single}\"?)"
+        warnings.push(format!(
+            "{field}: CIDR value {text:?} is ambiguous in this context (should be \"{range}\" or \"{single}\"?)"
         ));
     }
     let strict = text.split_once('/').and_then(|(address, _)| address.parse::<IpAddr>().ok());
     if strict.is_none_or(|address| is_mapped(&address)) {
-        all.push(format!("{at}: non-standard CIDR value {text:?} is invalid: use \"{range}\""));
+        warnings.push(format!("{field}: non-standard CIDR value {text:?} is invalid: use \"{range}\""));
     }
-    if all.is_empty() && range.address.is_ipv6() && range.to_string() != text {
-        all.push(format!(
-            "{at}: IPv6 CIDR value {text:?} should be in RFC 5952 canonical format (\"{range}\")"
+    if warnings.is_empty() && range.address.is_ipv6() && range.to_string() != text {
+        warnings.push(format!(
+            "{field}: IPv6 CIDR value {text:?} should be in RFC 5952 canonical format (\"{range}\")"
         ));
     }
-    all
+    warnings
 }
 
 fn is_mapped(address: &IpAddr) -> bool {
-    matches!(address, IpAddr::V6(six) if six.to_ipv4_mapped().is_some())
+    matches!(address, IpAddr::V6(ipv6) if ipv6.to_ipv4_mapped().is_some())
 }
 
 /// Parses an address leniently, allowing leading zeros in IPv4 octets as older software does.
 pub(crate) fn parse_ip_lenient(text: &str) -> Option<IpAddr> {
-    let four = text.rfind(':').map_or(0, |colon| colon + 1);
-    let (before, four) = text.split_at(four);
-    if !four.contains('.') {
+    let ipv4_part = text.rfind(':').map_or(0, |colon| colon + 1);
+    let (ipv6_part, ipv4_part) = text.split_at(ipv4_part);
+    if !ipv4_part.contains('.') {
         return text.parse().ok();
     }
-    let short = |number: &str| match number.trim_start_matches('0') {
+    let trimmed = |number: &str| match number.trim_start_matches('0') {
         "" if !number.is_empty() => "0".to_owned(),
-        short => short.to_owned(),
+        trimmed => trimmed.to_owned(),
     };
-    let four: Vec<String> = four.split('.').map(short).collect();
-    format!("{before}{}", four.join(".")).parse().ok()
+    let ipv4_part: Vec<String> = ipv4_part.split('.').map(trimmed).collect();
+    format!("{ipv6_part}{}", ipv4_part.join(".")).parse().ok()
 }
 
 /// An address and a prefix length.
@@ -154,21 +158,21 @@ struct IpPrefix {
 impl IpPrefix {
     fn parse(text: &str) -> Option<IpPrefix> {
         let (address, bits) = text.split_once('/')?;
-        let (address, digits) = (parse_ip_lenient(address)?, bits.bytes().all(|b| b.is_ascii_digit()));
-        let range = IpPrefix { address, bits: bits.parse().ok().filter(|_| digits)? };
+        let (address, is_numeric) = (parse_ip_lenient(address)?, bits.bytes().all(|b| b.is_ascii_digit()));
+        let range = IpPrefix { address, bits: bits.parse().ok().filter(|_| is_numeric)? };
         (range.bits <= range.width()).then_some(range)
     }
     fn width(&self) -> u32 {
         if self.address.is_ipv4() { 32 } else { 128 }
     }
-    fn first(&self) -> IpAddr {
-        let others = self.width() - self.bits;
+    fn network_address(&self) -> IpAddr {
+        let host_bits = self.width() - self.bits;
         match self.address {
-            IpAddr::V4(four) => {
-                IpAddr::V4((u32::from(four) & u32::MAX.checked_shl(others).unwrap_or(0)).into())
+            IpAddr::V4(ipv4) => {
+                IpAddr::V4((u32::from(ipv4) & u32::MAX.checked_shl(host_bits).unwrap_or(0)).into())
             }
-            IpAddr::V6(six) => {
-                IpAddr::V6((u128::from(six) & u128::MAX.checked_shl(others).unwrap_or(0)).into())
+            IpAddr::V6(ipv6) => {
+                IpAddr::V6((u128::from(ipv6) & u128::MAX.checked_shl(host_bits).unwrap_or(0)).into())
             }
         }
     }
@@ -176,7 +180,7 @@ impl IpPrefix {
 
 impl std::fmt::Display for IpPrefix {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", self.first(), self.bits)
+        write!(f, "{}/{}", self.network_address(), self.bits)
     }
 }
 
@@ -236,7 +240,7 @@ mod tests {
 
     #[test]
     fn non_canonical_values_produce_warnings() {
-        let at = FieldPath::new("ip");
+        let field = FieldPath::new("ip");
         for (text, expected) in [
             ("10.0.0.1", None),
             ("010.0.0.1", Some("ip: non-standard IP address \"010.0.0.1\" is invalid: use \"10.0.0.1\"")),
@@ -251,7 +255,7 @@ mod tests {
                 ),
             ),
         ] {
-            assert_eq!(ip_warning_at(text, &at).as_deref(), expected, "{text}");
+            assert_eq!(ip_warning_at(text, &field).as_deref(), expected, "{text}");
         }
         for (text, expected) in [
             ("10.0.0.0/8", None),
@@ -272,7 +276,7 @@ mod tests {
                 ),
             ),
         ] {
-            assert_eq!(cidr_warnings(text, &at).pop().as_deref(), expected, "{text}");
+            assert_eq!(cidr_warnings(text, &field).pop().as_deref(), expected, "{text}");
         }
     }
 }

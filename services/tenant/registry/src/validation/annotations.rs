@@ -19,23 +19,24 @@ pub(crate) const APP_ARMOR: &str = "container.apparmor.security.beta.kubernetes.
 
 /// Validates the annotations in `metadata` against the `spec` of the same pod or template.
 pub(crate) fn validate(metadata: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let all = metadata.get("annotations");
+    let annotations = metadata.get("annotations");
     let mut containers: Option<HashSet<&str>> = None;
-    for (key, at) in all.members() {
-        let value = at.text();
+    for (key, annotation) in annotations.members() {
+        let value = annotation.text();
         if key == MIRROR && spec.get("nodeName").is_empty() {
-            errors.push(at.invalid("must set spec.nodeName if mirror pod annotation is set"));
+            errors.push(annotation.invalid("must set spec.nodeName if mirror pod annotation is set"));
         } else if key == DELETION_COST && !is_cost(value) {
-            errors.push(at.invalid("must be a 32bit integer"));
+            errors.push(annotation.invalid("must be a 32bit integer"));
         } else if key == SECCOMP || key.starts_with(SECCOMP_CONTAINER) {
-            seccomp(value, all.field.child(key), errors);
+            validate_seccomp(value, annotations.field.child(key), errors);
         } else if let Some(name) = key.strip_prefix(APP_ARMOR) {
-            let names = || security::all_containers(spec).map(|one| one.get("name").text()).collect();
+            let names =
+                || security::all_containers(spec).map(|container| container.get("name").text()).collect();
             if !containers.get_or_insert_with(names).contains(name) {
-                errors.push(at.field.invalid(name, "container not found"));
+                errors.push(annotation.field.invalid(name, "container not found"));
             }
             if !matches!(value, "" | "runtime/default" | "unconfined") && !value.starts_with("localhost/") {
-                errors.push(at.invalid(format!("invalid AppArmor profile name: {value:?}")));
+                errors.push(annotation.invalid(format!("invalid AppArmor profile name: {value:?}")));
             }
         }
     }
@@ -43,51 +44,57 @@ pub(crate) fn validate(metadata: &FieldCursor<'_>, spec: &FieldCursor<'_>, error
 
 /// Returns true for a 32-bit integer without a plus sign or leading zeros.
 fn is_cost(text: &str) -> bool {
-    let begins = text == "0" || text.starts_with(|c: char| matches!(c, '-' | '1'..='9'));
-    begins && text.parse::<i32>().is_ok()
+    let has_valid_start = text == "0" || text.starts_with(|c: char| matches!(c, '-' | '1'..='9'));
+    has_valid_start && text.parse::<i32>().is_ok()
 }
 
-fn seccomp(value: &str, field: FieldPath, errors: &mut ErrorList) {
+fn validate_seccomp(value: &str, field: FieldPath, errors: &mut ErrorList) {
     if let Some(file) = value.strip_prefix("localhost/") {
         let file = Value::from(file);
-        volume_sources::relative_path(&FieldCursor::new(Some(&file), field), errors);
+        volume_sources::validate_relative_path(&FieldCursor::new(Some(&file), field), errors);
     } else if !matches!(value, "runtime/default" | "docker/default" | "unconfined") {
         errors.push(field.invalid(value, "must be a valid seccomp profile"));
     }
 }
 
 /// Checks on create that each annotation agrees with the field that replaced it.
-pub(crate) fn match_fields(metadata: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let all = metadata.get("annotations");
-    if all.is_empty() {
+pub(crate) fn validate_annotations_match_fields(
+    metadata: &FieldCursor<'_>,
+    spec: &FieldCursor<'_>,
+    errors: &mut ErrorList,
+) {
+    let annotations = metadata.get("annotations");
+    if annotations.is_empty() {
         return;
     }
-    let annotation = |key: &str| all.get(key).value.as_str();
+    let annotation = |key: &str| annotations.get(key).value.as_str();
     let pod = spec.get("securityContext");
-    let mut compare =
-        |given: Option<&str>, profile: &FieldCursor<'_>, field: &FieldCursor<'_>, [kind, name]: [&str; 2]| {
-            let (Some(given), true) = (given, profile.is_set()) else { return };
-            let same = match profile.get("type").text() {
-                "Unconfined" => given == "unconfined",
-                "RuntimeDefault" => {
-                    given == "runtime/default" || (name == "seccomp" && given == "docker/default")
-                }
-                "Localhost" => match given.strip_prefix("localhost/") {
-                    Some(file) if file == profile.get("localhostProfile").text() => true,
-                    Some(_) => {
-                        let detail = format!("{name} profile in annotation and field must match");
-                        errors.push(field.get("localhostProfile").forbidden(detail));
-                        return;
-                    }
-                    None => false,
-                },
-                _ => true,
-            };
-            if !same {
-                errors
-                    .push(field.get("type").forbidden(format!("{kind} in annotation and field must match")));
+    let mut compare = |annotation_value: Option<&str>,
+                       profile: &FieldCursor<'_>,
+                       field: &FieldCursor<'_>,
+                       [kind, name]: [&str; 2]| {
+        let (Some(annotation_value), true) = (annotation_value, profile.is_set()) else { return };
+        let is_consistent = match profile.get("type").text() {
+            "Unconfined" => annotation_value == "unconfined",
+            "RuntimeDefault" => {
+                annotation_value == "runtime/default"
+                    || (name == "seccomp" && annotation_value == "docker/default")
             }
+            "Localhost" => match annotation_value.strip_prefix("localhost/") {
+                Some(file) if file == profile.get("localhostProfile").text() => true,
+                Some(_) => {
+                    let detail = format!("{name} profile in annotation and field must match");
+                    errors.push(field.get("localhostProfile").forbidden(detail));
+                    return;
+                }
+                None => false,
+            },
+            _ => true,
         };
+        if !is_consistent {
+            errors.push(field.get("type").forbidden(format!("{kind} in annotation and field must match")));
+        }
+    };
     let seccomp = ["seccomp type", "seccomp"];
     let profile = pod.get("seccompProfile");
     compare(annotation(SECCOMP), &profile, &profile, seccomp);
@@ -95,11 +102,12 @@ pub(crate) fn match_fields(metadata: &FieldCursor<'_>, spec: &FieldCursor<'_>, e
         let (context, name) = (container.get("securityContext"), container.get("name").text());
         let profile = context.get("seccompProfile");
         compare(annotation(&format!("{SECCOMP_CONTAINER}{name}")), &profile, &profile, seccomp);
-        let own = context.get("appArmorProfile");
-        let used = if own.is_set() { own.clone() } else { pod.get("appArmorProfile") };
-        let given = annotation(&format!("{APP_ARMOR}{name}"));
+        let container_profile = context.get("appArmorProfile");
+        let effective_profile =
+            if container_profile.is_set() { container_profile.clone() } else { pod.get("appArmorProfile") };
+        let annotation_value = annotation(&format!("{APP_ARMOR}{name}"));
         if spec.get("os").get("name").text() != "windows" {
-            compare(given, &used, &own, ["apparmor type", "apparmor"]);
+            compare(annotation_value, &effective_profile, &container_profile, ["apparmor type", "apparmor"]);
         }
     }
 }

@@ -45,9 +45,9 @@ pub(crate) fn validate(conditions: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn is_reason(text: &str) -> bool {
-    let word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
+    let is_word_byte = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
     let bytes = text.as_bytes();
     bytes.first().is_some_and(u8::is_ascii_alphabetic)
-        && bytes.last().is_some_and(|b| word(*b))
-        && bytes.iter().all(|b| word(*b) || matches!(b, b',' | b':'))
+        && bytes.last().is_some_and(|b| is_word_byte(*b))
+        && bytes.iter().all(|b| is_word_byte(*b) || matches!(b, b',' | b':'))
 }

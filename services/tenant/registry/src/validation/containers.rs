@@ -33,21 +33,22 @@ pub(crate) fn validate(pod: &PodScope<'_>, errors: &mut ErrorList) {
     for container in containers.items() {
         validate_common_fields(&container, pod, errors);
         validate_unique_name(&container, &mut seen, errors);
-        handlers::lifecycle(&container, pod.spec, errors);
-        handlers::probes(&container, pod.spec, errors);
-        restart_policy(&container, errors);
+        handlers::validate_lifecycle(&container, pod.spec, errors);
+        handlers::validate_probes(&container, pod.spec, errors);
+        validate_restart_policy(&container, errors);
     }
-    host_ports(containers.items(), errors);
+    validate_host_ports(containers.items(), errors);
     for container in pod.spec.get("initContainers").items() {
         validate_common_fields(&container, pod, errors);
-        restart_policy(&container, errors);
+        validate_restart_policy(&container, errors);
         validate_unique_name(&container, &mut seen, errors);
         // Upstream reports index 0 for every init container.
-        let first = FieldCursor::new(Some(container.value), pod.spec.field.child("initContainers").index(0));
-        host_ports(std::iter::once(first), errors);
+        let at_index_zero =
+            FieldCursor::new(Some(container.value), pod.spec.field.child("initContainers").index(0));
+        validate_host_ports(std::iter::once(at_index_zero), errors);
         if api_helpers::is_sidecar(container.value) {
-            handlers::lifecycle(&container, pod.spec, errors);
-            handlers::probes(&container, pod.spec, errors);
+            handlers::validate_lifecycle(&container, pod.spec, errors);
+            handlers::validate_probes(&container, pod.spec, errors);
             continue;
         }
         for name in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"] {
@@ -55,19 +56,19 @@ pub(crate) fn validate(pod: &PodScope<'_>, errors: &mut ErrorList) {
                 .get(name)
                 .forbid(errors, "may not be set for init containers without restartPolicy=Always");
         }
-        for policy in container.get("resizePolicy").items().map(|one| one.get("restartPolicy")) {
+        for policy in container.get("resizePolicy").items().map(|entry| entry.get("restartPolicy")) {
             if policy.text() == "RestartContainer" {
                 let detail = "must not be set to 'RestartContainer' for non-sidecar initContainers";
                 errors.push(policy.invalid(detail));
             }
         }
     }
-    let others = seen.clone();
+    let non_ephemeral_names = seen.clone();
     for container in pod.spec.get("ephemeralContainers").items() {
         validate_common_fields(&container, pod, errors);
         validate_image_whitespace(&container, errors);
         validate_unique_name(&container, &mut seen, errors);
-        ephemeral(&container, &others, errors);
+        validate_ephemeral_container(&container, &non_ephemeral_names, errors);
     }
 }
 
@@ -92,10 +93,14 @@ pub(crate) fn validate_image_whitespace(container: &FieldCursor<'_>, errors: &mu
 
 /// Validates an ephemeral container. It exists for debugging, so it may not set fields that affect how the
 /// pod runs.
-fn ephemeral(container: &FieldCursor<'_>, others: &HashSet<&str>, errors: &mut ErrorList) {
+fn validate_ephemeral_container(
+    container: &FieldCursor<'_>,
+    non_ephemeral_names: &HashSet<&str>,
+    errors: &mut ErrorList,
+) {
     const DETAIL: &str = "cannot be set for an Ephemeral Container";
     let target = container.get("targetContainerName");
-    if !target.is_empty() && !others.contains(target.text()) {
+    if !target.is_empty() && !non_ephemeral_names.contains(target.text()) {
         errors.push(target.field.not_found(target.text()));
     }
     for name in [
@@ -109,10 +114,10 @@ fn ephemeral(container: &FieldCursor<'_>, others: &HashSet<&str>, errors: &mut E
         "startupProbe",
         "lifecycle",
     ] {
-        let at = container.get(name);
+        let cursor = container.get(name);
         // `resources` is always present, so only a non-empty value counts.
-        if at.is_set() && (name != "resources" || !at.is_empty()) {
-            errors.push(at.forbidden(DETAIL));
+        if cursor.is_set() && (name != "resources" || !cursor.is_empty()) {
+            errors.push(cursor.forbidden(DETAIL));
         }
     }
     for mount in container.get("volumeMounts").items() {
@@ -131,19 +136,19 @@ fn validate_common_fields(container: &FieldCursor<'_>, pod: &PodScope<'_>, error
     }
     container.get("image").require(errors);
     container.get("terminationMessagePolicy").must_be_one_of(errors, &["File", "FallbackToLogsOnError"]);
-    ports(&container.get("ports"), errors);
+    validate_ports(&container.get("ports"), errors);
     for variable in container.get("env").items() {
-        environment(&variable, errors);
+        validate_env_var(&variable, errors);
     }
-    environment_from(&container.get("envFrom"), errors);
-    volumes::mounts(container, pod.volumes, errors);
+    validate_env_from(&container.get("envFrom"), errors);
+    volumes::validate_mounts(container, pod.volumes, errors);
     container.get("imagePullPolicy").must_be_one_of(errors, &PULL_POLICIES);
     resources::validate_container(&container.get("resources"), pod.claims, errors);
-    resize_policy(&container.get("resizePolicy"), pod.spec, errors);
-    security::container(&container.get("securityContext"), pod.spec, errors);
+    validate_resize_policy(&container.get("resizePolicy"), pod.spec, errors);
+    security::validate_container_context(&container.get("securityContext"), pod.spec, errors);
 }
 
-fn ports(ports: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_ports(ports: &FieldCursor<'_>, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for port in ports.items() {
         let name = port.get("name");
@@ -168,55 +173,55 @@ fn ports(ports: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 /// Checks that no two containers use the same host port.
-fn host_ports<'a>(containers: impl Iterator<Item = FieldCursor<'a>>, errors: &mut ErrorList) {
+fn validate_host_ports<'a>(containers: impl Iterator<Item = FieldCursor<'a>>, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for port in containers.flat_map(|container| container.get("ports").items().collect::<Vec<_>>()) {
         let host = port.get("hostPort");
         if host.number() == 0 {
             continue;
         }
-        let shown =
+        let port_key =
             format!("{}/{}/{}", port.get("protocol").text(), port.get("hostIP").text(), host.number());
-        if seen.contains(&shown) {
-            errors.push(host.field.duplicate(shown));
+        if seen.contains(&port_key) {
+            errors.push(host.field.duplicate(port_key));
         } else {
-            seen.insert(shown);
+            seen.insert(port_key);
         }
     }
 }
 
 // ---- environment ----
 
-fn environment(variable: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (name, from) = (variable.get("name"), variable.get("valueFrom"));
+fn validate_env_var(variable: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let (name, value_from) = (variable.get("name"), variable.get("valueFrom"));
     if name.require(errors) {
         name.report_invalid(errors, names::env_name(name.text()));
     }
-    if !from.is_set() {
+    if !value_from.is_set() {
         return;
     }
-    let one = |name: &str| Some(from.get(name)).filter(FieldCursor::is_set);
+    let source_if_set = |name: &str| Some(value_from.get(name)).filter(FieldCursor::is_set);
     let mut sources = 0;
-    if let Some(field) = one("fieldRef") {
+    if let Some(field) = source_if_set("fieldRef") {
         sources += 1;
-        field_ref(&field, &ENV_FIELDS, errors);
+        validate_field_ref(&field, &ENV_FIELDS, errors);
     }
-    if let Some(resource) = one("resourceFieldRef") {
+    if let Some(resource) = source_if_set("resourceFieldRef") {
         sources += 1;
-        resource_field(&resource, false, errors);
+        validate_resource_field_ref(&resource, false, errors);
     }
     for kind in ["configMapKeyRef", "secretKeyRef"] {
-        let Some(at) = one(kind) else { continue };
+        let Some(key_ref) = source_if_set(kind) else { continue };
         sources += 1;
-        let (name, key) = (at.get("name"), at.get("key"));
+        let (name, key) = (key_ref.get("name"), key_ref.get("key"));
         name.report_invalid(errors, names::dns_subdomain(name.text()));
         if key.require(errors) {
             key.report_invalid(errors, names::config_key(key.text()));
         }
     }
-    if let Some(file) = one("fileKeyRef") {
+    if let Some(file) = source_if_set("fileKeyRef") {
         sources += 1;
-        file_key(&file, errors);
+        validate_file_key_ref(&file, errors);
     }
     let detail = match sources {
         0 => {
@@ -226,10 +231,10 @@ fn environment(variable: &FieldCursor<'_>, errors: &mut ErrorList) {
         1 => return,
         _ => "may not have more than one field specified at a time",
     };
-    errors.push(from.field.invalid("", detail));
+    errors.push(value_from.field.invalid("", detail));
 }
 
-fn file_key(file: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_file_key_ref(file: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (key, volume, path) = (file.get("key"), file.get("volumeName"), file.get("path"));
     if key.require(errors) {
         key.report_invalid(errors, names::env_name(key.text()));
@@ -238,24 +243,26 @@ fn file_key(file: &FieldCursor<'_>, errors: &mut ErrorList) {
         volume.report_invalid(errors, names::dns_label(volume.text()));
     }
     if path.require(errors) {
-        super::volume_sources::no_back_steps(&path, errors);
+        super::volume_sources::validate_no_back_steps(&path, errors);
     }
 }
 
-fn environment_from(list: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_env_from(list: &FieldCursor<'_>, errors: &mut ErrorList) {
     for source in list.items() {
         let prefix = source.get("prefix");
         if !prefix.is_empty() {
             prefix.report_invalid(errors, names::env_name(prefix.text()));
         }
-        let set = ["configMapRef", "secretRef"].map(|kind| source.get(kind));
-        for name in set.iter().filter(|one| one.is_set()).map(|one| one.get("name")) {
+        let references = ["configMapRef", "secretRef"].map(|kind| source.get(kind));
+        for name in
+            references.iter().filter(|reference| reference.is_set()).map(|reference| reference.get("name"))
+        {
             if name.require(errors) {
                 let rule = crate::strategy::NameRule::DnsSubdomain;
                 name.report_invalid(errors, names::check(rule, name.text(), true));
             }
         }
-        let detail = match set.iter().filter(|one| one.is_set()).count() {
+        let detail = match references.iter().filter(|reference| reference.is_set()).count() {
             0 => "must specify one of: `configMapRef` or `secretRef`",
             1 => continue,
             _ => "may not have more than one field specified at a time",
@@ -286,7 +293,7 @@ const OTHER_POD_FIELDS: [&str; 6] = [
     "status.phase",
 ];
 
-pub(crate) fn field_ref(field: &FieldCursor<'_>, supported: &[&str], errors: &mut ErrorList) {
+pub(crate) fn validate_field_ref(field: &FieldCursor<'_>, supported: &[&str], errors: &mut ErrorList) {
     let (version, path) = (field.get("apiVersion"), field.get("fieldPath"));
     if !version.require(errors) || !path.require(errors) {
         return;
@@ -319,8 +326,12 @@ pub(crate) fn field_ref(field: &FieldCursor<'_>, supported: &[&str], errors: &mu
     errors.push(path.invalid(format!("error converting fieldPath: {detail}")));
 }
 
-pub(crate) fn resource_field(at: &FieldCursor<'_>, needs_container: bool, errors: &mut ErrorList) {
-    const KNOWN: [&str; 6] = [
+pub(crate) fn validate_resource_field_ref(
+    selector: &FieldCursor<'_>,
+    needs_container: bool,
+    errors: &mut ErrorList,
+) {
+    const SUPPORTED_RESOURCES: [&str; 6] = [
         "limits.cpu",
         "limits.ephemeral-storage",
         "limits.memory",
@@ -328,15 +339,16 @@ pub(crate) fn resource_field(at: &FieldCursor<'_>, needs_container: bool, errors
         "requests.ephemeral-storage",
         "requests.memory",
     ];
-    let (container, resource) = (at.get("containerName"), at.get("resource"));
+    let (container, resource) = (selector.get("containerName"), selector.get("resource"));
     let name = resource.text();
-    let huge = ["limits.hugepages-", "requests.hugepages-"].iter().any(|prefix| name.starts_with(prefix));
+    let is_huge_pages =
+        ["limits.hugepages-", "requests.hugepages-"].iter().any(|prefix| name.starts_with(prefix));
     if needs_container && container.is_empty() {
         errors.push(container.required(""));
-    } else if resource.require(errors) && !KNOWN.contains(&name) && !huge {
-        errors.push(resource.unsupported(&KNOWN));
+    } else if resource.require(errors) && !SUPPORTED_RESOURCES.contains(&name) && !is_huge_pages {
+        errors.push(resource.unsupported(&SUPPORTED_RESOURCES));
     }
-    let divisor = at.get("divisor");
+    let divisor = selector.get("divisor");
     if Quantity::from_json(divisor.value).is_ok_and(|divisor| divisor.is_zero()) || !divisor.is_set() {
         return;
     }
@@ -345,10 +357,10 @@ pub(crate) fn resource_field(at: &FieldCursor<'_>, needs_container: bool, errors
         Some("cpu") => ("1m 1", "cpu"),
         Some("memory") => (bytes, "memory"),
         Some("ephemeral-storage") => (bytes, "local ephemeral storage"),
-        Some(_) if huge => (bytes, "hugepages"),
+        Some(_) if is_huge_pages => (bytes, "hugepages"),
         _ => return,
     };
-    if !allowed.split(' ').any(|one| one == divisor.text()) {
+    if !allowed.split(' ').any(|candidate| candidate == divisor.text()) {
         let list = if resource_name == "cpu" { "1m and 1".to_owned() } else { allowed.replace(' ', ", ") };
         let detail = format!("only divisor's values {list} are supported with the {resource_name} resource");
         errors.push(divisor.field.invalid(name, detail));
@@ -357,10 +369,10 @@ pub(crate) fn resource_field(at: &FieldCursor<'_>, needs_container: bool, errors
 
 // ---- restarts and resizes ----
 
-fn restart_policy(container: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_restart_policy(container: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (policy, rules) = (container.get("restartPolicy"), container.get("restartPolicyRules"));
     if policy.is_set() {
-        policy.one_of(errors, &["Always", "Never", "OnFailure"]);
+        policy.check_one_of(errors, &["Always", "Never", "OnFailure"]);
     } else if !rules.is_empty() {
         errors.push(policy.required("must specify restartPolicy when restart rules are used"));
     }
@@ -388,19 +400,19 @@ fn restart_policy(container: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 /// Validates `resizePolicy`. As upstream, errors other than duplicates are reported on the list instead of
 /// the item.
-fn resize_policy(list: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_resize_policy(list: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
-    let of_list = |at: FieldCursor<'_>, supported: &[&str], errors: &mut ErrorList| {
-        FieldCursor::new(Some(at.value), list.field.clone()).must_be_one_of(errors, supported);
+    let check_on_list = |cursor: FieldCursor<'_>, supported: &[&str], errors: &mut ErrorList| {
+        FieldCursor::new(Some(cursor.value), list.field.clone()).must_be_one_of(errors, supported);
     };
     for policy in list.items() {
         let (resource, restarts) = (policy.get("resourceName"), policy.get("restartPolicy"));
         if !seen.insert(resource.text()) {
             errors.push(policy.field.duplicate(resource.text()));
         }
-        of_list(resource, &["cpu", "memory"], errors);
+        check_on_list(resource, &["cpu", "memory"], errors);
         let text = restarts.text();
-        of_list(restarts, &["NotRequired", "RestartContainer"], errors);
+        check_on_list(restarts, &["NotRequired", "RestartContainer"], errors);
         if spec.get("restartPolicy").text() == "Never" && text != "NotRequired" {
             let detail = "must be 'NotRequired' when pod `restartPolicy` is 'Never'";
             errors.push(list.field.invalid(text, detail));

@@ -33,15 +33,15 @@ impl<'a> FieldCursor<'a> {
     pub(crate) fn items(&self) -> impl Iterator<Item = FieldCursor<'a>> + use<'a> {
         let field = self.field.clone();
         let items = self.value.as_array().map_or(&[][..], Vec::as_slice);
-        items.iter().enumerate().map(move |(at, value)| FieldCursor { value, field: field.index(at) })
+        items.iter().enumerate().map(move |(index, value)| FieldCursor { value, field: field.index(index) })
     }
     /// Indexes the list's items by `name`, keeping the first of any duplicates.
     pub(crate) fn by_name(&self) -> HashMap<&'a str, FieldCursor<'a>> {
-        let mut all = HashMap::new();
+        let mut by_name = HashMap::new();
         for item in self.items() {
-            all.entry(item.get("name").text()).or_insert(item);
+            by_name.entry(item.get("name").text()).or_insert(item);
         }
-        all
+        by_name
     }
     /// Returns the values of the string field `name` in all items.
     pub(crate) fn texts(&self, name: &str) -> HashSet<&'a str> {
@@ -100,16 +100,16 @@ impl<'a> FieldCursor<'a> {
     /// Like [`FieldCursor::invalid`] for a struct, which upstream prints with all its Go fields in order.
     /// Each of `members` is the JSON name, the Go name and the zero value.
     pub(crate) fn invalid_struct(&self, members: &[(&str, &str, &str)], detail: &str) -> FieldError {
-        let shown = members.iter().map(|(name, in_go, zero_value)| {
+        let formatted = members.iter().map(|(name, go_name, zero_value)| {
             let member = self.get(name);
             let value = if member.is_set() {
                 go::escape_json(&member.value.to_string())
             } else {
                 (*zero_value).to_owned()
             };
-            format!("{in_go:?}:{value}")
+            format!("{go_name:?}:{value}")
         });
-        self.field.invalid_formatted(format!("{{{}}}", shown.collect::<Vec<_>>().join(",")), detail)
+        self.field.invalid_formatted(format!("{{{}}}", formatted.collect::<Vec<_>>().join(",")), detail)
     }
     pub(crate) fn required(&self, detail: &str) -> FieldError {
         self.field.required(detail)
@@ -135,19 +135,19 @@ impl<'a> FieldCursor<'a> {
         }
         !self.is_empty()
     }
-    pub(crate) fn not_negative(&self, errors: &mut ErrorList) {
+    pub(crate) fn check_non_negative(&self, errors: &mut ErrorList) {
         if self.int().is_some_and(|number| number < 0) {
             errors.push(self.invalid("must be greater than or equal to 0"));
         }
     }
-    pub(crate) fn positive(&self, errors: &mut ErrorList) {
+    pub(crate) fn check_positive(&self, errors: &mut ErrorList) {
         if self.int().is_some_and(|number| number <= 0) {
             errors.push(self.invalid("must be greater than 0"));
         }
     }
-    pub(crate) fn within(&self, errors: &mut ErrorList, from: i64, to: i64) {
-        if !(from..=to).contains(&self.number()) {
-            errors.push(self.invalid_number(format!("must be between {from} and {to}, inclusive")));
+    pub(crate) fn check_range(&self, errors: &mut ErrorList, min: i64, max: i64) {
+        if !(min..=max).contains(&self.number()) {
+            errors.push(self.invalid_number(format!("must be between {min} and {max}, inclusive")));
         }
     }
     pub(crate) fn forbid(&self, errors: &mut ErrorList, detail: &str) {
@@ -156,7 +156,7 @@ impl<'a> FieldCursor<'a> {
         }
     }
     /// Checks that the value is one of `supported`, if it is set.
-    pub(crate) fn one_of(&self, errors: &mut ErrorList, supported: &[&str]) {
+    pub(crate) fn check_one_of(&self, errors: &mut ErrorList, supported: &[&str]) {
         if self.is_set() && !supported.contains(&self.text()) {
             errors.push(self.unsupported(supported));
         }
@@ -166,7 +166,7 @@ impl<'a> FieldCursor<'a> {
         if self.is_empty() {
             errors.push(self.required(""));
         } else {
-            self.one_of(errors, supported);
+            self.check_one_of(errors, supported);
         }
     }
     pub(crate) fn require_unchanged(&self, errors: &mut ErrorList, old: &FieldCursor<'_>) {

@@ -14,27 +14,27 @@ const MAX_LINES: usize = 200;
 
 /// Returns a unified diff with one hunk, from the first to the last changed line. It is empty if the values
 /// are equal.
-pub(crate) fn unified_diff(before: &Value, now: &Value) -> String {
-    let (before, now) = (pretty(before), pretty(now));
-    let (before, now): (Vec<&str>, Vec<&str>) = (before.lines().collect(), now.lines().collect());
-    if before == now {
+pub(crate) fn unified_diff(old: &Value, new: &Value) -> String {
+    let (old, new) = (pretty(old), pretty(new));
+    let (old, new): (Vec<&str>, Vec<&str>) = (old.lines().collect(), new.lines().collect());
+    if old == new {
         return String::new();
     }
-    let same = |(one, other): &(&&str, &&str)| one == other;
-    let head = before.iter().zip(&now).take_while(same).count();
-    let max = before.len().min(now.len()) - head;
-    let tail = before.iter().rev().zip(now.iter().rev()).take(max).take_while(same).count();
-    let (from, after) = (head.saturating_sub(CONTEXT_LINES), tail.min(CONTEXT_LINES));
-    let (old_end, new_end) = (before.len() - tail, now.len() - tail);
-    let range = |end: usize| match end + after - from {
-        1 => (from + 1).to_string(),
-        length => format!("{},{length}", from + 1),
+    let is_equal = |(old_line, new_line): &(&&str, &&str)| old_line == new_line;
+    let head = old.iter().zip(&new).take_while(is_equal).count();
+    let max = old.len().min(new.len()) - head;
+    let tail = old.iter().rev().zip(new.iter().rev()).take(max).take_while(is_equal).count();
+    let (start, trailing_context) = (head.saturating_sub(CONTEXT_LINES), tail.min(CONTEXT_LINES));
+    let (old_end, new_end) = (old.len() - tail, new.len() - tail);
+    let range = |end: usize| match end + trailing_context - start {
+        1 => (start + 1).to_string(),
+        length => format!("{},{length}", start + 1),
     };
     let mut out = format!("@@ -{} +{} @@\n", range(old_end), range(new_end));
-    let lines = before[from..head].iter().map(|line| (' ', line));
-    let lines = lines.chain(before[head..old_end].iter().map(|line| ('-', line)));
-    let lines = lines.chain(now[head..new_end].iter().map(|line| ('+', line)));
-    let lines = lines.chain(before[old_end..old_end + after].iter().map(|line| (' ', line)));
+    let lines = old[start..head].iter().map(|line| (' ', line));
+    let lines = lines.chain(old[head..old_end].iter().map(|line| ('-', line)));
+    let lines = lines.chain(new[head..new_end].iter().map(|line| ('+', line)));
+    let lines = lines.chain(old[old_end..old_end + trailing_context].iter().map(|line| (' ', line)));
     for (sign, line) in lines.take(MAX_LINES) {
         // Writing to a `String` cannot fail.
         let _ = writeln!(out, "{sign}{line}");
@@ -71,11 +71,11 @@ mod tests {
                 "@@ -1,5 +1,6 @@\n {\n  \"a\": 1,\n+ \"aa\": 0,\n  \"b\": 2,\n  \"c\": 3,\n  \"d\": 4,\n",
             ),
         ] {
-            let mut now = before.clone();
+            let mut after = before.clone();
             for (name, value) in change.as_object().into_iter().flatten() {
-                now[name] = value.clone();
+                after[name] = value.clone();
             }
-            assert_eq!(unified_diff(&before, &now), expected);
+            assert_eq!(unified_diff(&before, &after), expected);
         }
     }
 }

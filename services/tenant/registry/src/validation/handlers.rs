@@ -9,29 +9,33 @@ use super::cursor::{ErrorList, FieldCursor};
 use super::names;
 
 /// Validates lifecycle hooks. `spec` is the pod's spec, whose grace period limits a sleep hook.
-pub(crate) fn lifecycle(container: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+pub(crate) fn validate_lifecycle(
+    container: &FieldCursor<'_>,
+    spec: &FieldCursor<'_>,
+    errors: &mut ErrorList,
+) {
     let lifecycle = container.get("lifecycle");
     for hook in ["postStart", "preStop"].map(|name| lifecycle.get(name)) {
         if hook.is_set() {
-            handler(&hook, &["exec", "httpGet", "tcpSocket", "sleep"], spec, errors);
+            validate_handler(&hook, &["exec", "httpGet", "tcpSocket", "sleep"], spec, errors);
         }
     }
 }
 
-pub(crate) fn probes(container: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+pub(crate) fn validate_probes(container: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
         let probe = container.get(name);
         if !probe.is_set() {
             continue;
         }
-        handler(&probe, &["exec", "httpGet", "tcpSocket", "grpc"], spec, errors);
+        validate_handler(&probe, &["exec", "httpGet", "tcpSocket", "grpc"], spec, errors);
         for field in
             ["initialDelaySeconds", "timeoutSeconds", "periodSeconds", "successThreshold", "failureThreshold"]
         {
-            probe.get(field).not_negative(errors);
+            probe.get(field).check_non_negative(errors);
         }
         let grace = probe.get("terminationGracePeriodSeconds");
-        grace.positive(errors);
+        grace.check_positive(errors);
         if name == "readinessProbe" {
             if grace.is_set() {
                 errors.push(grace.invalid("must not be set for readinessProbes"));
@@ -43,45 +47,51 @@ pub(crate) fn probes(container: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors
 }
 
 /// Validates the first of `kinds` that is set and forbids any others.
-fn handler(handler: &FieldCursor<'_>, kinds: &[&str], spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let mut set = kinds.iter().map(|kind| (*kind, handler.get(kind))).filter(|(_, at)| at.is_set());
-    let Some((kind, at)) = set.next() else {
+fn validate_handler(
+    handler: &FieldCursor<'_>,
+    kinds: &[&str],
+    spec: &FieldCursor<'_>,
+    errors: &mut ErrorList,
+) {
+    let mut actions =
+        kinds.iter().map(|kind| (*kind, handler.get(kind))).filter(|(_, action)| action.is_set());
+    let Some((kind, action)) = actions.next() else {
         errors.push(handler.required("must specify a handler type"));
         return;
     };
     match kind {
         "exec" => {
-            at.get("command").require(errors);
+            action.get("command").require(errors);
         }
-        "httpGet" => http_get(&at, errors),
+        "httpGet" => validate_http_get(&action, errors),
         "sleep" => {
             let (seconds, grace) =
-                (at.get("seconds").number(), spec.get("terminationGracePeriodSeconds").int());
+                (action.get("seconds").number(), spec.get("terminationGracePeriodSeconds").int());
             if let Some(grace) = grace.filter(|grace| seconds < 0 || seconds > *grace) {
                 let detail =
                     format!("must be non-negative and less than terminationGracePeriodSeconds ({grace})");
-                errors.push(at.field.invalid(seconds, detail));
+                errors.push(action.field.invalid(seconds, detail));
             }
         }
-        _ => port_or_name(&at.get("port"), errors),
+        _ => validate_port_or_name(&action.get("port"), errors),
     }
-    errors.extend(set.map(|(_, at)| at.forbidden("may not specify more than 1 handler type")));
+    errors.extend(actions.map(|(_, action)| action.forbidden("may not specify more than 1 handler type")));
 }
 
-fn http_get(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    at.get("path").require(errors);
-    port_or_name(&at.get("port"), errors);
-    at.get("scheme").one_of(errors, &["HTTP", "HTTPS"]);
-    let headers = at.get("httpHeaders");
+fn validate_http_get(action: &FieldCursor<'_>, errors: &mut ErrorList) {
+    action.get("path").require(errors);
+    validate_port_or_name(&action.get("port"), errors);
+    action.get("scheme").check_one_of(errors, &["HTTP", "HTTPS"]);
+    let headers = action.get("httpHeaders");
     for name in headers.items().map(|header| header.get("name").text()) {
-        let fine = |b: u8| b.is_ascii_alphanumeric() || b == b'-';
-        if name.is_empty() || !name.bytes().all(fine) {
+        let is_header_byte = |b: u8| b.is_ascii_alphanumeric() || b == b'-';
+        if name.is_empty() || !name.bytes().all(is_header_byte) {
             errors.push(headers.field.invalid(name, "a valid HTTP header must consist of alphanumeric characters or '-' (e.g. 'X-Header-Name', regex used for validation is '[-A-Za-z0-9]+')"));
         }
     }
 }
 
-pub(crate) fn port_or_name(port: &FieldCursor<'_>, errors: &mut ErrorList) {
+pub(crate) fn validate_port_or_name(port: &FieldCursor<'_>, errors: &mut ErrorList) {
     match port.value {
         Value::String(name) => port.report_invalid(errors, names::port_name(name)),
         _ => {

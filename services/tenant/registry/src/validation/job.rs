@@ -21,7 +21,7 @@ const MAX_FAILED_INDEXES: i64 = 100_000;
 const MAX_WITH_HIGH_COMPLETIONS: i64 = 10_000;
 
 /// Validates the policies in a Job's `spec`.
-pub(crate) fn policies(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+pub(crate) fn validate_policies(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let indexed = spec.get("completionMode").text() == "Indexed";
     let max = spec.get("maxFailedIndexes");
     if max.is_set() && !spec.get("backoffLimitPerIndex").is_set() {
@@ -35,26 +35,26 @@ pub(crate) fn policies(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
         }
     }
     if indexed {
-        indexes(spec, errors);
+        validate_indexed_limits(spec, errors);
     }
     let failure = spec.get("podFailurePolicy");
     if failure.is_set() {
-        failure_policy(spec, &failure, errors);
+        validate_failure_policy(spec, &failure, errors);
     }
     let success = spec.get("successPolicy");
     if success.is_set() {
         if indexed {
-            success_policy(spec, &success, errors);
+            validate_success_policy(spec, &success, errors);
         } else {
             errors.push(success.invalid("requires indexed completion mode"));
         }
     }
     let replacement = spec.get("podReplacementPolicy");
     let allowed: &[&str] = if failure.is_set() { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
-    replacement.one_of(errors, allowed);
+    replacement.check_one_of(errors, allowed);
 }
 
-fn indexes(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_indexed_limits(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (max, parallelism) = (spec.get("maxFailedIndexes"), spec.get("parallelism"));
     let Some(completions) = spec.get("completions").int() else { return };
     if max.int().is_some_and(|max| max > completions) {
@@ -69,14 +69,14 @@ fn indexes(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !max.is_set() {
         errors.push(max.required(&format!("must be specified when completions is above {HIGH_COMPLETIONS}")));
     }
-    for at in [parallelism, max] {
-        if at.int().is_some_and(|count| count > MAX_WITH_HIGH_COMPLETIONS) {
-            errors.push(at.invalid(format!("must be less than or equal to {MAX_WITH_HIGH_COMPLETIONS} when completions are above {HIGH_COMPLETIONS} and used with backoff limit per index")));
+    for cursor in [parallelism, max] {
+        if cursor.int().is_some_and(|count| count > MAX_WITH_HIGH_COMPLETIONS) {
+            errors.push(cursor.invalid(format!("must be less than or equal to {MAX_WITH_HIGH_COMPLETIONS} when completions are above {HIGH_COMPLETIONS} and used with backoff limit per index")));
         }
     }
 }
 
-fn failure_policy(spec: &FieldCursor<'_>, policy: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_failure_policy(spec: &FieldCursor<'_>, policy: &FieldCursor<'_>, errors: &mut ErrorList) {
     let rules = policy.get("rules");
     if rules.len() > MAX_FAILURE_RULES {
         errors.push(rules.field.too_many(rules.len(), MAX_FAILURE_RULES));
@@ -96,11 +96,11 @@ fn failure_policy(spec: &FieldCursor<'_>, policy: &FieldCursor<'_>, errors: &mut
             "FailIndex" if !spec.get("backoffLimitPerIndex").is_set() => {
                 errors.push(action.invalid("requires the backoffLimitPerIndex to be set"));
             }
-            _ => action.one_of(errors, &["Count", "FailIndex", "FailJob", "Ignore"]),
+            _ => action.check_one_of(errors, &["Count", "FailIndex", "FailJob", "Ignore"]),
         }
         let (codes, conditions) = (rule.get("onExitCodes"), rule.get("onPodConditions"));
         if codes.is_set() {
-            exit_codes(&codes, &containers, errors);
+            validate_exit_codes(&codes, &containers, errors);
         }
         if conditions.len() > MAX_CONDITIONS {
             errors.push(conditions.field.too_many(conditions.len(), MAX_CONDITIONS));
@@ -112,7 +112,7 @@ fn failure_policy(spec: &FieldCursor<'_>, policy: &FieldCursor<'_>, errors: &mut
             if status.is_empty() {
                 errors.push(status.required("valid values: [\"False\" \"True\" \"Unknown\"]"));
             } else {
-                status.one_of(errors, &["False", "True", "Unknown"]);
+                status.check_one_of(errors, &["False", "True", "Unknown"]);
             }
         }
         match (codes.is_set(), !conditions.is_empty()) {
@@ -130,12 +130,12 @@ fn failure_policy(spec: &FieldCursor<'_>, policy: &FieldCursor<'_>, errors: &mut
     }
 }
 
-fn exit_codes(codes: &FieldCursor<'_>, containers: &HashSet<&str>, errors: &mut ErrorList) {
+fn validate_exit_codes(codes: &FieldCursor<'_>, containers: &HashSet<&str>, errors: &mut ErrorList) {
     let operator = codes.get("operator");
     if operator.is_empty() {
         errors.push(operator.required("valid values: [\"In\" \"NotIn\"]"));
     } else {
-        operator.one_of(errors, &["In", "NotIn"]);
+        operator.check_one_of(errors, &["In", "NotIn"]);
     }
     let container = codes.get("containerName");
     if container.is_set() && !containers.contains(container.text()) {
@@ -149,7 +149,7 @@ fn exit_codes(codes: &FieldCursor<'_>, containers: &HashSet<&str>, errors: &mut 
     } else if values.len() > MAX_EXIT_CODES {
         errors.push(values.field.too_many(values.len(), MAX_EXIT_CODES));
     }
-    let (mut seen, mut ordered, mut last) = (HashSet::new(), true, i64::MIN);
+    let (mut seen, mut ordered, mut previous) = (HashSet::new(), true, i64::MIN);
     for value in values.items() {
         let code = value.int().unwrap_or(0);
         if operator.text() == "In" && code == 0 {
@@ -158,15 +158,15 @@ fn exit_codes(codes: &FieldCursor<'_>, containers: &HashSet<&str>, errors: &mut 
         if !seen.insert(code) {
             errors.push(value.duplicate());
         }
-        ordered &= last <= code;
-        last = code;
+        ordered &= previous <= code;
+        previous = code;
     }
     if !ordered {
         errors.push(values.invalid("must be ordered"));
     }
 }
 
-fn success_policy(spec: &FieldCursor<'_>, policy: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_success_policy(spec: &FieldCursor<'_>, policy: &FieldCursor<'_>, errors: &mut ErrorList) {
     let completions = spec.get("completions").int().unwrap_or(0);
     let rules = policy.get("rules");
     if rules.is_empty() {
@@ -194,14 +194,14 @@ fn success_policy(spec: &FieldCursor<'_>, policy: &FieldCursor<'_>, errors: &mut
                 }
             }
         }
-        count.not_negative(errors);
-        let Some(given) = count.int() else { continue };
-        if given > completions {
+        count.check_non_negative(errors);
+        let Some(succeeded_count) = count.int() else { continue };
+        if succeeded_count > completions {
             errors.push(count.invalid(format!(
                 "must be less than or equal to {completions} (the number of specified completions)"
             )));
         }
-        if indexes.is_set() && given > total {
+        if indexes.is_set() && succeeded_count > total {
             errors.push(count.invalid(format!("must be less than or equal to {total} (the number of indexes in the specified succeededIndexes field)")));
         }
     }
@@ -211,10 +211,10 @@ fn success_policy(spec: &FieldCursor<'_>, policy: &FieldCursor<'_>, errors: &mut
 pub(crate) fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
     let mut last: Option<i64> = None;
     let mut total = 0;
-    for interval in intervals(text, completions) {
+    for interval in parse_intervals(text, completions) {
         let (first, end) = interval?;
-        if let Some(before) = last.filter(|before| *before >= first) {
-            return Err(format!("non-increasing order, previous: {before}, current: {first}"));
+        if let Some(previous) = last.filter(|previous| *previous >= first) {
+            return Err(format!("non-increasing order, previous: {previous}, current: {first}"));
         }
         total += end - first + 1;
         last = Some(end);
@@ -223,7 +223,10 @@ pub(crate) fn count_indexes(text: &str, completions: i64) -> Result<i64, String>
 }
 
 /// Parses an index list into intervals of first and last index.
-pub(crate) fn intervals(text: &str, completions: i64) -> impl Iterator<Item = Result<(i64, i64), String>> {
+pub(crate) fn parse_intervals(
+    text: &str,
+    completions: i64,
+) -> impl Iterator<Item = Result<(i64, i64), String>> {
     let number = move |text: &str| {
         let number = text.parse::<i64>();
         let number = number.map_err(|_| format!("cannot convert string to integer for index: {text:?}"))?;

@@ -11,34 +11,36 @@ use api_machinery::{Document, FieldError};
 use jiff::Timestamp;
 
 use super::cursor::{ErrorList, FieldCursor};
-use super::job::{count_indexes, intervals};
+use super::job::{count_indexes, parse_intervals};
 
 pub(crate) fn validate(new: &Document, old: &Document) -> ErrorList {
     let mut errors = Vec::new();
-    let (status, before) = (FieldCursor::top(new, "status"), FieldCursor::top(old, "status"));
+    let (status, old_status) = (FieldCursor::top(new, "status"), FieldCursor::top(old, "status"));
     for name in ["active", "succeeded", "failed", "ready", "terminating"] {
-        status.get(name).not_negative(&mut errors);
+        status.get(name).check_non_negative(&mut errors);
     }
-    uncounted(&status.get("uncountedTerminatedPods"), &mut errors);
-    validate_conditions(&FieldCursor::top(new, "spec"), &status, &before, &mut errors);
-    validate_times(&FieldCursor::top(new, "spec"), &status, &before, &mut errors);
-    indexes(&FieldCursor::top(new, "spec"), &status, &before, &mut errors);
-    counters(&FieldCursor::top(new, "spec"), &status, &before, &mut errors);
+    validate_uncounted_pods(&status.get("uncountedTerminatedPods"), &mut errors);
+    validate_conditions(&FieldCursor::top(new, "spec"), &status, &old_status, &mut errors);
+    validate_times(&FieldCursor::top(new, "spec"), &status, &old_status, &mut errors);
+    validate_indexes(&FieldCursor::top(new, "spec"), &status, &old_status, &mut errors);
+    validate_counters(&FieldCursor::top(new, "spec"), &status, &old_status, &mut errors);
     errors
 }
 
 fn has_condition(status: &FieldCursor<'_>, kind: &str, value: &str) -> bool {
     let conditions = status.get("conditions");
-    conditions.items().any(|one| one.get("type").text() == kind && one.get("status").text() == value)
+    conditions
+        .items()
+        .any(|condition| condition.get("type").text() == kind && condition.get("status").text() == value)
 }
 
-fn finished(status: &FieldCursor<'_>) -> bool {
+fn is_job_finished(status: &FieldCursor<'_>) -> bool {
     has_condition(status, "Complete", "True") || has_condition(status, "Failed", "True")
 }
 
-fn uncounted(at: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_uncounted_pods(uncounted: &FieldCursor<'_>, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
-    for uid in ["succeeded", "failed"].iter().flat_map(|list| at.get(list).items()) {
+    for uid in ["succeeded", "failed"].iter().flat_map(|list| uncounted.get(list).items()) {
         if uid.text().is_empty() {
             errors.push(uid.invalid("must not be empty"));
         } else if !seen.insert(uid.text()) {
@@ -51,46 +53,46 @@ fn uncounted(at: &FieldCursor<'_>, errors: &mut ErrorList) {
 fn validate_conditions(
     spec: &FieldCursor<'_>,
     status: &FieldCursor<'_>,
-    before: &FieldCursor<'_>,
+    old_status: &FieldCursor<'_>,
     errors: &mut ErrorList,
 ) {
-    let now = |kind: &str| has_condition(status, kind, "True");
-    let then = |kind: &str| has_condition(before, kind, "True");
-    let changed = |kind: &str| now(kind) != then(kind);
+    let is_true = |kind: &str| has_condition(status, kind, "True");
+    let was_true = |kind: &str| has_condition(old_status, kind, "True");
+    let changed = |kind: &str| is_true(kind) != was_true(kind);
     let mut reject = |detail: &str| errors.push(conditions_error(status, detail));
-    let (complete, failed) = (now("Complete"), now("Failed"));
-    let (failure_target, met) = (now("FailureTarget"), now("SuccessCriteriaMet"));
+    let (complete, failed) = (is_true("Complete"), is_true("Failed"));
+    let (failure_target, success_criteria_met) = (is_true("FailureTarget"), is_true("SuccessCriteriaMet"));
     if complete && failed && (changed("Complete") || changed("Failed")) {
         reject("cannot set Complete=True and Failed=true conditions");
     }
     if complete && failure_target && (changed("Complete") || changed("FailureTarget")) {
         reject("cannot set Complete=True and FailureTarget=true conditions");
     }
-    let failed_indexes = status.get("failedIndexes").value != before.get("failedIndexes").value;
-    if failed && !failure_target && (changed("Failed") || failed_indexes) {
+    let failed_indexes_changed = status.get("failedIndexes").value != old_status.get("failedIndexes").value;
+    if failed && !failure_target && (changed("Failed") || failed_indexes_changed) {
         reject("cannot set Failed=True condition without the FailureTarget=true condition");
     }
-    if complete && !met && (changed("Complete") || changed("SuccessCriteriaMet")) {
+    if complete && !success_criteria_met && (changed("Complete") || changed("SuccessCriteriaMet")) {
         reject("cannot set Complete=True condition without the SuccessCriteriaMet=true condition");
     }
-    if met && failed {
+    if success_criteria_met && failed {
         reject("cannot set SuccessCriteriaMet=True and Failed=true conditions");
     }
-    if met && failure_target {
+    if success_criteria_met && failure_target {
         reject("cannot set SuccessCriteriaMet=True and FailureTarget=true conditions");
     }
-    if spec.get("successPolicy").is_set() && !met && complete {
+    if spec.get("successPolicy").is_set() && !success_criteria_met && complete {
         reject("cannot set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True");
     }
     for kind in ["Failed", "Complete", "FailureTarget"] {
-        if then(kind) && !now(kind) {
+        if was_true(kind) && !is_true(kind) {
             reject(&format!("cannot disable the terminal {kind}=True condition"));
         }
     }
-    if then("SuccessCriteriaMet") && !met {
+    if was_true("SuccessCriteriaMet") && !success_criteria_met {
         reject("cannot disable the SuccessCriteriaMet=True condition");
     }
-    if then("Complete") && !then("SuccessCriteriaMet") && met {
+    if was_true("Complete") && !was_true("SuccessCriteriaMet") && success_criteria_met {
         reject("cannot set SuccessCriteriaMet=True for Job already has Complete=true conditions");
     }
 }
@@ -102,20 +104,21 @@ fn conditions_error(status: &FieldCursor<'_>, detail: &str) -> FieldError {
 fn validate_times(
     spec: &FieldCursor<'_>,
     status: &FieldCursor<'_>,
-    before: &FieldCursor<'_>,
+    old_status: &FieldCursor<'_>,
     errors: &mut ErrorList,
 ) {
     let (start, end) = (status.get("startTime"), status.get("completionTime"));
-    let changed = |name: &str| status.get(name).value != before.get(name).value;
+    let changed = |name: &str| status.get(name).value != old_status.get(name).value;
     let complete = has_condition(status, "Complete", "True");
-    let completed = complete != has_condition(before, "Complete", "True") || changed("completionTime");
-    if completed && end.is_set() && !complete {
+    let completion_changed =
+        complete != has_condition(old_status, "Complete", "True") || changed("completionTime");
+    if completion_changed && end.is_set() && !complete {
         errors.push(end.invalid("cannot set completionTime when there is no Complete=True condition"));
     }
-    if completed && !end.is_set() && complete {
+    if completion_changed && !end.is_set() && complete {
         errors.push(end.required("completionTime is required for Complete jobs"));
     }
-    let time = |at: &FieldCursor<'_>| at.text().parse::<Timestamp>().ok();
+    let time = |cursor: &FieldCursor<'_>| cursor.text().parse::<Timestamp>().ok();
     if (changed("startTime") || changed("completionTime"))
         && let (Some(started), Some(ended)) = (time(&start), time(&end))
         && ended < started
@@ -124,91 +127,96 @@ fn validate_times(
     }
     let suspended = spec.get("suspend").flag();
     let nothing_to_do = suspended && spec.get("completions").int() == Some(0);
-    let ended = finished(status) != finished(before);
-    if (ended || changed("startTime")) && !nothing_to_do && finished(status) && !start.is_set() {
+    let ended = is_job_finished(status) != is_job_finished(old_status);
+    if (ended || changed("startTime")) && !nothing_to_do && is_job_finished(status) && !start.is_set() {
         errors.push(start.required("startTime is required for finished job"));
     }
-    if end.is_set() && before.get("completionTime").is_set() && changed("completionTime") {
+    if end.is_set() && old_status.get("completionTime").is_set() && changed("completionTime") {
         errors.push(end.invalid("field is immutable"));
     }
-    let resumes = has_condition(before, "Suspended", "True") && has_condition(status, "Suspended", "False");
-    if changed("startTime") && !resumes && before.get("startTime").is_set() && !suspended {
+    let resumes =
+        has_condition(old_status, "Suspended", "True") && has_condition(status, "Suspended", "False");
+    if changed("startTime") && !resumes && old_status.get("startTime").is_set() && !suspended {
         let detail = "field is immutable for unsuspended job once set";
         errors.push(start.field.invalid(start.value.clone(), detail));
     }
 }
 
-fn indexes(
+fn validate_indexes(
     spec: &FieldCursor<'_>,
     status: &FieldCursor<'_>,
-    before: &FieldCursor<'_>,
+    old_status: &FieldCursor<'_>,
     errors: &mut ErrorList,
 ) {
-    let (done, failed) = (status.get("completedIndexes"), status.get("failedIndexes"));
-    let done_changed = done.text() != before.get("completedIndexes").text();
-    let failed_changed = failed.value != before.get("failedIndexes").value;
-    let limited = spec.get("backoffLimitPerIndex").is_set();
+    let (completed, failed) = (status.get("completedIndexes"), status.get("failedIndexes"));
+    let completed_changed = completed.text() != old_status.get("completedIndexes").text();
+    let failed_changed = failed.value != old_status.get("failedIndexes").value;
+    let has_per_index_limit = spec.get("backoffLimitPerIndex").is_set();
     if let Some(completions) = spec.get("completions").int() {
-        if done_changed && let Err(detail) = count_indexes(done.text(), completions) {
-            errors.push(done.invalid(format!("error parsing completedIndexes: {detail}")));
+        if completed_changed && let Err(detail) = count_indexes(completed.text(), completions) {
+            errors.push(completed.invalid(format!("error parsing completedIndexes: {detail}")));
         }
         if failed_changed
-            && limited
+            && has_per_index_limit
             && let Err(detail) = count_indexes(failed.text(), completions)
         {
             errors.push(failed.invalid(format!("error parsing failedIndexes: {detail}")));
         }
-        if (done_changed || failed_changed)
-            && let Some(both) = overlap(done.text(), failed.text(), completions)
+        if (completed_changed || failed_changed)
+            && let Some(index) = first_overlap(completed.text(), failed.text(), completions)
         {
-            errors
-                .push(failed.invalid(format!("failedIndexes and completedIndexes overlap at index: {both}")));
+            errors.push(
+                failed.invalid(format!("failedIndexes and completedIndexes overlap at index: {index}")),
+            );
         }
     }
-    if done_changed && !done.is_empty() && spec.get("completionMode").text() != "Indexed" {
-        errors.push(done.invalid("cannot set non-empty completedIndexes when non-indexed completion mode"));
+    if completed_changed && !completed.is_empty() && spec.get("completionMode").text() != "Indexed" {
+        errors.push(
+            completed.invalid("cannot set non-empty completedIndexes when non-indexed completion mode"),
+        );
     }
-    if failed_changed && failed.is_set() && !limited {
+    if failed_changed && failed.is_set() && !has_per_index_limit {
         errors.push(failed.invalid("cannot set non-null failedIndexes when backoffLimitPerIndex is null"));
     }
 }
 
 /// Returns the first index that is in both lists. Intervals that cannot be parsed are skipped.
-fn overlap(done: &str, failed: &str, completions: i64) -> Option<i64> {
-    let (done, failed) = (intervals(done, completions), intervals(failed, completions));
-    let (mut done, mut failed) = (done.filter_map(Result::ok), failed.filter_map(Result::ok));
-    let (mut one, mut other) = (done.next()?, failed.next()?);
+fn first_overlap(completed: &str, failed: &str, completions: i64) -> Option<i64> {
+    let (completed, failed) = (parse_intervals(completed, completions), parse_intervals(failed, completions));
+    let (mut completed, mut failed) = (completed.filter_map(Result::ok), failed.filter_map(Result::ok));
+    let (mut completed_interval, mut failed_interval) = (completed.next()?, failed.next()?);
     loop {
-        if one.0 <= other.1 && other.0 <= one.1 {
-            return Some(one.0.max(other.0));
+        if completed_interval.0 <= failed_interval.1 && failed_interval.0 <= completed_interval.1 {
+            return Some(completed_interval.0.max(failed_interval.0));
         }
-        if one.0 <= other.0 {
-            one = done.next()?;
+        if completed_interval.0 <= failed_interval.0 {
+            completed_interval = completed.next()?;
         } else {
-            other = failed.next()?;
+            failed_interval = failed.next()?;
         }
     }
 }
 
-fn counters(
+fn validate_counters(
     spec: &FieldCursor<'_>,
     status: &FieldCursor<'_>,
-    before: &FieldCursor<'_>,
+    old_status: &FieldCursor<'_>,
     errors: &mut ErrorList,
 ) {
-    let changed = |name: &str| status.get(name).value != before.get(name).value;
-    let (is_finished, ended) = (finished(status), finished(status) != finished(before));
+    let changed = |name: &str| status.get(name).value != old_status.get(name).value;
+    let (is_finished, finished_changed) =
+        (is_job_finished(status), is_job_finished(status) != is_job_finished(old_status));
     let (active, ready) = (status.get("active"), status.get("ready"));
-    if (ended || changed("active")) && is_finished && active.number() > 0 {
+    if (finished_changed || changed("active")) && is_finished && active.number() > 0 {
         errors.push(active.invalid("active>0 is invalid for finished job"));
     }
     let uncounted = status.get("uncountedTerminatedPods");
-    let some = ["failed", "succeeded"].iter().any(|list| !uncounted.get(list).is_empty());
-    if (ended || changed("uncountedTerminatedPods")) && is_finished && some {
+    let has_uncounted = ["failed", "succeeded"].iter().any(|list| !uncounted.get(list).is_empty());
+    if (finished_changed || changed("uncountedTerminatedPods")) && is_finished && has_uncounted {
         errors.push(uncounted.invalid("must be empty for finished job"));
     }
     let terminating = status.get("terminating");
-    if (ended || changed("terminating")) && is_finished && terminating.number() > 0 {
+    if (finished_changed || changed("terminating")) && is_finished && terminating.number() > 0 {
         errors.push(terminating.invalid("terminating>0 is invalid for finished job"));
     }
     if (changed("ready") || changed("active")) && ready.number() > active.number() {
@@ -217,10 +225,10 @@ fn counters(
     // An elastic indexed Job may be scaled below its number of succeeded pods.
     let elastic = spec.get("completionMode").text() == "Indexed"
         && spec.get("completions").value == spec.get("parallelism").value;
-    for (name, may_fall) in [("failed", false), ("succeeded", elastic)] {
-        let at = status.get(name);
-        if !may_fall && at.number() < before.get(name).number() {
-            errors.push(at.invalid_number(format!("cannot decrease the {name} counter")));
+    for (name, may_decrease) in [("failed", false), ("succeeded", elastic)] {
+        let counter = status.get(name);
+        if !may_decrease && counter.number() < old_status.get(name).number() {
+            errors.push(counter.invalid_number(format!("cannot decrease the {name} counter")));
         }
     }
 }

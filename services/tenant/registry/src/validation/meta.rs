@@ -48,10 +48,14 @@ pub(crate) fn validate(new: &Document, namespaced: bool, strategy: &dyn Strategy
     if new.generation() < 0 {
         errors.push(meta.child("generation").invalid(new.generation(), "must be greater than or equal to 0"));
     }
-    errors.extend(labels(new.get("metadata.labels"), &meta.child("labels")));
-    errors.extend(annotations(new.get("metadata.annotations"), &meta.child("annotations")));
-    errors.extend(owners(new, &meta.child("ownerReferences")));
-    errors.extend(finalizers(new, &meta.child("finalizers"), strategy.allow_unqualified_finalizers()));
+    errors.extend(validate_labels(new.get("metadata.labels"), &meta.child("labels")));
+    errors.extend(validate_annotations(new.get("metadata.annotations"), &meta.child("annotations")));
+    errors.extend(validate_owner_references(new, &meta.child("ownerReferences")));
+    errors.extend(validate_finalizers(
+        new,
+        &meta.child("finalizers"),
+        strategy.allow_unqualified_finalizers(),
+    ));
     errors
 }
 
@@ -62,9 +66,10 @@ pub(crate) fn validate_identity(new: &Document, old: &Document) -> Vec<FieldErro
     for (path, name) in
         [("metadata.name", "name"), ("metadata.namespace", "namespace"), ("metadata.uid", "uid")]
     {
-        let (now, before) = (new.get_str(path).unwrap_or_default(), old.get_str(path).unwrap_or_default());
-        if now != before {
-            errors.push(meta.child(name).invalid(now, IMMUTABLE));
+        let (new_value, old_value) =
+            (new.get_str(path).unwrap_or_default(), old.get_str(path).unwrap_or_default());
+        if new_value != old_value {
+            errors.push(meta.child(name).invalid(new_value, IMMUTABLE));
         }
     }
     errors
@@ -74,7 +79,7 @@ pub(crate) fn validate_identity(new: &Document, old: &Document) -> Vec<FieldErro
 /// Omitted fields keep their values.
 pub(crate) fn validate_deletion(new: &Document, old: &Document) -> Vec<FieldError> {
     let submitted = |name: &str| new.metadata()?.get(name).filter(|value| !value.is_null());
-    let before = |name: &str| old.metadata().and_then(|metadata| metadata.get(name));
+    let stored = |name: &str| old.metadata().and_then(|metadata| metadata.get(name));
     let meta = FieldPath::new("metadata");
     let mut errors = Vec::new();
     if let Some(time) = submitted("deletionTimestamp").filter(|_| !old.is_deleting()) {
@@ -82,7 +87,7 @@ pub(crate) fn validate_deletion(new: &Document, old: &Document) -> Vec<FieldErro
     }
     let seconds = submitted("deletionGracePeriodSeconds");
     if let Some(seconds) =
-        seconds.filter(|submitted| Some(*submitted) != before("deletionGracePeriodSeconds"))
+        seconds.filter(|submitted| Some(*submitted) != stored("deletionGracePeriodSeconds"))
     {
         errors.push(meta.child("deletionGracePeriodSeconds").invalid(seconds.clone(), IMMUTABLE));
     }
@@ -99,12 +104,12 @@ pub(crate) fn validate_update(new: &Document, old: &Document) -> Vec<FieldError>
     }
     errors.extend(validate_identity(new, old));
     if old.is_deleting() {
-        let before: HashSet<&str> = old.finalizers().into_iter().collect();
+        let old_finalizers: HashSet<&str> = old.finalizers().into_iter().collect();
         let added: Vec<String> = new
             .finalizers()
             .into_iter()
-            .filter(|one| !before.contains(one))
-            .map(|one| format!("{one:?}"))
+            .filter(|finalizer| !old_finalizers.contains(finalizer))
+            .map(|finalizer| format!("{finalizer:?}"))
             .collect();
         if !added.is_empty() {
             errors.push(meta.child("finalizers").forbidden(format!(
@@ -118,7 +123,7 @@ pub(crate) fn validate_update(new: &Document, old: &Document) -> Vec<FieldError>
 
 pub(crate) const IMMUTABLE: &str = "field is immutable";
 
-pub(crate) fn labels(value: Option<&Value>, field: &FieldPath) -> Vec<FieldError> {
+pub(crate) fn validate_labels(value: Option<&Value>, field: &FieldPath) -> Vec<FieldError> {
     let mut errors = Vec::new();
     for (key, value) in members(value) {
         errors
@@ -129,7 +134,7 @@ pub(crate) fn labels(value: Option<&Value>, field: &FieldPath) -> Vec<FieldError
     errors
 }
 
-pub(crate) fn annotations(value: Option<&Value>, field: &FieldPath) -> Vec<FieldError> {
+pub(crate) fn validate_annotations(value: Option<&Value>, field: &FieldPath) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let mut bytes = 0;
     for (key, value) in members(value) {
@@ -144,18 +149,18 @@ pub(crate) fn annotations(value: Option<&Value>, field: &FieldPath) -> Vec<Field
     errors
 }
 
-fn owners(new: &Document, field: &FieldPath) -> Vec<FieldError> {
+fn validate_owner_references(new: &Document, field: &FieldPath) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let mut controller: Option<String> = None;
-    let all = new.get_array("metadata.ownerReferences");
+    let owners = new.get_array("metadata.ownerReferences");
     // Upstream's errors do not include the index of the owner reference.
-    for owner in all {
+    for owner in owners {
         let text = |name: &str| owner.get(name).and_then(Value::as_str).unwrap_or_default();
         let group_version = text("apiVersion");
         let (group, version) = match group_version.split_once('/') {
             None => ("", group_version),
             Some((_, rest)) if rest.contains('/') => ("", ""),
-            Some(both) => both,
+            Some(parts) => parts,
         };
         if version.is_empty() {
             errors.push(field.child("apiVersion").invalid(group_version, "version must not be empty"));
@@ -170,16 +175,17 @@ fn owners(new: &Document, field: &FieldPath) -> Vec<FieldError> {
             errors.push(field.invalid_formatted(format_owner(owner), detail));
         }
         if owner.get("controller").and_then(Value::as_bool) == Some(true) {
-            let this = format!("{}/{}", text("kind"), text("name"));
+            let owner_name = format!("{}/{}", text("kind"), text("name"));
             match &controller {
                 Some(first) => {
-                    let shown: Vec<String> = all.iter().take(MAX_OWNERS_IN_ERROR).map(format_owner).collect();
+                    let formatted: Vec<String> =
+                        owners.iter().take(MAX_OWNERS_IN_ERROR).map(format_owner).collect();
                     let detail = format!(
-                        "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {this}"
+                        "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {owner_name}"
                     );
-                    errors.push(field.invalid_formatted(format!("[{}]", shown.join(",")), detail));
+                    errors.push(field.invalid_formatted(format!("[{}]", formatted.join(",")), detail));
                 }
-                None => controller = Some(this),
+                None => controller = Some(owner_name),
             }
         }
     }
@@ -207,30 +213,36 @@ fn format_owner(owner: &Value) -> String {
     go::escape_json(&format!("{{{}}}", members.collect::<Vec<_>>().join(",")))
 }
 
-fn finalizers(new: &Document, field: &FieldPath, any: bool) -> Vec<FieldError> {
-    let all = new.finalizers();
-    let mut errors: Vec<FieldError> = all.iter().flat_map(|name| qualified(name, field)).collect();
-    if all.contains(&"orphan") && all.contains(&"foregroundDeletion") {
+fn validate_finalizers(new: &Document, field: &FieldPath, allow_unqualified: bool) -> Vec<FieldError> {
+    let finalizers = new.finalizers();
+    let mut errors: Vec<FieldError> =
+        finalizers.iter().flat_map(|name| validate_qualified_name(name, field)).collect();
+    if finalizers.contains(&"orphan") && finalizers.contains(&"foregroundDeletion") {
         let detail = "finalizer orphan and foregroundDeletion cannot be both set";
-        errors.push(field.invalid(truncate_value(&all.clone().into()), detail));
+        errors.push(field.invalid(truncate_value(&finalizers.clone().into()), detail));
     }
-    if !any {
-        errors.extend(all.iter().enumerate().filter_map(|(at, name)| standard(name, &field.index(at))));
+    if !allow_unqualified {
+        errors.extend(
+            finalizers
+                .iter()
+                .enumerate()
+                .filter_map(|(index, name)| check_standard_finalizer(name, &field.index(index))),
+        );
     }
     errors
 }
 
-pub(crate) fn finalizer_name(name: &str, field: &FieldPath) -> Vec<FieldError> {
-    let mut errors = qualified(name, field);
-    errors.extend(standard(name, field));
+pub(crate) fn validate_finalizer_name(name: &str, field: &FieldPath) -> Vec<FieldError> {
+    let mut errors = validate_qualified_name(name, field);
+    errors.extend(check_standard_finalizer(name, field));
     errors
 }
 
-fn qualified(name: &str, field: &FieldPath) -> Vec<FieldError> {
+fn validate_qualified_name(name: &str, field: &FieldPath) -> Vec<FieldError> {
     names::qualified_name(name).into_iter().map(|detail| field.invalid(name, detail)).collect()
 }
 
-fn standard(name: &str, field: &FieldPath) -> Option<FieldError> {
+fn check_standard_finalizer(name: &str, field: &FieldPath) -> Option<FieldError> {
     let valid = name.contains('/') || STANDARD_FINALIZERS.contains(&name);
     (!valid)
         .then(|| field.invalid(name, "name is neither a standard finalizer name nor is it fully qualified"))
@@ -252,7 +264,11 @@ fn members(value: Option<&Value>) -> impl Iterator<Item = (&String, &Value)> {
 }
 
 /// Returns an error with the new value if `new` differs from `old`, like upstream's `ValidateImmutableField`.
-pub(crate) fn immutable(new: Option<&Value>, old: Option<&Value>, field: &FieldPath) -> Option<FieldError> {
+pub(crate) fn check_immutable(
+    new: Option<&Value>,
+    old: Option<&Value>,
+    field: &FieldPath,
+) -> Option<FieldError> {
     let null = Value::Null;
     let (new, old) = (new.unwrap_or(&null), old.unwrap_or(&null));
     (new != old).then(|| field.invalid(truncate_value(new), IMMUTABLE))

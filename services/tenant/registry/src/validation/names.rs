@@ -41,8 +41,8 @@ pub(crate) fn config_key(key: &str) -> Violations {
     if key.len() > 253 {
         reasons.push(too_long(253));
     }
-    let shaped = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
-    if key.is_empty() || !key.bytes().all(shaped) {
+    let is_key_byte = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
+    if key.is_empty() || !key.bytes().all(is_key_byte) {
         reasons.push(CONFIG_KEY.to_owned());
     }
     match key {
@@ -90,20 +90,20 @@ pub(crate) fn port_number(port: i64) -> Violations {
 }
 
 /// Validates a name of the form `example.com/path`, as used for controllers.
-pub(crate) fn domain_prefixed_path(at: &FieldCursor<'_>, errors: &mut ErrorList) {
+pub(crate) fn domain_prefixed_path(cursor: &FieldCursor<'_>, errors: &mut ErrorList) {
     const PATH: &str = "Invalid path (regex used for validation is '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')";
-    if !at.require(errors) {
+    if !cursor.require(errors) {
         return;
     }
-    let halves = at.text().split_once('/').filter(|(host, path)| !host.is_empty() && !path.is_empty());
+    let halves = cursor.text().split_once('/').filter(|(host, path)| !host.is_empty() && !path.is_empty());
     let Some((host, path)) = halves else {
-        errors.push(at.invalid("must be a domain-prefixed path (such as \"acme.io/foo\")"));
+        errors.push(cursor.invalid("must be a domain-prefixed path (such as \"acme.io/foo\")"));
         return;
     };
-    errors.extend(dns_subdomain(host).into_iter().map(|detail| at.field.invalid(host, detail)));
+    errors.extend(dns_subdomain(host).into_iter().map(|detail| cursor.field.invalid(host, detail)));
     let valid = |b: u8| b.is_ascii_alphanumeric() || b"/-._~%!$&'()*+,;=:".contains(&b);
     if !path.bytes().all(valid) {
-        errors.push(at.field.invalid(path, PATH));
+        errors.push(cursor.field.invalid(path, PATH));
     }
 }
 

@@ -36,10 +36,10 @@ impl<'a> SpecOwner<'a> {
 }
 
 /// Runs the checks that apply to every write of a pod.
-pub(crate) fn pod(pod: &Document, errors: &mut ErrorList) {
+pub(crate) fn validate_pod(pod: &Document, errors: &mut ErrorList) {
     let spec = FieldCursor::top(pod, "spec");
     annotations::validate(&FieldCursor::top(pod, "metadata"), &spec, errors);
-    self::spec(&spec, SpecOwner::Pod(pod), errors);
+    self::validate_spec(&spec, SpecOwner::Pod(pod), errors);
     if spec.get("serviceAccountName").is_empty() {
         for volume in spec.get("volumes").items() {
             for source in volume.get("projected").get("sources").items() {
@@ -56,42 +56,43 @@ pub(crate) fn pod(pod: &Document, errors: &mut ErrorList) {
 }
 
 /// Validates the metadata and spec of a pod template.
-pub(crate) fn template(template: &FieldCursor<'_>, errors: &mut ErrorList) {
+pub(crate) fn validate_template(template: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (metadata, spec) = (template.get("metadata"), template.get("spec"));
     // Upstream omits `metadata` from these paths.
     let (labels, annotations_field) = (template.field.child("labels"), template.field.child("annotations"));
-    errors.extend(meta::labels(Some(metadata.get("labels").value), &labels));
-    errors.extend(meta::annotations(Some(metadata.get("annotations").value), &annotations_field));
+    errors.extend(meta::validate_labels(Some(metadata.get("labels").value), &labels));
+    errors.extend(meta::validate_annotations(Some(metadata.get("annotations").value), &annotations_field));
     let metadata = FieldCursor::new(Some(metadata.value), template.field.clone());
     annotations::validate(&metadata, &spec, errors);
-    self::spec(&spec, SpecOwner::Template, errors);
-    annotations::match_fields(&metadata, &spec, errors);
+    self::validate_spec(&spec, SpecOwner::Template, errors);
+    annotations::validate_annotations_match_fields(&metadata, &spec, errors);
     let ephemeral = spec.get("ephemeralContainers");
     if !ephemeral.is_empty() {
         errors.push(ephemeral.forbidden("ephemeral containers not allowed in pod template"));
     }
 }
 
-pub(crate) fn spec(spec: &FieldCursor<'_>, owner: SpecOwner<'_>, errors: &mut ErrorList) {
+pub(crate) fn validate_spec(spec: &FieldCursor<'_>, owner: SpecOwner<'_>, errors: &mut ErrorList) {
     let volumes = volumes::validate(&spec.get("volumes"), owner, errors);
-    let claims = resource_claims(&spec.get("resourceClaims"), errors);
+    let claims = validate_resource_claims(&spec.get("resourceClaims"), errors);
     containers::validate(&containers::PodScope { spec, volumes: &volumes, claims: &claims }, errors);
     resources::validate_pod(spec, errors);
-    host_network_ports(spec, owner, errors);
+    validate_host_network_ports(spec, owner, errors);
     spec.get("restartPolicy").must_be_one_of(errors, &["Always", "OnFailure", "Never"]);
     let policies = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
     spec.get("dnsPolicy").must_be_one_of(errors, &policies);
-    errors.extend(meta::labels(Some(spec.get("nodeSelector").value), &spec.get("nodeSelector").field));
-    security::pod(spec, errors);
-    dns_config(spec, errors);
+    errors
+        .extend(meta::validate_labels(Some(spec.get("nodeSelector").value), &spec.get("nodeSelector").field));
+    security::validate_pod_context(spec, errors);
+    validate_dns_config(spec, errors);
     for kind in spec.get("readinessGates").items().map(|gate| gate.get("conditionType")) {
         kind.report_invalid(errors, names::qualified_name(kind.text()));
     }
-    scheduling_gates(&spec.get("schedulingGates"), errors);
+    validate_scheduling_gates(&spec.get("schedulingGates"), errors);
     scheduling::validate(spec, errors);
-    security::host_processes(spec, errors);
-    security::host_users(spec, errors);
-    host_name(spec, errors);
+    security::validate_host_processes(spec, errors);
+    security::validate_host_users(spec, errors);
+    validate_hostname_override(spec, errors);
     for (name, check) in [
         ("serviceAccountName", names::dns_subdomain as fn(&str) -> Vec<String>),
         ("nodeName", names::dns_subdomain),
@@ -99,9 +100,9 @@ pub(crate) fn spec(spec: &FieldCursor<'_>, owner: SpecOwner<'_>, errors: &mut Er
         ("subdomain", names::dns_label),
         ("priorityClassName", names::dns_subdomain),
     ] {
-        let at = spec.get(name);
-        if !at.is_empty() {
-            at.report_invalid(errors, check(at.text()));
+        let cursor = spec.get(name);
+        if !cursor.is_empty() {
+            cursor.report_invalid(errors, check(cursor.text()));
         }
     }
     let runtime = spec.get("runtimeClassName");
@@ -110,7 +111,7 @@ pub(crate) fn spec(spec: &FieldCursor<'_>, owner: SpecOwner<'_>, errors: &mut Er
     }
     let deadline = spec.get("activeDeadlineSeconds");
     if deadline.is_set() {
-        deadline.within(errors, 1, i64::from(i32::MAX));
+        deadline.check_range(errors, 1, i64::from(i32::MAX));
     }
     for alias in spec.get("hostAliases").items() {
         let ip = alias.get("ip");
@@ -123,17 +124,17 @@ pub(crate) fn spec(spec: &FieldCursor<'_>, owner: SpecOwner<'_>, errors: &mut Er
     if preemption.is_set() {
         preemption.must_be_one_of(errors, &["PreemptLowerPriority", "Never"]);
     }
-    overhead(&spec.get("overhead"), errors);
-    security::operating_system(spec, errors);
+    validate_overhead(&spec.get("overhead"), errors);
+    security::validate_os_fields(spec, errors);
     validate_file_key_ref_volumes(spec, errors);
 }
 
-fn resource_claims<'a>(claims: &FieldCursor<'a>, errors: &mut ErrorList) -> BTreeSet<&'a str> {
-    let mut known = BTreeSet::new();
+fn validate_resource_claims<'a>(claims: &FieldCursor<'a>, errors: &mut ErrorList) -> BTreeSet<&'a str> {
+    let mut claim_names = BTreeSet::new();
     for claim in claims.items() {
         let (name, direct) = (claim.get("name"), claim.get("resourceClaimName"));
         let template = claim.get("resourceClaimTemplateName");
-        if name.require(errors) && !known.insert(name.text()) {
+        if name.require(errors) && !claim_names.insert(name.text()) {
             errors.push(name.duplicate());
         } else if !name.is_empty() {
             name.report_invalid(errors, names::dns_label(name.text()));
@@ -146,15 +147,15 @@ fn resource_claims<'a>(claims: &FieldCursor<'a>, errors: &mut ErrorList) -> BTre
                 .push(claim.invalid("must specify one of: `resourceClaimName`, `resourceClaimTemplateName`")),
             _ => {}
         }
-        for at in [direct, template].iter().filter(|at| at.is_set()) {
-            at.report_invalid(errors, names::dns_subdomain(at.text()));
+        for source in [direct, template].iter().filter(|source| source.is_set()) {
+            source.report_invalid(errors, names::dns_subdomain(source.text()));
         }
     }
-    known
+    claim_names
 }
 
 /// Checks that `hostPort` equals `containerPort` if the pod uses the host network.
-fn host_network_ports(spec: &FieldCursor<'_>, owner: SpecOwner<'_>, errors: &mut ErrorList) {
+fn validate_host_network_ports(spec: &FieldCursor<'_>, owner: SpecOwner<'_>, errors: &mut ErrorList) {
     if !spec.get("hostNetwork").flag() {
         return;
     }
@@ -162,8 +163,8 @@ fn host_network_ports(spec: &FieldCursor<'_>, owner: SpecOwner<'_>, errors: &mut
     for container in spec.get("containers").items() {
         for port in container.get("ports").items() {
             let host = port.get("hostPort");
-            let given = defaulted || host.number() != 0;
-            if given && host.number() != port.get("containerPort").number() {
+            let has_host_port = defaulted || host.number() != 0;
+            if has_host_port && host.number() != port.get("containerPort").number() {
                 let detail = "must match `containerPort` when `hostNetwork` is true";
                 errors.push(host.invalid_number(detail));
             }
@@ -171,7 +172,7 @@ fn host_network_ports(spec: &FieldCursor<'_>, owner: SpecOwner<'_>, errors: &mut
     }
 }
 
-fn dns_config(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_dns_config(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let config = spec.get("dnsConfig");
     let (servers, searches) = (config.get("nameservers"), config.get("searches"));
     if spec.get("dnsPolicy").text() == "None" && servers.is_empty() {
@@ -198,8 +199,8 @@ fn dns_config(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
     for search in searches.items().filter(|search| search.text() != ".") {
         let name = search.text().strip_suffix('.').unwrap_or(search.text());
-        let plain = |part: &str| part.strip_prefix('_').unwrap_or(part).replace('_', "-");
-        let parts: Vec<String> = name.split('.').map(plain).collect();
+        let without_underscores = |part: &str| part.strip_prefix('_').unwrap_or(part).replace('_', "-");
+        let parts: Vec<String> = name.split('.').map(without_underscores).collect();
         if name.len() > 253 {
             errors.push(search.field.invalid(name, names::too_long(253)));
         }
@@ -212,7 +213,7 @@ fn dns_config(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-fn scheduling_gates(gates: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_scheduling_gates(gates: &FieldCursor<'_>, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for gate in gates.items() {
         let name = gate.get("name").text();
@@ -223,7 +224,7 @@ fn scheduling_gates(gates: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-fn host_name(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_hostname_override(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let name = spec.get("hostnameOverride");
     if !name.is_set() {
         return;
@@ -240,7 +241,7 @@ fn host_name(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 /// Validates a pod's overhead with the rules for container limits.
-pub(crate) fn overhead(overhead: &FieldCursor<'_>, errors: &mut ErrorList) {
+pub(crate) fn validate_overhead(overhead: &FieldCursor<'_>, errors: &mut ErrorList) {
     if overhead.is_set() {
         let value = serde_json::json!({"limits": overhead.value});
         resources::validate_container(

@@ -13,13 +13,13 @@ const NOT_NEGATIVE: &str = "must be a non-negative integer";
 
 pub(crate) fn validate(new: &Document, old: &Document) -> ErrorList {
     let mut errors = Vec::new();
-    pod_update::annotations(new, old, &mut errors);
+    pod_update::validate_annotation_update(new, old, &mut errors);
     super::annotations::validate(
         &FieldCursor::top(new, "metadata"),
         &FieldCursor::top(new, "spec"),
         &mut errors,
     );
-    let (status, before) = (FieldCursor::top(new, "status"), FieldCursor::top(old, "status"));
+    let (status, old_status) = (FieldCursor::top(new, "status"), FieldCursor::top(old, "status"));
     for condition in status.get("conditions").items() {
         let (kind, observed) = (condition.get("type"), condition.get("observedGeneration"));
         if observed.number() < 0 {
@@ -35,7 +35,7 @@ pub(crate) fn validate(new: &Document, old: &Document) -> ErrorList {
         }
     }
     let nominated = status.get("nominatedNodeName");
-    if !nominated.is_empty() && nominated.text() != before.get("nominatedNodeName").text() {
+    if !nominated.is_empty() && nominated.text() != old_status.get("nominatedNodeName").text() {
         nominated.report_invalid(&mut errors, names::dns_subdomain(nominated.text()));
         if old.get_str("spec.nodeName").is_some_and(|node| !node.is_empty()) {
             errors.push(nominated.forbidden("may not be set on pods that are already bound to a node"));
@@ -46,7 +46,7 @@ pub(crate) fn validate(new: &Document, old: &Document) -> ErrorList {
         errors.push(observed.invalid(NOT_NEGATIVE));
     }
     let class = status.get("qosClass");
-    if class.text() != before.get("qosClass").text() {
+    if class.text() != old_status.get("qosClass").text() {
         errors.push(class.invalid(meta::IMMUTABLE));
     }
     for (list, containers) in [
@@ -54,85 +54,89 @@ pub(crate) fn validate(new: &Document, old: &Document) -> ErrorList {
         ("initContainerStatuses", Some("initContainers")),
         ("ephemeralContainerStatuses", None),
     ] {
-        validate_state_transitions(&status.get(list), &before.get(list), old, containers, &mut errors);
-        users(&status.get(list), &mut errors);
+        validate_state_transitions(&status.get(list), &old_status.get(list), old, containers, &mut errors);
+        validate_container_users(&status.get(list), &mut errors);
     }
-    claims(
+    validate_claim_statuses(
         &status.get("resourceClaimStatuses"),
         &FieldCursor::top(new, "spec").get("resourceClaims"),
         &mut errors,
     );
-    addresses(&status.get("podIPs"), &before.get("podIPs"), &mut errors);
+    validate_ip_list(&status.get("podIPs"), &old_status.get("podIPs"), &mut errors);
     let hosts = status.get("hostIPs");
     if let Some(first) = hosts.items().next().map(|first| first.get("ip"))
         && first.text() != status.get("hostIP").text()
     {
         errors.push(first.invalid("must be equal to `hostIP`"));
     }
-    addresses(&hosts, &before.get("hostIPs"), &mut errors);
+    validate_ip_list(&hosts, &old_status.get("hostIPs"), &mut errors);
     errors
 }
 
 /// Returns warnings for pod and host IPs that are not in canonical form.
 pub(crate) fn warnings(new: &Document) -> Vec<String> {
     let lists = ["podIPs", "hostIPs"].map(|name| FieldCursor::top(new, "status").get(name));
-    let all = lists.iter().flat_map(FieldCursor::items);
-    all.filter_map(|one| addresses::ip_warning(&one.get("ip"))).collect()
+    let entries = lists.iter().flat_map(FieldCursor::items);
+    entries.filter_map(|entry| addresses::ip_warning(&entry.get("ip"))).collect()
 }
 
 /// Checks that a terminated container that will not be restarted stays terminated.
 fn validate_state_transitions(
-    now: &FieldCursor<'_>,
-    before: &FieldCursor<'_>,
+    statuses: &FieldCursor<'_>,
+    old_statuses: &FieldCursor<'_>,
     pod: &Document,
     containers: Option<&str>,
     errors: &mut ErrorList,
 ) {
     let spec = FieldCursor::top(pod, "spec");
-    let everything = |container: FieldCursor<'_>| {
+    let restarts_all_containers = |container: FieldCursor<'_>| {
         container
             .get("restartPolicyRules")
             .items()
             .any(|rule| rule.get("action").text() == "RestartAllContainers")
     };
-    let all = ["initContainers", "containers"].map(|list| spec.get(list));
-    if containers.is_some() && all.iter().flat_map(FieldCursor::items).any(everything) {
+    let container_lists = ["initContainers", "containers"].map(|list| spec.get(list));
+    if containers.is_some()
+        && container_lists.iter().flat_map(FieldCursor::items).any(restarts_all_containers)
+    {
         return;
     }
     let (new_statuses, specs) =
-        (now.by_name(), containers.map(|list| spec.get(list).by_name()).unwrap_or_default());
-    for (index, old) in before.items().enumerate() {
-        let ended = old.get("state").get("terminated");
+        (statuses.by_name(), containers.map(|list| spec.get(list).by_name()).unwrap_or_default());
+    for (index, old) in old_statuses.items().enumerate() {
+        let terminated = old.get("state").get("terminated");
         let name = old.get("name").text();
         let new = new_statuses.get(name);
-        if !ended.is_set() || new.is_none_or(|new| new.get("state").get("terminated").is_set()) {
+        if !terminated.is_set() || new.is_none_or(|new| new.get("state").get("terminated").is_set()) {
             continue;
         }
         let container = specs.get(name);
-        if !container.is_some_and(|container| restarts(container, &spec, ended.get("exitCode").number())) {
+        if !container
+            .is_some_and(|container| will_restart(container, &spec, terminated.get("exitCode").number()))
+        {
             let detail = "may not be transitioned to non-terminated state";
-            errors.push(now.field.index(index).child("state").forbidden(detail));
+            errors.push(statuses.field.index(index).child("state").forbidden(detail));
         }
     }
 }
 
 /// Returns true if a container restarts after exit `code`, according to its rules, its policy or its pod's
 /// policy.
-fn restarts(container: &FieldCursor<'_>, spec: &FieldCursor<'_>, code: i64) -> bool {
-    let own = container.get("restartPolicy");
+fn will_restart(container: &FieldCursor<'_>, spec: &FieldCursor<'_>, code: i64) -> bool {
+    let container_policy = container.get("restartPolicy");
     let matches = |rule: FieldCursor<'_>| {
         let codes = rule.get("exitCodes");
-        let listed = codes.get("values").items().any(|one| one.number() == code);
+        let listed = codes.get("values").items().any(|value| value.number() == code);
         match codes.get("operator").text() {
             "In" => listed,
             "NotIn" => !listed,
             _ => false,
         }
     };
-    if own.is_set() && container.get("restartPolicyRules").items().any(matches) {
+    if container_policy.is_set() && container.get("restartPolicyRules").items().any(matches) {
         return true;
     }
-    let policy = if own.is_set() { own } else { spec.get("restartPolicy") };
+    let policy = if container_policy.is_set() { container_policy } else { spec.get("restartPolicy") };
     match policy.text() {
         "Never" => false,
         "OnFailure" => code != 0,
@@ -140,51 +144,55 @@ fn restarts(container: &FieldCursor<'_>, spec: &FieldCursor<'_>, code: i64) -> b
     }
 }
 
-fn users(statuses: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_container_users(statuses: &FieldCursor<'_>, errors: &mut ErrorList) {
     for user in statuses.items().map(|status| status.get("user").get("linux")).filter(FieldCursor::is_set) {
         let groups: Vec<FieldCursor<'_>> = user.get("supplementalGroups").items().collect();
         for id in [user.get("uid"), user.get("gid")].iter().chain(&groups) {
-            id.within(errors, 0, i64::from(i32::MAX));
+            id.check_range(errors, 0, i64::from(i32::MAX));
         }
     }
 }
 
-fn claims(statuses: &FieldCursor<'_>, claims: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_claim_statuses(statuses: &FieldCursor<'_>, claims: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (mut seen, claims) = (HashSet::new(), claims.by_name());
     for status in statuses.items() {
-        let (name, made) = (status.get("name"), status.get("resourceClaimName"));
+        let (name, claim_name) = (status.get("name"), status.get("resourceClaimName"));
         if !claims.contains_key(name.text()) {
             errors.push(name.invalid("must match the name of an entry in `spec.resourceClaims`"));
         }
         if !seen.insert(name.text()) {
             errors.push(name.duplicate());
         }
-        if made.is_set() {
-            made.report_invalid(errors, names::dns_subdomain(made.text()));
+        if claim_name.is_set() {
+            claim_name.report_invalid(errors, names::dns_subdomain(claim_name.text()));
         }
     }
 }
 
 /// Validates a list of IPs with at most one per family.
-fn addresses(list: &FieldCursor<'_>, before: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let known = before.texts("ip");
+fn validate_ip_list(list: &FieldCursor<'_>, old_list: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let old_ips = old_list.texts("ip");
     let mut families = HashSet::new();
-    let mut twice = false;
-    for at in list.items() {
-        let ip = at.get("ip").text();
-        if !known.contains(ip) {
-            errors.extend(addresses::ip(ip).into_iter().map(|detail| at.field.invalid(ip, detail)));
+    let mut has_duplicate_family = false;
+    for entry in list.items() {
+        let ip = entry.get("ip").text();
+        if !old_ips.contains(ip) {
+            errors.extend(addresses::ip(ip).into_iter().map(|detail| entry.field.invalid(ip, detail)));
         }
-        twice |= !families.insert(ip.contains(':'));
+        has_duplicate_family |= !families.insert(ip.contains(':'));
     }
-    let odd =
-        list.items().enumerate().find(|(_, at)| at.get("ip").text().parse::<std::net::IpAddr>().is_err());
-    if let Some((index, at)) = odd.filter(|_| list.len() > 1) {
-        let detail =
-            format!("failed to check for dual stack with error:invalid IP[{index}]: {}", at.get("ip").text());
+    let first_invalid = list
+        .items()
+        .enumerate()
+        .find(|(_, entry)| entry.get("ip").text().parse::<std::net::IpAddr>().is_err());
+    if let Some((index, entry)) = first_invalid.filter(|_| list.len() > 1) {
+        let detail = format!(
+            "failed to check for dual stack with error:invalid IP[{index}]: {}",
+            entry.get("ip").text()
+        );
         errors.push(list.field.internal(detail));
     }
-    if twice {
+    if has_duplicate_family {
         errors.push(list.invalid("may specify no more than one IP for each IP family"));
     }
 }

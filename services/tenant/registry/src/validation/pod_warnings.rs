@@ -12,7 +12,7 @@ use super::security::all_containers;
 use super::{addresses, names, volume_warnings};
 
 /// Warns if a name that is used in pod or host names is not a DNS label. `usage` describes where it is used.
-pub(crate) fn name(new: &Document, usage: &str) -> Option<String> {
+pub(crate) fn name_warning(new: &Document, usage: &str) -> Option<String> {
     let reasons = names::dns_label(new.name());
     let detail = "which can result in surprising behavior; a DNS label is recommended";
     (!reasons.is_empty())
@@ -58,51 +58,51 @@ pub(crate) fn deprecated_label(key: &str) -> Option<&'static str> {
 /// Returns the warnings for a node selector term. Invalid label values are only a warning in `preferred`
 /// terms.
 pub(crate) fn node_term(term: &FieldCursor<'_>, preferred: bool) -> Vec<String> {
-    let mut all = Vec::new();
+    let mut messages = Vec::new();
     for expression in term.get("matchExpressions").items() {
         let key = expression.get("key");
-        all.extend(
+        messages.extend(
             deprecated_label(key.text()).map(|detail| format!("{}: {} is {detail}", key.field, key.text())),
         );
         for value in expression.get("values").items().filter(|_| preferred) {
             let reasons = names::label_value(value.text()).into_iter();
-            all.extend(
+            messages.extend(
                 reasons.map(|detail| format!("{}: {} is invalid, {detail}", value.field, value.text())),
             );
         }
     }
-    all
+    messages
 }
 
 /// Warns about a fractional byte quantity.
-pub(crate) fn fractional_bytes_warning(at: &FieldCursor<'_>) -> Option<String> {
-    let amount = Quantity::from_json(at.value).ok().filter(|amount| !amount.is_whole())?;
-    let shown = amount.to_string();
-    Some(format!("{}: fractional byte value {shown:?} is invalid, must be an integer", at.field))
+pub(crate) fn fractional_bytes_warning(quantity: &FieldCursor<'_>) -> Option<String> {
+    let amount = Quantity::from_json(quantity.value).ok().filter(|amount| !amount.is_whole())?;
+    let formatted = amount.to_string();
+    Some(format!("{}: fractional byte value {formatted:?} is invalid, must be an integer", quantity.field))
 }
 
 /// Returns a cursor at a map entry, with the key in brackets in its path.
-pub(crate) fn keyed<'a>(map: &FieldCursor<'a>, key: &str) -> FieldCursor<'a> {
+pub(crate) fn map_entry<'a>(map: &FieldCursor<'a>, key: &str) -> FieldCursor<'a> {
     FieldCursor::new(map.value.get(key), map.field.key(key))
 }
 
 fn warnings(metadata: &FieldCursor<'_>, spec: &FieldCursor<'_>, is_template: bool) -> Vec<String> {
-    let mut all = Vec::new();
-    for (key, at) in spec.get("nodeSelector").members() {
-        all.extend(deprecated_label(key).map(|detail| format!("{}: {detail}", at.field)));
+    let mut messages = Vec::new();
+    for (key, entry) in spec.get("nodeSelector").members() {
+        messages.extend(deprecated_label(key).map(|detail| format!("{}: {detail}", entry.field)));
     }
     let node_affinity = spec.get("affinity").get("nodeAffinity");
     let required =
         node_affinity.get("requiredDuringSchedulingIgnoredDuringExecution").get("nodeSelectorTerms");
-    all.extend(required.items().flat_map(|term| node_term(&term, false)));
+    messages.extend(required.items().flat_map(|term| node_term(&term, false)));
     let preferred = node_affinity.get("preferredDuringSchedulingIgnoredDuringExecution");
-    all.extend(preferred.items().flat_map(|term| node_term(&term.get("preference"), true)));
+    messages.extend(preferred.items().flat_map(|term| node_term(&term.get("preference"), true)));
     for constraint in spec.get("topologySpreadConstraints").items() {
         let key = constraint.get("topologyKey");
-        all.extend(
+        messages.extend(
             deprecated_label(key.text()).map(|detail| format!("{}: {} is {detail}", key.field, key.text())),
         );
-        all.extend(selects_nothing(&constraint));
+        messages.extend(null_selector_warning(&constraint));
     }
     let pod_annotations = metadata.get("annotations");
     for (key, detail) in [
@@ -120,22 +120,22 @@ fn warnings(metadata: &FieldCursor<'_>, spec: &FieldCursor<'_>, is_template: boo
         ),
     ] {
         if pod_annotations.get(key).is_set() {
-            all.push(format!("{}: {detail}", pod_annotations.field.key(key)));
+            messages.push(format!("{}: {detail}", pod_annotations.field.key(key)));
         }
     }
-    all.extend(volume_warnings::volumes(&spec.get("volumes")));
-    all.extend(duplicate_warnings(&spec.get("hostAliases"), "ip"));
-    all.extend(duplicate_warnings(&spec.get("imagePullSecrets"), "name"));
+    messages.extend(volume_warnings::volumes(&spec.get("volumes")));
+    messages.extend(duplicate_warnings(&spec.get("hostAliases"), "ip"));
+    messages.extend(duplicate_warnings(&spec.get("imagePullSecrets"), "name"));
     for name in spec.get("imagePullSecrets").items().map(|secret| secret.get("name")) {
         if name.is_empty() {
-            all.push(format!("{}: invalid empty name \"\"", name.field));
+            messages.push(format!("{}: invalid empty name \"\"", name.field));
         }
     }
     let overhead = spec.get("overhead");
-    all.extend(
+    messages.extend(
         ["memory", "ephemeral-storage"]
             .iter()
-            .filter_map(|name| fractional_bytes_warning(&keyed(&overhead, name))),
+            .filter_map(|name| fractional_bytes_warning(&map_entry(&overhead, name))),
     );
     let pod = spec.get("securityContext");
     let old_seccomp = |key: &str, context: &FieldCursor<'_>| {
@@ -146,49 +146,53 @@ fn warnings(metadata: &FieldCursor<'_>, spec: &FieldCursor<'_>, is_template: boo
             )
         })
     };
-    all.extend(old_seccomp(SECCOMP, &pod));
+    messages.extend(old_seccomp(SECCOMP, &pod));
     for container in all_containers(spec) {
         let (context, name) = (container.get("securityContext"), container.get("name").text());
-        all.extend(old_seccomp(&format!("{SECCOMP_CONTAINER}{name}"), &context));
+        messages.extend(old_seccomp(&format!("{SECCOMP_CONTAINER}{name}"), &context));
         // For pods, this warning is added by the pod strategy, which fills the field from the annotation.
         let key = format!("{APP_ARMOR}{name}");
-        let given = pod_annotations.get(&key);
-        if is_template && given.is_set() && !context.get("appArmorProfile").is_set() {
-            let of_pod = pod.get("appArmorProfile");
-            if !of_pod.is_set() || app_armor_profile(given.text()).as_ref() != Some(of_pod.value) {
-                all.push(replaced_app_armor(&pod_annotations.field.key(&key)));
+        let annotation = pod_annotations.get(&key);
+        if is_template && annotation.is_set() && !context.get("appArmorProfile").is_set() {
+            let pod_profile = pod.get("appArmorProfile");
+            if !pod_profile.is_set()
+                || app_armor_profile(annotation.text()).as_ref() != Some(pod_profile.value)
+            {
+                messages.push(replaced_app_armor(&pod_annotations.field.key(&key)));
             }
         }
         let resources = container.get("resources");
         for name in ["memory", "ephemeral-storage"] {
-            let amounts = ["limits", "requests"].map(|kind| keyed(&resources.get(kind), name));
-            all.extend(amounts.iter().filter_map(fractional_bytes_warning));
+            let amounts = ["limits", "requests"].map(|kind| map_entry(&resources.get(kind), name));
+            messages.extend(amounts.iter().filter_map(fractional_bytes_warning));
         }
-        all.extend(hidden_variables(&container.get("env")));
+        messages.extend(shadowed_env_warnings(&container.get("env")));
     }
-    all.extend(ports(spec));
+    messages.extend(port_warnings(spec));
     let grace = spec.get("terminationGracePeriodSeconds");
     if grace.number() < 0 {
         let detail = "must be >= 0; negative values are invalid and will be treated as 1";
-        all.push(format!("{}: {detail}", grace.field));
+        messages.push(format!("{}: {detail}", grace.field));
     }
     for kind in ["podAffinity", "podAntiAffinity"].map(|kind| spec.get("affinity").get(kind)) {
         let required = kind.get("requiredDuringSchedulingIgnoredDuringExecution");
         let preferred = kind.get("preferredDuringSchedulingIgnoredDuringExecution");
-        all.extend(required.items().filter_map(|term| selects_nothing(&term)));
-        all.extend(preferred.items().filter_map(|term| selects_nothing(&term.get("podAffinityTerm"))));
+        messages.extend(required.items().filter_map(|term| null_selector_warning(&term)));
+        messages
+            .extend(preferred.items().filter_map(|term| null_selector_warning(&term.get("podAffinityTerm"))));
     }
     let servers = spec.get("dnsConfig").get("nameservers");
-    all.extend(servers.items().filter_map(|server| addresses::ip_warning(&server)));
-    all.extend(spec.get("hostAliases").items().filter_map(|alias| addresses::ip_warning(&alias.get("ip"))));
-    all
+    messages.extend(servers.items().filter_map(|server| addresses::ip_warning(&server)));
+    messages
+        .extend(spec.get("hostAliases").items().filter_map(|alias| addresses::ip_warning(&alias.get("ip"))));
+    messages
 }
 
 pub(crate) fn replaced_app_armor(field: &FieldPath) -> String {
     format!("{field}: deprecated since v1.30; use the \"appArmorProfile\" field instead")
 }
 
-fn selects_nothing(term: &FieldCursor<'_>) -> Option<String> {
+fn null_selector_warning(term: &FieldCursor<'_>) -> Option<String> {
     let selector = term.get("labelSelector");
     let detail = "a null labelSelector results in matching no pod";
     (!selector.is_set()).then(|| format!("{}: {detail}", selector.field))
@@ -196,16 +200,17 @@ fn selects_nothing(term: &FieldCursor<'_>) -> Option<String> {
 
 fn duplicate_warnings(list: &FieldCursor<'_>, name: &str) -> Vec<String> {
     let mut seen = HashSet::new();
-    let all = list.items().map(|item| item.get(name));
-    all.filter(|at| !seen.insert(at.text()))
-        .map(|at| format!("{}: duplicate {name} {:?}", at.field, at.text()))
+    let values = list.items().map(|item| item.get(name));
+    values
+        .filter(|value| !seen.insert(value.text()))
+        .map(|value| format!("{}: duplicate {name} {:?}", value.field, value.text()))
         .collect()
 }
 
 /// Warns about a variable that hides an earlier one of the same name, unless it extends the earlier value.
-fn hidden_variables(variables: &FieldCursor<'_>) -> Vec<String> {
+fn shadowed_env_warnings(variables: &FieldCursor<'_>) -> Vec<String> {
     let mut seen = HashSet::new();
-    let mut all = Vec::new();
+    let mut messages = Vec::new();
     for variable in variables.items() {
         let (name, value) = (variable.get("name").text(), variable.get("value").text());
         if seen.insert(name) {
@@ -213,37 +218,37 @@ fn hidden_variables(variables: &FieldCursor<'_>) -> Vec<String> {
         }
         let reference = format!("$({name})");
         if variable.get("valueFrom").is_set() || value == reference || !value.contains(&reference) {
-            all.push(format!(
+            messages.push(format!(
                 "{}: hides previous definition of {name:?}, which may be dropped when using apply",
                 variable.field
             ));
         }
     }
-    all
+    messages
 }
 
 /// Warns about duplicate or overlapping ports by comparing each with all earlier ones.
-fn ports(spec: &FieldCursor<'_>) -> Vec<String> {
+fn port_warnings(spec: &FieldCursor<'_>) -> Vec<String> {
     /// Limits on the ports compared and the warnings returned. Ten thousand ports could produce a warning for
     /// every pair.
     const MAX_PORTS: usize = 1000;
     const MAX_WARNINGS: usize = 100;
-    let mut all = Vec::new();
-    let every =
+    let mut messages = Vec::new();
+    let all_ports =
         || all_containers(spec).flat_map(|container| container.get("ports").items().collect::<Vec<_>>());
     type HostBinding<'a> = (&'a str, i64, FieldPath);
-    let mut known: HashMap<(i64, &str), Vec<HostBinding<'_>>> = HashMap::new();
-    for port in every().take(MAX_PORTS) {
+    let mut bindings: HashMap<(i64, &str), Vec<HostBinding<'_>>> = HashMap::new();
+    for port in all_ports().take(MAX_PORTS) {
         let (ip, number) = (port.get("hostIP").text(), port.get("hostPort").number());
         let (target, protocol) = (port.get("containerPort").number(), port.get("protocol").text());
         if !ip.is_empty() && number == 0 {
             let name = port.get("name").text();
-            all.push(format!(
+            messages.push(format!(
                 "{}: hostIP set without hostPort: {{Name:{name} HostPort:0 ContainerPort:{target} Protocol:{protocol} HostIP:{ip}}}",
                 port.field
             ));
         }
-        let others = known.entry((target, protocol)).or_default();
+        let others = bindings.entry((target, protocol)).or_default();
         for (other_ip, other_number, other) in others.iter() {
             let problem = if (ip, number) == (*other_ip, *other_number) {
                 "duplicate"
@@ -254,19 +259,19 @@ fn ports(spec: &FieldCursor<'_>) -> Vec<String> {
             } else {
                 continue;
             };
-            all.push(format!("{}: {problem} port definition with {other}", port.field));
-            if all.len() >= MAX_WARNINGS {
-                return all;
+            messages.push(format!("{}: {problem} port definition with {other}", port.field));
+            if messages.len() >= MAX_WARNINGS {
+                return messages;
             }
         }
         others.push((ip, number, port.field));
     }
     let mut named: HashMap<&str, FieldPath> = HashMap::new();
-    for port in every() {
+    for port in all_ports() {
         let name = port.get("name").text();
         match named.get(name) {
             _ if name.is_empty() => {}
-            Some(first) => all.push(format!(
+            Some(first) => messages.push(format!(
                 "{}: duplicate port name {name:?} with {first}, services and probes that select ports by name will use {first}",
                 port.field
             )),
@@ -275,5 +280,5 @@ fn ports(spec: &FieldCursor<'_>) -> Vec<String> {
             }
         }
     }
-    all
+    messages
 }

@@ -66,7 +66,7 @@ fn is_extended(name: &str) -> bool {
 }
 
 /// Checks that a resource name is standard or has a domain. Returns true if it is valid.
-pub(crate) fn name(name: &str, field: &FieldPath, errors: &mut ErrorList) -> bool {
+pub(crate) fn validate_resource_name(name: &str, field: &FieldPath, errors: &mut ErrorList) -> bool {
     let reasons = names::qualified_name(name);
     let standard = STANDARD.contains(&name)
         || name.starts_with(HUGEPAGES_PREFIX)
@@ -81,8 +81,8 @@ pub(crate) fn name(name: &str, field: &FieldPath, errors: &mut ErrorList) -> boo
 }
 
 /// Validates a resource name in a container.
-pub(crate) fn container_name(name: &str, field: &FieldPath, errors: &mut ErrorList) {
-    self::name(name, field, errors);
+pub(crate) fn validate_container_resource_name(name: &str, field: &FieldPath, errors: &mut ErrorList) {
+    self::validate_resource_name(name, field, errors);
     if !name.contains('/') {
         if !matches!(name, "cpu" | "memory" | "ephemeral-storage") && !name.starts_with(HUGEPAGES_PREFIX) {
             errors.push(field.invalid(name, "must be a standard resource for containers"));
@@ -93,108 +93,112 @@ pub(crate) fn container_name(name: &str, field: &FieldPath, errors: &mut ErrorLi
 }
 
 /// Validates a resource name in pod-level resources.
-fn pod_name(name: &str, field: &FieldPath, errors: &mut ErrorList) {
-    if self::name(name, field, errors) && !is_pod_level_resource(name) {
+fn validate_pod_resource_name(name: &str, field: &FieldPath, errors: &mut ErrorList) {
+    if self::validate_resource_name(name, field, errors) && !is_pod_level_resource(name) {
         errors.push(field.not_supported(name, &["cpu", HUGEPAGES_PREFIX, "memory"]));
     }
 }
 
 pub(crate) fn is_standard_quota_resource(name: &str) -> bool {
-    let huge = name.starts_with(HUGEPAGES_PREFIX) || name.starts_with("requests.hugepages-");
-    huge || (STANDARD.contains(&name) && name != "storage")
+    let is_huge_pages = name.starts_with(HUGEPAGES_PREFIX) || name.starts_with("requests.hugepages-");
+    is_huge_pages || (STANDARD.contains(&name) && name != "storage")
 }
 
 /// Validates a resource name in a quota.
-pub(crate) fn quota_name(name: &str, field: &FieldPath, errors: &mut ErrorList) {
-    self::name(name, field, errors);
+pub(crate) fn validate_quota_resource_name(name: &str, field: &FieldPath, errors: &mut ErrorList) {
+    self::validate_resource_name(name, field, errors);
     if !name.contains('/') && !is_standard_quota_resource(name) {
         errors.push(field.invalid(name, "must be a standard resource for quota"));
     }
 }
 
 /// Checks that a quantity is not negative, and is an integer if the resource is indivisible.
-pub(crate) fn amount(name: &str, at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let Ok(amount) = Quantity::from_json(at.value) else { return };
+pub(crate) fn validate_quantity(name: &str, cursor: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let Ok(amount) = Quantity::from_json(cursor.value) else { return };
     if amount.is_negative() {
-        errors.push(at.invalid("must be greater than or equal to 0"));
+        errors.push(cursor.invalid("must be greater than or equal to 0"));
     }
     if (COUNTS.contains(&name) || is_extended(name)) && !amount.is_whole() {
-        errors.push(at.invalid("must be an integer"));
+        errors.push(cursor.invalid("must be an integer"));
     }
 }
 
 /// Checks that a huge page quantity is a multiple of the page size.
-fn huge_amount(name: &str, at: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_huge_page_quantity(name: &str, cursor: &FieldCursor<'_>, errors: &mut ErrorList) {
     let Some(size) = name.strip_prefix(HUGEPAGES_PREFIX) else { return };
-    let Ok(amount) = Quantity::from_json(at.value) else { return };
+    let Ok(amount) = Quantity::from_json(cursor.value) else { return };
     let size = Quantity::parse(size).ok().filter(Quantity::is_whole).map_or(0, |size| size.value());
     if size <= 0 || amount.value() % size != 0 {
-        errors.push(at.invalid(format!("{amount} is not positive integer multiple of {name}")));
+        errors.push(cursor.invalid(format!("{amount} is not positive integer multiple of {name}")));
     }
 }
 
 /// Validates a container's `resources`. `claims` holds the names of its pod's resource claims.
-pub(crate) fn validate_container(at: &FieldCursor<'_>, claims: &BTreeSet<&str>, errors: &mut ErrorList) {
-    requirements(at, container_name, claims, errors);
+pub(crate) fn validate_container(
+    resources: &FieldCursor<'_>,
+    claims: &BTreeSet<&str>,
+    errors: &mut ErrorList,
+) {
+    validate_requirements(resources, validate_container_resource_name, claims, errors);
 }
 
 /// Validates a pod's `resources` against those of its containers.
 pub(crate) fn validate_pod(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let at = spec.get("resources");
-    if !at.is_set() {
+    let resources = spec.get("resources");
+    if !resources.is_set() {
         return;
     }
     if spec.get("os").get("name").text() == "windows" {
-        errors.push(at.forbidden("may not be set for a windows pod"));
+        errors.push(resources.forbidden("may not be set for a windows pod"));
         return;
     }
-    at.get("claims").forbid(errors, "claims may not be set for Resources at pod-level");
-    requirements(&at, pod_name, &BTreeSet::new(), errors);
+    resources.get("claims").forbid(errors, "claims may not be set for Resources at pod-level");
+    validate_requirements(&resources, validate_pod_resource_name, &BTreeSet::new(), errors);
     let pod = PodView::from_json_spec(spec.value);
     for (name, sum) in pod.container_requests() {
-        let whole = at.get("requests").get(&name);
-        if Quantity::from_json(whole.value).is_ok_and(|whole| whole < sum) {
+        let pod_amount = resources.get("requests").get(&name);
+        if Quantity::from_json(pod_amount.value).is_ok_and(|pod_amount| pod_amount < sum) {
             let detail = format!("must be greater than or equal to aggregate container requests of {sum}");
-            errors.push(at.get("requests").field.key(&name).invalid(whole.value.clone(), detail));
+            errors.push(resources.get("requests").field.key(&name).invalid(pod_amount.value.clone(), detail));
         }
     }
     for (name, sum) in
         pod.container_limits().into_iter().filter(|(name, _)| name.starts_with(HUGEPAGES_PREFIX))
     {
-        let whole = at.get("limits").get(&name);
-        if Quantity::from_json(whole.value).is_ok_and(|whole| whole < sum) {
+        let pod_amount = resources.get("limits").get(&name);
+        if Quantity::from_json(pod_amount.value).is_ok_and(|pod_amount| pod_amount < sum) {
             let detail = format!("must be greater than or equal to aggregate container limits of {sum}");
-            errors.push(at.get("limits").field.key(&name).invalid(whole.value.clone(), detail));
+            errors.push(resources.get("limits").field.key(&name).invalid(pod_amount.value.clone(), detail));
         }
     }
     for (index, container) in spec.get("containers").items().enumerate() {
         for (name, limit) in container.get("resources").get("limits").members() {
-            let whole = Quantity::from_json(at.get("limits").get(name).value);
-            if let (Ok(whole), Ok(own)) = (whole, Quantity::from_json(limit.value))
-                && own > whole
+            let pod_amount = Quantity::from_json(resources.get("limits").get(name).value);
+            if let (Ok(pod_amount), Ok(container_limit)) = (pod_amount, Quantity::from_json(limit.value))
+                && container_limit > pod_amount
             {
-                let field = at.field.child("containers").index(index).key(name).child("limits");
-                let detail = format!("must be less than or equal to pod limits of {whole}");
+                let field = resources.field.child("containers").index(index).key(name).child("limits");
+                let detail = format!("must be less than or equal to pod limits of {pod_amount}");
                 errors.push(field.invalid(limit.value.clone(), detail));
             }
         }
     }
 }
 
-fn requirements(
-    at: &FieldCursor<'_>,
+fn validate_requirements(
+    resources: &FieldCursor<'_>,
     check_name: fn(&str, &FieldPath, &mut ErrorList),
     claims: &BTreeSet<&str>,
     errors: &mut ErrorList,
 ) {
-    let (limits, requests) = (at.get("limits"), at.get("requests"));
-    let (mut huge, mut other) = (false, false);
+    let (limits, requests) = (resources.get("limits"), resources.get("requests"));
+    let (mut has_huge_pages, mut has_cpu_or_memory) = (false, false);
     for (name, amount) in limits.members().chain(requests.members()) {
         check_name(name, &amount.field, errors);
-        self::amount(name, &amount, errors);
-        huge_amount(name, &amount, errors);
-        huge |= name.starts_with(HUGEPAGES_PREFIX);
-        other |= matches!(name, "cpu" | "memory");
+        self::validate_quantity(name, &amount, errors);
+        validate_huge_page_quantity(name, &amount, errors);
+        has_huge_pages |= name.starts_with(HUGEPAGES_PREFIX);
+        has_cpu_or_memory |= matches!(name, "cpu" | "memory");
     }
     for (name, amount) in requests.members() {
         let Ok(request) = Quantity::from_json(amount.value) else { continue };
@@ -213,20 +217,24 @@ fn requirements(
             _ => {}
         }
     }
-    if huge && !other {
-        errors.push(at.forbidden("HugePages require cpu or memory"));
+    if has_huge_pages && !has_cpu_or_memory {
+        errors.push(resources.forbidden("HugePages require cpu or memory"));
     }
-    claim_names(&at.get("claims"), claims, errors);
+    validate_claim_names(&resources.get("claims"), claims, errors);
 }
 
-fn claim_names(at: &FieldCursor<'_>, known: &BTreeSet<&str>, errors: &mut ErrorList) {
-    let all = || {
-        let all: Vec<&str> = known.iter().copied().collect();
-        if all.is_empty() { " which is empty".to_owned() } else { format!(": {}", all.join(", ")) }
+fn validate_claim_names(claims: &FieldCursor<'_>, pod_claims: &BTreeSet<&str>, errors: &mut ErrorList) {
+    let claim_list = || {
+        let claim_list: Vec<&str> = pod_claims.iter().copied().collect();
+        if claim_list.is_empty() {
+            " which is empty".to_owned()
+        } else {
+            format!(": {}", claim_list.join(", "))
+        }
     };
-    let mut which: Option<String> = None;
+    let mut message_suffix: Option<String> = None;
     let mut seen: BTreeSet<String> = BTreeSet::new();
-    for claim in at.items() {
+    for claim in claims.items() {
         let (name, request) = (claim.get("name").text(), claim.get("request"));
         if name.is_empty() {
             errors.push(claim.required(""));
@@ -245,16 +253,17 @@ fn claim_names(at: &FieldCursor<'_>, known: &BTreeSet<&str>, errors: &mut ErrorL
             } else if request.is_empty() {
                 // Using a whole claim after one of its requests is a duplicate.
                 let start = format!("{name}/");
-                if seen.range(start.clone()..).next().is_some_and(|one| one.starts_with(&start)) {
+                if seen.range(start.clone()..).next().is_some_and(|used| used.starts_with(&start)) {
                     errors.push(claim.field.duplicate(name));
                 }
             }
             seen.insert(key);
         }
-        if !known.contains(name) {
+        if !pod_claims.contains(name) {
             let mut error = claim.field.not_found(name);
-            let which = which.get_or_insert_with(|| truncate_text(&all(), 1024).into_owned());
-            error.detail = format!("must be one of the names in pod.spec.resourceClaims{which}");
+            let message_suffix =
+                message_suffix.get_or_insert_with(|| truncate_text(&claim_list(), 1024).into_owned());
+            error.detail = format!("must be one of the names in pod.spec.resourceClaims{message_suffix}");
             errors.push(error);
         }
     }

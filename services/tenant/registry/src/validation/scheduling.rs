@@ -17,16 +17,16 @@ const MAX_TERMS: usize = 100;
 pub(crate) const MAX_TAINTS: usize = 250;
 
 pub(crate) fn validate(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    affinity(&spec.get("affinity"), errors);
-    spread(&spec.get("topologySpreadConstraints"), errors);
-    tolerations(&spec.get("tolerations"), errors);
+    validate_affinity(&spec.get("affinity"), errors);
+    validate_topology_spread(&spec.get("topologySpreadConstraints"), errors);
+    validate_tolerations(&spec.get("tolerations"), errors);
 }
 
-pub(crate) fn tolerations(tolerations: &FieldCursor<'_>, errors: &mut ErrorList) {
-    items_up_to(tolerations, MAX_TAINTS, errors).iter().for_each(|one| toleration(one, errors));
+pub(crate) fn validate_tolerations(tolerations: &FieldCursor<'_>, errors: &mut ErrorList) {
+    items_up_to(tolerations, MAX_TAINTS, errors).iter().for_each(|item| validate_toleration(item, errors));
 }
 
-pub(crate) fn toleration(toleration: &FieldCursor<'_>, errors: &mut ErrorList) {
+pub(crate) fn validate_toleration(toleration: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (key, operator) = (toleration.get("key"), toleration.get("operator"));
     let (value, effect) = (toleration.get("value"), toleration.get("effect"));
     if !key.is_empty() {
@@ -39,7 +39,7 @@ pub(crate) fn toleration(toleration: &FieldCursor<'_>, errors: &mut ErrorList) {
     if toleration.get("tolerationSeconds").is_set() && effect.text() != "NoExecute" {
         errors.push(effect.invalid("effect must be 'NoExecute' when `tolerationSeconds` is set"));
     }
-    let wrong = match operator.text() {
+    let value_error = match operator.text() {
         "Equal" | "" => Some(names::label_value(value.text()).join(";")).filter(|detail| !detail.is_empty()),
         "Exists" if !value.is_empty() => Some("value must be empty when `operator` is 'Exists'".to_owned()),
         "Exists" => None,
@@ -53,58 +53,63 @@ pub(crate) fn toleration(toleration: &FieldCursor<'_>, errors: &mut ErrorList) {
         }
     };
     // Upstream reports an invalid value on the `operator` field.
-    errors.extend(wrong.map(|detail| operator.field.invalid(value.text(), detail)));
+    errors.extend(value_error.map(|detail| operator.field.invalid(value.text(), detail)));
     if !effect.is_empty() {
-        effect.one_of(errors, &EFFECTS);
+        effect.check_one_of(errors, &EFFECTS);
     }
 }
 
 pub(crate) const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
-fn affinity(affinity: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_affinity(affinity: &FieldCursor<'_>, errors: &mut ErrorList) {
     let node = affinity.get("nodeAffinity");
     let required = node.get("requiredDuringSchedulingIgnoredDuringExecution");
     if required.is_set() {
-        node_selector(&required, errors);
+        validate_node_selector(&required, errors);
     }
     for preferred in
         items_up_to(&node.get("preferredDuringSchedulingIgnoredDuringExecution"), MAX_TERMS, errors)
     {
-        weight(&preferred.get("weight"), errors);
-        node_term(&preferred.get("preference"), false, errors);
+        validate_weight(&preferred.get("weight"), errors);
+        validate_node_selector_term(&preferred.get("preference"), false, errors);
     }
     for kind in ["podAffinity", "podAntiAffinity"] {
-        let at = affinity.get(kind);
-        for term in items_up_to(&at.get("requiredDuringSchedulingIgnoredDuringExecution"), MAX_TERMS, errors)
-        {
-            pod_term(&term, errors);
+        let pod_affinity = affinity.get(kind);
+        for term in items_up_to(
+            &pod_affinity.get("requiredDuringSchedulingIgnoredDuringExecution"),
+            MAX_TERMS,
+            errors,
+        ) {
+            validate_pod_affinity_term(&term, errors);
         }
-        for preferred in
-            items_up_to(&at.get("preferredDuringSchedulingIgnoredDuringExecution"), MAX_TERMS, errors)
-        {
-            weight(&preferred.get("weight"), errors);
-            pod_term(&preferred.get("podAffinityTerm"), errors);
+        for preferred in items_up_to(
+            &pod_affinity.get("preferredDuringSchedulingIgnoredDuringExecution"),
+            MAX_TERMS,
+            errors,
+        ) {
+            validate_weight(&preferred.get("weight"), errors);
+            validate_pod_affinity_term(&preferred.get("podAffinityTerm"), errors);
         }
     }
 }
 
-fn weight(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    if !(1..=100).contains(&at.number()) {
-        errors.push(at.invalid_number("must be in the range 1-100"));
+fn validate_weight(weight: &FieldCursor<'_>, errors: &mut ErrorList) {
+    if !(1..=100).contains(&weight.number()) {
+        errors.push(weight.invalid_number("must be in the range 1-100"));
     }
 }
 
-pub(crate) fn node_selector(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let terms = at.get("nodeSelectorTerms");
+pub(crate) fn validate_node_selector(node_selector: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let terms = node_selector.get("nodeSelectorTerms");
     if terms.is_empty() {
         errors.push(terms.required("must have at least one node selector term"));
     }
-    terms.items().for_each(|term| node_term(&term, true, errors));
+    terms.items().for_each(|term| validate_node_selector_term(&term, true, errors));
 }
 
 /// Validates a node selector term. `with_values` also rejects invalid label values, and is only set for
 /// required terms.
-fn node_term(term: &FieldCursor<'_>, with_values: bool, errors: &mut ErrorList) {
+fn validate_node_selector_term(term: &FieldCursor<'_>, with_values: bool, errors: &mut ErrorList) {
     for expression in term.get("matchExpressions").items() {
         let (key, operator) = (expression.get("key"), expression.get("operator"));
         let values = expression.get("values");
@@ -152,15 +157,18 @@ fn node_term(term: &FieldCursor<'_>, with_values: bool, errors: &mut ErrorList) 
     }
 }
 
-fn pod_term(term: &FieldCursor<'_>, errors: &mut ErrorList) {
-    for at in ["labelSelector", "namespaceSelector"].map(|name| term.get(name)) {
-        errors.extend(selector::validate(Some(at.value).filter(|_| at.is_set()), &at.field));
+fn validate_pod_affinity_term(term: &FieldCursor<'_>, errors: &mut ErrorList) {
+    for selector_field in ["labelSelector", "namespaceSelector"].map(|name| term.get(name)) {
+        errors.extend(selector::validate(
+            Some(selector_field.value).filter(|_| selector_field.is_set()),
+            &selector_field.field,
+        ));
     }
     for name in term.get("namespaces").items().map(|namespace| namespace.text()) {
         let field = term.field.child("namespace");
         errors.extend(names::dns_label(name).into_iter().map(|detail| field.invalid(name, detail)));
     }
-    label_keys(term, errors);
+    validate_label_keys(term, errors);
     let key = term.get("topologyKey");
     if key.is_empty() {
         errors.push(key.required("can not be empty"));
@@ -169,10 +177,10 @@ fn pod_term(term: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 /// Validates `matchLabelKeys` and `mismatchLabelKeys`, which are merged into the term's selector.
-fn label_keys(term: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (same, other) = (term.get("matchLabelKeys"), term.get("mismatchLabelKeys"));
+fn validate_label_keys(term: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let (match_keys, mismatch_keys) = (term.get("matchLabelKeys"), term.get("mismatchLabelKeys"));
     let selector = term.get("labelSelector");
-    for list in [&same, &other] {
+    for list in [&match_keys, &mismatch_keys] {
         if !list.is_empty() && !selector.is_set() {
             errors.push(list.forbidden("must not be specified when labelSelector is not set"));
         } else {
@@ -180,28 +188,29 @@ fn label_keys(term: &FieldCursor<'_>, errors: &mut ErrorList) {
             keys.iter().for_each(|key| key.report_invalid(errors, names::qualified_name(key.text())));
         }
     }
-    let mut places = HashMap::new();
-    for (place, key) in same.items().enumerate() {
-        places.entry(key.text()).or_insert(place);
+    let mut key_indexes = HashMap::new();
+    for (index, key) in match_keys.items().enumerate() {
+        key_indexes.entry(key.text()).or_insert(index);
     }
     // After merging, each key is in the selector once. A second occurrence means that the user also added it.
-    let mut chosen: HashSet<&str> = selector.get("matchLabels").members().map(|(key, _)| key).collect();
-    for key in selector.get("matchExpressions").items().map(|one| one.get("key").text()) {
-        if let Some(place) = places.get(key).filter(|_| chosen.contains(key)) {
-            let field = term.field.index(*place);
+    let mut selector_keys: HashSet<&str> =
+        selector.get("matchLabels").members().map(|(key, _)| key).collect();
+    for key in selector.get("matchExpressions").items().map(|item| item.get("key").text()) {
+        if let Some(index) = key_indexes.get(key).filter(|_| selector_keys.contains(key)) {
+            let field = term.field.index(*index);
             errors.push(field.invalid(key, "exists in both matchLabelKeys and labelSelector"));
         }
-        chosen.insert(key);
+        selector_keys.insert(key);
     }
-    let others: HashSet<&str> = other.items().map(|one| one.text()).collect();
-    for key in same.items().filter(|key| others.contains(key.text())) {
+    let mismatch_set: HashSet<&str> = mismatch_keys.items().map(|item| item.text()).collect();
+    for key in match_keys.items().filter(|key| mismatch_set.contains(key.text())) {
         errors.push(key.invalid("exists in both matchLabelKeys and mismatchLabelKeys"));
     }
 }
 
-fn spread(constraints: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let all = items_up_to(constraints, MAX_TERMS, errors);
-    for (index, constraint) in all.iter().enumerate() {
+fn validate_topology_spread(constraints: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let items = items_up_to(constraints, MAX_TERMS, errors);
+    for (index, constraint) in items.iter().enumerate() {
         let (skew, key) = (constraint.get("maxSkew"), constraint.get("topologyKey"));
         let (action, domains) = (constraint.get("whenUnsatisfiable"), constraint.get("minDomains"));
         if skew.number() <= 0 {
@@ -213,10 +222,10 @@ fn spread(constraints: &FieldCursor<'_>, errors: &mut ErrorList) {
         if !matches!(action.text(), "DoNotSchedule" | "ScheduleAnyway") {
             errors.push(action.unsupported(&["DoNotSchedule", "ScheduleAnyway"]));
         }
-        let identity = |one: &FieldCursor<'_>| {
-            (one.get("topologyKey").text().to_owned(), one.get("whenUnsatisfiable").text().to_owned())
+        let identity = |item: &FieldCursor<'_>| {
+            (item.get("topologyKey").text().to_owned(), item.get("whenUnsatisfiable").text().to_owned())
         };
-        if all[index + 1..].iter().any(|other| identity(other) == identity(constraint)) {
+        if items[index + 1..].iter().any(|other| identity(other) == identity(constraint)) {
             let field = constraint.field.child("{topologyKey, whenUnsatisfiable}");
             errors.push(field.duplicate(format!("{{{}, {}}}", key.text(), action.text())));
         }
@@ -230,10 +239,13 @@ fn spread(constraints: &FieldCursor<'_>, errors: &mut ErrorList) {
             }
         }
         for policy in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {
-            constraint.get(policy).one_of(errors, &["Honor", "Ignore"]);
+            constraint.get(policy).check_one_of(errors, &["Honor", "Ignore"]);
         }
-        label_keys(constraint, errors);
-        let chosen = constraint.get("labelSelector");
-        errors.extend(selector::validate(Some(chosen.value).filter(|_| chosen.is_set()), &chosen.field));
+        validate_label_keys(constraint, errors);
+        let selector_field = constraint.get("labelSelector");
+        errors.extend(selector::validate(
+            Some(selector_field.value).filter(|_| selector_field.is_set()),
+            &selector_field.field,
+        ));
     }
 }

@@ -13,36 +13,37 @@ use super::{names, volume_sources};
 const PROFILES: [&str; 3] = ["Localhost", "RuntimeDefault", "Unconfined"];
 
 /// Validates `spec.securityContext` and the pod fields that upstream keeps in it.
-pub(crate) fn pod(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+pub(crate) fn validate_pod_context(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let context = spec.get("securityContext");
     if !context.is_set() {
         return;
     }
     for name in ["fsGroup", "runAsUser", "runAsGroup"] {
-        user_id(&context.get(name), errors);
+        validate_user_id(&context.get(name), errors);
     }
-    context.get("supplementalGroups").items().for_each(|group| user_id(&group, errors));
+    context.get("supplementalGroups").items().for_each(|group| validate_user_id(&group, errors));
     if spec.get("shareProcessNamespace").flag() && spec.get("hostPID").flag() {
         let detail = "ShareProcessNamespace and HostPID cannot both be enabled";
         errors.push(context.field.child("shareProcessNamespace").invalid(true, detail));
     }
-    sysctls(&context.get("sysctls"), spec, errors);
-    context.get("fsGroupChangePolicy").one_of(errors, &["Always", "OnRootMismatch"]);
-    seccomp(&context.get("seccompProfile"), errors);
-    windows_options(&context.get("windowsOptions"), errors);
-    app_armor(&context.get("appArmorProfile"), errors);
-    context.get("supplementalGroupsPolicy").one_of(errors, &["Merge", "Strict"]);
-    context.get("seLinuxChangePolicy").one_of(errors, &["Recursive"]);
+    validate_sysctls(&context.get("sysctls"), spec, errors);
+    context.get("fsGroupChangePolicy").check_one_of(errors, &["Always", "OnRootMismatch"]);
+    validate_seccomp_profile(&context.get("seccompProfile"), errors);
+    validate_windows_options(&context.get("windowsOptions"), errors);
+    validate_app_armor_profile(&context.get("appArmorProfile"), errors);
+    context.get("supplementalGroupsPolicy").check_one_of(errors, &["Merge", "Strict"]);
+    context.get("seLinuxChangePolicy").check_one_of(errors, &["Recursive"]);
 }
 
 /// Checks that a pod with its own user namespace uses no host namespaces or volume devices.
-pub(crate) fn host_users(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+pub(crate) fn validate_host_users(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     if spec.get("hostUsers").value != &Value::Bool(false) {
         return;
     }
-    for (name, shown) in [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")] {
+    for (name, error_name) in [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")]
+    {
         if spec.get(name).flag() {
-            errors.push(spec.field.child(shown).forbidden("when `hostUsers` is false"));
+            errors.push(spec.field.child(error_name).forbidden("when `hostUsers` is false"));
         }
     }
     for devices in all_containers(spec).map(|container| container.get("volumeDevices")) {
@@ -58,7 +59,7 @@ pub(crate) fn all_containers<'a>(spec: &FieldCursor<'a>) -> impl Iterator<Item =
     lists.into_iter().flat_map(|list| list.items().collect::<Vec<_>>())
 }
 
-fn sysctls(list: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_sysctls(list: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     const SHAPE: &str = "must have at most 253 characters and match regex ^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$";
     let mut seen = HashSet::new();
     for name in list.items().map(|sysctl| sysctl.get("name")) {
@@ -71,35 +72,37 @@ fn sysctls(list: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorLis
         }
         seen.insert(name.text());
         let dotted = name.text().replace('/', ".");
-        let of_processes =
+        let is_ipc_sysctl =
             ["kernel.shm", "kernel.msg", "fs.mqueue."].iter().any(|start| dotted.starts_with(start))
                 || dotted == "kernel.sem";
-        for (host, its) in [("hostNetwork", dotted.starts_with("net.")), ("hostIPC", of_processes)] {
-            if its && spec.get(host).flag() {
-                errors.push(name.invalid(format!("may not be specified when '{host}' is true")));
+        for (host_flag, is_in_namespace) in
+            [("hostNetwork", dotted.starts_with("net.")), ("hostIPC", is_ipc_sysctl)]
+        {
+            if is_in_namespace && spec.get(host_flag).flag() {
+                errors.push(name.invalid(format!("may not be specified when '{host_flag}' is true")));
             }
         }
     }
 }
 
 fn is_sysctl(name: &str) -> bool {
-    let part = |part: &str| {
-        let inner = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-        let bytes = part.as_bytes();
-        bytes.first().is_some_and(inner)
-            && bytes.last().is_some_and(inner)
-            && bytes.iter().all(|b| inner(b) || matches!(b, b'-' | b'_'))
+    let segment = |segment: &str| {
+        let is_lower_alphanumeric = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+        let bytes = segment.as_bytes();
+        bytes.first().is_some_and(is_lower_alphanumeric)
+            && bytes.last().is_some_and(is_lower_alphanumeric)
+            && bytes.iter().all(|b| is_lower_alphanumeric(b) || matches!(b, b'-' | b'_'))
     };
-    name.len() <= 253 && name.split(['.', '/']).all(part)
+    name.len() <= 253 && name.split(['.', '/']).all(segment)
 }
 
-fn user_id(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    if at.is_set() {
-        at.within(errors, 0, i64::from(i32::MAX));
+fn validate_user_id(id: &FieldCursor<'_>, errors: &mut ErrorList) {
+    if id.is_set() {
+        id.check_range(errors, 0, i64::from(i32::MAX));
     }
 }
 
-fn seccomp(profile: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_seccomp_profile(profile: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !profile.is_set() {
         return;
     }
@@ -107,10 +110,10 @@ fn seccomp(profile: &FieldCursor<'_>, errors: &mut ErrorList) {
     if kind.is_empty() {
         errors.push(kind.required("type is required when seccompProfile is set"));
     } else {
-        kind.one_of(errors, &PROFILES);
+        kind.check_one_of(errors, &PROFILES);
     }
     match (kind.text(), file.is_set()) {
-        ("Localhost", true) => volume_sources::relative_path(&file, errors),
+        ("Localhost", true) => volume_sources::validate_relative_path(&file, errors),
         ("Localhost", false) => errors.push(file.required("must be set when seccomp type is Localhost")),
         (_, true) => {
             let detail = "can only be set when seccomp type is Localhost";
@@ -120,7 +123,7 @@ fn seccomp(profile: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-fn app_armor(profile: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_app_armor_profile(profile: &FieldCursor<'_>, errors: &mut ErrorList) {
     const MAX_NAME: usize = 4095;
     const UNSET: &str = "must be set when AppArmor type is Localhost";
     if !profile.is_set() {
@@ -150,38 +153,42 @@ fn app_armor(profile: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 /// Validates a container's `securityContext`. `spec` is the pod's spec.
-pub(crate) fn container(context: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+pub(crate) fn validate_container_context(
+    context: &FieldCursor<'_>,
+    spec: &FieldCursor<'_>,
+    errors: &mut ErrorList,
+) {
     if !context.is_set() {
         return;
     }
-    user_id(&context.get("runAsUser"), errors);
-    user_id(&context.get("runAsGroup"), errors);
+    validate_user_id(&context.get("runAsUser"), errors);
+    validate_user_id(&context.get("runAsGroup"), errors);
     let mount = context.get("procMount");
-    mount.one_of(errors, &["Default", "Unmasked"]);
+    mount.check_one_of(errors, &["Default", "Unmasked"]);
     if mount.text() == "Unmasked" && spec.get("hostUsers").value != &Value::Bool(false) {
         errors.push(mount.invalid("`hostUsers` must be false to use `Unmasked`"));
     }
-    seccomp(&context.get("seccompProfile"), errors);
+    validate_seccomp_profile(&context.get("seccompProfile"), errors);
     if context.get("allowPrivilegeEscalation").value == &Value::Bool(false) {
         if context.get("privileged").flag() {
             let detail = "cannot set `allowPrivilegeEscalation` to false and `privileged` to true";
             errors.push(context.invalid(detail));
         }
         let mut added = context.get("capabilities").get("add").items();
-        if added.any(|one| one.text() == "CAP_SYS_ADMIN") {
+        if added.any(|capability| capability.text() == "CAP_SYS_ADMIN") {
             let detail =
                 "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN";
             errors.push(context.invalid(detail));
         }
     }
-    windows_options(&context.get("windowsOptions"), errors);
-    app_armor(&context.get("appArmorProfile"), errors);
+    validate_windows_options(&context.get("windowsOptions"), errors);
+    validate_app_armor_profile(&context.get("appArmorProfile"), errors);
 }
 
 // ---- operating systems and Windows ----
 
 /// Forbids the fields that do not apply to the operating system in `spec.os`.
-pub(crate) fn operating_system(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+pub(crate) fn validate_os_fields(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let os = spec.get("os");
     if !os.is_set() {
         return;
@@ -191,8 +198,11 @@ pub(crate) fn operating_system(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     match name.text() {
         "" => errors.push(name.required("")),
         "linux" => {
-            let all = all_containers(spec).map(|container| container.get("securityContext"));
-            for options in std::iter::once(context).chain(all).map(|context| context.get("windowsOptions")) {
+            let container_contexts = all_containers(spec).map(|container| container.get("securityContext"));
+            for options in std::iter::once(context)
+                .chain(container_contexts)
+                .map(|context| context.get("windowsOptions"))
+            {
                 options.forbid(errors, "windows options cannot be set for a linux pod");
             }
         }
@@ -201,9 +211,9 @@ pub(crate) fn operating_system(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
             for name in ["hostUsers", "shareProcessNamespace"] {
                 spec.get(name).forbid(errors, DETAIL);
             }
-            for at in [spec.get("hostPID"), spec.get("hostIPC")] {
-                if at.flag() {
-                    errors.push(at.forbidden(DETAIL));
+            for host_flag in [spec.get("hostPID"), spec.get("hostIPC")] {
+                if host_flag.flag() {
+                    errors.push(host_flag.forbidden(DETAIL));
                 }
             }
             for name in [
@@ -244,25 +254,25 @@ pub(crate) fn operating_system(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 /// Checks that either all containers or none are Windows host processes, and that such a pod uses the host
 /// network.
-pub(crate) fn host_processes(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+pub(crate) fn validate_host_processes(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let flag = |context: &FieldCursor<'_>| context.get("windowsOptions").get("hostProcess").value.as_bool();
-    let of_pod = flag(&spec.get("securityContext"));
-    let (mut all, mut of_host) = (0, 0);
+    let pod_flag = flag(&spec.get("securityContext"));
+    let (mut container_count, mut host_process_count) = (0, 0);
     for context in all_containers(spec).map(|container| container.get("securityContext")) {
-        let own = flag(&context);
-        if let (Some(pod), Some(own)) = (of_pod, own)
-            && pod != own
+        let container_flag = flag(&context);
+        if let (Some(pod), Some(container_flag)) = (pod_flag, container_flag)
+            && pod != container_flag
         {
             let detail = format!("pod hostProcess value must be identical if both are specified, was {pod}");
             errors.push(context.get("windowsOptions").get("hostProcess").invalid(detail));
         }
-        all += 1;
-        of_host += usize::from(own.or(of_pod) == Some(true));
+        container_count += 1;
+        host_process_count += usize::from(container_flag.or(pod_flag) == Some(true));
     }
-    if of_host == 0 {
+    if host_process_count == 0 {
         return;
     }
-    if of_host != all {
+    if host_process_count != container_count {
         let detail =
             "If pod contains any hostProcess containers then all containers must be HostProcess containers";
         errors.push(spec.field.invalid("", detail));
@@ -273,7 +283,7 @@ pub(crate) fn host_processes(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-fn windows_options(options: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_windows_options(options: &FieldCursor<'_>, errors: &mut ErrorList) {
     const MAX_SPEC_KIB: usize = 64;
     const MAX_DOMAIN: usize = 256;
     const MAX_USER: usize = 104;
@@ -286,15 +296,15 @@ fn windows_options(options: &FieldCursor<'_>, errors: &mut ErrorList) {
     } else if credentials.text().len() > MAX_SPEC_KIB << 10 {
         errors.push(credentials.invalid(format!("gmsaCredentialSpec size must be under {MAX_SPEC_KIB} KiB")));
     }
-    let at = options.get("runAsUserName");
-    if !at.is_set() {
+    let user_name = options.get("runAsUserName");
+    if !user_name.is_set() {
         return;
     }
-    let mut reject = |detail: &str| errors.push(at.invalid(format!("runAsUserName{detail}")));
-    let parts: Vec<&str> = at.text().split('\\').collect();
+    let mut reject = |detail: &str| errors.push(user_name.invalid(format!("runAsUserName{detail}")));
+    let parts: Vec<&str> = user_name.text().split('\\').collect();
     let (domain, user) = match parts[..] {
-        _ if at.is_empty() => return reject(" cannot be an empty string"),
-        _ if at.text().contains(|c: char| c.is_ascii_control()) => {
+        _ if user_name.is_empty() => return reject(" cannot be an empty string"),
+        _ if user_name.text().contains(|c: char| c.is_ascii_control()) => {
             return reject(" cannot contain control characters");
         }
         [user] => (None, user),
@@ -305,11 +315,11 @@ fn windows_options(options: &FieldCursor<'_>, errors: &mut ErrorList) {
         if domain.len() >= MAX_DOMAIN {
             reject(&format!("'s Domain length must be under {MAX_DOMAIN} characters"));
         }
-        let net_bios = (1..=15).contains(&domain.chars().count())
+        let is_net_bios = (1..=15).contains(&domain.chars().count())
             && !domain.starts_with('.')
             && !domain.contains(['\\', '/', ':', '*', '?', '"', '<', '>', '|']);
-        let host = domain.to_lowercase().split('.').all(|part| names::dns_label(part).is_empty());
-        if !net_bios && !host {
+        let is_dns_name = domain.to_lowercase().split('.').all(|part| names::dns_label(part).is_empty());
+        if !is_net_bios && !is_dns_name {
             reject("'s Domain doesn't match the NetBios nor the DNS format");
         }
     }

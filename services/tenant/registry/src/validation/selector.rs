@@ -15,10 +15,10 @@ use super::names;
 pub(crate) fn validate(selector: Option<&Value>, field: &FieldPath) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let Some(selector) = selector else { return errors };
-    errors.extend(super::meta::labels(selector.get("matchLabels"), &field.child("matchLabels")));
+    errors.extend(super::meta::validate_labels(selector.get("matchLabels"), &field.child("matchLabels")));
     let expressions = selector.get("matchExpressions").and_then(Value::as_array).into_iter().flatten();
-    for (at, expression) in expressions.enumerate() {
-        let field = field.child("matchExpressions").index(at);
+    for (index, expression) in expressions.enumerate() {
+        let field = field.child("matchExpressions").index(index);
         let text = |name: &str| expression.get(name).and_then(Value::as_str).unwrap_or_default();
         let values: Vec<&str> = values_of(expression);
         match text("operator") {
@@ -34,10 +34,10 @@ pub(crate) fn validate(selector: Option<&Value>, field: &FieldPath) -> Vec<Field
         }
         let reasons = names::qualified_name(text("key"));
         errors.extend(reasons.into_iter().map(|detail| field.child("key").invalid(text("key"), detail)));
-        for (at, value) in values.into_iter().enumerate() {
+        for (index, value) in values.into_iter().enumerate() {
             let reasons = names::label_value(value);
             errors.extend(
-                reasons.into_iter().map(|detail| field.child("values").index(at).invalid(value, detail)),
+                reasons.into_iter().map(|detail| field.child("values").index(index).invalid(value, detail)),
             );
         }
     }
@@ -55,9 +55,9 @@ pub(crate) fn is_empty(selector: Option<&Value>) -> bool {
 }
 
 pub(crate) fn matches(selector: &Value, labels: &BTreeMap<String, String>) -> bool {
-    let equal = selector.get("matchLabels").and_then(Value::as_object).into_iter().flatten();
+    let match_labels = selector.get("matchLabels").and_then(Value::as_object).into_iter().flatten();
     let mut expressions = selector.get("matchExpressions").and_then(Value::as_array).into_iter().flatten();
-    equal.into_iter().all(|(key, value)| labels.get(key).map(String::as_str) == value.as_str())
+    match_labels.into_iter().all(|(key, value)| labels.get(key).map(String::as_str) == value.as_str())
         && expressions.all(|expression| {
             let key = expression.get("key").and_then(Value::as_str).unwrap_or_default();
             let value = labels.get(key).map(String::as_str);
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn selectors_print_and_match() {
         let labels: BTreeMap<String, String> = [("a".to_owned(), "b".to_owned())].into();
-        for (selector, text, fits) in [
+        for (selector, text, expected_match) in [
             (json!({"matchLabels": {"a": "b"}}), "a=b", true),
             (json!({"a": "b"}), "a=b", true),
             (
@@ -133,7 +133,7 @@ mod tests {
             ),
         ] {
             assert_eq!(selector_text(&selector), text);
-            assert_eq!(matches(&selector, &labels), fits, "{text}");
+            assert_eq!(matches(&selector, &labels), expected_match, "{text}");
         }
     }
 }

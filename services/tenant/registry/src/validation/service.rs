@@ -21,8 +21,8 @@ const PROTOCOLS: [&str; 3] = ["SCTP", "TCP", "UDP"];
 const MAX_PORTS: usize = 1000;
 /// Upstream's limit on session affinity: one day.
 const MAX_AFFINITY_SECONDS: i64 = 86_400;
-const OLD_HINTS: &str = "service.kubernetes.io/topology-aware-hints";
-const HINTS: &str = "service.kubernetes.io/topology-mode";
+const DEPRECATED_TOPOLOGY_HINTS: &str = "service.kubernetes.io/topology-aware-hints";
+const TOPOLOGY_MODE: &str = "service.kubernetes.io/topology-mode";
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 const IMMUTABLE_ONCE_SET: &str = "may not change once set";
 const LOAD_BALANCER_ONLY: &str = "may only be used when `type` is 'LoadBalancer'";
@@ -31,11 +31,12 @@ pub(crate) fn validate(new: &Document, old: Option<&Document>) -> ErrorList {
     let spec = FieldCursor::top(new, "spec");
     let kind = service_type(new);
     let mut errors = Vec::new();
-    if let (Some(now), Some(before)) = (new.annotation(HINTS), new.annotation(OLD_HINTS))
-        && now != before
+    if let (Some(mode), Some(deprecated_hints)) =
+        (new.annotation(TOPOLOGY_MODE), new.annotation(DEPRECATED_TOPOLOGY_HINTS))
+        && mode != deprecated_hints
     {
-        let detail = format!("must match annotations[{OLD_HINTS}] when both are specified");
-        errors.push(FieldPath::new("metadata.annotations").key(HINTS).invalid(now, detail));
+        let detail = format!("must match annotations[{DEPRECATED_TOPOLOGY_HINTS}] when both are specified");
+        errors.push(FieldPath::new("metadata.annotations").key(TOPOLOGY_MODE).invalid(mode, detail));
     }
     let ports = spec.get("ports");
     if ports.is_empty() && !is_headless(new) && kind != "ExternalName" {
@@ -64,11 +65,11 @@ pub(crate) fn validate(new: &Document, old: Option<&Document>) -> ErrorList {
         }
         _ => {}
     }
-    self::ports(&ports, kind, &mut errors);
-    errors.extend(meta::labels(Some(spec.get("selector").value), &spec.get("selector").field));
-    affinity(&spec, &mut errors);
+    self::validate_ports(&ports, kind, &mut errors);
+    errors.extend(meta::validate_labels(Some(spec.get("selector").value), &spec.get("selector").field));
+    validate_session_affinity(&spec, &mut errors);
     if kind != "ExternalName" {
-        cluster_ips(&spec, old, &mut errors);
+        validate_cluster_ips(&spec, old, &mut errors);
     }
     for ip in spec.get("externalIPs").items() {
         let reasons = addresses::ip(ip.text());
@@ -78,7 +79,7 @@ pub(crate) fn validate(new: &Document, old: Option<&Document>) -> ErrorList {
         ip.report_invalid(&mut errors, reasons);
     }
     spec.get("type").must_be_one_of(&mut errors, &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"]);
-    source_ranges(new, &spec, kind, &mut errors);
+    validate_source_ranges(new, &spec, kind, &mut errors);
     if kind != "LoadBalancer" {
         spec.get("allocateLoadBalancerNodePorts").forbid(&mut errors, LOAD_BALANCER_ONLY);
         spec.get("loadBalancerClass").forbid(&mut errors, LOAD_BALANCER_ONLY);
@@ -86,13 +87,13 @@ pub(crate) fn validate(new: &Document, old: Option<&Document>) -> ErrorList {
         let class = spec.get("loadBalancerClass");
         class.report_invalid(&mut errors, names::qualified_name(class.text()));
     }
-    traffic(new, &spec, &mut errors);
+    validate_traffic_policies(new, &spec, &mut errors);
     errors
 }
 
-fn ports(ports: &FieldCursor<'_>, kind: &str, errors: &mut ErrorList) {
-    let several = ports.len() > 1;
-    let (mut names_seen, mut seen, mut nodes) = (HashSet::new(), HashSet::new(), HashSet::new());
+fn validate_ports(ports: &FieldCursor<'_>, kind: &str, errors: &mut ErrorList) {
+    let has_several_ports = ports.len() > 1;
+    let (mut names_seen, mut seen, mut node_ports) = (HashSet::new(), HashSet::new(), HashSet::new());
     for port in items_up_to(ports, MAX_PORTS, errors) {
         let (name, number) = (port.get("name"), port.get("port"));
         let protocol = port.get("protocol");
@@ -101,35 +102,35 @@ fn ports(ports: &FieldCursor<'_>, kind: &str, errors: &mut ErrorList) {
             if !names_seen.insert(name.text()) {
                 errors.push(name.duplicate());
             }
-        } else if several {
+        } else if has_several_ports {
             errors.push(name.required(""));
         }
         errors.extend(
             names::port_number(number.number()).into_iter().map(|detail| number.invalid_number(detail)),
         );
         protocol.must_be_one_of(errors, &PROTOCOLS);
-        handlers::port_or_name(&port.get("targetPort"), errors);
+        handlers::validate_port_or_name(&port.get("targetPort"), errors);
         let app = port.get("appProtocol");
         if app.is_set() {
             app.report_invalid(errors, names::qualified_name(app.text()));
         }
-        let node = port.get("nodePort");
-        if node.number() != 0 {
+        let node_port = port.get("nodePort");
+        if node_port.number() != 0 {
             if kind == "ClusterIP" {
-                errors.push(node.forbidden("may not be used when `type` is 'ClusterIP'"));
+                errors.push(node_port.forbidden("may not be used when `type` is 'ClusterIP'"));
             }
-            if !nodes.insert((node.number(), protocol.text())) {
-                errors.push(node.duplicate());
+            if !node_ports.insert((node_port.number(), protocol.text())) {
+                errors.push(node_port.duplicate());
             }
         }
         if !seen.insert((number.number(), protocol.text())) {
-            let shown = json!({"port": number.number(), "protocol": protocol.text(), "targetPort": 0});
-            errors.push(port.field.duplicate(shown));
+            let bad_value = json!({"port": number.number(), "protocol": protocol.text(), "targetPort": 0});
+            errors.push(port.field.duplicate(bad_value));
         }
     }
 }
 
-fn affinity(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_session_affinity(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (kind, config) = (spec.get("sessionAffinity"), spec.get("sessionAffinityConfig"));
     kind.must_be_one_of(errors, &["ClientIP", "None"]);
     if kind.text() != "ClientIP" {
@@ -142,51 +143,51 @@ fn affinity(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-pub(crate) fn cluster_ips(spec: &FieldCursor<'_>, old: Option<&Document>, errors: &mut ErrorList) {
-    let (single, all, families) = (spec.get("clusterIP"), spec.get("clusterIPs"), spec.get("ipFamilies"));
-    match all.items().next() {
-        None if !single.is_empty() => errors.push(all.required("")),
-        Some(_) if single.is_empty() => {
-            errors.push(all.invalid("must be empty when `clusterIP` is not specified"));
+pub(crate) fn validate_cluster_ips(spec: &FieldCursor<'_>, old: Option<&Document>, errors: &mut ErrorList) {
+    let (cluster_ip, ips, families) = (spec.get("clusterIP"), spec.get("clusterIPs"), spec.get("ipFamilies"));
+    match ips.items().next() {
+        None if !cluster_ip.is_empty() => errors.push(ips.required("")),
+        Some(_) if cluster_ip.is_empty() => {
+            errors.push(ips.invalid("must be empty when `clusterIP` is not specified"));
         }
-        Some(first) if first.text() != single.text() => {
-            errors.push(all.invalid("first value must match `clusterIP`"));
+        Some(first) if first.text() != cluster_ip.text() => {
+            errors.push(ips.invalid("first value must match `clusterIP`"));
         }
         _ => {}
     }
     let mut seen = HashSet::new();
     for family in families.items() {
-        family.one_of(errors, &["IPv4", "IPv6"]);
+        family.check_one_of(errors, &["IPv4", "IPv6"]);
         if !seen.insert(family.text()) {
             errors.push(family.duplicate());
         }
     }
-    spec.get("ipFamilyPolicy").one_of(errors, &["PreferDualStack", "RequireDualStack", "SingleStack"]);
-    let found = errors.len();
-    let before = old.map(|old| old.get_array("spec.clusterIPs")).unwrap_or_default();
-    for (index, ip) in all.items().enumerate() {
+    spec.get("ipFamilyPolicy").check_one_of(errors, &["PreferDualStack", "RequireDualStack", "SingleStack"]);
+    let initial_error_count = errors.len();
+    let old_ips = old.map(|old| old.get_array("spec.clusterIPs")).unwrap_or_default();
+    for (index, ip) in ips.items().enumerate() {
         if index == 0 && ip.text() == "None" {
-            if all.len() > 1 {
-                errors.push(all.invalid("'None' must be the first and only value"));
+            if ips.len() > 1 {
+                errors.push(ips.invalid("'None' must be the first and only value"));
             }
-        } else if !before.contains(ip.value) {
+        } else if !old_ips.contains(ip.value) {
             ip.report_invalid(errors, addresses::ip(ip.text()));
         }
     }
-    if errors.len() > found {
+    if errors.len() > initial_error_count {
         return;
     }
-    if all.len() > 2 {
-        errors.push(all.invalid("may only hold up to 2 values"));
+    if ips.len() > 2 {
+        errors.push(ips.invalid("may only hold up to 2 values"));
     }
-    let six = |ip: &FieldCursor<'_>| ip.text().contains(':');
-    let kinds: HashSet<bool> = all.items().map(|ip| six(&ip)).collect();
-    if all.len() > 1 && kinds.len() < 2 {
-        errors.push(all.invalid("may specify no more than one IP for each IP family"));
+    let is_ipv6 = |ip: &FieldCursor<'_>| ip.text().contains(':');
+    let kinds: HashSet<bool> = ips.items().map(|ip| is_ipv6(&ip)).collect();
+    if ips.len() > 1 && kinds.len() < 2 {
+        errors.push(ips.invalid("may specify no more than one IP for each IP family"));
     }
-    for (index, (ip, family)) in all.items().zip(families.items()).enumerate() {
-        let is = if six(&ip) { "IPv6" } else { "IPv4" };
-        if ip.text() != "None" && matches!(family.text(), "IPv4" | "IPv6") && family.text() != is {
+    for (index, (ip, family)) in ips.items().zip(families.items()).enumerate() {
+        let actual_family = if is_ipv6(&ip) { "IPv6" } else { "IPv4" };
+        if ip.text() != "None" && matches!(family.text(), "IPv4" | "IPv6") && family.text() != actual_family {
             let detail = format!("expected an {} value as indicated by `ipFamilies[{index}]`", family.text());
             errors.push(ip.invalid(detail));
         }
@@ -194,17 +195,17 @@ pub(crate) fn cluster_ips(spec: &FieldCursor<'_>, old: Option<&Document>, errors
 }
 
 /// Rejects unspecified, loopback and link-local addresses for endpoints and external IPs.
-pub(crate) fn validate_non_special_ip(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let Some(ip) = addresses::parse_ip_lenient(at.text()) else {
-        errors.push(at.invalid("must be a valid IP address"));
+pub(crate) fn validate_non_special_ip(address: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let Some(ip) = addresses::parse_ip_lenient(address.text()) else {
+        errors.push(address.invalid("must be a valid IP address"));
         return;
     };
     let (link_local, link_local_multicast) = match ip {
-        IpAddr::V4(four) => (four.is_link_local(), four.octets()[..3] == [224, 0, 0]),
-        IpAddr::V6(six) => (six.segments()[0] & 0xffc0 == 0xfe80, six.segments()[0] & 0xff0f == 0xff02),
+        IpAddr::V4(ipv4) => (ipv4.is_link_local(), ipv4.octets()[..3] == [224, 0, 0]),
+        IpAddr::V6(ipv6) => (ipv6.segments()[0] & 0xffc0 == 0xfe80, ipv6.segments()[0] & 0xff0f == 0xff02),
     };
     let checks = [
-        (ip.is_unspecified(), format!("may not be unspecified ({})", at.text())),
+        (ip.is_unspecified(), format!("may not be unspecified ({})", address.text())),
         (ip.is_loopback(), "may not be in the loopback range (127.0.0.0/8, ::1/128)".to_owned()),
         (link_local, "may not be in the link-local range (169.254.0.0/16, fe80::/10)".to_owned()),
         (
@@ -212,10 +213,11 @@ pub(crate) fn validate_non_special_ip(at: &FieldCursor<'_>, errors: &mut ErrorLi
             "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)".to_owned(),
         ),
     ];
-    errors.extend(checks.into_iter().filter(|(is, _)| *is).map(|(_, detail)| at.invalid(detail)));
+    errors
+        .extend(checks.into_iter().filter(|(failed, _)| *failed).map(|(_, detail)| address.invalid(detail)));
 }
 
-fn source_ranges(new: &Document, spec: &FieldCursor<'_>, kind: &str, errors: &mut ErrorList) {
+fn validate_source_ranges(new: &Document, spec: &FieldCursor<'_>, kind: &str, errors: &mut ErrorList) {
     let ranges = spec.get("loadBalancerSourceRanges");
     // Upstream capitalizes this field name in errors.
     let field = spec.field.child("LoadBalancerSourceRanges");
@@ -240,7 +242,7 @@ fn source_ranges(new: &Document, spec: &FieldCursor<'_>, kind: &str, errors: &mu
     }
 }
 
-fn traffic(new: &Document, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_traffic_policies(new: &Document, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let (external, internal) = (spec.get("externalTrafficPolicy"), spec.get("internalTrafficPolicy"));
     if externally_accessible(new) {
         external.must_be_one_of(errors, &["Cluster", "Local"]);
@@ -259,32 +261,32 @@ fn traffic(new: &Document, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     } else {
         health.report_invalid(errors, names::port_number(health.number()));
     }
-    internal.one_of(errors, &["Cluster", "Local"]);
+    internal.check_one_of(errors, &["Cluster", "Local"]);
     let distributions = ["PreferClose", "PreferSameZone", "PreferSameNode"];
-    spec.get("trafficDistribution").one_of(errors, &distributions);
+    spec.get("trafficDistribution").check_one_of(errors, &distributions);
 }
 
 pub(crate) fn validate_update(new: &Document, old: &Document) -> ErrorList {
     let mut errors = Vec::new();
-    let (spec, before) = (FieldCursor::top(new, "spec"), FieldCursor::top(old, "spec"));
+    let (spec, old_spec) = (FieldCursor::top(new, "spec"), FieldCursor::top(old, "spec"));
     if needs_cluster_ip(old) && needs_cluster_ip(new) {
         if !(is_headless(old) && is_headless(new)) {
-            validate_primary_unchanged(&spec, &before, "clusterIPs", "clusterIP", &mut errors);
+            validate_primary_unchanged(&spec, &old_spec, "clusterIPs", "clusterIP", &mut errors);
         }
         if !is_headless(old) && !is_headless(new) {
-            validate_primary_unchanged(&spec, &before, "ipFamilies", "ipFamily", &mut errors);
+            validate_primary_unchanged(&spec, &old_spec, "ipFamilies", "ipFamily", &mut errors);
         }
     }
     if service_type(old) == "LoadBalancer" && service_type(new) == "LoadBalancer" {
         let class = spec.get("loadBalancerClass");
-        if class.value != before.get("loadBalancerClass").value {
+        if class.value != old_spec.get("loadBalancerClass").value {
             errors.push(class.field.invalid(class.value.clone(), IMMUTABLE_ONCE_SET));
         }
     }
     let health = spec.get("healthCheckNodePort");
     if needs_health_port(old)
         && needs_health_port(new)
-        && health.value != before.get("healthCheckNodePort").value
+        && health.value != old_spec.get("healthCheckNodePort").value
     {
         errors.push(health.forbidden("field is immutable"));
     }
@@ -296,37 +298,37 @@ pub(crate) fn validate_update(new: &Document, old: &Document) -> ErrorList {
 /// `SingleStack`.
 fn validate_primary_unchanged(
     spec: &FieldCursor<'_>,
-    before: &FieldCursor<'_>,
+    old_spec: &FieldCursor<'_>,
     name: &str,
-    one: &str,
+    item_name: &str,
     errors: &mut ErrorList,
 ) {
-    let (now, then) = (spec.get(name), before.get(name));
-    let first = |at: &FieldCursor<'_>| at.items().next().map(|first| first.text().to_owned());
-    if now.len() == then.len() {
-        for (index, (now_one, then_one)) in now.items().zip(then.items()).enumerate() {
-            if now_one.text() != then_one.text() {
+    let (new_list, old_list) = (spec.get(name), old_spec.get(name));
+    let first = |list: &FieldCursor<'_>| list.items().next().map(|first| first.text().to_owned());
+    if new_list.len() == old_list.len() {
+        for (index, (new_item, old_item)) in new_list.items().zip(old_list.items()).enumerate() {
+            if new_item.text() != old_item.text() {
                 // For `ipFamilies`, upstream always reports index 0.
                 let index = if name == "clusterIPs" { index } else { 0 };
-                errors.push(now.field.index(index).invalid(now.value.clone(), IMMUTABLE_ONCE_SET));
+                errors.push(new_list.field.index(index).invalid(new_list.value.clone(), IMMUTABLE_ONCE_SET));
             }
         }
         return;
     }
-    if now.is_empty() {
-        let detail = format!("primary {one} can not be unset");
-        errors.push(now.field.index(0).invalid(now.value.clone(), detail));
-    } else if !then.is_empty() && first(&now) != first(&then) {
-        errors.push(now.field.index(0).invalid(now.value.clone(), IMMUTABLE_ONCE_SET));
+    if new_list.is_empty() {
+        let detail = format!("primary {item_name} can not be unset");
+        errors.push(new_list.field.index(0).invalid(new_list.value.clone(), detail));
+    } else if !old_list.is_empty() && first(&new_list) != first(&old_list) {
+        errors.push(new_list.field.index(0).invalid(new_list.value.clone(), IMMUTABLE_ONCE_SET));
     }
     let policy = spec.get("ipFamilyPolicy");
-    if now.len() == 1 && then.len() > 1 && policy.text() != "SingleStack" {
-        let detail = format!("must be set to 'SingleStack' when releasing the secondary {one}");
+    if new_list.len() == 1 && old_list.len() > 1 && policy.text() != "SingleStack" {
+        let detail = format!("must be set to 'SingleStack' when releasing the secondary {item_name}");
         errors.push(policy.field.invalid(policy.value.clone(), detail));
     }
 }
 
-pub(crate) fn status(new: &Document, old: &Document) -> ErrorList {
+pub(crate) fn validate_status_update(new: &Document, old: &Document) -> ErrorList {
     let mut errors = Vec::new();
     let ingress = FieldCursor::top(new, "status").get("loadBalancer").get("ingress");
     if service_type(new) != "LoadBalancer" && !ingress.is_empty() {
@@ -342,17 +344,17 @@ pub(crate) fn validate_load_balancer_status(
     old: &Document,
     errors: &mut ErrorList,
 ) {
-    let before: HashSet<&Value> =
-        old.get_array("status.loadBalancer.ingress").iter().map(|one| &one["ip"]).collect();
-    for one in ingress.items() {
-        let (ip, mode, host) = (one.get("ip"), one.get("ipMode"), one.get("hostname"));
-        if !ip.is_empty() && !before.contains(ip.value) {
+    let old_ips: HashSet<&Value> =
+        old.get_array("status.loadBalancer.ingress").iter().map(|entry| &entry["ip"]).collect();
+    for entry in ingress.items() {
+        let (ip, mode, host) = (entry.get("ip"), entry.get("ipMode"), entry.get("hostname"));
+        if !ip.is_empty() && !old_ips.contains(ip.value) {
             ip.report_invalid(errors, addresses::ip(ip.text()));
         }
         match (mode.is_set(), ip.is_empty()) {
             (false, false) => errors.push(mode.required("must be specified when `ip` is set")),
             (true, true) => errors.push(mode.forbidden("may not be specified when `ip` is not set")),
-            _ => mode.one_of(errors, &["Proxy", "VIP"]),
+            _ => mode.check_one_of(errors, &["Proxy", "VIP"]),
         }
         if !host.is_empty() {
             host.report_invalid(errors, names::dns_subdomain(host.text()));
@@ -365,21 +367,23 @@ pub(crate) fn validate_load_balancer_status(
 
 /// Returns warnings for fields that are ignored or deprecated.
 pub(crate) fn warnings(new: &Document) -> Vec<String> {
-    let mut all = Vec::new();
+    let mut messages = Vec::new();
     let spec = FieldCursor::top(new, "spec");
-    let set = |name: &str| !spec.get(name).is_empty();
-    let by_name = service_type(new) == "ExternalName";
+    let is_set = |name: &str| !spec.get(name).is_empty();
+    let is_external_name = service_type(new) == "ExternalName";
     let headless = service_type(new) == "ClusterIP" && new.get_str("spec.clusterIP") == Some("None");
-    let mut warn = |detail: &str| all.push(detail.to_owned());
-    if new.annotation(OLD_HINTS).is_some() {
-        warn(&format!("annotation {OLD_HINTS} is deprecated, please use {HINTS} instead"));
+    let mut warn = |detail: &str| messages.push(detail.to_owned());
+    if new.annotation(DEPRECATED_TOPOLOGY_HINTS).is_some() {
+        warn(&format!(
+            "annotation {DEPRECATED_TOPOLOGY_HINTS} is deprecated, please use {TOPOLOGY_MODE} instead"
+        ));
     }
     spec.get("clusterIPs")
         .items()
         .filter_map(|ip| addresses::ip_warning(&ip))
         .for_each(|detail| warn(&detail));
     if headless {
-        for name in ["loadBalancerIP", "externalIPs"].iter().filter(|name| set(name)) {
+        for name in ["loadBalancerIP", "externalIPs"].iter().filter(|name| is_set(name)) {
             warn(&format!("spec.{name} is ignored for headless services"));
         }
         if spec.get("sessionAffinity").text() != "None" {
@@ -390,7 +394,7 @@ pub(crate) fn warnings(new: &Document) -> Vec<String> {
         .items()
         .filter_map(|ip| addresses::ip_warning(&ip))
         .for_each(|detail| warn(&detail));
-    if set("externalIPs") && !headless && !by_name {
+    if is_set("externalIPs") && !headless && !is_external_name {
         warn("spec.externalIPs is deprecated and may no longer be implemented in some clusters");
     }
     addresses::ip_warning(&spec.get("loadBalancerIP")).iter().for_each(|detail| warn(detail));
@@ -399,22 +403,22 @@ pub(crate) fn warnings(new: &Document) -> Vec<String> {
         .items()
         .flat_map(|range| addresses::cidr_warnings(range.text(), &range.field))
         .for_each(|detail| warn(&detail));
-    if by_name && set("externalIPs") {
+    if is_external_name && is_set("externalIPs") {
         warn("spec.externalIPs is ignored when spec.type is \"ExternalName\"");
     }
-    if !by_name && set("externalName") {
+    if !is_external_name && is_set("externalName") {
         warn("spec.externalName is ignored when spec.type is not \"ExternalName\"");
     }
     if spec.get("trafficDistribution").text() == "PreferClose" {
         warn("spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"");
     }
-    all
+    messages
 }
 
 pub(crate) fn status_warnings(new: &Document) -> Vec<String> {
     let ingress = FieldCursor::top(new, "status").get("loadBalancer").get("ingress");
-    let named = ingress
+    let ips = ingress
         .items()
-        .map(|one| FieldCursor::new(one.value.get("ip").filter(|ip| **ip != Value::Null), one.field));
-    named.filter_map(|ip| addresses::ip_warning(&ip)).collect()
+        .map(|entry| FieldCursor::new(entry.value.get("ip").filter(|ip| **ip != Value::Null), entry.field));
+    ips.filter_map(|ip| addresses::ip_warning(&ip)).collect()
 }

@@ -7,23 +7,23 @@ pub(crate) fn check(name: &str) -> Vec<String> {
     if name.is_empty() {
         return vec!["timeZone must be nil or non-empty string".to_owned()];
     }
-    let fits = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_' | b'+');
-    let odd = |part: &str| {
+    let is_allowed_byte = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_' | b'+');
+    let is_invalid_part = |part: &str| {
         matches!(part, "." | "..")
             || part.starts_with('-')
             || !(1..=14).contains(&part.len())
-            || !part.bytes().all(fits)
+            || !part.bytes().all(is_allowed_byte)
     };
-    if name.split('/').any(odd) {
+    if name.split('/').any(is_invalid_part) {
         return vec![unknown()];
     }
     if name.eq_ignore_ascii_case("local") {
-        let mut all = vec![
+        let mut violations = vec![
             "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones".to_owned(),
         ];
         // Go recognizes `Local` only with this exact spelling.
-        all.extend((name != "Local").then(unknown));
-        return all;
+        violations.extend((name != "Local").then(unknown));
+        return violations;
     }
     if jiff::tz::TimeZone::get(name).is_err() { vec![unknown()] } else { Vec::new() }
 }
@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     fn accepts_only_iana_time_zones() {
-        for (name, found) in [
+        for (name, expected_errors) in [
             ("Europe/Berlin", 0),
             ("UTC", 0),
             ("", 1),
@@ -42,7 +42,7 @@ mod tests {
             ("../etc/passwd", 1),
             ("Europe/Nowhere", 1),
         ] {
-            assert_eq!(check(name).len(), found, "{name:?}");
+            assert_eq!(check(name).len(), expected_errors, "{name:?}");
         }
     }
 }

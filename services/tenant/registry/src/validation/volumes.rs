@@ -9,9 +9,11 @@ use serde_json::Value;
 
 use super::cursor::{ErrorList, FieldCursor, items_up_to};
 use super::pod::SpecOwner;
-use super::volume_sources::{self as sources, file_path, no_back_steps, relative_path};
+use super::volume_sources::{
+    self as sources, validate_file_path, validate_no_back_steps, validate_relative_path,
+};
 use super::{containers, meta, names};
-use crate::kinds::storage::claim_spec;
+use crate::kinds::storage::validate_claim_spec;
 
 /// Maximum number of volumes. This limit is not upstream's. The scheduler compares them with the volumes of
 /// all pods on a node.
@@ -63,73 +65,76 @@ pub(crate) fn validate<'a>(
     owner: SpecOwner<'_>,
     errors: &mut ErrorList,
 ) -> ValidVolumes<'a> {
-    let mut known = ValidVolumes::new();
+    let mut valid_volumes = ValidVolumes::new();
     let volumes = items_up_to(volumes, MAX_VOLUMES, errors);
-    let made: HashSet<String> = volumes
+    let ephemeral_claims: HashSet<String> = volumes
         .iter()
         .filter(|volume| volume.get("ephemeral").is_set() && !owner.pod_name().is_empty())
         .map(|volume| format!("{}-{}", owner.pod_name(), volume.get("name").text()))
         .collect();
     for volume in &volumes {
-        let before = errors.len();
+        let initial_error_count = errors.len();
         let name = volume.get("name");
-        source(volume, owner, errors);
+        validate_volume_source(volume, owner, errors);
         if name.require(errors) {
             name.report_invalid(errors, names::dns_label(name.text()));
         }
-        if known.contains_key(name.text()) {
+        if valid_volumes.contains_key(name.text()) {
             errors.push(name.duplicate());
         }
-        if errors.len() == before {
-            known.insert(name.text(), volume.clone());
+        if errors.len() == initial_error_count {
+            valid_volumes.insert(name.text(), volume.clone());
         }
         let claim = volume.get("persistentVolumeClaim").get("claimName");
-        if claim.is_set() && made.contains(claim.text()) {
+        if claim.is_set() && ephemeral_claims.contains(claim.text()) {
             errors.push(claim.invalid("must not reference a PVC that gets created for an ephemeral volume"));
         }
     }
-    known
+    valid_volumes
 }
 
-fn source(volume: &FieldCursor<'_>, owner: SpecOwner<'_>, errors: &mut ErrorList) {
-    let Some((kind, at)) = sources::single_source(volume, &SOURCES, errors) else { return };
+fn validate_volume_source(volume: &FieldCursor<'_>, owner: SpecOwner<'_>, errors: &mut ErrorList) {
+    let Some((kind, source_field)) = sources::single_source(volume, &SOURCES, errors) else { return };
     let name = volume.get("name");
     match kind {
         "emptyDir" => {
-            let limit = api_machinery::Quantity::from_json(at.get("sizeLimit").value);
+            let limit = api_machinery::Quantity::from_json(source_field.get("sizeLimit").value);
             if limit.is_ok_and(|limit| limit.is_negative()) {
                 let detail = "SizeLimit field must be a valid resource quantity";
-                errors.push(at.get("sizeLimit").forbidden(detail));
+                errors.push(source_field.get("sizeLimit").forbidden(detail));
             }
         }
         "gitRepo" => {
-            at.get("repository").require(errors);
-            relative_path(&at.get("directory"), errors);
+            source_field.get("repository").require(errors);
+            validate_relative_path(&source_field.get("directory"), errors);
         }
         "secret" | "configMap" => {
-            at.get(if kind == "secret" { "secretName" } else { "name" }).require(errors);
-            mode(&at.get("defaultMode"), errors);
-            at.get("items").items().for_each(|item| key_path(&item, errors));
+            source_field.get(if kind == "secret" { "secretName" } else { "name" }).require(errors);
+            validate_file_mode(&source_field.get("defaultMode"), errors);
+            source_field.get("items").items().for_each(|item| validate_key_to_path(&item, errors));
         }
         "downwardAPI" => {
-            mode(&at.get("defaultMode"), errors);
-            at.get("items").items().for_each(|item| downward_file(&item, &at, errors));
+            validate_file_mode(&source_field.get("defaultMode"), errors);
+            source_field
+                .get("items")
+                .items()
+                .for_each(|item| validate_downward_api_file(&item, &source_field, errors));
         }
-        "projected" => projected(&at, errors),
+        "projected" => validate_projected(&source_field, errors),
         "persistentVolumeClaim" => {
-            at.get("claimName").require(errors);
+            source_field.get("claimName").require(errors);
         }
         "ephemeral" => {
-            let template = at.get("volumeClaimTemplate");
+            let template = source_field.get("volumeClaimTemplate");
             if template.is_set() {
                 let metadata = template.get("metadata");
-                let (notes, labels) = (metadata.get("annotations"), metadata.get("labels"));
-                errors.extend(meta::annotations(Some(notes.value), &notes.field));
-                errors.extend(meta::labels(Some(labels.value), &labels.field));
+                let (annotations, labels) = (metadata.get("annotations"), metadata.get("labels"));
+                errors.extend(meta::validate_annotations(Some(annotations.value), &annotations.field));
+                errors.extend(meta::validate_labels(Some(labels.value), &labels.field));
                 let others =
                     metadata.members().filter(|(name, _)| !matches!(*name, "annotations" | "labels"));
                 errors.extend(others.map(|(name, _)| metadata.field.child(name).forbidden("cannot be set")));
-                claim_spec(&template.get("spec"), errors);
+                validate_claim_spec(&template.get("spec"), errors);
             } else {
                 errors.push(template.required(""));
             }
@@ -144,50 +149,62 @@ fn source(volume: &FieldCursor<'_>, owner: SpecOwner<'_>, errors: &mut ErrorList
         }
         "image" => {
             if matches!(owner, SpecOwner::Pod(_)) {
-                at.get("reference").require(errors);
+                source_field.get("reference").require(errors);
             }
-            at.get("pullPolicy").must_be_one_of(errors, &containers::PULL_POLICIES);
+            source_field.get("pullPolicy").must_be_one_of(errors, &containers::PULL_POLICIES);
         }
         "csi" => {
-            sources::source(kind, &at, sources::SourceOwner::Pod { volume: name.text() }, errors);
-            let secret = at.get("nodePublishSecretRef");
+            sources::validate_source(
+                kind,
+                &source_field,
+                sources::SourceOwner::Pod { volume: name.text() },
+                errors,
+            );
+            let secret = source_field.get("nodePublishSecretRef");
             if secret.is_set() && secret.get("name").require(errors) {
                 let name = secret.get("name").text();
                 let reasons = names::dns_subdomain(name).into_iter();
-                errors.extend(reasons.map(|detail| at.field.child("name").invalid(name, detail)));
+                errors.extend(reasons.map(|detail| source_field.field.child("name").invalid(name, detail)));
             }
         }
-        _ => sources::source(kind, &at, sources::SourceOwner::Pod { volume: name.text() }, errors),
+        _ => sources::validate_source(
+            kind,
+            &source_field,
+            sources::SourceOwner::Pod { volume: name.text() },
+            errors,
+        ),
     }
 }
 
-fn projected(at: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_projected(projected: &FieldCursor<'_>, errors: &mut ErrorList) {
     const KINDS: [&str; 4] = ["configMap", "downwardAPI", "secret", "serviceAccountToken"];
-    mode(&at.get("defaultMode"), errors);
+    validate_file_mode(&projected.get("defaultMode"), errors);
     let mut paths = HashSet::new();
-    for source in at.get("sources").items() {
+    for source in projected.get("sources").items() {
         for kind in ["secret", "configMap"] {
-            let one = source.get(kind);
-            if !one.is_set() {
+            let projection = source.get(kind);
+            if !projection.is_set() {
                 continue;
             }
-            one.get("name").require(errors);
+            projection.get("name").require(errors);
             let mut conflicts = false;
-            for item in one.get("items").items() {
-                key_path(&item, errors);
+            for item in projection.get("items").items() {
+                validate_key_to_path(&item, errors);
                 let path = item.get("path").text();
                 conflicts |= !path.is_empty() && !paths.insert(path);
             }
             if conflicts {
-                errors.push(at.field.invalid(one.get("name").text(), "conflicting duplicate paths"));
+                errors.push(
+                    projected.field.invalid(projection.get("name").text(), "conflicting duplicate paths"),
+                );
             }
         }
         let downward = source.get("downwardAPI");
         for item in downward.get("items").items() {
-            downward_file(&item, &downward, errors);
+            validate_downward_api_file(&item, &downward, errors);
             let path = item.get("path").text();
             if !path.is_empty() && !paths.insert(path) {
-                errors.push(at.field.invalid(path, "conflicting duplicate paths"));
+                errors.push(projected.field.invalid(path, "conflicting duplicate paths"));
             }
         }
         let token = source.get("serviceAccountToken");
@@ -200,9 +217,9 @@ fn projected(at: &FieldCursor<'_>, errors: &mut ErrorList) {
                 errors.push(seconds.invalid_number("may not specify a duration larger than 2^32 seconds"));
             }
             // Upstream reports this on the volume instead of the source.
-            let path = FieldCursor::new(Some(token.get("path").value), at.field.child("path"));
+            let path = FieldCursor::new(Some(token.get("path").value), projected.field.child("path"));
             if path.require(errors) {
-                file_path(&path, errors);
+                validate_file_path(&path, errors);
             }
         }
         if KINDS.iter().filter(|kind| source.get(kind).is_set()).count() > 1 {
@@ -211,81 +228,85 @@ fn projected(at: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-fn mode(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    if !(0..=0o777).contains(&at.number()) {
-        errors.push(at.invalid("must be a number between 0 and 0777 (octal), both inclusive"));
+fn validate_file_mode(mode: &FieldCursor<'_>, errors: &mut ErrorList) {
+    if !(0..=0o777).contains(&mode.number()) {
+        errors.push(mode.invalid("must be a number between 0 and 0777 (octal), both inclusive"));
     }
 }
 
-fn key_path(item: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_key_to_path(item: &FieldCursor<'_>, errors: &mut ErrorList) {
     item.get("key").require(errors);
     item.get("path").require(errors);
-    file_path(&item.get("path"), errors);
-    mode(&item.get("mode"), errors);
+    validate_file_path(&item.get("path"), errors);
+    validate_file_mode(&item.get("mode"), errors);
 }
 
 /// Validates a downward API file. As upstream, errors are reported on `volume`.
-fn downward_file(item: &FieldCursor<'_>, volume: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_downward_api_file(item: &FieldCursor<'_>, volume: &FieldCursor<'_>, errors: &mut ErrorList) {
     let item = FieldCursor::new(Some(item.value), volume.field.clone());
     item.get("path").require(errors);
-    file_path(&item.get("path"), errors);
+    validate_file_path(&item.get("path"), errors);
     let (field, resource) = (item.get("fieldRef"), item.get("resourceFieldRef"));
     match (field.is_set(), resource.is_set()) {
         (false, false) => errors.push(item.required("one of fieldRef and resourceFieldRef is required")),
-        (false, true) => containers::resource_field(&resource, true, errors),
-        (true, both) => {
-            containers::field_ref(&field, &DOWNWARD_FIELDS, errors);
-            if both {
+        (false, true) => containers::validate_resource_field_ref(&resource, true, errors),
+        (true, has_resource) => {
+            containers::validate_field_ref(&field, &DOWNWARD_FIELDS, errors);
+            if has_resource {
                 let detail = "fieldRef and resourceFieldRef can not be specified simultaneously";
                 errors.push(item.field.invalid("resource", detail));
             }
         }
     }
-    mode(&item.get("mode"), errors);
+    validate_file_mode(&item.get("mode"), errors);
 }
 
 /// Validates a container's volume mounts and volume devices.
-pub(crate) fn mounts(container: &FieldCursor<'_>, known: &ValidVolumes<'_>, errors: &mut ErrorList) {
+pub(crate) fn validate_mounts(
+    container: &FieldCursor<'_>,
+    valid_volumes: &ValidVolumes<'_>,
+    errors: &mut ErrorList,
+) {
     let (mounts, devices) = (container.get("volumeMounts"), container.get("volumeDevices"));
-    let (mounted, mounted_at) = (mounts.texts("name"), mounts.texts("mountPath"));
-    let (given, given_at) = (devices.texts("name"), devices.texts("devicePath"));
+    let (mount_names, mount_paths) = (mounts.texts("name"), mounts.texts("mountPath"));
+    let (device_names, device_paths) = (devices.texts("name"), devices.texts("devicePath"));
     let mut paths = HashSet::new();
     for mount in mounts.items() {
         let (name, path) = (mount.get("name"), mount.get("mountPath"));
         name.require(errors);
-        if !known.contains_key(name.text()) {
+        if !valid_volumes.contains_key(name.text()) {
             errors.push(name.field.not_found(name.text()));
         }
         path.require(errors);
         if !paths.insert(path.text()) {
             errors.push(path.invalid("must be unique"));
         }
-        if given.contains(name.text()) {
+        if device_names.contains(name.text()) {
             errors.push(name.invalid("must not already exist in volumeDevices"));
         }
-        if given_at.contains(path.text()) {
+        if device_paths.contains(path.text()) {
             errors.push(path.invalid("must not already exist as a path in volumeDevices"));
         }
         // Upstream reports the following errors on the list instead of the item.
-        let of_list = |name: &str| FieldCursor::new(mount.value.get(name), mounts.field.child(name));
-        let (sub, expression) = (of_list("subPath"), of_list("subPathExpr"));
-        relative_path(&sub, errors);
+        let field_on_list = |name: &str| FieldCursor::new(mount.value.get(name), mounts.field.child(name));
+        let (sub_path, expression) = (field_on_list("subPath"), field_on_list("subPathExpr"));
+        validate_relative_path(&sub_path, errors);
         if !expression.is_empty() {
-            if !sub.is_empty() {
+            if !sub_path.is_empty() {
                 let detail = "subPathExpr and subPath are mutually exclusive";
                 errors.push(mount.get("subPathExpr").invalid(detail));
             }
-            relative_path(&expression, errors);
+            validate_relative_path(&expression, errors);
         }
-        let propagation = of_list("mountPropagation");
-        propagation.one_of(errors, &["Bidirectional", "HostToContainer", "None"]);
+        let propagation = field_on_list("mountPropagation");
+        propagation.check_one_of(errors, &["Bidirectional", "HostToContainer", "None"]);
         let privileged = container.get("securityContext").get("privileged").value == &Value::Bool(true);
         if propagation.text() == "Bidirectional" && !privileged {
             let detail = "Bidirectional mount propagation is available only to privileged containers";
             errors.push(propagation.forbidden(detail));
         }
-        let recursive = of_list("recursiveReadOnly");
-        recursive.one_of(errors, &["Disabled", "Enabled", "IfPossible"]);
+        let recursive = field_on_list("recursiveReadOnly");
+        recursive.check_one_of(errors, &["Disabled", "Enabled", "IfPossible"]);
         if matches!(recursive.text(), "Enabled" | "IfPossible") {
             if !mount.get("readOnly").flag() {
                 errors.push(recursive.forbidden("may only be specified when readOnly is true"));
@@ -303,7 +324,7 @@ pub(crate) fn mounts(container: &FieldCursor<'_>, known: &ValidVolumes<'_>, erro
         if !name.is_empty() && !names.insert(name.text()) {
             errors.push(name.invalid("must be unique"));
         }
-        match known.get(name.text()) {
+        match valid_volumes.get(name.text()) {
             None => errors.push(name.field.not_found(name.text())),
             Some(volume) => {
                 if !volume.get("persistentVolumeClaim").is_set() && !volume.get("ephemeral").is_set() {
@@ -316,17 +337,17 @@ pub(crate) fn mounts(container: &FieldCursor<'_>, known: &ValidVolumes<'_>, erro
         if paths.contains(path.text()) {
             errors.push(path.invalid("must be unique"));
         }
-        let mut wrong = Vec::new();
-        no_back_steps(&path, &mut wrong);
-        if wrong.is_empty() {
+        let mut back_step_errors = Vec::new();
+        validate_no_back_steps(&path, &mut back_step_errors);
+        if back_step_errors.is_empty() {
             paths.insert(path.text());
         } else {
             errors.push(path.invalid("can not contain backsteps ('..')"));
         }
-        if mounted.contains(name.text()) {
+        if mount_names.contains(name.text()) {
             errors.push(name.invalid("must not already exist in volumeMounts"));
         }
-        if mounted_at.contains(path.text()) {
+        if mount_paths.contains(path.text()) {
             errors.push(path.invalid("must not already exist as a path in volumeMounts"));
         }
     }

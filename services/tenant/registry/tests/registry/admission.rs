@@ -29,21 +29,24 @@ fn pod(name: &str, change: impl FnOnce(&mut Document)) -> Value {
 #[tokio::test]
 async fn admission_fills_in_pod_defaults() {
     let cluster = cluster().await;
-    let made = cluster.create("pods", pod("p", |_| {})).await.unwrap();
-    assert_eq!(made.get_str("spec.serviceAccountName"), Some("default"));
-    assert_eq!(made.get_i64("spec.priority"), Some(0));
-    assert_eq!(made.get_str("spec.preemptionPolicy"), Some("PreemptLowerPriority"));
-    let volume = &made.get_array("spec.volumes")[0];
+    let created = cluster.create("pods", pod("p", |_| {})).await.unwrap();
+    assert_eq!(created.get_str("spec.serviceAccountName"), Some("default"));
+    assert_eq!(created.get_i64("spec.priority"), Some(0));
+    assert_eq!(created.get_str("spec.preemptionPolicy"), Some("PreemptLowerPriority"));
+    let volume = &created.get_array("spec.volumes")[0];
     assert!(volume["name"].as_str().unwrap().starts_with("kube-api-access-"));
     assert_eq!(volume["projected"]["sources"].as_array().map(Vec::len), Some(3));
-    let mount = &made.get_array("spec.containers")[0]["volumeMounts"][0];
+    let mount = &created.get_array("spec.containers")[0]["volumeMounts"][0];
     assert_eq!(mount["mountPath"], "/var/run/secrets/kubernetes.io/serviceaccount");
-    let tolerated: Vec<&str> =
-        made.get_array("spec.tolerations").iter().map(|one| one["key"].as_str().unwrap()).collect();
+    let tolerated: Vec<&str> = created
+        .get_array("spec.tolerations")
+        .iter()
+        .map(|toleration| toleration["key"].as_str().unwrap())
+        .collect();
     assert_eq!(tolerated, ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"]);
     // Writing the pod back unchanged is a no-op.
-    let again = cluster.update("pods", made.clone()).await.unwrap();
-    assert_eq!(again.resource_version(), made.resource_version());
+    let rewritten = cluster.update("pods", created.clone()).await.unwrap();
+    assert_eq!(rewritten.resource_version(), created.resource_version());
     let declined = cluster
         .create("pods", pod("q", |pod| pod.set("spec.automountServiceAccountToken", false)))
         .await
@@ -113,15 +116,15 @@ async fn concurrent_creates_never_exceed_quota() {
         "used": {"configmaps": "0", "pods": "0", "requests.cpu": "0"}}),
     );
     cluster.status("resourcequotas", quota).await.unwrap();
-    let mut asking = tokio::task::JoinSet::new();
-    for at in 0..20 {
+    let mut requests = tokio::task::JoinSet::new();
+    for index in 0..20 {
         let cluster = cluster.clone();
-        asking.spawn(async move {
-            cluster.create("configmaps", json!({"metadata": {"name": format!("m{at}")}})).await.map(|_| ())
+        requests.spawn(async move {
+            cluster.create("configmaps", json!({"metadata": {"name": format!("m{index}")}})).await.map(|_| ())
         });
     }
-    let outcomes = asking.join_all().await;
-    assert_eq!(outcomes.iter().filter(|one| one.is_ok()).count(), 5);
+    let outcomes = requests.join_all().await;
+    assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), 5);
     let refused = outcomes.into_iter().find_map(Result::err).unwrap();
     assert!(
         refused.message.ends_with("is forbidden: exceeded quota: q, requested: configmaps=1, used: configmaps=5, limited: configmaps=5"),
@@ -131,19 +134,19 @@ async fn concurrent_creates_never_exceed_quota() {
     assert_eq!(used.get("status.used.configmaps"), Some(&json!("5")));
     let status = cluster.create("pods", pod("p", |_| {})).await.unwrap_err();
     assert_eq!(status.message, "pods \"p\" is forbidden: failed quota: q: must specify requests.cpu for: c");
-    let asks = |name: &str, cpu: &str| {
+    let pod_with_cpu = |name: &str, cpu: &str| {
         let resources = json!({"requests": {"cpu": cpu}});
         pod(name, |pod| {
             pod.set("spec.containers", json!([{"name": "c", "image": "web", "resources": resources}]))
         })
     };
-    let status = cluster.create("pods", asks("p", "2")).await.unwrap_err();
+    let status = cluster.create("pods", pod_with_cpu("p", "2")).await.unwrap_err();
     assert!(
         status.message.contains("requested: requests.cpu=2, used: requests.cpu=0, limited: requests.cpu=1"),
         "{status}"
     );
-    cluster.create("pods", asks("p", "500m")).await.unwrap();
-    let status = cluster.create("pods", asks("p2", "100m")).await.unwrap_err();
+    cluster.create("pods", pod_with_cpu("p", "500m")).await.unwrap();
+    let status = cluster.create("pods", pod_with_cpu("p2", "100m")).await.unwrap_err();
     assert!(status.message.contains("requested: pods=1, used: pods=1, limited: pods=1"), "{status}");
 }
 
@@ -153,13 +156,13 @@ async fn limit_ranges_fill_and_bound() {
     let range = json!({"metadata": {"name": "l"}, "spec": {"limits": [
         {"type": "Container", "max": {"cpu": "1"}, "default": {"cpu": "500m"}, "defaultRequest": {"cpu": "100m"}}]}});
     cluster.create("limitranges", range).await.unwrap();
-    let made = cluster.create("pods", pod("p", |_| {})).await.unwrap();
+    let created = cluster.create("pods", pod("p", |_| {})).await.unwrap();
     assert_eq!(
-        made.get_array("spec.containers")[0]["resources"],
+        created.get_array("spec.containers")[0]["resources"],
         json!({"limits": {"cpu": "500m"}, "requests": {"cpu": "100m"}})
     );
     assert_eq!(
-        made.annotation("kubernetes.io/limit-ranger"),
+        created.annotation("kubernetes.io/limit-ranger"),
         Some("LimitRanger plugin set: cpu request for container c; cpu limit for container c")
     );
     let greedy = json!([{"name": "c", "image": "web", "resources": {"limits": {"cpu": "2"}}}]);
@@ -188,15 +191,15 @@ async fn pod_security_labels_are_enforced() {
     );
     cluster.ctx.warnings.take();
     cluster.create("pods", pod("p", |pod| pod.set("metadata.namespace", "safe"))).await.unwrap();
-    let warned = cluster.ctx.warnings.take();
+    let warnings = cluster.ctx.warnings.take();
     assert!(
-        warned.iter().any(|text| text
+        warnings.iter().any(|text| text
             .starts_with("would violate PodSecurity \"restricted:latest\": allowPrivilegeEscalation")),
-        "{warned:?}"
+        "{warnings:?}"
     );
-    let wrong =
+    let invalid =
         json!({"metadata": {"name": "bad", "labels": {"pod-security.kubernetes.io/enforce": "high"}}});
-    assert_eq!(cluster.create("namespaces", wrong).await.unwrap_err().code, 422);
+    assert_eq!(cluster.create("namespaces", invalid).await.unwrap_err().code, 422);
 }
 
 #[tokio::test]
@@ -210,12 +213,12 @@ async fn node_restriction_limits_kubelets() {
         ctx: RequestContext::for_user(user),
     };
     let node = |name: &str, label: &str| json!({"metadata": {"name": name, "labels": {label: "x"}}, "status": {"capacity": {"cpu": "2"}}});
-    let made = kubelet.create("nodes", node("n1", "kubernetes.io/hostname")).await.unwrap();
-    assert_eq!(made.get_array("spec.taints")[0]["key"], "node.kubernetes.io/not-ready");
-    assert_eq!(made.get("status.allocatable.cpu"), Some(&json!("2")));
+    let created = kubelet.create("nodes", node("n1", "kubernetes.io/hostname")).await.unwrap();
+    assert_eq!(created.get_array("spec.taints")[0]["key"], "node.kubernetes.io/not-ready");
+    assert_eq!(created.get("status.allocatable.cpu"), Some(&json!("2")));
     let status = kubelet.create("nodes", node("n2", "kubernetes.io/hostname")).await.unwrap_err();
     assert_eq!(status.message, "nodes \"n2\" is forbidden: node \"n1\" is not allowed to modify node \"n2\"");
-    let mut marked = made.clone();
+    let mut marked = created.clone();
     marked.set("metadata.labels", json!({"node-restriction.kubernetes.io/pool": "gold"}));
     assert!(
         kubelet
@@ -225,7 +228,7 @@ async fn node_restriction_limits_kubelets() {
             .message
             .contains("is not allowed to modify labels")
     );
-    let mut untainted = made;
+    let mut untainted = created;
     untainted.remove("spec.taints");
     assert!(
         kubelet
@@ -247,12 +250,13 @@ async fn claims_get_default_class_and_protection_finalizer() {
     cluster.create("storage.k8s.io/v1/storageclasses", class).await.unwrap();
     let claim = json!({"metadata": {"name": "c"}, "spec": {"accessModes": ["ReadWriteOnce"],
         "resources": {"requests": {"storage": "1024Mi"}}}});
-    let made = cluster.create("persistentvolumeclaims", claim).await.unwrap();
-    assert_eq!(made.get_str("spec.storageClassName"), Some("fast"));
-    assert_eq!(made.finalizers(), ["kubernetes.io/pvc-protection"]);
-    assert_eq!(made.get("spec.resources.requests.storage"), Some(&json!("1Gi")));
-    let left = cluster.delete("persistentvolumeclaims", "default/c", DeleteOptions::default()).await.unwrap();
-    assert!(left.is_some_and(|left| left.is_deleting()));
+    let created = cluster.create("persistentvolumeclaims", claim).await.unwrap();
+    assert_eq!(created.get_str("spec.storageClassName"), Some("fast"));
+    assert_eq!(created.finalizers(), ["kubernetes.io/pvc-protection"]);
+    assert_eq!(created.get("spec.resources.requests.storage"), Some(&json!("1Gi")));
+    let remaining =
+        cluster.delete("persistentvolumeclaims", "default/c", DeleteOptions::default()).await.unwrap();
+    assert!(remaining.is_some_and(|remaining| remaining.is_deleting()));
 }
 
 #[tokio::test]
@@ -289,7 +293,7 @@ async fn storage_objects_get_protection_finalizers() {
         ("persistentvolumeclaims", claim, "kubernetes.io/pvc-protection"),
         ("storage.k8s.io/v1/volumeattributesclasses", class, "kubernetes.io/vac-protection"),
     ] {
-        let made = cluster.create(resource, value).await.unwrap();
-        assert_eq!(made.finalizers(), [finalizer], "{resource}");
+        let created = cluster.create(resource, value).await.unwrap();
+        assert_eq!(created.finalizers(), [finalizer], "{resource}");
     }
 }

@@ -23,7 +23,7 @@ impl RecordingPlugin {
         new: Option<&Document>,
         old: Option<&Document>,
     ) {
-        let shown = |document: Option<&Document>| match document {
+        let describe = |document: Option<&Document>| match document {
             Some(document) => {
                 let replicas = document.get_i64("spec.replicas").map(|count| format!("({count})"));
                 let uid = if document.uid().is_empty() { "" } else { " with uid" };
@@ -41,8 +41,8 @@ impl RecordingPlugin {
             attributes.gvr.resource,
             attributes.subresource,
             attributes.gvk.kind,
-            shown(old),
-            shown(new),
+            describe(old),
+            describe(new),
         ));
     }
 }
@@ -79,24 +79,28 @@ async fn admission_inputs_match_upstream() {
     let check = |expected: &[&str]| assert_eq!(std::mem::take(&mut *recorder.0.lock()), expected);
 
     // The name and UID are generated after mutating admission.
-    let made = json!({"metadata": {"generateName": "made-", "uid": "mine"}, "data": {"a": "b"}});
-    let made = cluster.create("configmaps", made).await.unwrap();
+    let created = json!({"metadata": {"generateName": "made-", "uid": "mine"}, "data": {"a": "b"}});
+    let created = cluster.create("configmaps", created).await.unwrap();
     check(&[
         "admit CREATE configmaps/ \"\" as ConfigMap: nothing -> ConfigMap",
         "validate CREATE configmaps/ \"made-…\" as ConfigMap: nothing -> ConfigMap with uid",
     ]);
-    assert_eq!(made.labels().get("seen").map(String::as_str), Some("yes"));
-    let owned = |document: &Document| document.get_array("metadata.managedFields")[0]["fieldsV1"].clone();
+    assert_eq!(created.labels().get("seen").map(String::as_str), Some("yes"));
+    let owned_fields =
+        |document: &Document| document.get_array("metadata.managedFields")[0]["fieldsV1"].clone();
     let name = json!({"f:generateName": {}});
     let submitted = json!({"f:data": {".": {}, "f:a": {}}, "f:metadata": name});
-    assert_eq!(owned(&made), submitted, "the label added by admission has no manager");
+    assert_eq!(owned_fields(&created), submitted, "the label added by admission has no manager");
 
-    let mut changed = made.clone();
+    let mut changed = created.clone();
     changed.set("data.b", "c");
     changed.metadata_mut().remove("labels");
     let changed = cluster.update("configmaps", changed).await.unwrap();
     assert_eq!(changed.labels().len(), 1);
-    assert_eq!(owned(&changed), json!({"f:data": {".": {}, "f:a": {}, "f:b": {}}, "f:metadata": name}));
+    assert_eq!(
+        owned_fields(&changed),
+        json!({"f:data": {".": {}, "f:a": {}, "f:b": {}}, "f:metadata": name})
+    );
     check(&[
         "admit UPDATE configmaps/ \"made-…\" as ConfigMap: ConfigMap with uid -> ConfigMap with uid",
         "validate UPDATE configmaps/ \"made-…\" as ConfigMap: ConfigMap with uid -> ConfigMap with uid",
@@ -157,9 +161,9 @@ async fn resource_version_set_by_admission_is_enforced() {
         (500, "resourceVersion should not be set on objects to be created")
     );
 
-    let mut made = cluster.create("configmaps", json!({"metadata": {"name": "a"}})).await.unwrap();
-    made.set("metadata.labels.revise", "yes");
-    let refused = cluster.update("configmaps", made).await.unwrap_err();
+    let mut created = cluster.create("configmaps", json!({"metadata": {"name": "a"}})).await.unwrap();
+    created.set("metadata.labels.revise", "yes");
+    let refused = cluster.update("configmaps", created).await.unwrap_err();
     let expected = "Operation cannot be fulfilled on configmaps \"a\": the object has been modified; please apply your changes to the latest version and try again";
     assert_eq!((refused.code, &*refused.message), (409, expected));
 }
@@ -168,7 +172,7 @@ async fn resource_version_set_by_admission_is_enforced() {
 async fn mutating_admission_runs_before_validation() {
     let recorder = Arc::new(RecordingPlugin::default());
     let cluster = cluster_with(Arc::new(AdmissionChain::new(vec![recorder.clone()]))).await;
-    let made = cluster.create("configmaps", json!({"metadata": {"name": "a"}})).await.unwrap();
+    let created = cluster.create("configmaps", json!({"metadata": {"name": "a"}})).await.unwrap();
     let pod = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     let pod = cluster.create("pods", pod).await.unwrap();
     let with = |object: &Document, path: &str, value: Value| {
@@ -176,7 +180,7 @@ async fn mutating_admission_runs_before_validation() {
         object.set(path, value);
         object
     };
-    let stale = with(&with(&made, "data.a", json!("b")), "metadata.resourceVersion", json!("1"));
+    let stale = with(&with(&created, "data.a", json!("b")), "metadata.resourceVersion", json!("1"));
     let longer =
         with(&pod, "spec.containers", json!([{"name": "c", "image": "i"}, {"name": "d", "image": "i"}]));
     let capital = with(&pod, "spec.ephemeralContainers", json!([{"name": "E", "image": "i"}]));

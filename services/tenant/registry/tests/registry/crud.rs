@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tenant_client::{DeleteOptions, PatchRequest, PropagationPolicy};
 use tenant_registry::{FieldValidation, RequestContext};
 
-fn map(name: &str) -> Value {
+fn config_map(name: &str) -> Value {
     json!({"metadata": {"name": name}, "data": {"k": "v"}})
 }
 
@@ -17,7 +17,7 @@ fn pod(name: &str) -> Value {
 #[tokio::test]
 async fn create_sets_system_fields() {
     let cluster = cluster().await;
-    let created = cluster.create("configmaps", map("a")).await.unwrap();
+    let created = cluster.create("configmaps", config_map("a")).await.unwrap();
     assert_eq!(created.namespace(), "default");
     assert_eq!(created.uid().len(), 36);
     assert_eq!(created.get_str("metadata.creationTimestamp"), Some("2026-11-30T21:00:00Z"));
@@ -32,9 +32,9 @@ async fn create_sets_system_fields() {
 #[tokio::test]
 async fn create_errors_match_upstream() {
     let cluster = cluster().await;
-    cluster.create("configmaps", map("a")).await.unwrap();
+    cluster.create("configmaps", config_map("a")).await.unwrap();
     for (value, code, message) in [
-        (map("a"), 409, "configmaps \"a\" already exists"),
+        (config_map("a"), 409, "configmaps \"a\" already exists"),
         (
             json!({"metadata": {}}),
             422,
@@ -80,16 +80,17 @@ async fn generated_names_differ() {
     let cluster = cluster().await;
     let mut names = std::collections::HashSet::new();
     for _ in 0..20 {
-        let made = cluster.create("configmaps", json!({"metadata": {"generateName": "x-"}})).await.unwrap();
-        assert!(made.name().starts_with("x-") && made.name().len() == 7, "{}", made.name());
-        assert!(names.insert(made.name().to_owned()));
+        let created =
+            cluster.create("configmaps", json!({"metadata": {"generateName": "x-"}})).await.unwrap();
+        assert!(created.name().starts_with("x-") && created.name().len() == 7, "{}", created.name());
+        assert!(names.insert(created.name().to_owned()));
     }
 }
 
 #[tokio::test]
 async fn stale_resource_version_conflicts_and_missing_one_overwrites() {
     let cluster = cluster().await;
-    let first = cluster.create("configmaps", map("a")).await.unwrap();
+    let first = cluster.create("configmaps", config_map("a")).await.unwrap();
     let mut second = first.clone();
     second.set("data.k", "two");
     let second = cluster.update("configmaps", second).await.unwrap();
@@ -105,8 +106,8 @@ async fn stale_resource_version_conflicts_and_missing_one_overwrites() {
     let third = cluster.update("configmaps", stale.clone()).await.unwrap();
     assert_ne!(third.resource_version(), second.resource_version());
     // A no-op update creates no revision.
-    let again = cluster.update("configmaps", stale).await.unwrap();
-    assert_eq!(again.resource_version(), third.resource_version());
+    let unchanged = cluster.update("configmaps", stale).await.unwrap();
+    assert_eq!(unchanged.resource_version(), third.resource_version());
     let mut other = third.clone();
     other.set("metadata.uid", "0190163d-8694-739b-aea5-966c26f8ad91");
     assert_eq!(cluster.update("configmaps", other).await.unwrap_err().code, 409);
@@ -118,11 +119,11 @@ async fn status_update_keeps_daemon_set_template_generation() {
     let set = json!({"metadata": {"name": "agent"},
         "spec": {"selector": {"matchLabels": {"a": "b"}}, "template": {"metadata": {"labels": {"a": "b"}},
             "spec": {"containers": [{"name": "c", "image": "agent"}]}}}});
-    let made = cluster.create("apps/v1/daemonsets", set).await.unwrap();
+    let created = cluster.create("apps/v1/daemonsets", set).await.unwrap();
     let count =
         |set: &Document| set.annotation("deprecated.daemonset.template.generation").map(str::to_owned);
-    assert_eq!(count(&made).as_deref(), Some("1"));
-    let mut status = made;
+    assert_eq!(count(&created).as_deref(), Some("1"));
+    let mut status = created;
     status.metadata_mut().remove("annotations");
     status.set("status.numberReady", 1);
     let status = cluster.status("apps/v1/daemonsets", status).await.unwrap();
@@ -132,7 +133,7 @@ async fn status_update_keeps_daemon_set_template_generation() {
 #[tokio::test]
 async fn update_cannot_set_deletion_fields() {
     let cluster = cluster().await;
-    cluster.create("configmaps", map("a")).await.unwrap();
+    cluster.create("configmaps", config_map("a")).await.unwrap();
     for (metadata, refused) in [
         (json!({"deletionTimestamp": "2020-01-01T00:00:00Z"}), Some("metadata.deletionTimestamp")),
         (json!({"deletionGracePeriodSeconds": 5}), Some("metadata.deletionGracePeriodSeconds")),
@@ -161,10 +162,10 @@ async fn spec_and_status_are_updated_separately() {
     let deployment = json!({"metadata": {"name": "web"}, "status": {"replicas": 9},
         "spec": {"selector": {"matchLabels": {"a": "b"}}, "template": {"metadata": {"labels": {"a": "b"}},
             "spec": {"containers": [{"name": "c", "image": "web"}]}}}});
-    let made = cluster.create("apps/v1/deployments", deployment).await.unwrap();
-    assert_eq!(made.generation(), 1);
-    assert_eq!(made.get("status"), Some(&json!({})));
-    let mut change = made.clone();
+    let created = cluster.create("apps/v1/deployments", deployment).await.unwrap();
+    assert_eq!(created.generation(), 1);
+    assert_eq!(created.get("status"), Some(&json!({})));
+    let mut change = created.clone();
     change.set("spec.replicas", 3);
     change.set("status.replicas", 3);
     let changed = cluster.update("apps/v1/deployments", change).await.unwrap();
@@ -185,7 +186,7 @@ async fn spec_and_status_are_updated_separately() {
 #[tokio::test]
 async fn patches_of_every_type() {
     let cluster = cluster().await;
-    cluster.create("configmaps", map("a")).await.unwrap();
+    cluster.create("configmaps", config_map("a")).await.unwrap();
     for (patch, expected) in [
         (PatchRequest::Merge(json!({"data": {"k": null, "m": "1"}})), json!({"m": "1"})),
         (
@@ -214,10 +215,10 @@ async fn patches_of_every_type() {
         manager: "ssa".to_owned(),
         force: false,
     };
-    let made = cluster.patch("configmaps", "default/n", new.clone()).await.unwrap();
-    assert_eq!(made.get_array("metadata.managedFields")[0]["operation"], "Apply");
-    let again = cluster.patch("configmaps", "default/n", new).await.unwrap();
-    assert_eq!(again.resource_version(), made.resource_version());
+    let created = cluster.patch("configmaps", "default/n", new.clone()).await.unwrap();
+    assert_eq!(created.get_array("metadata.managedFields")[0]["operation"], "Apply");
+    let reapplied = cluster.patch("configmaps", "default/n", new).await.unwrap();
+    assert_eq!(reapplied.resource_version(), created.resource_version());
     let stale = PatchRequest::Merge(json!({"metadata": {"resourceVersion": "1"}, "data": {"z": "1"}}));
     assert_eq!(cluster.patch("configmaps", "default/a", stale).await.unwrap_err().code, 409);
     let strict = RequestContext { field_validation: FieldValidation::Strict, ..cluster.ctx.clone() };
@@ -233,8 +234,8 @@ async fn dry_runs_store_nothing() {
     let cluster = cluster().await;
     let dry = TestCluster { ctx: RequestContext { dry_run: true, ..cluster.ctx.clone() }, ..cluster };
     let before = dry.registry.group().space().revision();
-    let made = dry.create("configmaps", map("a")).await.unwrap();
-    assert_eq!((made.name(), made.get("metadata.resourceVersion")), ("a", None));
+    let created = dry.create("configmaps", config_map("a")).await.unwrap();
+    assert_eq!((created.name(), created.get("metadata.resourceVersion")), ("a", None));
     assert_eq!(dry.registry.group().space().revision(), before);
     assert_eq!(dry.get("configmaps", "default/a").await.unwrap_err().code, 404);
 }
@@ -242,20 +243,20 @@ async fn dry_runs_store_nothing() {
 #[tokio::test]
 async fn deleting_waits_for_finalizers() {
     let cluster = cluster().await;
-    let held = json!({"metadata": {"name": "a", "finalizers": ["example.com/x"]}});
-    cluster.create("configmaps", held).await.unwrap();
+    let with_finalizer = json!({"metadata": {"name": "a", "finalizers": ["example.com/x"]}});
+    cluster.create("configmaps", with_finalizer).await.unwrap();
     let pending = cluster.delete("configmaps", "default/a", DeleteOptions::default()).await.unwrap().unwrap();
     assert!(pending.is_deleting());
     assert_eq!(pending.get_i64("metadata.deletionGracePeriodSeconds"), Some(0));
-    let mut more = pending.clone();
-    more.set("metadata.finalizers", json!(["example.com/x", "example.com/y"]));
-    let status = cluster.update("configmaps", more).await.unwrap_err();
+    let mut with_extra_finalizer = pending.clone();
+    with_extra_finalizer.set("metadata.finalizers", json!(["example.com/x", "example.com/y"]));
+    let status = cluster.update("configmaps", with_extra_finalizer).await.unwrap_err();
     assert!(status.message.contains("no new finalizers can be added"), "{status}");
-    let status = cluster.create("configmaps", map("a")).await.unwrap_err();
+    let status = cluster.create("configmaps", config_map("a")).await.unwrap_err();
     assert_eq!(status.message, "object is being deleted: configmaps \"a\" already exists");
-    let mut free = pending;
-    free.metadata_mut().remove("finalizers");
-    cluster.update("configmaps", free).await.unwrap();
+    let mut finalized = pending;
+    finalized.metadata_mut().remove("finalizers");
+    cluster.update("configmaps", finalized).await.unwrap();
     assert_eq!(cluster.get("configmaps", "default/a").await.unwrap_err().code, 404);
 }
 
@@ -268,28 +269,31 @@ async fn propagation_becomes_finalizers() {
         (Some(PropagationPolicy::Background), None),
         (None, None),
     ] {
-        cluster.create("configmaps", map("a")).await.unwrap();
+        cluster.create("configmaps", config_map("a")).await.unwrap();
         let options = DeleteOptions { propagation, ..DeleteOptions::default() };
-        let left = cluster.delete("configmaps", "default/a", options).await.unwrap();
-        assert_eq!(left.as_ref().and_then(|left| left.get("metadata.finalizers")), expected.as_ref());
-        if let Some(mut left) = left {
-            left.metadata_mut().remove("finalizers");
-            cluster.update("configmaps", left).await.unwrap();
+        let remaining = cluster.delete("configmaps", "default/a", options).await.unwrap();
+        assert_eq!(
+            remaining.as_ref().and_then(|remaining| remaining.get("metadata.finalizers")),
+            expected.as_ref()
+        );
+        if let Some(mut remaining) = remaining {
+            remaining.metadata_mut().remove("finalizers");
+            cluster.update("configmaps", remaining).await.unwrap();
         }
     }
-    let wrong = DeleteOptions { uid: Some("x".to_owned()), ..DeleteOptions::default() };
-    cluster.create("configmaps", map("a")).await.unwrap();
-    let status = cluster.delete("configmaps", "default/a", wrong).await.unwrap_err();
+    let wrong_uid = DeleteOptions { uid: Some("x".to_owned()), ..DeleteOptions::default() };
+    cluster.create("configmaps", config_map("a")).await.unwrap();
+    let status = cluster.delete("configmaps", "default/a", wrong_uid).await.unwrap_err();
     assert!(status.message.contains("the UID in the precondition (x) does not match"), "{status}");
 }
 
 #[tokio::test]
 async fn scheduled_pods_are_deleted_gracefully() {
     let cluster = cluster().await;
-    let made = cluster.create("pods", pod("p")).await.unwrap();
-    assert_eq!(made.get_str("status.phase"), Some("Pending"));
-    assert_eq!(made.get_str("status.qosClass"), Some("BestEffort"));
-    assert_eq!(made.generation(), 1);
+    let created = cluster.create("pods", pod("p")).await.unwrap();
+    assert_eq!(created.get_str("status.phase"), Some("Pending"));
+    assert_eq!(created.get_str("status.qosClass"), Some("BestEffort"));
+    assert_eq!(created.generation(), 1);
     // An unscheduled pod is removed immediately.
     assert!(cluster.delete("pods", "default/p", DeleteOptions::default()).await.unwrap().is_none());
 
@@ -313,13 +317,13 @@ async fn scheduled_pods_are_deleted_gracefully() {
     assert_eq!(pending.get_str("metadata.deletionTimestamp"), Some("2026-11-30T21:00:30Z"));
     assert_eq!(pending.get_i64("metadata.deletionGracePeriodSeconds"), Some(30));
     assert_eq!(pending.generation(), bound.generation() + 1);
-    let again = cluster.delete("pods", "default/p", DeleteOptions::default()).await.unwrap().unwrap();
-    assert_eq!(again.resource_version(), pending.resource_version());
+    let repeated = cluster.delete("pods", "default/p", DeleteOptions::default()).await.unwrap().unwrap();
+    assert_eq!(repeated.resource_version(), pending.resource_version());
     let quicker = DeleteOptions { grace_period_seconds: Some(5), ..DeleteOptions::default() };
     let quicker = cluster.delete("pods", "default/p", quicker).await.unwrap().unwrap();
     assert_eq!(quicker.get_str("metadata.deletionTimestamp"), Some("2026-11-30T21:00:05Z"));
-    let now = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
-    assert!(cluster.delete("pods", "default/p", now).await.unwrap().is_none());
+    let immediate = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
+    assert!(cluster.delete("pods", "default/p", immediate).await.unwrap().is_none());
     assert_eq!(cluster.get("pods", "default/p").await.unwrap_err().code, 404);
 }
 
@@ -327,10 +331,10 @@ async fn scheduled_pods_are_deleted_gracefully() {
 async fn namespace_is_removed_after_finalize() {
     let cluster = cluster().await;
     cluster.create("namespaces", json!({"metadata": {"name": "blue"}})).await.unwrap();
-    let ending = cluster.delete("namespaces", "blue", DeleteOptions::default()).await.unwrap().unwrap();
-    assert_eq!(ending.get_str("status.phase"), Some("Terminating"));
-    assert!(ending.is_deleting());
-    let mut empty = ending;
+    let terminating = cluster.delete("namespaces", "blue", DeleteOptions::default()).await.unwrap().unwrap();
+    assert_eq!(terminating.get_str("status.phase"), Some("Terminating"));
+    assert!(terminating.is_deleting());
+    let mut empty = terminating;
     empty.remove("spec.finalizers");
     cluster.update_subresource("namespaces", "finalize", empty).await.unwrap();
     assert_eq!(cluster.get("namespaces", "blue").await.unwrap_err().code, 404);
@@ -365,15 +369,20 @@ async fn evictions_respect_the_budget() {
         (refused.code, refused.message.as_str()),
         (429, "Cannot evict pod as it would violate the pod's disruption budget.")
     );
-    let mut more = status;
-    more.set("status.disruptionsAllowed", 1);
-    cluster.status("policy/v1/poddisruptionbudgets", more).await.unwrap();
+    let mut raised_budget = status;
+    raised_budget.set("status.disruptionsAllowed", 1);
+    cluster.status("policy/v1/poddisruptionbudgets", raised_budget).await.unwrap();
     evict().await.unwrap();
-    let leaving = cluster.get("pods", "default/p").await.unwrap();
-    assert!(leaving.is_deleting());
-    assert!(leaving.get_array("status.conditions").iter().any(|one| one["type"] == "DisruptionTarget"));
-    let left = cluster.get("policy/v1/poddisruptionbudgets", "default/b").await.unwrap();
-    assert_eq!(left.get_i64("status.disruptionsAllowed"), Some(0));
+    let evicted = cluster.get("pods", "default/p").await.unwrap();
+    assert!(evicted.is_deleting());
+    assert!(
+        evicted
+            .get_array("status.conditions")
+            .iter()
+            .any(|condition| condition["type"] == "DisruptionTarget")
+    );
+    let final_budget = cluster.get("policy/v1/poddisruptionbudgets", "default/b").await.unwrap();
+    assert_eq!(final_budget.get_i64("status.disruptionsAllowed"), Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -413,17 +422,17 @@ async fn apply_recreates_concurrently_deleted_object() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn concurrent_patches_are_all_applied() {
     let cluster = std::sync::Arc::new(cluster().await);
-    cluster.create("configmaps", map("a")).await.unwrap();
+    cluster.create("configmaps", config_map("a")).await.unwrap();
     let deployment = json!({"metadata": {"name": "web"}, "spec": {"selector": {"matchLabels": {"a": "b"}},
         "template": {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "web"}]}}}});
     cluster.create("apps/v1/deployments", deployment).await.unwrap();
     let mut patching = tokio::task::JoinSet::new();
-    for at in 0..30 {
+    for index in 0..30 {
         let cluster = cluster.clone();
         patching.spawn(async move {
-            let patch = PatchRequest::Merge(json!({"data": {format!("k{at}"): "v"}}));
+            let patch = PatchRequest::Merge(json!({"data": {format!("k{index}"): "v"}}));
             cluster.patch("configmaps", "default/a", patch).await.unwrap();
-            let scale = PatchRequest::Merge(json!({"spec": {"replicas": at}}));
+            let scale = PatchRequest::Merge(json!({"spec": {"replicas": index}}));
             let resource = crate::registry::support::gvr("apps/v1/deployments");
             let scaled = cluster.registry.patch_subresource(
                 &cluster.ctx,
@@ -437,8 +446,8 @@ async fn concurrent_patches_are_all_applied() {
         });
     }
     patching.join_all().await;
-    let all = cluster.get("configmaps", "default/a").await.unwrap();
-    assert_eq!(all.get("data").and_then(Value::as_object).map(serde_json::Map::len), Some(31));
+    let patched = cluster.get("configmaps", "default/a").await.unwrap();
+    assert_eq!(patched.get("data").and_then(Value::as_object).map(serde_json::Map::len), Some(31));
 }
 
 #[tokio::test]
@@ -453,11 +462,11 @@ async fn ip_address_name_must_be_canonical() {
     ] {
         let value =
             json!({"metadata": {"name": name}, "spec": {"parentRef": {"resource": "r", "name": "n"}}});
-        let made = cluster.create("networking.k8s.io/v1/ipaddresses", value).await;
+        let created = cluster.create("networking.k8s.io/v1/ipaddresses", value).await;
         let expected = refused.map(|detail| {
             format!("IPAddress.networking.k8s.io {name:?} is invalid: metadata.name: Invalid value: {name:?}: {detail}")
         });
-        assert_eq!(made.err().map(|status| status.message), expected);
+        assert_eq!(created.err().map(|status| status.message), expected);
     }
 }
 
@@ -491,21 +500,21 @@ async fn device_requests_are_defaulted_and_immutable() {
             ),
         ),
     ] {
-        let made = cluster.create("resource.k8s.io/v1/resourceclaims", claim(request)).await;
+        let created = cluster.create("resource.k8s.io/v1/resourceclaims", claim(request)).await;
         match expected {
-            Ok(expected) => assert_eq!(made.unwrap().get_array("spec.devices.requests"), [expected]),
+            Ok(expected) => assert_eq!(created.unwrap().get_array("spec.devices.requests"), [expected]),
             Err(detail) => {
-                let message = made.unwrap_err().message;
+                let message = created.unwrap_err().message;
                 assert!(message.ends_with(detail), "{message}");
             }
         }
     }
     let request = json!({"name": "r", "exactly": {"deviceClassName": "gpu"}});
-    let mut made = cluster.create("resource.k8s.io/v1/resourceclaims", claim(request)).await.unwrap();
-    made.set("metadata.labels", json!({"a": "b"}));
-    let mut made = cluster.update("resource.k8s.io/v1/resourceclaims", made).await.unwrap();
-    made.set("spec.devices.requests", json!([]));
-    let refused = cluster.update("resource.k8s.io/v1/resourceclaims", made).await.unwrap_err();
+    let mut created = cluster.create("resource.k8s.io/v1/resourceclaims", claim(request)).await.unwrap();
+    created.set("metadata.labels", json!({"a": "b"}));
+    let mut created = cluster.update("resource.k8s.io/v1/resourceclaims", created).await.unwrap();
+    created.set("spec.devices.requests", json!([]));
+    let refused = cluster.update("resource.k8s.io/v1/resourceclaims", created).await.unwrap_err();
     assert!(refused.message.ends_with("field is immutable"), "{refused}");
 }
 
@@ -525,8 +534,8 @@ async fn labels_and_annotations_change_along_with_some_subresources() {
         object.set("metadata.annotations", json!({"x": "y"}));
         object.set(path, part);
         let put = cluster.update_subresource(resource, subresource, object).await.unwrap();
-        let seen = put.get("metadata.annotations") == Some(&json!({"x": "y"}));
-        assert_eq!((seen, put.get_array(path).len()), (true, 1), "{resource}/{subresource}");
+        let has_annotation = put.get("metadata.annotations") == Some(&json!({"x": "y"}));
+        assert_eq!((has_annotation, put.get_array(path).len()), (true, 1), "{resource}/{subresource}");
         assert_eq!(cluster.get(resource, "a").await.unwrap(), put, "{resource}/{subresource}");
     }
 }

@@ -23,7 +23,7 @@ fn version(name: &str, storage: bool, spec: Value) -> Value {
         "type": "object", "properties": {"spec": spec, "status": {"type": "object",
             "x-kubernetes-preserve-unknown-fields": true}}}}})
 }
-fn with(mut version: Value, field: &str, value: Value) -> Value {
+fn with_field(mut version: Value, field: &str, value: Value) -> Value {
     version[field] = value;
     version
 }
@@ -42,17 +42,17 @@ fn widget(name: &str, spec: Value) -> Value {
 impl TestCluster {
     /// Creates the CRD and establishes it, as the controller would.
     async fn define(&self, definition: Value) -> Document {
-        let made = self.create(DEFINITIONS, definition).await.unwrap();
-        self.establish(made).await
+        let created = self.create(DEFINITIONS, definition).await.unwrap();
+        self.establish(created).await
     }
-    async fn establish(&self, mut made: Document) -> Document {
-        made.set("status.acceptedNames", made.get("spec.names").cloned().unwrap());
-        made.set(
+    async fn establish(&self, mut created: Document) -> Document {
+        created.set("status.acceptedNames", created.get("spec.names").cloned().unwrap());
+        created.set(
             "status.conditions",
             json!([
             {"type": "NamesAccepted", "status": "True"}, {"type": "Established", "status": "True"}]),
         );
-        self.status(DEFINITIONS, made).await.unwrap()
+        self.status(DEFINITIONS, created).await.unwrap()
     }
     async fn redefine(&self, change: impl FnOnce(&mut Document)) {
         let mut definition = self.get(DEFINITIONS, "widgets.example.com").await.unwrap();
@@ -66,7 +66,7 @@ async fn established_crd_serves_its_resource() {
     let cluster = cluster().await;
     let refused = cluster.create(WIDGETS, widget("a", json!({}))).await.unwrap_err();
     assert_eq!(refused.code, 404);
-    let made = cluster.create(DEFINITIONS, definition(vec![version("v1", true, spec())])).await.unwrap();
+    let created = cluster.create(DEFINITIONS, definition(vec![version("v1", true, spec())])).await.unwrap();
     for (path, expected) in [
         ("spec.names.singular", json!("widget")),
         ("spec.names.listKind", json!("WidgetList")),
@@ -77,18 +77,18 @@ async fn established_crd_serves_its_resource() {
         ),
         ("metadata.generation", json!(1)),
     ] {
-        assert_eq!(made.get(path), Some(&expected), "{path}");
+        assert_eq!(created.get(path), Some(&expected), "{path}");
     }
-    let mut without = made.clone();
-    without.remove("status");
-    let made = cluster.status(DEFINITIONS, without).await.unwrap();
-    assert_eq!(made.get("status.conditions"), Some(&Value::Null), "the field is always present");
+    let mut without_status = created.clone();
+    without_status.remove("status");
+    let created = cluster.status(DEFINITIONS, without_status).await.unwrap();
+    assert_eq!(created.get("status.conditions"), Some(&Value::Null), "the field is always present");
     assert_eq!(
         cluster.create(WIDGETS, widget("a", json!({}))).await.unwrap_err().code,
         404,
         "not accepted yet"
     );
-    cluster.establish(made).await;
+    cluster.establish(created).await;
     let first = cluster.create(WIDGETS, widget("a", json!({"replicas": 1, "unknown": true}))).await.unwrap();
     assert_eq!(first.get("spec"), Some(&json!({"replicas": 1, "color": "blue"})));
     assert_eq!(first.generation(), 1);
@@ -96,31 +96,31 @@ async fn established_crd_serves_its_resource() {
     assert_eq!(list.items.len(), 1);
     assert!(cluster.registry.find("example.com", "v2", "widgets").is_none());
     let kind = api_machinery::Gvk::new("example.com", "v1", "Widget");
-    assert!(cluster.registry.by_kind(&kind).is_some_and(|found| found.namespaced));
+    assert!(cluster.registry.by_kind(&kind).is_some_and(|resource| resource.namespaced));
 }
 
 #[tokio::test]
 async fn write_errors_match_upstream() {
     let cluster = cluster().await;
     cluster.define(definition(vec![version("v1", true, spec())])).await;
-    let made = cluster.create(WIDGETS, widget("a", json!({"replicas": 1}))).await.unwrap();
+    let created = cluster.create(WIDGETS, widget("a", json!({"replicas": 1}))).await.unwrap();
 
-    let mut without = made.clone();
-    without.metadata_mut().remove("resourceVersion");
-    let refused = cluster.update(WIDGETS, without).await.unwrap_err();
+    let mut without_version = created.clone();
+    without_version.metadata_mut().remove("resourceVersion");
+    let refused = cluster.update(WIDGETS, without_version).await.unwrap_err();
     assert_eq!(
         refused.message,
         "widgets.example.com \"a\" is invalid: metadata.resourceVersion: Invalid value: 0: must be specified for an update"
     );
 
     // Without a status subresource, the status is treated like any other field.
-    let mut changed = made.clone();
+    let mut changed = created.clone();
     changed.set("status.ready", true);
     let changed = cluster.update(WIDGETS, changed).await.unwrap();
     assert_eq!((changed.generation(), changed.get("status.ready")), (2, Some(&json!(true))));
-    let mut labelled = changed.clone();
-    labelled.set("metadata.labels.a", "b");
-    assert_eq!(cluster.update(WIDGETS, labelled).await.unwrap().generation(), 2);
+    let mut labeled = changed.clone();
+    labeled.set("metadata.labels.a", "b");
+    assert_eq!(cluster.update(WIDGETS, labeled).await.unwrap().generation(), 2);
 
     for (spec, expected) in [
         (
@@ -142,9 +142,9 @@ async fn write_errors_match_upstream() {
         assert!(refused.message.contains(expected), "{}", refused.message);
     }
     // A finalizer without a domain is accepted with a warning.
-    let mut held = widget("held", json!({}));
-    held["metadata"]["finalizers"] = json!(["mine"]);
-    cluster.create(WIDGETS, held).await.unwrap();
+    let mut with_finalizer = widget("held", json!({}));
+    with_finalizer["metadata"]["finalizers"] = json!(["mine"]);
+    cluster.create(WIDGETS, with_finalizer).await.unwrap();
     assert_eq!(
         cluster.ctx.warnings.take(),
         [
@@ -166,15 +166,15 @@ async fn object_size_limit_is_enforced() {
         (500, None, "etcdserver: request is too large")
     );
     // An existing object cannot grow past the limit, but can always be deleted.
-    let more = PatchRequest::Merge(json!({"spec": {"more": "x".repeat(2_000)}}));
-    assert_eq!(cluster.patch(WIDGETS, "default/fits", more).await.unwrap_err().code, 500);
+    let oversized_patch = PatchRequest::Merge(json!({"spec": {"more": "x".repeat(2_000)}}));
+    assert_eq!(cluster.patch(WIDGETS, "default/fits", oversized_patch).await.unwrap_err().code, 500);
     cluster.delete(WIDGETS, "default/fits", DeleteOptions::default()).await.unwrap();
 
     // If the managed fields for 15,000 fields make the object too large, they are dropped.
     let fields: serde_json::Map<String, Value> =
         (0..15_000).map(|n| (format!("field-{n:05}-{}", "y".repeat(20)), json!(n))).collect();
-    let made = cluster.create(WIDGETS, widget("owned", json!({"in": {"a": fields}}))).await.unwrap();
-    assert!(!made.get_array("metadata.managedFields").is_empty());
+    let created = cluster.create(WIDGETS, widget("owned", json!({"in": {"a": fields}}))).await.unwrap();
+    assert!(!created.get_array("metadata.managedFields").is_empty());
     let grown = PatchRequest::Merge(json!({"spec": {"text": "x".repeat(700_000)}}));
     let grown = cluster.patch(WIDGETS, "default/owned", grown).await.unwrap();
     assert!(grown.get_array("metadata.managedFields").is_empty());
@@ -191,7 +191,7 @@ async fn a_deep_replicas_path_cannot_nest_the_stored_object() {
         let path = format!(".spec{}", ".a".repeat(fields - 1));
         let subresources =
             json!({"scale": {"specReplicasPath": path, "statusReplicasPath": ".status.count"}});
-        let mut version = with(version("v1", true, spec()), "subresources", subresources);
+        let mut version = with_field(version("v1", true, spec()), "subresources", subresources);
         version["schema"]["openAPIV3Schema"] =
             json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
         cluster.define(definition(vec![version])).await;
@@ -210,13 +210,15 @@ async fn status_and_scale_subresources_follow_the_crd() {
     let cluster = cluster().await;
     let subresources = json!({"status": {}, "scale": {"specReplicasPath": ".spec.replicas",
         "statusReplicasPath": ".status.count", "labelSelectorPath": ".status.selector"}});
-    cluster.define(definition(vec![with(version("v1", true, spec()), "subresources", subresources)])).await;
+    cluster
+        .define(definition(vec![with_field(version("v1", true, spec()), "subresources", subresources)]))
+        .await;
     let mut new = widget("a", json!({"replicas": 2}));
     new["status"] = json!({"count": 9});
-    let made = cluster.create(WIDGETS, new).await.unwrap();
-    assert_eq!(made.get("status"), None, "a new object has none");
+    let created = cluster.create(WIDGETS, new).await.unwrap();
+    assert_eq!(created.get("status"), None, "a new object has none");
 
-    let mut reported = made.clone();
+    let mut reported = created.clone();
     reported.set("status", json!({"count": 1, "selector": "app=a"}));
     reported.set("spec.replicas", 7);
     reported.set("metadata.labels.a", "b");
@@ -243,8 +245,8 @@ async fn status_and_scale_subresources_follow_the_crd() {
     scale.set("spec.replicas", 5);
     let scaled = cluster.update_subresource(WIDGETS, "scale", scale.clone()).await.unwrap();
     assert_eq!(scaled.get("spec.replicas"), Some(&json!(5)));
-    let now = cluster.get(WIDGETS, "default/a").await.unwrap();
-    assert_eq!((now.generation(), now.get("spec.replicas")), (3, Some(&json!(5))));
+    let current = cluster.get(WIDGETS, "default/a").await.unwrap();
+    assert_eq!((current.generation(), current.get("spec.replicas")), (3, Some(&json!(5))));
     scale.set("spec.replicas", -1);
     scale.metadata_mut().remove("resourceVersion");
     assert_eq!(cluster.update_subresource(WIDGETS, "scale", scale).await.unwrap_err().code, 422);
@@ -279,10 +281,10 @@ async fn all_versions_serve_the_same_object() {
     cluster.define(definition(vec![version("v1", true, spec()), version("v2", false, other)])).await;
     const SECOND: &str = "example.com/v2/widgets";
     cluster.create(WIDGETS, widget("a", json!({"replicas": 1}))).await.unwrap();
-    let shown = cluster.get(SECOND, "default/a").await.unwrap();
-    assert_eq!(shown.get("spec"), Some(&json!({"replicas": 1})), "pruned to the fields of that version");
-    let made = cluster.create(SECOND, widget("b", json!({"replicas": 2, "color": "red"}))).await.unwrap();
-    assert_eq!(made.get("spec"), Some(&json!({"replicas": 2})));
+    let as_v2 = cluster.get(SECOND, "default/a").await.unwrap();
+    assert_eq!(as_v2.get("spec"), Some(&json!({"replicas": 1})), "pruned to the fields of that version");
+    let created = cluster.create(SECOND, widget("b", json!({"replicas": 2, "color": "red"}))).await.unwrap();
+    assert_eq!(created.get("spec"), Some(&json!({"replicas": 2})));
     assert_eq!(cluster.get(WIDGETS, "default/b").await.unwrap().get("spec.color"), Some(&json!("blue")));
 
     // After the storage version changes, existing objects are still readable.
@@ -317,16 +319,16 @@ async fn all_versions_serve_the_same_object() {
 #[tokio::test]
 async fn defaults_apply_only_to_submitted_fields() {
     let cluster = cluster().await;
-    let part = |more: Value| json!({"type": "object", "properties": {"c": more}});
+    let part = |field_schema: Value| json!({"type": "object", "properties": {"c": field_schema}});
     let schema = |name: &str, storage: bool, text: Value| {
         let schema =
             json!({"type": "object", "properties": {"spec": part(text.clone()), "status": part(text)}});
         json!({"name": name, "served": true, "storage": storage, "subresources": {"status": {}},
             "schema": {"openAPIV3Schema": schema}})
     };
-    let plain = schema("v1", true, json!({"type": "string"}));
-    let filled = schema("v2", false, json!({"type": "string", "default": "C"}));
-    cluster.define(definition(vec![plain, filled])).await;
+    let without_default = schema("v1", true, json!({"type": "string"}));
+    let with_default = schema("v2", false, json!({"type": "string", "default": "C"}));
+    cluster.define(definition(vec![without_default, with_default])).await;
     const SECOND: &str = "example.com/v2/widgets";
     cluster.create(WIDGETS, widget("a", json!({}))).await.unwrap();
     // The requested version's defaults are not applied on read, nor to the spec in a status update.
@@ -390,7 +392,9 @@ async fn patches_use_the_crd_schema() {
 async fn selectable_fields_work_in_field_selectors() {
     let cluster = cluster().await;
     let fields = json!([{"jsonPath": ".spec.color"}]);
-    cluster.define(definition(vec![with(version("v1", true, spec()), "selectableFields", fields)])).await;
+    cluster
+        .define(definition(vec![with_field(version("v1", true, spec()), "selectableFields", fields)]))
+        .await;
     for (name, color) in [("a", "red"), ("b", "blue"), ("c", "red")] {
         cluster.create(WIDGETS, widget(name, json!({"color": color}))).await.unwrap();
     }
@@ -402,10 +406,10 @@ async fn selectable_fields_work_in_field_selectors() {
     ] {
         let options =
             ListOptions { fields: FieldSelector::parse(selector).unwrap(), ..ListOptions::default() };
-        let got = cluster.list(WIDGETS, None, &options).await.map_err(|status| status.code).map(|list| {
+        let actual = cluster.list(WIDGETS, None, &options).await.map_err(|status| status.code).map(|list| {
             list.items.iter().map(|item| item.header.name.to_string()).collect::<Vec<String>>().join(" ")
         });
-        assert_eq!(got, expected.map(str::to_owned), "{selector}");
+        assert_eq!(actual, expected.map(str::to_owned), "{selector}");
     }
 }
 
@@ -417,13 +421,13 @@ async fn crd_deletion_blocks_creates_and_ends_watches() {
     let options = WatchOptions { resource_version: "0".to_owned(), ..WatchOptions::default() };
     let mut watch = cluster.registry.watch(&cluster.ctx, &gvr(WIDGETS), None, &options).await.unwrap();
     let mut events = Vec::new();
-    let mut note = |item: WatchItem| match item {
+    let mut record = |item: WatchItem| match item {
         WatchItem::Change { change, object, .. } => {
             events.push(format!("{} {}", change.as_str(), object.header.name))
         }
         WatchItem::Bookmark { .. } => events.push("BOOKMARK".to_owned()),
     };
-    note(watch.next().await.unwrap().unwrap());
+    record(watch.next().await.unwrap().unwrap());
 
     let terminating =
         cluster.delete(DEFINITIONS, "widgets.example.com", DeleteOptions::default()).await.unwrap();
@@ -443,7 +447,7 @@ async fn crd_deletion_blocks_creates_and_ends_watches() {
     cluster.status(DEFINITIONS, terminating).await.unwrap();
     assert_eq!(cluster.get(DEFINITIONS, "widgets.example.com").await.unwrap_err().code, 404);
     while let Some(item) = watch.next().await {
-        note(item.unwrap());
+        record(item.unwrap());
     }
     assert_eq!(events, ["ADDED a", "DELETED a"]);
     assert_eq!(cluster.create(WIDGETS, widget("b", json!({}))).await.unwrap_err().code, 404);
@@ -453,14 +457,14 @@ async fn crd_deletion_blocks_creates_and_ends_watches() {
 #[tokio::test]
 async fn watch_ends_when_crd_spec_changes() {
     let cluster = cluster().await;
-    let made = cluster.define(definition(vec![version("v1", true, spec())])).await;
+    let created = cluster.define(definition(vec![version("v1", true, spec())])).await;
     let options = WatchOptions { resource_version: "0".to_owned(), ..WatchOptions::default() };
     let mut watch = cluster.registry.watch(&cluster.ctx, &gvr(WIDGETS), None, &options).await.unwrap();
     // Changes to the CRD's metadata and status do not end the watch.
-    let mut labelled = made;
-    labelled.set("metadata.labels.a", "b");
-    let labelled = cluster.update(DEFINITIONS, labelled).await.unwrap();
-    cluster.establish(labelled).await;
+    let mut labeled = created;
+    labeled.set("metadata.labels.a", "b");
+    let labeled = cluster.update(DEFINITIONS, labeled).await.unwrap();
+    cluster.establish(labeled).await;
     cluster.create(WIDGETS, widget("a", json!({}))).await.unwrap();
     assert!(matches!(watch.next().await, Some(Ok(WatchItem::Change { .. }))));
     cluster
@@ -485,14 +489,17 @@ struct FakeConversionWebhook {
 impl Outbound for FakeConversionWebhook {
     async fn call(
         &self,
-        to: &Destination,
+        destination: &Destination,
         request: http::Request<bytes::Bytes>,
         _limits: CallLimits,
     ) -> Result<http::Response<bytes::Bytes>, OutboundError> {
         use std::sync::atomic::Ordering;
         self.calls.fetch_add(1, Ordering::Relaxed);
         tokio::task::yield_now().await;
-        assert_eq!((to.base(), request.uri().path()), ("https://convert.example.com".to_owned(), "/now"));
+        assert_eq!(
+            (destination.base(), request.uri().path()),
+            ("https://convert.example.com".to_owned(), "/now")
+        );
         let review: Value = serde_json::from_slice(request.body()).unwrap();
         let desired_version = review["request"]["desiredAPIVersion"].as_str().unwrap();
         let objects = review["request"]["objects"].as_array().unwrap().iter().map(|object| {
@@ -501,15 +508,15 @@ impl Outbound for FakeConversionWebhook {
             object["apiVersion"] = desired_version.into();
             let members = object.as_object_mut().unwrap();
             if desired_version == "example.com/v2" {
-                let both = members.remove("hostPort").unwrap_or_default();
-                let (host, port) = both.as_str().unwrap_or_default().split_once(':').unwrap_or_default();
+                let host_port = members.remove("hostPort").unwrap_or_default();
+                let (host, port) = host_port.as_str().unwrap_or_default().split_once(':').unwrap_or_default();
                 members.insert("host".to_owned(), host.into());
                 members.insert("port".to_owned(), port.into());
             } else {
                 let text =
                     |value: Option<Value>| value.unwrap_or_default().as_str().unwrap_or_default().to_owned();
-                let both = format!("{}:{}", text(members.remove("host")), text(members.remove("port")));
-                members.insert("hostPort".to_owned(), both.into());
+                let host_port = format!("{}:{}", text(members.remove("host")), text(members.remove("port")));
+                members.insert("hostPort".to_owned(), host_port.into());
             }
             object
         });
@@ -553,9 +560,9 @@ async fn conversion_webhook_converts_reads_writes_and_watches() {
     const SECOND: &str = "example.com/v2/widgets";
 
     // The object is written in one version, and stored and read in another.
-    let made =
+    let created =
         cluster.create(SECOND, json!({"metadata": {"name": "a"}, "host": "h1", "port": "80"})).await.unwrap();
-    assert_eq!((made.get_str("host"), made.get_str("port")), (Some("h1"), Some("80")));
+    assert_eq!((created.get_str("host"), created.get_str("port")), (Some("h1"), Some("80")));
     assert_eq!(cluster.get(WIDGETS, "default/a").await.unwrap().get_str("hostPort"), Some("h1:80"));
     for (name, port) in [("b", "8080"), ("c", "80")] {
         let host = if name == "c" { "h2" } else { "h1" };

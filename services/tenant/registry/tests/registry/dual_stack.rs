@@ -138,13 +138,13 @@ async fn check(cluster: &TestCluster, row: &str, outcome: Result<Document, Statu
         actual.extend(texts("spec.clusterIPs").map(|ip| if row.contains(ip) { ip } else { "*" }));
         assert_eq!(actual.join(" "), expected, "{row}");
     }
-    let own = texts("spec.clusterIPs").filter(|ip| *ip != "None").map(str::to_owned).collect();
-    assert_eq!(allocated_addresses(cluster).await, own, "{row}");
+    let expected_ips = texts("spec.clusterIPs").filter(|ip| *ip != "None").map(str::to_owned).collect();
+    assert_eq!(allocated_addresses(cluster).await, expected_ips, "{row}");
     let _ = cluster.delete("services", "default/s", DeleteOptions::default()).await;
     assert_eq!(allocated_addresses(cluster).await, BTreeSet::new(), "{row}");
 }
 
 async fn allocated_addresses(cluster: &TestCluster) -> BTreeSet<String> {
-    let all = cluster.list("networking.k8s.io/v1/ipaddresses", None, &ListOptions::default()).await.unwrap();
-    all.items.iter().map(|one| one.header.name.to_string()).filter(|ip| ip != "10.96.0.1").collect()
+    let list = cluster.list("networking.k8s.io/v1/ipaddresses", None, &ListOptions::default()).await.unwrap();
+    list.items.iter().map(|address| address.header.name.to_string()).filter(|ip| ip != "10.96.0.1").collect()
 }

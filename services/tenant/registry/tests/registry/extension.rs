@@ -38,101 +38,101 @@ async fn check(cluster: &TestCluster, resource: &str, pointer: &str, value: Valu
     let (parent, last) = pointer.rsplit_once('/').unwrap();
     let parent = sample.pointer_mut(parent).unwrap_or_else(|| panic!("{pointer}"));
     match last.parse::<usize>() {
-        Ok(at) => parent[at] = value.clone(),
+        Ok(index) => parent[index] = value.clone(),
         Err(_) => parent[last] = value.clone(),
     }
-    let got = match cluster.create(resource, sample).await {
-        Ok(made) => {
-            cluster.delete(resource, made.name(), Default::default()).await.unwrap();
+    let actual = match cluster.create(resource, sample).await {
+        Ok(created) => {
+            cluster.delete(resource, created.name(), Default::default()).await.unwrap();
             String::new()
         }
         Err(status) => {
             status.message.split_once(" is invalid: ").unwrap_or(("", &status.message)).1.to_owned()
         }
     };
-    assert_eq!(got, expected, "{resource} with {pointer} = {value}");
+    assert_eq!(actual, expected, "{resource} with {pointer} = {value}");
 }
 
 #[tokio::test]
 async fn webhook_configurations() {
     let cluster = cluster().await;
     let hook = "/webhooks/0";
-    let at = |path: &str| format!("{hook}/{path}");
+    let hook_field = |path: &str| format!("{hook}/{path}");
     let form = "; desired format: https://host[/path]";
     for (pointer, value, expected) in [
-        (at("name"), json!(""), "webhooks[0].name: Required value".to_owned()),
+        (hook_field("name"), json!(""), "webhooks[0].name: Required value".to_owned()),
         (
-            at("name"),
+            hook_field("name"),
             json!("a.b"),
             "webhooks[0].name: Invalid value: \"a.b\": should be a domain with at least three segments separated by dots".to_owned(),
         ),
-        (at("sideEffects"), json!(null), "webhooks[0].sideEffects: Required value: must specify one of None, NoneOnDryRun".to_owned()),
+        (hook_field("sideEffects"), json!(null), "webhooks[0].sideEffects: Required value: must specify one of None, NoneOnDryRun".to_owned()),
         (
-            at("sideEffects"),
+            hook_field("sideEffects"),
             json!("Some"),
             "webhooks[0].sideEffects: Unsupported value: \"Some\": supported values: \"None\", \"NoneOnDryRun\"".to_owned(),
         ),
         (
-            at("failurePolicy"),
+            hook_field("failurePolicy"),
             json!("Perhaps"),
             "webhooks[0].failurePolicy: Unsupported value: \"Perhaps\": supported values: \"Fail\", \"Ignore\"".to_owned(),
         ),
         (
-            at("timeoutSeconds"),
+            hook_field("timeoutSeconds"),
             json!(31),
             "webhooks[0].timeoutSeconds: Invalid value: 31: the timeout value must be between 1 and 30 seconds".to_owned(),
         ),
         (
-            at("admissionReviewVersions"),
+            hook_field("admissionReviewVersions"),
             json!([]),
             "webhooks[0].admissionReviewVersions: Required value: must specify one of v1, v1beta1".to_owned(),
         ),
         (
-            at("admissionReviewVersions"),
+            hook_field("admissionReviewVersions"),
             json!(["v7", "v7"]),
             "[webhooks[0].admissionReviewVersions[1]: Invalid value: \"v7\": duplicate version, webhooks[0].admissionReviewVersions: Invalid value: [\"v7\",\"v7\"]: must include at least one of v1, v1beta1]".to_owned(),
         ),
         (
-            at("clientConfig"),
+            hook_field("clientConfig"),
             json!({}),
             "webhooks[0].clientConfig: Required value: exactly one of url or service is required".to_owned(),
         ),
-        (at("clientConfig"), json!({"url": "https://hooks.example.com/path"}), String::new()),
+        (hook_field("clientConfig"), json!({"url": "https://hooks.example.com/path"}), String::new()),
         (
-            at("clientConfig"),
+            hook_field("clientConfig"),
             json!({"url": "hooks.example.com"}),
             format!(
                 "[webhooks[0].clientConfig.url: Invalid value: \"\": 'https' is the only allowed URL scheme{form}, webhooks[0].clientConfig.url: Invalid value: \"\": host must be specified{form}]"
             ),
         ),
         (
-            at("clientConfig"),
+            hook_field("clientConfig"),
             json!({"url": "https://u:p@h/x?y=z"}),
             "[webhooks[0].clientConfig.url: Invalid value: \"u:p\": user information is not permitted in the URL, webhooks[0].clientConfig.url: Invalid value: \"y=z\": query parameters are not permitted in the URL]".to_owned(),
         ),
         (
-            at("clientConfig"),
+            hook_field("clientConfig"),
             json!({"service": {"name": "", "namespace": "n", "port": 0, "path": "/a//b"}}),
             // Upstream swaps `name` and `namespace` in this error.
             "[webhooks[0].clientConfig.service.namespace: Required value, webhooks[0].clientConfig.service.port: Invalid value: 0: port is not valid: must be between 1 and 65535, inclusive, webhooks[0].clientConfig.service.path: Invalid value: \"/a//b\": segment[1] may not be empty]".to_owned(),
         ),
         (
-            at("rules/0/operations"),
+            hook_field("rules/0/operations"),
             json!(["*", "CREATE"]),
             "webhooks[0].rules[0].operations: Invalid value: [\"*\",\"CREATE\"]: if '*' is present, must not specify other operations".to_owned(),
         ),
         (
-            at("rules/0/resources"),
+            hook_field("rules/0/resources"),
             json!(["pods/*", "pods/status", ""]),
             "[webhooks[0].rules[0].resources[1]: Invalid value: \"pods/status\": if 'pods/*' is present, must not specify pods/status, webhooks[0].rules[0].resources[2]: Required value]".to_owned(),
         ),
         (
-            at("rules/0/scope"),
+            hook_field("rules/0/scope"),
             json!("Here"),
             "webhooks[0].rules[0].scope: Unsupported value: \"Here\": supported values: \"*\", \"Cluster\", \"Namespaced\"".to_owned(),
         ),
         (
-            at("matchConditions"),
+            hook_field("matchConditions"),
             json!([{"name": "a", "expression": "object.x =="}, {"name": "a", "expression": "1"}, {"expression": "true"}]),
             "[webhooks[0].matchConditions[0].expression: Invalid value: \"object.x ==\": compilation failed: ERROR: <input>:1:12: Syntax error: mismatched input '<EOF>' expecting {'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}\n | object.x ==\n | ...........^, webhooks[0].matchConditions[1].expression: Invalid value: \"1\": must evaluate to bool but got int, webhooks[0].matchConditions[1].name: Duplicate value: \"a\", webhooks[0].matchConditions[2].name: Required value]".to_owned(),
         ),
@@ -141,10 +141,17 @@ async fn webhook_configurations() {
             check(&cluster, resource, &pointer, value.clone(), &expected).await;
         }
     }
-    let two = json!([sample(MUTATING)["webhooks"][0], sample(MUTATING)["webhooks"][0]]);
-    check(&cluster, MUTATING, "/webhooks", two, "webhooks[1].name: Duplicate value: \"a.example.com\"").await;
+    let duplicates = json!([sample(MUTATING)["webhooks"][0], sample(MUTATING)["webhooks"][0]]);
+    check(
+        &cluster,
+        MUTATING,
+        "/webhooks",
+        duplicates,
+        "webhooks[1].name: Duplicate value: \"a.example.com\"",
+    )
+    .await;
     let expected = "webhooks[0].reinvocationPolicy: Unsupported value: \"Always\": supported values: \"IfNeeded\", \"Never\"";
-    check(&cluster, MUTATING, &at("reinvocationPolicy"), json!("Always"), expected).await;
+    check(&cluster, MUTATING, &hook_field("reinvocationPolicy"), json!("Always"), expected).await;
 }
 
 #[tokio::test]
@@ -267,9 +274,9 @@ async fn policy_name_warning_generation_and_status_validation() {
             "metadata.name: names ending with \".static.k8s.io\" are reserved for static manifest-based configurations and cannot be managed via the API"
         ]
     );
-    let made = cluster.create(POLICIES, sample(POLICIES)).await.unwrap();
-    assert_eq!(made.generation(), 1);
-    let mut changed = made.clone();
+    let created = cluster.create(POLICIES, sample(POLICIES)).await.unwrap();
+    assert_eq!(created.generation(), 1);
+    let mut changed = created.clone();
     changed.set("spec.failurePolicy", "Ignore");
     let changed = cluster.update(POLICIES, changed).await.unwrap();
     assert_eq!(changed.generation(), 2);

@@ -93,12 +93,12 @@ fn sample(resource: &str) -> Value {
 }
 
 /// Gives each row's object a unique name. An APIService must be named after its group and version.
-fn named(resource: &str, value: Value, at: usize) -> Document {
+fn named(resource: &str, value: Value, row: usize) -> Document {
     let mut object = doc(value);
     let name = match resource {
         SERVICES => "v1.example.com".to_owned(),
-        OLD_EVENTS => format!("old-{at}"),
-        _ => format!("row-{at}"),
+        OLD_EVENTS => format!("old-{row}"),
+        _ => format!("row-{row}"),
     };
     object.object_mut("metadata").entry("name").or_insert_with(|| name.into());
     object
@@ -118,21 +118,21 @@ fn error_text(result: Result<Document, api_machinery::Status>) -> String {
 
 /// Sets a dotted path in which numbers are list indexes.
 fn set_path(object: &mut Document, path: &str, value: Value) {
-    let mut whole = Value::Object(std::mem::take(&mut object.0));
-    let mut at = &mut whole;
+    let mut root = Value::Object(std::mem::take(&mut object.0));
+    let mut target = &mut root;
     for part in path.split('.') {
-        at = match part.parse::<usize>() {
-            Ok(index) => &mut at[index],
-            Err(_) => &mut at[part],
+        target = match part.parse::<usize>() {
+            Ok(index) => &mut target[index],
+            Err(_) => &mut target[part],
         };
     }
-    *at = value;
-    *object = doc(whole);
+    *target = value;
+    *object = doc(root);
 }
 
 async fn check(cluster: &TestCluster, resource: &str, rows: &[(&str, Value, &str)]) {
-    for (at, (path, value, expected)) in rows.iter().enumerate() {
-        let mut object = named(resource, sample(resource), at);
+    for (row, (path, value, expected)) in rows.iter().enumerate() {
+        let mut object = named(resource, sample(resource), row);
         set_path(&mut object, path, value.clone());
         let causes = error_text(cluster.create(resource, object.into_value()).await);
         assert_eq!(causes, *expected, "{resource} {path} {value}");
@@ -185,7 +185,7 @@ async fn rbac_and_csr_messages() {
 async fn csr_approval_and_status_change_only_their_own_fields() {
     let cluster = cluster().await;
     let condition = |kind: &str, status: &str| json!({"type": kind, "status": status, "reason": "R"});
-    let made = || async {
+    let create_request = || async {
         let mut request = sample(REQUESTS);
         request["metadata"] = json!({"generateName": "r-"});
         cluster.create(REQUESTS, request).await.unwrap()
@@ -230,7 +230,7 @@ async fn csr_approval_and_status_change_only_their_own_fields() {
             "status.certificate: Invalid value: \"<certificate data>\": only CERTIFICATE PEM blocks are allowed, found \"CERTIFICATE REQUEST\"",
         ),
     ] {
-        let mut request = made().await;
+        let mut request = create_request().await;
         request.set(&format!("status.{path}"), value.clone());
         assert_eq!(
             error_text(cluster.update_subresource(REQUESTS, subresource, request).await),
@@ -239,7 +239,7 @@ async fn csr_approval_and_status_change_only_their_own_fields() {
         );
     }
     // Neither an approval nor an issued certificate can be removed.
-    let mut request = made().await;
+    let mut request = create_request().await;
     request.set("status.conditions", json!([condition("Approved", "True")]));
     let mut request = cluster.update_subresource(REQUESTS, "approval", request).await.unwrap();
     request.set("status.certificate", CERTIFICATE);
@@ -464,10 +464,14 @@ async fn generation_increments_depend_on_kind() {
         (DEVICES, 1, "spec.pool.generation", json!(2), 2),
     ];
     for (resource, first, path, value, second) in cases {
-        let mut made =
+        let mut created =
             cluster.create(resource, named(resource, sample(resource), 1).into_value()).await.unwrap();
-        assert_eq!(made.generation(), first, "{resource}");
-        made.set(path, value);
-        assert_eq!(cluster.update(resource, made).await.unwrap().generation(), second, "{resource} {path}");
+        assert_eq!(created.generation(), first, "{resource}");
+        created.set(path, value);
+        assert_eq!(
+            cluster.update(resource, created).await.unwrap().generation(),
+            second,
+            "{resource} {path}"
+        );
     }
 }

@@ -146,7 +146,7 @@ async fn specs_are_checked_as_upstream_checks_them() {
 #[tokio::test]
 async fn pod_defaults_match_upstream() {
     let cluster = cluster().await;
-    let given = pod(|pod| {
+    let submitted = pod(|pod| {
         pod.set(
             "spec.containers",
             container(json!({"ports": [{"containerPort": 80}], "resources": {"limits": {"cpu": "1000m", "memory": "1024Mi"}},
@@ -154,9 +154,9 @@ async fn pod_defaults_match_upstream() {
         );
         pod.set("spec.volumes", json!([{"name": "v"}, {"name": "s", "secret": {"secretName": "x"}}]));
     });
-    let made = cluster.create("pods", given).await.unwrap();
+    let created = cluster.create("pods", submitted).await.unwrap();
     assert_eq!(
-        made.spec().cloned().unwrap_or_default(),
+        created.spec().cloned().unwrap_or_default(),
         json!({
             "containers": [{"name": "c", "image": "web", "imagePullPolicy": "Always",
                 "terminationMessagePath": "/dev/termination-log", "terminationMessagePolicy": "File",
@@ -169,13 +169,13 @@ async fn pod_defaults_match_upstream() {
             "volumes": [{"name": "v", "emptyDir": {}}, {"name": "s", "secret": {"secretName": "x", "defaultMode": 420}}]
         })
     );
-    assert_eq!(made.get_str("status.qosClass"), Some("Guaranteed"));
+    assert_eq!(created.get_str("status.qosClass"), Some("Guaranteed"));
 }
 
 #[tokio::test]
 async fn only_allowed_pod_fields_can_change() {
     let cluster = cluster().await;
-    let made = cluster.create("pods", pod(|_| {})).await.unwrap();
+    let created = cluster.create("pods", pod(|_| {})).await.unwrap();
     for (path, value, expected) in [
         ("metadata.labels", json!({"a": "b"}), None),
         ("spec.activeDeadlineSeconds", json!(60), None),
@@ -188,22 +188,22 @@ async fn only_allowed_pod_fields_can_change() {
         ("spec.containers", json!([]), Some("pod updates may not add or remove containers")),
         ("spec.nodeName", json!("n1"), Some("pod updates may not change fields other than")),
     ] {
-        let mut now = cluster.get("pods", "default/p").await.unwrap();
-        now.set(path, value);
-        let got = cluster.update("pods", now).await.map(|_| ()).map_err(|status| status.message);
+        let mut current = cluster.get("pods", "default/p").await.unwrap();
+        current.set(path, value);
+        let actual = cluster.update("pods", current).await.map(|_| ()).map_err(|status| status.message);
         match expected {
-            None => assert_eq!(got, Ok(()), "{path}"),
-            Some(expected) => assert!(got.clone().unwrap_err().contains(expected), "{path}: {got:?}"),
+            None => assert_eq!(actual, Ok(()), "{path}"),
+            Some(expected) => assert!(actual.clone().unwrap_err().contains(expected), "{path}: {actual:?}"),
         }
     }
-    let mut now = cluster.get("pods", "default/p").await.unwrap();
-    let Some(Value::Array(containers)) = now.get_mut("spec.containers") else { panic!("no containers") };
+    let mut current = cluster.get("pods", "default/p").await.unwrap();
+    let Some(Value::Array(containers)) = current.get_mut("spec.containers") else { panic!("no containers") };
     containers[0]["image"] = "web:2".into();
-    let now = cluster.update("pods", now).await.unwrap();
-    assert_eq!(now.get_array("spec.containers")[0]["image"], "web:2");
-    assert!(now.generation() > made.generation());
+    let current = cluster.update("pods", current).await.unwrap();
+    assert_eq!(current.get_array("spec.containers")[0]["image"], "web:2");
+    assert!(current.generation() > created.generation());
 
-    let mut debug = now.clone();
+    let mut debug = current.clone();
     debug.set("spec.ephemeralContainers", json!([{"name": "d", "image": "sh"}]));
     let debug = cluster.update_subresource("pods", "ephemeralcontainers", debug).await.unwrap();
     assert_eq!(debug.get_array("spec.ephemeralContainers")[0]["imagePullPolicy"], "Always");
@@ -305,7 +305,7 @@ async fn other_kinds_are_validated_and_defaulted() {
 #[tokio::test]
 async fn label_keys_become_part_of_the_selectors() {
     let cluster = cluster().await;
-    let given = pod(|pod| {
+    let submitted = pod(|pod| {
         pod.set("metadata.labels", json!({"app": "web", "hash": "1"}));
         let selector = json!({"matchLabels": {"app": "web"}});
         pod.set("spec.topologySpreadConstraints", json!([{"maxSkew": 1, "topologyKey": "zone",
@@ -316,14 +316,14 @@ async fn label_keys_become_part_of_the_selectors() {
             {"topologyKey": "host", "labelSelector": selector, "mismatchLabelKeys": ["hash"]}]}}),
         );
     });
-    let made = cluster.create("pods", given).await.unwrap();
+    let created = cluster.create("pods", submitted).await.unwrap();
     assert_eq!(
-        made.get_array("spec.topologySpreadConstraints")[0]["labelSelector"]["matchExpressions"],
+        created.get_array("spec.topologySpreadConstraints")[0]["labelSelector"]["matchExpressions"],
         json!([{"key": "hash", "operator": "In", "values": ["1"]}])
     );
     let anti = "spec.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution";
     assert_eq!(
-        made.get_array(anti)[0]["labelSelector"]["matchExpressions"],
+        created.get_array(anti)[0]["labelSelector"]["matchExpressions"],
         json!([{"key": "hash", "operator": "NotIn", "values": ["1"]}])
     );
 }

@@ -43,9 +43,9 @@ async fn label_and_field_selectors_filter_lists() {
             fields: FieldSelector::parse(fields).unwrap(),
             ..ListOptions::default()
         };
-        let got = cluster.list("configmaps", namespace, &options).await;
-        let got = got.map(|list| names(&list)).map_err(|status| status.message);
-        assert_eq!(got, expected.map(str::to_owned).map_err(str::to_owned), "{labels:?} {fields:?}");
+        let actual = cluster.list("configmaps", namespace, &options).await;
+        let actual = actual.map(|list| names(&list)).map_err(|status| status.message);
+        assert_eq!(actual, expected.map(str::to_owned).map_err(str::to_owned), "{labels:?} {fields:?}");
     }
 }
 
@@ -79,29 +79,29 @@ async fn pages_come_from_one_snapshot() {
 async fn resource_version_semantics_match_upstream() {
     let cluster = cluster().await;
     fill(&cluster).await;
-    let now = cluster.registry.group().space().revision().0;
+    let revision = cluster.registry.group().space().revision().0;
     cluster.delete("configmaps", "default/a", DeleteOptions::default()).await.unwrap();
-    let at = now.to_string();
-    for (version, matched, expected) in [
+    let revision_text = revision.to_string();
+    for (version, version_match, expected) in [
         ("", "", Ok("b c d e")),
         ("0", "", Ok("b c d e")),
-        (at.as_str(), "", Ok("b c d e")),
-        (at.as_str(), "NotOlderThan", Ok("b c d e")),
-        (at.as_str(), "Exact", Ok("a b c d e")),
+        (revision_text.as_str(), "", Ok("b c d e")),
+        (revision_text.as_str(), "NotOlderThan", Ok("b c d e")),
+        (revision_text.as_str(), "Exact", Ok("a b c d e")),
         ("", "Exact", Err(422)),
         ("0", "Exact", Err(422)),
-        (at.as_str(), "Nearly", Err(422)),
+        (revision_text.as_str(), "Nearly", Err(422)),
         ("x", "", Err(400)),
         ("1", "Exact", Ok("")),
     ] {
         let options = ListOptions {
             resource_version: version.to_owned(),
-            resource_version_match: matched.to_owned(),
+            resource_version_match: version_match.to_owned(),
             ..ListOptions::default()
         };
-        let got = cluster.list("configmaps", Some("default"), &options).await;
-        let got = got.map(|list| names(&list)).map_err(|status| status.code);
-        assert_eq!(got, expected.map(str::to_owned), "{version:?} {matched:?}");
+        let actual = cluster.list("configmaps", Some("default"), &options).await;
+        let actual = actual.map(|list| names(&list)).map_err(|status| status.code);
+        assert_eq!(actual, expected.map(str::to_owned), "{version:?} {version_match:?}");
     }
 }
 
@@ -165,8 +165,9 @@ async fn watch_resumes_from_list_revision() {
     let options = WatchOptions { resource_version: list.revision.to_string(), ..WatchOptions::default() };
     let mut watch = cluster.registry.watch(&cluster.ctx, &gvr("configmaps"), None, &options).await.unwrap();
     assert_eq!(describe(watch.next().await), "ADDED late");
-    let wrong = WatchOptions { resource_version_match: "Exact".to_owned(), ..WatchOptions::default() };
-    let refused = cluster.registry.watch(&cluster.ctx, &gvr("configmaps"), None, &wrong).await;
+    let invalid_options =
+        WatchOptions { resource_version_match: "Exact".to_owned(), ..WatchOptions::default() };
+    let refused = cluster.registry.watch(&cluster.ctx, &gvr("configmaps"), None, &invalid_options).await;
     assert_eq!(refused.err().map(|status| status.code), Some(422));
 }
 
@@ -176,8 +177,8 @@ async fn events_are_served_in_both_api_groups() {
     let event = json!({"metadata": {"name": "e"}, "regarding": {"kind": "Pod", "name": "p", "namespace": "default"},
         "note": "hello", "reason": "Started", "type": "Normal", "action": "Start", "eventTime": "2026-11-30T21:00:00.000000Z",
         "reportingController": "kubelet", "reportingInstance": "n1"});
-    let made = cluster.create("events.k8s.io/v1/events", event).await.unwrap();
-    assert_eq!(made.get_str("note"), Some("hello"));
+    let created = cluster.create("events.k8s.io/v1/events", event).await.unwrap();
+    assert_eq!(created.get_str("note"), Some("hello"));
     let core = cluster.get("events", "default/e").await.unwrap();
     assert_eq!(core.get_str("message"), Some("hello"));
     assert_eq!(core.get_str("involvedObject.name"), Some("p"));
@@ -273,7 +274,7 @@ async fn bookmarks_are_sent_while_all_events_are_filtered_out() {
 async fn leases_have_managed_fields() {
     let cluster = cluster().await;
     let lease = json!({"metadata": {"name": "a"}, "spec": {"holderIdentity": "me"}});
-    let made = cluster.create("coordination.k8s.io/v1/leases", lease).await.unwrap();
-    let managed = made.get("metadata.managedFields").expect("a manager");
+    let created = cluster.create("coordination.k8s.io/v1/leases", lease).await.unwrap();
+    let managed = created.get("metadata.managedFields").expect("a manager");
     assert_eq!(managed[0]["fieldsV1"], json!({"f:spec": {"f:holderIdentity": {}}}));
 }

@@ -51,9 +51,9 @@ async fn responses_match_upstream_recordings() {
         ("storage", include_str!("recorded/storage.txt")),
         ("workloads", include_str!("recorded/workloads.txt")),
     ] {
-        let got = replay(text).await;
-        if got != text {
-            let patch = lines_that_differ(text, &got);
+        let replayed = replay(text).await;
+        if replayed != text {
+            let patch = lines_that_differ(text, &replayed);
             write!(failures, "recorded/{file}.txt\n{patch}\n").unwrap();
         }
     }
@@ -65,7 +65,7 @@ async fn replay(text: &str) -> String {
     let cluster = cluster().await;
     let mut out = String::new();
     let (mut resource, mut sample) = (String::new(), json!({}));
-    let (mut now, mut usual) = (None, None);
+    let (mut current, mut default_lines) = (None, None);
     let mut lines = text.lines().peekable();
     let mut count = 0;
     while let Some(line) = lines.next() {
@@ -80,39 +80,39 @@ async fn replay(text: &str) -> String {
                 writeln!(out, "{line}").unwrap();
                 object.push_str(line);
             }
-            usual = None;
+            default_lines = None;
             sample = serde_json::from_str(&object).unwrap_or_else(|error| panic!("{error}: {object}"));
             continue;
         }
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let (again, row) = line.strip_prefix("then ").map_or((false, line), |row| (true, row));
+        let (is_continuation, row) = line.strip_prefix("then ").map_or((false, line), |row| (true, row));
         let (verb, first) = row.split_once(' ').unwrap_or((row, ""));
-        let mut changes = Vec::from_iter(change(first));
+        let mut changes = Vec::from_iter(parse_change(first));
         while let Some(line) = lines.next_if(|line| line.starts_with("and ")) {
             writeln!(out, "{line}").unwrap();
-            changes.extend(change(&line["and ".len()..]));
+            changes.extend(parse_change(&line["and ".len()..]));
         }
-        if !again {
+        if !is_continuation {
             count += 1;
             let mut fresh = sample.clone();
-            set(&mut fresh, "metadata.name", json!(format!("sample-{count}")));
-            now =
+            set_path(&mut fresh, "metadata.name", json!(format!("sample-{count}")));
+            current =
                 Some(if verb == "create" { fresh } else { create_sample(&cluster, &resource, fresh).await });
         }
-        let mut sent = now.clone().expect("a previous object to continue with");
+        let mut sent = current.clone().expect("a previous object to continue with");
         for (path, value) in changes {
-            set(&mut sent, path, value);
+            set_path(&mut sent, path, value);
         }
         cluster.ctx.warnings.take();
         let response = send_request(&cluster, &resource, verb, sent.clone()).await;
         let name = sent["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         let mut actual: Vec<String> = match &response {
             Ok(object) => {
-                let mut found = Vec::new();
-                differences("", Some(&sent), Some(&object.clone().into_value()), &mut found);
-                found
+                let mut diff_lines = Vec::new();
+                collect_differences("", Some(&sent), Some(&object.clone().into_value()), &mut diff_lines);
+                diff_lines
             }
             Err(status) => error_lines(status),
         };
@@ -122,24 +122,24 @@ async fn replay(text: &str) -> String {
             |object| object.uid().to_owned(),
         );
         actual.iter_mut().for_each(|line| *line = line.replace(&name, "NAME").replace(&uid, "UID"));
-        match &usual {
-            None => usual = Some(if verb == "create" { actual.clone() } else { Vec::new() }),
+        match &default_lines {
+            None => default_lines = Some(if verb == "create" { actual.clone() } else { Vec::new() }),
             Some(_) if verb == "update" => {}
-            Some(usual) => actual.retain(|line| !usual.contains(line)),
+            Some(default_lines) => actual.retain(|line| !default_lines.contains(line)),
         }
         for line in actual {
             writeln!(out, "  {line}").unwrap();
         }
         if let Ok(object) = response {
-            now = Some(object.into_value());
+            current = Some(object.into_value());
         }
     }
     out
 }
 
 async fn create_sample(cluster: &TestCluster, resource: &str, sample: Value) -> Value {
-    let made = cluster.create(resource, sample.clone()).await;
-    made.unwrap_or_else(|status| panic!("{resource} {sample}: {status}")).into_value()
+    let created = cluster.create(resource, sample.clone()).await;
+    created.unwrap_or_else(|status| panic!("{resource} {sample}: {status}")).into_value()
 }
 
 async fn send_request(
@@ -171,58 +171,63 @@ fn error_lines(status: &Status) -> Vec<String> {
 /// because upstream prints its internal fields there.
 fn without_structs(message: &str) -> String {
     let message = message.lines().next().unwrap_or_default();
-    let Some(start) = message.find(" value: ").map(|at| at + " value: ".len()) else {
+    let Some(start) = message.find(" value: ").map(|index| index + " value: ".len()) else {
         return message.to_owned();
     };
-    let (before, shown) = message.split_at(start);
-    let mut values = serde_json::Deserializer::from_str(shown).into_iter::<Value>();
+    let (prefix, value_text) = message.split_at(start);
+    let mut values = serde_json::Deserializer::from_str(value_text).into_iter::<Value>();
     match values.next() {
-        Some(Ok(Value::Object(_))) => format!("{before}{{}}{}", &shown[values.byte_offset()..]),
-        Some(Ok(Value::Array(_))) => format!("{before}[]{}", &shown[values.byte_offset()..]),
+        Some(Ok(Value::Object(_))) => format!("{prefix}{{}}{}", &value_text[values.byte_offset()..]),
+        Some(Ok(Value::Array(_))) => format!("{prefix}[]{}", &value_text[values.byte_offset()..]),
         _ => message.to_owned(),
     }
 }
 
 /// Parses a change of the form `PATH = JSON`.
-fn change(text: &str) -> Option<(&str, Value)> {
+fn parse_change(text: &str) -> Option<(&str, Value)> {
     let (path, value) = text.split_once(" = ")?;
     let value = serde_json::from_str(value).unwrap_or_else(|error| panic!("{error}: {text}"));
     Some((path, value))
 }
 
 /// Sets a path such as `spec.ports[0].port` or `metadata.labels[a.b/c]`.
-fn set(object: &mut Value, path: &str, value: Value) {
-    let mut at = object;
+fn set_path(object: &mut Value, path: &str, value: Value) {
+    let mut target = object;
     let mut rest = path;
     while !rest.is_empty() {
-        let (step, left) = match rest.strip_prefix('[') {
+        let (step, remainder) = match rest.strip_prefix('[') {
             Some(inner) => inner.split_once(']').expect("a closed bracket"),
             None => rest.split_at(rest.find(['.', '[']).unwrap_or(rest.len())),
         };
-        rest = left.strip_prefix('.').unwrap_or(left);
-        at = match (step.parse::<usize>(), at) {
+        rest = remainder.strip_prefix('.').unwrap_or(remainder);
+        target = match (step.parse::<usize>(), target) {
             (Ok(index), Value::Array(items)) => {
                 if index == items.len() {
                     items.push(Value::Null);
                 }
                 &mut items[index]
             }
-            (_, at) => &mut at[step],
+            (_, target) => &mut target[step],
         };
     }
-    *at = value;
+    *target = value;
 }
 
 /// Collects the fields of the response that differ from the request.
-fn differences(path: &str, sent: Option<&Value>, got: Option<&Value>, found: &mut Vec<String>) {
+fn collect_differences(
+    path: &str,
+    sent: Option<&Value>,
+    actual: Option<&Value>,
+    diff_lines: &mut Vec<String>,
+) {
     if IGNORED_FIELDS.contains(&path) {
         return;
     }
-    match (sent, got) {
-        (sent, got) if sent == got => {}
-        (sent, got) if is_null_or_empty(sent) && is_null_or_empty(got) => {}
-        (Some(Value::Object(sent)), Some(Value::Object(got))) => {
-            let mut names: Vec<&String> = sent.keys().chain(got.keys()).collect();
+    match (sent, actual) {
+        (sent, actual) if sent == actual => {}
+        (sent, actual) if is_null_or_empty(sent) && is_null_or_empty(actual) => {}
+        (Some(Value::Object(sent)), Some(Value::Object(actual))) => {
+            let mut names: Vec<&String> = sent.keys().chain(actual.keys()).collect();
             names.sort();
             names.dedup();
             for name in names {
@@ -231,30 +236,32 @@ fn differences(path: &str, sent: Option<&Value>, got: Option<&Value>, found: &mu
                     (_, true) => format!("{path}[{name}]"),
                     _ => format!("{path}.{name}"),
                 };
-                differences(&inner, sent.get(name), got.get(name), found);
+                collect_differences(&inner, sent.get(name), actual.get(name), diff_lines);
             }
         }
-        (Some(Value::Array(sent)), Some(Value::Array(got))) if sent.len() == got.len() => {
-            for (at, (sent, got)) in sent.iter().zip(got).enumerate() {
-                differences(&format!("{path}[{at}]"), Some(sent), Some(got), found);
+        (Some(Value::Array(sent)), Some(Value::Array(actual))) if sent.len() == actual.len() => {
+            for (index, (sent, actual)) in sent.iter().zip(actual).enumerate() {
+                collect_differences(&format!("{path}[{index}]"), Some(sent), Some(actual), diff_lines);
             }
         }
-        (None | Some(Value::Null), Some(Value::Object(got))) if !got.is_empty() => {
-            differences(path, Some(&json!({})), Some(&Value::Object(got.clone())), found);
+        (None | Some(Value::Null), Some(Value::Object(actual))) if !actual.is_empty() => {
+            collect_differences(path, Some(&json!({})), Some(&Value::Object(actual.clone())), diff_lines);
         }
-        (None | Some(Value::Null), Some(Value::Array(got))) if path.ends_with("clusterIPs") => {
-            found.push(format!("{path} = SOME {}", got.len()));
+        (None | Some(Value::Null), Some(Value::Array(actual))) if path.ends_with("clusterIPs") => {
+            diff_lines.push(format!("{path} = SOME {}", actual.len()));
         }
-        (None | Some(Value::Null), Some(Value::Array(got))) if got.first().is_some_and(Value::is_object) => {
-            for (at, got) in got.iter().enumerate() {
-                differences(&format!("{path}[{at}]"), None, Some(got), found);
+        (None | Some(Value::Null), Some(Value::Array(actual)))
+            if actual.first().is_some_and(Value::is_object) =>
+        {
+            for (index, actual) in actual.iter().enumerate() {
+                collect_differences(&format!("{path}[{index}]"), None, Some(actual), diff_lines);
             }
         }
         (None | Some(Value::Null), Some(_)) if GENERATED_FIELDS.iter().any(|name| path.ends_with(name)) => {
-            found.push(format!("{path} = SOME"));
+            diff_lines.push(format!("{path} = SOME"));
         }
-        (_, Some(got)) => found.push(format!("{path} = {got}")),
-        (Some(_), None) => found.push(format!("{path} -")),
+        (_, Some(actual)) => diff_lines.push(format!("{path} = {actual}")),
+        (Some(_), None) => diff_lines.push(format!("{path} -")),
         (None, None) => {}
     }
 }
@@ -265,7 +272,7 @@ fn is_null_or_empty(value: Option<&Value>) -> bool {
 }
 
 /// Formats the rows whose responses differ, each with its request.
-fn lines_that_differ(expected: &str, got: &str) -> String {
+fn lines_that_differ(expected: &str, actual: &str) -> String {
     let mut out = String::new();
     let rows = |text: &str| -> Vec<(String, Vec<String>)> {
         let mut rows: Vec<(String, Vec<String>)> = Vec::new();
@@ -277,15 +284,15 @@ fn lines_that_differ(expected: &str, got: &str) -> String {
         }
         rows
     };
-    for ((request, expected), (_, got)) in rows(expected).into_iter().zip(rows(got)) {
-        if expected == got {
+    for ((request, expected), (_, actual)) in rows(expected).into_iter().zip(rows(actual)) {
+        if expected == actual {
             continue;
         }
         writeln!(out, "{request}").unwrap();
-        for line in expected.iter().filter(|line| !got.contains(line)) {
+        for line in expected.iter().filter(|line| !actual.contains(line)) {
             writeln!(out, "  - {line}").unwrap();
         }
-        for line in got.iter().filter(|line| !expected.contains(line)) {
+        for line in actual.iter().filter(|line| !expected.contains(line)) {
             writeln!(out, "  + {line}").unwrap();
         }
     }

@@ -361,9 +361,9 @@ async fn immutable_fields_cannot_change() {
     ] {
         let mut sample = sample(resource);
         sample["metadata"] = json!({"generateName": "a-"});
-        let mut made = cluster.create(resource, sample).await.unwrap();
-        made.set(path, value.clone());
-        let refused = cluster.update(resource, made).await.err().map(|status| status.message);
+        let mut created = cluster.create(resource, sample).await.unwrap();
+        created.set(path, value.clone());
+        let refused = cluster.update(resource, created).await.err().map(|status| status.message);
         match (expected, refused) {
             (None, None) => {}
             (Some(expected), Some(message)) if message.contains(expected) => {}
@@ -393,10 +393,10 @@ async fn create_on_update_and_unconditional_update_depend_on_kind() {
         if !creates {
             cluster.create(resource, value.clone()).await.unwrap();
         }
-        let mut again = doc(value);
-        again.set("metadata.labels", json!({"x": "y"}));
+        let mut without_version = doc(value);
+        without_version.set("metadata.labels", json!({"x": "y"}));
         assert_eq!(
-            cluster.update(resource, again).await.is_ok(),
+            cluster.update(resource, without_version).await.is_ok(),
             unconditional,
             "{resource} without a version"
         );
@@ -407,10 +407,10 @@ async fn create_on_update_and_unconditional_update_depend_on_kind() {
 async fn suspended_job_may_change_scheduling_fields() {
     let cluster = cluster().await;
     let container = |extra: Value| json!([{"name": "c", "image": "web", "resources": extra}]);
-    let more = json!({"requests": {"cpu": "1"}});
+    let resources = json!({"requests": {"cpu": "1"}});
     for (suspended, started, marked, path, value, accepted) in [
         (true, false, false, "nodeSelector", json!({"a": "b"}), true),
-        (true, false, false, "containers", container(more.clone()), true),
+        (true, false, false, "containers", container(resources.clone()), true),
         (true, false, false, "containers", json!([{"name": "c", "image": "other"}]), false),
         (
             true,
@@ -422,34 +422,34 @@ async fn suspended_job_may_change_scheduling_fields() {
         ),
         (true, true, false, "nodeSelector", json!({"a": "b"}), false),
         (true, true, true, "nodeSelector", json!({"a": "b"}), true),
-        (true, true, true, "containers", container(more.clone()), true),
-        (false, false, false, "containers", container(more.clone()), false),
+        (true, true, true, "containers", container(resources.clone()), true),
+        (false, false, false, "containers", container(resources.clone()), false),
     ] {
         let mut job = sample(JOBS);
         job["metadata"] = json!({"generateName": "j-"});
         job["spec"]["suspend"] = suspended.into();
-        let mut made = cluster.create(JOBS, job).await.unwrap();
+        let mut created = cluster.create(JOBS, job).await.unwrap();
         if started {
-            made.set("status.startTime", "2026-11-30T21:00:00Z");
+            created.set("status.startTime", "2026-11-30T21:00:00Z");
         }
         if marked {
-            made.set("status.conditions", json!([{"type": "Suspended", "status": "True"}]));
+            created.set("status.conditions", json!([{"type": "Suspended", "status": "True"}]));
         }
         if started {
-            made = cluster.status(JOBS, made).await.unwrap();
+            created = cluster.status(JOBS, created).await.unwrap();
         }
-        let mut spec = made.get("spec.template.spec").cloned().unwrap();
+        let mut spec = created.get("spec.template.spec").cloned().unwrap();
         match (path, &value) {
             // Keep the defaulted fields.
-            ("containers", Value::Array(given)) => {
-                for (name, value) in given[0].as_object().unwrap() {
+            ("containers", Value::Array(containers)) => {
+                for (name, value) in containers[0].as_object().unwrap() {
                     spec["containers"][0][name] = value.clone();
                 }
             }
             _ => spec[path] = value.clone(),
         }
-        made.set("spec.template.spec", spec);
-        let refused = cluster.update(JOBS, made).await.err().map(|status| status.message);
+        created.set("spec.template.spec", spec);
+        let refused = cluster.update(JOBS, created).await.err().map(|status| status.message);
         assert_eq!(refused.is_none(), accepted, "{suspended} {started} {marked} {path} {value}: {refused:?}");
         assert!(refused.is_none_or(|error| error.contains("field is immutable")));
     }
@@ -469,10 +469,10 @@ async fn indexed_job_completions_change_only_with_parallelism() {
     ] {
         let mut job = sample(JOBS);
         job["metadata"] = json!({"generateName": "j-"});
-        let mut made = cluster.create(JOBS, job).await.unwrap();
-        made.set("spec.completions", completions);
-        made.set("spec.parallelism", parallelism);
-        let refused = cluster.update(JOBS, made).await.err().map(|status| status.message);
+        let mut created = cluster.create(JOBS, job).await.unwrap();
+        created.set("spec.completions", completions);
+        created.set("spec.parallelism", parallelism);
+        let refused = cluster.update(JOBS, created).await.err().map(|status| status.message);
         match (expected, refused) {
             (None, None) => {}
             (Some(expected), Some(message)) if message.ends_with(expected) => {}
@@ -498,13 +498,13 @@ async fn warnings_match_upstream() {
     runtime["scheduling"] = json!({"nodeSelector": {"beta.kubernetes.io/arch": "arm64"}});
     let mut ingress = sample(INGRESSES);
     ingress["metadata"]["annotations"] = json!({"kubernetes.io/ingress.class": "x"});
-    let mut quiet = ingress.clone();
-    quiet["spec"]["ingressClassName"] = "x".into();
+    let mut with_class_name = ingress.clone();
+    with_class_name["spec"]["ingressClassName"] = "x".into();
     let job = sample(JOBS);
     let spread = json!({"spec": {"containers": [{"name": "c", "image": "web"}], "topologySpreadConstraints":
         [{"maxSkew": 1, "topologyKey": "failure-domain.beta.kubernetes.io/zone", "whenUnsatisfiable": "ScheduleAnyway",
             "labelSelector": {}}]}});
-    let near = json!({"spec": {"containers": [{"name": "c", "image": "web"}], "affinity": {"nodeAffinity":
+    let with_affinity = json!({"spec": {"containers": [{"name": "c", "image": "web"}], "affinity": {"nodeAffinity":
         {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [{"matchExpressions":
             [{"key": "beta.kubernetes.io/os", "operator": "Exists"}]}]}}}}});
     for (resource, name, value, expected) in [
@@ -517,7 +517,7 @@ async fn warnings_match_upstream() {
         (
             "pods",
             "m",
-            near,
+            with_affinity,
             "spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[0].matchExpressions[0].key: beta.kubernetes.io/os is deprecated since v1.14; use \"kubernetes.io/os\" instead",
         ),
         (
@@ -563,7 +563,7 @@ async fn warnings_match_upstream() {
             ingress,
             "annotation \"kubernetes.io/ingress.class\" is deprecated, please use 'spec.ingressClassName' instead",
         ),
-        (INGRESSES, "i", quiet, ""),
+        (INGRESSES, "i", with_class_name, ""),
         (JOBS, "j", job.clone(), ""),
         (
             JOBS,

@@ -16,18 +16,19 @@ fn service(name: &str, spec: Value) -> Value {
 #[tokio::test]
 async fn a_service_gets_an_address_of_its_own() {
     let cluster = cluster().await;
-    let made = cluster.create("services", service("web", json!({"selector": {"app": "web"}}))).await.unwrap();
-    let ip = made.get_str("spec.clusterIP").unwrap().to_owned();
+    let created =
+        cluster.create("services", service("web", json!({"selector": {"app": "web"}}))).await.unwrap();
+    let ip = created.get_str("spec.clusterIP").unwrap().to_owned();
     assert!(ip.starts_with("10.96."), "{ip}");
-    assert_eq!(made.get("spec.clusterIPs"), Some(&json!([ip])));
-    assert_eq!(made.get("spec.ipFamilies"), Some(&json!(["IPv4"])));
-    assert_eq!(made.get_str("spec.internalTrafficPolicy"), Some("Cluster"));
-    assert_eq!(made.get_array("spec.ports")[0], json!({"port": 80, "protocol": "TCP", "targetPort": 80}));
-    let held = cluster.get("networking.k8s.io/v1/ipaddresses", &ip).await.unwrap();
-    assert_eq!(held.get_str("spec.parentRef.name"), Some("web"));
+    assert_eq!(created.get("spec.clusterIPs"), Some(&json!([ip])));
+    assert_eq!(created.get("spec.ipFamilies"), Some(&json!(["IPv4"])));
+    assert_eq!(created.get_str("spec.internalTrafficPolicy"), Some("Cluster"));
+    assert_eq!(created.get_array("spec.ports")[0], json!({"port": 80, "protocol": "TCP", "targetPort": 80}));
+    let ip_address = cluster.get("networking.k8s.io/v1/ipaddresses", &ip).await.unwrap();
+    assert_eq!(ip_address.get_str("spec.parentRef.name"), Some("web"));
 
-    let taken = service("other", json!({"clusterIP": ip}));
-    let status = cluster.create("services", taken).await.unwrap_err();
+    let conflicting = service("other", json!({"clusterIP": ip}));
+    let status = cluster.create("services", conflicting).await.unwrap_err();
     assert_eq!(
         status.message,
         format!(
@@ -39,11 +40,11 @@ async fn a_service_gets_an_address_of_its_own() {
     assert!(outside.message.contains("the provided IP is not in the valid range"), "{outside}");
 
     // A PUT without the address keeps it. Changing the address is rejected.
-    let mut again = made.clone();
-    again.remove("spec.clusterIP");
-    again.remove("spec.clusterIPs");
-    again.set("spec.ports", json!([{"port": 81}]));
-    let updated = cluster.update("services", again).await.unwrap();
+    let mut without_address = created.clone();
+    without_address.remove("spec.clusterIP");
+    without_address.remove("spec.clusterIPs");
+    without_address.set("spec.ports", json!([{"port": 81}]));
+    let updated = cluster.update("services", without_address).await.unwrap();
     assert_eq!(updated.get_str("spec.clusterIP"), Some(&*ip));
     let moved =
         PatchRequest::Merge(json!({"spec": {"clusterIP": "10.96.0.77", "clusterIPs": ["10.96.0.77"]}}));
@@ -70,8 +71,8 @@ async fn service_types_are_defaulted_and_validated() {
         (json!({"type": "NodePort"}), "spec.externalTrafficPolicy", json!("Cluster")),
         (json!({"type": "LoadBalancer"}), "spec.allocateLoadBalancerNodePorts", json!(true)),
     ] {
-        let made = cluster.create("services", service("s", spec.clone())).await.unwrap();
-        assert_eq!(made.get(path).cloned().unwrap_or_default(), expected, "{spec}");
+        let created = cluster.create("services", service("s", spec.clone())).await.unwrap();
+        assert_eq!(created.get(path).cloned().unwrap_or_default(), expected, "{spec}");
         cluster.delete("services", "default/s", DeleteOptions::default()).await.unwrap();
     }
     for (spec, expected) in [
@@ -117,31 +118,35 @@ async fn node_ports_are_held_by_one_service() {
     let port = free.get_array("spec.ports")[0]["nodePort"].as_i64().unwrap();
     assert!((30000..=32767).contains(&port) && port != 30080);
     // Changing the type to ClusterIP releases the port.
-    let back = PatchRequest::Strategic(json!({"spec": {"type": "ClusterIP"}}));
-    let back = cluster.patch("services", "default/a", back).await.unwrap();
-    assert_eq!(back.get_array("spec.ports")[0].get("nodePort"), None);
-    assert_eq!(back.get("spec.externalTrafficPolicy"), None);
+    let to_cluster_ip = PatchRequest::Strategic(json!({"spec": {"type": "ClusterIP"}}));
+    let to_cluster_ip = cluster.patch("services", "default/a", to_cluster_ip).await.unwrap();
+    assert_eq!(to_cluster_ip.get_array("spec.ports")[0].get("nodePort"), None);
+    assert_eq!(to_cluster_ip.get("spec.externalTrafficPolicy"), None);
     cluster.create("services", service("b", fixed)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn concurrent_services_get_distinct_addresses_and_ports() {
     let cluster = std::sync::Arc::new(cluster().await);
-    let mut asking = tokio::task::JoinSet::new();
-    for at in 0..60 {
+    let mut requests = tokio::task::JoinSet::new();
+    for index in 0..60 {
         let cluster = cluster.clone();
-        asking.spawn(async move {
-            cluster.create("services", service(&format!("s{at}"), json!({"type": "NodePort"}))).await.unwrap()
+        requests.spawn(async move {
+            cluster
+                .create("services", service(&format!("s{index}"), json!({"type": "NodePort"})))
+                .await
+                .unwrap()
         });
     }
-    let made = asking.join_all().await;
+    let created = requests.join_all().await;
     let ips: std::collections::HashSet<_> =
-        made.iter().map(|one| one.get_str("spec.clusterIP").unwrap().to_owned()).collect();
+        created.iter().map(|item| item.get_str("spec.clusterIP").unwrap().to_owned()).collect();
     let ports: std::collections::HashSet<_> =
-        made.iter().map(|one| one.get_array("spec.ports")[0]["nodePort"].as_i64().unwrap()).collect();
+        created.iter().map(|item| item.get_array("spec.ports")[0]["nodePort"].as_i64().unwrap()).collect();
     assert_eq!((ips.len(), ports.len()), (60, 60));
-    let held = cluster.list("networking.k8s.io/v1/ipaddresses", None, &ListOptions::default()).await.unwrap();
-    assert_eq!(held.items.len(), 61, "one per Service, plus the `kubernetes` Service");
+    let ip_addresses =
+        cluster.list("networking.k8s.io/v1/ipaddresses", None, &ListOptions::default()).await.unwrap();
+    assert_eq!(ip_addresses.items.len(), 61, "one per Service, plus the `kubernetes` Service");
 }
 
 #[tokio::test]
@@ -162,11 +167,14 @@ async fn bootstrap_objects_exist_and_are_valid() {
         ("flowcontrol.apiserver.k8s.io/v1/flowschemas", "catch-all"),
         ("flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigurations", "exempt"),
     ] {
-        let found = cluster.get(resource, name).await.unwrap();
+        let stored = cluster.get(resource, name).await.unwrap();
         // Bootstrap objects must pass the same validation as client writes.
-        let mut again = found.clone();
-        again.set("metadata.labels.touched", "yes");
-        cluster.update(resource, again).await.unwrap_or_else(|status| panic!("{resource} {name}: {status}"));
+        let mut labeled = stored.clone();
+        labeled.set("metadata.labels.touched", "yes");
+        cluster
+            .update(resource, labeled)
+            .await
+            .unwrap_or_else(|status| panic!("{resource} {name}: {status}"));
     }
 }
 
@@ -189,15 +197,15 @@ async fn bootstrap_command_shares_bodies_and_is_fast() {
         });
         bodies.collect::<Vec<_>>()
     };
-    let (one, two) = (shared(&first), shared(&second));
-    assert!(one.len() > 20);
+    let (first_bodies, second_bodies) = (shared(&first), shared(&second));
+    assert!(first_bodies.len() > 20);
     // The pointers are equal, which shows that the bodies are encoded once per process.
-    assert!(one.iter().zip(&two).all(|(a, b)| a.as_ptr() == b.as_ptr()));
-    let began = std::time::Instant::now();
+    assert!(first_bodies.iter().zip(&second_bodies).all(|(a, b)| a.as_ptr() == b.as_ptr()));
+    let started = std::time::Instant::now();
     for _ in 0..100 {
         command(&options()).unwrap();
     }
-    let each = began.elapsed() / 100;
+    let per_command = started.elapsed() / 100;
     // The target is a few milliseconds per cluster. The bound allows for an unoptimized build under load.
-    assert!(each < std::time::Duration::from_millis(50), "{each:?}");
+    assert!(per_command < std::time::Duration::from_millis(50), "{per_command:?}");
 }

@@ -20,9 +20,11 @@ fn named(prefix: &str) -> Value {
 fn pod(container: Value, spec: Value) -> Value {
     let mut pod =
         json!({"metadata": {"generateName": "p-"}, "spec": {"containers": [{"name": "c", "image": "web"}]}});
-    for (at, more) in [("/spec/containers/0", container), ("/spec", spec)] {
-        let (Some(Value::Object(all)), Value::Object(more)) = (pod.pointer_mut(at), more) else { continue };
-        all.extend(more);
+    for (pointer, extra) in [("/spec/containers/0", container), ("/spec", spec)] {
+        let (Some(Value::Object(fields)), Value::Object(extra)) = (pod.pointer_mut(pointer), extra) else {
+            continue;
+        };
+        fields.extend(extra);
     }
     pod
 }
@@ -62,10 +64,10 @@ async fn large_bodies_have_bounded_time_and_response_size() {
         ("pods", pod(json!({}), json!({"topologySpreadConstraints": many(term.clone())}))),
         ("pods", pod(json!({}), json!({"affinity": terms("podAntiAffinity")}))),
     ] {
-        let begun = Instant::now();
+        let started = Instant::now();
         let error_bytes =
             cluster.create(resource, object).await.err().map_or(0, |refusal| refusal.message.len());
-        assert!(begun.elapsed() < Duration::from_secs(20), "{resource}: {:?}", begun.elapsed());
+        assert!(started.elapsed() < Duration::from_secs(20), "{resource}: {:?}", started.elapsed());
         assert!(error_bytes < 32 << 20, "{resource}: a response of {error_bytes} bytes");
     }
     let refusal =

@@ -51,7 +51,7 @@ async fn bootstrapped(
 ) -> TestCluster {
     let clock = ManualClock::new("2026-11-30T21:00:00Z".parse().unwrap());
     let group = RaftGroup::in_memory(limits);
-    let first = bootstrap::command(&bootstrap::BootstrapOptions {
+    let command = bootstrap::command(&bootstrap::BootstrapOptions {
         now: "2026-11-30T21:00:00Z".parse().unwrap(),
         keys: Vec::new(),
         client_ca_pem: "ca".to_owned(),
@@ -60,7 +60,7 @@ async fn bootstrapped(
         dual_stack,
     })
     .unwrap();
-    group.write(first).await.unwrap();
+    group.write(command).await.unwrap();
     let registry = Registry::new(group, admission, Arc::new(AllowAll), clock.clone());
     let mut user = UserInfo::component("tester");
     user.groups.push(UserInfo::MASTERS.to_owned());
@@ -91,8 +91,8 @@ impl TestCluster {
     /// Returns the namespace for a request about `object`, or `None` if the resource is cluster-scoped.
     fn namespace(&self, resource: &str, object: &Document) -> Result<Option<String>, Status> {
         let namespaced = self.registry.resource(&gvr(resource))?.namespaced;
-        let given = object.namespace();
-        Ok(namespaced.then(|| if given.is_empty() { "default".to_owned() } else { given.to_owned() }))
+        let requested = object.namespace();
+        Ok(namespaced.then(|| if requested.is_empty() { "default".to_owned() } else { requested.to_owned() }))
     }
     pub async fn create(&self, resource: &str, value: Value) -> Result<Document, Status> {
         let object = doc(value);
@@ -107,7 +107,7 @@ impl TestCluster {
         Ok(to_document(&written.object))
     }
     pub async fn get(&self, resource: &str, name: &str) -> Result<Document, Status> {
-        let (namespace, name) = split(name);
+        let (namespace, name) = split_namespace(name);
         let options = GetOptions::default();
         Ok(to_document(&*self.registry.get(&self.ctx, &gvr(resource), namespace, name, &options).await?))
     }
@@ -120,7 +120,7 @@ impl TestCluster {
         self.registry.list(&self.ctx, &gvr(resource), namespace, options).await
     }
     pub async fn patch(&self, resource: &str, name: &str, patch: PatchRequest) -> Result<Document, Status> {
-        let (namespace, name) = split(name);
+        let (namespace, name) = split_namespace(name);
         let ctx = match &patch {
             PatchRequest::Apply { manager, .. } => {
                 RequestContext { field_manager: manager.clone(), ..self.ctx.clone() }
@@ -162,7 +162,7 @@ impl TestCluster {
         name: &str,
         options: DeleteOptions,
     ) -> Result<Option<Document>, Status> {
-        let (namespace, name) = split(name);
+        let (namespace, name) = split_namespace(name);
         match self.registry.delete(&self.ctx, &gvr(resource), namespace, name, &options).await? {
             DeleteOutcome::Removed(_) => Ok(None),
             DeleteOutcome::Pending(object) => Ok(Some(to_document(&object))),
@@ -170,7 +170,7 @@ impl TestCluster {
     }
 }
 
-fn split(name: &str) -> (Option<&str>, &str) {
+fn split_namespace(name: &str) -> (Option<&str>, &str) {
     match name.split_once('/') {
         Some((namespace, name)) => (Some(namespace), name),
         None => (None, name),

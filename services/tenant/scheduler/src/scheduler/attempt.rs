@@ -62,12 +62,12 @@ impl Scheduler {
         if !pod.device_claims.is_empty() {
             needed.extend(DeviceKind::ALL.map(WatchedResource::Devices));
         }
-        let mut known = true;
+        let mut all_synced = true;
         for source in needed {
             // Do not short-circuit, so that all informers start concurrently.
-            known &= self.informers.ensure_started(&self.api, source);
+            all_synced &= self.informers.ensure_started(&self.api, source);
         }
-        known
+        all_synced
     }
 
     fn schedule_one(&mut self, key: ObjectKey, pod: &Arc<PodInfo>, now: Duration) {
@@ -97,11 +97,11 @@ impl Scheduler {
             self.queue.put_back(&key);
             return;
         }
-        let found = preempt(pod, cluster, profile, &mut diagnosis, self.decisions);
+        let candidate = preempt(pod, cluster, profile, &mut diagnosis, self.decisions);
         if let Some(claim) = diagnosis.deallocate.take() {
             self.start_status_write(&key, deallocate(self.api.clone(), pod.clone(), claim).boxed());
         }
-        self.handle_unschedulable(key, pod, &diagnosis, found, now);
+        self.handle_unschedulable(key, pod, &diagnosis, candidate, now);
     }
 
     fn handle_unschedulable(
@@ -109,11 +109,11 @@ impl Scheduler {
         key: ObjectKey,
         pod: &Arc<PodInfo>,
         diagnosis: &FitError,
-        found: Option<PreemptionCandidate>,
+        candidate: Option<PreemptionCandidate>,
         now: Duration,
     ) {
-        let nominated = match &found {
-            Some(found) => Some(found.node.as_str()),
+        let nominated = match &candidate {
+            Some(candidate) => Some(candidate.node.as_str()),
             None if pod.nominated.is_empty() || diagnosis.is_waiting_for_victims => None,
             None => Some(""),
         };
@@ -125,16 +125,16 @@ impl Scheduler {
         // terminating.
         if !diagnosis.is_waiting_for_victims {
             let reason = if diagnosis.error.is_some() { SCHEDULER_ERROR } else { UNSCHEDULABLE };
-            self.report(&key, pod, reason, diagnosis.to_string(), nominated);
+            self.report_failure(&key, pod, reason, diagnosis.to_string(), nominated);
         }
-        let Some(found) = found else { return };
-        for below in self.state.cluster.nominees_below(&found.node, pod.priority()) {
-            let key = key_of(&below);
+        let Some(candidate) = candidate else { return };
+        for displaced in self.state.cluster.nominees_below(&candidate.node, pod.priority()) {
+            let key = key_of(&displaced);
             self.nominate(&key, "");
             self.queue.activate(&key);
-            self.start_status_write(&key, clear_nomination(self.api.clone(), below).boxed());
+            self.start_status_write(&key, clear_nomination(self.api.clone(), displaced).boxed());
         }
-        for victim in found.victims.into_iter().filter(|victim| !victim.is_deleting) {
+        for victim in candidate.victims.into_iter().filter(|victim| !victim.is_deleting) {
             let message = format!("Preempted by pod {} on node {}", pod.uid, victim.node);
             let text = EventText::normal("Preempted", message).action("Preempting");
             self.record(involved_object(&victim), &pod.scheduler, text);
@@ -146,7 +146,7 @@ impl Scheduler {
     }
 
     /// Reports a scheduling failure through an Event and the pod's condition, unless it was already reported.
-    fn report(
+    fn report_failure(
         &mut self,
         key: &ObjectKey,
         pod: &Arc<PodInfo>,
@@ -175,10 +175,11 @@ impl Scheduler {
         self.writes.push(write);
     }
 
-    /// Removes the pod's nomination. Unless the pod is assigned `to` the nominated node, other pods are
-    /// requeued for the freed room.
-    pub(super) fn remove_nomination(&mut self, key: &ObjectKey, to: &str) {
-        if let Some(nominee) = self.state.remove_nomination(key).filter(|nominee| nominee.node != to) {
+    /// Removes the pod's nomination. Unless `target_node` is the nominated node, other pods are requeued,
+    /// because they may use the freed room.
+    pub(super) fn remove_nomination(&mut self, key: &ObjectKey, target_node: &str) {
+        if let Some(nominee) = self.state.remove_nomination(key).filter(|nominee| nominee.node != target_node)
+        {
             self.requeue_for(&ClusterEvent::PodDeleted(&nominee));
         }
     }
@@ -208,7 +209,7 @@ impl Scheduler {
                     Err(error) => self.unreserve(&key, &pod, placement, error),
                 }
             }
-            WriteOutcome::Evicted { victim, by, result } => {
+            WriteOutcome::Evicted { victim, preemptor, result } => {
                 if let Err(status) = result {
                     tracing::info!(
                         pod = %victim.name,
@@ -216,7 +217,7 @@ impl Scheduler {
                         "failed to delete preemption victim"
                     );
                     self.state.set_victim(&victim, false);
-                    self.queue.start_over(&by, now);
+                    self.queue.handle_failed_write(&preemptor, now);
                 }
             }
             WriteOutcome::StatusWritten { pod, result } => {
@@ -227,7 +228,7 @@ impl Scheduler {
                         error = %base_error::chain(&status),
                         "failed to write pod scheduling status"
                     );
-                    self.queue.start_over(&key, now);
+                    self.queue.handle_failed_write(&key, now);
                 }
                 let Some(mut status_writes) = self.status_writes.remove(&key) else { return };
                 status_writes.writes -= 1;
@@ -251,7 +252,7 @@ impl Scheduler {
         if self.queue.contains(key, pod) {
             self.nominate(key, "");
             self.queue.retry(key, self.clock.monotonic());
-            self.report(key, pod, SCHEDULER_ERROR, error, Some(""));
+            self.report_failure(key, pod, SCHEDULER_ERROR, error, Some(""));
         }
     }
 }

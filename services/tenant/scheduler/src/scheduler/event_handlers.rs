@@ -31,8 +31,8 @@ impl Scheduler {
                 if self.informers.mark_synced(source) {
                     self.forget_unlisted(source, &items);
                 }
-                for some in items.chunks(LIST_BATCH_SIZE) {
-                    some.iter().for_each(|object| self.on_update(source, object));
+                for batch in items.chunks(LIST_BATCH_SIZE) {
+                    batch.iter().for_each(|object| self.on_update(source, object));
                     tokio::task::yield_now().await;
                 }
             }
@@ -62,14 +62,15 @@ impl Scheduler {
             }
             WatchedResource::Pods => self.on_pod_update(key, object),
             WatchedResource::Services | WatchedResource::ReplicationControllers => {
-                let labels =
-                    object.field("spec.selector").and_then(|it| serde_json::from_value::<Labels>(it).ok());
+                let labels = object
+                    .field("spec.selector")
+                    .and_then(|value| serde_json::from_value::<Labels>(value).ok());
                 let selector = labels.as_ref().map(OwnerSelectors::from_labels);
                 self.state.cluster.owners.update(source.owner_kind(), &key.0, &key.1, selector);
             }
             WatchedResource::ReplicaSets | WatchedResource::StatefulSets => {
                 let selector = object.field("spec.selector");
-                let selector = selector.and_then(|it| serde_json::from_value::<LabelSelector>(it).ok());
+                let selector = selector.and_then(|value| serde_json::from_value::<LabelSelector>(value).ok());
                 let selector = selector.as_ref().map(OwnerSelectors::from_selector);
                 self.state.cluster.owners.update(source.owner_kind(), &key.0, &key.1, selector);
             }
@@ -106,7 +107,7 @@ impl Scheduler {
                      uses the defaults after it restarts or the cluster becomes idle"
                 );
                 let text = EventText::warning("InvalidConfiguration", message).action("Configuring");
-                let map = InvolvedObject {
+                let config_map = InvolvedObject {
                     api_version: "v1".to_owned(),
                     kind: "ConfigMap".to_owned(),
                     namespace: object.header.namespace.as_deref().map(str::to_owned),
@@ -114,7 +115,7 @@ impl Scheduler {
                     uid: object.header.uid.to_string(),
                     resource_version: String::new(),
                 };
-                self.record(map, "default-scheduler", text);
+                self.record(config_map, "default-scheduler", text);
             }
         }
     }
@@ -203,15 +204,17 @@ impl Scheduler {
     /// Removes cached objects that are missing from a new list. They were deleted while the watch was down.
     fn forget_unlisted(&mut self, source: WatchedResource, items: &[Arc<Object>]) {
         let present: HashSet<ObjectKey> = items.iter().map(|object| key(object)).collect();
-        let global = |name: String| -> ObjectKey { (Arc::from(""), name.into()) };
+        let cluster_scoped = |name: String| -> ObjectKey { (Arc::from(""), name.into()) };
         let cluster = &self.state.cluster;
-        let known: Vec<ObjectKey> = match source {
+        let cached: Vec<ObjectKey> = match source {
             WatchedResource::Configuration => vec![(CONFIGURATION.0.into(), CONFIGURATION.1.into())],
             WatchedResource::Pods => {
                 self.state.assigned_keys().into_iter().chain(self.queue.keys()).collect()
             }
-            WatchedResource::Nodes => cluster.node_names().into_iter().map(global).collect(),
-            WatchedResource::Namespaces => cluster.namespace_names().into_iter().map(global).collect(),
+            WatchedResource::Nodes => cluster.node_names().into_iter().map(cluster_scoped).collect(),
+            WatchedResource::Namespaces => {
+                cluster.namespace_names().into_iter().map(cluster_scoped).collect()
+            }
             WatchedResource::Budgets => cluster
                 .budgets
                 .keys()
@@ -234,7 +237,7 @@ impl Scheduler {
                 .map(|(namespace, name)| (namespace.into(), name.into()))
                 .collect(),
         };
-        known.iter().filter(|key| !present.contains(*key)).for_each(|key| self.on_delete(source, key));
+        cached.iter().filter(|key| !present.contains(*key)).for_each(|key| self.on_delete(source, key));
     }
 
     pub(super) fn requeue_for(&mut self, change: &ClusterEvent<'_>) {

@@ -99,16 +99,16 @@ impl Scheduler {
         }
         self.renew_lease();
         loop {
-            self.round().await;
+            self.run_round().await;
             // Under load a branch below is always ready, so the loop would never yield otherwise.
             tokio::task::yield_now().await;
             let now = self.clock.monotonic();
-            let wake_at = if self.queue.has_ready() { Some(now) } else { self.queue.next_at() };
+            let wake_at = if self.queue.has_ready() { Some(now) } else { self.queue.next_due_time() };
             let wake_at = wake_at.filter(|_| self.may_schedule());
             let sleep = async {
                 match wake_at {
-                    Some(at) if at <= now => {}
-                    Some(at) => tokio::time::sleep(at - now).await,
+                    Some(deadline) if deadline <= now => {}
+                    Some(deadline) => tokio::time::sleep(deadline - now).await,
                     None => std::future::pending().await,
                 }
             };
@@ -129,7 +129,7 @@ impl Scheduler {
     ///
     /// The slices are limited by time. Tokio's budget of 128 operations is bypassed, because it would hide
     /// results that are ready.
-    async fn round(&mut self) {
+    async fn run_round(&mut self) {
         let until = self.clock.monotonic() + WATCH_TIME_SLICE;
         while self.clock.monotonic() < until
             && let Some(Some((source, event))) = poll_once(self.informers.next())
@@ -161,12 +161,14 @@ impl Scheduler {
 
     fn renew_lease(&mut self) {
         let now = self.clock.monotonic();
-        let due = self.lease_renewed.is_none_or(|at| now.saturating_sub(at) >= lease::RENEW_INTERVAL);
+        let due = self
+            .lease_renewed
+            .is_none_or(|renewed_at| now.saturating_sub(renewed_at) >= lease::RENEW_INTERVAL);
         if due && self.lease_write.is_none() {
-            let first = self.lease_renewed.is_none();
+            let is_first_renewal = self.lease_renewed.is_none();
             self.lease_renewed = Some(now);
             let (api, holder, wall) = (self.api.clone(), self.holder.clone(), self.clock.now());
-            self.lease_write = Some(lease::renew(api, SCHEDULER, holder, wall, first).boxed());
+            self.lease_write = Some(lease::renew(api, SCHEDULER, holder, wall, is_first_renewal).boxed());
         }
     }
 }

@@ -62,23 +62,23 @@ pub fn pre_stop(
     worker: &mut PodWorker,
     pod: &Arc<Pod>,
     observed: &ObservedPod,
-    one: &ObservedContainer,
+    instance: &ObservedContainer,
 ) -> watch::Receiver<()> {
-    if let Some(begun) = worker.state.lock().pre_stops.get(&one.id) {
-        return begun.clone();
+    if let Some(existing) = worker.state.lock().pre_stops.get(&instance.id) {
+        return existing.clone();
     }
-    let (running, ended) = watch::channel(());
-    worker.state.lock().pre_stops.insert(one.id.clone(), ended.clone());
-    let Some((_, container)) = pod.containers().find(|(_, container)| container.name == one.name) else {
-        return ended;
+    let (finished_tx, finished_rx) = watch::channel(());
+    worker.state.lock().pre_stops.insert(instance.id.clone(), finished_rx.clone());
+    let Some((_, container)) = pod.containers().find(|(_, container)| container.name == instance.name) else {
+        return finished_rx;
     };
     let hook = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref());
-    let Some(handler) = hook.and_then(ProbeHandler::from_hook) else { return ended };
-    let target = ProbeTarget::new(&worker.kubelet, pod, observed, container, &one.id);
+    let Some(handler) = hook.and_then(ProbeHandler::from_hook) else { return finished_rx };
+    let target = ProbeTarget::new(&worker.kubelet, pod, observed, container, &instance.id);
     let (kubelet, pod) = (worker.kubelet.clone(), pod.clone());
     worker.spawn_background(async move {
         tokio::select! {
-            () = running.closed() => {}
+            () = finished_tx.closed() => {}
             outcome = probing::run_hook(&target, &handler, HOOK_TIMEOUT) => {
                 if outcome.is_err() {
                     let field_path = container_field_path(&pod, &target.container.name);
@@ -87,7 +87,7 @@ pub fn pre_stop(
             }
         }
     });
-    ended
+    finished_rx
 }
 
 /// Runs the preStop hook, sends the stop signal and then SIGKILL, all within `grace_s`.
@@ -95,16 +95,22 @@ pub fn stop(
     worker: &mut PodWorker,
     pod: &Arc<Pod>,
     observed: &ObservedPod,
-    one: &ObservedContainer,
+    instance: &ObservedContainer,
     grace_s: i64,
     reason: &str,
 ) {
-    let (kubelet, worker_state, id) = (worker.kubelet.clone(), worker.state.clone(), one.id.clone());
+    let (kubelet, worker_state, id) = (worker.kubelet.clone(), worker.state.clone(), instance.id.clone());
     let deadline = kubelet.config.clock.now() + SignedDuration::from_secs(grace_s);
     if worker_state.lock().stopping.insert(id.clone(), deadline).is_none() {
-        kubelet.events.pod(pod, container_field_path(pod, &one.name), EventType::Normal, "Killing", reason);
+        kubelet.events.pod(
+            pod,
+            container_field_path(pod, &instance.name),
+            EventType::Normal,
+            "Killing",
+            reason,
+        );
     }
-    let hook = (grace_s > 0).then(|| pre_stop(worker, pod, observed, one));
+    let hook = (grace_s > 0).then(|| pre_stop(worker, pod, observed, instance));
     worker.spawn_background(async move {
         let started = kubelet.config.clock.monotonic();
         if let Some(mut hook) = hook {
@@ -129,7 +135,7 @@ fn hook_failure_message(pod: &Pod, container: &str, handler: &ProbeHandler, reas
             ("Exec", format!("[{}]", exec.command.clone().unwrap_or_default().join(" ")))
         }
         ProbeHandler::Http(http) => ("HTTP", http.path.clone().unwrap_or_default()),
-        ProbeHandler::Sleep(pause) => ("Sleep", pause.as_secs().to_string()),
+        ProbeHandler::Sleep(duration) => ("Sleep", duration.as_secs().to_string()),
         ProbeHandler::Tcp(_) => ("TCP", String::new()),
         ProbeHandler::Grpc(_) => ("gRPC", String::new()),
     };

@@ -19,7 +19,7 @@ use kube::api::{DeleteParams, Preconditions};
 
 use crate::context::KubeletContext;
 use crate::events::EventType;
-use crate::lifecycle::backoff::{MOUNTS, RetryBackoff};
+use crate::lifecycle::backoff::{MOUNT_BACKOFF, RetryBackoff};
 use crate::lifecycle::observed::ObservedPod;
 use crate::lifecycle::plan::PodSyncAction;
 use crate::lifecycle::worker::PodWorker;
@@ -46,7 +46,7 @@ pub async fn execute(
     action: &PodSyncAction,
 ) -> bool {
     let kubelet = worker.kubelet.clone();
-    let container = |id: &str| observed.containers.iter().find(|one| one.id == id);
+    let find_container = |id: &str| observed.containers.iter().find(|instance| instance.id == id);
     match action {
         PodSyncAction::MountVolumes => mount_volumes(worker, pod).await,
         PodSyncAction::CreateSandbox { attempt } => sandbox::create(worker, pod, observed, *attempt).await,
@@ -59,20 +59,27 @@ pub async fn execute(
             true
         }
         PodSyncAction::PreStop { id } => {
-            container(id).map(|one| hooks::pre_stop(worker, pod, observed, one)).is_some()
+            find_container(id).map(|instance| hooks::pre_stop(worker, pod, observed, instance)).is_some()
         }
         PodSyncAction::Stop { id, grace_s, reason, replace } => {
             worker.state.lock().replaced.extend(replace.then(|| id.clone()));
-            container(id).inspect(|one| hooks::stop(worker, pod, observed, one, *grace_s, reason)).is_some()
+            find_container(id)
+                .inspect(|instance| hooks::stop(worker, pod, observed, instance, *grace_s, reason))
+                .is_some()
         }
         PodSyncAction::Resize => {
             resize::resize(worker, pod, observed).await;
             true
         }
         PodSyncAction::RemoveContainer { id } => {
-            if let Some(one) = container(id) {
+            if let Some(instance) = find_container(id) {
                 // If this fails, the file is removed with the pod's directory.
-                let _ = std::fs::remove_file(start::message_file(&kubelet, pod, &one.name, one.attempt));
+                let _ = std::fs::remove_file(start::message_file(
+                    &kubelet,
+                    pod,
+                    &instance.name,
+                    instance.attempt,
+                ));
             }
             log_on_error(pod, "failed to remove old container", kubelet.cri.remove_container(id).await)
         }
@@ -88,8 +95,8 @@ pub async fn execute(
 
 /// Deletes this pod (matched by UID) from the API without a grace period.
 pub async fn delete_now(kubelet: &KubeletContext, pod: &Pod) -> Result<(), kube::Error> {
-    let only_this = Preconditions { uid: pod.metadata.uid.clone(), resource_version: None };
-    let params = DeleteParams::default().grace_period(0).preconditions(only_this);
+    let same_uid = Preconditions { uid: pod.metadata.uid.clone(), resource_version: None };
+    let params = DeleteParams::default().grace_period(0).preconditions(same_uid);
     match Api::<Pod>::namespaced(kubelet.config.client.clone(), pod.namespace())
         .delete(pod.name(), &params)
         .await
@@ -125,7 +132,7 @@ fn log_on_error<E: std::error::Error>(pod: &Pod, message: &str, result: Result<(
 
 fn retry_after(reason: &str, message: impl Into<String>, now: Timestamp, delay_s: i64) -> RetryableFailure {
     let until = now + SignedDuration::from_secs(delay_s);
-    RetryableFailure { reason: reason.to_owned(), message: message.into(), at: now, until }
+    RetryableFailure { reason: reason.to_owned(), message: message.into(), failed_at: now, retry_at: until }
 }
 
 async fn mount_volumes(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
@@ -137,7 +144,8 @@ async fn mount_volumes(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
         true => tokio::time::timeout(VOLUME_REFRESH_TIMEOUT, set_up).await.unwrap_or(Ok(())),
         false => set_up.await,
     };
-    let refresh_at = has_content(pod).then(|| now + SignedDuration::from_secs(VOLUME_REFRESH_INTERVAL_S));
+    let refresh_at =
+        has_refreshable_volume(pod).then(|| now + SignedDuration::from_secs(VOLUME_REFRESH_INTERVAL_S));
     let mut worker_state = worker.state.lock();
     match result {
         Ok(_) => {
@@ -155,8 +163,8 @@ async fn mount_volumes(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
                 );
             }
             let backoff = match &worker_state.volumes {
-                VolumesState::Failed { backoff, .. } => backoff.next(now),
-                _ => RetryBackoff::new(MOUNTS).next(now),
+                VolumesState::Failed { backoff, .. } => backoff.after_failure(now),
+                _ => RetryBackoff::new(MOUNT_BACKOFF).after_failure(now),
             };
             worker_state.volumes = match was_ready {
                 true => VolumesState::Ready { refresh_at },
@@ -164,7 +172,7 @@ async fn mount_volumes(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
                     let until = now + backoff.delay();
                     let (reason, message) = ("FailedMount".to_owned(), errors.to_string());
                     VolumesState::Failed {
-                        failure: RetryableFailure { reason, message, at: now, until },
+                        failure: RetryableFailure { reason, message, failed_at: now, retry_at: until },
                         backoff,
                     }
                 }
@@ -175,16 +183,16 @@ async fn mount_volumes(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
 }
 
 /// Returns true if the pod has a volume whose content can change.
-fn has_content(pod: &Pod) -> bool {
-    let changes = |volume: &Volume| volume.empty_dir.is_none() && volume.host_path.is_none();
-    pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(changes)
+fn has_refreshable_volume(pod: &Pod) -> bool {
+    let can_change = |volume: &Volume| volume.empty_dir.is_none() && volume.host_path.is_none();
+    pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(can_change)
 }
 
 async fn release(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
     let kubelet = worker.kubelet.clone();
     let released = async {
         // An unreachable driver must not prevent an evicted pod's files from being removed.
-        let unprepared = kubelet.hardware.drivers.unprepare(pod.uid()).await;
+        let unprepared = kubelet.hardware.dra.unprepare(pod.uid()).await;
         kubelet.volumes.release(pod.uid()).await?;
         unprepared.map_err(std::io::Error::other)?;
         let pod = pod.clone();

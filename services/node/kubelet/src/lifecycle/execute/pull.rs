@@ -16,7 +16,7 @@ use crate::lifecycle::worker_state::ImageState;
 
 /// Returns the images in the order of `requests` if all are present. Otherwise starts the pulls that the
 /// policy allows, records the state under the container's name, and returns `None`.
-pub async fn ensure(
+pub async fn ensure_images(
     worker: &mut PodWorker,
     pod: &Arc<Pod>,
     name: &str,
@@ -29,30 +29,30 @@ pub async fn ensure(
         Some(ImageState::Pulling) | None => (Vec::new(), RetryBackoff::default()),
     };
     let (mut present, mut missing) = (Vec::new(), Vec::new());
-    for one in requests {
-        let presence = images::check_presence(&kubelet, pod, one, pulled.contains(&one.reference)).await;
+    for request in requests {
+        let presence =
+            images::check_presence(&kubelet, pod, request, pulled.contains(&request.reference)).await;
         match presence.unwrap_or_else(|error| ImagePresence::Rejected("ImageInspectError", error.message)) {
             ImagePresence::Present(image) => present.push(*image),
-            ImagePresence::MustPull => missing.push(one.reference.clone()),
+            ImagePresence::MustPull => missing.push(request.reference.clone()),
             ImagePresence::Rejected(reason, message) => {
                 let event = if reason == "ErrImageNeverPull" { reason } else { "InspectFailed" };
                 kubelet.events.pod(pod, container_field_path(pod, name), EventType::Warning, event, &message);
                 // No registry was contacted, so the delay does not grow. The image may be imported at any
                 // time.
-                worker
-                    .state
-                    .lock()
-                    .images
-                    .insert(name.to_owned(), failed(&kubelet, reason, message, RetryBackoff::default()));
+                worker.state.lock().images.insert(
+                    name.to_owned(),
+                    failed_image_state(&kubelet, reason, message, RetryBackoff::default()),
+                );
                 return None;
             }
         }
     }
     if missing.is_empty() {
-        for one in requests.iter().filter(|one| !pulled.contains(&one.reference)) {
+        for request in requests.iter().filter(|request| !pulled.contains(&request.reference)) {
             let message = format!(
                 "Container image \"{}\" already present on machine and can be accessed by the pod",
-                one.reference
+                request.reference
             );
             kubelet.events.pod(pod, container_field_path(pod, name), EventType::Normal, "Pulled", message);
         }
@@ -64,7 +64,7 @@ pub async fn ensure(
         let pulls = missing.iter().map(|image| pull(&kubelet, &pod, &container, image));
         let state = match futures::future::join_all(pulls).await.into_iter().find_map(Result::err) {
             None => ImageState::Pulled { images: [pulled, missing].concat() },
-            Some(message) => failed(&kubelet, "ErrImagePull", message, backoff),
+            Some(message) => failed_image_state(&kubelet, "ErrImagePull", message, backoff),
         };
         worker_state.lock().images.insert(container, state);
     });
@@ -77,7 +77,7 @@ async fn pull(kubelet: &KubeletContext, pod: &Pod, container: &str, image: &str)
         kubelet.events.pod(pod, container_field_path(pod, container), kind, reason, message)
     };
     record_event(EventType::Normal, "Pulling", format!("Pulling image \"{image}\""));
-    let _permit = kubelet.pulls.acquire().await;
+    let _permit = kubelet.pull_permits.acquire().await;
     let started = kubelet.config.clock.monotonic();
     images::pull(kubelet, pod, image).await.inspect_err(|message| {
         record_event(EventType::Warning, "Failed", format!("Failed to pull image \"{image}\": {message}"));
@@ -93,8 +93,13 @@ async fn pull(kubelet: &KubeletContext, pod: &Pod, container: &str, image: &str)
     Ok(())
 }
 
-fn failed(kubelet: &KubeletContext, reason: &str, message: String, backoff: RetryBackoff) -> ImageState {
+fn failed_image_state(
+    kubelet: &KubeletContext,
+    reason: &str,
+    message: String,
+    backoff: RetryBackoff,
+) -> ImageState {
     let now = kubelet.config.clock.now();
-    let backoff = backoff.next(now);
+    let backoff = backoff.after_failure(now);
     ImageState::Failed { failure: retry_after(reason, message, now, backoff.delay().as_secs()), backoff }
 }

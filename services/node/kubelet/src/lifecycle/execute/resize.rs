@@ -48,18 +48,24 @@ async fn actuate(worker: &PodWorker, pod: &Pod, observed: &ObservedPod) -> Resul
     check_memory_limit("pod", "", amounts::pod_limits(pod).get("memory").map_or(0, |limit| limit.value()))?;
     let containers: Vec<_> = pod.containers().collect();
     for (_, container) in containers {
-        let Some(one) = observed.latest(&container.name).filter(|one| one.is_running()) else { continue };
+        let Some(instance) = observed.latest(&container.name).filter(|instance| instance.is_running()) else {
+            continue;
+        };
         let mut desired = qos::container_resources(pod, container, kubelet.host_resources(pod));
         if kubelet.hardware.has_exclusive_cpus(pod.uid(), &container.name) {
             desired.cpu_quota = hardware::NO_QUOTA;
         }
-        check_memory_limit(&format!("container \"{}\"", one.name), &one.id, desired.memory_limit_in_bytes)?;
-        kubelet.cri.update_container_resources(&one.id, desired).await.map_err(|error| error.message)?;
+        check_memory_limit(
+            &format!("container \"{}\"", instance.name),
+            &instance.id,
+            desired.memory_limit_in_bytes,
+        )?;
+        kubelet.cri.update_container_resources(&instance.id, desired).await.map_err(|error| error.message)?;
         worker
             .state
             .lock()
             .applied_resources
-            .insert(one.id.clone(), container.resources.clone().unwrap_or_default());
+            .insert(instance.id.clone(), container.resources.clone().unwrap_or_default());
     }
     cgroups
         .apply_limits(pod)

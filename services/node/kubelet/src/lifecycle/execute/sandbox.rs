@@ -23,8 +23,8 @@ pub async fn create(worker: &mut PodWorker, pod: &Pod, observed: &ObservedPod, a
         let message = "Pod sandbox changed, it will be killed and re-created.";
         kubelet.events.pod(pod, None, EventType::Normal, "SandboxChanged", message);
     }
-    let outcome = match Box::pin(kubelet.hardware.drivers.prepare(pod)).await {
-        Ok(()) => run(kubelet, pod, attempt)
+    let outcome = match Box::pin(kubelet.hardware.dra.prepare(pod)).await {
+        Ok(()) => run_sandbox(kubelet, pod, attempt)
             .await
             .map_err(|cause| ("FailedCreatePodSandBox", format!("Failed to create pod sandbox: {cause}"))),
         Err(cause) => {
@@ -86,20 +86,20 @@ fn uses_user_namespace(pod: &Pod) -> bool {
     pod.spec().is_some_and(|spec| spec.host_users == Some(false))
 }
 
-async fn run(kubelet: &KubeletContext, pod: &Pod, attempt: u32) -> Result<(), String> {
+async fn run_sandbox(kubelet: &KubeletContext, pod: &Pod, attempt: u32) -> Result<(), String> {
     let handler = runtime_handler(kubelet, pod).await?;
     // An old runtime would ignore the request, and root in the pod would be root on the host.
-    if uses_user_namespace(pod) && !kubelet.runtime.user_namespaces.contains(&handler) {
+    if uses_user_namespace(pod) && !kubelet.runtime_features.user_namespaces.contains(&handler) {
         return Err(format!(
             "RuntimeClass handler \"{handler}\" does not support user namespaces, which need containerd 2"
         ));
     }
-    let _permit = kubelet.sandbox_starts.acquire().await;
-    let made = kubelet
+    let _permit = kubelet.sandbox_start_permits.acquire().await;
+    let created = kubelet
         .cgroups
         .create(pod, kubelet.config.pods.pod_pids_limit)
         .and_then(|()| kubelet.update_qos_weights());
-    made.map_err(|error| format!("failed to create the pod's cgroup: {error}"))?;
+    created.map_err(|error| format!("failed to create the pod's cgroup: {error}"))?;
     let logs = sandbox::log_dir(&kubelet.sandbox_settings.logs, pod);
     std::fs::create_dir_all(&logs).map_err(|error| format!("{}: {error}", logs.display()))?;
     let mut config = config(kubelet, pod, attempt)?;

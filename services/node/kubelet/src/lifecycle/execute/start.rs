@@ -30,17 +30,17 @@ use crate::{hardware, log_links};
 /// Timeout for reading a ConfigMap or Secret from the API server.
 const API_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Starts the container `name`, or records the failure in the worker's state. `after` is the exit time of the
-/// previous attempt.
+/// Starts the container `name`, or records the failure in the worker's state. `previous_exit_at` is the exit
+/// time of the previous attempt.
 pub async fn start(
     worker: &mut PodWorker,
     pod: &Arc<Pod>,
     observed: &ObservedPod,
     name: &str,
     attempt: u32,
-    after: Option<Timestamp>,
+    previous_exit_at: Option<Timestamp>,
 ) {
-    let container = pod.all_containers().into_iter().find(|(_, one)| one.name == name);
+    let container = pod.all_containers().into_iter().find(|(_, candidate)| candidate.name == name);
     let (Some((_, container)), Some(sandbox)) = (container, observed.sandboxes.first()) else { return };
     let kubelet = worker.kubelet.clone();
     let mut volumes = volume::image_volumes(&kubelet, pod);
@@ -48,7 +48,7 @@ pub async fn start(
     let mut requests =
         vec![ImageRequest::new(container.image.as_deref(), container.image_pull_policy.as_deref())];
     requests.extend(volumes.iter().map(|volume| volume.image.clone()));
-    let Some(images) = pull::ensure(worker, pod, name, &requests).await else { return };
+    let Some(images) = pull::ensure_images(worker, pod, name, &requests).await else { return };
 
     let record_event = |kind, reason, message: &str| {
         kubelet.events.pod(pod, container_field_path(pod, name), kind, reason, message)
@@ -68,7 +68,7 @@ pub async fn start(
         let id = kubelet.cri.create_container(&sandbox.id, config, sandbox_config).await;
         let id = id.map_err(|error| ("CreateContainerError", error.message))?;
         record_event(EventType::Normal, "Created", "Container created");
-        worker.state.lock().record_created(&id, &container, after);
+        worker.state.lock().record_created(&id, &container, previous_exit_at);
         kubelet.cri.start_container(&id).await.map_err(|error| ("RunContainerError", error.message))?;
         record_event(EventType::Normal, "Started", "Container started");
         log_links::link(&kubelet.config.root_dir, pod, name, attempt, &id);
@@ -97,8 +97,8 @@ async fn run_address_hook(
     observed: &ObservedPod,
     sandbox: &ObservedSandbox,
 ) -> Result<(), String> {
-    let is_first = observed.containers.iter().all(|one| one.sandbox != sandbox.id);
-    match &kubelet.config.on_addresses {
+    let is_first = observed.containers.iter().all(|instance| instance.sandbox != sandbox.id);
+    match &kubelet.config.pod_address_hook {
         Some(hook) if is_first && !pod.is_host_network() => {
             let addresses = sandbox.ips.iter().filter_map(|ip| ip.parse().ok()).collect();
             hook(pod, addresses).await
@@ -124,23 +124,25 @@ async fn configure(
     let environment = environment(worker, pod, container, &mounted, &ips).await?;
     let hosts_file = kubelet.volumes.pod_dir(pod.uid()).join(container::HOSTS_FILE);
     let message_file = message_file(kubelet, pod, &container.name, attempt);
-    let files = make_message_file(&message_file)
+    let files = create_message_file(&message_file)
         .and_then(|()| write_hosts(kubelet, pod, &ips, &hosts_file))
         .and_then(|()| {
             fs::create_dir_all(sandbox::log_dir(&kubelet.sandbox_settings.logs, pod).join(&container.name))
         });
     files.map_err(|cause| format!("failed to create the container's files: {cause}"))?;
 
-    let mut debuggers = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
-    let target =
-        debuggers.find(|one| one.name == container.name).and_then(|one| one.target_container_name.as_deref());
+    let mut ephemeral_containers =
+        pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
+    let target = ephemeral_containers
+        .find(|candidate| candidate.name == container.name)
+        .and_then(|candidate| candidate.target_container_name.as_deref());
     let target = target.map(|name| {
         observed
             .latest(name)
-            .filter(|one| one.is_running())
+            .filter(|candidate| candidate.is_running())
             .ok_or_else(|| format!("unable to find target container {name}"))
     });
-    let users = super::sandbox::user_namespace(kubelet, pod)?;
+    let user_namespace = super::sandbox::user_namespace(kubelet, pod)?;
     let start = container::ContainerStart {
         pod,
         container,
@@ -152,22 +154,22 @@ async fn configure(
         hosts_file: &hosts_file,
         message_file,
         seccomp_dir: kubelet.config.root_dir.join("seccomp"),
-        target_id: target.transpose()?.map(|one| one.id.clone()),
-        users: users.clone(),
+        target_id: target.transpose()?.map(|candidate| candidate.id.clone()),
+        user_namespace: user_namespace.clone(),
         host: kubelet.host_resources(pod),
     };
     let mut config = container::config(&start)?;
     log_links::add_mounts(&kubelet.config.root_dir, &start, &mut config.mounts)
         .map_err(|cause| format!("failed to create the log directories in /var/log: {cause}"))?;
     // Use ID-mapped mounts, so that file owners inside the pod match those on disk.
-    let users = users.unwrap_or_default();
+    let user_namespace = user_namespace.unwrap_or_default();
     for mount in &mut config.mounts {
-        (mount.uid_mappings, mount.gid_mappings) = (users.uids.clone(), users.gids.clone());
+        (mount.uid_mappings, mount.gid_mappings) = (user_namespace.uids.clone(), user_namespace.gids.clone());
     }
     Ok(config)
 }
 
-fn make_message_file(file: &Path) -> io::Result<()> {
+fn create_message_file(file: &Path) -> io::Result<()> {
     fs::create_dir_all(file.with_file_name(""))?;
     // The container must be able to write it as any user.
     fs::File::create(file)?.set_permissions(fs::Permissions::from_mode(0o666))
@@ -182,7 +184,7 @@ fn write_hosts(kubelet: &KubeletContext, pod: &Pod, ips: &[String], file: &Path)
     };
     let hosts = sandbox::hosts(pod, ips, &node_hosts, &kubelet.sandbox_settings.cluster_domain);
     // Compare the length first, because the pod can grow the file without limit.
-    if file.metadata().is_ok_and(|found| found.len() == hosts.len() as u64)
+    if file.metadata().is_ok_and(|metadata| metadata.len() == hosts.len() as u64)
         && fs::read(file)? == hosts.as_bytes()
     {
         return Ok(());
@@ -199,32 +201,35 @@ async fn environment(
     ips: &[String],
 ) -> Result<BTreeMap<String, String>, String> {
     let kubelet = &worker.kubelet;
-    let mut lookup = EnvSources {
+    let mut sources = EnvSources {
         services: env::services(pod, &kubelet.cluster.services().await),
         addresses: PodAddresses { host_ips: kubelet.host_ips(), pod_ips: ips.to_vec() },
         allocatable: kubelet.cluster.allocatable(),
         ..EnvSources::default()
     };
     // An unset container limit defaults to the pod-level limit, and then to the node's allocatable.
-    lookup
+    sources
         .allocatable
         .extend(pod.spec().and_then(|spec| spec.resources.as_ref()?.limits.clone()).unwrap_or_default());
-    let (maps, secrets) = env::references(container);
-    for name in maps {
+    let (config_maps, secrets) = env::references(container);
+    for name in config_maps {
         let response =
             tokio::time::timeout(API_READ_TIMEOUT, kubelet.cluster.get_config_map(pod.namespace(), &name))
                 .await;
-        let found = or_last_known(response, &name, &mut worker.state.lock().config_maps)?;
-        lookup.config_maps.insert(name, found);
+        let object = or_last_known(response, &name, &mut worker.state.lock().config_maps)?;
+        sources.config_maps.insert(name, object);
     }
     for name in secrets {
         let response =
             tokio::time::timeout(API_READ_TIMEOUT, kubelet.cluster.get_secret(pod.namespace(), &name)).await;
-        let found = or_last_known(response, &name, &mut worker.state.lock().secrets)?;
-        lookup.secrets.insert(name, found);
+        let object = or_last_known(response, &name, &mut worker.state.lock().secrets)?;
+        sources.secrets.insert(name, object);
     }
-    for file in
-        container.env.iter().flatten().filter_map(|one| one.value_from.as_ref()?.file_key_ref.as_ref())
+    for file in container
+        .env
+        .iter()
+        .flatten()
+        .filter_map(|variable| variable.value_from.as_ref()?.file_key_ref.as_ref())
     {
         let volume = mounted
             .path(MountRequest { volume: &file.volume_name, ..MountRequest::default() })
@@ -233,20 +238,20 @@ async fn environment(
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => String::new(),
             text => text.map_err(|cause| format!("couldn't read env file \"{}\": {cause}", file.path))?,
         };
-        lookup.files.insert((file.volume_name.clone(), file.path.clone()), text);
+        sources.files.insert((file.volume_name.clone(), file.path.clone()), text);
     }
-    env::environment(pod, container, &lookup)
+    env::environment(pod, container, &sources)
 }
 
 /// Falls back to the last known object, so that containers can restart while the API server is unreachable.
 fn or_last_known<K: Clone>(
     response: Result<Result<Option<Arc<K>>, String>, tokio::time::error::Elapsed>,
     name: &str,
-    known: &mut BTreeMap<String, Option<Arc<K>>>,
+    last_known: &mut BTreeMap<String, Option<Arc<K>>>,
 ) -> Result<Option<K>, String> {
     let response =
         response.unwrap_or_else(|_| Err(format!("timed out reading \"{name}\" from the API server")));
-    let found = response.or_else(|reason| known.get(name).cloned().ok_or(reason))?;
-    known.insert(name.to_owned(), found.clone());
-    Ok(found.as_deref().cloned())
+    let object = response.or_else(|reason| last_known.get(name).cloned().ok_or(reason))?;
+    last_known.insert(name.to_owned(), object.clone());
+    Ok(object.as_deref().cloned())
 }

@@ -70,8 +70,8 @@ pub struct PodSyncPlan {
 }
 
 impl PodSyncPlan {
-    fn resync_by(&mut self, at: Timestamp) {
-        self.resync_at = Some(self.resync_at.map_or(at, |before| before.min(at)));
+    fn resync_by(&mut self, time: Timestamp) {
+        self.resync_at = Some(self.resync_at.map_or(time, |current| current.min(time)));
     }
 }
 
@@ -89,18 +89,18 @@ pub fn plan(pod: &Pod, observed: &ObservedPod, worker_state: &WorkerState, now: 
         planner.terminate();
         return planner.plan;
     }
-    planner.plan.resync_at = deadline(pod);
+    planner.plan.resync_at = active_deadline(pod);
     if plan_volumes(&mut planner.plan, worker_state, now)
-        && let Some(sandbox) = planner.sandbox()
+        && let Some(sandbox) = planner.plan_sandbox()
     {
-        planner.containers(sandbox);
+        planner.plan_containers(sandbox);
         planner.collect_garbage(sandbox);
     }
     planner.plan
 }
 
 /// Returns the time at which `activeDeadlineSeconds` expires.
-pub fn deadline(pod: &Pod) -> Option<Timestamp> {
+pub fn active_deadline(pod: &Pod) -> Option<Timestamp> {
     let limit = pod.spec.as_ref()?.active_deadline_seconds?;
     let started = pod.status.as_ref()?.start_time.as_ref()?.0;
     started.checked_add(SignedDuration::from_secs(limit)).ok()
@@ -117,10 +117,10 @@ pub fn is_terminating(pod: &Pod, observed: &ObservedPod, worker_state: &WorkerSt
 /// Returns true if the container is running, and its postStart hook and startup probe, if any, have
 /// succeeded.
 pub fn is_started(container: &Container, instance: &ObservedContainer, worker_state: &WorkerState) -> bool {
-    let probed = worker_state.probes.get(&instance.id).copied().unwrap_or_default();
+    let probe_results = worker_state.probes.get(&instance.id).copied().unwrap_or_default();
     instance.is_running()
         && worker_state.is_post_start_done(&instance.id)
-        && (container.startup_probe.is_none() || probed.startup == Some(true))
+        && (container.startup_probe.is_none() || probe_results.startup == Some(true))
 }
 
 /// The inputs of planning and the plan so far.
@@ -152,49 +152,54 @@ impl<'a> PodPlanner<'a> {
     /// once (KEP-753).
     fn stop_in_order(&mut self) {
         let PodPlanner { pod, observed, worker_state, now, .. } = *self;
-        let grace_s = pod
-            .grace_s()
-            .min(worker_state.termination.as_ref().and_then(|end| end.grace_s).unwrap_or(i64::MAX));
+        let grace_s = pod.grace_s().min(
+            worker_state.termination.as_ref().and_then(|termination| termination.grace_s).unwrap_or(i64::MAX),
+        );
         let mut sidecars = Vec::new();
         for (_, sidecar) in pod.containers().filter(|(role, _)| *role == ContainerRole::Sidecar) {
-            let Some(one) = observed.latest(&sidecar.name).filter(|one| one.is_running()) else { continue };
+            let Some(instance) = observed.latest(&sidecar.name).filter(|instance| instance.is_running())
+            else {
+                continue;
+            };
             let has_hook = sidecar.lifecycle.as_ref().is_some_and(|hooks| hooks.pre_stop.is_some());
-            if has_hook && grace_s > 0 && !worker_state.pre_stops.contains_key(&one.id) {
-                self.plan.actions.push(PodSyncAction::PreStop { id: one.id.clone() });
+            if has_hook && grace_s > 0 && !worker_state.pre_stops.contains_key(&instance.id) {
+                self.plan.actions.push(PodSyncAction::PreStop { id: instance.id.clone() });
             }
-            sidecars.push(one);
+            sidecars.push(instance);
         }
         let others: Vec<&ObservedContainer> =
-            observed.running().filter(|one| !sidecars.contains(one)).collect();
-        let left_s = grace_s
+            observed.running().filter(|instance| !sidecars.contains(instance)).collect();
+        let remaining_s = grace_s
             .saturating_sub(now.duration_since(worker_state.terminating_since.unwrap_or(now)).as_secs());
-        let (next, grace_s) = match sidecars.last() {
-            Some(last) if others.is_empty() && left_s > 0 => (vec![*last], left_s.max(MIN_GRACE_PERIOD_S)),
+        let (to_stop, grace_s) = match sidecars.last() {
+            Some(last) if others.is_empty() && remaining_s > 0 => {
+                (vec![*last], remaining_s.max(MIN_GRACE_PERIOD_S))
+            }
             // No time is left to stop them in order.
             Some(_) if others.is_empty() => (sidecars, MIN_GRACE_PERIOD_S.min(grace_s)),
             _ => (others, grace_s),
         };
-        for one in next {
-            self.stop(one, grace_s, format!("Stopping container {}", one.name), false);
+        for instance in to_stop {
+            self.stop(instance, grace_s, format!("Stopping container {}", instance.name), false);
         }
     }
 
     /// Returns the usable sandbox, or plans the actions that create one.
-    fn sandbox(&mut self) -> Option<&'a ObservedSandbox> {
+    fn plan_sandbox(&mut self) -> Option<&'a ObservedSandbox> {
         let PodPlanner { pod, observed, worker_state, now, .. } = *self;
         let newest = observed.sandboxes.first();
         let usable =
             newest.filter(|sandbox| sandbox.ready && (pod.is_host_network() || !sandbox.ips.is_empty()));
         if usable.is_none() && observed.running().next().is_some() {
             // Containers can outlive their sandbox. Stop them, or they would run twice.
-            for one in observed.running() {
+            for instance in observed.running() {
                 let is_restarted = |(_, container): (ContainerRole, &Container)| {
-                    container.name == one.name && restart::policy(pod, container) != "Never"
+                    container.name == instance.name && restart::policy(pod, container) != "Never"
                 };
                 self.stop(
-                    one,
+                    instance,
                     pod.grace_s(),
-                    format!("Stopping container {}", one.name),
+                    format!("Stopping container {}", instance.name),
                     pod.containers().any(is_restarted),
                 );
             }
@@ -205,8 +210,8 @@ impl<'a> PodPlanner<'a> {
             .actions
             .extend(leftovers.map(|sandbox| PodSyncAction::StopSandbox { id: sandbox.id.clone() }));
         if usable.is_none() {
-            match worker_state.sandbox_failure.as_ref().filter(|failure| now < failure.until) {
-                Some(failure) => self.plan.resync_by(failure.until),
+            match worker_state.sandbox_failure.as_ref().filter(|failure| now < failure.retry_at) {
+                Some(failure) => self.plan.resync_by(failure.retry_at),
                 None => self
                     .plan
                     .actions
@@ -217,29 +222,35 @@ impl<'a> PodPlanner<'a> {
     }
 
     /// Plans a container stop, unless one with an earlier or similar deadline is in progress.
-    fn stop(&mut self, one: &ObservedContainer, grace_s: i64, reason: String, replace: bool) {
+    fn stop(&mut self, instance: &ObservedContainer, grace_s: i64, reason: String, replace: bool) {
         let grace_s = grace_s.clamp(0, i64::from(i32::MAX));
         let deadline = self.now + SignedDuration::from_secs(grace_s + 1);
-        if self.worker_state.stopping.get(&one.id).is_none_or(|earlier| deadline < *earlier) {
-            self.plan.actions.push(PodSyncAction::Stop { id: one.id.clone(), grace_s, reason, replace });
+        if self.worker_state.stopping.get(&instance.id).is_none_or(|earlier| deadline < *earlier) {
+            self.plan.actions.push(PodSyncAction::Stop { id: instance.id.clone(), grace_s, reason, replace });
         }
     }
 
     fn collect_garbage(&mut self, sandbox: &ObservedSandbox) {
         let observed = self.observed;
         for (_, container) in self.pod.containers() {
-            let older =
-                observed.all(&container.name).skip(1 + MAX_DEAD_CONTAINERS).filter(|one| !one.is_running());
-            self.plan.actions.extend(older.map(|one| PodSyncAction::RemoveContainer { id: one.id.clone() }));
+            let older = observed
+                .instances(&container.name)
+                .skip(1 + MAX_DEAD_CONTAINERS)
+                .filter(|instance| !instance.is_running());
+            self.plan
+                .actions
+                .extend(older.map(|instance| PodSyncAction::RemoveContainer { id: instance.id.clone() }));
         }
-        let empty = |old: &&ObservedSandbox| {
-            !old.ready && old.id != sandbox.id && !observed.containers.iter().any(|one| one.sandbox == old.id)
+        let is_unused = |old: &&ObservedSandbox| {
+            !old.ready
+                && old.id != sandbox.id
+                && !observed.containers.iter().any(|instance| instance.sandbox == old.id)
         };
         self.plan.actions.extend(
             observed
                 .sandboxes
                 .iter()
-                .filter(empty)
+                .filter(is_unused)
                 .map(|old| PodSyncAction::RemoveSandbox { id: old.id.clone() }),
         );
     }
@@ -249,18 +260,18 @@ impl<'a> PodPlanner<'a> {
 fn plan_volumes(plan: &mut PodSyncPlan, worker_state: &WorkerState, now: Timestamp) -> bool {
     match &worker_state.volumes {
         VolumesState::Missing => plan.actions.push(PodSyncAction::MountVolumes),
-        VolumesState::Failed { failure, .. } if now < failure.until => {
-            plan.resync_by(failure.until);
+        VolumesState::Failed { failure, .. } if now < failure.retry_at => {
+            plan.resync_by(failure.retry_at);
             return false;
         }
         VolumesState::Failed { .. } => {
             plan.actions.push(PodSyncAction::MountVolumes);
             return false;
         }
-        VolumesState::Ready { refresh_at: Some(at) } if *at <= now => {
+        VolumesState::Ready { refresh_at: Some(refresh_time) } if *refresh_time <= now => {
             plan.actions.push(PodSyncAction::MountVolumes)
         }
-        VolumesState::Ready { refresh_at: Some(at) } => plan.resync_by(*at),
+        VolumesState::Ready { refresh_at: Some(refresh_time) } => plan.resync_by(*refresh_time),
         VolumesState::Ready { refresh_at: None } => {}
     }
     worker_state.volumes != VolumesState::Missing

@@ -61,8 +61,9 @@ impl PlanFixture {
         self.observed.sandboxes[0].ready = false;
         self
     }
-    fn has(mut self, name: &str, attempt: u32, state: ObservedState) -> PlanFixture {
-        let container = self.pod.all_containers().into_iter().find(|(_, one)| one.name == name).unwrap().1;
+    fn with_container(mut self, name: &str, attempt: u32, state: ObservedState) -> PlanFixture {
+        let container =
+            self.pod.all_containers().into_iter().find(|(_, candidate)| candidate.name == name).unwrap().1;
         let created_ns = self.observed.containers.len() as i64 + 10;
         self.observed.containers.insert(
             0,
@@ -83,7 +84,7 @@ impl PlanFixture {
         self
     }
     fn runs(self, name: &str, attempt: u32) -> PlanFixture {
-        self.has(name, attempt, ObservedState::Running { started: at(50) })
+        self.with_container(name, attempt, ObservedState::Running { started: at(50) })
     }
     fn exited(self, name: &str, attempt: u32, code: i32, finished: i64) -> PlanFixture {
         let exit = ContainerExit {
@@ -93,7 +94,7 @@ impl PlanFixture {
             reason: "Error".into(),
             message: String::new(),
         };
-        self.has(name, attempt, ObservedState::Exited(exit))
+        self.with_container(name, attempt, ObservedState::Exited(exit))
     }
     /// Sets the run of the most recently added container.
     fn in_run(mut self, run: u32) -> PlanFixture {
@@ -147,7 +148,7 @@ impl PlanFixture {
             })
             .collect();
         line.extend(plan.waiting.iter().map(|(name, (reason, _))| format!("{name}:{reason}")));
-        line.extend(plan.resync_at.map(|again| format!("@{}", again.as_second())));
+        line.extend(plan.resync_at.map(|resync_at| format!("@{}", resync_at.as_second())));
         assert_eq!(line.join(", "), expected);
     }
 }
@@ -159,7 +160,7 @@ fn a_pod_comes_up_step_by_step() {
     fixture(single_container("Always")).check("start main#0");
     fixture(single_container("Always")).runs("main", 0).check("");
     fixture(single_container("Always"))
-        .has("main", 0, ObservedState::Created)
+        .with_container("main", 0, ObservedState::Created)
         .check("remove main-0, start main#0");
 }
 
@@ -170,33 +171,35 @@ fn init_containers_run_first_and_sidecars_keep_running() {
         "initContainers": [{ "name": "a" }, { "name": "side", "restartPolicy": "Always", "startupProbe": {} }, { "name": "b" }],
         "containers": [{ "name": "main" }, { "name": "other" }],
     });
-    let w = || fixture(spec.clone());
+    let base = || fixture(spec.clone());
     let started = |worker_state: &mut WorkerState| {
         worker_state
             .probes
             .insert("side-0".into(), ProbeResults { startup: Some(true), ..ProbeResults::default() });
     };
-    w().check("start a#0");
-    w().runs("a", 0).check("");
-    w().exited("a", 0, 0, 90).check("start side#0");
-    w().exited("a", 0, 0, 90).runs("side", 0).check("");
-    w().exited("a", 0, 0, 90).runs("side", 0).with_state(started).check("start b#0");
-    w().exited("a", 0, 0, 90).runs("side", 0).runs("b", 0).with_state(started).check("");
-    w().exited("a", 0, 0, 90)
+    base().check("start a#0");
+    base().runs("a", 0).check("");
+    base().exited("a", 0, 0, 90).check("start side#0");
+    base().exited("a", 0, 0, 90).runs("side", 0).check("");
+    base().exited("a", 0, 0, 90).runs("side", 0).with_state(started).check("start b#0");
+    base().exited("a", 0, 0, 90).runs("side", 0).runs("b", 0).with_state(started).check("");
+    base()
+        .exited("a", 0, 0, 90)
         .runs("side", 0)
         .exited("b", 0, 0, 95)
         .with_state(started)
         .check("start main#0, start other#0");
     // A failed init container is retried with backoff.
-    w().exited("a", 0, 1, 90).check("start a#1");
-    w().exited("a", 0, 1, 99)
+    base().exited("a", 0, 1, 90).check("start a#1");
+    base()
+        .exited("a", 0, 1, 99)
         .with_state(|worker_state| {
-            worker_state.restarts.insert("a".into(), RetryBackoff::default().next(at(80)));
+            worker_state.restarts.insert("a".into(), RetryBackoff::default().after_failure(at(80)));
         })
         .check("a:CrashLoopBackOff, @109");
     // After initialization, an exited sidecar is restarted and init containers do not rerun.
-    w().exited("side", 0, 0, 90).runs("main", 0).runs("other", 0).check("start side#1");
-    w().runs("side", 0).runs("main", 0).runs("other", 0).check("");
+    base().exited("side", 0, 0, 90).runs("main", 0).runs("other", 0).check("start side#1");
+    base().runs("side", 0).runs("main", 0).runs("other", 0).check("");
 }
 
 #[test]
@@ -211,9 +214,9 @@ fn exits_follow_the_restart_policy() {
     ] {
         fixture(single_container(policy)).exited("main", 0, code, 90).check(expected);
     }
-    let backoff = RetryBackoff::default().next(at(50));
-    let crash = |w: PlanFixture| {
-        w.with_state(|worker_state| {
+    let backoff = RetryBackoff::default().after_failure(at(50));
+    let crash = |base: PlanFixture| {
+        base.with_state(|worker_state| {
             worker_state.restarts.insert("main".into(), backoff);
         })
     };
@@ -238,28 +241,35 @@ fn unhealthy_or_changed_containers_are_restarted() {
             worker_state.probes.insert("main-0".into(), probed);
         }
     };
-    let w = || fixture(spec.clone()).runs("main", 0);
-    w().with_state(probed(ProbeResults {
-        startup: Some(true),
-        liveness: Some(true),
-        readiness: Some(false),
-    }))
-    .check("");
-    w().with_state(probed(ProbeResults { liveness: Some(false), startup: Some(true), readiness: None }))
+    let base = || fixture(spec.clone()).runs("main", 0);
+    base()
+        .with_state(probed(ProbeResults {
+            startup: Some(true),
+            liveness: Some(true),
+            readiness: Some(false),
+        }))
+        .check("");
+    base()
+        .with_state(probed(ProbeResults { liveness: Some(false), startup: Some(true), readiness: None }))
         .check("stop main-0 3s");
-    w().with_state(probed(ProbeResults { startup: Some(false), ..ProbeResults::default() }))
+    base()
+        .with_state(probed(ProbeResults { startup: Some(false), ..ProbeResults::default() }))
         .check("stop main-0 30s");
-    w().with_state(|worker_state| {
-        worker_state.hooks.insert("main-0".into(), HookState::Failed("no".into()));
-    })
-    .check("stop main-0 30s");
+    base()
+        .with_state(|worker_state| {
+            worker_state.hooks.insert("main-0".into(), HookState::Failed("no".into()));
+        })
+        .check("stop main-0 30s");
     // After it has stopped, its status shows the reason, and then it is restarted.
-    let ended = |worker_state: &mut WorkerState| {
+    let hook_failed = |worker_state: &mut WorkerState| {
         worker_state.hooks.insert("main-0".into(), HookState::Failed("no".into()));
     };
-    fixture(spec.clone()).exited("main", 0, 0, 99).with_state(ended).check("main:PostStartHookError, @101");
-    fixture(spec.clone()).exited("main", 0, 0, 99).with_state(ended).at(101).check("start main#1");
-    let mut changed = w();
+    fixture(spec.clone())
+        .exited("main", 0, 0, 99)
+        .with_state(hook_failed)
+        .check("main:PostStartHookError, @101");
+    fixture(spec.clone()).exited("main", 0, 0, 99).with_state(hook_failed).at(101).check("start main#1");
+    let mut changed = base();
     changed.pod.spec.as_mut().unwrap().containers[0].image = Some("j".into());
     changed.check("stop main-0 30s");
     // A stop in progress is not repeated, unless the new deadline is earlier.
@@ -269,8 +279,8 @@ fn unhealthy_or_changed_containers_are_restarted() {
         }
     };
     let dead = ProbeResults { liveness: Some(false), startup: Some(true), readiness: None };
-    w().with_state(probed(dead)).with_state(stopping(103)).check("");
-    w().with_state(probed(dead)).with_state(stopping(130)).check("stop main-0 3s");
+    base().with_state(probed(dead)).with_state(stopping(103)).check("");
+    base().with_state(probed(dead)).with_state(stopping(130)).check("stop main-0 3s");
 }
 
 #[test]
@@ -278,28 +288,35 @@ fn deleted_pod_is_terminated_in_order() {
     let spec = json!({ "terminationGracePeriodSeconds": 30,
         "initContainers": [{ "name": "s1", "restartPolicy": "Always" }, { "name": "s2", "restartPolicy": "Always" }],
         "containers": [{ "name": "main" }, { "name": "other" }] });
-    let w = || fixture(spec.clone());
+    let base = || fixture(spec.clone());
     let since = |worker_state: &mut WorkerState| worker_state.terminating_since = Some(at(90));
-    w().runs("s1", 0)
+    base()
+        .runs("s1", 0)
         .runs("s2", 0)
         .runs("main", 0)
         .runs("other", 0)
         .deleted(20)
         .check("stop other-0 20s, stop main-0 20s");
-    w().runs("s1", 0)
+    base()
+        .runs("s1", 0)
         .runs("s2", 0)
         .exited("main", 0, 0, 95)
         .deleted(20)
         .with_state(since)
         .check("stop s2-0 10s");
-    w().runs("s1", 0).exited("s2", 0, 0, 96).deleted(20).with_state(since).check("stop s1-0 10s");
-    w().exited("main", 0, 0, 95).deleted(20).check("stop-sandbox s0");
-    w().exited("main", 0, 0, 95).deleted(20).sandbox_died().check("release");
-    w().deleted(20).sandbox_died().with_state(|worker_state| worker_state.released = true).check("confirm");
-    w().fresh().deleted(0).check("release");
-    let end = PodTermination::new("DeadlineExceeded", "");
-    w().runs("main", 0)
-        .with_state(|worker_state| worker_state.termination = Some(end))
+    base().runs("s1", 0).exited("s2", 0, 0, 96).deleted(20).with_state(since).check("stop s1-0 10s");
+    base().exited("main", 0, 0, 95).deleted(20).check("stop-sandbox s0");
+    base().exited("main", 0, 0, 95).deleted(20).sandbox_died().check("release");
+    base()
+        .deleted(20)
+        .sandbox_died()
+        .with_state(|worker_state| worker_state.released = true)
+        .check("confirm");
+    base().fresh().deleted(0).check("release");
+    let termination = PodTermination::new("DeadlineExceeded", "");
+    base()
+        .runs("main", 0)
+        .with_state(|worker_state| worker_state.termination = Some(termination))
         .check("stop main-0 30s");
 }
 
@@ -324,8 +341,8 @@ fn dead_sandbox_is_recreated_with_its_containers() {
             worker_state.sandbox_failure = Some(RetryableFailure {
                 reason: String::new(),
                 message: String::new(),
-                at: at(99),
-                until: at(101),
+                failed_at: at(99),
+                retry_at: at(101),
             });
         })
         .check("@101");
@@ -336,8 +353,8 @@ fn start_waits_for_images_volumes_and_hooks() {
     let failure = |reason: &str, at_s: i64, until: i64| RetryableFailure {
         reason: reason.into(),
         message: "m".into(),
-        at: at(at_s),
-        until: at(until),
+        failed_at: at(at_s),
+        retry_at: at(until),
     };
     let image = |failure: RetryableFailure| {
         move |worker_state: &mut WorkerState| {
@@ -371,7 +388,7 @@ fn start_waits_for_images_volumes_and_hooks() {
             worker_state.failed_starts.insert("main".into(), failed.clone());
         })
         .check("main:CreateContainerConfigError, @101");
-    let backoff = crate::lifecycle::backoff::RetryBackoff::new(crate::lifecycle::backoff::MOUNTS);
+    let backoff = crate::lifecycle::backoff::RetryBackoff::new(crate::lifecycle::backoff::MOUNT_BACKOFF);
     let volumes = VolumesState::Failed { failure: failure("FailedMount", 99, 101), backoff };
     fixture(single_container("Always"))
         .fresh()
@@ -452,22 +469,26 @@ fn lost_containers_are_recovered_from_status() {
     let status = reported(json!({ "running": {} }), json!({}));
     fixture(single_container("Never")).runs("main", 2).with_status(status).recover_from_status().check("");
     // It may have run, so it is not started a second time.
-    fixture(single_container("Never")).has("main", 0, ObservedState::Unknown).check("stop main-0 0s");
+    fixture(single_container("Never"))
+        .with_container("main", 0, ObservedState::Unknown)
+        .check("stop main-0 0s");
     // It is also not restarted until there is a last state that explains the restart.
-    fixture(single_container("Always")).has("main", 0, ObservedState::Unknown).check("stop main-0 0s");
+    fixture(single_container("Always"))
+        .with_container("main", 0, ObservedState::Unknown)
+        .check("stop main-0 0s");
 }
 
 #[test]
 fn a_containers_own_policy_and_rules_come_before_the_pods() {
     let rule = |operator: &str| json!([{ "action": "Restart", "exitCodes": { "operator": operator, "values": [42] } }]);
-    for (pod_policy, own, rules, code, expected) in [
+    for (pod_policy, container_policy, rules, code, expected) in [
         ("Always", "Never", json!([]), 1, "stop-sandbox s0"),
         ("Never", "OnFailure", json!([]), 1, "start main#1"),
         ("Never", "Never", rule("In"), 42, "start main#1"),
         ("Never", "Never", rule("In"), 1, "stop-sandbox s0"),
         ("Never", "Never", rule("NotIn"), 1, "start main#1"),
     ] {
-        let main = json!({ "name": "main", "restartPolicy": own, "restartPolicyRules": rules });
+        let main = json!({ "name": "main", "restartPolicy": container_policy, "restartPolicyRules": rules });
         fixture(json!({ "restartPolicy": pod_policy, "containers": [main] }))
             .exited("main", 0, code, 90)
             .check(expected);
@@ -512,8 +533,12 @@ fn resize_restarts_only_for_resources_with_restart_policy() {
     from("1", "2048Ki", None).runs("main", 0).check("resize");
     from("2", "1Mi", None).runs("main", 0).check("stop main-0 30s");
     from("2", "1Mi", None).exited("main", 0, 0, 99).check("resize, start main#1");
-    let failure =
-        RetryableFailure { reason: "Error".into(), message: String::new(), at: at(99), until: at(101) };
+    let failure = RetryableFailure {
+        reason: "Error".into(),
+        message: String::new(),
+        failed_at: at(99),
+        retry_at: at(101),
+    };
     from("1", "2Mi", Some(failure)).runs("main", 0).check("@101");
 }
 
@@ -530,12 +555,13 @@ fn hooks_run_in_order() {
     let spec = json!({
         "initContainers": [{ "name": "side", "restartPolicy": "Always", "lifecycle": { "preStop": {} } }],
         "containers": [{ "name": "main", "lifecycle": { "postStart": {} } }, { "name": "other" }] });
-    let w = || fixture(spec.clone()).runs("side", 0);
-    w().check("start main#0");
-    w().runs("main", 0).check("start other#0");
-    w().runs("main", 0).deleted(20).check("hook side-0, stop main-0 20s");
-    w().runs("main", 0).deleted(0).check("stop main-0 0s");
-    w().deleted(20)
+    let base = || fixture(spec.clone()).runs("side", 0);
+    base().check("start main#0");
+    base().runs("main", 0).check("start other#0");
+    base().runs("main", 0).deleted(20).check("hook side-0, stop main-0 20s");
+    base().runs("main", 0).deleted(0).check("stop main-0 0s");
+    base()
+        .deleted(20)
         .with_state(|worker_state| worker_state.terminating_since = Some(at(70)))
         .check("hook side-0, stop side-0 2s");
 }
@@ -544,7 +570,7 @@ fn hooks_run_in_order() {
 fn clock_set_back_does_not_extend_backoff() {
     for (now, expected) in [(5001, "main:CrashLoopBackOff, @5009"), (1401, "start main#2")] {
         let one_second_later = |worker_state: &mut WorkerState| {
-            worker_state.restarts.insert("main".into(), RetryBackoff::default().next(at(4990)));
+            worker_state.restarts.insert("main".into(), RetryBackoff::default().after_failure(at(4990)));
             worker_state.handle_clock_jump(at(5000), std::time::Duration::ZERO);
             worker_state.handle_clock_jump(at(now), std::time::Duration::from_secs(1));
         };
@@ -558,9 +584,10 @@ fn clock_set_back_does_not_extend_backoff() {
 
 #[test]
 fn backoff_message_includes_failed_hook() {
-    let mut w = fixture(single_container("Always")).exited("main", 1, 0, 95);
-    w.worker_state.restarts.insert("main".into(), RetryBackoff::default().next(at(90)));
-    w.worker_state.hooks.insert("main-1".into(), HookState::Failed("no".into()));
-    let (reason, message) = &plan(&w.pod, &w.observed, &w.worker_state, at(100)).waiting["main"];
+    let mut inputs = fixture(single_container("Always")).exited("main", 1, 0, 95);
+    inputs.worker_state.restarts.insert("main".into(), RetryBackoff::default().after_failure(at(90)));
+    inputs.worker_state.hooks.insert("main-1".into(), HookState::Failed("no".into()));
+    let (reason, message) =
+        &plan(&inputs.pod, &inputs.observed, &inputs.worker_state, at(100)).waiting["main"];
     assert!(reason == "CrashLoopBackOff" && message.ends_with("PostStartHookError: no"), "{message}");
 }

@@ -44,9 +44,10 @@ impl ProbeHandler {
     /// values in the spec.
     fn from_probe(probe: &Probe, container: &Container) -> Option<ProbeHandler> {
         if let Some(exec) = &probe.exec {
-            let value_of =
-                |name: &str| container.env.iter().flatten().rfind(|one| one.name == name)?.value.clone();
-            let command = exec.command.iter().flatten().map(|word| expand(word, &value_of)).collect();
+            let value_of = |name: &str| {
+                container.env.iter().flatten().rfind(|variable| variable.name == name)?.value.clone()
+            };
+            let command = exec.command.iter().flatten().map(|arg| expand(arg, &value_of)).collect();
             Some(ProbeHandler::Exec(ExecAction { command: Some(command) }))
         } else if let Some(http) = &probe.http_get {
             Some(ProbeHandler::Http(http.clone()))
@@ -176,21 +177,27 @@ async fn run_exec(target: &ProbeTarget, exec: &ExecAction, timeout: Duration) ->
 
 async fn run_tcp(target: &ProbeTarget, tcp: &TCPSocketAction) -> Result<(), String> {
     let host = tcp.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&target.ip);
-    let port = port(&tcp.port, &target.container)?;
+    let port = resolve_port(&tcp.port, &target.container)?;
     dial(host, port).await.map(drop)
 }
 
 /// Sends the request, follows redirects, and returns the status of the last response.
-async fn run_http(target: &ProbeTarget, http: &HTTPGetAction, agent: &'static str) -> Result<u16, String> {
+async fn run_http(
+    target: &ProbeTarget,
+    http: &HTTPGetAction,
+    user_agent: &'static str,
+) -> Result<u16, String> {
     let host = http.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&target.ip);
     let scheme = http.scheme.as_deref().unwrap_or("http").to_lowercase();
     let path = http.path.as_deref().unwrap_or_default().trim_start_matches('/').replace(' ', "%20");
-    let url = format!("{scheme}://{}:{}/{path}", bracketed(host), port(&http.port, &target.container)?);
+    let url =
+        format!("{scheme}://{}:{}/{path}", bracketed(host), resolve_port(&http.port, &target.container)?);
     let mut url: Uri = url.parse().map_err(|error| format!("{url}: {error}"))?;
-    let headers = headers(http, agent).map_err(|error| error.to_string())?;
+    let headers = headers(http, user_agent).map_err(|error| error.to_string())?;
     for _ in 0..=MAX_REDIRECTS {
-        let (status, location) =
-            get(host, &url, headers.clone()).await.map_err(|reason| format!("Get \"{url}\": {reason}"))?;
+        let (status, location) = http_get(host, &url, headers.clone())
+            .await
+            .map_err(|reason| format!("Get \"{url}\": {reason}"))?;
         // A redirect to another host counts as the final response, because the kubelet only contacts the pod.
         match location
             .filter(|_| status.is_redirection())
@@ -204,12 +211,12 @@ async fn run_http(target: &ProbeTarget, http: &HTTPGetAction, agent: &'static st
 }
 
 /// Returns the headers from the spec, plus defaults. An empty value removes a default header.
-fn headers(http: &HTTPGetAction, agent: &'static str) -> Result<HeaderMap, http::Error> {
+fn headers(http: &HTTPGetAction, user_agent: &'static str) -> Result<HeaderMap, http::Error> {
     let mut headers = HeaderMap::new();
     for header in http.http_headers.iter().flatten() {
         headers.append(HeaderName::try_from(&header.name)?, HeaderValue::try_from(&header.value)?);
     }
-    for (name, default) in [("accept", "*/*"), ("connection", "close"), ("user-agent", agent)] {
+    for (name, default) in [("accept", "*/*"), ("connection", "close"), ("user-agent", user_agent)] {
         if headers.entry(name).or_insert(HeaderValue::from_static(default)).is_empty() {
             headers.remove(name);
         }
@@ -239,7 +246,7 @@ fn bracketed(host: &str) -> String {
 trait ProbeStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ProbeStream for T {}
 
-async fn get(
+async fn http_get(
     host: &str,
     url: &Uri,
     headers: HeaderMap,
@@ -248,16 +255,17 @@ async fn get(
     let tcp = dial(host, url.port_u16().unwrap_or(if https { 443 } else { 80 })).await?;
     let stream: Box<dyn ProbeStream> =
         if https { Box::new(connect_tls_unverified(tcp, host).await?) } else { Box::new(tcp) };
-    let text = |error: &dyn std::error::Error| base_error::chain(error).to_string();
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| text(&error))?;
+    let describe = |error: &dyn std::error::Error| base_error::chain(error).to_string();
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(|error| describe(&error))?;
     let connection = tokio::spawn(connection);
     let abort = AbortOnDrop(connection.abort_handle());
     let request = http::Request::get(url.path_and_query().map_or("/", |path| path.as_str()))
         .header("host", url.authority().map_or(host, |authority| authority.as_str()));
-    let mut request = request.body(Empty::<bytes::Bytes>::new()).map_err(|error| text(&error))?;
+    let mut request = request.body(Empty::<bytes::Bytes>::new()).map_err(|error| describe(&error))?;
     request.headers_mut().extend(headers);
-    let response = sender.send_request(request).await.map_err(|error| text(&error))?;
+    let response = sender.send_request(request).await.map_err(|error| describe(&error))?;
     let status = response.status();
     let location =
         response.headers().get("location").and_then(|value| value.to_str().ok()).map(str::to_owned);
@@ -349,12 +357,13 @@ const SERVING: i32 = 1;
 
 async fn run_grpc(target: &ProbeTarget, grpc: &GRPCAction, timeout: Duration) -> Result<(), String> {
     let host = bracketed(&target.ip);
-    let text = |error: &dyn std::error::Error| base_error::chain(error).to_string();
+    let describe = |error: &dyn std::error::Error| base_error::chain(error).to_string();
     let endpoint = tonic::transport::Endpoint::try_from(format!("http://{host}:{}", grpc.port));
-    let channel = endpoint.map_err(|error| text(&error))?.connect_timeout(timeout).connect().await;
-    let channel = channel.map_err(|error| format!("timeout: failed to connect service: {}", text(&error)))?;
+    let channel = endpoint.map_err(|error| describe(&error))?.connect_timeout(timeout).connect().await;
+    let channel =
+        channel.map_err(|error| format!("timeout: failed to connect service: {}", describe(&error)))?;
     let mut client = tonic::client::Grpc::new(channel);
-    client.ready().await.map_err(|error| text(&error))?;
+    client.ready().await.map_err(|error| describe(&error))?;
     let request = HealthCheckRequest { service: grpc.service.clone().unwrap_or_default() };
     let path = http::uri::PathAndQuery::from_static("/grpc.health.v1.Health/Check");
     let codec = tonic_prost::ProstCodec::<HealthCheckRequest, HealthCheckResponse>::default();
@@ -367,7 +376,7 @@ async fn run_grpc(target: &ProbeTarget, grpc: &GRPCAction, timeout: Duration) ->
 }
 
 /// Resolves a port number or the name of a container port.
-fn port(reference: &IntOrString, container: &Container) -> Result<u16, String> {
+fn resolve_port(reference: &IntOrString, container: &Container) -> Result<u16, String> {
     let number = match reference {
         IntOrString::Int(number) => Some(*number),
         IntOrString::String(name) => {

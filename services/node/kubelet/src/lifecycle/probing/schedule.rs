@@ -29,45 +29,50 @@ pub fn sync_probers(worker: &mut PodWorker, pod: &Arc<Pod>, observed: &ObservedP
     let worker_state = worker.state.lock();
     let terminating = is_terminating(pod, observed, &worker_state);
     for (_, container) in pod.containers() {
-        let Some(one) = observed.latest(&container.name) else { continue };
-        let ObservedState::Running { started: since } = one.state else { continue };
-        let stays = !terminating && !worker_state.stopping.contains_key(&one.id);
-        let started = is_started(container, one, &worker_state);
-        for (kind, probe, due) in [
+        let Some(instance) = observed.latest(&container.name) else { continue };
+        let ObservedState::Running { started: started_at } = instance.state else { continue };
+        let keeps_running = !terminating && !worker_state.stopping.contains_key(&instance.id);
+        let started = is_started(container, instance, &worker_state);
+        for (kind, probe, is_needed) in [
             (
                 ProbeKind::Startup,
                 &container.startup_probe,
-                stays && !started && worker_state.is_post_start_done(&one.id),
+                keeps_running && !started && worker_state.is_post_start_done(&instance.id),
             ),
-            (ProbeKind::Liveness, &container.liveness_probe, stays && started),
+            (ProbeKind::Liveness, &container.liveness_probe, keeps_running && started),
             (ProbeKind::Readiness, &container.readiness_probe, started),
         ] {
             desired.extend(
-                probe.as_ref().filter(|_| due).map(|probe| ((one.id.clone(), kind), container, probe, since)),
+                probe
+                    .as_ref()
+                    .filter(|_| is_needed)
+                    .map(|probe| ((instance.id.clone(), kind), container, probe, started_at)),
             );
         }
     }
     drop(worker_state);
-    for (_, prober) in worker.probers.extract_if(|key, _| desired.iter().all(|(one, ..)| one != key)) {
+    for (_, prober) in
+        worker.probers.extract_if(|key, _| desired.iter().all(|(instance, ..)| instance != key))
+    {
         prober.abort();
     }
     desired.retain(|(key, ..)| !worker.probers.contains_key(key));
-    for (key, container, probe, since) in desired {
+    for (key, container, probe, started_at) in desired {
         let (id, kind) = key.clone();
         let target = ProbeTarget::new(&worker.kubelet, pod, observed, container, &id);
         // A lower bound, because the start time has a precision of one second.
-        let age_s = worker.kubelet.config.clock.now().duration_since(since).as_secs() - 1;
+        let age_s = worker.kubelet.config.clock.now().duration_since(started_at).as_secs() - 1;
         let delay_s = i64::from(probe.initial_delay_seconds.unwrap_or(0)) - age_s.max(0);
         let (worker_state, wake) = (worker.state.clone(), worker.wake.clone());
-        let on_result = move |verdict: bool| {
+        let on_result = move |success: bool| {
             let mut worker_state = worker_state.lock();
-            let probed = worker_state.probes.entry(id.clone()).or_default();
-            let known = match kind {
-                ProbeKind::Startup => &mut probed.startup,
-                ProbeKind::Liveness => &mut probed.liveness,
-                ProbeKind::Readiness => &mut probed.readiness,
+            let probe_results = worker_state.probes.entry(id.clone()).or_default();
+            let last_result = match kind {
+                ProbeKind::Startup => &mut probe_results.startup,
+                ProbeKind::Liveness => &mut probe_results.liveness,
+                ProbeKind::Readiness => &mut probe_results.readiness,
             };
-            if known.replace(verdict) != Some(verdict) {
+            if last_result.replace(success) != Some(success) {
                 wake.notify_one();
             }
         };
@@ -83,14 +88,14 @@ pub fn sync_probers(worker: &mut PodWorker, pod: &Arc<Pod>, observed: &ObservedP
             )
         };
         let delay = Duration::from_secs(u64::try_from(delay_s).unwrap_or(0));
-        let prober = worker.spawn_background(run(target, kind, probe.clone(), delay, on_result, warn));
+        let prober = worker.spawn_background(run_prober(target, kind, probe.clone(), delay, on_result, warn));
         worker.probers.insert(key, prober);
     }
 }
 
 /// Runs `probe` periodically. Calls `on_result` whenever a threshold is reached, and `warn` for every
 /// failure.
-async fn run(
+async fn run_prober(
     target: ProbeTarget,
     kind: ProbeKind,
     probe: Probe,
@@ -99,19 +104,20 @@ async fn run(
     warn: impl Fn(String),
 ) {
     let Some(handler) = ProbeHandler::from_probe(&probe, &target.container) else { return };
-    let or = |value: Option<i32>, default: u32| {
+    let positive_or = |value: Option<i32>, default: u32| {
         value.filter(|value| *value > 0).map_or(default, i32::unsigned_abs)
     };
-    let [timeout, period] =
-        [or(probe.timeout_seconds, 1), or(probe.period_seconds, 10)].map(|s| Duration::from_secs(s.into()));
-    let (successes, failures) = (or(probe.success_threshold, 1), or(probe.failure_threshold, 3));
+    let [timeout, period] = [positive_or(probe.timeout_seconds, 1), positive_or(probe.period_seconds, 10)]
+        .map(|s| Duration::from_secs(s.into()));
+    let (success_threshold, failure_threshold) =
+        (positive_or(probe.success_threshold, 1), positive_or(probe.failure_threshold, 3));
     tokio::time::sleep(delay).await;
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     // The first probe runs within milliseconds of the start, when few programs are listening yet. Failures in
     // the first period therefore do not count, and startup and readiness probes are repeated at short
     // intervals.
-    if delay.is_zero() && successes == 1 {
+    if delay.is_zero() && success_threshold == 1 {
         ticks.reset();
         let mut interval = INITIAL_FAST_PROBE_INTERVAL;
         while kind != ProbeKind::Liveness && interval < period {
@@ -135,7 +141,9 @@ async fn run(
                 continue;
             }
         }
-        let Some(verdict) = counter.count(result.is_ok(), successes, failures) else { continue };
+        let Some(verdict) = counter.record(result.is_ok(), success_threshold, failure_threshold) else {
+            continue;
+        };
         on_result(verdict);
         if !verdict && kind != ProbeKind::Readiness {
             return;
@@ -152,11 +160,11 @@ struct ThresholdCounter {
 
 impl ThresholdCounter {
     /// Records one result, and returns it once its threshold of consecutive results is reached.
-    fn count(&mut self, success: bool, successes: u32, failures: u32) -> Option<bool> {
+    fn record(&mut self, success: bool, success_threshold: u32, failure_threshold: u32) -> Option<bool> {
         self.consecutive = if self.last == Some(success) { self.consecutive.saturating_add(1) } else { 1 };
         self.last = Some(success);
-        let enough = if success { successes.max(1) } else { failures.max(1) };
-        (self.consecutive >= enough).then_some(success)
+        let threshold = if success { success_threshold.max(1) } else { failure_threshold.max(1) };
+        (self.consecutive >= threshold).then_some(success)
     }
 }
 
@@ -174,15 +182,15 @@ mod tests {
             (0, 0, "fs", "fs"),
         ] {
             let mut counter = ThresholdCounter::default();
-            let found: String = outcomes
+            let actual: String = outcomes
                 .chars()
-                .map(|outcome| match counter.count(outcome == 's', successes, failures) {
+                .map(|outcome| match counter.record(outcome == 's', successes, failures) {
                     Some(true) => 's',
                     Some(false) => 'f',
                     None => '-',
                 })
                 .collect();
-            assert_eq!(found, verdicts, "{outcomes}");
+            assert_eq!(actual, verdicts, "{outcomes}");
         }
     }
 }

@@ -40,33 +40,34 @@ impl StatusBuilder<'_> {
         sandbox_ready: bool,
         now: Timestamp,
     ) -> Vec<PodCondition> {
-        let mut fresh = vec![condition("PodReadyToStartContainers", sandbox_ready, "", "")];
-        fresh.extend(self.readiness(status));
-        fresh.push(condition("PodScheduled", true, "", ""));
-        fresh.extend(self.optional_conditions());
+        let mut computed = vec![condition("PodReadyToStartContainers", sandbox_ready, "", "")];
+        computed.extend(self.readiness(status));
+        computed.push(condition("PodScheduled", true, "", ""));
+        computed.extend(self.optional_conditions());
 
         let old = self.old.conditions.as_deref().unwrap_or_default();
-        for one in &mut fresh {
-            let same = old.iter().find(|old| old.type_ == one.type_ && old.status == one.status);
-            one.last_transition_time = same
+        for current in &mut computed {
+            let unchanged = old.iter().find(|old| old.type_ == current.type_ && old.status == current.status);
+            current.last_transition_time = unchanged
                 .and_then(|old| old.last_transition_time.clone())
                 .or(Some(Time(truncate_to_seconds(now))));
-            one.observed_generation = one.observed_generation.or(self.pod.metadata.generation);
+            current.observed_generation = current.observed_generation.or(self.pod.metadata.generation);
         }
-        let stays =
-            |old: &&PodCondition| !is_kubelet_owned(old) && fresh.iter().all(|one| one.type_ != old.type_);
-        old.iter().filter(stays).chain(&fresh).cloned().collect()
+        let is_preserved = |old: &&PodCondition| {
+            !is_kubelet_owned(old) && computed.iter().all(|current| current.type_ != old.type_)
+        };
+        old.iter().filter(is_preserved).chain(&computed).cloned().collect()
     }
 
     /// `Initialized`, `Ready` and `ContainersReady`.
     fn readiness(&self, status: &PodStatus) -> [PodCondition; 3] {
         let names = |is_pending: fn(ContainerRole, &ContainerStatus) -> bool| {
-            let lacking = self
+            let pending = self
                 .pod
                 .containers()
                 .zip(container_statuses(status))
-                .filter(|((role, _), one)| is_pending(*role, one));
-            lacking.map(|(_, one)| one.name.as_str()).collect::<Vec<_>>().join(" ")
+                .filter(|((role, _), container_status)| is_pending(*role, container_status));
+            pending.map(|(_, container_status)| container_status.name.as_str()).collect::<Vec<_>>().join(" ")
         };
         let phase = status.phase.as_deref().unwrap_or_default();
         let initialized = if phase == "Succeeded" {
@@ -74,9 +75,9 @@ impl StatusBuilder<'_> {
         } else if self.initialized {
             condition("Initialized", true, "", "")
         } else {
-            let names = names(|role, one| {
-                (role == ContainerRole::Init && !one.ready)
-                    || (role == ContainerRole::Sidecar && one.started != Some(true))
+            let names = names(|role, container_status| {
+                (role == ContainerRole::Init && !container_status.ready)
+                    || (role == ContainerRole::Sidecar && container_status.started != Some(true))
             });
             condition(
                 "Initialized",
@@ -85,18 +86,20 @@ impl StatusBuilder<'_> {
                 &format!("containers with incomplete status: [{names}]"),
             )
         };
-        let (reason, message) =
-            match (phase, names(|role, one| role != ContainerRole::Init && !one.ready).as_str()) {
-                ("Succeeded", _) => ("PodCompleted", String::new()),
-                ("Failed", _) => ("PodFailed", String::new()),
-                (_, "") => ("", String::new()),
-                (_, names) => ("ContainersNotReady", format!("containers with unready status: [{names}]")),
-            };
+        let (reason, message) = match (
+            phase,
+            names(|role, container_status| role != ContainerRole::Init && !container_status.ready).as_str(),
+        ) {
+            ("Succeeded", _) => ("PodCompleted", String::new()),
+            ("Failed", _) => ("PodFailed", String::new()),
+            (_, "") => ("", String::new()),
+            (_, names) => ("ContainersNotReady", format!("containers with unready status: [{names}]")),
+        };
         let gates = self.pod.spec().and_then(|spec| spec.readiness_gates.as_deref()).unwrap_or_default();
-        let closed: Vec<String> =
+        let unmet_gates: Vec<String> =
             gates.iter().filter_map(|gate| self.unmet_gate_message(&gate.condition_type)).collect();
-        let ready = if reason.is_empty() && !closed.is_empty() {
-            condition("Ready", false, "ReadinessGatesNotReady", &closed.join(", "))
+        let ready = if reason.is_empty() && !unmet_gates.is_empty() {
+            condition("Ready", false, "ReadinessGatesNotReady", &unmet_gates.join(", "))
         } else {
             condition("Ready", reason.is_empty(), reason, &message)
         };
@@ -110,8 +113,8 @@ impl StatusBuilder<'_> {
             .conditions
             .iter()
             .flatten()
-            .find(|one| one.type_ == gate)
-            .map(|one| one.status.as_str())
+            .find(|existing| existing.type_ == gate)
+            .map(|existing| existing.status.as_str())
         {
             Some("True") => None,
             Some(other) => {
@@ -125,40 +128,48 @@ impl StatusBuilder<'_> {
     /// have.
     fn optional_conditions(&self) -> Vec<PodCondition> {
         let StatusBuilder { pod, observed, worker_state, terminating, .. } = *self;
-        let mut all = Vec::new();
-        if let Some(end) = worker_state.termination.as_ref().filter(|end| end.disruption) {
-            all.push(condition("DisruptionTarget", true, TERMINATION_BY_KUBELET, &end.message));
+        let mut conditions = Vec::new();
+        if let Some(termination) =
+            worker_state.termination.as_ref().filter(|termination| termination.disruption)
+        {
+            conditions.push(condition(
+                "DisruptionTarget",
+                true,
+                TERMINATION_BY_KUBELET,
+                &termination.message,
+            ));
         }
         if let Some(pending) = worker_state.resize_pending.as_ref().filter(|_| !terminating) {
-            all.push(condition("PodResizePending", true, pending.reason, &pending.message));
+            conditions.push(condition("PodResizePending", true, pending.reason, &pending.message));
         }
         if let Some(resize) = worker_state.resize_in_progress.as_ref().filter(|_| !terminating) {
             let (reason, message) =
                 resize.failure.as_ref().map_or(("", ""), |failure| (&failure.reason, &failure.message));
-            all.push(PodCondition {
+            conditions.push(PodCondition {
                 observed_generation: resize.generation,
                 ..condition("PodResizeInProgress", true, reason, message)
             });
         }
         if restart::may_restart_all(pod) {
             let run = restart::current_run(pod, observed);
-            let restarting = !terminating && run > 0 && observed.containers.iter().all(|one| one.run < run);
+            let restarting =
+                !terminating && run > 0 && observed.containers.iter().all(|instance| instance.run < run);
             let (reason, message) = if restarting {
                 ("RestartAllContainersStarted", "container exited with restart policy rule")
             } else {
                 ("", "")
             };
-            all.push(condition("AllContainersRestarting", restarting, reason, message));
+            conditions.push(condition("AllContainersRestarting", restarting, reason, message));
         }
-        all
+        conditions
     }
 }
 
-fn condition(kind: &str, holds: bool, reason: &str, message: &str) -> PodCondition {
+fn condition(kind: &str, is_true: bool, reason: &str, message: &str) -> PodCondition {
     let unless_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     PodCondition {
         type_: kind.to_owned(),
-        status: if holds { "True" } else { "False" }.to_owned(),
+        status: if is_true { "True" } else { "False" }.to_owned(),
         reason: unless_empty(reason),
         message: unless_empty(message),
         ..PodCondition::default()

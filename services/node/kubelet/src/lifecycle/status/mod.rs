@@ -38,8 +38,16 @@ pub fn status(
 ) -> PodStatus {
     let old = pod.status.clone().unwrap_or_default();
     let start_time = old.start_time.clone().or_else(|| Some(Time(truncate_to_seconds(context.now))));
-    let reason = worker_state.termination.as_ref().map(|end| end.reason.clone()).or(old.reason.clone());
-    let message = worker_state.termination.as_ref().map(|end| end.message.clone()).or(old.message.clone());
+    let reason = worker_state
+        .termination
+        .as_ref()
+        .map(|termination| termination.reason.clone())
+        .or(old.reason.clone());
+    let message = worker_state
+        .termination
+        .as_ref()
+        .map(|termination| termination.message.clone())
+        .or(old.message.clone());
     let observed_generation = pod.metadata.generation;
     // A rejected pod has no container statuses.
     if (worker_state.termination.is_some() || pod.is_terminal())
@@ -51,12 +59,13 @@ pub fn status(
     }
     let roles = pod.all_containers();
     let sandbox = observed.sandboxes.first();
-    let ready_sandbox = sandbox.filter(|one| one.ready && (pod.is_host_network() || !one.ips.is_empty()));
+    let ready_sandbox =
+        sandbox.filter(|candidate| candidate.ready && (pod.is_host_network() || !candidate.ips.is_empty()));
     let ips = match ready_sandbox {
         _ if pod.is_host_network() => context.host_ips.clone(),
-        Some(one) => one.ips.clone(),
+        Some(candidate) => candidate.ips.clone(),
         // A terminated pod keeps its last address.
-        None => old.pod_ips.iter().flatten().map(|known| known.ip.clone()).collect(),
+        None => old.pod_ips.iter().flatten().map(|pod_ip| pod_ip.ip.clone()).collect(),
     };
 
     let initialized = is_initialized(&roles, observed, worker_state);
@@ -70,16 +79,16 @@ pub fn status(
         old: &old,
     };
     let statuses_for = |selected_roles: &[ContainerRole]| -> Vec<ContainerStatus> {
-        let mine = roles.iter().filter(|(role, _)| selected_roles.contains(role));
-        mine.map(|(role, container)| builder.container(*role, container)).collect()
+        let selected = roles.iter().filter(|(role, _)| selected_roles.contains(role));
+        selected.map(|(role, container)| builder.container_status(*role, container)).collect()
     };
     let init_statuses = statuses_for(&[ContainerRole::Init, ContainerRole::Sidecar]);
     let main_statuses = statuses_for(&[ContainerRole::Main]);
     let ephemeral_statuses = statuses_for(&[ContainerRole::Ephemeral]);
 
     let phase = builder.phase(&main_statuses).to_owned();
-    let [requests, limits] =
-        [amounts::pod_requests(pod), amounts::pod_limits(pod)].map(|all| amounts::to_resource_list(&all));
+    let [requests, limits] = [amounts::pod_requests(pod), amounts::pod_limits(pod)]
+        .map(|totals| amounts::to_resource_list(&totals));
     let mut status = PodStatus {
         conditions: None,
         container_statuses: Some(main_statuses).filter(|list| !list.is_empty()),
@@ -108,21 +117,26 @@ pub fn status(
 }
 
 /// Merges the kubelet's last `reported` status with the fields that other writers have since set in
-/// `document`.
-pub fn merged(document: &Pod, reported: &PodStatus) -> PodStatus {
-    let theirs = document.status.clone().unwrap_or_default();
-    let mut conditions = theirs.conditions.unwrap_or_default();
-    conditions.retain(|one| !conditions::is_kubelet_owned(one));
+/// `api_pod`.
+pub fn merged(api_pod: &Pod, reported: &PodStatus) -> PodStatus {
+    let api_status = api_pod.status.clone().unwrap_or_default();
+    let mut conditions = api_status.conditions.unwrap_or_default();
+    conditions.retain(|condition| !conditions::is_kubelet_owned(condition));
     conditions.extend(
-        reported.conditions.iter().flatten().filter(|one| conditions::is_kubelet_owned(one)).cloned(),
+        reported
+            .conditions
+            .iter()
+            .flatten()
+            .filter(|condition| conditions::is_kubelet_owned(condition))
+            .cloned(),
     );
     // Keep a terminal phase set by another writer, because the pod may already have been replaced.
-    let phase = if document.is_terminal() { theirs.phase } else { reported.phase.clone() };
+    let phase = if api_pod.is_terminal() { api_status.phase } else { reported.phase.clone() };
     PodStatus {
         phase,
         conditions: Some(conditions),
-        reason: theirs.reason,
-        message: theirs.message,
+        reason: api_status.reason,
+        message: api_status.message,
         ..reported.clone()
     }
 }
@@ -134,18 +148,20 @@ fn is_initialized(
     observed: &ObservedPod,
     worker_state: &WorkerState,
 ) -> bool {
-    let main_exists =
-        roles.iter().any(|(role, one)| *role == ContainerRole::Main && observed.latest(&one.name).is_some());
-    let through = |(role, one): &(ContainerRole, Container)| match role {
-        ContainerRole::Init => {
-            observed.latest(&one.name).and_then(ObservedContainer::exit).is_some_and(|exit| exit.code == 0)
-        }
+    let main_exists = roles
+        .iter()
+        .any(|(role, container)| *role == ContainerRole::Main && observed.latest(&container.name).is_some());
+    let is_done = |(role, container): &(ContainerRole, Container)| match role {
+        ContainerRole::Init => observed
+            .latest(&container.name)
+            .and_then(ObservedContainer::exit)
+            .is_some_and(|exit| exit.code == 0),
         ContainerRole::Sidecar => {
-            observed.latest(&one.name).is_some_and(|latest| is_started(one, latest, worker_state))
+            observed.latest(&container.name).is_some_and(|latest| is_started(container, latest, worker_state))
         }
         ContainerRole::Main | ContainerRole::Ephemeral => true,
     };
-    main_exists || roles.iter().all(through)
+    main_exists || roles.iter().all(is_done)
 }
 
 struct StatusBuilder<'a> {
@@ -159,69 +175,81 @@ struct StatusBuilder<'a> {
 }
 
 impl StatusBuilder<'_> {
-    fn container(&self, role: ContainerRole, container: &Container) -> ContainerStatus {
+    fn container_status(&self, role: ContainerRole, container: &Container) -> ContainerStatus {
         let name = &container.name;
         let latest = self.observed.latest(name);
-        let previous_exit =
-            self.observed.all(name).skip(1).find_map(|one| one.exit().map(|exit| (one, exit)));
+        let previous_exit = self
+            .observed
+            .instances(name)
+            .skip(1)
+            .find_map(|instance| instance.exit().map(|exit| (instance, exit)));
         let waiting = self.plan.waiting.get(name);
-        let old = container_statuses(self.old).find(|one| one.name == *name);
+        let old = container_statuses(self.old).find(|instance| instance.name == *name);
 
-        let (state, last) = match latest.map(|one| (one, &one.state)) {
-            Some((one, ObservedState::Running { .. }))
-                if self.worker_state.hooks.get(&one.id) == Some(&HookState::Running) =>
+        let (state, last) = match latest.map(|instance| (instance, &instance.state)) {
+            Some((instance, ObservedState::Running { .. }))
+                if self.worker_state.hooks.get(&instance.id) == Some(&HookState::Running) =>
             {
-                (self.waiting(None), previous_exit)
+                (self.waiting_state(None), previous_exit)
             }
-            Some((_, ObservedState::Running { started })) => (running(*started), previous_exit),
-            Some((one, ObservedState::Exited(exit))) if waiting.is_none() && !self.is_replaced(role, one) => {
-                (terminated(one, exit), previous_exit)
+            Some((_, ObservedState::Running { started })) => (running_state(*started), previous_exit),
+            Some((instance, ObservedState::Exited(exit)))
+                if waiting.is_none() && !self.is_replaced(role, instance) =>
+            {
+                (terminated_state(instance, exit), previous_exit)
             }
-            Some((one, ObservedState::Exited(exit))) => (self.waiting(waiting), Some((one, exit))),
+            Some((instance, ObservedState::Exited(exit))) => {
+                (self.waiting_state(waiting), Some((instance, exit)))
+            }
             _ if self.has_terminated() && self.initialized => (unknown_terminated_state(), previous_exit),
             Some((_, ObservedState::Created | ObservedState::Unknown)) | None => {
-                (self.waiting(waiting), previous_exit)
+                (self.waiting_state(waiting), previous_exit)
             }
         };
         // If the runtime no longer has the previous container, keep the last state from the old status.
         let last_state = match last {
-            Some((one, exit)) => Some(terminated(one, exit)),
+            Some((instance, exit)) => Some(terminated_state(instance, exit)),
             None => old.and_then(|old| old.last_state.clone()).filter(|state| state.terminated.is_some()),
         };
         // A terminal pod may have lost its containers. Keep their last reported status.
         if let Some(old) = old.filter(|_| latest.is_none() && self.pod.is_terminal()) {
             return old.clone();
         }
-        let started = latest.is_some_and(|one| is_started(container, one, self.worker_state));
+        let started = latest.is_some_and(|instance| is_started(container, instance, self.worker_state));
         let ready = match role {
             ContainerRole::Init => {
                 latest.and_then(ObservedContainer::exit).is_some_and(|exit| exit.code == 0)
             }
             ContainerRole::Ephemeral => false,
             ContainerRole::Main | ContainerRole::Sidecar => {
-                let probed =
-                    latest.and_then(|one| self.worker_state.probes.get(&one.id)).copied().unwrap_or_default();
-                started && (container.readiness_probe.is_none() || probed.readiness == Some(true))
+                let probe_results = latest
+                    .and_then(|instance| self.worker_state.probes.get(&instance.id))
+                    .copied()
+                    .unwrap_or_default();
+                started && (container.readiness_probe.is_none() || probe_results.readiness == Some(true))
             }
         };
-        let applied = latest.and_then(|one| self.worker_state.applied_resources.get(&one.id));
+        let applied = latest.and_then(|instance| self.worker_state.applied_resources.get(&instance.id));
         ContainerStatus {
-            allocated_resources: container.resources.as_ref().and_then(|set| set.requests.clone()),
+            allocated_resources: container
+                .resources
+                .as_ref()
+                .and_then(|resources| resources.requests.clone()),
             container_id: latest
-                .filter(|one| one.state != ObservedState::Created)
-                .map(|one| format!("containerd://{}", one.id)),
+                .filter(|instance| instance.state != ObservedState::Created)
+                .map(|instance| format!("containerd://{}", instance.id)),
             image: latest
-                .map(|one| one.image.clone())
+                .map(|instance| instance.image.clone())
                 .filter(|image| !image.is_empty() && !image.starts_with("sha256:"))
                 .unwrap_or_else(|| container.image.clone().unwrap_or_default()),
-            image_id: latest.map(|one| one.image_ref.clone()).unwrap_or_default(),
+            image_id: latest.map(|instance| instance.image_ref.clone()).unwrap_or_default(),
             last_state: Some(last_state.unwrap_or_default()),
             name: name.clone(),
             ready,
             resources: Some(applied.or(container.resources.as_ref()).cloned().unwrap_or_default()),
             restart_count: latest.map_or_else(
                 || old.map_or(0, |old| old.restart_count),
-                |one| i32::try_from(one.attempt).unwrap_or(i32::MAX),
+                |instance| i32::try_from(instance.attempt).unwrap_or(i32::MAX),
             ),
             started: Some(if role == ContainerRole::Init {
                 latest.is_some_and(ObservedContainer::is_running)
@@ -229,7 +257,9 @@ impl StatusBuilder<'_> {
                 started
             }),
             state: Some(state),
-            user: latest.and_then(|one| one.user.clone()).map(|user| ContainerUser { linux: Some(user) }),
+            user: latest
+                .and_then(|instance| instance.user.clone())
+                .map(|user| ContainerUser { linux: Some(user) }),
             volume_mounts: container
                 .volume_mounts
                 .as_ref()
@@ -240,10 +270,10 @@ impl StatusBuilder<'_> {
 
     /// Returns true if the container will restart although its policy may not say so. Its exit must not be
     /// reported, because the API server would treat it as final.
-    fn is_replaced(&self, role: ContainerRole, one: &ObservedContainer) -> bool {
+    fn is_replaced(&self, role: ContainerRole, instance: &ObservedContainer) -> bool {
         let is_of_earlier_run =
-            role != ContainerRole::Ephemeral && one.run < restart::current_run(self.pod, self.observed);
-        !self.terminating && (is_of_earlier_run || self.worker_state.replaced.contains(&one.id))
+            role != ContainerRole::Ephemeral && instance.run < restart::current_run(self.pod, self.observed);
+        !self.terminating && (is_of_earlier_run || self.worker_state.replaced.contains(&instance.id))
     }
 
     fn has_terminated(&self) -> bool {
@@ -252,7 +282,7 @@ impl StatusBuilder<'_> {
 
     /// Returns the phase. It is terminal only when no container runs, including sidecars, because that
     /// signals that the pod's resources are free.
-    fn phase(&self, mains: &[ContainerStatus]) -> &str {
+    fn phase(&self, main_statuses: &[ContainerStatus]) -> &str {
         let has_run = |main: &ContainerStatus| {
             [&main.state, &main.last_state]
                 .into_iter()
@@ -269,19 +299,19 @@ impl StatusBuilder<'_> {
             Some(last @ ("Succeeded" | "Failed")) => last,
             _ if self.has_terminated()
                 && self.worker_state.termination.is_none()
-                && mains.iter().all(succeeded) =>
+                && main_statuses.iter().all(succeeded) =>
             {
                 "Succeeded"
             }
             _ if self.has_terminated() => "Failed",
-            _ if mains.iter().all(has_run) => "Running",
+            _ if main_statuses.iter().all(has_run) => "Running",
             _ => "Pending",
         }
     }
 
-    fn waiting(&self, waiting: Option<&(String, String)>) -> ContainerState {
-        let has_inits = self.pod.containers().any(|(role, _)| role != ContainerRole::Main);
-        let default = if has_inits { "PodInitializing" } else { "ContainerCreating" };
+    fn waiting_state(&self, waiting: Option<&(String, String)>) -> ContainerState {
+        let has_init_containers = self.pod.containers().any(|(role, _)| role != ContainerRole::Main);
+        let default = if has_init_containers { "PodInitializing" } else { "ContainerCreating" };
         let (reason, message) = match waiting {
             Some((reason, message)) => {
                 (reason.clone(), Some(message.clone()).filter(|text| !text.is_empty()))
@@ -295,16 +325,16 @@ impl StatusBuilder<'_> {
     }
 }
 
-fn running(started: Timestamp) -> ContainerState {
+fn running_state(started: Timestamp) -> ContainerState {
     ContainerState {
         running: Some(ContainerStateRunning { started_at: Some(Time(started)) }),
         ..Default::default()
     }
 }
 
-fn terminated(one: &ObservedContainer, exit: &ContainerExit) -> ContainerState {
+fn terminated_state(instance: &ObservedContainer, exit: &ContainerExit) -> ContainerState {
     let terminated = ContainerStateTerminated {
-        container_id: Some(format!("containerd://{}", one.id)),
+        container_id: Some(format!("containerd://{}", instance.id)),
         exit_code: exit.code,
         finished_at: Some(Time(exit.finished)),
         message: Some(exit.message.clone()).filter(|text| !text.is_empty()),
@@ -339,8 +369,8 @@ fn mount_status(mount: &VolumeMount) -> VolumeMountStatus {
 }
 
 /// Truncates a time to whole seconds, the precision of the API.
-pub fn truncate_to_seconds(at: Timestamp) -> Timestamp {
-    Timestamp::from_second(at.as_second()).unwrap_or(at)
+pub fn truncate_to_seconds(time: Timestamp) -> Timestamp {
+    Timestamp::from_second(time.as_second()).unwrap_or(time)
 }
 
 #[cfg(test)]

@@ -36,8 +36,9 @@ fn case(spec: Value) -> StatusFixture {
 }
 
 impl StatusFixture {
-    fn has(mut self, name: &str, attempt: u32, state: ObservedState) -> StatusFixture {
-        let container = self.pod.all_containers().into_iter().find(|(_, one)| one.name == name).unwrap().1;
+    fn with_container(mut self, name: &str, attempt: u32, state: ObservedState) -> StatusFixture {
+        let container =
+            self.pod.all_containers().into_iter().find(|(_, candidate)| candidate.name == name).unwrap().1;
         self.observed.containers.insert(
             0,
             ObservedContainer {
@@ -57,7 +58,7 @@ impl StatusFixture {
         self
     }
     fn runs(self, name: &str) -> StatusFixture {
-        self.has(name, 0, ObservedState::Running { started: at(50) })
+        self.with_container(name, 0, ObservedState::Running { started: at(50) })
     }
     fn exited(self, name: &str, code: i32) -> StatusFixture {
         let exit = ContainerExit {
@@ -67,7 +68,7 @@ impl StatusFixture {
             reason: "Error".into(),
             message: "bye".into(),
         };
-        self.has(name, 0, ObservedState::Exited(exit))
+        self.with_container(name, 0, ObservedState::Exited(exit))
     }
     fn compute_status(&self) -> PodStatus {
         let plan = plan(&self.pod, &self.observed, &self.worker_state, at(100));
@@ -79,22 +80,25 @@ impl StatusFixture {
     fn check(self, expected: &str) {
         let status = self.compute_status();
         let conditions = status.conditions.clone().unwrap_or_default();
-        let not_true: Vec<String> =
-            conditions.iter().filter(|one| one.status != "True").map(|one| one.type_.clone()).collect();
+        let not_true: Vec<String> = conditions
+            .iter()
+            .filter(|entry| entry.status != "True")
+            .map(|entry| entry.type_.clone())
+            .collect();
         let lists = [&status.init_container_statuses, &status.container_statuses];
         let containers: Vec<String> = lists
             .into_iter()
             .flatten()
             .flatten()
-            .map(|one| {
-                let state = one.state.clone().unwrap_or_default();
-                let word = match (state.waiting, state.running, state.terminated) {
+            .map(|entry| {
+                let state = entry.state.clone().unwrap_or_default();
+                let state_name = match (state.waiting, state.running, state.terminated) {
                     (Some(waiting), ..) => waiting.reason.unwrap_or_default(),
                     (_, Some(_), _) => "running".into(),
                     (.., Some(ended)) => format!("ended({})", ended.exit_code),
                     _ => "nothing".into(),
                 };
-                format!("{}:{word}:{}", one.name, one.ready)
+                format!("{}:{state_name}:{}", entry.name, entry.ready)
             })
             .collect();
         let line = format!(
@@ -109,21 +113,29 @@ impl StatusFixture {
 
 #[test]
 fn phases_and_conditions_follow_the_containers() {
-    let plain = |policy: &str| json!({ "restartPolicy": policy, "containers": [{ "name": "main" }] });
-    let mut fresh = case(plain("Always"));
+    let single_container =
+        |policy: &str| json!({ "restartPolicy": policy, "containers": [{ "name": "main" }] });
+    let mut fresh = case(single_container("Always"));
     fresh.observed.sandboxes.clear();
     fresh.check("Pending | PodReadyToStartContainers Ready ContainersReady | main:ContainerCreating:false");
-    case(plain("Always")).check("Pending | Ready ContainersReady | main:ContainerCreating:false");
-    case(plain("Always")).runs("main").check("Running |  | main:running:true");
-    case(plain("Never")).exited("main", 0).check("Succeeded | Ready ContainersReady | main:ended(0):false");
-    case(plain("Never")).exited("main", 2).check("Failed | Ready ContainersReady | main:ended(2):false");
-    case(plain("OnFailure"))
+    case(single_container("Always")).check("Pending | Ready ContainersReady | main:ContainerCreating:false");
+    case(single_container("Always")).runs("main").check("Running |  | main:running:true");
+    case(single_container("Never"))
+        .exited("main", 0)
+        .check("Succeeded | Ready ContainersReady | main:ended(0):false");
+    case(single_container("Never"))
+        .exited("main", 2)
+        .check("Failed | Ready ContainersReady | main:ended(2):false");
+    case(single_container("OnFailure"))
         .exited("main", 0)
         .check("Succeeded | Ready ContainersReady | main:ended(0):false");
 
-    case(plain("Always")).exited("main", 1).check("Running | Ready ContainersReady | main:ended(1):false");
-    let mut crashing = case(plain("Always")).exited("main", 1);
-    let failing = crate::lifecycle::backoff::RetryBackoff::default().next(at(70)).next(at(80));
+    case(single_container("Always"))
+        .exited("main", 1)
+        .check("Running | Ready ContainersReady | main:ended(1):false");
+    let mut crashing = case(single_container("Always")).exited("main", 1);
+    let failing =
+        crate::lifecycle::backoff::RetryBackoff::default().after_failure(at(70)).after_failure(at(80));
     crashing.worker_state.restarts.insert("main".into(), failing);
     crashing.check("Running | Ready ContainersReady | main:CrashLoopBackOff:false");
 
@@ -179,9 +191,9 @@ fn status_fields_match_upstream() {
     let spec = json!({ "containers": [{ "name": "main", "image": "roadstead.local/demo:1", "resources": { "requests": { "cpu": "100m" } } }] });
     let status = case(spec.clone())
         .exited("main", 1)
-        .has("main", 1, ObservedState::Running { started: at(95) })
+        .with_container("main", 1, ObservedState::Running { started: at(95) })
         .compute_status();
-    let found = serde_json::to_value(&status).unwrap();
+    let actual = serde_json::to_value(&status).unwrap();
     for (path, expected) in [
         ("/podIP", json!("10.244.0.2")),
         ("/podIPs/0/ip", json!("10.244.0.2")),
@@ -199,11 +211,11 @@ fn status_fields_match_upstream() {
         ("/containerStatuses/0/lastState/terminated/message", json!("bye")),
         ("/containerStatuses/0/state/running/startedAt", json!("1970-01-01T00:01:35Z")),
     ] {
-        assert_eq!(found.pointer(path), Some(&expected), "{path}");
+        assert_eq!(actual.pointer(path), Some(&expected), "{path}");
     }
     // An unchanged condition keeps its transition time, and conditions of other writers are preserved.
-    let mut again = case(spec).runs("main");
-    again.pod.status = Some(
+    let mut resynced = case(spec).runs("main");
+    resynced.pod.status = Some(
         serde_json::from_value(json!({ "conditions": [
         { "type": "Ready", "status": "True", "lastTransitionTime": "1970-01-01T00:00:07Z" },
         { "type": "PodScheduled", "status": "True", "lastTransitionTime": "1970-01-01T00:00:05Z" },
@@ -211,14 +223,17 @@ fn status_fields_match_upstream() {
     ] }))
         .unwrap(),
     );
-    let conditions = again.compute_status().conditions.unwrap();
+    let conditions = resynced.compute_status().conditions.unwrap();
     let transition_time = |kind: &str| {
-        conditions.iter().find(|one| one.type_ == kind).and_then(|one| one.last_transition_time.clone())
+        conditions
+            .iter()
+            .find(|condition| condition.type_ == kind)
+            .and_then(|condition| condition.last_transition_time.clone())
     };
     assert_eq!(transition_time("Ready"), Some(Time(at(7))));
     assert_eq!(transition_time("PodScheduled"), Some(Time(at(5))));
     assert_eq!(transition_time("ContainersReady"), Some(Time(at(100))));
-    assert!(conditions.iter().any(|one| one.type_ == "DisruptionTarget"));
+    assert!(conditions.iter().any(|condition| condition.type_ == "DisruptionTarget"));
 }
 
 #[test]
@@ -243,9 +258,10 @@ fn lost_container_is_terminated_with_unknown_status() {
         assert_eq!((ended.exit_code, ended.reason.as_deref()), (137, Some("ContainerStatusUnknown")));
         assert_eq!((status.phase.as_deref(), main.restart_count), (Some(phase), 2), "{policy}");
         // The next sync, based on the status just reported, gives the same result.
-        let mut again = ObservedPod { sandboxes: case.observed.sandboxes.clone(), containers: vec![] };
-        crate::lifecycle::recovery::recover_lost_containers(&mut again, &status, at(200));
-        assert_eq!(again.containers[0].exit().map(|exit| exit.finished), Some(at(100)), "{policy}");
+        let mut next_observed =
+            ObservedPod { sandboxes: case.observed.sandboxes.clone(), containers: vec![] };
+        crate::lifecycle::recovery::recover_lost_containers(&mut next_observed, &status, at(200));
+        assert_eq!(next_observed.containers[0].exit().map(|exit| exit.finished), Some(at(100)), "{policy}");
     }
 }
 

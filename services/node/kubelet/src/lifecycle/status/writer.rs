@@ -60,9 +60,9 @@ impl StatusWriter {
         StatusWriter { task: tokio::spawn(write_loop(client, pending.clone())).abort_handle(), pending }
     }
 
-    /// Schedules a write of `status` to `document`, replacing any pending write.
-    pub fn set(&self, document: Arc<Pod>, status: PodStatus) {
-        self.pending.send_replace(Some(Arc::new((document, status))));
+    /// Schedules a write of `status` to `api_pod`, replacing any pending write.
+    pub fn set(&self, api_pod: Arc<Pod>, status: PodStatus) {
+        self.pending.send_replace(Some(Arc::new((api_pod, status))));
     }
 
     /// Waits at most `timeout` for the newest status to be written. Returns false on timeout.
@@ -110,11 +110,11 @@ async fn write_loop(client: kube::Client, pending: watch::Sender<PendingStatus>)
 struct ServerStatus {
     revision: u128,
     /// The revision that the watch last delivered.
-    watched: u128,
+    watched_revision: u128,
     status: PodStatus,
     /// The last patch sent. If the same patch is computed again, the API server stores some field
     /// differently, and the patch is not resent.
-    sent: String,
+    last_patch: String,
 }
 
 impl ServerStatus {
@@ -123,25 +123,25 @@ impl ServerStatus {
             pod.metadata.resource_version.as_ref().and_then(|text| text.parse().ok()).unwrap_or(0)
         };
         // A watch goes backwards when the cluster was restored from a backup.
-        if !(self.watched..=self.revision).contains(&revision(pod)) {
+        if !(self.watched_revision..=self.revision).contains(&revision(pod)) {
             *self = ServerStatus {
                 revision: revision(pod),
                 status: pod.status.clone().unwrap_or_default(),
                 ..ServerStatus::default()
             };
         }
-        self.watched = revision(pod);
+        self.watched_revision = revision(pod);
         let changes = status_patch(&self.status, status);
         let patch = json!({ "metadata": { "uid": pod.uid() }, "status": changes });
         let text = patch.to_string();
-        if changes.is_empty() || text == self.sent {
+        if changes.is_empty() || text == self.last_patch {
             return Ok(());
         }
         let pods = Api::<Pod>::namespaced(client.clone(), pod.namespace());
         let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
         let response =
             tokio::time::timeout(WRITE_TIMEOUT, pods.patch_status(pod.name(), &params, &patch)).await;
-        match response.map_err(|late| late.to_string())? {
+        match response.map_err(|elapsed| elapsed.to_string())? {
             Ok(response) => {
                 (self.revision, self.status) = (revision(&response), response.status.unwrap_or_default())
             }
@@ -156,30 +156,32 @@ impl ServerStatus {
             }
             Err(error) => return Err(base_error::chain(&error).to_string()),
         }
-        self.sent = text;
+        self.last_patch = text;
         Ok(())
     }
 }
 
 /// Returns the strategic merge patch from `old` to `new` for the fields that the kubelet owns.
 fn status_patch(old: &PodStatus, new: &PodStatus) -> Map<String, Value> {
-    let (was, is) = (json!(old), json!(new));
-    let changed = KUBELET_FIELDS.into_iter().filter(|field| !is[field].is_null() && is[field] != was[field]);
-    let mut changes: Map<_, _> = changed.map(|field| (field.to_owned(), is[field].clone())).collect();
+    let (old_json, new_json) = (json!(old), json!(new));
+    let changed = KUBELET_FIELDS
+        .into_iter()
+        .filter(|field| !new_json[field].is_null() && new_json[field] != old_json[field]);
+    let mut changes: Map<_, _> = changed.map(|field| (field.to_owned(), new_json[field].clone())).collect();
     // Address lists are merged by value. Without this directive, an old address would remain next to the new
     // one.
-    for field in ["podIPs", "hostIPs"].into_iter().filter(|field| !was[field].is_null()) {
+    for field in ["podIPs", "hostIPs"].into_iter().filter(|field| !old_json[field].is_null()) {
         if let Some(Value::Array(list)) = changes.get_mut(field) {
             list.push(json!({ "$patch": "replace" }));
         }
     }
     if old.start_time.is_none() && new.start_time.is_some() {
-        changes.insert("startTime".to_owned(), is["startTime"].clone());
+        changes.insert("startTime".to_owned(), new_json["startTime"].clone());
     }
     let [old, new] = [old, new].map(|status| status.conditions.as_deref().unwrap_or_default());
     let conditions = condition_changes(old, new);
     if !conditions.is_empty() {
-        let order = new.iter().map(|one| json!({ "type": one.type_ }));
+        let order = new.iter().map(|condition| json!({ "type": condition.type_ }));
         changes.insert("$setElementOrder/conditions".to_owned(), order.collect());
         changes.insert("conditions".to_owned(), conditions.into());
     }
@@ -189,8 +191,9 @@ fn status_patch(old: &PodStatus, new: &PodStatus) -> Map<String, Value> {
 /// Conditions are merged by type and then by field, so removals must be explicit.
 fn condition_changes(old: &[PodCondition], new: &[PodCondition]) -> Vec<Value> {
     let mut changes = Vec::new();
-    for one in new.iter().filter(|one| is_kubelet_owned(one) && !old.contains(one)) {
-        let (mut change, before) = (json!(one), json!(old.iter().find(|old| old.type_ == one.type_)));
+    for condition in new.iter().filter(|condition| is_kubelet_owned(condition) && !old.contains(condition)) {
+        let (mut change, before) =
+            (json!(condition), json!(old.iter().find(|old| old.type_ == condition.type_)));
         for field in ["reason", "message", "lastProbeTime"] {
             if change[field].is_null() && !before[field].is_null() {
                 change[field] = Value::Null;
@@ -198,8 +201,9 @@ fn condition_changes(old: &[PodCondition], new: &[PodCondition]) -> Vec<Value> {
         }
         changes.push(change);
     }
-    let removed =
-        old.iter().filter(|old| is_kubelet_owned(old) && new.iter().all(|one| one.type_ != old.type_));
+    let removed = old
+        .iter()
+        .filter(|old| is_kubelet_owned(old) && new.iter().all(|condition| condition.type_ != old.type_));
     changes.extend(removed.map(|old| json!({ "type": old.type_, "$patch": "delete" })));
     changes
 }

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::node::{TestNode, container, eventually, idle};
 
 pub async fn resolv_conf_follows_dns_policy(node: &TestNode) {
-    let own = json!({ "nameservers": ["192.0.2.53"], "searches": ["own.test"], "options": [{ "name": "ndots", "value": "2" }] });
+    let dns_config = json!({ "nameservers": ["192.0.2.53"], "searches": ["own.test"], "options": [{ "name": "ndots", "value": "2" }] });
     for (name, spec, lines) in [
         (
             "dns-cluster",
@@ -14,7 +14,7 @@ pub async fn resolv_conf_follows_dns_policy(node: &TestNode) {
         ),
         (
             "dns-own",
-            json!({ "dnsPolicy": "None", "dnsConfig": own }),
+            json!({ "dnsPolicy": "None", "dnsConfig": dns_config }),
             ["search own.test nameserver 192.0.2.53", "ndots:2"],
         ),
     ] {
@@ -48,8 +48,8 @@ pub async fn container_over_memory_limit_is_reported_as_oom_killed(node: &TestNo
     );
     node.create("greedy", json!({ "restartPolicy": "Never", "containers": [main] })).await;
     let pod = node.wait_for_status("greedy", "/phase", "Failed").await;
-    let end = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
-    assert!(end["reason"] == "OOMKilled" && end["exitCode"] == 137, "{end}");
+    let terminated = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
+    assert!(terminated["reason"] == "OOMKilled" && terminated["exitCode"] == 137, "{terminated}");
 }
 
 pub async fn a_pod_with_a_mistyped_bandwidth_can_be_deleted(node: &TestNode) {

@@ -133,7 +133,7 @@ async fn start_registry(node: &TestNode, host: &str, version: u32) -> watch::Sen
         gate.send_modify(|gate| gate.requested.extend([repository.clone()]));
         gate.subscribe().wait_for(|gate| !gate.held.contains(&repository)).await.unwrap();
         let password = format!("Basic {}", BASE64_STANDARD.encode("user:word"));
-        if request.headers().get("authorization").is_none_or(|given| *given != password) {
+        if request.headers().get("authorization").is_none_or(|header| *header != password) {
             return (StatusCode::UNAUTHORIZED, [("www-authenticate", "Basic realm=\"test\"")])
                 .into_response();
         }

@@ -2,17 +2,18 @@
 
 use serde_json::json;
 
-use super::node::{DEMO, TestNode, command, condition, container, id, idle};
+use super::node::{DEMO, TestNode, command, condition, container, container_id, idle};
 
 pub async fn containers_start_and_stop_in_order(node: &TestNode) {
     let exec = |script: &str| json!({ "exec": { "command": command(script) } });
-    let stays = |name: &str| format!("trap 'note {name}-term; exit 0' TERM; note {name}; sleep 1000 & wait");
+    let long_running_script =
+        |name: &str| format!("trap 'note {name}-term; exit 0' TERM; note {name}; sleep 1000 & wait");
     let sidecar = |name: &str, hooks| {
         let probe =
             json!({ "exec": { "command": command(&format!("await_note {name}")) }, "timeoutSeconds": 100 });
         container(
             name,
-            &stays(name),
+            &long_running_script(name),
             json!({ "restartPolicy": "Always", "startupProbe": probe, "lifecycle": hooks }),
         )
     };
@@ -27,17 +28,20 @@ pub async fn containers_start_and_stop_in_order(node: &TestNode) {
             sidecar("second", json!({ "preStop": { "sleep": { "seconds": 1 } } })),
         ],
         "containers": [
-            container("main", &stays("main"), json!({ "lifecycle": hooks })),
+            container("main", &long_running_script("main"), json!({ "lifecycle": hooks })),
             container("last", "trap 'exit 0' TERM; note last; sleep 1000 & wait", json!({})),
         ],
     });
     let pod = node.run("order", spec).await;
     assert!(condition(&pod, "Ready")["reason"].is_null(), "the reason for being unready is cleared");
-    let up = "first init second main post-start last";
-    node.wait_for_journal("order", up).await;
+    let startup_journal = "first init second main post-start last";
+    node.wait_for_journal("order", startup_journal).await;
     node.begin_deletion("order", 1000).await;
     node.wait_deleted("order").await;
-    assert_eq!(node.journal("order"), format!("{up} early-hook pre-stop main-term second-term first-term"));
+    assert_eq!(
+        node.journal("order"),
+        format!("{startup_journal} early-hook pre-stop main-term second-term first-term")
+    );
 }
 
 pub async fn a_crash_loop_backs_off(node: &TestNode) {
@@ -61,8 +65,8 @@ pub async fn rules_restart_one_container_or_all(node: &TestNode) {
         [("one", "Restart", "init main main"), ("all", "RestartAllContainers", "init main init main")]
     {
         let rules = json!([{ "action": action, "exitCodes": { "operator": "In", "values": [42] } }]);
-        let own = json!({ "restartPolicy": "Never", "restartPolicyRules": rules });
-        let main = container("main", "note main; if mkdir /out/once; then exit 42; fi", own);
+        let restart_fields = json!({ "restartPolicy": "Never", "restartPolicyRules": rules });
+        let main = container("main", "note main; if mkdir /out/once; then exit 42; fi", restart_fields);
         let inits = [container("init", "note init", json!({}))];
         node.create(name, json!({ "restartPolicy": "Never", "initContainers": inits, "containers": [main] }))
             .await;
@@ -96,7 +100,7 @@ pub async fn a_running_pod_follows_its_spec(node: &TestNode) {
     node.wait_for_waiting_reason("changing", "InvalidImageName").await;
     node.change("changing", json!({ "containers": [{ "name": "main", "image": DEMO }] })).await;
     let second = node.ready("changing").await;
-    assert_ne!(id(&second, 0), id(&first, 0));
+    assert_ne!(container_id(&second, 0), container_id(&first, 0));
     assert_eq!(condition(&second, "Ready")["observedGeneration"], 4);
 }
 
@@ -114,7 +118,11 @@ pub async fn static_pods_follow_their_files(node: &TestNode) {
     assert_eq!(mirror["metadata"]["ownerReferences"][0]["kind"], "Node");
     node.begin_deletion("static-n1", 30).await;
     node.wait_for("static-n1", "replaced", |pod| pod["metadata"]["uid"] != mirror["metadata"]["uid"]).await;
-    assert_eq!(id(&node.ready("static-n1").await, 0), id(&mirror, 0), "deleting a mirror stops nothing");
+    assert_eq!(
+        container_id(&node.ready("static-n1").await, 0),
+        container_id(&mirror, 0),
+        "deleting a mirror stops nothing"
+    );
     write("v2");
     node.wait_for_journal("static", "v1 v1-term v2").await;
     node.shell("rm kubelet/manifests/static.json");

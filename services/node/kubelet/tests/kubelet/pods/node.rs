@@ -38,38 +38,39 @@ pub struct TestNode {
 pub struct OffsetClock {
     real: SharedClock,
     /// Offsets of the wall clock and of the monotonic clock.
-    pub ahead: Mutex<(SignedDuration, Duration)>,
+    pub offsets: Mutex<(SignedDuration, Duration)>,
 }
 
 impl Clock for OffsetClock {
     fn now(&self) -> Timestamp {
-        self.real.now() + self.ahead.lock().0
+        self.real.now() + self.offsets.lock().0
     }
     fn monotonic(&self) -> Duration {
-        self.real.monotonic() + self.ahead.lock().1
+        self.real.monotonic() + self.offsets.lock().1
     }
 }
 
-/// Re-executes the calling test in its own namespaces, and runs `story` there on a new node.
-pub fn on_a_node(story: impl AsyncFnOnce(&TestNode)) {
+/// Re-executes the calling test in its own namespaces, and runs `test` there on a new node.
+pub fn on_a_node(test: impl AsyncFnOnce(&TestNode)) {
     if !nix::unistd::geteuid().is_root() {
         return println!("skipped: namespaces and containerd need root");
     }
     // All files are in this `/run`, which keeps containerd's database off the disk and is removed with the
     // test.
-    let first = "ip link set lo up && mount -t tmpfs -o size=4g tmpfs /run && ";
-    if let Some(status) = dev_testkit::rerun_in_namespaces(&["--net"], first).unwrap() {
+    let setup_script = "ip link set lo up && mount -t tmpfs -o size=4g tmpfs /run && ";
+    if let Some(status) = dev_testkit::rerun_in_namespaces(&["--net"], setup_script).unwrap() {
         return assert!(status.success());
     }
     tracing_subscriber::fmt().with_ansi(false).init();
-    let threads = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    threads.block_on(async {
+    let tokio_runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    tokio_runtime.block_on(async {
         let node = TestNode::new().await;
         let mut runtime = crate::kubelet::runtime(&node.dir);
         runtime.search_path += ":/run/node/bin";
         let containerd = Containerd::start(runtime, &TaskGroup::new()).await.unwrap();
         node.start_kubelet().await;
-        let outcome = AssertUnwindSafe(story(&node)).catch_unwind().await;
+        let outcome = AssertUnwindSafe(test(&node)).catch_unwind().await;
         node.kill_kubelet().await;
         containerd.stop().await;
         let cgroups = CgroupManager::detect(&node.config.cgroup_root).unwrap();
@@ -87,7 +88,7 @@ impl TestNode {
         images::demo_from_host_busybox(1).await.unwrap().write_to(&dir.join("images")).unwrap();
         crate::kubelet::network(&dir.join("cni"));
         let mut config = crate::kubelet::config(&dir, &api, &Ca::generate("test-ca").unwrap());
-        let clock = Arc::new(OffsetClock { real: config.clock, ahead: Mutex::default() });
+        let clock = Arc::new(OffsetClock { real: config.clock, offsets: Mutex::default() });
         config.clock = clock.clone();
         config.cgroup_root = format!("/roadstead-test-{:08x}", rand::random::<u32>());
         config.capacity.cpu_millis = 10_000;
@@ -162,8 +163,12 @@ impl TestNode {
     pub async fn wait_deleted(&self, name: &str) {
         self.wait_for(name, "gone", Value::is_null).await;
         let labels = [("io.kubernetes.pod.name".to_owned(), name.to_owned())];
-        let has_none =
-            async || self.cri.list_pod_sandboxes(labels.clone().into()).await.is_ok_and(|all| all.is_empty());
+        let has_none = async || {
+            self.cri
+                .list_pod_sandboxes(labels.clone().into())
+                .await
+                .is_ok_and(|sandboxes| sandboxes.is_empty())
+        };
         eventually(&format!("{name} has no sandbox"), has_none).await;
     }
 
@@ -206,7 +211,12 @@ impl TestNode {
     pub async fn exec(&self, name: &str, script: &str) -> String {
         let command = ["sh", "-c", script].map(str::to_owned).into();
         normalize_whitespace(
-            &self.cri.exec_sync(&id(&self.pod(name).await, 0), command, TIMEOUT).await.unwrap().stdout,
+            &self
+                .cri
+                .exec_sync(&container_id(&self.pod(name).await, 0), command, TIMEOUT)
+                .await
+                .unwrap()
+                .stdout,
         )
     }
 
@@ -237,18 +247,18 @@ impl TestNode {
     }
 }
 
-/// Returns a container that runs `script`, with the fields in `more` added.
-pub fn container(name: &str, script: &str, more: Value) -> Value {
+/// Returns a container that runs `script`, with `extra_fields` added.
+pub fn container(name: &str, script: &str, extra_fields: Value) -> Value {
     let mounts = json!([{ "name": "out", "mountPath": "/out" }]);
     let mut container =
         json!({ "name": name, "image": DEMO, "command": command(script), "volumeMounts": mounts });
-    merge(&mut container, &more);
+    merge(&mut container, &extra_fields);
     container
 }
 
-/// Adds one idle container to `spec`, with the fields in `more` added.
-pub fn idle(more: Value, mut spec: Value) -> Value {
-    spec["containers"] = json!([container("main", IDLE, more)]);
+/// Adds one idle container to `spec`. `extra_fields` are added to that container.
+pub fn idle(extra_fields: Value, mut spec: Value) -> Value {
+    spec["containers"] = json!([container("main", IDLE, extra_fields)]);
     spec
 }
 
@@ -264,7 +274,7 @@ pub fn path(name: &str) -> String {
 }
 
 /// The runtime's id of a main container.
-pub fn id(pod: &Value, index: usize) -> String {
+pub fn container_id(pod: &Value, index: usize) -> String {
     pod["status"]["containerStatuses"][index]["containerID"]
         .as_str()
         .unwrap_or_default()
@@ -273,13 +283,13 @@ pub fn id(pod: &Value, index: usize) -> String {
 
 /// Returns the pod's condition of this type, or null.
 pub fn condition<'a>(pod: &'a Value, kind: &str) -> &'a Value {
-    let mut all = pod["status"]["conditions"].as_array().into_iter().flatten();
-    all.find(|one| one["type"] == kind).unwrap_or(&Value::Null)
+    let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
+    conditions.find(|entry| entry["type"] == kind).unwrap_or(&Value::Null)
 }
 
-pub async fn eventually(description: &str, holds: impl AsyncFn() -> bool) {
+pub async fn eventually(description: &str, predicate: impl AsyncFn() -> bool) {
     let since = Instant::now();
-    while !holds().await {
+    while !predicate().await {
         assert!(since.elapsed() < TIMEOUT, "timed out waiting until: {description}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -16,13 +16,13 @@ use super::node::{IDLE, TestNode, command, container};
 
 pub async fn every_probe_kind_can_succeed_and_fail(node: &TestNode) {
     let healthy = Arc::new(AtomicBool::new(true));
-    let (plain, secure) = (serve(healthy.clone(), false).await, serve(healthy.clone(), true).await);
+    let (http_port, https_port) = (serve(healthy.clone(), false).await, serve(healthy.clone(), true).await);
     let tcp = TcpListener::bind("127.0.0.1:7001").await.unwrap();
     let headers = json!([{ "name": "X-Word", "value": "please" }]);
     let probes = [
         ("http", json!({ "httpGet": { "port": "web", "path": "/moved", "httpHeaders": headers } })),
-        ("https", json!({ "httpGet": { "port": secure, "scheme": "HTTPS", "httpHeaders": headers } })),
-        ("grpc", json!({ "grpc": { "port": plain } })),
+        ("https", json!({ "httpGet": { "port": https_port, "scheme": "HTTPS", "httpHeaders": headers } })),
+        ("grpc", json!({ "grpc": { "port": http_port } })),
         ("tcp", json!({ "tcpSocket": { "port": 7001 } })),
         // Fails by timing out.
         ("exec", json!({ "exec": { "command": command("test ! -e $(FLAG) || exec sleep 1000") } })),
@@ -32,21 +32,21 @@ pub async fn every_probe_kind_can_succeed_and_fail(node: &TestNode) {
             &mut probe,
             &json!({ "periodSeconds": 1, "failureThreshold": 1, "timeoutSeconds": 2 }),
         );
-        let more = json!({
+        let extra_fields = json!({
             "readinessProbe": probe,
-            "ports": [{ "name": "web", "containerPort": plain }],
+            "ports": [{ "name": "web", "containerPort": http_port }],
             "env": [{ "name": "FLAG", "value": "/out/ill" }],
             // Gets a 500 because the header is missing, which is not a failure for a hook.
-            "lifecycle": { "postStart": { "httpGet": { "port": plain } } },
+            "lifecycle": { "postStart": { "httpGet": { "port": http_port } } },
         });
-        container(name, IDLE, more)
+        container(name, IDLE, extra_fields)
     });
     node.run("probed", json!({ "hostNetwork": true, "containers": containers })).await;
     healthy.store(false, Ordering::Relaxed);
     drop(tcp);
     node.write("out/probed/ill", "");
     let only_unready =
-        |one: &Value| one["ready"] == false && one["started"] == true && one["restartCount"] == 0;
+        |status: &Value| status["ready"] == false && status["started"] == true && status["restartCount"] == 0;
     node.wait_for("probed", "unready", |pod| {
         pod["status"]["containerStatuses"].as_array().unwrap().iter().all(only_unready)
     })
@@ -60,9 +60,9 @@ pub async fn a_probe_waits_its_delay_and_counts_its_successes(node: &TestNode) {
     let probe = json!({ "exec": exec, "initialDelaySeconds": 8, "periodSeconds": 1, "successThreshold": 3, "timeoutSeconds": 10 });
     let main = container("main", &format!("note {uptime}; {IDLE}"), json!({ "readinessProbe": probe }));
     node.run("delayed", json!({ "containers": [main] })).await;
-    let at_s: Vec<u64> = node.journal("delayed").split(' ').map(|word| word.parse().unwrap()).collect();
+    let times_s: Vec<u64> = node.journal("delayed").split(' ').map(|word| word.parse().unwrap()).collect();
     // Check only half of the delay, because on a busy machine the shell writes its first entry late.
-    assert!(at_s.len() > 3 && at_s[1] >= at_s[0] + 4, "{at_s:?}");
+    assert!(times_s.len() > 3 && times_s[1] >= times_s[0] + 4, "{times_s:?}");
     node.begin_deletion("delayed", 0).await;
 }
 
@@ -120,7 +120,7 @@ async fn serve(healthy: Arc<AtomicBool>, secure: bool) -> u16 {
 }
 
 fn handle(request: &Request<hyper::body::Incoming>, healthy: bool) -> Response<axum::body::Body> {
-    let (response, nothing) = (Response::builder(), axum::body::Body::empty());
+    let (response, empty_body) = (Response::builder(), axum::body::Body::empty());
     let response = match request.uri().path() {
         "/grpc.health.v1.Health/Check" => {
             // One frame of two bytes: field 1 is SERVING or NOT_SERVING.
@@ -129,10 +129,10 @@ fn handle(request: &Request<hyper::body::Incoming>, healthy: bool) -> Response<a
             let body = axum::body::Body::new(frame.with_trailers(std::future::ready(Some(Ok(trailers)))));
             response.header("content-type", "application/grpc").body(body)
         }
-        "/moved" => response.status(302).header("location", "/").body(nothing),
+        "/moved" => response.status(302).header("location", "/").body(empty_body),
         _ => response
             .status(if healthy && request.headers().contains_key("x-word") { 200 } else { 500 })
-            .body(nothing),
+            .body(empty_body),
     };
     response.unwrap()
 }

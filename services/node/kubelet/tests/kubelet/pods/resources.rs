@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::node::{IDLE, TestNode, condition, container, id, idle};
+use super::node::{IDLE, TestNode, condition, container, container_id, idle};
 
 pub async fn containers_are_resized_in_place(node: &TestNode) {
     let size = |cpu: &str, memory: &str| json!({ "limits": { "cpu": cpu, "memory": memory }, "requests": { "cpu": cpu, "memory": memory } });
@@ -27,10 +27,10 @@ pub async fn containers_are_resized_in_place(node: &TestNode) {
         (size("200m", "96Mi"), size("300m", "48Mi"), [(200, 96), (300, 48), (500, 144)], 1),
     ] {
         resize(&a, &b).await;
-        let pod = resized(node, "resized").await;
-        let found =
-            [id(&first, 0), id(&pod, 1), String::new()].map(|id| limits(node, &format!("podresized/{id}")));
-        assert_eq!(found, expected);
+        let pod = wait_for_resize(node, "resized").await;
+        let actual = [container_id(&first, 0), container_id(&pod, 1), String::new()]
+            .map(|id| limits(node, &format!("podresized/{id}")));
+        assert_eq!(actual, expected);
         let reported = &pod["status"]["containerStatuses"][1];
         assert_eq!(
             json!([reported["resources"], reported["allocatedResources"], reported["restartCount"]]),
@@ -46,19 +46,20 @@ pub async fn containers_are_resized_in_place(node: &TestNode) {
         .await;
     assert_eq!(stuck["status"]["containerStatuses"][0]["resources"], size("200m", "96Mi"));
     node.exec("resized", "rm /dev/shm/held").await;
-    resized(node, "resized").await;
-    assert_eq!(limits(node, &format!("podresized/{}", id(&first, 0))), (200, 32));
+    wait_for_resize(node, "resized").await;
+    assert_eq!(limits(node, &format!("podresized/{}", container_id(&first, 0))), (200, 32));
 }
 
 pub async fn pod_level_limits_apply_to_containers(node: &TestNode) {
     let size = |cpu: &str| json!({ "requests": { "cpu": "100m", "memory": "41Mi" }, "limits": { "cpu": cpu, "memory": "64Mi" } });
     let spec = json!({ "resources": size("500m"), "overhead": { "cpu": "50m", "memory": "16Mi" } });
     let pod = node.run("whole", idle(json!({}), spec)).await;
-    let found = || [id(&pod, 0), String::new()].map(|id| limits(node, &format!("burstable/podwhole/{id}")));
-    assert_eq!(found(), [(500, 64), (550, 80)]);
+    let actual_limits =
+        || [container_id(&pod, 0), String::new()].map(|id| limits(node, &format!("burstable/podwhole/{id}")));
+    assert_eq!(actual_limits(), [(500, 64), (550, 80)]);
     node.change("whole", json!({ "resources": size("700m") })).await;
-    assert_eq!(resized(node, "whole").await["status"]["resources"], size("700m"));
-    assert_eq!(found(), [(700, 64), (750, 80)]);
+    assert_eq!(wait_for_resize(node, "whole").await["status"]["resources"], size("700m"));
+    assert_eq!(actual_limits(), [(700, 64), (750, 80)]);
 
     assert_eq!(cgroup_value(node, "burstable/podwhole", "pids.max", "pids.max"), 500);
     if node_kubelet::CgroupManager::detect("/").unwrap().is_v2() {
@@ -66,8 +67,8 @@ pub async fn pod_level_limits_apply_to_containers(node: &TestNode) {
         // swap.
         node.run("swapping", idle(json!({ "resources": { "requests": { "memory": "64Mi" } } }), json!({})))
             .await;
-        let all_kib: i64 = node.shell("awk '/SwapTotal/ { print $2 }' /proc/meminfo").parse().unwrap();
-        for (name, kib) in [("swapping", all_kib / 64), ("whole", 0)] {
+        let total_swap_kib: i64 = node.shell("awk '/SwapTotal/ { print $2 }' /proc/meminfo").parse().unwrap();
+        for (name, kib) in [("swapping", total_swap_kib / 64), ("whole", 0)] {
             let bytes: i64 = node.exec(name, "cat /sys/fs/cgroup/memory.swap.max").await.parse().unwrap();
             assert_eq!(bytes >> 16, kib >> 6, "{name}");
         }
@@ -107,7 +108,7 @@ pub async fn a_full_node_defers_refuses_and_preempts(node: &TestNode) {
     assert_eq!(condition(&victim, "DisruptionTarget")["reason"], "TerminationByKubelet");
 }
 
-async fn resized(node: &TestNode, name: &str) -> Value {
+async fn wait_for_resize(node: &TestNode, name: &str) -> Value {
     let is_done = |pod: &Value| {
         ["PodResizePending", "PodResizeInProgress"].iter().all(|kind| condition(pod, kind).is_null())
     };

@@ -2,22 +2,22 @@
 
 use serde_json::json;
 
-use super::node::{TestNode, container, eventually, id, idle};
+use super::node::{TestNode, container, container_id, eventually, idle};
 
 pub async fn restricted_pod_is_confined_by_its_security_context(node: &TestNode) {
     let profile = json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{ "names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO" }] });
     node.write("kubelet/seccomp/no-mkdir.json", &profile.to_string());
-    let own = json!({
+    let container_context = json!({
         "runAsUser": 1001, "readOnlyRootFilesystem": true, "allowPrivilegeEscalation": false,
         "capabilities": { "drop": ["ALL"], "add": ["NET_BIND_SERVICE"] },
     });
-    let whole = json!({
+    let pod_context = json!({
         "runAsUser": 1000, "runAsGroup": 2000, "runAsNonRoot": true, "supplementalGroups": [3000], "fsGroup": 4000,
         "seccompProfile": { "type": "Localhost", "localhostProfile": "no-mkdir.json" },
         "sysctls": [{ "name": "kernel/shm_rmid_forced", "value": "1" }],
     });
-    let spec = json!({ "securityContext": whole, "shareProcessNamespace": true, "hostname": "inner" });
-    node.run("restricted", idle(json!({ "securityContext": own }), spec)).await;
+    let spec = json!({ "securityContext": pod_context, "shareProcessNamespace": true, "hostname": "inner" });
+    node.run("restricted", idle(json!({ "securityContext": container_context }), spec)).await;
     for (script, expected) in [
         ("id -u; id -G; hostname; cat /proc/1/comm", "1001 2000 3000 4000 inner pause"),
         ("grep -E 'CapBnd|NoNewPrivs' /proc/self/status", "CapBnd: 0000000000000400 NoNewPrivs: 1"),
@@ -43,7 +43,7 @@ pub async fn privileged_pod_shares_host_namespaces(node: &TestNode) {
         "for kind in net pid ipc; do readlink /proc/self/ns/$kind; done; grep CapEff /proc/self/status";
     assert_eq!(node.exec("privileged", script).await, node.shell(script));
     assert_eq!(pod["status"]["podIP"], pod["status"]["hostIP"]);
-    assert!(node.shell("cat crun.log").contains(&id(&pod, 0)), "its class's handler runs it");
+    assert!(node.shell("cat crun.log").contains(&container_id(&pod, 0)), "its class's handler runs it");
 }
 
 pub async fn the_node_opens_no_device_or_pipe_for_a_pod(node: &TestNode) {
@@ -60,8 +60,8 @@ pub async fn the_node_opens_no_device_or_pipe_for_a_pod(node: &TestNode) {
     )
     .await;
     let pod = node.wait_for_status("prying", "/phase", "Succeeded").await;
-    let ended = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
-    assert_eq!(json!([ended["exitCode"], ended["message"]]), json!([0, null]));
+    let terminated = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
+    assert_eq!(json!([terminated["exitCode"], terminated["message"]]), json!([0, null]));
 }
 
 pub async fn unsatisfiable_pods_are_rejected(node: &TestNode) {
@@ -69,7 +69,7 @@ pub async fn unsatisfiable_pods_are_rejected(node: &TestNode) {
     let no_root = json!({ "securityContext": { "runAsNonRoot": true }, "ports": port });
     node.create("root", idle(no_root, json!({ "hostNetwork": true }))).await;
     node.wait_for_waiting_reason("root", "CreateContainerConfigError").await;
-    for (name, own, spec, reason) in [
+    for (name, container_fields, spec, reason) in [
         ("same-port", json!({ "ports": port }), json!({}), "NodePorts"),
         (
             "elsewhere",
@@ -84,7 +84,7 @@ pub async fn unsatisfiable_pods_are_rejected(node: &TestNode) {
             "SysctlForbidden",
         ),
     ] {
-        node.create(name, idle(own, spec)).await;
+        node.create(name, idle(container_fields, spec)).await;
         assert_eq!(node.wait_for_status(name, "/phase", "Failed").await["status"]["reason"], reason);
         node.begin_deletion(name, 30).await;
         node.wait_deleted(name).await;
@@ -106,8 +106,8 @@ pub async fn user_namespace_is_used_or_pod_does_not_start(node: &TestNode) {
         json!([{ "name": "empty", "emptyDir": {} }, { "name": "facts", "downwardAPI": { "items": name } }]);
     let mounts =
         json!([{ "name": "empty", "mountPath": "/empty" }, { "name": "facts", "mountPath": "/facts" }]);
-    let own = json!({ "volumeMounts": mounts, "securityContext": { "procMount": "Unmasked" } });
-    node.run("own-users", idle(own, json!({ "hostUsers": false, "volumes": volumes }))).await;
+    let container_fields = json!({ "volumeMounts": mounts, "securityContext": { "procMount": "Unmasked" } });
+    node.run("own-users", idle(container_fields, json!({ "hostUsers": false, "volumes": volumes }))).await;
     for (script, expected) in [
         ("cat /proc/self/uid_map", "0 65536 65536"),
         ("touch /empty/a && stat -c %u /empty /empty/a; cat /facts/name", "0 0 own-users"),
@@ -122,8 +122,8 @@ pub async fn user_namespace_is_used_or_pod_does_not_start(node: &TestNode) {
 pub async fn strict_groups_are_reported_or_refused(node: &TestNode) {
     let context = json!({ "runAsUser": 7, "runAsGroup": 8, "supplementalGroups": [9], "supplementalGroupsPolicy": "Strict" });
     node.create("strict", idle(json!({}), json!({ "securityContext": context }))).await;
-    let is_able = node.cri.features().await.unwrap().supplemental_groups_policy;
-    if is_able {
+    let is_supported = node.cri.features().await.unwrap().supplemental_groups_policy;
+    if is_supported {
         let user = &node.ready("strict").await["status"]["containerStatuses"][0]["user"];
         assert_eq!(user["linux"], json!({ "uid": 7, "gid": 8, "supplementalGroups": [8, 9] }));
     } else {
@@ -131,7 +131,7 @@ pub async fn strict_groups_are_reported_or_refused(node: &TestNode) {
     }
     eventually("the Node reports whether the policy is supported", async || {
         let reported = node.api.get("/api/v1/nodes/n1").await.unwrap_or_default();
-        reported["status"]["features"]["supplementalGroupsPolicy"] == is_able
+        reported["status"]["features"]["supplementalGroupsPolicy"] == is_supported
     })
     .await;
 }

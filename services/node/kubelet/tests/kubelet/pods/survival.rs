@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use jiff::SignedDuration;
 use serde_json::json;
 
-use super::node::{TestNode, command, container, eventually, id, idle, path};
+use super::node::{TestNode, command, container, container_id, eventually, idle, path};
 
 /// Environment variable for longer runs: the number of rounds in which the kubelet is killed at timed
 /// intervals while pods start and stop. These runs are not reproducible, so each bug they find becomes its
@@ -23,25 +23,25 @@ pub async fn survives_a_sequence_of_faults(node: &TestNode) {
     let probes = json!({ "livenessProbe": liveness, "readinessProbe": probe("true", 1000) });
     let before = node.run("bystander", idle(probes, json!({}))).await;
     let since = Instant::now();
-    let untouched = async |by: &str| {
+    let assert_unaffected = async |fault: &str| {
         node.change("bystander", json!({})).await;
         let status = &node.pod("bystander").await["status"];
-        assert_eq!(status["containerStatuses"], before["status"]["containerStatuses"], "{by}");
-        println!("survived {by} at {:?}", since.elapsed());
+        assert_eq!(status["containerStatuses"], before["status"]["containerStatuses"], "{fault}");
+        println!("survived {fault} at {:?}", since.elapsed());
     };
     containerd_is_killed(node).await;
-    untouched("a containerd kill").await;
+    assert_unaffected("a containerd kill").await;
     the_kubelet_is_killed_in_every_phase(node).await;
     for round in 0..std::env::var(KILL_ROUNDS).map_or(0, |rounds| rounds.parse().unwrap()) {
         the_kubelet_is_killed_at_any_moment(node, round).await;
     }
-    untouched("kubelet kills").await;
+    assert_unaffected("kubelet kills").await;
     the_api_server_is_down_for_an_hour(node).await;
-    untouched("an hour-long API server outage").await;
+    assert_unaffected("an hour-long API server outage").await;
     the_clock_is_set_back_while_the_disk_is_full(node).await;
-    untouched("clock and disk").await;
+    assert_unaffected("clock and disk").await;
     tokio::join!(a_container_hangs(node), a_sandbox_dies(node), the_runtime_loses_a_task(node));
-    untouched("failures of other pods").await;
+    assert_unaffected("failures of other pods").await;
 }
 
 async fn containerd_is_killed(node: &TestNode) {
@@ -123,14 +123,19 @@ async fn the_kubelet_is_killed_at_any_moment(node: &TestNode, round: u64) {
     }
     for name in &names {
         let pod = node.ready(name).await;
-        let all = node
+        let containers = node
             .cri
             .list_containers([("io.kubernetes.pod.uid".to_owned(), name.clone())].into())
             .await
             .unwrap();
-        let running =
-            all.into_iter().filter(|one| one.state() == node_runtime::cri::ContainerState::ContainerRunning);
-        assert_eq!(running.map(|one| one.id).collect::<Vec<_>>(), [id(&pod, 0)], "{name} runs just once");
+        let running = containers
+            .into_iter()
+            .filter(|instance| instance.state() == node_runtime::cri::ContainerState::ContainerRunning);
+        assert_eq!(
+            running.map(|instance| instance.id).collect::<Vec<_>>(),
+            [container_id(&pod, 0)],
+            "{name} runs just once"
+        );
     }
     for (name, life_ms) in names[1..].iter().zip(lives_ms) {
         node.begin_deletion(name, 1).await;
@@ -152,7 +157,7 @@ async fn the_api_server_is_down_for_an_hour(node: &TestNode) {
         container("main", RUN_UNTIL_STOPPED, json!({ "envFrom": [{ "configMapRef": { "name": "words" } }] }));
     node.run("alone", json!({ "volumes": volumes, "containers": [main] })).await;
     node.api.set_unavailable(true);
-    *node.clock.ahead.lock() = (SignedDuration::from_hours(1), Duration::from_secs(3600));
+    *node.clock.offsets.lock() = (SignedDuration::from_hours(1), Duration::from_secs(3600));
     node.write("out/alone/stop", "");
     node.wait_for_journal("alone", "up kept up kept").await;
     // The node lifecycle controller does this to the pods of an unreachable node.
@@ -176,7 +181,7 @@ async fn the_clock_is_set_back_while_the_disk_is_full(node: &TestNode) {
     })
     .await;
     // After this, the next retry would be due in an hour.
-    node.clock.ahead.lock().0 = SignedDuration::ZERO;
+    node.clock.offsets.lock().0 = SignedDuration::ZERO;
     node.shell("rm kubelet/pods/bystander/filler");
     node.ready("no-room").await;
     remove(node, "no-room").await;

@@ -62,48 +62,50 @@ pub static RESOURCES: LazyLock<[ResourceInfo; 2]> = LazyLock::new(|| {
     })
 });
 
-/// Returns the metrics resource that `at` names, if any.
-pub fn find(at: &ResourcePath) -> Option<&'static ResourceInfo> {
-    if at.group != GROUP || at.version != VERSION {
+/// Returns the metrics resource that `target` names, if any.
+pub fn find(target: &ResourcePath) -> Option<&'static ResourceInfo> {
+    if target.group != GROUP || target.version != VERSION {
         return None;
     }
-    RESOURCES.iter().find(|resource| resource.gvr.resource == at.resource)
+    RESOURCES.iter().find(|resource| resource.gvr.resource == target.resource)
 }
 
 pub async fn handle(
-    call: &ApiRequest,
+    request: &ApiRequest,
     at: &ResourcePath,
     resource: &'static ResourceInfo,
 ) -> Result<Response, Status> {
     if !at.subresource.is_empty() || (!resource.namespaced && !at.namespace.is_empty()) {
         return Err(Status::no_route());
     }
-    if call.method != Method::GET || !resource.allows(&call.info.verb) {
+    if request.method != Method::GET || !resource.allows(&request.info.verb) {
         return Err(Status::method_not_allowed());
     }
-    let form = call.negotiate(SupportedFormats {
+    let format = request.negotiate(SupportedFormats {
         media: &[MediaType::Json],
         ..SupportedFormats::for_resource(resource)
     })?;
-    let shape = form.chosen.shape;
-    let subjects = select_objects(call, at, resource).await?;
+    let representation = format.negotiated.representation;
+    let subjects = select_objects(request, at, resource).await?;
     let nodes: BTreeSet<String> = subjects.iter().map(|(_, node)| node.clone()).collect();
-    let samples = scrape::collect_samples(&call.plane, nodes).await;
+    let samples = scrape::collect_samples(&request.plane, nodes).await;
 
     let mut items = subjects
         .into_iter()
-        .filter_map(move |(object, node)| metrics_item(resource, &object, samples.get(&node)?, shape))
+        .filter_map(move |(object, node)| {
+            metrics_item(resource, &object, samples.get(&node)?, representation)
+        })
         .peekable();
     if at.named_in_path {
         let item = items.peek().ok_or_else(|| Status::not_found(&resource.gvr, &at.name))?;
-        if shape != Representation::Table {
-            return encode::finish(&form, 200, item.to_string().into_bytes(), &resource.gvk);
+        if representation != Representation::Table {
+            return encode::response_from_json(&format, 200, item.to_string().into_bytes(), &resource.gvk);
         }
     }
     // Encode items while streaming. They include their objects' labels, which could make up most of the
     // cluster's data.
     let items = items.enumerate().map(|(at, item)| format!("{}{item}", if at == 0 { "" } else { "," }));
-    let parts = once(list_head(resource, shape)).chain(items).chain(once("]}\n".to_owned()));
+    let parts = once(list_head(resource, representation)).chain(items).chain(once("]}\n".to_owned()));
     let parts = futures::stream::iter(parts).then(|part| async move {
         tokio::task::consume_budget().await;
         Ok(part.into())
@@ -115,17 +117,17 @@ pub async fn handle(
 
 /// Returns the requested Nodes or Pods, each with the name of the node to scrape.
 async fn select_objects(
-    call: &ApiRequest,
-    at: &ResourcePath,
+    request: &ApiRequest,
+    target: &ResourcePath,
     resource: &ResourceInfo,
 ) -> Result<Vec<(Arc<Object>, String)>, Status> {
-    let (registry, ctx) = (call.plane.registry(), RequestContext::default());
+    let (registry, ctx) = (request.plane.registry(), RequestContext::default());
     let gvr = if resource.namespaced { &PODS } else { &NODES };
-    let namespace = Some(at.namespace.as_str()).filter(|namespace| !namespace.is_empty());
-    let objects = if at.named_in_path {
-        vec![registry.get(&ctx, gvr, namespace, &at.name, &GetOptions::default()).await?]
+    let namespace = Some(target.namespace.as_str()).filter(|namespace| !namespace.is_empty());
+    let objects = if target.named_in_path {
+        vec![registry.get(&ctx, gvr, namespace, &target.name, &GetOptions::default()).await?]
     } else {
-        let (labels, fields) = (options::labels(&call.query)?, options::fields(&call.query)?);
+        let (labels, fields) = (options::labels(&request.query)?, options::fields(&request.query)?);
         // Selecting on other fields would leak pod details to users who may only read metrics.
         if let Some((field, ..)) = fields.terms.iter().find(|(field, ..)| !field.starts_with("metadata.")) {
             return Err(Status::bad_request(format!(
@@ -154,7 +156,7 @@ fn metrics_item(
     resource: &ResourceInfo,
     object: &Object,
     sample: &NodeSample,
-    shape: Representation,
+    representation: Representation,
 ) -> Option<Value> {
     let header = &object.header;
     let mut item = json!({"kind": resource.gvk.kind, "apiVersion": API_VERSION, "window": WINDOW});
@@ -167,20 +169,20 @@ fn metrics_item(
         }
         Some(namespace) => {
             let containers = sample.pods.get(&scrape::kubelet_uid(object))?;
-            let shown =
+            let entries =
                 containers.iter().map(|(name, usage)| json!({"name": name, "usage": quantities(*usage)}));
-            item["containers"] = shown.collect();
+            item["containers"] = entries.collect();
             metadata["namespace"] = json!(namespace);
             containers.iter().map(|(_, usage)| *usage).reduce(ResourceUsage::plus)?
         }
     };
     item["timestamp"] = rfc3339(total.time).into();
     metadata["creationTimestamp"] = item["timestamp"].clone();
-    if shape != Representation::Object {
+    if representation != Representation::Object {
         item = json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1"});
     }
     item["metadata"] = metadata;
-    if shape == Representation::Table {
+    if representation == Representation::Table {
         let total = quantities(total);
         item = json!({"cells": [header.name, total["cpu"], total["memory"], WINDOW], "object": item});
     }
@@ -192,10 +194,10 @@ fn quantities(usage: ResourceUsage) -> Value {
 }
 
 /// Returns the JSON that precedes the first item of a list.
-fn list_head(resource: &ResourceInfo, shape: Representation) -> String {
+fn list_head(resource: &ResourceInfo, representation: Representation) -> String {
     const META: &str = r#""apiVersion":"meta.k8s.io/v1","metadata":{}"#;
     let kind = &resource.gvk.kind;
-    match shape {
+    match representation {
         Representation::Object => {
             format!(r#"{{"kind":"{kind}List","apiVersion":"{API_VERSION}","metadata":{{}},"items":["#)
         }

@@ -93,11 +93,11 @@ impl ResourceUsage {
 /// Returns the UID under which the kubelet reports a pod. A static pod's UID differs from that of its mirror
 /// pod.
 pub fn kubelet_uid(pod: &Object) -> Uuid {
-    let of_static_pod = || {
+    let static_pod_uid = || {
         pod.controller().filter(|owner| owner.kind == "Node")?;
         pod.field("metadata.annotations")?["kubernetes.io/config.mirror"].as_str()?.parse().ok()
     };
-    of_static_pod().unwrap_or(pod.header.uid)
+    static_pod_uid().unwrap_or(pod.header.uid)
 }
 
 /// Returns recent samples of `nodes`, omitting nodes that do not respond in time.
@@ -118,7 +118,7 @@ pub async fn collect_samples(
 }
 
 fn join_or_start(plane: &Arc<ControlPlane>, node: &str) -> Option<ScrapeReceiver> {
-    let mut scrapes = plane.samples.scrapes.lock();
+    let mut scrapes = plane.scrape_cache.scrapes.lock();
     if scrapes.contains_key(node) || scrapes.len() >= MAX_NODES {
         return scrapes.get(node).cloned();
     }
@@ -133,7 +133,7 @@ async fn scrape_and_cache(
     node: String,
     sender: watch::Sender<Option<Arc<NodeSample>>>,
 ) {
-    let permit = plane.samples.scrape_permits.acquire().await;
+    let permit = plane.scrape_cache.scrape_permits.acquire().await;
     let result = timeout(SCRAPE_TIMEOUT, Box::pin(scrape_node(&plane, &node))).await;
     drop(permit);
     let (sample, ttl) =
@@ -150,7 +150,7 @@ async fn scrape_and_cache(
         };
     sender.send_replace(Some(Arc::new(sample)));
     sleep(ttl).await;
-    let mut scrapes = plane.samples.scrapes.lock();
+    let mut scrapes = plane.scrape_cache.scrapes.lock();
     scrapes.remove(&node);
     if scrapes.is_empty() {
         scrapes.shrink_to_fit();
@@ -160,27 +160,27 @@ async fn scrape_and_cache(
 async fn scrape_node(plane: &Arc<ControlPlane>, node: &str) -> Result<NodeSample, Status> {
     let address = kubelet::address(plane, node).await?;
     let mut kubelet =
-        KubeletConnection::connect(plane, node, address).await.map_err(|failed| failed.to_proxy_status())?;
+        KubeletConnection::connect(plane, node, address).await.map_err(|error| error.to_proxy_status())?;
     let response = kubelet.send(Method::GET, "/stats/summary?only_cpu_and_memory=true").await?;
     if !response.status().is_success() {
         return Err(Status::unavailable(format!("the kubelet responded with {}", response.status())));
     }
-    parse(&read_within(response.into_body(), MAX_SUMMARY_BYTES).await?, &plane.samples.container_budget)
+    parse(&read_within(response.into_body(), MAX_SUMMARY_BYTES).await?, &plane.scrape_cache.container_budget)
 }
 
 fn parse(body: &[u8], budget: &Arc<Semaphore>) -> Result<NodeSample, Status> {
     let summary: StatsSummary =
         serde_json::from_slice(body).map_err(|cause| Status::internal(cause.to_string()))?;
     // Skip pods that have data for only some of their containers, because their usage would be underreported.
-    let complete = |pod: PodStats| {
-        let usages = pod.containers?.into_iter().map(|one| {
-            let usage = one.usage().filter(|_| one.name.len() <= MAX_CONTAINER_NAME_BYTES)?;
-            Some((one.name, usage))
+    let complete_pod_usage = |pod: PodStats| {
+        let usages = pod.containers?.into_iter().map(|container| {
+            let usage = container.usage().filter(|_| container.name.len() <= MAX_CONTAINER_NAME_BYTES)?;
+            Some((container.name, usage))
         });
         let usages = usages.collect::<Option<Vec<_>>>().filter(|all| !all.is_empty())?;
         Some((pod.pod_ref.uid.parse::<Uuid>().ok()?, usages))
     };
-    let pods: HashMap<_, _> = summary.pods.into_iter().flatten().filter_map(complete).collect();
+    let pods: HashMap<_, _> = summary.pods.into_iter().flatten().filter_map(complete_pod_usage).collect();
     let count = u32::try_from(pods.values().map(Vec::len).sum::<usize>()).unwrap_or(u32::MAX);
     let budget =
         budget.clone().try_acquire_many_owned(count).map_err(|_| Status::too_large("too many containers"))?;

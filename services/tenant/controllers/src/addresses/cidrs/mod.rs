@@ -89,9 +89,9 @@ impl Controller for ServiceCidrController {
                 "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR",
             ),
             Some(since) => {
-                let left = GRACE_SECONDS - convert::seconds_between(since, now.wall);
-                if left > 0 {
-                    plan.requeue_within(Duration::from_secs(left.unsigned_abs()));
+                let remaining_seconds = GRACE_SECONDS - convert::seconds_between(since, now.wall);
+                if remaining_seconds > 0 {
+                    plan.requeue_within(Duration::from_secs(remaining_seconds.unsigned_abs()));
                 } else if cidr.set_finalizer(FINALIZER, false) {
                     plan.push(cidr.update());
                 }
@@ -110,21 +110,22 @@ impl Controller for ServiceCidrController {
 
 impl ServiceCidrController {
     fn is_needed(&self, cache: &InformerCache, cidr: &Object) -> bool {
-        let own = ranges(cidr);
-        let others: HashSet<&IpNet> = self.live.values().flatten().collect();
+        let cidr_ranges = ranges(cidr);
+        let live_ranges: HashSet<&IpNet> = self.live.values().flatten().collect();
         let is_covered = |ip: IpAddr| {
             let mut supernets = std::iter::successors(Some(IpNet::from(ip)), IpNet::supernet);
-            supernets.any(|range| others.contains(&range) && is_allocatable(&range, ip))
+            supernets.any(|range| live_ranges.contains(&range) && is_allocatable(&range, ip))
         };
-        let used = cache.all(res::IP_ADDRESSES).filter(|address| is_allocated(address));
-        used.filter_map(|address| address.header.name.parse().ok())
-            .any(|ip| own.iter().any(|range| is_allocatable(range, ip)) && !is_covered(ip))
+        let allocated = cache.all(res::IP_ADDRESSES).filter(|address| is_allocated(address));
+        allocated
+            .filter_map(|address| address.header.name.parse().ok())
+            .any(|ip| cidr_ranges.iter().any(|range| is_allocatable(range, ip)) && !is_covered(ip))
     }
 }
 
 fn ranges(cidr: &Object) -> Vec<IpNet> {
-    let all = cidr.field("spec.cidrs").unwrap_or_default();
-    all.as_array().into_iter().flatten().filter_map(|range| range.as_str()?.parse().ok()).collect()
+    let cidrs = cidr.field("spec.cidrs").unwrap_or_default();
+    cidrs.as_array().into_iter().flatten().filter_map(|range| range.as_str()?.parse().ok()).collect()
 }
 
 /// Returns true if `ip` can be allocated from `range`. The network address and the IPv4 broadcast address

@@ -36,9 +36,9 @@ fn keeps_deleted_cidr_while_it_alone_covers_an_address() {
         );
         fixture.edit(res::SERVICE_CIDRS, "a", json!({"metadata": {"deletionTimestamp": timestamp_at(-10)}}));
         fixture.reconcile_until_idle();
-        let left = fixture.read(res::SERVICE_CIDRS, "a");
+        let stored = fixture.read(res::SERVICE_CIDRS, "a");
         assert_eq!(
-            left["status"]["conditions"][0]["reason"].as_str(),
+            stored["status"]["conditions"][0]["reason"].as_str(),
             stays.then_some("Terminating"),
             "{ip} {other}"
         );

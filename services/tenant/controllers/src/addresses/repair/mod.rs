@@ -65,10 +65,11 @@ impl Controller for IpAddressRepairController {
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
         let since = self.mismatch_since.remove(key).unwrap_or(now.mono);
         let (delay, actions) = match (self.services.referrers(key).next(), cache.get_by_key(key)) {
-            (Some(service), None) => (WATCH_LAG, restore(cache, &key.name, &service)),
-            (None, Some(address)) if is_allocated(address) && !cache.is_deleting(address) => {
-                (LEAKED_AFTER, vec![ReconcileAction::Delete(convert::deletion(cache, key.resource, address))])
-            }
+            (Some(service), None) => (WATCH_LAG, recreate_address(cache, &key.name, &service)),
+            (None, Some(address)) if is_allocated(address) && !cache.is_deleting(address) => (
+                LEAKED_AFTER,
+                vec![ReconcileAction::Delete(convert::delete_request(cache, key.resource, address))],
+            ),
             _ => return ReconcilePlan::empty(),
         };
         self.mismatch_since.insert(key.clone(), since);
@@ -82,12 +83,13 @@ impl Controller for IpAddressRepairController {
 }
 
 fn addresses_of(service: &Object) -> Vec<ObjectKey> {
-    let all = service.field("spec.clusterIPs").unwrap_or_default();
-    let ips = all.as_array().into_iter().flatten().filter_map(|ip| ip.as_str()?.parse::<IpAddr>().ok());
+    let cluster_ips = service.field("spec.clusterIPs").unwrap_or_default();
+    let ips =
+        cluster_ips.as_array().into_iter().flatten().filter_map(|ip| ip.as_str()?.parse::<IpAddr>().ok());
     ips.map(|ip| ObjectKey::new(res::IP_ADDRESSES, "", &ip.to_string())).collect()
 }
 
-fn restore(cache: &InformerCache, ip: &str, service: &ObjectKey) -> Vec<ReconcileAction> {
+fn recreate_address(cache: &InformerCache, ip: &str, service: &ObjectKey) -> Vec<ReconcileAction> {
     let family = if ip.contains(':') { "IPv6" } else { "IPv4" };
     let address = json!({
         "metadata": {"name": ip, "labels": {"ipaddress.kubernetes.io/ip-family": family, MANAGED_BY: ALLOCATOR}},

@@ -103,13 +103,13 @@ impl Controller for RootCaPublisher {
         let Some(existing) = cache.get(res::CONFIG_MAPS, &key.name, ROOT_CA) else {
             let description =
                 "The CA that signs this cluster's API server certificate, for clients inside the cluster.";
-            let map = json!({
+            let config_map = json!({
                 "apiVersion": "v1", "kind": "ConfigMap",
                 "metadata": {"name": ROOT_CA, "namespace": &*key.name,
                     "annotations": {"kubernetes.io/description": description}},
                 "data": data,
             });
-            return create(cache, res::CONFIG_MAPS, &key.name, map);
+            return create(cache, res::CONFIG_MAPS, &key.name, config_map);
         };
         let resource = cache.catalog().get(res::CONFIG_MAPS);
         let Some(mut document) = convert::document(resource, existing) else { return ReconcilePlan::empty() };

@@ -30,9 +30,9 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns the resource, kind and `namespaced` flag under which the controllers watch a CRD's objects. `None`
 /// if the CRD is not established.
 pub(crate) fn served_resource(definition: &Object) -> Option<(Gvr, Gvk, bool)> {
-    let document = outline(definition)?;
+    let document = document_without_schemas(definition)?;
     let conditions = document.get_array("status.conditions");
-    condition(conditions, "Established").filter(|item| item["status"] == "True")?;
+    condition(conditions, "Established").filter(|established| established["status"] == "True")?;
     let text = |path: &str| document.get_str(path).filter(|text| !text.is_empty()).map(str::to_owned);
     let (group, version) = (text("spec.group")?, storage_version(&document)?);
     let (plural, kind) = (text("status.acceptedNames.plural")?, text("status.acceptedNames.kind")?);
@@ -42,12 +42,12 @@ pub(crate) fn served_resource(definition: &Object) -> Option<(Gvr, Gvk, bool)> {
 }
 
 fn storage_version(definition: &Document) -> Option<String> {
-    let stored = definition.get_array("spec.versions").iter().find(|item| item["storage"] == true)?;
+    let stored = definition.get_array("spec.versions").iter().find(|version| version["storage"] == true)?;
     stored["name"].as_str().map(str::to_owned)
 }
 
 /// Parses the CRD without its schemas, which make up nearly all of its size.
-fn outline(definition: &Object) -> Option<Document> {
+fn document_without_schemas(definition: &Object) -> Option<Document> {
     api_structural::parse_without_schemas(definition.body()).map(Document)
 }
 
@@ -97,27 +97,27 @@ impl Controller for CrdNamingController {
         enqueue: &mut dyn FnMut(ObjectKey),
     ) {
         let (name, group) = (&change.object.header.name, group_of(change.object).unwrap_or_default());
-        let all = self.accepted.entry(group.into()).or_default();
-        let before = all.remove(name);
+        let group_crds = self.accepted.entry(group.into()).or_default();
+        let previous = group_crds.remove(name);
         if change.kind != ChangeKind::Deleted {
             enqueue(ObjectKey::for_object(res::DEFINITIONS, change.object));
-            all.insert(name.clone(), AcceptedNames::from_crd(change.object));
+            group_crds.insert(name.clone(), AcceptedNames::from_crd(change.object));
         }
         // Names may have become free.
-        if before.as_ref() != all.get(name) {
-            let waiting = all.iter().filter(|(_, given)| given.has_conflict);
+        if previous.as_ref() != group_crds.get(name) {
+            let waiting = group_crds.iter().filter(|(_, accepted_names)| accepted_names.has_conflict);
             waiting.for_each(|(name, _)| enqueue(ObjectKey::new(res::DEFINITIONS, "", name)));
         }
-        if all.is_empty() {
+        if group_crds.is_empty() {
             self.accepted.remove(group);
         }
     }
 
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
         let Some(object) = cache.get_by_key(key) else { return ReconcilePlan::empty() };
-        let Some(mut outline) = outline(object) else { return ReconcilePlan::empty() };
-        let taken = self.taken_by_others(object);
-        if !update_names_and_conditions(&mut outline, &taken, now.wall) {
+        let Some(mut outline) = document_without_schemas(object) else { return ReconcilePlan::empty() };
+        let names_in_use = self.names_used_by_others(object);
+        if !update_names_and_conditions(&mut outline, &names_in_use, now.wall) {
             return ReconcilePlan::empty();
         }
         let Some(mut document) = full_document(cache, object) else { return ReconcilePlan::empty() };
@@ -133,15 +133,15 @@ fn group_of(definition: &Object) -> Option<&str> {
 
 impl CrdNamingController {
     /// Returns the accepted names of the other CRDs in the same group.
-    fn taken_by_others(&self, this: &Object) -> NamesInUse<'_> {
-        let mut taken = NamesInUse::default();
-        let group = group_of(this).and_then(|group| self.accepted.get(group));
-        let others = group.into_iter().flatten().filter(|(name, _)| **name != this.header.name);
-        for (_, given) in others {
-            taken.resources.extend(given.resources.iter().map(String::as_str));
-            taken.kinds.extend(given.kinds.iter().map(String::as_str));
+    fn names_used_by_others(&self, crd: &Object) -> NamesInUse<'_> {
+        let mut names_in_use = NamesInUse::default();
+        let group = group_of(crd).and_then(|group| self.accepted.get(group));
+        let others = group.into_iter().flatten().filter(|(name, _)| **name != crd.header.name);
+        for (_, accepted_names) in others {
+            names_in_use.resources.extend(accepted_names.resources.iter().map(String::as_str));
+            names_in_use.kinds.extend(accepted_names.kinds.iter().map(String::as_str));
         }
-        taken
+        names_in_use
     }
 }
 
@@ -169,12 +169,16 @@ struct NamesInUse<'a> {
 }
 
 /// Updates the accepted names and the conditions. Returns true if anything changed.
-fn update_names_and_conditions(definition: &mut Document, taken: &NamesInUse<'_>, now: Timestamp) -> bool {
+fn update_names_and_conditions(
+    definition: &mut Document,
+    names_in_use: &NamesInUse<'_>,
+    now: Timestamp,
+) -> bool {
     let requested_names = definition.get("spec.names").cloned().unwrap_or_default();
-    let before = definition.get("status.acceptedNames").cloned().unwrap_or_else(|| json!({}));
-    let (names, problem) = accept_names(&requested_names, &before, taken);
+    let previous_names = definition.get("status.acceptedNames").cloned().unwrap_or_else(|| json!({}));
+    let (names, conflict) = accept_names(&requested_names, &previous_names, names_in_use);
     let mut changed = false;
-    if names != before {
+    if names != previous_names {
         definition.set("status.acceptedNames", names);
         changed = true;
     }
@@ -182,7 +186,7 @@ fn update_names_and_conditions(definition: &mut Document, taken: &NamesInUse<'_>
     let mut report = |kind: &str, status: &str, reason: &str, message: &str| {
         changed |= set_condition(&mut conditions, kind, status, reason, message, now, false);
     };
-    match &problem {
+    match &conflict {
         None => report("NamesAccepted", "True", "NoConflicts", "no conflicts found"),
         Some((reason, message)) => report("NamesAccepted", "False", reason, message),
     }
@@ -193,7 +197,7 @@ fn update_names_and_conditions(definition: &mut Document, taken: &NamesInUse<'_>
     let established = status_of(definition, "Established");
     // An established CRD stays established, even if its names conflict later.
     if established.as_deref() != Some("True") {
-        if problem.is_some() {
+        if conflict.is_some() {
             if established.is_none() {
                 report("Established", "False", "NotAccepted", "not all names are accepted");
             }
@@ -205,7 +209,7 @@ fn update_names_and_conditions(definition: &mut Document, taken: &NamesInUse<'_>
             report("Established", "True", "InitialNamesAccepted", message);
         }
     }
-    if let Some((status, reason, message)) = approval(definition) {
+    if let Some((status, reason, message)) = approval_condition(definition) {
         report("KubernetesAPIApprovalPolicyConformant", status, reason, &message);
     }
     if changed {
@@ -217,22 +221,23 @@ fn update_names_and_conditions(definition: &mut Document, taken: &NamesInUse<'_>
 /// Returns the accepted names, and the reason and message of a conflict if there is one.
 fn accept_names(
     requested_names: &Value,
-    before: &Value,
-    taken: &NamesInUse<'_>,
+    previous_names: &Value,
+    used_names: &NamesInUse<'_>,
 ) -> (Value, Option<(&'static str, String)>) {
-    let mut names = before.clone();
-    let mut problem = None;
+    let mut names = previous_names.clone();
+    let mut conflict = None;
     let rows: [(&str, &BTreeSet<&str>, &'static str); 4] = [
-        ("plural", &taken.resources, "PluralConflict"),
-        ("singular", &taken.resources, "SingularConflict"),
-        ("kind", &taken.kinds, "KindConflict"),
-        ("listKind", &taken.kinds, "ListKindConflict"),
+        ("plural", &used_names.resources, "PluralConflict"),
+        ("singular", &used_names.resources, "SingularConflict"),
+        ("kind", &used_names.kinds, "KindConflict"),
+        ("listKind", &used_names.kinds, "ListKindConflict"),
     ];
     let in_use = |name: &str| format!("{name:?} is already in use");
-    for (field, taken, reason) in rows {
-        let (requested, has) = (requested_names[field].as_str().unwrap_or_default(), before[field].as_str());
-        if has != Some(requested) && taken.contains(requested) {
-            problem = Some((reason, in_use(requested)));
+    for (field, used_names, reason) in rows {
+        let (requested, current) =
+            (requested_names[field].as_str().unwrap_or_default(), previous_names[field].as_str());
+        if current != Some(requested) && used_names.contains(requested) {
+            conflict = Some((reason, in_use(requested)));
         } else if requested_names[field].is_string() {
             names[field] = requested_names[field].clone();
         }
@@ -240,27 +245,27 @@ fn accept_names(
         // conflict.
         if field == "singular" {
             let list = |names: &Value| names["shortNames"].as_array().cloned().unwrap_or_default();
-            let existing = list(before);
-            let refused: Vec<String> = list(requested_names)
+            let existing = list(previous_names);
+            let conflicts: Vec<String> = list(requested_names)
                 .iter()
                 .filter(|name| !existing.contains(name))
                 .filter_map(Value::as_str)
-                .filter(|name| taken.contains(name))
+                .filter(|name| used_names.contains(name))
                 .map(in_use)
                 .collect();
-            if refused.is_empty() {
+            if conflicts.is_empty() {
                 set_list(&mut names, "shortNames", requested_names.get("shortNames"));
             } else {
-                let message = match &refused[..] {
+                let message = match &conflicts[..] {
                     [item] => item.clone(),
                     several => format!("[{}]", several.join(", ")),
                 };
-                problem = Some(("ShortNamesConflict", message));
+                conflict = Some(("ShortNamesConflict", message));
             }
         }
     }
     set_list(&mut names, "categories", requested_names.get("categories"));
-    (names, problem)
+    (names, conflict)
 }
 
 fn set_list(names: &mut Value, field: &str, value: Option<&Value>) {
@@ -283,7 +288,7 @@ fn has_bad_ca(definition: &Document) -> bool {
 
 /// Returns the API approval condition (status, reason, message) for CRDs in groups that the Kubernetes
 /// community reserves.
-fn approval(definition: &Document) -> Option<(&'static str, &'static str, String)> {
+fn approval_condition(definition: &Document) -> Option<(&'static str, &'static str, String)> {
     if !api_structural::is_protected_group(definition.get_str("spec.group").unwrap_or_default()) {
         return None;
     }
@@ -371,15 +376,15 @@ impl Controller for CrdFinalizerController {
     }
 
     fn on_result(&mut self, key: &ObjectKey, result: &ActionResult) {
-        if let ActionResult::Purged { remaining: left, error, .. } = result {
-            self.purge_results.insert(key.clone(), (*left, error.clone()));
+        if let ActionResult::Purged { remaining: remaining_count, error, .. } = result {
+            self.purge_results.insert(key.clone(), (*remaining_count, error.clone()));
         }
     }
 }
 
 fn awaits_cleanup(object: &Object) -> bool {
     object.header.deleting_since.is_some()
-        && object.header.finalizers.iter().any(|item| &**item == CLEANUP_FINALIZER)
+        && object.header.finalizers.iter().any(|finalizer| &**finalizer == CLEANUP_FINALIZER)
 }
 
 fn set_terminating_condition(
@@ -397,7 +402,7 @@ fn set_terminating_condition(
 
 /// Removes the cleanup finalizer. This write completes the deletion of the CRD.
 fn remove_finalizer(cache: &InformerCache, mut definition: Document) -> ReconcilePlan {
-    let remaining = definition.finalizers().into_iter().filter(|item| *item != CLEANUP_FINALIZER);
+    let remaining = definition.finalizers().into_iter().filter(|finalizer| *finalizer != CLEANUP_FINALIZER);
     let remaining: Vec<Value> = remaining.map(Value::from).collect();
     definition.set("metadata.finalizers", remaining);
     ReconcilePlan::from_actions(vec![status_update(cache, definition)])
@@ -427,17 +432,17 @@ mod tests {
 
     #[test]
     fn first_crd_to_request_a_name_gets_it() {
-        let all = json!({"plural": "widgets", "singular": "widget", "kind": "Widget", "listKind": "WidgetList",
+        let all_names = json!({"plural": "widgets", "singular": "widget", "kind": "Widget", "listKind": "WidgetList",
             "shortNames": ["w", "wd"]});
-        let free = [
+        let no_conflict = [
             "NamesAccepted=True NoConflicts: no conflicts found",
             "Established=True InitialNamesAccepted: the initial names have been accepted",
         ];
         for (resources, kinds, accepted, expected) in [
-            (vec![], vec![], json!({}), free.to_vec()),
-            (vec!["gadgets"], vec!["Gadget"], json!({}), free.to_vec()),
+            (vec![], vec![], json!({}), no_conflict.to_vec()),
+            (vec!["gadgets"], vec!["Gadget"], json!({}), no_conflict.to_vec()),
             // The names are already accepted for this CRD.
-            (vec![], vec![], all.clone(), free.to_vec()),
+            (vec![], vec![], all_names.clone(), no_conflict.to_vec()),
             (
                 vec!["widget"],
                 vec![],
@@ -466,13 +471,13 @@ mod tests {
                 ],
             ),
         ] {
-            let mut document = definition(all.clone(), accepted);
+            let mut document = definition(all_names.clone(), accepted);
             let taken =
                 NamesInUse { resources: resources.into_iter().collect(), kinds: kinds.into_iter().collect() };
             assert!(update_names_and_conditions(&mut document, &taken, Timestamp::UNIX_EPOCH));
             assert_eq!(format_conditions(&document), expected);
-            let accepted = document.get("status.acceptedNames") == Some(&all);
-            assert_eq!(accepted, expected == free, "{expected:?}");
+            let accepted = document.get("status.acceptedNames") == Some(&all_names);
+            assert_eq!(accepted, expected == no_conflict, "{expected:?}");
             assert!(
                 !update_names_and_conditions(&mut document, &taken, Timestamp::UNIX_EPOCH),
                 "a second pass must change nothing"
@@ -482,12 +487,12 @@ mod tests {
 
     #[test]
     fn enqueues_conflicting_crd_when_a_name_may_be_free() {
-        let made = |name: &str, plural: &str, accepted: &str| {
+        let make_crd = |name: &str, plural: &str, accepted: &str| {
             let value = json!({"metadata": {"name": name, "uid": uuid::Uuid::new_v4().to_string(), "resourceVersion": "1"},
                 "status": {"acceptedNames": {"plural": plural, "kind": ""}, "conditions": [{"type": "NamesAccepted", "status": accepted}]}});
             Arc::new(Object::from_document(&Document::from_value(value).unwrap()).unwrap())
         };
-        let cache = InformerCache::new(Arc::new(ResourceCatalog::known()));
+        let cache = InformerCache::new(Arc::new(ResourceCatalog::well_known()));
         let now = ClockReading { wall: Timestamp::UNIX_EPOCH, mono: Duration::ZERO };
         let mut names = CrdNamingController::default();
         // The last two columns: the enqueued keys, and the number of names that are unavailable to `b.x.io`.
@@ -500,12 +505,12 @@ mod tests {
             (ChangeKind::Deleted, "c.y.io", "cs", "True", "", 1),
             (ChangeKind::Deleted, "a.x.io", "as", "True", "b.x.io", 0),
         ] {
-            let object = &made(name, plural, accepted);
+            let object = &make_crd(name, plural, accepted);
             let mut enqueued = Vec::new();
             let change = ObjectChange { resource: res::DEFINITIONS, kind, object, old: None };
             names.keys_for_event(&cache, &change, now, &mut |key| enqueued.push(key.name.to_string()));
-            let found = names.taken_by_others(&made("b.x.io", "", "")).resources.len();
-            assert_eq!((enqueued.join(" ").as_str(), found), (expected, taken), "{kind:?} {name}");
+            let used_count = names.names_used_by_others(&make_crd("b.x.io", "", "")).resources.len();
+            assert_eq!((enqueued.join(" ").as_str(), used_count), (expected, taken), "{kind:?} {name}");
         }
         assert_eq!(names.accepted.len(), 1);
     }
@@ -523,7 +528,8 @@ mod tests {
         ] {
             let value =
                 json!({"metadata": {"annotations": {(APPROVED): annotation}}, "spec": {"group": group}});
-            let actual = approval(&Document::from_value(value).unwrap()).map(|(_, reason, _)| reason);
+            let actual =
+                approval_condition(&Document::from_value(value).unwrap()).map(|(_, reason, _)| reason);
             assert_eq!(actual, expected, "{group} {annotation}");
         }
     }

@@ -76,11 +76,11 @@ impl Controller for KubernetesServiceController {
         enqueue: &mut dyn FnMut(ObjectKey),
     ) {
         let header = &change.object.header;
-        let ours = match change.resource {
+        let is_relevant = match change.resource {
             res::NAMESPACES => &*header.name == NAMESPACE,
             _ => &*header.name == NAME && header.namespace.as_deref() == Some(NAMESPACE),
         };
-        if ours {
+        if is_relevant {
             enqueue(ObjectKey::new(res::NAMESPACES, "", NAMESPACE));
         }
     }

@@ -35,7 +35,7 @@ const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub struct GarbageCollector {
-    absent: HashSet<AbsentOwnerKey>,
+    absent_owners: HashSet<AbsentOwnerKey>,
     /// Owner lookup results for each object's next reconcile, by owner UID. An entry is created with the
     /// request, and removed by any change that could make the results stale.
     owner_lookups: HashMap<ObjectKey, OwnerStates>,
@@ -80,9 +80,9 @@ impl Controller for GarbageCollector {
         enqueue: &mut dyn FnMut(ObjectKey),
     ) {
         let header = &change.object.header;
-        let begins_to_wait = is_deleting_in_foreground(change.object)
+        let starts_foreground_deletion = is_deleting_in_foreground(change.object)
             && !change.old.is_some_and(|old| is_deleting_in_foreground(old));
-        if change.kind == ChangeKind::Deleted || begins_to_wait {
+        if change.kind == ChangeKind::Deleted || starts_foreground_deletion {
             for (key, _) in cache.owned_by(&header.uid) {
                 self.owner_lookups.remove(key);
                 enqueue(key.clone());
@@ -100,9 +100,9 @@ impl Controller for GarbageCollector {
         if !is_relevant {
             return;
         }
-        let waits = header.deleting_since.is_some()
+        let waits_for_dependents = header.deleting_since.is_some()
             && (has_finalizer(change.object, FOREGROUND) || has_finalizer(change.object, ORPHAN));
-        if waits || !header.owners.is_empty() {
+        if waits_for_dependents || !header.owners.is_empty() {
             let key = ObjectKey::for_object(change.resource, change.object);
             self.owner_lookups.remove(&key);
             enqueue(key);
@@ -123,30 +123,33 @@ impl Controller for GarbageCollector {
             }
             return self.reconcile_dependent(cache, key, object, &results);
         };
-        let orphans = has_finalizer(object, ORPHAN);
-        if !orphans && !has_finalizer(object, FOREGROUND) {
+        let is_orphaning = has_finalizer(object, ORPHAN);
+        if !is_orphaning && !has_finalizer(object, FOREGROUND) {
             return ReconcilePlan::empty();
         }
         // Wait for the initial lists, or dependents could be missed. Aggregated servers are excluded, so that
         // an unavailable one blocks nothing.
-        let mut own = cache.catalog().ids().filter(|id| !cache.catalog().get(*id).is_aggregated());
-        if let Some(unlisted) = own.find(|id| !cache.is_synced(*id)) {
+        let mut local_resources =
+            cache.catalog().ids().filter(|id| !cache.catalog().get(*id).is_aggregated());
+        if let Some(unlisted) = local_resources.find(|id| !cache.is_synced(*id)) {
             if now.wall.duration_since(since).unsigned_abs() < CACHE_SYNC_TIMEOUT {
                 return ReconcilePlan::after(Duration::from_secs(1));
             }
             // A missed dependent is collected later. That is fine for foreground deletion, but it would be
             // data loss for orphan deletion.
-            if orphans {
+            if is_orphaning {
                 let resource = cache.catalog().get(unlisted).gvr.group_resource();
                 let text = format!(
                     "dependents cannot be orphaned until {resource} can be listed: check its conversion webhook"
                 );
-                let about = convert::regarding(&cache.catalog().get(key.resource).gvk, object);
-                let warning = ReconcileAction::Event(about, EventText::warning("FailedToOrphan", text));
+                let involved_object =
+                    convert::involved_object(&cache.catalog().get(key.resource).gvk, object);
+                let warning =
+                    ReconcileAction::Event(involved_object, EventText::warning("FailedToOrphan", text));
                 return ReconcilePlan { actions: vec![warning], requeue_after: Some(CACHE_SYNC_TIMEOUT) };
             }
         }
-        if orphans {
+        if is_orphaning {
             self.plan_orphan_deletion(cache, key, object)
         } else {
             self.plan_foreground_deletion(cache, key, object)
@@ -183,24 +186,25 @@ impl GarbageCollector {
     ) -> ReconcilePlan {
         let mut plan = ReconcilePlan::empty();
         let (mut present, mut absent, mut waiting) = (0, Vec::new(), Vec::new());
-        let mut unknown = false;
+        let mut has_unknown_owner = false;
         for reference in &object.header.owners {
-            match self.look_up(cache, key, reference, results) {
+            match self.owner_state(cache, key, reference, results) {
                 OwnerState::Present => present += 1,
                 OwnerState::Absent => absent.push(reference.uid.as_str()),
                 OwnerState::WaitingForDependents => waiting.push(reference.uid.as_str()),
                 OwnerState::Unknown => {
-                    unknown = true;
-                    if let Some(action) = verify(cache, key, reference) {
+                    has_unknown_owner = true;
+                    if let Some(action) = check_owner_exists(cache, key, reference) {
                         self.owner_lookups.entry(key.clone()).or_insert_with(|| results.clone());
                         plan.push(action);
                     } else if cache.catalog().by_kind(&reference.api_version, &reference.kind).is_some() {
                         let OwnerReference { api_version, kind, name, uid, .. } = reference;
                         let owner = format!("[{api_version}/{kind}, namespace: , name: {name}, uid: {uid}]");
                         let text = format!("ownerRef {owner} does not exist in namespace \"\"");
-                        let about = convert::regarding(&cache.catalog().get(key.resource).gvk, object);
+                        let involved_object =
+                            convert::involved_object(&cache.catalog().get(key.resource).gvk, object);
                         plan.push(ReconcileAction::Event(
-                            about,
+                            involved_object,
                             EventText::warning("OwnerRefInvalidNamespace", text),
                         ));
                     } else {
@@ -211,18 +215,18 @@ impl GarbageCollector {
                 }
             }
         }
-        if unknown {
+        if has_unknown_owner {
             return plan;
         }
         if present > 0 {
             let dropped: Vec<&str> = absent.into_iter().chain(waiting).collect();
             if !dropped.is_empty() {
-                plan.push(drop_owners(cache, key.resource, object, &dropped));
+                plan.push(remove_owner_references(cache, key.resource, object, &dropped));
             }
             return plan;
         }
         let has_dependents = cache.owned_by(&object.header.uid).next().is_some();
-        let mut deletion = convert::deletion(cache, key.resource, object);
+        let mut deletion = convert::delete_request(cache, key.resource, object);
         deletion.resource_version = Some(object.header.revision.to_string());
         deletion.propagation = Some(if !waiting.is_empty() && has_dependents {
             "Foreground"
@@ -237,7 +241,7 @@ impl GarbageCollector {
         plan
     }
 
-    fn look_up(
+    fn owner_state(
         &mut self,
         cache: &InformerCache,
         key: &ObjectKey,
@@ -252,16 +256,16 @@ impl GarbageCollector {
             };
         }
         let OwnerReference { api_version, kind, name, uid, .. } = reference.clone();
-        let absent = [key.namespace.to_string(), api_version, kind, name, uid];
-        if self.absent.contains(&absent) {
+        let absent_key = [key.namespace.to_string(), api_version, kind, name, uid];
+        if self.absent_owners.contains(&absent_key) {
             return OwnerState::Absent;
         }
         let owner = results.get(&reference.uid).copied().unwrap_or(OwnerState::Unknown);
-        if owner == OwnerState::Absent && absent.iter().all(|part| part.len() <= MAX_NAME_LEN) {
-            if self.absent.len() >= MAX_ABSENT_OWNERS {
-                self.absent.clear();
+        if owner == OwnerState::Absent && absent_key.iter().all(|part| part.len() <= MAX_NAME_LEN) {
+            if self.absent_owners.len() >= MAX_ABSENT_OWNERS {
+                self.absent_owners.clear();
             }
-            self.absent.insert(absent);
+            self.absent_owners.insert(absent_key);
         }
         owner
     }
@@ -277,7 +281,7 @@ impl GarbageCollector {
         let uid = object.header.uid.to_string();
         let mut blocked = false;
         for (dependent_key, dependent) in cache.owned_by(&object.header.uid) {
-            let blocks = blocks(dependent, &object.header.uid);
+            let blocks = blocks_owner_deletion(dependent, &object.header.uid);
             blocked |= blocks;
             // Owners in a cycle would wait for each other forever, so unblock one of them.
             if blocks
@@ -288,7 +292,7 @@ impl GarbageCollector {
             }
         }
         if !blocked {
-            plan.push(drop_finalizer(cache, key, object, FOREGROUND));
+            plan.push(remove_finalizer(cache, key, object, FOREGROUND));
         }
         plan
     }
@@ -302,10 +306,10 @@ impl GarbageCollector {
         let uid = object.header.uid.to_string();
         let dependents = cache.owned_by(&object.header.uid);
         let mut plan = ReconcilePlan::empty();
-        plan.push_concurrent(
-            dependents.map(|(key, dependent)| drop_owners(cache, key.resource, dependent, &[uid.as_str()])),
-        );
-        plan.push(drop_finalizer(cache, key, object, ORPHAN));
+        plan.push_concurrent(dependents.map(|(key, dependent)| {
+            remove_owner_references(cache, key.resource, dependent, &[uid.as_str()])
+        }));
+        plan.push(remove_finalizer(cache, key, object, ORPHAN));
         plan
     }
 }
@@ -315,31 +319,31 @@ fn is_deleting_in_foreground(object: &Object) -> bool {
 }
 
 fn has_finalizer(object: &Object, finalizer: &str) -> bool {
-    object.header.finalizers.iter().any(|item| &**item == finalizer)
+    object.header.finalizers.iter().any(|name| &**name == finalizer)
 }
 
 /// Returns true if the foreground deletion of `object` waits, directly or indirectly, for the object with
 /// `uid`.
 fn waits_for(cache: &InformerCache, object: &Object, uid: &Uuid) -> bool {
     let mut visited = HashSet::new();
-    let mut next = vec![object.header.uid];
-    while let Some(owner) = next.pop() {
+    let mut stack = vec![object.header.uid];
+    while let Some(owner) = stack.pop() {
         for (_, dependent) in cache.owned_by(&owner) {
-            if !blocks(dependent, &owner) || dependent.header.deleting_since.is_none() {
+            if !blocks_owner_deletion(dependent, &owner) || dependent.header.deleting_since.is_none() {
                 continue;
             }
             if dependent.header.uid == *uid {
                 return true;
             }
             if has_finalizer(dependent, FOREGROUND) && visited.insert(dependent.header.uid) {
-                next.push(dependent.header.uid);
+                stack.push(dependent.header.uid);
             }
         }
     }
     false
 }
 
-fn blocks(dependent: &Object, owner: &Uuid) -> bool {
+fn blocks_owner_deletion(dependent: &Object, owner: &Uuid) -> bool {
     let uid = owner.to_string();
     let mut owners = dependent.header.owners.iter();
     owners.any(|owner| owner.uid == uid && owner.block_owner_deletion == Some(true))
@@ -359,7 +363,11 @@ fn enqueue_deleting_owners(cache: &InformerCache, object: &Object, enqueue: &mut
     }
 }
 
-fn verify(cache: &InformerCache, key: &ObjectKey, reference: &OwnerReference) -> Option<ReconcileAction> {
+fn check_owner_exists(
+    cache: &InformerCache,
+    key: &ObjectKey,
+    reference: &OwnerReference,
+) -> Option<ReconcileAction> {
     let id = cache.catalog().by_kind(&reference.api_version, &reference.kind)?;
     let resource = cache.catalog().get(id);
     // A cluster-scoped object cannot have a namespaced owner, because the namespace would be unknown.
@@ -374,7 +382,7 @@ fn verify(cache: &InformerCache, key: &ObjectKey, reference: &OwnerReference) ->
     })
 }
 
-fn drop_owners(
+fn remove_owner_references(
     cache: &InformerCache,
     resource: ResourceId,
     object: &Object,
@@ -383,7 +391,7 @@ fn drop_owners(
     let uids: HashSet<&str> = uids.iter().copied().collect();
     let remaining = object.header.owners.iter().filter(|owner| !uids.contains(owner.uid.as_str()));
     let remaining: Vec<Value> = remaining.map(|owner| json!(owner)).collect();
-    patch(cache, resource, object, "ownerReferences", remaining)
+    patch_metadata_list(cache, resource, object, "ownerReferences", remaining)
 }
 
 /// Sets `blockOwnerDeletion` to false in the object's reference to the owner `uid`.
@@ -395,21 +403,21 @@ fn stop_blocking(cache: &InformerCache, resource: ResourceId, object: &Object, u
         }
         owner
     });
-    patch(cache, resource, object, "ownerReferences", owners.collect())
+    patch_metadata_list(cache, resource, object, "ownerReferences", owners.collect())
 }
 
-fn drop_finalizer(
+fn remove_finalizer(
     cache: &InformerCache,
     key: &ObjectKey,
     object: &Object,
     finalizer: &str,
 ) -> ReconcileAction {
-    let remaining = object.header.finalizers.iter().filter(|item| &***item != finalizer);
-    let remaining: Vec<Value> = remaining.map(|item| json!(item)).collect();
-    patch(cache, key.resource, object, "finalizers", remaining)
+    let remaining = object.header.finalizers.iter().filter(|name| &***name != finalizer);
+    let remaining: Vec<Value> = remaining.map(|name| json!(name)).collect();
+    patch_metadata_list(cache, key.resource, object, "finalizers", remaining)
 }
 
-fn patch(
+fn patch_metadata_list(
     cache: &InformerCache,
     resource: ResourceId,
     object: &Object,

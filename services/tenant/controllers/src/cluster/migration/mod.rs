@@ -61,12 +61,12 @@ impl Controller for StorageMigrationController {
         let (observed, failure) = (self.observed.remove(key), self.failures.remove(key));
         let mut plan = ReconcilePlan::empty();
         let Some(definition) = ObjectDraft::load(cache, key) else { return plan };
-        let Some(gvr) = target(&definition) else { return plan };
+        let Some(gvr) = migration_target(&definition) else { return plan };
         let revision = definition.object.header.revision;
         // Restart the delay after a failure, because each attempt rewrites all objects.
         let since = observed
             .filter(|(observed, _)| *observed == revision && failure.is_none())
-            .map_or(now.mono, |(_, at)| at);
+            .map_or(now.mono, |(_, observed_at)| observed_at);
         self.observed.insert(key.clone(), (revision, since));
         plan.actions
             .extend(failure.map(|reason| definition.warning_event("StorageVersionMigrationFailed", reason)));
@@ -97,7 +97,7 @@ impl Controller for StorageMigrationController {
 }
 
 /// Returns the resource in its storage version if a migration is requested and other versions are stored.
-fn target(definition: &ObjectDraft<'_>) -> Option<Gvr> {
+fn migration_target(definition: &ObjectDraft<'_>) -> Option<Gvr> {
     let storage = definition.get_array("spec.versions").iter().find(|version| version["storage"] == true)?;
     let version = storage["name"].as_str()?;
     let (plural, group) = definition.name().split_once('.')?;

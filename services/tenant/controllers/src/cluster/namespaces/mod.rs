@@ -66,7 +66,9 @@ impl Controller for NamespaceController {
             }
         } else if change.kind == ChangeKind::Deleted {
             let namespace = change.object.header.namespace.as_deref().unwrap_or_default();
-            if cache.get(res::NAMESPACES, "", namespace).is_some_and(|item| cache.is_deleting(item))
+            if cache
+                .get(res::NAMESPACES, "", namespace)
+                .is_some_and(|namespace_object| cache.is_deleting(namespace_object))
                 && cache.in_namespace(res::PODS, namespace).next().is_none()
             {
                 enqueue(ObjectKey::new(res::NAMESPACES, "", namespace));
@@ -83,31 +85,36 @@ impl Controller for NamespaceController {
             return ReconcilePlan::empty();
         }
         let finalizers = document.get_array("spec.finalizers").to_vec();
-        if !finalizers.iter().any(|item| item == FINALIZER) {
+        if !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
             return ReconcilePlan::empty();
         }
         let pods = cache.catalog().get(res::PODS).gvr.group_resource();
-        let settled = |purged: &PurgeResult| purged.remaining == 0 && purged.error.is_none();
+        let is_fully_purged = |purged: &PurgeResult| purged.remaining == 0 && purged.error.is_none();
         if progress.purged.is_empty() {
             return ReconcilePlan::from_actions(vec![
                 ReconcileAction::Discover,
                 purge(cache, res::PODS, key),
             ]);
         }
-        if progress.purged.iter().all(settled) && progress.purged.iter().all(|purged| purged.resource == pods)
+        if progress.purged.iter().all(is_fully_purged)
+            && progress.purged.iter().all(|purged| purged.resource == pods)
         {
-            let own = cache.catalog().ids().filter(|id| {
+            let local_resources = cache.catalog().ids().filter(|id| {
                 let resource = cache.catalog().get(*id);
                 *id != res::PODS && resource.namespaced && resource.collectable && !resource.is_aggregated()
             });
-            let mut plan = ReconcilePlan::from_actions(own.map(|id| purge(cache, id, key)).collect());
+            let mut plan =
+                ReconcilePlan::from_actions(local_resources.map(|id| purge(cache, id, key)).collect());
             // Events are not in the catalog, because no controller watches them.
             plan.push(ReconcileAction::Purge { gvr: Gvr::core("events"), namespace: key.name.to_string() });
-            let deletable = |item: &&AggregatedResource| {
-                item.namespaced && item.verbs.iter().any(|verb| verb == "delete")
+            let deletable = |finalizer: &&AggregatedResource| {
+                finalizer.namespaced && finalizer.verbs.iter().any(|verb| verb == "delete")
             };
-            for item in progress.aggregated.served.iter().filter(deletable) {
-                plan.push(ReconcileAction::Purge { gvr: item.gvr.clone(), namespace: key.name.to_string() });
+            for finalizer in progress.aggregated.served.iter().filter(deletable) {
+                plan.push(ReconcileAction::Purge {
+                    gvr: finalizer.gvr.clone(),
+                    namespace: key.name.to_string(),
+                });
             }
             self.progress.insert(key.clone(), DeletionProgress { purged: Vec::new(), ..progress });
             return plan;
@@ -120,8 +127,9 @@ impl Controller for NamespaceController {
             subresource: Some("status"),
             object: reported,
         };
-        if progress.purged.iter().all(settled) && progress.aggregated.unavailable.is_empty() {
-            let remaining: Vec<Value> = finalizers.into_iter().filter(|item| item != FINALIZER).collect();
+        if progress.purged.iter().all(is_fully_purged) && progress.aggregated.unavailable.is_empty() {
+            let remaining: Vec<Value> =
+                finalizers.into_iter().filter(|finalizer| finalizer != FINALIZER).collect();
             // Other finalizers remain. Update the status first, to show that the contents no longer block the
             // deletion.
             if !remaining.is_empty() && status_changed {
@@ -148,10 +156,10 @@ impl Controller for NamespaceController {
             ActionResult::Discovered(aggregated) => {
                 self.progress.entry(key.clone()).or_default().aggregated = aggregated.clone();
             }
-            ActionResult::Purged { resource, remaining: left, finalizers, error } => {
+            ActionResult::Purged { resource, remaining: remaining_count, finalizers, error } => {
                 self.progress.entry(key.clone()).or_default().purged.push(PurgeResult {
                     resource: resource.clone(),
-                    remaining: *left,
+                    remaining: *remaining_count,
                     finalizers: finalizers.clone(),
                     error: error.clone(),
                 });
@@ -174,29 +182,31 @@ fn purge(cache: &InformerCache, resource: ResourceId, key: &ObjectKey) -> Reconc
 fn update_conditions(document: &mut Document, progress: &DeletionProgress, now: Timestamp) -> bool {
     let mut conditions = document.get_array("status.conditions").to_vec();
     let DeletionProgress { aggregated, purged } = progress;
-    let mut errors: Vec<&str> = purged.iter().filter_map(|item| item.error.as_deref()).collect();
+    let mut errors: Vec<&str> = purged.iter().filter_map(|result| result.error.as_deref()).collect();
     errors.sort_unstable();
-    let left = purged.iter().filter(|item| item.remaining > 0);
-    let mut left: Vec<String> = left
-        .map(|item| {
+    let remaining = purged.iter().filter(|result| result.remaining > 0);
+    let mut remaining: Vec<String> = remaining
+        .map(|result| {
             // `<resource>.<group>`, whose group may be empty.
-            let dot = if item.resource.contains('.') { "" } else { "." };
-            format!("{}{dot} has {} resource instances", item.resource, item.remaining)
+            let dot = if result.resource.contains('.') { "" } else { "." };
+            format!("{}{dot} has {} resource instances", result.resource, result.remaining)
         })
         .collect();
-    left.sort();
+    remaining.sort();
     let mut finalizers: std::collections::BTreeMap<&str, usize> = Default::default();
-    for finalizer in purged.iter().flat_map(|item| &item.finalizers) {
+    for finalizer in purged.iter().flat_map(|result| &result.finalizers) {
         *finalizers.entry(finalizer).or_default() += 1;
     }
     let finalizers: Vec<String> =
         finalizers.iter().map(|(name, count)| format!("{name} in {count} resource instances")).collect();
     let mut changed = false;
-    let mut report = |kind: &str, bad: bool, reason: (&str, &str), message: String| {
-        let (status, reason) = if bad { ("True", reason.0) } else { ("False", reason.1) };
+    let mut report = |kind: &str, is_blocked: bool, reason: (&str, &str), message: String| {
+        let (status, reason) = if is_blocked { ("True", reason.0) } else { ("False", reason.1) };
         changed |= convert::set_condition(&mut conditions, kind, status, reason, &message, now, false);
     };
-    let choose_message = |bad: bool, text: String, good: &str| if bad { text } else { good.to_owned() };
+    let choose_message = |is_blocked: bool, text: String, ok_message: &str| {
+        if is_blocked { text } else { ok_message.to_owned() }
+    };
     let mut undiscovered: Vec<String> = aggregated
         .unavailable
         .iter()
@@ -223,19 +233,19 @@ fn update_conditions(document: &mut Document, progress: &DeletionProgress, now: 
     let failed = !errors.is_empty();
     let text =
         format!("Failed to delete all resource types, {} remaining: {}", errors.len(), errors.join(", "));
-    let good = "All content successfully deleted, may be waiting on finalization";
+    let ok_message = "All content successfully deleted, may be waiting on finalization";
     report(
         "NamespaceDeletionContentFailure",
         failed,
         ("ContentDeletionFailed", "ContentDeleted"),
-        choose_message(failed, text, good),
+        choose_message(failed, text, ok_message),
     );
-    let text = format!("Some resources are remaining: {}", left.join(", "));
+    let text = format!("Some resources are remaining: {}", remaining.join(", "));
     report(
         "NamespaceContentRemaining",
-        !left.is_empty(),
+        !remaining.is_empty(),
         ("SomeResourcesRemain", "ContentRemoved"),
-        choose_message(!left.is_empty(), text, "All content successfully removed"),
+        choose_message(!remaining.is_empty(), text, "All content successfully removed"),
     );
     let text = format!("Some content in the namespace has finalizers remaining: {}", finalizers.join(", "));
     report(

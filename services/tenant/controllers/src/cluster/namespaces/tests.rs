@@ -33,18 +33,18 @@ fn deletes_pods_before_other_objects() {
 #[test]
 fn keeps_namespace_after_rejected_delete_and_conflict() {
     let mut fixture = setup();
-    let third = |fixture: &mut ControllerFixture<NamespaceController>| {
+    let third_reconcile = |fixture: &mut ControllerFixture<NamespaceController>| {
         [(); 3].map(|()| fixture.reconcile_without_sync(NAMESPACES, "d"))[2].clone()
     };
     fixture.reject_next("delete", SECRETS);
-    assert_eq!(third(&mut fixture), "update namespaces/status d, again in 5s");
+    assert_eq!(third_reconcile(&mut fixture), "update namespaces/status d, again in 5s");
     assert!(
         fixture
             .condition_of(NAMESPACES, "d", "NamespaceDeletionContentFailure")
             .ends_with("1 remaining: refused")
     );
     fixture.edit_without_sync(NAMESPACES, "d", json!({}));
-    assert_eq!(third(&mut fixture), "update namespaces/finalize d, failed 409");
+    assert_eq!(third_reconcile(&mut fixture), "update namespaces/finalize d, failed 409");
     fixture.reconcile_until_idle();
     assert!(fixture.names(NAMESPACES).is_empty());
 }

@@ -19,7 +19,7 @@ use api_machinery::{Document, Object};
 use api_reconcile::{EventText, PatchKind, ReconcileAction, ReconcilePlan};
 use serde_json::{Value, json};
 
-use super::list;
+use super::array_field;
 use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
 use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
@@ -69,14 +69,15 @@ impl Controller for ResourceClaimController {
     ) {
         let exists = change.kind != ChangeKind::Deleted;
         if change.resource == res::PODS {
-            let before = change.old.map(|old| (old, false));
-            for (pod, exists) in before.into_iter().chain([(change.object, exists)]) {
+            let old_pod = change.old.map(|old| (old, false));
+            for (pod, exists) in old_pod.into_iter().chain([(change.object, exists)]) {
                 self.index_pod(pod, exists, enqueue);
             }
             return;
         }
         let key = ObjectKey::for_object(change.resource, change.object);
-        let users = self.users.range((key.clone(), Arc::from(""))..).take_while(|(used, _)| *used == key);
+        let users =
+            self.users.range((key.clone(), Arc::from(""))..).take_while(|(referenced, _)| *referenced == key);
         let owner = change.object.controller().filter(|owner| owner.kind == "Pod");
         for pod in users.map(|(_, pod)| &**pod).chain(owner.map(|owner| owner.name.as_str())) {
             enqueue(ObjectKey::new(res::PODS, &key.namespace, pod));
@@ -109,14 +110,14 @@ impl Controller for ResourceClaimController {
 
 impl ResourceClaimController {
     fn index_pod(&mut self, pod: &Object, exists: bool, enqueue: &mut dyn FnMut(ObjectKey)) {
-        for PodClaimEntry { claim, template, .. } in entries(pod) {
+        for PodClaimEntry { claim, template, .. } in claim_entries(pod) {
             let key = ObjectKey::for_object(res::PODS, pod);
             let claim = claim.map(|name| ObjectKey::new(res::RESOURCE_CLAIMS, &key.namespace, &name));
             let template = template.map(|name| ObjectKey::new(res::CLAIM_TEMPLATES, &key.namespace, &name));
-            for used in claim.clone().into_iter().chain(template) {
+            for referenced in claim.clone().into_iter().chain(template) {
                 match exists {
-                    true => self.users.insert((used, key.name.clone())),
-                    false => self.users.remove(&(used, key.name.clone())),
+                    true => self.users.insert((referenced, key.name.clone())),
+                    false => self.users.remove(&(referenced, key.name.clone())),
                 };
             }
             claim.into_iter().chain([key]).for_each(&mut *enqueue);
@@ -133,23 +134,23 @@ struct PodClaimEntry {
 }
 
 /// Returns the names of a pod's claims.
-pub(super) fn used_by(pod: &Object) -> impl Iterator<Item = String> {
-    entries(pod).into_iter().filter_map(|entry| entry.claim)
+pub(super) fn claim_names_of(pod: &Object) -> impl Iterator<Item = String> {
+    claim_entries(pod).into_iter().filter_map(|entry| entry.claim)
 }
 
-fn entries(pod: &Object) -> Vec<PodClaimEntry> {
+fn claim_entries(pod: &Object) -> Vec<PodClaimEntry> {
     // Fast path: this runs on every pod change, and few pods have claims.
     if memchr::memmem::find(pod.body(), b"\"resourceClaims\"").is_none() {
         return Vec::new();
     }
     let text = |value: &Value| value.as_str().map(str::to_owned);
-    let created = list(pod, "status.resourceClaimStatuses");
+    let created = array_field(pod, "status.resourceClaimStatuses");
     let created: BTreeMap<_, _> = created.iter().map(|item| (item["name"].as_str(), item)).collect();
     let entry = |item: &Value| {
         let claim = match (text(&item["resourceClaimName"]), created.get(&item["name"].as_str())) {
             // A status entry without a name means that no claim is needed.
             (None, Some(created)) => Some(text(&created["resourceClaimName"])?),
-            (named, _) => named,
+            (claim_name, _) => claim_name,
         };
         Some(PodClaimEntry {
             name: text(&item["name"])?,
@@ -157,31 +158,31 @@ fn entries(pod: &Object) -> Vec<PodClaimEntry> {
             template: text(&item["resourceClaimTemplateName"]),
         })
     };
-    list(pod, "spec.resourceClaims").iter().filter_map(entry).collect()
+    array_field(pod, "spec.resourceClaims").iter().filter_map(entry).collect()
 }
 
 fn plan_pod(cache: &InformerCache, key: &ObjectKey, pod: &Object) -> ReconcilePlan {
     let mut plan = ReconcilePlan::empty();
-    if cache.is_deleting(pod) || is_done(cache, pod) {
+    if cache.is_deleting(pod) || is_pod_finished(cache, pod) {
         return plan;
     }
-    let regarding = convert::regarding(&cache.catalog().get(res::PODS).gvk, pod);
-    let own = cache.controlled_by(res::RESOURCE_CLAIMS, &key.namespace, &pod.header.uid).into_iter();
-    let entries = entries(pod);
+    let regarding = convert::involved_object(&cache.catalog().get(res::PODS).gvk, pod);
+    let owned_claims = cache.controlled_by(res::RESOURCE_CLAIMS, &key.namespace, &pod.header.uid).into_iter();
+    let entries = claim_entries(pod);
     // Limit the total. If a webhook removed the annotation, existing claims would not be recognized and new
     // ones would be created forever.
-    let max_creates = (2 * entries.len()).saturating_sub(own.len()).min(MAX_CREATES_PER_RECONCILE);
-    let own: BTreeMap<String, &str> =
-        own.filter_map(|claim| Some((entry_of(claim)?, &*claim.header.name))).collect();
+    let max_creates = (2 * entries.len()).saturating_sub(owned_claims.len()).min(MAX_CREATES_PER_RECONCILE);
+    let owned_claims: BTreeMap<String, &str> =
+        owned_claims.filter_map(|claim| Some((pod_claim_name(claim)?, &*claim.header.name))).collect();
     let (mut statuses, mut creates, mut usable) = (Vec::new(), Vec::new(), BTreeMap::new());
     for PodClaimEntry { name, claim, template } in entries {
         let claim = claim.and_then(|name| cache.get(res::RESOURCE_CLAIMS, &key.namespace, &name));
         // Ignore a claim that has the expected name but is not controlled by this pod.
         let claim = claim.filter(|claim| template.is_none() || is_controlled(claim, pod));
-        let failed = |reason: &str| {
+        let failure_event = |reason: &str| {
             EventText::warning(CREATION_FAILED_REASON, format!("PodResourceClaim {name}: {reason}"))
         };
-        match (claim, template, own.get(&name)) {
+        match (claim, template, owned_claims.get(&name)) {
             (Some(claim), ..) => drop(usable.insert(&claim.header.name, claim)),
             (None, Some(_), Some(created)) => {
                 statuses.push(json!({"name": name, "resourceClaimName": created}))
@@ -189,13 +190,13 @@ fn plan_pod(cache: &InformerCache, key: &ObjectKey, pod: &Object) -> ReconcilePl
             (None, Some(template), None) if creates.len() < max_creates => {
                 creates.push(match cache.get(res::CLAIM_TEMPLATES, &key.namespace, &template) {
                     Some(template) => {
-                        create(cache, pod, &name, template).with_events(&regarding, None, failed("create ResourceClaim: "))
+                        create_claim(cache, pod, &name, template).with_events(&regarding, None, failure_event("create ResourceClaim: "))
                     }
                     None => {
                         let reason = format!(
                             "resource claim template {template:?}: resourceclaimtemplate.resource.k8s.io {template:?} not found"
                         );
-                        ReconcileAction::Event(regarding.clone(), failed(&reason))
+                        ReconcileAction::Event(regarding.clone(), failure_event(&reason))
                     }
                 });
             }
@@ -203,11 +204,16 @@ fn plan_pod(cache: &InformerCache, key: &ObjectKey, pod: &Object) -> ReconcilePl
         }
     }
     if !statuses.is_empty() {
-        let mut all = list(pod, "status.resourceClaimStatuses");
-        let renewed: BTreeSet<_> = statuses.iter().map(|item| item["name"].as_str()).collect();
-        all.retain(|item| !renewed.contains(&item["name"].as_str()));
-        all.extend(statuses);
-        plan.push(patch(cache, res::PODS, pod, json!({"status": {"resourceClaimStatuses": all}})));
+        let mut merged_statuses = array_field(pod, "status.resourceClaimStatuses");
+        let updated_names: BTreeSet<_> = statuses.iter().map(|item| item["name"].as_str()).collect();
+        merged_statuses.retain(|item| !updated_names.contains(&item["name"].as_str()));
+        merged_statuses.extend(statuses);
+        plan.push(patch(
+            cache,
+            res::PODS,
+            pod,
+            json!({"status": {"resourceClaimStatuses": merged_statuses}}),
+        ));
     }
     plan.actions.extend(creates);
     if cache.node_of(pod).is_some() {
@@ -216,7 +222,7 @@ fn plan_pod(cache: &InformerCache, key: &ObjectKey, pod: &Object) -> ReconcilePl
     plan
 }
 
-fn create(cache: &InformerCache, pod: &Object, entry: &str, template: &Object) -> ReconcileAction {
+fn create_claim(cache: &InformerCache, pod: &Object, entry: &str, template: &Object) -> ReconcileAction {
     let resource = cache.catalog().get(res::RESOURCE_CLAIMS);
     let mut template = template.field("spec").unwrap_or_default();
     let mut claim = Document::default();
@@ -224,8 +230,8 @@ fn create(cache: &InformerCache, pod: &Object, entry: &str, template: &Object) -
     claim.set("kind", "ResourceClaim");
     claim.set("spec", template["spec"].take());
     for part in ["labels", "annotations"] {
-        if let Some(given) = template["metadata"].get(part) {
-            claim.metadata_mut().insert(part.to_owned(), given.clone());
+        if let Some(value) = template["metadata"].get(part) {
+            claim.metadata_mut().insert(part.to_owned(), value.clone());
         }
     }
     claim.object_mut("metadata.annotations").insert(POD_CLAIM_NAME_ANNOTATION.to_owned(), json!(entry));
@@ -240,17 +246,17 @@ fn create(cache: &InformerCache, pod: &Object, entry: &str, template: &Object) -
 /// proportionally to keep part of each.
 fn generate_name_prefix(pod: &str, entry: &str) -> String {
     const MAX_LEN: usize = 56;
-    let kept = pod.len() * MAX_LEN / (pod.len() + entry.len()).max(MAX_LEN);
-    let pod = pod.get(..kept.max(1)).unwrap_or(pod).trim_end_matches('.');
+    let pod_name_len = pod.len() * MAX_LEN / (pod.len() + entry.len()).max(MAX_LEN);
+    let pod = pod.get(..pod_name_len.max(1)).unwrap_or(pod).trim_end_matches('.');
     format!("{pod}-{entry:.rest$}-", rest = MAX_LEN.saturating_sub(pod.len()))
 }
 
 /// Reserves the claim for the pod if possible. The kubelet starts a pod only after its claims are reserved
 /// for it.
 fn reserve(cache: &InformerCache, pod: &Object, claim: &Object) -> Option<ReconcileAction> {
-    let (mut users, uid) = (list(claim, "status.reservedFor"), pod.header.uid.to_string());
-    let is_open = is_allocated(claim) && !cache.is_deleting(claim) && users.len() < MAX_RESERVATIONS;
-    if !is_open || users.iter().any(|user| user["uid"] == uid) {
+    let (mut users, uid) = (array_field(claim, "status.reservedFor"), pod.header.uid.to_string());
+    let is_reservable = is_allocated(claim) && !cache.is_deleting(claim) && users.len() < MAX_RESERVATIONS;
+    if !is_reservable || users.iter().any(|user| user["uid"] == uid) {
         return None;
     }
     users.push(json!({"resource": "pods", "name": pod.header.name, "uid": uid}));
@@ -267,14 +273,14 @@ fn plan_claim(
     let cached_pod = |name: &str, uid: &str| {
         cache.get(res::PODS, &key.namespace, name).filter(|pod| pod.header.uid.to_string() == uid)
     };
-    let (mut plan, users) = (ReconcilePlan::empty(), list(claim, "status.reservedFor"));
+    let (mut plan, users) = (ReconcilePlan::empty(), array_field(claim, "status.reservedFor"));
     let (mut remaining, mut lookups, mut all_verified) = (Vec::new(), Vec::new(), true);
     for user in &users {
         let [group, resource, name, uid] =
             ["apiGroup", "resource", "name", "uid"].map(|part| user[part].as_str().unwrap_or_default());
-        let stays = match cached_pod(name, uid) {
+        let keeps_reservation = match cached_pod(name, uid) {
             _ if (group, resource) != ("", "pods") => true,
-            Some(pod) => !is_done(cache, pod),
+            Some(pod) => !is_pod_finished(cache, pod),
             // The pod watch may lag behind the claim watch, so only the API can confirm that a pod no longer
             // exists.
             None => {
@@ -294,27 +300,32 @@ fn plan_claim(
                 exists
             }
         };
-        remaining.extend(stays.then_some(user));
+        remaining.extend(keeps_reservation.then_some(user));
     }
     if !all_verified {
         return ReconcilePlan::from_actions(lookups);
     }
-    let others: Vec<&str> =
-        claim.header.finalizers.iter().map(|item| &**item).filter(|item| *item != FINALIZER).collect();
-    let is_ours_to_free = remaining.is_empty() && others.len() < claim.header.finalizers.len();
-    let (some_left, is_deleting) = (remaining.len() < users.len(), cache.is_deleting(claim));
+    let other_finalizers: Vec<&str> = claim
+        .header
+        .finalizers
+        .iter()
+        .map(|finalizer| &**finalizer)
+        .filter(|finalizer| *finalizer != FINALIZER)
+        .collect();
+    let can_deallocate = remaining.is_empty() && other_finalizers.len() < claim.header.finalizers.len();
+    let (has_stale_reservations, is_deleting) = (remaining.len() < users.len(), cache.is_deleting(claim));
     let write = |change: Value| patch(cache, res::RESOURCE_CLAIMS, claim, change);
-    if is_ours_to_free && is_allocated(claim) && (some_left || is_deleting) {
+    if can_deallocate && is_allocated(claim) && (has_stale_reservations || is_deleting) {
         plan.push(write(json!({"status": {"reservedFor": null, "allocation": null, "devices": null}})));
-    } else if some_left {
+    } else if has_stale_reservations {
         plan.push(write(json!({"status": {"reservedFor": remaining}})));
-    } else if is_ours_to_free && (was_deallocated || is_deleting) {
-        plan.push(write(json!({"metadata": {"finalizers": others}})));
-    } else if remaining.is_empty() && !is_deleting && entry_of(claim).is_some() {
+    } else if can_deallocate && (was_deallocated || is_deleting) {
+        plan.push(write(json!({"metadata": {"finalizers": other_finalizers}})));
+    } else if remaining.is_empty() && !is_deleting && pod_claim_name(claim).is_some() {
         // If the owning pod no longer exists, the garbage collector deletes the claim.
         let owner = claim.controller().and_then(|owner| cached_pod(&owner.name, &owner.uid));
-        if owner.is_some_and(|pod| is_done(cache, pod)) {
-            plan.push(ReconcileAction::Delete(convert::deletion(cache, res::RESOURCE_CLAIMS, claim)));
+        if owner.is_some_and(|pod| is_pod_finished(cache, pod)) {
+            plan.push(ReconcileAction::Delete(convert::delete_request(cache, res::RESOURCE_CLAIMS, claim)));
         }
     }
     plan
@@ -322,7 +333,7 @@ fn plan_claim(
 
 /// Returns true if none of the pod's containers is running or will ever run. Uses only the stored pod,
 /// because a pod whose deletion a controller has just requested may have been bound a moment earlier.
-fn is_done(cache: &InformerCache, pod: &Object) -> bool {
+fn is_pod_finished(cache: &InformerCache, pod: &Object) -> bool {
     pod.field("status.phase").is_some_and(|phase| phase == "Succeeded" || phase == "Failed")
         || (pod.header.deleting_since.is_some() && cache.node_of(pod).is_none())
 }
@@ -332,7 +343,7 @@ fn is_allocated(claim: &Object) -> bool {
 fn is_controlled(claim: &Object, pod: &Object) -> bool {
     claim.controller().is_some_and(|owner| owner.uid == pod.header.uid.to_string())
 }
-fn entry_of(claim: &Object) -> Option<String> {
+fn pod_claim_name(claim: &Object) -> Option<String> {
     claim.field("metadata.annotations")?[POD_CLAIM_NAME_ANNOTATION].as_str().map(str::to_owned)
 }
 

@@ -40,7 +40,7 @@ fn used_by(pods: &[&str], finalizers: &[&str]) -> ClaimFixture {
 fn state(fixture: &mut ClaimFixture) -> (usize, bool, usize) {
     fixture.reconcile_until_idle();
     let claim = fixture.cache.get(RESOURCE_CLAIMS, "d", "c").unwrap();
-    (list(claim, "status.reservedFor").len(), is_allocated(claim), claim.header.finalizers.len())
+    (array_field(claim, "status.reservedFor").len(), is_allocated(claim), claim.header.finalizers.len())
 }
 
 #[test]

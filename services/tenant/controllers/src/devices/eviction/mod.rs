@@ -15,7 +15,7 @@ use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use base_clock::rfc3339;
 use serde_json::{Value, json};
 
-use super::list;
+use super::array_field;
 use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
 use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
@@ -71,7 +71,7 @@ impl Controller for DeviceTaintEviction {
             // A pod changed: it may have been bound to a node, or observed for the first time.
             _ if !self.slices.is_empty() => {
                 let namespace = change.object.header.namespace.as_deref().unwrap_or_default();
-                for claim in super::claims::used_by(change.object) {
+                for claim in super::claims::claim_names_of(change.object) {
                     enqueue(ObjectKey::new(res::RESOURCE_CLAIMS, namespace, &claim));
                 }
             }
@@ -81,33 +81,35 @@ impl Controller for DeviceTaintEviction {
 
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
         let Some(claim) = cache.get_by_key(key) else { return ReconcilePlan::empty() };
-        let results = list(claim, "status.allocation.devices.results");
+        let results = array_field(claim, "status.allocation.devices.results");
         match results.iter().filter_map(|result| self.seconds_left(result, now)).min() {
             None => return ReconcilePlan::empty(),
             Some(0) => {}
-            Some(left) => return ReconcilePlan::after(Duration::from_secs(left).min(MAX_REQUEUE_DELAY)),
+            Some(remaining_seconds) => {
+                return ReconcilePlan::after(Duration::from_secs(remaining_seconds).min(MAX_REQUEUE_DELAY));
+            }
         }
         let mut plan = ReconcilePlan::empty();
-        for user in list(claim, "status.reservedFor") {
+        for user in array_field(claim, "status.reservedFor") {
             let pod = cache.get(res::PODS, &key.namespace, user["name"].as_str().unwrap_or_default());
             let Some(pod) = pod.filter(|pod| user["uid"] == pod.header.uid.to_string()) else { continue };
             if cache.node_of(pod).is_none() || cache.is_deleting(pod) {
                 continue;
             }
-            let regarding = convert::regarding(&cache.catalog().get(res::PODS).gvk, pod);
+            let regarding = convert::involved_object(&cache.catalog().get(res::PODS).gvk, pod);
             plan.push(ReconcileAction::Event(
                 regarding,
                 EventText::normal("DeviceTaintManagerEviction", "Marking for deletion"),
             ));
             if cache.pod_state(pod).disrupted_since.is_none() {
-                let mark = json!({
+                let condition = json!({
                     "type": "DisruptionTarget", "status": "True", "reason": "DeletionByDeviceTaintManager",
                     "message": "Device Taint manager: deleting due to NoExecute taint",
                     "lastTransitionTime": rfc3339(now.wall),
                 });
-                plan.push(convert::patch_pod_status(cache, pod, json!({"conditions": [mark]})));
+                plan.push(convert::patch_pod_status(cache, pod, json!({"conditions": [condition]})));
             }
-            plan.push(ReconcileAction::Delete(convert::deletion(cache, res::PODS, pod)));
+            plan.push(ReconcileAction::Delete(convert::delete_request(cache, res::PODS, pod)));
         }
         plan
     }
@@ -141,15 +143,16 @@ impl DeviceTaintEviction {
         let pool = self.slices.get(&[&result["driver"], &result["pool"]].map(text))?;
         let latest = pool.values().map(|slice| slice.generation).max()?;
         let taints = pool.values().filter(|slice| slice.generation == latest).flat_map(|slice| &slice.taints);
-        let left = taints.filter(|(device, _)| result["device"] == **device).filter_map(|(_, taint)| {
-            let since = convert::time(taint.get("timeAdded")).unwrap_or(now.wall);
-            let elapsed = u64::try_from(convert::seconds_between(since, now.wall)).unwrap_or(0);
-            Some(
-                taints::toleration_seconds(items(&result["tolerations"]), std::slice::from_ref(taint))?
-                    .saturating_sub(elapsed),
-            )
-        });
-        left.min()
+        let remaining_seconds =
+            taints.filter(|(device, _)| result["device"] == **device).filter_map(|(_, taint)| {
+                let since = convert::parse_time(taint.get("timeAdded")).unwrap_or(now.wall);
+                let elapsed = u64::try_from(convert::seconds_between(since, now.wall)).unwrap_or(0);
+                Some(
+                    taints::toleration_seconds(items(&result["tolerations"]), std::slice::from_ref(taint))?
+                        .saturating_sub(elapsed),
+                )
+            });
+        remaining_seconds.min()
     }
 }
 

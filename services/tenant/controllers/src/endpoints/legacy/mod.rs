@@ -25,7 +25,7 @@ const MAX_ADDRESSES: usize = 1000;
 pub struct EndpointsController {
     selectors: ServiceSelectors,
     /// The UID of the Endpoints object that each Service had when it was deleted.
-    left_behind: HashMap<ObjectKey, Uuid>,
+    orphaned_endpoints: HashMap<ObjectKey, Uuid>,
 }
 
 impl Controller for EndpointsController {
@@ -54,7 +54,7 @@ impl Controller for EndpointsController {
             if let Some(existing) =
                 existing.filter(|existing| existing.header.revision < change.object.header.revision)
             {
-                self.left_behind.insert(key, existing.header.uid);
+                self.orphaned_endpoints.insert(key, existing.header.uid);
             }
         }
         self.selectors.keys_for_event(change, enqueue);
@@ -63,16 +63,17 @@ impl Controller for EndpointsController {
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
         let existing = cache.get(res::ENDPOINTS, &key.namespace, &key.name);
         if existing.is_none() || cache.get_by_key(key).is_some() {
-            self.left_behind.remove(key);
+            self.orphaned_endpoints.remove(key);
         }
         let Some(service) = cache.get_by_key(key) else {
             // Keep user-managed Endpoints: their Service may not have been created yet.
-            let ours = existing.filter(|existing| !cache.is_deleting(existing)).filter(|existing| {
+            let deletable = existing.filter(|existing| !cache.is_deleting(existing)).filter(|existing| {
                 existing.header.labels.contains_key(MANAGED_BY)
-                    || self.left_behind.get(key) == Some(&existing.header.uid)
+                    || self.orphaned_endpoints.get(key) == Some(&existing.header.uid)
             });
-            let delete = ours
-                .map(|existing| ReconcileAction::Delete(convert::deletion(cache, res::ENDPOINTS, existing)));
+            let delete = deletable.map(|existing| {
+                ReconcileAction::Delete(convert::delete_request(cache, res::ENDPOINTS, existing))
+            });
             return ReconcilePlan::from_actions(delete.into_iter().collect());
         };
         let spec = ServiceSpec::from_service(service);
@@ -81,11 +82,11 @@ impl Controller for EndpointsController {
         }
         let mut backends = match backends(cache, service, &spec) {
             Ok(backends) => backends,
-            Err(instead) => return instead,
+            Err(fallback_plan) => return fallback_plan,
         };
         backends.retain(|backend| spec.publish_not_ready_addresses || !backend.terminating);
-        let over = backends.len() > MAX_ADDRESSES;
-        if over {
+        let is_over_capacity = backends.len() > MAX_ADDRESSES;
+        if is_over_capacity {
             backends.sort_by_key(|backend| !backend.ready);
             backends.truncate(MAX_ADDRESSES);
         }
@@ -108,16 +109,16 @@ impl Controller for EndpointsController {
             }))
             .unwrap_or_default(),
         };
-        let same = document.get_array("subsets") == subsets
+        let is_unchanged = document.get_array("subsets") == subsets
             && document.get("metadata.labels").and_then(Value::as_object) == Some(&labels)
-            && document.annotation(OVER_CAPACITY).is_some() == over;
-        if existing.is_some() && same {
+            && document.annotation(OVER_CAPACITY).is_some() == is_over_capacity;
+        if existing.is_some() && is_unchanged {
             return ReconcilePlan::empty();
         }
         document.set("metadata.labels", labels);
         document.set("subsets", subsets);
         let annotations = document.object_mut("metadata.annotations");
-        if over {
+        if is_over_capacity {
             annotations.insert(OVER_CAPACITY.to_owned(), json!("truncated"));
         } else {
             annotations.remove(OVER_CAPACITY);
@@ -132,7 +133,7 @@ impl Controller for EndpointsController {
             }
         };
         let name = format!("{}/{}", key.namespace, key.name);
-        let failed = match existing {
+        let failure_event = match existing {
             Some(_) => {
                 EventText::warning("FailedToUpdateEndpoint", format!("Failed to update endpoint {name}: "))
             }
@@ -142,10 +143,10 @@ impl Controller for EndpointsController {
             ),
         };
         let regarding = match existing {
-            Some(existing) => convert::regarding(&resource.gvk, existing),
-            None => convert::regarding(&cache.catalog().get(res::SERVICES).gvk, service),
+            Some(existing) => convert::involved_object(&resource.gvk, existing),
+            None => convert::involved_object(&cache.catalog().get(res::SERVICES).gvk, service),
         };
-        ReconcilePlan::from_actions(vec![action.with_events(&regarding, None, failed)])
+        ReconcilePlan::from_actions(vec![action.with_events(&regarding, None, failure_event)])
     }
 }
 

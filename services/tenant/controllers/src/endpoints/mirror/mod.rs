@@ -71,23 +71,23 @@ impl Controller for EndpointSliceMirroringController {
             .collect();
         let source = cache.get_by_key(key).filter(|endpoints| {
             let service = cache.get(res::SERVICES, &key.namespace, &key.name);
-            let unselected = service.is_some_and(|service| {
+            let has_no_selector = service.is_some_and(|service| {
                 convert::map_selector(service.field("spec.selector").as_ref()).is_none()
             });
-            unselected && !cache.is_deleting(endpoints) && should_mirror(endpoints)
+            has_no_selector && !cache.is_deleting(endpoints) && should_mirror(endpoints)
         });
         let mut plan = ReconcilePlan::empty();
         if let Some(endpoints) = source {
             for desired in desired_slices(endpoints) {
-                let found = mirrors.iter().position(|slice| desired.matches(slice));
-                match found.map(|at| mirrors.swap_remove(at)) {
+                let position = mirrors.iter().position(|slice| desired.matches(slice));
+                match position.map(|index| mirrors.swap_remove(index)) {
                     Some(slice) => plan.actions.extend(desired.update(cache, endpoints, slice)),
                     None => plan.push(desired.create(cache, endpoints)),
                 }
             }
         }
         for slice in mirrors {
-            plan.push(ReconcileAction::Delete(convert::deletion(cache, res::SLICES, slice)));
+            plan.push(ReconcileAction::Delete(convert::delete_request(cache, res::SLICES, slice)));
         }
         plan
     }
@@ -132,8 +132,8 @@ fn desired_slices(endpoints: &Object) -> Vec<DesiredSlice> {
                 ports: ports.clone(),
                 endpoints: Vec::new(),
             });
-            let room = MAX_ADDRESSES - group.endpoints.len();
-            group.endpoints.extend(endpoints.into_iter().take(room));
+            let free_slots = MAX_ADDRESSES - group.endpoints.len();
+            group.endpoints.extend(endpoints.into_iter().take(free_slots));
         }
     }
     if groups.is_empty() {
@@ -181,10 +181,10 @@ impl DesiredSlice {
         let resource = cache.catalog().get(res::SLICES);
         let mut document = convert::document(resource, slice)?;
         let (labels, annotations) = labels_and_annotations(endpoints);
-        let same = document.get_array("endpoints") == self.endpoints
+        let is_unchanged = document.get_array("endpoints") == self.endpoints
             && document.get("metadata.labels") == Some(&labels)
             && document.get("metadata.annotations").cloned().unwrap_or_else(|| json!({})) == annotations;
-        if same {
+        if is_unchanged {
             return None;
         }
         document.set("metadata.labels", labels);
@@ -221,8 +221,8 @@ fn labels_and_annotations(endpoints: &Object) -> (Value, Value) {
     labels.insert(MANAGED_BY.to_owned(), json!(MANAGER));
     let annotations = endpoints.field("metadata.annotations").unwrap_or_default();
     let annotations = annotations.as_object().cloned().unwrap_or_default();
-    let kept = annotations.into_iter().filter(|(key, _)| !OWN_ANNOTATIONS.contains(&key.as_str()));
-    (labels.into(), Value::Object(kept.collect()))
+    let mirrored = annotations.into_iter().filter(|(key, _)| !OWN_ANNOTATIONS.contains(&key.as_str()));
+    (labels.into(), Value::Object(mirrored.collect()))
 }
 
 #[cfg(test)]

@@ -107,14 +107,14 @@ impl Controller for PolicyPeerController {
         let action = match (self.groups.get(&*key.name).or(marker.as_ref()), cache.get_by_key(key)) {
             (None, slice) => slice
                 .filter(|slice| is_peer_slice(slice) && !cache.is_deleting(slice))
-                .map(|slice| ReconcileAction::Delete(convert::deletion(cache, res::SLICES, slice))),
+                .map(|slice| ReconcileAction::Delete(convert::delete_request(cache, res::SLICES, slice))),
             (Some(group), None) => {
                 let family = if group.addresses.iter().any(IpAddr::is_ipv6) { "IPv6" } else { "IPv4" };
-                let empty = json!({
+                let empty_slice = json!({
                     "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": family,
                     "metadata": {"namespace": NAMESPACE, "name": *key.name},
                 });
-                let filled = Document::from_value(empty).and_then(|slice| group.fill(slice));
+                let filled = Document::from_value(empty_slice).and_then(|slice| group.apply_to_slice(slice));
                 filled.map(|object| ReconcileAction::Create {
                     gvr,
                     namespace: Some(NAMESPACE.to_owned()),
@@ -122,7 +122,7 @@ impl Controller for PolicyPeerController {
                 })
             }
             (Some(group), Some(slice)) => convert::document(resource, slice)
-                .and_then(|slice| group.fill(slice))
+                .and_then(|slice| group.apply_to_slice(slice))
                 .map(|object| ReconcileAction::Update { gvr, subresource: None, object }),
         };
         let mut plan = ReconcilePlan::empty();
@@ -141,16 +141,16 @@ impl PolicyPeerController {
     ) {
         let key = ObjectKey::for_object(res::PODS, pod);
         let (identity, addresses) = current.unwrap_or_default();
-        let before = self.pods.get(&key).into_iter().flatten();
-        let before =
-            before.map(|(name, address)| (self.groups.get(name).map(|group| &group.identity), address));
-        if before.eq(addresses.iter().map(|address| (Some(&identity), address))) {
+        let previous = self.pods.get(&key).into_iter().flatten();
+        let previous =
+            previous.map(|(name, address)| (self.groups.get(name).map(|group| &group.identity), address));
+        if previous.eq(addresses.iter().map(|address| (Some(&identity), address))) {
             return;
         }
         for (name, address) in self.pods.remove(&key).unwrap_or_default() {
             let Some(group) = self.groups.get_mut(&name) else { continue };
-            if let Some(at) = group.addresses.iter().position(|item| *item == address) {
-                group.addresses.swap_remove(at);
+            if let Some(index) = group.addresses.iter().position(|item| *item == address) {
+                group.addresses.swap_remove(index);
             }
             if group.addresses.is_empty() {
                 self.groups.remove(&name);
@@ -181,7 +181,7 @@ impl PolicyPeerController {
 impl PeerGroup {
     /// Returns the updated `slice`, or `None` if it is already up to date. Unrelated labels and annotations
     /// are preserved.
-    fn fill(&self, mut slice: Document) -> Option<Document> {
+    fn apply_to_slice(&self, mut slice: Document) -> Option<Document> {
         let addresses: BTreeSet<String> = self.addresses.iter().map(IpAddr::to_string).collect();
         let listed = slice.get_array("endpoints").iter().filter_map(|item| item["addresses"][0].as_str());
         let mut changed = !listed.eq(addresses.iter().map(String::as_str));
@@ -221,13 +221,13 @@ fn peer_identity(pod: &Object) -> Option<(String, Vec<IpAddr>)> {
     if spec["hostNetwork"] == true || status["phase"] == "Succeeded" || status["phase"] == "Failed" {
         return None;
     }
-    let sidecars = items(&spec["initContainers"]).filter(|item| is_sidecar(*item));
-    let ports = items(&spec["containers"]).chain(sidecars).flat_map(|item| items(&item["ports"]));
+    let sidecars = items(&spec["initContainers"]).filter(|entry| is_sidecar(*entry));
+    let ports = items(&spec["containers"]).chain(sidecars).flat_map(|entry| items(&entry["ports"]));
     let ports: Vec<&Value> = ports.filter(|port| port["name"].is_string()).collect();
     let identity =
         json!({"namespace": pod.header.namespace, "labels": pod.header.labels.to_map(), "ports": ports})
             .to_string();
-    let addresses = items(&status["podIPs"]).filter_map(|item| item["ip"].as_str()?.parse().ok());
+    let addresses = items(&status["podIPs"]).filter_map(|entry| entry["ip"].as_str()?.parse().ok());
     (identity.len() <= MAX_IDENTITY_BYTES).then(|| (identity, addresses.collect()))
 }
 

@@ -52,11 +52,11 @@ fn pods_are_published_by_their_labels_while_there_is_a_policy() {
 #[test]
 fn a_group_that_outgrows_its_slice_gets_another() {
     let mut fixture = ControllerFixture::new(PolicyPeerController::default());
-    for at in 0..=MAX_ENDPOINTS {
+    for index in 0..=MAX_ENDPOINTS {
         fixture.put_without_sync(
             res::PODS,
-            &format!("p{at}"),
-            pod("web", &format!("10.0.{}.{}", at / 250, at % 250)),
+            &format!("p{index}"),
+            pod("web", &format!("10.0.{}.{}", index / 250, index % 250)),
         );
     }
     fixture.put(res::NETWORK_POLICIES, "p", json!({}));

@@ -70,17 +70,17 @@ impl Controller for EndpointSliceController {
         let spec = ServiceSpec::from_service(service);
         let backends = match backends(cache, service, &spec) {
             Ok(backends) => backends,
-            Err(instead) => return instead,
+            Err(fallback_plan) => return fallback_plan,
         };
         let mut existing: Vec<ExistingSlice> = Vec::new();
         for object in cache.in_namespace(res::SLICES, &key.namespace) {
             let labels = &object.header.labels;
-            let ours = labels.get(SERVICE_NAME).is_some_and(|name| *name == *key.name)
+            let is_managed = labels.get(SERVICE_NAME).is_some_and(|name| *name == *key.name)
                 && labels.get(MANAGED_BY).is_some_and(|manager| manager == MANAGER);
             // The garbage collector deletes the slices of an earlier Service with the same name.
             let is_stale =
                 object.controller().is_some_and(|owner| cache.owner(&key.namespace, owner).is_none());
-            if ours && !is_stale && !cache.is_deleting(object) {
+            if is_managed && !is_stale && !cache.is_deleting(object) {
                 existing.extend(ExistingSlice::read(cache, object));
             }
         }
@@ -89,22 +89,32 @@ impl Controller for EndpointSliceController {
         let hints = self.topology.hints(cache, service);
         let families = spec.families();
         for family in &families {
-            let (mine, rest): (Vec<ExistingSlice>, Vec<ExistingSlice>) =
+            let (family_slices, other_slices): (Vec<ExistingSlice>, Vec<ExistingSlice>) =
                 existing.into_iter().partition(|slice| slice.family == **family);
-            existing = rest;
-            reconcile(cache, service, &spec, family, &labels, &backends, &hints, mine, &mut plan);
+            existing = other_slices;
+            reconcile_family(
+                cache,
+                service,
+                &spec,
+                family,
+                &labels,
+                &backends,
+                &hints,
+                family_slices,
+                &mut plan,
+            );
         }
         // Slices of a family the Service no longer has.
         for slice in existing {
-            plan.push(ReconcileAction::Delete(convert::deletion(cache, res::SLICES, &slice.object)));
+            plan.push(ReconcileAction::Delete(convert::delete_request(cache, res::SLICES, &slice.object)));
         }
-        let regarding = convert::regarding(&cache.catalog().get(res::SERVICES).gvk, service);
+        let regarding = convert::involved_object(&cache.catalog().get(res::SERVICES).gvk, service);
         let text = format!("Error updating Endpoint Slices for Service {}/{}: ", key.namespace, key.name);
-        let failed = EventText::warning("FailedToUpdateEndpointSlices", text);
+        let failure_event = EventText::warning("FailedToUpdateEndpointSlices", text);
         plan.actions = plan
             .actions
             .into_iter()
-            .map(|action| action.with_events(&regarding, None, failed.clone()))
+            .map(|action| action.with_events(&regarding, None, failure_event.clone()))
             .collect();
         plan
     }
@@ -132,12 +142,12 @@ impl ExistingSlice {
 }
 
 /// Returns a key that identifies an endpoint regardless of its conditions.
-fn identity(endpoint: &Value) -> String {
+fn endpoint_key(endpoint: &Value) -> String {
     format!("{} {}", endpoint["targetRef"]["uid"].as_str().unwrap_or_default(), endpoint["addresses"][0])
 }
 
 #[allow(clippy::too_many_arguments)]
-fn reconcile(
+fn reconcile_family(
     cache: &InformerCache,
     service: &Arc<Object>,
     spec: &ServiceSpec,
@@ -151,46 +161,48 @@ fn reconcile(
     // Pods may resolve a named port to different numbers. Each set of ports needs its own slices.
     let mut desired: BTreeMap<String, (Vec<Value>, BTreeMap<String, Value>)> = BTreeMap::new();
     for backend in backends {
-        if let Some(endpoint) = endpoints(backend, spec, family) {
+        if let Some(endpoint) = endpoint_for_backend(backend, spec, family) {
             let EndpointPorts { list, text } = &*backend.ports;
             let group = desired.entry(text.clone()).or_insert_with(|| (list.clone(), BTreeMap::new()));
-            group.1.insert(identity(&endpoint), endpoint);
+            group.1.insert(endpoint_key(&endpoint), endpoint);
         }
     }
     hints.apply(desired.values_mut().flat_map(|(_, group)| group.values_mut()));
-    let mut spare: Vec<ExistingSlice> = Vec::new();
-    let mut kept: Vec<(ExistingSlice, Vec<Value>)> = Vec::new();
+    let mut reusable: Vec<ExistingSlice> = Vec::new();
+    let mut retained_slices: Vec<(ExistingSlice, Vec<Value>)> = Vec::new();
     for slice in existing {
         let group = desired.values_mut().find(|(ports, _)| same_ports(ports, &slice.ports));
         let Some((_, group)) = group else {
-            spare.push(slice);
+            reusable.push(slice);
             continue;
         };
         let endpoints: Vec<Value> =
-            slice.endpoints.iter().filter_map(|endpoint| group.remove(&identity(endpoint))).collect();
-        kept.push((slice, endpoints));
+            slice.endpoints.iter().filter_map(|endpoint| group.remove(&endpoint_key(endpoint))).collect();
+        retained_slices.push((slice, endpoints));
     }
-    let mut fresh: Vec<(Vec<Value>, Vec<Value>)> = Vec::new();
+    let mut new_slices: Vec<(Vec<Value>, Vec<Value>)> = Vec::new();
     for (ports, group) in desired.into_values() {
-        let mut rest: Vec<Value> = group.into_values().collect();
-        for (slice, endpoints) in &mut kept {
+        let mut unassigned: Vec<Value> = group.into_values().collect();
+        for (slice, endpoints) in &mut retained_slices {
             if same_ports(&ports, &slice.ports) {
-                let room = MAX_ENDPOINTS_PER_SLICE.saturating_sub(endpoints.len()).min(rest.len());
-                endpoints.extend(rest.drain(..room));
+                let free_slots =
+                    MAX_ENDPOINTS_PER_SLICE.saturating_sub(endpoints.len()).min(unassigned.len());
+                endpoints.extend(unassigned.drain(..free_slots));
             }
         }
-        while !rest.is_empty() {
-            let more = rest.split_off(rest.len().min(MAX_ENDPOINTS_PER_SLICE));
-            fresh.push((ports.clone(), rest));
-            rest = more;
+        while !unassigned.is_empty() {
+            let overflow = unassigned.split_off(unassigned.len().min(MAX_ENDPOINTS_PER_SLICE));
+            new_slices.push((ports.clone(), unassigned));
+            unassigned = overflow;
         }
     }
     // A Service without endpoints keeps one empty slice, so that clients can distinguish "no endpoints" from
     // "not yet reconciled".
-    let mut needs_placeholder = kept.iter().all(|(_, endpoints)| endpoints.is_empty()) && fresh.is_empty();
-    for (slice, endpoints) in kept {
+    let mut needs_placeholder =
+        retained_slices.iter().all(|(_, endpoints)| endpoints.is_empty()) && new_slices.is_empty();
+    for (slice, endpoints) in retained_slices {
         if endpoints.is_empty() && !needs_placeholder {
-            spare.push(slice);
+            reusable.push(slice);
         } else {
             needs_placeholder = false;
             let ports = slice.ports.clone();
@@ -198,21 +210,21 @@ fn reconcile(
         }
     }
     if needs_placeholder {
-        fresh.push((Vec::new(), Vec::new()));
+        new_slices.push((Vec::new(), Vec::new()));
     }
-    let mut spare = spare.into_iter();
-    for (ports, endpoints) in fresh {
-        match spare.next() {
+    let mut reusable = reusable.into_iter();
+    for (ports, endpoints) in new_slices {
+        match reusable.next() {
             Some(slice) => update(cache, slice, labels, ports, endpoints, plan),
             None => plan.push(create(cache, service, family, labels, ports, endpoints)),
         }
     }
-    for slice in spare {
-        plan.push(ReconcileAction::Delete(convert::deletion(cache, res::SLICES, &slice.object)));
+    for slice in reusable {
+        plan.push(ReconcileAction::Delete(convert::delete_request(cache, res::SLICES, &slice.object)));
     }
 }
 
-fn endpoints(backend: &ServiceBackend, spec: &ServiceSpec, family: &str) -> Option<Value> {
+fn endpoint_for_backend(backend: &ServiceBackend, spec: &ServiceSpec, family: &str) -> Option<Value> {
     let ip = backend.ips.iter().find(|ip| is_family(ip, family))?;
     let ready = spec.publish_not_ready_addresses || (backend.ready && !backend.terminating);
     let mut endpoint = json!({
@@ -234,11 +246,11 @@ fn endpoints(backend: &ServiceBackend, spec: &ServiceSpec, family: &str) -> Opti
 
 /// Compares two port lists, ignoring order.
 pub(super) fn same_ports(a: &[Value], b: &[Value]) -> bool {
-    let same = || {
+    let has_same_set = || {
         let b: HashSet<&Value> = b.iter().collect();
         a.iter().all(|port| b.contains(port))
     };
-    a.len() == b.len() && (a == b || same())
+    a.len() == b.len() && (a == b || has_same_set())
 }
 
 fn labels(service: &Object, spec: &ServiceSpec) -> Map<String, Value> {

@@ -39,12 +39,12 @@ fn recreated_service_gets_new_slices() {
 #[test]
 fn rejects_service_whose_slices_would_be_too_large() {
     let mut fixture = service(EndpointSliceController::default(), 50);
-    let labels: Map<_, _> = (0..2_000).map(|at| (format!("l{at}"), json!("x".repeat(60)))).collect();
+    let labels: Map<_, _> = (0..2_000).map(|index| (format!("l{index}"), json!("x".repeat(60)))).collect();
     fixture.edit(SERVICES, "web", json!({"metadata": {"labels": labels}}));
     assert_eq!(fixture.reconcile(SERVICES, "web"), "create endpointslices");
-    for at in 0..50 {
-        let containers = json!([{"ports": [{"name": "http", "containerPort": 1 + at}]}]);
-        fixture.edit(PODS, &format!("p{at}"), json!({"spec": {"containers": containers}}));
+    for index in 0..50 {
+        let containers = json!([{"ports": [{"name": "http", "containerPort": 1 + index}]}]);
+        fixture.edit(PODS, &format!("p{index}"), json!({"spec": {"containers": containers}}));
     }
     fixture.reconcile(SERVICES, "web");
     assert_eq!(fixture.names(SLICES).len(), 1);

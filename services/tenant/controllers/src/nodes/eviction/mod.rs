@@ -51,9 +51,11 @@ impl Controller for TaintEvictionController {
     ) {
         let header = &change.object.header;
         if change.resource == res::NODES {
-            let all = change.object.field("spec.taints").filter(|_| change.kind != ChangeKind::Deleted);
-            let all = all.iter().filter_map(Value::as_array).flatten();
-            let taints: Vec<Value> = all.filter(|taint| taint["effect"] == "NoExecute").cloned().collect();
+            let node_taints =
+                change.object.field("spec.taints").filter(|_| change.kind != ChangeKind::Deleted);
+            let node_taints = node_taints.iter().filter_map(Value::as_array).flatten();
+            let taints: Vec<Value> =
+                node_taints.filter(|taint| taint["effect"] == "NoExecute").cloned().collect();
             if self.tainted.remove(&header.name).unwrap_or_default() != taints {
                 cache.pods_on(&header.name).for_each(|pod| enqueue(ObjectKey::for_object(res::PODS, pod)));
             }
@@ -76,31 +78,31 @@ impl Controller for TaintEvictionController {
                 "TaintManagerEviction",
                 format!("{prefix} Pod {}/{}", key.namespace, key.name),
             );
-            ReconcileAction::Event(convert::regarding(&cache.catalog().get(res::PODS).gvk, pod), text)
+            ReconcileAction::Event(convert::involved_object(&cache.catalog().get(res::PODS).gvk, pod), text)
         };
         let tolerations = pod.field("spec.tolerations").unwrap_or_default();
         let tolerations = tolerations.as_array().map_or(&[][..], Vec::as_slice);
         let taints = cache.node_of(pod).and_then(|node| self.tainted.get(&**node));
         let Some(seconds) = taints.and_then(|taints| taints::toleration_seconds(tolerations, taints)) else {
-            let was_due = self.tolerating_since.remove(&pod.header.uid);
+            let cancelled_timer = self.tolerating_since.remove(&pod.header.uid);
             return ReconcilePlan::from_actions(Vec::from_iter(
-                was_due.map(|_| event("Cancelling deletion of")),
+                cancelled_timer.map(|_| event("Cancelling deletion of")),
             ));
         };
         let since = *self.tolerating_since.entry(pod.header.uid).or_insert(now.mono);
-        let left = Duration::from_secs(seconds).saturating_sub(now.mono.saturating_sub(since));
-        if !left.is_zero() {
-            return ReconcilePlan::after(left);
+        let remaining = Duration::from_secs(seconds).saturating_sub(now.mono.saturating_sub(since));
+        if !remaining.is_zero() {
+            return ReconcilePlan::after(remaining);
         }
         let mut plan = ReconcilePlan::from_actions(vec![event("Marking for deletion")]);
         if cache.pod_state(pod).disrupted_since.is_none() {
-            let mark = json!({
+            let condition = json!({
                 "type": "DisruptionTarget", "status": "True", "reason": "DeletionByTaintManager",
                 "message": "Taint manager: deleting due to NoExecute taint", "lastTransitionTime": rfc3339(now.wall),
             });
-            plan.push(convert::patch_pod_status(cache, pod, json!({"conditions": [mark]})));
+            plan.push(convert::patch_pod_status(cache, pod, json!({"conditions": [condition]})));
         }
-        plan.push(ReconcileAction::Delete(convert::deletion(cache, res::PODS, pod)));
+        plan.push(ReconcileAction::Delete(convert::delete_request(cache, res::PODS, pod)));
         plan
     }
 }

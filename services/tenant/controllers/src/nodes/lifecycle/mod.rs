@@ -69,9 +69,9 @@ impl Controller for NodeLifecycleController {
     }
     fn timer_kind(&self, cache: &InformerCache, _now: ClockReading) -> TimerKind {
         let has_pods = |node: &str| cache.pods_on(node).any(|pod| !cache.is_deleting(pod));
-        let waits =
+        let has_pods_to_evict =
             self.nodes.iter().any(|(node, observed)| observed.health != NodeHealth::Ready && has_pods(node));
-        if waits { TimerKind::InMemory } else { TimerKind::Heartbeats }
+        if has_pods_to_evict { TimerKind::InMemory } else { TimerKind::Heartbeats }
     }
 
     fn keys_for_event(
@@ -86,11 +86,12 @@ impl Controller for NodeLifecycleController {
             (res::NODES, ChangeKind::Deleted) => drop(self.nodes.remove(&*header.name)),
             (res::NODES, _) => {
                 let (health, heartbeat) = readiness(change.object);
-                let fresh =
+                let initial =
                     NodeObservation { last_heartbeat_at: now.mono, health, heartbeat, must_mark_pods: false };
-                let observed = self.nodes.entry((*header.name).into()).or_insert(fresh);
-                let is_back = observed.health == NodeHealth::Unreachable && health != NodeHealth::Unreachable;
-                let last_heartbeat_at = if is_back || observed.heartbeat != heartbeat {
+                let observed = self.nodes.entry((*header.name).into()).or_insert(initial);
+                let is_reachable_again =
+                    observed.health == NodeHealth::Unreachable && health != NodeHealth::Unreachable;
+                let last_heartbeat_at = if is_reachable_again || observed.heartbeat != heartbeat {
                     now.mono
                 } else {
                     observed.last_heartbeat_at
@@ -124,30 +125,30 @@ impl Controller for NodeLifecycleController {
         if std::mem::take(&mut self.store_unavailable) || (is_late && health != NodeHealth::Unreachable) {
             self.monitoring_since = now.mono;
         }
-        let left = (observed.last_heartbeat_at.max(self.monitoring_since) + NODE_GRACE_PERIOD)
+        let grace_remaining = (observed.last_heartbeat_at.max(self.monitoring_since) + NODE_GRACE_PERIOD)
             .saturating_sub(now.mono);
-        if left.is_zero() && health != NodeHealth::Unreachable {
+        if grace_remaining.is_zero() && health != NodeHealth::Unreachable {
             let status = json!({"status": {"conditions": unknown_conditions(&node, now.wall)}});
             let text =
                 EventText::normal("NodeNotReady", format!("Node {} status is now: NodeNotReady", key.name));
             return ReconcilePlan::from_actions(vec![
                 convert::patch(cache, res::NODES, object, Some("status"), status),
                 ReconcileAction::Event(
-                    convert::regarding(&cache.catalog().get(res::NODES).gvk, object),
+                    convert::involved_object(&cache.catalog().get(res::NODES).gvk, object),
                     text,
                 ),
             ]);
         }
         let mut plan = ReconcilePlan::after(match health {
-            NodeHealth::Ready => left,
-            NodeHealth::NotReady => left.min(RECHECK_INTERVAL),
+            NodeHealth::Ready => grace_remaining,
+            NodeHealth::NotReady => grace_remaining.min(RECHECK_INTERVAL),
             NodeHealth::Unreachable => RECHECK_INTERVAL,
         });
-        let mut marks = Vec::new();
-        if observed.must_mark_pods || left.is_zero() {
+        let mut not_ready_patches = Vec::new();
+        if observed.must_mark_pods || grace_remaining.is_zero() {
             let ready = cache.pods_on(&key.name).filter(|pod| cache.pod_state(pod).ready);
-            marks.extend(ready.map(|pod| mark_not_ready(cache, pod, now.wall)));
-            observed.must_mark_pods &= !marks.is_empty();
+            not_ready_patches.extend(ready.map(|pod| mark_not_ready(cache, pod, now.wall)));
+            observed.must_mark_pods &= !not_ready_patches.is_empty();
         }
         let may_evict = health != NodeHealth::Ready && self.may_evict(cache, object, &node, now);
         let existing = node.get_array("spec.taints").to_vec();
@@ -155,7 +156,7 @@ impl Controller for NodeLifecycleController {
         if desired != existing {
             plan.push(convert::patch(cache, res::NODES, object, None, json!({"spec": {"taints": desired}})));
         }
-        plan.push_concurrent(marks);
+        plan.push_concurrent(not_ready_patches);
         plan
     }
 
@@ -181,7 +182,7 @@ impl NodeLifecycleController {
             }
             _ => NodeHealth::Unreachable,
         };
-        self.zones.count(now.mono, cache.all(res::NODES).map(|node| (&**node, health(node))));
+        self.zones.refresh_counts(now.mono, cache.all(res::NODES).map(|node| (&**node, health(node))));
         let is_tainted = node.get_array("spec.taints").iter().any(taints::is_for_eviction);
         !self.zones.is_outage() && (is_tainted || self.zones.admit(object, now.mono))
     }
@@ -190,13 +191,13 @@ impl NodeLifecycleController {
 fn readiness(node: &Object) -> (NodeHealth, Option<Timestamp>) {
     let conditions = node.field("status.conditions").unwrap_or_default();
     let ready =
-        conditions.as_array().and_then(|all| convert::condition(all, "Ready")).unwrap_or(&Value::Null);
+        conditions.as_array().and_then(|list| convert::condition(list, "Ready")).unwrap_or(&Value::Null);
     let health = match ready["status"].as_str() {
         Some("True") => NodeHealth::Ready,
         Some("Unknown") => NodeHealth::Unreachable,
         _ => NodeHealth::NotReady,
     };
-    (health, convert::time(ready.get("lastHeartbeatTime")))
+    (health, convert::parse_time(ready.get("lastHeartbeatTime")))
 }
 
 /// Returns the node's conditions with the kubelet-reported ones set to Unknown.
@@ -224,7 +225,7 @@ fn unknown_conditions(node: &Document, now: Timestamp) -> Vec<Value> {
 fn mark_not_ready(cache: &InformerCache, pod: &Object, now: Timestamp) -> ReconcileAction {
     let condition = json!({"type": "Ready", "status": "False", "lastTransitionTime": rfc3339(now)});
     convert::patch_pod_status(cache, pod, json!({"conditions": [condition]})).with_events(
-        &convert::regarding(&cache.catalog().get(res::PODS).gvk, pod),
+        &convert::involved_object(&cache.catalog().get(res::PODS).gvk, pod),
         Some(EventText::warning("NodeNotReady", "Node is not ready")),
         EventText::warning("NodeNotReady", "Node is not ready; failed to mark the pod as not ready: "),
     )

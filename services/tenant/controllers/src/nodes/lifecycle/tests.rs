@@ -11,10 +11,10 @@ fn ready(status: &str) -> Value {
 fn setup(zones: &str) -> ControllerFixture<NodeLifecycleController> {
     let mut fixture = ControllerFixture::new(NodeLifecycleController::default());
     for (zone, nodes) in zones.split(' ').enumerate() {
-        for (at, kind) in nodes.chars().enumerate() {
+        for (index, kind) in nodes.chars().enumerate() {
             let labels = json!({"topology.kubernetes.io/zone": zone.to_string()});
             let node = json!({"metadata": {"labels": labels}, "status": ready(if kind == 'n' { "False" } else { "True" })});
-            fixture.put_without_sync(NODES, &format!("{kind}{zone}{at}"), node);
+            fixture.put_without_sync(NODES, &format!("{kind}{zone}{index}"), node);
         }
     }
     fixture.sync();

@@ -31,7 +31,7 @@ pub(super) enum NodeHealth {
 pub(super) struct ZoneEvictionLimiter {
     zones: HashMap<String, ZoneState>,
     is_outage: bool,
-    counted: Option<Duration>,
+    counted_at: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -39,32 +39,36 @@ struct ZoneState {
     nodes: usize,
     unhealthy: usize,
     /// The last node that was admitted for eviction, and when.
-    last: Option<(Box<str>, Duration)>,
+    last_admitted: Option<(Box<str>, Duration)>,
 }
 
 impl ZoneEvictionLimiter {
-    pub fn count<'a>(&mut self, now: Duration, nodes: impl Iterator<Item = (&'a Object, NodeHealth)>) {
-        if self.counted.is_some_and(|at| now < at + COUNT_TTL) {
+    pub fn refresh_counts<'a>(
+        &mut self,
+        now: Duration,
+        nodes: impl Iterator<Item = (&'a Object, NodeHealth)>,
+    ) {
+        if self.counted_at.is_some_and(|timestamp| now < timestamp + COUNT_TTL) {
             return;
         }
-        self.counted = Some(now);
-        let mut before = std::mem::take(&mut self.zones);
-        let (mut all, mut ready, mut unreachable) = (0, 0, 0);
+        self.counted_at = Some(now);
+        let mut previous_zones = std::mem::take(&mut self.zones);
+        let (mut total, mut ready, mut unreachable) = (0, 0, 0);
         for (node, health) in nodes {
-            let fresh = |name: &String| ZoneState {
-                last: before.remove(name).and_then(|zone| zone.last),
+            let new_zone_state = |name: &String| ZoneState {
+                last_admitted: previous_zones.remove(name).and_then(|zone| zone.last_admitted),
                 ..ZoneState::default()
             };
-            let zone = self.zones.entry(zone_of(node)).or_insert_with_key(fresh);
+            let zone = self.zones.entry(zone_of(node)).or_insert_with_key(new_zone_state);
             if !node.header.labels.contains_key("node.kubernetes.io/exclude-disruption") {
                 zone.nodes += 1;
                 zone.unhealthy += usize::from(health != NodeHealth::Ready);
-                all += 1;
+                total += 1;
                 ready += usize::from(health == NodeHealth::Ready);
                 unreachable += usize::from(health == NodeHealth::Unreachable);
             }
         }
-        self.is_outage = (all > 0 && ready == 0) || exceeds_threshold(unreachable, all);
+        self.is_outage = (total > 0 && ready == 0) || exceeds_threshold(unreachable, total);
     }
 
     /// Returns true during a cluster-wide outage. No eviction taints are then added, and existing ones are
@@ -82,18 +86,20 @@ impl ZoneEvictionLimiter {
             true if zone.nodes > LARGE_ZONE_THRESHOLD => SECONDARY_EVICTION_INTERVAL,
             true => return false,
         };
-        if let Some((last, _)) = zone.last.as_ref().filter(|(_, at)| now < *at + interval) {
+        if let Some((last, _)) =
+            zone.last_admitted.as_ref().filter(|(_, timestamp)| now < *timestamp + interval)
+        {
             return *last == node.header.name;
         }
-        zone.last = Some((node.header.name.clone(), now));
+        zone.last_admitted = Some((node.header.name.clone(), now));
         true
     }
 }
 
-/// Returns true if `some` reaches the unhealthy threshold. Two nodes or fewer always count as individual
-/// failures.
-fn exceeds_threshold(some: usize, all: usize) -> bool {
-    some > 2 && some * 100 >= all * UNHEALTHY_PERCENT
+/// Returns true if `unhealthy` out of `total` nodes reaches the unhealthy threshold. Two nodes or fewer
+/// always count as individual failures.
+fn exceeds_threshold(unhealthy: usize, total: usize) -> bool {
+    unhealthy > 2 && unhealthy * 100 >= total * UNHEALTHY_PERCENT
 }
 
 fn zone_of(node: &Object) -> String {

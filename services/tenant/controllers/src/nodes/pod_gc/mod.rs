@@ -127,17 +127,17 @@ fn is_orphan(cache: &InformerCache, pod: &Object) -> bool {
 }
 
 fn is_out_of_service(node: &Object) -> bool {
-    let any = |path: &str, is: fn(&Value) -> bool| {
-        node.field(path).iter().filter_map(Value::as_array).flatten().any(is)
+    let has_entry = |path: &str, predicate: fn(&Value) -> bool| {
+        node.field(path).iter().filter_map(Value::as_array).flatten().any(predicate)
     };
-    any("spec.taints", |taint| taint["key"] == "node.kubernetes.io/out-of-service")
-        && !any("status.conditions", |item| item["type"] == "Ready" && item["status"] == "True")
+    has_entry("spec.taints", |taint| taint["key"] == "node.kubernetes.io/out-of-service")
+        && !has_entry("status.conditions", |item| item["type"] == "Ready" && item["status"] == "True")
 }
 
 fn force_delete(cache: &InformerCache, pod: &Object) -> ReconcileAction {
     ReconcileAction::Delete(DeleteRequest {
         grace_period_seconds: Some(0),
-        ..convert::deletion(cache, res::PODS, pod)
+        ..convert::delete_request(cache, res::PODS, pod)
     })
 }
 

@@ -31,7 +31,7 @@ fn a_pod_outlives_its_node_by_the_quarantine() {
 #[test]
 fn force_deletes_terminating_pod_only_without_kubelet() {
     let out = "node.kubernetes.io/out-of-service";
-    for (node, taint, ready, left) in
+    for (node, taint, ready, expected_pods) in
         [("n", out, "Unknown", 0), ("n", out, "True", 1), ("n", "x", "Unknown", 1), ("", "x", "True", 0)]
     {
         let mut fixture = ControllerFixture::new(PodGcController::default());
@@ -43,7 +43,7 @@ fn force_deletes_terminating_pod_only_without_kubelet() {
         let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
         fixture.put(NODES, "n", json!({"spec": {"taints": [{"key": taint}]}, "status": status}));
         fixture.reconcile_until_idle();
-        assert_eq!(fixture.names(PODS).len(), left, "{node} {taint} {ready}");
+        assert_eq!(fixture.names(PODS).len(), expected_pods, "{node} {taint} {ready}");
     }
 }
 

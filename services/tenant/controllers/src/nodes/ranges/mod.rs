@@ -46,13 +46,13 @@ impl NodeIpamController {
 
     /// Returns the first free CIDR of each range. Nodes may register with their own CIDRs of any size.
     fn next_free(&self) -> Option<Vec<IpNet>> {
-        let mut taken: Vec<&IpNet> = self.allocated.values().flatten().collect();
-        taken.sort_unstable_by_key(|range| range.network());
+        let mut used_ranges: Vec<&IpNet> = self.allocated.values().flatten().collect();
+        used_ranges.sort_unstable_by_key(|range| range.network());
         let first_free = |(cidr, bits): &(IpNet, u8)| {
-            let mut taken = taken.iter().peekable();
+            let mut used_ranges = used_ranges.iter().peekable();
             cidr.subnets(*bits).ok()?.find(|block| {
-                while taken.next_if(|range| range.broadcast() < block.network()).is_some() {}
-                taken.peek().is_none_or(|range| range.network() > block.broadcast())
+                while used_ranges.next_if(|range| range.broadcast() < block.network()).is_some() {}
+                used_ranges.peek().is_none_or(|range| range.network() > block.broadcast())
             })
         };
         self.cidrs.iter().map(first_free).collect()
@@ -103,7 +103,7 @@ impl Controller for NodeIpamController {
                 format!("Node {} status is now: CIDRNotAvailable", key.name),
             );
             return ReconcilePlan::from_actions(vec![ReconcileAction::Event(
-                convert::regarding(&resource.gvk, node),
+                convert::involved_object(&resource.gvk, node),
                 text,
             )]);
         };
@@ -123,8 +123,9 @@ impl Controller for NodeIpamController {
 
 /// Returns the node's pod CIDRs, or `None` if it has none yet.
 fn ranges_of(node: &Object) -> Option<Vec<IpNet>> {
-    let all = node.field("spec.podCIDRs").unwrap_or_else(|| json!([node.field("spec.podCIDR")]));
-    let ranges: Vec<IpNet> = all.as_array()?.iter().filter_map(|item| item.as_str()?.parse().ok()).collect();
+    let pod_cidrs = node.field("spec.podCIDRs").unwrap_or_else(|| json!([node.field("spec.podCIDR")]));
+    let ranges: Vec<IpNet> =
+        pod_cidrs.as_array()?.iter().filter_map(|item| item.as_str()?.parse().ok()).collect();
     (!ranges.is_empty()).then_some(ranges)
 }
 

@@ -103,38 +103,38 @@ impl Controller for DisruptionController {
         };
         let selected =
             cache.selector(object).map(|selector| cache.select(res::PODS, &key.namespace, selector));
-        let pods = WorkloadPod::all(cache, selected.into_iter().flatten().collect());
+        let pods = WorkloadPod::from_objects(cache, selected.into_iter().flatten().collect());
         let mut plan = if scales.is_empty() {
             ReconcilePlan::empty()
         } else {
             ReconcilePlan::after(SCALE_POLL_INTERVAL)
         };
         let mut status = budget.status().cloned().unwrap_or(json!({}));
-        let mut note = pods.is_empty().then(|| EventText::normal("NoPods", "No matching pods found"));
-        let (allowed, reason, message) = match expected_and_desired(cache, &budget, &pods, &scales, &mut note)
-        {
-            Err(ExpectedCountError::NeedsScaleReads(requests)) => {
-                return ReconcilePlan::from_actions(requests);
-            }
-            Err(ExpectedCountError::Failed(error)) => {
-                let text = format!("Failed to calculate the number of expected pods: {error}");
-                note = Some(EventText::warning("CalculateExpectedPodCountFailed", text));
-                (0, "SyncFailed", error)
-            }
-            Ok((expected, desired)) => {
-                let granted = pending_disruptions(cache, &budget, now, &mut plan);
-                let is_healthy = |pod: &&WorkloadPod<'_>| {
-                    pod.state.ready && !pod.deleting && !granted.contains_key(&*pod.object.header.name)
-                };
-                let healthy = pods.iter().filter(is_healthy).count() as i64;
-                status["currentHealthy"] = json!(healthy);
-                status["desiredHealthy"] = json!(desired);
-                status["expectedPods"] = json!(expected);
-                convert::set_unless_empty(&mut status, "disruptedPods", granted);
-                let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
-                (allowed, if allowed > 0 { "SufficientPods" } else { "InsufficientPods" }, String::new())
-            }
-        };
+        let mut event = pods.is_empty().then(|| EventText::normal("NoPods", "No matching pods found"));
+        let (allowed, reason, message) =
+            match expected_and_desired(cache, &budget, &pods, &scales, &mut event) {
+                Err(ExpectedCountError::NeedsScaleReads(requests)) => {
+                    return ReconcilePlan::from_actions(requests);
+                }
+                Err(ExpectedCountError::Failed(error)) => {
+                    let text = format!("Failed to calculate the number of expected pods: {error}");
+                    event = Some(EventText::warning("CalculateExpectedPodCountFailed", text));
+                    (0, "SyncFailed", error)
+                }
+                Ok((expected, desired)) => {
+                    let granted = pending_disruptions(cache, &budget, now, &mut plan);
+                    let is_healthy = |pod: &&WorkloadPod<'_>| {
+                        pod.state.ready && !pod.deleting && !granted.contains_key(&*pod.object.header.name)
+                    };
+                    let healthy = pods.iter().filter(is_healthy).count() as i64;
+                    status["currentHealthy"] = json!(healthy);
+                    status["desiredHealthy"] = json!(desired);
+                    status["expectedPods"] = json!(expected);
+                    convert::set_unless_empty(&mut status, "disruptedPods", granted);
+                    let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
+                    (allowed, if allowed > 0 { "SufficientPods" } else { "InsufficientPods" }, String::new())
+                }
+            };
         status["disruptionsAllowed"] = json!(allowed);
         status["observedGeneration"] = json!(budget.generation());
         let mut conditions = budget.get_array("status.conditions").to_vec();
@@ -153,9 +153,9 @@ impl Controller for DisruptionController {
         }
         status["conditions"] = Value::Array(conditions);
         if let Some(write) = convert::write_status(cache, key.resource, &budget, status) {
-            let regarding = convert::regarding(&cache.catalog().get(key.resource).gvk, object);
+            let regarding = convert::involved_object(&cache.catalog().get(key.resource).gvk, object);
             plan.push(write);
-            plan.actions.extend(note.map(|text| ReconcileAction::Event(regarding, text)));
+            plan.actions.extend(event.map(|text| ReconcileAction::Event(regarding, text)));
         }
         plan
     }
@@ -177,7 +177,7 @@ fn expected_and_desired(
     budget: &Document,
     pods: &[WorkloadPod<'_>],
     scales: &ScaleResponses,
-    note: &mut Option<EventText>,
+    event: &mut Option<EventText>,
 ) -> Result<(i64, i64), ExpectedCountError> {
     let (max_unavailable, min_available) =
         (budget.get("spec.maxUnavailable"), budget.get("spec.minAvailable"));
@@ -193,15 +193,15 @@ fn expected_and_desired(
              for these pods please set \".spec.minAvailable\" field of the PDB to an integer value.",
             budget.get("spec.selector").unwrap_or(&Value::Null)
         );
-        *note = Some(EventText::warning("UnmanagedPods", text));
+        *event = Some(EventText::warning("UnmanagedPods", text));
     }
     let expected = expected_scale(cache, budget.namespace(), pods, scales)?;
-    let share = |value| convert::int_or_percent(value, expected, true);
+    let resolve_count = |value| convert::int_or_percent(value, expected, true);
     Ok((
         expected,
-        share(max_unavailable)
+        resolve_count(max_unavailable)
             .map(|max_unavailable| (expected - max_unavailable).max(0))
-            .or(share(min_available))
+            .or(resolve_count(min_available))
             .unwrap_or(expected),
     ))
 }
@@ -215,7 +215,7 @@ fn expected_scale(
 ) -> Result<i64, ExpectedCountError> {
     let owners =
         pods.iter().filter_map(|pod| pod.object.controller().map(|owner| (&owner.uid, (owner, pod))));
-    let (mut sizes, mut paths) = (BTreeMap::new(), Vec::new());
+    let (mut replicas_by_owner, mut paths) = (BTreeMap::new(), Vec::new());
     for (mut owner, pod) in owners.collect::<BTreeMap<_, _>>().into_values() {
         let no_controller = || {
             ExpectedCountError::Failed(format!("found no controllers for pod {:?}", pod.object.header.name))
@@ -255,7 +255,7 @@ fn expected_scale(
                 None => None,
             }
         };
-        sizes.insert(
+        replicas_by_owner.insert(
             &owner.uid,
             replicas.and_then(|replicas| replicas.as_i64()).unwrap_or(0).clamp(0, i32::MAX.into()),
         );
@@ -265,7 +265,7 @@ fn expected_scale(
             paths.into_iter().map(|path| ReconcileAction::Read { path }).collect(),
         ));
     }
-    Ok(sizes.values().sum())
+    Ok(replicas_by_owner.values().sum())
 }
 
 /// Returns the entries of `status.disruptedPods` to keep: granted evictions that may still happen.
@@ -279,20 +279,20 @@ fn pending_disruptions(
         budget.get("status.disruptedPods").and_then(Value::as_object).cloned().unwrap_or_default();
     granted.retain(|name, since| {
         let pod = cache.get(res::PODS, budget.namespace(), name).filter(|pod| !cache.is_deleting(pod));
-        let (Some(pod), Some(since)) = (pod, convert::time(Some(since))) else { return false };
-        let left = DISRUPTION_TIMEOUT_SECONDS - convert::seconds_between(since, now.wall);
-        if left > 0 {
-            plan.requeue_within(Duration::from_secs(left.unsigned_abs()));
+        let (Some(pod), Some(since)) = (pod, convert::parse_time(Some(since))) else { return false };
+        let remaining_seconds = DISRUPTION_TIMEOUT_SECONDS - convert::seconds_between(since, now.wall);
+        if remaining_seconds > 0 {
+            plan.requeue_within(Duration::from_secs(remaining_seconds.unsigned_abs()));
         } else {
             let text = format!(
                 "Pod was expected by PDB {}/{} to be deleted but it wasn't",
                 budget.namespace(),
                 budget.name()
             );
-            let regarding = convert::regarding(&cache.catalog().get(res::PODS).gvk, pod);
+            let regarding = convert::involved_object(&cache.catalog().get(res::PODS).gvk, pod);
             plan.push(ReconcileAction::Event(regarding, EventText::warning("NotDeleted", text)));
         }
-        left > 0
+        remaining_seconds > 0
     });
     granted
 }
@@ -304,9 +304,10 @@ fn reset_stale_disruption_target(
 ) -> Option<ReconcilePlan> {
     let state =
         Some(cache.pod_state(pod)).filter(|state| !state.is_terminated() && !cache.is_deleting(pod))?;
-    let left = DISRUPTION_TIMEOUT_SECONDS - convert::seconds_between(state.disrupted_since?, now.wall);
-    if left > 0 {
-        return Some(ReconcilePlan::after(Duration::from_secs(left.unsigned_abs())));
+    let remaining_seconds =
+        DISRUPTION_TIMEOUT_SECONDS - convert::seconds_between(state.disrupted_since?, now.wall);
+    if remaining_seconds > 0 {
+        return Some(ReconcilePlan::after(Duration::from_secs(remaining_seconds.unsigned_abs())));
     }
     let pod = convert::document(cache.catalog().get(res::PODS), pod)?;
     let mut status = pod.status()?.clone();

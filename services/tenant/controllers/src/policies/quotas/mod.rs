@@ -98,7 +98,7 @@ impl Controller for ResourceQuotaController {
         let Some(mut quota) = convert::document(resource, object) else { return ReconcilePlan::empty() };
         let hard = quota.get("spec.hard").and_then(Value::as_object).cloned().unwrap_or_default();
         let counted: Vec<(&String, ResourceId)> =
-            hard.keys().filter_map(|name| Some((name, resource_of(cache.catalog(), name)?))).collect();
+            hard.keys().filter_map(|name| Some((name, charged_resource(cache.catalog(), name)?))).collect();
         if count.is_none()
             && !counted.is_empty()
             && let Some(until) = self.cooldown_until.get(key).filter(|until| **until > now.mono)
@@ -156,7 +156,7 @@ impl Controller for ResourceQuotaController {
 }
 
 /// Returns the resource whose objects are charged to the quota entry `name`.
-fn resource_of(catalog: &ResourceCatalog, name: &str) -> Option<ResourceId> {
+fn charged_resource(catalog: &ResourceCatalog, name: &str) -> Option<ResourceId> {
     let resource = match name {
         "cpu" | "memory" | "ephemeral-storage" => "pods",
         "services.nodeports" | "services.loadbalancers" => "services",

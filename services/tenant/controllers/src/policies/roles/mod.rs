@@ -55,17 +55,18 @@ impl Controller for ClusterRoleAggregationController {
         let resource = cache.catalog().get(res::CLUSTER_ROLES);
         let Some(mut document) = convert::document(resource, role) else { return ReconcilePlan::empty() };
         let selectors = document.get_array("aggregationRule.clusterRoleSelectors");
-        let selectors: Vec<_> = selectors.iter().filter_map(|item| convert::selector(Some(item))).collect();
-        let (mut rules, mut existing): (Vec<Value>, HashSet<Value>) = Default::default();
+        let selectors: Vec<_> =
+            selectors.iter().filter_map(|item| convert::parse_selector(Some(item))).collect();
+        let (mut rules, mut seen_rules): (Vec<Value>, HashSet<Value>) = Default::default();
         for selector in &selectors {
-            for other in cache.select(res::CLUSTER_ROLES, "", selector) {
-                if other.header.name == role.header.name {
+            for source_role in cache.select(res::CLUSTER_ROLES, "", selector) {
+                if source_role.header.name == role.header.name {
                     continue;
                 }
                 for rule in
-                    other.field("rules").and_then(|rules| rules.as_array().cloned()).unwrap_or_default()
+                    source_role.field("rules").and_then(|rules| rules.as_array().cloned()).unwrap_or_default()
                 {
-                    if existing.insert(rule.clone()) {
+                    if seen_rules.insert(rule.clone()) {
                         rules.push(rule);
                     }
                 }

@@ -81,9 +81,9 @@ impl Controller for LegacyTokenCleaner {
             .into_iter()
             .chain(invalid_since)
             .fold(secret.header.created.as_second(), i64::max);
-        let left = latest + PERIOD_SECONDS - now.wall.as_second();
-        if left > 0 {
-            return wait(left);
+        let remaining_seconds = latest + PERIOD_SECONDS - now.wall.as_second();
+        if remaining_seconds > 0 {
+            return wait(remaining_seconds);
         }
         // Search for the name in any field. A pod has many ways to refer to a Secret, and a false match only
         // keeps the token.
@@ -97,7 +97,7 @@ impl Controller for LegacyTokenCleaner {
         ReconcilePlan::from_actions(vec![match invalid_since {
             Some(_) => ReconcileAction::Delete(DeleteRequest {
                 resource_version,
-                ..convert::deletion(cache, res::SECRETS, secret)
+                ..convert::delete_request(cache, res::SECRETS, secret)
             }),
             None => ReconcileAction::Patch {
                 gvr: cache.catalog().get(res::SECRETS).gvr.clone(),

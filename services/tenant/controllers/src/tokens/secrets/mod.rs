@@ -72,7 +72,10 @@ impl Controller for TokenSecretController {
         let (response, listed_by) = (self.lookups.remove(key), self.deleted.remove(key));
         let Some(secret) = ObjectDraft::load(cache, key) else {
             return ReconcilePlan::from_actions(
-                listed_by.and_then(|account| unlist(cache, &account, &key.name)).into_iter().collect(),
+                listed_by
+                    .and_then(|account| remove_from_account(cache, &account, &key.name))
+                    .into_iter()
+                    .collect(),
             );
         };
         let Some(account) = account_of(secret.object).filter(|_| !cache.is_deleting(secret.object)) else {
@@ -82,13 +85,15 @@ impl Controller for TokenSecretController {
         if let Some(account) =
             cache.get_by_key(&account).filter(|account| uid_matches(&account.header.uid.to_string()))
         {
-            return ReconcilePlan::from_actions(self.fill(secret, &account.header).into_iter().collect());
+            return ReconcilePlan::from_actions(
+                self.populate_secret(secret, &account.header).into_iter().collect(),
+            );
         }
         // The ServiceAccount may be too new to be in the cache.
         let account_path = format!(
             "/api/v1/namespaces/{}/serviceaccounts/{}",
             key.namespace,
-            convert::escape(&account.name)
+            convert::percent_encode(&account.name)
         );
         let is_deleted = match response {
             Some(ActionResult::Read { path, response }) if path == account_path => match response {
@@ -106,7 +111,7 @@ impl Controller for TokenSecretController {
         let resource_version = Some(secret.resource_version().to_owned());
         ReconcilePlan::from_actions(vec![ReconcileAction::Delete(DeleteRequest {
             resource_version,
-            ..convert::deletion(cache, res::SECRETS, secret.object)
+            ..convert::delete_request(cache, res::SECRETS, secret.object)
         })])
     }
 
@@ -121,8 +126,12 @@ impl TokenSecretController {
         TokenSecretController { signer, root_ca_pem: root_ca_pem.to_owned(), secrets, lookups, deleted }
     }
 
-    fn fill(&self, mut secret: ObjectDraft<'_>, account: &ObjectHeader) -> Option<ReconcileAction> {
-        let before = secret.get("data").cloned();
+    fn populate_secret(
+        &self,
+        mut secret: ObjectDraft<'_>,
+        account: &ObjectHeader,
+    ) -> Option<ReconcileAction> {
+        let old_data = secret.get("data").cloned();
         if secret.text("data.token").is_empty() {
             let token = self.signer.as_ref()?(account, secret.name())?;
             secret.set("data.token", BASE64.encode(token));
@@ -132,13 +141,13 @@ impl TokenSecretController {
         }
         secret.object_mut("data").insert("ca.crt".to_owned(), BASE64.encode(&self.root_ca_pem).into());
         secret.annotate(ACCOUNT_UID, &account.uid.to_string());
-        (secret.get("data") != before.as_ref()).then(|| secret.update())
+        (secret.get("data") != old_data.as_ref()).then(|| secret.update())
     }
 }
 
 /// Removes a deleted token from its ServiceAccount's `secrets`. This is not retried, because a stale name is
 /// harmless.
-fn unlist(cache: &InformerCache, account: &ObjectKey, secret: &str) -> Option<ReconcileAction> {
+fn remove_from_account(cache: &InformerCache, account: &ObjectKey, secret: &str) -> Option<ReconcileAction> {
     let mut account = ObjectDraft::load(cache, account)?;
     let listed = account.get_mut("secrets")?.as_array_mut()?;
     listed.remove(listed.iter().position(|item| item["name"] == secret)?);

@@ -93,9 +93,9 @@ impl Controller for AttachDetachController {
     }
 
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
-        let before = self.unused_since.remove(key).unwrap_or_default();
-        let Some(device) = self.observe(cache, key) else { return ReconcilePlan::empty() };
-        let (plan, unused_since) = device.plan(cache, &before, now.mono);
+        let previous_unused_since = self.unused_since.remove(key).unwrap_or_default();
+        let Some(device) = self.observe_device(cache, key) else { return ReconcilePlan::empty() };
+        let (plan, unused_since) = device.plan(cache, &previous_unused_since, now.mono);
         if !unused_since.is_empty() {
             self.unused_since.insert(key.clone(), unused_since);
         }
@@ -104,7 +104,7 @@ impl Controller for AttachDetachController {
 }
 
 impl AttachDetachController {
-    fn observe<'a>(&self, cache: &InformerCache, key: &'a ObjectKey) -> Option<CsiDevice<'a>> {
+    fn observe_device<'a>(&self, cache: &InformerCache, key: &'a ObjectKey) -> Option<CsiDevice<'a>> {
         let (driver, handle) = key.name.strip_prefix(CSI_DEVICE_PREFIX)?.split_once('^')?;
         let needs_attachment = cache
             .get(res::CSI_DRIVERS, "", driver)
@@ -112,18 +112,21 @@ impl AttachDetachController {
             .is_none_or(|required| required != false);
         let mut nodes: BTreeMap<Arc<str>, Option<DesiredAttachment>> =
             self.nodes.referrers(key).map(|node| (node.name, None)).collect();
-        for at in self.volumes.referrers(key) {
-            let attachments = self.attachments.referrers(&at);
+        for volume_key in self.volumes.referrers(key) {
+            let attachments = self.attachments.referrers(&volume_key);
             for node in attachments
                 .filter_map(|item| key_from_field(cache.get_by_key(&item)?, "spec.nodeName", res::NODES))
             {
                 nodes.entry(node.name).or_default();
             }
-            let Some(volume) = ObjectDraft::load(cache, &at).filter(|_| needs_attachment) else { continue };
+            let Some(volume) = ObjectDraft::load(cache, &volume_key).filter(|_| needs_attachment) else {
+                continue;
+            };
             let modes = volume.get_array("spec.accessModes");
             let is_shared = modes.iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany");
-            for (node, pod) in self.users(cache, &volume).unwrap_or_default() {
-                let desired = || DesiredAttachment { volume: at.name.clone(), is_shared, pods: Vec::new() };
+            for (node, pod) in self.pods_using(cache, &volume).unwrap_or_default() {
+                let desired =
+                    || DesiredAttachment { volume: volume_key.name.clone(), is_shared, pods: Vec::new() };
                 nodes.entry(node).or_default().get_or_insert_with(desired).pods.push(pod);
             }
         }
@@ -131,14 +134,18 @@ impl AttachDetachController {
     }
 
     /// Returns the pods that currently need a volume, as (node, pod) pairs.
-    fn users(&self, cache: &InformerCache, volume: &ObjectDraft<'_>) -> Option<Vec<(Arc<str>, ObjectKey)>> {
-        let at = claim_of(volume.object)?;
-        let claim = ObjectDraft::load(cache, &at).filter(|claim| {
+    fn pods_using(
+        &self,
+        cache: &InformerCache,
+        volume: &ObjectDraft<'_>,
+    ) -> Option<Vec<(Arc<str>, ObjectKey)>> {
+        let claim_key = claim_of(volume.object)?;
+        let claim = ObjectDraft::load(cache, &claim_key).filter(|claim| {
             claim.uid() == volume.text("spec.claimRef.uid") && claim.text("spec.volumeName") == volume.name()
         })?;
-        let users = self.pods.referrers(&at).filter_map(|key| {
+        let users = self.pods.referrers(&claim_key).filter_map(|key| {
             let pod = cache.get_by_key(&key).filter(|pod| !PodView::from_object(pod).is_terminated())?;
-            let uses = ClaimUse::all(pod).iter().any(|used| used.refers_to(pod, claim.object));
+            let uses = ClaimUse::all(pod).iter().any(|claim_use| claim_use.refers_to(pod, claim.object));
             Some((cache.node_of(pod).filter(|_| uses)?.clone(), key))
         });
         Some(users.collect())

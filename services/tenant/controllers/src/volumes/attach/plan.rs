@@ -42,16 +42,17 @@ pub(super) struct DesiredAttachment {
 }
 
 impl CsiDevice<'_> {
-    /// Returns the plan and the updated version of `before`.
+    /// Returns the plan and the updated version of `previous`, which records since when each node has not
+    /// needed the device.
     pub fn plan(
         &self,
         cache: &InformerCache,
-        before: &UnusedSince,
+        previous: &UnusedSince,
         now: Duration,
     ) -> (ReconcilePlan, UnusedSince) {
         let (mut plan, mut unused_since) = (ReconcilePlan::empty(), UnusedSince::new());
         // A terminating attachment still counts. The driver has detached only when the object is removed.
-        let mut holder = self.nodes.keys().find(|node| self.attachment(cache, node).is_some());
+        let mut attached_node = self.nodes.keys().find(|node| self.attachment(cache, node).is_some());
         for (name, desired) in &self.nodes {
             let node = ObjectDraft::load_by_name(cache, res::NODES, name);
             if node.as_ref().is_some_and(|node| node.annotation(CONTROLLER_MANAGED_ANNOTATION).is_none()) {
@@ -61,10 +62,10 @@ impl CsiDevice<'_> {
             let exists = attachment.is_some();
             match (attachment.filter(|item| !cache.is_deleting(item.object)), desired, node) {
                 (Some(attachment), Some(desired), Some(node)) => {
-                    plan.actions.extend(self.report(cache, &attachment, desired, node));
+                    plan.actions.extend(self.report_attach_result(cache, &attachment, desired, node));
                 }
                 (Some(attachment), _, node) => {
-                    let since = before.get(name).copied().unwrap_or(now);
+                    let since = previous.get(name).copied().unwrap_or(now);
                     unused_since.insert(name.clone(), since);
                     self.detach(cache, &attachment, node, now.saturating_sub(since), &mut plan);
                 }
@@ -73,13 +74,15 @@ impl CsiDevice<'_> {
                         plan.push(node.update_status());
                     }
                     let Some(desired) = desired.as_ref().filter(|_| !exists) else { continue };
-                    if let Some(holder) = holder.filter(|_| !desired.is_shared) {
+                    if let Some(attached_node) = attached_node.filter(|_| !desired.is_shared) {
                         plan.actions.extend(
-                            desired.pod_events(cache, |pod| self.multi_attach_event(desired, holder, pod)),
+                            desired.pod_events(cache, |pod| {
+                                self.multi_attach_event(desired, attached_node, pod)
+                            }),
                         );
                         continue;
                     }
-                    holder = Some(name);
+                    attached_node = Some(name);
                     let attachment = json!({
                         "metadata": {"name": self.attachment_name(name)},
                         "spec": {"attacher": self.driver, "nodeName": name, "source": {"persistentVolumeName": desired.volume}},
@@ -93,7 +96,7 @@ impl CsiDevice<'_> {
     }
 
     /// Propagates the attacher's result to the Node status and to Events on the pods.
-    fn report(
+    fn report_attach_result(
         &self,
         cache: &InformerCache,
         attachment: &ObjectDraft<'_>,
@@ -124,11 +127,11 @@ impl CsiDevice<'_> {
         cache: &InformerCache,
         attachment: &ObjectDraft<'_>,
         node: Option<ObjectDraft<'_>>,
-        waited: Duration,
+        unused_for: Duration,
         plan: &mut ReconcilePlan,
     ) {
         let may_be_mounted = node.as_ref().is_none_or(|node| {
-            node.get_array("status.volumesInUse").iter().any(|used| used == self.name)
+            node.get_array("status.volumesInUse").iter().any(|device_name| device_name == self.name)
                 && !node.get_array("spec.taints").iter().any(|taint| taint["key"] == OUT_OF_SERVICE)
         });
         if may_be_mounted {
@@ -138,8 +141,8 @@ impl CsiDevice<'_> {
             if ready.is_some_and(|ready| ready["status"] == "True") {
                 return;
             }
-            if waited < UNMOUNT_TIMEOUT {
-                return plan.requeue_within(UNMOUNT_TIMEOUT - waited);
+            if unused_for < UNMOUNT_TIMEOUT {
+                return plan.requeue_within(UNMOUNT_TIMEOUT - unused_for);
             }
         }
         // Write the status even if it is unchanged. The write conflicts if the kubelet has started using the
@@ -148,7 +151,11 @@ impl CsiDevice<'_> {
             self.set_attached(&mut node, false);
             plan.push(node.update_status());
         }
-        plan.push(ReconcileAction::Delete(convert::deletion(cache, res::ATTACHMENTS, attachment.object)));
+        plan.push(ReconcileAction::Delete(convert::delete_request(
+            cache,
+            res::ATTACHMENTS,
+            attachment.object,
+        )));
     }
 
     /// Returns the Multi-Attach Event for `pod`. Pods in other namespaces are only counted, so that their
@@ -156,10 +163,14 @@ impl CsiDevice<'_> {
     fn multi_attach_event(
         &self,
         desired: &DesiredAttachment,
-        holder: &str,
+        attached_node: &str,
         pod: &ObjectDraft<'_>,
     ) -> ReconcileAction {
-        let users = self.nodes.get(holder).and_then(Option::as_ref).map_or(&[][..], |held| &held.pods);
+        let users = self
+            .nodes
+            .get(attached_node)
+            .and_then(Option::as_ref)
+            .map_or(&[][..], |attachment| &attachment.pods);
         let same_namespace =
             users.iter().take(MAX_PODS_PER_EVENT).filter(|user| *user.namespace == *pod.namespace());
         let same_namespace: Vec<&str> = same_namespace.map(|user| &*user.name).collect();

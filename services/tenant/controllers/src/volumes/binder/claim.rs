@@ -111,17 +111,17 @@ impl PersistentVolumeBinder {
         claim: &ObjectDraft<'_>,
         requested: &VolumeProperties,
     ) -> Option<ObjectDraft<'a>> {
-        let selector = convert::selector(claim.get("spec.selector"));
+        let selector = convert::parse_selector(claim.get("spec.selector"));
         let is_selected = |key: &ObjectKey| {
             selector.as_ref().is_none_or(|selector| {
-                cache.get_by_key(key).is_some_and(|item| selector.matches(&item.header.labels))
+                cache.get_by_key(key).is_some_and(|volume| selector.matches(&volume.header.labels))
             })
         };
-        let fitting = self
+        let candidates = self
             .available
             .iter()
             .filter(|(key, offer)| offer.mismatch(requested).is_none() && is_selected(key));
-        ObjectDraft::load(cache, fitting.min_by_key(|(_, offer)| offer.best_fit_key())?.0)
+        ObjectDraft::load(cache, candidates.min_by_key(|(_, offer)| offer.best_fit_key())?.0)
     }
 
     fn wait_for_pod(&self, key: &ObjectKey, claim: &ObjectDraft<'_>) -> ReconcileAction {
@@ -218,19 +218,19 @@ fn bind(mut claim: ObjectDraft<'_>, mut volume: ObjectDraft<'_>) -> Vec<Reconcil
         claim.annotate(BIND_COMPLETED, "yes");
         return vec![claim.update()];
     }
-    let before = claim.status().cloned();
-    let mut copied = vec![("spec.accessModes", "status.accessModes")];
+    let old_status = claim.status().cloned();
+    let mut copied_fields = vec![("spec.accessModes", "status.accessModes")];
     // After binding, the resizer owns these two fields, because it knows when the file system has been
     // resized.
     if claim.text("status.phase") != "Bound" {
-        copied.push(("spec.capacity", "status.capacity"));
-        copied.push(("spec.volumeAttributesClassName", "status.currentVolumeAttributesClassName"));
+        copied_fields.push(("spec.capacity", "status.capacity"));
+        copied_fields.push(("spec.volumeAttributesClassName", "status.currentVolumeAttributesClassName"));
     }
-    for (from, to) in copied {
+    for (from, to) in copied_fields {
         if let Some(value) = volume.get(from) {
             claim.set(to, value.clone());
         }
     }
     claim.set("status.phase", "Bound");
-    if claim.status() == before.as_ref() { Vec::new() } else { vec![claim.update_status()] }
+    if claim.status() == old_status.as_ref() { Vec::new() } else { vec![claim.update_status()] }
 }

@@ -34,7 +34,7 @@ impl VolumeProperties {
             (self.is_block == requested.is_block, "incompatible volumeMode"),
             (self.access_modes.is_superset(&requested.access_modes), "incompatible accessMode"),
         ];
-        checks.into_iter().find(|(holds, _)| !holds).map(|(_, message)| message)
+        checks.into_iter().find(|(passed, _)| !passed).map(|(_, message)| message)
     }
 
     /// Returns a sort key that prefers fewer access modes and then smaller sizes, which leaves the other
@@ -43,12 +43,12 @@ impl VolumeProperties {
         (self.access_modes.len(), self.size)
     }
 
-    fn read(object: &ObjectDraft<'_>, size: &str) -> VolumeProperties {
+    fn read(object: &ObjectDraft<'_>, size_path: &str) -> VolumeProperties {
         let modes = object.get_array("spec.accessModes").iter();
         VolumeProperties {
             class: class_of(object).unwrap_or_default().to_owned(),
             is_block: object.text("spec.volumeMode") == "Block",
-            size: object.quantity(size),
+            size: object.quantity(size_path),
             attributes_class: object.text("spec.volumeAttributesClassName").to_owned(),
             access_modes: modes.filter_map(|mode| mode.as_str().map(str::to_owned)).collect(),
         }

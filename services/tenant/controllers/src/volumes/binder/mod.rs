@@ -89,9 +89,9 @@ impl Controller for PersistentVolumeBinder {
                 self.available.remove(&key);
                 if let Some(volume) = ObjectDraft::load(cache, &key).filter(volume::is_available) {
                     let offer = VolumeProperties::from_volume(&volume);
-                    let served =
+                    let satisfied_claims =
                         self.unbound.iter().filter(|(_, requested)| offer.mismatch(requested).is_none());
-                    served.for_each(|(claim, _)| enqueue(claim.clone()));
+                    satisfied_claims.for_each(|(claim, _)| enqueue(claim.clone()));
                     self.available.insert(key.clone(), offer);
                 }
                 let claims =
@@ -100,13 +100,16 @@ impl Controller for PersistentVolumeBinder {
             }
             res::STORAGE_CLASSES => self.unbound.keys().cloned().for_each(enqueue),
             _ => {
-                let named = self.unscheduled.update(change, |pod| {
+                let referenced_claims = self.unscheduled.update(change, |pod| {
                     let claims = claims_of(pod);
-                    let waits =
+                    let is_unscheduled =
                         !claims.is_empty() && key_from_field(pod, "spec.nodeName", res::NODES).is_none();
-                    if waits { claims } else { Vec::new() }
+                    if is_unscheduled { claims } else { Vec::new() }
                 });
-                named.into_iter().filter(|claim| self.unbound.contains_key(claim)).for_each(enqueue);
+                referenced_claims
+                    .into_iter()
+                    .filter(|claim| self.unbound.contains_key(claim))
+                    .for_each(enqueue);
             }
         }
     }

@@ -4,12 +4,12 @@ use super::*;
 use crate::test_fixture::{ControllerFixture, merged};
 
 fn claim(spec: Value) -> Value {
-    let usual = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Gi"}}});
-    json!({"spec": merged(usual, spec), "status": {"phase": "Pending"}})
+    let defaults = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Gi"}}});
+    json!({"spec": merged(defaults, spec), "status": {"phase": "Pending"}})
 }
 fn volume(spec: Value) -> Value {
-    let usual = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "2Gi"}});
-    json!({"spec": merged(usual, spec), "status": {"phase": "Available"}})
+    let defaults = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "2Gi"}});
+    json!({"spec": merged(defaults, spec), "status": {"phase": "Available"}})
 }
 /// Creates the claim `c` and the volume `v`.
 fn pair(claim_spec: Value, volume_spec: Value) -> ControllerFixture<PersistentVolumeBinder> {

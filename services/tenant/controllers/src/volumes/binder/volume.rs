@@ -76,8 +76,8 @@ fn follow_claim(mut volume: ObjectDraft<'_>, claim: &ObjectDraft<'_>) -> Vec<Rec
             release(volume)
         }
         _ => {
-            let is_ours = volume.remove_annotation(BOUND_BY_CONTROLLER);
-            volume.remove(if is_ours { "spec.claimRef" } else { "spec.claimRef.uid" });
+            let was_bound_by_controller = volume.remove_annotation(BOUND_BY_CONTROLLER);
+            volume.remove(if was_bound_by_controller { "spec.claimRef" } else { "spec.claimRef.uid" });
             vec![volume.update()]
         }
     }

@@ -43,12 +43,14 @@ impl Controller for EphemeralVolumeController {
         enqueue: &mut dyn FnMut(ObjectKey),
     ) {
         // A pod's volumes are immutable, and only the existence of a claim matters.
-        let is_same = change.old.is_some_and(|old| old.header.uid == change.object.header.uid);
-        if change.kind == ChangeKind::Modified && is_same {
+        let is_same_object = change.old.is_some_and(|old| old.header.uid == change.object.header.uid);
+        if change.kind == ChangeKind::Modified && is_same_object {
             return;
         }
         let claims = |pod: &Object| {
-            ClaimUse::all(pod).into_iter().filter_map(|used| used.template.and(Some(used.claim)))
+            ClaimUse::all(pod)
+                .into_iter()
+                .filter_map(|claim_use| claim_use.template.and(Some(claim_use.claim)))
         };
         if change.resource == res::CLAIMS {
             self.pods.referrers(&ObjectKey::for_object(res::CLAIMS, change.object)).for_each(enqueue);
@@ -61,16 +63,16 @@ impl Controller for EphemeralVolumeController {
         let mut plan = ReconcilePlan::empty();
         let Some(pod) = cache.get_by_key(key).filter(|pod| !cache.is_deleting(pod)) else { return plan };
         let gvk = &cache.catalog().get(res::PODS).gvk;
-        let regarding = convert::regarding(gvk, pod);
-        for used in ClaimUse::all(pod) {
-            let Some(template) = &used.template else { continue };
-            let ObjectKey { namespace, name, .. } = &used.claim;
+        let regarding = convert::involved_object(gvk, pod);
+        for claim_use in ClaimUse::all(pod) {
+            let Some(template) = &claim_use.template else { continue };
+            let ObjectKey { namespace, name, .. } = &claim_use.claim;
             let volume = &name[key.name.len() + 1..];
             let warning = |message| {
                 EventText::warning("FailedBinding", format!("ephemeral volume {volume}: {message}"))
             };
-            match cache.get_by_key(&used.claim) {
-                Some(claim) if used.refers_to(pod, claim) => {}
+            match cache.get_by_key(&claim_use.claim) {
+                Some(claim) if claim_use.refers_to(pod, claim) => {}
                 Some(_) => {
                     let pod = format!("{namespace}/{}", key.name);
                     let message =

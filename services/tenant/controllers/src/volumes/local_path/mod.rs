@@ -43,9 +43,9 @@ const CLASS_CREATION_DELAY_SECONDS: i64 = 3;
 #[derive(Default)]
 pub struct LocalPathProvisioner {
     /// This provisioner's volumes by node.
-    volumes: ReferenceIndex,
+    volumes_by_node: ReferenceIndex,
     /// This provisioner's volumes by claim.
-    claimed: ReferenceIndex,
+    volumes_by_claim: ReferenceIndex,
     /// For each volume, when its node was first observed to have failed to remove it.
     failed_at: BTreeMap<ObjectKey, Duration>,
 }
@@ -67,14 +67,14 @@ impl Controller for LocalPathProvisioner {
     ) {
         let key = ObjectKey::for_object(change.resource, change.object);
         match change.resource {
-            res::CLAIMS => self.claimed.referrers(&key).chain([key]).for_each(enqueue),
+            res::CLAIMS => self.volumes_by_claim.referrers(&key).chain([key]).for_each(enqueue),
             res::STORAGE_CLASSES => {
                 let unbound = cache.all(res::CLAIMS).filter(|claim| !body_contains(claim, "\"volumeName\""));
                 unbound.for_each(|claim| enqueue(ObjectKey::for_object(res::CLAIMS, claim)));
             }
             res::VOLUMES => {
-                self.claimed.update(change, |volume| node_of(volume).and_then(|_| claim_of(volume)));
-                let nodes = self.volumes.update(change, node_of);
+                self.volumes_by_claim.update(change, |volume| node_of(volume).and_then(|_| claim_of(volume)));
+                let nodes = self.volumes_by_node.update(change, node_of);
                 if !nodes.is_empty() {
                     nodes.into_iter().chain(claim_of(change.object)).chain([key]).for_each(enqueue);
                 }
@@ -84,7 +84,7 @@ impl Controller for LocalPathProvisioner {
                 if change.kind == ChangeKind::Deleted
                     || versions.any(|node| body_contains(node, reclaim::REQUEST_PREFIX))
                 {
-                    self.volumes.referrers(&key).chain([key]).for_each(enqueue);
+                    self.volumes_by_node.referrers(&key).chain([key]).for_each(enqueue);
                 }
             }
         }
@@ -130,9 +130,10 @@ fn plan_claim(cache: &InformerCache, claim: ObjectDraft<'_>, now: ClockReading) 
     if !needs_class {
         return ReconcilePlan::from_actions(provision(cache, claim));
     }
-    let left = CLASS_CREATION_DELAY_SECONDS - convert::seconds_between(claim.object.header.created, now.wall);
-    if left > 0 {
-        return ReconcilePlan::after(Duration::from_secs(left.unsigned_abs()));
+    let remaining_seconds =
+        CLASS_CREATION_DELAY_SECONDS - convert::seconds_between(claim.object.header.created, now.wall);
+    if remaining_seconds > 0 {
+        return ReconcilePlan::after(Duration::from_secs(remaining_seconds.unsigned_abs()));
     }
     let class = json!({
         "metadata": {"name": STORAGE_CLASS, "annotations": {IS_DEFAULT_CLASS: has_no_class.to_string()}},
@@ -154,12 +155,12 @@ fn provision(cache: &InformerCache, mut claim: ObjectDraft<'_>) -> Vec<Reconcile
     {
         return Vec::new();
     }
-    let refuse = |cause: &str| {
+    let provisioning_failed = |cause: &str| {
         let message = format!("failed to provision volume with StorageClass {:?}: {cause}", class.name());
         vec![claim.warning_event("ProvisioningFailed", message)]
     };
-    if let Some(cause) = unsupported(&claim, &class) {
-        return refuse(cause);
+    if let Some(cause) = unsupported_reason(&claim, &class) {
+        return provisioning_failed(cause);
     }
     let Some(selected) = claim.annotation(SELECTED_NODE) else { return Vec::new() };
     let Some(node) = cache.get(res::NODES, "", selected) else {
@@ -168,7 +169,7 @@ fn provision(cache: &InformerCache, mut claim: ObjectDraft<'_>) -> Vec<Reconcile
         return vec![claim.update()];
     };
     let Some(hostname) = node.header.labels.get(HOSTNAME) else {
-        return refuse(&format!("node {selected} has no label {HOSTNAME}"));
+        return provisioning_failed(&format!("node {selected} has no label {HOSTNAME}"));
     };
     let term = json!({"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": [hostname]}]});
     let volume = json!({
@@ -185,12 +186,13 @@ fn provision(cache: &InformerCache, mut claim: ObjectDraft<'_>) -> Vec<Reconcile
             "storageClassName": class.name(),
         },
     });
-    let done = claim.normal_event("ProvisioningSucceeded", format!("Successfully provisioned volume {name}"));
-    vec![create(cache, res::VOLUMES, volume), done]
+    let success_event =
+        claim.normal_event("ProvisioningSucceeded", format!("Successfully provisioned volume {name}"));
+    vec![create(cache, res::VOLUMES, volume), success_event]
 }
 
-fn unsupported(claim: &ObjectDraft<'_>, class: &ObjectDraft<'_>) -> Option<&'static str> {
-    let has = |path: &str| claim.get(path).is_some_and(Value::is_object);
+fn unsupported_reason(claim: &ObjectDraft<'_>, class: &ObjectDraft<'_>) -> Option<&'static str> {
+    let has_field = |path: &str| claim.get(path).is_some_and(Value::is_object);
     let is_shared = |mode: &Value| mode == "ReadWriteMany" || mode == "ReadOnlyMany";
     let checks = [
         (
@@ -202,8 +204,8 @@ fn unsupported(claim: &ObjectDraft<'_>, class: &ObjectDraft<'_>) -> Option<&'sta
             "only ReadWriteOnce and ReadWriteOncePod are supported",
         ),
         (claim.text("spec.volumeMode") == "Block", "volumeMode Block is not supported"),
-        (has("spec.selector"), "a selector is not supported"),
-        (has("spec.dataSource") || has("spec.dataSourceRef"), "a data source is not supported"),
+        (has_field("spec.selector"), "a selector is not supported"),
+        (has_field("spec.dataSource") || has_field("spec.dataSourceRef"), "a data source is not supported"),
         (
             !claim.text("spec.volumeAttributesClassName").is_empty(),
             "a VolumeAttributesClass is not supported",

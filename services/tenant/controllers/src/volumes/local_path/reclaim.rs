@@ -45,7 +45,7 @@ pub(super) fn plan(
             ])
         };
         match node.annotation(&key) {
-            None if requests(&node).count() < MAX_REQUESTS_PER_NODE => return request_removal(),
+            None if removal_requests(&node).count() < MAX_REQUESTS_PER_NODE => return request_removal(),
             Some("deleted") => {}
             // The request stays on the Node after the volume is deleted, so there is no need to wait for the
             // node.
@@ -65,7 +65,7 @@ pub(super) fn plan(
         let resource_version = Some(volume.resource_version().to_owned());
         plan.push(ReconcileAction::Delete(DeleteRequest {
             resource_version,
-            ..convert::deletion(cache, res::VOLUMES, volume.object)
+            ..convert::delete_request(cache, res::VOLUMES, volume.object)
         }));
     } else if volume.is_deleting()
         && volume.text("status.phase") != "Bound"
@@ -79,11 +79,12 @@ pub(super) fn plan(
 /// Removes obsolete annotations from a Node: responses for deleted volumes, and requests for volumes that
 /// must be kept.
 pub(super) fn prune_requests(cache: &InformerCache, node: &ObjectDraft<'_>) -> ReconcilePlan {
-    let obsolete =
-        requests(node).filter(|(name, state)| match ObjectDraft::load_by_name(cache, res::VOLUMES, name) {
+    let obsolete = removal_requests(node).filter(|(name, state)| {
+        match ObjectDraft::load_by_name(cache, res::VOLUMES, name) {
             Some(volume) => !is_to_be_removed(cache, &volume),
             None => *state != "delete",
-        });
+        }
+    });
     let removed: Map<String, Value> =
         obsolete.map(|(name, _)| (format!("{REQUEST_PREFIX}{name}"), Value::Null)).collect();
     if removed.is_empty() {
@@ -97,18 +98,20 @@ pub(super) fn prune_requests(cache: &InformerCache, node: &ObjectDraft<'_>) -> R
 /// from `claimRef`, by naming another claim there, or by restoring its claim. The phase lags behind such a
 /// change, so it is not checked alone.
 fn is_to_be_removed(cache: &InformerCache, volume: &ObjectDraft<'_>) -> bool {
-    let holds = |claim: ObjectDraft<'_>| {
+    let still_uses_volume = |claim: ObjectDraft<'_>| {
         claim.uid() == volume.text("spec.claimRef.uid")
             && ["", volume.name()].contains(&claim.text("spec.volumeName"))
     };
     volume.text("status.phase") == "Released"
         && volume.text("spec.persistentVolumeReclaimPolicy") == "Delete"
         && !volume.text("spec.claimRef.uid").is_empty()
-        && !claim_of(volume.object).and_then(|claim| ObjectDraft::load(cache, &claim)).is_some_and(holds)
+        && !claim_of(volume.object)
+            .and_then(|claim| ObjectDraft::load(cache, &claim))
+            .is_some_and(still_uses_volume)
 }
 
 /// Returns the Node's removal requests as (volume name, state).
-fn requests<'a>(node: &'a ObjectDraft<'_>) -> impl Iterator<Item = (&'a str, &'a str)> {
+fn removal_requests<'a>(node: &'a ObjectDraft<'_>) -> impl Iterator<Item = (&'a str, &'a str)> {
     let annotations = node.get("metadata.annotations").and_then(Value::as_object).into_iter().flatten();
     annotations.filter_map(|(key, state)| Some((key.strip_prefix(REQUEST_PREFIX)?, state.as_str()?)))
 }

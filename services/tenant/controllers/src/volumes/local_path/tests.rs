@@ -50,7 +50,7 @@ fn set_removal_state(fixture: &mut ControllerFixture<LocalPathProvisioner>, stat
 fn creates_class_only_for_claim_without_other_storage() {
     // Columns: the claim's class, another existing object, the expected default annotation of the created
     // class.
-    for (class, besides, is_default) in [
+    for (class, other_resource, is_default) in [
         (None, None, Some("true")),
         (Some(STORAGE_CLASS), Some(res::STORAGE_CLASSES), Some("false")),
         (Some(""), None, None),
@@ -59,7 +59,7 @@ fn creates_class_only_for_claim_without_other_storage() {
     ] {
         let mut fixture = ControllerFixture::new(LocalPathProvisioner::default());
         fixture.put(res::CLAIMS, "c", json!({"spec": {"storageClassName": class}}));
-        besides.into_iter().for_each(|resource| fixture.put(resource, "own", json!({})));
+        other_resource.into_iter().for_each(|resource| fixture.put(resource, "own", json!({})));
         fixture.advance(2);
         assert_eq!(
             fixture.reconcile(res::CLAIMS, "c"),
@@ -67,8 +67,8 @@ fn creates_class_only_for_claim_without_other_storage() {
         );
         fixture.advance(1);
         fixture.reconcile(res::CLAIMS, "c");
-        let made = fixture.read(res::STORAGE_CLASSES, STORAGE_CLASS);
-        assert_eq!(made["metadata"]["annotations"][IS_DEFAULT_CLASS].as_str(), is_default, "{class:?}");
+        let created = fixture.read(res::STORAGE_CLASSES, STORAGE_CLASS);
+        assert_eq!(created["metadata"]["annotations"][IS_DEFAULT_CLASS].as_str(), is_default, "{class:?}");
     }
 }
 

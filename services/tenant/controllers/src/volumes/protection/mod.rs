@@ -98,7 +98,7 @@ impl Controller for StorageProtectionController {
     ) {
         if change.resource == self.protected_resource() {
             let header = &change.object.header;
-            let protected = header.finalizers.iter().any(|item| &**item == self.finalizer());
+            let protected = header.finalizers.iter().any(|finalizer| &**finalizer == self.finalizer());
             if change.kind != ChangeKind::Deleted && protected == header.deleting_since.is_some() {
                 enqueue(ObjectKey::for_object(change.resource, change.object));
             }
@@ -111,7 +111,7 @@ impl Controller for StorageProtectionController {
         let users =
             change.old.into_iter().chain((change.kind == ChangeKind::Deleted).then_some(change.object));
         for user in users {
-            let used = match self.0 {
+            let referenced = match self.0 {
                 ProtectedKind::Claims => claims_of(user),
                 ProtectedKind::Volumes => continue,
                 ProtectedKind::AttributesClasses => classes_of(user)
@@ -119,7 +119,7 @@ impl Controller for StorageProtectionController {
                     .map(|name| ObjectKey::new(self.protected_resource(), "", name))
                     .collect(),
             };
-            for key in used {
+            for key in referenced {
                 if cache.get_by_key(&key).is_some_and(|object| object.header.deleting_since.is_some()) {
                     enqueue(key);
                 }
@@ -130,13 +130,14 @@ impl Controller for StorageProtectionController {
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
         let Some(object) = cache.get_by_key(key) else { return ReconcilePlan::empty() };
         let deleting = object.header.deleting_since.is_some();
-        let mut finalizers: Vec<&str> = object.header.finalizers.iter().map(|item| &**item).collect();
+        let mut finalizers: Vec<&str> =
+            object.header.finalizers.iter().map(|finalizer| &**finalizer).collect();
         let protected = finalizers.contains(&self.finalizer());
         if protected != deleting || (deleting && self.in_use(cache, object)) {
             return ReconcilePlan::empty();
         }
         if deleting {
-            finalizers.retain(|item| *item != self.finalizer());
+            finalizers.retain(|finalizer| *finalizer != self.finalizer());
         } else {
             finalizers.push(self.finalizer());
         }
@@ -154,10 +155,11 @@ impl Controller for StorageProtectionController {
 /// Returns true if the pod blocks the claim's deletion. A pod that has shut down does not block the claims of
 /// its ephemeral volumes, because with foreground deletion it waits for them.
 fn blocks_deletion(pod: &Object, claim: &Object) -> bool {
-    let is_shut_down = || pod.field("metadata.deletionGracePeriodSeconds").is_some_and(|left| left == 0);
+    let is_shut_down =
+        || pod.field("metadata.deletionGracePeriodSeconds").is_some_and(|seconds| seconds == 0);
     ClaimUse::all(pod)
         .iter()
-        .any(|used| used.refers_to(pod, claim) && !(used.template.is_some() && is_shut_down()))
+        .any(|claim_use| claim_use.refers_to(pod, claim) && !(claim_use.template.is_some() && is_shut_down()))
 }
 
 /// Returns the names of the requested, current and target VolumeAttributesClass of a claim or volume.

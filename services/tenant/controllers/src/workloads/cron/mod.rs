@@ -60,12 +60,12 @@ impl Controller for CronJobController {
         // does not.
         let jobs = jobs.filter(|job| job.header.deleting_since.is_some() || !cache.is_deleting(job));
         let jobs = jobs.map(|job| (job, terminal_condition(job).map(|(condition, _)| condition))).collect();
-        let regarding = convert::regarding(&cache.catalog().get(key.resource).gvk, object);
+        let regarding = convert::involved_object(&cache.catalog().get(key.resource).gvk, object);
         let sync = CronJobSync { cache, object, cron, regarding, jobs };
         // Update the status first, so that a Job that cannot be created does not block it.
         let mut plan = sync.update_status();
         if plan.has_no_actions() && sync.cron.get("spec.suspend") != Some(&Value::Bool(true)) {
-            let warning = sync.start(now.wall, &mut plan).err();
+            let warning = sync.start_due_job(now.wall, &mut plan).err();
             plan.actions.extend(warning.map(|text| sync.event(text)));
         }
         sync.prune_history(&mut plan);
@@ -97,8 +97,8 @@ impl CronJobSync<'_> {
         convert::set_unless_empty(&mut status, "active", active.collect::<Value>());
         let times = self
             .jobs_with_condition(Some("Complete"))
-            .map(|job| convert::time(job.field("status.completionTime").as_ref()));
-        if let Some(last) = times.max().flatten().max(convert::time(status.get("lastSuccessfulTime"))) {
+            .map(|job| convert::parse_time(job.field("status.completionTime").as_ref()));
+        if let Some(last) = times.max().flatten().max(convert::parse_time(status.get("lastSuccessfulTime"))) {
             status["lastSuccessfulTime"] = json!(rfc3339(last));
         }
         let mut plan = ReconcilePlan::from_actions(Vec::from_iter(convert::write_status(
@@ -121,7 +121,7 @@ impl CronJobSync<'_> {
     }
 
     /// Starts the Job that is due, if any. The error is an Event that explains why it was not started.
-    fn start(&self, now: Timestamp, plan: &mut ReconcilePlan) -> Result<(), EventText> {
+    fn start_due_job(&self, now: Timestamp, plan: &mut ReconcilePlan) -> Result<(), EventText> {
         let text = self.cron.get_str("spec.schedule").unwrap_or_default();
         let schedule = CronSchedule::parse(text).map_err(|message| {
             EventText::warning("UnparseableSchedule", format!("unparseable schedule: {text:?} : {message}"))
@@ -130,8 +130,8 @@ impl CronJobSync<'_> {
             let text = format!("invalid timeZone: {name:?}: unknown time zone {name}");
             TimeZone::get(name).map_err(|_| EventText::warning("UnknownTimeZone", text))
         })?;
-        let since =
-            convert::time(self.cron.get("status.lastScheduleTime")).unwrap_or(self.object.header.created);
+        let since = convert::parse_time(self.cron.get("status.lastScheduleTime"))
+            .unwrap_or(self.object.header.created);
         let due = schedule.last(since, now, &zone);
         let next = schedule.next(due.unwrap_or(since), &zone).ok_or_else(|| {
             EventText::warning("InvalidSchedule", format!("invalid schedule: {text} : there is no such day"))
@@ -150,8 +150,9 @@ impl CronJobSync<'_> {
                 );
                 return Err(EventText::warning("MissSchedule", text));
             }
-            let times = std::iter::successors(Some(since), |at| schedule.next(*at, &zone));
-            if deadline.is_none() && times.take_while(|at| *at < due).nth(MISSED_WARNING_THRESHOLD).is_some()
+            let times = std::iter::successors(Some(since), |time| schedule.next(*time, &zone));
+            if deadline.is_none()
+                && times.take_while(|time| *time < due).nth(MISSED_WARNING_THRESHOLD).is_some()
             {
                 let text = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
                 plan.push(self.event(EventText::warning("TooManyMissedTimes", text)));
@@ -180,14 +181,15 @@ impl CronJobSync<'_> {
 
     /// Deletes the oldest finished Jobs beyond the history limits.
     fn prune_history(&self, plan: &mut ReconcilePlan) {
-        let recorded = convert::time(self.cron.get("status.lastScheduleTime")).map(|at| at.as_second() / 60);
+        let recorded_minute =
+            convert::parse_time(self.cron.get("status.lastScheduleTime")).map(|time| time.as_second() / 60);
         // Until a Job's time is recorded in the status, the Job itself is the only record that this time has
         // run.
         let is_recorded = |job: &&Object| {
             let minute =
                 job.header.name.strip_prefix(self.cron.name()).and_then(|rest| rest.strip_prefix('-'));
             let minute = minute.and_then(|text| text.parse::<i64>().ok());
-            minute.filter(|minute| *minute <= job.header.created.as_second() / 60) <= recorded
+            minute.filter(|minute| *minute <= job.header.created.as_second() / 60) <= recorded_minute
         };
         for (condition, field, default_limit) in
             [("Complete", "spec.successfulJobsHistoryLimit", 3), ("Failed", "spec.failedJobsHistoryLimit", 1)]
@@ -205,18 +207,21 @@ impl CronJobSync<'_> {
     }
 
     fn jobs_with_condition(&self, condition: Option<&'static str>) -> impl Iterator<Item = &Object> {
-        self.jobs.iter().filter(move |(_, ended)| *ended == condition).map(|(job, _)| &***job)
+        self.jobs
+            .iter()
+            .filter(move |(_, terminal_condition)| *terminal_condition == condition)
+            .map(|(job, _)| &***job)
     }
     fn event(&self, text: EventText) -> ReconcileAction {
         ReconcileAction::Event(self.regarding.clone(), text)
     }
     fn delete(&self, job: &Object) -> ReconcileAction {
-        let mut deletion = convert::deletion(self.cache, res::JOBS, job);
+        let mut deletion = convert::delete_request(self.cache, res::JOBS, job);
         deletion.propagation = Some("Background");
-        let done = EventText::normal("SuccessfulDelete", format!("Deleted job {}", job.header.name));
+        let success_event = EventText::normal("SuccessfulDelete", format!("Deleted job {}", job.header.name));
         ReconcileAction::Delete(deletion).with_events(
             &self.regarding,
-            Some(done),
+            Some(success_event),
             EventText::warning("FailedDelete", "Deleted job: "),
         )
     }
@@ -228,9 +233,9 @@ impl CronJobSync<'_> {
                 job.set(path, value.clone());
             }
         }
-        let local = due.display_with_offset(zone.to_offset(due)).to_string().replace("+00:00", "Z");
+        let scheduled_time = due.display_with_offset(zone.to_offset(due)).to_string().replace("+00:00", "Z");
         job.object_mut("metadata.annotations")
-            .insert("batch.kubernetes.io/cronjob-scheduled-timestamp".to_owned(), json!(local));
+            .insert("batch.kubernetes.io/cronjob-scheduled-timestamp".to_owned(), json!(scheduled_time));
         job.set("metadata.name", name);
         job.set("metadata.namespace", self.cron.namespace());
         let gvk = &self.cache.catalog().get(res::CRON_JOBS).gvk;

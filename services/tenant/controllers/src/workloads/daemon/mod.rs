@@ -78,7 +78,7 @@ impl Controller for DaemonSetController {
     }
 
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
-        self.plan_pods(cache, key, now).unwrap_or_else(|first| first)
+        self.plan_pods(cache, key, now).unwrap_or_else(|prerequisite_plan| prerequisite_plan)
     }
 }
 
@@ -94,8 +94,10 @@ impl DaemonSetController {
         let (object, set) = convert::get_with_document(cache, key)
             .filter(|(set, _)| !cache.is_deleting(set))
             .ok_or_else(ReconcilePlan::empty)?;
-        let pods =
-            WorkloadPod::all(cache, owners::claim(cache, (key.resource, object), res::PODS, |_| true, now)?);
+        let pods = WorkloadPod::from_objects(
+            cache,
+            owners::claim(cache, (key.resource, object), res::PODS, |_| true, now)?,
+        );
         let history = RevisionHistory::load(cache, (key.resource, object), &set, now)?;
         let template = template(cache, object, &set, &history.newest.label);
         let pod_info =
@@ -107,7 +109,7 @@ impl DaemonSetController {
             let node = target_node_name(cache, pod.object);
             if pod.state.is_terminated() && !pod.deleting && self.may_replace(key, &node, now, &mut plan) {
                 plan.push(ReconcileAction::Event(
-                    convert::regarding(&cache.catalog().get(key.resource).gvk, object),
+                    convert::involved_object(&cache.catalog().get(key.resource).gvk, object),
                     terminated_event(key, pod, &node),
                 ));
                 changes.deletes.push(pod);
@@ -122,8 +124,9 @@ impl DaemonSetController {
             let is_vacant = daemons.is_empty();
             daemons.retain(|daemon| daemon.pod.is_active());
             // Prefer to keep available pods, then bound pods, then the oldest.
-            daemons
-                .sort_by_key(|item| (!item.available, !item.pod.state.bound, item.pod.object.header.created));
+            daemons.sort_by_key(|candidate| {
+                (!candidate.available, !candidate.pod.state.bound, candidate.pod.object.header.created)
+            });
             let (should_run, may_stay) = self.node_eligibility(&pod_info, node);
             if should_run {
                 targets.push(TargetNode { node: &node.header.name, daemons, is_vacant });
@@ -164,15 +167,17 @@ impl DaemonSetController {
         plan: &mut ReconcilePlan,
     ) -> bool {
         let nodes = self.replaced.entry(key.clone()).or_default();
-        let (times, last) = nodes.entry(node.to_owned()).or_default();
-        let (wait, since) = (REPLACE_BACKOFF.after(*times), now.mono.saturating_sub(*last));
-        if since < wait {
-            plan.requeue_within(wait - since);
+        let (count, last_replaced_at) = nodes.entry(node.to_owned()).or_default();
+        let (wait, elapsed) = (REPLACE_BACKOFF.after(*count), now.mono.saturating_sub(*last_replaced_at));
+        if elapsed < wait {
+            plan.requeue_within(wait - elapsed);
             return false;
         }
-        *times = if since > 2 * REPLACE_BACKOFF.max { 1 } else { times.saturating_add(1) };
-        *last = now.mono;
-        nodes.retain(|_, (_, last)| now.mono.saturating_sub(*last) <= 2 * REPLACE_BACKOFF.max);
+        *count = if elapsed > 2 * REPLACE_BACKOFF.max { 1 } else { count.saturating_add(1) };
+        *last_replaced_at = now.mono;
+        nodes.retain(|_, (_, last_replaced_at)| {
+            now.mono.saturating_sub(*last_replaced_at) <= 2 * REPLACE_BACKOFF.max
+        });
         true
     }
 
@@ -248,12 +253,12 @@ impl<'a> PodChanges<'a> {
                 in_progress += usize::from(!surges);
                 continue;
             };
-            let other = rest.iter().position(|item| surges && item.is_new != best.is_new);
-            let surplus = rest.iter().enumerate().filter(|(at, _)| Some(*at) != other);
-            self.deletes.extend(surplus.map(|(_, item)| item.pod));
+            let counterpart = rest.iter().position(|daemon| surges && daemon.is_new != best.is_new);
+            let surplus = rest.iter().enumerate().filter(|(index, _)| Some(*index) != counterpart);
+            self.deletes.extend(surplus.map(|(_, daemon)| daemon.pod));
             in_progress += usize::from(!surges && !best.available);
-            if let Some(at) = other {
-                let (old, new) = if best.is_new { (&rest[at], best) } else { (best, &rest[at]) };
+            if let Some(index) = counterpart {
+                let (old, new) = if best.is_new { (&rest[index], best) } else { (best, &rest[index]) };
                 if new.available || !old.pod.state.ready {
                     self.deletes.push(old.pod);
                 }
@@ -270,18 +275,18 @@ impl<'a> PodChanges<'a> {
                 }
             }
         }
-        let next = |max: usize| serving.iter().take(max.saturating_sub(in_progress));
+        let next_to_update = |max: usize| serving.iter().take(max.saturating_sub(in_progress));
         match strategy {
             UpdateStrategy::OnDelete => {}
-            UpdateStrategy::Replace(max) => self.deletes.extend(next(max).map(|(_, pod)| *pod)),
-            UpdateStrategy::Surge(max) => self.creates.extend(next(max).map(|(node, _)| *node)),
+            UpdateStrategy::Replace(max) => self.deletes.extend(next_to_update(max).map(|(_, pod)| *pod)),
+            UpdateStrategy::Surge(max) => self.creates.extend(next_to_update(max).map(|(node, _)| *node)),
         }
     }
 }
 
 fn status(set: &Document, targets: &[TargetNode<'_>], misscheduled: usize) -> Value {
-    let count = |is: fn(&DaemonPod<'_>) -> bool| {
-        targets.iter().filter(|target| target.daemons.first().is_some_and(is)).count() as i64
+    let count = |predicate: fn(&DaemonPod<'_>) -> bool| {
+        targets.iter().filter(|target| target.daemons.first().is_some_and(predicate)).count() as i64
     };
     let (desired, available) = (targets.len() as i64, count(|item| item.available));
     let mut status = set.status().cloned().unwrap_or(json!({}));
@@ -305,14 +310,15 @@ fn target_node_name(cache: &InformerCache, pod: &Object) -> Arc<str> {
 }
 
 fn terminated_event(set: &ObjectKey, pod: WorkloadPod<'_>, node: &str) -> EventText {
-    let which = format!("daemon pod {}/{} on node {node}", set.namespace, pod.object.header.name);
+    let description = format!("daemon pod {}/{} on node {node}", set.namespace, pod.object.header.name);
     match pod.state.phase {
         PodPhase::Failed => {
-            EventText::warning("FailedDaemonPod", format!("Found failed {which}, will try to kill it"))
+            EventText::warning("FailedDaemonPod", format!("Found failed {description}, will try to kill it"))
         }
-        _ => {
-            EventText::normal("SucceededDaemonPod", format!("Found succeeded {which}, will try to delete it"))
-        }
+        _ => EventText::normal(
+            "SucceededDaemonPod",
+            format!("Found succeeded {description}, will try to delete it"),
+        ),
     }
 }
 
@@ -328,10 +334,12 @@ fn template(cache: &InformerCache, object: &Object, set: &Document, hash: &str) 
     }
     let mut tolerations = pod.get_array("spec.tolerations").to_vec();
     let mut tolerate = |key: &str, effect: &str| {
-        let item =
+        let toleration =
             json!({"key": format!("node.kubernetes.io/{key}"), "operator": "Exists", "effect": effect});
-        tolerations.retain(|own| ["key", "operator", "effect"].iter().any(|field| own[field] != item[field]));
-        tolerations.push(item);
+        tolerations.retain(|existing| {
+            ["key", "operator", "effect"].iter().any(|field| existing[field] != toleration[field])
+        });
+        tolerations.push(toleration);
     };
     tolerate("not-ready", "NoExecute");
     tolerate("unreachable", "NoExecute");

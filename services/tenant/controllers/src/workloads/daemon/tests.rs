@@ -5,7 +5,7 @@ use crate::workloads::fixtures::image;
 
 fn setup(spec: Value) -> ControllerFixture<DaemonSetController> {
     let mut fixture = ControllerFixture::with_workload(DaemonSetController::default(), SETS, spec);
-    (0..4).for_each(|at| fixture.put(NODES, &format!("n{at}"), json!({"spec": {}})));
+    (0..4).for_each(|index| fixture.put(NODES, &format!("n{index}"), json!({"spec": {}})));
     fixture
 }
 

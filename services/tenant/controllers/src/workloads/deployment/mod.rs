@@ -84,14 +84,22 @@ impl Controller for DeploymentController {
                 Ok(claimed) => {
                     claimed.into_iter().filter_map(|set| ReplicaSetView::read(cache, set)).collect()
                 }
-                Err(first) => return first,
+                Err(prerequisite_plan) => return prerequisite_plan,
             };
         sets.sort_by_key(|set| set.created);
         let template = document.get("spec.template").unwrap_or(&Value::Null);
         let new = sets.iter().position(|set| set.has_template(template));
         let failure = self.failures.get(key).cloned();
-        let mut sync =
-            DeploymentSync { cache, object, document, sets, new, now, plan: ReconcilePlan::empty(), failure };
+        let mut sync = DeploymentSync {
+            cache,
+            object,
+            document,
+            sets,
+            new_index: new,
+            now,
+            plan: ReconcilePlan::empty(),
+            failure,
+        };
         sync.run();
         if sync.new_set().is_some() {
             self.failures.remove(key);
@@ -113,7 +121,7 @@ struct DeploymentSync<'a> {
     /// The Deployment's ReplicaSets, oldest first.
     sets: Vec<ReplicaSetView>,
     /// The index in `sets` of the ReplicaSet with the current template.
-    new: Option<usize>,
+    new_index: Option<usize>,
     now: ClockReading,
     plan: ReconcilePlan,
     failure: Option<String>,
@@ -145,7 +153,7 @@ impl DeploymentSync<'_> {
         // The limits apply to pods, and a ReplicaSet's counts are not reliable until it has observed its
         // latest spec.
         if !self.sets.iter().all(ReplicaSetView::is_observed) {
-            if self.new.is_some() {
+            if self.new_index.is_some() {
                 self.sync_status(true);
             }
             return;
@@ -164,14 +172,14 @@ impl DeploymentSync<'_> {
         let (new, old) = self.sizes();
         let Some(new) = new else { return };
         let limits = self.limits();
-        let mut moved = Vec::new();
+        let mut new_sizes = Vec::new();
         let desired = rollout::new_size(&limits, &new, &old);
         if desired != new.replicas {
-            moved.push((new.name.clone(), desired));
+            new_sizes.push((new.name.clone(), desired));
         } else {
-            moved = rollout::shrink_old(&limits, &new, &old);
+            new_sizes = rollout::shrink_old(&limits, &new, &old);
         }
-        self.resize(moved);
+        self.resize(new_sizes);
         self.finish();
     }
 
@@ -194,8 +202,8 @@ impl DeploymentSync<'_> {
         if let Some(new) = self.new_set()
             && new.replicas != desired
         {
-            let moved = vec![(new.name.clone(), desired)];
-            self.resize(moved);
+            let new_sizes = vec![(new.name.clone(), desired)];
+            self.resize(new_sizes);
         }
         self.finish();
     }
@@ -219,7 +227,7 @@ impl DeploymentSync<'_> {
         self.document.get("spec.template").cloned().unwrap_or(json!({}))
     }
     fn new_set(&self) -> Option<&ReplicaSetView> {
-        self.sets.get(self.new?)
+        self.sets.get(self.new_index?)
     }
     fn old_sets(&self) -> impl Iterator<Item = &ReplicaSetView> {
         let new = self.new_set().map(|set| set.name.clone());
@@ -274,25 +282,25 @@ impl DeploymentSync<'_> {
     /// Updates the revision annotation of the new ReplicaSet, and then that of the Deployment. Returns true
     /// if it planned a write that must complete first.
     fn sync_revision(&mut self) -> bool {
-        let last = self.old_sets().map(ReplicaSetView::revision).max().unwrap_or(0);
+        let max_old_revision = self.old_sets().map(ReplicaSetView::revision).max().unwrap_or(0);
         let min_ready = self.document.get_i64("spec.minReadySeconds").unwrap_or(0);
         let Some(new) = self.new_set() else { return false };
-        let mut written = new.document.clone();
-        let mut changed = sets::annotate(&self.document, &mut written, last + 1, true);
-        if written.get_i64("spec.minReadySeconds").unwrap_or(0) != min_ready {
-            written.set("spec.minReadySeconds", min_ready);
+        let mut updated_set = new.document.clone();
+        let mut changed = sets::annotate(&self.document, &mut updated_set, max_old_revision + 1, true);
+        if updated_set.get_i64("spec.minReadySeconds").unwrap_or(0) != min_ready {
+            updated_set.set("spec.minReadySeconds", min_ready);
             changed = true;
         }
         if changed {
-            self.update_set(written);
+            self.update_set(updated_set);
             return true;
         }
         let revision = new.revision();
-        let found = format!("Found new replica set {:?}", new.name);
+        let found_message = format!("Found new replica set {:?}", new.name);
         let lacks_condition =
             convert::condition(self.document.get_array("status.conditions"), "Progressing").is_none();
         let changed = self.set_revision(revision)
-            | (lacks_condition && self.set_progressing("True", "FoundNewReplicaSet", &found));
+            | (lacks_condition && self.set_progressing("True", "FoundNewReplicaSet", &found_message));
         if changed {
             self.write_status();
         }
@@ -321,9 +329,9 @@ impl DeploymentSync<'_> {
         let name = format!("{:.room$}-{hash}", self.document.name(), room = 252 - hash.len());
         // A ReplicaSet with another template or owner has this name. Increment the collision count to get a
         // new hash.
-        if let Some(taken) = self.cache.get(res::REPLICA_SETS, self.document.namespace(), &name) {
+        if let Some(conflicting) = self.cache.get(res::REPLICA_SETS, self.document.namespace(), &name) {
             // Wait first, because a webhook may be modifying every ReplicaSet that this controller creates.
-            if is_just_created(taken, self.now) {
+            if is_just_created(conflicting, self.now) {
                 self.plan.requeue_within(RECREATE_DELAY);
             } else {
                 self.document.set("status.collisionCount", collisions.unwrap_or(0) + 1);
@@ -331,29 +339,33 @@ impl DeploymentSync<'_> {
             }
             return true;
         }
-        let refused = EventText::warning(
+        let failure_event = EventText::warning(
             "ReplicaSetCreateError",
             format!("Failed to create new replica set {name:?}: "),
         );
         if let Some(reason) = self.failure.take()
-            && self.set_progressing("False", refused.reason, &format!("{}{reason}", refused.message))
+            && self.set_progressing(
+                "False",
+                failure_event.reason,
+                &format!("{}{reason}", failure_event.message),
+            )
         {
             self.write_status();
             return true;
         }
-        let last = self.sets.iter().map(ReplicaSetView::revision).max().unwrap_or(0);
+        let max_revision = self.sets.iter().map(ReplicaSetView::revision).max().unwrap_or(0);
         let (_, old) = self.sizes();
         let limits = self.limits();
-        let fresh = ReplicaSetSize { name: name.clone(), ..ReplicaSetSize::default() };
+        let empty_set = ReplicaSetSize { name: name.clone(), ..ReplicaSetSize::default() };
         let replicas = if self.document.get_str("spec.strategy.type") == Some("Recreate") {
             self.replicas()
         } else {
-            rollout::new_size(&limits, &fresh, &old)
+            rollout::new_size(&limits, &empty_set, &old)
         };
-        set_label(&mut template, &["metadata", "labels"], &hash);
+        set_hash_label(&mut template, &["metadata", "labels"], &hash);
         let labels = template["metadata"]["labels"].clone();
         let mut selector = self.document.get("spec.selector").cloned().unwrap_or(json!({}));
-        set_label(&mut selector, &["matchLabels"], &hash);
+        set_hash_label(&mut selector, &["matchLabels"], &hash);
         let gvk = &self.cache.catalog().get(res::DEPLOYMENTS).gvk;
         let value = json!({
             "apiVersion": "apps/v1", "kind": "ReplicaSet",
@@ -373,18 +385,20 @@ impl DeploymentSync<'_> {
             self.plan.push(warning);
             return true;
         }
-        sets::annotate(&self.document, &mut set, last + 1, false);
+        sets::annotate(&self.document, &mut set, max_revision + 1, false);
         sets::set_replica_annotations(&mut set, self.replicas(), limits.max_replicas());
         self.plan.push(convert::create(self.cache, res::REPLICA_SETS, set).with_events(
             &self.regarding(),
             None,
-            refused,
+            failure_event,
         ));
         if replicas > 0 {
             self.record_scaled_event(&name, 0, replicas);
         }
         let created = format!("Created new replica set {name:?}");
-        if self.set_revision(last + 1) | self.set_progressing("True", "NewReplicaSetCreated", &created) {
+        if self.set_revision(max_revision + 1)
+            | self.set_progressing("True", "NewReplicaSetCreated", &created)
+        {
             self.write_status();
         }
         true
@@ -394,31 +408,31 @@ impl DeploymentSync<'_> {
     fn scale(&mut self) {
         let (new, old) = self.sizes();
         let rolling = self.document.get_str("spec.strategy.type") != Some("Recreate");
-        let moved = rollout::proportional(&self.limits(), rolling, new.as_ref(), &old);
-        self.resize_all(moved, true);
+        let new_sizes = rollout::scale_proportionally(&self.limits(), rolling, new.as_ref(), &old);
+        self.resize_all(new_sizes, true);
     }
-    fn resize(&mut self, moved: Vec<(String, i64)>) {
-        self.resize_all(moved, false);
+    fn resize(&mut self, new_sizes: Vec<(String, i64)>) {
+        self.resize_all(new_sizes, false);
     }
 
     /// If `always_annotate` is true, ReplicaSets whose size is unchanged also get the new total in their
     /// annotations.
-    fn resize_all(&mut self, moved: Vec<(String, i64)>, always_annotate: bool) {
+    fn resize_all(&mut self, new_sizes: Vec<(String, i64)>, always_annotate: bool) {
         let (desired, max) = (self.replicas(), self.limits().max_replicas());
-        let mut sizes: HashMap<String, i64> = moved.into_iter().collect();
+        let mut sizes: HashMap<String, i64> = new_sizes.into_iter().collect();
         let mut writes = Vec::new();
         for set in &self.sets {
             let size = sizes.remove(&set.name).unwrap_or(set.replicas);
-            let mut written = set.document.clone();
+            let mut updated_set = set.document.clone();
             let annotated = (always_annotate || size != set.replicas)
-                && sets::set_replica_annotations(&mut written, desired, max);
+                && sets::set_replica_annotations(&mut updated_set, desired, max);
             if size != set.replicas || (annotated && (set.replicas > 0 || size > 0)) {
-                written.set("spec.replicas", size);
-                writes.push((written, set.name.clone(), set.replicas, size));
+                updated_set.set("spec.replicas", size);
+                writes.push((updated_set, set.name.clone(), set.replicas, size));
             }
         }
-        for (written, name, from, to) in writes {
-            self.update_set(written);
+        for (updated_set, name, from, to) in writes {
+            self.update_set(updated_set);
             if from != to {
                 self.record_scaled_event(&name, from, to);
             }
@@ -447,18 +461,18 @@ impl DeploymentSync<'_> {
             .iter()
             .filter(|set| set.replicas == 0 && set.status_replicas == 0 && set.is_observed())
             .filter_map(|set| self.cache.get(res::REPLICA_SETS, self.document.namespace(), &set.name))
-            .map(|set| convert::deletion(self.cache, res::REPLICA_SETS, set))
+            .map(|set| convert::delete_request(self.cache, res::REPLICA_SETS, set))
             .collect();
         self.plan.actions.extend(deletions.into_iter().map(ReconcileAction::Delete));
     }
 
-    /// Updates the status. If `progress` is true, also checks the progress deadline.
-    fn sync_status(&mut self, progress: bool) {
+    /// Updates the status. If `check_deadline` is true, also checks the progress deadline.
+    fn sync_status(&mut self, check_deadline: bool) {
         let counts = self.counts();
         let new = self.new_set().map(|set| set.name.clone());
-        let (status, again) =
-            status::compute_status(&self.document, &counts, new.as_deref(), progress, self.now.wall);
-        if let Some(seconds) = again {
+        let (status, recheck_seconds) =
+            status::compute_status(&self.document, &counts, new.as_deref(), check_deadline, self.now.wall);
+        if let Some(seconds) = recheck_seconds {
             self.plan.requeue_within(Duration::from_secs(seconds));
         }
         if self.document.get("status") != Some(&status) {
@@ -488,7 +502,7 @@ impl DeploymentSync<'_> {
     }
 
     fn regarding(&self) -> InvolvedObject {
-        convert::regarding(&self.cache.catalog().get(res::DEPLOYMENTS).gvk, self.object)
+        convert::involved_object(&self.cache.catalog().get(res::DEPLOYMENTS).gvk, self.object)
     }
 
     fn write_status(&mut self) {
@@ -501,15 +515,15 @@ impl DeploymentSync<'_> {
     }
 }
 
-fn set_label(value: &mut Value, path: &[&str], hash: &str) {
-    let mut at = value;
+fn set_hash_label(value: &mut Value, path: &[&str], hash: &str) {
+    let mut current = value;
     for part in path {
-        if !at[*part].is_object() {
-            at[*part] = json!({});
+        if !current[*part].is_object() {
+            current[*part] = json!({});
         }
-        at = &mut at[*part];
+        current = &mut current[*part];
     }
-    at[HASH_LABEL] = json!(hash);
+    current[HASH_LABEL] = json!(hash);
 }
 
 #[cfg(test)]

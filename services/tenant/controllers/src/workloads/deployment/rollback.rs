@@ -29,21 +29,21 @@ impl DeploymentSync<'_> {
                 "DeploymentRollbackRevisionNotFound",
                 "Unable to find the revision to rollback to.",
             ),
-            found if found == self.new => EventText::warning(
+            position if position == self.new_index => EventText::warning(
                 "DeploymentRollbackTemplateUnchanged",
                 format!("The rollback revision contains the same template as current deployment {name:?}"),
             ),
-            Some(at) => {
-                let mut set = self.sets[at].document.clone();
+            Some(index) => {
+                let mut set = self.sets[index].document.clone();
                 set.object_mut("spec.template.metadata.labels").remove(HASH_LABEL);
                 object.set("spec.template", set.remove("spec.template"));
-                let (own, theirs) =
+                let (deployment_annotations, set_annotations) =
                     (object.object_mut("metadata.annotations"), set.object_mut("metadata.annotations"));
-                own.retain(|key, _| NOT_COPIED.contains(&key.as_str()));
-                theirs.retain(|key, _| !NOT_COPIED.contains(&key.as_str()));
-                own.append(theirs);
+                deployment_annotations.retain(|key, _| NOT_COPIED.contains(&key.as_str()));
+                set_annotations.retain(|key, _| !NOT_COPIED.contains(&key.as_str()));
+                deployment_annotations.append(set_annotations);
                 let text =
-                    format!("Rolled back deployment {name:?} to revision {}", self.sets[at].revision());
+                    format!("Rolled back deployment {name:?} to revision {}", self.sets[index].revision());
                 EventText::normal("DeploymentRollback", text)
             }
         };

@@ -36,9 +36,9 @@ impl RolloutLimits {
         if deployment.get_str("spec.strategy.type") == Some("Recreate") {
             return RolloutLimits { replicas, surge: 0, unavailable: 0 };
         }
-        let resolve = |field: &str, up: bool| {
+        let resolve = |field: &str, round_up: bool| {
             let value = deployment.get(&format!("spec.strategy.rollingUpdate.{field}"));
-            int_or_percent(value, replicas, up).unwrap_or(0).max(0)
+            int_or_percent(value, replicas, round_up).unwrap_or(0).max(0)
         };
         let (surge, mut unavailable) = (resolve("maxSurge", true), resolve("maxUnavailable", false));
         // If both round to zero, the rollout could not progress, so allow one unavailable pod.
@@ -58,11 +58,11 @@ pub(super) fn new_size(limits: &RolloutLimits, new: &ReplicaSetSize, old: &[Repl
         return limits.replicas;
     }
     let total = new.replicas + old.iter().map(|set| set.replicas + set.surplus).sum::<i64>();
-    let room = limits.max_replicas() - total;
-    if room <= 0 {
+    let surge_headroom = limits.max_replicas() - total;
+    if surge_headroom <= 0 {
         return new.replicas;
     }
-    new.replicas + room.min(limits.replicas - new.replicas)
+    new.replicas + surge_headroom.min(limits.replicas - new.replicas)
 }
 
 /// Returns the old ReplicaSets that can be scaled down now, with their new sizes.
@@ -92,34 +92,34 @@ pub(super) fn shrink_old(
         if spare <= 0 {
             break;
         }
-        let down = set.replicas.min(spare);
-        set.replicas -= down;
-        spare -= down;
+        let scale_down_count = set.replicas.min(spare);
+        set.replicas -= scale_down_count;
+        spare -= scale_down_count;
     }
-    let before = |name: &str| old.iter().find(|set| set.name == name).map_or(0, |set| set.replicas);
+    let original_size = |name: &str| old.iter().find(|set| set.name == name).map_or(0, |set| set.replicas);
     sizes
         .into_iter()
-        .filter(|set| set.replicas != before(&set.name))
+        .filter(|set| set.replicas != original_size(&set.name))
         .map(|set| (set.name, set.replicas))
         .collect()
 }
 
 /// Returns the sizes after a change of `replicas` or while the Deployment is paused. The total changes, and
 /// each ReplicaSet keeps its proportion.
-pub(super) fn proportional(
+pub(super) fn scale_proportionally(
     limits: &RolloutLimits,
     rolling: bool,
     new: Option<&ReplicaSetSize>,
     old: &[ReplicaSetSize],
 ) -> Vec<(String, i64)> {
     let active: Vec<&ReplicaSetSize> = old.iter().chain(new).filter(|set| set.replicas > 0).collect();
-    let only = match active.as_slice() {
+    let single_set = match active.as_slice() {
         [] => new.or_else(|| old.iter().max_by_key(|set| set.created)),
         [item] => Some(*item),
         _ => None,
     };
-    if let Some(only) = only {
-        return vec![(only.name.clone(), limits.replicas)];
+    if let Some(single_set) = single_set {
+        return vec![(single_set.name.clone(), limits.replicas)];
     }
     // The rollout is complete, so scale the old ReplicaSets to zero.
     let saturated = new.is_some_and(|new| {
@@ -149,7 +149,7 @@ pub(super) fn proportional(
     let mut added = 0;
     let mut sizes: Vec<(String, i64)> = Vec::new();
     for set in &order {
-        let share = share(limits, set, to_add, added);
+        let share = proportional_share(limits, set, to_add, added);
         added += share;
         sizes.push((set.name.clone(), set.replicas + share));
     }
@@ -159,15 +159,15 @@ pub(super) fn proportional(
     sizes
 }
 
-fn share(limits: &RolloutLimits, set: &ReplicaSetSize, to_add: i64, added: i64) -> i64 {
+fn proportional_share(limits: &RolloutLimits, set: &ReplicaSetSize, to_add: i64, added: i64) -> i64 {
     if to_add == 0 || to_add == added {
         return 0;
     }
     let fraction = if limits.replicas == 0 {
         -set.replicas
     } else {
-        let before = set.max_replicas.filter(|max| *max > 0).unwrap_or(set.replicas.max(1));
-        let exact = set.replicas as f64 * limits.max_replicas() as f64 / before as f64;
+        let previous_max = set.max_replicas.filter(|max| *max > 0).unwrap_or(set.replicas.max(1));
+        let exact = set.replicas as f64 * limits.max_replicas() as f64 / previous_max as f64;
         exact.round() as i64 - set.replicas
     };
     if to_add > 0 { fraction.min(to_add - added) } else { fraction.max(to_add - added) }
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn rescaling_keeps_proportions() {
-        let with = |name: &str, replicas: i64, created: i64, max: i64| ReplicaSetSize {
+        let make_set = |name: &str, replicas: i64, created: i64, max: i64| ReplicaSetSize {
             max_replicas: Some(max),
             created,
             ..size(name, replicas, replicas)
@@ -265,13 +265,23 @@ mod tests {
         for (limits, new, old, expected) in [
             // Scaling from 10 to 15 during a rollout raises the total from 13 to 18, so 5 and 8 become 7 and
             // 11.
-            (limits(15, 3, 2), with("n", 5, 2, 13), vec![with("o", 8, 1, 13)], vec![("o", 11), ("n", 7)]),
-            (limits(0, 3, 2), with("n", 5, 2, 13), vec![with("o", 8, 1, 13)], vec![("o", 0), ("n", 0)]),
-            (limits(5, 0, 2), with("n", 0, 2, 10), vec![with("o", 8, 1, 10)], vec![("o", 5)]),
-            (limits(5, 0, 2), with("n", 0, 2, 10), vec![with("o", 0, 1, 10)], vec![("n", 5)]),
+            (
+                limits(15, 3, 2),
+                make_set("n", 5, 2, 13),
+                vec![make_set("o", 8, 1, 13)],
+                vec![("o", 11), ("n", 7)],
+            ),
+            (
+                limits(0, 3, 2),
+                make_set("n", 5, 2, 13),
+                vec![make_set("o", 8, 1, 13)],
+                vec![("o", 0), ("n", 0)],
+            ),
+            (limits(5, 0, 2), make_set("n", 0, 2, 10), vec![make_set("o", 8, 1, 10)], vec![("o", 5)]),
+            (limits(5, 0, 2), make_set("n", 0, 2, 10), vec![make_set("o", 0, 1, 10)], vec![("n", 5)]),
         ] {
             let expected: Vec<(String, i64)> = expected.into_iter().map(|(n, s)| (n.to_owned(), s)).collect();
-            assert_eq!(proportional(&limits, true, Some(&new), &old), expected, "{limits:?}");
+            assert_eq!(scale_proportionally(&limits, true, Some(&new), &old), expected, "{limits:?}");
         }
     }
 }

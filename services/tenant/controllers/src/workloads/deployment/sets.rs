@@ -69,19 +69,19 @@ impl ReplicaSetView {
             surplus: (self.status_replicas - self.replicas).max(0),
             created: self.created.as_second(),
             desired: self.desired(),
-            max_replicas: self.annotated(MAX_REPLICAS),
+            max_replicas: self.integer_annotation(MAX_REPLICAS),
         }
     }
     /// Returns true if the ReplicaSet has this template, ignoring the hash label.
     pub fn has_template(&self, template: &Value) -> bool {
-        let mut own = self.document.get("spec.template").cloned().unwrap_or(Value::Null);
+        let mut set_template = self.document.get("spec.template").cloned().unwrap_or(Value::Null);
         let mut other = template.clone();
-        for item in [&mut own, &mut other] {
+        for item in [&mut set_template, &mut other] {
             if let Some(labels) = item.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
                 labels.remove(HASH_LABEL);
             }
         }
-        hash::semantically_equal(&own, &other)
+        hash::semantically_equal(&set_template, &other)
     }
     pub fn revision(&self) -> i64 {
         let revision = self.document.annotation(REVISION).and_then(|text| text.parse().ok());
@@ -89,7 +89,7 @@ impl ReplicaSetView {
         revision.filter(|revision| (0..i64::MAX).contains(revision)).unwrap_or(0)
     }
     pub fn desired(&self) -> Option<i64> {
-        self.annotated(DESIRED_REPLICAS)
+        self.integer_annotation(DESIRED_REPLICAS)
     }
     pub fn is_observed(&self) -> bool {
         self.document.generation() <= self.document.get_i64("status.observedGeneration").unwrap_or(0)
@@ -97,7 +97,7 @@ impl ReplicaSetView {
     pub fn failure(&self) -> Option<&Value> {
         convert::condition(self.document.get_array("status.conditions"), "ReplicaFailure")
     }
-    fn annotated(&self, name: &str) -> Option<i64> {
+    fn integer_annotation(&self, name: &str) -> Option<i64> {
         self.document.annotation(name)?.parse::<u32>().ok().map(i64::from)
     }
 }
@@ -107,8 +107,8 @@ impl ReplicaSetView {
 pub(super) fn annotate(deployment: &Document, set: &mut Document, revision: i64, exists: bool) -> bool {
     let before = set.get("metadata.annotations").and_then(Value::as_object).cloned().unwrap_or_default();
     let mut after = before.clone();
-    let theirs = deployment.get("metadata.annotations").and_then(Value::as_object);
-    for (name, value) in theirs.into_iter().flatten() {
+    let deployment_annotations = deployment.get("metadata.annotations").and_then(Value::as_object);
+    for (name, value) in deployment_annotations.into_iter().flatten() {
         if !NOT_COPIED.contains(&name.as_str()) {
             after.insert(name.clone(), value.clone());
         }

@@ -4,7 +4,7 @@ use api_machinery::Document;
 use base_clock::Timestamp;
 use serde_json::{Value, json};
 
-use crate::convert::{condition, seconds_between, set_condition, set_count, time};
+use crate::convert::{condition, parse_time, seconds_between, set_condition, set_count};
 
 use super::rollout::RolloutLimits;
 use super::sets::ReplicaSetView;
@@ -55,7 +55,7 @@ pub(super) fn compute_status(
     deployment: &Document,
     counts: &ReplicaCounts,
     new: Option<&str>,
-    progress: bool,
+    check_deadline: bool,
     now: Timestamp,
 ) -> (Value, Option<u64>) {
     let old = deployment.get("status").cloned().unwrap_or(json!({}));
@@ -78,11 +78,11 @@ pub(super) fn compute_status(
         ("False", "MinimumReplicasUnavailable", "Deployment does not have minimum availability.")
     };
     set_condition(&mut conditions, "Available", available, reason, message, now, true);
-    let mut again = None;
+    let mut recheck_seconds = None;
     if !has_deadline(deployment) {
         conditions.retain(|condition| condition["type"] != "Progressing");
-    } else if progress {
-        again = update_progressing(deployment, &old, counts, new, &mut conditions, now);
+    } else if check_deadline {
+        recheck_seconds = update_progressing(deployment, &old, counts, new, &mut conditions, now);
     }
     match &counts.failure {
         Some(failure) => {
@@ -93,7 +93,7 @@ pub(super) fn compute_status(
         None => conditions.retain(|condition| condition["type"] != "ReplicaFailure"),
     }
     status["conditions"] = Value::Array(conditions);
-    (status, again)
+    (status, recheck_seconds)
 }
 
 fn update_progressing(
@@ -115,19 +115,19 @@ fn update_progressing(
         Some(set) => format!("ReplicaSet {set:?}"),
         None => format!("Deployment {:?}", deployment.name()),
     };
-    let before = |field: &str| old[field].as_i64().unwrap_or(0);
-    let moved = counts.updated > before("updatedReplicas")
-        || counts.replicas - counts.updated < before("replicas") - before("updatedReplicas")
-        || counts.ready > before("readyReplicas")
-        || counts.available > before("availableReplicas");
-    let since = existing.as_ref().and_then(|existing| time(existing.get("lastUpdateTime")));
-    let late = since.is_some_and(|since| seconds_between(since, now) >= deadline);
+    let old_count = |field: &str| old[field].as_i64().unwrap_or(0);
+    let has_progressed = counts.updated > old_count("updatedReplicas")
+        || counts.replicas - counts.updated < old_count("replicas") - old_count("updatedReplicas")
+        || counts.ready > old_count("readyReplicas")
+        || counts.available > old_count("availableReplicas");
+    let since = existing.as_ref().and_then(|existing| parse_time(existing.get("lastUpdateTime")));
+    let is_past_deadline = since.is_some_and(|since| seconds_between(since, now) >= deadline);
     if is_complete(deployment, counts) {
         let message = format!("{subject} has successfully progressed.");
         set_condition(conditions, "Progressing", "True", "NewReplicaSetAvailable", &message, now, true);
         return None;
     }
-    if moved {
+    if has_progressed {
         let message = format!("{subject} is progressing.");
         // Any progress restarts the deadline, even if the message is unchanged.
         let transition_time = existing
@@ -138,28 +138,29 @@ fn update_progressing(
         if let (Some(transition_time), Some(last)) = (transition_time, conditions.last_mut()) {
             last["lastTransitionTime"] = transition_time;
         }
-    } else if reason == "ProgressDeadlineExceeded" || (late && reason != "NewReplicaSetAvailable") {
+    } else if reason == "ProgressDeadlineExceeded" || (is_past_deadline && reason != "NewReplicaSetAvailable")
+    {
         let message = format!("{subject} has timed out progressing.");
         set_condition(conditions, "Progressing", "False", "ProgressDeadlineExceeded", &message, now, true);
         return None;
     }
-    let since =
-        condition(conditions, "Progressing").and_then(|existing| time(existing.get("lastUpdateTime")))?;
-    let left = deadline - seconds_between(since, now) + 1;
-    u64::try_from(left.max(1)).ok()
+    let since = condition(conditions, "Progressing")
+        .and_then(|existing| parse_time(existing.get("lastUpdateTime")))?;
+    let remaining_seconds = deadline - seconds_between(since, now) + 1;
+    u64::try_from(remaining_seconds.max(1)).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn conditions_at(status: Value, counts: ReplicaCounts, at: i64) -> (String, Option<u64>) {
+    fn conditions_at(status: Value, counts: ReplicaCounts, second: i64) -> (String, Option<u64>) {
         let value = json!({"metadata": {"name": "d", "generation": 2},
             "spec": {"replicas": 3, "progressDeadlineSeconds": 60, "strategy": {"type": "RollingUpdate",
                 "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}}, "status": status});
-        let now = Timestamp::from_second(at).unwrap();
+        let now = Timestamp::from_second(second).unwrap();
         let deployment = Document::from_value(value).unwrap();
-        let (status, again) = compute_status(&deployment, &counts, Some("d-1"), true, now);
+        let (status, recheck_seconds) = compute_status(&deployment, &counts, Some("d-1"), true, now);
         let conditions = status["conditions"].as_array().unwrap();
         let text = |kind: &str| {
             let item = condition(conditions, kind);
@@ -167,12 +168,15 @@ mod tests {
                 format!("{}/{}", item["status"].as_str().unwrap(), item["reason"].as_str().unwrap())
             })
         };
-        (format!("{} {}", text("Available").unwrap(), text("Progressing").unwrap_or_default()), again)
+        (
+            format!("{} {}", text("Available").unwrap(), text("Progressing").unwrap_or_default()),
+            recheck_seconds,
+        )
     }
-    fn progressing(at: i64) -> Value {
-        let at = base_clock::rfc3339(Timestamp::from_second(at).unwrap());
+    fn progressing(time: i64) -> Value {
+        let time = base_clock::rfc3339(Timestamp::from_second(time).unwrap());
         json!({"replicas": 3, "updatedReplicas": 1, "conditions": [{"type": "Progressing", "status": "True",
-            "reason": "ReplicaSetUpdated", "lastUpdateTime": at, "lastTransitionTime": at}]})
+            "reason": "ReplicaSetUpdated", "lastUpdateTime": time, "lastTransitionTime": time}]})
     }
 
     #[test]
@@ -187,13 +191,13 @@ mod tests {
         };
         let up = "True/MinimumReplicasAvailable";
         let down = "False/MinimumReplicasUnavailable";
-        for (status, counts, at, expected, again) in [
+        for (status, counts, second, expected, recheck_seconds) in [
             (progressing(0), counts(3, 3, 3), 5, format!("{up} True/NewReplicaSetAvailable"), None),
             (progressing(0), counts(3, 2, 0), 30, format!("{down} True/ReplicaSetUpdated"), Some(61)),
             (progressing(0), counts(3, 1, 0), 30, format!("{down} True/ReplicaSetUpdated"), Some(31)),
             (progressing(0), counts(3, 1, 0), 61, format!("{down} False/ProgressDeadlineExceeded"), None),
         ] {
-            assert_eq!(conditions_at(status, counts, at), (expected, again), "at {at}");
+            assert_eq!(conditions_at(status, counts, second), (expected, recheck_seconds), "at {second}");
         }
     }
 }

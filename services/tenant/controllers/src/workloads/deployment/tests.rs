@@ -4,9 +4,9 @@ use crate::test_fixture::{ControllerFixture, merged};
 use crate::workloads::fixtures::image;
 
 fn setup(spec: Value) -> ControllerFixture<DeploymentController> {
-    let usual = json!({"replicas": 4, "progressDeadlineSeconds": 60,
+    let defaults = json!({"replicas": 4, "progressDeadlineSeconds": 60,
         "strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 1}}});
-    ControllerFixture::with_workload(DeploymentController::default(), DEPLOYMENTS, merged(usual, spec))
+    ControllerFixture::with_workload(DeploymentController::default(), DEPLOYMENTS, merged(defaults, spec))
 }
 
 /// Simulates the ReplicaSet controller by making all requested replicas available, until the rollout is

@@ -18,16 +18,16 @@ pub(crate) enum FailurePolicyAction {
 /// status.
 pub(crate) fn evaluate(policy: &Value, pod: &str, status: &Value) -> FailurePolicyAction {
     let rules = policy["rules"].as_array().into_iter().flatten();
-    for (at, rule) in rules.enumerate() {
+    for (index, rule) in rules.enumerate() {
         let action = rule["action"].as_str().unwrap_or_default();
         let codes = &rule["onExitCodes"];
         let matched = if codes.is_object() {
             match_exit_codes(codes, status).map(|(container, code)| {
-                format!("Container {container} for pod {pod} failed with exit code {code} matching {action} rule at index {at}")
+                format!("Container {container} for pod {pod} failed with exit code {code} matching {action} rule at index {index}")
             })
         } else {
             match_conditions(&rule["onPodConditions"], status)
-                .map(|kind| format!("Pod {pod} has condition {kind} matching {action} rule at index {at}"))
+                .map(|kind| format!("Pod {pod} has condition {kind} matching {action} rule at index {index}"))
         };
         let Some(message) = matched else { continue };
         match action {
@@ -45,7 +45,7 @@ pub(crate) fn evaluate(policy: &Value, pod: &str, status: &Value) -> FailurePoli
 fn match_exit_codes<'a>(rule: &Value, status: &'a Value) -> Option<(&'a str, i64)> {
     let values: Vec<i64> =
         rule["values"].as_array().into_iter().flatten().filter_map(Value::as_i64).collect();
-    let within = rule["operator"] == "In";
+    let is_in_operator = rule["operator"] == "In";
     let containers = ["containerStatuses", "initContainerStatuses"]
         .into_iter()
         .flat_map(|list| status[list].as_array().into_iter().flatten());
@@ -55,7 +55,7 @@ fn match_exit_codes<'a>(rule: &Value, status: &'a Value) -> Option<(&'a str, i64
             continue;
         }
         match container["state"]["terminated"]["exitCode"].as_i64() {
-            Some(code) if code != 0 && values.contains(&code) == within => return Some((name, code)),
+            Some(code) if code != 0 && values.contains(&code) == is_in_operator => return Some((name, code)),
             _ => {}
         }
     }
@@ -65,11 +65,11 @@ fn match_exit_codes<'a>(rule: &Value, status: &'a Value) -> Option<(&'a str, i64
 fn match_conditions<'a>(patterns: &Value, status: &'a Value) -> Option<&'a str> {
     let patterns = patterns.as_array()?;
     status["conditions"].as_array()?.iter().find_map(|condition| {
-        let fits = |pattern: &Value| {
+        let matches_pattern = |pattern: &Value| {
             pattern["type"] == condition["type"]
                 && condition["status"] == pattern["status"].as_str().unwrap_or("True")
         };
-        patterns.iter().any(fits).then(|| condition["type"].as_str())?
+        patterns.iter().any(matches_pattern).then(|| condition["type"].as_str())?
     })
 }
 

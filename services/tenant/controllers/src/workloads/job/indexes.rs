@@ -32,9 +32,9 @@ impl IndexRanges {
         self.0.iter().map(|(first, last)| last - first + 1).sum()
     }
     pub fn union(&self, other: &IndexRanges) -> IndexRanges {
-        let mut both = self.clone();
-        other.0.iter().for_each(|(first, last)| both.add(*first, *last));
-        both
+        let mut merged = self.clone();
+        other.0.iter().for_each(|(first, last)| merged.add(*first, *last));
+        merged
     }
     pub fn intersection_len(&self, other: &IndexRanges) -> i64 {
         self.len() + other.len() - self.union(other).len()

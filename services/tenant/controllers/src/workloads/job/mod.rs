@@ -72,12 +72,16 @@ impl Controller for JobController {
         let mut plan = ReconcilePlan::empty();
         if key.resource == res::PODS {
             plan.push_concurrent(
-                cache.get_by_key(key).filter(|pod| is_abandoned(cache, pod)).map(|pod| untrack(cache, pod)),
+                cache
+                    .get_by_key(key)
+                    .filter(|pod| is_abandoned(cache, pod))
+                    .map(|pod| remove_tracking_finalizer(cache, pod)),
             );
             return plan;
         }
         let Some((object, document)) = convert::get_with_document(cache, key) else { return plan };
-        if document.get_str("spec.managedBy").is_some_and(|by| by != "kubernetes.io/job-controller") {
+        if document.get_str("spec.managedBy").is_some_and(|manager| manager != "kubernetes.io/job-controller")
+        {
             return plan;
         }
         if cache.is_deleting(object) || terminal_condition(object).is_some() {
@@ -86,15 +90,18 @@ impl Controller for JobController {
                 .controlled_by(res::PODS, &key.namespace, &object.header.uid)
                 .into_iter()
                 .filter(|pod| is_tracked(pod));
-            plan.push_concurrent(tracked.take(BURST_REPLICAS).map(|pod| untrack(cache, pod)));
+            plan.push_concurrent(
+                tracked.take(BURST_REPLICAS).map(|pod| remove_tracking_finalizer(cache, pod)),
+            );
             return plan;
         }
         match owners::claim(cache, (res::JOBS, object), res::PODS, |_| true, now) {
             Ok(claimed) => {
-                let job = JobSync { cache, object, document, pods: WorkloadPod::all(cache, claimed), now };
+                let job =
+                    JobSync { cache, object, document, pods: WorkloadPod::from_objects(cache, claimed), now };
                 job.plan(self.failures.entry(key.clone()).or_default())
             }
-            Err(first) => first,
+            Err(prerequisite_plan) => prerequisite_plan,
         }
     }
 }
@@ -103,9 +110,9 @@ impl Controller for JobController {
 pub(super) fn terminal_condition(job: &Object) -> Option<(&'static str, Option<Timestamp>)> {
     let conditions = job.field("status.conditions")?;
     ["Complete", "Failed"].into_iter().find_map(|kind| {
-        let found =
+        let condition =
             convert::condition(conditions.as_array()?, kind).filter(|item| item["status"] == "True")?;
-        Some((kind, convert::time(found.get("lastTransitionTime"))))
+        Some((kind, convert::parse_time(condition.get("lastTransitionTime"))))
     })
 }
 
@@ -137,17 +144,17 @@ impl JobSync<'_> {
         set_count(&mut status, "active", active.len() as i64, false);
         status["ready"] = json!(active.iter().filter(|pod| pod.state.ready).count());
         status["terminating"] = json!(self.pods.iter().filter(|pod| pod.is_terminating()).count());
-        if !self.is_suspended() && self.started().is_none() {
+        if !self.is_suspended() && self.start_time().is_none() {
             status["startTime"] = json!(rfc3339(self.now.wall));
         }
 
         let (mut creates, mut deletes) = (Vec::new(), active);
         if let Some(outcome) = &outcome {
-            let (interim, last) = outcome.conditions();
+            let (interim, terminal) = outcome.conditions();
             self.set_condition(&mut status, interim, "True", outcome.reason, &outcome.message);
             // Set the terminal condition only when all pods have terminated and been counted.
             if self.pods.iter().all(|pod| pod.state.is_terminated() && !is_tracked(pod.object)) {
-                self.set_condition(&mut status, last, "True", outcome.reason, &outcome.message);
+                self.set_condition(&mut status, terminal, "True", outcome.reason, &outcome.message);
                 event = Some(if outcome.is_success {
                     status["completionTime"] = json!(rfc3339(self.now.wall));
                     EventText::normal("Completed", "Job completed")
@@ -158,18 +165,18 @@ impl JobSync<'_> {
             deletes.truncate(BURST_REPLICAS);
         } else {
             event = self.sync_suspension(&mut status);
-            if let Some(left) = self.seconds_left() {
-                plan.requeue_within(Duration::from_secs(left.unsigned_abs()));
+            if let Some(remaining_seconds) = self.seconds_left() {
+                plan.requeue_within(Duration::from_secs(remaining_seconds.unsigned_abs()));
             }
             (creates, deletes) = self.resize(&tally, failures, deletes, &mut plan);
         }
         // Write the status before removing finalizers, so that no pod is missed in the count.
         plan.actions.extend(convert::write_status(self.cache, res::JOBS, &self.document, status));
-        let regarding = convert::regarding(&self.cache.catalog().get(res::JOBS).gvk, self.object);
+        let regarding = convert::involved_object(&self.cache.catalog().get(res::JOBS).gvk, self.object);
         plan.actions.extend(event.map(|text| ReconcileAction::Event(regarding, text)));
-        plan.push_concurrent(released.iter().map(|pod| untrack(self.cache, pod.object)));
+        plan.push_concurrent(released.iter().map(|pod| remove_tracking_finalizer(self.cache, pod.object)));
         plan.push_concurrent(
-            deletes.iter().filter(|_| outcome.is_none()).map(|pod| stop(self.cache, pod.object)),
+            deletes.iter().filter(|_| outcome.is_none()).map(|pod| mark_stopping(self.cache, pod.object)),
         );
         plan.actions.extend(pods::resize(self.cache, (res::JOBS, self.object), creates, &deletes));
         plan
@@ -193,10 +200,10 @@ impl JobSync<'_> {
     fn set_condition(&self, status: &mut Value, kind: &str, state: &str, reason: &str, message: &str) {
         let mut conditions = status["conditions"].as_array().cloned().unwrap_or_default();
         if convert::condition(&conditions, kind).is_none_or(|existing| existing["status"] != state) {
-            let at = rfc3339(self.now.wall);
+            let timestamp = rfc3339(self.now.wall);
             conditions.retain(|item| item["type"] != kind);
             conditions.push(json!({"type": kind, "status": state, "reason": reason, "message": message,
-                "lastProbeTime": at, "lastTransitionTime": at}));
+                "lastProbeTime": timestamp, "lastTransitionTime": timestamp}));
             status["conditions"] = Value::Array(conditions);
         }
     }
@@ -210,7 +217,7 @@ impl JobSync<'_> {
         self.document.get_i64("spec.completions")
     }
     /// Returns the number of completion indexes, or `None` if the Job is not Indexed.
-    fn indexes(&self) -> Option<i64> {
+    fn index_count(&self) -> Option<i64> {
         self.completions().filter(|_| self.document.get_str("spec.completionMode") == Some("Indexed"))
     }
     fn limit_per_index(&self) -> Option<i64> {
@@ -226,22 +233,21 @@ impl JobSync<'_> {
             || self.document.get_str("spec.podReplacementPolicy") == Some("Failed")
     }
     /// Returns the time of the Job's start or latest resume.
-    fn started(&self) -> Option<Timestamp> {
-        convert::time(self.document.get("status.startTime")).filter(|_| self.condition("Suspended").is_none())
+    fn start_time(&self) -> Option<Timestamp> {
+        convert::parse_time(self.document.get("status.startTime"))
+            .filter(|_| self.condition("Suspended").is_none())
     }
     fn seconds_left(&self) -> Option<i64> {
         let limit = self.document.get_i64("spec.activeDeadlineSeconds").filter(|_| !self.is_suspended())?;
-        Some(
-            limit.saturating_sub(convert::seconds_between(
-                self.started().unwrap_or(self.now.wall),
-                self.now.wall,
-            )),
-        )
+        Some(limit.saturating_sub(convert::seconds_between(
+            self.start_time().unwrap_or(self.now.wall),
+            self.now.wall,
+        )))
     }
 }
 
 fn is_tracked(pod: &Object) -> bool {
-    pod.header.finalizers.iter().any(|item| &**item == FINALIZER)
+    pod.header.finalizers.iter().any(|finalizer| &**finalizer == FINALIZER)
 }
 
 /// Returns true if the pod has the tracking finalizer but no Job that would remove it.
@@ -253,17 +259,22 @@ fn is_abandoned(cache: &InformerCache, pod: &Object) -> bool {
         })
 }
 
-fn untrack(cache: &InformerCache, pod: &Object) -> ReconcileAction {
+fn remove_tracking_finalizer(cache: &InformerCache, pod: &Object) -> ReconcileAction {
     convert::patch_metadata(cache, res::PODS, pod, json!({"finalizers": other_finalizers(pod)}))
 }
 
-fn stop(cache: &InformerCache, pod: &Object) -> ReconcileAction {
+fn mark_stopping(cache: &InformerCache, pod: &Object) -> ReconcileAction {
     let metadata = json!({"finalizers": other_finalizers(pod), "labels": {STOPPING_LABEL: "true"}});
     convert::patch_metadata(cache, res::PODS, pod, metadata)
 }
 
 fn other_finalizers(pod: &Object) -> Vec<&str> {
-    pod.header.finalizers.iter().map(|item| &**item).filter(|item| *item != FINALIZER).collect()
+    pod.header
+        .finalizers
+        .iter()
+        .map(|finalizer| &**finalizer)
+        .filter(|finalizer| *finalizer != FINALIZER)
+        .collect()
 }
 
 #[cfg(test)]

@@ -34,14 +34,14 @@ impl JobOutcome {
 /// failure takes precedence over success.
 pub(super) fn evaluate(job: &JobSync<'_>, tally: &PodTally<'_>) -> Option<JobOutcome> {
     let failures = [BACKOFF_LIMIT, FAILURE_POLICY, DEADLINE, MAX_FAILED_INDEXES, FAILED_INDEXES];
-    let decided = |kind: &str, reasons: &[&'static str]| {
+    let recorded_outcome = |kind: &str, reasons: &[&'static str]| {
         let condition = job.condition(kind)?;
         let reason =
             reasons.iter().copied().find(|reason| condition["reason"] == *reason).unwrap_or(reasons[0]);
         Some((reason, condition["message"].as_str().unwrap_or_default().to_owned()))
     };
-    let (reason, message) = decided("SuccessCriteriaMet", &[COMPLETIONS, SUCCESS_POLICY])
-        .or_else(|| decided("FailureTarget", &failures))
+    let (reason, message) = recorded_outcome("SuccessCriteriaMet", &[COMPLETIONS, SUCCESS_POLICY])
+        .or_else(|| recorded_outcome("FailureTarget", &failures))
         .or_else(|| failure(job, tally))
         .or_else(|| success(job, tally))?;
     Some(JobOutcome { is_success: !failures.contains(&reason), reason, message })
@@ -51,17 +51,17 @@ fn failure(job: &JobSync<'_>, tally: &PodTally<'_>) -> Option<(&'static str, Str
     let limit = job.document.get_i64("spec.backoffLimit").unwrap_or(6);
     let restarts: i64 =
         job.pods.iter().filter(|pod| !pod.state.is_terminated()).map(|pod| pod.state.restarts).sum();
-    let restarts_count = job.document.get_str("spec.template.spec.restartPolicy") == Some("OnFailure");
+    let counts_restarts = job.document.get_str("spec.template.spec.restartPolicy") == Some("OnFailure");
     let failed_indexes = tally.failed_indexes.len();
     let (reason, message) = if let Some(message) = &tally.policy_failure {
         (FAILURE_POLICY, message.as_str())
-    } else if tally.failed > limit || (restarts_count && restarts >= limit.max(1)) {
+    } else if tally.failed > limit || (counts_restarts && restarts >= limit.max(1)) {
         (BACKOFF_LIMIT, "Job has reached the specified backoff limit")
-    } else if job.seconds_left().is_some_and(|left| left <= 0) {
+    } else if job.seconds_left().is_some_and(|remaining_seconds| remaining_seconds <= 0) {
         (DEADLINE, "Job was active longer than specified deadline")
     } else if job.document.get_i64("spec.maxFailedIndexes").is_some_and(|max| failed_indexes > max) {
         (MAX_FAILED_INDEXES, "Job has exceeded the specified maximal number of failed indexes")
-    } else if failed_indexes > 0 && Some(failed_indexes + tally.succeeded) >= job.indexes() {
+    } else if failed_indexes > 0 && Some(failed_indexes + tally.succeeded) >= job.index_count() {
         (FAILED_INDEXES, "Job has failed indexes")
     } else {
         return None;
@@ -75,11 +75,11 @@ fn success(job: &JobSync<'_>, tally: &PodTally<'_>) -> Option<(&'static str, Str
         let Some(text) = rule["succeededIndexes"].as_str() else {
             return count.is_some_and(|count| tally.succeeded >= count.max(1));
         };
-        let required = IndexRanges::parse(text, job.indexes().unwrap_or(0));
+        let required = IndexRanges::parse(text, job.index_count().unwrap_or(0));
         required.intersection_len(&tally.completed_indexes) >= count.unwrap_or(required.len()).max(1)
     };
-    if let Some(at) = job.document.get_array("spec.successPolicy.rules").iter().position(is_met) {
-        return Some((SUCCESS_POLICY, format!("Matched rules at index {at}")));
+    if let Some(index) = job.document.get_array("spec.successPolicy.rules").iter().position(is_met) {
+        return Some((SUCCESS_POLICY, format!("Matched rules at index {index}")));
     }
     let is_done =
         tally.succeeded >= job.completions().unwrap_or(1) && !job.pods.iter().any(WorkloadPod::is_active);

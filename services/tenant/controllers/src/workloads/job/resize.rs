@@ -28,16 +28,16 @@ pub(super) struct FailureBackoff {
     /// them again.
     finished_at: HashMap<Uuid, Duration>,
     consecutive_failures: u32,
-    last: Duration,
+    last_finished_at: Duration,
 }
 
 impl FailureBackoff {
     pub fn observe(&mut self, tally: &PodTally<'_>, now: ClockReading) {
-        let before = std::mem::take(&mut self.finished_at);
+        let previous = std::mem::take(&mut self.finished_at);
         for (pod, pod_result) in
             tally.tracked.iter().filter(|(_, pod_result)| *pod_result != PodResult::Unfinished)
         {
-            let existing = before.get(&pod.object.header.uid);
+            let existing = previous.get(&pod.object.header.uid);
             self.finished_at.insert(pod.object.header.uid, existing.copied().unwrap_or(now.mono));
             if existing.is_none() {
                 self.consecutive_failures = if *pod_result == PodResult::Succeeded {
@@ -45,14 +45,15 @@ impl FailureBackoff {
                 } else {
                     self.consecutive_failures.saturating_add(1)
                 };
-                self.last = now.mono;
+                self.last_finished_at = now.mono;
             }
         }
     }
 
-    fn next_try(&self, retry: &IndexRetry<'_>) -> Duration {
-        let ended = self.finished_at.get(&retry.pod.object.header.uid).copied().unwrap_or_default();
-        ended + POD_FAILURE_BACKOFF.after(u32::try_from(retry.failures + retry.ignored).unwrap_or(u32::MAX))
+    fn next_retry_at(&self, retry: &IndexRetry<'_>) -> Duration {
+        let finished_at = self.finished_at.get(&retry.pod.object.header.uid).copied().unwrap_or_default();
+        finished_at
+            + POD_FAILURE_BACKOFF.after(u32::try_from(retry.failures + retry.ignored).unwrap_or(u32::MAX))
     }
 }
 
@@ -72,13 +73,13 @@ impl<'a> JobSync<'a> {
             None if tally.succeeded > 0 => active.len() as i64,
             None => parallelism,
         };
-        let (desired, indexes) = (usize::try_from(desired).unwrap_or(0), self.indexes());
+        let (desired, indexes) = (usize::try_from(desired).unwrap_or(0), self.index_count());
         active.sort_by_cached_key(|pod| (is_tracked(pod.object), pod.deletion_rank(0, self.now)));
-        let (mut taken, mut running, mut deletes) = (HashSet::new(), 0, Vec::new());
+        let (mut used_indexes, mut running, mut deletes) = (HashSet::new(), 0, Vec::new());
         for pod in active.into_iter().rev() {
-            let fits =
-                indexes.is_none_or(|end| pod.state.index.is_some_and(|at| at < end && taken.insert(at)));
-            if fits && running < desired {
+            let has_valid_index = indexes
+                .is_none_or(|end| pod.state.index.is_some_and(|at| at < end && used_indexes.insert(at)));
+            if has_valid_index && running < desired {
                 running += 1;
             } else if deletes.len() < BURST_REPLICAS {
                 deletes.push(pod);
@@ -86,7 +87,7 @@ impl<'a> JobSync<'a> {
         }
         for pod in self.pods.iter().filter(|pod| pod.is_terminating() && self.awaits_termination()) {
             running += 1;
-            taken.extend(pod.state.index);
+            used_indexes.extend(pod.state.index);
         }
         let missing = desired.saturating_sub(running).min(pods::burst_limit(self.object));
         let mut is_due = |at: Duration| {
@@ -95,23 +96,25 @@ impl<'a> JobSync<'a> {
             }
             at <= self.now.mono
         };
-        let next_try = failures.last + POD_FAILURE_BACKOFF.after(failures.consecutive_failures);
+        let next_try = failures.last_finished_at + POD_FAILURE_BACKOFF.after(failures.consecutive_failures);
         if !deletes.is_empty() || missing == 0 || (self.limit_per_index().is_none() && !is_due(next_try)) {
             return (Vec::new(), deletes);
         }
         let Some(end) = indexes else { return (vec![self.make_pod(); missing], deletes) };
         let finished = tally.completed_indexes.union(&tally.failed_indexes);
-        let open = finished.gaps(end).filter(|index| !taken.contains(index)).take(missing);
-        let due = open
-            .filter(|index| tally.retries.get(index).is_none_or(|retry| is_due(failures.next_try(retry))));
-        (due.map(|index| self.make_indexed_pod(index, tally.retries.get(&index))).collect(), deletes)
+        let unstarted_indexes =
+            finished.gaps(end).filter(|index| !used_indexes.contains(index)).take(missing);
+        let due_indexes = unstarted_indexes.filter(|index| {
+            tally.retries.get(index).is_none_or(|retry| is_due(failures.next_retry_at(retry)))
+        });
+        (due_indexes.map(|index| self.make_indexed_pod(index, tally.retries.get(&index))).collect(), deletes)
     }
 
     fn make_pod(&self) -> Document {
         let gvk = &self.cache.catalog().get(res::JOBS).gvk;
         let mut pod = pods::from_template(self.document.get("spec.template"), gvk, self.object);
-        let others = pod.finalizers().into_iter().filter(|item| *item != FINALIZER);
-        let finalizers: Value = others.chain([FINALIZER]).collect();
+        let other_finalizers = pod.finalizers().into_iter().filter(|item| *item != FINALIZER);
+        let finalizers: Value = other_finalizers.chain([FINALIZER]).collect();
         pod.set("metadata.finalizers", finalizers);
         pod
     }

@@ -75,7 +75,7 @@ impl<'a> PodTally<'a> {
         let uids = tracked().map(|pod| pod.object.header.uid.to_string()).collect();
         let counters = ["succeeded", "failed"].map(|field| TerminatedCounter::read(job, field, &uids));
         let indexes = |path| {
-            IndexRanges::parse(job.document.get_str(path).unwrap_or_default(), job.indexes().unwrap_or(0))
+            IndexRanges::parse(job.document.get_str(path).unwrap_or_default(), job.index_count().unwrap_or(0))
         };
         let mut tally = PodTally {
             succeeded: counters[0].count,
@@ -93,7 +93,7 @@ impl<'a> PodTally<'a> {
             tally.failed += i64::from(pod_result == PodResult::Failed);
             tally.tracked.push((pod, pod_result));
         }
-        if job.indexes().is_some() {
+        if job.index_count().is_some() {
             // A race can complete an index twice, which counts as one completion.
             tally.succeeded = tally.completed_indexes.len();
         }
@@ -114,8 +114,8 @@ impl<'a> PodTally<'a> {
         if pod.is_active() || (pod.is_terminating() && job.awaits_termination()) {
             return PodResult::Unfinished;
         }
-        let index = pod.state.index.filter(|index| Some(*index) < job.indexes());
-        if index.is_none() && job.indexes().is_some() {
+        let index = pod.state.index.filter(|index| Some(*index) < job.index_count());
+        if index.is_none() && job.index_count().is_some() {
             return PodResult::Ignored;
         }
         if pod.state.phase == PodPhase::Succeeded {
@@ -129,13 +129,13 @@ impl<'a> PodTally<'a> {
                 let name = format!("{}/{}", job.document.namespace(), pod.object.header.name);
                 evaluate(policy, &name, &pod.object.field("status").unwrap_or_default())
             });
-        let counts = decision != FailurePolicyAction::Ignore;
+        let is_counted = decision != FailurePolicyAction::Ignore;
         let index = index.filter(|index| !self.completed_indexes.contains(*index));
         if let (Some(index), Some(limit)) = (index, job.limit_per_index()) {
             let annotations = pod.object.field("metadata.annotations").unwrap_or_default();
             let number = |name: &str| annotations[name].as_str().and_then(|text| text.parse::<u32>().ok());
-            let failures = number(INDEX_FAILURE_COUNT).map_or(0, i64::from) + i64::from(counts);
-            let ignored = number(INDEX_IGNORED_FAILURE_COUNT).map_or(0, i64::from) + i64::from(!counts);
+            let failures = number(INDEX_FAILURE_COUNT).map_or(0, i64::from) + i64::from(is_counted);
+            let ignored = number(INDEX_IGNORED_FAILURE_COUNT).map_or(0, i64::from) + i64::from(!is_counted);
             if failures > limit || decision == FailurePolicyAction::FailIndex {
                 self.failed_indexes.insert(index);
             } else if self
@@ -149,7 +149,7 @@ impl<'a> PodTally<'a> {
         if let FailurePolicyAction::FailJob { message } = decision {
             self.policy_failure.get_or_insert(message);
         }
-        if counts { PodResult::Failed } else { PodResult::Ignored }
+        if is_counted { PodResult::Failed } else { PodResult::Ignored }
     }
 
     /// Writes the counts into `status`. Returns the pods whose finalizer can be removed once that status is
@@ -161,25 +161,25 @@ impl<'a> PodTally<'a> {
         status: &mut Value,
     ) -> Vec<WorkloadPod<'a>> {
         let [mut successes, mut failures] = self.counters.clone();
-        let is_held = |pod: &WorkloadPod<'_>| {
+        let awaits_retry = |pod: &WorkloadPod<'_>| {
             let retry = pod.state.index.and_then(|index| self.retries.get(&index));
             retry.is_some_and(|retry| retry.pod.object.header.uid == pod.object.header.uid)
         };
-        let due = self.tracked.iter().filter(|(pod, pod_result)| {
-            outcome.is_some() || (*pod_result != PodResult::Unfinished && !is_held(pod))
+        let releasable = self.tracked.iter().filter(|(pod, pod_result)| {
+            outcome.is_some() || (*pod_result != PodResult::Unfinished && !awaits_retry(pod))
         });
         let mut released = Vec::new();
-        for (pod, pod_result) in due.take(BURST_REPLICAS) {
+        for (pod, pod_result) in releasable.take(BURST_REPLICAS) {
             let is_cut_off =
                 *pod_result == PodResult::Unfinished && outcome.is_some_and(|outcome| !outcome.is_success);
             if *pod_result == PodResult::Failed || is_cut_off {
                 failures.uncounted.insert(pod.object.header.uid.to_string());
-            } else if *pod_result == PodResult::Succeeded && job.indexes().is_none() {
+            } else if *pod_result == PodResult::Succeeded && job.index_count().is_none() {
                 successes.uncounted.insert(pod.object.header.uid.to_string());
             }
             released.push(*pod);
         }
-        if job.indexes().is_some() {
+        if job.index_count().is_some() {
             successes.count = self.succeeded;
             set_unless_empty(status, "completedIndexes", self.completed_indexes.to_string());
         }

@@ -33,7 +33,7 @@ fn end_index(fixture: &mut ControllerFixture<JobController>, index: i64, code: i
 #[test]
 fn job_outcome_follows_its_policies() {
     let on_42 = |action| json!({"podFailurePolicy": {"rules": [{"action": action, "onExitCodes": {"operator": "In", "values": [42]}}]}});
-    let per_index = |limit, more| merged(json!({"backoffLimitPerIndex": limit}), more);
+    let per_index = |limit, extra_spec| merged(json!({"backoffLimitPerIndex": limit}), extra_spec);
     let success = |rule| json!({"successPolicy": {"rules": [{"succeededCount": 3}, rule]}});
     let matched = "SuccessPolicy: Matched rules at index 1";
     // Columns: spec, (index, exit code) of finishing pods, expected reason, expected [succeeded, failed,
@@ -98,9 +98,9 @@ fn job_outcome_follows_its_policies() {
         }
         let end = ["Complete", "Failed"].map(|kind| fixture.condition_of(JOBS, "web", kind)).concat();
         assert!(end.starts_with(&format!("True {reason}")), "{spec}: {end}");
-        let found = ["succeeded", "failed", "completedIndexes", "failedIndexes"]
+        let actual = ["succeeded", "failed", "completedIndexes", "failedIndexes"]
             .map(|field| status(&fixture)[field].clone());
-        assert_eq!(json!(found), counts, "{spec}");
+        assert_eq!(json!(actual), counts, "{spec}");
         assert!(fixture.cache.all(PODS).all(|pod| !is_tracked(pod)));
     }
 }

@@ -77,11 +77,12 @@ impl Controller for ReplicaSetController {
             return ReconcilePlan::empty();
         };
         let is_claimable = |pod: &Object| pod.controller().is_some() || !cache.pod_state(pod).is_terminated();
-        let all = match owners::claim(cache, (self.resource, set), res::PODS, is_claimable, now) {
-            Ok(claimed) => WorkloadPod::all(cache, claimed),
+        let owned_pods = match owners::claim(cache, (self.resource, set), res::PODS, is_claimable, now) {
+            Ok(claimed) => WorkloadPod::from_objects(cache, claimed),
             Err(plan) => return plan,
         };
-        let active: Vec<WorkloadPod<'_>> = all.iter().copied().filter(WorkloadPod::is_active).collect();
+        let active: Vec<WorkloadPod<'_>> =
+            owned_pods.iter().copied().filter(WorkloadPod::is_active).collect();
         let desired = match cache.is_deleting(set) {
             true => active.len(),
             false => usize::try_from(document.get_i64("spec.replicas").unwrap_or(1)).unwrap_or(0),
@@ -95,14 +96,15 @@ impl Controller for ReplicaSetController {
         let mut plan = ReconcilePlan::empty();
         let mut status = status(&document, &active, now, &mut plan);
         if self.resource == res::REPLICA_SETS {
-            status["terminatingReplicas"] = json!(all.iter().filter(|pod| pod.is_terminating()).count());
+            status["terminatingReplicas"] =
+                json!(owned_pods.iter().filter(|pod| pod.is_terminating()).count());
         }
         let failure = self.failures.get(key);
         set_failure(&mut status, if missing > 0 { "FailedCreate" } else { "FailedDelete" }, failure, now);
         let failed_immediately = |pod: &WorkloadPod<'_>| {
             pod.state.phase == PodPhase::Failed && pods::is_just_created(pod.object, now)
         };
-        if missing > 0 && all.iter().any(failed_immediately) {
+        if missing > 0 && owned_pods.iter().any(failed_immediately) {
             missing = 0;
             plan.requeue_within(RECREATE_DELAY);
         }
@@ -129,7 +131,7 @@ impl Controller for ReplicaSetController {
 
 fn status(set: &Document, active: &[WorkloadPod<'_>], now: ClockReading, plan: &mut ReconcilePlan) -> Value {
     let min_ready = set.get_i64("spec.minReadySeconds").unwrap_or(0);
-    let labels = set.get("spec.template.metadata.labels").map(convert::strings).unwrap_or_default();
+    let labels = set.get("spec.template.metadata.labels").map(convert::string_map).unwrap_or_default();
     let all_labels = LabelSelector::from_map(&labels);
     let (mut ready, mut available, mut labeled) = (0, 0, 0);
     for pod in active {
@@ -163,7 +165,7 @@ fn pods_to_delete<'a>(
         owner.map(|owner| cache.controlled_by(res::REPLICA_SETS, namespace, &owner)).unwrap_or_default();
     let siblings = siblings.into_iter().filter(|sibling| sibling.header.uid != set.header.uid);
     let related = siblings.flat_map(|item| {
-        WorkloadPod::all(cache, cache.controlled_by(res::PODS, namespace, &item.header.uid))
+        WorkloadPod::from_objects(cache, cache.controlled_by(res::PODS, namespace, &item.header.uid))
     });
     let mut pods_per_node: HashMap<Option<&Arc<str>>, usize> = HashMap::new();
     for pod in related.filter(WorkloadPod::is_active) {

@@ -14,25 +14,31 @@ use super::StatefulSetSync;
 
 impl StatefulSetSync<'_> {
     /// Returns the name and template of each claim of one ordinal.
-    pub(super) fn claims_of(&self, at: i64) -> impl Iterator<Item = (String, &Value)> {
+    pub(super) fn claims_of(&self, ordinal: i64) -> impl Iterator<Item = (String, &Value)> {
         self.set.get_array("spec.volumeClaimTemplates").iter().map(move |template| {
             let volume = template["metadata"]["name"].as_str().unwrap_or_default();
-            (format!("{volume}-{}", self.pod_name(at)), template)
+            (format!("{volume}-{}", self.pod_name(ordinal)), template)
         })
     }
 
     /// Returns a claim that is being deleted with an earlier pod of this ordinal. A new pod must not start
     /// using it.
-    pub(super) fn terminating_claim(&self, at: i64) -> Option<String> {
+    pub(super) fn terminating_claim(&self, ordinal: i64) -> Option<String> {
         let is_terminating = |claim: &Object| {
-            let is_pods = claim.header.owners.iter().any(|item| item.kind == "Pod" && self.is_ours(item, at));
-            is_pods || self.cache.is_deleting(claim)
+            let is_owned_by_pod = claim
+                .header
+                .owners
+                .iter()
+                .any(|item| item.kind == "Pod" && self.is_managed_owner(item, ordinal));
+            is_owned_by_pod || self.cache.is_deleting(claim)
         };
-        self.claims_of(at).map(|(name, _)| name).find(|name| self.claim(name).is_some_and(is_terminating))
+        self.claims_of(ordinal)
+            .map(|(name, _)| name)
+            .find(|name| self.claim(name).is_some_and(is_terminating))
     }
 
-    pub(super) fn missing_claims(&self, at: i64) -> impl Iterator<Item = ReconcileAction> {
-        self.claims_of(at).filter(|(name, _)| self.claim(name).is_none()).map(move |(name, template)| {
+    pub(super) fn missing_claims(&self, ordinal: i64) -> impl Iterator<Item = ReconcileAction> {
+        self.claims_of(ordinal).filter(|(name, _)| self.claim(name).is_none()).map(move |(name, template)| {
             let mut claim = Document::from_value(template.clone()).unwrap_or_default();
             claim.clear_status();
             claim.set("metadata.name", name.clone());
@@ -40,10 +46,10 @@ impl StatefulSetSync<'_> {
             if let Some(labels) = self.set.get("spec.selector.matchLabels").and_then(Value::as_object) {
                 claim.object_mut("metadata.labels").extend(labels.clone());
             }
-            if let Some(owner) = self.claim_owner(at).filter(|_| claim.owners().is_empty()) {
+            if let Some(owner) = self.claim_owner(ordinal).filter(|_| claim.owners().is_empty()) {
                 claim.set("metadata.ownerReferences", vec![owner]);
             }
-            let subject = format!("Pod {} in StatefulSet {}", self.pod_name(at), self.set.name());
+            let subject = format!("Pod {} in StatefulSet {}", self.pod_name(ordinal), self.set.name());
             convert::create(self.cache, res::CLAIMS, claim).with_events(
                 &self.regarding,
                 Some(EventText::normal("SuccessfulCreate", format!("Create Claim {name} {subject} success"))),
@@ -59,12 +65,12 @@ impl StatefulSetSync<'_> {
     pub(super) fn apply_retention_policy(&self, plan: &mut ReconcilePlan) {
         let resource = self.cache.catalog().get(res::CLAIMS);
         let mut updates = Vec::new();
-        for &at in self.members.keys() {
-            for claim in self.claims_of(at).filter_map(|(name, _)| self.claim(&name)) {
-                let (ours, others): (Vec<_>, Vec<_>) =
-                    claim.header.owners.iter().partition(|item| self.is_ours(item, at));
-                let mut desired = self.claim_owner(at);
-                if others.iter().any(|item| item.controller == Some(true)) && desired.take().is_some() {
+        for &ordinal in self.members.keys() {
+            for claim in self.claims_of(ordinal).filter_map(|(name, _)| self.claim(&name)) {
+                let (managed_owners, other_owners): (Vec<_>, Vec<_>) =
+                    claim.header.owners.iter().partition(|item| self.is_managed_owner(item, ordinal));
+                let mut desired = self.claim_owner(ordinal);
+                if other_owners.iter().any(|item| item.controller == Some(true)) && desired.take().is_some() {
                     let text = format!(
                         "PersistentVolumeClaim {} has a conflicting OwnerReference that acts as a manging controller, \
                          the retention policy is ignored for this claim",
@@ -75,10 +81,11 @@ impl StatefulSetSync<'_> {
                         EventText::warning("ConflictingController", text),
                     ));
                 }
-                if !ours.iter().map(|item| json!(item)).eq(desired.clone())
+                if !managed_owners.iter().map(|item| json!(item)).eq(desired.clone())
                     && let Some(mut object) = convert::document(resource, claim)
                 {
-                    let owners: Vec<Value> = others.iter().map(|item| json!(item)).chain(desired).collect();
+                    let owners: Vec<Value> =
+                        other_owners.iter().map(|item| json!(item)).chain(desired).collect();
                     object.set("metadata.ownerReferences", owners);
                     updates.push(ReconcileAction::Update {
                         gvr: resource.gvr.clone(),
@@ -89,15 +96,16 @@ impl StatefulSetSync<'_> {
             }
         }
         if !updates.is_empty() {
-            plan.push(convert::require(self.cache, res::STATEFUL_SETS, self.object));
+            plan.push(convert::require_live(self.cache, res::STATEFUL_SETS, self.object));
             plan.push_concurrent(updates);
         }
     }
 
-    fn claim_owner(&self, at: i64) -> Option<Value> {
+    fn claim_owner(&self, ordinal: i64) -> Option<Value> {
         let policy = self.set.get("spec.persistentVolumeClaimRetentionPolicy")?;
-        let (owner_resource, owner) = if policy["whenScaled"] == "Delete" && !self.desired.contains(&at) {
-            (res::PODS, &**self.members.get(&at)?.pod.object)
+        let (owner_resource, owner) = if policy["whenScaled"] == "Delete" && !self.desired.contains(&ordinal)
+        {
+            (res::PODS, &**self.members.get(&ordinal)?.pod.object)
         } else if policy["whenDeleted"] == "Delete" {
             (res::STATEFUL_SETS, self.object)
         } else {
@@ -105,9 +113,9 @@ impl StatefulSetSync<'_> {
         };
         Some(convert::controller_reference(&self.cache.catalog().get(owner_resource).gvk, owner))
     }
-    fn is_ours(&self, owner: &OwnerReference, at: i64) -> bool {
+    fn is_managed_owner(&self, owner: &OwnerReference, ordinal: i64) -> bool {
         match (&*owner.api_version, &*owner.kind) {
-            ("v1", "Pod") => owner.name == self.pod_name(at),
+            ("v1", "Pod") => owner.name == self.pod_name(ordinal),
             ("apps/v1", "StatefulSet") => owner.name == self.set.name(),
             _ => false,
         }

@@ -67,7 +67,7 @@ impl Controller for StatefulSetController {
     }
 
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
-        plan(cache, key, now).unwrap_or_else(|first| first)
+        plan(cache, key, now).unwrap_or_else(|prerequisite_plan| prerequisite_plan)
     }
 }
 
@@ -80,23 +80,23 @@ fn plan(cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> Result<Rec
         text.parse::<u32>().ok().filter(|number| number.to_string() == text).map(i64::from)
     };
     let claimed = owners::claim(cache, (key.resource, object), res::PODS, |pod| ordinal(pod).is_some(), now)?;
-    let pods = WorkloadPod::all(cache, claimed);
+    let pods = WorkloadPod::from_objects(cache, claimed);
     let history = RevisionHistory::load(cache, (key.resource, object), &set, now)?;
     let (update, mut plan) = (&history.newest, ReconcilePlan::empty());
     let current =
-        set.get_str("status.currentRevision").and_then(|name| history.named(name)).unwrap_or(update);
+        set.get_str("status.currentRevision").and_then(|name| history.find_by_name(name)).unwrap_or(update);
     let min_ready = set.get_i64("spec.minReadySeconds").unwrap_or(0);
     let members = pods.iter().filter_map(|pod| {
         let available =
             pod.state.phase == PodPhase::Running && pod.state.is_available(min_ready, now, &mut plan);
         Some((ordinal(pod.object)?, StatefulPod { pod: *pod, available }))
     });
-    let first = set.get_i64("spec.ordinals.start").unwrap_or(0);
+    let start_ordinal = set.get_i64("spec.ordinals.start").unwrap_or(0);
     let sync = StatefulSetSync {
         cache,
         object,
-        regarding: convert::regarding(&cache.catalog().get(key.resource).gvk, object),
-        desired: first..first + set.get_i64("spec.replicas").unwrap_or(1).max(0),
+        regarding: convert::involved_object(&cache.catalog().get(key.resource).gvk, object),
+        desired: start_ordinal..start_ordinal + set.get_i64("spec.replicas").unwrap_or(1).max(0),
         ordered: set.get_str("spec.podManagementPolicy") != Some("Parallel"),
         members: members.collect(),
         set: &set,
@@ -163,31 +163,37 @@ impl StatefulSetSync<'_> {
         // Limit by both sizes: each claim copies the set's selector, and a pod below the partition uses a
         // template that is no longer in the set.
         let max = pods::burst_limit(self.object);
-        let (mut all_healthy, mut room) = (true, max.min(pods::burst_limit(&self.current.object)));
-        for at in self.desired.clone() {
-            let member = self.members.get(&at);
+        let (mut all_healthy, mut remaining_creates) =
+            (true, max.min(pods::burst_limit(&self.current.object)));
+        for ordinal in self.desired.clone() {
+            let member = self.members.get(&ordinal);
             match member.map(|member| member.pod) {
                 None => {
-                    room -= 1;
+                    remaining_creates -= 1;
                     let is_free =
-                        self.cache.get(res::PODS, self.set.namespace(), &self.pod_name(at)).is_none();
-                    match self.terminating_claim(at) {
+                        self.cache.get(res::PODS, self.set.namespace(), &self.pod_name(ordinal)).is_none();
+                    match self.terminating_claim(ordinal) {
                         Some(claim) => {
-                            plan.push(self.cannot_create(at, &format!("pvc {claim} is being deleted")))
+                            plan.push(self.cannot_create(ordinal, &format!("pvc {claim} is being deleted")))
                         }
                         None if !is_free => plan.push(self.cannot_create(
-                            at,
+                            ordinal,
                             "a pod with that name exists but is not owned by this StatefulSet",
                         )),
                         None => {
-                            let mut missing = self.missing_claims(at);
+                            let mut missing = self.missing_claims(ordinal);
                             claims.extend(missing.by_ref().take(max - claims.len()));
                             if missing.next().is_some() {
                                 all_healthy = false;
                                 break;
                             }
-                            let create = convert::create(self.cache, res::PODS, self.make_pod(at));
-                            writes.push(self.reported(create, at, "SuccessfulCreate", "FailedCreate"));
+                            let create = convert::create(self.cache, res::PODS, self.make_pod(ordinal));
+                            writes.push(self.with_pod_events(
+                                create,
+                                ordinal,
+                                "SuccessfulCreate",
+                                "FailedCreate",
+                            ));
                         }
                     }
                 }
@@ -196,21 +202,20 @@ impl StatefulSetSync<'_> {
                     plan.requeue_within(RECREATE_DELAY)
                 }
                 // The pod's name can be reused only after it is deleted.
-                Some(pod) if pod.state.is_terminated() => writes.push(self.delete(at)),
+                Some(pod) if pod.state.is_terminated() => writes.push(self.delete(ordinal)),
                 Some(pod) => {
                     if pod.state.phase == PodPhase::Pending {
-                        claims.extend(self.missing_claims(at).take(max - claims.len()));
+                        claims.extend(self.missing_claims(ordinal).take(max - claims.len()));
                     }
                     if pod.object.header.labels.get(POD_NAME) != Some(&pod.object.header.name) {
-                        let labels =
-                            json!({"labels": {POD_NAME: self.pod_name(at), POD_INDEX: at.to_string()}});
+                        let labels = json!({"labels": {POD_NAME: self.pod_name(ordinal), POD_INDEX: ordinal.to_string()}});
                         let patch = convert::patch_metadata(self.cache, res::PODS, pod.object, labels);
-                        writes.push(self.reported(patch, at, "SuccessfulUpdate", "FailedUpdate"));
+                        writes.push(self.with_pod_events(patch, ordinal, "SuccessfulUpdate", "FailedUpdate"));
                     }
                 }
             }
             all_healthy &= member.is_some_and(StatefulPod::is_healthy);
-            if room == 0 || (self.ordered && !all_healthy) {
+            if remaining_creates == 0 || (self.ordered && !all_healthy) {
                 break;
             }
         }
@@ -221,14 +226,17 @@ impl StatefulSetSync<'_> {
 
     /// Deletes pods outside the desired ordinals, highest first. Returns true if there are none.
     fn scale_down(&self, plan: &mut ReconcilePlan) -> bool {
-        let condemned: Vec<_> = self.members.iter().filter(|(at, _)| !self.desired.contains(at)).collect();
-        let Some(((at, last), lower)) = condemned.split_last() else { return true };
+        let condemned: Vec<_> =
+            self.members.iter().filter(|(ordinal, _)| !self.desired.contains(ordinal)).collect();
+        let Some(((ordinal, last), lower)) = condemned.split_last() else { return true };
         if !self.ordered {
-            let living = condemned.iter().rev().filter(|(_, member)| !member.pod.deleting);
-            plan.push_concurrent(living.take(BURST_REPLICAS).map(|(at, _)| self.delete(**at)));
+            let not_deleting = condemned.iter().rev().filter(|(_, member)| !member.pod.deleting);
+            plan.push_concurrent(
+                not_deleting.take(BURST_REPLICAS).map(|(ordinal, _)| self.delete(**ordinal)),
+            );
         } else if !last.pod.deleting && (last.is_healthy() || lower.iter().all(|(_, item)| item.is_healthy()))
         {
-            plan.push(self.delete(**at));
+            plan.push(self.delete(**ordinal));
         }
         false
     }
@@ -240,20 +248,23 @@ impl StatefulSetSync<'_> {
         let max = self.set.get("spec.updateStrategy.rollingUpdate.maxUnavailable");
         let max = convert::int_or_percent(max, replicas, false).unwrap_or(1).max(1);
         let healthy = self.members.range(self.desired.clone()).filter(|(_, item)| item.is_healthy()).count();
-        let (mut spare, mut slots) = (max - (replicas - healthy as i64), max.min(BURST_REPLICAS as i64));
+        let (mut unavailable_budget, mut update_slots) =
+            (max - (replicas - healthy as i64), max.min(BURST_REPLICAS as i64));
         let mut deletes = Vec::new();
-        for at in (self.partition()..self.desired.end).rev() {
-            match self.members.get(&at).filter(|member| member.pod.is_active()) {
-                Some(member) if member.has_revision(self.update) => slots -= i64::from(!member.is_healthy()),
-                Some(member) if member.is_healthy() && spare <= 0 => {}
-                Some(member) => {
-                    spare -= i64::from(member.is_healthy());
-                    slots -= 1;
-                    deletes.push(self.delete(at));
+        for ordinal in (self.partition()..self.desired.end).rev() {
+            match self.members.get(&ordinal).filter(|member| member.pod.is_active()) {
+                Some(member) if member.has_revision(self.update) => {
+                    update_slots -= i64::from(!member.is_healthy())
                 }
-                None => slots -= 1,
+                Some(member) if member.is_healthy() && unavailable_budget <= 0 => {}
+                Some(member) => {
+                    unavailable_budget -= i64::from(member.is_healthy());
+                    update_slots -= 1;
+                    deletes.push(self.delete(ordinal));
+                }
+                None => update_slots -= 1,
             }
-            if slots == 0 {
+            if update_slots == 0 {
                 break;
             }
         }
@@ -267,61 +278,61 @@ impl StatefulSetSync<'_> {
     fn partition(&self) -> i64 {
         self.desired.start + self.set.get_i64("spec.updateStrategy.rollingUpdate.partition").unwrap_or(0)
     }
-    fn pod_name(&self, at: i64) -> String {
-        format!("{}-{at}", self.set.name())
+    fn pod_name(&self, ordinal: i64) -> String {
+        format!("{}-{ordinal}", self.set.name())
     }
 
-    fn delete(&self, at: i64) -> ReconcileAction {
-        let deletion = convert::deletion(self.cache, res::PODS, self.members[&at].pod.object);
-        self.reported(ReconcileAction::Delete(deletion), at, "SuccessfulDelete", "FailedDelete")
+    fn delete(&self, ordinal: i64) -> ReconcileAction {
+        let deletion = convert::delete_request(self.cache, res::PODS, self.members[&ordinal].pod.object);
+        self.with_pod_events(ReconcileAction::Delete(deletion), ordinal, "SuccessfulDelete", "FailedDelete")
     }
-    fn reported(
+    fn with_pod_events(
         &self,
         action: ReconcileAction,
-        at: i64,
-        done: &'static str,
-        failed: &'static str,
+        ordinal: i64,
+        success: &'static str,
+        failure_reason: &'static str,
     ) -> ReconcileAction {
-        let verb = failed.trim_start_matches("Failed");
-        let subject = format!("{verb} Pod {} in StatefulSet {}", self.pod_name(at), self.set.name());
-        let done = EventText::normal(done, format!("{subject} successful"));
+        let verb = failure_reason.trim_start_matches("Failed");
+        let subject = format!("{verb} Pod {} in StatefulSet {}", self.pod_name(ordinal), self.set.name());
+        let success = EventText::normal(success, format!("{subject} successful"));
         action.with_events(
             &self.regarding,
-            Some(done),
-            EventText::warning(failed, format!("{subject} failed error: ")),
+            Some(success),
+            EventText::warning(failure_reason, format!("{subject} failed error: ")),
         )
     }
-    fn cannot_create(&self, at: i64, reason: &str) -> ReconcileAction {
+    fn cannot_create(&self, ordinal: i64, reason: &str) -> ReconcileAction {
         let text = format!(
             "Create Pod {} in StatefulSet {} failed error: {reason}",
-            self.pod_name(at),
+            self.pod_name(ordinal),
             self.set.name()
         );
         ReconcileAction::Event(self.regarding.clone(), EventText::warning("FailedCreate", text))
     }
 
-    fn make_pod(&self, at: i64) -> Document {
-        let revision = if at < self.partition() { self.current } else { self.update };
+    fn make_pod(&self, ordinal: i64) -> Document {
+        let revision = if ordinal < self.partition() { self.current } else { self.update };
         let gvk = &self.cache.catalog().get(res::STATEFUL_SETS).gvk;
         let (mut pod, name) =
-            (pods::from_template(Some(revision.template()), gvk, self.object), self.pod_name(at));
+            (pods::from_template(Some(revision.template()), gvk, self.object), self.pod_name(ordinal));
         pod.set("metadata.name", name.clone());
         let labels = pod.object_mut("metadata.labels");
         labels.insert(REVISION_HASH_LABEL.to_owned(), json!(revision.label));
         labels.insert(POD_NAME.to_owned(), json!(name));
-        labels.insert(POD_INDEX.to_owned(), json!(at.to_string()));
+        labels.insert(POD_INDEX.to_owned(), json!(ordinal.to_string()));
         pod.set("spec.hostname", name);
         if let Some(service) = self.set.get_str("spec.serviceName").filter(|name| !name.is_empty()) {
             pod.set("spec.subdomain", service);
         }
         let mut volumes: Vec<Value> = self
-            .claims_of(at)
-            .map(|(name, from)| json!({"name": from["metadata"]["name"], "persistentVolumeClaim": {"claimName": name}}))
+            .claims_of(ordinal)
+            .map(|(name, claim_template)| json!({"name": claim_template["metadata"]["name"], "persistentVolumeClaim": {"claimName": name}}))
             .collect();
         if !volumes.is_empty() {
-            let mut own = pod.get_array("spec.volumes").to_vec();
-            own.retain(|item| volumes.iter().all(|claimed| claimed["name"] != item["name"]));
-            volumes.extend(own);
+            let mut template_volumes = pod.get_array("spec.volumes").to_vec();
+            template_volumes.retain(|item| volumes.iter().all(|claimed| claimed["name"] != item["name"]));
+            volumes.extend(template_volumes);
             pod.set("spec.volumes", volumes);
         }
         pod
@@ -329,8 +340,8 @@ impl StatefulSetSync<'_> {
 
     /// Computes the status. As upstream, a terminating pod counts as a replica but not toward any revision.
     fn status(&self) -> Value {
-        let count = |is: &dyn Fn(&StatefulPod<'_>) -> bool| {
-            self.members.values().filter(|item| is(item)).count() as i64
+        let count = |predicate: &dyn Fn(&StatefulPod<'_>) -> bool| {
+            self.members.values().filter(|item| predicate(item)).count() as i64
         };
         let count_revision = |revision: &TemplateRevision| {
             count(&|member| !member.pod.deleting && member.has_revision(revision))

@@ -4,8 +4,8 @@ use crate::test_fixture::{ControllerFixture, merged};
 use crate::workloads::fixtures::image;
 
 fn setup(spec: Value) -> ControllerFixture<StatefulSetController> {
-    let usual = json!({"replicas": 3, "volumeClaimTemplates": [{"metadata": {"name": "data"}}]});
-    ControllerFixture::with_workload(StatefulSetController, SETS, merged(usual, spec))
+    let defaults = json!({"replicas": 3, "volumeClaimTemplates": [{"metadata": {"name": "data"}}]});
+    ControllerFixture::with_workload(StatefulSetController, SETS, merged(defaults, spec))
 }
 
 /// Applies `edit` and reconciles without simulating kubelets. Returns the ordinals of the active pods.
@@ -69,9 +69,9 @@ fn deletes_pods_only_while_others_are_healthy() {
     ] {
         let mut fixture = setup(json!({"podManagementPolicy": policy}));
         fixture.run_pods();
-        unready
-            .chars()
-            .for_each(|at| fixture.edit(PODS, &format!("web-{at}"), json!({"status": {"conditions": []}})));
+        unready.chars().for_each(|index| {
+            fixture.edit(PODS, &format!("web-{index}"), json!({"status": {"conditions": []}}))
+        });
         assert_eq!(
             ordinals_after(&mut fixture, edit.clone()),
             expected,
@@ -99,8 +99,11 @@ fn claim_owners_follow_retention_policy() {
             json!({"spec": merged(policy(deleted, scaled), json!({"replicas": 2}))}),
         );
         let owners =
-            |at| fixture.read(CLAIMS, &format!("data-web-{at}"))["metadata"]["ownerReferences"].clone();
-        assert_eq!([1, 2].map(|at| owners(at)[0]["name"].as_str().unwrap_or_default().to_owned()), expected);
+            |index| fixture.read(CLAIMS, &format!("data-web-{index}"))["metadata"]["ownerReferences"].clone();
+        assert_eq!(
+            [1, 2].map(|index| owners(index)[0]["name"].as_str().unwrap_or_default().to_owned()),
+            expected
+        );
         assert_eq!(owners(0), foreign);
         fixture.run_pods();
         let back = ordinals_after(&mut fixture, json!({"spec": {"replicas": 3}}));
@@ -170,7 +173,7 @@ fn a_large_old_template_makes_a_bounded_plan() {
 fn many_claim_templates_make_a_bounded_plan() {
     for (templates, padding, expected) in [(4, 200_000, [10, 2]), (11, 200_000, [10, 0]), (129, 0, [0, 0])] {
         let templates: Value =
-            (0..templates).map(|at| json!({"metadata": {"name": format!("v{at}")}})).collect();
+            (0..templates).map(|index| json!({"metadata": {"name": format!("v{index}")}})).collect();
         let spec = json!({"podManagementPolicy": "Parallel", "volumeClaimTemplates": templates});
         let mut fixture = setup(merged(spec, image(&"x".repeat(padding))["spec"].take()));
         fixture.reconcile(SETS, "web");

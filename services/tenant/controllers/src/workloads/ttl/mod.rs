@@ -44,12 +44,14 @@ impl Controller for TtlAfterFinishedController {
         else {
             return ReconcilePlan::empty();
         };
-        let Some((_, Some(at))) = super::job::terminal_condition(job) else { return ReconcilePlan::empty() };
-        let left = seconds - convert::seconds_between(at, now.wall);
-        if left > 0 {
-            return ReconcilePlan::after(Duration::from_secs(left.unsigned_abs()));
+        let Some((_, Some(finished_at))) = super::job::terminal_condition(job) else {
+            return ReconcilePlan::empty();
+        };
+        let remaining_seconds = seconds - convert::seconds_between(finished_at, now.wall);
+        if remaining_seconds > 0 {
+            return ReconcilePlan::after(Duration::from_secs(remaining_seconds.unsigned_abs()));
         }
-        let mut deletion = convert::deletion(cache, res::JOBS, job);
+        let mut deletion = convert::delete_request(cache, res::JOBS, job);
         deletion.propagation = Some("Foreground");
         deletion.resource_version = Some(job.header.revision.to_string());
         ReconcilePlan::from_actions(vec![ReconcileAction::Delete(deletion)])

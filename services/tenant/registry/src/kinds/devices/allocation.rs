@@ -10,14 +10,16 @@ use api_machinery::{Document, FieldPath};
 use serde_json::Value;
 use tenant_client::{AuthorizationTarget, RequestAttributes};
 
-use super::{MAX_CONFIGS, MAX_REQUESTS, admin_namespace};
-use super::{RequestNames, check_data, check_opaque, items_up_to, label, pool_name, validate_set};
-use crate::kinds::csi::driver_name;
+use super::{MAX_CONFIGS, MAX_REQUESTS, validate_admin_namespace};
+use super::{
+    RequestNames, check_data, check_opaque, items_up_to, validate_dns_label, validate_pool_name, validate_set,
+};
+use crate::kinds::csi::validate_driver_name;
 use crate::strategy::WriteContext;
 use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{addresses, conditions, meta, names, scheduling};
 
-const MAX_USERS: usize = 256;
+const MAX_CONSUMERS: usize = 256;
 const MAX_CONDITIONS: usize = 8;
 const MAX_BINDING_CONDITIONS: usize = 4;
 const MAX_ADDRESSES: usize = 16;
@@ -41,46 +43,53 @@ fn allocated_devices(claim: &Document) -> HashSet<String> {
 
 /// Removes the status entries of devices that are no longer allocated to the claim.
 pub(super) fn drop_deallocated_device_status(new: &mut Document, old: &Document) {
-    let now = allocated_devices(new);
+    let allocated = allocated_devices(new);
     let deallocated: HashSet<String> =
-        allocated_devices(old).into_iter().filter(|device| !now.contains(device)).collect();
+        allocated_devices(old).into_iter().filter(|device| !allocated.contains(device)).collect();
     let Some(Value::Array(devices)) = new.get_mut("status.devices") else { return };
-    let nowhere = FieldPath::default();
-    devices
-        .retain(|device| !deallocated.contains(&device_id(&FieldCursor::new(Some(device), nowhere.clone()))));
+    let empty_path = FieldPath::default();
+    devices.retain(|device| {
+        !deallocated.contains(&device_id(&FieldCursor::new(Some(device), empty_path.clone())))
+    });
     if devices.is_empty() {
         new.remove("status.devices");
     }
 }
 
-pub(super) fn check(new: &Document, old: &Document) -> ErrorList {
+pub(super) fn validate_claim_status(new: &Document, old: &Document) -> ErrorList {
     let mut errors = Vec::new();
-    let (status, before) = (FieldCursor::top(new, "status"), FieldCursor::top(old, "status"));
-    let users = status.get("reservedFor");
-    let uid_of = |user: &FieldCursor<'_>| user.get("uid").text().to_owned();
-    validate_set(&users, MAX_USERS, uid_of, &mut errors, |user, errors| {
+    let (status, old_status) = (FieldCursor::top(new, "status"), FieldCursor::top(old, "status"));
+    let consumers = status.get("reservedFor");
+    let uid_of = |consumer: &FieldCursor<'_>| consumer.get("uid").text().to_owned();
+    validate_set(&consumers, MAX_CONSUMERS, uid_of, &mut errors, |consumer, errors| {
         for name in ["resource", "name", "uid"] {
-            user.get(name).require(errors);
+            consumer.get(name).require(errors);
         }
     });
     let allocated_ids = allocated_devices(new);
     validate_set(&status.get("devices"), usize::MAX, device_id, &mut errors, |device, errors| {
         check_device(device, &allocated_ids, errors);
     });
-    let (allocation, allocated) = (status.get("allocation"), before.get("allocation"));
-    if !users.is_empty() {
-        let known = before.get("reservedFor");
-        let is_new = |user: FieldCursor<'_>| !known.items().any(|one| one.value == user.value);
+    let (allocation, old_allocation) = (status.get("allocation"), old_status.get("allocation"));
+    if !consumers.is_empty() {
+        let old_consumers = old_status.get("reservedFor");
+        let is_new = |consumer: FieldCursor<'_>| {
+            !old_consumers.items().any(|existing| existing.value == consumer.value)
+        };
         if !allocation.is_set() {
-            errors.push(users.forbidden("may not be specified when `allocated` is not set"));
-        } else if new.is_deleting() && users.items().any(is_new) {
-            errors.push(users.forbidden(
+            errors.push(consumers.forbidden("may not be specified when `allocated` is not set"));
+        } else if new.is_deleting() && consumers.items().any(is_new) {
+            errors.push(consumers.forbidden(
                 "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set",
             ));
         }
     }
-    if allocation.is_set() && allocated.is_set() {
-        errors.extend(meta::immutable(Some(allocation.value), Some(allocated.value), &allocation.field));
+    if allocation.is_set() && old_allocation.is_set() {
+        errors.extend(meta::check_immutable(
+            Some(allocation.value),
+            Some(old_allocation.value),
+            &allocation.field,
+        ));
     } else if allocation.is_set() {
         let requests = RequestNames::from_devices(&FieldCursor::top(new, "spec").get("devices"));
         check_allocation(&allocation, &requests, &mut errors);
@@ -89,10 +98,10 @@ pub(super) fn check(new: &Document, old: &Document) -> ErrorList {
 }
 
 fn check_device(device: &FieldCursor<'_>, allocated_ids: &HashSet<String>, errors: &mut ErrorList) {
-    driver_name(&device.get("driver"), errors);
-    pool_name(&device.get("pool"), errors);
-    label(&device.get("device"), errors);
-    share_id(&device.get("shareID"), errors);
+    validate_driver_name(&device.get("driver"), errors);
+    validate_pool_name(&device.get("pool"), errors);
+    validate_dns_label(&device.get("device"), errors);
+    validate_share_id(&device.get("shareID"), errors);
     let id = device_id(device);
     if !allocated_ids.contains(&id) {
         errors.push(device.field.invalid(id, "must be an allocated device in the claim"));
@@ -108,18 +117,18 @@ fn check_device(device: &FieldCursor<'_>, allocated_ids: &HashSet<String>, error
     }
     let network = device.get("networkData");
     for (name, max) in [("interfaceName", 256), ("hardwareAddress", 128)] {
-        let at = network.get(name);
-        if at.text().len() > max {
-            errors.push(at.field.too_long(max));
+        let cursor = network.get(name);
+        if cursor.text().len() > max {
+            errors.push(cursor.field.too_long(max));
         }
     }
-    let text_of = |at: &FieldCursor<'_>| at.text().to_owned();
+    let text_of = |cursor: &FieldCursor<'_>| cursor.text().to_owned();
     validate_set(&network.get("ips"), MAX_ADDRESSES, text_of, errors, |address, errors| {
         address.report_invalid(errors, addresses::interface(address.text()));
     });
 }
 
-fn share_id(id: &FieldCursor<'_>, errors: &mut ErrorList) {
+fn validate_share_id(id: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !id.is_set() {
         return;
     }
@@ -135,11 +144,11 @@ fn check_allocation(allocation: &FieldCursor<'_>, requests: &RequestNames<'_>, e
     let devices = allocation.get("devices");
     for result in items_up_to(&devices.get("results"), MAX_REQUESTS, errors) {
         requests.check(&result.get("request"), errors);
-        driver_name(&result.get("driver"), errors);
-        pool_name(&result.get("pool"), errors);
-        label(&result.get("device"), errors);
-        binding_conditions(&result, errors);
-        share_id(&result.get("shareID"), errors);
+        validate_driver_name(&result.get("driver"), errors);
+        validate_pool_name(&result.get("pool"), errors);
+        validate_dns_label(&result.get("device"), errors);
+        validate_binding_conditions(&result, errors);
+        validate_share_id(&result.get("shareID"), errors);
     }
     // The list holds the configurations of both the class and the claim.
     for config in items_up_to(&devices.get("config"), 2 * MAX_CONFIGS, errors) {
@@ -149,30 +158,43 @@ fn check_allocation(allocation: &FieldCursor<'_>, requests: &RequestNames<'_>, e
     }
     let nodes = allocation.get("nodeSelector");
     if nodes.is_set() {
-        scheduling::node_selector(&nodes, errors);
+        scheduling::validate_node_selector(&nodes, errors);
     }
 }
 
 /// Validates the conditions that must be true before a device is used and those that signal failure. Both
 /// lists must be set, or neither.
-pub(super) fn binding_conditions(device: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (good, bad) = (device.get("bindingConditions"), device.get("bindingFailureConditions"));
-    for list in [&good, &bad] {
-        for one in items_up_to(list, MAX_BINDING_CONDITIONS, errors) {
-            one.report_invalid(errors, names::qualified_name(one.text()));
+pub(super) fn validate_binding_conditions(device: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let (success_conditions, failure_conditions) =
+        (device.get("bindingConditions"), device.get("bindingFailureConditions"));
+    for list in [&success_conditions, &failure_conditions] {
+        for condition in items_up_to(list, MAX_BINDING_CONDITIONS, errors) {
+            condition.report_invalid(errors, names::qualified_name(condition.text()));
         }
     }
-    for list in [&good, &bad] {
+    for list in [&success_conditions, &failure_conditions] {
         let mut seen = HashSet::new();
-        errors.extend(list.items().filter(|one| !seen.insert(one.text())).map(|one| one.duplicate()));
+        errors.extend(
+            list.items()
+                .filter(|condition| !seen.insert(condition.text()))
+                .map(|condition| condition.duplicate()),
+        );
     }
-    let all: HashSet<&str> = good.items().map(|one| one.text()).collect();
-    for one in bad.items().filter(|one| all.contains(one.text())) {
-        errors.push(one.invalid("bindingFailureConditions must not overlap with bindingConditions"));
+    let success_names: HashSet<&str> = success_conditions.items().map(|condition| condition.text()).collect();
+    for condition in failure_conditions.items().filter(|condition| success_names.contains(condition.text())) {
+        errors.push(condition.invalid("bindingFailureConditions must not overlap with bindingConditions"));
     }
     for (missing, other, detail) in [
-        (&good, &bad, "bindingConditions are required to use bindingFailureConditions"),
-        (&bad, &good, "bindingFailureConditions are required to use bindingConditions"),
+        (
+            &success_conditions,
+            &failure_conditions,
+            "bindingConditions are required to use bindingFailureConditions",
+        ),
+        (
+            &failure_conditions,
+            &success_conditions,
+            "bindingFailureConditions are required to use bindingConditions",
+        ),
     ] {
         if missing.is_empty() && !other.is_empty() {
             errors.push(missing.field.invalid(missing.value.clone(), detail));
@@ -184,16 +206,22 @@ pub(super) fn binding_conditions(device: &FieldCursor<'_>, errors: &mut ErrorLis
 /// changing a device's status needs `resourceclaims/driver`.
 pub(super) fn authorize(write_ctx: &WriteContext<'_>, new: &Document, old: &Document) -> ErrorList {
     let mut errors = Vec::new();
-    let (status, before) = (FieldCursor::top(new, "status"), FieldCursor::top(old, "status"));
-    let admin = |status: &FieldCursor<'_>| {
+    let (status, old_status) = (FieldCursor::top(new, "status"), FieldCursor::top(old, "status"));
+    let admin_access_field = |status: &FieldCursor<'_>| {
         let results = status.get("allocation").get("devices").get("results");
-        results.items().map(|result| result.get("adminAccess")).find(FieldCursor::flag).map(|at| at.field)
+        results
+            .items()
+            .map(|result| result.get("adminAccess"))
+            .find(FieldCursor::flag)
+            .map(|cursor| cursor.field)
     };
-    if let Some(field) = admin(&status).filter(|_| admin(&before).is_none()) {
-        errors.extend(admin_namespace(write_ctx, new, &field));
+    if let Some(field) = admin_access_field(&status).filter(|_| admin_access_field(&old_status).is_none()) {
+        errors.extend(validate_admin_namespace(write_ctx, new, &field));
     }
-    let moved = |part: &str| status.get(part).value != before.get(part).value;
-    if (moved("allocation") || moved("reservedFor")) && !is_allowed(write_ctx, &[""], "binding", "", "") {
+    let has_changed = |part: &str| status.get(part).value != old_status.get(part).value;
+    if (has_changed("allocation") || has_changed("reservedFor"))
+        && !is_allowed(write_ctx, &[""], "binding", "", "")
+    {
         let detail = "changing status.allocation or status.reservedFor requires resource=\"resourceclaims/binding\", verb=\"update\" permission";
         errors.push(status.get("allocation").forbidden(detail));
     }
@@ -207,7 +235,7 @@ pub(super) fn authorize(write_ctx: &WriteContext<'_>, new: &Document, old: &Docu
         &["arbitrary-node-"]
     };
     // A valid claim cannot have more drivers than this.
-    for driver in changed_drivers(&status, &before).into_iter().take(2 * MAX_REQUESTS) {
+    for driver in changed_drivers(&status, &old_status).into_iter().take(2 * MAX_REQUESTS) {
         if !is_allowed(write_ctx, prefixes, "driver", new.namespace(), driver) {
             let verbs: Vec<String> = prefixes.iter().map(|prefix| format!("{prefix}update")).collect();
             let detail = format!(
@@ -244,16 +272,16 @@ fn is_allowed(
 }
 
 /// Returns the drivers whose device status has changed.
-fn changed_drivers<'a>(status: &FieldCursor<'a>, before: &FieldCursor<'a>) -> BTreeSet<&'a str> {
+fn changed_drivers<'a>(status: &FieldCursor<'a>, old_status: &FieldCursor<'a>) -> BTreeSet<&'a str> {
     let by_id = |status: &FieldCursor<'a>| -> BTreeMap<String, FieldCursor<'a>> {
         status.get("devices").items().map(|device| (device_id(&device), device)).collect()
     };
-    let (now, then) = (by_id(status), by_id(before));
+    let (new_devices, old_devices) = (by_id(status), by_id(old_status));
     let differs = |(id, device): (&String, &FieldCursor<'a>), other: &BTreeMap<String, FieldCursor<'a>>| {
         other.get(id).is_none_or(|other| other.value != device.value).then(|| device.get("driver").text())
     };
-    let changed = now.iter().filter_map(|entry| differs(entry, &then));
-    changed.chain(then.iter().filter_map(|entry| differs(entry, &now))).collect()
+    let changed = new_devices.iter().filter_map(|entry| differs(entry, &old_devices));
+    changed.chain(old_devices.iter().filter_map(|entry| differs(entry, &new_devices))).collect()
 }
 
 /// Returns true if the user is a service account whose token is bound to the one node that has the claim's

@@ -17,7 +17,7 @@ use api_machinery::{Document, FieldPath, Gvr};
 use serde_json::{Map, Value};
 
 pub(crate) use self::slices::ResourceSliceStrategy;
-use super::csi::driver_name;
+use super::csi::validate_driver_name;
 use super::pod_defaults::{default_string, objects_mut};
 use crate::metadata;
 use crate::strategy::{GenerationPolicy, Strategy, WriteContext, WriteScope};
@@ -60,7 +60,7 @@ impl Strategy for ResourceClaimStrategy {
         validate_spec_unchanged(new, old)
     }
     fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
-        allocation::check(new, old)
+        allocation::validate_claim_status(new, old)
     }
     fn validate_in_context(
         &self,
@@ -71,7 +71,7 @@ impl Strategy for ResourceClaimStrategy {
     ) -> ErrorList {
         match (write, old) {
             (WriteScope::Object, None) => {
-                admin_access(write_ctx, new, &FieldCursor::top(new, "spec").get("devices"))
+                validate_admin_access(write_ctx, new, &FieldCursor::top(new, "spec").get("devices"))
             }
             (WriteScope::Status, Some(old)) => allocation::authorize(write_ctx, new, old),
             _ => Vec::new(),
@@ -92,8 +92,8 @@ impl Strategy for ResourceClaimTemplateStrategy {
         let mut errors = Vec::new();
         let metadata = FieldCursor::top(new, "spec").get("metadata");
         let (annotations, labels) = (metadata.get("annotations"), metadata.get("labels"));
-        errors.extend(meta::annotations(Some(annotations.value), &annotations.field));
-        errors.extend(meta::labels(Some(labels.value), &labels.field));
+        errors.extend(meta::validate_annotations(Some(annotations.value), &annotations.field));
+        errors.extend(meta::validate_labels(Some(labels.value), &labels.field));
         for (name, _) in metadata.value.as_object().into_iter().flatten() {
             if !matches!(name.as_str(), "annotations" | "labels") {
                 errors.push(metadata.get(name).forbidden("cannot be set"));
@@ -113,7 +113,11 @@ impl Strategy for ResourceClaimTemplateStrategy {
         _write: WriteScope,
     ) -> ErrorList {
         match old {
-            None => admin_access(write_ctx, new, &FieldCursor::top(new, "spec").get("spec").get("devices")),
+            None => validate_admin_access(
+                write_ctx,
+                new,
+                &FieldCursor::top(new, "spec").get("spec").get("devices"),
+            ),
             Some(_) => Vec::new(),
         }
     }
@@ -144,7 +148,7 @@ impl Strategy for DeviceClassStrategy {
 }
 
 fn validate_spec_unchanged(new: &Document, old: &Document) -> ErrorList {
-    meta::immutable(new.0.get("spec"), old.0.get("spec"), &FieldPath::new("spec")).into_iter().collect()
+    meta::check_immutable(new.0.get("spec"), old.0.get("spec"), &FieldPath::new("spec")).into_iter().collect()
 }
 
 /// Returns true if `name` has a non-Kubernetes domain and is still a valid name with the quota prefix
@@ -173,8 +177,8 @@ fn default_requests(devices: Option<&mut Value>) {
 
 fn default_count(request: &mut Map<String, Value>) {
     default_string(request, "allocationMode", "ExactCount");
-    let counts = request.get("allocationMode").and_then(Value::as_str) == Some("ExactCount");
-    if counts && request.get("count").and_then(Value::as_i64).unwrap_or(0) == 0 {
+    let is_exact_count = request.get("allocationMode").and_then(Value::as_str) == Some("ExactCount");
+    if is_exact_count && request.get("count").and_then(Value::as_i64).unwrap_or(0) == 0 {
         request.insert("count".to_owned(), 1.into());
     }
 }
@@ -189,56 +193,58 @@ fn validate_set<'a>(
     errors: &mut ErrorList,
     mut check: impl FnMut(&FieldCursor<'a>, &mut ErrorList),
 ) {
-    let all = items_up_to(list, max, errors);
-    all.iter().for_each(|one| check(one, errors));
+    let items = items_up_to(list, max, errors);
+    items.iter().for_each(|item| check(item, errors));
     let mut seen = HashSet::new();
-    for one in &all {
-        let key = key(one);
+    for item in &items {
+        let key = key(item);
         if !seen.insert(key.clone()) {
-            errors.push(one.field.duplicate(key));
+            errors.push(item.field.duplicate(key));
         }
     }
 }
 
-fn name_of(at: &FieldCursor<'_>) -> String {
-    at.get("name").text().to_owned()
+fn name_of(cursor: &FieldCursor<'_>) -> String {
+    cursor.get("name").text().to_owned()
 }
 
-fn text_of(at: &FieldCursor<'_>) -> String {
-    at.text().to_owned()
+fn text_of(cursor: &FieldCursor<'_>) -> String {
+    cursor.text().to_owned()
 }
 
-fn label(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    at.report_invalid(errors, names::dns_label(at.text()));
+fn validate_dns_label(cursor: &FieldCursor<'_>, errors: &mut ErrorList) {
+    cursor.report_invalid(errors, names::dns_label(cursor.text()));
 }
 
 /// Validates a pool name: DNS subdomains separated by slashes.
-fn pool_name(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    if !at.require(errors) {
+fn validate_pool_name(cursor: &FieldCursor<'_>, errors: &mut ErrorList) {
+    if !cursor.require(errors) {
         return;
     }
-    if at.text().len() > 253 {
-        errors.push(at.field.too_long(253));
+    if cursor.text().len() > 253 {
+        errors.push(cursor.field.too_long(253));
     }
-    for part in at.text().split('/') {
-        errors.extend(names::dns_subdomain(part).into_iter().map(|detail| at.field.invalid(part, detail)));
+    for part in cursor.text().split('/') {
+        errors
+            .extend(names::dns_subdomain(part).into_iter().map(|detail| cursor.field.invalid(part, detail)));
     }
 }
 
 // ---- claims ----
 
 fn check_claim(devices: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let known = RequestNames::from_devices(devices);
+    let request_names = RequestNames::from_devices(devices);
     validate_set(&devices.get("requests"), MAX_REQUESTS, name_of, errors, |request, errors| {
         check_request(request, errors);
     });
     for constraint in items_up_to(&devices.get("constraints"), MAX_CONSTRAINTS, errors) {
-        known.check_all(&constraint.get("requests"), errors);
-        let (same, different) = (constraint.get("matchAttribute"), constraint.get("distinctAttribute"));
-        if same.is_set() {
-            full_name(&same, errors);
-        } else if different.is_set() {
-            full_name(&different, errors);
+        request_names.check_all(&constraint.get("requests"), errors);
+        let (match_attribute, distinct_attribute) =
+            (constraint.get("matchAttribute"), constraint.get("distinctAttribute"));
+        if match_attribute.is_set() {
+            validate_fully_qualified_name(&match_attribute, errors);
+        } else if distinct_attribute.is_set() {
+            validate_fully_qualified_name(&distinct_attribute, errors);
         } else {
             errors.push(constraint.required(
                 "exactly one of \"matchAttribute\" or \"distinctAttribute\" is required, but multiple fields are set",
@@ -246,7 +252,7 @@ fn check_claim(devices: &FieldCursor<'_>, errors: &mut ErrorList) {
         }
     }
     for config in items_up_to(&devices.get("config"), MAX_CONFIGS, errors) {
-        known.check_all(&config.get("requests"), errors);
+        request_names.check_all(&config.get("requests"), errors);
         check_opaque(&config.get("opaque"), errors);
     }
 }
@@ -256,13 +262,15 @@ struct RequestNames<'a>(HashSet<(&'a str, &'a str)>);
 
 impl<'a> RequestNames<'a> {
     fn from_devices(devices: &FieldCursor<'a>) -> RequestNames<'a> {
-        let mut all = HashSet::new();
+        let mut names = HashSet::new();
         for request in devices.get("requests").items() {
             let name = request.get("name").text();
-            all.insert((name, ""));
-            all.extend(request.get("firstAvailable").items().map(|one| (name, one.get("name").text())));
+            names.insert((name, ""));
+            names.extend(
+                request.get("firstAvailable").items().map(|subrequest| (name, subrequest.get("name").text())),
+            );
         }
-        RequestNames(all)
+        RequestNames(names)
     }
     fn check_all(&self, names: &FieldCursor<'_>, errors: &mut ErrorList) {
         validate_set(names, MAX_REQUESTS, text_of, errors, |name, errors| self.check(name, errors));
@@ -277,15 +285,15 @@ impl<'a> RequestNames<'a> {
         for part in name.text().split('/') {
             errors.extend(names::dns_label(part).into_iter().map(|detail| name.field.invalid(part, detail)));
         }
-        let is_whole = !name.text().ends_with('/');
-        if !is_whole || !self.0.contains(&(request, alternative)) {
+        let is_complete = !name.text().ends_with('/');
+        if !is_complete || !self.0.contains(&(request, alternative)) {
             errors.push(name.invalid(DETAIL));
         }
     }
 }
 
 fn check_request(request: &FieldCursor<'_>, errors: &mut ErrorList) {
-    label(&request.get("name"), errors);
+    validate_dns_label(&request.get("name"), errors);
     let (exactly, alternatives) = (request.get("exactly"), request.get("firstAvailable"));
     match (exactly.is_set(), !alternatives.is_empty()) {
         (false, false) => {
@@ -296,10 +304,12 @@ fn check_request(request: &FieldCursor<'_>, errors: &mut ErrorList) {
             "exactly one of `exactly` or `firstAvailable` is required, but multiple fields are set",
         )),
         (true, false) => check_device_request(&exactly, errors),
-        (false, true) => validate_set(&alternatives, MAX_ALTERNATIVES, name_of, errors, |one, errors| {
-            label(&one.get("name"), errors);
-            check_device_request(one, errors);
-        }),
+        (false, true) => {
+            validate_set(&alternatives, MAX_ALTERNATIVES, name_of, errors, |subrequest, errors| {
+                validate_dns_label(&subrequest.get("name"), errors);
+                check_device_request(subrequest, errors);
+            })
+        }
     }
 }
 
@@ -335,7 +345,7 @@ fn check_device_request(request: &FieldCursor<'_>, errors: &mut ErrorList) {
             _ => operator.must_be_one_of(errors, &["Equal", "Exists"]),
         }
         if !effect.is_empty() {
-            effect.one_of(errors, &EFFECTS);
+            effect.check_one_of(errors, &EFFECTS);
         }
     }
 }
@@ -374,7 +384,7 @@ fn check_opaque(opaque: &FieldCursor<'_>, errors: &mut ErrorList) {
         errors.push(opaque.required(""));
         return;
     }
-    driver_name(&opaque.get("driver"), errors);
+    validate_driver_name(&opaque.get("driver"), errors);
     check_data(&opaque.get("parameters"), errors);
 }
 
@@ -390,38 +400,42 @@ fn check_data(data: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 /// Validates a fully qualified name: `domain/identifier`.
-fn full_name(at: &FieldCursor<'_>, errors: &mut ErrorList) {
-    check_qualified_name(at, at.text(), errors);
-    if !at.text().contains('/') {
-        errors.push(at.invalid("a fully qualified name must be a domain and a name separated by a slash"));
+fn validate_fully_qualified_name(cursor: &FieldCursor<'_>, errors: &mut ErrorList) {
+    check_qualified_name(cursor, cursor.text(), errors);
+    if !cursor.text().contains('/') {
+        errors
+            .push(cursor.invalid("a fully qualified name must be a domain and a name separated by a slash"));
     }
 }
 
 /// Validates `domain/identifier`, or a plain `identifier` in the driver's own domain.
-fn check_qualified_name(at: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) {
-    let mut identifier = |id: &str| {
+fn check_qualified_name(cursor: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) {
+    let mut check_identifier = |id: &str| {
         const DETAIL: &str = "a valid C identifier must start with alphabetic character or '_', followed by a string of alphanumeric characters or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', regex used for validation is '[A-Za-z_][A-Za-z0-9_]*')";
         if id.len() > 32 {
-            errors.push(at.field.too_long(32));
+            errors.push(cursor.field.too_long(32));
         }
-        let word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
-        let begins = id.bytes().next().is_some_and(|b| word(b) && !b.is_ascii_digit());
-        if !begins || !id.bytes().all(word) {
-            errors.push(at.field.invalid(id, DETAIL));
+        let is_identifier_byte = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
+        let has_valid_start = id.bytes().next().is_some_and(|b| is_identifier_byte(b) && !b.is_ascii_digit());
+        if !has_valid_start || !id.bytes().all(is_identifier_byte) {
+            errors.push(cursor.field.invalid(id, DETAIL));
         }
     };
     match name.split('/').collect::<Vec<_>>()[..] {
-        [id] => identifier(id),
+        [id] => check_identifier(id),
         [domain, id] => {
             if id.is_empty() {
-                errors.push(at.field.invalid("", "the name must not be empty"));
+                errors.push(cursor.field.invalid("", "the name must not be empty"));
             } else {
-                identifier(id);
+                check_identifier(id);
             }
             if domain.is_empty() {
-                errors.push(at.field.invalid("", "the domain must not be empty"));
+                errors.push(cursor.field.invalid("", "the domain must not be empty"));
             } else {
-                driver_name(&FieldCursor { value: &Value::from(domain), field: at.field.clone() }, errors);
+                validate_driver_name(
+                    &FieldCursor { value: &Value::from(domain), field: cursor.field.clone() },
+                    errors,
+                );
             }
         }
         // Upstream accepts names with more than one slash.
@@ -430,17 +444,22 @@ fn check_qualified_name(at: &FieldCursor<'_>, name: &str, errors: &mut ErrorList
 }
 
 /// Checks that a claim that requests admin access is in a namespace labeled to allow it.
-fn admin_access(write_ctx: &WriteContext<'_>, new: &Document, devices: &FieldCursor<'_>) -> ErrorList {
-    let wants = |request: &FieldCursor<'_>| request.get("exactly").get("adminAccess").flag();
-    let Some(at) = devices.get("requests").items().position(|request| wants(&request)) else {
+fn validate_admin_access(
+    write_ctx: &WriteContext<'_>,
+    new: &Document,
+    devices: &FieldCursor<'_>,
+) -> ErrorList {
+    let requests_admin_access = |request: &FieldCursor<'_>| request.get("exactly").get("adminAccess").flag();
+    let Some(index) = devices.get("requests").items().position(|request| requests_admin_access(&request))
+    else {
         return Vec::new();
     };
     // Upstream uses the claim's field path for templates too.
-    let field = FieldPath::new("spec.devices.requests").index(at).child("adminAccess");
-    admin_namespace(write_ctx, new, &field)
+    let field = FieldPath::new("spec.devices.requests").index(index).child("adminAccess");
+    validate_admin_namespace(write_ctx, new, &field)
 }
 
-fn admin_namespace(write_ctx: &WriteContext<'_>, new: &Document, field: &FieldPath) -> ErrorList {
+fn validate_admin_namespace(write_ctx: &WriteContext<'_>, new: &Document, field: &FieldPath) -> ErrorList {
     const NAMESPACES: Gvr = Gvr::core("namespaces");
     let namespace = write_ctx.lookup.get(&NAMESPACES, None, new.namespace());
     let is_for_admins = namespace.is_some_and(|namespace| {

@@ -8,9 +8,11 @@ use std::cmp::Ordering;
 use api_machinery::{Document, FieldPath, Quantity};
 use serde_json::Value;
 
-use super::allocation::binding_conditions;
-use super::{EFFECTS, check_qualified_name, items_up_to, label, name_of, pool_name, validate_set};
-use crate::kinds::csi::driver_name;
+use super::allocation::validate_binding_conditions;
+use super::{
+    EFFECTS, check_qualified_name, items_up_to, name_of, validate_dns_label, validate_pool_name, validate_set,
+};
+use crate::kinds::csi::validate_driver_name;
 use crate::kinds::pod_defaults::objects_mut;
 use crate::strategy::{GenerationPolicy, Strategy, WriteContext};
 use crate::validation::cursor::{ErrorList, FieldCursor};
@@ -20,7 +22,7 @@ use crate::validation::{meta, names, scheduling};
 pub(super) const MAX_ATTRIBUTES: usize = 32;
 const MAX_DEVICES: usize = 128;
 /// The lower device limit that applies if any device has taints or consumes shared counters.
-const MAX_LARGE_DEVICES: usize = 64;
+const MAX_DEVICES_WITH_TAINTS_OR_COUNTERS: usize = 64;
 const MAX_COUNTER_SETS: usize = 8;
 const MAX_COUNTERS: usize = 32;
 const MAX_CONSUMPTIONS: usize = 2;
@@ -44,10 +46,10 @@ impl Strategy for ResourceSliceStrategy {
         default_taint_times(new, write_ctx);
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        check(new, None)
+        validate_slice(new, None)
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
-        check(new, Some(old))
+        validate_slice(new, Some(old))
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
         let driver = new.get_str("spec.driver").unwrap_or_default();
@@ -71,12 +73,12 @@ fn default_taint_times(new: &mut Document, write_ctx: &WriteContext<'_>) {
     }
 }
 
-fn check(new: &Document, old: Option<&Document>) -> ErrorList {
+fn validate_slice(new: &Document, old: Option<&Document>) -> ErrorList {
     let spec = FieldCursor::top(new, "spec");
     let mut errors = Vec::new();
-    driver_name(&spec.get("driver"), &mut errors);
+    validate_driver_name(&spec.get("driver"), &mut errors);
     let pool = spec.get("pool");
-    pool_name(&pool.get("name"), &mut errors);
+    validate_pool_name(&pool.get("name"), &mut errors);
     let (slices, generation) = (pool.get("resourceSliceCount"), pool.get("generation"));
     if slices.int().unwrap_or(0) <= 0 {
         errors.push(slices.field.invalid(slices.int().unwrap_or(0), "must be greater than zero"));
@@ -86,7 +88,7 @@ fn check(new: &Document, old: Option<&Document>) -> ErrorList {
     }
     if let Some(old) = old {
         for path in ["spec.pool.name", "spec.driver", "spec.nodeName"] {
-            errors.extend(meta::immutable(new.get(path), old.get(path), &FieldPath::new(path)));
+            errors.extend(meta::check_immutable(new.get(path), old.get(path), &FieldPath::new(path)));
         }
     }
     let mut set =
@@ -95,33 +97,45 @@ fn check(new: &Document, old: Option<&Document>) -> ErrorList {
     if spec.get("nodeSelector").is_set() && terms.len() != 1 {
         errors.push(terms.invalid("must have exactly one node selector term"));
     }
-    let each = spec.get("perDeviceNodeSelection");
-    if each.flag() {
+    let per_device = spec.get("perDeviceNodeSelection");
+    if per_device.flag() {
         set.push("`perDeviceNodeSelection`");
-    } else if each.is_set() {
-        errors.push(each.invalid("must be either unset or set to true"));
+    } else if per_device.is_set() {
+        errors.push(per_device.invalid("must be either unset or set to true"));
     }
-    const ONE: &str =
+    const EXACTLY_ONE_MESSAGE: &str =
         "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
-    one_of(&spec, &set, ONE, &format!("{ONE}, but multiple fields are set"), &mut errors);
+    require_exactly_one(
+        &spec,
+        &set,
+        EXACTLY_ONE_MESSAGE,
+        &format!("{EXACTLY_ONE_MESSAGE}, but multiple fields are set"),
+        &mut errors,
+    );
     let (counters, devices) = (spec.get("sharedCounters"), spec.get("devices"));
     if counters.is_set() && devices.is_set() {
         errors.push(spec.field.invalid("", "only one of `sharedCounters` or `devices` is allowed"));
     }
-    let is_large = |device: FieldCursor<'_>| {
+    let has_taints_or_counters = |device: FieldCursor<'_>| {
         !device.get("taints").is_empty() || !device.get("consumesCounters").is_empty()
     };
-    let max_devices = if devices.items().any(is_large) { MAX_LARGE_DEVICES } else { MAX_DEVICES };
-    let before = old.map(|old| FieldCursor::top(old, "spec").get("devices"));
+    let max_devices = if devices.items().any(has_taints_or_counters) {
+        MAX_DEVICES_WITH_TAINTS_OR_COUNTERS
+    } else {
+        MAX_DEVICES
+    };
+    let old_devices = old.map(|old| FieldCursor::top(old, "spec").get("devices"));
     validate_set(&devices, max_devices, name_of, &mut errors, |device, errors| {
         let name = device.get("name").text();
-        let same = before.as_ref().and_then(|all| all.items().find(|one| one.get("name").text() == name));
-        check_device(device, same.as_ref(), each.flag(), errors);
+        let old_device = old_devices
+            .as_ref()
+            .and_then(|list| list.items().find(|candidate| candidate.get("name").text() == name));
+        check_device(device, old_device.as_ref(), per_device.flag(), errors);
     });
     validate_set(&counters, MAX_COUNTER_SETS, name_of, &mut errors, |set, errors| {
         let name = set.get("name");
         if name.require(errors) {
-            label(&name, errors);
+            validate_dns_label(&name, errors);
         }
         check_counters(&set.get("counters"), errors);
     });
@@ -131,50 +145,57 @@ fn check(new: &Document, old: Option<&Document>) -> ErrorList {
 /// Validates the node selection fields and returns the names of those that are set.
 fn check_node_selection(
     parent: &FieldCursor<'_>,
-    no_name: &str,
+    empty_name_message: &str,
     errors: &mut ErrorList,
 ) -> Vec<&'static str> {
-    let (name, selector, all) = (parent.get("nodeName"), parent.get("nodeSelector"), parent.get("allNodes"));
-    let mut set = Vec::new();
+    let (name, selector, all_nodes) =
+        (parent.get("nodeName"), parent.get("nodeSelector"), parent.get("allNodes"));
+    let mut set_fields = Vec::new();
     if name.is_set() && name.is_empty() {
-        errors.push(name.invalid(no_name));
+        errors.push(name.invalid(empty_name_message));
     } else if name.is_set() {
-        set.push("`nodeName`");
+        set_fields.push("`nodeName`");
         name.report_invalid(errors, names::dns_subdomain(name.text()));
     }
     if selector.is_set() {
-        set.push("`nodeSelector`");
-        scheduling::node_selector(&selector, errors);
+        set_fields.push("`nodeSelector`");
+        scheduling::validate_node_selector(&selector, errors);
     }
-    if all.flag() {
-        set.push("`allNodes`");
-    } else if all.is_set() {
-        errors.push(all.invalid("must be either unset or set to true"));
+    if all_nodes.flag() {
+        set_fields.push("`allNodes`");
+    } else if all_nodes.is_set() {
+        errors.push(all_nodes.invalid("must be either unset or set to true"));
     }
-    set
+    set_fields
 }
 
-fn one_of(at: &FieldCursor<'_>, set: &[&str], none: &str, several: &str, errors: &mut ErrorList) {
-    match set {
-        [] => errors.push(at.required(none)),
+fn require_exactly_one(
+    parent: &FieldCursor<'_>,
+    set_fields: &[&str],
+    none_message: &str,
+    several_message: &str,
+    errors: &mut ErrorList,
+) {
+    match set_fields {
+        [] => errors.push(parent.required(none_message)),
         [_] => {}
-        _ => errors.push(at.field.invalid(format!("{{{}}}", set.join(", ")), several)),
+        _ => errors.push(parent.field.invalid(format!("{{{}}}", set_fields.join(", ")), several_message)),
     }
 }
 
 fn check_device(
     device: &FieldCursor<'_>,
-    before: Option<&FieldCursor<'_>>,
-    names_nodes: bool,
+    old_device: Option<&FieldCursor<'_>>,
+    per_device_node_selection: bool,
     errors: &mut ErrorList,
 ) {
-    label(&device.get("name"), errors);
+    validate_dns_label(&device.get("name"), errors);
     let (attributes, capacity) = (device.get("attributes"), device.get("capacity"));
-    let together = attributes.members().count() + capacity.members().count();
-    if together > MAX_ATTRIBUTES {
+    let total = attributes.members().count() + capacity.members().count();
+    if total > MAX_ATTRIBUTES {
         let detail =
             format!("the total number of attributes and capacities must not exceed {MAX_ATTRIBUTES}");
-        errors.push(device.field.invalid(together, detail));
+        errors.push(device.field.invalid(total, detail));
     }
     for (name, attribute) in attributes.members() {
         check_qualified_name(&attributes, name, errors);
@@ -191,7 +212,7 @@ fn check_device(
         }
     }
     let taints = device.get("taints");
-    if before.is_none_or(|before| before.get("taints").value != taints.value) {
+    if old_device.is_none_or(|old_device| old_device.get("taints").value != taints.value) {
         for taint in items_up_to(&taints, MAX_TAINTS, errors) {
             let (key, value) = (taint.get("key"), taint.get("value"));
             key.report_invalid(errors, names::qualified_name(key.text()));
@@ -199,22 +220,22 @@ fn check_device(
             taint.get("effect").must_be_one_of(errors, &EFFECTS);
         }
     }
-    let set_of = |one: &FieldCursor<'_>| one.get("counterSet").text().to_owned();
-    validate_set(&device.get("consumesCounters"), MAX_CONSUMPTIONS, set_of, errors, |one, errors| {
-        let set = one.get("counterSet");
+    let set_of = |consumption: &FieldCursor<'_>| consumption.get("counterSet").text().to_owned();
+    validate_set(&device.get("consumesCounters"), MAX_CONSUMPTIONS, set_of, errors, |consumption, errors| {
+        let set = consumption.get("counterSet");
         if set.require(errors) {
-            label(&set, errors);
+            validate_dns_label(&set, errors);
         }
-        check_counters(&one.get("counters"), errors);
+        check_counters(&consumption.get("counters"), errors);
     });
-    if names_nodes {
-        const ONE: &str = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
+    if per_device_node_selection {
+        const EXACTLY_ONE_MESSAGE: &str = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
         let set = check_node_selection(device, "must not be empty", errors);
-        one_of(device, &set, ONE, ONE, errors);
+        require_exactly_one(device, &set, EXACTLY_ONE_MESSAGE, EXACTLY_ONE_MESSAGE, errors);
     } else if ["nodeName", "nodeSelector", "allNodes"].iter().any(|name| device.get(name).is_set()) {
         errors.push(device.field.invalid(Value::Null, "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is set to true in the ResourceSlice spec"));
     }
-    binding_conditions(device, errors);
+    validate_binding_conditions(device, errors);
 }
 
 fn check_counters(counters: &FieldCursor<'_>, errors: &mut ErrorList) {
@@ -233,19 +254,20 @@ fn check_counters(counters: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn check_attribute(attribute: &FieldCursor<'_>, errors: &mut ErrorList) {
-    const ONE: &str = "exactly one value must be specified";
+    const EXACTLY_ONE_MESSAGE: &str = "exactly one value must be specified";
     let (text, version) = (attribute.get("string"), attribute.get("version"));
     if version.is_set() && !is_semantic_version(version.text()) {
         errors.push(version.invalid("must be a string compatible with semver.org spec 2.0.0"));
     }
-    for at in [text, version] {
-        if at.text().len() > MAX_VALUE_BYTES {
-            errors.push(at.field.too_long(MAX_VALUE_BYTES));
+    for cursor in [text, version] {
+        if cursor.text().len() > MAX_VALUE_BYTES {
+            errors.push(cursor.field.too_long(MAX_VALUE_BYTES));
         }
     }
-    let set = ["bool", "int", "string", "version"].iter().filter(|name| attribute.get(name).is_set()).count();
-    match set {
-        0 => errors.push(attribute.field.invalid("", ONE)),
+    let value_count =
+        ["bool", "int", "string", "version"].iter().filter(|name| attribute.get(name).is_set()).count();
+    match value_count {
+        0 => errors.push(attribute.field.invalid("", EXACTLY_ONE_MESSAGE)),
         1 => {}
         _ => {
             const MEMBERS: [(&str, &str, &str); 8] = [
@@ -258,7 +280,7 @@ fn check_attribute(attribute: &FieldCursor<'_>, errors: &mut ErrorList) {
                 ("strings", "StringValues", "null"),
                 ("versions", "VersionValues", "null"),
             ];
-            errors.push(attribute.invalid_struct(&MEMBERS, ONE));
+            errors.push(attribute.invalid_struct(&MEMBERS, EXACTLY_ONE_MESSAGE));
         }
     }
 }
@@ -268,17 +290,19 @@ fn is_semantic_version(text: &str) -> bool {
     let (rest, build) = text.split_once('+').map_or((text, None), |(rest, build)| (rest, Some(build)));
     let (core, prerelease) =
         rest.split_once('-').map_or((rest, None), |(core, prerelease)| (core, Some(prerelease)));
-    let number = |part: &str| {
+    let is_number = |part: &str| {
         !part.is_empty()
             && part.bytes().all(|b| b.is_ascii_digit())
             && (part == "0" || !part.starts_with('0'))
     };
-    let word = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
-    let is_early = |part: &str| word(part) && (number(part) || !part.bytes().all(|b| b.is_ascii_digit()));
+    let is_identifier =
+        |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+    let is_prerelease_identifier =
+        |part: &str| is_identifier(part) && (is_number(part) || !part.bytes().all(|b| b.is_ascii_digit()));
     core.split('.').count() == 3
-        && core.split('.').all(number)
-        && prerelease.is_none_or(|prerelease| prerelease.split('.').all(is_early))
-        && build.is_none_or(|build| build.split('.').all(word))
+        && core.split('.').all(is_number)
+        && prerelease.is_none_or(|prerelease| prerelease.split('.').all(is_prerelease_identifier))
+        && build.is_none_or(|build| build.split('.').all(is_identifier))
 }
 
 /// Validates a capacity's request policy: either a list of amounts or a range with a step.
@@ -304,17 +328,17 @@ fn check_policy(policy: &FieldCursor<'_>, capacity: &FieldCursor<'_>, errors: &m
         check_range(&range, default, capacity, errors);
         return;
     }
-    let amounts: Vec<Quantity> = values.items().filter_map(|one| amount(&one)).collect();
+    let amounts: Vec<Quantity> = values.items().filter_map(|item| amount(&item)).collect();
     for (at, pair) in amounts.windows(2).enumerate() {
         if pair[0] > pair[1] {
             let detail = "values must be sorted in ascending order";
             errors.push(values.field.index(at + 1).invalid(pair[1].to_string(), detail));
         }
     }
-    let key = |one: &FieldCursor<'_>| amount(one).map_or(0, |amount| amount.value()).to_string();
-    validate_set(&values, MAX_CHOICES, key, errors, |one, errors| {
-        if amount(one).is_some_and(|amount| amount > capacity) {
-            errors.push(one.invalid(format!("option is larger than capacity value: {capacity}")));
+    let key = |item: &FieldCursor<'_>| amount(item).map_or(0, |amount| amount.value()).to_string();
+    validate_set(&values, MAX_CHOICES, key, errors, |item, errors| {
+        if amount(item).is_some_and(|amount| amount > capacity) {
+            errors.push(item.invalid(format!("option is larger than capacity value: {capacity}")));
         }
     });
     if !amounts.contains(&default) {
@@ -324,38 +348,39 @@ fn check_policy(policy: &FieldCursor<'_>, capacity: &FieldCursor<'_>, errors: &m
 }
 
 fn check_range(range: &FieldCursor<'_>, default: Quantity, capacity: Quantity, errors: &mut ErrorList) {
-    let amount = |at: &FieldCursor<'_>| Quantity::from_json(at.value).ok().filter(|_| at.is_set());
+    let amount =
+        |cursor: &FieldCursor<'_>| Quantity::from_json(cursor.value).ok().filter(|_| cursor.is_set());
     let [min_field, max_field, step] = ["min", "max", "step"].map(|name| range.get(name));
     let Some(min) = amount(&min_field) else {
         errors.push(min_field.required("required when validRange is defined"));
         return;
     };
-    let mut ordered =
-        |low: Quantity, high: Quantity, at: &FieldCursor<'_>, shown: Quantity, detail: String| {
+    let mut check_order =
+        |low: Quantity, high: Quantity, cursor: &FieldCursor<'_>, bad_value: Quantity, detail: String| {
             if low.cmp(&high) == Ordering::Greater {
-                errors.push(at.field.invalid(shown.to_string(), detail));
+                errors.push(cursor.field.invalid(bad_value.to_string(), detail));
             }
         };
-    ordered(min, capacity, &min_field, min, format!("min is larger than capacity value: {capacity}"));
-    ordered(min, default, &min_field, default, format!("default is less than min: {min}"));
+    check_order(min, capacity, &min_field, min, format!("min is larger than capacity value: {capacity}"));
+    check_order(min, default, &min_field, default, format!("default is less than min: {min}"));
     if let Some(max) = amount(&max_field) {
-        ordered(min, max, &max_field, min, format!("min is larger than max: {max}"));
-        ordered(max, capacity, &max_field, max, format!("max is larger than capacity value: {capacity}"));
-        ordered(default, max, &max_field, default, format!("default is more than max: {max}"));
+        check_order(min, max, &max_field, min, format!("min is larger than max: {max}"));
+        check_order(max, capacity, &max_field, max, format!("max is larger than capacity value: {capacity}"));
+        check_order(default, max, &max_field, default, format!("default is more than max: {max}"));
     }
     let Some(stride) = amount(&step) else { return };
-    let first = min.plus(stride);
-    ordered(
-        first,
+    let first_step = min.plus(stride);
+    check_order(
+        first_step,
         capacity,
         &step,
         stride,
-        format!("one step {first} is larger than capacity value: {capacity}"),
+        format!("one step {first_step} is larger than capacity value: {capacity}"),
     );
     for value in [Some(default), amount(&max_field)].into_iter().flatten() {
-        let over = value.value().wrapping_sub(min.value()).checked_rem(stride.value());
+        let remainder = value.value().wrapping_sub(min.value()).checked_rem(stride.value());
         // A zero step is reported as an error. Upstream would divide by it.
-        if over != Some(0) {
+        if remainder != Some(0) {
             let detail = format!("value is not a multiple of a given step ({stride}) from ({min})");
             errors.push(step.field.invalid(value.to_string(), detail));
         }

@@ -65,8 +65,9 @@ impl RaftMember {
             matched_index(&metrics, *id).is_some()
                 || (*id == first_replica_id(0) && metrics.last_log_index >= Some(FIRST_COMMAND_INDEX))
         });
-        // There is no record of which replicas voted in an election.
-        let has_elected = self.replica.applied().is_some_and(|at| at.term > 1);
+        // Replicas do not record which of them voted in an election, so after any election the requester may
+        // have voted.
+        let has_elected = self.replica.applied().is_some_and(|applied| applied.term > 1);
         GroupStatus {
             epoch: epoch_of(self.replica.id),
             version,
@@ -83,7 +84,7 @@ impl RaftMember {
         {
             return Err(format!("join refused: {tenant} is not assigned to cell {cell}"));
         }
-        let number = self.admit(version, cell).await.map_err(|error| format!("join refused: {error}"))?;
-        Ok(PeerResponse::Admitted { number })
+        let replica_id = self.admit(version, cell).await.map_err(|error| format!("join refused: {error}"))?;
+        Ok(PeerResponse::Admitted { replica_id })
     }
 }

@@ -35,9 +35,9 @@ pub(crate) struct FailureDetector {
     /// Seed that gives each replica a different jitter.
     salt: u32,
     /// Number of pre-votes refused in the current campaign. Raft does not report a lost pre-vote round.
-    pub(crate) refusals: tokio::sync::watch::Sender<usize>,
+    pub(crate) refused_pre_votes: tokio::sync::watch::Sender<usize>,
     /// Replicas to which the leader has stopped sending because their cells are down.
-    pub(crate) absent: Mutex<BTreeMap<ReplicaId, CellId>>,
+    pub(crate) down_replicas: Mutex<BTreeMap<ReplicaId, CellId>>,
     /// For each replica, the newest term in which it acknowledged entries from this one, and the highest
     /// index.
     pub(crate) acknowledged: Mutex<BTreeMap<ReplicaId, LogPosition>>,
@@ -54,7 +54,7 @@ struct DetectorState {
     boot: Option<(LeaderTerm, u64)>,
     next_probe: Option<Instant>,
     next_campaign: Option<Instant>,
-    tries: u32,
+    campaign_attempts: u32,
 }
 
 /// A replica's current view of its group.
@@ -85,8 +85,8 @@ impl FailureDetector {
         FailureDetector {
             state: Mutex::default(),
             salt,
-            refusals: Default::default(),
-            absent: Mutex::default(),
+            refused_pre_votes: Default::default(),
+            down_replicas: Mutex::default(),
             acknowledged: Mutex::default(),
         }
     }
@@ -95,11 +95,11 @@ impl FailureDetector {
         let mut state = self.state.lock();
         if view.leader.is_some_and(|(_, leader)| leader == view.me) || self.trusts(&mut state, &view) {
             state.next_campaign = None;
-            state.tries = 0;
+            state.campaign_attempts = 0;
             if view.leader.is_none_or(|(_, leader)| leader == view.me) || state.confirmed == view.leader {
                 return DetectorAction::Nothing;
             }
-            if state.next_probe.is_some_and(|at| now < at) {
+            if state.next_probe.is_some_and(|due_at| now < due_at) {
                 return DetectorAction::Wait;
             }
             state.next_probe = Some(now + PROBE_INTERVAL);
@@ -112,13 +112,14 @@ impl FailureDetector {
             // If no leader was confirmed, one may be about to appear, so wait. If a confirmed leader is lost,
             // campaign immediately.
             None if view.leader.is_none() || state.confirmed != view.leader => {
-                state.next_campaign = Some(now + self.jitter(state.tries));
+                state.next_campaign = Some(now + self.jitter(state.campaign_attempts));
                 DetectorAction::Wait
             }
-            Some(at) if now < at => DetectorAction::Wait,
+            Some(due_at) if now < due_at => DetectorAction::Wait,
             _ => {
-                state.tries = state.tries.wrapping_add(1);
-                let pause = Duration::from_millis(CAMPAIGN_INTERVAL_MS) + self.jitter(state.tries);
+                state.campaign_attempts = state.campaign_attempts.wrapping_add(1);
+                let pause =
+                    Duration::from_millis(CAMPAIGN_INTERVAL_MS) + self.jitter(state.campaign_attempts);
                 state.next_campaign = Some(now + pause);
                 DetectorAction::Campaign
             }
@@ -137,7 +138,7 @@ impl FailureDetector {
             return false;
         }
         match state.boot {
-            Some((known, before)) if known == leader_term => before == boot,
+            Some((recorded_leader, recorded_boot)) if recorded_leader == leader_term => recorded_boot == boot,
             _ => {
                 state.boot = Some((leader_term, boot));
                 true
@@ -197,10 +198,10 @@ mod tests {
     #[test]
     fn leader_is_trusted_until_its_cell_fails_or_restarts() {
         let leader = Some((3, 2));
-        let (other, mine) = (Some((4, 3)), Some((5, 1)));
+        let (other, own_term) = (Some((4, 3)), Some((5, 1)));
         let rows: Vec<(&str, GroupView, Vec<DetectorAction>)> = vec![
             ("no leader", view(None, PeerStatus::Down), vec![DetectorAction::Campaign]),
-            ("this one leads", view(mine, PeerStatus::Down), vec![]),
+            ("this one leads", view(own_term, PeerStatus::Down), vec![]),
             ("found on disk, not confirmed yet", view(leader, UP), vec![DetectorAction::Probe]),
             ("its cell is down", view(leader, PeerStatus::Down), vec![DetectorAction::Campaign]),
             ("it is back in time", view(leader, UP), vec![DetectorAction::Probe]),
