@@ -2,7 +2,7 @@
 //!
 //! The scheduler and controllers reach the store only through [`ApiClient`]. Their requests are authorized,
 //! admitted and audited under their own identity, like those of any client (see `docs/architecture.md`).
-//! Results are shared [`Object`]s, so a list costs only pointers and nothing is copied.
+//! Results are shared [`Object`](api_machinery::Object)s, so a list costs only pointers and nothing is copied.
 //!
 //! Not here: HTTP (nodes use a standard client), and any decision logic.
 

@@ -45,7 +45,7 @@ pub trait Outbound: Send + Sync + 'static {
     ) -> Result<OutboundConnection, OutboundError>;
 }
 
-/// A TLS connection to a destination, verified according to its [`ServerTrust`].
+/// A TLS connection to a destination, verified according to its [`ServerTrust`](crate::ServerTrust).
 pub struct OutboundConnection {
     pub stream: Box<dyn NodeStream>,
     /// For the `Host` header.

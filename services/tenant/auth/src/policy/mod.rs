@@ -1,8 +1,8 @@
 //! The default RBAC policy: the roles and bindings that every Kubernetes cluster has.
 //!
 //! The tables reproduce upstream's bootstrap policy for 1.36 with default feature gates, in a compact
-//! notation. [`cluster`] has the roles for users, nodes and components, [`controllers`] has one role and
-//! binding per controller, and [`namespaced`] has the namespaced objects. [`joining`] has the objects that
+//! notation. `cluster` has the roles for users, nodes and components, `controllers` has one role and
+//! binding per controller, and `namespaced` has the namespaced objects. `joining` has the objects that
 //! kubeadm would add so that nodes can join. [`default_objects`] converts the tables to documents with the
 //! same bytes in every cluster, so that the store holds them once per process. [`reconcile_object`] updates
 //! the objects that a cluster got from an earlier version.
