@@ -352,14 +352,8 @@ fn local_machines_are_refused_unless_the_operator_allows_them() -> Result<()> {
     fleet.stop()?;
     fleet.clear_extra_args();
     fleet.restart()?;
-    run(&fleet, "nodepool resize workers --cluster blue --org trusted --size 1")?;
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        let pools = run(&fleet, "nodepool list --cluster blue --org trusted -o json")?;
-        if pools.contains("has not enabled its machines") {
-            return Ok(());
-        }
-        ensure!(Instant::now() < deadline, "the pool does not report the refusal: {pools}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    let refusal = run(&fleet, "nodepool resize workers --cluster blue --org trusted --size 1").err();
+    let refusal = refusal.context("the pool grew without consent")?.to_string();
+    ensure!(refusal.contains("has not enabled its machines"), "{refusal}");
+    Ok(())
 }

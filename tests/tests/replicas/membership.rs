@@ -162,7 +162,7 @@ async fn lose_cells(fleet: &mut TestFleet) -> Result<()> {
     ensure!(run(fleet, &recover).is_err(), "recovery must fail while the cell is running");
     fleet.kill()?;
     drop(paused);
-    eventually("recovered", async || Ok(run(fleet, &recover)?.contains("the cluster is recovered"))).await?;
+    eventually("the cluster is recovered", async || Ok(run(fleet, &recover)?.contains("in epoch 1"))).await?;
     // The old members restart too, and would form a majority.
     fleet.restart()?;
     let client = fleet.client()?;

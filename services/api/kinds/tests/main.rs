@@ -83,8 +83,6 @@ const NOT_FIELDS: &[&str] = &[
     "chainID cpu dev.roadstead.CustomResource info kubeconfig memory",
     // Query parameters and HTTP headers.
     "fieldValidation hash includeObject location sinceTime stream upgrade verbose",
-    // Names of nftables sets.
-    "clients isolated itself known selected",
 ];
 
 /// The paths found in one file, with dots as separators.
