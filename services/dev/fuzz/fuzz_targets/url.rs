@@ -29,7 +29,7 @@ fuzz_target!(init: dev_fuzz::write_seeds(SEEDS), |url: &str| {
         if info.resource.is_some() {
             let escaped: Vec<String> = path.split('/').map(|part| encode(&decode(part))).collect();
             let again = RequestInfo::parse(&method, &escaped.join("/"), &query);
-            assert_eq!(again.access(), info.access(), "{method}");
+            assert_eq!(again.authorization_attributes(), info.authorization_attributes(), "{method}");
         }
     }
 });
