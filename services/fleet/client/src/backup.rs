@@ -39,7 +39,7 @@ impl ManagerClient {
     ) -> Result<RestoreResult> {
         self.post(&format!("{}/restore", cluster_path(org, cluster)), Some(request)).await
     }
-    /// Restores a deleted object. The change is complete and durable when this returns.
+    /// Restores a deleted Kubernetes object. The change is complete and durable when this returns.
     pub async fn undelete(
         &self,
         org: &Slug,

@@ -1,4 +1,4 @@
-//! Failure detection: decides whether a group's leader is alive and when to start an election.
+//! The failure detector: decides whether a group's leader is alive and when to start an election.
 //!
 //! Groups send no heartbeats. Cells monitor each other ([`crate::PeerTransport::peer_status`]), and a leader
 //! is considered alive as long as its cell is up and has not restarted. [`FailureDetector::step`] is called
