@@ -23,7 +23,7 @@ impl fmt::Display for Value<'_> {
 }
 
 /// Formats like Go's `%g`, with the shortest digits that round-trip. Uses scientific notation if the exponent
-/// is below -4 or above 20.
+/// is below -4 or above 5 (`strconv/ftoa.go`).
 pub(crate) fn format_double(value: f64) -> String {
     if value.is_nan() {
         return "NaN".to_owned();
@@ -37,7 +37,7 @@ pub(crate) fn format_double(value: f64) -> String {
     let scientific = format!("{value:e}");
     let (digits, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
     let exponent: i32 = exponent.parse().unwrap_or(0);
-    if (-4..21).contains(&exponent) {
+    if (-4..6).contains(&exponent) {
         return format!("{value}");
     }
     let sign = if exponent < 0 { '-' } else { '+' };
