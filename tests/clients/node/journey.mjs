@@ -12,7 +12,7 @@ import { setTimeout as pause } from "node:timers/promises";
 import * as k8s from "@kubernetes/client-node";
 
 const NAMESPACE = "node";
-const PATIENCE_MS = 20_000;
+const TIMEOUT_MS = 20_000;
 
 const config = new k8s.KubeConfig();
 config.loadFromDefault();
@@ -38,7 +38,7 @@ async function refused(code, call) {
 function within(promise, what) {
   let timer;
   const late = new Promise((_, reject) => {
-    timer = setTimeout(() => reject(new Error(`${what}: nothing within ${PATIENCE_MS} ms`)), PATIENCE_MS);
+    timer = setTimeout(() => reject(new Error(`${what}: nothing within ${TIMEOUT_MS} ms`)), TIMEOUT_MS);
   });
   return Promise.race([promise, late]).finally(() => clearTimeout(timer));
 }
@@ -225,7 +225,7 @@ async function customObjects() {
       },
     },
   });
-  const deadline = Date.now() + PATIENCE_MS;
+  const deadline = Date.now() + TIMEOUT_MS;
   for (;;) {
     const { status } = await extensions.readCustomResourceDefinition({ name });
     if (status?.conditions?.some(({ type, status }) => type === "Established" && status === "True")) break;

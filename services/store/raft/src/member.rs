@@ -222,7 +222,7 @@ impl RaftMember {
                     "failed to write a checkpoint; the log keeps growing"
                 );
             } else if let Err(error) = member.shorten_log().await {
-                tracing::warn!(%tenant, error = %base_error::chain(&error), "failed to shorten the log");
+                tracing::warn!(%tenant, error = %base_error::chain(&error), "failed to compact the log");
             } else {
                 // A burst of writes may have ended meanwhile, leaving another checkpoint due.
                 member.checkpoint_if_due();

@@ -136,7 +136,7 @@ async fn combinatorial_rbac_rules_are_rejected_before_expansion() {
     // 16 trillion combinations in 80 KiB.
     let bomb = role(json!({"apiGroups": many, "resources": many, "resourceNames": many, "verbs": many}));
     for (body, code, expected) in [
-        (bomb, 403, "can not be compared"),
+        (bomb, 403, "cannot be compared"),
         (
             role(json!({"apiGroups": [""], "resources": ["secrets"], "verbs": ["get"]})),
             403,

@@ -151,7 +151,7 @@ impl RbacAuthorizer {
         if combinations > MAX_RULE_COMBINATIONS {
             return Err(format!(
                 "the rules expand to {combinations} combinations of verbs, groups, resources and names, which \
-                 can not be compared with the permissions held; the limit is {MAX_RULE_COMBINATIONS}"
+                 cannot be compared with the permissions held; the limit is {MAX_RULE_COMBINATIONS}"
             ));
         }
         let missing = uncovered_rules(grants.iter().map(|grant| &grant.rule), required);
