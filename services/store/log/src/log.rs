@@ -78,6 +78,10 @@ pub struct SpaceShortageGuard {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogStats {
     pub syncs: u64,
+    /// Total time spent in syncs.
+    pub sync_time: std::time::Duration,
+    /// Syncs that took longer than 100 ms.
+    pub slow_syncs: u64,
     pub frames: u64,
     pub bytes: u64,
     /// Bytes that were copied forward to free a segment.

@@ -23,6 +23,9 @@ use crate::segment::{self, LogSegment, SpareSegment};
 use crate::watermark::{SyncWatermark, WatermarkFile};
 use crate::{DiskFailure, LogError};
 
+/// A sync that takes longer counts as slow. A healthy disk needs a tenth of this at most.
+const SLOW_SYNC: Duration = Duration::from_millis(100);
+
 /// Minimum time between batches while several groups are writing. A fast disk would otherwise sync separately
 /// for almost every tenant. With it, a cell syncs at most a thousand times per second for any number of
 /// tenants.
@@ -259,10 +262,14 @@ impl LogWriter {
             }
         }
         self.shared.waiter.before_sync().await;
+        let sync_started = std::time::Instant::now();
         active.segment.file.sync().map_err(failure)?;
+        let sync_time = sync_started.elapsed();
         self.watermark.raise(&active.segment, active.offset + self.buffer.len() as u32);
         let mut state = self.shared.state.lock();
         state.stats.syncs += 1;
+        state.stats.sync_time += sync_time;
+        state.stats.slow_syncs += u64::from(sync_time > SLOW_SYNC);
         state.stats.frames += std::mem::take(&mut self.frames);
         state.stats.bytes += self.buffer.len() as u64;
         for (group, record_id, old_location, offset) in written.drain(..) {
