@@ -19,17 +19,17 @@ use parking_lot::Mutex;
 use store_log::{
     DiskFailure, FileSystem, LogChange, LogConfig, LogPosition, LogStats, OsFiles, SyncUrgency, WriteAheadLog,
 };
-use store_mvcc::{KeySpaceLimits, WriteCommand};
+use store_mvcc::{KeySpace, KeySpaceLimits, WriteCommand};
 use tokio::sync::{OnceCell, Semaphore, watch};
 
-use crate::checkpoint::CheckpointStore;
+use crate::checkpoint::{Checkpoint, CheckpointStore};
 use crate::election::MAX_CONCURRENT_ELECTIONS;
 use crate::encryption::KeyProvider;
-use crate::member::{HostResources, MAX_HOST_PERMITS, RaftConfigs, RaftMember};
+use crate::member::{FIRST_COMMAND_INDEX, HostResources, MAX_HOST_PERMITS, RaftConfigs, RaftMember};
 use crate::message::{PeerRequest, PeerResponse};
 use crate::replica::{LocalReplica, group_of, tenant_of};
 use crate::transport::PeerTransport;
-use crate::types::{CommandProposal, Membership, Payload, ReplicaLocation, Vote};
+use crate::types::{CommandProposal, Membership, Payload, ReplicaLocation, StoredMembership, Vote, log_id};
 use crate::{HostError, RaftGroup, WriteError, codec, metadata, tick};
 
 /// Configuration of a [`RaftHost`].
@@ -201,7 +201,8 @@ impl RaftHost {
     /// [`HostError::Exists`] if the tenant has a replica here, and [`HostError::Bootstrap`] if the command is
     /// rejected or the disk is full.
     pub async fn create(&self, tenant: ClusterId, bootstrap: WriteCommand) -> Result<RaftGroup, HostError> {
-        self.register_new(tenant, self.initialize_replica(tenant, &[self.config.cell], Some(bootstrap))).await
+        let cells = [self.config.cell];
+        self.register_new(tenant, self.initialize_replica(tenant, &cells, Some(bootstrap), None)).await
     }
 
     /// Founds a group with a replica on each of `cells`. This cell must be the first in the list. The others
@@ -215,14 +216,28 @@ impl RaftHost {
         bootstrap: WriteCommand,
     ) -> Result<RaftGroup, HostError> {
         self.check_not_founded(tenant, cells).await?;
-        self.register_new(tenant, self.initialize_replica(tenant, cells, Some(bootstrap))).await
+        self.register_new(tenant, self.initialize_replica(tenant, cells, Some(bootstrap), None)).await
+    }
+
+    /// Like [`RaftHost::create_replicated`], but the group starts with the entries and the revision of
+    /// `state`, which may have any size. The other replicas receive it as a snapshot, so none of them ever
+    /// holds a part of it. `cells` may consist of this cell alone.
+    pub async fn create_from_state(
+        &self,
+        tenant: ClusterId,
+        cells: &[CellId],
+        state: KeySpace,
+    ) -> Result<RaftGroup, HostError> {
+        self.check_not_founded(tenant, cells).await?;
+        let create = self.initialize_replica(tenant, cells, Some(WriteCommand::default()), Some(state));
+        self.register_new(tenant, create).await
     }
 
     /// Creates this cell's replica of a group that the first of `cells` founds. The replica is empty until
     /// the founder replicates to it.
     pub async fn join(&self, tenant: ClusterId, cells: &[CellId]) -> Result<RaftGroup, HostError> {
         self.check_not_founded(tenant, cells).await?;
-        self.register_new(tenant, self.initialize_replica(tenant, cells, None)).await
+        self.register_new(tenant, self.initialize_replica(tenant, cells, None, None)).await
     }
 
     async fn register_new(
@@ -272,11 +287,15 @@ impl RaftHost {
     /// Every replica starts with the same first entry and a vote for the founder in term 1. The founder is
     /// therefore the legitimate and only leader of that term. No replica campaigns before it has the first
     /// command, so no leader can start without it, and it counts as committed from the beginning.
+    ///
+    /// With `state`, a checkpoint takes the place of the entries before the first command. It is written
+    /// before the log, so a crash leaves either the whole group or only files that are removed later.
     async fn initialize_replica(
         &self,
         tenant: ClusterId,
         cells: &[CellId],
         bootstrap: Option<WriteCommand>,
+        state: Option<KeySpace>,
     ) -> Result<Arc<RaftMember>, HostError> {
         let bootstrap_error = |source| HostError::Bootstrap { tenant, source };
         let consensus_error = |reason: String| HostError::Consensus { tenant, reason };
@@ -297,7 +316,7 @@ impl RaftHost {
         let created = crate::blocking::spawn(move || checkpoints.create_cipher(tenant));
         let cipher = created.await.map_err(|_| HostError::Closed)??;
         let (limits, log, checkpoints) = (self.config.limits, self.log.clone(), self.checkpoints.clone());
-        let replica = LocalReplica::empty(tenant, id, limits, log, checkpoints, cipher);
+        let mut replica = LocalReplica::empty(tenant, id, limits, log, checkpoints, cipher);
         let locations: BTreeMap<u64, ReplicaLocation> =
             (FIRST_REPLICA..).zip(cells.iter().map(|cell| ReplicaLocation { cell: *cell })).collect();
         if locations.values().map(|location| location.cell).collect::<BTreeSet<_>>().len() != locations.len()
@@ -306,7 +325,7 @@ impl RaftHost {
         }
         let membership = Membership::new(vec![locations.keys().copied().collect()], locations)
             .map_err(|error| consensus_error(error.to_string()))?;
-        let mut payloads = vec![(0, Payload::Membership(membership))];
+        let mut payloads = vec![(0, Payload::Membership(membership.clone()))];
         let vote = match bootstrap {
             Some(bootstrap) => {
                 let encoded = codec::encode_command(&bootstrap);
@@ -318,7 +337,26 @@ impl RaftHost {
         };
         let mut changes =
             vec![LogChange::Metadata { slot: metadata::VOTE, value: codec::encode_vote(&vote) }];
-        for (index, (term, payload)) in (0..).zip(payloads) {
+        let mut first_index = 0;
+        if let Some(state) = state {
+            let applied = LogPosition { term: FIRST_TERM, index: FIRST_COMMAND_INDEX - 1 };
+            let membership_id = log_id(LogPosition { term: 0, index: 0 });
+            let membership = StoredMembership::new(Some(membership_id), membership);
+            let installed = crate::blocking::spawn(move || {
+                let image = state.image().encode().into();
+                drop(state);
+                let checkpoint = Checkpoint { applied, membership, image };
+                replica.install(replica.generation(), &checkpoint).map(|()| replica)
+            });
+            replica = installed.await.map_err(|_| HostError::Closed)?.map_err(|source| HostError::Io {
+                operation: "write a checkpoint in",
+                path: "checkpoints".into(),
+                source,
+            })?;
+            changes.push(LogChange::PurgeTo(applied));
+            first_index = FIRST_COMMAND_INDEX;
+        }
+        for (index, (term, payload)) in (0..).zip(payloads).filter(|(index, _)| *index >= first_index) {
             let position = LogPosition { term, index };
             let record = codec::encode_record(replica.cipher.as_ref(), position, &payload);
             replica

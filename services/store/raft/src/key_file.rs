@@ -94,6 +94,38 @@ impl KeyProvider for KeyFile {
     }
 }
 
+/// A [`KeyProvider`] with one key in memory. It wraps keys in the same format as a [`KeyFile`].
+#[derive(Debug)]
+pub struct FixedKey(KeyFile);
+
+impl FixedKey {
+    /// Parses a key of 64 hexadecimal digits. `name` describes the key in error messages.
+    ///
+    /// # Errors
+    /// `InvalidData` if `digits` is not such a key.
+    pub fn from_hex(name: &str, digits: &str) -> io::Result<FixedKey> {
+        let key =
+            hex::decode(digits).ok().and_then(|key| RandomizedNonceKey::new(&AES_256_GCM_SIV, &key).ok());
+        let key = key.ok_or_else(|| {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("the key in {name} is not 64 hexadecimal digits"),
+            )
+        })?;
+        Ok(FixedKey(KeyFile { path: name.into(), keys: RwLock::new(vec![key]) }))
+    }
+}
+
+impl KeyProvider for FixedKey {
+    fn wrap(&self, tenant: ClusterId, key: &[u8]) -> io::Result<Vec<u8>> {
+        self.0.wrap(tenant, key)
+    }
+
+    fn unwrap(&self, tenant: ClusterId, wrapped: &[u8]) -> io::Result<UnwrappedKey> {
+        self.0.unwrap_with_loaded_keys(tenant, wrapped)
+    }
+}
+
 impl KeyFile {
     fn unwrap_with_loaded_keys(&self, tenant: ClusterId, wrapped: &[u8]) -> io::Result<UnwrappedKey> {
         let unknown_key_error = || {

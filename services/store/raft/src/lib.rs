@@ -50,7 +50,7 @@ pub use encryption::{KeyProvider, UnwrappedKey};
 pub use error::{HostError, WriteError};
 pub use group::RaftGroup;
 pub use host::{HostConfig, RaftHost};
-pub use key_file::KeyFile;
+pub use key_file::{FixedKey, KeyFile};
 pub use membership::{AssignedCells, GroupMembers, MembershipError};
 pub use offline::{OfflineHost, ReplayedReplica, ReplicaDiskUsage};
 pub use transport::{PeerStatus, PeerTransport, TransportError};
