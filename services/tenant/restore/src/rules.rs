@@ -22,17 +22,23 @@ pub(crate) enum RestoreClass {
     Ordinary,
 }
 
-/// Returns true if a collection is included in backups. Internal collections are not, so private keys stay in
-/// the cluster's Raft group. Leases are not either: an old one is useless, and heartbeats would keep an idle
-/// cluster's backup busy.
+/// Returns true if a collection is included in backups. That includes the internal collections, such as the
+/// private keys, the quota and the cloud ledger: a restore or fork ignores them, but the recovery of a lost
+/// cluster needs them. Leases and the wake time are left out, because old ones are useless and their writes
+/// would keep an idle cluster's backup busy.
 pub fn is_backed_up(collection: &str) -> bool {
-    !collection.starts_with('_') && collection != "leases"
+    !matches!(collection, "leases" | "_idle")
+}
+
+/// Returns true for the collections that the API does not expose.
+fn is_internal(collection: &str) -> bool {
+    collection.starts_with('_')
 }
 
 /// Returns true if a read-only view of the past includes `entry`. Aggregated APIServices are left out,
-/// because their past content is unknown.
+/// because their past content is unknown, and so are internal entries.
 pub fn is_viewable(entry: &StoredEntry) -> bool {
-    !is_aggregated(entry)
+    !is_aggregated(entry) && !is_internal(&entry.key.collection)
 }
 
 pub(crate) fn classify(entry: &StoredEntry) -> RestoreClass {
@@ -42,7 +48,7 @@ pub(crate) fn classify(entry: &StoredEntry) -> RestoreClass {
         "ipaddresses" if field_is_one_of(entry, "spec.parentRef.resource", &["services"]) => {
             RestoreClass::Allocation
         }
-        collection if !is_backed_up(collection) => RestoreClass::KeepCurrent,
+        collection if is_internal(collection) || !is_backed_up(collection) => RestoreClass::KeepCurrent,
         "nodes" | "csinodes" | "volumeattachments" | "csistoragecapacities" | "resourceslices" => {
             RestoreClass::KeepCurrent
         }
