@@ -25,6 +25,8 @@ pub enum BackupError {
     Unreachable(#[source] io::Error),
     #[error("the backup store is full")]
     Full(#[source] io::Error),
+    #[error("the backup store does not support conditional writes")]
+    Unsupported(#[source] io::Error),
     /// A concurrent write won the compare-and-swap. The caller can retry.
     #[error("another replica wrote to the backup at the same time")]
     Conflict,
@@ -40,15 +42,19 @@ impl BackupError {
             Self::UnknownPoint { .. } | Self::UnknownKey(_) | Self::Damaged { .. } | Self::Format { .. } => {
                 false
             }
-            Self::KeyService(_) | Self::Unreachable(_) | Self::Full(_) | Self::Conflict | Self::Ahead(_) => {
-                true
-            }
+            Self::KeyService(_)
+            | Self::Unreachable(_)
+            | Self::Full(_)
+            | Self::Unsupported(_)
+            | Self::Conflict
+            | Self::Ahead(_) => true,
         }
     }
 
     pub(crate) fn from_object_store(error: io::Error) -> BackupError {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => BackupError::Full(error),
+            io::ErrorKind::Unsupported => BackupError::Unsupported(error),
             io::ErrorKind::WouldBlock => BackupError::Conflict,
             _ => BackupError::Unreachable(error),
         }

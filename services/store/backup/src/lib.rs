@@ -8,12 +8,13 @@
 //!
 //! Start at [`BackupStore::flush`] (`write`), which stores the changes that a [`BackupBacklog`] has collected
 //! from the applied state, and at [`BackupStore::read`] (`read`). All calls block, and the current time is an
-//! argument.
+//! argument. The object store is a directory ([`DirectoryStore`]) or a bucket ([`Bucket`]).
 //!
 //! Not here: tasks and timers (`fleet/cell`), the Raft log, the meaning of the stored bytes, and how a
 //! restore uses them (`tenant/restore`).
 
 mod backlog;
+mod bucket;
 mod directory;
 mod encryption;
 mod error;
@@ -28,10 +29,11 @@ use std::sync::Arc;
 use store_raft::KeyProvider;
 
 pub use backlog::BackupBacklog;
+pub use bucket::{Bucket, BucketStore};
 pub use directory::DirectoryStore;
 pub use error::BackupError;
 pub use manifest::{RestorePoint, RestoreWindow, RetentionPolicy, TimedRevision};
-pub use object_store::{ObjectStore, PutCondition};
+pub use self::object_store::{ObjectStore, PutCondition};
 pub use read::RestoredState;
 
 /// The backups of all tenants in one object store.

@@ -43,7 +43,7 @@ pub struct RetentionPolicy {
     /// Time for which a generation is retained after a newer one has superseded it.
     pub age_ms: i64,
     /// Maximum size before compression. Takes precedence over the age, so that one tenant cannot fill the
-    /// shared bucket.
+    /// shared bucket. The newest generation exceeds it only if the tenant's state alone nearly does.
     pub bytes: u64,
 }
 
@@ -120,6 +120,11 @@ impl BackupManifest {
             over_limit || pair[1].first.at_ms < now_ms.saturating_sub(retention.age_ms)
         });
         expired.count()
+    }
+
+    /// Returns the time after which the oldest generation expires, unless it is the only one.
+    pub(crate) fn next_expiry_ms(&self, retention: RetentionPolicy) -> Option<i64> {
+        self.generations.get(1).map(|successor| successor.first.at_ms.saturating_add(retention.age_ms))
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {

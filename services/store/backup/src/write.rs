@@ -13,7 +13,7 @@ use store_mvcc::{KeySpace, Revision, StoreEvent, StoredEntry};
 use crate::backlog::FlushInput;
 use crate::encryption::{EncryptedStore, KEY_OBJECT};
 use crate::manifest::{BackupGeneration, BackupManifest};
-use crate::{BackupBacklog, BackupError, BackupStore, TimedRevision, record};
+use crate::{BackupBacklog, BackupError, BackupStore, RetentionPolicy, TimedRevision, record};
 
 /// Approximate size of the records in one object. It is limited because an object is encrypted and decrypted
 /// in one piece.
@@ -26,6 +26,9 @@ const SNAPSHOT_AFTER_LOG_BYTES: u64 = 32 << 20;
 /// Number of snapshots per retention period while there are changes. Several are needed because history
 /// expires in whole generations.
 const GENERATIONS_PER_RETENTION: i64 = 7;
+/// A log is also limited to this fraction of the tenant's size limit, so that reaching the limit removes only
+/// the oldest part of the history.
+const LOGS_PER_SIZE_LIMIT: u64 = 4;
 
 impl BackupStore {
     /// Writes all changes that `space` has applied to the tenant's backup, and returns the revision that the
@@ -46,7 +49,7 @@ impl BackupStore {
         let input = backlog.capture(space);
         let mut flush =
             PendingFlush { store, manifest: original_manifest.clone(), written: Vec::new(), now_ms };
-        if let Err(error) = flush.write(&input, self.retention.age_ms / GENERATIONS_PER_RETENTION) {
+        if let Err(error) = flush.write(&input, self.retention) {
             // Delete the new objects, or every retry would use more of a nearly full store. `prune` removes
             // any that remain.
             let _ = flush.written.iter().try_for_each(|name| flush.store.delete(name));
@@ -64,8 +67,10 @@ impl BackupStore {
 
     /// Deletes expired generations and those that a crash left incomplete. A flush prunes automatically; call
     /// this for tenants that write nothing.
-    pub fn prune(&self, tenant: ClusterId, now_ms: i64) -> Result<(), BackupError> {
-        let Some((mut store, mut manifest)) = self.open(tenant)? else { return Ok(()) };
+    ///
+    /// Returns the time at which the next generation expires, or `None` if none does until the next flush.
+    pub fn prune(&self, tenant: ClusterId, now_ms: i64) -> Result<Option<i64>, BackupError> {
+        let Some((mut store, mut manifest)) = self.open(tenant)? else { return Ok(None) };
         let expired = manifest.expired_count(self.retention, now_ms);
         manifest.generations.drain(..expired);
         let retained: HashSet<u64> = manifest.generations.iter().map(|generation| generation.id).collect();
@@ -73,13 +78,13 @@ impl BackupStore {
         garbage.retain(|name| {
             BackupGeneration::id_from_object_name(name).is_some_and(|id| !retained.contains(&id))
         });
-        if expired == 0 && garbage.is_empty() {
-            return Ok(());
+        if expired > 0 || !garbage.is_empty() {
+            // Commit even if the manifest is unchanged, so that a concurrent writer of one of these
+            // generations can no longer commit it.
+            store.commit(&manifest)?;
+            garbage.iter().try_for_each(|name| store.delete(name))?;
         }
-        // Commit even if the manifest is unchanged, so that a concurrent writer of one of these generations
-        // can no longer commit it.
-        store.commit(&manifest)?;
-        garbage.iter().try_for_each(|name| store.delete(name))
+        Ok(manifest.next_expiry_ms(self.retention))
     }
 
     /// Destroys the tenant's backup key and then all objects encrypted with it. Succeeds if the tenant has no
@@ -98,12 +103,15 @@ struct PendingFlush<'a> {
 }
 
 impl PendingFlush<'_> {
-    fn write(&mut self, input: &FlushInput, max_generation_age_ms: i64) -> Result<(), BackupError> {
+    fn write(&mut self, input: &FlushInput, retention: RetentionPolicy) -> Result<(), BackupError> {
         let changes = &input.changes;
         let mut generation = match self.manifest.generations.pop() {
             None => self.start_generation(input, input.earliest_restorable(self.now_ms))?,
             Some(newest) => match self.new_generation_start(input, newest.last)? {
                 None => newest,
+                Some(_) if self.lacks_only_internal_collections(input, newest.last) => {
+                    self.continue_with_snapshot(input, newest)?
+                }
                 Some(first) => {
                     let at_ms = first.at_ms.max(newest.last.at_ms);
                     self.close_generation(newest)?;
@@ -116,12 +124,10 @@ impl PendingFlush<'_> {
         }
         generation.last.revision = changes.through;
         if self.manifest.needs_snapshot
-            || generation.log_bytes > SNAPSHOT_AFTER_LOG_BYTES.max(2 * generation.snapshot_bytes)
-            || generation.last.at_ms - generation.first.at_ms > max_generation_age_ms
+            || generation.log_bytes > max_log_bytes(generation.snapshot_bytes, retention)
+            || generation.last.at_ms - generation.first.at_ms > retention.age_ms / GENERATIONS_PER_RETENTION
         {
-            let last = generation.last;
-            self.close_generation(generation)?;
-            generation = BackupGeneration { continues_previous: true, ..self.start_generation(input, last)? };
+            generation = self.continue_with_snapshot(input, generation)?;
         }
         self.spill_tail(&mut generation, MAX_TAIL_BYTES)?;
         self.manifest.generations.push(generation);
@@ -147,6 +153,26 @@ impl PendingFlush<'_> {
         // Start at the current time, so that the history that the group lost can still be restored by its
         // timestamps.
         Ok((!same_history).then_some(TimedRevision { revision: changes.through, at_ms: self.now_ms }))
+    }
+
+    /// Returns true if the backup ends at `last` with the state of `input`, except that it has none of the
+    /// collections whose names start with an underscore. Earlier releases left them out.
+    fn lacks_only_internal_collections(&self, input: &FlushInput, last: TimedRevision) -> bool {
+        let is_external = |entry: &&Arc<StoredEntry>| !entry.key.collection.starts_with('_');
+        (input.changes.after..=input.changes.through).contains(&last.revision)
+            && record::digest(input.entries_at(last.revision).into_iter().filter(is_external))
+                == self.manifest.digest
+    }
+
+    /// Closes `generation`, and starts the next one at its end, without a gap.
+    fn continue_with_snapshot(
+        &mut self,
+        input: &FlushInput,
+        generation: BackupGeneration,
+    ) -> Result<BackupGeneration, BackupError> {
+        let last = generation.last;
+        self.close_generation(generation)?;
+        Ok(BackupGeneration { continues_previous: true, ..self.start_generation(input, last)? })
     }
 
     /// Starts a generation with a snapshot of the state at `first`.
@@ -243,6 +269,13 @@ impl FlushInput {
         let current = self.snapshots.iter().flat_map(|snapshot| snapshot.entries.values());
         current.filter(|entry| entry.modified <= revision).chain(replaced.into_values().flatten()).collect()
     }
+}
+
+/// Returns the size of a log after which a new snapshot is due. It is never less than half of the snapshot,
+/// so that a tenant whose state exceeds the size limit does not write all of it in every flush.
+fn max_log_bytes(snapshot_bytes: u64, retention: RetentionPolicy) -> u64 {
+    let unlimited = SNAPSHOT_AFTER_LOG_BYTES.max(2 * snapshot_bytes);
+    unlimited.min(retention.bytes / LOGS_PER_SIZE_LIMIT).max(snapshot_bytes / 2)
 }
 
 /// Returns a random ID. It is never 0, which means "none".

@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::{fs, io};
 
 use base_ids::ClusterId;
+use dev_testkit::S3Server;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use store_backup::{
-    BackupBacklog, BackupError, BackupStore, DirectoryStore, ObjectStore, PutCondition, RestorePoint,
+    BackupBacklog, BackupError, BackupStore, Bucket, DirectoryStore, ObjectStore, PutCondition, RestorePoint,
     RetentionPolicy,
 };
 use store_mvcc::{
@@ -19,11 +20,56 @@ use store_mvcc::{
 };
 use store_raft::KeyFile;
 use tempfile::TempDir;
+use tokio::runtime::Runtime;
+use tokio_util::sync::CancellationToken;
 
 const FOREVER: RetentionPolicy = RetentionPolicy { age_ms: i64::MAX, bytes: u64::MAX };
 
+/// The kind of object store under test.
+#[derive(Clone)]
+enum Backend {
+    Directory,
+    Bucket(Bucket),
+}
+
+/// The behaviors that every kind of object store must have.
+const SUITE: &[fn(&Backend)] = &[
+    restores_every_revision_and_time_despite_writer_changes_and_failures,
+    uncollected_history_becomes_a_gap_not_a_wrong_state,
+    lost_revisions_start_a_new_generation_and_stay_readable,
+    key_encryption_key_is_required_and_can_be_rotated,
+    history_expires_by_age_and_size_but_latest_state_is_retained,
+    the_last_state_with_a_key_is_found_across_generations,
+    a_put_happens_only_if_its_condition_holds,
+    a_size_limit_removes_the_oldest_points_first,
+    internal_collections_are_added_to_an_older_backup_without_a_gap,
+    destroy_removes_only_one_tenant,
+];
+
+#[test]
+fn suite_on_a_directory() {
+    SUITE.iter().for_each(|behavior| behavior(&Backend::Directory));
+}
+
+#[test]
+fn suite_on_s3() {
+    let (s3, runtime) = (start_s3(), Runtime::new().unwrap());
+    let backend = Backend::Bucket(open_bucket(&s3, &s3.url(), &runtime));
+    SUITE.iter().for_each(|behavior| behavior(&backend));
+}
+
+fn start_s3() -> S3Server {
+    S3Server::start([127, 0, 0, 1].into(), &[]).unwrap()
+}
+
+fn open_bucket(s3: &S3Server, url: &str, runtime: &Runtime) -> Bucket {
+    let options = s3.options().into_iter().chain(s3.credentials()).collect();
+    Bucket::new(base_object_store::open(url, &options).unwrap(), runtime.handle().clone())
+}
+
 /// A key space and its backup. Every write advances the clock by one second.
 struct TestFixture {
+    backend: Backend,
     dir: TempDir,
     tenant: ClusterId,
     backups: BackupStore,
@@ -33,7 +79,7 @@ struct TestFixture {
 }
 
 impl TestFixture {
-    fn new(retention: RetentionPolicy) -> TestFixture {
+    fn new(backend: &Backend, retention: RetentionPolicy) -> TestFixture {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("bucket")).unwrap();
         let key_provider = KeyFile::create(&dir.path().join("fleet.key")).unwrap();
@@ -43,12 +89,15 @@ impl TestFixture {
             retention,
         );
         let (backlog, space) = (BackupBacklog::new(is_backed_up), KeySpace::new(KeySpaceLimits::default()));
-        TestFixture { dir, tenant: ClusterId::generate(), backups, backlog, space, now_ms: 0 }
+        let (backend, tenant) = (backend.clone(), ClusterId::generate());
+        let mut fixture = TestFixture { backend, dir, tenant, backups, backlog, space, now_ms: 0 };
+        fixture.reopen(fixture.bucket(0), retention);
+        fixture
     }
 
     /// Returns a fixture whose backup has a snapshot, two segments and a tail.
-    fn filled() -> TestFixture {
-        let mut fixture = TestFixture::new(FOREVER);
+    fn filled(backend: &Backend) -> TestFixture {
+        let mut fixture = TestFixture::new(backend, FOREVER);
         for length in [1, 5_000, 5_000, 1] {
             fixture.put("a", &"confidential".repeat(length));
             fixture.flush().unwrap();
@@ -65,8 +114,11 @@ impl TestFixture {
             BackupStore::new(objects, Arc::new(KeyFile::read(&self.path("fleet.key")).unwrap()), retention);
     }
 
-    fn bucket(&self, reserve_bytes: u64) -> Arc<DirectoryStore> {
-        Arc::new(DirectoryStore::new(self.path("bucket"), reserve_bytes))
+    fn bucket(&self, reserve_bytes: u64) -> Arc<dyn ObjectStore> {
+        match &self.backend {
+            Backend::Directory => Arc::new(DirectoryStore::new(self.path("bucket"), reserve_bytes)),
+            Backend::Bucket(bucket) => Arc::new(bucket.store(CancellationToken::new())),
+        }
     }
 
     fn write(&mut self, key: StoreKey, body: Option<&str>) {
@@ -126,7 +178,7 @@ fn is_backed_up(collection: &str) -> bool {
 /// An object store that starts to fail at its nth put, either before or after that put takes effect.
 #[derive(Debug)]
 struct FailingStore {
-    inner: Arc<DirectoryStore>,
+    inner: Arc<dyn ObjectStore>,
     puts_left: AtomicI64,
     takes_effect: AtomicBool,
 }
@@ -161,11 +213,12 @@ impl ObjectStore for FailingStore {
     }
 }
 
-#[test]
-fn restores_every_revision_and_time_despite_writer_changes_and_failures() {
-    for seed in 0..4 {
+fn restores_every_revision_and_time_despite_writer_changes_and_failures(backend: &Backend) {
+    // Each request to the S3 server takes some milliseconds.
+    let (seeds, stride) = if matches!(backend, Backend::Directory) { (4, 1) } else { (1, 10) };
+    for seed in 0..seeds {
         let mut random = StdRng::seed_from_u64(seed);
-        let mut fixture = TestFixture::new(FOREVER);
+        let mut fixture = TestFixture::new(backend, FOREVER);
         let store = Arc::new(FailingStore {
             inner: fixture.bucket(0),
             puts_left: 0.into(),
@@ -200,7 +253,7 @@ fn restores_every_revision_and_time_despite_writer_changes_and_failures() {
         fixture.backups.prune(fixture.tenant, fixture.now_ms).unwrap();
         assert_eq!(fixture.windows(), [(1, last.0)], "seed {seed}");
         assert!(fixture.files("snapshot").len() > 1, "seed {seed}: one generation only");
-        for (revision, at_ms, state) in history {
+        for (revision, at_ms, state) in history.into_iter().step_by(stride) {
             assert!(
                 fixture.read(RestorePoint::Revision(revision)) == state,
                 "seed {seed}, revision {revision}"
@@ -212,7 +265,7 @@ fn restores_every_revision_and_time_despite_writer_changes_and_failures() {
 
 #[test]
 fn an_idle_tenant_has_nothing_to_flush() {
-    let mut fixture = TestFixture::filled();
+    let mut fixture = TestFixture::filled(&Backend::Directory);
     fixture.write(StoreKey::new("heartbeats", "node"), Some("alive"));
     assert_eq!(fixture.backlog.collect(&fixture.space), None);
     fixture.put("b", "new");
@@ -222,7 +275,7 @@ fn an_idle_tenant_has_nothing_to_flush() {
 #[test]
 fn backs_up_compressed_history_and_new_leader_defers_it_to_flush() {
     for is_new_leader in [false, true] {
-        let mut fixture = TestFixture::filled();
+        let mut fixture = TestFixture::filled(&Backend::Directory);
         fixture.put("a", "in between");
         let (revision, earlier_state) = (fixture.space.revision(), fixture.current_state());
         fixture.put("a", "last");
@@ -237,10 +290,9 @@ fn backs_up_compressed_history_and_new_leader_defers_it_to_flush() {
     }
 }
 
-#[test]
-fn uncollected_history_becomes_a_gap_not_a_wrong_state() {
+fn uncollected_history_becomes_a_gap_not_a_wrong_state(backend: &Backend) {
     for (collected, windows) in [(true, vec![(1, 5)]), (false, vec![(1, 1), (5, 5)])] {
-        let mut fixture = TestFixture::new(FOREVER);
+        let mut fixture = TestFixture::new(backend, FOREVER);
         fixture.space = KeySpace::new(KeySpaceLimits { ring_bytes: 1, ..KeySpaceLimits::default() });
         fixture.put("a", "first");
         fixture.flush().unwrap();
@@ -258,10 +310,9 @@ fn uncollected_history_becomes_a_gap_not_a_wrong_state() {
     }
 }
 
-#[test]
-fn lost_revisions_start_a_new_generation_and_stay_readable() {
+fn lost_revisions_start_a_new_generation_and_stay_readable(backend: &Backend) {
     for writes in [2, 4, 6] {
-        let mut fixture = TestFixture::filled();
+        let mut fixture = TestFixture::filled(backend);
         let (lost, lost_at_ms) = (fixture.current_state(), fixture.now_ms);
         (fixture.space, fixture.backlog) =
             (KeySpace::new(KeySpaceLimits::default()), BackupBacklog::new(is_backed_up));
@@ -282,7 +333,7 @@ fn lost_revisions_start_a_new_generation_and_stay_readable() {
 
 #[test]
 fn objects_are_encrypted_and_damage_is_reported() {
-    let fixture = TestFixture::filled();
+    let fixture = TestFixture::filled(&Backend::Directory);
     let files = fixture.files("");
     assert_eq!(files.len(), 5, "{files:?}");
     for file in &files {
@@ -311,7 +362,7 @@ fn objects_are_encrypted_and_damage_is_reported() {
 
 #[test]
 fn detected_damage_triggers_a_new_snapshot() {
-    let fixture = TestFixture::filled();
+    let fixture = TestFixture::filled(&Backend::Directory);
     fs::write(&fixture.files("snapshot")[0], [9; 64]).unwrap();
     assert!(fixture.read(RestorePoint::Latest).unwrap_err().contains("format 9"));
     fixture.flush().unwrap();
@@ -320,7 +371,7 @@ fn detected_damage_triggers_a_new_snapshot() {
 
 #[test]
 fn full_or_unreachable_store_reports_error_and_catches_up_later() {
-    let mut fixture = TestFixture::filled();
+    let mut fixture = TestFixture::filled(&Backend::Directory);
     fixture.put("b", "waits");
     fixture.reopen(fixture.bucket(u64::MAX), FOREVER);
     assert!(matches!(fixture.flush(), Err(BackupError::Full(_))));
@@ -335,9 +386,8 @@ fn full_or_unreachable_store_reports_error_and_catches_up_later() {
     assert_eq!(fixture.windows(), [(1, 5)]);
 }
 
-#[test]
-fn key_encryption_key_is_required_and_can_be_rotated() {
-    let mut fixture = TestFixture::filled();
+fn key_encryption_key_is_required_and_can_be_rotated(backend: &Backend) {
+    let mut fixture = TestFixture::filled(backend);
     let old = fs::read_to_string(fixture.path("fleet.key")).unwrap();
     let new = format!("{}\n", "ab".repeat(32));
     for (keys, readable) in [(new.clone(), false), (format!("{new}{old}"), true), (new, true), (old, false)] {
@@ -351,11 +401,10 @@ fn key_encryption_key_is_required_and_can_be_rotated() {
     }
 }
 
-#[test]
-fn history_expires_by_age_and_size_but_latest_state_is_retained() {
-    // A generation is three writes long.
-    for (bytes, oldest) in [(u64::MAX, 13), (1, 28)] {
-        let mut fixture = TestFixture::new(RetentionPolicy { age_ms: 14_000, bytes });
+fn history_expires_by_age_and_size_but_latest_state_is_retained(backend: &Backend) {
+    // A generation is three writes long, or a single write if the state alone exceeds the size limit.
+    for (bytes, oldest) in [(u64::MAX, 13), (1, 30)] {
+        let mut fixture = TestFixture::new(backend, RetentionPolicy { age_ms: 14_000, bytes });
         for _ in 0..30 {
             fixture.put("a", "again");
             fixture.flush().unwrap();
@@ -372,9 +421,8 @@ fn history_expires_by_age_and_size_but_latest_state_is_retained() {
     }
 }
 
-#[test]
-fn the_last_state_with_a_key_is_found_across_generations() {
-    let mut fixture = TestFixture::new(RetentionPolicy { age_ms: 14_000, ..FOREVER });
+fn the_last_state_with_a_key_is_found_across_generations(backend: &Backend) {
+    let mut fixture = TestFixture::new(backend, RetentionPolicy { age_ms: 14_000, ..FOREVER });
     let key = StoreKey::new("things", "a");
     fixture.put("a", "live");
     fixture.put("b", "beside it");
@@ -394,7 +442,7 @@ fn the_last_state_with_a_key_is_found_across_generations() {
 
 #[test]
 fn destroy_overwrites_key_and_leaves_other_tenants_intact() {
-    let fixture = TestFixture::filled();
+    let fixture = TestFixture::filled(&Backend::Directory);
     let other = ClusterId::generate();
     fixture.backups.flush(other, &BackupBacklog::new(is_backed_up), &fixture.space, fixture.now_ms).unwrap();
     fs::hard_link(&fixture.files("key")[0], fixture.path("same-blocks")).unwrap();
@@ -405,9 +453,8 @@ fn destroy_overwrites_key_and_leaves_other_tenants_intact() {
     assert!(fixture.backups.read(other, RestorePoint::Latest).is_ok());
 }
 
-#[test]
-fn a_put_happens_only_if_its_condition_holds() {
-    let fixture = TestFixture::new(FOREVER);
+fn a_put_happens_only_if_its_condition_holds(backend: &Backend) {
+    let fixture = TestFixture::new(backend, FOREVER);
     for (bytes, condition, happens) in [
         (b"0", PutCondition::Matches(b""), false),
         (b"1", PutCondition::Absent, true),
@@ -422,4 +469,109 @@ fn a_put_happens_only_if_its_condition_holds() {
         );
     }
     assert_eq!(fixture.bucket(0).get(fixture.tenant, "one").unwrap().unwrap(), b"3");
+}
+
+fn a_size_limit_removes_the_oldest_points_first(backend: &Backend) {
+    const LIMIT: u64 = 20_000;
+    let mut fixture = TestFixture::new(backend, RetentionPolicy { bytes: LIMIT, ..FOREVER });
+    let mut random = StdRng::seed_from_u64(0);
+    for _ in 0..20 {
+        // Random text, because objects are compressed.
+        fixture.put("a", &(0..2_000).map(|_| random.random_range('!'..='~')).collect::<String>());
+        fixture.flush().unwrap();
+    }
+    let (objects, tenant) = (fixture.bucket(0), fixture.tenant);
+    let size = |name: &String| objects.get(tenant, name).unwrap().unwrap().len() as u64;
+    assert!(objects.list(tenant).unwrap().iter().map(size).sum::<u64>() <= LIMIT);
+    // A generation is a snapshot and three writes, each slightly over 2 kB. The one from 13 no longer fits.
+    assert_eq!(fixture.windows(), [(16, 20)]);
+    assert_eq!(fixture.read(RestorePoint::Latest), fixture.current_state());
+}
+
+fn internal_collections_are_added_to_an_older_backup_without_a_gap(backend: &Backend) {
+    let mut fixture = TestFixture::new(backend, FOREVER);
+    fixture.backlog = BackupBacklog::new(|collection| !collection.starts_with('_'));
+    fixture.put("a", "old");
+    fixture.write(StoreKey::new("_keys", "ca"), Some("private"));
+    fixture.flush().unwrap();
+    assert_eq!(fixture.read(RestorePoint::Latest).unwrap().len(), 1);
+    fixture.backlog = BackupBacklog::new(is_backed_up);
+    fixture.put("a", "not flushed before the upgrade");
+    fixture.flush().unwrap();
+    assert_eq!(fixture.read(RestorePoint::Latest), fixture.current_state());
+    assert_eq!(fixture.windows(), [(1, 3)]);
+}
+
+fn destroy_removes_only_one_tenant(backend: &Backend) {
+    let (fixture, other) = (TestFixture::filled(backend), ClusterId::generate());
+    fixture.backups.flush(other, &BackupBacklog::new(is_backed_up), &fixture.space, fixture.now_ms).unwrap();
+    for _ in 0..2 {
+        fixture.backups.destroy(fixture.tenant).unwrap();
+    }
+    assert!(fixture.files("").is_empty() && fixture.windows().is_empty());
+    assert!(fixture.backups.read(other, RestorePoint::Latest).is_ok());
+}
+
+#[test]
+fn prune_returns_the_next_expiry() {
+    let mut fixture = TestFixture::new(&Backend::Directory, RetentionPolicy { age_ms: 14_000, ..FOREVER });
+    for _ in 0..4 {
+        fixture.put("a", "again");
+        fixture.flush().unwrap();
+    }
+    let prune = |now_ms| fixture.backups.prune(fixture.tenant, now_ms).unwrap();
+    assert_eq!([18_000, 18_001].map(prune), [Some(18_000), None]);
+    assert_eq!(fixture.windows(), [(4, 4)]);
+}
+
+#[test]
+fn a_bucket_is_used_sparingly_and_is_never_absent_when_it_is_unreachable() {
+    let (mut s3, runtime) = (start_s3(), Runtime::new().unwrap());
+    let bucket = open_bucket(&s3, &s3.url(), &runtime);
+    let mut fixture = TestFixture::filled(&Backend::Bucket(bucket.clone()));
+    let earlier_requests = s3.requests().len();
+    fixture.put("b", "small");
+    fixture.flush().unwrap();
+    let requests = s3.requests().split_off(earlier_requests).join(", ");
+    let prefix = format!("/backups/fleet/{}/", fixture.tenant);
+    assert_eq!(requests.replace(&prefix, ""), "GET manifest, GET key, PUT manifest");
+
+    // The second writer's condition holds for the version that it has read, but not at the server.
+    let [first, second] = [(); 2].map(|()| fixture.bucket(0));
+    first.put(fixture.tenant, "raced", b"0", PutCondition::Any).unwrap();
+    second.get(fixture.tenant, "raced").unwrap();
+    let swap =
+        |store: Arc<dyn ObjectStore>| store.put(fixture.tenant, "raced", b"1", PutCondition::Matches(b"0"));
+    assert_eq!([first, second].map(|store| swap(store).unwrap()), [true, false]);
+
+    let mut assert_unreachable = |bucket: &Bucket, cancel: CancellationToken| {
+        fixture.reopen(Arc::new(bucket.store(cancel)), FOREVER);
+        assert!(matches!(fixture.backups.windows(fixture.tenant), Err(BackupError::Unreachable(_))));
+        assert!(matches!(fixture.backups.destroy(fixture.tenant), Err(BackupError::Unreachable(_))));
+        assert!(matches!(fixture.flush(), Err(BackupError::Unreachable(_))));
+    };
+    assert_unreachable(&open_bucket(&s3, "s3://missing/fleet", &runtime), CancellationToken::new());
+    s3.pause().unwrap();
+    let (cancel, started) = (CancellationToken::new(), std::time::Instant::now());
+    let cancel_guard = cancel.clone().drop_guard();
+    runtime.spawn(async move {
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        drop(cancel_guard);
+    });
+    assert_unreachable(&bucket, cancel);
+    assert!(started.elapsed().as_secs() < 20, "the request ended only by its timeout");
+    s3.stop();
+    assert_unreachable(&bucket, CancellationToken::new());
+}
+
+#[test]
+fn a_bucket_that_ignores_a_condition_is_refused() {
+    for header in ["If-Match", "If-None-Match"] {
+        let (s3, runtime) = (S3Server::start_ignoring(header).unwrap(), Runtime::new().unwrap());
+        let mut fixture = TestFixture::new(&Backend::Bucket(open_bucket(&s3, &s3.url(), &runtime)), FOREVER);
+        fixture.put("a", "refused");
+        let Err(BackupError::Unsupported(cause)) = fixture.flush() else { panic!("{header} is not checked") };
+        assert!(cause.to_string().contains(&format!("conditional writes ({header})")), "{cause}");
+        assert!(fixture.files("").is_empty());
+    }
 }
