@@ -1,25 +1,52 @@
-//! Resynchronizes a cell that has started or returned, by comparing its clusters with the database.
+//! Compares the database with the clusters that the cells hold, and repairs whichever side is behind.
 //!
-//! Lost assignments are sent again. Lost cluster data, and clusters that the database does not know, are
-//! reported but not changed.
+//! Every assignment carries a signed descriptor of the cluster's rows ([`attach_descriptor`]), which the cell stores.
+//! A descriptor that the database has no record of is from before a restore, and replaces the rows. That is checked
+//! when a manager starts, when a cell connects or refuses an assignment, and before a destructive step
+//! ([`check_step`]). Assignments that a cell has lost are sent again. Clusters without a valid descriptor are
+//! reported and never changed.
 //!
-//! Not here: how a cell applies an assignment (`fleet-cell`).
+//! Not here: how rows are rebuilt (`db::descriptors`), and how a cell applies an assignment (`fleet-cell`).
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
+use aws_lc_rs::hmac;
 use base_ids::{CellId, ClusterId, Slug};
-use fleet_rpc::ReportRequest;
+use fleet_pki::FleetKey;
+use fleet_rpc::{Assignment, HeldDescriptor, ListDescriptorsRequest, ReportRequest};
+use futures::future::join_all;
 use futures::stream::{self, StreamExt};
+use tokio::sync::broadcast::{self, error::RecvError};
+use tonic::{Code, Status};
 
-use crate::db::DbError;
-use crate::lifecycle::driver;
+use crate::db::{Adoption, CellRow, ClusterDescriptor, ClusterRow, DbError};
+use crate::lifecycle::driver::{self, DriveError};
+use crate::lifecycle::plan::ClusterStep;
+use crate::observe::CellEvent;
+use crate::recovery::journal::{self, Freshness};
 use crate::{ManagerError, ManagerState};
 
 /// Limits on assignments that are resent concurrently, and in total during registration. The driver handles
 /// the rest.
 const MAX_CONCURRENT_RESENDS: usize = 8;
 const MAX_IMMEDIATE_RESENDS: usize = 200;
+
+/// Cells that are compared at the same time. It leaves half of the database connections to requests.
+const MAX_CONCURRENT_CELLS: usize = 4;
+
+/// Descriptors per call. One has about 2 KB, and up to 100 KB with the most pools and revocations.
+const DESCRIPTORS_PER_CALL: usize = 100;
+
+/// Time limits for listing descriptors, which a cell does from memory: in the background, where a request or the
+/// manager's start waits, and for a cell that was unreachable a moment ago.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+const WAITING_LIST_TIMEOUT: Duration = Duration::from_millis(2500);
+const UNREACHABLE_LIST_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Delay before a failed comparison is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A cluster that one of its cells cannot serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,75 +58,309 @@ pub struct UnservedCluster {
     pub reason: String,
 }
 
-/// The clusters on a cell, each with its error message. The message is empty if the cluster is open.
-type CellInventory = HashMap<ClusterId, String>;
+/// Descriptors are signed so that a compromised cell cannot rewrite the rows, and so that the clusters of another
+/// fleet are not adopted.
+fn signing_key(key: &FleetKey) -> hmac::Key {
+    hmac::Key::new(hmac::HMAC_SHA256, &key.derive("cluster-descriptor"))
+}
 
+fn verify(key: &FleetKey, held: &HeldDescriptor) -> Option<ClusterDescriptor> {
+    hmac::verify(&signing_key(key), held.json.as_bytes(), &hex::decode(&held.signature).ok()?).ok()?;
+    serde_json::from_str(&held.json).ok()
+}
+
+/// Adds the cluster's descriptor to an assignment, and records that it is about to be sent.
+pub(crate) async fn attach_descriptor(
+    state: &ManagerState,
+    id: ClusterId,
+    assignment: &mut Assignment,
+) -> Result<(), DriveError> {
+    let mut snapshot = state.db.descriptor(id).await?.ok_or(DriveError::NoCell)?;
+    // This cannot fail, because all map keys are strings.
+    let json = serde_json::to_string(&snapshot.descriptor).unwrap_or_default();
+    let signature = hex::encode(hmac::sign(&signing_key(&state.config.fleet_key), json.as_bytes()));
+    if !snapshot.unconfirmed_signatures.contains(&signature) {
+        state.db.record_sent_descriptor(id, &signature, snapshot.descriptor.generation()).await?;
+        snapshot.unconfirmed_signatures.push(signature.clone());
+    }
+    assignment.descriptor_json = json;
+    assignment.descriptor_signature = signature;
+    assignment.confirmed_generation = snapshot.confirmed_generation;
+    assignment.unconfirmed_signatures = snapshot.unconfirmed_signatures;
+    Ok(())
+}
+
+/// Reacts to a cell's refusal of an assignment: adopts the cell's newer state, or records why a recovery has failed.
+/// The caller retries the assignment in either case.
+pub(crate) async fn handle_refusal(
+    state: &ManagerState,
+    cell: &CellRow,
+    assignment: &Assignment,
+    status: &Status,
+) {
+    let Ok(id) = assignment.cluster_id.parse::<ClusterId>() else { return };
+    let outcome = if fleet_rpc::is_unknown_assignment(status) {
+        adopt_if_newer(state, cell, id).await.map(drop)
+    } else if assignment.recover_from_backup && matches!(status.code(), Code::OutOfRange | Code::Aborted) {
+        state.db.set_recovery_error(id, status.message()).await.map_err(DriveError::from)
+    } else {
+        Ok(())
+    };
+    if let Err(error) = outcome {
+        tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to handle a refused assignment");
+    }
+}
+
+/// Checks that `row` is not from a restored database, before a step that cells cannot refuse. Returns true if the row
+/// must be read again.
+///
+/// # Errors
+/// Fails if the step must wait until the journal in the bucket has been read.
+pub(crate) async fn check_step(
+    state: &ManagerState,
+    row: &ClusterRow,
+    step: ClusterStep,
+) -> Result<bool, DriveError> {
+    let is_creation = step == ClusterStep::Assign && row.assigned_generation == 0;
+    if !is_creation && !matches!(step, ClusterStep::Retain | ClusterStep::Drain | ClusterStep::Remove) {
+        return Ok(false);
+    }
+    if wait_until_current(state).await? {
+        return Ok(true);
+    }
+    // The cluster may have been purged or recovered since, on cells that know nothing about it any more.
+    if (is_creation || step == ClusterStep::Remove) && !journal::is_verified(state, row.cluster.created_at) {
+        return Err(DriveError::Backup {
+            message: "the backup store is unavailable".to_owned(),
+            transient: true,
+        });
+    }
+    if is_creation {
+        return Ok(false);
+    }
+    let mut cells = state.db.cells().await?;
+    cells.retain(|cell| row.cluster.cells.contains(&cell.id));
+    let adoptions = join_all(cells.iter().map(|cell| adopt_if_newer(state, cell, row.cluster.id))).await;
+    Ok(adoptions.into_iter().collect::<Result<Vec<bool>, _>>()?.contains(&true))
+}
+
+/// Adopts a cell's descriptor of one cluster if the database does not know it. Returns true if it did, and false also
+/// if the cell does not respond.
+pub(crate) async fn adopt_if_newer(
+    state: &ManagerState,
+    cell: &CellRow,
+    id: ClusterId,
+) -> Result<bool, DriveError> {
+    // The journal comes first, because it says more than a descriptor about why access was revoked.
+    wait_until_current(state).await?;
+    let timeout =
+        if state.observed.is_reachable(cell.id) { WAITING_LIST_TIMEOUT } else { UNREACHABLE_LIST_TIMEOUT };
+    let Ok(held) = list_descriptors(state, cell, vec![id.to_string()], timeout).await else {
+        return Ok(false);
+    };
+    let Some(held) = held.first() else { return Ok(false) };
+    Ok(adopt(state, cell, held).await? == Some(Adoption::Adopted))
+}
+
+/// Returns true if the database has just been brought up to date after a restore.
+async fn wait_until_current(state: &ManagerState) -> Result<bool, DbError> {
+    match journal::wait_until_current(state).await? {
+        Freshness::Outdated => Err(DbError::Restoring),
+        freshness => Ok(freshness == Freshness::CaughtUp),
+    }
+}
+
+async fn list_descriptors(
+    state: &ManagerState,
+    cell: &CellRow,
+    cluster_ids: Vec<String>,
+    timeout: Duration,
+) -> Result<Vec<HeldDescriptor>, DriveError> {
+    let mut client = state.cells.client(cell)?;
+    let response =
+        tokio::time::timeout(timeout, client.list_descriptors(ListDescriptorsRequest { cluster_ids })).await;
+    let response =
+        response.unwrap_or_else(|_| Err(Status::deadline_exceeded("the cell did not list its descriptors")));
+    Ok(response.map_err(DriveError::Cell)?.into_inner().descriptors)
+}
+
+/// Returns `None` if this fleet has not signed the descriptor.
+async fn adopt(
+    state: &ManagerState,
+    cell: &CellRow,
+    held: &HeldDescriptor,
+) -> Result<Option<Adoption>, DbError> {
+    let Some(descriptor) = verify(&state.config.fleet_key, held) else { return Ok(None) };
+    let is_first = !journal::has_noticed_restore(state);
+    let adoption =
+        state.db.adopt_from_cell(cell.id, &descriptor, &held.signature, is_first, state.now()).await?;
+    if adoption == Adoption::Adopted {
+        journal::set_noticed_restore(state);
+        tracing::warn!(tenant = held.cluster_id, cell = %cell.name, "adopted newer state of the cluster from its cell");
+        state.changes.notify();
+    }
+    Ok(Some(adoption))
+}
+
+/// The clusters of a cell that need a new assignment.
+#[derive(Default)]
+struct Differences {
+    lost: Vec<ClusterId>,
+    /// Their assignments are from a release without descriptors.
+    undescribed: Vec<ClusterId>,
+}
+
+/// Adopts everything in a cell's `inventory` that is newer than the rows. If nothing is, this costs one query.
+async fn compare(
+    state: &ManagerState,
+    cell: &CellRow,
+    inventory: Vec<HeldDescriptor>,
+) -> Result<Differences, DriveError> {
+    let mut expected: HashMap<ClusterId, i64> =
+        state.db.confirmed_generations(cell.id).await?.into_iter().collect();
+    let (mut differences, mut suspects, mut unrecognized) =
+        (Differences::default(), Vec::new(), HashSet::new());
+    for held in inventory {
+        let Ok(id) = held.cluster_id.parse::<ClusterId>() else { continue };
+        match (expected.remove(&id), held.signature.is_empty()) {
+            (Some(_), true) => differences.undescribed.push(id),
+            (None, true) => drop(unrecognized.insert(held.cluster_id)),
+            (Some(confirmed), false) if held.generation <= confirmed => {}
+            (_, false) => suspects.push(held.cluster_id),
+        }
+    }
+    for ids in suspects.chunks(DESCRIPTORS_PER_CALL) {
+        for held in list_descriptors(state, cell, ids.to_vec(), LIST_TIMEOUT).await? {
+            if adopt(state, cell, &held).await?.is_none() {
+                unrecognized.insert(held.cluster_id);
+            }
+        }
+    }
+    if !unrecognized.is_empty() {
+        for stale in state.db.stale_replicas(None).await?.into_iter().filter(|stale| stale.cell == cell.id) {
+            unrecognized.remove(&stale.cluster.to_string());
+        }
+    }
+    if !unrecognized.is_empty() {
+        tracing::error!(
+            cell = %cell.name,
+            unknown_clusters = unrecognized.len(),
+            "the cell holds clusters that {} does not know and that have no descriptor signed with this fleet key; \
+             they are left as they are",
+            state.config.database
+        );
+    }
+    differences.lost = expected.into_keys().collect();
+    Ok(differences)
+}
+
+/// Adopts the newer state on every cell that responds. The others are compared when they connect.
+pub(crate) async fn adopt_from_all_cells(state: &ManagerState) -> Result<(), DbError> {
+    let cells = state.db.cells().await?;
+    // All at once, so that any number of unreachable cells costs one timeout.
+    let inventories =
+        join_all(cells.iter().map(|cell| list_descriptors(state, cell, Vec::new(), WAITING_LIST_TIMEOUT)))
+            .await;
+    let inventories: Vec<(CellRow, Vec<HeldDescriptor>)> = cells
+        .into_iter()
+        .zip(inventories)
+        .filter_map(|(cell, inventory)| Some((cell, inventory.ok()?)))
+        .collect();
+    stream::iter(inventories)
+        .for_each_concurrent(MAX_CONCURRENT_CELLS, |(cell, inventory)| async move {
+            if let Err(error) = compare(state, &cell, inventory).await {
+                log_failure(&cell.name, &error);
+            }
+        })
+        .await;
+    Ok(())
+}
+
+fn log_failure(cell: &Slug, error: &DriveError) {
+    tracing::warn!(%cell, error = %base_error::chain(error), "failed to compare the cell with the database; will retry");
+}
+
+/// Brings one cell and the database in line. Returns the clusters whose assignments the cell had lost.
+async fn reconcile(state: &ManagerState, cell: &CellRow) -> Result<Vec<ClusterId>, DriveError> {
+    wait_until_current(state).await?;
+    let inventory = list_descriptors(state, cell, Vec::new(), LIST_TIMEOUT).await?;
+    let Differences { lost, undescribed } = compare(state, cell, inventory).await?;
+    // Clusters that were never confirmed are left to the driver, which may create them.
+    for id in lost.iter().chain(&undescribed) {
+        state.db.request_reassignment(*id).await?;
+    }
+    state.changes.notify();
+    Ok(lost)
+}
+
+/// Reconciles each cell that connects. Returns when the manager stops.
+pub(crate) async fn run(state: Arc<ManagerState>, mut events: broadcast::Receiver<CellEvent>) {
+    let mut pending: HashSet<CellId> = HashSet::new();
+    loop {
+        let event = tokio::select! {
+            event = events.recv() => Some(event),
+            () = tokio::time::sleep(RETRY_INTERVAL), if !pending.is_empty() => None,
+        };
+        match event {
+            Some(Ok(CellEvent::Connected(cell))) => drop(pending.insert(cell)),
+            Some(Ok(CellEvent::Disconnected(cell))) => drop(pending.remove(&cell)),
+            Some(Err(RecvError::Lagged(_))) => pending.extend(state.observed.connected()),
+            Some(Err(RecvError::Closed)) => return,
+            None => {}
+        }
+        if events.is_empty()
+            && !pending.is_empty()
+            && let Ok(mut cells) = state.db.cells().await
+        {
+            cells.retain(|cell| pending.contains(&cell.id));
+            let attempts = stream::iter(cells).map(|cell| reconcile_or_log(&state, cell));
+            let failed: Vec<Option<CellId>> = attempts.buffer_unordered(MAX_CONCURRENT_CELLS).collect().await;
+            pending = failed.into_iter().flatten().collect();
+        }
+    }
+}
+
+/// Returns the cell if it must be tried again.
+async fn reconcile_or_log(state: &ManagerState, cell: CellRow) -> Option<CellId> {
+    let error = reconcile(state, &cell).await.err()?;
+    log_failure(&cell.name, &error);
+    Some(cell.id)
+}
+
+/// Reconciles a cell that has started, and returns the clusters that it cannot serve. A failure to reconcile is only
+/// logged, because it is repeated when the cell connects.
 pub(crate) async fn resync(
     state: &Arc<ManagerState>,
     id: CellId,
     name: &Slug,
 ) -> Result<Vec<UnservedCluster>, ManagerError> {
-    let expected: BTreeSet<ClusterId> = state.db.clusters_of_cell(id).await?.into_iter().collect();
-    let Some(inventory) = fetch_inventory(state, id).await? else { return Ok(Vec::new()) };
-    let stale = state.db.stale_replicas(None).await?;
-    let is_stale =
-        |cluster: ClusterId| stale.iter().any(|entry| (entry.cluster, entry.cell) == (cluster, id));
-    let unknown_clusters = inventory.keys().filter(|id| !expected.contains(id) && !is_stale(**id)).count();
-    if unknown_clusters > 0 {
-        tracing::error!(
-            cell = %name,
-            unknown_clusters,
-            "the cell holds clusters that {} does not know; was the database lost or replaced?",
-            state.config.database
-        );
+    let Some(cell) = state.db.cell(id).await? else { return Ok(Vec::new()) };
+    match reconcile(state, &cell).await {
+        Ok(lost) => resend_assignments(state, &lost).await,
+        Err(DriveError::Cell(_)) => return Ok(Vec::new()),
+        Err(error) => log_failure(name, &error),
     }
-    let lost: Vec<ClusterId> = expected.iter().filter(|id| !inventory.contains_key(id)).copied().collect();
-    let inventory = if lost.is_empty() {
-        inventory
-    } else {
-        resend_assignments(state, &lost).await?;
-        let Some(inventory) = fetch_inventory(state, id).await? else { return Ok(Vec::new()) };
-        inventory
+    // The cell's adopted clusters should be routed by the time it reports that it is ready.
+    crate::routing::publish(state).await?;
+    let Ok(report) = state.cells.client(&cell)?.report(ReportRequest::default()).await else {
+        return Ok(Vec::new());
     };
     let mut unserved = Vec::new();
-    for (id, detail) in
-        inventory.into_iter().filter(|(id, detail)| !detail.is_empty() && expected.contains(id))
-    {
-        let Some(row) = state.db.cluster_row(id).await? else { continue };
-        let cluster = row.cluster;
-        unserved.push(UnservedCluster {
-            cluster: id,
-            organization: cluster.organization,
-            name: cluster.name,
-            reason: detail,
-        });
+    for report in report.into_inner().clusters.into_iter().filter(|report| !report.problem.is_empty()) {
+        let Ok(cluster) = report.cluster_id.parse::<ClusterId>() else { continue };
+        let Some(row) = state.db.cluster_row(cluster).await? else { continue };
+        if row.cluster.cells.contains(&id) {
+            // A cell reports one entry per problem, and the last one names the first thing to fix.
+            unserved.retain(|entry: &UnservedCluster| entry.cluster != cluster);
+            let (organization, name) = (row.cluster.organization, row.cluster.name);
+            unserved.push(UnservedCluster { cluster, organization, name, reason: report.problem });
+        }
     }
     unserved.sort_by_key(|entry| entry.cluster);
     Ok(unserved)
 }
 
-/// Returns the cell's clusters, or `None` if it does not respond. The driver handles that case.
-async fn fetch_inventory(state: &ManagerState, id: CellId) -> Result<Option<CellInventory>, ManagerError> {
-    let Some(cell) = state.db.cell(id).await? else { return Ok(None) };
-    let Ok(report) = state.cells.client(&cell)?.report(ReportRequest::default()).await else {
-        return Ok(None);
-    };
-    let clusters = report.into_inner().clusters.into_iter();
-    Ok(Some(
-        clusters
-            .filter_map(|cluster_report| {
-                Some((cluster_report.cluster_id.parse().ok()?, cluster_report.problem))
-            })
-            .collect(),
-    ))
-}
-
-/// Resends lost assignments. Clusters that were never confirmed are left to the driver, which may create
-/// them.
-async fn resend_assignments(state: &Arc<ManagerState>, lost: &[ClusterId]) -> Result<(), DbError> {
-    for id in lost {
-        state.db.request_reassignment(*id).await?;
-    }
+async fn resend_assignments(state: &ManagerState, lost: &[ClusterId]) {
     stream::iter(lost.iter().take(MAX_IMMEDIATE_RESENDS).copied())
         .for_each_concurrent(MAX_CONCURRENT_RESENDS, |id| async move {
             if let Err(error) = driver::drive(state, id).await {
@@ -111,5 +372,20 @@ async fn resend_assignments(state: &Arc<ManagerState>, lost: &[ClusterId]) -> Re
             }
         })
         .await;
-    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_this_fleets_unchanged_descriptors_are_accepted() {
+        let (key, json) = (FleetKey::generate(), r#"{"cluster":{"generation":7}}"#);
+        let signature = hex::encode(hmac::sign(&signing_key(&key), json.as_bytes()));
+        let held = HeldDescriptor { json: json.to_owned(), signature, ..HeldDescriptor::default() };
+        assert_eq!(verify(&key, &held).unwrap().generation(), 7);
+        assert!(verify(&FleetKey::generate(), &held).is_none());
+        assert!(verify(&key, &HeldDescriptor { json: json.replace('7', "8"), ..held.clone() }).is_none());
+        assert!(verify(&key, &HeldDescriptor { signature: String::new(), ..held }).is_none());
+    }
 }

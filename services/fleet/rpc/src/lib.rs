@@ -9,3 +9,21 @@ tonic::include_proto!("roadstead.fleet.v1");
 /// Metadata key on a cell's `UNAVAILABLE` status. It means that the cluster's data is intact but its
 /// encryption key is unavailable.
 pub const KEY_UNAVAILABLE: &str = "roadstead-key-unavailable";
+
+/// Metadata key on a cell's refusal of an assignment. See [`unknown_assignment`].
+const UNKNOWN_ASSIGNMENT: &str = "roadstead-unknown-assignment";
+
+/// Builds the status with which a cell refuses a manager that does not know the assignment that the cell has
+/// stored.
+pub fn unknown_assignment(stored_generation: i64) -> tonic::Status {
+    let mut status = tonic::Status::failed_precondition(format!(
+        "the cell holds generation {stored_generation} of the assignment, which is newer than the manager's rows"
+    ));
+    status.metadata_mut().insert(UNKNOWN_ASSIGNMENT, stored_generation.into());
+    status
+}
+
+/// Returns true for a status from [`unknown_assignment`].
+pub fn is_unknown_assignment(status: &tonic::Status) -> bool {
+    status.metadata().contains_key(UNKNOWN_ASSIGNMENT)
+}

@@ -8,12 +8,16 @@ use base_clock::Timestamp;
 use base_ids::{OrgId, UserId};
 
 use super::organization_members::lock_organization;
+use super::schema::{Record, number, text};
 use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, sql};
 
 /// Maximum number of revocations per organization, because cells hold them in memory. Beyond it, the older
 /// half is merged into one revocation for all users. They then need new kubeconfigs, which is safer than
 /// missing a revocation.
 const MAX_REVOCATIONS: i64 = 500;
+
+/// Longer than any kubeconfig is valid.
+const UNKNOWN_KUBECONFIG_LIFETIME_MS: i64 = 366 * 24 * 3600 * 1000;
 
 /// Revokes the credentials issued to `user` up to `before_ms`. An empty `user` applies to all users.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,6 +103,98 @@ fn issue_time(now: Timestamp, revoked_until_ms: Option<i64>) -> Timestamp {
     }
 }
 
+/// Records that the database was restored, so anyone may hold a kubeconfig that it has no record of. The record is
+/// a row without a user name, in one organization or in all.
+pub(super) async fn mark_kubeconfigs_unknown(
+    tx: &mut DbTransaction,
+    organization: Option<OrgId>,
+    now: Timestamp,
+) -> Result<(), DbError> {
+    // All IDs are below 'g'. Unlike `$1 IS NULL OR …`, a range uses the index.
+    let upsert = sql("INSERT INTO kubeconfigs (organization_id, user_name, issued_ms, expires_ms)
+         SELECT id, '', $2, $3 FROM organizations WHERE id BETWEEN COALESCE($1, '') AND COALESCE($1, 'g')
+         ON CONFLICT (organization_id, user_name)
+             DO UPDATE SET issued_ms = excluded.issued_ms, expires_ms = excluded.expires_ms");
+    let expires_ms = now.as_millisecond() + UNKNOWN_KUBECONFIG_LIFETIME_MS;
+    tx.run(upsert.bind(organization).bind(now).bind(expires_ms)).await.map(drop)
+}
+
+/// Records a kubeconfig for each `name` that `$holders` selects, if the organization `$1` is marked by
+/// [`mark_kubeconfigs_unknown`] and the holder is older than that mark.
+macro_rules! assume_kubeconfigs {
+    ($holders:literal) => {
+        sql(concat!(
+            "INSERT INTO kubeconfigs (organization_id, user_name, issued_ms, expires_ms)
+             SELECT mark.organization_id, holder.name, mark.issued_ms, mark.expires_ms FROM kubeconfigs mark, (",
+            $holders,
+            ") holder
+             WHERE mark.organization_id = $1 AND mark.user_name = '' AND holder.created_ms <= mark.issued_ms
+             ON CONFLICT (organization_id, user_name) DO UPDATE SET expires_ms = excluded.expires_ms
+                 WHERE excluded.expires_ms > kubeconfigs.expires_ms"
+        ))
+    };
+}
+
+/// Adds the revocations that the organization lacks, from rows that were saved before a restore. Returns the added
+/// ones.
+pub(super) async fn merge_revocations(
+    tx: &mut DbTransaction,
+    organization: OrgId,
+    saved: &[Record],
+    now: Timestamp,
+) -> Result<Vec<RevocationRow>, DbError> {
+    let mut added = Vec::new();
+    for record in saved.iter().filter(|record| number(record, "expires_ms") > now.as_millisecond()) {
+        let revocation = RevocationRow {
+            user: text(record, "user_name").to_owned(),
+            before_ms: number(record, "before_ms"),
+            expires_ms: number(record, "expires_ms"),
+        };
+        let upsert = sql("INSERT INTO revocations (organization_id, user_name, before_ms, expires_ms)
+             SELECT $1, $2, $3, $4 WHERE NOT EXISTS (SELECT 1 FROM revocations
+                 WHERE organization_id = $1 AND user_name IN ($2, '') AND before_ms >= $3 AND expires_ms >= $4)
+             ON CONFLICT (organization_id, user_name) DO UPDATE SET
+                 before_ms = CASE WHEN excluded.before_ms > revocations.before_ms
+                     THEN excluded.before_ms ELSE revocations.before_ms END,
+                 expires_ms = CASE WHEN excluded.expires_ms > revocations.expires_ms
+                     THEN excluded.expires_ms ELSE revocations.expires_ms END");
+        let upsert = upsert.bind(organization).bind(&revocation.user);
+        if tx.run(upsert.bind(revocation.before_ms).bind(revocation.expires_ms)).await? > 0 {
+            added.push(revocation);
+        }
+    }
+    if !added.is_empty() {
+        propagate_revocations(tx, organization).await?;
+    }
+    Ok(added)
+}
+
+/// Deletes the token or the membership that a revocation names, unless it is newer. It is used when the request
+/// behind the revocation was lost. That request may have been only a demotion, but this is the safe assumption.
+pub(super) async fn withdraw_access(
+    tx: &mut DbTransaction,
+    organization: OrgId,
+    revocation: &RevocationRow,
+) -> Result<(), DbError> {
+    let mut deleted = 0;
+    for statement in [
+        "DELETE FROM api_tokens WHERE 'token:' || id = $2 AND created_ms <= $3
+             AND (organization_id = $1 OR organization_id IS NULL)",
+        "DELETE FROM api_tokens WHERE organization_id = $1 AND created_ms <= $3
+             AND created_by IN (SELECT id FROM users WHERE email = $2)",
+        "DELETE FROM members WHERE organization_id = $1 AND created_ms <= $3
+             AND user_id IN (SELECT id FROM users WHERE email = $2)",
+    ] {
+        deleted += tx
+            .run(sql(statement).bind(organization).bind(&revocation.user).bind(revocation.before_ms))
+            .await?;
+    }
+    if deleted > 0 {
+        tracing::warn!(%organization, user = revocation.user, "removed access that was revoked before the restore");
+    }
+    Ok(())
+}
+
 /// Revokes the kubeconfigs of a user and of the tokens that the user created in this organization. The caller
 /// holds the organization's lock.
 pub(super) async fn revoke_user(
@@ -107,6 +203,11 @@ pub(super) async fn revoke_user(
     user: UserId,
     now: Timestamp,
 ) -> Result<(), DbError> {
+    let assume = assume_kubeconfigs!(
+        "SELECT email AS name, 0 AS created_ms FROM users WHERE id = $2
+         UNION SELECT 'token:' || id, created_ms FROM api_tokens WHERE organization_id = $1 AND created_by = $2"
+    );
+    tx.run(assume.bind(organization).bind(user)).await?;
     let revoked = tx
         .run(
             sql("INSERT INTO revocations (organization_id, user_name, before_ms, expires_ms)
@@ -133,6 +234,9 @@ pub(super) async fn revoke_token(
     token: &str,
     now: Timestamp,
 ) -> Result<(), DbError> {
+    let assume =
+        assume_kubeconfigs!("SELECT 'token:' || id AS name, created_ms FROM api_tokens WHERE id = $2");
+    tx.run(assume.bind(organization).bind(token)).await?;
     let revoked = tx
         .run(
             sql("INSERT INTO revocations (organization_id, user_name, before_ms, expires_ms)

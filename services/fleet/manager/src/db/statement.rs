@@ -7,12 +7,14 @@
 //! Values are text or 64-bit integers, which both databases treat alike. IDs and names are text, timestamps
 //! are milliseconds, and booleans are 1 or 0.
 
+use std::borrow::Cow;
 use std::fmt::Display;
 use std::str::FromStr;
 
 use base_clock::Timestamp;
 use base_ids::{CellId, ClusterId, FleetId, NodePoolId, OperationId, OrgId, Slug, UserId};
 use fleet_model::Role;
+use futures::TryStreamExt;
 use sqlx::postgres::{PgPool, PgRow};
 use sqlx::sqlite::{SqlitePool, SqliteRow};
 use sqlx::{Postgres, Sqlite};
@@ -33,7 +35,7 @@ pub(super) enum DbPool {
 /// An SQL statement with its bound values.
 #[derive(Debug)]
 pub(crate) struct SqlStatement {
-    text: &'static str,
+    text: Cow<'static, str>,
     values: Vec<Value>,
 }
 
@@ -45,7 +47,12 @@ pub(crate) enum Value {
 
 /// Builds a statement. `text` uses `$1`, `$2` … for the values, in the order in which they are bound.
 pub(crate) fn sql(text: &'static str) -> SqlStatement {
-    SqlStatement { text, values: Vec::new() }
+    SqlStatement { text: text.into(), values: Vec::new() }
+}
+
+/// Like [`sql`], for text that is built from names in the database's catalog. It must never contain a value.
+pub(super) fn dynamic_sql(text: String) -> SqlStatement {
+    SqlStatement { text: text.into(), values: Vec::new() }
 }
 
 impl SqlStatement {
@@ -223,7 +230,7 @@ macro_rules! ready {
     ($statement:expr) => {{
         let statement = $statement;
         statement.storable()?;
-        let mut query = sqlx::query(statement.text);
+        let mut query = sqlx::query(sqlx::AssertSqlSafe(statement.text));
         for value in statement.values {
             query = match value {
                 Value::Text(text) => query.bind(text),
@@ -287,6 +294,15 @@ impl ManagerDb {
             DbPool::Postgres(pool) => DbTransaction::Postgres(pool.begin().await?),
         })
     }
+    /// Begins a read-only transaction whose statements all see the same state. It does not block writers.
+    pub(super) async fn snapshot(&self) -> Result<DbTransaction, DbError> {
+        Ok(match &self.pool {
+            DbPool::Sqlite { readers, .. } => DbTransaction::Sqlite(readers.begin().await?),
+            DbPool::Postgres(pool) => DbTransaction::Postgres(
+                pool.begin_with("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?,
+            ),
+        })
+    }
 }
 
 /// A write transaction. See [`ManagerDb::begin`].
@@ -316,6 +332,25 @@ impl DbTransaction {
             DbTransaction::Sqlite(tx) => run!(statement, &mut **tx),
             DbTransaction::Postgres(tx) => run!(statement, &mut **tx),
         }
+    }
+    /// Passes each row to `visit`, without holding all of them in memory.
+    pub(super) async fn for_each(
+        &mut self,
+        statement: SqlStatement,
+        mut visit: impl FnMut(&DbRow) -> Result<(), sqlx::Error> + Send,
+    ) -> Result<(), DbError> {
+        let mut rows: futures::stream::BoxStream<'_, Result<DbRow, sqlx::Error>> = match self {
+            DbTransaction::Sqlite(tx) => Box::pin(ready!(statement).fetch(&mut **tx).map_ok(DbRow::Sqlite)),
+            DbTransaction::Postgres(tx) => {
+                Box::pin(ready!(statement).fetch(&mut **tx).map_ok(DbRow::Postgres))
+            }
+        };
+        while let Some(row) = rows.try_next().await? {
+            visit(&row)?;
+            // Buffered rows arrive without waiting, which would keep other tasks off this thread.
+            tokio::task::consume_budget().await;
+        }
+        Ok(())
     }
     pub(crate) async fn commit(self) -> Result<(), DbError> {
         match self {

@@ -1,0 +1,231 @@
+//! Tests the disaster recoveries with real cells on one machine. `production` repeats the main ones on a whole fleet.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use base_ids::Slug;
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, TestPostgres};
+use fleet_model::{CreateToken, Role};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+const TIMEOUT: Duration = Duration::from_secs(90);
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fleet_survives_an_old_dump_a_lost_database_and_lost_cells() -> Result<()> {
+    let mut postgres = TestPostgres::start()?;
+    let (database, spare) = (postgres.database()?, postgres.database()?);
+    let options =
+        FleetOptions { cells: 3, demo: false, database: Some(database.clone()), ..FleetOptions::default() };
+    let mut lab = RecoveryLab { fleet: TestFleet::start(options)?, postgres, database, spare };
+    let outcome = async {
+        let (valid, revoked) = lab.old_dump_catches_up_with_the_cells().await?;
+        lab.cell_refuses_rows_that_have_overtaken_it().await?;
+        lab.one_cluster_is_rebuilt(&valid).await?;
+        lab.everything_returns_from_the_bucket(&valid, &revoked).await
+    }
+    .await;
+    lab.fleet.with_diagnostics(outcome)
+}
+
+struct RecoveryLab {
+    fleet: TestFleet,
+    postgres: TestPostgres,
+    database: String,
+    /// Another database, from which the fleet's can be dropped.
+    spare: String,
+}
+
+/// An API token and a kubeconfig that was issued to it.
+struct Credential {
+    token_id: String,
+    api: ApiClient,
+}
+
+impl RecoveryLab {
+    /// Returns a valid and a revoked credential, both newer than the dump.
+    async fn old_dump_catches_up_with_the_cells(&mut self) -> Result<(Credential, Credential)> {
+        self.run("org create acme")?;
+        self.run("cluster create shop --org acme --replicas 3")?;
+        self.fleet.stop()?;
+        self.postgres.run_script(&self.spare, "CREATE DATABASE old_dump TEMPLATE test1")?;
+        self.fleet.restart()?;
+        self.run("cluster create solo --org acme --replicas 1")?;
+        self.run("nodepool create workers --cluster shop --org acme --size 0")?;
+        let (valid, revoked) = (self.credential("solo").await?, self.credential("shop").await?);
+        valid.api.create(CONFIG_MAPS, &json!({"metadata": {"name": "kept"}})).await?;
+        self.revoke(&revoked).await?;
+
+        self.fleet.stop()?;
+        self.postgres
+            .run_script(&self.spare, "DROP DATABASE test1; CREATE DATABASE test1 TEMPLATE old_dump")?;
+        // Without the journal, only the cells know the later changes.
+        fs::remove_dir_all(self.fleet.data().join("archive/manager"))?;
+        self.fleet.restart()?;
+        wait_for_status(&valid, 200).await?;
+        self.wait_for_output("nodepool list --cluster shop --org acme", "workers").await?;
+        self.revoke(&self.credential("shop").await?).await.context("a revocation after the restore")?;
+        wait_for_status(&revoked, 401).await?;
+        self.run("cluster hibernate solo --org acme")?;
+        wait_for_status(&valid, 503).await?;
+        self.run("cluster wake solo --org acme")?;
+        Ok((valid, revoked))
+    }
+
+    /// Rows that are older than the cells' but have a higher generation must not delete a node pool.
+    async fn cell_refuses_rows_that_have_overtaken_it(&self) -> Result<()> {
+        let script = "BEGIN; DELETE FROM node_pools; DELETE FROM sent_descriptors;
+            UPDATE clusters SET generation = 1000, assigned_generation = 1 WHERE name = 'shop'; COMMIT";
+        self.postgres.run_script(&self.database, script)?;
+        self.wait_for_output("nodepool list --cluster shop --org acme", "workers").await
+    }
+
+    async fn one_cluster_is_rebuilt(&self, valid: &Credential) -> Result<()> {
+        self.wait_for_backup("solo", valid).await?;
+        let refusal = self
+            .run("fleet rebuild-cluster solo --org acme")
+            .err()
+            .context("a running cluster was rebuilt")?;
+        ensure!(format!("{refusal:#}").contains("not lost"), "{refusal:#}");
+        let (client, solo) = (self.fleet.client()?, self.json("cluster get solo --org acme")?);
+        let cell = client.cells().await?.into_iter().find(|cell| solo["cells"][0] == cell.id.to_string());
+        let cell = cell.context("the cluster has no cell")?.name;
+        let config = self.fleet.data().join(format!("cells/{cell}/cell.yaml"));
+        let pid = Pid::from_raw(
+            *self.fleet.children(&config.to_string_lossy())?.first().context("no cell process")?,
+        );
+        kill(pid, Signal::SIGSTOP)?;
+        let rebuilt = async {
+            wait_until("the cell to be unreachable", async || {
+                Ok(client.cells().await?.iter().any(|listed| listed.name == cell && !listed.reachable))
+            })
+            .await?;
+            self.run(&format!("cell replace {cell} --wait=false"))?;
+            self.run("fleet rebuild-cluster solo --org acme")?;
+            self.wait_for_output("fleet recovery-status", "clusters left to restore: 0").await
+        }
+        .await;
+        kill(pid, Signal::SIGCONT)?;
+        rebuilt?;
+        let id = solo["id"].as_str().context("no id")?;
+        let assignment = self.fleet.data().join(format!("cells/{cell}/assignments/{id}.json"));
+        wait_until("the old replica to be deleted", async || Ok(!assignment.exists())).await?;
+        wait_until("the rebuilt cluster", async || {
+            Ok(valid.api.get(&format!("{CONFIG_MAPS}/kept")).await.is_ok())
+        })
+        .await
+    }
+
+    async fn everything_returns_from_the_bucket(
+        &mut self,
+        valid: &Credential,
+        revoked: &Credential,
+    ) -> Result<()> {
+        self.run("fleet backup")?;
+        let broken = self.json("cluster create broken --org acme --replicas 1")?;
+        let shop = self.credential("shop").await?;
+        self.wait_for_backup("shop", &shop).await?;
+        self.wait_for_backup("solo", valid).await?;
+        wait_until("the journal", async || {
+            Ok(self.json("fleet recovery-status")?["journal_pending_since"].is_null())
+        })
+        .await?;
+        self.fleet.kill()?;
+        self.postgres.run_script(&self.spare, "DROP DATABASE test1 WITH (FORCE); CREATE DATABASE test1")?;
+        fs::remove_dir_all(self.fleet.data().join("cells"))?;
+        // The backup may not exist yet.
+        let _ = fs::remove_dir_all(
+            self.fleet.data().join("archive").join(broken["id"].as_str().context("no id")?),
+        );
+
+        let config = self.fleet.data().join("manager.yaml");
+        let output = self.run(&format!("fleet recover --cells-lost --config {}", config.display()))?;
+        ensure!(output.contains("clusters: 3"), "{output}");
+        self.fleet.restart()?;
+        self.wait_for_output("fleet recovery-status", "clusters left to restore: 1").await?;
+        self.wait_for_output("fleet recovery-status", "failing").await?;
+        ensure!(self.json("fleet recovery-status")?["clusters"][0]["name"] == "broken");
+        wait_for_status(&shop, 200).await?;
+        wait_for_status(revoked, 401).await?;
+        wait_for_status(valid, 200).await?;
+        valid.api.get(&format!("{CONFIG_MAPS}/kept")).await?;
+        self.revoke(&shop).await.context("a revocation after the recovery")?;
+        self.run("cluster delete broken --org acme --purge --yes")?;
+        self.wait_for_output("fleet recovery-status", "clusters left to restore: 0").await
+    }
+
+    fn run(&self, args: &str) -> Result<String> {
+        self.fleet.roadstead(&args.split(' ').collect::<Vec<_>>()).context(args.to_owned())
+    }
+
+    fn json(&self, args: &str) -> Result<Value> {
+        Ok(serde_json::from_str(&self.run(&format!("{args} -o json"))?)?)
+    }
+
+    async fn wait_for_output(&self, args: &str, expected: &str) -> Result<()> {
+        wait_until(args, async || {
+            let output = self.run(args)?;
+            ensure!(output.contains(expected), "{expected:?} is not in {output}");
+            Ok(true)
+        })
+        .await
+    }
+
+    async fn credential(&self, cluster: &str) -> Result<Credential> {
+        let (org, cluster): (Slug, Slug) = ("acme".parse()?, cluster.parse()?);
+        let request = CreateToken {
+            description: "test".to_owned(),
+            role: Role::Admin,
+            organization: Some(org.clone()),
+            cluster: None,
+            expires_in_seconds: None,
+        };
+        let created = self.fleet.client()?.create_token(&request).await?;
+        let issued = self.fleet.client_with(&created.secret)?.kubeconfig(&org, &cluster).await?;
+        let api = ApiClient::new(&Kubeconfig::parse(&issued.kubeconfig)?)?;
+        let credential = Credential { token_id: created.token.id, api };
+        wait_for_status(&credential, 200).await.map(|()| credential)
+    }
+
+    async fn revoke(&self, credential: &Credential) -> Result<()> {
+        self.fleet.client()?.delete_token(&credential.token_id).await?;
+        wait_for_status(credential, 401).await
+    }
+
+    /// Waits until the backup has the cluster's current revision.
+    async fn wait_for_backup(&self, cluster: &str, credential: &Credential) -> Result<()> {
+        wait_for_status(credential, 200).await?;
+        let list = credential.api.get(CONFIG_MAPS).await?;
+        let revision: u64 = list["metadata"]["resourceVersion"].as_str().context("no revision")?.parse()?;
+        wait_until("the backup", async || {
+            let windows = self.json(&format!("cluster restore-points {cluster} --org acme"))?;
+            Ok(windows["items"].as_array().and_then(|items| items.last()?["last"]["revision"].as_u64())
+                >= Some(revision))
+        })
+        .await
+    }
+}
+
+async fn wait_for_status(credential: &Credential, expected: u16) -> Result<()> {
+    wait_until(&format!("status {expected}"), async || {
+        let (actual, body) = credential.api.call(Method::GET, CONFIG_MAPS, None).await?;
+        ensure!(actual == expected, "{actual} {body}");
+        Ok(true)
+    })
+    .await
+}
+
+async fn wait_until(description: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match condition().await {
+            Ok(true) => return Ok(()),
+            last => ensure!(Instant::now() < deadline, "timed out waiting for {description}: {last:?}"),
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
