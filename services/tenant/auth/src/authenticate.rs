@@ -6,7 +6,8 @@
 //! like any request.
 //!
 //! TLS has already verified that the certificate chains to one of the two CAs, is within its validity period
-//! and is a client certificate. This module only determines which CA signed it and which user it names.
+//! and is a client certificate. This module determines which CA signed it and which user it names. It also checks
+//! the expiry again, because a connection can stay open for longer than its certificate is valid.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock};
@@ -232,6 +233,9 @@ impl Authenticator {
         if let Some(leaf) = credentials.peer_certificates.first() {
             let (_, certificate) = X509Certificate::from_der(leaf)
                 .map_err(|_| unauthorized("failed to parse client certificate"))?;
+            if certificate.validity().not_after.timestamp() < self.clock.now().as_second() {
+                return Err(unauthorized("the client certificate has expired"));
+            }
             if certificate.issuer().as_raw() == self.front_proxy_subject {
                 if let Some(user) = user_from_front_proxy(credentials.headers) {
                     return Ok(with_authenticated_group(user));

@@ -48,7 +48,8 @@ impl CredentialVerifier {
             && let Some(user) = user_from_certificate(&certificate, leaf)
         {
             let issued = certificate.validity().not_before.timestamp() + BACKDATE_SECONDS;
-            return !revocations.is_revoked(&user.name, issued);
+            let has_expired = certificate.validity().not_after.timestamp() < now.as_second();
+            return !has_expired && !revocations.is_revoked(&user.name, issued);
         }
         let Some(token) = bearer_token(credentials.headers) else { return false };
         if bootstrap_token::split(&token).is_some() {

@@ -215,6 +215,18 @@ fn user_token_authenticates_until_it_expires() {
 }
 
 #[test]
+fn certificate_expires_on_an_open_connection() {
+    let cluster = cluster();
+    let hour = std::time::Duration::from_secs(3600);
+    let ann = cluster.pki.issue_client_at("ann", &[], cluster.clock.now().into(), hour).unwrap();
+    cluster.clock.advance(hour);
+    assert_eq!(cluster.authenticate(Some(&ann.cert_pem), &[]).unwrap().name, "ann");
+    cluster.clock.advance(std::time::Duration::from_secs(1));
+    let expired = AuthenticationError::Unauthorized("the client certificate has expired".to_owned());
+    assert_eq!(cluster.authenticate(Some(&ann.cert_pem), &[]), Err(expired));
+}
+
+#[test]
 fn credentials_issued_before_revocation_are_unauthorized() {
     let c = cluster();
     let time_at = |second| std::time::SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(second);
