@@ -1,7 +1,7 @@
 //! Construction and shared state of one cluster's API server.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base_clock::SharedClock;
@@ -9,6 +9,7 @@ use base_fair_cpu::{ScheduledFuture, TenantShare};
 use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
 use base_net::tls::{self, ClientAuth, TlsError};
+use parking_lot::Mutex;
 use store_mvcc::Term;
 use store_raft::RaftGroup;
 use tenant_auth::{Authenticator, ClusterAuthorizer, ClusterPki, RbacEscalationCheck, UserRevocation};
@@ -24,6 +25,7 @@ use crate::local_client::LocalClient;
 use crate::loopback::LoopbackOutbound;
 use crate::metrics::ApiServerMetrics;
 use crate::mount::MountedService;
+use crate::renewal::RenewingCache;
 use crate::service_directory::ServiceDirectory;
 
 /// Cluster IP of the `kubernetes` Service. Pods connect to it, so the serving certificate must include it.
@@ -90,12 +92,14 @@ pub struct ControlPlane {
     /// This cluster's share in the fair CPU scheduler.
     pub(crate) cpu_share: TenantShare,
     /// Client certificate presented to aggregated API servers. Issued on first use.
-    pub(crate) front_proxy_identity: OnceLock<Arc<base_net::pki::CertificateAndKey>>,
+    pub(crate) front_proxy_identity: RenewingCache<Arc<base_net::pki::CertificateAndKey>>,
     pub(crate) aggregated: AggregationState,
     pub(crate) scrape_cache: ScrapeCache,
     /// TLS client configuration for kubelets. Built on first use.
-    pub(crate) kubelet_tls: OnceLock<Arc<rustls::ClientConfig>>,
-    tls: Arc<rustls::ServerConfig>,
+    pub(crate) kubelet_tls: RenewingCache<Arc<rustls::ClientConfig>>,
+    /// The DNS names and IP addresses for the serving certificate.
+    serving_names: Mutex<(Vec<String>, Vec<IpAddr>)>,
+    tls: RenewingCache<Arc<rustls::ServerConfig>>,
 }
 
 impl ControlPlane {
@@ -127,7 +131,6 @@ impl ControlPlane {
             tasks,
         } = config;
         let tasks = tasks.child();
-        let tls = serving_tls(&serving_identity(&pki, &dns_names, ip_addresses)?, &pki.client_ca_bundle())?;
         let cluster_authorizer = Arc::new(ClusterAuthorizer::new(group.space().clone()));
         let authorizer: SharedAuthorizer = cluster_authorizer.clone();
         let services = Arc::new(ServiceDirectory(group.space().clone()));
@@ -168,12 +171,14 @@ impl ControlPlane {
             metrics,
             tasks,
             cpu_share,
-            front_proxy_identity: OnceLock::new(),
+            front_proxy_identity: RenewingCache::default(),
             aggregated: AggregationState::default(),
             scrape_cache: ScrapeCache::default(),
-            kubelet_tls: OnceLock::new(),
-            tls,
+            kubelet_tls: RenewingCache::default(),
+            serving_names: Mutex::new((dns_names, ip_addresses)),
+            tls: RenewingCache::default(),
         });
+        plane.tls_config()?;
         loopback.attach(&plane);
         crate::legacy_token_tracking::start_tracking(&plane);
         Ok(plane)
@@ -183,9 +188,27 @@ impl ControlPlane {
         self.tenant
     }
 
-    /// Returns the TLS configuration, for a listener that selects the cluster by SNI.
-    pub fn tls_config(&self) -> Arc<rustls::ServerConfig> {
-        self.tls.clone()
+    /// Returns the TLS configuration for one handshake, for a listener that selects the cluster by SNI. The
+    /// serving certificate is renewed here when it is due, so do not keep the result.
+    ///
+    /// # Errors
+    /// Fails if a new certificate is needed and cannot be issued.
+    pub fn tls_config(&self) -> Result<Arc<rustls::ServerConfig>, StartError> {
+        let names = self.serving_names.lock();
+        self.tls.get_or_issue(self.clock.now(), || {
+            let identity = serving_identity(&self.pki, &names.0, names.1.clone())?;
+            serving_tls(&identity, &self.pki.client_ca_bundle())
+        })
+    }
+
+    /// Replaces the `dns_names` and `ip_addresses` of the configuration. If they differ, the next handshake
+    /// gets a new serving certificate.
+    pub fn set_serving_names(&self, dns_names: Vec<String>, ip_addresses: Vec<IpAddr>) {
+        let (mut current, new) = (self.serving_names.lock(), (dns_names, ip_addresses));
+        if *current != new {
+            *current = new;
+            self.tls.clear();
+        }
     }
 
     pub fn pki(&self) -> &ClusterPki {

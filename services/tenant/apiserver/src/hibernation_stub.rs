@@ -37,6 +37,9 @@ const CLUSTER_INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-in
 pub struct HibernationStub {
     cert_pem: String,
     key_pem: String,
+    /// The names that were requested for the certificate. Empty in a stub that predates this field.
+    #[serde(default)]
+    dns_names: Vec<String>,
     ca_pem: String,
     front_proxy_ca_pem: String,
     verifier: CredentialVerifier,
@@ -80,6 +83,7 @@ impl ControlPlane {
         Ok(HibernationStub {
             cert_pem,
             key_pem,
+            dns_names: dns_names.to_vec(),
             ca_pem: self.pki.ca_pem().to_owned(),
             front_proxy_ca_pem: self.pki.front_proxy_ca().cert_pem().to_owned(),
             verifier: CredentialVerifier::new(&self.pki, self.registry.group().space(), self.clock.now()),
@@ -108,6 +112,11 @@ impl HibernationStub {
     pub fn tls_config(&self) -> Result<Arc<rustls::ServerConfig>, StartError> {
         let identity = CertificateAndKey { cert_pem: self.cert_pem.clone(), key_pem: self.key_pem.clone() };
         serving_tls(&identity, &format!("{}{}", self.ca_pem, self.front_proxy_ca_pem))
+    }
+
+    /// Returns true if the stub was built with `name` among its `dns_names`.
+    pub fn has_dns_name(&self, name: &str) -> bool {
+        self.dns_names.iter().any(|dns_name| dns_name == name)
     }
 
     /// Returns the CA certificate that the cluster's clients trust.

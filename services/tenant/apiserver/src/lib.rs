@@ -35,6 +35,7 @@ mod mount;
 mod pipeline;
 mod proxy;
 mod rbac_reconciliation;
+mod renewal;
 mod request;
 mod service_directory;
 mod transport;
@@ -49,7 +50,7 @@ pub use rbac_reconciliation::reconcile_rbac;
 pub use transport::body::{
     Body, BodyError, Request, Response, erase, hold_while_streaming, with_stall_timeout,
 };
-pub use transport::connection::{AcceptError, PeerCertificates, serve_connection};
+pub use transport::connection::{AcceptError, ClientAddress, PeerCertificates, serve_connection};
 
 /// The Kubernetes version that `/version` reports.
 pub const VERSION: &str = "v1.36.0";

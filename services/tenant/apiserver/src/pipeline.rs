@@ -38,7 +38,7 @@ use crate::request::info::RequestInfo;
 use crate::request::options;
 use crate::request::query::{self, QueryParams};
 use crate::transport::body::{self, Request, Response, plain_response};
-use crate::transport::connection::PeerCertificates;
+use crate::transport::connection::{ClientAddress, PeerCertificates};
 
 /// The API server's request timeout: the default and the maximum for requests that are not long-running.
 /// Matches upstream's `--request-timeout`.
@@ -65,6 +65,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         id = %request_id,
         verb = %info.verb,
         path = %info.path,
+        client.address = client_address(request.extensions()).map(tracing::field::display),
         otel.kind = "server",
     );
     let warnings = WarningRecorder::default();
@@ -224,6 +225,7 @@ async fn serve(
     let (parts, body) = request.into_parts();
     let api_request = ApiRequest {
         plane,
+        client_address: client_address(&parts.extensions),
         method: parts.method,
         uri: parts.uri,
         headers: parts.headers,
@@ -317,6 +319,10 @@ fn authenticate(
             Err(error.to_status())
         }
     }
+}
+
+fn client_address(extensions: &http::Extensions) -> Option<std::net::IpAddr> {
+    extensions.get().map(|ClientAddress(address)| *address)
 }
 
 fn header_str<'a>(request: &'a Request, name: &HeaderName) -> Option<&'a str> {

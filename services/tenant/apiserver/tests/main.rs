@@ -2,6 +2,7 @@
 
 mod aggregated;
 mod bad_input;
+mod certificates;
 mod custom;
 mod flows;
 mod hostile;

@@ -118,6 +118,7 @@ fn forwarded_headers(request: &ApiRequest, authority: &str, upgrading: bool) -> 
     // The body may be forwarded in chunks that differ from the client's.
     headers.remove(CONTENT_LENGTH);
     set_identity_headers(&mut headers, &request.user);
+    reverse_proxy::append_forwarded_for(&mut headers, request.client_address);
     let mut set = |name: HeaderName, value: &str| {
         if let Ok(value) = HeaderValue::from_str(value) {
             headers.insert(name, value);

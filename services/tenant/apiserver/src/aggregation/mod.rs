@@ -180,13 +180,10 @@ impl AggregatedApi {
             port: self.port,
             path: "/".to_owned(),
         };
-        let identity = match plane.front_proxy_identity.get() {
-            Some(identity) => identity.clone(),
-            None => {
-                let issued = plane.pki().front_proxy_client().map_err(|cause| cause.to_string())?;
-                plane.front_proxy_identity.get_or_init(|| Arc::new(issued)).clone()
-            }
-        };
+        let identity = plane
+            .front_proxy_identity
+            .get_or_issue(plane.clock.now(), || plane.pki().front_proxy_client().map(Arc::new))
+            .map_err(|cause| cause.to_string())?;
         Ok(Destination { location, trust: self.trust.clone(), identity: Some(identity) })
     }
 

@@ -448,17 +448,14 @@ fn preferred_address(node: &Document) -> Option<SocketAddr> {
 }
 
 fn client_config(plane: &Arc<ControlPlane>) -> Result<Arc<rustls::ClientConfig>, String> {
-    if let Some(config) = plane.kubelet_tls.get() {
-        return Ok(config.clone());
-    }
-    let pki = plane.pki();
-    let identity = pki
-        // No groups: kubelets authorize this name, and it has no special permissions on the API server.
-        .issue_client("kube-apiserver-kubelet-client", &[], base_net::pki::YEAR)
-        .map_err(|cause| cause.to_string())?;
-    let config = base_net::tls::client(pki.ca_pem(), Some(&identity), &["http/1.1"])
-        .map_err(|cause| cause.to_string())?;
-    Ok(plane.kubelet_tls.get_or_init(|| config).clone())
+    plane.kubelet_tls.get_or_issue(plane.clock.now(), || {
+        let pki = plane.pki();
+        let identity = pki
+            // No groups: kubelets authorize this name, and it has no special permissions on the API server.
+            .issue_client("kube-apiserver-kubelet-client", &[], base_net::pki::YEAR)
+            .map_err(|cause| cause.to_string())?;
+        base_net::tls::client(pki.ca_pem(), Some(&identity), &["http/1.1"]).map_err(|cause| cause.to_string())
+    })
 }
 
 #[cfg(test)]

@@ -49,6 +49,21 @@ pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
+/// Appends the client's address to `X-Forwarded-For`, as upstream does. Earlier entries come from the client,
+/// so a backend can trust only the last one. If the address is unknown, the header is removed.
+pub fn append_forwarded_for(headers: &mut HeaderMap, client_address: Option<IpAddr>) {
+    const NAME: &str = "x-forwarded-for";
+    let value = client_address.and_then(|address| {
+        let address = address.to_string();
+        let earlier = headers.get_all(NAME).into_iter().filter_map(|value| value.to_str().ok());
+        HeaderValue::from_str(&earlier.chain([address.as_str()]).collect::<Vec<_>>().join(", ")).ok()
+    });
+    match value {
+        Some(value) => headers.insert(NAME, value),
+        None => headers.remove(NAME),
+    };
+}
+
 /// A parsed `[scheme:]name[:port]`.
 #[derive(Debug, PartialEq, Eq)]
 struct ProxyTarget<'a> {
@@ -120,6 +135,7 @@ fn forwarded_headers(request: &ApiRequest, authority: &str, upgrading: bool) -> 
     if !upgrading {
         strip_hop_by_hop(&mut headers);
     }
+    append_forwarded_for(&mut headers, request.client_address);
     if let Ok(host) = HeaderValue::from_str(authority) {
         headers.insert(HOST, host);
     }
@@ -361,6 +377,24 @@ async fn connect_to_node(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_last_forwarded_address_is_never_chosen_by_the_client() {
+        for (sent, address, expected) in [
+            (&[][..], Some("192.0.2.7"), Some("192.0.2.7")),
+            (&["10.0.0.1", "10.0.0.2"], Some("2001:db8::7"), Some("10.0.0.1, 10.0.0.2, 2001:db8::7")),
+            (&["10.0.0.1"], None, None),
+        ] {
+            let mut headers = HeaderMap::new();
+            for value in sent {
+                headers.append("x-forwarded-for", HeaderValue::from_static(value));
+            }
+            append_forwarded_for(&mut headers, address.map(|address| address.parse().unwrap()));
+            let actual: Vec<_> =
+                headers.get_all("x-forwarded-for").iter().map(|value| value.to_str().unwrap()).collect();
+            assert_eq!(actual, expected.as_slice());
+        }
+    }
 
     #[test]
     fn names_carry_scheme_and_port() {

@@ -1,5 +1,6 @@
 //! The request context that the pipeline builds and passes to a handler.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use api_machinery::Status;
@@ -27,6 +28,8 @@ const SMALL_BODY_BYTES: u64 = 64 * 1024;
 /// `RequestPayload`.
 pub struct ApiRequest {
     pub plane: Arc<ControlPlane>,
+    /// `None` for requests from this process and from pods, which arrive through their node's tunnel.
+    pub client_address: Option<IpAddr>,
     pub method: Method,
     pub uri: Uri,
     pub headers: HeaderMap,

@@ -1,6 +1,7 @@
 //! Serves connections: TLS, then HTTP/1.1 or HTTP/2, until the client disconnects or the control plane stops.
 
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +18,18 @@ use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
-use crate::control_plane::ControlPlane;
+use crate::control_plane::{ControlPlane, StartError};
 use crate::pipeline;
 use crate::transport::body::{Request, Response, erase};
 use crate::transport::write_coalescing::CorkedStream;
 
 /// The client's verified TLS certificate chain, leaf first.
 pub type PeerCertificates = Arc<[CertificateDer<'static>]>;
+
+/// The client's IP address. The host adds it as a request extension, so a client cannot set it. It appears in
+/// logs and traces, and in `X-Forwarded-For` of proxied requests.
+#[derive(Debug, Clone, Copy)]
+pub struct ClientAddress(pub IpAddr);
 
 /// Timeout for the TLS handshake. A slower client is assumed to be dead.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,6 +50,8 @@ pub enum AcceptError {
     Timeout,
     #[error("the TLS handshake failed")]
     Tls(#[source] std::io::Error),
+    #[error("failed to renew the serving certificate")]
+    Certificate(#[from] StartError),
 }
 
 /// Builds the HTTP settings, which are the same for every cluster. Tasks spawned by a connection count toward
@@ -73,7 +81,7 @@ impl ControlPlane {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let acceptor = tokio_rustls::TlsAcceptor::from(self.tls_config());
+        let acceptor = tokio_rustls::TlsAcceptor::from(self.tls_config()?);
         let handshake = self.with_cpu_share(acceptor.accept(stream));
         let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Err(_) => return Err(AcceptError::Timeout),
