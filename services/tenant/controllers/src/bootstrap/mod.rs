@@ -70,7 +70,8 @@ pub struct ClusterInfoSigner {
 }
 
 impl ClusterInfoSigner {
-    /// `kubeconfig` is used to create the ConfigMap if it does not exist.
+    /// `kubeconfig` is used to create the ConfigMap if it does not exist. It also replaces a kubeconfig that
+    /// differs only in the server's domain or port.
     pub fn new(kubeconfig: Option<String>) -> ClusterInfoSigner {
         ClusterInfoSigner { kubeconfig }
     }
@@ -125,9 +126,10 @@ impl Controller for ClusterInfoSigner {
                 Document::from_value(value).unwrap_or_default()
             }
         };
-        let Some(kubeconfig) = document.get_str("data.kubeconfig").map(str::to_owned) else {
-            return ReconcilePlan::empty();
-        };
+        let Some(stored) = document.get_str("data.kubeconfig") else { return ReconcilePlan::empty() };
+        let is_same_cluster =
+            |desired: &&str| without_domain_and_port(desired) == without_domain_and_port(stored);
+        let kubeconfig = self.kubeconfig.as_deref().filter(is_same_cluster).unwrap_or(stored).to_owned();
         let mut plan = ReconcilePlan::empty();
         let old_data = document.get("data").and_then(Value::as_object).cloned().unwrap_or_default();
         let mut data: Map<String, Value> = old_data
@@ -135,6 +137,7 @@ impl Controller for ClusterInfoSigner {
             .filter(|(name, _)| !name.starts_with(SIGNATURE_KEY_PREFIX))
             .map(|(n, v)| (n.clone(), v.clone()))
             .collect();
+        data.insert("kubeconfig".to_owned(), json!(kubeconfig));
         for secret in cache.in_namespace(res::SECRETS, "kube-system") {
             let Some(token) = parse_token(secret).filter(|token| token.can_sign) else { continue };
             if is_expired(&token, now.wall) {
@@ -162,6 +165,18 @@ impl Controller for ClusterInfoSigner {
         }
         plan
     }
+}
+
+/// Returns the text up to the first label of the server's name, and the text after the server's line. If
+/// either differs from the generated kubeconfig, the cluster's owner has edited it.
+fn without_domain_and_port(kubeconfig: &str) -> (&str, &str) {
+    let split = || {
+        let server = kubeconfig.find("server: https://")?;
+        let line_end = server + kubeconfig[server..].find('\n')?;
+        let label_end = server + kubeconfig[server..line_end].find('.')?;
+        Some((&kubeconfig[..label_end], &kubeconfig[line_end..]))
+    };
+    split().unwrap_or((kubeconfig, ""))
 }
 
 /// Returns a detached JWS. The payload, which is the kubeconfig, is stored next to it in the ConfigMap.

@@ -33,6 +33,23 @@ fn token_signs_until_it_expires() {
 }
 
 #[test]
+fn cluster_info_follows_the_domain_unless_its_owner_edited_it() {
+    const DESIRED: &str = "server: https://c1.k8s.example.com:443\nca: a\n";
+    for (stored, is_replaced) in [
+        ("server: https://c1.roadstead.local:6443\nca: a\n", true),
+        ("server: https://api.tenant.example:443\nca: a\n", false),
+        ("server: https://c1.roadstead.local:6443\nca: b\n", false),
+        ("server: https://", false),
+    ] {
+        let mut fixture = ControllerFixture::new(ClusterInfoSigner::new(Some(DESIRED.to_owned())));
+        fixture.put(CONFIG_MAPS, INFO, json!({"data": {"kubeconfig": stored}}));
+        fixture.reconcile(CONFIG_MAPS, INFO);
+        let expected = if is_replaced { DESIRED } else { stored };
+        assert_eq!(fixture.read(CONFIG_MAPS, INFO)["data"]["kubeconfig"], expected);
+    }
+}
+
+#[test]
 fn deletes_expired_token_unless_extended() {
     let mut fixture = ControllerFixture::new(TokenCleaner);
     fixture.put(SECRETS, TOKEN, token("usage-bootstrap-authentication", 0));
