@@ -16,16 +16,17 @@ use crate::config::NodeConfig;
 use crate::connect::RotatingIdentity;
 use crate::join::{self, CLIENT_SIGNER, NodeCredentials, SERVING_SIGNER};
 
-/// A certificate is rotated at a random point in this part of its lifetime: late enough to be rare, early
-/// enough to survive a control plane outage of days, and spread out so that nodes do not all renew at once.
-const RENEW_FROM: f64 = 0.7;
-const RENEW_UNTIL: f64 = 0.9;
+/// A certificate is rotated at a random point in this part of its lifetime, so that nodes do not all renew at
+/// once. It is earlier than upstream's 70 to 90 %, so that a node that was switched off for three months
+/// still has a valid certificate with which to renew.
+const RENEW_FROM: f64 = 0.5;
+const RENEW_UNTIL: f64 = 0.7;
 
 const RETRY_BACKOFF: ExponentialBackoff =
-    ExponentialBackoff { initial: Duration::from_secs(2), max: Duration::from_secs(10 * 60) };
+    ExponentialBackoff { initial: Duration::from_millis(500), max: Duration::from_secs(10 * 60) };
 
-/// Maximum single sleep, so that the deadline is rechecked after a suspend or a clock jump.
-const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between checks of the wall clock. Timers do not notice a suspend or a clock jump.
+const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Rotates the client certificate. Never returns.
 pub async fn rotate_client_certificate(
@@ -133,14 +134,8 @@ async fn request_with_retry(
 async fn wait_until_due(issued: &CertificateAndKey) {
     let Ok((not_before, not_after)) = join::validity(&issued.cert_pem) else { return };
     let due = rotation_deadline(not_before, not_after, rand::random());
-    loop {
-        let remaining_s = due.as_second() - Timestamp::now().as_second();
-        match u64::try_from(remaining_s) {
-            Ok(remaining_s) if remaining_s > 0 => {
-                tokio::time::sleep(Duration::from_secs(remaining_s).min(DEADLINE_CHECK_INTERVAL)).await
-            }
-            Ok(_) | Err(_) => return,
-        }
+    while Timestamp::now() < due {
+        tokio::time::sleep(DEADLINE_CHECK_INTERVAL).await;
     }
 }
 
@@ -262,10 +257,10 @@ mod tests {
     }
 
     #[test]
-    fn certificates_are_replaced_late_in_their_life() {
+    fn certificates_are_replaced_in_the_second_half_of_their_life() {
         let timestamp = |second| Timestamp::from_second(second).unwrap();
         for (from, until, jitter, expected) in
-            [(0, 1000, 0.0, 700), (0, 1000, 1.0, 900), (500, 1500, 0.5, 1300), (1000, 1000, 0.5, 1000)]
+            [(0, 1000, 0.0, 500), (0, 1000, 1.0, 700), (500, 1500, 0.5, 1100), (1000, 1000, 0.5, 1000)]
         {
             assert_eq!(rotation_deadline(timestamp(from), timestamp(until), jitter), timestamp(expected));
         }

@@ -6,17 +6,19 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use base_net::pki::{CertificateAndKey, certs_from_pem, key_from_pem};
 use base_tunnel::BoxedIo;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use http::{HeaderName, HeaderValue, Request, Uri};
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kube::client::Body;
 use parking_lot::RwLock;
+use rand::seq::SliceRandom;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
@@ -24,6 +26,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tower::ServiceBuilder;
@@ -31,7 +34,12 @@ use tower::ServiceBuilder;
 use crate::config::{AgentError, NodeConfig};
 use crate::http_proxy::HttpProxy;
 
+/// Time limit for each of DNS, TCP and TLS.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time after which the server's next address is tried in parallel, as in RFC 8305. It is longer than there,
+/// because an attempt includes the TLS handshake: a gateway that accepts but reaches no cell is dead too.
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(500);
 
 /// The API server's address and TLS server name.
 #[derive(Debug, Clone)]
@@ -82,11 +90,28 @@ impl ServerTarget {
         }
         source_address_for(&self.host).await
     }
+}
 
-    async fn connect(&self) -> io::Result<TcpStream> {
-        match &self.proxy {
-            Some(proxy) => proxy.connect(&self.uri).await,
-            None => TcpStream::connect((self.host.as_str(), self.port)).await,
+async fn with_timeout<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
+    tokio::time::timeout(CONNECT_TIMEOUT, step).await.map_err(timed_out)?
+}
+
+/// Returns the first attempt that succeeds. The next one starts when one fails, or after [`NEXT_ADDRESS_DELAY`].
+async fn first_success<T, F>(attempts: Vec<F>) -> io::Result<T>
+where
+    F: Future<Output = io::Result<T>>,
+{
+    let (mut waiting, mut running) = (attempts.into_iter(), FuturesUnordered::new());
+    let mut error = io::Error::new(io::ErrorKind::NotFound, "the server's name has no address");
+    loop {
+        running.extend(waiting.next());
+        match tokio::time::timeout(NEXT_ADDRESS_DELAY, running.next()).await {
+            Ok(Some(Ok(connection))) => return Ok(connection),
+            // A TLS error, such as a wrong CA, says more than an unreachable address.
+            Ok(Some(Err(cause))) if error.kind() != io::ErrorKind::InvalidData => error = cause,
+            Ok(None) => return Err(error),
+            Ok(Some(Err(_))) | Err(_) => {}
         }
     }
 }
@@ -97,7 +122,8 @@ async fn source_address_for(host: &str) -> io::Result<IpAddr> {
         let socket = UdpSocket::bind(if destination.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
         socket.connect(destination).and_then(|()| socket.local_addr()).ok().map(|local| local.ip())
     };
-    let address = tokio::net::lookup_host((host, 443)).await?.find_map(source);
+    // Prefer IPv4 if the name has both families, because it is every cluster's primary family.
+    let address = tokio::net::lookup_host((host, 443)).await?.filter_map(source).min_by_key(IpAddr::is_ipv6);
     address.ok_or_else(|| io::ErrorKind::NetworkUnreachable.into())
 }
 
@@ -105,7 +131,8 @@ async fn source_address_for(host: &str) -> io::Result<IpAddr> {
 #[derive(Debug, Default)]
 pub struct RotatingIdentity {
     current: RwLock<Option<Arc<CertifiedKey>>>,
-    generation: AtomicU64,
+    /// Incremented when the certificate changes.
+    generation: watch::Sender<u64>,
 }
 
 impl RotatingIdentity {
@@ -115,8 +142,11 @@ impl RotatingIdentity {
         let signer = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).map_err(|error| {
             AgentError::Certificate { subject: "this node's key", reason: error.to_string() }
         })?;
-        *self.current.write() = Some(Arc::new(CertifiedKey::new(chain, signer)));
-        self.generation.fetch_add(1, Ordering::SeqCst);
+        let new = Arc::new(CertifiedKey::new(chain, signer));
+        let previous = self.current.write().replace(new.clone());
+        if previous.is_none_or(|previous| previous.cert != new.cert) {
+            self.generation.send_modify(|generation| *generation += 1);
+        }
         Ok(())
     }
 }
@@ -177,13 +207,35 @@ impl ApiConnector {
         &self.target
     }
 
+    /// Returns a receiver that is notified when the client certificate is replaced.
+    pub(crate) fn certificate_changes(&self) -> watch::Receiver<u64> {
+        self.identity.generation.subscribe()
+    }
+
+    /// Opens a TLS connection. The server's name is resolved each time, because gateways come and go.
     pub async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
-        let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
-        let tcp = self.target.connect();
-        let tcp = tokio::time::timeout(CONNECT_TIMEOUT, tcp).await.map_err(timed_out)??;
+        let target = &self.target;
+        if let Some(proxy) = &target.proxy {
+            return self.handshake(proxy.connect(&target.uri)).await;
+        }
+        let lookup = tokio::net::lookup_host((target.host.clone(), target.port));
+        let mut addresses: Vec<SocketAddr> = with_timeout(lookup).await?.collect();
+        // The resolver sorts addresses, which would send all nodes of a network to one gateway.
+        addresses.shuffle(&mut rand::rng());
+        let mut attempts = Vec::new();
+        for address in addresses {
+            attempts.push(self.handshake(TcpStream::connect(address)));
+        }
+        first_success(attempts).await
+    }
+
+    async fn handshake(
+        &self,
+        tcp: impl Future<Output = io::Result<TcpStream>>,
+    ) -> io::Result<TlsStream<TcpStream>> {
+        let tcp = with_timeout(tcp).await?;
         tcp.set_nodelay(true)?;
-        let tls = self.tls.connect(self.target.name.clone(), tcp);
-        tokio::time::timeout(CONNECT_TIMEOUT, tls).await.map_err(timed_out)?
+        with_timeout(self.tls.connect(self.target.name.clone(), tcp)).await
     }
 
     /// Connects and requires HTTP/2, for the tunnel.
@@ -217,7 +269,7 @@ impl ApiConnector {
         // end.
         let (connector, mut pool, mut pool_generation) = (self.clone(), self.pool(), 0);
         let http = tower::service_fn(move |request| {
-            let generation = connector.identity.generation.load(Ordering::SeqCst);
+            let generation = *connector.identity.generation.borrow();
             if std::mem::replace(&mut pool_generation, generation) != generation {
                 pool = connector.pool();
             }
@@ -346,6 +398,40 @@ impl ServerCertVerifier for InsecureCertVerifier {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_dead_address_delays_the_next_one_only_briefly() {
+        use io::ErrorKind::{ConnectionRefused, InvalidData, NotFound, TimedOut};
+        let (dead, refused, untrusted) =
+            ((10_000, Err(TimedOut)), (0, Err(ConnectionRefused)), (0, Err(InvalidData)));
+        for (addresses, expected, expected_ms) in [
+            (vec![dead, dead, (20, Ok(3))], Ok(3), 1_020),
+            (vec![refused, (20, Ok(2))], Ok(2), 20),
+            (vec![(700, Ok(1)), dead], Ok(1), 700),
+            (vec![untrusted, dead], Err(InvalidData), 10_000),
+            (vec![], Err(NotFound), 0),
+        ] {
+            let attempt = async |(delay_ms, result): (u64, Result<u8, io::ErrorKind>)| {
+                tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+                result.map_err(io::Error::from)
+            };
+            let started = tokio::time::Instant::now();
+            let actual = first_success(addresses.iter().map(|address| attempt(*address)).collect()).await;
+            let actual = (actual.map_err(|error| error.kind()), started.elapsed().as_millis());
+            assert_eq!(actual, (expected, expected_ms), "{addresses:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_different_certificate_is_a_change() {
+        let ca = base_net::pki::Ca::generate("test").unwrap();
+        let [first, second] = [(); 2].map(|()| ca.issue(&crate::join::node_cert_profile("n1")).unwrap());
+        let identity = RotatingIdentity::default();
+        for (certificate, expected) in [(&first, 1), (&first, 1), (&second, 2)] {
+            identity.set(certificate).unwrap();
+            assert_eq!(*identity.generation.borrow(), expected);
+        }
+    }
 
     #[test]
     fn parses_server_url_and_tls_name() {

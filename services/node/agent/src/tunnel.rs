@@ -54,6 +54,7 @@ pub async fn start(
         instance: format!("{}-{:08x}", config.name, rand::random::<u32>()),
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
+    let mut certificate_changes = connector.certificate_changes();
     let (config, connector) = (config.clone(), connector.clone());
     let connect = move || {
         let connector = connector.clone();
@@ -62,7 +63,19 @@ pub async fn start(
     let allow = move |destination| is_allowed(destination, address, &config, &host_pods.state());
     let tunnel = TunnelClient::new(settings, connect, allow);
     let (running, stopping) = (tunnel.clone(), tasks.stopping());
-    tasks.spawn_graceful(async move { running.run(stopping).await });
+    tasks.spawn_graceful(async move {
+        // A connection keeps the certificate that it was opened with, and new streams fail once that has
+        // expired. The tunnel therefore reconnects after each renewal, as upstream's kubelet does.
+        while !stopping.is_cancelled() {
+            let disconnect = stopping.child_token();
+            let mut session = std::pin::pin!(running.run(disconnect.clone()));
+            tokio::select! {
+                () = &mut session => return,
+                Ok(()) = certificate_changes.changed() => disconnect.cancel(),
+            }
+            session.await;
+        }
+    });
 
     let subject = "the Service kubernetes";
     let api = listen(subject, address, API_PORT, TcpListener::bind).await?;
