@@ -4,7 +4,8 @@
 //! The receiver binds a [`HandoverListener`] named after its TCP address. The sender calls [`connect`] and
 //! then [`HandoverSender::send_connection`]. The socket is passed as `SCM_RIGHTS` (unix(7)) over a Unix
 //! socket in the abstract namespace, which is separate for each network namespace. If the processes are on
-//! different machines or in different containers, `connect` fails and the caller must proxy over TCP.
+//! different machines or in different containers, `connect` fails and the caller must proxy over TCP, starting
+//! with a [`preamble`]. Either way, the receiver learns the client's address.
 //!
 //! The Unix socket stays open as a control channel. The sender learns when the receiver is done
 //! ([`SentConnection::closed`]) and can close the connection if the receiver hangs
@@ -12,9 +13,12 @@
 //!
 //! Not here: routing of connections.
 
+pub mod preamble;
+pub mod proxy_protocol;
+
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::net::{Shutdown, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -26,8 +30,9 @@ use rustix::net::{
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixListener, UnixStream};
 
-/// Placeholder payload, because ancillary data can only be sent together with ordinary bytes.
-const PLACEHOLDER_PAYLOAD: &[u8] = &[0];
+/// Maximum length of the client's IP address, which is sent as text together with the socket. The longest
+/// IPv6 address has 45 characters.
+const MAX_PAYLOAD_BYTES: usize = 64;
 
 fn socket_name(address: SocketAddr) -> String {
     format!("\0roadstead/{address}")
@@ -68,30 +73,41 @@ pub struct HandoverReceiver(UnixStream);
 impl HandoverReceiver {
     pub async fn receive_connection(self) -> io::Result<ReceivedConnection> {
         check_same_user(&self.0)?;
-        let client = self.0.async_io(Interest::READABLE, || receive(&self.0)).await?;
+        let (client, client_address) = self.0.async_io(Interest::READABLE, || receive(&self.0)).await?;
         let client = std::net::TcpStream::from(client);
         client.set_nonblocking(true)?;
-        Ok(ReceivedConnection { client: TcpStream::from_std(client)?, _control: self.0 })
+        Ok(ReceivedConnection { client: TcpStream::from_std(client)?, client_address, _control: self.0 })
     }
 }
 
-fn receive(control: &UnixStream) -> io::Result<OwnedFd> {
+fn receive(control: &UnixStream) -> io::Result<(OwnedFd, IpAddr)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-    let mut payload = [0; PLACEHOLDER_PAYLOAD.len()];
-    recvmsg(control, &mut [IoSliceMut::new(&mut payload)], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
+    let mut payload = [0; MAX_PAYLOAD_BYTES];
+    let received =
+        recvmsg(control, &mut [IoSliceMut::new(&mut payload)], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
     let mut sockets = ancillary.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(sockets) => Some(sockets),
         _ => None,
     });
-    sockets.next().and_then(|mut sockets| sockets.next()).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    let socket = sockets.next().and_then(|mut sockets| sockets.next()).ok_or(io::ErrorKind::UnexpectedEof)?;
+    let text = payload.get(..received.bytes).and_then(|bytes| str::from_utf8(bytes).ok());
+    Ok((socket, text.and_then(|text| text.parse().ok()).ok_or(io::ErrorKind::InvalidData)?))
 }
 
 /// A connection that another process accepted. The sender is notified when it is dropped.
 #[derive(Debug)]
 pub struct ReceivedConnection {
     client: TcpStream,
+    client_address: IpAddr,
     _control: UnixStream,
+}
+
+impl ReceivedConnection {
+    /// Returns the client's address as the sender knows it. The socket's peer may be a load balancer.
+    pub fn client_address(&self) -> IpAddr {
+        self.client_address
+    }
 }
 
 impl AsyncRead for ReceivedConnection {
@@ -130,14 +146,36 @@ impl AsyncWrite for ReceivedConnection {
     }
 }
 
-/// Connects to the local process that receives connections for `address`.
+/// Connects to the local process that would receive a TCP connection to `address`. That is a process that
+/// listens on exactly this address or, if the address belongs to this machine, on a wildcard address.
 ///
 /// # Errors
 /// Fails without waiting if there is no listener, if its backlog is full, or if it belongs to another user.
 pub async fn connect(address: SocketAddr) -> io::Result<HandoverSender> {
-    let control = UnixStream::connect(socket_name(address)).await?;
+    let mut control = UnixStream::connect(socket_name(address)).await;
+    if control.is_err() && is_local(address) {
+        let ipv4_wildcard = address.is_ipv4().then_some(IpAddr::from(Ipv4Addr::UNSPECIFIED));
+        for wildcard in ipv4_wildcard.into_iter().chain([Ipv6Addr::UNSPECIFIED.into()]) {
+            if control.is_err() {
+                control = UnixStream::connect(socket_name(SocketAddr::new(wildcard, address.port()))).await;
+            }
+        }
+    }
+    let control = control?;
     check_same_user(&control)?;
     Ok(HandoverSender(control))
+}
+
+/// Returns true if packets to `address` stay in this network namespace: only then does the kernel choose the
+/// address itself as the source. Nothing is sent. Binding the address would prove nothing on a machine with
+/// `ip_nonlocal_bind`, which is common where load balancers run.
+fn is_local(address: SocketAddr) -> bool {
+    let source = || {
+        let socket = UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+        socket.connect(address)?;
+        socket.local_addr()
+    };
+    address.ip().is_loopback() || source().is_ok_and(|source| source.ip() == address.ip())
 }
 
 /// The sending end of one handover.
@@ -145,24 +183,23 @@ pub async fn connect(address: SocketAddr) -> io::Result<HandoverSender> {
 pub struct HandoverSender(UnixStream);
 
 impl HandoverSender {
-    /// Passes `client` to the receiver. The caller must not have read from it, or the receiver would miss
-    /// those bytes.
-    pub async fn send_connection(self, client: TcpStream) -> io::Result<SentConnection> {
+    /// Passes `client` and its address to the receiver, which continues reading where the caller stopped.
+    pub async fn send_connection(self, client: TcpStream, address: IpAddr) -> io::Result<SentConnection> {
         // Deregister the socket from epoll, which would otherwise wake this process for every packet.
         let client = client.into_std()?;
-        self.0.async_io(Interest::WRITABLE, || send(&self.0, &client)).await?;
+        self.0.async_io(Interest::WRITABLE, || send(&self.0, &client, address)).await?;
         Ok(SentConnection { client, control: self.0 })
     }
 }
 
-fn send(control: &UnixStream, client: &std::net::TcpStream) -> io::Result<()> {
+fn send(control: &UnixStream, client: &std::net::TcpStream, address: IpAddr) -> io::Result<()> {
     let sockets = [client.as_fd()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     if !ancillary.push(SendAncillaryMessage::ScmRights(&sockets)) {
         return Err(io::ErrorKind::StorageFull.into());
     }
-    sendmsg(control, &[IoSlice::new(PLACEHOLDER_PAYLOAD)], &mut ancillary, SendFlags::NOSIGNAL)?;
+    sendmsg(control, &[IoSlice::new(address.to_string().as_bytes())], &mut ancillary, SendFlags::NOSIGNAL)?;
     Ok(())
 }
 
@@ -203,6 +240,7 @@ mod tests {
     use super::*;
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(5);
+    const CLIENT: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 7));
 
     /// Hands over one connection. Returns the client's, the sender's and the receiver's ends.
     async fn hand_over() -> (TcpStream, SentConnection, ReceivedConnection) {
@@ -211,7 +249,8 @@ mod tests {
         let client = TcpStream::connect(address).await.unwrap();
         let accepted = listener.accept().await.unwrap().0;
         let handover_listener = HandoverListener::bind(address).unwrap();
-        let sending = async { connect(address).await.unwrap().send_connection(accepted).await.unwrap() };
+        let sending =
+            async { connect(address).await.unwrap().send_connection(accepted, CLIENT).await.unwrap() };
         let receiving =
             async { handover_listener.accept().await.unwrap().receive_connection().await.unwrap() };
         let (sent, received) =
@@ -222,6 +261,7 @@ mod tests {
     #[tokio::test]
     async fn receiver_serves_client_and_sender_sees_close() {
         let (mut client, mut sent, mut received) = hand_over().await;
+        assert_eq!(received.client_address(), CLIENT);
         client.write_all(b"ask").await.unwrap();
         let mut request = [0; 3];
         received.read_exact(&mut request).await.unwrap();
@@ -249,6 +289,18 @@ mod tests {
         sent.abort();
         let read = tokio::time::timeout(TEST_TIMEOUT, client.read(&mut received)).await;
         assert_eq!(read.expect("it ended").unwrap(), 0);
+    }
+
+    #[tokio::test]
+    async fn wildcard_listener_is_used_only_for_addresses_of_this_machine() {
+        for wildcard in [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()] {
+            // Reserves a port number that no other test uses.
+            let reserved = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let port = reserved.local_addr().unwrap().port();
+            let _listener = HandoverListener::bind(SocketAddr::new(wildcard, port)).unwrap();
+            assert!(connect(([127, 0, 0, 2], port).into()).await.is_ok(), "{wildcard}");
+            assert!(connect(([203, 0, 113, 7], port).into()).await.is_err(), "{wildcard}: another machine");
+        }
     }
 
     #[tokio::test]
