@@ -5,6 +5,9 @@
 //! machine is down, does neither: the kernel keeps accepting for the first, and the second sends nothing. The
 //! probe therefore needs a response from the cell process, but involves no cluster or key.
 //!
+//! Probes share one connection per cell. That is cheaper than connecting, and TCP repeats a lost probe after
+//! 200 ms, whereas it repeats a lost SYN only after the probe's whole timeout.
+//!
 //! Not here: the addresses of cells (`routes`).
 
 use std::collections::{HashMap, HashSet};
@@ -13,6 +16,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_handover::preamble::{PROBE, PROBE_FULL};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -24,27 +28,41 @@ use crate::routes::RouteTable;
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// A cell that does not respond to a probe within this time is marked down.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Not a valid TLS record, so a cell responds with an alert and closes the connection.
-const PROBE_PAYLOAD: &[u8] = b"are you there?\n";
 
 /// The health of each cell, by address. Clones share the state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BackendHealth(Arc<Mutex<HashMap<SocketAddr, BackendState>>>);
 
+/// The result of the latest probe, best first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum ProbeResult {
+    #[default]
+    Ready,
+    /// The cell serves its connections, but new ones would wait.
+    Full,
+    Down,
+}
+
 #[derive(Debug, Default)]
 struct BackendState {
-    down: bool,
+    health: ProbeResult,
     /// Closes the connections to this cell when canceled. It is then replaced for later connections.
     disconnect: CancellationToken,
 }
 
 impl BackendHealth {
-    /// Returns `addresses` in the order to try them: unchanged, except that cells marked down come last.
-    pub(crate) fn healthy_first(&self, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
+    /// Removes and returns the first of the healthiest `candidates`.
+    pub(crate) fn take_best(&self, candidates: &mut Vec<SocketAddr>) -> Option<SocketAddr> {
         let states = self.0.lock();
-        let mut addresses = addresses.to_vec();
-        addresses.sort_by_key(|address| states.get(address).is_some_and(|backend| backend.down));
-        addresses
+        let health = |address| states.get(address).map(|backend| backend.health).unwrap_or_default();
+        let (index, _) = candidates.iter().enumerate().min_by_key(|(_, address)| health(*address))?;
+        Some(candidates.remove(index))
+    }
+
+    /// Returns the number of cells, and the number of those that are down.
+    pub(crate) fn count_all_and_down(&self) -> (usize, usize) {
+        let states = self.0.lock();
+        (states.len(), states.values().filter(|backend| backend.health == ProbeResult::Down).count())
     }
 
     /// Returns a token that is canceled when the cell is marked down.
@@ -52,14 +70,13 @@ impl BackendHealth {
         self.0.lock().entry(address).or_default().disconnect.clone()
     }
 
-    pub(crate) fn set_alive(&self, address: SocketAddr, alive: bool) {
+    fn record(&self, address: SocketAddr, health: ProbeResult) {
         let mut states = self.0.lock();
         let backend = states.entry(address).or_default();
-        if alive == backend.down {
-            tracing::info!(%address, alive, "cell health changed");
+        if std::mem::replace(&mut backend.health, health) != health {
+            tracing::info!(%address, ?health, "cell health changed");
         }
-        backend.down = !alive;
-        if !alive {
+        if health == ProbeResult::Down {
             std::mem::take(&mut backend.disconnect).cancel();
         }
     }
@@ -93,71 +110,81 @@ pub(crate) async fn watch(routes: RouteTable, backends: BackendHealth) {
 }
 
 async fn probe_loop(address: SocketAddr, backends: BackendHealth) {
+    let mut connection = None;
     loop {
-        let result = tokio::time::timeout(PROBE_TIMEOUT, probe(address)).await;
-        backends.set_alive(address, matches!(result, Ok(Ok(()))));
+        let attempt = async {
+            // A closed connection proves nothing: the cell may have restarted since the last probe.
+            if let Some(stream) = connection.take()
+                && let Ok(probed) = probe(stream).await
+            {
+                return Ok(probed);
+            }
+            let stream = TcpStream::connect(address).await?;
+            stream.set_nodelay(true)?;
+            probe(stream).await
+        };
+        let probed = tokio::time::timeout(PROBE_TIMEOUT, attempt).await.ok().and_then(Result::ok);
+        backends.record(address, probed.as_ref().map_or(ProbeResult::Down, |(_, health)| *health));
+        connection = probed.map(|(stream, _)| stream);
         tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }
 
-async fn probe(address: SocketAddr) -> io::Result<()> {
-    let mut stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
-    stream.write_all(PROBE_PAYLOAD).await?;
-    let mut response = [0; 1];
-    stream.read_exact(&mut response).await?;
-    Ok(())
+async fn probe(mut stream: TcpStream) -> io::Result<(TcpStream, ProbeResult)> {
+    stream.write_all(PROBE).await?;
+    let health = if stream.read_u8().await? == PROBE_FULL { ProbeResult::Full } else { ProbeResult::Ready };
+    Ok((stream, health))
 }
 
 #[cfg(test)]
 mod tests {
+    use base_handover::preamble::PROBE_READY;
     use tokio::net::TcpListener;
 
     use super::*;
 
     #[test]
-    fn down_cells_are_tried_last_and_disconnected() {
-        let addresses: Vec<SocketAddr> =
-            (1..4).map(|port| SocketAddr::from(([127, 0, 0, 1], port))).collect();
+    fn full_and_down_cells_are_tried_last_and_only_down_cells_are_disconnected() {
+        let [a, b, c] = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let backends = BackendHealth::default();
-        let before = backends.down_token(addresses[0]);
-        assert_eq!(backends.healthy_first(&addresses), addresses);
-        backends.set_alive(addresses[0], false);
-        assert!(before.is_cancelled());
-        assert_eq!(backends.healthy_first(&addresses), [addresses[1], addresses[2], addresses[0]]);
-        let after = backends.down_token(addresses[0]);
+        let order = || {
+            let mut candidates = vec![a, b, c];
+            std::iter::from_fn(|| backends.take_best(&mut candidates)).collect::<Vec<_>>()
+        };
+        let tokens = [a, b].map(|address| backends.down_token(address));
+        assert_eq!(order(), [a, b, c]);
+        backends.record(a, ProbeResult::Down);
+        backends.record(b, ProbeResult::Full);
+        assert_eq!(tokens.map(|token| token.is_cancelled()), [true, false]);
+        assert_eq!((order(), backends.count_all_and_down()), (vec![c, b, a], (2, 1)));
+        let after = backends.down_token(a);
+        backends.record(a, ProbeResult::Ready);
         assert!(!after.is_cancelled(), "new connections get a fresh token");
-        backends.set_alive(addresses[0], true);
-        assert!(!after.is_cancelled());
-        assert_eq!(backends.healthy_first(&addresses), addresses);
+        assert_eq!(order(), [a, c, b]);
     }
 
     #[tokio::test]
-    async fn hanging_cell_is_marked_down_and_recovers() {
+    async fn probes_share_a_connection_and_only_silence_marks_the_cell_down() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let routes = RouteTable::load(std::path::Path::new("/nowhere/routes.json")).unwrap();
         routes.replace(HashMap::from([("c1".to_owned(), vec![address])]));
         let backends = BackendHealth::default();
         let down = backends.down_token(address);
-        let watching = tokio::spawn(watch(routes, backends.clone()));
-        // The kernel accepts connections, but nothing responds.
-        tokio::time::timeout(Duration::from_secs(5), down.cancelled()).await.expect("found dead");
-        let server_task = tokio::spawn(async move {
-            loop {
-                let (mut stream, _) = listener.accept().await.unwrap();
-                // The backlog also holds probes that have timed out.
-                let _ = stream.write_all(&[21, 3, 3, 0, 2, 2, 70]).await;
-                let _ = stream.read(&mut [0; 64]).await;
+        tokio::spawn(watch(routes, backends.clone()));
+        let respond_twice = async || {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            for _ in 0..2 {
+                stream.read_exact(&mut [0; PROBE.len()]).await.unwrap();
+                stream.write_u8(PROBE_READY).await.unwrap();
             }
-        });
-        let recovered = async {
-            while backends.0.lock()[&address].down {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
+            stream
         };
-        tokio::time::timeout(Duration::from_secs(5), recovered).await.expect("found again");
-        server_task.abort();
-        watching.abort();
+        drop(respond_twice().await);
+        let _silent = respond_twice().await;
+        assert!(!down.is_cancelled(), "a closed connection is replaced");
+        tokio::time::timeout(Duration::from_secs(5), down.cancelled()).await.expect("the cell is down");
+        let _recovered = respond_twice().await;
+        assert_eq!(backends.count_all_and_down(), (1, 0));
     }
 }

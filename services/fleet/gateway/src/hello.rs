@@ -32,6 +32,8 @@ pub struct ParsedHello {
 /// Returns the server name if the ClientHello has arrived in one piece, as nearly all do. The bytes stay
 /// unread, so the socket can be handed over.
 pub async fn peek(stream: &TcpStream) -> Option<String> {
+    // Wait first, so that a silent connection holds no buffer.
+    stream.readable().await.ok()?;
     let mut bytes = vec![0; MAX_HELLO_BYTES];
     let peeked = stream.peek(&mut bytes).await.ok()?;
     let mut peeked = Cursor::new(&bytes[..peeked]);

@@ -1,0 +1,326 @@
+//! One client connection, from accepting it to passing it to a cell. Start at `route`.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use base_handover::{HandoverSender, preamble, proxy_protocol};
+use base_net::tls::UNRECOGNIZED_NAME;
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::{KeepAlive, TcpKeepCount, TcpKeepIdle, TcpKeepInterval};
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::backends::BackendHealth;
+use crate::drain::CLOSE_GRACE_PERIOD;
+use crate::hello::{self, HelloError, ParsedHello};
+use crate::pending::PendingConnection;
+use crate::{GatewayState, relay};
+
+/// TCP keep-alive settings: probing starts after the idle time, and the connection closes after three
+/// unanswered probes. The total of two minutes lets it survive a laptop's short sleep.
+const KEEP_ALIVE_IDLE_SECONDS: u32 = 60;
+const KEEP_ALIVE_INTERVAL_SECONDS: u32 = 20;
+const KEEP_ALIVE_PROBES: u32 = 3;
+
+/// Time limit for a client to send its PROXY header, if it needs one, and its ClientHello.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time to wait for a server name that is not in the table. A route arrives within milliseconds of a
+/// cluster's creation, and the first request may arrive in that gap.
+const ROUTE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time limit for connecting to one cell before the next one is tried.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same limit for the last cell. It allows two retransmissions of the SYN.
+const LAST_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A drain leaves a new connection alone for this long, so that its first request can arrive.
+const MIN_AGE_FOR_DRAIN: Duration = Duration::from_secs(1);
+
+/// The reason why the gateway did not pass a connection to a cell.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RefusalReason {
+    /// A load balancer sent no valid PROXY header.
+    ProxyHeader,
+    HelloTimeout,
+    /// Too many connections had not sent a ClientHello, and this was the oldest.
+    PendingLimit,
+    /// The client sent something other than a ClientHello with a server name.
+    InvalidHello,
+    UnknownName,
+    ClusterLimit,
+    /// No cell of the cluster accepted the connection.
+    NoBackend,
+}
+
+impl RefusalReason {
+    pub const ALL: [RefusalReason; 7] = [
+        RefusalReason::ProxyHeader,
+        RefusalReason::HelloTimeout,
+        RefusalReason::PendingLimit,
+        RefusalReason::InvalidHello,
+        RefusalReason::UnknownName,
+        RefusalReason::ClusterLimit,
+        RefusalReason::NoBackend,
+    ];
+
+    /// Returns the value for a metric label.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            RefusalReason::ProxyHeader => "proxy_header",
+            RefusalReason::HelloTimeout => "hello_timeout",
+            RefusalReason::PendingLimit => "pending_limit",
+            RefusalReason::InvalidHello => "invalid_hello",
+            RefusalReason::UnknownName => "unknown_name",
+            RefusalReason::ClusterLimit => "cluster_limit",
+            RefusalReason::NoBackend => "no_backend",
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum RoutingError {
+    #[error("failed to read the load balancer's PROXY header: {0}")]
+    ProxyHeader(io::Error),
+    #[error("no ClientHello within {HELLO_TIMEOUT:?}")]
+    HelloTimeout,
+    #[error("closed the oldest pending connection: handshake limit reached")]
+    Evicted,
+    #[error("not TLS: {0}")]
+    NotTls(#[from] HelloError),
+    #[error("no cell serves {0:?}")]
+    UnknownName(String),
+    #[error("cluster {0:?} has reached its connection limit")]
+    TooManyConnections(String),
+    #[error("failed to connect to any cell of {name}: {cause}")]
+    NoCell { name: String, cause: io::Error },
+    #[error("the cell of {name} at {address} stopped responding")]
+    CellDown { name: String, address: SocketAddr },
+    #[error("failed to proxy the connection: {0}")]
+    Copy(#[from] io::Error),
+}
+
+impl RoutingError {
+    /// Returns `None` if the connection was routed, or if the peer closed it first, as a load balancer's TCP
+    /// health check does.
+    fn refusal_reason(&self) -> Option<RefusalReason> {
+        match self {
+            RoutingError::ProxyHeader(error) => {
+                (error.kind() == io::ErrorKind::InvalidData).then_some(RefusalReason::ProxyHeader)
+            }
+            RoutingError::NotTls(HelloError::Ended(_))
+            | RoutingError::CellDown { .. }
+            | RoutingError::Copy(_) => None,
+            RoutingError::HelloTimeout => Some(RefusalReason::HelloTimeout),
+            RoutingError::Evicted => Some(RefusalReason::PendingLimit),
+            RoutingError::NotTls(_) => Some(RefusalReason::InvalidHello),
+            RoutingError::UnknownName(_) => Some(RefusalReason::UnknownName),
+            RoutingError::TooManyConnections(_) => Some(RefusalReason::ClusterLimit),
+            RoutingError::NoCell { .. } => Some(RefusalReason::NoBackend),
+        }
+    }
+}
+
+pub(crate) async fn accept_all(listener: TcpListener, state: Arc<GatewayState>) {
+    loop {
+        // Acquire the slot first, so that a full gateway leaves new connections in the kernel's backlog.
+        let Ok(slot) = state.limits.slots.clone().acquire_owned().await else { return };
+        match listener.accept().await {
+            Ok((stream, peer)) => {
+                let mut client_address = canonical(peer);
+                let pending = state.limits.pending.enter(client_address.ip());
+                let (task_state, tracked) = (state.clone(), state.connections.token());
+                // Boxed, because each layer that wraps a future reserves space for it again.
+                state.connection_tasks.spawn(Box::pin(async move {
+                    if let Err(error) = route(stream, &mut client_address, pending, &task_state).await {
+                        if let Some(reason) = error.refusal_reason() {
+                            task_state.refused[reason as usize].fetch_add(1, Ordering::Relaxed);
+                        }
+                        tracing::debug!(
+                            client = %client_address,
+                            error = %base_error::chain(&error),
+                            "failed to route connection"
+                        );
+                    }
+                    drop((slot, tracked));
+                }));
+            }
+            Err(error) => {
+                // The process is probably out of file descriptors, so an immediate retry would not help.
+                tracing::warn!(error = %base_error::chain(&error), "failed to accept connection");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+}
+
+/// Converts an IPv4-mapped address, as a dual-stack socket reports it, to IPv4.
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+/// Serves a connection until it ends. `client_address` starts as the socket's peer, and is replaced with the
+/// address from a load balancer's header.
+async fn route(
+    mut client: TcpStream,
+    client_address: &mut SocketAddr,
+    pending: PendingConnection,
+    state: &GatewayState,
+) -> Result<(), RoutingError> {
+    let accepted_at = Instant::now();
+    set_socket_options(&client)?;
+    // Boxed, so that an established connection does not keep the TLS parser's memory.
+    let (name, hello_bytes, addresses) =
+        Box::pin(resolve(&mut client, client_address, pending, state)).await?;
+    let Some(_cluster_slot) = state.limits.try_acquire_cluster_slot(&name) else {
+        return Err(RoutingError::TooManyConnections(name));
+    };
+    let connecting = Box::pin(connect(&name, &addresses, &state.backends, hello_bytes.is_empty()));
+    let (address, down, transport) = connecting.await?;
+    match transport {
+        BackendConnection::Handover(sender) => {
+            let mut handed_over = sender.send_connection(client, client_address.ip()).await?;
+            tokio::select! {
+                () = handed_over.closed() => {
+                    relay::close_gracefully(handed_over.into_stream()?).await;
+                    Ok(())
+                }
+                () = down.cancelled() => {
+                    handed_over.abort();
+                    Err(RoutingError::CellDown { name, address })
+                }
+                _ = state.drain.started() => Ok(()),
+            }
+        }
+        BackendConnection::Proxied(mut cell) => {
+            set_socket_options(&cell)?;
+            let first_bytes = [proxy_protocol::header(*client_address)?, hello_bytes].concat();
+            cell.write_all(&first_bytes).await?;
+            drop(first_bytes);
+            let drained = async {
+                state.drain.wait_for_turn().await;
+                tokio::time::sleep_until(accepted_at + MIN_AGE_FOR_DRAIN).await;
+                // If the request fails, the connection still ends after the grace period.
+                let _ = tokio::time::timeout(CONNECT_TIMEOUT, request_close(address, *client_address)).await;
+                tokio::time::sleep(CLOSE_GRACE_PERIOD).await;
+            };
+            tokio::select! {
+                proxied = relay::proxy(client, cell) => Ok(proxied?),
+                // The client reconnects and reaches another replica.
+                () = down.cancelled() => Err(RoutingError::CellDown { name, address }),
+                () = drained => Ok(()),
+            }
+        }
+    }
+}
+
+/// Reads the PROXY header and the ClientHello. Returns the name of the route, the bytes of the ClientHello if
+/// they had to be consumed, and the cells.
+async fn resolve(
+    client: &mut TcpStream,
+    client_address: &mut SocketAddr,
+    mut pending: PendingConnection,
+    state: &GatewayState,
+) -> Result<(String, Vec<u8>, Vec<SocketAddr>), RoutingError> {
+    let deadline = Instant::now() + HELLO_TIMEOUT;
+    if state.proxy_protocol_from.iter().any(|network| network.contains(&client_address.ip())) {
+        let header = tokio::time::timeout_at(deadline, proxy_protocol::read_header(client));
+        let header = unless_evicted(&pending, header).await?.map_err(|_| RoutingError::HelloTimeout)?;
+        if let Some(source) = header.map_err(RoutingError::ProxyHeader)? {
+            *client_address = canonical(source);
+            // From now on, the connection counts against the client's limit and not the load balancer's.
+            drop(pending);
+            pending = state.limits.pending.enter(client_address.ip());
+        }
+    }
+    let hello = tokio::time::timeout_at(deadline, async {
+        match hello::peek(client).await {
+            Some(server_name) => Ok(ParsedHello { server_name, bytes: Vec::new() }),
+            None => hello::read(client).await,
+        }
+    });
+    let hello = unless_evicted(&pending, hello).await?.map_err(|_| RoutingError::HelloTimeout)??;
+    let name = route_name(&hello.server_name);
+    let Some(addresses) = unless_evicted(&pending, state.routes.wait_for(&name, ROUTE_WAIT_TIMEOUT)).await?
+    else {
+        client.write_all(&UNRECOGNIZED_NAME).await?;
+        return Err(RoutingError::UnknownName(hello.server_name));
+    };
+    Ok((name, hello.bytes, addresses))
+}
+
+async fn unless_evicted<T>(
+    pending: &PendingConnection,
+    step: impl Future<Output = T>,
+) -> Result<T, RoutingError> {
+    tokio::select! {
+        // A step that has completed counts, even if the connection was evicted at the same moment.
+        biased;
+        result = step => Ok(result),
+        () = pending.evicted() => Err(RoutingError::Evicted),
+    }
+}
+
+/// Returns the key of the routing table for a server name. Only the first label identifies the cluster, so
+/// the table is the same under any domain.
+fn route_name(server_name: &str) -> String {
+    let label = server_name.split('.').next().unwrap_or_default();
+    format!("{label}.{}", fleet_model::CLUSTER_DOMAIN)
+}
+
+/// Asks a cell to close the connection of `client`. Only the cell can see when no request is running.
+async fn request_close(cell: SocketAddr, client: SocketAddr) -> io::Result<()> {
+    let request = [proxy_protocol::header(client)?.as_slice(), preamble::CLOSE].concat();
+    TcpStream::connect(cell).await?.write_all(&request).await
+}
+
+/// Disables Nagle's algorithm and enables TCP keep-alive. Without keep-alive, a peer whose machine went down
+/// would hold its slot forever.
+fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    setsockopt(stream, KeepAlive, &true)?;
+    setsockopt(stream, TcpKeepIdle, &KEEP_ALIVE_IDLE_SECONDS)?;
+    setsockopt(stream, TcpKeepInterval, &KEEP_ALIVE_INTERVAL_SECONDS)?;
+    setsockopt(stream, TcpKeepCount, &KEEP_ALIVE_PROBES)?;
+    Ok(())
+}
+
+/// The way in which a connection is passed to a cell.
+enum BackendConnection {
+    Handover(HandoverSender),
+    Proxied(TcpStream),
+}
+
+/// Connects to the first cell that accepts. The socket can be handed over only while the ClientHello is
+/// `unread`. The returned token is canceled when the connection should be cut because its cell is down.
+async fn connect(
+    name: &str,
+    addresses: &[SocketAddr],
+    backends: &BackendHealth,
+    unread: bool,
+) -> Result<(SocketAddr, CancellationToken, BackendConnection), RoutingError> {
+    let mut cause = io::Error::other("the route has no addresses");
+    let mut candidates = addresses.to_vec();
+    // Choose again for each attempt, because cells in one zone fail together.
+    while let Some(address) = backends.take_best(&mut candidates) {
+        // Never cut connections to a cluster's only cell: it may only be slow, and there is no alternative.
+        let down = if addresses.len() == 1 { CancellationToken::new() } else { backends.down_token(address) };
+        if unread && let Ok(sender) = base_handover::connect(address).await {
+            return Ok((address, down, BackendConnection::Handover(sender)));
+        }
+        let timeout = if candidates.is_empty() { LAST_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
+        // A failure does not mark the cell down, which would cut all its connections. One SYN may have been
+        // lost, or the cell may be finishing its requests before it stops.
+        match down.run_until_cancelled(tokio::time::timeout(timeout, TcpStream::connect(address))).await {
+            Some(Ok(Ok(stream))) => return Ok((address, down, BackendConnection::Proxied(stream))),
+            Some(Ok(Err(error))) => cause = error,
+            Some(Err(_)) | None => cause = io::ErrorKind::TimedOut.into(),
+        }
+    }
+    Err(RoutingError::NoCell { name: name.to_owned(), cause })
+}

@@ -1,0 +1,97 @@
+//! Binds the listen addresses, so that wildcard and specific addresses with one port do not collide.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use nix::errno::Errno;
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::{IpFreebind, Ipv6V6Only};
+use tokio::net::{TcpListener, TcpSocket};
+
+use crate::GatewayError;
+
+/// The listen backlog. It holds the clients of another gateway that has failed. The kernel lowers it to
+/// `net.core.somaxconn`.
+const BACKLOG: u32 = 4096;
+
+/// Binds every address that no other one covers. Only the first must exist already: the network of machines
+/// can be created after the gateway starts, and a floating address can be on another machine.
+pub(crate) fn bind_all(addresses: &[SocketAddr]) -> Result<Vec<TcpListener>, GatewayError> {
+    let bind_one = |address: SocketAddr| {
+        let bound = match bind(address, Some(&address) != addresses.first()) {
+            Err(error)
+                if address.ip().is_unspecified()
+                    && error.raw_os_error() == Some(Errno::EAFNOSUPPORT as i32) =>
+            {
+                // The kernel has no IPv6.
+                bind(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port()), false)
+            }
+            bound => bound,
+        };
+        bound.map_err(|cause| GatewayError::Listen { address, cause })
+    };
+    without_covered(addresses).into_iter().map(bind_one).collect()
+}
+
+/// Removes duplicates and the addresses that a wildcard covers.
+fn without_covered(addresses: &[SocketAddr]) -> Vec<SocketAddr> {
+    let mut kept: Vec<SocketAddr> = Vec::new();
+    for &address in addresses {
+        if !kept.iter().any(|&other| covers(other, address)) {
+            kept.retain(|&other| !covers(address, other));
+            kept.push(address);
+        }
+    }
+    kept
+}
+
+/// Returns true if a socket that is bound to `outer` accepts all connections to `inner`.
+fn covers(outer: SocketAddr, inner: SocketAddr) -> bool {
+    let is_wildcard_for_inner = outer.ip().is_unspecified() && (outer.is_ipv6() || inner.is_ipv4());
+    outer.port() != 0 && outer.port() == inner.port() && (outer == inner || is_wildcard_for_inner)
+}
+
+fn bind(address: SocketAddr, free_bind: bool) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.set_reuseaddr(true)?;
+    if address.is_ipv6() {
+        // The default depends on `net.ipv6.bindv6only`.
+        setsockopt(&socket, Ipv6V6Only, &false)?;
+    }
+    if free_bind {
+        setsockopt(&socket, IpFreebind, &true)?;
+    }
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Vec<SocketAddr> {
+        text.split(' ').map(|address| address.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn wildcards_replace_the_addresses_that_they_cover() {
+        for (configured, expected) in [
+            ("0.0.0.0:443 172.31.240.1:443", "0.0.0.0:443"),
+            ("127.0.0.1:443 0.0.0.0:443 [::1]:443", "0.0.0.0:443 [::1]:443"),
+            ("0.0.0.0:443 [::1]:443 [::]:443 10.0.0.1:443", "[::]:443"),
+            ("[::]:443 10.0.0.1:6443 10.0.0.1:6443", "[::]:443 10.0.0.1:6443"),
+            ("0.0.0.0:0 127.0.0.1:0", "0.0.0.0:0 127.0.0.1:0"),
+        ] {
+            assert_eq!(without_covered(&parse(configured)), parse(expected), "{configured}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_first_address_must_exist() {
+        // TEST-NET-3 is not assigned to any machine.
+        assert!(bind_all(&parse("203.0.113.1:0")).is_err());
+        let listeners = bind_all(&parse("127.0.0.1:0 203.0.113.1:0")).unwrap();
+        let taken = listeners[0].local_addr().unwrap();
+        assert!(bind_all(&parse(&format!("127.0.0.1:0 {taken}"))).is_err(), "a taken port is still taken");
+    }
+}

@@ -1,0 +1,129 @@
+//! Copies bytes between a client and a cell.
+//!
+//! Unlike `base_net::relay`, it holds a buffer only while data flows. Most connections carry watches and are
+//! idle nearly all the time.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+
+/// Size of the copy buffer: one TLS record. A client that stops reading keeps one allocated.
+const BUFFER_BYTES: usize = 16 * 1024;
+
+/// Time that a client may keep sending after its cell has closed the connection. Without a limit, it could
+/// stay half-open forever.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Copies bytes in both directions until the cell closes. A client that has shut down its write side may
+/// still be reading, but a cell that has closed reads nothing more.
+pub(crate) async fn proxy(mut client: TcpStream, mut cell: TcpStream) -> io::Result<()> {
+    let (from_client, to_client) = client.split();
+    let (from_cell, to_cell) = cell.split();
+    tokio::pin! {
+        let client_to_cell = copy(from_client, to_cell);
+        let cell_to_client = copy(from_cell, to_client);
+    }
+    tokio::select! {
+        ended = &mut cell_to_client => {
+            ended?;
+            tokio::time::timeout(LINGER_TIMEOUT, client_to_cell).await.unwrap_or(Ok(()))
+        }
+        // After a failed write to the cell, its last response may still be on the way to the client.
+        ended = &mut client_to_cell => match ended {
+            Ok(()) => cell_to_client.await,
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+                tokio::time::timeout(LINGER_TIMEOUT, cell_to_client).await.unwrap_or(Err(error))
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Copies until `source` ends, and then shuts `sink` down.
+async fn copy(source: ReadHalf<'_>, mut sink: WriteHalf<'_>) -> io::Result<()> {
+    loop {
+        source.readable().await?;
+        let mut buffer = Vec::with_capacity(BUFFER_BYTES);
+        match source.try_read_buf(&mut buffer) {
+            Ok(0) => return sink.shutdown().await,
+            Ok(_) => sink.write_all(&buffer).await?,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Closes a connection after its cell has finished with it. Remaining client data is read and discarded,
+/// because unread data would turn the close into a reset that could discard the response.
+pub(crate) async fn close_gracefully(mut client: TcpStream) {
+    let drain = async {
+        client.shutdown().await?;
+        tokio::io::copy(&mut client, &mut tokio::io::sink()).await
+    };
+    // An error only means that the client has disconnected.
+    let _ = tokio::time::timeout(LINGER_TIMEOUT, drain).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    async fn pair() -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        (near, listener.accept().await.unwrap().0)
+    }
+
+    #[tokio::test]
+    async fn proxies_both_directions_and_closes_half_open_client() {
+        let (mut client, client_here) = pair().await;
+        let (mut cell, cell_here) = pair().await;
+        let proxied = tokio::spawn(proxy(client_here, cell_here));
+        client.write_all(b"ask").await.unwrap();
+        let mut request = [0; 3];
+        cell.read_exact(&mut request).await.unwrap();
+        cell.write_all(b"answer").await.unwrap();
+        let mut response = [0; 6];
+        client.read_exact(&mut response).await.unwrap();
+        assert_eq!((&request, &response), (b"ask", b"answer"));
+        // The cell closes, but the client neither closes nor sends.
+        drop(cell);
+        assert_eq!(client.read(&mut response).await.unwrap(), 0);
+        tokio::time::pause();
+        let ended = tokio::time::timeout(LINGER_TIMEOUT + Duration::from_secs(5), proxied).await;
+        assert!(ended.is_ok(), "the gateway kept a client whose cell was gone");
+    }
+
+    #[tokio::test]
+    async fn delivers_response_after_client_half_close() {
+        let (mut client, client_here) = pair().await;
+        let (mut cell, cell_here) = pair().await;
+        let proxied = tokio::spawn(proxy(client_here, cell_here));
+        client.shutdown().await.unwrap();
+        let mut request = Vec::new();
+        cell.read_to_end(&mut request).await.unwrap();
+        cell.write_all(b"late").await.unwrap();
+        drop(cell);
+        let mut response = Vec::new();
+        client.read_to_end(&mut response).await.unwrap();
+        assert_eq!(response, b"late");
+        proxied.await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn copies_more_than_the_buffers_hold() {
+        let (mut client, client_here) = pair().await;
+        let (mut cell, cell_here) = pair().await;
+        tokio::spawn(proxy(client_here, cell_here));
+        let sent: Vec<u8> = (0..=250).cycle().take(4 << 20).collect();
+        let mut received = vec![0; sent.len()];
+        tokio::try_join!(cell.write_all(&sent), client.read_exact(&mut received)).unwrap();
+        assert!(sent == received);
+    }
+}
