@@ -12,7 +12,7 @@ const MAX_BYTES: usize = 16 * 1024;
 /// once. On later boots, systemd starts the node, which reads its identity from disk.
 pub(crate) fn script(spec: &MachineSpec, config: &AwsConfig) -> Result<String, CloudError> {
     let join = &spec.join;
-    let server = server(spec, config)?;
+    let server = server_arguments(spec, config)?;
     let binary = &config.node_binary;
     let hashes: Vec<String> = join
         .ca_cert_hashes
@@ -34,7 +34,7 @@ Description=Kubernetes node
 After=network-online.target containerd.service
 Wants=network-online.target
 [Service]
-ExecStart=/usr/local/bin/roadstead node join --server https://{server} --tls-server-name {name} --token {token} {hashes} --name {node}
+ExecStart=/usr/local/bin/roadstead node join {server} --token {token} {hashes} --name {node}
 Restart=always
 RestartSec=5
 Delegate=yes
@@ -48,7 +48,6 @@ systemctl enable --now roadstead-node.service
 ",
         url = quote(&binary.url),
         digest = quote(&format!("{}  /usr/local/bin/roadstead.new", binary.sha256)),
-        name = quote(&join.tls_server_name),
         token = quote(&join.token),
         hashes = hashes.join(" "),
         node = quote(&spec.name),
@@ -59,10 +58,15 @@ systemctl enable --now roadstead-node.service
     }
 }
 
-/// Returns the address at which an instance reaches its cluster.
-fn server(spec: &MachineSpec, config: &AwsConfig) -> Result<String, CloudError> {
+/// Returns the arguments with which an instance finds its cluster.
+fn server_arguments(spec: &MachineSpec, config: &AwsConfig) -> Result<String, CloudError> {
+    let name = &spec.join.tls_server_name;
+    let through = |gateway: &str| format!("--server https://{gateway} --tls-server-name {}", quote(name));
     if let Some(gateway) = &config.gateway {
-        return Ok(gateway.clone());
+        return Ok(through(gateway));
+    }
+    if let Some(port) = spec.join.dns_port {
+        return Ok(format!("--server {}", quote(&format!("https://{name}:{port}"))));
     }
     match spec.join.servers.first() {
         None => Err(CloudError::Invalid("no API server address is available for joining".to_owned())),
@@ -73,7 +77,7 @@ fn server(spec: &MachineSpec, config: &AwsConfig) -> Result<String, CloudError> 
                  reachable --gateway address, or set `gateway` in the provider's configuration"
             )))
         }
-        Some(server) => Ok(server.to_string()),
+        Some(server) => Ok(through(&server.to_string())),
     }
 }
 
@@ -102,6 +106,7 @@ mod tests {
             join: JoinParameters {
                 servers: vec!["192.0.2.7:6443".parse().unwrap()],
                 tls_server_name: "c1.example".to_owned(),
+                dns_port: None,
                 token: token.to_owned(),
                 ca_cert_hashes: vec!["sha256:00".to_owned(); hashes],
                 labels: BTreeMap::new(),
@@ -138,6 +143,14 @@ mod tests {
         nowhere.join.servers.clear();
         assert!(script(&nowhere, &config()).is_err());
         assert!(script(&spec("a", 1000), &config()).is_err(), "EC2 limits user data to 16 KiB");
+    }
+
+    #[test]
+    fn script_uses_the_dns_name_if_there_is_one() {
+        let mut spec = spec("t", 1);
+        spec.join.dns_port = Some(443);
+        let text = script(&spec, &config()).unwrap();
+        assert!(text.contains("node join --server 'https://c1.example:443' --token"), "{text}");
     }
 
     #[test]

@@ -22,6 +22,7 @@ fn join() -> JoinParameters {
     JoinParameters {
         servers: vec!["192.0.2.7:6443".parse().unwrap()],
         tls_server_name: "c0.roadstead.local".to_owned(),
+        dns_port: None,
         token: "abcdef.0123456789abcdef".to_owned(),
         ca_cert_hashes: vec![format!("sha256:{}", "ab".repeat(32))],
         labels: BTreeMap::new(),

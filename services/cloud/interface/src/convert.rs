@@ -146,6 +146,7 @@ impl From<&MachineSpec> for proto::CreateMachineRequest {
             join: Some(proto::Join {
                 servers: join.servers.iter().map(ToString::to_string).collect(),
                 tls_server_name: join.tls_server_name,
+                dns_port: join.dns_port.map_or(0, u32::from),
                 token: join.token,
                 ca_cert_hashes: join.ca_cert_hashes,
                 labels: join.labels.into_iter().collect(),
@@ -169,6 +170,7 @@ impl TryFrom<proto::CreateMachineRequest> for MachineSpec {
             machine_type: value.machine_type,
             join: JoinParameters {
                 servers: servers?,
+                dns_port: u16::try_from(join.dns_port).ok().filter(|port| *port != 0),
                 tls_server_name: join.tls_server_name,
                 token: join.token,
                 ca_cert_hashes: join.ca_cert_hashes,

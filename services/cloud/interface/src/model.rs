@@ -147,6 +147,10 @@ pub struct JoinParameters {
     /// Addresses of the API server or its gateways. The provider chooses one that its machines can reach.
     pub servers: Vec<SocketAddr>,
     pub tls_server_name: String,
+    /// If set, `tls_server_name` is in DNS, and the machine should connect to it on this port instead of to
+    /// `servers`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns_port: Option<u16>,
     /// A bootstrap token, such as `abcdef.0123456789abcdef`.
     pub token: String,
     pub ca_cert_hashes: Vec<String>,

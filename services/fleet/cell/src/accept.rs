@@ -1,34 +1,123 @@
 //! Accepts client connections and routes each to its cluster by TLS server name (SNI), before any cluster key
-//! is used.
+//! is used. The port also serves the gateways' health checks and close requests ([`preamble`]).
 
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_handover::preamble::{self, Preamble};
 use base_handover::{HandoverListener, HandoverReceiver};
 use base_ids::ClusterId;
+use base_net::tasks::TaskGroup;
 use base_net::tls::UNRECOGNIZED_NAME;
+use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
 use rustls::server::Acceptor;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_rustls::LazyConfigAcceptor;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::CellState;
 use crate::activity::frontend;
 
-/// Time limit for a client's TLS handshake.
+/// Time limit for each step before a client's first request, and for the pause between two health probes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of open connections across all clusters. Each gateway has its own limit; this one covers
-/// several gateways and clients that reach the cell directly. Further clients wait in the kernel's backlog.
-const MAX_CONNECTIONS: usize = 50_000;
+/// Upper bound for the default number of open connections across all clusters. Each gateway has its own limit;
+/// this one covers several gateways and clients that reach the cell directly.
+const MAX_DEFAULT_CONNECTIONS: usize = 50_000;
 
-/// Serves connections accepted on `listener` and connections handed over by a gateway on the same machine.
+/// File descriptors that are not available to clients. They are for the store, other cells and webhooks.
+const RESERVED_FILES: u64 = 2048;
+
+/// Time for which a stopping cell expects requests that were sent before their client received the GOAWAY.
+const GOAWAY_DELAY: Duration = Duration::from_millis(100);
+/// Time that a stopping cell waits for running requests. It is longer than a request waits for a quorum.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The client connections of a cell.
+pub(crate) struct ClientConnections {
+    /// At this limit, further clients wait in the kernel's backlog, and gateways prefer other cells.
+    pub(crate) max_connections: usize,
+    slots: Arc<Semaphore>,
+    /// Canceled when the cell stops. It closes the listeners and, gracefully, every connection.
+    stopping: CancellationToken,
+    /// The requests that have no response yet.
+    pub(crate) requests: TaskTracker,
+    /// The tokens that close proxied connections.
+    proxied: Mutex<HashMap<ProxiedClient, CancellationToken>>,
+}
+
+/// The address of a gateway, and that of its client.
+type ProxiedClient = (IpAddr, SocketAddr);
+
+/// Removes a proxied connection from the table when it ends.
+struct ProxiedGuard<'a>(&'a ClientConnections, ProxiedClient);
+
+impl Drop for ProxiedGuard<'_> {
+    fn drop(&mut self) {
+        self.0.proxied.lock().remove(&self.1);
+    }
+}
+
+/// Returns the number of connections that fit into `file_limit`. One that was handed over needs two files.
+fn max_connections_for(file_limit: u64) -> usize {
+    let available = file_limit - RESERVED_FILES.min(file_limit / 2);
+    usize::try_from(available / 2).unwrap_or(usize::MAX).min(MAX_DEFAULT_CONNECTIONS)
+}
+
+impl ClientConnections {
+    pub(crate) fn new(max_connections: Option<usize>, tasks: &TaskGroup) -> ClientConnections {
+        let default = || max_connections_for(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX));
+        let max_connections = max_connections.unwrap_or_else(default).clamp(1, Semaphore::MAX_PERMITS);
+        ClientConnections {
+            max_connections,
+            slots: Arc::new(Semaphore::new(max_connections)),
+            stopping: tasks.stopping().child_token(),
+            requests: TaskTracker::new(),
+            proxied: Mutex::default(),
+        }
+    }
+
+    /// Returns the number of open connections, including the gateways' health checks.
+    pub(crate) fn open_count(&self) -> usize {
+        // The accept loop holds one slot in advance.
+        (self.max_connections - self.slots.available_permits()).saturating_sub(1)
+    }
+
+    /// Returns a new token for closing the connections of one cluster.
+    pub(crate) fn cluster_stop_token(&self) -> CancellationToken {
+        self.stopping.child_token()
+    }
+
+    /// Refuses new connections, so that gateways choose another cell. Then asks all clients to disconnect, and
+    /// waits for their running requests.
+    pub(crate) async fn drain(&self) {
+        let has_connections = self.open_count() > 0;
+        self.stopping.cancel();
+        if has_connections {
+            tokio::time::sleep(GOAWAY_DELAY).await;
+        }
+        self.requests.close();
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.requests.wait()).await;
+    }
+}
+
+/// Serves connections accepted on `listener` and connections handed over by a gateway on the same machine,
+/// until the cell stops.
 pub(crate) async fn run(listener: TcpListener, handover: Option<HandoverListener>, shared: Arc<CellState>) {
-    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    shared.clients.stopping.run_until_cancelled(accept_all(listener, handover, &shared)).await;
+}
+
+async fn accept_all(listener: TcpListener, handover: Option<HandoverListener>, shared: &Arc<CellState>) {
     loop {
-        // The semaphore is local to this function and is never closed.
-        let Ok(slot) = slots.clone().acquire_owned().await else { return };
+        // The semaphore is never closed.
+        let Ok(slot) = shared.clients.slots.clone().acquire_owned().await else { return };
         let handed_over = async {
             match &handover {
                 Some(handover) => handover.accept().await,
@@ -67,29 +156,58 @@ enum AcceptedConnection {
     HandedOver(HandoverReceiver),
 }
 
-async fn serve_dialed(stream: TcpStream, shared: &Arc<CellState>) -> std::io::Result<()> {
+async fn with_timeout<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, step).await.map_err(|_| io::ErrorKind::TimedOut)?
+}
+
+async fn serve_dialed(mut stream: TcpStream, shared: &Arc<CellState>) -> io::Result<()> {
     // Watch events and small responses must not wait for the peer's delayed ACK.
     stream.set_nodelay(true)?;
-    serve(stream, shared).await
+    let peer = stream.peer_addr()?.ip().to_canonical();
+    match with_timeout(preamble::read(&mut stream)).await? {
+        Preamble::Tls { client } => {
+            let proxied = client.map(|client| (peer, client));
+            serve(stream, client.map_or(peer, |client| client.ip()), proxied, shared).await
+        }
+        Preamble::Close { client } => {
+            if let Some(close) = shared.clients.proxied.lock().get(&(peer, client)) {
+                close.cancel();
+            }
+            Ok(())
+        }
+        Preamble::HealthCheck => respond_to_probes(stream, &shared.clients).await,
+    }
 }
 
-async fn serve_handed_over(offer: HandoverReceiver, shared: &Arc<CellState>) -> std::io::Result<()> {
-    let timed_out =
-        std::io::Error::new(std::io::ErrorKind::TimedOut, "timed out waiting for the connection handover");
-    serve(
-        tokio::time::timeout(HANDSHAKE_TIMEOUT, offer.receive_connection())
-            .await
-            .map_err(|_| timed_out)??,
-        shared,
-    )
-    .await
+async fn respond_to_probes(mut stream: TcpStream, clients: &ClientConnections) -> io::Result<()> {
+    let mut probe = [0; preamble::PROBE.len()];
+    loop {
+        with_timeout(stream.read_exact(&mut probe)).await?;
+        if probe != preamble::PROBE {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        let is_full = clients.slots.available_permits() == 0 || clients.stopping.is_cancelled();
+        with_timeout(stream.write_u8(if is_full { preamble::PROBE_FULL } else { preamble::PROBE_READY }))
+            .await?;
+    }
 }
 
-async fn serve<S>(stream: S, shared: &Arc<CellState>) -> std::io::Result<()>
+async fn serve_handed_over(offer: HandoverReceiver, shared: &Arc<CellState>) -> io::Result<()> {
+    let stream = with_timeout(offer.receive_connection()).await?;
+    let client_address = stream.client_address();
+    serve(stream, client_address, None, shared).await
+}
+
+async fn serve<S>(
+    stream: S,
+    client_address: IpAddr,
+    proxied: Option<ProxiedClient>,
+    shared: &Arc<CellState>,
+) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let timed_out = || std::io::Error::new(std::io::ErrorKind::TimedOut, "TLS handshake timed out");
+    let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out");
     let acceptor = LazyConfigAcceptor::new(Acceptor::default(), stream);
     tokio::pin!(acceptor);
     let start = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.as_mut()).await {
@@ -113,9 +231,12 @@ where
     };
     let Some((id, (tls, frontend))) = id.zip(tls_and_frontend) else {
         // Send the same alert whether the cluster never existed or was deleted.
+        // A stopping cell only disconnects, because clients retry after that but not after the alert.
         let mut stream = start.io;
-        stream.write_all(&UNRECOGNIZED_NAME).await?;
-        return Err(std::io::Error::other("the requested cluster is not hosted on this cell"));
+        if !shared.clients.stopping.is_cancelled() {
+            stream.write_all(&UNRECOGNIZED_NAME).await?;
+        }
+        return Err(io::Error::other("the requested cluster is not hosted on this cell"));
     };
     let stream =
         tokio::time::timeout(HANDSHAKE_TIMEOUT, start.into_stream(tls)).await.map_err(|_| timed_out())??;
@@ -127,6 +248,23 @@ where
         .iter()
         .map(|certificate| certificate.clone().into_owned())
         .collect();
-    frontend.serve(shared.clone(), id, stream, peer_certificates).await;
+    let close = frontend.stop.child_token();
+    let _guard = proxied.map(|client| {
+        shared.clients.proxied.lock().insert(client, close.clone());
+        ProxiedGuard(&shared.clients, client)
+    });
+    frontend.serve(shared.clone(), id, stream, peer_certificates, client_address, close).await;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_fit_into_the_file_limit() {
+        for (file_limit, expected) in [(1024, 256), (20_000, 8_976), (u64::MAX, MAX_DEFAULT_CONNECTIONS)] {
+            assert_eq!(max_connections_for(file_limit), expected, "{file_limit}");
+        }
+    }
 }

@@ -2,9 +2,9 @@
 //! stopping.
 
 use std::io;
-use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ use crate::activity::{ActivityConfig, ClusterFrontend, UsageGuard, UsageTracker}
 use crate::assignments::{AssignmentError, ClusterAssignment, CredentialRevocation};
 use crate::backup::{ClusterBackupState, HistoryMount};
 use crate::cloud::CloudControllerState;
+use crate::names::ClusterDomain;
 use crate::signer::ClusterSigner;
 use crate::stagger::StartStagger;
 use crate::tunnels::{TunnelDialer, TunnelMount, announce_tunnels};
@@ -65,6 +66,9 @@ pub enum ReplicaError {
     /// This cell has no readable copy, and no peer has admitted a new replica.
     #[error("the replica must be rebuilt from its peers: {0}")]
     NotAdmitted(String),
+    /// `transient` is true if a later attempt may succeed.
+    #[error("failed to recover the cluster from its backup: {reason}")]
+    Recovery { reason: String, transient: bool },
 }
 
 impl ReplicaError {
@@ -89,6 +93,7 @@ impl ReplicaError {
             | ReplicaError::Joining(_)
             | ReplicaError::NotAdmitted(_)
             | ReplicaError::NotAReplica
+            | ReplicaError::Recovery { .. }
             | ReplicaError::BootstrapTimeout => false,
         }
     }
@@ -141,7 +146,10 @@ pub(crate) struct HostedCluster {
     cloud_state: CloudControllerState,
     pub(crate) backup: Arc<ClusterBackupState>,
     pub(crate) frontend: ClusterFrontend,
+    pub(crate) domain: ClusterDomain,
     pub(crate) activity: UsageTracker,
+    /// Client requests since the cell last sampled its metrics.
+    pub(crate) recent_requests: AtomicU64,
     pub(crate) activity_config: ActivityConfig,
     /// Set while this replica is the leader and has stopped its controllers because the cluster is idle.
     pub(crate) idle: parking_lot::Mutex<Option<IdleState>>,
@@ -169,8 +177,7 @@ impl HostedCluster {
         let late_hosted = Arc::new(OnceLock::new());
         let tunnel_mount =
             TunnelMount::new(&tunnels, late_plane.clone(), group.space().clone(), tasks.clone());
-        let addresses: Vec<IpAddr> =
-            assignment.gateway_addresses.iter().map(|address| address.ip()).collect();
+        let (dns_names, ip_addresses) = cell.domain.serving_names(&assignment);
         let frontend = cell.frontend_for(id);
         let plane = ControlPlane::start_with_share(
             frontend.share.clone(),
@@ -187,8 +194,8 @@ impl HostedCluster {
                 })),
                 egress: cell.egress.clone(),
                 mount: Some(Arc::new(HistoryMount::new(cell, late_hosted.clone(), tunnel_mount))),
-                dns_names: vec![assignment.server_name.clone()],
-                ip_addresses: addresses,
+                dns_names,
+                ip_addresses,
                 tasks: tasks.clone(),
             },
         )?;
@@ -201,8 +208,10 @@ impl HostedCluster {
         let hosted = Arc::new(HostedCluster {
             assignment,
             frontend,
+            domain: cell.domain.clone(),
             backup: Arc::new(ClusterBackupState::new()),
             activity: UsageTracker::new(),
+            recent_requests: AtomicU64::new(0),
             activity_config: cell.activity,
             idle: parking_lot::Mutex::default(),
             loops_allowed: CancellationToken::new(),
@@ -222,6 +231,7 @@ impl HostedCluster {
             cell.id.to_string(),
             cell.clock.clone(),
             cell.stagger.clone(),
+            cell.metrics.clone(),
         ));
         Ok(hosted)
     }
@@ -268,6 +278,11 @@ impl HostedCluster {
         &self.plane
     }
 
+    /// Returns the current DNS names and IP addresses for the serving certificate.
+    pub(crate) fn serving_names(&self) -> (Vec<String>, Vec<std::net::IpAddr>) {
+        self.domain.serving_names(&self.assignment.borrow())
+    }
+
     /// Stops the control loops, tunnels and connections, then closes the Raft group.
     pub(crate) async fn stop(&self, timeout: Duration) {
         self.frontend.stop.cancel();
@@ -290,12 +305,15 @@ impl HostedCluster {
     fn cluster_info(&self) -> Option<String> {
         use base64::Engine;
         let assignment = self.assignment();
-        let port = assignment.gateway_addresses.first()?.port();
+        // kubeadm needs the port even if it is 443.
+        let server = match self.domain.address(self.id) {
+            Some(address) => address.to_string(),
+            None => format!("{}:{}", assignment.server_name, assignment.gateway_addresses.first()?.port()),
+        };
         let ca = base64::engine::general_purpose::STANDARD.encode(self.plane.pki().ca_pem());
         Some(format!(
-            "apiVersion: v1\nkind: Config\nclusters:\n- name: \"\"\n  cluster:\n    server: https://{}:{port}\n    \
-             certificate-authority-data: {ca}\n",
-            assignment.server_name
+            "apiVersion: v1\nkind: Config\nclusters:\n- name: \"\"\n  cluster:\n    server: https://{server}\n    \
+             certificate-authority-data: {ca}\n"
         ))
     }
 }
@@ -309,7 +327,7 @@ pub(crate) fn revocations(assignment: &ClusterAssignment) -> impl Iterator<Item 
 }
 
 /// Creates this cell's replica of a new cluster. The first cell in the assignment generates the keys and
-/// default objects, and the others replicate them.
+/// default objects, or reads the cluster's backup, and the others replicate them.
 pub(crate) async fn create_replica(
     cell: &CellState,
     assignment: &ClusterAssignment,
@@ -323,6 +341,9 @@ pub(crate) async fn create_replica(
         None if !cells.is_empty() => return Err(ReplicaError::NotAReplica),
         None | Some(0) => {}
         Some(_) => return Ok(cell.host.join(id, &cells).await?),
+    }
+    if assignment.recover_from_backup {
+        return crate::backup::recover::found_group(cell, id, &cells).await;
     }
     let pki = ClusterPki::generate()?;
     let first_command = bootstrap::command(&bootstrap::BootstrapOptions {
@@ -360,17 +381,21 @@ async fn run_leader_loops(
     holder: String,
     clock: SharedClock,
     stagger: Arc<StartStagger>,
+    metrics: Arc<crate::metrics::CellMetrics>,
 ) {
     hosted.loops_allowed.cancelled().await;
     let mut leadership = hosted.group.leadership();
     let mut running: Option<(Term, CancellationToken, TaskGroup)> = None;
+    let mut address = hosted.domain.address(hosted.id);
     loop {
         let leader_term = *leadership.borrow_and_update();
         // Check the gate after leadership: by then a leader has applied the record of any restore that its
         // predecessor left unfinished.
         let is_gate_open = hosted.backup.gate.is_open(hosted.group.space());
         let term = leader_term.filter(|_| is_gate_open);
-        if running.as_ref().map(|(term, ..)| *term) != term {
+        // The loops publish the cluster's address and refuse to sign for it, so they restart when it changes.
+        let previous_address = std::mem::replace(&mut address, hosted.domain.address(hosted.id));
+        if running.as_ref().map(|(term, ..)| *term) != term || previous_address != address {
             if let Some((term, stop, loops)) = running.take() {
                 if leader_term != Some(term) {
                     tracing::info!(tenant = %hosted.id(), term = term.0, "leadership lost");
@@ -380,6 +405,7 @@ async fn run_leader_loops(
             }
             if let Some(term) = term {
                 if hosted.group.cells().len() > 1 {
+                    metrics.leader_changes.fetch_add(1, Ordering::Relaxed);
                     stagger.wait_for_turn().await;
                 }
                 if *leadership.borrow() != leader_term || !hosted.backup.gate.is_open(hosted.group.space()) {
@@ -392,6 +418,7 @@ async fn run_leader_loops(
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { return },
             () = hosted.backup.gate.changed(is_gate_open) => {}
+            () = hosted.domain.address_changed(hosted.id, &address) => {}
         }
     }
 }
@@ -413,7 +440,7 @@ fn start_loops(
         dual_stack: bootstrap::is_dual_stack(hosted.group.space()),
         signer: Some(Arc::new(ClusterSigner {
             ca: hosted.plane.pki().ca().clone(),
-            server_name: hosted.assignment().server_name,
+            server_names: hosted.serving_names().0,
         })),
         token_signer: Some(Arc::new(move |account, secret| pki.issuer().sign_legacy(account, secret).ok())),
         ..tenant_controllers::ControllerManagerConfig::new(holder, hosted.plane.pki().ca_pem())
@@ -470,7 +497,7 @@ async fn restart_on_panic<F: Future<Output = ()>>(cluster: ClusterId, name: &str
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU32, Ordering};
+    use std::sync::atomic::AtomicU32;
 
     use super::*;
 

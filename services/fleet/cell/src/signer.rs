@@ -17,9 +17,9 @@ const MAX_LIFETIME: Duration = YEAR;
 
 pub(crate) struct ClusterSigner {
     pub(crate) ca: Arc<Ca>,
-    /// The name by which clients verify the API server. A certificate for it could impersonate the API
-    /// server, so it is never signed, even if approved.
-    pub(crate) server_name: String,
+    /// The names by which clients verify the API server. A certificate for one of them could impersonate the
+    /// API server, so it is never signed, even if approved.
+    pub(crate) server_names: Vec<String>,
 }
 
 /// The cluster IP of the `kubernetes` Service.
@@ -27,7 +27,8 @@ const SERVICE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1));
 
 impl ClusterSigner {
     fn names_api_server(&self, requested: &CertificateProfile) -> bool {
-        let mut server_names = tenant_auth::API_SERVER_NAMES.into_iter().chain([self.server_name.as_str()]);
+        let mut server_names =
+            tenant_auth::API_SERVER_NAMES.into_iter().chain(self.server_names.iter().map(String::as_str));
         server_names.any(|server_name| requested.dns_names.iter().any(|name| matches_host(name, server_name)))
             || requested.ip_addresses.iter().any(|address| address.to_canonical() == SERVICE_IP)
     }
@@ -118,7 +119,8 @@ mod tests {
     #[test]
     fn rejects_api_server_names_and_addresses() {
         let ca = Arc::new(Ca::generate("test").unwrap());
-        let signer = ClusterSigner { ca, server_name: "c1.roadstead.local".to_owned() };
+        let server_names = vec!["c1.roadstead.local".to_owned(), "c1.k8s.example.com".to_owned()];
+        let signer = ClusterSigner { ca, server_names };
         for (dns, ip, expected) in [
             (&["n1"][..], "10.0.0.1", true),
             (&["n1", "kubernetes.default.svc"], "10.0.0.1", false),
@@ -131,6 +133,7 @@ mod tests {
             (&["k*.Default.svc.cluster.local"], "10.0.0.1", false),
             (&["kubernetes.default.svc."], "10.0.0.1", false),
             (&["*.roadstead.local"], "10.0.0.1", false),
+            (&["*.k8s.example.com"], "10.0.0.1", false),
             (&["*.shop.svc"], "10.0.0.1", true),
         ] {
             let requested = CertificateProfile {

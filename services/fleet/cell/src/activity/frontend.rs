@@ -1,17 +1,21 @@
 //! Client connections, which survive hibernation. Each request looks up the open cluster or its hibernation
 //! stub again.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use api_machinery::Status;
 use base_fair_cpu::TenantShare;
 use base_ids::ClusterId;
-use tenant_apiserver::{PeerCertificates, Request, Response, error_response, hold_while_streaming};
+use tenant_apiserver::{
+    ClientAddress, PeerCertificates, Request, Response, error_response, hold_while_streaming,
+};
 use tenant_auth::RequestCredentials;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use super::UsageGuard;
+use super::wake::LoadedStub;
 use crate::CellState;
 use crate::hosted::{HostedCluster, revocations};
 
@@ -32,30 +36,44 @@ pub(crate) async fn tls_config_for_cluster(
     let hosted = match state.hibernated() {
         None => state.open()?.clone(),
         Some(hibernated_cluster) => {
-            match shared.load_stub(id, hibernated_cluster).await {
+            let has_current_name = |loaded: &Arc<LoadedStub>| {
+                shared.domain.address(id).is_none_or(|address| loaded.stub.has_dns_name(address.host()))
+            };
+            match shared.load_stub(id, hibernated_cluster).await.filter(has_current_name) {
                 Some(loaded) => return Some((loaded.tls.clone(), hibernated_cluster.frontend.clone())),
-                // Without a stub, only the open cluster can authenticate the client. It writes a new stub when it
+                // Without a usable stub, only the open cluster can authenticate the client. It writes a new stub when it
                 // hibernates again.
                 None => shared.get_or_wake(id).await.ok()??,
             }
         }
     };
-    Some((hosted.plane().tls_config(), hosted.frontend.clone()))
+    let (dns_names, ip_addresses) = hosted.serving_names();
+    hosted.plane().set_serving_names(dns_names, ip_addresses);
+    let tls = hosted.plane().tls_config().inspect_err(|error| {
+        tracing::error!(tenant = %id, error = %base_error::chain(error), "failed to renew the serving certificate");
+    });
+    Some((tls.ok()?, hosted.frontend.clone()))
 }
 
 impl ClusterFrontend {
-    /// Serves one connection after its TLS handshake, until it closes.
+    /// Serves one connection after its TLS handshake, until it closes. Canceling `close`, which must be a child
+    /// of `self.stop`, closes it gracefully.
     pub(crate) async fn serve<S>(
         self,
         shared: Arc<CellState>,
         id: ClusterId,
         stream: S,
         peer: PeerCertificates,
+        client_address: IpAddr,
+        close: CancellationToken,
     ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let handler = move |request| handle_request(shared.clone(), id, peer.clone(), request);
-        tenant_apiserver::serve_connection(id, stream, &self.share, self.stop, handler).await;
+        let handler = move |mut request: Request| {
+            request.extensions_mut().insert(ClientAddress(client_address));
+            shared.clients.requests.track_future(handle_request(shared.clone(), id, peer.clone(), request))
+        };
+        tenant_apiserver::serve_connection(id, stream, &self.share, close, handler).await;
     }
 }
 
@@ -65,6 +83,7 @@ async fn handle_request(
     peer: PeerCertificates,
     mut request: Request,
 ) -> Response {
+    let started = std::time::Instant::now();
     let (hosted, mut usage_guard) = match shared.enter(id) {
         Some(entered) => entered,
         // Boxed because this path is rare, and its state would otherwise enlarge every request's future.
@@ -80,6 +99,8 @@ async fn handle_request(
     }
     let is_anonymous = RequestCredentials { peer_certificates: &peer, headers: request.headers() }.is_empty();
     let response = hosted.plane().handle_request(peer, request).await;
+    shared.metrics.record_request(response.status().as_u16(), started.elapsed());
+    hosted.recent_requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     // 400 and 401 are returned before authentication, so they do not count as use.
     if is_anonymous || matches!(response.status().as_u16(), 400 | 401) {
         return response;

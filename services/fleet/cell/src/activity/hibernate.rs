@@ -112,7 +112,7 @@ async fn try_hibernate(shared: Arc<CellState>, hosted: Arc<HostedCluster>, idle_
         HibernationAction::Announce { due_ms } => return announce_wake_time(&hosted, due_ms, now_ms).await,
         HibernationAction::Hibernate { .. } => {}
     }
-    if hosted.manual_hibernation_reason().is_none() && shared.backups.is_behind(&hosted) {
+    if hosted.manual_hibernation_reason().is_none() && shared.backups.delays_hibernation(&hosted) {
         return;
     }
     // A leader stays open while a follower lags. Otherwise the follower would return with an outdated stub
@@ -186,19 +186,24 @@ async fn announce_wake_time(hosted: &HostedCluster, due_ms: i64, now_ms: i64) {
 }
 
 fn build_stub(hosted: &HostedCluster) -> Option<Vec<u8>> {
-    let assignment = hosted.assignment();
-    let addresses = assignment.gateway_addresses.iter().map(|address| address.ip()).collect();
-    let stub = hosted.plane().hibernation_stub(&[assignment.server_name], addresses).ok()?;
+    let (dns_names, ip_addresses) = hosted.serving_names();
+    let stub = hosted.plane().hibernation_stub(&dns_names, ip_addresses).ok()?;
     serde_json::to_vec(&stub).ok().filter(|bytes| bytes.len() <= MAX_STUB_BYTES)
 }
 
 async fn close(shared: &CellState, hosted: &HostedCluster, stub: &[u8], due_ms: i64) {
     let (id, space) = (hosted.id(), hosted.group().space());
-    shared.backups.flush_before_closing(hosted).await;
+    let backed_up_to = shared.backups.flush_before_closing(hosted).await;
     hosted.stop_tasks(STOP_TIMEOUT).await;
     shared.peers.set_local_tunnels(id, hosted.group().cells(), Vec::new());
     let usage = space.usage();
-    let summary = StubSummary { due_ms, revision: space.revision().0, bytes: usage.bytes, keys: usage.keys };
+    let summary = StubSummary {
+        due_ms,
+        revision: space.revision().0,
+        bytes: usage.bytes,
+        keys: usage.keys,
+        backed_up_to,
+    };
     match shared.host.hibernate(id, &serde_json::to_vec(&summary).unwrap_or_default(), stub).await {
         Ok(()) => tracing::debug!(tenant = %id, "hibernated"),
         Err(error) => {

@@ -1,0 +1,159 @@
+//! Tests the port on which a cell serves clients and gateways.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use base_handover::preamble::{CLOSE, PROBE, PROBE_FULL, PROBE_READY};
+use base_handover::proxy_protocol;
+use base_ids::{CellId, ClusterId};
+use fleet_model::fleet::FleetRole;
+use fleet_rpc::cell_client::CellClient;
+use fleet_rpc::{AssignClusterRequest, Assignment};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio_rustls::client::TlsStream;
+
+use crate::{TestCell, identity, start_cell};
+
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+const CLUSTER_INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
+
+/// A cell with one cluster.
+struct TestCluster {
+    fixture: TestCell,
+    id: ClusterId,
+    ca_pem: String,
+}
+
+impl TestCluster {
+    async fn start() -> TestCluster {
+        let mut cluster =
+            TestCluster { fixture: start_cell().await, id: ClusterId::generate(), ca_pem: String::new() };
+        cluster.ca_pem = cluster.assign(1, None).await;
+        cluster
+    }
+
+    /// Returns the CA certificate of the cluster.
+    async fn assign(&self, generation: i64, hibernated: Option<String>) -> String {
+        let assignment = Assignment {
+            cluster_id: self.id.to_string(),
+            name: "web".to_owned(),
+            organization: "acme".to_owned(),
+            kubernetes_version: fleet_model::DEFAULT_VERSION.to_owned(),
+            server_name: fleet_model::server_name(&self.id),
+            gateway_addresses: vec!["127.0.0.1:6443".to_owned()],
+            founding: generation == 1,
+            generation,
+            hibernated,
+            ..Assignment::default()
+        };
+        let manager = identity(&self.fixture.ca, FleetRole::Manager, CellId::generate());
+        let request = AssignClusterRequest { assignment: Some(assignment) };
+        CellClient::new(self.fixture.channel(&manager))
+            .assign_cluster(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .ca_pem
+    }
+
+    fn set_endpoint(&self, endpoint: &str) {
+        self.fixture.settings.send_modify(|settings| settings.clusters.endpoint = endpoint.parse().ok());
+    }
+
+    async fn send(&self, bytes: &[u8]) -> io::Result<TcpStream> {
+        let mut stream = TcpStream::connect(self.fixture.cell.api_address).await?;
+        stream.write_all(bytes).await?;
+        Ok(stream)
+    }
+
+    /// Sends `preamble`, and then performs a handshake for the cluster's name under `domain`.
+    async fn connect(&self, preamble: &[u8], domain: &str) -> io::Result<TlsStream<TcpStream>> {
+        let config = base_net::tls::client(&self.ca_pem, None, &["http/1.1"]).unwrap();
+        let name = format!("{}.{domain}", self.id.dns_label()).try_into().unwrap();
+        tokio_rustls::TlsConnector::from(config).connect(name, self.send(preamble).await?).await
+    }
+
+    async fn wait_for_server_in_cluster_info(&self, domain: &str, port: u16) {
+        let expected = format!("server: https://{}.{domain}:{port}", self.id.dns_label());
+        let published = async {
+            loop {
+                let mut stream = self.connect(&[], domain).await.unwrap();
+                let request = format!("GET {CLUSTER_INFO} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+                stream.write_all(request.as_bytes()).await.unwrap();
+                if read_until_closed(&mut stream).await.contains(&expected) {
+                    return;
+                }
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(TEST_TIMEOUT, published).await.expect(&expected);
+    }
+}
+
+async fn read_until_closed(stream: &mut TlsStream<TcpStream>) -> String {
+    let mut response = Vec::new();
+    // Shorter than the server's own timeout for an idle connection.
+    let _ =
+        tokio::time::timeout(TEST_TIMEOUT / 2, stream.read_to_end(&mut response)).await.expect("still open");
+    String::from_utf8_lossy(&response).into_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn domain_reaches_open_and_hibernated_clusters() {
+    let cluster = TestCluster::start().await;
+    cluster.wait_for_server_in_cluster_info("roadstead.local", 6443).await;
+    assert!(cluster.connect(&[], "k8s.example.com").await.is_err());
+    cluster.set_endpoint("k8s.example.com:443");
+    cluster.wait_for_server_in_cluster_info("k8s.example.com", 443).await;
+    cluster.connect(&[], "roadstead.local").await.expect("old kubeconfigs keep working");
+
+    cluster.assign(2, Some(String::new())).await;
+    cluster.set_endpoint("other.example.com:443");
+    cluster.connect(&[], "other.example.com").await.expect("the stub's certificate is replaced");
+    cluster.fixture.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gateway_passes_the_client_address_and_closes_its_connection() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    tracing_subscriber::fmt()
+        .with_env_filter("tenant_apiserver=debug")
+        .with_ansi(false)
+        .with_writer(std::sync::Mutex::new(log.reopen().unwrap()))
+        .init();
+    let cluster = TestCluster::start().await;
+    let header = |client: &str| proxy_protocol::header(client.parse::<SocketAddr>().unwrap()).unwrap();
+    let mut streams = Vec::new();
+    for client in ["192.0.2.7:1", "192.0.2.7:2"] {
+        let mut stream = cluster.connect(&header(client), "roadstead.local").await.unwrap();
+        stream.write_all(b"GET /api HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer x\r\n\r\n").await.unwrap();
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).await.unwrap();
+        assert_eq!(&status, b"HTTP/1.1 401");
+        streams.push(stream);
+    }
+    let logged = std::fs::read_to_string(log.path()).unwrap();
+    assert!(logged.contains("client.address=192.0.2.7"), "{logged}");
+
+    let _request = cluster.send(&[header("192.0.2.7:1").as_slice(), CLOSE].concat()).await.unwrap();
+    read_until_closed(&mut streams[0]).await;
+    streams[1].write_all(b"GET /livez HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
+    assert!(read_until_closed(&mut streams[1]).await.contains("HTTP/1.1 200"), "another client was closed");
+    cluster.fixture.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stopping_cell_refuses_connections_but_responds_to_probes() {
+    let fixture = start_cell().await;
+    let mut health_check = TcpStream::connect(fixture.cell.api_address).await.unwrap();
+    let mut probe = async || {
+        health_check.write_all(PROBE).await.unwrap();
+        health_check.read_u8().await.unwrap()
+    };
+    assert_eq!([probe().await, probe().await], [PROBE_READY; 2]);
+    fixture.cell.stop().await;
+    assert_eq!(probe().await, PROBE_FULL);
+    assert!(TcpStream::connect(fixture.cell.api_address).await.is_err());
+}
