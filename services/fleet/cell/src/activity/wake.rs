@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::{ClusterFrontend, UsageGuard, WAKE_LEAD_MS};
+use crate::backup::DestinationId;
 use crate::hosted::HostedCluster;
 use crate::replicas::ReplicaEvent;
 use crate::{CellState, ClusterAssignment, MAX_CONCURRENT_OPENS, ReplicaError};
@@ -60,6 +61,9 @@ pub(crate) struct StubSummary {
     pub(super) revision: u64,
     pub(super) bytes: u64,
     pub(super) keys: u64,
+    /// The backup destination that had all of the cluster's changes when it was closed.
+    #[serde(default)]
+    pub(super) backed_up_to: Option<DestinationId>,
 }
 
 /// A decrypted hibernation stub with its TLS configuration.
@@ -82,6 +86,11 @@ impl HibernatedCluster {
     pub(crate) fn new(frontend: ClusterFrontend, summary: StubSummary) -> Arc<HibernatedCluster> {
         let wake_at_ms = AtomicI64::new(summary.due_ms.saturating_sub(WAKE_LEAD_MS));
         Arc::new(HibernatedCluster { frontend, summary, wake_at_ms, loaded: Mutex::default() })
+    }
+
+    /// Returns the backup destination that has the cluster's current state, if one is known to have it.
+    pub(crate) fn backed_up_to(&self) -> Option<DestinationId> {
+        self.summary.backed_up_to
     }
 
     /// Returns the report for the manager. The figures date from when the cluster was closed.
@@ -147,7 +156,7 @@ impl CellState {
     pub(crate) fn frontend_for(&self, id: ClusterId) -> ClusterFrontend {
         match self.hibernated_cluster(id) {
             Some(hibernated_cluster) => hibernated_cluster.frontend.clone(),
-            None => ClusterFrontend { share: TenantShare::new(), stop: self.tasks.stopping().child_token() },
+            None => ClusterFrontend { share: TenantShare::new(), stop: self.clients.cluster_stop_token() },
         }
     }
 
@@ -196,15 +205,6 @@ impl CellState {
             entered => entered,
         };
         self.host.receive(id, from, message).await
-    }
-
-    /// Returns the IDs of the idle and the hibernated clusters as concatenated UUID bytes in ascending
-    /// order, the format of the `Health` response.
-    pub(crate) fn idle_and_hibernated(&self) -> (Bytes, Bytes) {
-        let id_if_idle = |hosted: &Arc<HostedCluster>| hosted.idle.lock().map(|_| hosted.id());
-        let idle = self.replicas.open_clusters().iter().filter_map(id_if_idle).collect();
-        let encode = |ids: Vec<ClusterId>| ids.iter().flat_map(|id| *id.as_uuid().as_bytes()).collect();
-        (encode(idle), encode(self.replicas.ids_where(|state| state.hibernated().is_some())))
     }
 
     /// Returns the cluster if it is open, with a guard that keeps it open.
@@ -262,7 +262,9 @@ fn needs_wake(current: ClusterAssignment, new: &ClusterAssignment) -> bool {
         name: new.name.clone(),
         generation: new.generation,
         revocations: new.revocations.clone(),
+        descriptor: new.descriptor.clone(),
         may_create: new.may_create,
+        recover_from_backup: new.recover_from_backup,
         hibernated: new.hibernated.clone().or(current.hibernated.clone()),
         ..current
     };

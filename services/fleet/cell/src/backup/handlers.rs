@@ -1,5 +1,6 @@
 //! Handlers for the manager's backup requests. Any cell can handle them for any cluster, except for restores.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use base_ids::ClusterId;
@@ -9,14 +10,20 @@ use fleet_rpc::{
     BackupPoint, BackupWindow, ListRestorePointsResponse, RestoreClusterRequest, RestoreClusterResponse,
     RestorePointSelector,
 };
+use futures::future::{BoxFuture, FutureExt, Shared};
+use parking_lot::Mutex;
 use store_backup::{RestorePoint, RestoreWindow, TimedRevision};
 use store_mvcc::{KeySpaceLimits, Revision, StoreKey};
 use tonic::{Code, Status};
 
-use super::RestoreError;
 use super::restore::{self, RestoreKind};
+use super::{RestoreError, recover};
 use crate::CellState;
 use crate::hosted::HostedCluster;
+
+/// The running calls of [`verify_recovery`], by cluster.
+pub(super) type RunningVerifications =
+    Mutex<HashMap<ClusterId, Shared<BoxFuture<'static, Result<BackupPoint, Status>>>>>;
 
 /// Lists the restore points currently in the backup. It neither flushes nor wakes the cluster, so users can
 /// see how far the backup lags.
@@ -56,6 +63,33 @@ pub(crate) async fn verify(
     Ok(resolved_point)
 }
 
+/// Rebuilds the latest state from the backup and checks that a recovery could use it. It does not wake the
+/// cluster. A large backup takes longer than the manager's timeout, so a repeated call joins the running one.
+pub(crate) async fn verify_recovery(cell: &Arc<CellState>, id: ClusterId) -> Result<BackupPoint, Status> {
+    if !cell.backups.is_enabled() {
+        return Err(Status::unimplemented(RestoreError::Disabled.to_string()));
+    }
+    let start = || {
+        let cell = cell.clone();
+        let task = tokio::spawn(async move {
+            // A new cluster has no backup until its first flush.
+            let hosted = cell.cluster(id).filter(|hosted| cell.backups.is_behind(hosted));
+            let read = cell.backups.read(id, hosted.as_deref(), RestorePoint::Latest).await;
+            cell.backups.verifications.lock().remove(&id);
+            if let (Err(_), Some(hosted)) = (&read, cell.cluster(id)) {
+                // The next flush replaces a damaged generation, so do not wait for the cluster's next write.
+                hosted.backup.schedule.lock().flushed_to = None;
+            }
+            let state = read?;
+            recover::check_keys(&state)?;
+            Ok::<_, Status>(to_backup_point(state.generation, state.at))
+        });
+        task.map(|joined| joined.unwrap_or_else(|_| Err(RestoreError::Interrupted.into()))).boxed().shared()
+    };
+    let verification = cell.backups.verifications.lock().entry(id).or_insert_with(start).clone();
+    verification.await
+}
+
 pub(crate) async fn restore(
     cell: &CellState,
     hosted: Arc<HostedCluster>,
@@ -91,6 +125,7 @@ pub(crate) async fn restore(
 
 /// Deletes the cluster's backup. Returns false if backups are disabled.
 pub(crate) async fn destroy(cell: &CellState, id: ClusterId) -> Result<bool, Status> {
+    cell.backups.closed_behind.lock().remove(&id);
     match cell.backups.run_blocking(&cell.backups.flushes, move |store| store.destroy(id)).await {
         Ok(()) => Ok(true),
         Err(RestoreError::Disabled) => Ok(false),

@@ -1,34 +1,43 @@
 //! Backs up the clusters that this cell leads, and restores clusters from their backups.
 //!
 //! One timer for the whole cell ([`run`]) polls the open clusters. A cluster without new writes costs one
-//! comparison, and a hibernated cluster costs nothing. `restore` writes a past state into a cluster, `view`
-//! serves a past state read-only, and `handlers` implements the manager's requests.
+//! comparison, and a hibernated cluster costs nothing. `restore` writes a past state into a cluster,
+//! `recover` creates a lost cluster again, `view` serves a past state read-only, and `handlers` implements the
+//! manager's requests. `destination` selects the object store, and `maintenance` handles inactive clusters.
 //!
 //! Not here: the backup format (`store-backup`) and the restore rules for each kind (`tenant-restore`).
 
+mod destination;
 pub(crate) mod handlers;
+mod maintenance;
+pub(crate) mod recover;
 mod restore;
+mod secrets;
 mod view;
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base_clock::SharedClock;
 use base_ids::ClusterId;
-use parking_lot::Mutex;
+use fleet_member::FleetLink;
+use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
-use store_backup::{
-    BackupBacklog, BackupError, BackupStore, DirectoryStore, RestorePoint, RestoredState, RetentionPolicy,
-};
-use store_raft::{KeyFile, WriteError};
+use store_backup::{BackupBacklog, BackupError, BackupStore, RestorePoint, RestoredState};
+use store_raft::{KeyFile, KeyProvider, WriteError};
 use tenant_restore::UndeleteError;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 
+use self::destination::{Destination, DestinationState};
+use self::secrets::SecretsFile;
 use crate::hosted::HostedCluster;
-use crate::{CellConfig, CellError, CellState, STOP_TIMEOUT, keys};
+use crate::{CellConfig, CellError, CellState, keys};
 
+pub(crate) use destination::DestinationId;
 pub(crate) use restore::give_up as give_up_restore;
 pub(crate) use view::HistoryMount;
 
@@ -41,20 +50,25 @@ const FLUSH_DELAY: Duration = Duration::from_secs(4);
 /// Pending bytes that trigger an immediate flush. Changes that are not backed up must fit into the event ring
 /// buffers, where the next leader finds them.
 const FLUSH_THRESHOLD_BYTES: u64 = 2 << 20;
-/// Maximum number of concurrent flushes. Each uses a thread that mostly waits for the object store.
-const MAX_CONCURRENT_FLUSHES: usize = 8;
+/// Maximum number of concurrent flushes. Each uses a thread that mostly waits for the object store. At 150 ms
+/// per flush to a bucket, this is enough for 800 clusters that write constantly.
+const MAX_CONCURRENT_FLUSHES: usize = 32;
+/// The same limit for a cell's own backup directory, which may share a disk with the write-ahead log.
+const MAX_CONCURRENT_LOCAL_FLUSHES: usize = 8;
+/// Time that a closing cluster waits for its last flush. Its clients and the cell's shutdown wait as well.
+const CLOSING_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which a failing backup keeps an unused cluster from hibernating. During a longer outage, the
+/// cell would run out of memory. The cluster is woken again when the object store is back.
+const MAX_HIBERNATION_DELAY: Duration = Duration::from_secs(300);
 /// Maximum number of concurrent backup reads. Each builds a whole cluster in memory.
 const MAX_CONCURRENT_READS: usize = 2;
 /// Maximum number of attempts for a flush that conflicts with another replica's flush.
 const MAX_FLUSH_ATTEMPTS: u32 = 5;
-/// Interval between scans of all backups for expired data.
-const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
-/// Maximum size of one cluster's backup history: sixteen times the default storage quota.
-const RETENTION_BYTES: u64 = 8 << 30;
 /// Disk space that backups leave free: more than the write-ahead logs of a few cells need to accept writes.
 const RESERVE_BYTES: u64 = 512 << 20;
 
-/// Location and retention of cluster backups. It must be the same on all cells of a fleet.
+/// Location and retention of cluster backups, in place of the fleet's settings. It must be the same on all
+/// cells of a fleet.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct BackupConfig {
     /// Backup directory. A cell never creates it: if it is missing, the object store counts as unreachable.
@@ -107,6 +121,8 @@ pub(crate) enum RestoreError {
     OverQuota,
     #[error("the state exceeds the storage quota of a new cluster; only the operator can fork it")]
     TooLargeToFork,
+    #[error("the backup does not contain the cluster's keys, so it can only be used for a fork")]
+    NoKeys,
     #[error("an earlier restore of this cluster has not finished")]
     Unfinished,
     #[error("the cluster is hibernated; wake it first")]
@@ -129,6 +145,7 @@ impl RestoreError {
             | Self::Future(_)
             | Self::OverQuota
             | Self::TooLargeToFork
+            | Self::NoKeys
             | Self::Hibernated => false,
             Self::Unfinished | Self::NotLeader | Self::Store(_) | Self::Interrupted => true,
         }
@@ -137,20 +154,38 @@ impl RestoreError {
 
 /// Gives a cell access to the backups of all clusters in the fleet.
 pub(crate) struct BackupService {
-    store: Option<Arc<BackupStore>>,
+    destination: RwLock<DestinationState>,
+    /// The source of the fleet's settings, and the saved secrets. `None` if the cell has its own configuration.
+    fleet: Option<(FleetLink, Arc<SecretsFile>)>,
     clock: SharedClock,
     flushes: Arc<Semaphore>,
     reads: Arc<Semaphore>,
     views: view::ViewCache,
+    verifications: handlers::RunningVerifications,
+    /// The time at which each backup next has expired data. It is unknown for clusters without an entry.
+    next_prune_ms: Mutex<HashMap<ClusterId, i64>>,
+    /// Clusters that were closed with changes that are not backed up, and the time of the oldest change.
+    closed_behind: Mutex<HashMap<ClusterId, Instant>>,
+}
+
+/// The health of the backups that a cell is responsible for.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct BackupStatus {
+    pub(crate) enabled: bool,
+    /// Clusters whose last flush failed, including those that have hibernated since.
+    pub(crate) failing_clusters: u64,
+    /// Age of the oldest change that is not backed up. It counts from when the cluster was last opened.
+    pub(crate) max_lag_seconds: u64,
 }
 
 /// Backup state of one open cluster.
 pub(crate) struct ClusterBackupState {
     backlog: BackupBacklog,
     schedule: Mutex<FlushSchedule>,
-    /// Held during a flush. Set to false when the cluster stops, because a later flush could run after the
-    /// cluster's deletion.
-    flush_allowed: Arc<tokio::sync::Mutex<bool>>,
+    /// Held during a flush.
+    flush_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Canceled when the cluster stops, because a later flush could run after the cluster's deletion.
+    closed: CancellationToken,
     pub(crate) gate: restore::RestoreGate,
 }
 
@@ -158,6 +193,10 @@ pub(crate) struct ClusterBackupState {
 struct FlushSchedule {
     /// Time since which work has been pending.
     pending_since: Option<Instant>,
+    /// Time of the oldest change that is not backed up. Unlike `pending_since`, a failed flush keeps it.
+    behind_since: Option<Instant>,
+    /// The destination of the last successful flush.
+    flushed_to: Option<DestinationId>,
     busy: bool,
     failing: bool,
 }
@@ -167,67 +206,145 @@ impl ClusterBackupState {
         ClusterBackupState {
             backlog: BackupBacklog::new(tenant_restore::is_backed_up),
             schedule: Mutex::default(),
-            flush_allowed: Arc::new(tokio::sync::Mutex::new(true)),
+            flush_lock: Arc::default(),
+            closed: CancellationToken::new(),
             gate: restore::RestoreGate::default(),
         }
     }
 
-    /// Waits for a running flush and prevents new ones.
+    /// Prevents new flushes, and waits for a running one to end. Its requests to a bucket are canceled.
     pub(crate) async fn close(&self, max_wait: Duration) {
-        if let Ok(mut open) = timeout(max_wait, self.flush_allowed.lock()).await {
-            *open = false;
-        }
+        self.closed.cancel();
+        let _ = timeout(max_wait, self.flush_lock.lock()).await;
     }
 }
 
 impl BackupService {
-    pub(crate) fn new(cell: &CellConfig, clock: SharedClock) -> Result<Arc<BackupService>, CellError> {
-        let open_store = |config: &BackupConfig| {
-            let key_provider = keys::load_key_provider(&config.key, cell.kms_plugin.as_deref())?;
-            let age_ms = i64::try_from(config.retention_seconds).unwrap_or(i64::MAX).saturating_mul(1000);
-            let objects = Arc::new(DirectoryStore::new(&config.directory, RESERVE_BYTES));
-            let retention = RetentionPolicy { age_ms, bytes: RETENTION_BYTES };
-            Ok::<_, CellError>(Arc::new(BackupStore::new(objects, key_provider, retention)))
+    /// `key_provider` holds the cell's key-encryption key. The fleet's settings take effect in [`run`].
+    pub(crate) fn new(
+        cell: &CellConfig,
+        link: &FleetLink,
+        key_provider: Arc<dyn KeyProvider>,
+        clock: SharedClock,
+    ) -> Result<Arc<BackupService>, CellError> {
+        let (destination, fleet, max_flushes) = match &cell.backup {
+            Some(config) => {
+                let backup_keys = keys::load_key_provider(&config.key, cell.kms_plugin.as_deref())?;
+                let destination = Arc::new(Destination::local(config, backup_keys));
+                (DestinationState::Ready(destination), None, MAX_CONCURRENT_LOCAL_FLUSHES)
+            }
+            None => {
+                let destination = match link.settings.borrow().backup {
+                    Some(_) => DestinationState::Unavailable("the cell is starting".to_owned()),
+                    None => DestinationState::Disabled,
+                };
+                let secrets = Arc::new(SecretsFile::new(&cell.data_dir, cell.id, key_provider));
+                (destination, Some((link.clone(), secrets)), MAX_CONCURRENT_FLUSHES)
+            }
         };
         Ok(Arc::new(BackupService {
-            store: cell.backup.as_ref().map(open_store).transpose()?,
+            destination: RwLock::new(destination),
+            fleet,
             clock,
-            flushes: Arc::new(Semaphore::new(MAX_CONCURRENT_FLUSHES)),
+            flushes: Arc::new(Semaphore::new(max_flushes)),
             reads: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)),
             views: view::ViewCache::default(),
+            verifications: Default::default(),
+            next_prune_ms: Mutex::default(),
+            closed_behind: Mutex::default(),
         }))
     }
 
-    /// Returns true if this replica has changes to back up. Such a replica does not hibernate automatically.
-    pub(crate) fn is_behind(&self, hosted: &HostedCluster) -> bool {
-        self.store.is_some()
+    /// Returns the health of the backups of the clusters that `cell` leads. It does no I/O.
+    pub(crate) fn status(&self, cell: &CellState) -> BackupStatus {
+        if !self.is_enabled() {
+            return BackupStatus::default();
+        }
+        let mut status = BackupStatus { enabled: true, ..BackupStatus::default() };
+        let mut count = |failing: bool, behind_since: Option<Instant>| {
+            status.failing_clusters += u64::from(failing);
+            let lag_seconds = behind_since.map_or(0, |since| since.elapsed().as_secs());
+            status.max_lag_seconds = status.max_lag_seconds.max(lag_seconds);
+        };
+        for hosted in cell.replicas.open_clusters().iter().filter(|hosted| is_leader(hosted)) {
+            let schedule = hosted.backup.schedule.lock();
+            count(schedule.failing, schedule.behind_since);
+        }
+        let closed_behind = self.closed_behind.lock().clone();
+        for (_, since) in closed_behind.into_iter().filter(|(id, _)| cell.is_hibernated(*id)) {
+            count(true, Some(since));
+        }
+        status
+    }
+
+    fn is_enabled(&self) -> bool {
+        !matches!(*self.destination.read(), DestinationState::Disabled)
+    }
+
+    fn destination(&self) -> Result<Arc<Destination>, RestoreError> {
+        match self.destination.read().clone() {
+            DestinationState::Ready(destination) => Ok(destination),
+            DestinationState::Disabled => Err(RestoreError::Disabled),
+            DestinationState::Unavailable(reason) => {
+                Err(BackupError::Unreachable(std::io::Error::other(reason)).into())
+            }
+        }
+    }
+
+    fn destination_id(&self) -> Option<DestinationId> {
+        self.destination().ok().map(|destination| destination.id)
+    }
+
+    /// Returns true if this replica has changes to back up.
+    fn is_behind(&self, hosted: &HostedCluster) -> bool {
+        self.is_enabled()
             && is_leader(hosted)
-            && hosted.backup.backlog.collect(hosted.group().space()).is_some()
+            && (hosted.backup.backlog.collect(hosted.group().space()).is_some()
+                || self
+                    .destination_id()
+                    .is_some_and(|id| hosted.backup.schedule.lock().flushed_to != Some(id)))
+    }
+
+    /// Returns true if the cluster should not hibernate automatically yet, because a flush is pending.
+    pub(crate) fn delays_hibernation(&self, hosted: &HostedCluster) -> bool {
+        let behind_since = hosted.backup.schedule.lock().behind_since;
+        self.is_behind(hosted) && behind_since.is_none_or(|since| since.elapsed() < MAX_HIBERNATION_DELAY)
     }
 
     /// Attempts a final flush before a cluster closes. Changes that it misses are backed up when the cluster
     /// next opens.
-    pub(crate) async fn flush_before_closing(&self, hosted: &HostedCluster) {
-        if self.is_behind(hosted)
-            && !matches!(timeout(STOP_TIMEOUT, self.flush_once(hosted)).await, Ok(Ok(())))
+    ///
+    /// Returns the destination that has all changes, if there is one. A follower relies on its leader.
+    pub(crate) async fn flush_before_closing(&self, hosted: &HostedCluster) -> Option<DestinationId> {
+        let destination = self.destination_id();
+        if !self.is_behind(hosted)
+            || matches!(timeout(CLOSING_FLUSH_TIMEOUT, self.flush_once(hosted)).await, Ok(Ok(())))
         {
-            tracing::warn!(tenant = %hosted.id(), "failed to back up the latest changes before closing the cluster");
+            self.closed_behind.lock().remove(&hosted.id());
+            return destination;
         }
+        tracing::warn!(tenant = %hosted.id(), "failed to back up the latest changes before closing the cluster");
+        let behind_since = hosted.backup.schedule.lock().behind_since.unwrap_or_else(Instant::now);
+        self.closed_behind.lock().entry(hosted.id()).or_insert(behind_since);
+        None
     }
 
-    /// Reloads the ID of the newest key. A cell without clusters must do this too, for clusters assigned to
-    /// it later.
+    /// Moves what protects the backups on this cell to the newest key-encryption key: it rewraps the saved
+    /// secrets of the fleet, or reloads the cell's own backup key. A cell without clusters must do this too,
+    /// for clusters assigned to it later.
     pub(crate) async fn refresh_keys(&self) -> Result<(), RestoreError> {
-        match self.run_blocking(&self.flushes, BackupStore::refresh_keys).await {
-            Err(RestoreError::Disabled) => Ok(()),
-            outcome => outcome,
-        }
+        let Some((_, secrets)) = self.fleet.clone() else {
+            return self.run_blocking(&self.flushes, BackupStore::refresh_keys).await;
+        };
+        let rewrapped = tokio::task::spawn_blocking(move || secrets.rewrap()).await;
+        Ok(rewrapped.map_err(|_| RestoreError::Interrupted)?.map_err(BackupError::KeyService)?)
     }
 
     /// Rewraps the backup keys of `clusters` with the newest key. Returns one message for each failure.
     pub(crate) async fn rewrap(&self, clusters: &[ClusterId]) -> Vec<String> {
         let mut problems = Vec::new();
-        for &id in clusters.iter().filter(|_| self.store.is_some()) {
+        // The fleet's backup key does not depend on any cell's key-encryption key.
+        for &id in clusters.iter().filter(|_| self.fleet.is_none()) {
             let rewrap = move |store: &BackupStore| store.rewrap(id);
             let mut outcome = self.run_blocking(&self.flushes, rewrap).await;
             if matches!(outcome, Err(RestoreError::Backup(BackupError::Conflict))) {
@@ -259,17 +376,31 @@ impl BackupService {
     }
 
     async fn flush_once(&self, hosted: &HostedCluster) -> Result<(), RestoreError> {
-        let flush_allowed = hosted.backup.flush_allowed.clone().lock_owned().await;
-        if !*flush_allowed {
-            return Err(RestoreError::Interrupted);
+        let flush = async {
+            let flush_guard = hosted.backup.flush_lock.clone().lock_owned().await;
+            // If the destination changes from here on, the next poll sees the old ID and flushes again.
+            let destination = self.destination_id();
+            let (id, space) = (hosted.id(), hosted.group().space().clone());
+            let (backup_state, clock) = (hosted.backup.clone(), self.clock.clone());
+            let flushed = self.run_blocking(&self.flushes, move |store| {
+                let _flush_guard = flush_guard;
+                store.flush(id, &backup_state.backlog, &space, clock.now().as_millisecond())?;
+                backup_state.schedule.lock().flushed_to = destination;
+                Ok(())
+            });
+            let outcome = flushed.await;
+            // Even a failed flush may have left objects to prune.
+            self.next_prune_ms.lock().remove(&id);
+            if outcome.is_ok() {
+                self.closed_behind.lock().remove(&id);
+            }
+            outcome
+        };
+        tokio::select! {
+            biased;
+            () = hosted.backup.closed.cancelled() => Err(RestoreError::Interrupted),
+            outcome = flush => outcome,
         }
-        let (id, space) = (hosted.id(), hosted.group().space().clone());
-        let (backup_state, clock) = (hosted.backup.clone(), self.clock.clone());
-        self.run_blocking(&self.flushes, move |store| {
-            let _flush_guard = flush_allowed;
-            store.flush(id, &backup_state.backlog, &space, clock.now().as_millisecond()).map(drop)
-        })
-        .await
     }
 
     /// Backs up every acknowledged write. Without a quorum it backs up the writes that this replica has,
@@ -316,14 +447,17 @@ impl BackupService {
         self.run_blocking(&self.reads, move |store| store.read(id, point)).await
     }
 
-    /// Runs `work` on a blocking thread while holding one of `permits`.
+    /// Runs `work` on a blocking thread while holding one of `permits`. Dropping the future cancels the
+    /// thread's requests to a bucket.
     async fn run_blocking<T: Send + 'static>(
         &self,
         permits: &Arc<Semaphore>,
         work: impl FnOnce(&BackupStore) -> Result<T, BackupError> + Send + 'static,
     ) -> Result<T, RestoreError> {
-        let store = self.store.clone().ok_or(RestoreError::Disabled)?;
         let permit = permits.clone().acquire_owned().await;
+        let cancel = CancellationToken::new();
+        let store = self.destination()?.store(cancel.clone());
+        let _cancel_on_drop = cancel.drop_guard();
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             work(&store)
@@ -334,52 +468,57 @@ impl BackupService {
 
 /// Flushes backups that are due and resumes restores that an earlier leader left unfinished. Never returns.
 pub(crate) async fn run(shared: Arc<CellState>) {
-    if shared.backups.store.is_none() {
-        return abandon_leftover_restores(&shared).await;
+    let backups = &shared.backups;
+    if let Some((link, secrets)) = backups.fleet.clone() {
+        shared.tasks.spawn(destination::follow(backups.clone(), link, secrets));
     }
-    shared.tasks.spawn(prune(shared.clone()));
+    shared.tasks.spawn(maintenance::prune(shared.clone()));
+    shared.tasks.spawn(maintenance::wake_clusters_without_backup(shared.clone()));
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let now = Instant::now();
-        let open_clusters = shared.replicas.open_clusters();
-        for hosted in open_clusters.into_iter().filter(|hosted| claim_if_due(hosted, now)) {
-            shared.tasks.spawn(resume_and_flush(shared.backups.clone(), hosted));
+        backups.views.expire(now);
+        if !backups.is_enabled() {
+            abandon_leftover_restores(&shared).await;
+            tokio::time::sleep(FLUSH_DELAY).await;
+            continue;
         }
-        shared.backups.views.expire(now);
+        let (open_clusters, destination) = (shared.replicas.open_clusters(), backups.destination_id());
+        for hosted in open_clusters.into_iter().filter(|hosted| claim_if_due(hosted, destination, now)) {
+            shared.tasks.spawn(resume_and_flush(backups.clone(), hosted));
+        }
     }
 }
 
 /// Handles restores left over from a time when this cell had backups enabled. They keep failing until they
 /// are abandoned.
 async fn abandon_leftover_restores(shared: &CellState) {
-    loop {
-        tokio::time::sleep(FLUSH_DELAY).await;
-        let led_clusters: Vec<_> =
-            shared.replicas.open_clusters().into_iter().filter(|hosted| is_leader(hosted)).collect();
-        for hosted in led_clusters {
-            if let Err(error) = restore::resume(&shared.backups, &hosted).await {
-                tracing::warn!(
-                    tenant = %hosted.id(),
-                    error = %base_error::chain(&error),
-                    "failed to finish restore"
-                );
-            }
+    let led_clusters: Vec<_> =
+        shared.replicas.open_clusters().into_iter().filter(|hosted| is_leader(hosted)).collect();
+    for hosted in led_clusters {
+        if let Err(error) = restore::resume(&shared.backups, &hosted).await {
+            tracing::warn!(tenant = %hosted.id(), error = %base_error::chain(&error), "failed to finish restore");
         }
     }
 }
 
 /// Returns true if this replica should flush the cluster's backup now. In that case it marks the schedule as
 /// busy, and the caller must run `resume_and_flush`.
-fn claim_if_due(hosted: &HostedCluster, now: Instant) -> bool {
+fn claim_if_due(hosted: &HostedCluster, destination: Option<DestinationId>, now: Instant) -> bool {
     let (backup_state, space) = (&hosted.backup, hosted.group().space());
     let mut schedule = backup_state.schedule.lock();
     if !is_leader(hosted) {
         backup_state.backlog.release();
+        schedule.behind_since = None;
         return false;
     }
     // While the object store is unavailable, the event ring buffers are the only buffer. Collecting backlogs
     // for all clusters would use too much memory.
     let pending_bytes = if schedule.failing { Some(0) } else { backup_state.backlog.collect(space) };
+    // A new destination needs a flush even if nothing has changed.
+    let is_moved = destination.is_some() && schedule.flushed_to != destination;
+    let pending_bytes = pending_bytes.or(is_moved.then_some(0));
+    schedule.behind_since = pending_bytes.map(|_| schedule.behind_since.unwrap_or(now));
     let has_interrupted_restore = backup_state.gate.has_interrupted_job(space);
     if pending_bytes.is_none() && !has_interrupted_restore {
         schedule.pending_since = None;
@@ -411,23 +550,11 @@ async fn resume_and_flush(backups: Arc<BackupService>, hosted: Arc<HostedCluster
             );
         }
     }
-    (schedule.busy, schedule.failing) = (false, outcome.is_err());
-}
-
-/// Applies the retention policy to the backups of this cell's clusters, without waking them.
-async fn prune(shared: Arc<CellState>) {
-    let backups = &shared.backups;
-    loop {
-        tokio::time::sleep(PRUNE_INTERVAL).await;
-        for id in shared.host.tenants() {
-            let now_ms = shared.clock.now().as_millisecond();
-            if let Err(error) =
-                backups.run_blocking(&backups.flushes, move |store| store.prune(id, now_ms)).await
-            {
-                tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to prune backup");
-            }
-        }
+    if outcome.is_ok() {
+        // Only the changes since the start of this flush are left.
+        schedule.behind_since = schedule.pending_since;
     }
+    (schedule.busy, schedule.failing) = (false, outcome.is_err());
 }
 
 fn is_leader(hosted: &HostedCluster) -> bool {

@@ -1,0 +1,158 @@
+//! Decides where this cell stores backups: in its own configured directory, or else where the fleet's
+//! settings say.
+//!
+//! The fleet's settings and secrets arrive with heartbeats and may change at any time ([`follow`]).
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleet_member::FleetLink;
+use fleet_model::fleet::{BackupSettings, FleetSecrets};
+use store_backup::{BackupStore, Bucket, DirectoryStore, ObjectStore, RetentionPolicy};
+use store_raft::{FixedKey, KeyProvider};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::secrets::SecretsFile;
+use super::{BackupConfig, BackupService, RESERVE_BYTES};
+
+/// Default limit on one cluster's backup: sixteen times the default storage quota.
+const DEFAULT_MAX_BYTES_PER_CLUSTER: u64 = 8 << 30;
+/// Delay before another attempt to use or save the secrets. The key service or the disk may have recovered.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Identifies a location of backups across restarts, so that a cell notices when the location changes.
+pub(crate) type DestinationId = u32;
+
+#[derive(Clone)]
+pub(super) enum DestinationState {
+    Disabled,
+    /// Backups are configured but unusable for the given reason. They fail as if the store were unreachable.
+    Unavailable(String),
+    Ready(Arc<Destination>),
+}
+
+/// An object store for backups, with their key and retention.
+pub(super) struct Destination {
+    pub(super) id: DestinationId,
+    backend: Backend,
+    key_provider: Arc<dyn KeyProvider>,
+    retention: RetentionPolicy,
+}
+
+enum Backend {
+    Directory(Arc<DirectoryStore>),
+    Bucket(Bucket),
+}
+
+impl Destination {
+    pub(super) fn local(config: &BackupConfig, key_provider: Arc<dyn KeyProvider>) -> Destination {
+        Destination {
+            id: destination_id(&config.directory.to_string_lossy()),
+            backend: Backend::Directory(Arc::new(DirectoryStore::new(&config.directory, RESERVE_BYTES))),
+            key_provider,
+            retention: retention_policy(config.retention_seconds, None),
+        }
+    }
+
+    /// Opens the fleet's store. It sends no request, but blocks to load the system's root certificates.
+    fn of_fleet(settings: &BackupSettings, secrets: &FleetSecrets) -> io::Result<Destination> {
+        let backend = match base_object_store::directory_of(&settings.url) {
+            Some(directory) => Backend::Directory(Arc::new(DirectoryStore::new(directory, RESERVE_BYTES))),
+            None => {
+                let mut options = settings.options.clone();
+                options.extend(secrets.backup_credentials.clone());
+                let client = base_object_store::open(&settings.url, &options).map_err(io::Error::other)?;
+                Backend::Bucket(Bucket::new(client, Handle::current()))
+            }
+        };
+        // The same URL names another bucket on another server or account.
+        let servers = settings
+            .options
+            .iter()
+            .filter(|(key, _)| key.ends_with("endpoint") || key.ends_with("account_name"));
+        let location =
+            servers.fold(settings.url.clone(), |location, (_, server)| format!("{location} {server}"));
+        Ok(Destination {
+            id: destination_id(&location),
+            backend,
+            key_provider: Arc::new(FixedKey::from_hex("the fleet's backup secrets", &secrets.backup_key)?),
+            retention: retention_policy(settings.retention_seconds, settings.max_bytes_per_cluster),
+        })
+    }
+
+    /// Returns the backups for one operation. Its requests to a bucket end when `cancel` is canceled.
+    pub(super) fn store(&self, cancel: CancellationToken) -> BackupStore {
+        let objects: Arc<dyn ObjectStore> = match &self.backend {
+            Backend::Directory(directory) => directory.clone(),
+            Backend::Bucket(bucket) => Arc::new(bucket.store(cancel)),
+        };
+        BackupStore::new(objects, self.key_provider.clone(), self.retention)
+    }
+}
+
+fn destination_id(location: &str) -> DestinationId {
+    Uuid::new_v5(&Uuid::NAMESPACE_URL, location.as_bytes()).as_fields().0
+}
+
+fn retention_policy(seconds: u64, max_bytes: Option<u64>) -> RetentionPolicy {
+    let age_ms = i64::try_from(seconds).unwrap_or(i64::MAX).saturating_mul(1000);
+    RetentionPolicy { age_ms, bytes: max_bytes.unwrap_or(DEFAULT_MAX_BYTES_PER_CLUSTER) }
+}
+
+/// Keeps the destination of `backups` equal to the fleet's settings. Never returns.
+pub(super) async fn follow(backups: Arc<BackupService>, mut link: FleetLink, file: Arc<SecretsFile>) {
+    let (mut applied, mut last_problem) = (None, None);
+    loop {
+        let settings = link.settings.borrow_and_update().backup.clone();
+        let received =
+            link.secrets.borrow_and_update().clone().filter(|secrets| !secrets.backup_key.is_empty());
+        let desired = Some((settings.clone(), received.clone()));
+        if applied != desired || last_problem.is_some() {
+            let file = file.clone();
+            let task = tokio::task::spawn_blocking(move || resolve(settings, received, &file));
+            let Ok((state, problem)) = task.await else { return };
+            if let Some(error) = problem.as_ref().filter(|_| problem != last_problem) {
+                tracing::warn!(error, "failed to apply the fleet's backup settings; retrying");
+            }
+            *backups.destination.write() = state;
+            (applied, last_problem) = (desired, problem);
+        }
+        tokio::select! {
+            () = changed(&mut link.settings) => {}
+            () = changed(&mut link.secrets) => {}
+            () = tokio::time::sleep(RETRY_INTERVAL), if last_problem.is_some() => {}
+        }
+    }
+}
+
+/// Returns the state for `settings`, and the problem that calls for a retry, if any. Secrets that were
+/// `received` from a manager replace the saved ones. Blocks.
+fn resolve(
+    settings: Option<BackupSettings>,
+    received: Option<FleetSecrets>,
+    file: &SecretsFile,
+) -> (DestinationState, Option<String>) {
+    let Some(settings) = settings else { return (DestinationState::Disabled, None) };
+    let describe = |error: io::Error| base_error::chain(&error).to_string();
+    // A failure to save does not stop backups: the secrets are in memory until the process ends.
+    let save_problem = received.as_ref().and_then(|secrets| file.save(secrets).err()).map(describe);
+    let opened = received.map_or_else(|| file.load(), |secrets| Ok(Some(secrets))).and_then(|secrets| {
+        let secrets = secrets.ok_or_else(|| io::Error::other("no manager has sent the backup key yet"))?;
+        Destination::of_fleet(&settings, &secrets)
+    });
+    match opened.map_err(describe) {
+        Ok(destination) => (DestinationState::Ready(Arc::new(destination)), save_problem),
+        Err(reason) => (DestinationState::Unavailable(reason.clone()), Some(reason)),
+    }
+}
+
+/// Waits for a new value. Never returns if the sender is gone.
+async fn changed<T>(receiver: &mut watch::Receiver<T>) {
+    if receiver.changed().await.is_err() {
+        std::future::pending().await
+    }
+}

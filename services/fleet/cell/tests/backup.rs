@@ -1,0 +1,323 @@
+//! Tests backups in a real S3 server, and the recovery of a cluster from them.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use base_clock::SystemClock;
+use base_ids::{CellId, ClusterId};
+use base_net::pki::Ca;
+use base_net::tasks::TaskGroup;
+use dev_testkit::{ApiClient, Kubeconfig, S3Server};
+use fleet_cell::Cell;
+use fleet_member::FleetLink;
+use fleet_model::fleet::{BackupSettings, FleetRole, FleetSecrets, FleetSettings};
+use fleet_rpc::cell_client::CellClient;
+use fleet_rpc::{
+    AssignClusterRequest, Assignment, DestroyBackupRequest, IssueCredentialRequest, ListRestorePointsRequest,
+    Replica, StoreRequest, VerifyRestorePointRequest,
+};
+use futures::future::join_all;
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::{cell_config, identity, member_id};
+
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+/// The part of a fleet that outlives its cells: the CA, the settings, the secrets and the bucket.
+struct BackupFleet {
+    ca: Ca,
+    s3: S3Server,
+    settings: watch::Sender<FleetSettings>,
+    secrets: watch::Sender<Option<FleetSecrets>>,
+    cluster: ClusterId,
+}
+
+struct RunningCell {
+    id: CellId,
+    cell: Cell,
+    rpc: CellClient<Channel>,
+    tasks: TaskGroup,
+}
+
+impl BackupFleet {
+    /// Returns a fleet that has not enabled backups yet.
+    fn new(s3: S3Server) -> BackupFleet {
+        base_net::tls::install_crypto_provider();
+        let (settings, secrets) = (watch::Sender::default(), watch::Sender::default());
+        BackupFleet {
+            ca: Ca::generate("fleet").unwrap(),
+            s3,
+            settings,
+            secrets,
+            cluster: ClusterId::generate(),
+        }
+    }
+
+    fn enable_backups(&self, url: String) {
+        let backup = BackupSettings {
+            url,
+            options: self.s3.options(),
+            retention_seconds: 3600,
+            max_bytes_per_cluster: None,
+        };
+        self.settings.send_modify(|settings| settings.backup = Some(backup));
+        let secrets = FleetSecrets { backup_key: "ab".repeat(32), backup_credentials: self.s3.credentials() };
+        self.secrets.send_replace(Some(secrets));
+    }
+
+    async fn start_cell(&self, id: CellId, parent_dir: &Path) -> RunningCell {
+        let mut link = FleetLink::fixed(identity(&self.ca, FleetRole::Cell, id), FleetSettings::default());
+        (link.settings, link.secrets) = (self.settings.subscribe(), self.secrets.subscribe());
+        let (config, tasks) = (cell_config(id, &parent_dir.join(id.to_string())), TaskGroup::new());
+        let cell = Cell::start(config, link, SystemClock::shared(), &tasks).await.unwrap();
+        let manager = identity(&self.ca, FleetRole::Manager, CellId::generate());
+        let server_name = fleet_pki::server_name(FleetRole::Cell, member_id(id));
+        let channel = manager.channel(&cell.rpc_address.to_string(), &server_name, |endpoint| endpoint);
+        RunningCell { id, cell, rpc: CellClient::new(channel.unwrap()), tasks }
+    }
+
+    fn assignment(&self, cells: &[RunningCell]) -> Assignment {
+        let replica = |cell: &RunningCell| Replica {
+            cell_id: cell.id.to_string(),
+            cell_address: cell.cell.rpc_address.to_string(),
+            ..Replica::default()
+        };
+        Assignment {
+            cluster_id: self.cluster.to_string(),
+            name: "demo".to_owned(),
+            organization: "acme".to_owned(),
+            kubernetes_version: "v1.36.0".to_owned(),
+            server_name: fleet_model::server_name(&self.cluster),
+            replicas: cells.iter().map(replica).collect(),
+            founding: true,
+            generation: 1,
+            ..Assignment::default()
+        }
+    }
+
+    /// Returns the CA certificate that each cell reports for the recovered cluster.
+    async fn recover(&self, cells: &[RunningCell]) -> Result<Vec<String>, Status> {
+        let assignment = Assignment { recover_from_backup: true, ..self.assignment(cells) };
+        join_all(cells.iter().map(|cell| cell.assign(assignment.clone()))).await.into_iter().collect()
+    }
+
+    async fn kubeconfig(&self, cell: &RunningCell) -> Kubeconfig {
+        let request = IssueCredentialRequest {
+            cluster_id: self.cluster.to_string(),
+            user: "admin".to_owned(),
+            groups: vec!["system:masters".to_owned()],
+            lifetime_seconds: 3600,
+            issued_unix_ms: 0,
+        };
+        let issued = cell.rpc.clone().issue_credential(request).await.unwrap().into_inner();
+        Kubeconfig {
+            address: cell.cell.api_address,
+            server_name: fleet_model::server_name(&self.cluster),
+            ca_pem: issued.ca_pem,
+            cert_pem: issued.cert_pem,
+            key_pem: issued.key_pem,
+        }
+    }
+
+    /// Returns the first and last revision of each restorable window.
+    async fn windows(&self, cell: &RunningCell) -> Result<Vec<(u64, u64)>, Status> {
+        let request = ListRestorePointsRequest { cluster_id: self.cluster.to_string() };
+        let windows = cell.rpc.clone().list_restore_points(request).await?.into_inner().windows;
+        Ok(windows
+            .iter()
+            .map(|window| (window.first.unwrap().revision, window.last.unwrap().revision))
+            .collect())
+    }
+
+    async fn wait_for_backup(&self, cell: &RunningCell, revision: u64) {
+        eventually("the backup", async || {
+            self.windows(cell).await.ok()?.last().filter(|(_, last)| *last >= revision).copied()
+        })
+        .await;
+    }
+
+    async fn verify(&self, cell: &RunningCell) -> Result<u64, Status> {
+        let cluster_id = self.cluster.to_string();
+        let request = VerifyRestorePointRequest { cluster_id, for_recovery: true, ..Default::default() };
+        Ok(cell.rpc.clone().verify_restore_point(request).await?.into_inner().revision)
+    }
+
+    /// Sets the key quota if one is given, and returns it.
+    async fn key_quota(&self, cell: &RunningCell, quota_keys: Option<u64>) -> u64 {
+        let request = StoreRequest { cluster_id: self.cluster.to_string(), quota_bytes: None, quota_keys };
+        cell.rpc.clone().store(request).await.unwrap().into_inner().keys.unwrap().quota
+    }
+}
+
+impl RunningCell {
+    async fn assign(&self, assignment: Assignment) -> Result<String, Status> {
+        let request = AssignClusterRequest { assignment: Some(assignment) };
+        Ok(self.rpc.clone().assign_cluster(request).await?.into_inner().ca_pem)
+    }
+
+    fn api(&self, kubeconfig: &Kubeconfig) -> ApiClient {
+        ApiClient::new(&Kubeconfig { address: self.cell.api_address, ..kubeconfig.clone() }).unwrap()
+    }
+
+    async fn stop(self) {
+        self.cell.stop().await;
+        assert!(self.tasks.stop(Duration::from_secs(10)).await);
+    }
+}
+
+fn start_s3() -> S3Server {
+    S3Server::start([127, 0, 0, 1].into(), &[]).unwrap()
+}
+
+async fn eventually<T>(description: &str, attempt: impl AsyncFn() -> Option<T>) -> T {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        if let Some(value) = attempt().await {
+            return value;
+        }
+        assert!(Instant::now() < deadline, "timed out waiting for {description}");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+fn revision(object: &Value) -> u64 {
+    object["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap()
+}
+
+async fn create(api: &ApiClient, name: &str) -> Value {
+    api.create(CONFIG_MAPS, &json!({"metadata": {"name": name}})).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_cluster_returns_with_its_identity() {
+    let (fleet, dir) = (BackupFleet::new(start_s3()), tempfile::tempdir().unwrap());
+    fleet.enable_backups(fleet.s3.url());
+    let mut cells = vec![fleet.start_cell(CellId::generate(), dir.path()).await];
+    let refusal = eventually("the settings", async || {
+        fleet.recover(&cells).await.err().filter(|status| status.code() != Code::Aborted)
+    });
+    assert_eq!(refusal.await.code(), Code::OutOfRange, "there is no backup yet");
+    cells[0].assign(fleet.assignment(&cells)).await.unwrap();
+    let kubeconfig = fleet.kubeconfig(&cells[0]).await;
+    let api = cells[0].api(&kubeconfig);
+    let accounts = "/api/v1/namespaces/default/serviceaccounts";
+    api.create(accounts, &json!({"metadata": {"name": "robot"}})).await.unwrap();
+    let token = api.create(&format!("{accounts}/robot/token"), &json!({"spec": {}})).await.unwrap();
+    fleet.key_quota(&cells[0], Some(12_345)).await;
+    let mut objects = vec![create(&api, "original").await];
+
+    for replicas in [3, 1] {
+        let last_revision = revision(objects.last().unwrap());
+        fleet.wait_for_backup(&cells[0], last_revision).await;
+        join_all(cells.into_iter().map(RunningCell::stop)).await;
+        cells = join_all((0..replicas).map(|_| fleet.start_cell(CellId::generate(), dir.path()))).await;
+        let ca_pems = eventually("the recovery", async || fleet.recover(&cells).await.ok()).await;
+        assert_eq!(ca_pems, vec![kubeconfig.ca_pem.clone(); replicas]);
+        for cell in &cells {
+            let api = cell.api(&kubeconfig);
+            for object in &objects {
+                let path = format!("{CONFIG_MAPS}/{}", object["metadata"]["name"].as_str().unwrap());
+                assert_eq!(&api.get(&path).await.unwrap(), object);
+            }
+            let watch = api.request(
+                Method::GET,
+                &format!("{CONFIG_MAPS}?watch=1&resourceVersion={}", last_revision + 500),
+            );
+            let events = watch.send().await.unwrap().text().await.unwrap();
+            assert!(events.contains(r#""code":410"#), "{events}");
+            let anonymous =
+                ApiClient::anonymous(&Kubeconfig { address: cell.cell.api_address, ..kubeconfig.clone() });
+            let request = anonymous.unwrap().request(Method::GET, "/api");
+            let response =
+                request.bearer_auth(token["status"]["token"].as_str().unwrap()).send().await.unwrap();
+            assert_eq!(response.status(), 200, "the service account token is valid");
+        }
+        assert_eq!(fleet.key_quota(&cells[0], None).await, 12_345);
+        objects.push(create(&cells[replicas - 1].api(&kubeconfig), &format!("on-{replicas}")).await);
+        assert!(revision(objects.last().unwrap()) > last_revision + 1_000_000_000);
+        fleet.recover(&cells).await.expect("a repeated request changes nothing");
+    }
+
+    // The recovered replica survives a restart, and backs up without a manager to send the secrets again.
+    let (id, cell) = (cells[0].id, cells.remove(0));
+    cell.stop().await;
+    fleet.secrets.send_replace(None);
+    let cell = fleet.start_cell(id, dir.path()).await;
+    let api = cell.api(&kubeconfig);
+    assert_eq!(api.get(&format!("{CONFIG_MAPS}/on-1")).await.unwrap(), objects[2]);
+    let last_revision = revision(&create(&api, "last").await);
+    assert!(fleet.verify(&cell).await.unwrap() >= last_revision);
+    assert_eq!(fleet.windows(&cell).await.unwrap().len(), 3, "each recovery keeps the earlier points");
+    let history = format!("/history/{}{CONFIG_MAPS}/original", revision(&objects[0]));
+    assert_eq!(api.get(&history).await.unwrap(), objects[0]);
+    cell.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backups_follow_the_settings_and_an_outage_blocks_nothing() {
+    let (mut fleet, dir) = (BackupFleet::new(start_s3()), tempfile::tempdir().unwrap());
+    let cells = [fleet.start_cell(CellId::generate(), dir.path()).await];
+    let (cell, assignment) = (&cells[0], fleet.assignment(&cells));
+    let set_hibernated = async |generation, hibernated: bool| {
+        let hibernated = hibernated.then(String::new);
+        cell.assign(Assignment { generation, hibernated, ..assignment.clone() }).await.unwrap();
+    };
+    set_hibernated(1, false).await;
+    let kubeconfig = fleet.kubeconfig(cell).await;
+    let first_revision = revision(&create(&cell.api(&kubeconfig), "first").await);
+    assert_eq!(fleet.verify(cell).await.unwrap_err().code(), Code::Unimplemented);
+
+    // A cluster that hibernated without a backup gets one.
+    set_hibernated(2, true).await;
+    fleet.enable_backups(fleet.s3.url());
+    fleet.wait_for_backup(cell, first_revision).await;
+
+    // An open cluster moves to a new location without a write.
+    set_hibernated(3, false).await;
+    fleet.verify(cell).await.unwrap();
+    fleet.enable_backups(format!("{}/moved", fleet.s3.url()));
+    let moved_manifest = format!("PUT /backups/fleet/moved/{}/manifest", fleet.cluster);
+    eventually("the move", async || fleet.s3.requests().contains(&moved_manifest).then_some(())).await;
+    fleet.wait_for_backup(cell, first_revision).await;
+
+    fleet.s3.pause().unwrap();
+    let started = Instant::now();
+    create(&cell.api(&kubeconfig), "during-outage").await;
+    set_hibernated(4, true).await;
+    set_hibernated(5, false).await;
+    let last_revision = revision(&create(&cell.api(&kubeconfig), "after-wake").await);
+    let [cell] = cells;
+    let id = cell.id;
+    cell.stop().await;
+    assert!(started.elapsed() < Duration::from_secs(25), "one request alone takes 30 s to time out");
+
+    fleet.s3.resume().unwrap();
+    let cells = [fleet.start_cell(id, dir.path()).await];
+    fleet.wait_for_backup(&cells[0], last_revision).await;
+
+    fleet.s3.stop();
+    let request = DestroyBackupRequest { cluster_id: fleet.cluster.to_string() };
+    assert_eq!(cells[0].rpc.clone().destroy_backup(request).await.unwrap_err().code(), Code::Aborted);
+    fleet.cluster = ClusterId::generate();
+    assert_eq!(fleet.recover(&cells).await.unwrap_err().code(), Code::Aborted, "unreachable is not absent");
+    join_all(cells.map(RunningCell::stop)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_ignores_conditions_gets_no_backup() {
+    let (fleet, dir) =
+        (BackupFleet::new(S3Server::start_ignoring("If-Match").unwrap()), tempfile::tempdir().unwrap());
+    fleet.enable_backups(fleet.s3.url());
+    let cells = [fleet.start_cell(CellId::generate(), dir.path()).await];
+    cells[0].assign(fleet.assignment(&cells)).await.unwrap();
+    let is_refusal =
+        |status: &Status| status.message() == "the backup store does not support conditional writes";
+    eventually("the refusal", async || fleet.verify(&cells[0]).await.err().filter(is_refusal)).await;
+    let prefix = format!("PUT /backups/fleet/{}", fleet.cluster);
+    assert!(!fleet.s3.requests().iter().any(|request| request.starts_with(&prefix)));
+    join_all(cells.map(RunningCell::stop)).await;
+}
