@@ -221,7 +221,7 @@ async fn deleting_a_cluster_on_a_lost_cell_lists_leftovers_in_the_receipt() -> R
         Ok(client.cells().await?.iter().any(|cell| !cell.reachable))
     })
     .await?;
-    run(&fleet, "cluster delete blue --org acme --wait=false")?;
+    run(&fleet, "cluster delete blue --org acme --purge --yes --wait=false")?;
     ensure!(backup_dir.exists(), "deletion must wait for a cell that is only unreachable");
     run(&fleet, &format!("cell replace cell-{cell} --timeout 90s"))?;
     let receipts = || run(&fleet, "cluster receipts --org acme -o json");
@@ -241,11 +241,69 @@ async fn deleting_a_cluster_on_a_lost_cell_lists_leftovers_in_the_receipt() -> R
     .await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_cluster_survives_a_cell_drain_and_a_restart_and_is_recovered() -> Result<()> {
+    let mut fleet = TestFleet::start(FleetOptions { cells: 4, demo: false, ..FleetOptions::default() })?;
+    let outcome = delete_and_recover(&mut fleet).await;
+    fleet.with_diagnostics(outcome)
+}
+
+async fn delete_and_recover(fleet: &mut TestFleet) -> Result<()> {
+    let (client, cluster) = create(fleet, 3).await?;
+    let config = kubeconfig(&client, &cluster).await?;
+    ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("kept")).await?;
+    let token = run(fleet, "token create ci --role developer --org acme -o json")?;
+    let token: fleet_model::CreatedToken = serde_json::from_str(&token)?;
+    let revoked_config = kubeconfig(&fleet.client_with(&token.secret)?, &cluster).await?;
+    ApiClient::new(&revoked_config)?.get(CONFIG_MAPS).await?;
+    let cells = settled_cells(&client, &cluster).await?;
+
+    run(fleet, "cluster delete blue --org acme --yes")?;
+    for cell in &cells {
+        let (status, body) = direct_client(fleet, *cell, &config)?.call(Method::GET, CONFIG_MAPS, None).await?;
+        ensure!(status == 503 && body.to_string().contains("deleted"), "cell {cell}: {status} {body}");
+    }
+    client.delete_token(&token.token.id).await?;
+    run(fleet, &format!("cell drain cell-{} --timeout 90s", cells[0]))?;
+    eventually("the replica has left", async || Ok(!has_cluster_files(fleet, cells[0], &cluster)?)).await?;
+    fleet.stop()?;
+    fleet.restart()?;
+    ensure!(ApiClient::new(&config)?.call(Method::GET, CONFIG_MAPS, None).await.is_err(), "it still has a route");
+
+    // The name is free, so it no longer identifies one cluster.
+    run(fleet, "cluster create blue --org acme --replicas 1")?;
+    for (command, expected) in [
+        ("cluster recover blue --org acme", "under another name"),
+        ("cluster delete blue --org acme --purge --yes", "several clusters are named blue"),
+    ] {
+        let error = run(fleet, command).err().context(command)?.to_string();
+        ensure!(error.contains(expected), "{command}: {error}");
+    }
+    ensure!(run(fleet, "cluster list --deleted --org acme")?.contains(&cluster.id.to_string()));
+    ensure!(run(fleet, "cluster recover blue --org acme --name old")?.contains(&cluster.id.to_string()));
+    let api = ApiClient::new(&config)?;
+    eventually("the old kubeconfig works", async || Ok(api.get(&format!("{CONFIG_MAPS}/kept")).await.is_ok())).await?;
+    api.create(CONFIG_MAPS, &config_map("later")).await?;
+    let (status, body) = ApiClient::new(&revoked_config)?.call(Method::GET, CONFIG_MAPS, None).await?;
+    ensure!(status == 401, "{status} {body}");
+
+    // A hibernated group has no leader, but a deletion needs one.
+    run(fleet, "cluster hibernate old --org acme")?;
+    run(fleet, "cluster delete old --org acme --yes --timeout 60s")?;
+    ensure!(fleet.client()?.receipts(&cluster.organization).await?.is_empty(), "a receipt before the purge");
+    run(fleet, "cluster delete old --org acme --purge --yes --timeout 60s")?;
+    ensure!(fleet.client()?.receipt(&cluster.organization, cluster.id).await?.name.as_str() == "old");
+    for cell in 1..=4 {
+        ensure!(!has_cluster_files(fleet, cell, &cluster)?, "cell {cell} still has the cluster");
+    }
+    Ok(())
+}
+
 /// A cell that is paused with SIGSTOP until this is dropped.
-struct PausedCell(Pid);
+pub(super) struct PausedCell(Pid);
 
 impl PausedCell {
-    fn cell(fleet: &TestFleet, cell: u8) -> Result<PausedCell> {
+    pub(super) fn cell(fleet: &TestFleet, cell: u8) -> Result<PausedCell> {
         let pid = pid_of(fleet, cell)?;
         kill(pid, Signal::SIGSTOP)?;
         Ok(PausedCell(pid))
@@ -259,11 +317,11 @@ impl Drop for PausedCell {
     }
 }
 
-fn run(fleet: &TestFleet, command: &str) -> Result<String> {
+pub(super) fn run(fleet: &TestFleet, command: &str) -> Result<String> {
     fleet.roadstead(&command.split(' ').collect::<Vec<_>>())
 }
 
-async fn eventually(description: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
+pub(super) async fn eventually(description: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match condition().await {
@@ -275,7 +333,7 @@ async fn eventually(description: &str, condition: impl AsyncFn() -> Result<bool>
 }
 
 /// Waits until the cluster has no running operation, and returns the numbers of its cells.
-async fn settled_cells(client: &ManagerClient, cluster: &Cluster) -> Result<Vec<u8>> {
+pub(super) async fn settled_cells(client: &ManagerClient, cluster: &Cluster) -> Result<Vec<u8>> {
     let deadline = Instant::now() + TIMEOUT;
     let ids = loop {
         let current = client.cluster(&cluster.organization, cluster.id).await?;

@@ -3,6 +3,7 @@
 //! without a gap.
 
 mod membership;
+mod placement;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -332,7 +333,7 @@ async fn kubeconfig(client: &ManagerClient, cluster: &Cluster) -> Result<Kubecon
 }
 
 fn config_path(fleet: &TestFleet, cell: u8) -> String {
-    fleet.data().join(format!("cells/cell-{cell}/config.json")).display().to_string()
+    fleet.cell_files(cell).config_path().display().to_string()
 }
 
 fn pid_of(fleet: &TestFleet, cell: u8) -> Result<Pid> {
@@ -341,8 +342,7 @@ fn pid_of(fleet: &TestFleet, cell: u8) -> Result<Pid> {
 }
 
 fn api_address(fleet: &TestFleet, cell: u8) -> Result<SocketAddr> {
-    let config: Value = serde_json::from_str(&std::fs::read_to_string(config_path(fleet, cell))?)?;
-    Ok(config["api_listen"].as_str().context("no api_listen")?.parse()?)
+    fleet.cell_files(cell).address("api")
 }
 
 /// Returns a client that connects directly to one cell, without the gateway.

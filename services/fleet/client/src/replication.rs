@@ -1,6 +1,8 @@
 //! Endpoints for the replicas of running clusters and the cells that host them.
 
 use base_ids::Slug;
+use fleet_model::placement::explain::ClusterPlacement;
+use fleet_model::placement::rebalance::{RebalanceStatus, UpdateRebalance};
 use fleet_model::replication::{CellState, MoveReplica, ResizeCluster, UpdateCell};
 use fleet_model::{CellInfo, ClusterRef, Operation};
 
@@ -27,6 +29,25 @@ impl ManagerClient {
         request: &MoveReplica,
     ) -> Result<Operation, ClientError> {
         self.post(&format!("{}/move", cluster_path(org, cluster)), Some(request)).await
+    }
+
+    /// Returns the cells of a cluster's replicas, and the placement rule's verdict about all others. Operator only.
+    pub async fn cluster_placement(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+    ) -> Result<ClusterPlacement, ClientError> {
+        self.get(&format!("{}/placement", cluster_path(org, cluster))).await
+    }
+
+    /// Returns the state of the rebalancer, and the clusters that cannot be placed. Operator only.
+    pub async fn rebalance_status(&self) -> Result<RebalanceStatus, ClientError> {
+        self.get("/api/v1/fleet/rebalance").await
+    }
+
+    /// Pauses or resumes rebalancing. Operator only.
+    pub async fn pause_rebalance(&self, paused: bool) -> Result<RebalanceStatus, ClientError> {
+        self.patch("/api/v1/fleet/rebalance", &UpdateRebalance { paused }).await
     }
 
     /// Drains a cell, marks it as lost, or returns it to service. [`ManagerClient::cells`] shows the replicas

@@ -4,18 +4,19 @@
 //! requested, and [`balance`] decides which leaders to transfer. They take the last observed state of the
 //! fleet, read no clock and do no I/O.
 //!
-//! Not here: cells for a new cluster (`placement`), and the safe order of a change's steps (the manager and
+//! Not here: the rule that chooses a cell (`placement`), and the safe order of a change's steps (the manager and
 //! the store).
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use base_ids::{CellId, ClusterId, Slug};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Allowed difference between two cells' leader counts. A transfer restarts a cluster's controllers, which is
-/// too costly for a smaller imbalance.
+use crate::placement::{ObservedCell, ObservedCells, PlacementRule, Rejection, without};
+
+/// Allowed difference between two cells' leader counts, or a tenth if that is more. A transfer restarts a
+/// cluster's controllers, which is too costly for a smaller imbalance.
 const LEADER_SLACK: usize = 2;
 
 /// Checks that `replicas` is 1, 3 or 5. The error is a message for the API's caller.
@@ -77,26 +78,11 @@ pub struct MoveReplica {
     /// Name of the cell that currently has the replica.
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub from: Slug,
-    /// Name of the target cell, which must not have a replica of the cluster. Defaults to the least loaded
-    /// cell.
+    /// Name of the target cell, which must satisfy the placement rule. Defaults to the best ranked cell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub to: Option<Slug>,
 }
-
-/// A cell as last observed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ObservedCell {
-    pub reachable: bool,
-    /// True if the cell is draining, lost, or has been unreachable for too long.
-    pub evacuating: bool,
-    /// Number of replicas that the cell hosts. `capacity` is its maximum.
-    pub replicas: u32,
-    pub capacity: u32,
-}
-
-/// The observed state of all cells.
-pub type ObservedCells = BTreeMap<CellId, ObservedCell>;
 
 /// The cells of one cluster's replicas, by role.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -123,6 +109,30 @@ impl ClusterReplicas {
     pub fn is_settled(&self) -> bool {
         self.joining.is_empty() && self.leaving.is_empty()
     }
+
+    /// Returns true if the cluster has too few or too many replicas, has one on an evacuating cell, or breaks
+    /// the placement rule.
+    pub fn needs_change(&self, fleet: &ObservedCells) -> bool {
+        let (rule, staying) = (PlacementRule::new(fleet, self.desired), self.staying());
+        let must_move =
+            |cell: &CellId| is_evacuating(*cell, fleet) || rule.violation(*cell, &staying).is_some();
+        staying.len() != usize::from(self.desired) || staying.iter().any(must_move)
+    }
+
+    pub(crate) fn is_available(&self, cell: CellId, fleet: &ObservedCells) -> bool {
+        fleet.get(&cell).is_some_and(|cell| cell.reachable) && !self.unreadable.contains(&cell)
+    }
+
+    /// Checks that nothing about this cluster keeps `cell` from getting a replica.
+    pub(crate) fn check_unused(&self, cell: CellId) -> Result<(), Rejection> {
+        if [&self.members, &self.joining, &self.leaving].iter().any(|cells| cells.contains(&cell)) {
+            Err(Rejection::HasReplica)
+        } else if self.excluded.contains(&cell) {
+            Err(Rejection::Excluded)
+        } else {
+            Ok(())
+        }
+    }
 }
 
 /// A membership change. The `join` cells get a replica, and the `leave` cells lose theirs once the new
@@ -131,6 +141,12 @@ impl ClusterReplicas {
 pub struct MembershipChange {
     pub join: Vec<CellId>,
     pub leave: Vec<CellId>,
+}
+
+impl MembershipChange {
+    pub fn is_empty(&self) -> bool {
+        self.join.is_empty() && self.leave.is_empty()
+    }
 }
 
 /// The reason why a change cannot start now.
@@ -142,43 +158,78 @@ pub enum PlanError {
     NoQuorum,
     #[error("the cluster has no replica on the source cell")]
     NoReplicaOnSource,
-    #[error("the target cell already has a replica, or is unreachable, full or draining")]
-    UnsuitableTarget,
+    #[error("the target cell cannot take the replica: {0}")]
+    UnsuitableTarget(Rejection),
 }
 
-/// Plans the change that gives a cluster its desired number of replicas and moves them off evacuating cells.
-/// The result is empty if nothing needs to change.
+/// Plans as much as is possible now of the change that gives a cluster its desired number of replicas and
+/// moves them off evacuating cells. The result is empty if nothing needs to change.
 ///
 /// A replica with no available target stays where it is, so a drain never shrinks a cluster.
 ///
 /// # Errors
-/// [`PlanError::NoQuorum`] if most members are unavailable, and [`PlanError::NoRoom`] if there are too few
-/// cells to reach the desired number.
+/// [`PlanError::NoQuorum`] if most members are unavailable, and [`PlanError::NoRoom`] if a change is needed
+/// but no cell can take a replica.
 pub fn plan(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Result<MembershipChange, PlanError> {
     check_quorum(replicas, fleet)?;
+    let (change, cells) = plan_possible(replicas, fleet);
+    let missing = usize::from(replicas.desired).saturating_sub(cells.len());
+    let needed = missing + cells.iter().filter(|cell| is_evacuating(**cell, fleet)).count();
+    if change.is_empty() && needed > 0 { Err(PlanError::NoRoom { needed, found: 0 }) } else { Ok(change) }
+}
+
+/// Like [`plan`], for a request: the change must reach the desired number of replicas.
+///
+/// # Errors
+/// [`PlanError::NoQuorum`] if most members are unavailable, and [`PlanError::NoRoom`] if too few cells can
+/// take a replica.
+pub fn plan_resize(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Result<MembershipChange, PlanError> {
+    check_quorum(replicas, fleet)?;
+    let (change, cells) = plan_possible(replicas, fleet);
+    let (before, desired) = (replicas.staying().len(), usize::from(replicas.desired));
+    if cells.len() < desired {
+        return Err(PlanError::NoRoom { needed: desired - before, found: cells.len() - before });
+    }
+    Ok(change)
+}
+
+/// Returns the change, and the cells that have a replica after it.
+fn plan_possible(replicas: &ClusterReplicas, fleet: &ObservedCells) -> (MembershipChange, Vec<CellId>) {
+    let (rule, desired) = (PlacementRule::new(fleet, replicas.desired), usize::from(replicas.desired));
     let mut staying = replicas.staying();
     // Sort the replicas that are most worth keeping first.
     staying.sort_by_key(|id| {
-        let key = |cell: &ObservedCell| {
-            (!cell.reachable, cell.evacuating, replicas.leader != Some(*id), cell.replicas)
-        };
-        fleet.get(id).map_or((true, true, true, 0), key)
+        let load = fleet.get(id).map(|cell| cell.replicas);
+        (!replicas.is_available(*id, fleet), is_evacuating(*id, fleet), replicas.leader != Some(*id), load)
     });
-    let desired = usize::from(replicas.desired);
-    let mut leave = staying.split_off(desired.min(staying.len()));
-    let (needed, mut join) = (desired - staying.len(), free_cells(replicas, fleet));
-    let spare = join.len().checked_sub(needed).ok_or(PlanError::NoRoom { needed, found: join.len() })?;
-    let evacuating = staying.iter().rev().filter(|id| fleet.get(id).is_some_and(|cell| cell.evacuating));
-    let moving: Vec<CellId> = evacuating.take(spare).copied().collect();
-    join.truncate(needed + moving.len());
-    leave.extend(moving);
-    Ok(MembershipChange { join, leave })
+    if staying.len() > desired {
+        // Keep replicas that satisfy the rule together, unless they would have no quorum.
+        let spread = rule.spread(staying.iter().copied(), desired);
+        let mut preferred = staying.clone();
+        preferred.sort_by_key(|cell| !spread.contains(cell));
+        if has_quorum(&preferred[..desired], replicas, fleet) {
+            staying = preferred;
+        }
+    }
+    let is_unused = |cell| replicas.check_unused(cell).is_ok();
+    let mut cells: Vec<CellId> = staying.iter().copied().take(desired).collect();
+    rule.fill(&mut cells, desired, is_unused);
+    for index in (0..cells.len()).rev() {
+        if is_evacuating(cells[index], fleet)
+            && let Some(target) = rule.best(&without(&cells, cells[index]), is_unused)
+        {
+            cells[index] = target;
+        }
+    }
+    let join = cells.iter().copied().filter(|cell| !staying.contains(cell)).collect();
+    staying.retain(|cell| !cells.contains(cell));
+    (MembershipChange { join, leave: staying }, cells)
 }
 
-/// Plans moving the replica on `from` to the cell `to`, or to the least loaded cell.
+/// Plans moving the replica on `from` to the cell `to`, or to the best ranked cell.
 ///
 /// # Errors
-/// Fails if `from` has no replica, the cluster has no quorum, or there is no suitable target.
+/// Fails if `from` has no replica, the cluster has no quorum, or the placement rule allows no such target.
 pub fn plan_move(
     replicas: &ClusterReplicas,
     fleet: &ObservedCells,
@@ -189,10 +240,17 @@ pub fn plan_move(
         return Err(PlanError::NoReplicaOnSource);
     }
     check_quorum(replicas, fleet)?;
-    let target = free_cells(replicas, fleet).into_iter().find(|cell| to.is_none_or(|to| to == *cell));
-    let no_target_error =
-        if to.is_some() { PlanError::UnsuitableTarget } else { PlanError::NoRoom { needed: 1, found: 0 } };
-    Ok(MembershipChange { join: vec![target.ok_or(no_target_error)?], leave: vec![from] })
+    let (rule, others) = (PlacementRule::new(fleet, replicas.desired), without(&replicas.staying(), from));
+    let target = match to {
+        Some(to) => {
+            let verdict = replicas.check_unused(to).and_then(|()| rule.check(to, &others));
+            verdict.map(|_| to).map_err(PlanError::UnsuitableTarget)?
+        }
+        None => rule
+            .best(&others, |cell| replicas.check_unused(cell).is_ok())
+            .ok_or(PlanError::NoRoom { needed: 1, found: 0 })?,
+    };
+    Ok(MembershipChange { join: vec![target], leave: vec![from] })
 }
 
 /// A transfer of one cluster's leadership from one cell to another.
@@ -203,27 +261,25 @@ pub struct LeaderTransfer {
     pub to: CellId,
 }
 
-/// Returns the transfers that move leaders off evacuating cells and balance them across the others.
-pub fn balance(clusters: &[(ClusterId, ClusterReplicas)], fleet: &ObservedCells) -> Vec<LeaderTransfer> {
-    let eligible = fleet.iter().filter(|(_, cell)| cell.reachable && !cell.evacuating);
-    let mut leader_counts: BTreeMap<CellId, usize> = eligible.map(|(id, _)| (*id, 0)).collect();
-    let mut leaders: Vec<_> = clusters
-        .iter()
-        .filter_map(|(cluster, replicas)| Some((*cluster, replicas.leader?, replicas)))
-        .collect();
-    for (_, leader, _) in &leaders {
-        leader_counts.entry(*leader).and_modify(|count| *count += 1);
-    }
-    leaders.sort_by_key(|(_, leader, _)| Reverse(leader_counts.get(leader).copied().unwrap_or(usize::MAX)));
+/// The number of leaders on each cell that may have leaders: those that are reachable and not evacuating.
+pub type LeaderCounts = BTreeMap<CellId, usize>;
+
+/// Returns true if a cell with `source` leaders should give one to a cell with `target` leaders.
+pub fn is_leader_imbalance(source: usize, target: usize) -> bool {
+    source > target + LEADER_SLACK.max(source / 10)
+}
+
+/// Returns the transfers that move leaders of `clusters` off cells that are not in `counts`, and balance them
+/// across the others. Updates `counts` as if the transfers had succeeded.
+pub fn balance(clusters: &[(ClusterId, ClusterReplicas)], counts: &mut LeaderCounts) -> Vec<LeaderTransfer> {
     let mut transfers = Vec::new();
-    for (cluster, from, replicas) in leaders {
-        let least_loaded =
-            replicas.members.iter().filter_map(|cell| Some((*leader_counts.get(cell)?, *cell))).min();
-        let Some((fewest, to)) = least_loaded else { continue };
-        if leader_counts.get(&from).is_none_or(|source_count| *source_count > fewest + LEADER_SLACK) {
-            leader_counts.entry(from).and_modify(|count| *count -= 1);
-            leader_counts.insert(to, fewest + 1);
-            transfers.push(LeaderTransfer { cluster, from, to });
+    for (cluster, replicas) in clusters {
+        let least_loaded = replicas.members.iter().filter_map(|cell| Some((*counts.get(cell)?, *cell))).min();
+        let (Some(from), Some((fewest, to))) = (replicas.leader, least_loaded) else { continue };
+        if counts.get(&from).is_none_or(|count| is_leader_imbalance(*count, fewest)) {
+            counts.entry(from).and_modify(|count| *count -= 1);
+            counts.insert(to, fewest + 1);
+            transfers.push(LeaderTransfer { cluster: *cluster, from, to });
         }
     }
     transfers
@@ -231,46 +287,25 @@ pub fn balance(clusters: &[(ClusterId, ClusterReplicas)], fleet: &ObservedCells)
 
 /// Checks that most members are available. It skips a change in progress, because only the Raft group knows
 /// its current voters.
-fn check_quorum(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Result<(), PlanError> {
-    let available = replicas.members.iter().filter(|id| fleet.get(id).is_some_and(|cell| cell.reachable));
-    let available = available.filter(|id| !replicas.unreadable.contains(id));
-    if replicas.is_settled() && available.count() * 2 <= replicas.members.len() {
+pub(crate) fn check_quorum(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Result<(), PlanError> {
+    if replicas.is_settled() && !has_quorum(&replicas.members, replicas, fleet) {
         return Err(PlanError::NoQuorum);
     }
     Ok(())
 }
 
-/// Returns the cells that can take a replica of this cluster, least loaded first.
-fn free_cells(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Vec<CellId> {
-    let unavailable = [&replicas.members, &replicas.joining, &replicas.leaving, &replicas.excluded];
-    let mut free: Vec<(u32, CellId)> = fleet
-        .iter()
-        .filter(|(_, cell)| cell.reachable && !cell.evacuating && cell.replicas < cell.capacity)
-        .filter(|(id, _)| !unavailable.iter().any(|cells| cells.contains(id)))
-        .map(|(id, cell)| (cell.replicas, *id))
-        .collect();
-    free.sort_unstable();
-    free.into_iter().map(|(_, id)| id).collect()
+fn has_quorum(voters: &[CellId], replicas: &ClusterReplicas, fleet: &ObservedCells) -> bool {
+    voters.iter().filter(|cell| replicas.is_available(**cell, fleet)).count() * 2 > voters.len()
+}
+
+fn is_evacuating(cell: CellId, fleet: &ObservedCells) -> bool {
+    fleet.get(&cell).is_some_and(ObservedCell::is_evacuating)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn id(index: usize) -> CellId {
-        format!("00000000-0000-0000-0000-{index:012}").parse().unwrap()
-    }
-
-    /// One letter per cell: `.` healthy, `d` draining, `a` unreachable, `x` lost, `f` full.
-    fn fleet(cells: &str) -> ObservedCells {
-        let cell = |letter| ObservedCell {
-            reachable: !"ax".contains(letter),
-            evacuating: "dx".contains(letter),
-            replicas: u32::from(letter == 'f'),
-            capacity: 1,
-        };
-        cells.char_indices().map(|(index, letter)| (id(index), cell(letter))).collect()
-    }
+    use crate::placement::tests::{fleet, id};
 
     /// One letter per cell: `m` member, `M` leader, `j` joining, `l` leaving, `b` excluded, `u` unreadable
     /// member.
@@ -308,20 +343,28 @@ mod tests {
     #[test]
     fn plans_desired_replicas_on_remaining_cells() {
         for (cells, layout, desired, change) in [
-            (".....", "Mmm..", 3, "....."),
-            (".f...", "M.b..", 3, "...++"),
-            (".....", "Mmm..", 5, "...++"),
-            ("....d", "Mmm..", 5, "NoRoom { needed: 2, found: 1 }"),
-            (".....", "mmM..", 1, "--..."),
-            ("a.d..", "mmmmM", 3, "-.-.."),
-            ("d....", "Mmm..", 3, "-..+."),
-            ("d..fa", "Mmm..", 3, "....."),
-            ("a....", "mMm..", 3, "....."),
-            ("xd..f", "mMm..", 3, "-..+."),
-            ("xa...", "mmm..", 3, "NoQuorum"),
-            ("d....", "u....", 1, "NoQuorum"),
-            ("d....", "uMm..", 3, "-..+."),
-            ("...x.", "lMmj.", 3, "...-+"),
+            (". . . . .", "Mmm..", 3, "....."),
+            (". F . . .", "M.b..", 3, "...++"),
+            (". . . . .", "Mmm..", 5, "...++"),
+            (". . . . D", "Mmm..", 5, "...+."),
+            (". . . . .", "mmM..", 1, "--..."),
+            ("U . D . .", "mmmmM", 3, "-.-.."),
+            ("D . . . .", "Mmm..", 3, "-..+."),
+            ("D . . F U", "Mmm..", 3, "NoRoom { needed: 1, found: 0 }"),
+            ("U . . . .", "mMm..", 3, "....."),
+            ("X D . . F", "mMm..", 3, "-..+."),
+            ("X U . . .", "mmm..", 3, "NoQuorum"),
+            ("D . . . .", "u....", 1, "NoQuorum"),
+            ("D . . . .", "uMm..", 3, "-..+."),
+            (". . . X .", "lMmj.", 3, "...-+"),
+            ("a a b b c", "Mmmmm", 3, ".-.-."),
+            ("a a a bU cU", "Mmmmm", 3, "...--"),
+            ("a b cD a cL", "Mmm..", 3, "..-.+"),
+            ("a b cD a b", "Mmm..", 3, "NoRoom { needed: 1, found: 0 }"),
+            ("a b cX a b", "Mmm..", 3, "..-+."),
+            ("a b cU a b", "Mm...", 3, "NoRoom { needed: 1, found: 0 }"),
+            ("aD b cU a b", "Mm...", 3, "-..+."),
+            ("a b c a b", "Mm...", 3, "..+.."),
         ] {
             assert_eq!(
                 render(plan(&replicas(layout, desired), &fleet(cells))),
@@ -332,44 +375,56 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_moves_to_a_cell_that_can_take_it() {
-        for (from, to, change) in [
-            (1, None, ".-..+"),
-            (0, Some(4), "-...+"),
-            (0, Some(1), "UnsuitableTarget"),
-            (0, Some(3), "UnsuitableTarget"),
-            (4, None, "NoReplicaOnSource"),
+    fn a_resize_must_reach_the_desired_number() {
+        for (cells, desired, change) in [
+            (". . . . .", 5, "...++"),
+            (". . . . D", 5, "NoRoom { needed: 2, found: 1 }"),
+            ("a b c a a", 5, "NoRoom { needed: 2, found: 1 }"),
+            ("D . . F F", 3, "....."),
         ] {
-            assert_eq!(
-                render(plan_move(&replicas("Mmm..", 3), &fleet("...d."), id(from), to.map(id))),
-                change
-            );
+            assert_eq!(render(plan_resize(&replicas("Mmm..", desired), &fleet(cells))), change, "{cells}");
+        }
+    }
+
+    #[test]
+    fn a_replica_moves_to_a_cell_that_can_take_it() {
+        for (cells, from, to, change) in [
+            (". . . D .", 1, None, ".-..+"),
+            (". . . D .", 0, Some(4), "-...+"),
+            (". . . D .", 0, Some(1), "UnsuitableTarget(HasReplica)"),
+            (". . . D .", 0, Some(3), "UnsuitableTarget(NotActive(Draining))"),
+            (". . . D .", 4, None, "NoReplicaOnSource"),
+            ("a b c b a", 0, None, "-...+"),
+            ("a b c b a", 0, Some(3), "UnsuitableTarget(ZoneQuorum)"),
+            ("1 2 3 2 1", 0, Some(3), "UnsuitableTarget(SameHost)"),
+            ("1 2 3 2 1", 0, Some(4), "-...+"),
+        ] {
+            let planned = plan_move(&replicas("Mmm..", 3), &fleet(cells), id(from), to.map(id));
+            assert_eq!(render(planned), change, "{cells}");
         }
     }
 
     #[test]
     fn leaders_are_evened_out_and_then_left_alone() {
-        for (cells, count, expected) in [
-            ("...", 30, [11, 10, 9]),
-            ("...", 2, [2, 0, 0]),
-            ("d..", 30, [0, 15, 15]),
-            (".a.", 30, [16, 0, 14]),
-            ("ddd", 30, [30, 0, 0]),
+        for (eligible, count, expected) in [
+            (&[0, 1, 2][..], 30, [11, 10, 9]),
+            (&[0, 1, 2], 2, [2, 0, 0]),
+            (&[1, 2], 30, [0, 15, 15]),
+            (&[0, 2], 30, [16, 0, 14]),
+            (&[], 30, [30, 0, 0]),
         ] {
             let mut clusters: Vec<_> =
                 (0..count).map(|_| (ClusterId::generate(), replicas("Mmm", 3))).collect();
-            for transfer in balance(&clusters, &fleet(cells)) {
+            let mut counts: LeaderCounts =
+                eligible.iter().map(|index| (id(*index), if *index == 0 { count } else { 0 })).collect();
+            for transfer in balance(&clusters, &mut counts) {
                 clusters.iter_mut().find(|(id, _)| *id == transfer.cluster).unwrap().1.leader =
                     Some(transfer.to);
             }
-            let led = |index| {
-                clusters
-                    .iter()
-                    .filter(|(_, cluster_replicas)| cluster_replicas.leader == Some(id(index)))
-                    .count()
-            };
-            assert_eq!([0, 1, 2].map(led), expected, "{cells}");
-            assert_eq!(balance(&clusters, &fleet(cells)), []);
+            let led =
+                |index| clusters.iter().filter(|(_, cluster)| cluster.leader == Some(id(index))).count();
+            assert_eq!([0, 1, 2].map(led), expected, "{eligible:?}");
+            assert_eq!(balance(&clusters, &mut counts), []);
         }
     }
 }

@@ -8,6 +8,7 @@ use base_ids::{CellId, ClusterId, Slug};
 use fleet_model::replication::{CellState, ClusterReplicas, MembershipChange};
 
 use super::operations::{OperationRow, insert_operation};
+use super::placement::request_check;
 use super::{DbError, DbRow, FromDbRow, ManagerDb, SqlStatement, sql, undecodable};
 
 /// The stored replicas of a ready cluster.
@@ -17,6 +18,8 @@ pub(crate) struct ReplicaPlacement {
     pub(crate) generation: i64,
     pub(crate) epoch: u32,
     pub(crate) changing: bool,
+    /// Set while the current change is an optional move. Writing a change stores this field.
+    pub(crate) rebalance_started: Option<Timestamp>,
     pub(crate) provider: String,
     pub(crate) replicas: ClusterReplicas,
 }
@@ -33,12 +36,12 @@ pub(crate) struct StaleReplica {
 macro_rules! select_placements {
     ($rest:literal) => {
         sql(concat!(
-            "SELECT c.id, c.generation, c.epoch, c.changing, c.provider, c.replicas,
+            "SELECT c.id, c.generation, c.epoch, c.changing, c.rebalance_ms, c.provider, c.replicas,
                  (SELECT string_agg(cell_id, ' ') FROM cluster_replicas WHERE cluster_id = c.id AND role = 'member') AS members,
                  (SELECT string_agg(cell_id, ' ') FROM cluster_replicas WHERE cluster_id = c.id AND role = 'joining') AS joining,
                  (SELECT string_agg(cell_id, ' ') FROM cluster_replicas WHERE cluster_id = c.id AND role = 'leaving') AS leaving,
                  (SELECT string_agg(cell_id, ' ') FROM stale_replicas WHERE cluster_id = c.id) AS stale
-             FROM clusters c WHERE c.state = 'ready' AND ",
+             FROM clusters c WHERE c.state = 'ready' AND c.recovery_generation IS NULL AND ",
             $rest
         ))
     };
@@ -61,6 +64,7 @@ impl FromDbRow for ReplicaPlacement {
             generation: row.number("generation")?,
             epoch: row.count("epoch")?,
             changing: row.flag("changing")?,
+            rebalance_started: row.maybe_time("rebalance_ms")?,
             provider: row.text("provider")?,
             replicas: ClusterReplicas {
                 desired: desired_replicas(row)?,
@@ -90,13 +94,19 @@ impl ManagerDb {
         self.one(select_placements!("c.id = $1").bind(cluster)).await
     }
 
-    /// Returns the clusters with a change in progress, and those with too few replicas after a recovery.
-    pub(crate) async fn unsettled_placements(&self) -> Result<Vec<ReplicaPlacement>, DbError> {
-        self.all(select_placements!(
-            "(c.changing = 1 OR (c.epoch > 0
-                 AND c.replicas <> (SELECT COUNT(*) FROM cluster_replicas WHERE cluster_id = c.id)))"
-        ))
-        .await
+    /// Returns the clusters with a change in progress.
+    pub(crate) async fn changing_placements(&self) -> Result<Vec<ReplicaPlacement>, DbError> {
+        self.all(select_placements!("c.changing = 1")).await
+    }
+
+    /// Returns a page of all clusters, ordered by ID.
+    pub(crate) async fn placements_after(
+        &self,
+        after: Option<ClusterId>,
+        limit: i64,
+    ) -> Result<Vec<ReplicaPlacement>, DbError> {
+        let after = after.map(|cluster| cluster.to_string()).unwrap_or_default();
+        self.all(select_placements!("c.id > $1 ORDER BY c.id LIMIT $2").bind(after).bind(limit)).await
     }
 
     pub(crate) async fn placements_on(&self, cell: CellId) -> Result<Vec<ReplicaPlacement>, DbError> {
@@ -105,11 +115,6 @@ impl ManagerDb {
                 .bind(cell),
         )
         .await
-    }
-
-    /// Returns the clusters that have several replicas and no change in progress.
-    pub(crate) async fn replicated_placements(&self) -> Result<Vec<ReplicaPlacement>, DbError> {
-        self.all(select_placements!("c.replicas > 1 AND c.changing = 0")).await
     }
 
     /// Starts a change with its operation, or extends the current one. Returns false if the rows have changed
@@ -133,9 +138,29 @@ impl ManagerDb {
 
     /// Reverses a change: joining replicas leave, and leaving replicas stay.
     pub(crate) async fn reverse_change(&self, observed: &ReplicaPlacement) -> Result<bool, DbError> {
+        self.reverse_with(observed, None).await
+    }
+
+    /// Reverses an optional move and cancels its operation.
+    pub(crate) async fn abandon_move(
+        &self,
+        observed: &ReplicaPlacement,
+        now: Timestamp,
+    ) -> Result<bool, DbError> {
+        let cancel = end_operation(observed.cluster, "cancelled", "the move is postponed", now);
+        self.reverse_with(observed, Some(cancel)).await
+    }
+
+    async fn reverse_with(
+        &self,
+        observed: &ReplicaPlacement,
+        also: Option<SqlStatement>,
+    ) -> Result<bool, DbError> {
         let leave = observed.replicas.joining.iter().map(|cell| set_role(observed.cluster, *cell, "leaving"));
         let stay = observed.replicas.leaving.iter().map(|cell| set_role(observed.cluster, *cell, "member"));
-        self.update_replicas(observed, leave.chain(stay).collect(), None).await
+        // The reversal is not optional, or it could be reversed in turn.
+        let reversed = ReplicaPlacement { rebalance_started: None, ..observed.clone() };
+        self.update_replicas(&reversed, leave.chain(stay).chain(also).collect(), None).await
     }
 
     /// Records that the group's voters are now the remaining replicas. Clients are routed to those, and the
@@ -176,11 +201,13 @@ impl ManagerDb {
         now: Timestamp,
     ) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
-        let statement = sql("UPDATE clusters SET changing = 0 WHERE id = $1 AND generation = $2");
+        let statement =
+            sql("UPDATE clusters SET changing = 0, rebalance_ms = NULL WHERE id = $1 AND generation = $2");
         if tx.run(statement.bind(observed.cluster).bind(observed.generation)).await? == 0 {
             return Ok(false);
         }
         tx.run(end_operation(observed.cluster, "succeeded", "the replicas are in place", now)).await?;
+        tx.run(request_check(observed.cluster)).await?;
         tx.commit().await.map(|()| true)
     }
 
@@ -209,7 +236,11 @@ impl ManagerDb {
     pub(crate) async fn delete_stale_replica(&self, stale: StaleReplica) -> Result<(), DbError> {
         let statement =
             sql("DELETE FROM stale_replicas WHERE cluster_id = $1 AND cell_id = $2 AND generation = $3");
-        self.run(statement.bind(stale.cluster).bind(stale.cell).bind(stale.generation)).await.map(drop)
+        let mut tx = self.begin().await?;
+        tx.run(statement.bind(stale.cluster).bind(stale.cell).bind(stale.generation)).await?;
+        // The cell may take a missing replica now.
+        tx.run(request_check(stale.cluster)).await?;
+        tx.commit().await
     }
 
     pub(crate) async fn set_cell_state(&self, name: &Slug, state: CellState) -> Result<(), DbError> {
@@ -225,14 +256,17 @@ impl ManagerDb {
         operation: Option<&OperationRow>,
     ) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
-        let claim = sql("UPDATE clusters SET changing = 1, replicas = $3, generation = generation + 1
-             WHERE id = $1 AND generation = $2 AND state = 'ready'");
+        let claim = sql(
+            "UPDATE clusters SET changing = 1, replicas = $3, rebalance_ms = $4, generation = generation + 1
+             WHERE id = $1 AND generation = $2 AND state = 'ready'",
+        );
         if tx
             .run(
                 claim
                     .bind(observed.cluster)
                     .bind(observed.generation)
-                    .bind(u32::from(observed.replicas.desired)),
+                    .bind(u32::from(observed.replicas.desired))
+                    .bind(observed.rebalance_started),
             )
             .await?
             == 0
@@ -256,7 +290,7 @@ fn set_role(cluster: ClusterId, cell: CellId, role: &str) -> SqlStatement {
         .bind(role)
 }
 
-fn retire_replica(cluster: ClusterId, cell: CellId) -> [SqlStatement; 2] {
+pub(super) fn retire_replica(cluster: ClusterId, cell: CellId) -> [SqlStatement; 2] {
     [
         sql("INSERT INTO stale_replicas (cluster_id, cell_id, generation)
              SELECT id, $2, generation FROM clusters WHERE id = $1 ON CONFLICT DO NOTHING"),

@@ -1,14 +1,18 @@
 //! Handlers that change the number and placement of a running cluster's replicas.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use base_ids::{OperationId, Slug};
+use fleet_model::placement::ObservedCells;
+use fleet_model::placement::explain::{ClusterPlacement, explain};
+use fleet_model::placement::rebalance::{RebalanceStatus, UpdateRebalance};
 use fleet_model::replication::{
-    ClusterReplicas, MembershipChange, MoveReplica, ObservedCells, PlanError, ResizeCluster, UpdateCell,
-    check_replicas, plan, plan_move,
+    ClusterReplicas, MembershipChange, MoveReplica, PlanError, ResizeCluster, UpdateCell, check_replicas,
+    plan_move, plan_resize,
 };
 use fleet_model::{CellInfo, Operation, OperationKind, Problem, Role};
 
@@ -17,10 +21,15 @@ use super::body::JsonBody;
 use super::clusters::accepted;
 use super::extract::NewId;
 use super::{ApiResult, AppState};
-use crate::db::{CellRow, OperationRow};
+use crate::db::{CellRow, OperationRow, ReplicaPlacement};
+use crate::lifecycle::driver::drive_soon;
 use crate::lifecycle::operations::new_operation;
 use crate::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
 use crate::{ManagerState, observe, replication};
+
+/// Time that a request waits for an automatic move to end. Clients expect a response within ten seconds.
+const MOVE_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
+const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 type Accepted = (StatusCode, HeaderMap, Json<Operation>);
 
@@ -40,7 +49,7 @@ pub(super) async fn resize(
     let mut errors = FieldErrors::default();
     errors.check("/replicas", check_replicas(request.replicas));
     errors.into_result()?;
-    start_change(&state, &ctx, new_id, Some(request.replicas), plan).await.map(accepted)
+    start_change(&state, &ctx, new_id, Some(request.replicas), plan_resize).await.map(accepted)
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/move", operation_id = "move_replica",
@@ -48,7 +57,7 @@ pub(super) async fn resize(
     responses((status = 202, description = "The replica is being moved. The cluster stays available.", body = Operation,
             headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
-        (status = 404, body = Problem), (status = 409, description = "Another change is in progress, or the source or target cell is not suitable.", body = Problem),
+        (status = 404, body = Problem), (status = 409, description = "Another change is in progress, the source cell has no replica, or the target breaks the placement rule.", body = Problem),
         (status = 413, body = Problem), (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn move_replica(
     state: AppState,
@@ -83,6 +92,41 @@ pub(super) async fn update_cell(
     state.db.set_cell_state(&cell.name, request.state).await?;
     state.replication.wake.notify_one();
     Ok(Json(super::fleet::info(&state, CellRow { state: request.state, ..cell }).await?))
+}
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/placement", operation_id = "get_placement",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    responses((status = 200, description = "The cluster's replicas, and the verdict of the placement rule about every cell.", body = ClusterPlacement)))]
+pub(super) async fn placement(state: AppState, ctx: ClusterContext) -> ApiResult<Json<ClusterPlacement>> {
+    let fleet = replication::observed_cells(&state, &state.db.cells().await?);
+    let replicas = match state.db.placement(ctx.cluster.id).await? {
+        Some(placement) => replication::observed_replicas(&state, &placement, &fleet),
+        // The cluster is being created or purged.
+        None => ClusterReplicas {
+            desired: ctx.cluster.replicas,
+            members: ctx.cluster.cells.clone(),
+            ..Default::default()
+        },
+    };
+    Ok(Json(explain(&replicas, &fleet)))
+}
+
+#[utoipa::path(get, path = "/api/v1/fleet/rebalance", operation_id = "get_rebalance",
+    responses((status = 200, description = "The state of the rebalancer.", body = RebalanceStatus)))]
+pub(super) async fn rebalance(state: AppState) -> ApiResult<Json<RebalanceStatus>> {
+    Ok(Json(state.db.rebalance_status().await?))
+}
+
+#[utoipa::path(patch, path = "/api/v1/fleet/rebalance", operation_id = "update_rebalance",
+    request_body(content = UpdateRebalance, content_type = "application/merge-patch+json"),
+    responses((status = 200, description = "Rebalancing is paused or resumed. Moves that have started continue.", body = RebalanceStatus)))]
+pub(super) async fn update_rebalance(
+    state: AppState,
+    JsonBody(request): JsonBody<UpdateRebalance>,
+) -> ApiResult<Json<RebalanceStatus>> {
+    state.db.set_rebalance_paused(request.paused).await?;
+    state.replication.wake.notify_one();
+    rebalance(state).await
 }
 
 /// Reverses a change, which is possible until the set of voters has changed.
@@ -121,21 +165,18 @@ async fn start_change(
     {
         return Ok(existing.operation);
     }
+    let deadline = tokio::time::Instant::now() + MOVE_WAIT_TIMEOUT;
     for attempt in 0..MAX_PATCH_ATTEMPTS {
-        let placement = state.db.placement(ctx.cluster.id).await?;
-        let mut placement = placement
-            .ok_or_else(|| ApiError::Conflict("the cluster is being created or deleted".to_owned()))?;
-        if placement.changing {
-            return Err(ApiError::Conflict(
-                "another change of the cluster's replicas is in progress".to_owned(),
-            ));
-        }
+        let mut placement = wait_until_settled(state, ctx, deadline).await?;
         row.size_before = Some(u32::from(placement.replicas.desired));
         placement.replicas.desired = desired.unwrap_or(placement.replicas.desired);
         let fleet = replication::observed_cells(state, &state.db.cells().await?);
         match decide(&replication::observed_replicas(state, &placement, &fleet), &fleet) {
             Ok(change) if state.db.change_replicas(&placement, &change, Some(&row)).await? => {
-                replication::spawn_change(state, placement.cluster);
+                replication::record_placed(state, &change.join);
+                // The new cells start copying now, even if another manager runs the change.
+                drop(drive_soon(state, placement.cluster));
+                state.replication.wake.notify_one();
                 return Ok(row.operation);
             }
             Ok(_) => {}
@@ -148,4 +189,29 @@ async fn start_change(
         }
     }
     Err(concurrent_modification())
+}
+
+/// Returns the cluster's placement once no change is in progress. An optional move is abandoned, and any other move
+/// gets until `deadline`, because the tenant did not ask for it.
+async fn wait_until_settled(
+    state: &ManagerState,
+    ctx: &ClusterContext,
+    deadline: tokio::time::Instant,
+) -> ApiResult<ReplicaPlacement> {
+    loop {
+        let placement = state.db.placement(ctx.cluster.id).await?;
+        let placement = placement
+            .ok_or_else(|| ApiError::Conflict("the cluster is being created or deleted".to_owned()))?;
+        if !placement.changing {
+            return Ok(placement);
+        }
+        let resize = state.db.running_operation(ctx.cluster.id, None, OperationKind::ClusterResize).await?;
+        if resize.is_some() || tokio::time::Instant::now() >= deadline {
+            return Err(ApiError::Conflict(
+                "another change of the cluster's replicas is in progress".to_owned(),
+            ));
+        }
+        replication::rebalance::abandon(state, &placement).await?;
+        tokio::time::sleep(MOVE_POLL_INTERVAL).await;
+    }
 }

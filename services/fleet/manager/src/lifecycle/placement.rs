@@ -1,51 +1,89 @@
 //! Chooses the cells for a new cluster from their observed status.
 //!
-//! Not here: the placement rules (`fleet_model::placement`), and moving a running cluster (`replication`).
+//! Not here: the placement rule (`fleet_model::placement`), and moving a running cluster (`replication`).
 
-use base_ids::CellId;
-use fleet_model::placement::{CandidateCell, PlacementError, place};
-use fleet_model::replication::CellState;
+use std::time::Duration;
 
-use crate::db::DbError;
+use base_ids::{CellId, ClusterId};
+use fleet_model::placement::{self, ObservedCells, PlacementError, place};
+use fleet_rpc::GetMembershipRequest;
+use futures::future::join_all;
+use tonic::Code;
+
+use crate::db::{CellRow, DbError};
 use crate::problem::ApiError;
+use crate::replication::{self, membership_client};
 use crate::{ManagerState, observe};
 
-/// Chooses the cells for a new cluster, refreshing their status once if none has room.
-pub(super) async fn place_cluster(state: &ManagerState, replicas: u8) -> Result<Vec<CellId>, ApiError> {
-    let cells = match choose_cells(state, replicas).await? {
-        Err(PlacementError::NoRoom { .. }) => {
-            observe::refresh(state).await;
-            choose_cells(state, replicas).await?
-        }
-        chosen => chosen,
-    };
-    cells.map_err(|error| match error {
-        PlacementError::TooFewCells { .. } => ApiError::Conflict(error.to_string()),
-        PlacementError::NoCells | PlacementError::NoRoom { .. } => ApiError::Unavailable(error.to_string()),
-    })
+/// A chosen cell that responds more slowly is passed over if other cells can take its place.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of times that the chosen cells are probed. The second choice may be in the same failed zone.
+const MAX_PROBES: usize = 2;
+/// Time that a creation waits for cells that were unreachable, in case they have just returned.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Returns the number of replicas for a cluster that requests none.
+pub(crate) async fn default_replicas(state: &ManagerState) -> Result<u8, DbError> {
+    if let Some(replicas) = state.settings().clusters.default_replicas {
+        return Ok(replicas);
+    }
+    Ok(placement::default_replicas(&replication::observed_cells(state, &state.db.cells().await?)))
 }
 
-/// Chooses cells from their cached status, which may be a second old.
-async fn choose_cells(
-    state: &ManagerState,
-    replicas: u8,
-) -> Result<Result<Vec<CellId>, PlacementError>, DbError> {
+/// Chooses the cells for a new cluster. While cells are unavailable, it may return fewer than `replicas`, but
+/// always a majority. `replication` adds the others once the cluster is ready.
+///
+/// # Errors
+/// `Conflict` if the fleet is too small, and `Unavailable` if too few cells can take a replica now.
+pub(crate) async fn place_cluster(state: &ManagerState, replicas: u8) -> Result<Vec<CellId>, ApiError> {
     let cells = state.db.cells().await?;
-    let candidates: Vec<CandidateCell> = cells
-        .into_iter()
-        .map(|cell| CandidateCell {
-            id: cell.id,
-            reachable: state.observed.is_reachable(cell.id),
-            clusters: cell.clusters,
-            capacity: if cell.state == CellState::Active { state.observed.capacity(&cell) } else { 0 },
-        })
-        .collect();
-    Ok(place(&candidates, replicas).map(|mut chosen| {
-        // The first cell creates the Raft group and becomes its leader. Rotate the list to spread leaders
-        // over equally loaded cells.
-        let first = candidates.iter().find(|cell| Some(&cell.id) == chosen.first());
-        let offset = first.map_or(0, |cell| cell.clusters as usize % chosen.len());
-        chosen.rotate_left(offset);
-        chosen
-    }))
+    let fleet = replication::observed_cells(state, &cells);
+    if !place(&fleet, replicas).is_ok_and(|chosen| chosen.len() == usize::from(replicas)) {
+        let _ = tokio::time::timeout(REFRESH_TIMEOUT, observe::refresh(state)).await;
+    }
+    let mut silent = Vec::new();
+    let mut chosen = choose(state, &cells, &silent, replicas).map_err(|error| match error {
+        PlacementError::TooFewCells { .. } | PlacementError::TooFewHosts { .. } => {
+            ApiError::Conflict(error.to_string())
+        }
+        PlacementError::NoCells | PlacementError::NoRoom { .. } => ApiError::Unavailable(error.to_string()),
+    })?;
+    // A failure takes seconds to be observed, and a creation needs all of its cells. Ask them first.
+    for _ in 0..MAX_PROBES {
+        let responded = join_all(chosen.iter().map(|cell| responds(state, &cells, *cell))).await;
+        if !responded.contains(&false) {
+            break;
+        }
+        silent
+            .extend(chosen.iter().zip(responded).filter(|(_, responded)| !responded).map(|(cell, _)| *cell));
+        let Ok(others) = choose(state, &cells, &silent, replicas) else { break };
+        chosen = others;
+    }
+    Ok(chosen)
+}
+
+/// Chooses among the cells other than `silent`, and records the choice for concurrent creations.
+fn choose(
+    state: &ManagerState,
+    cells: &[CellRow],
+    silent: &[CellId],
+    replicas: u8,
+) -> Result<Vec<CellId>, PlacementError> {
+    let mut fleet: ObservedCells = replication::observed_cells(state, cells);
+    for id in silent {
+        fleet.entry(*id).and_modify(|cell| cell.reachable = false);
+    }
+    let chosen = place(&fleet, replicas)?;
+    replication::record_placed(state, &chosen);
+    Ok(chosen)
+}
+
+/// Returns true if the cell responds to a request about a cluster that does not exist.
+async fn responds(state: &ManagerState, cells: &[CellRow], cell: CellId) -> bool {
+    let Ok(mut client) = membership_client(state, cells, cell) else { return false };
+    let request = GetMembershipRequest { cluster_id: ClusterId::generate().to_string() };
+    let response = tokio::time::timeout(PROBE_TIMEOUT, client.get_membership(request)).await;
+    response.is_ok_and(|response| {
+        response.err().is_none_or(|status| matches!(status.code(), Code::NotFound | Code::Unimplemented))
+    })
 }

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_backoff::ExponentialBackoff;
-use base_ids::{CellId, ClusterId};
+use base_ids::ClusterId;
 use fleet_model::OperationKind;
-use fleet_model::replication::{MembershipChange, plan};
+use fleet_model::replication::plan;
 use fleet_rpc::membership_client::MembershipClient;
 use fleet_rpc::{ChangeMembershipRequest, GetMembershipRequest};
 use tonic::transport::Channel;
 
-use super::maintenance;
+use super::{maintenance, membership_client, rebalance};
 use crate::db::{CellRow, DbError, OperationProgress, ReplicaPlacement};
 use crate::lifecycle::driver::{DriveError, drive_soon};
 use crate::{ManagerState, routing};
@@ -76,6 +76,10 @@ async fn step(state: &ManagerState, placement: &ReplicaPlacement) -> Result<(), 
         state.db.finish_change(placement, state.now()).await?;
         return Ok(());
     }
+    if rebalance::is_stalled(state, placement) {
+        rebalance::abandon(state, placement).await?;
+        return Ok(());
+    }
     if replan(state, &cells, placement).await? {
         return Ok(());
     }
@@ -101,10 +105,12 @@ async fn replan(
 ) -> Result<bool, DbError> {
     let fleet = super::observed_cells(state, cells);
     let extension = plan(&super::observed_replicas(state, placement, &fleet), &fleet).unwrap_or_default();
-    if extension == MembershipChange::default() {
+    if extension.is_empty() {
         return Ok(false);
     }
-    state.db.change_replicas(placement, &extension, None).await.map(|_| true)
+    // The change is no longer optional.
+    let placement = ReplicaPlacement { rebalance_started: None, ..placement.clone() };
+    state.db.change_replicas(&placement, &extension, None).await.map(|_| true)
 }
 
 /// Makes the remaining replicas the voters. This also invalidates every earlier request.
@@ -140,6 +146,10 @@ async fn prepare_leader_request(
         if !membership.leads || membership.epoch != u64::from(placement.epoch) {
             continue;
         }
+        // Rows from a restored database may describe a change that has been reversed since.
+        if let Some(leader) = cells.iter().find(|row| row.id == cell) {
+            crate::cell_resync::adopt_if_newer(state, leader, placement.cluster).await?;
+        }
         // Read the rows after the version. A manager that acts on newer rows raises the version first, so
         // this request is rejected however late it arrives.
         if state
@@ -154,15 +164,6 @@ async fn prepare_leader_request(
         return Ok((client, ChangeMembershipRequest { cluster_id, version: membership.version, cell_ids }));
     }
     Err(DriveError::Cell(tonic::Status::unavailable("the cluster has no leader")))
-}
-
-pub(super) fn membership_client(
-    state: &ManagerState,
-    cells: &[CellRow],
-    id: CellId,
-) -> Result<MembershipClient<Channel>, DriveError> {
-    let cell = cells.iter().find(|cell| cell.id == id).ok_or(DriveError::NoCell)?;
-    Ok(MembershipClient::new(state.cells.channel(cell)?))
 }
 
 async fn report_progress(

@@ -1,73 +1,64 @@
-//! Periodic replica maintenance: balances leaders over cells, deletes stale replicas, and records groups that
-//! the operator has recovered by force.
+//! Deletes stale replicas, and records groups that the operator has recovered by force.
 
-use std::sync::Arc;
+use std::collections::HashSet;
 use std::time::Duration;
 
 use base_ids::{CellId, ClusterId};
 use fleet_model::Cluster;
-use fleet_model::replication::{CellState, ClusterReplicas, LeaderTransfer, balance};
-use fleet_rpc::{
-    DestroyBackupRequest, ListRecoveredRequest, RemoveReplicaRequest, TransferLeadershipRequest,
-};
+use fleet_model::replication::CellState;
+use fleet_rpc::{DestroyBackupRequest, ListRecoveredRequest, RemoveReplicaRequest};
 use futures::stream::{self, StreamExt};
+use tokio::sync::broadcast::error::RecvError;
 
-use super::change::membership_client;
+use super::membership_client;
 use crate::db::{CellRow, DbError, StaleReplica};
 use crate::lifecycle::driver::DriveError;
+use crate::observe::CellEvent;
 use crate::{ManagerState, routing};
 
-/// Interval between rounds: long enough to observe the previous round's leadership transfers.
+/// Interval between attempts to delete stale replicas, and to ask a cell for its recoveries.
 const ROUND_INTERVAL: Duration = Duration::from_secs(3);
-/// Maximum number of concurrent calls. It is small because every new leader starts its controllers.
+/// Maximum number of concurrent calls. Deleting a replica syncs the cell's disk.
 const CONCURRENCY: usize = 8;
-/// Time after which a round's plan is out of date.
+/// Time after which a round starts over without the cells that have become unreachable.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(crate) async fn run(state: Arc<ManagerState>) {
+/// Never returns.
+pub(super) async fn remove_stale_periodically(state: &ManagerState) {
     loop {
         tokio::time::sleep(ROUND_INTERVAL).await;
-        if let Ok(Err(error)) = tokio::time::timeout(ROUND_TIMEOUT, run_round(&state)).await {
-            tracing::warn!(error = %base_error::chain(&error), "failed to run replica maintenance");
+        if let Ok(Err(error)) = tokio::time::timeout(ROUND_TIMEOUT, remove_stale(state, None)).await {
+            tracing::warn!(error = %base_error::chain(&error), "failed to list stale replicas");
         }
     }
 }
 
-async fn run_round(state: &ManagerState) -> Result<(), DbError> {
-    let cells = state.db.cells().await?;
-    for cell in &cells {
-        if state.observed.is_reachable(cell.id) {
-            record_recoveries(state, &cells, cell.id).await?;
+/// Asks each cell for its forced recoveries once per connection, because a recovery needs a restart of the cell.
+/// Never returns.
+pub(super) async fn watch_for_recoveries(state: &ManagerState) {
+    let (mut events, mut asked) = (state.observed.subscribe(), HashSet::new());
+    loop {
+        let known = state.replication.cells.lock().clone();
+        let mut due: Vec<CellId> = known.iter().map(|cell| cell.id).collect();
+        due.retain(|cell| !asked.contains(cell) && state.observed.is_reachable(*cell));
+        if !due.is_empty()
+            && let Ok(cells) = &state.db.cells().await
+        {
+            let ask = |cell: CellId| async move {
+                let responded = record_recoveries(state, cells, cell).await.inspect_err(|error| {
+                    tracing::warn!(%cell, error = %base_error::chain(error), "failed to record recoveries; will retry");
+                });
+                responded.unwrap_or(false).then_some(cell)
+            };
+            asked.extend(futures::future::join_all(due.into_iter().map(ask)).await.into_iter().flatten());
+        }
+        match tokio::time::timeout(ROUND_INTERVAL, events.recv()).await {
+            Ok(Ok(CellEvent::Connected(cell))) => drop(asked.remove(&cell)),
+            Ok(Err(RecvError::Lagged(_))) => asked.clear(),
+            Ok(Err(RecvError::Closed)) => return,
+            Ok(Ok(_)) | Err(_) => {}
         }
     }
-    tokio::try_join!(remove_stale(state, None), balance_leaders(state, &cells)).map(drop)
-}
-
-async fn balance_leaders(state: &ManagerState, cells: &[CellRow]) -> Result<(), DbError> {
-    let placements = state.db.replicated_placements().await?.into_iter();
-    let clusters: Vec<_> = placements
-        .map(|placement| {
-            (
-                placement.cluster,
-                ClusterReplicas { leader: state.observed.leader(placement.cluster), ..placement.replicas },
-            )
-        })
-        .collect();
-    let transfer = |LeaderTransfer { cluster, from, to }| async move {
-        let Ok(mut leader) = membership_client(state, cells, from) else { return };
-        let request = TransferLeadershipRequest { cluster_id: cluster.to_string(), cell_id: to.to_string() };
-        if let Err(status) = leader.transfer_leadership(request).await {
-            tracing::debug!(
-                tenant = %cluster,
-                error = %base_error::chain(&status),
-                "failed to transfer leadership"
-            );
-        }
-    };
-    stream::iter(balance(&clusters, &super::observed_cells(state, cells)))
-        .for_each_concurrent(CONCURRENCY, transfer)
-        .await;
-    Ok(())
 }
 
 /// Deletes stale replicas on reachable cells, for one cluster or for all.
@@ -77,6 +68,9 @@ pub(super) async fn remove_stale(
 ) -> Result<(), DbError> {
     let mut stale = state.db.stale_replicas(only_cluster).await?;
     stale.retain(|replica| state.observed.is_reachable(replica.cell));
+    if stale.is_empty() {
+        return Ok(());
+    }
     let cells = &state.db.cells().await?;
     let remove = |replica: StaleReplica| async move {
         if let Err(error) = remove_stale_replica(state, cells, replica).await {
@@ -134,13 +128,17 @@ pub(crate) async fn before_removal(state: &ManagerState, cluster: &Cluster) -> R
 
 /// Makes `cell` the only replica of each cluster that was recovered by force there. If two cells were
 /// recovered at the same epoch, the first to report wins. A replica that was already stale never wins.
+/// Returns false if the cell did not respond.
 pub(crate) async fn record_recoveries(
     state: &ManagerState,
     cells: &[CellRow],
     cell: CellId,
-) -> Result<(), DbError> {
-    let Ok(mut client) = membership_client(state, cells, cell) else { return Ok(()) };
-    let Ok(response) = client.list_recovered(ListRecoveredRequest {}).await else { return Ok(()) };
+) -> Result<bool, DbError> {
+    let Ok(mut client) = membership_client(state, cells, cell) else { return Ok(false) };
+    let response = match client.list_recovered(ListRecoveredRequest {}).await {
+        Ok(response) => response,
+        Err(status) => return Ok(status.code() == tonic::Code::Unimplemented),
+    };
     for (cluster, epoch) in response.into_inner().epochs {
         let Ok(cluster) = cluster.parse::<ClusterId>() else { continue };
         let Some(placement) = state.db.placement(cluster).await? else { continue };
@@ -155,5 +153,5 @@ pub(crate) async fn record_recoveries(
             state.replication.wake.notify_one();
         }
     }
-    Ok(())
+    Ok(true)
 }

@@ -1,168 +1,172 @@
 //! Reconciles the replica placement of running clusters.
 //!
-//! `fleet_model::replication` plans changes. A request, or [`run`] for draining and dead cells, records a plan
-//! as rows of joining and leaving cells. [`change`] then reconciles the Raft group with those rows.
-//! [`maintenance`] balances leaders, deletes stale replicas and records forced recoveries.
+//! `fleet_model::replication` plans changes. A request, or [`reconcile`] for missing replicas and for draining
+//! and dead cells, records a plan as rows of joining and leaving cells. [`rebalance`] adds optional moves.
+//! [`change`] then reconciles the Raft group with those rows. [`leaders`] balances leaders, [`creation`] ends
+//! creations whose cell has died, and [`maintenance`] deletes stale replicas and records forced recoveries.
+//! One manager at a time runs all of them ([`run`]).
 //!
 //! Not here: rebuilding a replica on the cell that lost it, which the cell and the group do on their own.
 
 mod change;
+pub(crate) mod creation;
+mod leaders;
 pub(crate) mod maintenance;
+pub(crate) mod rebalance;
+pub(crate) mod reconcile;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::{CellId, ClusterId};
+use base_ids::CellId;
 use fleet_model::OperationKind;
-use fleet_model::replication::{
-    CellState, ClusterReplicas, MembershipChange, ObservedCell, ObservedCells, PlanError, plan,
-};
+use fleet_model::placement::{ObservedCell, ObservedCells};
+use fleet_model::replication::{ClusterReplicas, MembershipChange, PlanError, plan};
+use fleet_rpc::membership_client::MembershipClient;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::Instant;
+use tonic::transport::Channel;
 
-use crate::ManagerState;
 use crate::db::{CellRow, DbError, ReplicaPlacement};
+use crate::lifecycle::driver::DriveError;
 use crate::lifecycle::operations::new_operation;
 use crate::observe::ReplicaOutage;
+use crate::{ManagerState, leases};
 
-/// Interval between rounds when nothing wakes the loop, and the minimum interval.
-const ROUND_INTERVAL: Duration = Duration::from_secs(2);
-const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// A cell that is unreachable from this manager for this long has its replicas replaced. It is longer than a
 /// reboot.
 const DEAD_AFTER: Duration = Duration::from_secs(600);
-/// No automatic change starts while this many are running, because each copies a whole cluster to another
-/// cell.
-const MAX_CONCURRENT_CHANGES: usize = 16;
-/// A change that runs longer is stuck or very large, and stops counting against the limit
-/// (`docs/architecture.md`).
-const SLOW_CHANGE_THRESHOLD: Duration = Duration::from_secs(30);
-/// Maximum number of clusters that [`stuck_clusters`] lists: about one screen, at one query each.
-const MAX_STUCK_LISTED: usize = 20;
+/// Time after which a new replica shows in its cell's reports of free memory and disk.
+const RECENT_PERIOD: Duration = Duration::from_secs(10);
+/// Maximum number of blocked clusters that a response lists: about one screen, at one query each.
+const MAX_BLOCKED_LISTED: usize = 20;
 
-/// This manager's state between rounds. Concurrent work by another manager on the same cluster is harmless.
+/// This manager's soft state about placement.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicationState {
+    /// Starts a round now, if this manager holds the lease.
     pub(crate) wake: Notify,
-    /// The changes that have a running task, with their start times.
-    running: Mutex<HashMap<ClusterId, Instant>>,
     /// The monotonic time at which each cell became unreachable.
     unreachable_since: Mutex<HashMap<CellId, Duration>>,
+    /// The replicas that this manager has placed within [`RECENT_PERIOD`], oldest first.
+    recent: Mutex<VecDeque<(Duration, CellId)>>,
+    /// The cells as [`reconcile`] last read them. The other loops use them to see that there is nothing to do.
+    cells: Mutex<Arc<Vec<CellRow>>>,
 }
 
+/// Runs the loops of this module whenever this manager holds their lease. Never returns.
 pub(crate) async fn run(state: Arc<ManagerState>) {
-    loop {
-        if let Err(error) = run_round(&state).await {
-            tracing::warn!(error = %base_error::chain(&error), "failed to check for replicas to move");
-        }
-        tokio::time::sleep(MIN_ROUND_INTERVAL).await;
-        let _ = tokio::time::timeout(ROUND_INTERVAL, state.replication.wake.notified()).await;
-    }
+    leases::run_exclusively(state, "replication", |state: Arc<ManagerState>| async move {
+        // Without the lease, this manager did not watch the cells continuously.
+        state.replication.unreachable_since.lock().clear();
+        tokio::join!(
+            reconcile::run(&state),
+            leaders::run(&state),
+            creation::run(&state),
+            maintenance::remove_stale_periodically(&state),
+            maintenance::watch_for_recoveries(&state),
+        );
+    })
+    .await;
 }
 
-async fn run_round(state: &Arc<ManagerState>) -> Result<(), DbError> {
-    let mut fleet = observed_cells(state, &state.db.cells().await?);
-    let mut placements = state.db.unsettled_placements().await?;
-    for (id, cell) in &fleet {
-        if cell.evacuating && cell.replicas > 0 {
-            placements.extend(state.db.placements_on(*id).await?);
-        }
-    }
-    let mut visited = HashSet::new();
-    placements.retain(|placement| visited.insert(placement.cluster));
-    for placement in placements {
-        if placement.changing || start_change_if_needed(state, &placement, &mut fleet).await? {
-            spawn_change(state, placement.cluster);
-        }
-    }
-    Ok(())
-}
-
-/// Starts the change that a cluster needs, if there is one and it is possible now.
-async fn start_change_if_needed(
+/// Records a change that nobody requested, with an operation that shows it to the tenant. Returns false if the
+/// cluster has changed since `placement` was read.
+async fn start_automatic_change(
     state: &ManagerState,
     placement: &ReplicaPlacement,
+    change: &MembershipChange,
     fleet: &mut ObservedCells,
 ) -> Result<bool, DbError> {
-    let active_changes = state
-        .replication
-        .running
-        .lock()
-        .values()
-        .filter(|since| since.elapsed() < SLOW_CHANGE_THRESHOLD)
-        .count();
-    let change = plan(&observed_replicas(state, placement, fleet), fleet).unwrap_or_default();
-    if active_changes >= MAX_CONCURRENT_CHANGES || change == MembershipChange::default() {
-        return Ok(false);
-    }
     let Some(row) = state.db.cluster_row(placement.cluster).await? else { return Ok(false) };
     let operation = new_operation(state, row.organization_id, OperationKind::ClusterMove, &row.cluster);
+    if !state.db.change_replicas(placement, change, Some(&operation)).await? {
+        return Ok(false);
+    }
+    record_placed(state, &change.join);
     for cell in &change.join {
         fleet.entry(*cell).and_modify(|cell| cell.replicas += 1);
     }
-    state.db.change_replicas(placement, &change, Some(&operation)).await
+    Ok(true)
 }
 
-/// Spawns the task for a cluster's change, unless it is already running.
-pub(crate) fn spawn_change(state: &Arc<ManagerState>, cluster: ClusterId) {
-    let mut running = state.replication.running.lock();
-    if running.contains_key(&cluster) {
-        return;
-    }
-    running.insert(cluster, Instant::now());
-    let shared = state.clone();
-    state.tasks.spawn(async move {
-        change::run(&shared, cluster).await;
-        shared.replication.running.lock().remove(&cluster);
-        shared.replication.wake.notify_one();
-    });
-}
-
-/// Lists the first clusters that cannot leave `cell` because they have no quorum, each with the reason.
+/// Lists the first clusters that cannot leave `cell` now, each with the reason.
 pub(crate) async fn stuck_clusters(state: &ManagerState, cell: CellId) -> Result<Vec<String>, DbError> {
     let fleet = observed_cells(state, &state.db.cells().await?);
     let mut placements = state.db.placements_on(cell).await?;
-    placements.retain(|candidate| {
-        plan(&observed_replicas(state, candidate, &fleet), &fleet) == Err(PlanError::NoQuorum)
-    });
-    placements.sort_by_key(|candidate| candidate.cluster);
-    placements.truncate(MAX_STUCK_LISTED);
+    placements.sort_by_key(|placement| placement.cluster);
     let mut stuck = Vec::new();
-    for placement in placements {
-        let Some(cluster) = state.db.cluster_row(placement.cluster).await?.map(|row| row.cluster) else {
-            continue;
-        };
-        if let Some(reason) = state.observed.unavailable_reason(&cluster) {
-            stuck.push(format!("{} of {} ({}): {reason}", cluster.name, cluster.organization, cluster.id));
+    for placement in placements.iter().filter(|placement| !placement.changing) {
+        if let Err(error) = plan(&observed_replicas(state, placement, &fleet), &fleet) {
+            stuck.extend(describe_blocked(state, placement, &error).await?);
+        }
+        if stuck.len() == MAX_BLOCKED_LISTED {
+            break;
         }
     }
     Ok(stuck)
 }
 
+/// Names a cluster and the reason why it cannot change. Returns `None` if it no longer exists.
+async fn describe_blocked(
+    state: &ManagerState,
+    placement: &ReplicaPlacement,
+    error: &PlanError,
+) -> Result<Option<String>, DbError> {
+    Ok(state.db.cluster_row(placement.cluster).await?.map(|row| {
+        let cluster = row.cluster;
+        let outage = state.observed.unavailable_reason(&cluster);
+        let reason = outage.map_or_else(|| error.to_string(), str::to_owned);
+        format!("{} of {} ({}): {reason}", cluster.name, cluster.organization, cluster.id)
+    }))
+}
+
+/// Records that `cells` have each been chosen for a new replica.
+pub(crate) fn record_placed(state: &ManagerState, cells: &[CellId]) {
+    let now = state.clock.monotonic();
+    state.replication.recent.lock().extend(cells.iter().map(|cell| (now, *cell)));
+}
+
+/// Returns the time for which this manager has known `cell` to be unreachable, or `None` if it is reachable.
+fn unreachable_for(state: &ManagerState, cell: CellId) -> Option<Duration> {
+    let (is_reachable, now) = (state.observed.is_reachable(cell), state.clock.monotonic());
+    let mut unreachable_since = state.replication.unreachable_since.lock();
+    if is_reachable {
+        unreachable_since.remove(&cell);
+        return None;
+    }
+    Some(now.saturating_sub(*unreachable_since.entry(cell).or_insert(now)))
+}
+
 /// Builds the planner's view of the cells.
 pub(crate) fn observed_cells(state: &ManagerState, cells: &[CellRow]) -> ObservedCells {
-    let (mut unreachable_since, now) = (state.replication.unreachable_since.lock(), state.clock.monotonic());
     let to_planner_cell = |row: &CellRow| {
-        let reachable = state.observed.is_reachable(row.id);
-        if reachable {
-            unreachable_since.remove(&row.id);
-        }
-        let dead =
-            !reachable && now.saturating_sub(*unreachable_since.entry(row.id).or_insert(now)) > DEAD_AFTER;
-        let evacuating = dead || row.state != CellState::Active;
-        (
-            row.id,
-            ObservedCell {
-                reachable,
-                evacuating,
-                replicas: row.clusters,
-                capacity: state.observed.capacity(row),
-            },
-        )
+        let outage = unreachable_for(state, row.id);
+        let cell = ObservedCell {
+            name: row.name.clone(),
+            zone: row.zone.clone(),
+            host: row.host.clone(),
+            state: row.state,
+            reachable: outage.is_none(),
+            dead: outage.is_some_and(|outage| outage > DEAD_AFTER),
+            full: state.observed.is_full(row.id),
+            replicas: row.clusters,
+            capacity: row.capacity,
+            recent: 0,
+            resources: state.observed.resources(row.id),
+        };
+        (row.id, cell)
     };
-    cells.iter().map(to_planner_cell).collect()
+    let mut fleet: ObservedCells = cells.iter().map(to_planner_cell).collect();
+    let (now, mut recent) = (state.clock.monotonic(), state.replication.recent.lock());
+    while recent.front().is_some_and(|(placed, _)| now.saturating_sub(*placed) > RECENT_PERIOD) {
+        recent.pop_front();
+    }
+    for (_, id) in recent.iter() {
+        fleet.entry(*id).and_modify(|cell| cell.recent += 1);
+    }
+    fleet
 }
 
 /// Builds the planner's view of a cluster from its rows and the cells' reports.
@@ -186,4 +190,13 @@ pub(crate) fn observed_replicas(
         replicas.excluded.extend(fleet.keys().filter(lacks_provider));
     }
     replicas
+}
+
+pub(crate) fn membership_client(
+    state: &ManagerState,
+    cells: &[CellRow],
+    id: CellId,
+) -> Result<MembershipClient<Channel>, DriveError> {
+    let cell = cells.iter().find(|cell| cell.id == id).ok_or(DriveError::NoCell)?;
+    Ok(MembershipClient::new(state.cells.channel(cell)?))
 }

@@ -3,12 +3,15 @@
 use std::net::SocketAddr;
 
 use base_ids::CellId;
-use fleet_model::OperationKind;
 use fleet_model::replication::MembershipChange;
+use fleet_model::{ClusterState, OperationKind, OperationState};
 use serde_json::json;
 
 use super::Harness;
+use crate::db::sql;
 use crate::lifecycle::operations::new_operation;
+use crate::replication::reconcile::Reconciler;
+use crate::replication::{creation, rebalance};
 
 const RESIZE: &str = "/api/v1/organizations/red/clusters/demo/resize";
 
@@ -38,7 +41,7 @@ pub(super) async fn allows_one_change_until_it_ends_or_is_canceled(harness: &Har
     let second = harness.send(&ann, "POST", RESIZE, Some(json!({"replicas": 1}))).await.expect_status(409);
     assert!(second.text("detail").contains("in progress"));
     assert_eq!(db.routes().await.unwrap().len(), 1, "clients are not routed to a joining replica");
-    assert_eq!(db.unsettled_placements().await.unwrap().len(), 1);
+    assert_eq!(db.changing_placements().await.unwrap().len(), 1);
 
     let cancel = format!("/api/v1/organizations/red/operations/{}/cancel", operation.operation.id);
     harness.send(&ann, "POST", &cancel, None).await.expect_status(200);
@@ -60,6 +63,89 @@ pub(super) async fn long_unreachable_cell_is_evacuated(harness: &Harness) {
     for (seconds, evacuating) in [(0, false), (590, false), (20, true)] {
         harness.advance(seconds);
         let fleet_view = crate::replication::observed_cells(state, &cells);
-        assert_eq!(fleet_view[&cells[0].id].evacuating, evacuating, "{seconds} s later");
+        assert_eq!(fleet_view[&cells[0].id].is_evacuating(), evacuating, "{seconds} s later");
     }
+}
+
+pub(super) async fn only_optional_moves_are_abandoned(harness: &Harness) {
+    let (state, red) = (&harness.manager.state, harness.organization("red").await);
+    let (db, target, nowhere) = (&state.db, CellId::generate(), SocketAddr::from(([127, 0, 0, 1], 1)));
+    let clusters = [
+        (harness.cluster(red.id, "optional").await, true),
+        (harness.cluster(red.id, "drained").await, false),
+    ];
+    db.upsert_cell(target, &"target".parse().unwrap(), nowhere, nowhere, 10).await.unwrap();
+    for (id, is_optional) in clusters {
+        let current = async || db.placement(id).await.unwrap().unwrap();
+        let (mut before, cluster) = (current().await, db.cluster_row(id).await.unwrap().unwrap().cluster);
+        before.rebalance_started = is_optional.then(|| harness.now());
+        let change = MembershipChange { join: vec![target], leave: cluster.cells.clone() };
+        let operation = new_operation(state, red.id, OperationKind::ClusterMove, &cluster);
+        assert!(db.change_replicas(&before, &change, Some(&operation)).await.unwrap());
+        // The second call must not reverse the reversal.
+        for _ in 0..2 {
+            rebalance::abandon(state, &current().await).await.unwrap();
+        }
+        let operation = db.operation(red.id, operation.operation.id).await.unwrap().unwrap().operation;
+        let expected = if is_optional {
+            (cluster.cells, OperationState::Cancelled)
+        } else {
+            (vec![target], OperationState::Running)
+        };
+        assert_eq!((current().await.replicas.staying(), operation.state), expected);
+    }
+}
+
+pub(super) async fn clusters_that_cannot_be_placed_are_shown(harness: &Harness) {
+    let (state, red) = (&harness.manager.state, harness.organization("red").await);
+    let (operator, id) = (harness.operator_token().await, harness.cluster(red.id, "short").await);
+    harness.cluster(red.id, "complete").await;
+    state.db.run(sql("UPDATE clusters SET replicas = 3 WHERE id = $1").bind(id)).await.unwrap();
+    crate::observe::refresh(state).await;
+    let pause = Some(json!({"paused": true}));
+    harness.send(&operator, "PATCH", "/api/v1/fleet/rebalance", pause).await.expect_status(200);
+    let mut status = json!(null);
+    // The manager's own loop writes the status too, and may not have seen the cluster yet.
+    for _ in 0..5 {
+        Reconciler::default().run_round(state).await.unwrap();
+        status =
+            harness.send(&operator, "GET", "/api/v1/fleet/rebalance", None).await.expect_status(200).body;
+        if status["waiting"] == 1 {
+            break;
+        }
+    }
+    assert_eq!((&status["paused"], &status["waiting"]), (&json!(true), &json!(1)), "{status}");
+    assert!(status["blocked"][0].as_str().unwrap().starts_with("short of red"), "{status}");
+    let path = "/api/v1/organizations/red/clusters/short/placement";
+    let placement = harness.send(&operator, "GET", path, None).await.expect_status(200);
+    assert_eq!(placement.body["cells"][0]["reason"], "the cell is unreachable");
+    assert!(placement.text("blocked").contains("unreachable"), "{placement:?}");
+}
+
+pub(super) async fn only_a_new_cluster_fails_with_its_cell(harness: &Harness) {
+    let (state, red) = (&harness.manager.state, harness.organization("red").await);
+    let old = harness.cluster(red.id, "old").await;
+    harness.advance(3600);
+    let (new, restored) = (harness.cluster(red.id, "new").await, harness.cluster(red.id, "restored").await);
+    state.db.run(sql("UPDATE clusters SET state = 'creating'")).await.unwrap();
+    state
+        .db
+        .run(sql("UPDATE clusters SET recovery_generation = 1 WHERE id = $1").bind(restored))
+        .await
+        .unwrap();
+    crate::observe::refresh(state).await;
+    let states_after = async |seconds| {
+        harness.advance(seconds);
+        creation::run_round(state).await.unwrap();
+        let mut states = Vec::new();
+        for id in [old, new, restored] {
+            states.push(state.db.cluster_row(id).await.unwrap().unwrap().cluster.state);
+        }
+        states
+    };
+    assert_eq!(states_after(0).await[0], ClusterState::Creating);
+    assert_eq!(
+        states_after(130).await,
+        [ClusterState::Creating, ClusterState::Deleting, ClusterState::Creating]
+    );
 }

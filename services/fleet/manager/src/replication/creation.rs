@@ -1,0 +1,84 @@
+//! Ends creations that wait for a cell that died after it was chosen.
+//!
+//! If a majority of the replicas serves, the cluster continues without the dead cell and gets its missing replica
+//! later. Otherwise the creation fails. It does not start over on other cells, because the dead cell may hold a
+//! Raft group with the same ID and different keys.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base_ids::{CellId, ClusterId};
+use fleet_model::{ClusterState, OperationKind};
+use fleet_rpc::GetMembershipRequest;
+use futures::future::join_all;
+use futures::stream::{self, StreamExt};
+
+use super::{membership_client, unreachable_for};
+use crate::ManagerState;
+use crate::db::{CellRow, DbError};
+use crate::lifecycle::driver::drive_soon;
+use crate::lifecycle::operations::new_operation;
+
+const ROUND_INTERVAL: Duration = Duration::from_secs(3);
+/// Time for which a cell must have been unreachable before a creation continues without it: about a restart.
+const CONTINUE_AFTER: Duration = Duration::from_secs(10);
+/// Time for which a cell must have been unreachable before a creation fails: about a reboot.
+const FAIL_AFTER: Duration = Duration::from_secs(120);
+/// Only younger clusters fail. An older row may come from a database dump, and its cluster may be in use.
+const MAX_AGE_TO_FAIL: Duration = Duration::from_secs(600);
+/// A cell reports from memory whether it serves a cluster.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+const CONCURRENCY: usize = 8;
+
+/// Never returns.
+pub(super) async fn run(state: &Arc<ManagerState>) {
+    loop {
+        tokio::time::sleep(ROUND_INTERVAL).await;
+        if let Err(error) = run_round(state).await {
+            tracing::warn!(error = %base_error::chain(&error), "failed to check for stalled creations");
+        }
+    }
+}
+
+pub(crate) async fn run_round(state: &Arc<ManagerState>) -> Result<(), DbError> {
+    let clusters = state.db.creating_clusters().await?;
+    let checks = stream::iter(clusters).map(|cluster| check(state, cluster)).buffer_unordered(CONCURRENCY);
+    checks.collect::<Vec<_>>().await.into_iter().collect()
+}
+
+async fn check(state: &Arc<ManagerState>, id: ClusterId) -> Result<(), DbError> {
+    let Some(row) = state.db.cluster_row(id).await? else { return Ok(()) };
+    let cluster = &row.cluster;
+    let outage = cluster.cells.iter().filter_map(|cell| unreachable_for(state, *cell)).min();
+    let Some(outage) = outage.filter(|outage| *outage >= CONTINUE_AFTER) else { return Ok(()) };
+    if cluster.state != ClusterState::Creating {
+        return Ok(());
+    }
+    let (reachable, dead): (Vec<CellId>, Vec<CellId>) =
+        cluster.cells.iter().partition(|cell| state.observed.is_reachable(**cell));
+    let cells = state.db.cells().await?;
+    let serving = join_all(reachable.iter().map(|cell| serves(state, &cells, *cell, id))).await;
+    let age = state.now().duration_since(cluster.created_at).unsigned_abs();
+    if dead.is_empty() {
+        return Ok(());
+    }
+    if reachable.len() > dead.len() && !serving.contains(&false) {
+        if state.db.create_without(&row, &dead).await? {
+            tracing::warn!(tenant = %id, "a cell died during the creation; continuing with the other replicas");
+        }
+    } else if outage >= FAIL_AFTER && age < MAX_AGE_TO_FAIL && !row.recover_from_backup {
+        let deletion = new_operation(state, row.organization_id, OperationKind::ClusterDelete, cluster);
+        let reason = "the cluster's cell failed during the creation; create the cluster again";
+        state.db.fail_creation(&deletion, reason, state.now()).await?;
+    } else {
+        return Ok(());
+    }
+    drop(drive_soon(state, id));
+    Ok(())
+}
+
+async fn serves(state: &ManagerState, cells: &[CellRow], cell: CellId, cluster: ClusterId) -> bool {
+    let Ok(mut client) = membership_client(state, cells, cell) else { return false };
+    let request = GetMembershipRequest { cluster_id: cluster.to_string() };
+    matches!(tokio::time::timeout(QUERY_TIMEOUT, client.get_membership(request)).await, Ok(Ok(_)))
+}

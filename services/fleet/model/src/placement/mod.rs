@@ -1,0 +1,299 @@
+//! The rule that decides which cell may take a replica, and which cell is best.
+//!
+//! Start reading at [`PlacementRule`]. Creation ([`place`]), resizing, moving, draining (`replication`) and
+//! [`rebalance`] all use it, and [`explain`] shows its verdicts. The functions take the last observed state
+//! of the fleet. They read no clock and do no I/O, so a decision can be reproduced from a bug report.
+//!
+//! Not here: which replicas of a running cluster must change (`replication`).
+
+pub mod explain;
+pub mod rebalance;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base_ids::{CellId, Slug};
+
+use crate::fleet::CellResources;
+use crate::replication::CellState;
+
+/// With fewer zones, the loss of one zone can always take a quorum, so zones are only a preference.
+const MIN_ZONES_FOR_LIMIT: usize = 3;
+/// A cell takes no replica if less than this share of its memory or disk is free. The absolute amounts cap
+/// that reserve, so that large machines do not waste space.
+const RESERVE_PERCENT: u64 = 5;
+const MAX_MEMORY_RESERVE_BYTES: u64 = 256 << 20;
+const MAX_DISK_RESERVE_BYTES: u64 = 1 << 30;
+/// A cell with less free memory or disk ranks last, and the rebalancer moves replicas off it.
+const PRESSURE_PERCENT: u64 = 10;
+/// Assumed for a cell that has not reported yet, so that it is neither preferred nor avoided.
+const UNKNOWN_FREE_PERCENT: u64 = 50;
+/// Number of replicas that a cell may get ahead of the others before its reports show their cost.
+const MAX_BURST: u32 = 8;
+
+/// A cell as last observed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ObservedCell {
+    pub name: Slug,
+    /// Empty if unknown. Unknown zones and hosts count as distinct from all others.
+    pub zone: String,
+    pub host: String,
+    pub state: CellState,
+    pub reachable: bool,
+    /// True if the cell has been unreachable for so long that its replicas are replaced.
+    pub dead: bool,
+    /// True if the cell reports that its disk is full.
+    pub full: bool,
+    /// Number of replicas that the cell hosts. `capacity` is its maximum.
+    pub replicas: u32,
+    pub capacity: u32,
+    /// Number of replicas that were placed here so recently that `replicas` or `resources` may lack them.
+    pub recent: u32,
+    pub resources: Option<CellResources>,
+}
+
+/// The observed state of all cells.
+pub type ObservedCells = BTreeMap<CellId, ObservedCell>;
+
+impl ObservedCell {
+    /// Returns true if the cell's replicas should move to other cells.
+    pub fn is_evacuating(&self) -> bool {
+        self.dead || self.state != CellState::Active
+    }
+
+    /// Returns the free share of the memory or of the disk, whichever is smaller.
+    fn free_percent(&self) -> u64 {
+        let Some(resources) = self.resources else { return UNKNOWN_FREE_PERCENT };
+        let percent = |free: u64, total: u64| {
+            free.saturating_mul(100).checked_div(total).unwrap_or(UNKNOWN_FREE_PERCENT).min(100)
+        };
+        percent(resources.memory_free_bytes, resources.memory_total_bytes)
+            .min(percent(resources.disk_free_bytes, resources.disk_total_bytes))
+    }
+
+    /// Checks the conditions that do not depend on the cluster.
+    fn check_available(&self) -> Result<(), Rejection> {
+        let resources = self.resources.unwrap_or_default();
+        let reserve = |total: u64, max: u64| (total / 100 * RESERVE_PERCENT).min(max);
+        if self.state != CellState::Active {
+            Err(Rejection::NotActive(self.state))
+        } else if !self.reachable {
+            Err(Rejection::Unreachable)
+        } else if self.replicas >= self.capacity {
+            Err(Rejection::AtCapacity)
+        } else if self.full
+            || resources.disk_free_bytes < reserve(resources.disk_total_bytes, MAX_DISK_RESERVE_BYTES)
+        {
+            Err(Rejection::LowDisk)
+        } else if resources.memory_free_bytes
+            < reserve(resources.memory_total_bytes, MAX_MEMORY_RESERVE_BYTES)
+        {
+            Err(Rejection::LowMemory)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// The reason why a cell may not take a replica of a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Rejection {
+    #[error("the cell is not registered")]
+    Unknown,
+    #[error("the cell already has a replica")]
+    HasReplica,
+    #[error("the cell lacks the cluster's cloud provider, or has not deleted an earlier replica yet")]
+    Excluded,
+    #[error("the cell is {}", .0.as_str())]
+    NotActive(CellState),
+    #[error("the cell is unreachable")]
+    Unreachable,
+    #[error("the cell has its maximum number of replicas")]
+    AtCapacity,
+    #[error("the cell has too little free disk space")]
+    LowDisk,
+    #[error("the cell has too little free memory")]
+    LowMemory,
+    #[error("another replica is on the same host")]
+    SameHost,
+    #[error("a majority of the replicas would be in one zone")]
+    ZoneQuorum,
+}
+
+/// The order of eligible cells. Lower is better, and earlier fields count first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Rank {
+    replicas_in_zone: usize,
+    under_pressure: bool,
+    bursts: u32,
+    /// Replicas per capacity, divided by the free share of memory or disk.
+    load: u64,
+}
+
+/// The placement rule for clusters with a given number of replicas.
+///
+/// No two replicas share a host. If the fleet has three zones, no zone has a majority of the replicas. A zone
+/// counts until all of its cells are marked as lost, so neither an outage nor a drain weakens the rule.
+#[derive(Debug, Clone, Copy)]
+pub struct PlacementRule<'a> {
+    fleet: &'a ObservedCells,
+    max_per_zone: Option<usize>,
+}
+
+impl<'a> PlacementRule<'a> {
+    pub fn new(fleet: &'a ObservedCells, replicas: u8) -> PlacementRule<'a> {
+        let mut zones = BTreeSet::new();
+        let mut counted =
+            fleet.values().filter(|cell| cell.state != CellState::Lost && !cell.zone.is_empty());
+        let has_limit = replicas > 1
+            && counted.any(|cell| zones.insert(cell.zone.as_str()) && zones.len() >= MIN_ZONES_FOR_LIMIT);
+        PlacementRule { fleet, max_per_zone: has_limit.then_some(usize::from(replicas / 2)) }
+    }
+
+    /// Checks that a replica on `cell` is far enough from the replicas on `others`. Returns the number of
+    /// those that are in its zone.
+    pub(crate) fn check_spread(&self, cell: CellId, others: &[CellId]) -> Result<usize, Rejection> {
+        let cell = self.fleet.get(&cell).ok_or(Rejection::Unknown)?;
+        let mut in_zone = 0;
+        for other in others.iter().filter_map(|other| self.fleet.get(other)) {
+            if !cell.host.is_empty() && cell.host == other.host {
+                return Err(Rejection::SameHost);
+            }
+            in_zone += usize::from(!cell.zone.is_empty() && cell.zone == other.zone);
+        }
+        if self.max_per_zone.is_some_and(|max| in_zone >= max) {
+            Err(Rejection::ZoneQuorum)
+        } else {
+            Ok(in_zone)
+        }
+    }
+
+    /// Checks that `id` may take a new replica in addition to those on `others`, and ranks it.
+    pub(crate) fn check(&self, id: CellId, others: &[CellId]) -> Result<Rank, Rejection> {
+        let cell = self.fleet.get(&id).ok_or(Rejection::Unknown)?;
+        if others.contains(&id) {
+            return Err(Rejection::HasReplica);
+        }
+        cell.check_available()?;
+        let free_percent = cell.free_percent();
+        // Tenths, so that small fluctuations do not reorder equal cells.
+        let room = u64::from(cell.capacity) * (free_percent / 10 + 1);
+        Ok(Rank {
+            replicas_in_zone: self.check_spread(id, others)?,
+            under_pressure: free_percent < PRESSURE_PERCENT,
+            bursts: cell.recent / MAX_BURST,
+            load: ((u64::from(cell.replicas) + u64::from(cell.recent) + 1) << 30) / room,
+        })
+    }
+
+    /// Returns the best of the `allowed` cells for a replica in addition to those on `others`. Ties go to the
+    /// lower ID.
+    pub(crate) fn best(&self, others: &[CellId], allowed: impl Fn(CellId) -> bool) -> Option<CellId> {
+        let ranked = self.fleet.keys().filter_map(|id| Some((self.check(*id, others).ok()?, *id)));
+        ranked.filter(|(_, id)| allowed(*id)).min().map(|(_, id)| id)
+    }
+
+    /// Adds the best of the `allowed` cells to `cells` until there are `count`, or no cell is eligible.
+    pub(crate) fn fill(&self, cells: &mut Vec<CellId>, count: usize, allowed: impl Fn(CellId) -> bool) {
+        while cells.len() < count
+            && let Some(cell) = self.best(cells, &allowed)
+        {
+            cells.push(cell);
+        }
+    }
+
+    /// Returns up to `count` of `candidates` that are far enough from each other, preferring earlier ones.
+    pub(crate) fn spread(&self, candidates: impl IntoIterator<Item = CellId>, count: usize) -> Vec<CellId> {
+        let mut chosen = Vec::new();
+        for cell in candidates {
+            if chosen.len() == count {
+                break;
+            }
+            if self.check_spread(cell, &chosen).is_ok() {
+                chosen.push(cell);
+            }
+        }
+        chosen
+    }
+
+    /// Returns the way in which the replica on `cell` is too close to the other replicas on `cells`, if any.
+    pub fn violation(&self, cell: CellId, cells: &[CellId]) -> Option<Rejection> {
+        self.check_spread(cell, &without(cells, cell)).err()
+    }
+}
+
+pub(crate) fn without(cells: &[CellId], removed: CellId) -> Vec<CellId> {
+    cells.iter().copied().filter(|cell| *cell != removed).collect()
+}
+
+/// The reason why a new cluster cannot be placed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PlacementError {
+    #[error("the fleet has no cells; start one")]
+    NoCells,
+    /// Retrying does not help until cells are added.
+    #[error("{replicas} replicas need {replicas} cells, and the fleet has {cells}")]
+    TooFewCells { replicas: u8, cells: usize },
+    /// Retrying does not help until cells are added on other hosts or in other zones.
+    #[error(
+        "{replicas} replicas need {replicas} hosts, without a majority in one of three zones, and the \
+         fleet allows only {possible}"
+    )]
+    TooFewHosts { replicas: u8, possible: usize },
+    /// A later retry may succeed.
+    #[error(
+        "too few cells can take a replica ({found} of at least {needed}): {unreachable} are unreachable \
+         and {full} are full or draining"
+    )]
+    NoRoom { needed: usize, found: usize, unreachable: usize, full: usize },
+}
+
+/// Returns the number of replicas for a cluster that requests none: three if the fleet has the hosts for
+/// them, otherwise one. Cells that are unavailable for now count, so an outage does not change the default.
+pub fn default_replicas(fleet: &ObservedCells) -> u8 {
+    if possible_replicas(fleet, 3) == 3 { 3 } else { 1 }
+}
+
+/// Returns how many of `replicas` could be placed if all cells that are not lost were available.
+fn possible_replicas(fleet: &ObservedCells, replicas: u8) -> usize {
+    let cells = fleet.iter().filter(|(_, cell)| cell.state != CellState::Lost).map(|(id, _)| *id);
+    PlacementRule::new(fleet, replicas).spread(cells, usize::from(replicas)).len()
+}
+
+/// Chooses the cells for a new cluster. The first one creates the Raft group and becomes its leader.
+///
+/// While cells are unavailable, the result may have fewer than `replicas` cells, but always a majority.
+///
+/// # Errors
+/// Returns a [`PlacementError`] if the fleet is too small, or not even a majority can be placed now.
+pub fn place(fleet: &ObservedCells, replicas: u8) -> Result<Vec<CellId>, PlacementError> {
+    let desired = usize::from(replicas);
+    if fleet.is_empty() {
+        return Err(PlacementError::NoCells);
+    }
+    if fleet.len() < desired {
+        return Err(PlacementError::TooFewCells { replicas, cells: fleet.len() });
+    }
+    let mut chosen = Vec::new();
+    PlacementRule::new(fleet, replicas).fill(&mut chosen, desired, |_| true);
+    if chosen.len() < desired {
+        let possible = possible_replicas(fleet, replicas);
+        if replicas > 1 && possible < desired {
+            return Err(PlacementError::TooFewHosts { replicas, possible });
+        }
+    }
+    let needed = desired / 2 + 1;
+    if chosen.len() < needed {
+        return Err(PlacementError::NoRoom {
+            needed,
+            found: chosen.len(),
+            unreachable: fleet.values().filter(|cell| !cell.reachable).count(),
+            full: fleet.values().filter(|cell| cell.reachable && cell.check_available().is_err()).count(),
+        });
+    }
+    // Rotate the list, to spread leaders over equally loaded cells.
+    let offset = fleet[&chosen[0]].replicas as usize % chosen.len();
+    chosen.rotate_left(offset);
+    Ok(chosen)
+}
