@@ -58,6 +58,6 @@ impl ManagerClient {
     }
 }
 
-fn is_transient(error: &ClientError) -> bool {
+pub(crate) fn is_transient(error: &ClientError) -> bool {
     matches!(error, ClientError::Unreachable { .. }) || error.status().is_some_and(|status| status >= 500)
 }

@@ -26,6 +26,7 @@ pub async fn force_new_groups(
     config: &CellConfig,
     clusters: &[ClusterId],
 ) -> Result<Vec<Result<RecoveredCluster, HostError>>, CellError> {
+    crate::format::check(&config.data_dir)?;
     let path = config.data_dir.join("store");
     let mut host_config = HostConfig::new(config.id);
     host_config.key_provider = Some(crate::keys::load_or_create_key_provider(config, &path)?);
