@@ -1,41 +1,95 @@
-//! Tracks which cells are reachable and which of them lead which clusters. This is soft state that every
-//! manager rebuilds.
+//! Tracks which cells are reachable, their memory and disk, and the status of their replicas. This is soft state
+//! that every manager rebuilds.
 //!
-//! Each cell is polled once a second. Changes update the routing table, so that gateways try the leader
-//! first, and guide the placement of new clusters. No request depends on this state being correct: any
-//! replica serves any request, and gateways detect failed cells themselves. Cells also report full disks and
-//! replicas that they cannot open.
+//! Each cell streams a snapshot and then its changes, with a heartbeat every second. Changes reorder the routes of
+//! the affected clusters, so that gateways try the leader first, and guide the placement of new clusters. Any
+//! replica serves any request, and gateways detect failed cells themselves. Start reading at [`follow_cell`].
 //!
-//! Not here: reports about node pools and machines.
+//! Not here: the contents of reports about node pools (`lifecycle::reports`).
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::{CellId, ClusterId};
-use fleet_model::{Cluster, ClusterState};
-use fleet_rpc::{HealthRequest, HealthResponse};
+use fleet_model::fleet::CellResources;
+use fleet_model::{ActivityState, Cluster, ClusterState};
+use fleet_rpc::replica_health::Condition;
+use fleet_rpc::{HealthUpdate, WatchHealthRequest};
 use futures::future::join_all;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Notify, broadcast, watch};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
+use tonic::Status;
 
 use crate::db::CellRow;
 use crate::problem::DATA_LOST;
 use crate::{ManagerState, routing};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A cell that responds more slowly counts as unreachable for placement.
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
+/// A cell that sends nothing for this long is unreachable. Its next heartbeat is then 1.5 s late.
+const HEALTH_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// Bounds of the interval between attempts to reach a cell. The minimum applies while callers wait for the cell.
+const MIN_RECONNECT_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time that a caller waits for a new attempt to reach an unreachable cell. A cell that has just restarted
+/// responds well within it.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Events that a subscriber may fall behind by: every cell of a large fleet, lost and found.
+const EVENT_CAPACITY: usize = 4096;
+
+/// A change in a cell's reachability.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CellEvent {
+    /// Also sent on first contact, and for every reachable cell after the database was restored.
+    Connected(CellId),
+    Disconnected(CellId),
+}
+
+#[derive(Debug)]
+pub(crate) struct ObservedFleet {
+    snapshot: RwLock<FleetSnapshot>,
+    /// The registered cells.
+    links: watch::Sender<HashMap<CellId, Arc<CellLink>>>,
+    events: broadcast::Sender<CellEvent>,
+}
+
+/// The manager's connection to one cell.
+#[derive(Debug)]
+struct CellLink {
+    row: Mutex<CellRow>,
+    /// Notified after each message, and after each failed attempt to connect.
+    contact: watch::Sender<()>,
+    /// Notified when the node pools of a cluster on this cell change.
+    pools_changed: watch::Sender<()>,
+    reconnect_now: Notify,
+}
 
 #[derive(Debug, Default)]
-pub(crate) struct ObservedFleet(RwLock<FleetSnapshot>);
-
-#[derive(Debug, Default, PartialEq)]
 struct FleetSnapshot {
-    reachable: HashMap<CellId, bool>,
-    /// Each leader is stored with its term, because a deposed leader may still report itself as leader.
-    leaders: HashMap<ClusterId, (u64, CellId)>,
-    full: HashSet<CellId>,
-    unreadable: HashMap<(ClusterId, CellId), ReplicaOutage>,
+    /// `None` for an unreachable cell. A cell is missing until the first attempt to reach it has ended.
+    cells: HashMap<CellId, Option<CellStatus>>,
+    /// The cells that claim to lead each cluster, with their terms. A deposed leader may not know it yet.
+    leader_claims: HashMap<ClusterId, Vec<(u64, CellId)>>,
+}
+
+#[derive(Debug, Default)]
+struct CellStatus {
+    full: bool,
+    resources: Option<CellResources>,
+    /// The replicas whose status is not the default.
+    replicas: HashMap<ClusterId, ReplicaStatus>,
+}
+
+/// The fields of `ReplicaHealth`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct ReplicaStatus {
+    condition: Condition,
+    leader_term: u64,
+    pools_digest: u64,
 }
 
 /// The reason why a replica is not serving.
@@ -46,26 +100,133 @@ pub(crate) enum ReplicaOutage {
     Damaged,
 }
 
+impl FleetSnapshot {
+    fn cell(&self, cell: CellId) -> Option<&CellStatus> {
+        self.cells.get(&cell)?.as_ref()
+    }
+
+    fn is_reachable(&self, cell: CellId) -> bool {
+        self.cells.get(&cell).is_none_or(Option::is_some)
+    }
+
+    /// Returns `None` if the cell has not reported or is unreachable.
+    fn condition(&self, cluster: ClusterId, cell: CellId) -> Option<Condition> {
+        Some(self.cell(cell)?.replicas.get(&cluster).map_or(Condition::Active, |replica| replica.condition))
+    }
+
+    fn leader(&self, cluster: ClusterId) -> Option<CellId> {
+        self.leader_claims.get(&cluster)?.iter().max().map(|(_, cell)| *cell)
+    }
+
+    /// Records that `cell` leads `cluster` in `term`, or does not lead it if `term` is 0.
+    fn set_claim(&mut self, cluster: ClusterId, cell: CellId, term: u64) {
+        let mut claims = self.leader_claims.remove(&cluster).unwrap_or_default();
+        claims.retain(|(_, claimant)| *claimant != cell);
+        claims.extend((term > 0).then_some((term, cell)));
+        if !claims.is_empty() {
+            claims.shrink_to_fit();
+            self.leader_claims.insert(cluster, claims);
+        }
+    }
+
+    /// Applies a message from a cell. Returns the clusters that it names.
+    fn apply(&mut self, cell: CellId, update: &HealthUpdate) -> Vec<ClusterId> {
+        let mut status = self.cells.remove(&cell).flatten().unwrap_or_default();
+        status.full = update.full;
+        status.resources = update.resources.as_ref().map(|resources| CellResources {
+            memory_total_bytes: resources.memory_total_bytes,
+            memory_free_bytes: resources.memory_free_bytes,
+            disk_total_bytes: resources.disk_total_bytes,
+            disk_free_bytes: resources.disk_free_bytes,
+        });
+        let mut changed = Vec::new();
+        for health in &update.replicas {
+            let Ok(cluster) = uuid::Uuid::from_slice(&health.cluster_id).map(ClusterId::from_uuid) else {
+                continue;
+            };
+            let replica = ReplicaStatus {
+                condition: health.condition(),
+                leader_term: health.leader_term,
+                pools_digest: health.pools_digest,
+            };
+            match replica == ReplicaStatus::default() {
+                true => status.replicas.remove(&cluster),
+                false => status.replicas.insert(cluster, replica),
+            };
+            self.set_claim(cluster, cell, replica.leader_term);
+            changed.push(cluster);
+        }
+        self.cells.insert(cell, Some(status));
+        changed
+    }
+
+    /// Marks a cell as unreachable and forgets its reports.
+    fn disconnect(&mut self, cell: CellId) {
+        for cluster in self.cells.insert(cell, None).flatten().unwrap_or_default().replicas.into_keys() {
+            self.set_claim(cluster, cell, 0);
+        }
+    }
+}
+
+impl Default for ObservedFleet {
+    fn default() -> ObservedFleet {
+        ObservedFleet {
+            snapshot: RwLock::default(),
+            links: watch::Sender::default(),
+            events: broadcast::Sender::new(EVENT_CAPACITY),
+        }
+    }
+}
+
 impl ObservedFleet {
-    /// A cell that has not been polled yet counts as reachable.
+    /// A cell counts as reachable until the first attempt to reach it has failed.
     pub(crate) fn is_reachable(&self, cell: CellId) -> bool {
-        self.0.read().reachable.get(&cell).copied().unwrap_or(true)
+        self.snapshot.read().is_reachable(cell)
+    }
+
+    /// Returns the cells that are streaming their health to this manager.
+    pub(crate) fn connected(&self) -> Vec<CellId> {
+        self.snapshot.read().cells.iter().filter(|(_, status)| status.is_some()).map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the number of [`ObservedFleet::connected`] cells.
+    pub(crate) fn connected_cells(&self) -> u32 {
+        u32::try_from(self.connected().len()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns future events. Cells that are already [`ObservedFleet::connected`] are not announced again.
+    pub(crate) fn subscribe(&self) -> broadcast::Receiver<CellEvent> {
+        self.events.subscribe()
+    }
+
+    /// Returns the memory and disk of a reachable cell.
+    pub(crate) fn resources(&self, cell: CellId) -> Option<CellResources> {
+        self.snapshot.read().cell(cell)?.resources
     }
 
     pub(crate) fn is_full(&self, cell: CellId) -> bool {
-        self.0.read().full.contains(&cell)
-    }
-
-    /// Returns the cell's replica capacity for placement. It is 0 while the cell's disk is full.
-    pub(crate) fn capacity(&self, cell: &CellRow) -> u32 {
-        if self.is_full(cell.id) { 0 } else { cell.capacity }
+        self.snapshot.read().cell(cell).is_some_and(|status| status.full)
     }
 
     pub(crate) fn outage(&self, cluster: ClusterId, cell: CellId) -> Option<ReplicaOutage> {
-        if !self.is_reachable(cell) {
+        let snapshot = self.snapshot.read();
+        if !snapshot.is_reachable(cell) {
             return Some(ReplicaOutage::Unreachable);
         }
-        self.0.read().unreadable.get(&(cluster, cell)).copied()
+        match snapshot.condition(cluster, cell)? {
+            Condition::Damaged => Some(ReplicaOutage::Damaged),
+            Condition::AwaitingKey => Some(ReplicaOutage::NoKey),
+            Condition::Active | Condition::Idle | Condition::Hibernated => None,
+        }
+    }
+
+    /// Returns true if [`ObservedFleet::outage`] reports a problem for any replica on the cell.
+    pub(crate) fn has_outage(&self, cell: CellId) -> bool {
+        let snapshot = self.snapshot.read();
+        let mut replicas = snapshot.cell(cell).into_iter().flat_map(|status| status.replicas.values());
+        !snapshot.is_reachable(cell)
+            || replicas
+                .any(|replica| matches!(replica.condition, Condition::Damaged | Condition::AwaitingKey))
     }
 
     /// Returns the reason why a ready cluster cannot serve. The message is safe to show to the tenant.
@@ -89,148 +250,257 @@ impl ObservedFleet {
     }
 
     pub(crate) fn leader(&self, cluster: ClusterId) -> Option<CellId> {
-        self.0.read().leaders.get(&cluster).map(|(_, cell)| *cell)
+        self.snapshot.read().leader(cluster)
     }
 
     /// Returns the number of multi-replica clusters that the cell leads.
     pub(crate) fn leaders_on(&self, cell: CellId) -> u32 {
-        let count = self.0.read().leaders.values().filter(|(_, leader)| *leader == cell).count();
-        u32::try_from(count).unwrap_or(u32::MAX)
+        let snapshot = self.snapshot.read();
+        let replicas = snapshot.cell(cell).into_iter().flat_map(|status| &status.replicas);
+        let led =
+            replicas.filter(|(id, replica)| replica.leader_term > 0 && snapshot.leader(**id) == Some(cell));
+        u32::try_from(led.count()).unwrap_or(u32::MAX)
     }
 
     /// Returns `cells` in the order to try them: the leader, then reachable cells, then the rest.
     pub(crate) fn by_preference(&self, cluster: ClusterId, cells: &[CellId]) -> Vec<CellId> {
-        let leader = self.leader(cluster);
+        let snapshot = self.snapshot.read();
+        let leader = snapshot.leader(cluster);
         let mut cells = cells.to_vec();
-        cells.sort_by_key(|cell| (!self.is_reachable(*cell), Some(*cell) != leader));
+        cells.sort_by_key(|cell| (!snapshot.is_reachable(*cell), Some(*cell) != leader));
         cells
     }
 
-    /// Replaces the snapshot. Returns true if it changed.
-    fn replace(&self, fleet: FleetSnapshot) -> bool {
-        let mut current = self.0.write();
-        let changed = *current != fleet;
-        *current = fleet;
-        changed
+    fn activity(&self, cluster: &Cluster) -> ActivityState {
+        let snapshot = self.snapshot.read();
+        let conditions = cluster.cells.iter().filter_map(|cell| snapshot.condition(cluster.id, *cell));
+        let states = conditions.map(|condition| match condition {
+            Condition::Hibernated => ActivityState::Hibernated,
+            Condition::Idle => ActivityState::Idle,
+            Condition::Active | Condition::Damaged | Condition::AwaitingKey => ActivityState::Active,
+        });
+        // Only a leader becomes idle, and replicas hibernate one at a time. Mixed states therefore count as idle.
+        states.reduce(|a, b| if a == b { a } else { ActivityState::Idle }).unwrap_or_default()
     }
-}
 
-/// Adds the availability and activity state reported by the cells to `cluster`.
-pub(crate) fn with_status(state: &ManagerState, mut cluster: Cluster) -> Cluster {
-    cluster.unavailable = state.observed.unavailable_reason(&cluster).map(str::to_owned);
-    state.activity.with_activity(cluster)
-}
-
-pub(crate) async fn run(state: Arc<ManagerState>) {
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        refresh(&state).await;
+    /// Returns the digest of the node pool report of each cluster that `cell` leads and that has pools.
+    pub(crate) fn pool_digests(&self, cell: CellId) -> HashMap<ClusterId, u64> {
+        let snapshot = self.snapshot.read();
+        let replicas = snapshot.cell(cell).into_iter().flat_map(|status| &status.replicas);
+        replicas.map(|(id, replica)| (*id, replica.pools_digest)).filter(|(_, digest)| *digest != 0).collect()
     }
-}
 
-/// Polls every cell once. Call this before rejecting a request for lack of cells: the cached state may be a
-/// second old, and a restarted cell may be reachable by now.
-pub(crate) async fn refresh(state: &ManagerState) {
-    let cells = match state.db.cells().await {
-        Ok(cells) => cells,
-        Err(error) => {
-            tracing::warn!(error = %base_error::chain(&error), "failed to list cells");
+    /// Subscribes to changes of [`ObservedFleet::pool_digests`]. Returns `None` for an unknown cell.
+    pub(crate) fn subscribe_to_pools(&self, cell: CellId) -> Option<watch::Receiver<()>> {
+        Some(self.link(cell)?.pools_changed.subscribe())
+    }
+
+    /// Like [`ObservedFleet::is_reachable`], but first gives an unreachable cell [`PROBE_TIMEOUT`] to return.
+    pub(crate) async fn probe(&self, cell: CellId) -> bool {
+        if !self.is_reachable(cell) {
+            self.next_contact(cell).await;
+        }
+        self.is_reachable(cell)
+    }
+
+    /// Resolves when the cell is unreachable.
+    pub(crate) async fn lost(&self, cell: CellId) {
+        if let Some(mut contact) = self.link(cell).map(|link| link.contact.subscribe())
+            && contact.wait_for(|()| !self.is_reachable(cell)).await.is_ok()
+        {
             return;
         }
-    };
-    let responses = join_all(cells.iter().map(|cell| poll_health(state, cell))).await;
-    let mut fleet = FleetSnapshot::default();
-    for (cell, health) in cells.iter().zip(responses) {
-        fleet.reachable.insert(cell.id, health.is_some());
-        let Some(health) = health else {
-            let was_reachable = state.observed.0.read().reachable.get(&cell.id) == Some(&true);
-            if was_reachable && !state.tasks.stopping().is_cancelled() {
-                tracing::warn!(cell = %cell.name, "cell is unreachable");
-            }
-            state.activity.forget(cell.id);
-            continue;
-        };
-        fleet.full.extend(health.full.then_some(cell.id));
-        // If a replica is reported both ways, the missing key takes precedence.
-        for (ids, outage) in
-            [(&health.damaged, ReplicaOutage::Damaged), (&health.awaiting_key, ReplicaOutage::NoKey)]
-        {
-            fleet.unreadable.extend(ids.iter().filter_map(|id| Some(((id.parse().ok()?, cell.id), outage))));
-        }
-        let leads = health.leads.iter().filter_map(|led| Some((led.cluster_id.parse().ok()?, led.term)));
-        for (cluster, term) in leads {
-            let newest = fleet.leaders.entry(cluster).or_insert((term, cell.id));
-            if newest.0 < term {
-                *newest = (term, cell.id);
-            }
-        }
+        std::future::pending().await
     }
-    if state.observed.replace(fleet)
-        && let Err(error) = routing::publish(state).await
-    {
-        tracing::warn!(error = %base_error::chain(&error), "failed to publish routes");
+
+    /// Waits for the cell's next message, or for a failed attempt to reach it.
+    async fn next_contact(&self, cell: CellId) {
+        let Some(link) = self.link(cell) else { return };
+        let mut contact = link.contact.subscribe();
+        link.reconnect_now.notify_one();
+        let timeout = if self.is_reachable(cell) { HEALTH_TIMEOUT } else { PROBE_TIMEOUT };
+        let _ = tokio::time::timeout(timeout, contact.changed()).await;
+    }
+
+    fn link(&self, cell: CellId) -> Option<Arc<CellLink>> {
+        self.links.borrow().get(&cell).cloned()
     }
 }
 
-/// Returns the cell's health, or `None` if it does not respond.
-async fn poll_health(state: &ManagerState, cell: &CellRow) -> Option<HealthResponse> {
-    let mut client = state.cells.client(cell).ok()?;
-    let response = tokio::time::timeout(HEALTH_TIMEOUT, client.health(HealthRequest {})).await.ok()?;
-    match response {
-        Ok(response) => {
-            state.activity.update(cell.id, response.get_ref());
-            Some(response.into_inner())
+/// Adds its endpoint, and the availability and activity state reported by the cells, to `cluster`.
+pub(crate) fn with_status(state: &ManagerState, mut cluster: Cluster) -> Cluster {
+    cluster.unavailable = state.observed.unavailable_reason(&cluster).map(str::to_owned);
+    if cluster.hibernation.is_none() {
+        cluster.activity = state.observed.activity(&cluster);
+    }
+    crate::names::with_endpoint(state, cluster)
+}
+
+/// Sets the cells to follow. Only the change feed calls this, so that older rows never replace newer ones.
+pub(crate) fn set_cells(state: &ManagerState, rows: Vec<CellRow>) {
+    state.observed.links.send_modify(|links| {
+        let mut previous = std::mem::take(links);
+        for row in rows {
+            let link = previous.remove(&row.id).unwrap_or_else(|| {
+                Arc::new(CellLink {
+                    row: Mutex::new(row.clone()),
+                    contact: watch::Sender::new(()),
+                    pools_changed: watch::Sender::new(()),
+                    reconnect_now: Notify::new(),
+                })
+            });
+            let id = row.id;
+            *link.row.lock() = row;
+            links.insert(id, link);
         }
-        Err(status) => {
-            tracing::debug!(
-                cell = %cell.name,
-                error = %base_error::chain(&status),
-                "failed to get cell health"
-            );
-            None
+    });
+}
+
+/// Sends [`CellEvent::Connected`] again for every connected cell, so that subscribers compare it with the rows.
+pub(crate) fn announce_connected_cells(state: &ManagerState) {
+    for cell in state.observed.connected() {
+        let _ = state.observed.events.send(CellEvent::Connected(cell));
+    }
+}
+
+/// Waits for a new report from every cell, usually for less than a second. Call this before rejecting a request
+/// for lack of cells: a restarted cell may be reachable by now.
+pub(crate) async fn refresh(state: &ManagerState) {
+    if let Err(error) = crate::changefeed::catch_up(state).await {
+        tracing::warn!(error = %base_error::chain(&error), "failed to list cells");
+    }
+    let cells: Vec<CellId> = state.observed.links.borrow().keys().copied().collect();
+    join_all(cells.into_iter().map(|cell| state.observed.next_contact(cell))).await;
+}
+
+/// Follows the health of every registered cell. Never returns.
+pub(crate) async fn run(state: Arc<ManagerState>) {
+    let mut links = state.observed.links.subscribe();
+    let (mut tasks, mut followed) = (JoinSet::new(), HashMap::<CellId, (Arc<CellLink>, AbortHandle)>::new());
+    loop {
+        let desired = links.borrow_and_update().clone();
+        followed.retain(|id, (link, task)| {
+            let is_registered = desired.get(id).is_some_and(|current| Arc::ptr_eq(current, link));
+            if !is_registered {
+                task.abort();
+                state.observed.snapshot.write().disconnect(*id);
+                state.providers.forget(*id);
+                state.cells.invalidate(*id);
+                let _ = state.observed.events.send(CellEvent::Disconnected(*id));
+            }
+            is_registered
+        });
+        for (id, link) in desired {
+            followed
+                .entry(id)
+                .or_insert_with(|| (link.clone(), tasks.spawn(follow_cell(state.clone(), link))));
         }
+        while tasks.try_join_next().is_some() {}
+        if links.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Receives one cell's health, and reconnects whenever the stream fails. Never returns.
+async fn follow_cell(state: Arc<ManagerState>, link: Arc<CellLink>) {
+    let mut in_outage = false;
+    loop {
+        let (started, cell) = (Instant::now(), link.row.lock().clone());
+        let mut connected = false;
+        let Err(status) = receive_health(&state, &link, &cell, &mut connected).await;
+        // A new connection finds a returning cell sooner than the retransmissions of the old one.
+        state.cells.invalidate(cell.id);
+        if connected || !in_outage {
+            let error = base_error::chain(&status).to_string();
+            match connected && !state.tasks.stopping().is_cancelled() {
+                true => tracing::warn!(cell = %cell.name, %error, "cell is unreachable"),
+                false => tracing::info!(cell = %cell.name, %error, "failed to connect to cell; will retry"),
+            }
+            in_outage = true;
+            state.observed.snapshot.write().disconnect(cell.id);
+            routing::reorder_cell(&state, cell.id);
+            let _ = state.observed.events.send(CellEvent::Disconnected(cell.id));
+        }
+        link.contact.send_replace(());
+        tokio::time::sleep_until(started + MIN_RECONNECT_INTERVAL).await;
+        let _ =
+            tokio::time::timeout_at(started + MAX_RECONNECT_INTERVAL, link.reconnect_now.notified()).await;
+    }
+}
+
+/// Applies one health stream until it fails. Sets `connected` once the snapshot has arrived.
+async fn receive_health(
+    state: &ManagerState,
+    link: &CellLink,
+    cell: &CellRow,
+    connected: &mut bool,
+) -> Result<std::convert::Infallible, Status> {
+    let timed_out = |_| Status::deadline_exceeded(format!("no response within {HEALTH_TIMEOUT:?}"));
+    let mut client = state.cells.client(cell).map_err(|error| Status::unavailable(error.to_string()))?;
+    let response = tokio::time::timeout(HEALTH_TIMEOUT, client.watch_health(WatchHealthRequest {})).await;
+    let mut updates = response.map_err(timed_out)??.into_inner();
+    loop {
+        let update = tokio::time::timeout(HEALTH_TIMEOUT, updates.message()).await.map_err(timed_out)??;
+        let update = update.ok_or_else(|| Status::unavailable("the cell is stopping"))?;
+        let changed = state.observed.snapshot.write().apply(cell.id, &update);
+        if let Some(providers) = update.providers {
+            state.providers.update(cell.id, providers.reports);
+        }
+        if update.replicas.iter().any(|replica| replica.pools_digest != 0) {
+            link.pools_changed.send_replace(());
+        }
+        if std::mem::replace(connected, true) {
+            routing::reorder(state, changed);
+        } else {
+            routing::reorder_cell(state, cell.id);
+            state.queue.retry_cell(cell.id);
+            let _ = state.observed.events.send(CellEvent::Connected(cell.id));
+        }
+        link.contact.send_replace(());
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use fleet_rpc::ReplicaHealth;
+
     use super::*;
 
+    fn leading(cluster: ClusterId, leader_term: u64) -> HealthUpdate {
+        let cluster_id = cluster.as_uuid().as_bytes().to_vec().into();
+        let replica = ReplicaHealth { cluster_id, leader_term, ..ReplicaHealth::default() };
+        HealthUpdate { replicas: vec![replica], ..HealthUpdate::default() }
+    }
+
     #[test]
-    fn the_leader_comes_first_and_the_dead_last() {
+    fn the_newest_leader_comes_first_and_the_dead_last() {
         let cells: Vec<CellId> = (0..3).map(|_| CellId::generate()).collect();
         let (led, other) = (ClusterId::generate(), ClusterId::generate());
         let observed = ObservedFleet::default();
         assert_eq!(observed.by_preference(led, &cells), cells, "nothing known: replica numbers decide");
-        let fleet = |dead: Option<usize>, leader: usize| FleetSnapshot {
-            reachable: cells.iter().enumerate().map(|(n, cell)| (*cell, Some(n) != dead)).collect(),
-            leaders: HashMap::from([(led, (7, cells[leader]))]),
-            ..FleetSnapshot::default()
-        };
-        assert!(observed.replace(fleet(None, 2)));
-        assert!(!observed.replace(fleet(None, 2)), "the same again");
+        observed.snapshot.write().apply(cells[2], &leading(led, 7));
         assert_eq!(observed.by_preference(led, &cells), [cells[2], cells[0], cells[1]]);
         assert_eq!(observed.by_preference(other, &cells), cells);
-        assert!(observed.replace(fleet(Some(0), 1)));
+
+        observed.snapshot.write().apply(cells[1], &leading(led, 8));
+        observed.snapshot.write().disconnect(cells[0]);
         assert_eq!(observed.by_preference(led, &cells), [cells[1], cells[2], cells[0]]);
         assert_eq!(observed.by_preference(other, &cells), [cells[1], cells[2], cells[0]]);
+        assert_eq!((observed.leaders_on(cells[1]), observed.leaders_on(cells[2])), (1, 0));
+
+        observed.snapshot.write().apply(cells[2], &leading(led, 0));
+        observed.snapshot.write().disconnect(cells[1]);
+        assert_eq!(observed.leader(led), None);
+        assert!(observed.snapshot.read().leader_claims.is_empty());
     }
 
     #[test]
-    fn a_full_cell_has_no_capacity() {
-        let cell = CellRow {
-            id: CellId::generate(),
-            name: "cell".parse().unwrap(),
-            rpc_address: ([127, 0, 0, 1], 1).into(),
-            capacity: 10,
-            clusters: 0,
-            state: Default::default(),
-        };
-        let observed = ObservedFleet::default();
-        assert_eq!(observed.capacity(&cell), 10);
-        observed.replace(FleetSnapshot { full: HashSet::from([cell.id]), ..FleetSnapshot::default() });
-        assert_eq!(observed.capacity(&cell), 0);
+    fn a_cell_is_full_until_it_reports_otherwise() {
+        let (cell, observed) = (CellId::generate(), ObservedFleet::default());
+        for full in [true, false] {
+            observed.snapshot.write().apply(cell, &HealthUpdate { full, ..HealthUpdate::default() });
+            assert_eq!(observed.is_full(cell), full);
+        }
     }
 }

@@ -16,8 +16,13 @@ pub enum ClusterState {
     /// The request is accepted, but the cluster does not serve requests yet.
     Creating,
     Ready,
-    /// The cluster's resources and data are being deleted. Its name becomes available afterwards.
+    /// The cluster is being purged: its resources and all of its data are being deleted for good.
     Deleting,
+    /// The cluster is in its retention period. It serves no requests, and can be recovered until it is purged.
+    Deleted,
+    /// A value from a newer version. A manager sends it only if a newer manager has stored such a value.
+    #[serde(other)]
+    Unknown,
 }
 
 impl ClusterState {
@@ -26,10 +31,12 @@ impl ClusterState {
             ClusterState::Creating => "creating",
             ClusterState::Ready => "ready",
             ClusterState::Deleting => "deleting",
+            ClusterState::Deleted => "deleted",
+            ClusterState::Unknown => "unknown",
         }
     }
     pub fn parse(text: &str) -> Option<ClusterState> {
-        [ClusterState::Creating, ClusterState::Ready, ClusterState::Deleting]
+        [ClusterState::Creating, ClusterState::Ready, ClusterState::Deleting, ClusterState::Deleted]
             .into_iter()
             .find(|state| state.as_str() == text)
     }
@@ -72,14 +79,44 @@ pub struct Cluster {
     #[serde(default)]
     #[schema(value_type = BTreeMap<String, String>)]
     pub labels: Labels,
+    /// True if requests to delete the cluster are refused.
+    #[serde(default)]
+    pub deletion_protection: bool,
+    /// Present if the cluster was deleted and has not been purged yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retention: Option<Retention>,
     /// TLS server name (SNI) by which the gateway routes to the cluster.
     pub server_name: String,
+    /// URL of the cluster's Kubernetes API, such as `https://c01938f5e.k8s.example.com`. Absent if the fleet has
+    /// no DNS domain. Clients then connect to a gateway's address and send `server_name`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<String>,
     #[schema(value_type = String, format = "date-time")]
     pub created_at: Timestamp,
     /// ID of the operation that is running on the cluster, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub operation: Option<OperationId>,
+}
+
+/// The period in which a deleted cluster can be recovered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Retention {
+    #[schema(value_type = String, format = "date-time")]
+    pub deleted_at: Timestamp,
+    /// The time after which the cluster's data, keys and backups are destroyed.
+    #[schema(value_type = String, format = "date-time")]
+    pub purge_at: Timestamp,
+}
+
+/// Request to recover a deleted cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RecoverCluster {
+    /// A new name for the cluster. Required if another cluster has taken its old name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
+    pub name: Option<Slug>,
 }
 
 pub(crate) fn one() -> u8 {
@@ -95,7 +132,8 @@ pub struct CreateCluster {
     /// A version from `/api/v1/versions`. Defaults to the version marked as default there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes_version: Option<String>,
-    /// Number of control plane replicas: 1 (the default), 3 or 5.
+    /// Number of control plane replicas: 1, 3 or 5. The default is set by the operator, and is normally 3 in a
+    /// fleet with three hosts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 5)]
     pub replicas: Option<u8>,
@@ -106,6 +144,9 @@ pub struct CreateCluster {
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = BTreeMap<String, String>)]
     pub labels: Labels,
+    /// If true, the cluster cannot be deleted until an admin turns this off.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deletion_protection: bool,
     #[serde(flatten, serialize_with = "ClusterSpec::serialize_non_default")]
     pub spec: ClusterSpec,
 }
@@ -119,6 +160,7 @@ impl CreateCluster {
             replicas: None,
             provider: None,
             labels: Labels::new(),
+            deletion_protection: false,
             spec: ClusterSpec::default(),
         }
     }
@@ -135,6 +177,10 @@ pub struct UpdateCluster {
     #[serde(default, skip_serializing_if = "LabelsPatch::is_keep")]
     #[schema(value_type = Option<BTreeMap<String, Option<String>>>)]
     pub labels: LabelsPatch,
+    /// Turning the protection off requires the admin role.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub deletion_protection: Option<bool>,
 }
 
 /// Request to issue a kubeconfig.
@@ -180,14 +226,30 @@ pub struct JoinToken {
     pub id: String,
     pub token: String,
     pub ca_cert_hash: String,
-    /// Address of the gateway, as `https://ip:port`.
+    /// URL of the cluster. If the fleet has no DNS domain, the address of a gateway, as `https://ip:port`.
     pub server: String,
     pub tls_server_name: String,
-    /// The complete command to run on the machine.
+    /// The command for a machine that has `roadstead` and containerd. It runs the node in the foreground.
     pub command: String,
+    /// The command for a bare Debian machine. It downloads `roadstead`, installs the missing packages and starts
+    /// a systemd service. Absent if other machines cannot reach the manager.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub install_command: Option<String>,
     #[serde(default)]
     #[schema(value_type = Option<String>, format = "date-time")]
     pub expires_at: Option<Timestamp>,
+}
+
+/// The `roadstead` binary that a manager serves to new nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NodeBinary {
+    /// The download's path on the manager.
+    pub path: String,
+    /// The SHA-256 digest, in hexadecimal.
+    pub sha256: String,
+    pub size_bytes: u64,
+    /// `x86_64` or `aarch64`.
+    pub architecture: String,
 }
 
 /// A join token, without its secret. Tokens created with kubeadm are listed too.
@@ -208,7 +270,7 @@ pub struct Version {
     pub default: bool,
 }
 
-/// Signed proof that a cluster was deleted. It lists the cluster's resources and when each was deleted.
+/// Signed proof that a cluster was purged. It lists the cluster's resources and when each was deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Receipt {
     #[schema(value_type = String, format = "uuid")]

@@ -46,9 +46,16 @@ impl DataSource for ClusterDataSource {
                 .computed(),
                 Attribute::bool("dual_stack", "True if the cluster supports IPv6 in addition to IPv4.")
                     .computed(),
+                Attribute::bool("deletion_protection", "True if the manager refuses to delete the cluster.")
+                    .computed(),
                 Attribute::text_list("cells", "IDs of the cells that host the cluster's replicas.")
                     .computed(),
                 Attribute::text_map("labels", "Labels of the cluster.").computed(),
+                Attribute::text(
+                    "endpoint",
+                    "URL of the Kubernetes API. Null if the fleet has no DNS domain.",
+                )
+                .computed(),
                 Attribute::text("server_name", "TLS server name (SNI) of the cluster at the gateway.")
                     .computed(),
                 Attribute::text("created_at", "Creation time in RFC 3339 format.").computed(),
@@ -77,8 +84,10 @@ impl DataSource for ClusterDataSource {
             .with("replicas", u32::from(cluster.replicas))
             .with("cloud_provider", cluster.provider.as_str())
             .with("dual_stack", cluster.spec.dual_stack)
+            .with("deletion_protection", cluster.deletion_protection)
             .with("cells", crate::value::TerraformValue::List(cells))
             .with("labels", &cluster.labels)
+            .with("endpoint", cluster.endpoint.as_deref())
             .with("server_name", cluster.server_name.as_str())
             .with("created_at", cluster.created_at.to_string()))
     }

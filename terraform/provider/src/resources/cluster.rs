@@ -58,9 +58,10 @@ impl Resource for ClusterResource {
                 ),
                 Attribute::number(
                     "replicas",
-                    "Number of control plane replicas: 1, 3 or 5. Defaults to 1. Can be updated in place.",
+                    "Number of control plane replicas: 1, 3 or 5. Defaults to the fleet's default at creation, which \
+                     is normally 3. Can be updated in place.",
                 )
-                .default(1u32)
+                .optional_computed()
                 .with_validator(checks::replicas),
                 Attribute::text(
                     "cloud_provider",
@@ -86,11 +87,26 @@ impl Resource for ClusterResource {
                     "Labels of the cluster, in Kubernetes label syntax. At most 64 are allowed.",
                 )
                 .with_validator(checks::labels),
+                Attribute::bool(
+                    "deletion_protection",
+                    "If true, the manager refuses to delete the cluster. Only an admin of the organization can \
+                     set it back to false. If it is not set, a new cluster is not protected and an existing \
+                     cluster keeps its setting.",
+                )
+                .optional_computed(),
+                Attribute::bool(
+                    "purge_on_destroy",
+                    "If true, destroying the cluster also destroys its data, keys and backups at once, which \
+                     requires the admin role. By default, the cluster can be recovered until the fleet's \
+                     retention period ends. Apply a change of this value before destroying the cluster.",
+                ),
                 Attribute::text(
                     "id",
                     "Immutable cluster ID. Use it to refer to the cluster in other resources.",
                 )
                 .computed(),
+                Attribute::text("endpoint", "URL of the Kubernetes API. Null if the fleet has no DNS domain.")
+                    .computed(),
                 Attribute::text("server_name", "TLS server name (SNI) of the cluster at the gateway.")
                     .computed(),
                 Attribute::text("created_at", "Creation time in RFC 3339 format.").computed(),
@@ -191,7 +207,12 @@ impl Resource for ClusterResource {
     async fn delete(&self, ctx: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic> {
         let (org, id) = (ctx.organization(state)?, id_of(state)?);
         let action = format!("delete the cluster {}", state.text("name").unwrap_or_default());
-        let operation = match ctx.client().delete_cluster(&org, id).await {
+        let started = if state.bool("purge_on_destroy").unwrap_or_default() {
+            ctx.client().purge_cluster(&org, id).await
+        } else {
+            ctx.client().delete_cluster(&org, id).await
+        };
+        let operation = match started {
             Ok(operation) => operation,
             Err(error) if error.is_not_found() => return Ok(()),
             Err(error) => return Err(client_diagnostic(&action, &error)),
@@ -259,8 +280,10 @@ async fn wait_until_ready(ctx: &RequestContext, org: &Slug, id: ClusterId) -> Re
         let cluster = ctx.client().cluster(org, id).await?;
         Ok(match cluster.state {
             ClusterState::Ready => PollResult::Done(cluster),
-            ClusterState::Deleting => PollResult::Failed("the cluster is being deleted".to_owned()),
-            ClusterState::Creating => match cluster.operation {
+            ClusterState::Deleting | ClusterState::Deleted => {
+                PollResult::Failed("the cluster is being deleted".to_owned())
+            }
+            ClusterState::Creating | ClusterState::Unknown => match cluster.operation {
                 // The operation reports the progress, and the reason if it is stuck.
                 Some(operation) => match ctx.client().operation(org, operation).await {
                     Ok(operation) if operation.state == OperationState::Failed => {
@@ -284,6 +307,7 @@ fn create_request(planned: &AttributeMap) -> Result<CreateCluster, Diagnostic> {
         replicas: planned.unsigned("replicas").and_then(|count| u8::try_from(count).ok()),
         provider: planned.text("cloud_provider").map(str::to_owned),
         labels: planned.text_map("labels"),
+        deletion_protection: planned.bool("deletion_protection").unwrap_or_default(),
         spec: ClusterSpec { dual_stack: planned.bool("dual_stack").unwrap_or_default() },
         ..CreateCluster::named(name_of(planned)?)
     })
@@ -294,6 +318,9 @@ fn update_request(state: &AttributeMap, planned: &AttributeMap) -> Result<Update
     Ok(UpdateCluster {
         name: (state.text("name") != Some(name.as_str())).then_some(name),
         labels: labels_patch(state, planned),
+        deletion_protection: planned
+            .bool("deletion_protection")
+            .filter(|desired| state.bool("deletion_protection") != Some(*desired)),
     })
 }
 
@@ -334,7 +361,10 @@ fn to_state(cluster: &Cluster, before: &AttributeMap) -> AttributeMap {
         .with("cloud_provider", cluster.provider.as_str())
         .with("dual_stack", cluster.spec.dual_stack)
         .with("labels", labels_to_value(&cluster.labels, before))
+        .with("deletion_protection", cluster.deletion_protection)
+        .with("purge_on_destroy", before.get("purge_on_destroy").clone())
         .with("id", cluster.id.to_string())
+        .with("endpoint", cluster.endpoint.as_deref())
         .with("server_name", cluster.server_name.as_str())
         .with("created_at", cluster.created_at.to_string())
         .with("state", cluster.state.as_str())
@@ -379,19 +409,19 @@ mod tests {
     #[test]
     fn request_matches_the_configuration() {
         for (config, expected) in [
-            (AttributeMap::default().with("name", "web"), r#"{"name":"web","replicas":1}"#),
+            (AttributeMap::default().with("name", "web"), r#"{"name":"web"}"#),
             (
                 AttributeMap::default().with("name", "web").with("dual_stack", true),
-                r#"{"name":"web","replicas":1,"dual_stack":true}"#,
+                r#"{"name":"web","dual_stack":true}"#,
             ),
-            (config("web"), r#"{"name":"web","replicas":1,"labels":{"team":"red"}}"#),
+            (config("web"), r#"{"name":"web","labels":{"team":"red"}}"#),
             (
                 config("web").with("replicas", 3u32).with("kubernetes_version", "v1.36.0"),
                 r#"{"name":"web","kubernetes_version":"v1.36.0","replicas":3,"labels":{"team":"red"}}"#,
             ),
             (
                 AttributeMap::default().with("name", "web").with("cloud_provider", "aws"),
-                r#"{"name":"web","replicas":1,"provider":"aws"}"#,
+                r#"{"name":"web","provider":"aws"}"#,
             ),
         ] {
             let planned = plan(&ClusterResource.schema(), None, &config).state;
@@ -415,6 +445,8 @@ mod tests {
             (config("web").with("cloud_provider", "local"), "{}"),
             (config("web").with("cloud_provider", "aws"), "replaced by cloud_provider"),
             (config("web").with("kubernetes_version", "v1.35.0"), "refused"),
+            (config("web").with("deletion_protection", true), r#"{"deletion_protection":true}"#),
+            (config("web").with("deletion_protection", false).with("purge_on_destroy", true), "{}"),
             (config("web").with("dual_stack", false), "{}"),
             (config("web").with("dual_stack", true), "refused"),
         ] {
@@ -435,6 +467,7 @@ mod tests {
         let schema = ClusterResource.schema();
         for config in [
             config("web"),
+            config("web").with("purge_on_destroy", true),
             config("web").with("timeouts", AttributeMap::default().with("create", "1m")),
             AttributeMap::default().with("name", "web"),
             AttributeMap::default().with("name", "web").with("labels", labels("")),

@@ -56,7 +56,7 @@ impl Resource for JoinTokenResource {
                 )
                 .computed()
                 .sensitive(),
-                Attribute::text("server", "Address that the machine connects to, as `https://IP:PORT`.")
+                Attribute::text("server", "URL that the machine connects to.")
                     .computed(),
                 Attribute::text("tls_server_name", "TLS server name (SNI) of the cluster at that address.")
                     .computed(),

@@ -23,7 +23,7 @@ use super::{ApiResult, AppState};
 use crate::auth::{self, saturating_add};
 use crate::problem::{ApiError, FieldErrors};
 use crate::proxy::{ProxyTarget, dial};
-use crate::{ManagerState, cell_calls};
+use crate::{ManagerState, cell_calls, names};
 
 /// Minimum, default and maximum lifetime of a kubeconfig's client certificate. The default of four weeks lets
 /// a lost kubeconfig expire on its own, and renewing takes one request.
@@ -72,7 +72,7 @@ pub(super) async fn kubeconfig(
     // any revocation.
     let role = auth::current_role(&state, &ctx.caller, &ctx.organization.name).await?;
     let role = role.ok_or(ApiError::NotFound("organization"))?.min(ctx.role);
-    let cluster = ctx.cluster;
+    let cluster = names::with_endpoint(&state, ctx.cluster);
     let request = IssueCredentialRequest {
         cluster_id: cluster.id.to_string(),
         user,
@@ -86,7 +86,7 @@ pub(super) async fn kubeconfig(
         async move { cell.issue_credential(request).await }
     })
     .await?;
-    let kubeconfig = render_kubeconfig(&cluster, &gateway_url(&state), &issued);
+    let kubeconfig = render_kubeconfig(&cluster, state.config.gateway_addresses.first(), &issued);
     Ok(Json(Kubeconfig { kubeconfig, expires_at }))
 }
 
@@ -169,28 +169,41 @@ pub(super) async fn create(
     .await?;
     let id = created.token.split('.').next().unwrap_or_default().to_owned();
     let gateway = gateway_for_machines(&state);
+    // With a domain, the manager's own network may be unable to resolve or reach the gateways.
+    let through_gateway = state.settings().clusters.endpoint.is_none();
     let target = ProxyTarget {
         cluster: cluster.id,
         server_name: cluster.server_name.clone(),
-        addresses: gateway.copied().into_iter().collect(),
+        addresses: match through_gateway {
+            true => gateway.copied().into_iter().collect(),
+            false => state.routes.addresses(cluster.id),
+        },
         ca_pem: created.ca_pem,
     };
     // Skip the check for a token that could expire during it.
     let outlives_check = u64::from(seconds) > 2 * TOKEN_CHECK_TIMEOUT.as_secs();
-    if outlives_check && let Err(reason) = verify_join_token(&target, &created.token).await {
+    if outlives_check && let Err(reason) = verify_join_token(&target, &created.token, through_gateway).await {
         // If this fails too, the token just expires. Its secret was never revealed.
         let _ = revoke(&state, &cluster, id).await;
         return Err(ApiError::Unavailable(format!(
             "failed to verify that a machine can join with the token: {reason}"
         )));
     }
-    let server = https_url(gateway);
+    let cluster = names::with_endpoint(&state, cluster);
+    let (server, name) = server_and_tls_name(&cluster, gateway);
+    let name_flag = name.map(|name| format!(" --tls-server-name {name}")).unwrap_or_default();
     let command = format!(
-        "roadstead node join --server {server} --tls-server-name {} --token {} --discovery-token-ca-cert-hash {}",
-        cluster.server_name, created.token, created.ca_cert_hash
+        "roadstead node join --server {server}{name_flag} --token {} --discovery-token-ca-cert-hash {}",
+        created.token, created.ca_cert_hash
     );
+    let mut install_command = None;
+    if let Some(url) = state.config.url.as_deref().filter(|url| !crate::node_binary::is_local(url)) {
+        let binary = state.node_binary.describe().await.map_err(super::node_binary::unreadable)?;
+        install_command = Some(crate::node_binary::install_command(url, binary, &command));
+    }
     let now = state.now();
     let token = JoinToken {
+        install_command,
         id,
         token: created.token,
         ca_cert_hash: created.ca_cert_hash,
@@ -236,10 +249,6 @@ pub(super) fn require_ready(cluster: &Cluster) -> ApiResult<()> {
     Ok(())
 }
 
-fn gateway_url(state: &ManagerState) -> String {
-    https_url(state.config.gateway_addresses.first())
-}
-
 /// Returns the gateway address for machines. It prefers a non-loopback address, because other machines cannot
 /// reach this one's loopback.
 fn gateway_for_machines(state: &ManagerState) -> Option<&SocketAddr> {
@@ -247,10 +256,17 @@ fn gateway_for_machines(state: &ManagerState) -> Option<&SocketAddr> {
     addresses.iter().find(|address| !address.ip().is_loopback()).or(addresses.first())
 }
 
-/// Verifies a token the way a machine uses it: through the gateway, with the cluster's server name and CA. On
-/// timeout, returns the last obstacle.
-async fn verify_join_token(target: &ProxyTarget, token: &str) -> Result<(), &'static str> {
-    let mut reason = "the cluster is not reachable through the gateway";
+/// Verifies a token the way a machine uses it: with the cluster's server name and CA. On timeout, returns the
+/// last obstacle.
+async fn verify_join_token(
+    target: &ProxyTarget,
+    token: &str,
+    through_gateway: bool,
+) -> Result<(), &'static str> {
+    let mut reason = match through_gateway {
+        true => "the cluster is not reachable through the gateway",
+        false => "the cluster's cells are not reachable",
+    };
     let request = || {
         let request = Request::get(format!("https://{}/version", target.server_name));
         request.header(AUTHORIZATION, format!("Bearer {token}")).body(axum::body::Body::empty())
@@ -273,24 +289,61 @@ async fn verify_join_token(target: &ProxyTarget, token: &str) -> Result<(), &'st
     outcome.map_err(|_| reason)
 }
 
-fn https_url(address: Option<&SocketAddr>) -> String {
-    address.map(|address| format!("https://{address}")).unwrap_or_default()
+/// Returns the URL to which a client connects. Without a domain, that is the address of `gateway`, and the
+/// client also needs the returned TLS server name.
+fn server_and_tls_name<'a>(cluster: &'a Cluster, gateway: Option<&SocketAddr>) -> (String, Option<&'a str>) {
+    match &cluster.endpoint {
+        Some(url) => (url.clone(), None),
+        None => (
+            gateway.map(|address| format!("https://{address}")).unwrap_or_default(),
+            Some(&cluster.server_name),
+        ),
+    }
 }
 
-/// Renders a kubeconfig. It uses an IP address with `tls-server-name`, because names under `localhost` do not
-/// resolve everywhere.
-fn render_kubeconfig(cluster: &Cluster, server: &str, issued: &fleet_rpc::IssueCredentialResponse) -> String {
+fn render_kubeconfig(
+    cluster: &Cluster,
+    gateway: Option<&SocketAddr>,
+    issued: &fleet_rpc::IssueCredentialResponse,
+) -> String {
     use base64::Engine;
     let encode = |pem: &str| base64::engine::general_purpose::STANDARD.encode(pem);
     let name = format!("{}-{}", cluster.organization, cluster.name);
+    let (server, tls_name) = server_and_tls_name(cluster, gateway);
+    let tls_line = tls_name.map(|tls_name| format!("    tls-server-name: {tls_name}\n")).unwrap_or_default();
     format!(
         "apiVersion: v1\nkind: Config\ncurrent-context: {name}\nclusters:\n- name: {name}\n  cluster:\n    \
-         server: {server}\n    tls-server-name: {}\n    certificate-authority-data: {}\ncontexts:\n- name: {name}\n  \
+         server: {server}\n{tls_line}    certificate-authority-data: {}\ncontexts:\n- name: {name}\n  \
          context:\n    cluster: {name}\n    user: {name}\nusers:\n- name: {name}\n  user:\n    \
          client-certificate-data: {}\n    client-key-data: {}\n",
-        cluster.server_name,
         encode(&issued.ca_pem),
         encode(&issued.cert_pem),
         encode(&issued.key_pem),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kubeconfig_needs_a_gateway_and_a_tls_name_only_without_a_domain() {
+        for (endpoint, expected) in [
+            (None, "server: https://192.0.2.7:6443\n    tls-server-name: c1.roadstead.local\n"),
+            (Some("https://c1.k8s.example.com"), "server: https://c1.k8s.example.com\n"),
+        ] {
+            let cluster = serde_json::json!({
+                "id": base_ids::ClusterId::generate(), "organization": "acme", "name": "web", "state": "ready",
+                "kubernetes_version": "v1.36.0", "server_name": "c1.roadstead.local", "endpoint": endpoint,
+                "created_at": "2026-12-01T00:00:00Z",
+            });
+            let (cluster, gateway) =
+                (serde_json::from_value(cluster).unwrap(), ([192, 0, 2, 7], 6443).into());
+            let actual = render_kubeconfig(&cluster, Some(&gateway), &Default::default());
+            assert!(
+                actual.contains(&format!("  cluster:\n    {expected}    certificate-authority-data:")),
+                "{actual}"
+            );
+        }
+    }
 }

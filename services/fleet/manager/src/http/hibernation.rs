@@ -86,5 +86,5 @@ async fn set(
     let _ = tokio::time::timeout(CELL_WAIT_TIMEOUT, drive_soon(state, id)).await;
     let row = state.db.cluster_row(id).await?.ok_or(ApiError::NotFound("cluster"))?;
     let code = if row.assigned_generation < row.generation { StatusCode::ACCEPTED } else { StatusCode::OK };
-    Ok((code, Json(row.cluster)))
+    Ok((code, Json(crate::names::with_endpoint(state, row.cluster))))
 }

@@ -25,9 +25,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// recently used is evicted first.
 const MAX_CONNECTIONS: usize = 256;
 
-/// HTTP/2 keep-alive settings for quiet connections.
-const PING_INTERVAL: Duration = Duration::from_secs(15);
-const PING_TIMEOUT: Duration = Duration::from_secs(10);
+/// HTTP/2 keep-alive settings for quiet connections. They are short because all requests for a cluster hang
+/// until its connection to a cell that was cut off is closed.
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LinkError {
@@ -147,9 +148,4 @@ pub(crate) async fn dial(target: &ProxyTarget) -> Result<(SendRequest<Body>, Soc
         return Ok((sender, address));
     }
     Err(last_error.map_or(LinkError::NoRoute, LinkError::Connect))
-}
-
-/// Parses the addresses of a route in order, skipping invalid ones.
-pub(crate) fn parse_addresses(texts: &[String]) -> Vec<SocketAddr> {
-    texts.iter().filter_map(|text| text.parse().ok()).collect()
 }

@@ -15,7 +15,7 @@ use super::exit::CliError;
 use super::output::{
     TableColumns, age, print_line, print_list, print_one, print_raw, print_stderr, sanitize,
 };
-use super::{connect, wait};
+use super::{connect, deletion, wait};
 use crate::cli::{ClusterCommand, ConnectionArgs, LabelChange, OperationCommand, WaitArgs};
 
 const CLUSTER_COLUMNS: TableColumns<fleet_model::Cluster> = TableColumns {
@@ -108,6 +108,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             provider,
             labels,
             dual_stack,
+            deletion_protection,
             org_args,
             wait,
             output_args,
@@ -115,7 +116,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             let org = fleet.org(&org_args)?;
             let labels = labels.into_iter().collect();
             let spec = ClusterSpec { dual_stack };
-            let request = CreateCluster { name, kubernetes_version, replicas, provider, labels, spec };
+            let request = CreateCluster { name, kubernetes_version, replicas, provider, labels, deletion_protection, spec };
             let mut created = client.create_cluster(&org, &request).await?;
             if let Some(id) = created.operation.filter(|_| wait.wait) {
                 wait::with_progress(client, &org, id, wait.timeout).await?;
@@ -123,7 +124,10 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             }
             print_one(output_args.output, &created, &CLUSTER_COLUMNS)
         }
-        ClusterCommand::List { org_args, output_args } => {
+        ClusterCommand::List { deleted: true, org_args, output_args } => {
+            print_list(output_args.output, &client.deleted_clusters(&fleet.org(&org_args)?).await?, &deletion::DELETED_COLUMNS)
+        }
+        ClusterCommand::List { deleted: false, org_args, output_args } => {
             let clusters = client.clusters(&fleet.org(&org_args)?).await?;
             let columns = if has_multiple_providers(client, &clusters).await {
                 &CLUSTER_COLUMNS_WITH_PROVIDER
@@ -138,8 +142,8 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             warn_if_unavailable(&cluster);
             print_one(output_args.output, &cluster, &CLUSTER_COLUMNS)
         }
-        ClusterCommand::Update { cluster, name, labels, org_args, output_args } => {
-            let change = UpdateCluster { name, labels: labels_patch(labels) };
+        ClusterCommand::Update { cluster, name, labels, deletion_protection, org_args, output_args } => {
+            let change = UpdateCluster { name, labels: labels_patch(labels), deletion_protection };
             if change == UpdateCluster::default() {
                 return Err(nothing_to_change());
             }
@@ -166,15 +170,21 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             let operation = client.resize_cluster(&fleet.org(&org_args)?, &cluster, replicas).await?;
             report_replica_change(client, &operation, &wait, "resized").await
         }
+        ClusterCommand::Placement { cluster, org_args, output_args } => {
+            let placement = client.cluster_placement(&fleet.org(&org_args)?, &cluster).await?;
+            super::upgrade::print_placement(output_args.output, &placement)
+        }
         ClusterCommand::Move { cluster, from, to, org_args, wait } => {
             let operation =
                 client.move_replica(&fleet.org(&org_args)?, &cluster, &MoveReplica { from, to }).await?;
             report_replica_change(client, &operation, &wait, "moved").await
         }
-        ClusterCommand::Delete { cluster, org_args, wait } => {
-            let org = fleet.org(&org_args)?;
-            let operation = client.delete_cluster(&org, &cluster).await?;
-            report_deletion(&fleet, &org, operation, &wait, "cluster").await
+        ClusterCommand::Delete { cluster, purge, yes, org_args, wait } => {
+            deletion::delete(&fleet, &fleet.org(&org_args)?, &cluster, purge, yes, &wait).await
+        }
+        ClusterCommand::Recover { cluster, name, org_args, output_args } => {
+            let recovered = deletion::recover(client, &fleet.org(&org_args)?, &cluster, name).await?;
+            print_one(output_args.output, &recovered, &CLUSTER_COLUMNS)
         }
         ClusterCommand::Kubeconfig { cluster, expires_in, org_args } => {
             let seconds = expires_in.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
@@ -185,11 +195,12 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             print_stderr(&format!("valid until {}", created.expires_at));
             Ok(())
         }
-        ClusterCommand::JoinCommand { cluster, kubeadm, expires_in, org_args } => {
+        ClusterCommand::JoinCommand { cluster, kubeadm, foreground, expires_in, org_args } => {
             let seconds = expires_in.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
             let request = CreateJoinToken { expires_in_seconds: seconds, description: None };
             let token = client.create_join_token(&fleet.org(&org_args)?, &cluster, &request).await?;
-            Ok(print_line(&if kubeadm { kubeadm_commands(&token) } else { token.command })?)
+            let command = token.install_command.as_ref().filter(|_| !foreground).unwrap_or(&token.command);
+            Ok(print_line(&if kubeadm { kubeadm_commands(&token) } else { command.clone() })?)
         }
         ClusterCommand::JoinTokens { cluster, org_args, output_args } => print_list(
             output_args.output,
@@ -217,16 +228,16 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
 }
 
 /// Returns the commands for joining with kubeadm. It has no `tls-server-name`, so the cluster's server name
-/// must resolve to the gateway.
+/// must resolve to the gateway. That takes a line in `/etc/hosts` if the fleet has no DNS domain.
 fn kubeadm_commands(created: &fleet_model::JoinToken) -> String {
     let fleet_model::JoinToken { server, tls_server_name: name, token, ca_cert_hash, .. } = created;
     let gateway = server.trim_start_matches("https://");
     let (address, port) = gateway.rsplit_once(':').unwrap_or((gateway, "443"));
+    let address = address.trim_matches(['[', ']']);
+    let hosts = if address == name { String::new() } else { format!("echo '{address} {name}' >> /etc/hosts\n") };
     format!(
-        "echo '{} {name}' >> /etc/hosts\n\
-         kubeadm join {name}:{port} --token {token} --discovery-token-ca-cert-hash {ca_cert_hash}\n\
-         roadstead node companion",
-        address.trim_matches(['[', ']'])
+        "{hosts}kubeadm join {name}:{port} --token {token} --discovery-token-ca-cert-hash {ca_cert_hash}\n\
+         roadstead node companion"
     )
 }
 

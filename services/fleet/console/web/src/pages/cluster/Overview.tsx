@@ -11,10 +11,10 @@ import { liveOf } from "../../live";
 import { queryClient } from "../../router";
 import { usePermissions } from "../../session";
 import {
-  Age, Button, Card, CopyBlock, CopyButton, Definitions, download, ProblemNote, TextField,
+  Age, Button, Card, CopyBlock, CopyButton, Definitions, download, ProblemNote, SelectField, TextField,
 } from "../../ui/basics";
 import { ConfirmDialog, FormDialog, showToast } from "../../ui/overlays";
-import { SLUG, SLUG_HINT } from "../NewCluster";
+import { PROTECTION_HINT, PROTECTION_OPTIONS, SLUG, SLUG_HINT } from "../NewCluster";
 import { useCluster } from "./context";
 import { labelChanges, parseLabels } from "./labels";
 
@@ -29,11 +29,12 @@ export function Overview() {
             ["Kubernetes", cluster.kubernetes_version],
             ["Replicas", String(cluster.replicas)],
             ["IP families", cluster.dual_stack ? "IPv4 and IPv6" : "IPv4"],
+            ["Deletion protection", cluster.deletion_protection ? "On" : "Off"],
             ["Activity", [cluster.activity, cluster.hibernation?.reason].filter(Boolean).join(": ")],
             ["Nodes", <NodeCount key="nodes" />],
             ["Pods", <PodCount key="pods" />],
             ["Created", <span key="age"><Age of={cluster.created_at} /> ago</span>],
-            ["TLS server name", <code key="name">{cluster.server_name}</code>],
+            [cluster.endpoint ? "API server" : "TLS server name", <code key="name">{cluster.endpoint ?? cluster.server_name}</code>],
             ["ID", <code key="id">{cluster.id}</code>],
           ]}
         />
@@ -151,7 +152,7 @@ function JoinCard() {
       <p>Any Linux machine that can reach the gateway can be a node, even behind NAT. Run the join command on it as root.</p>
       {created ? (
         <>
-          <CopyBlock secret label="the join command" text={created.command} />
+          <CopyBlock secret label="the join command" text={created.install_command ?? created.command} />
           <p className="hint">
             {created.expires_at ? `Valid until ${new Date(created.expires_at).toLocaleString()}.` : "Valid for one day."} The
             machine appears under Nodes once it has joined.
@@ -223,9 +224,11 @@ function Edit() {
       onSubmit={async (form) => {
         const name = String(form.get("name")).trim();
         const labels = labelChanges(cluster.labels ?? {}, parseLabels(String(form.get("labels"))));
+        const protect = form.get("deletion_protection") === "yes";
         const changed = await calls.changeCluster(org, cluster.id, {
           ...(name !== cluster.name && { name }),
           ...(Object.keys(labels).length > 0 && { labels }),
+          ...(protect !== Boolean(cluster.deletion_protection) && { deletion_protection: protect }),
         });
         liveOf(org).put({ type: "cluster", value: changed });
         if (changed.name !== cluster.name) {
@@ -253,6 +256,13 @@ function Edit() {
           .join(", ")}
         hint="Comma-separated. For example: team=payments, stage=test"
       />
+      <SelectField
+        label="Deletion protection"
+        name="deletion_protection"
+        defaultValue={cluster.deletion_protection ? "yes" : ""}
+        options={PROTECTION_OPTIONS}
+        hint={PROTECTION_HINT}
+      />
     </FormDialog>
   );
 }
@@ -262,15 +272,19 @@ function DeleteCard() {
   const kube = useKube();
   return (
     <Card title="Delete">
-      <p>Deletes the control plane and destroys its keys. Node pools and load balancers are removed first.</p>
+      <p>
+        {cluster.deletion_protection
+          ? "This cluster has deletion protection. An admin must turn it off before the cluster can be deleted."
+          : "Stops the control plane, and deletes the machines of its node pools and its load balancers."}
+      </p>
       <ConfirmDialog
         title={`Delete the cluster ${cluster.name}?`}
         trigger={
-          <Button variant="danger" icon="trash" disabled={cluster.state === "deleting"}>
+          <Button variant="danger" icon="trash" disabled={cluster.state === "deleting" || cluster.deletion_protection}>
             Delete cluster
           </Button>
         }
-        confirm="Delete permanently"
+        confirm="Delete"
         typed={cluster.name}
         onConfirm={async () => {
           // Deletion closes the watches before the page sees the new state. Pause them to avoid failing retries.
@@ -286,8 +300,9 @@ function DeleteCard() {
           if (current) live.put({ type: "cluster", value: { ...current, state: "deleting" } });
         }}
       >
-        All objects, secrets and node pool machines of this cluster are permanently deleted. Machines that you joined
-        yourself are not deleted, but no longer receive work.
+        Node pool machines and load balancers are deleted now, with the data on the machines' disks. Machines that you
+        joined yourself are not deleted, but no longer receive work. If the fleet has a retention period, you can
+        recover the cluster's objects and secrets under “Deleted clusters” until it ends.
       </ConfirmDialog>
     </Card>
   );

@@ -1,0 +1,189 @@
+//! The members of a fleet, and the settings that managers distribute to them.
+//!
+//! Not here: the members of an organization (`identity`), and how a member enrolls (`fleet-member`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::SocketAddr;
+
+use base_ids::{ClusterId, FleetId, FleetMemberId, Slug};
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::HostPort;
+use crate::version::BuildVersion;
+
+/// The role of a process in a fleet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum FleetRole {
+    Manager,
+    Cell,
+    Gateway,
+    /// A cloud provider.
+    Provider,
+}
+
+impl FleetRole {
+    pub const ALL: [FleetRole; 4] =
+        [FleetRole::Manager, FleetRole::Cell, FleetRole::Gateway, FleetRole::Provider];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            FleetRole::Manager => "manager",
+            FleetRole::Cell => "cell",
+            FleetRole::Gateway => "gateway",
+            FleetRole::Provider => "provider",
+        }
+    }
+
+    pub fn parse(text: &str) -> Option<FleetRole> {
+        FleetRole::ALL.into_iter().find(|role| role.as_str() == text)
+    }
+}
+
+impl fmt::Display for FleetRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// A manager, cell, gateway or cloud provider that belongs to the fleet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct FleetMember {
+    #[schema(value_type = String, format = "uuid")]
+    pub id: FleetMemberId,
+    pub role: FleetRole,
+    /// Unique among the members with the same role.
+    #[schema(value_type = String)]
+    pub name: Slug,
+    /// The failure domain, such as an availability zone.
+    pub zone: String,
+    /// The machine on which the member runs.
+    pub host: String,
+    /// The `HOST:PORT` of the member's gRPC service. Empty for a gateway.
+    pub address: String,
+    /// The `HOST:PORT` of the member's admin port. Empty if it has none.
+    pub admin_address: String,
+    pub build: BuildVersion,
+    #[schema(value_type = String, format = "date-time")]
+    pub certificate_expires_at: Timestamp,
+    /// The time at which the member's process started.
+    #[schema(value_type = String, format = "date-time")]
+    pub started_at: Timestamp,
+    /// The time of the last recorded heartbeat.
+    #[schema(value_type = String, format = "date-time")]
+    pub last_seen_at: Timestamp,
+    /// True if the member has sent a heartbeat recently.
+    pub online: bool,
+}
+
+impl FleetMember {
+    /// Returns the environment variables that identify the member to an operator's command.
+    pub fn command_environment(&self) -> [(&'static str, String); 4] {
+        [
+            ("ROADSTEAD_MEMBER", self.name.to_string()),
+            ("ROADSTEAD_ROLE", self.role.to_string()),
+            ("ROADSTEAD_HOST", self.host.clone()),
+            ("ROADSTEAD_ZONE", self.zone.clone()),
+        ]
+    }
+}
+
+/// Settings that are the same for the whole fleet. Members receive them with each heartbeat and keep them on
+/// disk. They contain no secrets.
+///
+/// Unknown fields are ignored and missing ones get defaults, so that two versions can work together.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FleetSettings {
+    pub fleet_id: Option<FleetId>,
+    /// The data format that members write (see [`crate::version`]).
+    pub format: u32,
+    /// The gRPC addresses of all managers.
+    pub managers: Vec<HostPort>,
+    /// Members that were removed. Their certificates are refused.
+    pub removed_members: BTreeSet<FleetMemberId>,
+    /// The cloud providers that have enrolled, oldest first.
+    pub providers: Vec<EnrolledProvider>,
+    pub clusters: ClusterSettings,
+    /// `None` if the managers do not configure backups.
+    pub backup: Option<BackupSettings>,
+}
+
+/// A cloud provider that cells may call.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EnrolledProvider {
+    pub id: FleetMemberId,
+    pub name: Slug,
+    pub address: SocketAddr,
+}
+
+/// How clusters are reached, and their defaults.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterSettings {
+    /// Clusters live at `https://<id>.<domain>:<port>`. If `None`, clients connect to a gateway's IP address
+    /// and send a name under [`crate::CLUSTER_DOMAIN`].
+    pub endpoint: Option<HostPort>,
+    /// Replicas of a cluster that does not request a number. If `None`, three where the fleet allows it.
+    pub default_replicas: Option<u8>,
+    /// Time for which a deleted cluster can be brought back. If `None`, seven days.
+    pub deletion_retention_seconds: Option<u64>,
+}
+
+impl ClusterSettings {
+    /// Returns the DNS name and the port of a cluster, or `None` if the fleet has no domain.
+    pub fn cluster_address(&self, cluster: &ClusterId) -> Option<HostPort> {
+        let endpoint = self.endpoint.as_ref()?;
+        format!("{}.{endpoint}", cluster.dns_label()).parse().ok()
+    }
+
+    /// Returns the URL of a cluster, without port 443, or `None` if the fleet has no domain.
+    pub fn cluster_url(&self, cluster: &ClusterId) -> Option<String> {
+        let address = self.cluster_address(cluster)?.to_string();
+        Some(format!("https://{}", address.strip_suffix(":443").unwrap_or(&address)))
+    }
+}
+
+/// The location and retention of backups.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupSettings {
+    /// `s3://BUCKET/PREFIX`, `gs://…`, `az://…` or `file:///DIRECTORY`.
+    pub url: String,
+    /// Options of the `object_store` crate that are not secret, such as `aws_endpoint`.
+    #[serde(default)]
+    pub options: BTreeMap<String, String>,
+    pub retention_seconds: u64,
+    /// The space that one cluster's backup may use. If `None`, 8 GiB.
+    #[serde(default)]
+    pub max_bytes_per_cluster: Option<u64>,
+}
+
+/// Secrets that managers send to cells only.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FleetSecrets {
+    /// The key that wraps each cluster's backup key: 32 bytes in hexadecimal.
+    pub backup_key: String,
+    /// Secret options of the `object_store` crate, such as `aws_secret_access_key`.
+    pub backup_credentials: BTreeMap<String, String>,
+}
+
+impl fmt::Debug for FleetSecrets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FleetSecrets").finish_non_exhaustive()
+    }
+}
+
+/// The memory and disk of a cell, as it last reported them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CellResources {
+    /// The memory that the cell may use: the smallest of its configured capacity, its cgroup limit and the
+    /// machine's memory.
+    pub memory_total_bytes: u64,
+    pub memory_free_bytes: u64,
+    pub disk_total_bytes: u64,
+    pub disk_free_bytes: u64,
+}
