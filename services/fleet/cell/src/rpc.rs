@@ -1,10 +1,12 @@
 //! The gRPC service that the manager calls.
 
 use std::collections::HashSet;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use base_ids::{ClusterId, Slug};
+use base_mtls::{ClientAuth, TlsIdentity, require_role};
 use base_net::tasks::TaskGroup;
 use cloud_controllers::NodePoolSpec;
 use fleet_model::ClusterSpec;
@@ -13,20 +15,19 @@ use fleet_rpc::membership_server::MembershipServer;
 use fleet_rpc::{
     AssignClusterRequest, AssignClusterResponse, BackupPoint, ClusterReport, CreateJoinTokenRequest,
     CreateJoinTokenResponse, DeleteJoinTokenRequest, DeleteJoinTokenResponse, DestroyBackupRequest,
-    DestroyBackupResponse, DrainClusterRequest, DrainClusterResponse, HealthRequest, HealthResponse,
-    IssueCredentialRequest, IssueCredentialResponse, IssueTokenRequest, IssueTokenResponse, LedCluster,
+    DestroyBackupResponse, DrainClusterRequest, DrainClusterResponse, GetStatsRequest, GetStatsResponse, HealthUpdate, WatchHealthRequest,
+    IssueCredentialRequest, IssueCredentialResponse, IssueTokenRequest, IssueTokenResponse,
     ListJoinTokensRequest, ListJoinTokensResponse, ListRestorePointsRequest, ListRestorePointsResponse,
     RemoveClusterRequest, RemoveClusterResponse, ReportRequest, ReportResponse, RestoreClusterRequest,
     RestoreClusterResponse, RewrapKeysRequest, RewrapKeysResponse, RotateDataKeyRequest,
     RotateDataKeyResponse, StoreRequest, StoreResponse, VerifyRestorePointRequest, WakeClusterRequest,
     WakeClusterResponse,
 };
+use futures::stream::{BoxStream, StreamExt};
 use tokio::net::TcpListener;
-use tonic::transport::server::TcpIncoming;
-use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
+use tonic::transport::Server;
 use tonic::{Code, Request, Response, Status};
 use tracing::Instrument;
-use x509_parser::prelude::FromDer;
 
 use crate::assignments::{AssignedReplica, CredentialRevocation, ReplicaRole};
 use crate::backup;
@@ -35,30 +36,17 @@ use crate::join_tokens;
 use crate::membership::MembershipService;
 use crate::peers::{KEEP_ALIVE, PeerService};
 use crate::replicas::{LocalReplica, ReplicaState};
-use crate::{CellConfig, CellError, CellState, ClusterAssignment, ReplicaError, keys, quota};
-
-/// The common name that the fleet's CA issues only to managers.
-const MANAGER_COMMON_NAME: &str = "manager";
+use crate::{CellState, ClusterAssignment, ReplicaError, keys, quota};
 
 /// Maximum lifetime of a cluster credential.
 const MAX_CREDENTIAL_LIFETIME: Duration = base_net::pki::YEAR;
 
-/// Below this much free disk space, a cell reports itself full and gets no new replicas. It covers the next
-/// log segment and the log's reserve.
-const MIN_FREE_BYTES: u64 = 64 << 20;
+/// Time that a request to drain a hibernated cluster waits for this replica to win the election.
+const DRAIN_ELECTION_WAIT: Duration = Duration::from_secs(2);
 
-pub(crate) fn serve(
-    listener: TcpListener,
-    config: &CellConfig,
-    shared: Arc<CellState>,
-    tasks: &TaskGroup,
-) -> Result<(), CellError> {
-    let identity = config.identity();
-    let tls = ServerTlsConfig::new()
-        .identity(Identity::from_pem(&identity.cert_pem, &identity.key_pem))
-        .client_ca_root(Certificate::from_pem(&config.ca_pem));
+pub(crate) fn serve(listener: TcpListener, identity: &TlsIdentity, shared: Arc<CellState>, tasks: &TaskGroup) {
+    let managers_only = require_role(fleet_pki::MANAGER_ROLE);
     let server = Server::builder()
-        .tls_config(tls)?
         // One cell sends many clusters' messages through one stream.
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20)
@@ -68,29 +56,12 @@ pub(crate) fn serve(
         .add_service(PeerService::server(shared.clone()))
         .add_service(MembershipServer::with_interceptor(MembershipService(shared.clone()), managers_only))
         .add_service(CellServer::with_interceptor(CellService(shared), managers_only));
-    let stop = tasks.stopping();
+    let (incoming, stop) = (identity.incoming(listener, ClientAuth::Required), tasks.stopping());
     tasks.spawn(async move {
-        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
         if let Err(error) = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await {
             tracing::error!(error = %base_error::chain(&error), "failed to serve gRPC");
         }
     });
-    Ok(())
-}
-
-/// Rejects callers other than managers. Cells and gateways have certificates from the same CA.
-fn managers_only(request: Request<()>) -> Result<Request<()>, Status> {
-    let certificates = request.peer_certs();
-    let leaf_certificate = certificates.as_ref().and_then(|chain| chain.first());
-    let name = leaf_certificate.and_then(|der| {
-        let (_, certificate) = x509_parser::certificate::X509Certificate::from_der(der).ok()?;
-        let name = certificate.subject().iter_common_name().next()?.as_str().ok()?.to_owned();
-        Some(name)
-    });
-    if name.as_deref() == Some(MANAGER_COMMON_NAME) {
-        return Ok(request);
-    }
-    Err(Status::permission_denied("only a manager may call this service"))
 }
 
 struct CellService(Arc<CellState>);
@@ -116,6 +87,8 @@ impl Cell for CellService {
             .into_inner()
             .assignment
             .ok_or_else(|| Status::invalid_argument("assignment is required"))?;
+        let stored = self.0.replicas.assignment(parse_cluster_id(&assignment.cluster_id)?);
+        crate::descriptors::check_history(stored.as_ref(), &assignment)?;
         let assignment = parse_assignment(assignment)?;
         let cell = self.0.clone();
         let assigned = run_to_completion(async move {
@@ -125,6 +98,13 @@ impl Cell for CellService {
             }
         });
         Ok(Response::new(AssignClusterResponse { ca_pem: assigned.await? }))
+    }
+
+    async fn list_descriptors(
+        &self,
+        request: Request<fleet_rpc::ListDescriptorsRequest>,
+    ) -> Result<Response<fleet_rpc::ListDescriptorsResponse>, Status> {
+        Ok(Response::new(crate::descriptors::list(&self.0.replicas, request.get_ref())))
     }
 
     async fn remove_cluster(
@@ -219,17 +199,26 @@ impl Cell for CellService {
         &self,
         request: Request<DrainClusterRequest>,
     ) -> Result<Response<DrainClusterResponse>, Status> {
-        let hosted = self.hosted(&request.into_inner().cluster_id).await?;
+        let DrainClusterRequest { cluster_id, generation } = request.into_inner();
+        let hosted = self.hosted(&cluster_id).await?;
+        let _awake = hosted.keep_awake();
+        if hosted.manual_hibernation_reason().is_some() {
+            // The group may have just been opened, and would hibernate again before a later attempt.
+            let mut leadership = hosted.group().leadership();
+            let _ = tokio::time::timeout(DRAIN_ELECTION_WAIT, leadership.wait_for(Option::is_some)).await;
+        }
         let Some(term) = hosted.group().leader_term() else {
             return Err(Status::failed_precondition("this replica is not the cluster's leader"));
         };
-        let _awake = hosted.keep_awake();
+        if generation != 0 && generation < hosted.assignment().generation {
+            return Err(Status::aborted("the cluster has changed since this drain was requested"));
+        }
         // Abandon any unfinished restore. The draining controller would otherwise wait for it, possibly
         // forever.
         let abandoned = backup::give_up_restore(hosted.group(), term, self.0.clock.now()).await;
         abandoned.map_err(|error| Status::unavailable(error.to_string()))?;
         hosted.allow_loops();
-        let drained = hosted.cloud_state().drain(hosted.group(), &self.0.clock, term).await;
+        let drained = hosted.cloud_state().drain(hosted.group(), &self.0.clock, term, generation).await;
         drained.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
     }
 
@@ -247,14 +236,11 @@ impl Cell for CellService {
         request: Request<VerifyRestorePointRequest>,
     ) -> Result<Response<BackupPoint>, Status> {
         let request = request.into_inner();
-        backup::handlers::verify(
-            &self.0,
-            parse_cluster_id(&request.cluster_id)?,
-            request.point,
-            request.for_fork,
-        )
-        .await
-        .map(Response::new)
+        let id = parse_cluster_id(&request.cluster_id)?;
+        if request.for_recovery {
+            return backup::handlers::verify_recovery(&self.0, id).await.map(Response::new);
+        }
+        backup::handlers::verify(&self.0, id, request.point, request.for_fork).await.map(Response::new)
     }
 
     async fn restore_cluster(
@@ -275,28 +261,15 @@ impl Cell for CellService {
         Ok(Response::new(DestroyBackupResponse { destroyed }))
     }
 
-    async fn health(&self, _: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
-        let (idle, hibernated) = self.0.idle_and_hibernated();
-        let full = crate::is_free_space_below(&self.0.store, MIN_FREE_BYTES);
-        let ids_where = |matches: fn(&ReplicaState) -> bool| -> Vec<String> {
-            self.0.replicas.ids_where(matches).iter().map(ToString::to_string).collect()
-        };
-        let awaiting_key = ids_where(|state| state.missing_key().is_some());
-        let damaged = ids_where(|state| state.damage().is_some_and(|status| status.code() == Code::DataLoss));
-        let leads = self.0.replicas.open_clusters().into_iter().filter_map(|hosted| {
-            let term = hosted.group().leader_term()?;
-            // Skip single-replica clusters: there is no other replica to prefer.
-            (hosted.group().cells().len() > 1)
-                .then(|| LedCluster { cluster_id: hosted.id().to_string(), term: term.0 })
-        });
-        Ok(Response::new(HealthResponse {
-            leads: leads.collect(),
-            idle,
-            hibernated,
-            damaged,
-            awaiting_key,
-            full,
-        }))
+    type WatchHealthStream = BoxStream<'static, Result<HealthUpdate, Status>>;
+
+    async fn watch_health(&self, _: Request<WatchHealthRequest>) -> Result<Response<Self::WatchHealthStream>, Status> {
+        Ok(Response::new(crate::health::watch(self.0.clone()).map(Ok).boxed()))
+    }
+
+    async fn get_stats(&self, _: Request<GetStatsRequest>) -> Result<Response<GetStatsResponse>, Status> {
+        let json = serde_json::to_string(&crate::metrics::stats(&self.0));
+        Ok(Response::new(GetStatsResponse { json: json.map_err(|error| Status::internal(error.to_string()))? }))
     }
 
     async fn store(&self, request: Request<StoreRequest>) -> Result<Response<StoreResponse>, Status> {
@@ -359,7 +332,15 @@ fn replica_reports(replica: &LocalReplica) -> impl Iterator<Item = ClusterReport
     }))
 }
 
-fn open_report(hosted: &HostedCluster) -> ClusterReport {
+pub(crate) fn open_report(hosted: &HostedCluster) -> ClusterReport {
+    let assignment = hosted.assignment();
+    let cloud = hosted.group().leader_term().map(|_| hosted.cloud_state().report());
+    let pools_digest = cloud.as_ref().filter(|_| !assignment.node_pools.is_empty()).map_or(0, |cloud| {
+        let mut hasher = DefaultHasher::new();
+        assignment.generation.hash(&mut hasher);
+        cloud.node_pools.iter().for_each(|pool| (&pool.id, &pool.machines, &pool.message, pool.refused).hash(&mut hasher));
+        hasher.finish().max(1)
+    });
     let usage = hosted.group().space().usage();
     let leader = hosted.group().leader();
     ClusterReport {
@@ -368,10 +349,11 @@ fn open_report(hosted: &HostedCluster) -> ClusterReport {
         revision: hosted.group().space().revision().0,
         store_bytes: usage.bytes,
         store_keys: usage.keys,
-        generation: hosted.assignment().generation,
+        generation: assignment.generation,
         leader_cell_id: leader.map(|(cell, _)| cell.to_string()).unwrap_or_default(),
         leader_term: leader.map(|(_, term)| term.0).unwrap_or_default(),
-        cloud: hosted.group().leader_term().map(|_| hosted.cloud_state().report()),
+        cloud,
+        pools_digest,
         problem: String::new(),
     }
 }
@@ -424,7 +406,9 @@ fn parse_assignment(proto: fleet_rpc::Assignment) -> Result<ClusterAssignment, S
         generation: proto.generation,
         replicas: proto.replicas.iter().map(parse_replica).collect::<Result<_, _>>()?,
         may_create: proto.founding,
+        recover_from_backup: proto.recover_from_backup,
         hibernated: proto.hibernated,
+        descriptor: crate::StoredDescriptor::new(proto.descriptor_json, proto.descriptor_signature),
         revocations: proto
             .revocations
             .into_iter()
@@ -479,6 +463,9 @@ fn to_status(error: ReplicaError) -> Status {
     // Include the whole error chain: the operator reads this message on the manager, without the cell's log.
     if let Some(reason) = keys::missing_key_message(&error) {
         return keys::key_unavailable_status(reason);
+    }
+    if let ReplicaError::Recovery { transient, .. } = error {
+        return Status::new(if transient { Code::Aborted } else { Code::OutOfRange }, error.to_string());
     }
     if error.is_damage() {
         return Status::data_loss(format!("{}; {}", error.full_message(), ReplicaError::RECOVERY_ADVICE));

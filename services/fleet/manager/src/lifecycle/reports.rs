@@ -1,7 +1,8 @@
 //! Stores the cells' reports about node pools and advances the operations on those pools.
 //!
-//! The manager polls the cells, so it misses nothing while it is down. A report is accepted only if it is for
-//! the current generation of the assignment.
+//! A cell's health stream carries a digest of each cluster's report. The manager that holds the lease fetches a
+//! report whenever its digest differs from the one that it has stored, so it misses nothing while it is down. A
+//! report is accepted only if it is for the current generation of the assignment.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -10,26 +11,32 @@ use std::time::Duration;
 use base_ids::{CellId, ClusterId};
 use fleet_model::{FieldProblem, Machine, MachineState, MachineType};
 use fleet_rpc::{ClusterReport, NodePoolReport, ProviderReport, ReportRequest};
-use futures::future::join_all;
 use parking_lot::RwLock;
+use tokio::task::{AbortHandle, JoinSet};
+use tonic::Code;
 
+use super::driver::DriveError;
 use super::plan;
 use crate::ManagerState;
-use crate::db::{CellRow, DbError, PoolPlanState};
+use crate::changefeed::Topic;
+use crate::db::{DbError, PoolPlanState};
+use crate::observe::CellEvent;
 
 /// Maximum number of clusters in one report request.
 const CLUSTERS_PER_CALL: usize = 500;
-
-/// A cluster ID that matches nothing, so that the response lists only the cloud providers.
-const NO_CLUSTER: &str = "-";
 
 /// The cloud providers that each cell last reported.
 #[derive(Debug, Default)]
 pub(crate) struct ProviderCatalog(RwLock<BTreeMap<CellId, Vec<ProviderReport>>>);
 
 impl ProviderCatalog {
-    fn update(&self, cell: CellId, reports: Vec<ProviderReport>) {
+    pub(crate) fn update(&self, cell: CellId, reports: Vec<ProviderReport>) {
         self.0.write().insert(cell, reports);
+    }
+
+    /// Drops the report of a cell that was removed from the fleet.
+    pub(crate) fn forget(&self, cell: CellId) {
+        self.0.write().remove(&cell);
     }
 
     /// Returns all distinct machine types, sorted by provider.
@@ -121,100 +128,124 @@ impl ProviderCatalog {
     }
 }
 
-/// Poll intervals when no operation is running, and while one is.
-const ROUND_INTERVAL: Duration = Duration::from_secs(5);
-const BUSY_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum interval between requests to one cell, and between updates of the operations. It batches bursts.
+const MIN_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A slower cell is polled again in the next round, so that it does not delay other cells' pools.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Polls the cells for reports. It is separate from the driver loop, so that slow assignments and slow
-/// reports do not delay each other.
+/// Concurrent reports being stored, over all cells. After a takeover, every report is compared with the rows.
+const MAX_CONCURRENT_STORES: usize = 2;
+
+/// Stores reports and advances operations. Never returns. Run it under a lease.
 pub(crate) async fn run(state: Arc<ManagerState>) {
-    let mut changes = state.changes.subscribe();
+    tokio::join!(follow_cells(&state), advance_operations(&state));
+}
+
+/// Runs one task per connected cell, so that a slow cell does not delay other cells' pools.
+async fn follow_cells(state: &Arc<ManagerState>) {
+    let mut events = state.observed.subscribe();
+    let stores = Arc::new(tokio::sync::Semaphore::new(MAX_CONCURRENT_STORES));
+    let (mut tasks, mut running) = (JoinSet::new(), HashMap::<CellId, AbortHandle>::new());
+    let mut to_start = state.observed.connected();
     loop {
-        changes.mark_unchanged();
-        let busy = match collect_reports(&state).await {
-            Ok(busy) => busy,
-            Err(error) => {
-                tracing::error!(error = %base_error::chain(&error), "failed to collect reports");
-                false
-            }
-        };
-        if !busy {
-            // Wake early if a new operation starts.
-            let _ = tokio::time::timeout(ROUND_INTERVAL, changes.changed()).await;
+        for cell in to_start {
+            let task = tasks.spawn(follow_cell(state.clone(), cell, stores.clone()));
+            running.insert(cell, task).inspect(AbortHandle::abort);
         }
-        tokio::time::sleep(BUSY_INTERVAL).await;
+        while tasks.try_join_next().is_some() {}
+        to_start = match events.recv().await {
+            Ok(CellEvent::Connected(cell)) => vec![cell],
+            Ok(CellEvent::Disconnected(cell)) => {
+                running.remove(&cell).inspect(AbortHandle::abort);
+                Vec::new()
+            }
+            Err(_) => state.observed.connected(),
+        };
     }
 }
 
-/// Polls all cells once. Returns true if an operation is still running.
-async fn collect_reports(state: &ManagerState) -> Result<bool, DbError> {
-    let mut clusters_by_cell: HashMap<CellId, Vec<ClusterId>> = HashMap::new();
-    for (cluster, cell) in state.db.clusters_with_pools().await? {
-        clusters_by_cell.entry(cell).or_default().push(cluster);
+async fn follow_cell(state: Arc<ManagerState>, cell: CellId, stores: Arc<tokio::sync::Semaphore>) {
+    let Some(mut pools_changed) = state.observed.subscribe_to_pools(cell) else { return };
+    let mut stored: HashMap<ClusterId, u64> = HashMap::new();
+    loop {
+        pools_changed.mark_unchanged();
+        let mut changed = state.observed.pool_digests(cell);
+        // A cluster whose leader has moved is stored again if the leader returns.
+        stored.retain(|cluster, digest| changed.get(cluster) == Some(digest));
+        changed.retain(|cluster, _| !stored.contains_key(cluster));
+        if changed.is_empty() {
+            if pools_changed.changed().await.is_err() {
+                return;
+            }
+            continue;
+        }
+        match store_reports(&state, cell, &changed, &mut stored, &stores).await {
+            Ok(()) => tokio::time::sleep(MIN_INTERVAL).await,
+            Err(error) => {
+                tracing::warn!(%cell, error = %base_error::chain(&error), "failed to collect reports; will retry");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
     }
-    let cells = state.db.cells().await?;
-    let polls = cells.iter().map(|cell| {
-        let clusters = clusters_by_cell.remove(&cell.id).unwrap_or_default();
-        poll_cell(state, cell, clusters)
-    });
-    for outcome in join_all(polls).await {
-        outcome?;
-    }
-    update_operations(state).await?;
-    state.db.has_running_operation().await
 }
 
-/// Polls one cell for all of its clusters that have pools.
-async fn poll_cell(state: &ManagerState, cell: &CellRow, clusters: Vec<ClusterId>) -> Result<(), DbError> {
-    let mut batches: Vec<Vec<String>> =
-        clusters.chunks(CLUSTERS_PER_CALL).map(|ids| ids.iter().map(ToString::to_string).collect()).collect();
-    if batches.is_empty() {
-        batches.push(vec![NO_CLUSTER.to_owned()]);
-    }
-    while let Some(mut cluster_ids) = batches.pop() {
-        let Ok(mut client) = state.cells.client(cell) else { return Ok(()) };
-        let request = ReportRequest { cluster_ids: cluster_ids.clone() };
-        let response = tokio::time::timeout(REPORT_TIMEOUT, client.report(request)).await;
-        let response = match response {
-            Ok(Ok(response)) => response.into_inner(),
-            // The response is too large. Split the request, so that one cluster's report does not block the
-            // others.
-            Ok(Err(error)) if error.code() == tonic::Code::OutOfRange => {
-                match cluster_ids.len() {
-                    1 => {
-                        tracing::warn!(
-                            cell = %cell.name,
-                            ?cluster_ids,
-                            error = %base_error::chain(&error),
-                            "failed to get report: response too large"
-                        )
-                    }
-                    count => batches.extend([cluster_ids.split_off(count / 2), cluster_ids]),
-                }
+/// Fetches and stores the reports of the `changed` clusters, and records their digests in `stored`.
+async fn store_reports(
+    state: &ManagerState,
+    cell: CellId,
+    changed: &HashMap<ClusterId, u64>,
+    stored: &mut HashMap<ClusterId, u64>,
+    stores: &tokio::sync::Semaphore,
+) -> Result<(), DriveError> {
+    let cell = state.db.cell(cell).await?.ok_or(DriveError::NoCell)?;
+    let clusters: Vec<ClusterId> = changed.keys().copied().collect();
+    let mut batches: Vec<&[ClusterId]> = clusters.chunks(CLUSTERS_PER_CALL).collect();
+    while let Some(batch) = batches.pop() {
+        let request = ReportRequest { cluster_ids: batch.iter().map(ToString::to_string).collect() };
+        let response = state.cells.client(&cell)?.report(request).await;
+        let reports = match (response, batch) {
+            (Ok(response), _) => response.into_inner().clusters,
+            (Err(status), _) if status.code() != Code::OutOfRange => return Err(DriveError::Cell(status)),
+            (Err(status), [cluster]) => {
+                tracing::warn!(
+                    cell = %cell.name,
+                    tenant = %cluster,
+                    error = %base_error::chain(&status),
+                    "failed to get report: response too large"
+                );
+                stored.extend(changed.get(cluster).map(|digest| (*cluster, *digest)));
                 continue;
             }
-            Ok(Err(error)) => {
-                tracing::debug!(
-                    cell = %cell.name,
-                    error = %base_error::chain(&error),
-                    "failed to get report"
-                );
-                return Ok(());
-            }
-            Err(_) => {
-                tracing::debug!(cell = %cell.name, "failed to get report within {REPORT_TIMEOUT:?}");
-                return Ok(());
+            // Split the request, so that one cluster's large report does not block the others.
+            (Err(_), _) => {
+                batches.extend(batch.chunks(batch.len().div_ceil(2)));
+                continue;
             }
         };
-        state.providers.update(cell.id, response.providers);
-        for report in response.clusters {
+        for report in reports {
+            let entry = report.cluster_id.parse().ok().map(|cluster| (cluster, report.pools_digest));
+            let _permit = stores.acquire().await;
             apply_report(state, report).await?;
+            stored.extend(entry.filter(|(_, digest)| *digest != 0));
         }
     }
     Ok(())
+}
+
+async fn advance_operations(state: &ManagerState) {
+    let mut changes = state.feed.subscribe(Topic::Clusters);
+    loop {
+        changes.mark_unchanged();
+        if let Err(error) = update_operations(state).await {
+            tracing::warn!(error = %base_error::chain(&error), "failed to update operations; will retry");
+            tokio::time::sleep(RETRY_DELAY).await;
+            continue;
+        }
+        tokio::time::sleep(MIN_INTERVAL).await;
+        // The sender lives as long as `state`.
+        let _ = changes.changed().await;
+    }
 }
 
 /// Stores the leader's report about a cluster's pools.
@@ -251,8 +282,6 @@ async fn apply_report(state: &ManagerState, report: ClusterReport) -> Result<(),
     }
     if removed {
         state.changes.notify();
-        // Send the cell an assignment without the pool.
-        state.wake_driver.notify_one();
     }
     Ok(())
 }
