@@ -1,8 +1,9 @@
 //! Queries for cells and for the routes that gateways use.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use base_ids::{CellId, ClusterId, Slug};
+use base_ids::{CellId, ClusterId, OrgId, Slug};
 use fleet_model::replication::CellState;
 
 use super::{DbError, DbRow, FromDbRow, ManagerDb, sql, undecodable};
@@ -12,6 +13,9 @@ use super::{DbError, DbRow, FromDbRow, ManagerDb, sql, undecodable};
 pub(crate) struct CellRow {
     pub(crate) id: CellId,
     pub(crate) name: Slug,
+    /// The zone and the host are empty for a cell that has never enrolled.
+    pub(crate) zone: String,
+    pub(crate) host: String,
     pub(crate) rpc_address: SocketAddr,
     pub(crate) capacity: u32,
     pub(crate) clusters: u32,
@@ -24,33 +28,95 @@ impl FromDbRow for CellRow {
         Ok(CellRow {
             id: row.parsed("id")?,
             name: row.parsed("name")?,
+            zone: row.text("zone")?,
+            host: row.text("host")?,
             rpc_address: row.parsed("rpc_address")?,
             capacity: row.count("capacity")?,
-            clusters: row.count("clusters")?,
+            // `cells` fills this in.
+            clusters: 0,
             state: CellState::parse(&state).ok_or_else(|| undecodable("state", state))?,
         })
     }
+}
+
+/// The columns of a cell that its heartbeats determine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CellRegistration {
+    pub(crate) id: CellId,
+    pub(crate) name: Slug,
+    pub(crate) zone: String,
+    pub(crate) host: String,
+    pub(crate) rpc_address: SocketAddr,
+    pub(crate) api_address: SocketAddr,
+    pub(crate) capacity: u32,
 }
 
 /// One replica that clients may reach.
 #[derive(Debug, Clone)]
 pub(crate) struct RouteRow {
     pub(crate) cluster: ClusterId,
+    pub(crate) organization: OrgId,
     pub(crate) cell: CellId,
-    pub(crate) api_address: String,
+    pub(crate) api_address: SocketAddr,
 }
 
 impl FromDbRow for RouteRow {
     fn read(row: &DbRow) -> Result<RouteRow, sqlx::Error> {
         Ok(RouteRow {
             cluster: row.parsed("cluster_id")?,
+            organization: row.parsed("organization_id")?,
             cell: row.parsed("cell_id")?,
-            api_address: row.text("api_address")?,
+            api_address: row.parsed("api_address")?,
         })
     }
 }
 
+/// Selects the replicas that clients may reach, ordered by replica number. `$filter` must be a literal.
+macro_rules! select_routes {
+    ($filter:literal) => {
+        sql(concat!(
+            "SELECT r.cluster_id, c.organization_id, r.cell_id, cells.api_address
+             FROM cluster_replicas r
+                 JOIN clusters c ON c.id = r.cluster_id
+                 JOIN cells ON cells.id = r.cell_id
+             WHERE c.state <> 'deleting' AND c.deleted_ms IS NULL AND r.role <> 'joining' ",
+            $filter,
+            " ORDER BY r.number"
+        ))
+    };
+}
+
+struct ApiAddressRow(CellId, SocketAddr);
+
+impl FromDbRow for ApiAddressRow {
+    fn read(row: &DbRow) -> Result<ApiAddressRow, sqlx::Error> {
+        Ok(ApiAddressRow(row.parsed("id")?, row.parsed("api_address")?))
+    }
+}
+
 impl ManagerDb {
+    /// Inserts or updates a cell, and returns true if that changed anything. An unchanged row is not written, so
+    /// this also works on a full disk.
+    pub(crate) async fn put_cell(&self, cell: &CellRegistration) -> Result<bool, DbError> {
+        let upsert = sql("INSERT INTO cells (id, name, zone, host, rpc_address, api_address, capacity)
+             VALUES ($1, $2, $3, $4, $5, $6, $7)
+             ON CONFLICT (id) DO UPDATE SET name = excluded.name, zone = excluded.zone, host = excluded.host,
+                 rpc_address = excluded.rpc_address, api_address = excluded.api_address, capacity = excluded.capacity
+             WHERE cells.name <> excluded.name OR cells.zone <> excluded.zone OR cells.host <> excluded.host
+                 OR cells.rpc_address <> excluded.rpc_address OR cells.api_address <> excluded.api_address
+                 OR cells.capacity <> excluded.capacity")
+        .bind(cell.id)
+        .bind(&cell.name)
+        .bind(&cell.zone)
+        .bind(&cell.host)
+        .bind(cell.rpc_address.to_string())
+        .bind(cell.api_address.to_string())
+        .bind(cell.capacity);
+        Ok(self.run(upsert).await? > 0)
+    }
+
+    /// Like `put_cell`, for a cell on a host of its own and in no zone.
+    #[cfg(test)]
     pub(crate) async fn upsert_cell(
         &self,
         id: CellId,
@@ -59,56 +125,42 @@ impl ManagerDb {
         api_address: SocketAddr,
         capacity: u32,
     ) -> Result<(), DbError> {
-        self.run(
-            sql(
-                "INSERT INTO cells (id, name, rpc_address, api_address, capacity) VALUES ($1, $2, $3, $4, $5)
-                 ON CONFLICT (id) DO UPDATE SET name = excluded.name, rpc_address = excluded.rpc_address,
-                     api_address = excluded.api_address, capacity = excluded.capacity
-                 -- What is the same is not written again, which also works where there is no room.
-                 WHERE cells.name <> excluded.name OR cells.rpc_address <> excluded.rpc_address
-                     OR cells.api_address <> excluded.api_address OR cells.capacity <> excluded.capacity",
-            )
-            .bind(id)
-            .bind(name)
-            .bind(rpc_address.to_string())
-            .bind(api_address.to_string())
-            .bind(capacity),
-        )
-        .await?;
-        Ok(())
+        let (name, zone, host) = (name.clone(), String::new(), name.to_string());
+        self.put_cell(&CellRegistration { id, name, zone, host, rpc_address, api_address, capacity })
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn cells(&self) -> Result<Vec<CellRow>, DbError> {
-        self.all(sql("SELECT id, name, rpc_address, capacity, state,
-                 (SELECT COUNT(*) FROM cluster_replicas r WHERE r.cell_id = cells.id) AS clusters
-             FROM cells ORDER BY name"))
-            .await
+        let counts = self.replica_counts().await?;
+        let mut cells: Vec<CellRow> = self
+            .all(sql("SELECT id, name, zone, host, rpc_address, capacity, state FROM cells ORDER BY name"))
+            .await?;
+        cells.iter_mut().for_each(|cell| cell.clusters = counts.get(&cell.id).copied().unwrap_or(0));
+        Ok(cells)
     }
 
     pub(crate) async fn cell(&self, id: CellId) -> Result<Option<CellRow>, DbError> {
         Ok(self.cells().await?.into_iter().find(|cell| cell.id == id))
     }
 
-    /// Returns all replicas that clients may reach, ordered by cluster and replica number.
-    pub(crate) async fn routes(&self) -> Result<Vec<RouteRow>, DbError> {
-        self.all(sql("SELECT r.cluster_id, r.cell_id, cells.api_address
-             FROM cluster_replicas r
-                 JOIN clusters c ON c.id = r.cluster_id
-                 JOIN cells ON cells.id = r.cell_id
-             WHERE c.state <> 'deleting' AND r.role <> 'joining' ORDER BY r.cluster_id, r.number"))
-            .await
+    /// Returns the address at which gateways reach each cell.
+    pub(crate) async fn cell_api_addresses(&self) -> Result<Vec<(CellId, SocketAddr)>, DbError> {
+        let rows: Vec<ApiAddressRow> = self.all(sql("SELECT id, api_address FROM cells")).await?;
+        Ok(rows.into_iter().map(|ApiAddressRow(cell, address)| (cell, address)).collect())
     }
 
-    /// Like `routes`, for one cluster.
-    pub(crate) async fn cluster_routes(&self, id: ClusterId) -> Result<Vec<RouteRow>, DbError> {
-        self.all(
-            sql("SELECT r.cluster_id, r.cell_id, cells.api_address
-             FROM cluster_replicas r
-                 JOIN clusters c ON c.id = r.cluster_id
-                 JOIN cells ON cells.id = r.cell_id
-             WHERE c.id = $1 AND c.state <> 'deleting' AND r.role <> 'joining' ORDER BY r.number")
-            .bind(id),
-        )
-        .await
+    /// Returns all replicas that clients may reach, ordered by replica number.
+    pub(crate) async fn routes(&self) -> Result<Vec<RouteRow>, DbError> {
+        self.all(select_routes!("")).await
+    }
+
+    /// Like `routes`, for some clusters.
+    pub(crate) async fn cluster_routes(&self, ids: &BTreeSet<ClusterId>) -> Result<Vec<RouteRow>, DbError> {
+        let statement = match self.is_shared() {
+            true => select_routes!("AND c.id = ANY(ARRAY(SELECT json_array_elements_text($1::json)))"),
+            false => select_routes!("AND c.id IN (SELECT value FROM json_each($1))"),
+        };
+        self.all(statement.bind(super::to_json(ids))).await
     }
 }

@@ -65,7 +65,7 @@ impl FromDbRow for Operation {
         let (kind, state) = (row.text("kind")?, row.text("state")?);
         Ok(Operation {
             id: row.parsed("id")?,
-            kind: OperationKind::parse(&kind).ok_or_else(|| undecodable("kind", kind))?,
+            kind: OperationKind::parse(&kind).unwrap_or(OperationKind::Unknown),
             organization: row.parsed("organization")?,
             cluster: row.maybe_text("cluster_id")?,
             target: row.text("target")?,
@@ -100,7 +100,7 @@ impl FromDbRow for RunningRow {
         let kind = row.text("kind")?;
         let running = RunningOperation {
             id: row.parsed("id")?,
-            kind: OperationKind::parse(&kind).ok_or_else(|| undecodable("kind", kind))?,
+            kind: OperationKind::parse(&kind).unwrap_or(OperationKind::Unknown),
             node_pool: row.maybe_parsed("node_pool_id")?,
             progress: read_progress(row)?,
             message: row.text("message")?,
@@ -112,15 +112,6 @@ impl FromDbRow for RunningRow {
 fn read_progress(row: &DbRow) -> Result<u8, sqlx::Error> {
     let percent = row.count("progress")?;
     u8::try_from(percent).map_err(|_| undecodable("progress", percent))
-}
-
-/// A row whose columns are ignored, for existence checks.
-struct AnyRow;
-
-impl FromDbRow for AnyRow {
-    fn read(_: &DbRow) -> Result<AnyRow, sqlx::Error> {
-        Ok(AnyRow)
-    }
 }
 
 pub(super) async fn insert_operation(tx: &mut DbTransaction, row: &OperationRow) -> Result<(), DbError> {
@@ -181,7 +172,7 @@ impl ManagerDb {
     }
 
     /// Returns the newest running operation of `kind` on a cluster or on one of its node pools.
-    pub(super) async fn running_operation(
+    pub(crate) async fn running_operation(
         &self,
         cluster: ClusterId,
         pool: Option<NodePoolId>,
@@ -207,13 +198,9 @@ impl ManagerDb {
             .all(sql("SELECT id, kind, cluster_id, node_pool_id, progress, message FROM operations
                  WHERE state = 'running' AND node_pool_id IS NOT NULL ORDER BY id"))
             .await?;
-        Ok(rows.into_iter().map(|RunningRow(running, cluster)| (running, cluster)).collect())
-    }
-
-    pub(crate) async fn has_running_operation(&self) -> Result<bool, DbError> {
-        let row: Option<AnyRow> =
-            self.one(sql("SELECT id FROM operations WHERE state = 'running' LIMIT 1")).await?;
-        Ok(row.is_some())
+        // Only the version that started an operation knows when it has ended.
+        let known = rows.into_iter().filter(|row| row.0.kind != OperationKind::Unknown);
+        Ok(known.map(|RunningRow(running, cluster)| (running, cluster)).collect())
     }
 
     /// Updates an operation's progress and state. Returns false if it has already finished.
@@ -267,7 +254,7 @@ impl ManagerDb {
     ) -> Result<(), DbError> {
         self.run(
             sql("UPDATE operations SET progress = $3, message = $4
-                 WHERE cluster_id = $1 AND kind = $2 AND state = 'running'")
+                 WHERE cluster_id = $1 AND kind = $2 AND state = 'running' AND (progress <> $3 OR message <> $4)")
             .bind(cluster)
             .bind(kind.as_str())
             .bind(u32::from(progress.percent))

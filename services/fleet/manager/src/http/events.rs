@@ -1,20 +1,21 @@
 //! Streams an organization's clusters, node pools and operations as server-sent events.
 //!
-//! A stream keeps a hash of every object that it has sent. On a change notification or a timer, it reads the
-//! rows again and sends the differences. A lost notification or a change by another manager therefore only
-//! delays an event. A client that reconnects starts again from the current state.
+//! A stream keeps a hash of every object that it has sent. When any manager changes the organization's rows, or the
+//! status of its clusters changes, the stream reads the rows again and sends the differences. A client that
+//! reconnects starts again from the current state.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::response::sse::{Event as Message, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use fleet_model::{DeletedResource, OrganizationEvent, Problem};
 use serde::Serialize;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::access::OrganizationContext;
 use super::{ApiResult, AppState};
@@ -23,11 +24,10 @@ use crate::auth;
 use crate::db::DbError;
 use crate::problem::ApiError;
 
-/// Interval at which a stream rereads the database without a notification.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Delay that batches a burst of changes into one read.
+/// Bounds of the delay that batches a burst of changes into one read. In between, the delay is ten times the
+/// duration of a read, so that a large organization's stream does not occupy a connection.
 const DEBOUNCE: Duration = Duration::from_millis(50);
+const MAX_DEBOUNCE: Duration = Duration::from_secs(2);
 
 /// Interval of the comments that stop proxies from closing a quiet stream.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
@@ -83,13 +83,15 @@ async fn stream_events(
     ctx: OrganizationContext,
     sender: &mpsc::Sender<Message>,
 ) -> Result<(), DbError> {
-    let mut changes = state.changes.subscribe();
+    let mut changes = state.changes.subscribe(ctx.organization.id);
     let mut sent = SentObjects::default();
     let mut synced = false;
-    let mut last_auth_check = Instant::now();
+    let mut next_auth_check = Instant::now() + auth::RECHECK_INTERVAL;
     loop {
         changes.mark_unchanged();
+        let read_started = Instant::now();
         let objects = read_current(state, &ctx).await?;
+        let pause = DEBOUNCE.max(read_started.elapsed() * 10).min(MAX_DEBOUNCE);
         let mut messages = sent.diff(objects);
         if !synced {
             messages.push(OrganizationEvent::Synced);
@@ -101,18 +103,19 @@ async fn stream_events(
                 return Ok(());
             }
         }
-        // An error means that the manager is shutting down.
-        if matches!(tokio::time::timeout(POLL_INTERVAL, changes.changed()).await, Ok(Err(_))) {
-            return Ok(());
-        }
-        tokio::time::sleep(DEBOUNCE).await;
-        if last_auth_check.elapsed() >= auth::RECHECK_INTERVAL {
-            last_auth_check = Instant::now();
+        loop {
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep_until(next_auth_check) => {}
+                _ = changes.changed() => break,
+            }
+            next_auth_check = Instant::now() + auth::RECHECK_INTERVAL;
             // Every role sees the same events, so any role is sufficient.
             if auth::current_role(state, &ctx.caller, &ctx.organization.name).await?.is_none() {
                 return Ok(());
             }
         }
+        tokio::time::sleep(pause).await;
     }
 }
 

@@ -1,22 +1,41 @@
-//! Notifies event streams that they should reread the database.
+//! Notifies an organization's event streams that they should reread the database.
 //!
-//! All organizations share one counter. Streams belong to open console pages, and a needless wake-up costs
-//! only three short reads. A notification does not describe the change; each stream compares the rows with
-//! its sent objects.
-//!
-//! Not here: changes made by another manager on the same database. Streams also poll for those.
+//! A notification does not describe the change; each stream compares the rows with its sent objects. Changes to
+//! rows arrive through `changefeed`, whichever manager made them, and changes to the status of cells through
+//! `observe`.
 
-use tokio::sync::watch;
+use std::collections::HashMap;
+
+use base_ids::OrgId;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
 
 #[derive(Debug, Default)]
-pub(crate) struct ChangeNotifier(watch::Sender<u64>);
+pub(crate) struct ChangeNotifier {
+    /// Makes `changefeed` poll now.
+    pub(crate) hint: Notify,
+    streams: Mutex<HashMap<OrgId, watch::Sender<()>>>,
+}
 
 impl ChangeNotifier {
-    /// Signals that rows have changed.
+    /// Signals that this manager has changed rows. Without it, the change takes effect up to half a second later.
     pub(crate) fn notify(&self) {
-        self.0.send_modify(|count| *count = count.wrapping_add(1));
+        self.hint.notify_one();
     }
-    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
-        self.0.subscribe()
+
+    pub(crate) fn subscribe(&self, organization: OrgId) -> watch::Receiver<()> {
+        let mut streams = self.streams.lock();
+        streams.retain(|_, sender| sender.receiver_count() > 0);
+        streams.entry(organization).or_default().subscribe()
+    }
+
+    pub(crate) fn wake_streams(&self, organizations: impl IntoIterator<Item = OrgId>) {
+        let streams = self.streams.lock();
+        let senders = organizations.into_iter().filter_map(|organization| streams.get(&organization));
+        senders.for_each(|sender| sender.send_replace(()));
+    }
+
+    pub(crate) fn wake_all_streams(&self) {
+        self.streams.lock().values().for_each(|sender| sender.send_replace(()));
     }
 }
