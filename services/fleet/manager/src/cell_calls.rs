@@ -1,5 +1,8 @@
 //! Sends requests about a cluster to all of its cells, or to the first one that can handle them.
 //!
+//! A call to an unreachable cell fails within a fraction of a second. A call that has other replicas to fall back on
+//! is also abandoned when its cell becomes unreachable.
+//!
 //! Not here: which cells host the cluster (`db`), and when to call them (`driver`, `http`).
 
 use base_ids::CellId;
@@ -14,6 +17,42 @@ use tonic::{Code, Response, Status};
 use crate::ManagerState;
 use crate::db::CellRow;
 use crate::lifecycle::driver::DriveError;
+use crate::lifecycle::queue::Lane;
+
+/// Metadata key on the status of a call that was skipped or abandoned because its cell is unreachable.
+const CELL_UNREACHABLE: &str = "roadstead-cell-unreachable";
+
+fn unreachable(cell: &CellRow) -> Status {
+    let mut status = Status::unavailable(format!("cell {} is unreachable", cell.name));
+    status.metadata_mut().insert(CELL_UNREACHABLE, 1.into());
+    status
+}
+
+/// Returns true if a retry is pointless until the cell has returned.
+pub(crate) fn is_unreachable(status: &Status) -> bool {
+    status.metadata().contains_key(CELL_UNREACHABLE)
+}
+
+/// Calls `cell` unless it is unreachable. Without `may_abandon`, a started call runs until its timeout, because a
+/// cell that misses its heartbeats may only be overloaded.
+async fn call_cell<T, F>(
+    state: &ManagerState,
+    cell: &CellRow,
+    may_abandon: bool,
+    call: impl FnOnce(CellClient<Channel>) -> F,
+) -> Result<T, Status>
+where
+    F: Future<Output = Result<Response<T>, Status>>,
+{
+    if !state.observed.probe(cell.id).await {
+        return Err(unreachable(cell));
+    }
+    let client = state.cells.client(cell).map_err(|error| Status::unavailable(error.to_string()))?;
+    tokio::select! {
+        response = call(client) => response.map(Response::into_inner),
+        () = state.observed.lost(cell.id), if may_abandon => Err(unreachable(cell)),
+    }
+}
 
 /// Returns the cluster's cells, in the order in which they were added.
 pub(crate) async fn cells(state: &ManagerState, cluster: &Cluster) -> Result<Vec<CellRow>, DriveError> {
@@ -23,14 +62,13 @@ pub(crate) async fn cells(state: &ManagerState, cluster: &Cluster) -> Result<Vec
     if cells.is_empty() { Err(DriveError::NoCell) } else { Ok(cells) }
 }
 
-/// Fills in the replicas of `assignment` and sends it to all of the cluster's cells concurrently. `Ok` means
-/// that all of them have stored it.
-pub(crate) async fn assign(
+/// Fills in the replicas of `assignment`, and returns it with the cells to send it to.
+pub(crate) async fn add_replicas(
     state: &ManagerState,
     cluster: &Cluster,
     mut assignment: Assignment,
     may_create: bool,
-) -> Result<(), DriveError> {
+) -> Result<(Vec<CellRow>, Assignment), DriveError> {
     let cells = cells(state, cluster).await?;
     assignment.founding = may_create;
     let placement = if may_create { None } else { state.db.placement(cluster.id).await? };
@@ -47,21 +85,49 @@ pub(crate) async fn assign(
             role: role(&cell.id).into(),
         })
         .collect();
-    call_all(state, &cells, |mut client| {
-        let request = AssignClusterRequest { assignment: Some(assignment.clone()) };
-        async move { client.assign_cluster(request).await.map(drop) }
-    })
-    .await
+    Ok((cells, assignment))
+}
+
+/// Sends an assignment to one cell, through that cell's queue for `lane`. `Ok` means that the cell has stored it.
+pub(crate) async fn assign_one(
+    state: &ManagerState,
+    cell: &CellRow,
+    lane: Lane,
+    assignment: &Assignment,
+) -> Result<(), Status> {
+    let call = |mut client: CellClient<Channel>| {
+        state.queue.calls.run((cell.id, lane), async move {
+            client.assign_cluster(AssignClusterRequest { assignment: Some(assignment.clone()) }).await
+        })
+    };
+    let outcome = call_cell(state, cell, assignment.replicas.len() > 1, call).await;
+    if let Err(status) = &outcome {
+        Box::pin(crate::cell_resync::handle_refusal(state, cell, assignment, status)).await;
+    }
+    outcome.map(drop)
 }
 
 /// Removes the cluster from all of its cells. `Ok` means that all of them have deleted its data.
 pub(crate) async fn remove(state: &ManagerState, cluster: &Cluster) -> Result<(), DriveError> {
     let cells = cells(state, cluster).await?;
-    call_all(state, &cells, |mut client| {
-        let request = RemoveClusterRequest { cluster_id: cluster.id.to_string() };
-        async move { client.remove_cluster(request).await.map(drop) }
-    })
-    .await
+    let call = |mut client: CellClient<Channel>| async move {
+        client.remove_cluster(RemoveClusterRequest { cluster_id: cluster.id.to_string() }).await
+    };
+    let results = join_all(cells.iter().map(|cell| call_cell(state, cell, true, call))).await;
+    all_succeeded(results)
+}
+
+/// Combines the results of calls to several cells. An error from a reachable cell takes precedence, because it
+/// needs a retry whether or not the others return.
+pub(crate) fn all_succeeded<T>(results: Vec<Result<T, Status>>) -> Result<(), DriveError> {
+    let failure = results.into_iter().filter_map(Result::err).min_by_key(is_unreachable);
+    failure.map_or(Ok(()), |status| Err(DriveError::Cell(status)))
+}
+
+/// Returns true if some calls failed, but only because a minority of the cells is unreachable.
+pub(crate) fn only_minority_unreachable(results: &[Result<(), Status>]) -> bool {
+    let failures: Vec<&Status> = results.iter().filter_map(|result| result.as_ref().err()).collect();
+    !failures.is_empty() && failures.len() * 2 < results.len() && failures.into_iter().all(is_unreachable)
 }
 
 /// Calls one of the cluster's cells, starting with the leader. It tries the next cell if one is unavailable
@@ -77,10 +143,10 @@ where
     let cells = cells(state, cluster).await?;
     let order = state.observed.by_preference(cluster.id, &cluster.cells);
     let mut failure = DriveError::NoCell;
-    for id in order {
-        let Some(cell) = cells.iter().find(|cell| cell.id == id) else { continue };
-        match call(state.cells.client(cell)?).await {
-            Ok(response) => return Ok(response.into_inner()),
+    for (index, id) in order.iter().enumerate() {
+        let Some(cell) = cells.iter().find(|cell| cell.id == *id) else { continue };
+        match call_cell(state, cell, index + 1 < order.len(), &call).await {
+            Ok(response) => return Ok(response),
             Err(status) => {
                 let try_next = matches!(
                     status.code(),
@@ -100,19 +166,4 @@ where
         }
     }
     Err(failure)
-}
-
-async fn call_all<F>(
-    state: &ManagerState,
-    cells: &[CellRow],
-    call: impl Fn(CellClient<Channel>) -> F,
-) -> Result<(), DriveError>
-where
-    F: Future<Output = Result<(), Status>>,
-{
-    let clients: Vec<CellClient<Channel>> =
-        cells.iter().map(|cell| state.cells.client(cell)).collect::<Result<_, _>>()?;
-    // Call every cell, even if another one fails.
-    let results = join_all(clients.into_iter().map(call)).await;
-    results.into_iter().collect::<Result<(), Status>>().map_err(DriveError::Cell)
 }

@@ -1,46 +1,38 @@
 //! Reconciles the cells with the clusters' rows in the database.
 //!
-//! The loop is level-triggered: for every cluster that is not in its desired state, it takes the step that
-//! [`plan::next`] returns. Request handlers call the same [`drive`] for their cluster immediately, which
-//! makes creation fast. After a crash of a manager or a cell, the loop finishes the remaining steps.
+//! The driver is level-triggered: for a cluster that is not in its desired state, it takes the step that
+//! [`plan::next`] returns. Request handlers call [`drive`] for their cluster immediately, which makes creation fast.
+//! After a failure, or a crash of a manager or a cell, the work queue (`queue`) finishes the remaining steps.
 //!
 //! Every step is idempotent. For deletion this depends on the order: the drained resources are recorded
 //! before the store that lists them is deleted, and the receipt is written in the transaction that deletes
 //! the cluster's row.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use base_clock::Timestamp;
 use base_ids::{CellId, ClusterId};
 use fleet_model::{ClusterState, OperationKind, ReceiptResource};
 use fleet_rpc::{Assignment, DrainClusterRequest, DrainClusterResponse, Revocation};
-use futures::stream::{self, StreamExt};
-use tonic::Code;
+use futures::future::join_all;
+use tonic::{Code, Status};
 
 use super::backup;
 use super::operations::new_operation;
 use super::plan::{self, ClusterStep};
+use super::queue::Lane;
 use super::receipts;
-use crate::db::{ClusterRow, DbError, OperationProgress, RevocationRow};
+use crate::db::{CellRow, ClusterRow, DbError, OperationProgress, RevocationRow};
 use crate::observe::{self, ReplicaOutage};
 use crate::replication::maintenance;
-use crate::{ManagerState, cell_calls, routing};
-
-/// Interval between rounds when no operation is running and nothing wakes the loop.
-const ROUND_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Interval between rounds while an operation is running.
-const BUSY_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Maximum number of clusters per round, and of clusters reconciled concurrently. This is enough to catch up
-/// after an outage without flooding a cell that has just restarted.
-const MAX_CLUSTERS_PER_ROUND: i64 = 1000;
-const CONCURRENCY: usize = 8;
+use crate::{ManagerState, cell_calls, cell_resync, routing};
 
 /// Maximum number of deletions started concurrently per organization. Each wakes its cluster, and clients do
 /// not wait between requests. A thousand at once used so much CPU that a cell's writes timed out.
 pub(crate) const MAX_CONCURRENT_DELETIONS: usize = 16;
+
+/// The note for a cluster that was deleted without its ledger.
+const CLOUD_RESOURCES_REMAIN: &str = "any machines and load balancers of this cluster remain at the cloud provider";
 
 #[derive(Debug, thiserror::Error)]
 pub enum DriveError {
@@ -49,7 +41,7 @@ pub enum DriveError {
     #[error("the cluster's cell is not registered")]
     NoCell,
     #[error("the cell's address is invalid")]
-    Channel(#[from] tonic::transport::Error),
+    Channel(#[from] base_mtls::MtlsError),
     #[error("the cell returned an error: {}", .0.message())]
     Cell(tonic::Status),
     /// A backup error from a cell. The message is safe to show to the tenant.
@@ -59,46 +51,20 @@ pub enum DriveError {
     Receipt(#[from] receipts::ReceiptError),
 }
 
-pub(crate) async fn run(state: Arc<ManagerState>) {
-    loop {
-        let busy = match run_round(&state).await {
-            Ok(busy) => busy,
-            Err(error) => {
-                tracing::error!(error = %base_error::chain(&error), "failed to list unfinished clusters");
-                false
-            }
-        };
-        let interval = if busy { BUSY_INTERVAL } else { ROUND_INTERVAL };
-        let _ = tokio::time::timeout(interval, state.wake_driver.notified()).await;
-    }
-}
-
-/// Reconciles all unfinished clusters once. Returns true if an operation is still running.
-async fn run_round(state: &Arc<ManagerState>) -> Result<bool, DbError> {
-    let clusters = state.db.unfinished_clusters(MAX_CLUSTERS_PER_ROUND).await?;
-    stream::iter(clusters)
-        .for_each_concurrent(CONCURRENCY, |id| {
-            let state = state.clone();
-            async move {
-                if let Err(error) = drive(&state, id).await {
-                    tracing::warn!(
-                        tenant = %id,
-                        error = %base_error::chain(&error),
-                        "failed to reconcile cluster; will retry"
-                    );
-                }
-            }
-        })
-        .await;
-    state.db.has_running_operation().await
-}
-
 /// Takes steps until the cluster is reconciled or a step must wait. Idempotent.
 pub(crate) async fn drive(state: &ManagerState, id: ClusterId) -> Result<(), DriveError> {
-    state.cluster_locks.run(id, run_steps(state, id)).await
+    let stop = state.tasks.stopping();
+    while let Some(row) = state.db.cluster_row(id).await? {
+        if !plan::is_update(&row) {
+            return take_steps(state, id).await;
+        }
+        let sent = stop.run_until_cancelled(state.queue.send_update(&row)).await;
+        sent.unwrap_or_else(|| Err(DriveError::Cell(Status::unavailable("the manager is stopping"))))?;
+    }
+    Ok(())
 }
 
-/// Reconciles a cluster now instead of in the driver's next round.
+/// Reconciles a cluster now, in a task of its own. The work queue continues if that fails.
 pub(crate) fn drive_soon(state: &Arc<ManagerState>, id: ClusterId) -> tokio::task::JoinHandle<()> {
     let state = state.clone();
     tokio::spawn(async move {
@@ -109,17 +75,31 @@ pub(crate) fn drive_soon(state: &Arc<ManagerState>, id: ClusterId) -> tokio::tas
                 "failed to reconcile cluster; will retry"
             );
         }
-        // Wake the driver loop to handle any remaining work.
-        state.wake_driver.notify_one();
     })
+}
+
+/// Takes the steps of a creation or a deletion. Updates are left to the work queue, so that they never wait for
+/// the cluster's lock.
+pub(super) async fn take_steps(state: &ManagerState, id: ClusterId) -> Result<(), DriveError> {
+    // The work queue, the routes and the event streams should not wait for the first step.
+    state.changes.notify();
+    state.cluster_locks.run(id, run_steps(state, id)).await
 }
 
 async fn run_steps(state: &ManagerState, id: ClusterId) -> Result<(), DriveError> {
     loop {
         let Some(row) = state.db.cluster_row(id).await? else { return Ok(()) };
-        let step_result = match plan::next(&row) {
+        let step = plan::next(&row);
+        match cell_resync::check_step(state, &row, step).await {
+            Ok(true) => continue,
+            Ok(false) => {}
+            Err(error) => return report_failure(state, &row, &error).await.map_err(Into::into).and(Err(error)),
+        }
+        let step_result = match step {
             ClusterStep::Nothing => return Ok(()),
+            ClusterStep::Assign if plan::is_update(&row) => return Ok(()),
             ClusterStep::Assign => assign(state, &row).await,
+            ClusterStep::Retain => retain(state, &row).await,
             ClusterStep::Drain => drain(state, &row).await,
             ClusterStep::Remove => remove(state, &row).await,
         };
@@ -143,7 +123,18 @@ async fn run_steps(state: &ManagerState, id: ClusterId) -> Result<(), DriveError
     }
 }
 
-async fn assign(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveError> {
+/// Sends the current assignment to all of the cluster's cells. Returns the result for each, in their order.
+async fn send_assignment(state: &ManagerState, row: &ClusterRow) -> Result<Vec<Result<(), Status>>, DriveError> {
+    let (cells, assignment) = prepare_assignment(state, row).await?;
+    let lane = Lane::New(row.organization_id);
+    Ok(join_all(cells.iter().map(|cell| cell_calls::assign_one(state, cell, lane, &assignment))).await)
+}
+
+/// Returns the cluster's cells and its current assignment.
+pub(crate) async fn prepare_assignment(
+    state: &ManagerState,
+    row: &ClusterRow,
+) -> Result<(Vec<CellRow>, Assignment), DriveError> {
     let cluster = &row.cluster;
     let pools = state.db.desired_pools(cluster.id).await?;
     // Read after the cluster's row, so that they include every revocation of this generation.
@@ -162,14 +153,33 @@ async fn assign(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveErr
         provider: cluster.provider.clone(),
         node_pools: pools,
         revocations: revocations.into_iter().map(revocation).collect(),
-        hibernated: cluster.hibernation.clone().map(|hibernation| hibernation.reason),
+        hibernated: match cluster.retention {
+            Some(_) => Some("it was deleted".to_owned()),
+            None => cluster.hibernation.clone().map(|hibernation| hibernation.reason),
+        },
         generation: row.generation,
+        recover_from_backup: row.recover_from_backup,
         ..Assignment::default()
     };
-    // Cells may create the cluster only until all of them have confirmed it once.
-    cell_calls::assign(state, cluster, assignment, row.assigned_generation == 0).await?;
-    if row.assigned_generation == 0 {
-        backup::fill_fork(state, cluster).await?;
+    // Cells may create the cluster only until its creation is confirmed.
+    let may_create = row.assigned_generation == 0 || row.recover_from_backup;
+    let (cells, mut assignment) = cell_calls::add_replicas(state, cluster, assignment, may_create).await?;
+    cell_resync::attach_descriptor(state, cluster.id, &mut assignment).await?;
+    Ok((cells, assignment))
+}
+
+/// Creates the cluster on its cells.
+async fn assign(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveError> {
+    let cluster = &row.cluster;
+    let results = send_assignment(state, row).await?;
+    let is_partial = cell_calls::only_minority_unreachable(&results);
+    if !is_partial {
+        cell_calls::all_succeeded(results)?;
+    }
+    backup::fill_fork(state, cluster).await?;
+    if is_partial {
+        // The cluster serves with a quorum. The next generation reaches the other cells when they return.
+        state.db.bump_generation(cluster.id).await?;
     }
     // If the cluster was deleted in the meantime, it does not become ready, and the next step drains it.
     if state.db.confirm_assignment(cluster.id, row.generation, state.now()).await? {
@@ -178,17 +188,78 @@ async fn assign(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveErr
     Ok(true)
 }
 
+/// Drains a deleted cluster and hibernates it. Neither waits for the other: an unreachable replica must not keep
+/// machines running, and a failing cloud provider must not keep clients connected.
+async fn retain(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveError> {
+    let outcome = match &row.drained {
+        Some(resources) => Ok(DrainOutcome::Drained(resources.clone())),
+        None => request_drain(state, row, row.generation).await,
+    };
+    let assigned = send_assignment(state, row).await.and_then(cell_calls::all_succeeded);
+    match outcome? {
+        DrainOutcome::Waiting => Ok(false),
+        DrainOutcome::Drained(resources) => {
+            if row.drained.is_some() || state.db.set_retained_drained(row, &resources).await? {
+                state.db.finish_retained_deletion(row, "deleted", state.now()).await?;
+                assigned?;
+                state.db.confirm_assignment(row.cluster.id, row.generation, state.now()).await?;
+            }
+            Ok(true)
+        }
+        // The assignment stays unconfirmed, so the cluster is drained if a replica returns. Its backup is retained.
+        DrainOutcome::CellsLost | DrainOutcome::BeyondRepair => {
+            let message = format!("deleted; {CLOUD_RESOURCES_REMAIN}");
+            state.db.finish_retained_deletion(row, &message, state.now()).await?;
+            Ok(false)
+        }
+    }
+}
+
+/// Drains a cluster that is being purged.
 async fn drain(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveError> {
+    let id = row.cluster.id;
+    match request_drain(state, row, 0).await? {
+        DrainOutcome::Waiting => return Ok(false),
+        DrainOutcome::Drained(resources) => {
+            state.db.set_drained(id, &resources).await?;
+            let progress = OperationProgress::running(60, "removing the cluster's data");
+            state.db.update_cluster_operation(id, OperationKind::ClusterDelete, &progress).await?;
+        }
+        // The receipt records that the cluster was not drained.
+        DrainOutcome::CellsLost => return remove(state, row).await,
+        // Record this first: a cell that has deleted its replica no longer reports it as damaged.
+        DrainOutcome::BeyondRepair => {
+            for cell in &row.cluster.cells {
+                state.db.mark_replica_stale(id, *cell).await?;
+            }
+        }
+    }
+    Ok(true)
+}
+
+/// The result of one request to delete a cluster's cloud resources.
+enum DrainOutcome {
+    /// Resources remain, and the operation shows how many.
+    Waiting,
+    /// No resource remains. Lists all that the cluster ever had.
+    Drained(Vec<ReceiptResource>),
+    /// The ledger was lost with the cells.
+    CellsLost,
+    /// No replica of the ledger is readable.
+    BeyondRepair,
+}
+
+/// Removes the cluster's route and asks its leader to drain it. `generation` is that of `DrainClusterRequest`.
+async fn request_drain(state: &ManagerState, row: &ClusterRow, generation: i64) -> Result<DrainOutcome, DriveError> {
     let id = row.cluster.id;
     // Remove the route first, so that clients cannot write during the deletion.
     routing::publish_one(state, row.cluster.id).await?;
     let lost = maintenance::lost_cells(state, &state.db.cells().await?);
     if row.cluster.cells.iter().all(|cell| lost.contains(cell)) {
-        // The ledger was lost with the cells. The cluster cannot be drained, and the receipt records that.
-        return remove(state, row).await;
+        return Ok(DrainOutcome::CellsLost);
     }
     let response = cell_calls::call_one(state, &row.cluster, |mut cell| async move {
-        cell.drain_cluster(DrainClusterRequest { cluster_id: id.to_string() }).await
+        cell.drain_cluster(DrainClusterRequest { cluster_id: id.to_string(), generation }).await
     })
     .await;
     let drained = match response {
@@ -198,13 +269,11 @@ async fn drain(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveErro
         Err(DriveError::Cell(status)) if status.code() == Code::NotFound && row.assigned_generation == 0 => {
             DrainClusterResponse::default()
         }
-        Err(_) if is_beyond_repair(state, row, &lost).await => {
-            // Record this first: a cell that has deleted its replica no longer reports it as damaged.
-            for cell in &row.cluster.cells {
-                state.db.mark_replica_stale(id, *cell).await?;
-            }
-            return Ok(true);
+        // The ledger is in a backup that has not been restored.
+        Err(DriveError::Cell(status)) if status.code() == Code::NotFound && row.recover_from_backup => {
+            return Ok(DrainOutcome::CellsLost);
         }
+        Err(_) if is_beyond_repair(state, row, &lost).await => return Ok(DrainOutcome::BeyondRepair),
         Err(error) => return Err(error),
     };
     if drained.left > 0 {
@@ -221,13 +290,9 @@ async fn drain(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveErro
                 &OperationProgress::running(20, message),
             )
             .await?;
-        return Ok(false);
+        return Ok(DrainOutcome::Waiting);
     }
-    let resources: Vec<ReceiptResource> = drained.resources.into_iter().map(to_receipt_resource).collect();
-    state.db.set_drained(id, &resources).await?;
-    let progress = OperationProgress::running(60, "removing the cluster's data");
-    state.db.update_cluster_operation(id, OperationKind::ClusterDelete, &progress).await?;
-    Ok(true)
+    Ok(DrainOutcome::Drained(drained.resources.into_iter().map(to_receipt_resource).collect()))
 }
 
 /// Returns true if every replica is damaged or on a `lost` cell. A missing key or an unreachable cell does
@@ -300,16 +365,15 @@ async fn unconfirmed_deletions(state: &ManagerState, row: &ClusterRow) -> Result
     let stale_replicas = stale_replicas.map(|replica| {
         format!("the replica on the lost cell {} is deleted only if that cell returns", replica.cell)
     });
-    let cloud_note = "any machines and load balancers of this cluster remain at the cloud provider";
-    Ok(stale_replicas.chain(row.drained.is_none().then(|| cloud_note.to_owned())).collect())
+    Ok(stale_replicas.chain(row.drained.is_none().then(|| CLOUD_RESOURCES_REMAIN.to_owned())).collect())
 }
 
 /// Records on the running operation why it is not progressing.
 async fn report_failure(state: &ManagerState, row: &ClusterRow, error: &DriveError) -> Result<(), DbError> {
     let (kind, percent) = match row.cluster.state {
         ClusterState::Creating => (OperationKind::ClusterCreate, 10),
-        ClusterState::Deleting => (OperationKind::ClusterDelete, 20),
-        ClusterState::Ready => return Ok(()),
+        ClusterState::Deleting | ClusterState::Deleted => (OperationKind::ClusterDelete, 20),
+        ClusterState::Ready | ClusterState::Unknown => return Ok(()),
     };
     // Tenants see only a summary, without the fleet's addresses or internal errors.
     let message = match error {

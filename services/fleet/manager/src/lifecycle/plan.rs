@@ -12,7 +12,9 @@ pub(crate) enum ClusterStep {
     Nothing,
     /// Send the current assignment to its cells.
     Assign,
-    /// Delete its resources at the cloud providers.
+    /// Delete its resources at the cloud providers, and hibernate it for its retention period.
+    Retain,
+    /// Delete its resources at the cloud providers before a purge.
     Drain,
     /// Delete its store, then write the receipt.
     Remove,
@@ -22,10 +24,17 @@ pub(crate) fn next(row: &ClusterRow) -> ClusterStep {
     match (row.cluster.state, &row.drained) {
         (ClusterState::Creating, _) => ClusterStep::Assign,
         (ClusterState::Ready, _) if row.assigned_generation < row.generation => ClusterStep::Assign,
-        (ClusterState::Ready, _) => ClusterStep::Nothing,
+        // The assignment of a deleted cluster is confirmed only after it is drained.
+        (ClusterState::Deleted, _) if row.assigned_generation < row.generation => ClusterStep::Retain,
+        (ClusterState::Ready | ClusterState::Deleted | ClusterState::Unknown, _) => ClusterStep::Nothing,
         (ClusterState::Deleting, None) => ClusterStep::Drain,
         (ClusterState::Deleting, Some(_)) => ClusterStep::Remove,
     }
+}
+
+/// Returns true if the next step sends a changed assignment to cells that already have the cluster.
+pub(crate) fn is_update(row: &ClusterRow) -> bool {
+    next(row) == ClusterStep::Assign && row.assigned_generation > 0
 }
 
 /// Computes the progress of an operation on a pool. `pool` is `None` if the pool no longer exists.
@@ -96,6 +105,7 @@ pub(crate) fn cancel(kind: OperationKind, state: OperationState) -> CancelAction
         return CancelAction::Refuse("the operation has ended");
     }
     match kind {
+        OperationKind::Unknown => CancelAction::Refuse("the operation is from a newer version; try again after the upgrade"),
         OperationKind::ClusterCreate => CancelAction::DeleteCluster,
         OperationKind::NodePoolCreate => CancelAction::DeletePool,
         OperationKind::NodePoolResize => CancelAction::ResizeBack,
@@ -127,10 +137,13 @@ mod tests {
                 cells: Vec::new(),
                 provider: String::new(),
                 labels: Default::default(),
+                deletion_protection: false,
+                retention: None,
                 activity: fleet_model::ActivityState::Active,
                 hibernation: None,
                 unavailable: None,
                 server_name: fleet_model::server_name(&id),
+                endpoint: None,
                 created_at: "2026-12-01T00:00:00Z".parse().unwrap(),
                 operation: None,
             },
@@ -138,16 +151,20 @@ mod tests {
             generation,
             assigned_generation: assigned,
             drained: drained.then(Vec::new),
+            recover_from_backup: false,
         }
     }
 
     #[test]
     fn next_step_follows_cluster_state() {
-        use ClusterState::{Creating, Deleting, Ready};
+        use ClusterState::{Creating, Deleted, Deleting, Ready};
         for (row, expected) in [
             (row(Creating, 1, 0, false), ClusterStep::Assign),
             (row(Ready, 1, 1, false), ClusterStep::Nothing),
             (row(Ready, 2, 1, false), ClusterStep::Assign),
+            (row(Deleted, 2, 1, false), ClusterStep::Retain),
+            (row(Deleted, 3, 2, true), ClusterStep::Retain),
+            (row(Deleted, 2, 2, true), ClusterStep::Nothing),
             // A cell may have the cluster even if its confirmation was never recorded.
             (row(Deleting, 2, 0, false), ClusterStep::Drain),
             (row(Deleting, 2, 1, false), ClusterStep::Drain),
