@@ -1,4 +1,4 @@
-//! The routing table, which is received from the manager and saved to disk.
+//! The routing table, which is received from a manager (`managers`) and saved to disk.
 
 use std::collections::HashMap;
 use std::io::Write;
@@ -7,16 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleet_rpc::WatchRoutesRequest;
-use fleet_rpc::routing_client::RoutingClient;
+use fleet_member::FleetLink;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
-
-use crate::GatewayConfig;
-
-/// Delay between attempts to reach the manager. Routing continues in the meantime.
-const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// Debounce time per route: half a second for 10,000 routes, or a hundred times the time needed to write
 /// them.
@@ -75,7 +68,7 @@ impl RouteTable {
     }
 
     /// Applies a partial update. Routes without addresses are removed.
-    fn update(&self, changed: RouteMap) {
+    pub(crate) fn update(&self, changed: RouteMap) {
         self.table.send_modify(|table| {
             for (name, addresses) in changed {
                 match addresses.is_empty() {
@@ -105,10 +98,15 @@ impl RouteTable {
     }
 }
 
-/// Keeps the table in sync with the manager, and the file in sync with the table. Cancels `synced` once the
-/// first table has arrived or the first attempt has failed. Never returns.
-pub(crate) async fn follow(config: GatewayConfig, routes: RouteTable, synced: CancellationToken) {
-    tokio::join!(keep_saved(&config.state_file, &routes), keep_current(&config, &routes, &synced));
+/// Keeps the table in sync with a manager, and the file in sync with the table. Cancels `synced` once the first
+/// table has arrived or every manager has failed. Never returns.
+pub(crate) async fn follow(
+    link: FleetLink,
+    state_file: PathBuf,
+    routes: RouteTable,
+    synced: CancellationToken,
+) {
+    tokio::join!(keep_saved(&state_file, &routes), crate::managers::keep_current(&link, &routes, &synced));
 }
 
 async fn keep_saved(path: &Path, routes: &RouteTable) {
@@ -124,61 +122,6 @@ async fn keep_saved(path: &Path, routes: &RouteTable) {
         }
         routes.debounce().await;
     }
-}
-
-async fn keep_current(config: &GatewayConfig, routes: &RouteTable, synced: &CancellationToken) {
-    loop {
-        match receive_routes(config, routes, synced).await {
-            Ok(()) => tracing::info!("the manager closed the route stream"),
-            Err(error) => {
-                tracing::debug!(
-                    error = %base_error::chain(&*error),
-                    "failed to get routes from the manager; keeping the current table"
-                )
-            }
-        }
-        synced.cancel();
-        tokio::time::sleep(RECONNECT_DELAY).await;
-    }
-}
-
-async fn receive_routes(
-    config: &GatewayConfig,
-    routes: &RouteTable,
-    synced: &CancellationToken,
-) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let tls = ClientTlsConfig::new()
-        .ca_certificate(Certificate::from_pem(&config.ca_pem))
-        .identity(Identity::from_pem(&config.cert_pem, &config.key_pem))
-        .domain_name("manager");
-    let channel = Endpoint::from_shared(format!("https://{}", config.manager))?
-        .connect_timeout(Duration::from_secs(2))
-        // Detects a manager that went down without closing the connection.
-        .http2_keep_alive_interval(Duration::from_secs(10))
-        .keep_alive_while_idle(true)
-        .tls_config(tls)?
-        .connect()
-        .await?;
-    let mut tables = RoutingClient::new(channel)
-        .watch_routes(WatchRoutesRequest { takes_partial: true })
-        .await?
-        .into_inner();
-    while let Some(message) = tables.message().await? {
-        let mut table = RouteMap::new();
-        for route in message.routes {
-            let addresses: Vec<SocketAddr> =
-                route.addresses.iter().filter_map(|address| address.parse().ok()).collect();
-            table.insert(route.server_name.to_ascii_lowercase(), addresses);
-        }
-        tracing::debug!(routes = table.len(), partial = message.partial, "new routes");
-        if message.partial {
-            routes.update(table)
-        } else {
-            routes.replace(table)
-        }
-        synced.cancel();
-    }
-    Ok(())
 }
 
 #[cfg(test)]

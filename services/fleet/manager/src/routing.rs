@@ -1,161 +1,231 @@
 //! Publishes the routing table, which maps clusters to cells, to the gateways.
+//!
+//! The table is kept in memory, so it is served and reordered while the database is unavailable. `changefeed`
+//! reloads the clusters whose rows have changed, and `observe` reorders those whose cells have changed. Each gateway
+//! has a set of routes that it has not received yet. The set starts with all routes and is sent in pages.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
-use base_ids::{CellId, ClusterId};
-use base_net::tasks::TaskGroup;
+use base_ids::{CellId, ClusterId, OrgId};
 use fleet_model::server_name;
-use fleet_rpc::routing_server::{Routing, RoutingServer};
-use fleet_rpc::{Route, RouteTable, WatchRoutesRequest};
+use fleet_rpc::routing_server::Routing;
+use fleet_rpc::{GetRoutingStatusRequest, Route, RouteTable, RoutingStatus, WatchRoutesRequest};
 use futures::Stream;
 use futures::stream::{self, StreamExt};
-use tokio::sync::watch;
-use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
 use tonic::{Request, Response, Status};
 
 use crate::db::{DbError, RouteRow};
-use crate::{ManagerError, ManagerState};
+use crate::observe::ObservedFleet;
+use crate::{ManagerState, changefeed};
 
-/// Number of recent changes that are stored. A gateway that is further behind receives the whole table.
-const MAX_CHANGE_HISTORY: usize = 256;
+/// Routes per message. With five IPv6 replicas each, a page has 650 KB; gRPC's limit is 4 MiB.
+const ROUTES_PER_PAGE: usize = 2000;
 
-/// Holds the latest routing table and notifies subscribers.
+/// Holds the routing table and notifies subscribers.
 #[derive(Debug, Default)]
 pub(crate) struct RoutePublisher {
-    table: watch::Sender<VersionedRoutes>,
-    /// Held from reading the rows until publishing them, so that older rows never replace newer ones.
+    table: RwLock<FleetRoutes>,
+    /// Held from reading rows until publishing them, so that older rows never replace newer ones.
     publish_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
-struct VersionedRoutes {
-    /// Addresses by server name.
-    routes: BTreeMap<String, Vec<String>>,
-    /// Incremented on every change.
-    version: usize,
-    /// The server name of the route that each recent version changed, newest first. A gateway that is `n`
-    /// versions behind needs only the routes of the first `n` names.
-    changed: VecDeque<String>,
+struct FleetRoutes {
+    clusters: HashMap<ClusterId, ClusterRoute>,
+    cell_addresses: HashMap<CellId, SocketAddr>,
+    clusters_by_cell: HashMap<CellId, HashSet<ClusterId>>,
+    subscribers: Vec<Weak<Subscriber>>,
+}
+
+#[derive(Debug)]
+struct ClusterRoute {
+    organization: OrgId,
+    /// The replicas that clients may reach, by replica number.
+    cells: Vec<CellId>,
+    /// The replicas that have missed a change, which may be a revocation.
+    lagging: Vec<CellId>,
+    /// The published addresses, in order of preference.
+    addresses: Vec<SocketAddr>,
+}
+
+/// One gateway's stream.
+#[derive(Debug)]
+struct Subscriber {
+    unsent: Mutex<BTreeSet<ClusterId>>,
+    changed: Notify,
 }
 
 impl RoutePublisher {
     /// Returns a cluster's addresses in order of preference. Empty if clients may not reach it.
-    pub(crate) fn addresses(&self, server_name: &str) -> Vec<SocketAddr> {
-        self.table
-            .borrow()
-            .routes
-            .get(server_name)
-            .map(|addresses| crate::proxy::parse_addresses(addresses))
-            .unwrap_or_default()
+    pub(crate) fn addresses(&self, cluster: ClusterId) -> Vec<SocketAddr> {
+        self.table.read().clusters.get(&cluster).map(|route| route.addresses.clone()).unwrap_or_default()
     }
 
-    fn set(&self, routes: impl IntoIterator<Item = (String, Vec<String>)>) {
-        self.table.send_if_modified(|table| {
-            let before = table.version;
-            routes.into_iter().for_each(|(name, addresses)| table.set(name, addresses));
-            table.version != before
-        });
+    fn subscribe(&self) -> Arc<Subscriber> {
+        let mut table = self.table.write();
+        let unsent = Mutex::new(table.clusters.keys().copied().collect());
+        let subscriber = Arc::new(Subscriber { unsent, changed: Notify::new() });
+        table.subscribers.retain(|other| other.strong_count() > 0);
+        table.subscribers.push(Arc::downgrade(&subscriber));
+        subscriber
+    }
+
+    /// Takes the subscriber's next page, newest clusters first. Also returns whether more routes are unsent.
+    fn next_page(&self, subscriber: &Subscriber) -> (Vec<Route>, bool) {
+        let table = self.table.read();
+        let mut unsent = subscriber.unsent.lock();
+        let route = |id: ClusterId| {
+            let addresses = table.clusters.get(&id).into_iter().flat_map(|route| &route.addresses);
+            Route { server_name: server_name(&id), addresses: addresses.map(ToString::to_string).collect() }
+        };
+        let page = std::iter::from_fn(|| unsent.pop_last()).take(ROUTES_PER_PAGE).map(route).collect();
+        (page, !unsent.is_empty())
     }
 }
 
-impl VersionedRoutes {
-    /// Sets a route, or removes it if `addresses` is empty.
-    fn set(&mut self, name: String, addresses: Vec<String>) {
-        if self.routes.get(&name).map_or(&[][..], Vec::as_slice) == addresses {
-            return;
+/// Applies `lagging` to replicas in order of preference.
+///
+/// A lagging replica may still accept a revoked credential. It is left out if a majority is up to date, because
+/// every quorum then includes a replica that is routed. Otherwise it comes last.
+fn demote_lagging(mut cells: Vec<CellId>, lagging: &[CellId]) -> Vec<CellId> {
+    cells.sort_by_key(|cell| lagging.contains(cell));
+    let up_to_date = cells.iter().filter(|cell| !lagging.contains(cell)).count();
+    if up_to_date * 2 > cells.len() {
+        cells.truncate(up_to_date);
+    }
+    cells
+}
+
+impl FleetRoutes {
+    /// Replaces the replicas of `clusters` with `rows`. A cluster without rows loses its route.
+    fn replace(&mut self, observed: &ObservedFleet, clusters: BTreeSet<ClusterId>, rows: Vec<RouteRow>) {
+        let mut desired: HashMap<ClusterId, (OrgId, Vec<CellId>)> = HashMap::new();
+        for row in rows {
+            self.cell_addresses.entry(row.cell).or_insert(row.api_address);
+            desired.entry(row.cluster).or_insert((row.organization, Vec::new())).1.push(row.cell);
         }
-        match addresses.is_empty() {
-            true => self.routes.remove(&name),
-            false => self.routes.insert(name.clone(), addresses),
-        };
-        self.version += 1;
-        self.changed.push_front(name);
-        self.changed.truncate(MAX_CHANGE_HISTORY);
+        for id in clusters {
+            let previous = self.clusters.remove(&id);
+            for cell in previous.iter().flat_map(|route| &route.cells) {
+                self.clusters_by_cell.entry(*cell).or_default().remove(&id);
+            }
+            match (desired.remove(&id), previous) {
+                (Some((organization, cells)), previous) => {
+                    for cell in &cells {
+                        self.clusters_by_cell.entry(*cell).or_default().insert(id);
+                    }
+                    let (lagging, addresses) =
+                        previous.map(|route| (route.lagging, route.addresses)).unwrap_or_default();
+                    self.clusters.insert(id, ClusterRoute { organization, cells, lagging, addresses });
+                    self.recompute(observed, id);
+                }
+                (None, Some(_)) => self.mark_unsent(id),
+                (None, None) => {}
+            }
+        }
     }
 
-    /// Returns the update for a gateway that has `gateway_version`: the changes since then, or the whole
-    /// table.
-    fn update_since(&self, gateway_version: Option<usize>) -> RouteTable {
-        let route = |name: &String| Route {
-            server_name: name.clone(),
-            addresses: self.routes.get(name).cloned().unwrap_or_default(),
-        };
-        match gateway_version
-            .map(|gateway_version| self.version - gateway_version)
-            .filter(|behind| *behind <= self.changed.len())
-        {
-            Some(behind) => {
-                RouteTable { routes: self.changed.iter().take(behind).map(route).collect(), partial: true }
-            }
-            None => RouteTable { routes: self.routes.keys().map(route).collect(), partial: false },
+    /// Orders a cluster's addresses again. Returns its organization, if it has a route.
+    fn recompute(&mut self, observed: &ObservedFleet, id: ClusterId) -> Option<OrgId> {
+        let route = self.clusters.get_mut(&id)?;
+        let order = demote_lagging(observed.by_preference(id, &route.cells), &route.lagging);
+        let addresses: Vec<SocketAddr> =
+            order.iter().filter_map(|cell| self.cell_addresses.get(cell).copied()).collect();
+        let organization = route.organization;
+        if route.addresses != addresses {
+            route.addresses = addresses;
+            self.mark_unsent(id);
+        }
+        Some(organization)
+    }
+
+    fn mark_unsent(&self, id: ClusterId) {
+        for subscriber in self.subscribers.iter().filter_map(Weak::upgrade) {
+            subscriber.unsent.lock().insert(id);
+            subscriber.changed.notify_one();
         }
     }
+}
+
+/// Publishes every change to cells and clusters that was committed before this call. Other managers publish them
+/// as well, whether or not this is called.
+pub(crate) async fn publish(state: &ManagerState) -> Result<(), DbError> {
+    changefeed::catch_up(state).await
+}
+
+/// Like `publish`, for one cluster. It does not wait for changes to other clusters.
+pub(crate) async fn publish_one(state: &ManagerState, id: ClusterId) -> Result<(), DbError> {
+    reload_some(state, &BTreeSet::from([id])).await
+}
+
+/// Reads the routes of `clusters` from the database and publishes the differences.
+pub(crate) async fn reload_some(state: &ManagerState, clusters: &BTreeSet<ClusterId>) -> Result<(), DbError> {
+    let _guard = state.routes.publish_lock.lock().await;
+    let rows = state.db.cluster_routes(clusters).await?;
+    // A missing row must mean a deleted cluster, and not a table that is being filled.
+    if rows.iter().map(|row| row.cluster).collect::<HashSet<_>>().len() < clusters.len() {
+        state.db.check_not_restoring().await?;
+    }
+    state.routes.table.write().replace(&state.observed, clusters.clone(), rows);
+    Ok(())
 }
 
 /// Reads the whole table from the database and publishes the differences.
-pub(crate) async fn publish(state: &ManagerState) -> Result<(), DbError> {
+pub(crate) async fn reload_all(state: &ManagerState) -> Result<(), DbError> {
     let _guard = state.routes.publish_lock.lock().await;
-    let mut routes = build_routes(state, state.db.routes().await?);
-    for name in state.routes.table.borrow().routes.keys() {
-        routes.entry(name.clone()).or_default();
-    }
-    state.routes.set(routes);
+    let rows = state.db.routes().await?;
+    let mut table = state.routes.table.write();
+    let clusters = table.clusters.keys().copied().chain(rows.iter().map(|row| row.cluster)).collect();
+    table.replace(&state.observed, clusters, rows);
     Ok(())
 }
 
-/// Like `publish`, for one cluster. Its cost does not grow with the fleet.
-pub(crate) async fn publish_one(state: &ManagerState, id: ClusterId) -> Result<(), DbError> {
-    let _guard = state.routes.publish_lock.lock().await;
-    let mut routes = build_routes(state, state.db.cluster_routes(id).await?);
-    routes.entry(server_name(&id)).or_default();
-    state.routes.set(routes);
-    Ok(())
-}
-
-fn build_routes(state: &ManagerState, rows: Vec<RouteRow>) -> BTreeMap<String, Vec<String>> {
-    let mut replicas: BTreeMap<ClusterId, Vec<RouteRow>> = BTreeMap::new();
-    for row in rows {
-        replicas.entry(row.cluster).or_default().push(row);
-    }
-    replicas
-        .iter()
-        .map(|(cluster, replicas)| {
-            let cells: Vec<CellId> = replicas.iter().map(|replica| replica.cell).collect();
-            let order = state.observed.by_preference(*cluster, &cells);
-            let address = |cell: &CellId| {
-                replicas.iter().find(|replica| replica.cell == *cell).map(|found| found.api_address.clone())
-            };
-            let addresses = order.iter().filter_map(address).collect();
-            (server_name(cluster), addresses)
-        })
-        .collect()
-}
-
-pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result<SocketAddr, ManagerError> {
-    let address = state.config.rpc_listen;
-    let identity = &state.config.fleet;
-    let tls = ServerTlsConfig::new()
-        .identity(Identity::from_pem(&identity.cert_pem, &identity.key_pem))
-        .client_ca_root(Certificate::from_pem(&state.config.fleet_ca_pem));
-    let listener = tokio::net::TcpListener::bind(address)
-        .await
-        .map_err(|cause| ManagerError::Listen { address, cause })?;
-    let bound = listener.local_addr().map_err(|cause| ManagerError::Listen { address, cause })?;
-    let server = Server::builder().tls_config(tls)?.add_service(RoutingServer::new(RoutingService(state)));
-    let incoming = tonic::transport::server::TcpIncoming::from(listener);
-    let stop = tasks.stopping();
-    tasks.spawn(async move {
-        if let Err(error) = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await {
-            tracing::error!(error = %base_error::chain(&error), "failed to serve gRPC for gateways");
+/// Reads the cells' addresses, and updates the routes through the cells that have moved.
+pub(crate) async fn reload_cell_addresses(state: &ManagerState) -> Result<(), DbError> {
+    for (cell, address) in state.db.cell_api_addresses().await? {
+        let previous = state.routes.table.write().cell_addresses.insert(cell, address);
+        if previous != Some(address) {
+            reorder_cell(state, cell);
         }
-    });
-    Ok(bound)
+    }
+    Ok(())
 }
 
-struct RoutingService(Arc<ManagerState>);
+/// Reorders the routes of clusters whose observed status has changed, and wakes their event streams.
+pub(crate) fn reorder(state: &ManagerState, clusters: Vec<ClusterId>) {
+    if clusters.is_empty() {
+        return;
+    }
+    let mut table = state.routes.table.write();
+    let organizations: HashSet<OrgId> =
+        clusters.into_iter().filter_map(|id| table.recompute(&state.observed, id)).collect();
+    drop(table);
+    state.changes.wake_streams(organizations);
+}
+
+/// Like `reorder`, for all clusters of a cell.
+pub(crate) fn reorder_cell(state: &ManagerState, cell: CellId) {
+    let clusters =
+        state.routes.table.read().clusters_by_cell.get(&cell).into_iter().flatten().copied().collect();
+    reorder(state, clusters);
+}
+
+/// Sets the replicas that have missed a change to `cluster`. See [`demote_lagging`].
+pub(crate) fn set_lagging(state: &ManagerState, cluster: ClusterId, cells: Vec<CellId>) {
+    let mut table = state.routes.table.write();
+    if let Some(route) = table.clusters.get_mut(&cluster) {
+        route.lagging = cells;
+        table.recompute(&state.observed, cluster);
+    }
+}
+
+/// The gRPC service for gateways.
+pub(crate) struct RoutingService(pub(crate) Arc<ManagerState>);
 
 #[tonic::async_trait]
 impl Routing for RoutingService {
@@ -163,20 +233,37 @@ impl Routing for RoutingService {
 
     async fn watch_routes(
         &self,
-        request: Request<WatchRoutesRequest>,
+        _: Request<WatchRoutesRequest>,
     ) -> Result<Response<Self::WatchRoutesStream>, Status> {
-        let takes_partial = request.into_inner().takes_partial;
-        let mut tables = self.0.routes.table.subscribe();
-        tables.mark_changed();
-        let stream = stream::unfold((tables, None), move |(mut tables, gateway_version)| async move {
-            tables.changed().await.ok()?;
-            let table = tables.borrow_and_update();
-            let (message, gateway_version) =
-                (table.update_since(gateway_version), takes_partial.then_some(table.version));
-            drop(table);
-            Some((Ok(message), (tables, gateway_version)))
+        let start = (self.0.clone(), self.0.routes.subscribe(), false);
+        let pages = stream::unfold(start, |(state, subscriber, has_table)| async move {
+            loop {
+                let (routes, more_unsent) = state.routes.next_page(&subscriber);
+                if has_table && routes.is_empty() {
+                    subscriber.changed.notified().await;
+                    continue;
+                }
+                let more_pages = !has_table && more_unsent;
+                let message = RouteTable { routes, partial: has_table, more_pages };
+                return Some((Ok(message), (state, subscriber, !more_pages)));
+            }
         });
-        Ok(Response::new(stream.boxed()))
+        // Ending the stream moves the gateway to another manager at once.
+        Ok(Response::new(pages.take_until(self.0.tasks.stopping().cancelled_owned()).boxed()))
+    }
+
+    async fn get_routing_status(
+        &self,
+        _: Request<GetRoutingStatusRequest>,
+    ) -> Result<Response<RoutingStatus>, Status> {
+        if self.0.tasks.stopping().is_cancelled() {
+            return Err(Status::unavailable("the manager is stopping"));
+        }
+        Ok(Response::new(RoutingStatus {
+            current: self.0.feed.is_current(),
+            revision: self.0.feed.revision(),
+            reachable_cells: self.0.observed.connected_cells(),
+        }))
     }
 }
 
@@ -185,20 +272,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sends_partial_update_when_history_suffices() {
-        let mut table = VersionedRoutes::default();
-        for number in 0..1000 {
-            table.set(format!("c{number}"), vec!["a".to_owned()]);
+    fn lagging_replicas_are_left_out_only_if_a_majority_is_up_to_date() {
+        let cells: Vec<CellId> = (0..3).map(|_| CellId::generate()).collect();
+        let pick = |indexes: &[usize]| indexes.iter().map(|index| cells[*index]).collect::<Vec<_>>();
+        for (replicas, lagging, expected) in [
+            (&[0, 1, 2][..], &[][..], &[0, 1, 2][..]),
+            (&[0, 1, 2], &[0], &[1, 2]),
+            (&[0, 1, 2], &[0, 1], &[2, 0, 1]),
+            (&[0, 1], &[0], &[1, 0]),
+            (&[0], &[0], &[0]),
+        ] {
+            assert_eq!(
+                demote_lagging(pick(replicas), &pick(lagging)),
+                pick(expected),
+                "{lagging:?} of {replicas:?}"
+            );
         }
-        table.set("c1".to_owned(), vec!["a".to_owned()]);
-        table.set("c2".to_owned(), Vec::new());
-        let removed = Route { server_name: "c2".to_owned(), addresses: Vec::new() };
-        assert_eq!(table.update_since(Some(1000)), RouteTable { routes: vec![removed], partial: true });
-        for (gateway_version, partial, routes) in
-            [(None, false, 999), (Some(5), false, 999), (Some(990), true, 11)]
-        {
-            let message = table.update_since(gateway_version);
-            assert_eq!((message.partial, message.routes.len()), (partial, routes), "{gateway_version:?}");
+    }
+
+    #[test]
+    fn subscriber_receives_pages_and_then_only_changes() {
+        let (routes, observed) = (RoutePublisher::default(), ObservedFleet::default());
+        let (organization, cell) = (OrgId::generate(), CellId::generate());
+        let row = |cluster| RouteRow { cluster, organization, cell, api_address: ([127, 0, 0, 1], 1).into() };
+        let ids: Vec<ClusterId> = (0..=ROUTES_PER_PAGE).map(|_| ClusterId::generate()).collect();
+        let rows = ids.iter().copied().map(row).collect();
+        routes.table.write().replace(&observed, ids.iter().copied().collect(), rows);
+        let subscriber = routes.subscribe();
+        for expected in [(ROUTES_PER_PAGE, true), (1, false), (0, false)] {
+            let (page, more) = routes.next_page(&subscriber);
+            assert_eq!((page.len(), more), expected);
         }
+        routes.table.write().replace(&observed, BTreeSet::from([ids[0], ids[1]]), vec![row(ids[0])]);
+        let removed = Route { server_name: server_name(&ids[1]), addresses: Vec::new() };
+        assert_eq!(routes.next_page(&subscriber), (vec![removed], false));
     }
 }

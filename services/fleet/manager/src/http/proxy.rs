@@ -39,7 +39,7 @@ pub(super) async fn forward(state: AppState, ctx: ClusterContext, request: Reque
     let cluster_token = get_or_issue_token(&state, &ctx.cluster, cluster_user.clone()).await?;
     let target = ProxyTarget {
         cluster: ctx.cluster.id,
-        addresses: state.routes.addresses(&ctx.cluster.server_name),
+        addresses: state.routes.addresses(ctx.cluster.id),
         server_name: ctx.cluster.server_name.clone(),
         ca_pem: cluster_token.ca_pem,
     };

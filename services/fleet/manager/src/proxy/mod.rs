@@ -14,6 +14,6 @@ mod connections;
 mod headers;
 mod tokens;
 
-pub(crate) use connections::{ClusterConnections, LinkError, ProxyTarget, dial, parse_addresses};
+pub(crate) use connections::{ClusterConnections, LinkError, ProxyTarget, dial};
 pub(crate) use headers::{request_headers, response_headers};
 pub(crate) use tokens::{ClusterToken, ClusterUser, LIFETIME_SECONDS, TokenCache};
