@@ -1,0 +1,298 @@
+//! A fake cell, for tests and benchmarks of managers and gateways. One process can run hundreds.
+//!
+//! [`FakeCell`] stores assignments in memory, streams its health and lists what it holds. Its client port answers
+//! every connection with its own port number, so [`connect_through`] can tell where a gateway routed it.
+//!
+//! Not here: clusters, Raft and disks. Calls that need them return `UNIMPLEMENTED`.
+
+use std::collections::{BTreeMap, HashSet};
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use base_ids::ClusterId;
+use base_mtls::{ClientAuth, TlsIdentity};
+use base_net::tasks::TaskGroup;
+use fleet_rpc::{
+    AssignClusterRequest, AssignClusterResponse, Assignment, CloudReport, ClusterReport, HealthUpdate,
+    HeldDescriptor, IssueCredentialRequest, IssueCredentialResponse, ListDescriptorsRequest,
+    ListDescriptorsResponse, ReplicaHealth, ReportRequest, ReportResponse, ResourceReport,
+    WatchHealthRequest,
+};
+use futures::{Stream, stream};
+use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{broadcast, watch};
+use tonic::body::Body;
+use tonic::server::Grpc;
+use tonic::{Response, Status};
+use tonic_prost::ProstCodec;
+
+/// The same interval as a real cell's.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The memory and the disk that the cell reports. Half of each is free.
+pub const CAPACITY_BYTES: u64 = 1 << 40;
+
+/// The first byte of the client port's response. No TLS record starts with it.
+const GREETING: u8 = b'R';
+
+/// A handle to a running fake cell. Clones refer to the same cell.
+#[derive(Clone)]
+pub struct FakeCell {
+    pub rpc_address: SocketAddr,
+    pub api_address: SocketAddr,
+    state: Arc<FakeState>,
+}
+
+struct FakeState {
+    replicas: Mutex<BTreeMap<String, FakeReplica>>,
+    /// Organizations whose assignments never get a response.
+    stuck_organizations: Mutex<HashSet<String>>,
+    frozen: watch::Sender<bool>,
+    health_changes: broadcast::Sender<ReplicaHealth>,
+}
+
+#[derive(Default)]
+struct FakeReplica {
+    assignment: Box<Assignment>,
+    health: ReplicaHealth,
+    cloud: Option<CloudReport>,
+}
+
+impl FakeCell {
+    /// Serves managers on `rpc` and clients on `api` until `tasks` is stopped.
+    ///
+    /// # Errors
+    /// Fails if a listener has no address.
+    pub fn start(
+        identity: &TlsIdentity,
+        rpc: TcpListener,
+        api: TcpListener,
+        tasks: &TaskGroup,
+    ) -> Result<FakeCell> {
+        let state = Arc::new(FakeState {
+            replicas: Mutex::default(),
+            stuck_organizations: Mutex::default(),
+            frozen: watch::Sender::new(false),
+            health_changes: broadcast::Sender::new(64),
+        });
+        let cell =
+            FakeCell { rpc_address: rpc.local_addr()?, api_address: api.local_addr()?, state: state.clone() };
+        let service = tower::service_fn(move |request| handle(state.clone(), request));
+        let incoming = identity.incoming(rpc, ClientAuth::Required);
+        tasks.spawn(async move {
+            drop(tonic::transport::Server::builder().serve_with_incoming(service, incoming).await)
+        });
+        let (port, connections) = (cell.api_address.port(), tasks.clone());
+        tasks.spawn(async move {
+            loop {
+                let Ok((client, _)) = api.accept().await else { continue };
+                connections.spawn(async move { drop(greet(client, port).await) });
+            }
+        });
+        Ok(cell)
+    }
+
+    /// Adds a replica as if it had been assigned with generation 1. A `leader_term` of 0 makes it a follower.
+    /// Managers that are already connected do not learn about the term.
+    pub fn add_replica(&self, cluster: ClusterId, leader_term: u64) {
+        let replica = FakeReplica {
+            // A manager checks the signature only if the generation is newer than its own.
+            assignment: Box::new(Assignment {
+                generation: 1,
+                descriptor_signature: "-".to_owned(),
+                ..Assignment::default()
+            }),
+            health: ReplicaHealth { leader_term, ..empty_health(cluster) },
+            cloud: None,
+        };
+        self.state.replicas.lock().insert(cluster.to_string(), replica);
+    }
+
+    /// Returns the newest assignment of a cluster.
+    pub fn assignment(&self, cluster: ClusterId) -> Option<Assignment> {
+        self.state.replicas.lock().get(&cluster.to_string()).map(|replica| (*replica.assignment).clone())
+    }
+
+    /// Makes this replica the leader in `term`, with the given cloud resources, and tells the managers.
+    pub fn lead(&self, cluster: ClusterId, term: u64, cloud: Option<CloudReport>) {
+        let mut replicas = self.state.replicas.lock();
+        let replica = replicas.entry(cluster.to_string()).or_default();
+        let pools_digest = replica.health.pools_digest + u64::from(cloud.is_some());
+        replica.health = ReplicaHealth { leader_term: term, pools_digest, ..empty_health(cluster) };
+        replica.cloud = cloud;
+        // Fails only if no manager is connected.
+        let _ = self.state.health_changes.send(replica.health.clone());
+    }
+
+    /// While the cell is frozen, managers receive nothing from it, as if its packets were dropped.
+    pub fn set_frozen(&self, frozen: bool) {
+        self.state.frozen.send_replace(frozen);
+    }
+
+    /// Makes the cell never respond to assignments of an organization's clusters.
+    pub fn hang_on_organization(&self, name: &str) {
+        self.state.stuck_organizations.lock().insert(name.to_owned());
+    }
+}
+
+fn empty_health(cluster: ClusterId) -> ReplicaHealth {
+    ReplicaHealth { cluster_id: cluster.as_uuid().as_bytes().to_vec().into(), ..ReplicaHealth::default() }
+}
+
+impl FakeState {
+    async fn thawed(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.frozen.subscribe().wait_for(|frozen| !frozen).await;
+    }
+
+    async fn assign(&self, assignment: Assignment) -> AssignClusterResponse {
+        if self.stuck_organizations.lock().contains(&assignment.organization) {
+            std::future::pending::<()>().await;
+        }
+        let mut replicas = self.replicas.lock();
+        let replica = replicas.entry(assignment.cluster_id.clone()).or_default();
+        if assignment.generation > replica.assignment.generation {
+            *replica.assignment = assignment;
+        }
+        AssignClusterResponse::default()
+    }
+
+    /// Describes the replicas in `ids`, or all replicas if it is empty.
+    fn describe<T>(&self, ids: &[String], describe: impl Fn(&String, &FakeReplica) -> T) -> Vec<T> {
+        let replicas = self.replicas.lock();
+        let selected = replicas.iter().filter(|(id, _)| ids.is_empty() || ids.contains(id));
+        selected.map(|(id, replica)| describe(id, replica)).collect()
+    }
+
+    fn report(&self, request: &ReportRequest) -> ReportResponse {
+        let clusters = self.describe(&request.cluster_ids, |id, replica| ClusterReport {
+            cluster_id: id.clone(),
+            generation: replica.assignment.generation,
+            cloud: replica.cloud.clone(),
+            pools_digest: replica.health.pools_digest,
+            ..ClusterReport::default()
+        });
+        ReportResponse { clusters, ..ReportResponse::default() }
+    }
+
+    fn list_descriptors(&self, request: &ListDescriptorsRequest) -> ListDescriptorsResponse {
+        let descriptors = self.describe(&request.cluster_ids, |id, replica| HeldDescriptor {
+            cluster_id: id.clone(),
+            generation: replica.assignment.generation,
+            signature: replica.assignment.descriptor_signature.clone(),
+            json: if request.cluster_ids.is_empty() {
+                String::new()
+            } else {
+                replica.assignment.descriptor_json.clone()
+            },
+        });
+        ListDescriptorsResponse { descriptors }
+    }
+
+    fn watch_health(self: Arc<Self>) -> impl Stream<Item = Result<HealthUpdate, Status>> {
+        let changes = self.health_changes.subscribe();
+        let mut snapshot = self.describe(&[], |_, replica| replica.health.clone());
+        snapshot.retain(|health| health.leader_term > 0);
+        stream::unfold((self, changes, Some(snapshot)), |(state, mut changes, snapshot)| async move {
+            let replicas = match snapshot {
+                Some(snapshot) => snapshot,
+                None => match tokio::time::timeout(HEARTBEAT_INTERVAL, changes.recv()).await {
+                    Ok(change) => vec![change.ok()?],
+                    Err(_) => Vec::new(),
+                },
+            };
+            state.thawed().await;
+            let resources = ResourceReport {
+                memory_total_bytes: CAPACITY_BYTES,
+                memory_free_bytes: CAPACITY_BYTES / 2,
+                disk_total_bytes: CAPACITY_BYTES,
+                disk_free_bytes: CAPACITY_BYTES / 2,
+            };
+            let update = HealthUpdate { replicas, resources: Some(resources), ..HealthUpdate::default() };
+            Some((Ok(update), (state, changes, None)))
+        })
+    }
+}
+
+/// Dispatches a call by its path. The generated server trait would need a stub for every other method.
+async fn handle(
+    state: Arc<FakeState>,
+    request: http::Request<Body>,
+) -> Result<http::Response<Body>, Infallible> {
+    state.thawed().await;
+    let method = request.uri().path().trim_start_matches("/roadstead.fleet.v1.Cell/").to_owned();
+    let cell = &*state;
+    Ok(match method.as_str() {
+        "AssignCluster" => {
+            unary(request, |call: AssignClusterRequest| cell.assign(call.assignment.unwrap_or_default()))
+                .await
+        }
+        "Report" => unary(request, |call: ReportRequest| std::future::ready(cell.report(&call))).await,
+        "ListDescriptors" => {
+            unary(request, |call: ListDescriptorsRequest| std::future::ready(cell.list_descriptors(&call)))
+                .await
+        }
+        "IssueCredential" => {
+            unary(request, |_: IssueCredentialRequest| std::future::ready(IssueCredentialResponse::default()))
+                .await
+        }
+        "WatchHealth" => {
+            let watch = |_: tonic::Request<WatchHealthRequest>| {
+                std::future::ready(Ok::<_, Status>(Response::new(state.clone().watch_health())))
+            };
+            Grpc::new(ProstCodec::default()).server_streaming(tower::service_fn(watch), request).await
+        }
+        _ => Status::unimplemented("a fake cell has no clusters").into_http(),
+    })
+}
+
+async fn unary<Call, Reply, F>(
+    request: http::Request<Body>,
+    respond: impl Fn(Call) -> F,
+) -> http::Response<Body>
+where
+    Call: prost::Message + Default + 'static,
+    Reply: prost::Message + 'static,
+    F: Future<Output = Reply>,
+{
+    let service = tower::service_fn(|call: tonic::Request<Call>| {
+        let reply = respond(call.into_inner());
+        async move { Ok::<_, Status>(Response::new(reply.await)) }
+    });
+    Grpc::new(ProstCodec::<Reply, Call>::default()).unary(service, request).await
+}
+
+/// Responds to a client's or a health check's first bytes, and keeps the connection open until the peer closes it.
+async fn greet(mut client: TcpStream, port: u16) -> std::io::Result<()> {
+    client.read_u8().await?;
+    let [high, low] = port.to_be_bytes();
+    client.write_all(&[GREETING, high, low]).await?;
+    while client.read(&mut [0; 256]).await? > 0 {}
+    Ok(())
+}
+
+/// Sends a ClientHello for `server_name` to a gateway. Returns the connection, and the port of the fake cell that
+/// it was routed to.
+///
+/// # Errors
+/// Fails if the gateway is not listening or has no route for the name.
+pub async fn connect_through(gateway: SocketAddr, server_name: &str) -> Result<(TcpStream, u16)> {
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let config = rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(rustls::RootCertStore::empty())
+        .with_no_client_auth();
+    let mut hello = Vec::new();
+    rustls::ClientConnection::new(Arc::new(config), server_name.to_owned().try_into()?)?
+        .write_tls(&mut hello)?;
+    let mut connection = TcpStream::connect(gateway).await?;
+    connection.write_all(&hello).await?;
+    ensure!(connection.read_u8().await? == GREETING, "the gateway has no route for {server_name}");
+    let port = connection.read_u16().await?;
+    Ok((connection, port))
+}
