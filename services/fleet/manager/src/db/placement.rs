@@ -2,12 +2,11 @@
 //!
 //! Not here: the replicas themselves (`replication`).
 
-use base_ids::{CellId, ClusterId};
+use base_ids::ClusterId;
 use fleet_model::placement::rebalance::RebalanceStatus;
 
 use super::clusters::IdRow;
-use super::replication::retire_replica;
-use super::{ClusterRow, DbError, DbRow, FromDbRow, ManagerDb, SqlStatement, sql, to_json};
+use super::{DbError, DbRow, FromDbRow, ManagerDb, SqlStatement, sql, to_json};
 
 impl FromDbRow for RebalanceStatus {
     fn read(row: &DbRow) -> Result<RebalanceStatus, sqlx::Error> {
@@ -55,24 +54,5 @@ impl ManagerDb {
         // The first condition selects the partial index.
         let select = sql("SELECT id FROM clusters WHERE state <> 'ready' AND state = 'creating'");
         Ok(self.all::<IdRow>(select).await?.into_iter().map(|row| row.0).collect())
-    }
-
-    /// Lets a creation continue without `cells`, whose replicas become stale. Returns false if the cluster has
-    /// changed since `observed` was read.
-    pub(crate) async fn create_without(
-        &self,
-        observed: &ClusterRow,
-        cells: &[CellId],
-    ) -> Result<bool, DbError> {
-        let (id, mut tx) = (observed.cluster.id, self.begin().await?);
-        let claim = sql("UPDATE clusters SET generation = generation + 1
-             WHERE id = $1 AND generation = $2 AND state = 'creating'");
-        if tx.run(claim.bind(id).bind(observed.generation)).await? == 0 {
-            return Ok(false);
-        }
-        for statement in cells.iter().flat_map(|cell| retire_replica(id, *cell)) {
-            tx.run(statement).await?;
-        }
-        tx.commit().await.map(|()| true)
     }
 }

@@ -290,7 +290,7 @@ fn set_role(cluster: ClusterId, cell: CellId, role: &str) -> SqlStatement {
         .bind(role)
 }
 
-pub(super) fn retire_replica(cluster: ClusterId, cell: CellId) -> [SqlStatement; 2] {
+fn retire_replica(cluster: ClusterId, cell: CellId) -> [SqlStatement; 2] {
     [
         sql("INSERT INTO stale_replicas (cluster_id, cell_id, generation)
              SELECT id, $2, generation FROM clusters WHERE id = $1 ON CONFLICT DO NOTHING"),

@@ -1,14 +1,15 @@
-//! Ends creations that wait for a cell that died after it was chosen.
+//! Fails creations that cannot finish because a cell died after it was chosen.
 //!
-//! If a majority of the replicas serves, the cluster continues without the dead cell and gets its missing replica
-//! later. Otherwise the creation fails. It does not start over on other cells, because the dead cell may hold a
-//! Raft group with the same ID and different keys.
+//! A creation does not start over on other cells, because the dead cell may hold a Raft group with the same ID
+//! and different keys.
+//!
+//! Not here: a creation of which a majority serves. The driver completes it without the dead cell.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::{CellId, ClusterId};
-use fleet_model::{ClusterState, OperationKind};
+use fleet_model::OperationKind;
 use fleet_rpc::GetMembershipRequest;
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
@@ -20,8 +21,6 @@ use crate::lifecycle::driver::drive_soon;
 use crate::lifecycle::operations::new_operation;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(3);
-/// Time for which a cell must have been unreachable before a creation continues without it: about a restart.
-const CONTINUE_AFTER: Duration = Duration::from_secs(10);
 /// Time for which a cell must have been unreachable before a creation fails: about a reboot.
 const FAIL_AFTER: Duration = Duration::from_secs(120);
 /// Only younger clusters fail. An older row may come from a database dump, and its cluster may be in use.
@@ -49,30 +48,21 @@ pub(crate) async fn run_round(state: &Arc<ManagerState>) -> Result<(), DbError> 
 async fn check(state: &Arc<ManagerState>, id: ClusterId) -> Result<(), DbError> {
     let Some(row) = state.db.cluster_row(id).await? else { return Ok(()) };
     let cluster = &row.cluster;
-    let outage = cluster.cells.iter().filter_map(|cell| unreachable_for(state, *cell)).min();
-    let Some(outage) = outage.filter(|outage| *outage >= CONTINUE_AFTER) else { return Ok(()) };
-    if cluster.state != ClusterState::Creating {
-        return Ok(());
-    }
-    let (reachable, dead): (Vec<CellId>, Vec<CellId>) =
-        cluster.cells.iter().partition(|cell| state.observed.is_reachable(**cell));
-    let cells = state.db.cells().await?;
-    let serving = join_all(reachable.iter().map(|cell| serves(state, &cells, *cell, id))).await;
+    let is_dead = |cell: &CellId| unreachable_for(state, *cell).is_some_and(|outage| outage >= FAIL_AFTER);
+    let (dead, others): (Vec<CellId>, Vec<CellId>) = cluster.cells.iter().partition(|cell| is_dead(cell));
     let age = state.now().duration_since(cluster.created_at).unsigned_abs();
-    if dead.is_empty() {
+    if dead.is_empty() || age >= MAX_AGE_TO_FAIL || row.recover_from_backup {
         return Ok(());
     }
-    if reachable.len() > dead.len() && !serving.contains(&false) {
-        if state.db.create_without(&row, &dead).await? {
-            tracing::warn!(tenant = %id, "a cell died during the creation; continuing with the other replicas");
-        }
-    } else if outage >= FAIL_AFTER && age < MAX_AGE_TO_FAIL && !row.recover_from_backup {
-        let deletion = new_operation(state, row.organization_id, OperationKind::ClusterDelete, cluster);
-        let reason = "the cluster's cell failed during the creation; create the cluster again";
-        state.db.fail_creation(&deletion, reason, state.now()).await?;
-    } else {
+    let cells = state.db.cells().await?;
+    let serving = join_all(others.iter().map(|cell| serves(state, &cells, *cell, id))).await;
+    // A fork may still be filling.
+    if others.len() > dead.len() && serving.contains(&true) {
         return Ok(());
     }
+    let deletion = new_operation(state, row.organization_id, OperationKind::ClusterDelete, cluster);
+    let reason = "the cluster's cell failed during the creation; create the cluster again";
+    state.db.fail_creation(&deletion, reason, state.now()).await?;
     drop(drive_soon(state, id));
     Ok(())
 }

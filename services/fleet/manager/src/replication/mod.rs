@@ -2,7 +2,7 @@
 //!
 //! `fleet_model::replication` plans changes. A request, or [`reconcile`] for missing replicas and for draining
 //! and dead cells, records a plan as rows of joining and leaving cells. [`rebalance`] adds optional moves.
-//! [`change`] then reconciles the Raft group with those rows. [`leaders`] balances leaders, [`creation`] ends
+//! [`change`] then reconciles the Raft group with those rows. [`leaders`] balances leaders, [`creation`] fails
 //! creations whose cell has died, and [`maintenance`] deletes stale replicas and records forced recoveries.
 //! One manager at a time runs all of them ([`run`]).
 //!
