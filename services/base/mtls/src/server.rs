@@ -1,0 +1,105 @@
+//! Accepts connections, with limits on what clients can use before they have authenticated.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base_net::limiter::{KeyedLimiter, KeyedPermit};
+use futures::{Stream, StreamExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_rustls::TlsAcceptor;
+
+use crate::stream::Admission;
+use crate::{Caller, ClientAuth, MtlsStream, Peer, PeerRejection, TlsIdentity};
+
+/// A handshake takes milliseconds. This leaves room for an overloaded machine.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Lifetime of a connection without an accepted certificate. It is enough for one enrollment.
+pub(crate) const UNAUTHENTICATED_LIFETIME: Duration = Duration::from_secs(30);
+
+/// Limits on connections that are in their handshake or have no accepted certificate. All members of a large
+/// fleet can reconnect at once, and a single host cannot lock them out.
+const MAX_UNAUTHENTICATED: usize = 512;
+pub(crate) const MAX_UNAUTHENTICATED_PER_ADDRESS: usize = 128;
+
+/// Delay after a failed `accept`, which usually means that the process has no file descriptors left.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Counts one connection against the limits above.
+pub(crate) type ConnectionPermit = (OwnedSemaphorePermit, KeyedPermit<IpAddr>);
+
+impl TlsIdentity {
+    /// Returns the connections of `listener` that complete a handshake, for tonic's `serve_with_incoming`. The
+    /// stream never ends and yields no errors.
+    ///
+    /// With [`ClientAuth::Optional`], clients without a certificate and removed members are connected for a
+    /// short time, and [`crate::peer`] fails for their requests.
+    pub fn incoming(
+        &self,
+        listener: TcpListener,
+        client_auth: ClientAuth,
+    ) -> impl Stream<Item = io::Result<MtlsStream>> + Send + use<> {
+        let identity = self.clone();
+        let total = Arc::new(Semaphore::new(MAX_UNAUTHENTICATED));
+        let per_address = KeyedLimiter::new(MAX_UNAUTHENTICATED_PER_ADDRESS);
+        let accepted = futures::stream::unfold(listener, |listener| async move {
+            loop {
+                match listener.accept().await {
+                    Ok(connection) => return Some((connection, listener)),
+                    Err(error) => {
+                        tracing::warn!(error = %base_error::chain(&error), "failed to accept a connection");
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    }
+                }
+            }
+        });
+        let handshakes = accepted.map(move |(tcp, address)| {
+            let permit = total.clone().try_acquire_owned().ok().zip(per_address.try_acquire(address.ip()));
+            let identity = identity.clone();
+            async move {
+                let handshake = identity.accept(tcp, client_auth, permit?);
+                let outcome = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
+                let log = |error: &io::Error| {
+                    tracing::debug!(%address, error = %base_error::chain(error), "failed to accept a TLS client");
+                };
+                outcome.unwrap_or_else(|elapsed| Err(elapsed.into())).inspect_err(log).ok()
+            }
+        });
+        handshakes
+            .buffer_unordered(MAX_UNAUTHENTICATED)
+            .filter_map(|stream| std::future::ready(stream.map(Ok)))
+    }
+
+    async fn accept(
+        self,
+        tcp: TcpStream,
+        client_auth: ClientAuth,
+        permit: ConnectionPermit,
+    ) -> io::Result<MtlsStream> {
+        tcp.set_nodelay(true)?;
+        let config = match client_auth {
+            ClientAuth::Required => self.0.configs.load().server_with_required_auth.clone(),
+            ClientAuth::Optional => self.0.configs.load().server_with_optional_auth.clone(),
+        };
+        let tls = TlsAcceptor::from(config).accept(tcp).await?;
+        let unauthenticated = |caller| Admission::Unauthenticated {
+            caller,
+            deadline: Box::pin(tokio::time::sleep(UNAUTHENTICATED_LIFETIME)),
+            _permit: permit,
+        };
+        let admission = match tls.get_ref().1.peer_certificates().map(Peer::from_chain).transpose()? {
+            None => unauthenticated(Caller::Anonymous),
+            Some(peer) => match self.check(&peer) {
+                Ok(()) => Admission::Authenticated { identity: self, peer: Arc::new(peer) },
+                Err(PeerRejection::Removed) if client_auth == ClientAuth::Optional => {
+                    unauthenticated(Caller::Removed)
+                }
+                Err(rejection) => return Err(io::Error::other(rejection)),
+            },
+        };
+        Ok(MtlsStream { tls: tls.into(), admission })
+    }
+}
