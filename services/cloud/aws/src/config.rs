@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use cloud_interface::{IDENTITY_FILE, ProviderIdentity};
+use cloud_interface::IDENTITY_FILE;
 use serde::{Deserialize, Serialize};
 
 /// The JSON configuration file of `roadstead-cloud-aws`.
@@ -79,24 +79,18 @@ fn default_disk_gib() -> i32 {
 }
 
 impl AwsConfig {
-    /// Reads the configuration file and the identity file that it names.
+    /// Reads the configuration file. The paths in it are relative to its directory.
     ///
     /// # Errors
-    /// Fails if either file cannot be read or parsed.
-    pub fn read(path: &Path) -> Result<(AwsConfig, ProviderIdentity)> {
+    /// Fails if the file cannot be read or parsed.
+    pub fn read(path: &Path) -> Result<AwsConfig> {
         let text = std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
         let mut config: AwsConfig = serde_json::from_slice(&text)
             .with_context(|| format!("invalid configuration file {}", path.display()))?;
         let directory = path.parent().unwrap_or(Path::new(""));
         config.identity_file = directory.join(&config.identity_file);
         config.credentials_file = config.credentials_file.map(|file| directory.join(file));
-        let file = &config.identity_file;
-        let text = std::fs::read(file).with_context(|| {
-            format!("failed to read {}, which `roadstead up --cloud NAME=IP:PORT` writes", file.display())
-        })?;
-        let identity = serde_json::from_slice(&text)
-            .with_context(|| format!("invalid identity file {}", file.display()))?;
-        Ok((config, identity))
+        Ok(config)
     }
 
     /// Validates the configuration. The error is a message for the operator.
@@ -171,14 +165,8 @@ mod tests {
             "node_binary": {"url": "https://example.com/roadstead", "sha256": ""}
         }"#;
         std::fs::write(&file, config).unwrap();
-        assert!(error().contains("`roadstead up --cloud NAME=IP:PORT` writes"), "{}", error());
-        let identity = r#"{
-            "name": "aws", "address": "127.0.0.1:7443", "ca_pem": "", "cert_pem": "", "key_pem": "secret"
-        }"#;
-        std::fs::write(directory.path().join(IDENTITY_FILE), identity).unwrap();
-        let (config, identity) = AwsConfig::read(&file).unwrap();
+        let config = AwsConfig::read(&file).unwrap();
         assert_eq!(config.credentials_file, Some(directory.path().join("credentials")));
-        assert_eq!((identity.name.as_str(), config.listen), ("aws", None));
-        assert!(!format!("{identity:?}").contains("secret"));
+        assert_eq!((config.identity_file, config.listen), (directory.path().join(IDENTITY_FILE), None));
     }
 }

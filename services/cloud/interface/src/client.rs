@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use base_ids::ClusterId;
-use base_net::pki::CertificateAndKey;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use base_mtls::{MtlsError, TlsIdentity};
+use tonic::transport::Channel;
 
 use crate::model::*;
 use crate::proto::provider_client::ProviderClient;
 use crate::{CloudError, proto};
 
-/// The DNS name that a provider's certificate must contain.
+/// The common name of every provider's certificate, and one of its DNS names.
 pub const TLS_NAME: &str = "cloud";
 
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,25 +32,19 @@ pub struct RemoteProvider {
 }
 
 impl RemoteProvider {
-    /// Creates a client without connecting. `identity` is the client certificate. The provider's certificate
-    /// must be signed by `ca_pem` for [`TLS_NAME`].
+    /// Creates a client without connecting. The provider's certificate must have the DNS name `server_name`:
+    /// the name of one enrolled provider, or [`TLS_NAME`] to accept any provider of the fleet.
     ///
     /// # Errors
-    /// Fails if the TLS configuration is invalid.
+    /// Fails if `server_name` is not a DNS name.
     pub fn new(
         address: SocketAddr,
-        ca_pem: &str,
-        identity: &CertificateAndKey,
-    ) -> Result<RemoteProvider, tonic::transport::Error> {
-        let tls = ClientTlsConfig::new()
-            .ca_certificate(Certificate::from_pem(ca_pem))
-            .identity(Identity::from_pem(&identity.cert_pem, &identity.key_pem))
-            .domain_name(TLS_NAME);
-        let channel = Endpoint::from_shared(format!("https://{address}"))?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(CALL_TIMEOUT)
-            .tls_config(tls)?
-            .connect_lazy();
+        server_name: &str,
+        identity: &TlsIdentity,
+    ) -> Result<RemoteProvider, MtlsError> {
+        let channel = identity.channel(&address.to_string(), server_name, |endpoint| {
+            endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT)
+        })?;
         let client = ProviderClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
         Ok(RemoteProvider { client })
     }

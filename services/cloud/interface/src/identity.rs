@@ -2,32 +2,100 @@
 //!
 //! Not here: the provider's cloud credentials, which the fleet must never see.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use base_ids::FleetMemberId;
+use base_mtls::TlsIdentity;
 use base_net::pki::CertificateAndKey;
+use base_net::tasks::TaskGroup;
 use serde::{Deserialize, Serialize};
 
 /// The name of the identity file.
 pub const IDENTITY_FILE: &str = "identity.json";
 
+/// Interval at which the identity file is checked for changes. It bounds the time for which a removed cell is
+/// still accepted after the file was updated.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An identity file is missing, unreadable or invalid.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "failed to load {}, which `roadstead provider join` or `roadstead up --cloud NAME=IP:PORT` writes",
+    path.display()
+)]
+pub struct IdentityFileError {
+    path: PathBuf,
+    source: Box<dyn std::error::Error + Send + Sync>,
+}
+
 /// A provider's name, address and TLS credentials. They are stored in a single file, so that a provider that
 /// starts during an update never reads a key that does not match its certificate.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProviderIdentity {
     /// The provider's name in the fleet.
     pub name: String,
     /// The address at which cells connect to the provider.
     pub address: SocketAddr,
-    /// The fleet's CA certificate, which is used to authenticate cells.
+    /// The fleet's CA bundle, which is used to authenticate cells.
     pub ca_pem: String,
     /// The provider's certificate, issued for [`crate::TLS_NAME`].
     pub cert_pem: String,
     pub key_pem: String,
+    /// Members whose certificates are refused.
+    #[serde(default)]
+    pub removed_members: BTreeSet<FleetMemberId>,
 }
 
 impl ProviderIdentity {
     pub fn certificate_and_key(&self) -> CertificateAndKey {
         CertificateAndKey { cert_pem: self.cert_pem.clone(), key_pem: self.key_pem.clone() }
+    }
+}
+
+/// Loads the identity file at `path`, and reloads it into the returned [`TlsIdentity`] whenever it changes,
+/// until `tasks` is stopped. If a later version is invalid, the previous one stays in use.
+///
+/// # Errors
+/// Fails if the file cannot be read or is invalid.
+pub fn watch_identity_file(
+    path: &Path,
+    tasks: &TaskGroup,
+) -> Result<(ProviderIdentity, TlsIdentity), IdentityFileError> {
+    let load = || -> Result<_, Box<dyn std::error::Error + Send + Sync>> {
+        let content = std::fs::read(path)?;
+        let file: ProviderIdentity = serde_json::from_slice(&content)?;
+        let identity = TlsIdentity::new(&file.ca_pem, &file.certificate_and_key())?;
+        identity.set_removed_members(file.removed_members.clone());
+        Ok((content, file, identity))
+    };
+    let (content, file, identity) =
+        load().map_err(|source| IdentityFileError { path: path.to_owned(), source })?;
+    tasks.spawn(reload_on_change(path.to_owned(), content, identity.clone()));
+    Ok((file, identity))
+}
+
+async fn reload_on_change(path: PathBuf, mut last_content: Vec<u8>, identity: TlsIdentity) {
+    loop {
+        tokio::time::sleep(RELOAD_INTERVAL).await;
+        // An unreadable file counts as empty, so that it is reported once.
+        let content = tokio::fs::read(&path).await.unwrap_or_default();
+        if content == last_content {
+            continue;
+        }
+        let reload = || -> Result<(), Box<dyn std::error::Error>> {
+            let file: ProviderIdentity = serde_json::from_slice(&content)?;
+            identity.replace(&file.ca_pem, &file.certificate_and_key())?;
+            identity.set_removed_members(file.removed_members);
+            Ok(())
+        };
+        if let Err(error) = reload() {
+            let error = base_error::chain(&*error);
+            tracing::warn!(path = %path.display(), %error, "failed to reload the identity file");
+        }
+        last_content = content;
     }
 }
 

@@ -23,7 +23,7 @@ pub mod suite;
 
 pub use client::{CONNECT_TIMEOUT, RemoteProvider, TLS_NAME};
 pub use error::CloudError;
-pub use identity::{IDENTITY_FILE, ProviderIdentity};
+pub use identity::{IDENTITY_FILE, IdentityFileError, ProviderIdentity, watch_identity_file};
 pub use model::{
     ClientToken, CloudLoadBalancer, CloudProvider, HealthCheck, JoinParameters, LoadBalancerListener,
     LoadBalancerSpec, LoadBalancerState, LoadBalancerTarget, Machine, MachineSpec, MachineState, MachineType,

@@ -1,12 +1,10 @@
 //! The gRPC server for a provider.
 
-use base_net::pki::CertificateAndKey;
+use base_mtls::{ClientAuth, TlsIdentity};
 use base_net::tasks::TaskGroup;
 use tokio::net::TcpListener;
-use tokio_stream::wrappers::TcpListenerStream;
-use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
+use tonic::transport::Server;
 use tonic::{Request, Response, Status};
-use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::proto::provider_server::{Provider, ProviderServer};
 use crate::{SharedCloud, convert, proto};
@@ -18,45 +16,25 @@ const MAX_CONCURRENT_CALLS: usize = 64;
 /// The common name that the fleet's CA issues only to cells.
 const CELL_COMMON_NAME: &str = "cell";
 
-/// Serves `cloud` over gRPC in a background task until `tasks` is stopped. Only clients with a cell
-/// certificate signed by `ca_pem` are accepted.
-///
-/// # Errors
-/// Fails if the TLS configuration is invalid.
-pub fn serve(
-    listener: TcpListener,
-    identity: &CertificateAndKey,
-    ca_pem: &str,
-    cloud: SharedCloud,
-    tasks: &TaskGroup,
-) -> Result<(), tonic::transport::Error> {
-    let tls = ServerTlsConfig::new()
-        .identity(Identity::from_pem(&identity.cert_pem, &identity.key_pem))
-        .client_ca_root(Certificate::from_pem(ca_pem));
+/// Serves `cloud` over gRPC in a background task until `tasks` is stopped. Only cells are accepted.
+pub fn serve(listener: TcpListener, identity: &TlsIdentity, cloud: SharedCloud, tasks: &TaskGroup) {
     let server = Server::builder()
-        .tls_config(tls)?
         .concurrency_limit_per_connection(MAX_CONCURRENT_CALLS)
         .add_service(ProviderServer::with_interceptor(ProviderService(cloud), cells_only));
+    let incoming = identity.incoming(listener, ClientAuth::Required);
     let stop = tasks.stopping();
     tasks.spawn_graceful(async move {
-        let incoming = TcpListenerStream::new(listener);
         let shutdown = async move { stop.cancelled().await };
         if let Err(error) = server.serve_with_incoming_shutdown(incoming, shutdown).await {
             tracing::error!(error = %base_error::chain(&error), "failed to serve the provider's gRPC API");
         }
     });
-    Ok(())
 }
 
 /// Rejects all callers except cells. Managers and gateways have certificates from the same CA, but these
 /// calls cost money, and only cells record them in a ledger.
 fn cells_only(request: Request<()>) -> Result<Request<()>, Status> {
-    let certificates = request.peer_certs();
-    let name = certificates.as_ref().and_then(|chain| chain.first()).and_then(|der| {
-        let (_, certificate) = X509Certificate::from_der(der).ok()?;
-        Some(certificate.subject().iter_common_name().next()?.as_str().ok()?.to_owned())
-    });
-    match name.as_deref() == Some(CELL_COMMON_NAME) {
+    match base_mtls::peer(&request)?.role == CELL_COMMON_NAME {
         true => Ok(request),
         false => Err(Status::unauthenticated("only cells may call a cloud provider")),
     }

@@ -3,12 +3,15 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use base_ids::ClusterId;
+use base_ids::{ClusterId, FleetMemberId};
+use base_mtls::{TlsIdentity, member_dns_name};
 use base_net::pki::{Ca, CertificateAndKey, CertificateProfile, YEAR};
 use base_net::tasks::TaskGroup;
 use cloud_interface::fake::{FakeProvider, ProviderCall};
 use cloud_interface::suite::{self, SuiteHarness};
-use cloud_interface::{CloudError, CloudProvider, RemoteProvider, TLS_NAME, serve};
+use cloud_interface::{
+    CloudError, CloudProvider, ProviderIdentity, RemoteProvider, TLS_NAME, serve, watch_identity_file,
+};
 use tokio::net::TcpListener;
 
 fn issue(ca: &Ca, name: &str) -> CertificateAndKey {
@@ -23,12 +26,16 @@ fn issue(ca: &Ca, name: &str) -> CertificateAndKey {
     .unwrap()
 }
 
+fn identity(ca: &Ca, name: &str) -> TlsIdentity {
+    TlsIdentity::new(ca.cert_pem(), &issue(ca, name)).unwrap()
+}
+
 async fn serve_over_grpc(fake: &FakeProvider, tasks: &TaskGroup) -> (Ca, SocketAddr, RemoteProvider) {
     let ca = Ca::generate("fleet").unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    serve(listener, &issue(&ca, TLS_NAME), ca.cert_pem(), fake.shared(), tasks).unwrap();
-    let remote = RemoteProvider::new(address, ca.cert_pem(), &issue(&ca, "cell")).unwrap();
+    serve(listener, &identity(&ca, TLS_NAME), fake.shared(), tasks);
+    let remote = RemoteProvider::new(address, TLS_NAME, &identity(&ca, "cell")).unwrap();
     (ca, address, remote)
 }
 
@@ -59,14 +66,19 @@ async fn rejects_untrusted_callers_and_reports_unavailable_provider() {
     remote.describe().await.unwrap();
 
     let foreign = Ca::generate("fleet").unwrap();
-    let untrusted = RemoteProvider::new(address, foreign.cert_pem(), &issue(&foreign, "cell")).unwrap();
+    let untrusted = RemoteProvider::new(address, TLS_NAME, &identity(&foreign, "cell")).unwrap();
     let error = untrusted.describe().await.unwrap_err();
     assert!(matches!(error, CloudError::Unavailable(_)), "{error}");
     assert_eq!(fake.count(ProviderCall::Describe), 1);
 
-    let gateway = RemoteProvider::new(address, ca.cert_pem(), &issue(&ca, "gateway")).unwrap();
+    let gateway = RemoteProvider::new(address, TLS_NAME, &identity(&ca, "gateway")).unwrap();
     let error = gateway.describe().await.unwrap_err();
     assert!(error.to_string().contains("only cells"), "{error}");
+    assert_eq!(fake.count(ProviderCall::Describe), 1);
+
+    let other_name = member_dns_name(TLS_NAME, FleetMemberId::generate());
+    let misdirected = RemoteProvider::new(address, &other_name, &identity(&ca, "cell")).unwrap();
+    assert!(matches!(misdirected.describe().await, Err(CloudError::Unavailable(_))));
     assert_eq!(fake.count(ProviderCall::Describe), 1);
 
     fake.fail(ProviderCall::ListMachines, CloudError::Exhausted("enough".to_owned()));
@@ -76,4 +88,35 @@ async fn rejects_untrusted_callers_and_reports_unavailable_provider() {
     tasks.stop(std::time::Duration::from_secs(5)).await;
     let error = remote.describe().await.unwrap_err();
     assert!(matches!(error, CloudError::Unavailable(_)), "{error}");
+}
+
+#[tokio::test]
+async fn provider_follows_its_identity_file() {
+    let (dir, tasks) = (tempfile::tempdir().unwrap(), TaskGroup::new());
+    let path = dir.path().join("identity.json");
+    assert!(watch_identity_file(&path, &tasks).unwrap_err().to_string().contains("provider join"));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let write = |ca: &Ca| {
+        let CertificateAndKey { cert_pem, key_pem } = issue(ca, TLS_NAME);
+        let (name, ca_pem) = ("fake".to_owned(), ca.cert_pem().to_owned());
+        let file = ProviderIdentity { name, address, ca_pem, cert_pem, key_pem, removed_members: [].into() };
+        std::fs::write(&path, serde_json::to_vec(&file).unwrap()).unwrap();
+    };
+    let (old, new) = (Ca::generate("old").unwrap(), Ca::generate("new").unwrap());
+    write(&old);
+    let (file, served_identity) = watch_identity_file(&path, &tasks).unwrap();
+    assert!(!format!("{file:?}").contains("PRIVATE KEY"));
+    serve(listener, &served_identity, FakeProvider::new().shared(), &tasks);
+    let [old_cell, new_cell] =
+        [&old, &new].map(|ca| RemoteProvider::new(address, TLS_NAME, &identity(ca, "cell")).unwrap());
+    old_cell.describe().await.unwrap();
+    write(&new);
+    let accepted = async {
+        while new_cell.describe().await.is_err() {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(30), accepted).await.expect("the file is reloaded");
+    old_cell.describe().await.unwrap_err();
 }
