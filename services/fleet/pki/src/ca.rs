@@ -1,4 +1,5 @@
-//! Loads the fleet CA from its files, or creates it.
+//! Loads the fleet CA from the two files in which earlier releases of `roadstead up` kept it, so that it can be
+//! imported into the database.
 //!
 //! Every client stores the CA certificate, so the CA is created once and never replaced silently.
 

@@ -1,28 +1,33 @@
-//! The fleet's own CA and its certificates, for mutual TLS between components and for the manager's HTTPS.
+//! The fleet's keys and the certificates of its members.
 //!
-//! Start with [`load_or_create_ca`]. Each component has a certificate profile, such as [`gateway_profile`],
-//! and [`reuse_or_issue`] returns a current certificate for it.
+//! [`MemberSubject`] defines what a member's certificate attests, and [`MemberKey`] is the key that never leaves
+//! the member's machine. [`FleetKey`] protects the fleet's secrets at rest.
 //!
 //! ```
+//! use fleet_model::fleet::FleetRole;
+//! use fleet_pki::{MemberKey, MemberSubject, derived_member_id};
+//!
 //! # fn main() -> anyhow::Result<()> {
-//! let dir = tempfile::tempdir()?;
-//! let ca = fleet_pki::load_or_create_ca(&dir.path().join("ca.pem"), &dir.path().join("ca.key"), false)?;
-//! let profile = fleet_pki::gateway_profile();
-//! let first = fleet_pki::reuse_or_issue(&ca, &profile, None)?;
-//! let after_restart = fleet_pki::reuse_or_issue(&ca, &profile, Some(first.clone()))?;
-//! assert_eq!(after_restart.cert_pem, first.cert_pem);
+//! let key = MemberKey::generate()?;
+//! let id = derived_member_id(&key.hash());
+//! let subject = MemberSubject { id, role: FleetRole::Cell, name: "cell-1".parse()?, zone: "a".to_owned() };
+//! let ca = base_net::pki::Ca::generate("fleet")?;
+//! let certificate_pem = ca.sign_csr(&key.csr_pem()?, &subject.profile())?;
+//! assert_eq!(base_net::pki::public_key_hash(&certificate_pem)?, key.hash());
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! Not here: X.509 encoding and signing (`base-net`), a cluster's own CAs (`tenant-auth`), and the files in
-//! which components keep their certificates (`roadstead up`).
+//! Not here: X.509 encoding and signing (`base-net`), a cluster's own CAs (`tenant-auth`), the storage and rotation
+//! of the fleet CA (`fleet-manager`), and a member's files (`fleet-member`).
 
 mod ca;
-mod certificates;
+mod fleet_key;
+mod member;
 
 pub use ca::load_or_create_ca;
-pub use certificates::{
-    cell_profile, external_provider_profile, gateway_profile, local_provider_profile, manager_profile,
-    reuse_or_issue,
+pub use fleet_key::{DecryptError, FleetKey};
+pub use member::{
+    CELL_ROLE, CERTIFICATE_LIFETIME, GATEWAY_ROLE, MANAGER_ROLE, MemberKey, MemberSubject, bundle_digest,
+    check_clock_skew, derived_member_id, is_renewal_due, key_hash, server_name, test_identity,
 };

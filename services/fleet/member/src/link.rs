@@ -1,0 +1,98 @@
+//! The view of the fleet that a member gives to the rest of its process.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base_mtls::TlsIdentity;
+use fleet_model::HostPort;
+use fleet_model::fleet::{FleetSecrets, FleetSettings};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tonic::transport::Channel;
+
+/// A running manager accepts a connection at once. After this time, the caller tries the next one.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// HTTP/2 keep-alive interval and timeout. A call to a manager whose machine is cut off fails after twice this
+/// time.
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
+
+/// A member's connection to its fleet. Clones share all state.
+#[derive(Clone)]
+pub struct FleetLink {
+    pub identity: TlsIdentity,
+    /// The last known settings. After a start, they come from the member's disk.
+    pub settings: watch::Receiver<FleetSettings>,
+    /// `None` until the first heartbeat, because secrets are never stored. Only cells receive them.
+    pub secrets: watch::Receiver<Option<FleetSecrets>>,
+    /// This member's advertised gRPC address as a manager resolved it. `None` until the first heartbeat.
+    pub rpc_address: watch::Receiver<Option<SocketAddr>>,
+    pub(crate) shared: Arc<LinkState>,
+}
+
+pub(crate) struct LinkState {
+    pub(crate) settings: watch::Sender<FleetSettings>,
+    pub(crate) secrets: watch::Sender<Option<FleetSecrets>>,
+    pub(crate) rpc_address: watch::Sender<Option<SocketAddr>>,
+    configured_managers: Vec<HostPort>,
+    channels: Mutex<HashMap<HostPort, Channel>>,
+}
+
+impl FleetLink {
+    /// Returns a link whose settings never change, for tests and benchmarks.
+    pub fn fixed(identity: TlsIdentity, settings: FleetSettings) -> FleetLink {
+        FleetLink::new(identity, settings, Vec::new())
+    }
+
+    pub(crate) fn new(identity: TlsIdentity, settings: FleetSettings, managers: Vec<HostPort>) -> FleetLink {
+        let shared = Arc::new(LinkState {
+            settings: watch::Sender::new(settings),
+            secrets: watch::Sender::new(None),
+            rpc_address: watch::Sender::new(None),
+            configured_managers: managers,
+            channels: Mutex::default(),
+        });
+        FleetLink {
+            identity,
+            settings: shared.settings.subscribe(),
+            secrets: shared.secrets.subscribe(),
+            rpc_address: shared.rpc_address.subscribe(),
+            shared,
+        }
+    }
+
+    /// Returns a lazy channel to each manager: first the configured ones, then those in the settings. Try them
+    /// in turn. Must be called inside a tokio runtime.
+    pub fn manager_channels(&self) -> Vec<(HostPort, Channel)> {
+        let learned = self.settings.borrow().managers.clone();
+        let mut cache = self.shared.channels.lock();
+        let mut channels: Vec<(HostPort, Channel)> = Vec::new();
+        for address in self.shared.configured_managers.iter().cloned().chain(learned) {
+            if channels.iter().all(|(listed, _)| *listed != address) {
+                let channel = cache.get(&address).cloned().or_else(|| self.connect(&address));
+                channels.extend(channel.map(|channel| (address, channel)));
+            }
+        }
+        *cache = channels.iter().cloned().collect();
+        channels
+    }
+
+    fn connect(&self, address: &HostPort) -> Option<Channel> {
+        let channel = self.identity.channel(&address.to_string(), fleet_pki::MANAGER_ROLE, |endpoint| {
+            endpoint
+                .connect_timeout(CONNECT_TIMEOUT)
+                .http2_keep_alive_interval(KEEP_ALIVE)
+                .keep_alive_timeout(KEEP_ALIVE)
+        });
+        // A `HostPort` is always a valid URI authority.
+        channel.ok()
+    }
+}
+
+impl std::fmt::Debug for FleetLink {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("FleetLink").field("identity", &self.identity).finish_non_exhaustive()
+    }
+}

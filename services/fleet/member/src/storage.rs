@@ -1,0 +1,105 @@
+//! The files of a member: `member/key.pem`, which is written once, and `member/member.json`.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+
+use base_files::{ensure_private_dir, read_text, write_private};
+use base_ids::{FleetMemberId, Slug};
+use base_net::pki::CertificateAndKey;
+use fleet_model::HostPort;
+use fleet_model::fleet::{FleetRole, FleetSettings};
+use fleet_pki::MemberKey;
+use fleet_rpc::SettingsUpdate;
+use serde::{Deserialize, Serialize};
+
+use crate::{MemberCredentials, MemberError};
+
+const KEY_FILE: &str = "key.pem";
+const RECORD_FILE: &str = "member.json";
+
+/// The contents of `member.json`. It has no secrets, and nothing that changes with every start, so a member
+/// also starts on a full disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MemberRecord {
+    pub(crate) id: FleetMemberId,
+    pub(crate) role: FleetRole,
+    pub(crate) name: Slug,
+    pub(crate) zone: String,
+    /// The managers in the join command.
+    pub(crate) joined_through: Vec<HostPort>,
+    pub(crate) certificate_pem: String,
+    pub(crate) ca_bundle_pem: String,
+    pub(crate) ca_epoch: i64,
+    pub(crate) settings: FleetSettings,
+    /// Every signed decision that any manager has sent.
+    pub(crate) decisions: BTreeSet<String>,
+}
+
+impl MemberRecord {
+    pub(crate) fn credentials(&self, key: &MemberKey) -> MemberCredentials {
+        MemberCredentials {
+            ca_bundle_pem: self.ca_bundle_pem.clone(),
+            certificate: CertificateAndKey { cert_pem: self.certificate_pem.clone(), key_pem: key.to_pem() },
+            removed_members: self.settings.removed_members.clone(),
+        }
+    }
+
+    /// Applies a manager's settings. Removals and the format never go back, even if the manager's database did.
+    pub(crate) fn apply(&mut self, update: &SettingsUpdate) -> Result<(), MemberError> {
+        let mut settings: FleetSettings = serde_json::from_str(&update.settings_json)
+            .map_err(|error| MemberError::Malformed(format!("invalid settings: {error}")))?;
+        settings.removed_members.extend(&self.settings.removed_members);
+        settings.format = settings.format.max(self.settings.format);
+        self.settings = settings;
+        self.decisions.extend(update.decisions.iter().cloned());
+        Ok(())
+    }
+}
+
+/// The `member` directory inside a data directory.
+#[derive(Debug, Clone)]
+pub(crate) struct MemberDirectory(PathBuf);
+
+impl MemberDirectory {
+    pub(crate) fn new(data_dir: &Path) -> MemberDirectory {
+        MemberDirectory(data_dir.join("member"))
+    }
+
+    pub(crate) fn read_key(&self) -> Result<Option<MemberKey>, MemberError> {
+        let path = self.0.join(KEY_FILE);
+        let key = read_text(&path).map_err(storage_error)?.map(|pem| MemberKey::from_pem(&pem));
+        key.transpose().map_err(|error| MemberError::Damaged { path, reason: error.to_string() })
+    }
+
+    pub(crate) fn create_key(&self) -> Result<MemberKey, MemberError> {
+        let key = MemberKey::generate()?;
+        ensure_private_dir(&self.0).map_err(storage_error)?;
+        write_private(&self.0.join(KEY_FILE), key.to_pem().as_bytes()).map_err(storage_error)?;
+        Ok(key)
+    }
+
+    pub(crate) fn read_record(&self) -> Result<Option<MemberRecord>, MemberError> {
+        let text = read_text(&self.0.join(RECORD_FILE)).map_err(storage_error)?;
+        text.map(|text| serde_json::from_str(&text)).transpose().map_err(|error| self.damaged_record(error))
+    }
+
+    pub(crate) async fn write_record(&self, record: &MemberRecord) -> Result<(), MemberError> {
+        let (path, record) = (self.0.join(RECORD_FILE), record.clone());
+        let write = move || write_private(&path, &serde_json::to_vec_pretty(&record)?);
+        let written = tokio::task::spawn_blocking(write).await;
+        written.map_err(|error| MemberError::Storage(error.into()))?.map_err(storage_error)
+    }
+
+    pub(crate) fn damaged_record(&self, reason: impl Display) -> MemberError {
+        MemberError::Damaged { path: self.0.join(RECORD_FILE), reason: reason.to_string() }
+    }
+
+    pub(crate) fn missing_key(&self) -> MemberError {
+        MemberError::Damaged { path: self.0.join(KEY_FILE), reason: "the file is missing".to_owned() }
+    }
+}
+
+fn storage_error(error: anyhow::Error) -> MemberError {
+    MemberError::Storage(error.into())
+}
