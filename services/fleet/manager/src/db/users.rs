@@ -96,6 +96,11 @@ impl ManagerDb {
         .await
     }
 
+    pub(crate) async fn is_operator(&self, id: UserId) -> Result<bool, DbError> {
+        let count = sql("SELECT COUNT(*) AS n FROM users WHERE id = $1 AND provider = 1").bind(id);
+        Ok(self.one::<super::CountRow>(count).await?.is_some_and(|count| count.0 > 0))
+    }
+
     pub(crate) async fn user(&self, id: UserId) -> Result<Option<UserRow>, DbError> {
         self.one(
             sql("SELECT id AS user_id, email, name AS user_name, password_hash FROM users WHERE id = $1")

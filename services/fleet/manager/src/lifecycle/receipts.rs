@@ -1,8 +1,8 @@
 //! Signs the receipts of deleted clusters.
 //!
 //! The signature is ES256 over the receipt without its `signature` field, as canonical JSON (RFC 8785). The
-//! key is created at the manager's first start and stored in the database, so that all managers sign with the
-//! same key.
+//! key is created at the manager's first start and stored in the database, encrypted with the fleet key, so that
+//! all managers sign with the same key.
 //!
 //! Not here: deciding that a deletion is complete.
 
@@ -12,6 +12,7 @@ use base_clock::Timestamp;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use fleet_model::{Cluster, Receipt, ReceiptResource};
+use fleet_pki::FleetKey;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -19,6 +20,9 @@ use crate::db::{DbError, ManagerDb};
 
 /// The key's name in the database.
 const KEY_NAME: &str = "receipts";
+
+/// Marks a stored key that is encrypted with the fleet key. Older versions stored the key without encryption.
+const WRAPPED_PREFIX: &str = "wrapped:";
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiptError {
@@ -37,12 +41,21 @@ pub(crate) struct ReceiptSigner {
 
 impl ReceiptSigner {
     /// Loads the signing key from the database, creating it if there is none.
-    pub(crate) async fn open(db: &ManagerDb) -> Result<ReceiptSigner, ReceiptError> {
+    pub(crate) async fn open(db: &ManagerDb, fleet_key: &FleetKey) -> Result<ReceiptSigner, ReceiptError> {
         let generated = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new())
             .map_err(|_| ReceiptError::Key)?;
         // The first manager's key is stored, and all managers use the stored key.
-        let stored = db.get_or_insert_key(KEY_NAME, &STANDARD.encode(generated.as_ref())).await?;
-        let der = STANDARD.decode(stored).map_err(|_| ReceiptError::Key)?;
+        let wrap = |der: &[u8]| format!("{WRAPPED_PREFIX}{}", STANDARD.encode(fleet_key.encrypt(KEY_NAME, der)));
+        let stored = db.get_or_insert_key(KEY_NAME, &wrap(generated.as_ref())).await?;
+        let decode = |text: &str| STANDARD.decode(text).map_err(|_| ReceiptError::Key);
+        let der = match stored.strip_prefix(WRAPPED_PREFIX) {
+            Some(wrapped) => fleet_key.decrypt(KEY_NAME, &decode(wrapped)?).map_err(|_| ReceiptError::Key)?,
+            None => {
+                let der = decode(&stored)?;
+                db.replace_key(KEY_NAME, &wrap(&der)).await?;
+                der
+            }
+        };
         ReceiptSigner::from_pkcs8(&der)
     }
 

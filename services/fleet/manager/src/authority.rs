@@ -1,0 +1,260 @@
+//! The fleet CA: its storage, this manager's own certificate, and its rotation.
+//!
+//! A rotation has three steps. The new CA is added to the bundle, then it becomes the signing CA, and then the
+//! old CA is dropped. The bundle lists the signing CA first, so every step has another bundle. A step is taken
+//! only after all members have confirmed the previous bundle, so any two members always trust each other.
+//!
+//! Not here: the names in certificates (`fleet-pki`), and the certificate of the REST API (`https`).
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use base_clock::Timestamp;
+use base_ids::FleetId;
+use base_mtls::TlsIdentity;
+use base_net::pki::{Ca, CertificateProfile, PkiError, public_key_hash};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use fleet_model::enrollment::{FleetCa, RotationPhase};
+use fleet_model::fleet::FleetRole;
+use fleet_model::version::BuildVersion;
+use fleet_pki::{FleetKey, MemberSubject, bundle_digest, is_renewal_due};
+use parking_lot::RwLock;
+
+use crate::auth::secret::random_hex;
+use crate::db::{AuthorityRow, DatabaseUrl, DbError, ManagerDb, MemberRow, StoredCa};
+use crate::problem::ApiError;
+use crate::{ManagerConfig, ManagerError, ManagerState, members, settings};
+
+/// The purpose for which the fleet key wraps CA keys.
+const WRAP_PURPOSE: &str = "fleet-ca";
+
+/// Interval at which the wall clock is compared with the expiry of this manager's certificate.
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The result of [`init_fleet`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FleetInit {
+    /// The fleet's CA certificate. During a rotation there are two, and the first one signs.
+    pub ca_pem: String,
+    /// `sha256:<hex>` of the signing CA's public key.
+    pub ca_hash: String,
+    /// False if the fleet was initialized already.
+    pub created: bool,
+}
+
+/// Creates the schema, the fleet ID and the fleet CA, unless they exist. `existing_ca` is imported instead of
+/// generating a CA, and is ignored if the database has one. A manager starts only on an initialized database.
+///
+/// # Errors
+/// Fails if the database cannot be opened or written, or if its CA was wrapped by another fleet key.
+pub async fn init_fleet(
+    database: &DatabaseUrl,
+    key: &FleetKey,
+    existing_ca: Option<&Ca>,
+) -> Result<FleetInit, ManagerError> {
+    let db = ManagerDb::open(database).await?;
+    let init = async {
+        let mut created = false;
+        if db.authority().await?.is_none() {
+            db.claim_fleet(FleetId::generate()).await?;
+            let build = BuildVersion::current();
+            // An imported CA has members already, which may run an older version.
+            let (ca, format) = match existing_ca {
+                Some(ca) => (wrap(key, ca), build.min_format),
+                None => (wrap(key, &generate_ca()?), build.max_format),
+            };
+            created = db.insert_authority(&ca, format).await?;
+        }
+        let loaded = LoadedAuthority::read(&db, key).await?;
+        Ok(FleetInit { ca_pem: loaded.bundle_pem, ca_hash: loaded.ca_hash, created })
+    };
+    let init = init.await;
+    db.close().await;
+    init
+}
+
+/// Returns true if [`init_fleet`] has run on the database, which then depends on its fleet key.
+///
+/// # Errors
+/// Fails if the database cannot be opened or migrated.
+pub async fn is_initialized(database: &DatabaseUrl) -> Result<bool, DbError> {
+    let db = ManagerDb::open(database).await?;
+    let authority = db.authority().await;
+    db.close().await;
+    Ok(authority?.is_some())
+}
+
+/// Generates a CA with a unique name, because peers tell CAs apart by name.
+fn generate_ca() -> Result<Ca, PkiError> {
+    Ca::generate(&format!("roadstead-fleet-{}", random_hex::<8>()))
+}
+
+fn wrap(key: &FleetKey, ca: &Ca) -> StoredCa {
+    let wrapped_key = STANDARD.encode(key.encrypt(WRAP_PURPOSE, ca.key_pem().as_bytes()));
+    StoredCa { cert_pem: ca.cert_pem().to_owned(), wrapped_key }
+}
+
+/// The fleet's CAs in one epoch.
+pub(crate) struct LoadedAuthority {
+    pub(crate) row: AuthorityRow,
+    pub(crate) signing_ca: Arc<Ca>,
+    pub(crate) ca_hash: String,
+    pub(crate) bundle_pem: String,
+    pub(crate) bundle_digest: String,
+}
+
+impl LoadedAuthority {
+    async fn read(db: &ManagerDb, key: &FleetKey) -> Result<LoadedAuthority, ManagerError> {
+        let row = db.authority().await?.ok_or(ManagerError::NotInitialized)?;
+        let wrapped_key = STANDARD.decode(&row.signing.wrapped_key).unwrap_or_default();
+        let key_pem = key.decrypt(WRAP_PURPOSE, &wrapped_key).map_err(|_| ManagerError::WrongFleetKey)?;
+        let bundle_pem = [&row.signing.cert_pem, &row.other.cert_pem]
+            .into_iter()
+            .filter(|pem| !pem.is_empty())
+            .map(|pem| if pem.ends_with('\n') { pem.clone() } else { format!("{pem}\n") })
+            .collect::<String>();
+        Ok(LoadedAuthority {
+            signing_ca: Arc::new(Ca::from_pem(&row.signing.cert_pem, &String::from_utf8_lossy(&key_pem))?),
+            ca_hash: public_key_hash(&row.signing.cert_pem)?,
+            bundle_digest: bundle_digest(&bundle_pem),
+            bundle_pem,
+            row,
+        })
+    }
+
+    pub(crate) fn phase(&self) -> RotationPhase {
+        match self.row.epoch % 3 {
+            1 => RotationPhase::Trusting,
+            2 => RotationPhase::Reissuing,
+            _ => RotationPhase::Idle,
+        }
+    }
+}
+
+/// The fleet's CAs as this manager last read them, and its certificate from them.
+pub(crate) struct FleetAuthority {
+    current: RwLock<Arc<LoadedAuthority>>,
+    profile: CertificateProfile,
+    pub(crate) identity: TlsIdentity,
+}
+
+impl FleetAuthority {
+    /// Reads the CAs and issues this manager's certificate, which exists only in memory.
+    pub(crate) async fn open(db: &ManagerDb, config: &ManagerConfig) -> Result<FleetAuthority, ManagerError> {
+        let loaded = LoadedAuthority::read(db, &config.fleet_key).await?;
+        let (name, zone) = (config.name.clone(), config.zone.clone());
+        let profile = MemberSubject { id: config.id, role: FleetRole::Manager, name, zone }.profile();
+        let identity = TlsIdentity::new(&loaded.bundle_pem, &loaded.signing_ca.issue(&profile)?)?;
+        Ok(FleetAuthority { current: RwLock::new(Arc::new(loaded)), profile, identity })
+    }
+
+    pub(crate) fn current(&self) -> Arc<LoadedAuthority> {
+        self.current.read().clone()
+    }
+
+    pub(crate) fn signing_ca(&self) -> Arc<Ca> {
+        self.current.read().signing_ca.clone()
+    }
+
+    pub(crate) fn bundle_pem(&self) -> String {
+        self.current.read().bundle_pem.clone()
+    }
+
+    /// Follows the database. `settings::reload` is the only caller, and it runs one reload at a time.
+    pub(crate) async fn reload(&self, db: &ManagerDb, key: &FleetKey) -> Result<(), ManagerError> {
+        let loaded = LoadedAuthority::read(db, key).await?;
+        let mut current = self.current.write();
+        if current.row != loaded.row {
+            self.reissue(&loaded)?;
+            *current = Arc::new(loaded);
+        }
+        Ok(())
+    }
+
+    /// Renews this manager's certificate if half of its lifetime has passed.
+    pub(crate) fn renew_if_due(&self) -> Result<(), ManagerError> {
+        match is_renewal_due(self.identity.expires_at(), SystemTime::now()) {
+            // The lock keeps a concurrent reload from being overwritten.
+            true => self.reissue(&self.current.read()),
+            false => Ok(()),
+        }
+    }
+
+    fn reissue(&self, loaded: &LoadedAuthority) -> Result<(), ManagerError> {
+        Ok(self.identity.replace(&loaded.bundle_pem, &loaded.signing_ca.issue(&self.profile)?)?)
+    }
+}
+
+/// Keeps this manager's certificate valid. It needs no database. Never returns.
+pub(crate) async fn renew_own_certificate(state: Arc<ManagerState>) {
+    loop {
+        tokio::time::sleep(RENEWAL_CHECK_INTERVAL).await;
+        if let Err(error) = state.authority.renew_if_due() {
+            tracing::error!(error = %base_error::chain(&error), "failed to renew the manager's certificate");
+        }
+    }
+}
+
+/// Returns the CA and the progress of its rotation.
+pub(crate) async fn status(state: &ManagerState) -> Result<FleetCa, DbError> {
+    let current = state.authority.current();
+    Ok(FleetCa {
+        waiting_for: unconfirmed_members(state, &current).await?,
+        ca_hash: current.ca_hash.clone(),
+        ca_bundle_pem: current.bundle_pem.clone(),
+        phase: current.phase(),
+    })
+}
+
+/// Starts to replace the CA that has the hash `ca_hash`. Does nothing if a rotation is in progress.
+pub(crate) async fn start_rotation(state: &ManagerState, ca_hash: &str) -> Result<(), ApiError> {
+    let current = state.authority.current();
+    if current.ca_hash != ca_hash {
+        return Err(ApiError::Conflict(
+            "the fleet CA has another hash; it may have been rotated already".into(),
+        ));
+    }
+    if current.phase() == RotationPhase::Idle {
+        let new_ca = generate_ca().map_err(|error| ApiError::Internal(error.into()))?;
+        let other = wrap(&state.config.fleet_key, &new_ca);
+        let next = AuthorityRow { epoch: current.row.epoch + 1, signing: current.row.signing.clone(), other };
+        state.db.advance_authority(&next).await?;
+        settings::publish(state).await;
+    }
+    Ok(())
+}
+
+/// Takes the next step of a rotation if all members are ready for it. Any manager may do so.
+pub(crate) async fn advance_rotation(state: &ManagerState) -> Result<(), DbError> {
+    let current = state.authority.current();
+    let AuthorityRow { epoch, signing, other } = current.row.clone();
+    let (signing, other) = match current.phase() {
+        RotationPhase::Idle => return Ok(()),
+        RotationPhase::Trusting => (other, signing),
+        RotationPhase::Reissuing => (signing, StoredCa::default()),
+    };
+    if unconfirmed_members(state, &current).await?.is_empty() {
+        if state.db.advance_authority(&AuthorityRow { epoch: epoch + 1, signing, other }).await? {
+            tracing::info!(completed = ?current.phase(), "the rotation of the fleet CA has advanced");
+        }
+        settings::publish(state).await;
+    }
+    Ok(())
+}
+
+/// Returns the members that the next step would lock out, each as `ROLE NAME`.
+async fn unconfirmed_members(
+    state: &ManagerState,
+    current: &LoadedAuthority,
+) -> Result<Vec<String>, DbError> {
+    let must_confirm = |row: &MemberRow| match row.member.role {
+        // A manager reads the CAs from the database when it returns.
+        FleetRole::Manager => members::is_online(&row.member, state.now()),
+        // With an expired certificate, a member has to join again anyway.
+        _ => row.member.certificate_expires_at > Timestamp::now(),
+    };
+    let rows = state.db.fleet_members().await?.into_iter();
+    let unconfirmed = rows.filter(|row| row.ca_bundle_digest != current.bundle_digest && must_confirm(row));
+    Ok(unconfirmed.map(|row| format!("{} {}", row.member.role, row.member.name)).collect())
+}

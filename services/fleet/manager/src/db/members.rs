@@ -1,0 +1,268 @@
+//! Queries for the fleet's members and their enrollment tokens.
+
+use std::net::SocketAddr;
+
+use base_clock::Timestamp;
+use base_ids::{CellId, FleetMemberId};
+use fleet_model::enrollment::EnrollmentTokenInfo;
+use fleet_model::fleet::{FleetMember, FleetRole};
+
+use super::{
+    CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, SqlStatement, sql, to_json, undecodable,
+};
+
+/// A member as it is stored. `member.online` is always false.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct MemberRow {
+    pub(crate) member: FleetMember,
+    pub(crate) resolved_address: Option<SocketAddr>,
+    pub(crate) key_hash: String,
+    pub(crate) ca_bundle_digest: String,
+}
+
+fn read_role(row: &DbRow) -> Result<FleetRole, sqlx::Error> {
+    let role = row.text("role")?;
+    FleetRole::parse(&role).ok_or_else(|| undecodable("role", role))
+}
+
+impl FromDbRow for MemberRow {
+    fn read(row: &DbRow) -> Result<MemberRow, sqlx::Error> {
+        Ok(MemberRow {
+            member: FleetMember {
+                id: row.parsed("id")?,
+                role: read_role(row)?,
+                name: row.parsed("name")?,
+                zone: row.text("zone")?,
+                host: row.text("host")?,
+                address: row.text("address")?,
+                admin_address: row.text("admin_address")?,
+                build: row.json("build")?,
+                certificate_expires_at: row.time("certificate_expires_ms")?,
+                started_at: row.time("started_ms")?,
+                last_seen_at: row.time("last_seen_ms")?,
+                online: false,
+            },
+            resolved_address: row.text("resolved_address")?.parse().ok(),
+            key_hash: row.text("key_hash")?,
+            ca_bundle_digest: row.text("ca_bundle_digest")?,
+        })
+    }
+}
+
+/// An enrollment token as it is stored.
+#[derive(Debug, Clone)]
+pub(crate) struct EnrollmentTokenRow {
+    pub(crate) info: EnrollmentTokenInfo,
+    pub(crate) secret_hash: String,
+    pub(crate) may_adopt: bool,
+    /// Empty while the token is unused.
+    pub(crate) used_by_key_hash: String,
+}
+
+impl FromDbRow for EnrollmentTokenRow {
+    fn read(row: &DbRow) -> Result<EnrollmentTokenRow, sqlx::Error> {
+        let used_by_key_hash = row.text("used_by_key_hash")?;
+        Ok(EnrollmentTokenRow {
+            info: EnrollmentTokenInfo {
+                id: row.text("id")?,
+                role: read_role(row)?,
+                zone: row.text("zone")?,
+                expires_at: row.time("expires_ms")?,
+                used: !used_by_key_hash.is_empty(),
+            },
+            secret_hash: row.text("secret_hash")?,
+            may_adopt: row.flag("may_adopt")?,
+            used_by_key_hash,
+        })
+    }
+}
+
+struct RemovedRow(FleetMemberId);
+
+impl FromDbRow for RemovedRow {
+    fn read(row: &DbRow) -> Result<RemovedRow, sqlx::Error> {
+        Ok(RemovedRow(row.parsed("id")?))
+    }
+}
+
+macro_rules! select_members {
+    ($rest:literal) => {
+        sql(concat!(
+            "SELECT id, role, name, zone, host, address, resolved_address, admin_address, build, key_hash,
+                 ca_bundle_digest, certificate_expires_ms, started_ms, last_seen_ms
+             FROM fleet_members ",
+            $rest
+        ))
+    };
+}
+
+macro_rules! select_tokens {
+    ($rest:literal) => {
+        sql(concat!(
+            "SELECT id, secret_hash, role, zone, may_adopt, expires_ms, used_by_key_hash FROM enrollment_tokens ",
+            $rest
+        ))
+    };
+}
+
+impl ManagerDb {
+    /// Returns all members, ordered by role and name.
+    pub(crate) async fn fleet_members(&self) -> Result<Vec<MemberRow>, DbError> {
+        self.all(select_members!("ORDER BY role, name")).await
+    }
+
+    /// Returns the managers and cloud providers, oldest first.
+    pub(crate) async fn managers_and_providers(&self) -> Result<Vec<MemberRow>, DbError> {
+        self.all(select_members!("WHERE role IN ('manager', 'provider') ORDER BY joined_ms, name")).await
+    }
+
+    pub(crate) async fn fleet_member(&self, id: FleetMemberId) -> Result<Option<MemberRow>, DbError> {
+        self.one(select_members!("WHERE id = $1").bind(id.to_string())).await
+    }
+
+    /// Inserts or updates a member. Fails with `Constraint` if another member of its role has its name.
+    pub(crate) async fn put_fleet_member(&self, row: &MemberRow) -> Result<(), DbError> {
+        self.run(upsert_member(row)).await.map(drop)
+    }
+
+    /// Deletes a member's row without revoking its certificate.
+    pub(crate) async fn forget_fleet_member(&self, id: FleetMemberId) -> Result<(), DbError> {
+        self.run(sql("DELETE FROM fleet_members WHERE id = $1").bind(id.to_string())).await.map(drop)
+    }
+
+    /// Uses up a token and stores the member, or does neither. Returns false if the token was deleted or used
+    /// with another key in the meantime.
+    pub(crate) async fn enroll(&self, token_id: &str, row: &MemberRow) -> Result<bool, DbError> {
+        let mut tx = self.begin().await?;
+        let claim = sql(
+            "UPDATE enrollment_tokens SET used_by_key_hash = $2 WHERE id = $1 AND used_by_key_hash IN ('', $2)",
+        );
+        if tx.run(claim.bind(token_id).bind(&row.key_hash)).await? == 0 {
+            return Ok(false);
+        }
+        tx.run(upsert_member(row)).await?;
+        tx.commit().await?;
+        Ok(true)
+    }
+
+    pub(crate) async fn removed_members(&self) -> Result<Vec<FleetMemberId>, DbError> {
+        let rows: Vec<RemovedRow> = self.all(sql("SELECT id FROM removed_members")).await?;
+        Ok(rows.into_iter().map(|row| row.0).collect())
+    }
+
+    pub(crate) async fn is_member_removed(&self, id: FleetMemberId) -> Result<bool, DbError> {
+        let row: Option<RemovedRow> =
+            self.one(sql("SELECT id FROM removed_members WHERE id = $1").bind(id.to_string())).await?;
+        Ok(row.is_some())
+    }
+
+    /// Records a removal and deletes the member. Returns false and changes nothing if it is a cell that holds
+    /// replicas, unless the cell is lost or `force` is set.
+    pub(crate) async fn remove_fleet_member(&self, id: FleetMemberId, force: bool) -> Result<bool, DbError> {
+        let mut tx = self.begin().await?;
+        if !retire_cell(&mut tx, CellId::from_uuid(*id.as_uuid()), force).await? {
+            return Ok(false);
+        }
+        for statement in [
+            "INSERT INTO removed_members (id) VALUES ($1) ON CONFLICT (id) DO NOTHING",
+            "DELETE FROM fleet_members WHERE id = $1",
+        ] {
+            tx.run(sql(statement).bind(id.to_string())).await?;
+        }
+        tx.commit().await?;
+        Ok(true)
+    }
+
+    /// Stores a token, and deletes those that expired before `expired_before`. An unused token with the same ID
+    /// is replaced. Returns false if a token with that ID was used already.
+    pub(crate) async fn put_enrollment_token(
+        &self,
+        row: &EnrollmentTokenRow,
+        expired_before: Timestamp,
+    ) -> Result<bool, DbError> {
+        self.run(sql("DELETE FROM enrollment_tokens WHERE expires_ms < $1").bind(expired_before)).await?;
+        let insert = sql(
+            "INSERT INTO enrollment_tokens (id, secret_hash, role, zone, may_adopt, expires_ms, used_by_key_hash)
+             VALUES ($1, $2, $3, $4, $5, $6, '')
+             ON CONFLICT (id) DO UPDATE SET secret_hash = excluded.secret_hash, expires_ms = excluded.expires_ms
+             WHERE enrollment_tokens.used_by_key_hash = ''",
+        )
+        .bind(&row.info.id)
+        .bind(&row.secret_hash)
+        .bind(row.info.role.as_str())
+        .bind(&row.info.zone)
+        .bind(row.may_adopt)
+        .bind(row.info.expires_at);
+        Ok(self.run(insert).await? > 0)
+    }
+
+    pub(crate) async fn enrollment_token(&self, id: &str) -> Result<Option<EnrollmentTokenRow>, DbError> {
+        self.one(select_tokens!("WHERE id = $1").bind(id)).await
+    }
+
+    /// Lists tokens by ID, starting after `after`.
+    pub(crate) async fn enrollment_tokens(
+        &self,
+        after: &str,
+        limit: i64,
+    ) -> Result<Vec<EnrollmentTokenRow>, DbError> {
+        self.all(select_tokens!("WHERE id > $1 ORDER BY id LIMIT $2").bind(after).bind(limit)).await
+    }
+
+    /// Returns false if there is no such token.
+    pub(crate) async fn delete_enrollment_token(&self, id: &str) -> Result<bool, DbError> {
+        Ok(self.run(sql("DELETE FROM enrollment_tokens WHERE id = $1").bind(id)).await? > 0)
+    }
+}
+
+fn upsert_member(row: &MemberRow) -> SqlStatement {
+    let member = &row.member;
+    sql("INSERT INTO fleet_members (id, role, name, zone, host, address, resolved_address, admin_address, build,
+             key_hash, ca_bundle_digest, certificate_expires_ms, started_ms, last_seen_ms, joined_ms)
+         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $14)
+         ON CONFLICT (id) DO UPDATE SET name = excluded.name, zone = excluded.zone, host = excluded.host,
+             address = excluded.address, resolved_address = excluded.resolved_address,
+             admin_address = excluded.admin_address, build = excluded.build, key_hash = excluded.key_hash,
+             ca_bundle_digest = excluded.ca_bundle_digest, certificate_expires_ms = excluded.certificate_expires_ms,
+             started_ms = excluded.started_ms, last_seen_ms = excluded.last_seen_ms")
+    .bind(member.id.to_string())
+    .bind(member.role.as_str())
+    .bind(&member.name)
+    .bind(&member.zone)
+    .bind(&member.host)
+    .bind(&member.address)
+    .bind(row.resolved_address.map(|address| address.to_string()).unwrap_or_default())
+    .bind(&member.admin_address)
+    .bind(to_json(&member.build))
+    .bind(&row.key_hash)
+    .bind(&row.ca_bundle_digest)
+    .bind(member.certificate_expires_at)
+    .bind(member.started_at)
+    .bind(member.last_seen_at)
+}
+
+/// Deletes the cell's row if there is one. A row that replicas still refer to stays as a lost cell under
+/// another name, so that those replicas are rebuilt and receipts list them as unconfirmed. Returns false if
+/// that would happen to a cell that is not lost, unless `force` is set.
+pub(super) async fn retire_cell(tx: &mut DbTransaction, id: CellId, force: bool) -> Result<bool, DbError> {
+    for statement in [
+        // This column only records the cell on which a cluster was created.
+        "UPDATE clusters
+         SET cell_id = (SELECT MIN(r.cell_id) FROM cluster_replicas r WHERE r.cluster_id = clusters.id)
+         WHERE cell_id = $1 AND EXISTS (SELECT 1 FROM cluster_replicas r WHERE r.cluster_id = clusters.id)",
+        "DELETE FROM cells WHERE id = $1
+             AND NOT EXISTS (SELECT 1 FROM clusters WHERE cell_id = $1)
+             AND NOT EXISTS (SELECT 1 FROM cluster_replicas WHERE cell_id = $1)
+             AND NOT EXISTS (SELECT 1 FROM stale_replicas WHERE cell_id = $1)",
+    ] {
+        tx.run(sql(statement).bind(id)).await?;
+    }
+    let in_service: Option<CountRow> =
+        tx.one(sql("SELECT COUNT(*) AS n FROM cells WHERE id = $1 AND state <> 'lost'").bind(id)).await?;
+    if !force && in_service.is_some_and(|count| count.0 > 0) {
+        return Ok(false);
+    }
+    let name = format!("removed-{}", id.as_uuid().simple());
+    tx.run(sql("UPDATE cells SET state = 'lost', name = $2 WHERE id = $1").bind(id).bind(name)).await?;
+    Ok(true)
+}

@@ -1,0 +1,170 @@
+//! The fleet-wide settings, which every manager keeps in memory and sends to members.
+//!
+//! Removals and format upgrades must outlive a restore of the database. They are therefore also sent as
+//! *decisions*, signed with the fleet key. Members keep them and return those that a manager lacks. A member
+//! cannot forge one, so a compromised member cannot remove others.
+
+use std::sync::Arc;
+
+use base_ids::FleetMemberId;
+use fleet_model::fleet::{EnrolledProvider, FleetRole, FleetSecrets, FleetSettings};
+use fleet_pki::FleetKey;
+use fleet_rpc::SettingsUpdate;
+use parking_lot::RwLock;
+
+use crate::auth::secret;
+use crate::changefeed::{self, Topic};
+use crate::db::{DbError, ManagerDb};
+use crate::{ManagerConfig, ManagerError, ManagerState};
+
+/// The settings as this manager last read them.
+pub(crate) struct SettingsCache {
+    current: RwLock<(Arc<FleetSettings>, Arc<SettingsUpdate>)>,
+    /// Held from reading the rows until publishing them, so that older rows never replace newer ones.
+    reload_lock: tokio::sync::Mutex<()>,
+}
+
+impl SettingsCache {
+    pub(crate) async fn open(db: &ManagerDb, key: &FleetKey) -> Result<SettingsCache, DbError> {
+        Ok(SettingsCache { current: RwLock::new(read(db, key).await?), reload_lock: Default::default() })
+    }
+
+    pub(crate) fn settings(&self) -> Arc<FleetSettings> {
+        self.current.read().0.clone()
+    }
+
+    /// Returns the settings in the form that members receive.
+    pub(crate) fn update(&self) -> Arc<SettingsUpdate> {
+        self.current.read().1.clone()
+    }
+}
+
+async fn read(db: &ManagerDb, key: &FleetKey) -> Result<(Arc<FleetSettings>, Arc<SettingsUpdate>), DbError> {
+    let row = db.fleet_settings().await?;
+    let mut settings = FleetSettings {
+        fleet_id: db.fleet_id().await?,
+        format: row.format,
+        removed_members: db.removed_members().await?.into_iter().collect(),
+        clusters: row.clusters,
+        backup: row.backup,
+        ..FleetSettings::default()
+    };
+    for row in db.managers_and_providers().await? {
+        let member = row.member;
+        match (member.role, row.resolved_address) {
+            (FleetRole::Provider, Some(address)) => {
+                settings.providers.push(EnrolledProvider { id: member.id, name: member.name, address });
+            }
+            (FleetRole::Manager, _) => settings.managers.extend(member.address.parse().ok()),
+            _ => {}
+        }
+    }
+    let removals = settings.removed_members.iter().copied().map(Decision::Removed);
+    let decisions: Vec<String> = (1..=settings.format)
+        .map(Decision::Format)
+        .chain(removals)
+        .map(|decision| decision.sign(key))
+        .collect();
+    // This cannot fail, because all map keys are strings.
+    let settings_json = serde_json::to_string(&settings).unwrap_or_default();
+    let update = SettingsUpdate { digest: secret::hash(&settings_json), settings_json, decisions };
+    Ok((Arc::new(settings), Arc::new(update)))
+}
+
+/// Reads the settings and the CAs again, and applies them to this manager.
+pub(crate) async fn reload(state: &ManagerState) -> Result<(), ManagerError> {
+    let _guard = state.fleet_settings.reload_lock.lock().await;
+    let loaded = read(&state.db, &state.config.fleet_key).await?;
+    state.identity.set_removed_members(loaded.0.removed_members.clone());
+    *state.fleet_settings.current.write() = loaded;
+    state.authority.reload(&state.db, &state.config.fleet_key).await
+}
+
+/// Makes a committed change take effect in this manager, and notifies the others. Periodic reloads make up for
+/// a failure.
+pub(crate) async fn publish(state: &ManagerState) {
+    if let Err(error) = reload(state).await {
+        tracing::warn!(error = %base_error::chain(&error), "failed to reload the fleet's settings; will retry");
+    }
+    changefeed::announce(state, Topic::Settings).await;
+}
+
+/// Returns the secrets that cells receive.
+pub(crate) fn secrets(config: &ManagerConfig) -> FleetSecrets {
+    FleetSecrets {
+        backup_key: hex::encode(config.fleet_key.derive("backup")),
+        backup_credentials: config.backup_credentials.clone(),
+    }
+}
+
+/// Applies the decisions that a member has returned. Forged and known ones are ignored.
+pub(crate) async fn restore_decisions(state: &ManagerState, decisions: &[String]) -> Result<(), DbError> {
+    let known = state.settings();
+    let mut changed = false;
+    for decision in decisions.iter().filter_map(|text| Decision::verify(&state.config.fleet_key, text)) {
+        match decision {
+            Decision::Removed(id) if !known.removed_members.contains(&id) => {
+                state.db.remove_fleet_member(id, true).await?;
+            }
+            Decision::Format(format) if format > known.format => state.db.raise_format(format).await?,
+            _ => continue,
+        }
+        tracing::warn!(?decision, "restored a decision that the database had lost");
+        changed = true;
+    }
+    if changed {
+        publish(state).await;
+    }
+    Ok(())
+}
+
+/// A change to the fleet that is never undone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Decision {
+    Removed(FleetMemberId),
+    Format(u32),
+}
+
+impl Decision {
+    /// Returns `KIND:VALUE:HMAC`.
+    fn sign(self, key: &FleetKey) -> String {
+        let statement = match self {
+            Decision::Removed(id) => format!("removed:{id}"),
+            Decision::Format(format) => format!("format:{format}"),
+        };
+        format!("{statement}:{}", hex::encode(key.derive(&format!("decision:{statement}"))))
+    }
+
+    fn verify(key: &FleetKey, text: &str) -> Option<Decision> {
+        let mut parts = text.split(':');
+        let decision = match (parts.next()?, parts.next()?) {
+            ("removed", id) => Decision::Removed(id.parse().ok()?),
+            ("format", format) => Decision::Format(format.parse().ok()?),
+            _ => return None,
+        };
+        // Comparing hashes reveals nothing about the expected signature through timing.
+        (secret::hash(&decision.sign(key)) == secret::hash(text)).then_some(decision)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn decisions_cannot_be_forged() {
+        let key = FleetKey::generate();
+        let (removed, victim) = (FleetMemberId::generate(), FleetMemberId::generate());
+        let signed = Decision::Removed(removed).sign(&key);
+        assert_eq!(Decision::verify(&key, &signed), Some(Decision::Removed(removed)));
+        for forged in [
+            signed.replace(&removed.to_string(), &victim.to_string()),
+            Decision::Removed(victim).sign(&FleetKey::generate()),
+            Decision::Format(1).sign(&key).replace("format:1", "format:2"),
+            format!("removed:{victim}"),
+            String::new(),
+        ] {
+            assert_eq!(Decision::verify(&key, &forged), None, "{forged}");
+        }
+    }
+}

@@ -1,0 +1,574 @@
+//! Tests enrollment, heartbeats, removal and CA rotation with real members over loopback.
+
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
+
+use base_clock::Timestamp;
+use base_ids::{CellId, FleetMemberId};
+use base_mtls::TlsIdentity;
+use fleet_member::{JoinOptions, Member, MemberError, MemberReport};
+use fleet_model::enrollment::EnrollmentToken;
+use fleet_model::fleet::{FleetMember, FleetRole};
+use fleet_pki::{CERTIFICATE_LIFETIME, FleetKey, MANAGER_ROLE, MemberKey, MemberSubject, derived_member_id};
+use fleet_rpc::enrollment_client::EnrollmentClient;
+use fleet_rpc::routing_client::RoutingClient;
+use fleet_rpc::{HeartbeatRequest, JoinRequest, MemberDescription, RenewRequest, WatchRoutesRequest};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::net::TcpListener;
+use tonic::Code;
+use tonic::transport::Channel;
+
+use super::Harness;
+use crate::db::sql;
+use crate::{DatabaseUrl, Manager, ManagerConfig, ManagerError, authority, members, settings};
+
+const TOKENS: &str = "/api/v1/fleet/tokens";
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+/// A machine with a data directory and a join command.
+struct Machine {
+    dir: TempDir,
+    options: JoinOptions,
+}
+
+impl Machine {
+    /// Creates a token for zone `b` through the REST API. The machine's advertised ports are closed.
+    async fn new(harness: &Harness, role: FleetRole, name: &str) -> Machine {
+        let body = json!({"role": role, "zone": "b"});
+        let created = harness.send(&harness.operator_token().await, "POST", TOKENS, Some(body)).await;
+        let token: EnrollmentToken = serde_json::from_value(created.expect_status(201).body).unwrap();
+        let report = MemberReport {
+            host: format!("host-of-{name}"),
+            rpc_address: (role != FleetRole::Gateway).then(|| "localhost:1".parse().unwrap()),
+            api_address: (role == FleetRole::Cell).then(|| "127.0.0.1:2".parse().unwrap()),
+            admin_address: None,
+            max_replicas: 10,
+        };
+        let EnrollmentToken { token, ca_hash, managers, .. } = token;
+        let options =
+            JoinOptions { managers, token, ca_hash, role, name: name.parse().unwrap(), id: None, report };
+        Machine { dir: tempfile::tempdir().unwrap(), options }
+    }
+
+    /// Like `new`, and joins and sends the first heartbeat.
+    async fn running(harness: &Harness, role: FleetRole, name: &str) -> (Machine, Member) {
+        let machine = Machine::new(harness, role, name).await;
+        let member = machine.join().await.unwrap();
+        machine.heartbeat(&member).await;
+        (machine, member)
+    }
+
+    async fn join(&self) -> Result<Member, MemberError> {
+        fleet_member::join(self.dir.path(), &self.options, Vec::new()).await
+    }
+
+    async fn heartbeat(&self, member: &Member) {
+        let mut outcome = member.heartbeat(&self.options.report).await;
+        // The first call after a rotation may still use a connection that the manager is closing.
+        if matches!(outcome, Err(MemberError::Unreachable(_))) {
+            outcome = member.heartbeat(&self.options.report).await;
+        }
+        assert_eq!(outcome.unwrap().problem, None);
+    }
+
+    fn restart(&self, harness: &Harness) -> Member {
+        Member::load(self.dir.path(), &[harness.manager.rpc_address.into()]).unwrap().unwrap()
+    }
+
+    /// Replaces the stored certificate with one that was issued `age` ago, and restarts the member.
+    fn age_certificate(&self, harness: &Harness, age: Duration) -> Member {
+        let member = self.restart(harness);
+        let subject =
+            MemberSubject { id: member.id(), role: member.role(), name: member.name(), zone: member.zone() };
+        let files = ["key.pem", "member.json"].map(|name| self.dir.path().join("member").join(name));
+        let key = rcgen::KeyPair::from_pem(&std::fs::read_to_string(&files[0]).unwrap()).unwrap();
+        let (ca, profile) = (harness.manager.state.authority.signing_ca(), subject.profile());
+        let issuer =
+            rcgen::Issuer::from_ca_cert_pem(ca.cert_pem(), rcgen::KeyPair::from_pem(ca.key_pem()).unwrap());
+        let mut params = rcgen::CertificateParams::new(profile.dns_names).unwrap();
+        params.distinguished_name.push(rcgen::DnType::CommonName, profile.common_name);
+        params.distinguished_name.push(rcgen::DnType::OrganizationName, &profile.organizations[0]);
+        params.not_after = (SystemTime::now() - age + CERTIFICATE_LIFETIME).into();
+        let mut record: Value = serde_json::from_slice(&std::fs::read(&files[1]).unwrap()).unwrap();
+        record["certificate_pem"] = params.signed_by(&key, &issuer.unwrap()).unwrap().pem().into();
+        std::fs::write(&files[1], record.to_string()).unwrap();
+        self.restart(harness)
+    }
+}
+
+/// Returns the members other than managers.
+async fn enrolled(harness: &Harness) -> Vec<FleetMember> {
+    let listed = harness.send(&harness.operator_token().await, "GET", "/api/v1/fleet/members", None).await;
+    let mut members: Vec<FleetMember> =
+        serde_json::from_value(listed.expect_status(200).body["items"].take()).unwrap();
+    members.retain(|member| member.role != FleetRole::Manager);
+    members
+}
+
+async fn remove(harness: &Harness, id: FleetMemberId) -> super::TestResponse {
+    harness
+        .send(&harness.operator_token().await, "DELETE", &format!("/api/v1/fleet/members/{id}"), None)
+        .await
+}
+
+fn channel(harness: &Harness, identity: &TlsIdentity) -> Channel {
+    identity.channel(&harness.manager.rpc_address.to_string(), MANAGER_ROLE, |endpoint| endpoint).unwrap()
+}
+
+fn anonymous_channel(harness: &Harness) -> Channel {
+    base_mtls::unverified_channel(&harness.manager.rpc_address.to_string(), MANAGER_ROLE).unwrap()
+}
+
+#[track_caller]
+fn assert_refused(outcome: Result<Member, MemberError>, expected: &str) {
+    let message = outcome.expect_err(expected).to_string();
+    assert!(message.contains(expected), "expected {expected:?} in {message:?}");
+}
+
+fn sqlite(dir: &TempDir, name: &str) -> DatabaseUrl {
+    DatabaseUrl::Sqlite(dir.path().join(name))
+}
+
+/// Runs the behaviors that cover the SQL of enrollment, each with a new database.
+async fn sql_behaviors(mut database: impl FnMut() -> DatabaseUrl) {
+    async fn run(database: DatabaseUrl, behavior: impl AsyncFnOnce(&Harness)) {
+        let harness = Harness::start(database).await;
+        behavior(&harness).await;
+        harness.stop().await;
+    }
+    run(database(), a_token_enrolls_one_machine).await;
+    run(database(), refused_join_changes_nothing).await;
+    run(database(), an_id_belongs_to_its_key).await;
+    run(database(), removal_waits_for_replicas_and_reaches_open_connections).await;
+    run(database(), ca_rotates_as_members_confirm).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_sqlite() {
+    let dir = tempfile::tempdir().unwrap();
+    sql_behaviors(|| sqlite(&dir, &format!("{}.db", FleetMemberId::generate()))).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_postgres() {
+    let mut postgres = dev_testkit::TestPostgres::start().unwrap();
+    sql_behaviors(|| postgres.database().unwrap().parse().unwrap()).await;
+}
+
+async fn a_token_enrolls_one_machine(harness: &Harness) {
+    let state = &harness.manager.state;
+    let mut machine = Machine::new(harness, FleetRole::Cell, "one").await;
+    let listeners = vec![
+        TcpListener::bind("127.0.0.1:0").await.unwrap(),
+        TcpListener::bind("127.0.0.1:0").await.unwrap(),
+    ];
+    let [rpc, api] = [0, 1].map(|index| listeners[index].local_addr().unwrap());
+    machine.options.report.rpc_address = Some(format!("localhost:{}", rpc.port()).parse().unwrap());
+    machine.options.report.api_address = Some(api.into());
+    // A manager that is down is skipped.
+    machine.options.managers.insert(0, "127.0.0.1:1".parse().unwrap());
+    let first = fleet_member::join(machine.dir.path(), &machine.options, listeners).await.unwrap();
+    assert!(state.db.cells().await.unwrap().is_empty(), "a cell that is not running gets no replicas");
+
+    // The process was killed before it stored the response.
+    std::fs::remove_file(machine.dir.path().join("member/member.json")).unwrap();
+    let member = machine.join().await.unwrap();
+    assert_eq!((member.id(), member.zone().as_str()), (first.id(), "b"));
+    let mut thief = Machine::new(harness, FleetRole::Cell, "two").await;
+    thief.options.token.clone_from(&machine.options.token);
+    assert_refused(thief.join().await, "already used");
+
+    machine.heartbeat(&member).await;
+    let cell = state.db.cells().await.unwrap().remove(0);
+    assert_eq!((cell.zone.as_str(), cell.host.as_str(), cell.rpc_address), ("b", "host-of-one", rpc));
+    assert_eq!(*member.link().rpc_address.borrow(), Some(rpc));
+    let backup_key = member.link().secrets.borrow().clone().unwrap().backup_key;
+    assert_eq!(backup_key, hex::encode(state.config.fleet_key.derive("backup")));
+    let stored = std::fs::read_to_string(machine.dir.path().join("member/member.json")).unwrap();
+    assert!(!stored.contains(&backup_key));
+
+    // An unchanged heartbeat is written once a minute.
+    let first_seen = harness.now();
+    for (seconds, written) in [(50, false), (10, true)] {
+        harness.advance(seconds);
+        machine.heartbeat(&member).await;
+        assert_eq!(enrolled(harness).await[0].last_seen_at != first_seen, written);
+    }
+    assert!(enrolled(harness).await[0].online);
+    harness.advance(90);
+    assert!(!enrolled(harness).await[0].online);
+
+    // Providers reach cells through the settings, and only cells get secrets.
+    let (_dir, provider) = Machine::running(harness, FleetRole::Provider, "aws").await;
+    assert!(provider.link().secrets.borrow().is_none());
+    machine.heartbeat(&member).await;
+    let providers = machine.restart(harness).link().settings.borrow().providers.clone();
+    assert_eq!(
+        (providers[0].id, providers[0].address),
+        (provider.id(), SocketAddr::from(([127, 0, 0, 1], 1)))
+    );
+}
+
+async fn refused_join_changes_nothing(harness: &Harness) {
+    let operator = harness.operator_token().await;
+    for (body, status) in [
+        (json!({"role": "manager", "zone": "a"}), 422),
+        (json!({"role": "cell", "zone": "a/b"}), 400),
+        (json!({"role": "cell", "zone": "a", "expires_in_seconds": 604_801}), 400),
+    ] {
+        harness.send(&operator, "POST", TOKENS, Some(body)).await.expect_status(status);
+    }
+    let expired = Machine::new(harness, FleetRole::Gateway, "late").await;
+    harness.advance(3600);
+    assert_refused(expired.join().await, "the token expired");
+    let deleted = Machine::new(harness, FleetRole::Gateway, "deleted").await;
+    let path = format!("{TOKENS}/{}", deleted.options.token.split('_').nth(1).unwrap());
+    harness.send(&operator, "DELETE", &path, None).await.expect_status(204);
+    assert_refused(deleted.join().await, "the token is unknown");
+
+    Machine::new(harness, FleetRole::Cell, "taken").await.join().await.unwrap();
+    let machine = Machine::new(harness, FleetRole::Cell, "one").await;
+    let mistakes: [(&str, fn(&mut JoinOptions)); 7] = [
+        ("does not match --ca-hash", |options| options.ca_hash = format!("sha256:{}", "0".repeat(64))),
+        ("the token is unknown", |options| {
+            options.token.replace_range(options.token.len() - 16.., &"0".repeat(16))
+        }),
+        ("the token is for a cell", |options| options.role = FleetRole::Gateway),
+        ("another cell is named taken", |options| options.name = "taken".parse().unwrap()),
+        ("cannot be advertised", |options| options.report.rpc_address = "0.0.0.0:7000".parse().ok()),
+        ("host name must be", |options| options.report.host = "\u{1b}[2J".to_owned()),
+        ("no manager is available", |options| options.managers = vec!["127.0.0.1:1".parse().unwrap()]),
+    ];
+    for (expected, make_mistake) in mistakes {
+        let mut options = machine.options.clone();
+        make_mistake(&mut options);
+        assert_refused(fleet_member::join(machine.dir.path(), &options, Vec::new()).await, expected);
+    }
+    let elsewhere = vec![TcpListener::bind("127.0.0.1:0").await.unwrap()];
+    assert_refused(
+        fleet_member::join(machine.dir.path(), &machine.options, elsewhere).await,
+        "cannot reach this machine",
+    );
+
+    let key = MemberKey::generate().unwrap();
+    let valid = JoinRequest {
+        token: machine.options.token.clone(),
+        role: "cell".to_owned(),
+        name: "one".to_owned(),
+        member_id: derived_member_id(&key.hash()).to_string(),
+        csr_pem: key.csr_pem().unwrap(),
+        description: Some(MemberDescription { min_format: 1, max_format: u32::MAX, ..Default::default() }),
+        now_ms: Timestamp::now().as_millisecond(),
+        probe: Default::default(),
+    };
+    let newer = MemberDescription { min_format: 98, max_format: 99, ..Default::default() };
+    let mut client = EnrollmentClient::new(anonymous_channel(harness));
+    for (expected, request) in [
+        ("ahead of the manager's", JoinRequest { now_ms: valid.now_ms + 600_000, ..valid.clone() }),
+        ("formats 98 to 99", JoinRequest { description: Some(newer), ..valid.clone() }),
+        ("signing request is invalid", JoinRequest { csr_pem: "x".to_owned(), ..valid.clone() }),
+        ("role is invalid", JoinRequest { role: "manager".to_owned(), ..valid.clone() }),
+        ("too large", JoinRequest { csr_pem: "x".repeat(65 << 10), ..valid.clone() }),
+    ] {
+        let status = client.join(request).await.unwrap_err();
+        assert!(status.message().contains(expected), "{expected}: {status}");
+    }
+
+    assert_eq!(enrolled(harness).await.len(), 1);
+    assert!(Member::load(machine.dir.path(), &[]).unwrap().is_none());
+    let tokens = harness.send(&operator, "GET", TOKENS, None).await.expect_status(200).body;
+    assert_eq!(tokens["items"].as_array().unwrap().iter().filter(|token| token["used"] == true).count(), 1);
+    machine.join().await.unwrap();
+}
+
+async fn an_id_belongs_to_its_key(harness: &Harness) {
+    let (mut machine, member) = Machine::running(harness, FleetRole::Cell, "one").await;
+    let (legacy, nowhere) = (FleetMemberId::generate(), SocketAddr::from(([127, 0, 0, 1], 1)));
+    let (legacy_cell, legacy_name) = (CellId::from_uuid(*legacy.as_uuid()), "old".parse().unwrap());
+    harness.manager.state.db.upsert_cell(legacy_cell, &legacy_name, nowhere, nowhere, 1).await.unwrap();
+    let mut other = Machine::new(harness, FleetRole::Cell, "old").await;
+    assert_refused(other.join().await, "another cell is named old");
+    for id in [member.id(), legacy, harness.manager.state.config.id, FleetMemberId::generate()] {
+        other.options.id = Some(id);
+        assert_refused(other.join().await, "key does not belong");
+    }
+    // Only the manager's own process can hand out the ID of a cell that predates enrollment. From then on, the
+    // cell's key proves it.
+    other.options.id = Some(legacy);
+    let rest_token = other.options.token.clone();
+    other.options.token = harness.manager.create_enrollment_token(FleetRole::Cell, "a").await.unwrap().token;
+    assert_eq!(other.join().await.unwrap().id(), legacy);
+    other.options.token = rest_token;
+    assert_eq!(other.join().await.unwrap().id(), legacy);
+
+    for (age_days, renews) in [(44, false), (46, true)] {
+        let aged = machine.age_certificate(harness, age_days * DAY);
+        machine.heartbeat(&aged).await;
+        for member in [aged, machine.restart(harness)] {
+            assert_eq!(
+                member.link().identity.expires_at() > SystemTime::now() + 89 * DAY,
+                renews,
+                "{age_days}"
+            );
+        }
+    }
+    let expired = machine.age_certificate(harness, 91 * DAY);
+    assert!(matches!(expired.heartbeat(&machine.options.report).await, Err(MemberError::Expired)));
+    let csr_pem =
+        MemberKey::from_pem(&expired.credentials().borrow().certificate.key_pem).unwrap().csr_pem().unwrap();
+    let mut client = EnrollmentClient::new(channel(harness, &expired.link().identity));
+    client.renew(RenewRequest { csr_pem }).await.unwrap_err();
+    machine.options = Machine::new(harness, FleetRole::Cell, "one").await.options;
+    let returned = machine.join().await.unwrap();
+    assert_eq!(returned.id(), member.id());
+    machine.heartbeat(&returned).await;
+}
+
+async fn removal_waits_for_replicas_and_reaches_open_connections(harness: &Harness) {
+    let (db, operator) = (&harness.manager.state.db, harness.operator_token().await);
+    let (_busy_machine, busy) = Machine::running(harness, FleetRole::Cell, "busy").await;
+    harness.cluster(harness.organization("red").await.id, "mine").await;
+    let (empty_machine, empty) = Machine::running(harness, FleetRole::Cell, "empty").await;
+    let (gateway_machine, gateway) = Machine::running(harness, FleetRole::Gateway, "gateway").await;
+    let mut routing = RoutingClient::new(channel(harness, &gateway.link().identity));
+    routing.watch_routes(WatchRoutesRequest::default()).await.unwrap();
+
+    remove(harness, gateway.id()).await.expect_status(204);
+    remove(harness, gateway.id()).await.expect_status(404);
+    for _ in 0..2 {
+        routing.watch_routes(WatchRoutesRequest::default()).await.unwrap_err();
+    }
+    let told = async {
+        while !matches!(gateway.heartbeat(&gateway_machine.options.report).await, Err(MemberError::Removed)) {
+        }
+        gateway.removed().await;
+    };
+    tokio::time::timeout(Duration::from_secs(30), told).await.expect("the gateway learns of its removal");
+    assert_refused(gateway_machine.join().await, "was removed");
+    empty_machine.heartbeat(&empty).await;
+    assert!(empty.credentials().borrow().removed_members.contains(&gateway.id()));
+
+    let refusal = remove(harness, busy.id()).await.expect_status(409).text("detail");
+    assert!(refusal.contains("roadstead cell drain busy"), "{refusal}");
+    remove(harness, harness.manager.state.config.id).await.expect_status(409);
+    remove(harness, empty.id()).await.expect_status(204);
+    harness
+        .send(&operator, "PATCH", "/api/v1/cells/busy", Some(json!({"state": "lost"})))
+        .await
+        .expect_status(200);
+    remove(harness, busy.id()).await.expect_status(204);
+    assert_eq!(enrolled(harness).await, []);
+    let cells = db.cells().await.unwrap();
+    assert_eq!(
+        cells.iter().map(|cell| cell.clusters).collect::<Vec<_>>(),
+        [1],
+        "the lost replica stays known"
+    );
+    Machine::running(harness, FleetRole::Cell, "busy").await;
+}
+
+async fn ca_rotates_as_members_confirm(harness: &Harness) {
+    let (state, operator) = (&harness.manager.state, harness.operator_token().await);
+    let (cell_machine, cell) = Machine::running(harness, FleetRole::Cell, "one").await;
+    let (gateway_machine, gateway) = Machine::running(harness, FleetRole::Gateway, "slow").await;
+    let old = gateway.credentials().borrow().clone();
+    let status = async || harness.send(&operator, "GET", "/api/v1/fleet/ca", None).await.expect_status(200);
+    let old_hash = status().await.text("ca_hash");
+    let rotate = async || {
+        harness.send(&operator, "POST", "/api/v1/fleet/ca/rotate", Some(json!({"ca_hash": old_hash}))).await
+    };
+    // New connections in both roles must work at every moment.
+    let assert_connected = async || {
+        let client = gateway.link().identity;
+        RoutingClient::new(channel(harness, &client))
+            .watch_routes(WatchRoutesRequest::default())
+            .await
+            .unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let to_cell =
+            client.channel(&listener.local_addr().unwrap().to_string(), "cell", |endpoint| endpoint);
+        let mut incoming = Box::pin(cell.link().identity.incoming(listener, base_mtls::ClientAuth::Required));
+        let mut caller = EnrollmentClient::new(to_cell.unwrap());
+        tokio::select! {
+            biased;
+            _ = futures::StreamExt::next(&mut incoming) => {}
+            refused = caller.discover(fleet_rpc::DiscoverRequest {}) => panic!("{refused:?}"),
+        }
+    };
+    let wait_for = async |phase: &str, waiting_for: Value| {
+        let reached = async {
+            loop {
+                authority::advance_rotation(state).await.unwrap();
+                let body = status().await.body;
+                if body["phase"] == phase && body["waiting_for"] == waiting_for {
+                    break;
+                }
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), reached)
+            .await
+            .unwrap_or_else(|_| panic!("{phase} {waiting_for}"));
+    };
+
+    rotate().await.expect_status(202);
+    rotate().await.expect_status(202);
+    for phase in ["trusting", "reissuing", "idle"] {
+        wait_for(phase, json!(["cell one", "gateway slow"])).await;
+        for (machine, member) in [(&cell_machine, &cell), (&gateway_machine, &gateway)] {
+            assert_connected().await;
+            // The first heartbeat renews, and the second confirms.
+            machine.heartbeat(member).await;
+            assert_connected().await;
+            assert_eq!(status().await.text("phase"), phase);
+            machine.heartbeat(member).await;
+        }
+    }
+    wait_for("idle", json!([])).await;
+    assert_ne!(status().await.text("ca_hash"), old_hash);
+    rotate().await.expect_status(409);
+    let bundle = harness.manager.ca_bundle_pem();
+    assert_eq!(gateway_machine.restart(harness).credentials().borrow().ca_bundle_pem, bundle);
+    let outdated = TlsIdentity::new(&bundle, &old.certificate).unwrap();
+    RoutingClient::new(channel(harness, &outdated))
+        .watch_routes(WatchRoutesRequest::default())
+        .await
+        .unwrap_err();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_role_may_call_only_its_services() {
+    let dir = tempfile::tempdir().unwrap();
+    let harness = Harness::start(sqlite(&dir, "manager.db")).await;
+    let ca = harness.manager.state.authority.signing_ca();
+    let as_role =
+        |role| channel(&harness, &fleet_pki::test_identity(&ca, role, FleetMemberId::generate()).unwrap());
+    for (case, channel, routes, heartbeat) in [
+        ("anonymous", anonymous_channel(&harness), Code::Unauthenticated, Code::Unauthenticated),
+        ("manager", as_role(FleetRole::Manager), Code::PermissionDenied, Code::PermissionDenied),
+        ("cell", as_role(FleetRole::Cell), Code::PermissionDenied, Code::InvalidArgument),
+        ("provider", as_role(FleetRole::Provider), Code::PermissionDenied, Code::InvalidArgument),
+        ("gateway", as_role(FleetRole::Gateway), Code::Ok, Code::InvalidArgument),
+    ] {
+        let watch = RoutingClient::new(channel.clone()).watch_routes(WatchRoutesRequest::default()).await;
+        assert_eq!(watch.map_or_else(|status| status.code(), |_| Code::Ok), routes, "{case}");
+        let mut client = EnrollmentClient::new(channel);
+        assert_eq!(
+            client.heartbeat(HeartbeatRequest::default()).await.unwrap_err().code(),
+            heartbeat,
+            "{case}"
+        );
+        let for_another_key = RenewRequest { csr_pem: MemberKey::generate().unwrap().csr_pem().unwrap() };
+        client.renew(for_another_key).await.unwrap_err();
+    }
+    harness.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_repair_a_restored_database() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = Harness::config(sqlite(&dir, "manager.db"));
+    let harness = Harness::start_with(config.clone()).await;
+    let (stolen_machine, stolen) = Machine::running(&harness, FleetRole::Cell, "stolen").await;
+    let dump = dir.path().join("dump.db").display().to_string();
+    harness.manager.state.db.run(sql("VACUUM INTO $1").bind(dump)).await.unwrap();
+    let (machine, newer) = Machine::running(&harness, FleetRole::Cell, "newer").await;
+    remove(&harness, stolen.id()).await.expect_status(204);
+    machine.heartbeat(&newer).await;
+    harness.stop().await;
+
+    let harness = Harness::start_with(ManagerConfig { database: sqlite(&dir, "dump.db"), ..config }).await;
+    let newer = machine.restart(&harness);
+    for _ in 0..2 {
+        machine.heartbeat(&newer).await;
+        assert!(newer.link().settings.borrow().removed_members.contains(&stolen.id()));
+    }
+    let members = enrolled(&harness).await;
+    assert_eq!(
+        members.iter().map(|member| (member.id, &*member.zone)).collect::<Vec<_>>(),
+        [(newer.id(), "b")]
+    );
+    assert_eq!(harness.manager.state.db.cells().await.unwrap().len(), 1);
+    let outcome = stolen_machine.restart(&harness).heartbeat(&stolen_machine.options.report).await;
+    assert!(matches!(outcome, Err(MemberError::Removed)), "{outcome:?}");
+
+    // The format is restored in the same way.
+    let state = &harness.manager.state;
+    members::set_format(state, 99).await.unwrap();
+    let refusal = newer.heartbeat(&machine.options.report).await.unwrap_err().to_string();
+    assert!(refusal.contains("the fleet uses format 99"), "{refusal}");
+    let decisions = state.fleet_settings.update().decisions.clone();
+    state.db.run(sql("UPDATE fleet_settings SET data_format = 1")).await.unwrap();
+    settings::reload(state).await.unwrap();
+    settings::restore_decisions(state, &decisions).await.unwrap();
+    assert_eq!(state.settings().format, 99);
+    harness.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_get_settings_and_certificates_without_the_database() {
+    let dir = tempfile::tempdir().unwrap();
+    let harness = Harness::start(sqlite(&dir, "manager.db")).await;
+    let (machine, _) = Machine::running(&harness, FleetRole::Cell, "one").await;
+    let waiting = Machine::new(&harness, FleetRole::Cell, "two").await;
+    harness.manager.state.db.close().await;
+    assert_refused(waiting.join().await, "the manager's database is unreachable");
+    let member = machine.age_certificate(&harness, 80 * DAY);
+    let outcome = member.heartbeat(&machine.options.report).await.unwrap();
+    assert!(outcome.problem.unwrap().contains("database"));
+    assert!(member.link().secrets.borrow().is_some());
+    assert!(member.link().identity.expires_at() > SystemTime::now() + 89 * DAY);
+    harness.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn managers_share_one_fleet() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = Harness::config(sqlite(&dir, "manager.db"));
+    let start = async |config: ManagerConfig| {
+        let (clock, tasks) =
+            (base_clock::ManualClock::new(Timestamp::UNIX_EPOCH), base_net::tasks::TaskGroup::new());
+        let outcome = Manager::start(config, clock, &tasks).await.map(drop);
+        tasks.stop(Duration::from_secs(30)).await;
+        outcome
+    };
+    assert!(matches!(start(config.clone()).await, Err(ManagerError::NotInitialized)));
+    let first = Harness::start_with(config.clone()).await;
+    let again = crate::init_fleet(&config.database, &config.fleet_key, None).await.unwrap();
+    assert_eq!((again.created, again.ca_pem), (false, first.manager.ca_bundle_pem()));
+    let other = || Harness::config(config.database.clone());
+    let wrong_key = ManagerConfig { fleet_key: FleetKey::generate(), ..other() };
+    assert!(matches!(start(wrong_key).await, Err(ManagerError::WrongFleetKey)));
+    let namesake = ManagerConfig { name: config.name.clone(), ..other() };
+    assert!(matches!(start(namesake).await, Err(ManagerError::ManagerName { .. })));
+
+    let (machine, member) = Machine::running(&first, FleetRole::Gateway, "gateway").await;
+    let mut second_config = other();
+    second_config.clusters.default_replicas = Some(5);
+    let second = Harness::start_with(second_config).await;
+    let learned = async {
+        while member.link().settings.borrow().managers.len() < 2 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            machine.heartbeat(&member).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), learned)
+        .await
+        .expect("the change feed delivers the settings");
+    assert_eq!(member.link().settings.borrow().clusters.default_replicas, Some(5));
+    first.stop().await;
+    machine.heartbeat(&member).await;
+    remove(&second, config.id).await.expect_status(409);
+    second.advance(90);
+    remove(&second, config.id).await.expect_status(204);
+    assert!(matches!(start(config.clone()).await, Err(ManagerError::Removed)));
+
+    let (email, password) =
+        (super::OPERATOR.parse().unwrap(), fleet_model::SecretString::new(super::PASSWORD));
+    for _ in 0..2 {
+        let token = crate::create_first_operator(&config.database, &email, &password).await.unwrap();
+        assert!(second.manager.accepts(&token).await.unwrap());
+    }
+    second.stop().await;
+}
