@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,9 @@ use cloud_controllers::{
     CloudControllerHandle, CloudLedger, CloudStatus, DeletedResource, DesiredCloudState, JoinTokens,
     LedgerEntry, LedgerError, ProviderRegistry,
 };
-use cloud_interface::{ClientToken, JoinParameters, ProviderDescription, RemoteProvider, WithoutNewMachines};
+use cloud_interface::{ClientToken, JoinParameters, ProviderDescription, RemoteProvider, SharedCloud, WithoutNewMachines};
+use fleet_member::FleetLink;
+use fleet_model::fleet::{EnrolledProvider, FleetRole};
 use fleet_rpc::{
     CloudReport, CloudResource, DrainClusterResponse, LoadBalancerReport, MachineReport, NodePoolReport,
     ProviderReport,
@@ -42,7 +45,10 @@ const COLLECTION: &str = "_cloud";
 const ENTRY_PREFIX: &str = "entry/";
 /// Key prefix of the receipt lines, which sort oldest first.
 const DELETED_PREFIX: &str = "gone/";
+/// Exists while the cluster is drained. Its value is the generation at which the cluster was deleted, or `true` if
+/// the cluster cannot be recovered.
 const DRAINING_KEY: &str = "draining";
+const RECOVERED_KEY: &str = "recovered";
 
 /// Maximum number of receipt lines stored per cluster. A pool that was resized daily for years produces more,
 /// but a receipt documents the resources that existed at the end, and the newest lines cover those.
@@ -62,6 +68,9 @@ const DESCRIBE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Time that a drain request waits for the controllers before it reports that resources remain.
 const DRAIN_WAIT: Duration = Duration::from_secs(3);
+
+/// Delay before another attempt to end the drain of a recovered cluster.
+const END_DRAIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Quota granted to a draining cluster above its current usage when a ledger write is rejected. It is small
 /// because the cluster's controllers can use it too.
@@ -135,70 +144,135 @@ impl ProviderConfig {
 
 /// The cell's cloud providers and their last known descriptions.
 pub(crate) struct CloudProviders {
-    providers: ProviderRegistry,
+    configured: Vec<ProviderConfig>,
+    link: FleetLink,
+    /// The configured providers, followed by the enrolled ones.
+    providers: watch::Sender<Vec<Arc<ConnectedProvider>>>,
     /// The organizations that may create machines, for each provider that restricts them.
     machine_allow_lists: HashMap<String, Vec<Slug>>,
-    /// For each provider: its name, its last known description, and the last error (empty while it is
-    /// healthy).
-    statuses: Mutex<Vec<(String, Option<ProviderDescription>, String)>>,
+}
+
+/// A provider's name and address, and the name that its certificate must have.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct ProviderEndpoint {
+    name: String,
+    address: SocketAddr,
+    server_name: String,
+}
+
+struct ConnectedProvider {
+    endpoint: ProviderEndpoint,
+    client: SharedCloud,
+    /// The last known description, and the last error (empty while the provider is healthy).
+    status: Mutex<(Option<ProviderDescription>, String)>,
+}
+
+/// Merges both lists. A configured provider keeps its position and address. If a provider with its name has
+/// enrolled, only that member's certificate is accepted.
+fn provider_endpoints(configured: &[ProviderConfig], enrolled: &[EnrolledProvider]) -> Vec<ProviderEndpoint> {
+    let mut endpoints: Vec<ProviderEndpoint> = configured
+        .iter()
+        .map(|provider| ProviderEndpoint {
+            name: provider.name.clone(),
+            address: provider.address,
+            server_name: cloud_interface::TLS_NAME.to_owned(),
+        })
+        .collect();
+    for provider in enrolled {
+        let (name, server_name) =
+            (provider.name.to_string(), fleet_pki::server_name(FleetRole::Provider, provider.id));
+        match endpoints.iter_mut().find(|endpoint| endpoint.name == name) {
+            Some(endpoint) => endpoint.server_name = server_name,
+            None => endpoints.push(ProviderEndpoint { name, address: provider.address, server_name }),
+        }
+    }
+    endpoints
 }
 
 impl CloudProviders {
-    pub(crate) fn new(config: &CellConfig) -> Result<CloudProviders, tonic::transport::Error> {
-        let mut providers = Vec::new();
-        for provider in &config.providers {
-            let remote = RemoteProvider::new(provider.address, &config.ca_pem, &config.identity())?;
-            providers.push((provider.name.clone(), Arc::new(remote) as _));
-        }
-        let statuses =
-            config.providers.iter().map(|one| (one.name.clone(), None, "not contacted yet".to_owned()));
+    pub(crate) fn new(config: &CellConfig, link: FleetLink) -> CloudProviders {
         let machine_allow_lists = config
             .providers
             .iter()
             .filter_map(|provider| Some((provider.name.clone(), provider.machines_only_for.clone()?)))
             .collect();
-        Ok(CloudProviders {
-            statuses: Mutex::new(statuses.collect()),
-            providers: ProviderRegistry(providers),
-            machine_allow_lists,
-        })
+        let providers = watch::Sender::new(Vec::new());
+        let clouds = CloudProviders { configured: config.providers.clone(), link, providers, machine_allow_lists };
+        clouds.apply_settings();
+        clouds
+    }
+
+    /// Adds and removes providers as they join and leave the fleet.
+    pub(crate) async fn follow_settings(self: Arc<CloudProviders>) {
+        let mut settings = self.link.settings.clone();
+        while settings.changed().await.is_ok() {
+            self.apply_settings();
+        }
+    }
+
+    fn apply_settings(&self) {
+        let desired = provider_endpoints(&self.configured, &self.link.settings.borrow().providers);
+        self.providers.send_if_modified(|providers| {
+            if providers.iter().map(|provider| &provider.endpoint).eq(&desired) {
+                return false;
+            }
+            let keep_or_connect = |endpoint: ProviderEndpoint| {
+                let existing = providers.iter().find(|provider| provider.endpoint == endpoint);
+                existing.cloned().or_else(|| self.connect(endpoint))
+            };
+            *providers = desired.into_iter().filter_map(keep_or_connect).collect();
+            true
+        });
+    }
+
+    fn connect(&self, endpoint: ProviderEndpoint) -> Option<Arc<ConnectedProvider>> {
+        let client = RemoteProvider::new(endpoint.address, &endpoint.server_name, &self.link.identity)
+            .inspect_err(|error| {
+                let error = base_error::chain(error);
+                tracing::error!(provider = endpoint.name, %error, "failed to add cloud provider");
+            })
+            .ok()?;
+        let status = Mutex::new((None, "not contacted yet".to_owned()));
+        Some(Arc::new(ConnectedProvider { endpoint, client: Arc::new(client), status }))
     }
 
     /// Returns the providers as the clusters of `organization` may use them.
     fn providers_for(&self, organization: &Slug) -> ProviderRegistry {
-        let mut providers = self.providers.clone();
-        for (name, provider) in &mut providers.0 {
-            if self.machine_allow_lists.get(name).is_some_and(|allowed| !allowed.contains(organization)) {
-                *provider = Arc::new(WithoutNewMachines(provider.clone()));
+        let entry = |provider: &Arc<ConnectedProvider>| {
+            let (name, mut client) = (provider.endpoint.name.clone(), provider.client.clone());
+            if self.machine_allow_lists.get(&name).is_some_and(|allowed| !allowed.contains(organization)) {
+                client = Arc::new(WithoutNewMachines(client));
             }
-        }
-        providers
+            (name, client)
+        };
+        ProviderRegistry(self.providers.borrow().iter().map(entry).collect())
     }
 
-    /// Periodically refreshes the providers' descriptions and health. Never returns.
+    /// Refreshes the providers' descriptions and health, periodically and when providers change. Never returns.
     pub(crate) async fn refresh_descriptions(self: Arc<CloudProviders>) {
-        if self.providers.0.is_empty() {
-            return;
-        }
+        let mut changes = self.providers.subscribe();
         loop {
+            let providers = changes.borrow_and_update().clone();
             let mut all_healthy = true;
-            for (index, (_, provider)) in self.providers.0.iter().enumerate() {
-                let response = provider.describe().await;
+            for provider in providers {
+                let response = provider.client.describe().await;
                 all_healthy &= response.is_ok();
-                if let Some((_, description, problem)) = self.statuses.lock().get_mut(index) {
-                    match response {
-                        Ok(latest) => (*description, *problem) = (Some(latest), String::new()),
-                        Err(error) => *problem = error.to_string(),
-                    }
+                let mut status = provider.status.lock();
+                match response {
+                    Ok(latest) => *status = (Some(latest), String::new()),
+                    Err(error) => status.1 = error.to_string(),
                 }
             }
-            tokio::time::sleep(if all_healthy { DESCRIBE_INTERVAL } else { DESCRIBE_RETRY_INTERVAL }).await;
+            let interval = if all_healthy { DESCRIBE_INTERVAL } else { DESCRIBE_RETRY_INTERVAL };
+            let _ = tokio::time::timeout(interval, changes.changed()).await;
         }
     }
 
     pub(crate) fn report(&self) -> Vec<ProviderReport> {
-        let statuses = self.statuses.lock();
-        let reports = statuses.iter().map(|(name, description, problem)| {
+        let providers = self.providers.borrow();
+        let reports = providers.iter().map(|provider| {
+            let (name, status) = (&provider.endpoint.name, provider.status.lock());
+            let (description, problem) = &*status;
             let machine_types = description.iter().flat_map(|entry| &entry.machine_types);
             ProviderReport {
                 name: name.clone(),
@@ -225,6 +299,8 @@ impl CloudProviders {
 pub(crate) struct CloudControllerState {
     clouds: Arc<CloudProviders>,
     desired: watch::Sender<DesiredCloudState>,
+    /// The generation of the assignment, or 0 while it is hibernated. A deleted cluster is always hibernated.
+    awake_generation: watch::Sender<i64>,
     control: CloudControllerHandle,
 }
 
@@ -233,6 +309,7 @@ impl CloudControllerState {
         CloudControllerState {
             clouds,
             desired: watch::Sender::new(desired_state(assignment)),
+            awake_generation: watch::Sender::new(awake_generation(assignment)),
             control: CloudControllerHandle::default(),
         }
     }
@@ -245,10 +322,29 @@ impl CloudControllerState {
             *current = desired;
             changed
         });
+        self.awake_generation.send_replace(awake_generation(assignment));
     }
 
-    /// Runs the cloud controllers for one leader term.
+    /// Runs the cloud controllers for one leader term. They restart whenever the cell's providers change.
     pub(crate) async fn run_for_term(
+        hosted: Arc<HostedCluster>,
+        clock: SharedClock,
+        term: Term,
+        stop: CancellationToken,
+    ) {
+        while !stop.is_cancelled() {
+            let mut providers = hosted.cloud_state().clouds.providers.subscribe();
+            let restart = stop.child_token();
+            let mut controllers = pin!(Self::run_controllers(hosted.clone(), clock.clone(), term, restart.clone()));
+            tokio::select! {
+                () = &mut controllers => return,
+                Ok(()) = providers.changed() => restart.cancel(),
+            }
+            controllers.await;
+        }
+    }
+
+    async fn run_controllers(
         hosted: Arc<HostedCluster>,
         clock: SharedClock,
         term: Term,
@@ -261,18 +357,45 @@ impl CloudControllerState {
         };
         let service_controller = UserInfo::service_account("kube-system", "service-controller");
         let cloud_state = hosted.cloud_state();
+        let ledger = Arc::new(RaftLedger { group: hosted.group().clone(), clock: clock.clone(), term });
         let config = cloud_controllers::CloudControllerConfig {
             cluster: hosted.id(),
             api: hosted.plane().client(cloud_user, Some(term)),
             service_api: hosted.plane().client(service_controller, Some(term)),
-            ledger: Arc::new(RaftLedger { group: hosted.group().clone(), clock: clock.clone(), term }),
+            ledger: ledger.clone(),
             providers: cloud_state.clouds.providers_for(&hosted.assignment().organization),
             join_tokens: Arc::new(JoinTokenIssuer { hosted: hosted.clone(), clock: clock.clone() }),
             desired: cloud_state.desired.subscribe(),
             clock,
             control: cloud_state.control.clone(),
+            recovered_at: recovery_time(hosted.group()),
         };
-        cloud_controllers::run(config, stop).await;
+        tokio::select! {
+            () = cloud_controllers::run(config, stop) => {}
+            () = cloud_state.resume_when_recovered(&ledger) => {}
+        }
+    }
+
+    /// Ends the drain once an assignment shows that the cluster was recovered. The controllers then create its
+    /// machines and load balancers again. Never returns.
+    async fn resume_when_recovered(&self, ledger: &RaftLedger) {
+        let mut generations = self.awake_generation.subscribe();
+        loop {
+            let generation = *generations.borrow_and_update();
+            match ledger.end_drain_before(generation).await {
+                Ok(true) => self.control.drain(),
+                Ok(false) => {}
+                Err(error) => {
+                    tracing::info!(error = %base_error::chain(&error), "failed to end the drain; will retry");
+                    tokio::time::sleep(END_DRAIN_RETRY_INTERVAL).await;
+                    // The write may have been applied although it reported an error.
+                    self.control.drain();
+                    continue;
+                }
+            }
+            // This cannot fail, because `self` holds the sender.
+            let _ = generations.changed().await;
+        }
     }
 
     /// Returns true if the cluster has cloud resources to manage. Machines and load balancers can change
@@ -306,18 +429,16 @@ impl CloudControllerState {
     }
 
     /// Starts deleting the cluster's cloud resources, or reports the progress. Only the leader of `term` may
-    /// call this.
+    /// call this. `generation` is that of `DrainClusterRequest`.
     pub(crate) async fn drain(
         &self,
         group: &RaftGroup,
         clock: &SharedClock,
         term: Term,
+        generation: i64,
     ) -> Result<DrainClusterResponse, LedgerError> {
         let ledger = RaftLedger { group: group.clone(), clock: clock.clone(), term };
-        let (_, draining) = ledger.load().await?;
-        if !draining {
-            ledger.write(vec![put_op(StoreKey::new(COLLECTION, DRAINING_KEY), b"true")]).await?;
-        }
+        ledger.start_drain(generation).await?;
         self.control.drain();
         let mut status = self.control.status();
         let drained = |status: &CloudStatus| status.draining && status.remaining == 0;
@@ -338,8 +459,21 @@ impl CloudControllerState {
     }
 }
 
+/// Returns the key that holds the time, in RFC 3339, at which the cluster was last recovered from its backup.
+pub(crate) fn recovery_time_key() -> StoreKey {
+    StoreKey::new(COLLECTION, RECOVERED_KEY)
+}
+
+fn recovery_time(group: &RaftGroup) -> Option<base_clock::Timestamp> {
+    str::from_utf8(&group.space().get(&recovery_time_key())?.value.body).ok()?.parse().ok()
+}
+
 fn desired_state(assignment: &ClusterAssignment) -> DesiredCloudState {
     DesiredCloudState { provider: assignment.provider.clone(), pools: assignment.node_pools.clone() }
+}
+
+fn awake_generation(assignment: &ClusterAssignment) -> i64 {
+    if assignment.hibernated.is_some() { 0 } else { assignment.generation }
 }
 
 fn pool_report(status: &cloud_controllers::PoolStatus) -> NodePoolReport {
@@ -394,6 +528,39 @@ fn encode(value: &impl Serialize) -> Result<Vec<u8>, LedgerError> {
 }
 
 impl RaftLedger {
+    /// Returns the generation of the drain mark, which is `i64::MAX` for a permanent one, and the precondition that
+    /// the mark is unchanged.
+    fn drain_mark(&self) -> (Option<i64>, KeyPrecondition) {
+        match self.group.space().get(&StoreKey::new(COLLECTION, DRAINING_KEY)) {
+            Some(mark) => {
+                (Some(serde_json::from_slice(&mark.value.body).unwrap_or(i64::MAX)), KeyPrecondition::At(mark.modified))
+            }
+            None => (None, KeyPrecondition::Absent),
+        }
+    }
+
+    /// Marks the cluster as draining at `generation`, or for good if that is 0. A mark is never lowered.
+    async fn start_drain(&self, generation: i64) -> Result<(), LedgerError> {
+        let (desired, body) = match generation {
+            0 => (i64::MAX, "true".to_owned()),
+            _ => (generation, generation.to_string()),
+        };
+        if self.drain_mark().0.is_some_and(|marked| marked >= desired) {
+            return Ok(());
+        }
+        self.write(vec![put_op(StoreKey::new(COLLECTION, DRAINING_KEY), body.as_bytes())]).await
+    }
+
+    /// Deletes the drain mark if it is older than `generation`. Returns true if it did.
+    async fn end_drain_before(&self, generation: i64) -> Result<bool, LedgerError> {
+        let (marked, expect) = self.drain_mark();
+        if marked.is_none_or(|marked| marked >= generation) {
+            return Ok(false);
+        }
+        self.write(vec![WriteOp::Delete { key: StoreKey::new(COLLECTION, DRAINING_KEY), expect }]).await?;
+        Ok(true)
+    }
+
     async fn write(&self, ops: Vec<WriteOp>) -> Result<(), LedgerError> {
         self.commit(ops).await.map_err(|error| LedgerError(base_error::chain(&error).to_string()))
     }
@@ -491,9 +658,11 @@ impl JoinTokens for JoinTokenIssuer {
                 .await
                 .map_err(|status| format!("failed to create join token: {}", status.message()))?;
         let assignment = self.hosted.assignment();
+        let address = self.hosted.domain.address(assignment.cluster);
         Ok(JoinParameters {
             servers: assignment.gateway_addresses,
-            tls_server_name: assignment.server_name,
+            dns_port: address.as_ref().map(|address| address.port()),
+            tls_server_name: address.map_or(assignment.server_name, |address| address.host().to_owned()),
             token: created.token,
             ca_cert_hashes: vec![created.ca_cert_hash],
             ..JoinParameters::default()
@@ -549,6 +718,45 @@ mod tests {
                 "{texts:?}"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn only_a_newer_assignment_ends_a_drain() {
+        let group = RaftGroup::in_memory(KeySpaceLimits::default());
+        let ledger = RaftLedger { term: group.leader_term().unwrap(), group, clock: SystemClock::shared() };
+        for (case, drains, generation, stays_drained) in [
+            ("a leader that missed the deletion", &[5][..], 4, true),
+            ("a hibernated assignment", &[], 0, true),
+            ("recovered", &[], 6, false),
+            ("deleted again, with a late first request", &[7, 5], 6, true),
+            ("purged", &[0, 8], 9, true),
+        ] {
+            for drain in drains {
+                ledger.start_drain(*drain).await.unwrap();
+            }
+            assert_eq!(ledger.end_drain_before(generation).await.unwrap(), !stays_drained, "{case}");
+            assert_eq!(ledger.load().await.unwrap().1, stays_drained, "{case}");
+        }
+    }
+
+    #[test]
+    fn enrolled_providers_follow_configured_ones_and_pin_their_certificates() {
+        let configured = ["local=127.0.0.1:1", "manual=127.0.0.1:2"].map(|text| text.parse().unwrap());
+        let enrolled = [("aws", 3), ("local", 4)].map(|(name, port)| EnrolledProvider {
+            id: base_ids::FleetMemberId::generate(),
+            name: name.parse().unwrap(),
+            address: ([127, 0, 0, 1], port).into(),
+        });
+        let actual: Vec<String> = provider_endpoints(&configured, &enrolled)
+            .iter()
+            .map(|endpoint| format!("{} {} {}", endpoint.name, endpoint.address.port(), endpoint.server_name))
+            .collect();
+        let expected = [
+            format!("local 1 {}.cloud.roadstead", enrolled[1].id),
+            "manual 2 cloud".to_owned(),
+            format!("aws 3 {}.cloud.roadstead", enrolled[0].id),
+        ];
+        assert_eq!(actual, expected);
     }
 
     #[tokio::test]

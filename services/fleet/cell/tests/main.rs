@@ -1,24 +1,35 @@
-//! Tests the authentication and authorization of a cell's peer service.
+//! Tests the authentication and authorization of a cell's gRPC services.
+
+mod api_port;
+
+mod backup;
 
 use std::time::Duration;
 
 use base_clock::SystemClock;
-use base_ids::{CellId, ClusterId};
-use base_net::pki::{Ca, CertificateAndKey, CertificateProfile, YEAR};
+use base_ids::{CellId, ClusterId, FleetMemberId};
+use base_mtls::TlsIdentity;
+use base_net::pki::Ca;
 use base_net::tasks::TaskGroup;
-use fleet_cell::{Cell, CellConfig, certificate_name};
+use fleet_cell::{Cell, CellConfig};
+use fleet_member::FleetLink;
+use fleet_model::fleet::{EnrolledProvider, FleetRole, FleetSettings};
+use fleet_pki::MemberSubject;
+use fleet_rpc::cell_client::CellClient;
 use fleet_rpc::peer_client::PeerClient;
 use fleet_rpc::relay_chunk::Message;
 use fleet_rpc::{Hello, PeerCall, PeerFrame, RelayChunk, RelayOpen};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic::transport::Channel;
 
 struct TestCell {
     ca: Ca,
     cell: Cell,
     id: CellId,
+    identity: TlsIdentity,
+    settings: watch::Sender<FleetSettings>,
     tasks: TaskGroup,
     _dir: tempfile::TempDir,
 }
@@ -27,56 +38,49 @@ async fn start_cell() -> TestCell {
     base_net::tls::install_crypto_provider();
     let ca = Ca::generate("fleet").unwrap();
     let (id, dir, tasks) = (CellId::generate(), tempfile::tempdir().unwrap(), TaskGroup::new());
-    let identity = identity(&ca, "cell", &[&certificate_name(id)]);
+    let (identity, settings) = (identity(&ca, FleetRole::Cell, id), watch::Sender::default());
+    let mut link = FleetLink::fixed(identity.clone(), FleetSettings::default());
+    link.settings = settings.subscribe();
+    let config = cell_config(id, dir.path());
+    let cell = Cell::start(config, link, SystemClock::shared(), &tasks).await.unwrap();
+    TestCell { ca, cell, id, identity, settings, tasks, _dir: dir }
+}
+
+fn cell_config(id: CellId, data_dir: &std::path::Path) -> CellConfig {
     let any_port = "127.0.0.1:0".parse().unwrap();
-    let config = CellConfig {
+    CellConfig {
         id,
-        data_dir: dir.path().to_owned(),
+        data_dir: data_dir.to_owned(),
         rpc_listen: any_port,
         api_listen: any_port,
         any_port_if_taken: true,
+        max_connections: None,
+        memory_limit_bytes: None,
         egress: Default::default(),
         key_encryption_key: None,
         kms_plugin: None,
         backup: None,
         activity: Default::default(),
-        ca_pem: ca.cert_pem().to_owned(),
-        cert_pem: identity.cert_pem,
-        key_pem: identity.key_pem,
         providers: Vec::new(),
-    };
-    let cell = Cell::start(config, SystemClock::shared(), &tasks).await.unwrap();
-    TestCell { ca, cell, id, tasks, _dir: dir }
+    }
 }
 
-fn identity(ca: &Ca, name: &str, extra_names: &[&str]) -> CertificateAndKey {
-    let names = [name, "localhost"].into_iter().chain(extra_names.iter().copied());
-    ca.issue(&CertificateProfile {
-        common_name: name.to_owned(),
-        dns_names: names.map(str::to_owned).collect(),
-        server: true,
-        client: true,
-        lifetime: YEAR,
-        ..CertificateProfile::default()
-    })
-    .unwrap()
+fn member_id(cell: CellId) -> FleetMemberId {
+    FleetMemberId::from_uuid(*cell.as_uuid())
+}
+
+fn identity(ca: &Ca, role: FleetRole, id: CellId) -> TlsIdentity {
+    fleet_pki::test_identity(ca, role, member_id(id)).unwrap()
 }
 
 impl TestCell {
-    async fn client(
-        &self,
-        credentials: &CertificateAndKey,
-    ) -> Result<PeerClient<Channel>, tonic::transport::Error> {
-        let tls = ClientTlsConfig::new()
-            .ca_certificate(Certificate::from_pem(self.ca.cert_pem()))
-            .identity(Identity::from_pem(&credentials.cert_pem, &credentials.key_pem))
-            .domain_name(certificate_name(self.id));
-        let channel = Endpoint::from_shared(format!("https://{}", self.cell.rpc_address))?
-            .connect_timeout(Duration::from_secs(5))
-            .tls_config(tls)?
-            .connect()
-            .await?;
-        Ok(PeerClient::new(channel))
+    fn channel(&self, identity: &TlsIdentity) -> Channel {
+        let server_name = fleet_pki::server_name(FleetRole::Cell, member_id(self.id));
+        identity.channel(&self.cell.rpc_address.to_string(), &server_name, |endpoint| endpoint).unwrap()
+    }
+
+    fn client(&self, role: FleetRole, id: CellId) -> PeerClient<Channel> {
+        PeerClient::new(self.channel(&identity(&self.ca, role, id)))
     }
 
     async fn stop(self) {
@@ -103,36 +107,16 @@ async fn first_response(client: &mut PeerClient<Channel>, first: PeerFrame) -> R
 async fn peer_certificate_must_match_announced_cell_id() {
     let fixture = start_cell().await;
     let (other, third) = (CellId::generate(), CellId::generate());
-    let name = certificate_name(other);
     let rows = [
-        ("its own certificate", identity(&fixture.ca, "cell", &[&name]), other.to_string(), None),
-        (
-            "another cell's",
-            identity(&fixture.ca, "cell", &[&name]),
-            third.to_string(),
-            Some(Code::PermissionDenied),
-        ),
-        (
-            "a gateway's",
-            identity(&fixture.ca, "gateway", &[]),
-            other.to_string(),
-            Some(Code::PermissionDenied),
-        ),
-        (
-            "a manager's",
-            identity(&fixture.ca, "manager", &[]),
-            other.to_string(),
-            Some(Code::PermissionDenied),
-        ),
-        (
-            "no id",
-            identity(&fixture.ca, "cell", &[&name]),
-            "../../etc".to_owned(),
-            Some(Code::InvalidArgument),
-        ),
+        ("its own certificate", FleetRole::Cell, other.to_string(), None),
+        ("another cell's", FleetRole::Cell, third.to_string(), Some(Code::PermissionDenied)),
+        ("a provider's", FleetRole::Provider, other.to_string(), Some(Code::PermissionDenied)),
+        ("a gateway's", FleetRole::Gateway, other.to_string(), Some(Code::PermissionDenied)),
+        ("a manager's", FleetRole::Manager, other.to_string(), Some(Code::PermissionDenied)),
+        ("no id", FleetRole::Cell, "../../etc".to_owned(), Some(Code::InvalidArgument)),
     ];
-    for (case, credentials, claimed_id, refused) in rows {
-        let mut client = fixture.client(&credentials).await.unwrap();
+    for (case, role, claimed_id, refused) in rows {
+        let mut client = fixture.client(role, other);
         let response = first_response(&mut client, hello(&claimed_id)).await;
         match refused {
             Some(code) => assert_eq!(response.err(), Some(code), "{case}"),
@@ -143,16 +127,59 @@ async fn peer_certificate_must_match_announced_cell_id() {
             }
         }
     }
-    let mut client = fixture.client(&identity(&fixture.ca, "cell", &[&name])).await.unwrap();
+    let mut client = fixture.client(FleetRole::Cell, other);
     assert_eq!(first_response(&mut client, PeerFrame::default()).await.err(), Some(Code::InvalidArgument));
     // A certificate from another CA fails the handshake.
     let foreign_ca = Ca::generate("another fleet").unwrap();
-    let credentials = identity(&foreign_ca, "cell", &[&name]);
-    let refused = match fixture.client(&credentials).await {
-        Err(_) => true,
-        Ok(mut client) => first_response(&mut client, hello(&other.to_string())).await.is_err(),
+    let subject = MemberSubject {
+        id: member_id(other),
+        role: FleetRole::Cell,
+        name: "a".parse().unwrap(),
+        zone: "a".into(),
     };
-    assert!(refused);
+    let foreign = TlsIdentity::new(fixture.ca.cert_pem(), &foreign_ca.issue(&subject.profile()).unwrap());
+    let mut client = PeerClient::new(fixture.channel(&foreign.unwrap()));
+    assert!(first_response(&mut client, hello(&other.to_string())).await.is_err());
+    fixture.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_current_managers_may_manage_a_cell() {
+    let fixture = start_cell().await;
+    let caller = CellId::generate();
+    let client = |role| CellClient::new(fixture.channel(&identity(&fixture.ca, role, caller)));
+    for role in [FleetRole::Cell, FleetRole::Gateway, FleetRole::Provider] {
+        let status = client(role).report(fleet_rpc::ReportRequest::default()).await.unwrap_err();
+        assert_eq!(status.code(), Code::PermissionDenied, "{role}");
+    }
+    let mut connected = client(FleetRole::Manager);
+    connected.report(fleet_rpc::ReportRequest::default()).await.unwrap();
+    fixture.identity.set_removed_members([member_id(caller)].into());
+    for mut removed in [connected, client(FleetRole::Manager)] {
+        removed.report(fleet_rpc::ReportRequest::default()).await.unwrap_err();
+    }
+    fixture.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn running_cell_follows_enrolled_providers() {
+    let fixture = start_cell().await;
+    let mut manager =
+        CellClient::new(fixture.channel(&identity(&fixture.ca, FleetRole::Manager, CellId::generate())));
+    let address = "127.0.0.1:1".parse().unwrap();
+    let provider = EnrolledProvider { id: FleetMemberId::generate(), name: "aws".parse().unwrap(), address };
+    for (providers, expected) in [(vec![provider], vec!["aws"]), (Vec::new(), Vec::new())] {
+        fixture.settings.send_modify(|settings| settings.providers = providers);
+        let reported = async {
+            loop {
+                let report = manager.report(fleet_rpc::ReportRequest::default()).await.unwrap().into_inner();
+                if report.providers.iter().map(|provider| &provider.name).eq(&expected) {
+                    break;
+                }
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), reported).await.expect("the cell reports the change");
+    }
     fixture.stop().await;
 }
 
@@ -160,8 +187,7 @@ async fn peer_certificate_must_match_announced_cell_id() {
 async fn cell_without_replica_cannot_access_cluster() {
     let fixture = start_cell().await;
     let other = CellId::generate();
-    let credentials = identity(&fixture.ca, "cell", &[&certificate_name(other)]);
-    let mut client = fixture.client(&credentials).await.unwrap();
+    let mut client = fixture.client(FleetRole::Cell, other);
     let (frames, outbound) = mpsc::channel(4);
     frames.send(hello(&other.to_string())).await.unwrap();
     let mut inbound = client.exchange(ReceiverStream::new(outbound)).await.unwrap().into_inner();

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use base_ids::{CellId, ClusterId};
+use base_ids::{CellId, ClusterId, FleetMemberId};
 use bytes::Bytes;
+use fleet_model::fleet::FleetRole;
 use fleet_rpc::peer_client::PeerClient;
 use fleet_rpc::{PeerCall, PeerFrame};
 use parking_lot::{Mutex, RwLock};
@@ -16,13 +17,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use super::{
     HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_BATCH_BYTES, MAX_BATCH_CALLS, MAX_FRAME_BYTES, PeerNetwork,
     root_cause,
 };
 
+/// Time limit for the TCP connection and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to reach an unavailable cell. It is short because a Raft group may need that cell
 /// for its quorum.
@@ -150,6 +152,7 @@ pub(super) async fn run(link: Arc<PeerLink>, peers: Arc<PeerNetwork>) {
     let mut last_reason = String::new();
     loop {
         let at = *address.borrow_and_update();
+        let started = Instant::now();
         let ended = match run_session(&link, &peers, at).await {
             Ok(never) => match never {},
             Err(reason) => reason,
@@ -159,6 +162,11 @@ pub(super) async fn run(link: Arc<PeerLink>, peers: Arc<PeerNetwork>) {
         if last_reason != ended {
             tracing::info!(cell = %link.cell, %at, reason = %ended, "failed to connect to peer cell");
             last_reason = ended;
+        }
+        // A connection also ends when its certificate expires or its CA is retired. Reconnecting at once keeps
+        // that gap to a few milliseconds.
+        if started.elapsed() > CONNECT_TIMEOUT {
+            continue;
         }
         let address_changed = address.changed();
         // Retry after the delay or as soon as the address changes. The sender outlives this loop.
@@ -174,25 +182,22 @@ async fn run_session(
     peers: &Arc<PeerNetwork>,
     at: SocketAddr,
 ) -> Result<Never, String> {
-    let endpoint = Endpoint::from_shared(format!("https://{at}")).map_err(|error| root_cause(&error))?;
-    let channel = endpoint
-        .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
-        .tls_config(peers.client_tls_config(link.cell))
-        .map_err(|error| root_cause(&error))?
-        .connect()
-        .await
-        .map_err(|error| root_cause(&error))?;
+    let server_name = fleet_pki::server_name(FleetRole::Cell, FleetMemberId::from_uuid(*link.cell.as_uuid()));
+    let channel = peers.fleet.identity.channel(&at.to_string(), &server_name, |endpoint| {
+        endpoint
+            .connect_timeout(CONNECT_TIMEOUT)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .http2_keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE)
+    });
+    let channel = channel.map_err(|error| root_cause(&error))?;
     let mut client = PeerClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES);
     let (frames, outbound) = mpsc::channel(FRAME_QUEUE_CAPACITY);
     let hello_frame = PeerFrame { hello: Some(peers.hello()), ..PeerFrame::default() };
     frames.try_send(hello_frame).map_err(|_| "failed to queue the first frame".to_owned())?;
     let opening = client.exchange(ReceiverStream::new(outbound));
-    let opened = tokio::time::timeout(HEARTBEAT_TIMEOUT * 2, opening)
+    let opened = tokio::time::timeout(CONNECT_TIMEOUT + HEARTBEAT_TIMEOUT * 2, opening)
         .await
         .map_err(|_| "timed out opening the stream")?;
     let mut inbound = opened.map_err(|status| root_cause(&status))?.into_inner();
@@ -225,6 +230,7 @@ async fn send_frames(
     let mut heartbeat_ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
     heartbeat_ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut beat = 0;
+    let mut announced_address = None;
     let mut announced = HashMap::new();
     let mut tunnel_changes = peers.local_tunnel_changes.subscribe();
     tunnel_changes.mark_changed();
@@ -238,6 +244,11 @@ async fn send_frames(
             _ = heartbeat_ticks.tick() => {
                 beat += 1;
                 frame.beat = beat;
+                // A starting cell learns its address from the manager, possibly after it has connected.
+                let address = peers.local_address();
+                if std::mem::replace(&mut announced_address, address) != address {
+                    frame.hello = Some(peers.hello());
+                }
             }
             changed = tunnel_changes.changed() => {
                 if changed.is_err() {
@@ -308,26 +319,13 @@ async fn heartbeat_timeout(last_received: &Mutex<Instant>) {
 
 #[cfg(test)]
 mod tests {
-    use base_net::pki::CertificateAndKey;
-    use base_net::tasks::TaskGroup;
+    use tonic::transport::Endpoint;
 
     use super::*;
 
     /// Returns a link whose connection accepts frames only as fast as the test reads them.
     fn connected() -> (Arc<PeerLink>, mpsc::Receiver<PeerFrame>) {
-        let peers = PeerNetwork {
-            local_cell: CellId::generate(),
-            boot_id: 1,
-            address: Default::default(),
-            ca_pem: String::new(),
-            identity: CertificateAndKey { cert_pem: String::new(), key_pem: String::new() },
-            links: RwLock::default(),
-            local_tunnels: Mutex::default(),
-            local_tunnel_changes: watch::Sender::new(0),
-            remote_tunnels: RwLock::default(),
-            next_exchange: AtomicU64::new(0),
-            tasks: TaskGroup::new(),
-        };
+        let peers = crate::peers::tests::peers();
         let link = Arc::new(PeerLink::new(CellId::generate(), ([127, 0, 0, 1], 1).into()));
         let ((calls, queue), (frames, outbound)) =
             (mpsc::channel(CALL_QUEUE_CAPACITY), mpsc::channel(FRAME_QUEUE_CAPACITY));

@@ -6,7 +6,7 @@
 //! whose tunnel ends at another cell use the same connection ([`relay`]). Start reading at [`PeerNetwork`].
 //!
 //! A cell's address comes from assignments and from the cell itself, which announces it when dialing. A cell
-//! that restarts on another port is therefore found without the manager.
+//! that restarts at another address is therefore found without new assignments.
 //!
 //! Not here: the Raft messages (`store-raft`).
 
@@ -23,15 +23,14 @@ use std::time::Duration;
 use base_ids::{CellId, ClusterId};
 use base_net::tasks::TaskGroup;
 use bytes::Bytes;
+use fleet_member::FleetLink;
 use fleet_rpc::{HeldTunnels, Hello};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use store_raft::{PeerStatus, PeerTransport, TransportError};
 use tokio::sync::watch;
-use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
-use crate::CellConfig;
 use link::PeerLink;
 
 pub(crate) use link::KEEP_ALIVE;
@@ -52,19 +51,13 @@ const MAX_FRAME_BYTES: usize = 32 << 20;
 /// are sent in one frame.
 const MAX_ANNOUNCED_NODE_BYTES: usize = 2 << 20;
 
-/// Returns the DNS name that identifies `cell` in its certificate.
-pub fn certificate_name(cell: CellId) -> String {
-    format!("{cell}.cell.roadstead")
-}
-
 /// The connections to all other cells. Implements the Raft [`PeerTransport`].
 pub(crate) struct PeerNetwork {
     local_cell: CellId,
     boot_id: u64,
-    /// This cell's gRPC address, set once the listener is bound.
+    /// This cell's gRPC address, if it is chosen only when the listener is bound.
     address: OnceLock<SocketAddr>,
-    ca_pem: String,
-    identity: base_net::pki::CertificateAndKey,
+    fleet: FleetLink,
     links: RwLock<HashMap<CellId, Arc<PeerLink>>>,
     /// The nodes whose tunnel ends at this cell, by cluster, together with that cluster's cells.
     local_tunnels: Mutex<HashMap<ClusterId, LocalTunnels>>,
@@ -96,13 +89,12 @@ impl std::fmt::Debug for PeerNetwork {
 }
 
 impl PeerNetwork {
-    pub(crate) fn new(config: &CellConfig, tasks: &TaskGroup) -> Arc<PeerNetwork> {
+    pub(crate) fn new(local_cell: CellId, fleet: FleetLink, tasks: &TaskGroup) -> Arc<PeerNetwork> {
         Arc::new(PeerNetwork {
-            local_cell: config.id,
+            local_cell,
             boot_id: rand::random(),
             address: OnceLock::new(),
-            ca_pem: config.ca_pem.clone(),
-            identity: config.identity(),
+            fleet,
             links: RwLock::default(),
             local_tunnels: Mutex::default(),
             local_tunnel_changes: watch::Sender::new(0),
@@ -112,7 +104,7 @@ impl PeerNetwork {
         })
     }
 
-    /// Records this cell's listen address, which is sent to the cells that it dials.
+    /// Makes this cell announce its listen address instead of the address that it advertises to the manager.
     pub(crate) fn set_local_address(&self, address: SocketAddr) {
         // Called only once, when the listener is bound.
         let _ = self.address.set(address);
@@ -146,16 +138,13 @@ impl PeerNetwork {
         Hello {
             cell_id: self.local_cell.to_string(),
             boot: self.boot_id,
-            address: self.address.get().map(ToString::to_string).unwrap_or_default(),
+            address: self.local_address().map(|address| address.to_string()).unwrap_or_default(),
         }
     }
 
-    /// Returns a TLS client configuration that accepts only the certificate of `cell`.
-    fn client_tls_config(&self, cell: CellId) -> ClientTlsConfig {
-        ClientTlsConfig::new()
-            .ca_certificate(Certificate::from_pem(&self.ca_pem))
-            .identity(Identity::from_pem(&self.identity.cert_pem, &self.identity.key_pem))
-            .domain_name(certificate_name(cell))
+    /// Returns the address at which other cells reach this one, if it is known yet.
+    fn local_address(&self) -> Option<SocketAddr> {
+        self.address.get().copied().or_else(|| *self.fleet.rpc_address.borrow())
     }
 
     // ---- tunnels ----
@@ -242,7 +231,8 @@ impl PeerNetwork {
             .retain(|(_, holder), tunnels| *holder != cell || tunnels.exchange != exchange);
     }
 
-    /// Returns the cell among `cells` that holds the node's tunnel.
+    /// Returns the cell among `cells` that holds the node's tunnel. It prefers a cell that is up, because the
+    /// announcements of a cell that was cut off remain until its connection times out.
     pub(crate) fn tunnel_holder(&self, cluster: ClusterId, cells: &[CellId], node: &str) -> Option<CellId> {
         let remote_tunnels = self.remote_tunnels.read();
         let holds = |cell: &&CellId| {
@@ -250,7 +240,9 @@ impl PeerNetwork {
                 .get(&(cluster, **cell))
                 .is_some_and(|tunnels| tunnels.nodes.iter().any(|name| name == node))
         };
-        cells.iter().find(holds).copied()
+        let holders: Vec<CellId> = cells.iter().filter(holds).copied().collect();
+        drop(remote_tunnels);
+        holders.into_iter().min_by_key(|cell| self.peer_status(*cell) == PeerStatus::Down)
     }
 
     /// Returns all nodes of the cluster whose tunnel ends at one of `cells`.
@@ -309,24 +301,15 @@ fn parse_cluster_id(bytes: &[u8]) -> Option<ClusterId> {
 mod tests {
     use super::*;
 
-    fn peers() -> Arc<PeerNetwork> {
-        let config = CellConfig {
-            id: CellId::generate(),
-            data_dir: "/nowhere".into(),
-            rpc_listen: SocketAddr::from(([127, 0, 0, 1], 0)),
-            api_listen: SocketAddr::from(([127, 0, 0, 1], 0)),
-            any_port_if_taken: false,
-            providers: Vec::new(),
-            egress: Default::default(),
-            key_encryption_key: None,
-            backup: None,
-            kms_plugin: None,
-            activity: Default::default(),
-            ca_pem: String::new(),
-            cert_pem: String::new(),
-            key_pem: String::new(),
-        };
-        PeerNetwork::new(&config, &TaskGroup::new())
+    pub(super) fn peers() -> Arc<PeerNetwork> {
+        let ca = base_net::pki::Ca::generate("fleet").unwrap();
+        let role = fleet_model::fleet::FleetRole::Cell;
+        let identity = fleet_pki::test_identity(&ca, role, base_ids::FleetMemberId::generate()).unwrap();
+        PeerNetwork::new(
+            CellId::generate(),
+            FleetLink::fixed(identity, Default::default()),
+            &TaskGroup::new(),
+        )
     }
 
     #[test]

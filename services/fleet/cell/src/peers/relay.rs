@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::{PeerNetwork, certificate_name, parse_cluster_id};
+use super::{PeerNetwork, parse_cluster_id};
 use crate::CellState;
 
 /// Sizes of one chunk and of the pipe to the local reader. HTTP/2 flow control provides the rest of the
@@ -76,7 +76,7 @@ pub(crate) async fn open(
 /// Handles another cell's [`open`] request.
 pub(super) async fn serve(
     shared: &Arc<CellState>,
-    peer_names: &[String],
+    caller: CellId,
     mut inbound: Streaming<RelayChunk>,
 ) -> Result<mpsc::Receiver<RelayChunk>, Status> {
     let Some(Message::Open(open_request)) = inbound.message().await?.and_then(|chunk| chunk.message) else {
@@ -87,7 +87,7 @@ pub(super) async fn serve(
     let address = open_request.address.parse().map_err(|_| Status::invalid_argument("invalid address"))?;
     let hosted =
         shared.cluster(cluster).ok_or_else(|| Status::not_found("this cell does not serve that cluster"))?;
-    if !hosted.group().cells().iter().any(|cell| peer_names.contains(&certificate_name(*cell))) {
+    if !hosted.group().cells().contains(&caller) {
         return Err(Status::permission_denied(
             "the client certificate does not belong to a replica of that cluster",
         ));

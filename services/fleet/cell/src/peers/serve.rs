@@ -5,18 +5,14 @@ use std::sync::Arc;
 
 use base_ids::CellId;
 use fleet_rpc::peer_server::{Peer, PeerServer};
-use fleet_rpc::{PeerAnswer, PeerCall, PeerFrame, RelayChunk};
+use fleet_rpc::{PeerCall, PeerFrame, PeerResponse, RelayChunk};
 use futures::Stream;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
-use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::FromDer;
 
-use super::{
-    MAX_BATCH_BYTES, MAX_BATCH_CALLS, MAX_FRAME_BYTES, certificate_name, parse_cluster_id, relay, root_cause,
-};
+use super::{MAX_BATCH_BYTES, MAX_BATCH_CALLS, MAX_FRAME_BYTES, parse_cluster_id, relay, root_cause};
 use crate::CellState;
 
 /// Maximum number of concurrent requests from one cell. Further frames wait in the connection.
@@ -43,13 +39,13 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<PeerFrame>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        let peer_names = peer_dns_names(&request);
+        let caller = calling_cell(&request)?;
         let mut inbound = request.into_inner();
         let first = inbound.message().await?.and_then(|frame| frame.hello);
         let hello = first.ok_or_else(|| Status::invalid_argument("the first frame must be a Hello"))?;
         let cell: CellId =
             hello.cell_id.parse().map_err(|_| Status::invalid_argument("the cell ID must be a UUID"))?;
-        if !peer_names.contains(&certificate_name(cell)) {
+        if cell != caller {
             return Err(Status::permission_denied("the client certificate does not belong to that cell"));
         }
         if let Ok(address) = hello.address.parse() {
@@ -73,27 +69,18 @@ impl Peer for PeerService {
         request: Request<Streaming<RelayChunk>>,
     ) -> Result<Response<Self::RelayStream>, Status> {
         // Any cell may call this. Access depends on whether it has a replica of the cluster.
-        let peer_names = peer_dns_names(&request);
-        let outbound = relay::serve(&self.0, &peer_names, request.into_inner()).await?;
+        let caller = calling_cell(&request)?;
+        let outbound = relay::serve(&self.0, caller, request.into_inner()).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(outbound).map(Ok))))
     }
 }
 
-/// Returns the DNS names in the client's certificate. Gateways and managers have no cell name.
-fn peer_dns_names<T>(request: &Request<T>) -> Vec<String> {
-    let certificates = request.peer_certs();
-    let Some(der) = certificates.as_ref().and_then(|chain| chain.first()) else { return Vec::new() };
-    let Ok((_, certificate)) = x509_parser::certificate::X509Certificate::from_der(der) else {
-        return Vec::new();
-    };
-    let Ok(Some(alt_names)) = certificate.subject_alternative_name() else { return Vec::new() };
-    let names = alt_names.value.general_names.iter();
-    names
-        .filter_map(|name| match name {
-            GeneralName::DNSName(name) => Some((*name).to_owned()),
-            _ => None,
-        })
-        .collect()
+/// Returns the cell that the client's certificate names, and refuses all other roles.
+fn calling_cell<T>(request: &Request<T>) -> Result<CellId, Status> {
+    let peer = base_mtls::peer(request)?;
+    let id = peer.id.filter(|_| peer.role == fleet_pki::CELL_ROLE);
+    id.map(|id| CellId::from_uuid(*id.as_uuid()))
+        .ok_or_else(|| Status::permission_denied("only a cell may call this service"))
 }
 
 /// Reads frames until the connection ends. Handles their calls concurrently and sends each response as soon
@@ -113,6 +100,9 @@ async fn handle_frames(
         tracing::info!(cell = %from, reason = %root_cause(status), "connection from peer cell failed");
     };
     while let Ok(Some(frame)) = inbound.message().await.inspect_err(log_failure) {
+        if let Some(address) = frame.hello.and_then(|hello| hello.address.parse().ok()) {
+            shared.peers.update_address(from, address);
+        }
         for announcement in frame.tunnels {
             // Record clusters that are not open yet too, because tunnels are announced only once. Whether
             // that cell has a replica is checked at lookup time.
@@ -141,18 +131,18 @@ async fn handle_frames(
     writer_tasks.stop(std::time::Duration::ZERO).await;
 }
 
-async fn handle_call(shared: &Arc<CellState>, from: CellId, call: PeerCall) -> PeerAnswer {
+async fn handle_call(shared: &Arc<CellState>, from: CellId, call: PeerCall) -> PeerResponse {
     let message = match parse_cluster_id(&call.cluster_id) {
         Some(cluster) => shared.receive_raft_message(cluster, from, &call.message).await,
         // The cluster ID is invalid. Send an empty response, which the caller fails to decode.
         None => bytes::Bytes::new(),
     };
-    PeerAnswer { id: call.id, message }
+    PeerResponse { id: call.id, message }
 }
 
 /// Batches responses into frames.
 async fn write_responses(
-    mut response_rx: mpsc::Receiver<PeerAnswer>,
+    mut response_rx: mpsc::Receiver<PeerResponse>,
     frames: mpsc::Sender<Result<PeerFrame, Status>>,
 ) {
     while let Some(response) = response_rx.recv().await {
