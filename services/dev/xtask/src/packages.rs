@@ -33,8 +33,34 @@ const POSTGRES: RequiredPackage = ("/usr/lib/postgresql", "postgresql");
 /// Gives each cell in a test its own wall clock.
 const FAKETIME: RequiredPackage = ("/usr/share/doc/libfaketime", "libfaketime");
 
+/// The ACME server against which the manager's certificate orders are tested.
+const PEBBLE: RequiredPackage = ("/usr/bin/pebble", "pebble");
+
 /// Makes a running cell's fsync fail.
 const STRACE: RequiredPackage = ("/usr/bin/strace", "strace");
+
+/// Unpacks the OCI image of a release.
+const UMOCI: RequiredPackage = ("/usr/bin/umoci", "umoci");
+
+/// The DNS server of the whole-fleet test. This package has no service that would start.
+const DNSMASQ: RequiredPackage = ("/usr/sbin/dnsmasq", "dnsmasq-base");
+
+/// Puts `promtool` in `target/tools/prometheus/bin`. Its package is unpacked and not installed, because
+/// installing it would start a Prometheus server.
+pub fn extract_promtool(target: &Path) -> Result<()> {
+    let dir = target.join("tools/prometheus");
+    if dir.join("bin/promtool").exists() {
+        return Ok(());
+    }
+    std::fs::create_dir_all(dir.join("bin"))?;
+    let download = || run(Command::new("apt-get").args(["download", "-q", "prometheus"]).current_dir(&dir));
+    if download().is_err() {
+        run(Command::new("apt-get").args(["update", "-q"]))?;
+        download()?;
+    }
+    let script = "dpkg-deb --extract *.deb package && mv package/usr/bin/promtool bin && rm -r package *.deb";
+    run(Command::new("sh").args(["-c", script]).current_dir(&dir))
+}
 
 pub fn install_for_nodes() -> Result<()> {
     install(NODE)
@@ -52,10 +78,17 @@ pub fn install_for_tests() -> Result<()> {
                 POSTGRES,
                 FAKETIME,
                 STRACE,
+                PEBBLE,
+                UMOCI,
+                DNSMASQ,
             ],
         ]
         .concat(),
     )
+}
+
+pub fn install_for_vm() -> Result<()> {
+    install(&[("/usr/bin/qemu-system-x86_64", "qemu-system-x86"), ("/usr/sbin/debootstrap", "debootstrap")])
 }
 
 /// Ensures that Python can create virtual environments, into which tools from PyPI are installed.

@@ -1,4 +1,4 @@
-//! Queries for deletion receipts and their signing key.
+//! Queries for deletion receipts, and for the keys that managers share, such as the one that signs receipts.
 //!
 //! Not here: inserting a receipt, which happens atomically with deleting its cluster
 //! (`ManagerDb::finish_cluster_deletion`).
@@ -47,6 +47,13 @@ impl ManagerDb {
         Ok(rows.into_iter().map(|row| row.0).collect())
     }
 
+    /// Replaces the stored form of the manager's key `name`.
+    pub(crate) async fn replace_key(&self, name: &str, stored: &str) -> Result<(), DbError> {
+        self.run(sql("UPDATE manager_keys SET pem = $2 WHERE name = $1").bind(name).bind(stored))
+            .await
+            .map(drop)
+    }
+
     /// Returns the manager's key `name` in PEM format, storing `candidate_pem` first if there is none.
     pub(crate) async fn get_or_insert_key(&self, name: &str, candidate_pem: &str) -> Result<String, DbError> {
         self.run(
@@ -55,9 +62,24 @@ impl ManagerDb {
                 .bind(candidate_pem),
         )
         .await?;
+        // Never sign with a key that is not stored, because the signature could not be verified later.
+        self.manager_key(name).await?.ok_or(DbError::Constraint)
+    }
+
+    pub(crate) async fn manager_key(&self, name: &str) -> Result<Option<String>, DbError> {
         let stored: Option<PemRow> =
             self.one(sql("SELECT pem FROM manager_keys WHERE name = $1").bind(name)).await?;
-        // Never sign with a key that is not stored, because the signature could not be verified later.
-        Ok(stored.ok_or(DbError::Constraint)?.0)
+        Ok(stored.map(|row| row.0))
+    }
+
+    /// Stores the key `name`, replacing any previous value.
+    pub(crate) async fn put_manager_key(&self, name: &str, value: &str) -> Result<(), DbError> {
+        let upsert = sql("INSERT INTO manager_keys (name, pem) VALUES ($1, $2)
+             ON CONFLICT (name) DO UPDATE SET pem = excluded.pem");
+        self.run(upsert.bind(name).bind(value)).await.map(drop)
+    }
+
+    pub(crate) async fn delete_manager_key(&self, name: &str) -> Result<(), DbError> {
+        self.run(sql("DELETE FROM manager_keys WHERE name = $1").bind(name)).await.map(drop)
     }
 }

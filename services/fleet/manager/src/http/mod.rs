@@ -11,27 +11,32 @@ mod backup;
 mod body;
 mod clusters;
 mod credentials;
+mod deleted_clusters;
 mod events;
 mod extract;
 mod fleet;
+mod fleet_members;
 mod hibernation;
 pub(crate) mod idempotency;
+mod node_binary;
 pub(crate) mod openapi;
 mod operations;
 mod organization_members;
 mod organizations;
 mod pools;
 mod proxy;
+mod recovery;
 mod replication;
 pub(crate) mod routes;
 mod session;
 mod store;
 mod tokens;
+mod upgrade;
 
 use std::io::Cursor;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::extract::{Extension, Request, State as Extract};
@@ -42,16 +47,13 @@ use base_net::tasks::TaskGroup;
 use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use prometheus_client::encoding::EncodeLabelSet;
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
-use tokio_rustls::TlsAcceptor;
 
+use crate::metrics::RequestLabels;
 use crate::problem::ApiError;
-use crate::{ManagerError, ManagerState};
+use crate::{ManagerError, ManagerState, https, leases};
 
 /// Maximum request body size. Every body in this API has only a few fields.
 const MAX_BODY_BYTES: usize = 64 * 1024;
@@ -72,29 +74,6 @@ const PREFACE_BYTES: usize = 24;
 /// Maximum number of open connections. The clients are users and their tools, not thousands of machines.
 const MAX_CONNECTIONS: usize = 4096;
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct RequestLabels {
-    method: String,
-    route: String,
-    code: u16,
-}
-
-/// The metrics served at `/metrics`.
-#[derive(Debug)]
-pub(crate) struct HttpMetrics {
-    registry: base_telemetry::Registry,
-    requests: Family<RequestLabels, Counter>,
-}
-
-impl Default for HttpMetrics {
-    fn default() -> HttpMetrics {
-        let mut registry = base_telemetry::Registry::default();
-        let requests = Family::<RequestLabels, Counter>::default();
-        registry.register("roadstead_manager_requests", "Requests to the REST API", requests.clone());
-        HttpMetrics { registry, requests }
-    }
-}
-
 /// The remote address of a connection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PeerAddress(pub(crate) SocketAddr);
@@ -105,12 +84,15 @@ type AppState = Extract<Arc<ManagerState>>;
 /// Binds the REST listener and serves it until `tasks` is stopped.
 pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result<SocketAddr, ManagerError> {
     let address = state.config.listen;
-    let tls = base_net::tls::server(&state.config.https, None, &["h2", "http/1.1"])?;
-    let acceptor = TlsAcceptor::from(tls);
+    https::refresh(&state, SystemTime::now()).await?;
     let listener =
         TcpListener::bind(address).await.map_err(|cause| ManagerError::Listen { address, cause })?;
     let bound = listener.local_addr().map_err(|cause| ManagerError::Listen { address, cause })?;
-    let app = router(state);
+    tasks.spawn(https::run(state.clone()));
+    if matches!(state.config.https, https::HttpsConfig::Acme { .. }) {
+        tasks.spawn(leases::run_exclusively(state.clone(), "acme", https::acme::run));
+    }
+    let app = router(state.clone());
     let group = tasks.clone();
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     tasks.spawn(async move {
@@ -125,12 +107,12 @@ pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result
                     continue;
                 }
             };
-            let (acceptor, app) = (acceptor.clone(), app.clone().layer(Extension(PeerAddress(peer))));
+            let (state, app) = (state.clone(), app.clone().layer(Extension(PeerAddress(peer))));
             group.spawn(async move {
                 let _slot = slot;
                 // Without this, small responses would wait for the peer's delayed ACK.
                 let _ = stream.set_nodelay(true);
-                let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await
+                let Ok(Some(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, https::accept(&state, stream)).await
                 else {
                     return;
                 };
@@ -185,7 +167,12 @@ pub(crate) fn router(state: Arc<ManagerState>) -> Router {
         } else {
             route.handler.route_layer(idempotency_layer)
         };
-        router = router.route(route.path, handler.route_layer(authorize_layer));
+        let mut handler = handler.route_layer(authorize_layer);
+        // Health checks and the OpenAPI document must not need the database.
+        if route.path.starts_with("/api/") {
+            handler = handler.route_layer(middleware::from_fn_with_state(state.clone(), recovery::guard));
+        }
+        router = router.route(route.path, handler);
     }
     router
         .fallback(fallback)
@@ -235,10 +222,11 @@ async fn observe(state: AppState, request: Request, next: Next) -> Response {
         .extensions()
         .get::<axum::extract::MatchedPath>()
         .map_or_else(|| "none".to_owned(), |path| path.as_str().to_owned());
+    let started = std::time::Instant::now();
     let response = next.run(request).await;
     let code = response.status().as_u16();
     tracing::debug!(%method, %route, code, "request");
-    state.metrics.requests.get_or_create(&RequestLabels { method, route, code }).inc();
+    state.metrics.record(&RequestLabels { method, route, code }, started.elapsed());
     response
 }
 
