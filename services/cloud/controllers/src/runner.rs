@@ -67,6 +67,9 @@ pub struct CloudControllerConfig {
     pub desired: watch::Receiver<DesiredCloudState>,
     pub clock: SharedClock,
     pub control: CloudControllerHandle,
+    /// The time at which the cluster was last recovered from a backup. The ledger and `desired` may then lack
+    /// older resources that are still in use, so those are reported instead of deleted.
+    pub recovered_at: Option<Timestamp>,
 }
 
 /// The cell's handle for reading the status and requesting a drain. It stays valid while the loop starts and
@@ -81,7 +84,7 @@ impl CloudControllerHandle {
     pub fn status(&self) -> watch::Receiver<CloudStatus> {
         self.status.subscribe()
     }
-    /// Notifies the loop that the ledger now marks the cluster as draining, so that it reloads the ledger.
+    /// Notifies the loop that the ledger's drain mark was set or cleared, so that it reloads the ledger.
     pub fn drain(&self) {
         self.drain.send_replace(true);
     }
@@ -163,6 +166,8 @@ pub(crate) struct CloudState {
     pub balancers: BTreeMap<ClientToken, CloudLoadBalancer>,
     pub balancer_errors: BTreeMap<String, String>,
     pub provider_errors: BTreeMap<String, String>,
+    /// The unrecognized resources that have been logged.
+    pub reported: BTreeSet<ClientToken>,
 }
 
 /// The dependencies and state that all jobs share.
@@ -175,6 +180,7 @@ pub(crate) struct CloudContext {
     pub join_tokens: Arc<dyn JoinTokens>,
     pub desired: watch::Receiver<DesiredCloudState>,
     pub clock: SharedClock,
+    pub recovered_at: Option<Timestamp>,
     pub state: Mutex<CloudState>,
 }
 
@@ -224,6 +230,7 @@ impl CloudContext {
             is_in_backoff: &is_in_backoff,
             provider_of: &provider_of,
             draining: state.draining,
+            recovered_at: self.recovered_at,
             now,
         };
         decide(&observed, &state)
@@ -264,6 +271,7 @@ pub async fn run(config: CloudControllerConfig, stop: CancellationToken) {
         desired,
         clock,
         control,
+        recovered_at,
     } = config;
     let mut drain = control.drain.subscribe();
     let context = Arc::new(CloudContext {
@@ -275,6 +283,7 @@ pub async fn run(config: CloudControllerConfig, stop: CancellationToken) {
         join_tokens,
         desired: desired.clone(),
         clock,
+        recovered_at,
         state: Mutex::default(),
     });
     tokio::select! {
@@ -643,14 +652,16 @@ async fn poll_provider(context: &CloudContext, name: &str) -> JobOutcome {
         Ok(machines) => machines,
         Err(error) => return record_provider_error(context, name, provider_error_message(name, &error)),
     };
-    let balancers = match entries
-        .iter()
-        .any(|entry| matches!(entry.resource, LedgerResource::Balancer { .. }))
-    {
+    let has_balancers = entries.iter().any(|entry| matches!(entry.resource, LedgerResource::Balancer { .. }));
+    let balancers = match has_balancers {
         true => match cloud.list_balancers(context.cluster).await {
             Ok(balancers) => balancers,
             Err(error) => return record_provider_error(context, name, provider_error_message(name, &error)),
         },
+        // These are only reported, so a provider without load balancers may fail the call.
+        false if context.recovered_at.is_some() => {
+            cloud.list_balancers(context.cluster).await.unwrap_or_default()
+        }
         false => Vec::new(),
     };
     let mut enqueue = vec![WorkKey::Pools];
@@ -680,6 +691,7 @@ async fn poll_provider(context: &CloudContext, name: &str) -> JobOutcome {
         }
     }
     drop(state);
+    report_unrecognized(context, name, &balancers);
     let in_progress = context.with_inputs(|observed, state| {
         let has_pool_actions = pools::plan(observed)
             .iter()
@@ -695,6 +707,29 @@ async fn poll_provider(context: &CloudContext, name: &str) -> JobOutcome {
         requeue_after: Some(if in_progress { ACTIVE_POLL_INTERVAL } else { IDLE_POLL_INTERVAL }),
         enqueue,
         ..JobOutcome::done()
+    }
+}
+
+/// Logs, once per term, each resource that a recovery has left in place without an owner.
+fn report_unrecognized(context: &CloudContext, provider: &str, balancers: &[CloudLoadBalancer]) {
+    let Some(recovered_at) = context.recovered_at else { return };
+    let resources: Vec<_> = context.with_inputs(|observed, state| {
+        let machines = pools::unrecognized_machines(observed, provider).into_iter();
+        let machines = machines.map(|machine| ("machine", machine.client_token.clone(), machine.id.clone()));
+        let balancers = balancers.iter().filter(|item| {
+            item.created_at <= recovered_at && !state.entries.contains_key(&item.client_token)
+        });
+        machines
+            .chain(balancers.map(|item| ("load-balancer", item.client_token.clone(), item.id.clone())))
+            .collect()
+    });
+    for (kind, token, id) in resources {
+        if context.state.lock().reported.insert(token) {
+            tracing::warn!(
+                tenant = %context.cluster, provider, kind, id, %recovered_at,
+                "found an unrecognized cloud resource after a recovery; delete it at the provider if it is unused"
+            );
+        }
     }
 }
 

@@ -19,7 +19,9 @@ use cloud_controllers::{
     CloudControllerHandle, CloudLedger, CloudStatus, DeletedResource, DesiredCloudState, JoinTokens,
     LedgerEntry, LedgerError, ProviderRegistry,
 };
-use cloud_interface::{ClientToken, JoinParameters, ProviderDescription, RemoteProvider, SharedCloud, WithoutNewMachines};
+use cloud_interface::{
+    ClientToken, JoinParameters, ProviderDescription, RemoteProvider, SharedCloud, WithoutNewMachines,
+};
 use fleet_member::FleetLink;
 use fleet_model::fleet::{EnrolledProvider, FleetRole};
 use fleet_rpc::{
@@ -197,7 +199,8 @@ impl CloudProviders {
             .filter_map(|provider| Some((provider.name.clone(), provider.machines_only_for.clone()?)))
             .collect();
         let providers = watch::Sender::new(Vec::new());
-        let clouds = CloudProviders { configured: config.providers.clone(), link, providers, machine_allow_lists };
+        let clouds =
+            CloudProviders { configured: config.providers.clone(), link, providers, machine_allow_lists };
         clouds.apply_settings();
         clouds
     }
@@ -335,7 +338,8 @@ impl CloudControllerState {
         while !stop.is_cancelled() {
             let mut providers = hosted.cloud_state().clouds.providers.subscribe();
             let restart = stop.child_token();
-            let mut controllers = pin!(Self::run_controllers(hosted.clone(), clock.clone(), term, restart.clone()));
+            let mut controllers =
+                pin!(Self::run_controllers(hosted.clone(), clock.clone(), term, restart.clone()));
             tokio::select! {
                 () = &mut controllers => return,
                 Ok(()) = providers.changed() => restart.cancel(),
@@ -532,9 +536,10 @@ impl RaftLedger {
     /// the mark is unchanged.
     fn drain_mark(&self) -> (Option<i64>, KeyPrecondition) {
         match self.group.space().get(&StoreKey::new(COLLECTION, DRAINING_KEY)) {
-            Some(mark) => {
-                (Some(serde_json::from_slice(&mark.value.body).unwrap_or(i64::MAX)), KeyPrecondition::At(mark.modified))
-            }
+            Some(mark) => (
+                Some(serde_json::from_slice(&mark.value.body).unwrap_or(i64::MAX)),
+                KeyPrecondition::At(mark.modified),
+            ),
             None => (None, KeyPrecondition::Absent),
         }
     }

@@ -4,7 +4,7 @@ use base_ids::{ClusterId, OperationId, Slug};
 use fleet_model::{
     Cluster, ClusterRef, CreateCluster, CreateJoinToken, CreateKubeconfig, CreateNodePool, Hibernation,
     JoinToken, JoinTokenInfo, Kubeconfig, MachineType, NodePool, NodePoolRef, Operation, OperationState,
-    Receipt, UpdateCluster, UpdateNodePool, Version,
+    Receipt, RecoverCluster, UpdateCluster, UpdateNodePool, Version,
 };
 
 use crate::{ClientError, ManagerClient, encode_segment};
@@ -52,9 +52,33 @@ impl ManagerClient {
     pub async fn wake_cluster(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Cluster> {
         self.post(&format!("{}/wake", cluster_path(org, cluster)), None::<&()>).await
     }
-    /// Starts deleting a cluster. Use [`ManagerClient::wait_for_operation`] to wait for completion.
+    /// Deletes a cluster, which can be recovered during the fleet's retention period. Use
+    /// [`ManagerClient::wait_for_operation`] to wait until its machines and load balancers are deleted.
     pub async fn delete_cluster(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Operation> {
         self.send(reqwest::Method::DELETE, &cluster_path(org, cluster), None::<&()>).await
+    }
+    /// Starts deleting a cluster and all of its data, without a retention period. Requires the admin role.
+    pub async fn purge_cluster(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Operation> {
+        let path = format!("{}?purge=true", cluster_path(org, cluster));
+        self.send(reqwest::Method::DELETE, &path, None::<&()>).await
+    }
+    /// Lists the clusters that are deleted but not purged yet.
+    pub async fn deleted_clusters(&self, org: &Slug) -> Result<Vec<Cluster>> {
+        self.all_pages(&format!("/api/v1/organizations/{org}/deleted-clusters")).await
+    }
+    /// Brings a deleted cluster back, with the same ID, CA and data.
+    pub async fn recover_cluster(
+        &self,
+        org: &Slug,
+        id: ClusterId,
+        request: &RecoverCluster,
+    ) -> Result<Cluster> {
+        self.post(&format!("/api/v1/organizations/{org}/deleted-clusters/{id}/recover"), Some(request)).await
+    }
+    /// Starts purging a deleted cluster before its retention period ends. Requires the admin role.
+    pub async fn purge_deleted_cluster(&self, org: &Slug, id: ClusterId) -> Result<Operation> {
+        let path = format!("/api/v1/organizations/{org}/deleted-clusters/{id}");
+        self.send(reqwest::Method::DELETE, &path, None::<&()>).await
     }
 
     pub async fn kubeconfig(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<Kubeconfig> {

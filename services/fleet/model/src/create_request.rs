@@ -15,7 +15,8 @@ use crate::labels::Labels;
 use crate::{ClusterSpec, CreateCluster};
 
 /// The names of the fields in [`OwnFields`].
-const OWN_FIELDS: [&str; 5] = ["name", "kubernetes_version", "replicas", "provider", "labels"];
+const OWN_FIELDS: [&str; 6] =
+    ["name", "kubernetes_version", "replicas", "provider", "labels", "deletion_protection"];
 
 /// The fields of a request that are not part of the specification. `None` means absent.
 #[derive(Default)]
@@ -25,6 +26,7 @@ struct OwnFields {
     replicas: Option<Option<u8>>,
     provider: Option<Option<String>>,
     labels: Option<Labels>,
+    deletion_protection: Option<bool>,
 }
 
 impl<'de> Deserialize<'de> for CreateCluster {
@@ -51,6 +53,7 @@ impl<'de> Visitor<'de> for RequestVisitor {
             replicas: own_fields.replicas.flatten(),
             provider: own_fields.provider.flatten(),
             labels: own_fields.labels.unwrap_or_default(),
+            deletion_protection: own_fields.deletion_protection.unwrap_or_default(),
             spec,
         })
     }
@@ -99,6 +102,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for SpecFields<'_, A> {
                 "replicas" => read_once(map, &key, &mut own_fields.replicas)?,
                 "provider" => read_once(map, &key, &mut own_fields.provider)?,
                 "labels" => read_once(map, &key, &mut own_fields.labels)?,
+                "deletion_protection" => read_once(map, &key, &mut own_fields.deletion_protection)?,
                 name if names.contains(&name) => return seed.deserialize(name.into_deserializer()).map(Some),
                 // The manager parses this message, so it has the same format as serde's.
                 name => {
@@ -138,7 +142,7 @@ mod tests {
     fn request_is_one_flat_object_without_defaults() {
         let full = concat!(
             r#"{"name":"a","kubernetes_version":"v1.36.0","replicas":3,"provider":"aws","#,
-            r#""labels":{"team":"red"},"dual_stack":true}"#
+            r#""labels":{"team":"red"},"deletion_protection":true,"dual_stack":true}"#
         );
         for (input, expected) in [
             (full, full),

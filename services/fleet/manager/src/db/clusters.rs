@@ -1,10 +1,12 @@
 //! Queries for clusters.
 
+use std::collections::BTreeSet;
+
 use base_clock::Timestamp;
-use base_ids::{CellId, ClusterId, OrgId};
+use base_ids::{ClusterId, OrgId};
 use fleet_model::{
-    ActivityState, Cluster, ClusterRef, ClusterSpec, ClusterState, Hibernation, Operation, OperationKind,
-    OperationState, Receipt, ReceiptResource, server_name,
+    ActivityState, Cluster, ClusterRef, ClusterSpec, ClusterState, Hibernation, OperationKind,
+    OperationState, Receipt, ReceiptResource, Retention, server_name,
 };
 
 use super::forks::{ForkOrigin, insert_origin};
@@ -20,15 +22,18 @@ pub(crate) struct ClusterRow {
     pub(crate) assigned_generation: i64,
     /// Set during deletion once all cloud resources are deleted. Lists every resource that the cluster had.
     pub(crate) drained: Option<Vec<ReceiptResource>>,
+    /// True while the cluster is restored from its backup because all of its replicas were lost.
+    pub(crate) recover_from_backup: bool,
 }
 
 /// Selects clusters with their organization's name and their running operation. `$rest` must be a literal.
 macro_rules! select_clusters {
     ($rest:literal) => {
         sql(concat!(
-            "SELECT c.id, c.name, c.state, c.kubernetes_version, c.created_ms, c.labels, c.provider, c.hibernated,
+            "SELECT c.id, c.state, c.kubernetes_version, c.created_ms, c.labels, c.provider, c.hibernated,
                  c.generation, c.assigned_generation, c.drained, c.organization_id, o.name AS organization,
-                 c.spec, c.dual_stack, c.replicas,
+                 c.spec, c.dual_stack, c.replicas, c.recovery_generation,
+                 COALESCE(c.deleted_name, c.name) AS name, c.deleted_ms, c.purge_ms, c.deletion_protection,
                  (SELECT string_agg(r.cell_id, ' ' ORDER BY r.number) FROM cluster_replicas r
                   WHERE r.cluster_id = c.id) AS cells,
                  (SELECT MAX(running.id) FROM operations running
@@ -45,6 +50,8 @@ impl FromDbRow for Cluster {
         let id: ClusterId = row.parsed("id")?;
         let state = row.text("state")?;
         let hibernation = row.maybe_text("hibernated")?.map(|reason| Hibernation { reason });
+        let retention = row.maybe_time("deleted_ms")?.zip(row.maybe_time("purge_ms")?);
+        let retention = retention.map(|(deleted_at, purge_at)| Retention { deleted_at, purge_at });
         Ok(Cluster {
             id,
             activity: if hibernation.is_some() { ActivityState::Hibernated } else { ActivityState::Active },
@@ -52,7 +59,13 @@ impl FromDbRow for Cluster {
             unavailable: None,
             organization: row.parsed("organization")?,
             name: row.parsed("name")?,
-            state: ClusterState::parse(&state).ok_or_else(|| undecodable("state", state))?,
+            state: match ClusterState::parse(&state).ok_or_else(|| undecodable("state", state))? {
+                // See `deletion` for how a retained cluster is stored.
+                ClusterState::Ready if retention.is_some() => ClusterState::Deleted,
+                stored => stored,
+            },
+            deletion_protection: row.flag("deletion_protection")?,
+            retention,
             kubernetes_version: row.text("kubernetes_version")?,
             spec: ClusterSpec::from_json(&row.text("spec")?, row.flag("dual_stack")?)
                 .map_err(|error| undecodable("spec", error))?,
@@ -62,6 +75,7 @@ impl FromDbRow for Cluster {
             labels: row.json("labels")?,
             operation: row.maybe_parsed("operation")?,
             server_name: server_name(&id),
+            endpoint: None,
             created_at: row.time("created_ms")?,
         })
     }
@@ -79,11 +93,12 @@ impl FromDbRow for ClusterRow {
             generation: row.number("generation")?,
             assigned_generation: row.number("assigned_generation")?,
             drained,
+            recover_from_backup: row.maybe_number("recovery_generation")?.is_some(),
         })
     }
 }
 
-struct IdRow(ClusterId);
+pub(super) struct IdRow(pub(super) ClusterId);
 
 impl FromDbRow for IdRow {
     fn read(row: &DbRow) -> Result<IdRow, sqlx::Error> {
@@ -91,25 +106,12 @@ impl FromDbRow for IdRow {
     }
 }
 
-struct ReplicaRow(ClusterId, CellId);
-
-impl FromDbRow for ReplicaRow {
-    fn read(row: &DbRow) -> Result<ReplicaRow, sqlx::Error> {
-        Ok(ReplicaRow(row.parsed("id")?, row.parsed("cell_id")?))
-    }
-}
-
-/// The result of a request to delete a cluster.
-#[derive(Debug)]
-pub(crate) enum DeletionOutcome {
-    Started,
-    /// This operation is already deleting the cluster.
-    Running(Box<Operation>),
-    /// The cluster no longer exists.
-    NotFound,
-}
-
 impl ManagerDb {
+    /// Returns true if a cluster exists in any state.
+    pub(crate) async fn has_any_cluster(&self) -> Result<bool, DbError> {
+        Ok(self.one::<IdRow>(sql("SELECT id FROM clusters LIMIT 1")).await?.is_some())
+    }
+
     /// Inserts a cluster together with its creation operation.
     pub(crate) async fn insert_cluster(
         &self,
@@ -122,8 +124,8 @@ impl ManagerDb {
         tx.run(
             sql("INSERT INTO clusters
                      (id, organization_id, name, state, kubernetes_version, cell_id, created_ms, labels,
-                      provider, replicas, spec, dual_stack)
-                 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12)")
+                      provider, replicas, spec, dual_stack, deletion_protection)
+                 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)")
             .bind(cluster.id)
             .bind(organization)
             .bind(&cluster.name)
@@ -136,7 +138,8 @@ impl ManagerDb {
             .bind(u32::from(cluster.replicas))
             .bind(cluster.spec.to_json())
             // An older manager that is still running on this database reads only this column.
-            .bind(cluster.spec.dual_stack),
+            .bind(cluster.spec.dual_stack)
+            .bind(cluster.deletion_protection),
         )
         .await?;
         for (number, cell) in (1_i64..).zip(&cluster.cells) {
@@ -155,7 +158,7 @@ impl ManagerDb {
         tx.commit().await
     }
 
-    /// Finds a cluster of this organization by name or ID.
+    /// Finds a cluster of this organization by name or ID. Deleted clusters are not found.
     pub(crate) async fn cluster(
         &self,
         organization: OrgId,
@@ -163,11 +166,11 @@ impl ManagerDb {
     ) -> Result<Option<Cluster>, DbError> {
         match name_or_id.parse() {
             Ok(ClusterRef::Id(id)) => {
-                let statement = select_clusters!("WHERE c.organization_id = $1 AND c.id = $2");
+                let statement = select_clusters!("WHERE c.organization_id = $1 AND c.id = $2 AND c.deleted_ms IS NULL");
                 self.one(statement.bind(organization).bind(id)).await
             }
             Ok(ClusterRef::Name(name)) => {
-                let statement = select_clusters!("WHERE c.organization_id = $1 AND c.name = $2");
+                let statement = select_clusters!("WHERE c.organization_id = $1 AND c.name = $2 AND c.deleted_ms IS NULL");
                 self.one(statement.bind(organization).bind(&name)).await
             }
             // An invalid name cannot match any cluster.
@@ -191,7 +194,7 @@ impl ManagerDb {
         self.all(
             select_clusters!(
                 "WHERE c.organization_id = $1 AND c.name > $2 AND ($3 IS NULL OR c.id = $3)
-                 ORDER BY c.name LIMIT $4"
+                     AND c.deleted_ms IS NULL ORDER BY c.name LIMIT $4"
             )
             .bind(organization)
             .bind(after)
@@ -201,12 +204,17 @@ impl ManagerDb {
         .await
     }
 
-    /// Returns the IDs of a cell's clusters in any state.
-    pub(crate) async fn clusters_of_cell(&self, cell: CellId) -> Result<Vec<ClusterId>, DbError> {
-        let rows: Vec<IdRow> = self
-            .all(sql("SELECT cluster_id AS id FROM cluster_replicas WHERE cell_id = $1").bind(cell))
-            .await?;
-        Ok(rows.into_iter().map(|row| row.0).collect())
+    /// Lists an organization's deleted clusters by ID, starting after `after`.
+    pub(crate) async fn deleted_clusters(
+        &self,
+        organization: OrgId,
+        after: &str,
+        limit: i64,
+    ) -> Result<Vec<Cluster>, DbError> {
+        let statement = select_clusters!(
+            "WHERE c.organization_id = $1 AND c.deleted_ms IS NOT NULL AND c.id > $2 ORDER BY c.id LIMIT $3"
+        );
+        self.all(statement.bind(organization).bind(after).bind(limit)).await
     }
 
     /// Bumps the generation so that a confirmed assignment is sent again, because a cell has lost it. Cells
@@ -215,6 +223,11 @@ impl ManagerDb {
         let statement = sql("UPDATE clusters SET generation = generation + 1
              WHERE id = $1 AND state = 'ready' AND assigned_generation = generation");
         self.run(statement.bind(id)).await.map(drop)
+    }
+
+    /// Bumps the generation, so that the assignment is sent again even if the current one is confirmed later.
+    pub(crate) async fn bump_generation(&self, id: ClusterId) -> Result<(), DbError> {
+        self.run(sql("UPDATE clusters SET generation = generation + 1 WHERE id = $1").bind(id)).await.map(drop)
     }
 
     /// Sets or clears manual hibernation and bumps the generation. Returns false if the cluster is not ready,
@@ -227,7 +240,7 @@ impl ManagerDb {
     ) -> Result<bool, DbError> {
         let statement = sql(
             "UPDATE clusters SET hibernated = $2, hibernated_by_provider = $3, generation = generation + 1
-             WHERE id = $1 AND state = 'ready' AND hibernated_by_provider <= $4",
+             WHERE id = $1 AND state = 'ready' AND deleted_ms IS NULL AND hibernated_by_provider <= $4",
         );
         let statement =
             statement.bind(id).bind(reason).bind(by_operator && reason.is_some()).bind(by_operator);
@@ -241,42 +254,38 @@ impl ManagerDb {
     }
 
     /// Returns the clusters that need reconciling, oldest first.
-    pub(crate) async fn unfinished_clusters(&self, limit: i64) -> Result<Vec<ClusterId>, DbError> {
-        let rows: Vec<IdRow> = self
-            .all(
-                // Each half of the UNION uses an index. With OR, every round would scan the whole table.
-                sql("SELECT id FROM (
-                         SELECT id FROM clusters WHERE state <> 'ready'
-                         UNION SELECT id FROM clusters WHERE assigned_generation < generation) unfinished
-                     ORDER BY id LIMIT $1")
-                .bind(limit),
-            )
-            .await?;
+    pub(crate) async fn unfinished_clusters(&self) -> Result<Vec<ClusterId>, DbError> {
+        // Each half of the UNION uses an index. With OR, the query would scan the whole table.
+        let statement = sql("SELECT id FROM clusters WHERE state <> 'ready'
+             UNION SELECT id FROM clusters WHERE assigned_generation < generation ORDER BY id");
+        let rows: Vec<IdRow> = self.all(statement).await?;
         Ok(rows.into_iter().map(|row| row.0).collect())
     }
 
-    /// Returns the clusters that have node pools, with the cells that host them.
-    pub(crate) async fn clusters_with_pools(&self) -> Result<Vec<(ClusterId, CellId)>, DbError> {
-        let rows: Vec<ReplicaRow> = self
-            .all(sql("SELECT r.cluster_id AS id, r.cell_id FROM cluster_replicas r
-                 WHERE EXISTS (SELECT 1 FROM node_pools p WHERE p.cluster_id = r.cluster_id)
-                 ORDER BY r.cluster_id, r.number"))
-            .await?;
-        Ok(rows.into_iter().map(|ReplicaRow(cluster, cell)| (cluster, cell)).collect())
+    /// Returns the rows of those clusters in `ids` that exist.
+    pub(crate) async fn cluster_rows(&self, ids: &BTreeSet<ClusterId>) -> Result<Vec<ClusterRow>, DbError> {
+        let statement = match self.is_shared() {
+            true => select_clusters!("WHERE c.id = ANY(ARRAY(SELECT json_array_elements_text($1::json)))"),
+            false => select_clusters!("WHERE c.id IN (SELECT value FROM json_each($1))"),
+        };
+        self.all(statement.bind(to_json(ids))).await
     }
 
-    /// Sets the name and labels from `after` and bumps the generation. Returns false if they no longer match
-    /// `before`, or if the cluster is being deleted.
+    /// Sets the name, labels and deletion protection from `after` and bumps the generation. Returns false if
+    /// they no longer match `before`, or if the cluster is deleted or being purged.
     pub(crate) async fn update_cluster(&self, before: &Cluster, after: &Cluster) -> Result<bool, DbError> {
         let changed = self
             .run(
-                sql("UPDATE clusters SET name = $4, labels = $5, generation = generation + 1
-                     WHERE id = $1 AND name = $2 AND labels = $3 AND state <> 'deleting'")
+                sql("UPDATE clusters SET name = $4, labels = $5, deletion_protection = $7, generation = generation + 1
+                     WHERE id = $1 AND name = $2 AND labels = $3 AND deletion_protection = $6
+                         AND state <> 'deleting' AND deleted_ms IS NULL")
                 .bind(before.id)
                 .bind(&before.name)
                 .bind(to_json(&before.labels))
                 .bind(&after.name)
-                .bind(to_json(&after.labels)),
+                .bind(to_json(&after.labels))
+                .bind(before.deletion_protection)
+                .bind(after.deletion_protection),
             )
             .await?;
         Ok(changed > 0)
@@ -297,10 +306,14 @@ impl ManagerDb {
                 .bind(generation),
         )
         .await?;
+        if tx.run(super::recovery::finish_recovery(id, generation)).await? > 0 {
+            tx.run(super::placement::request_check(id)).await?;
+        }
         let newly_ready = tx
             .run(sql("UPDATE clusters SET state = 'ready' WHERE id = $1 AND state = 'creating'").bind(id))
             .await?;
         if newly_ready > 0 {
+            tx.run(super::placement::request_check(id)).await?;
             tx.run(
                 sql("UPDATE operations SET state = $3, progress = 100, message = 'it serves requests', finished_ms = $4
                      WHERE cluster_id = $1 AND kind = $2 AND state = 'running'")
@@ -333,36 +346,6 @@ impl ManagerDb {
         tx.run(fail.bind(id).bind(reason).bind(now)).await?;
         insert_operation(&mut tx, deletion).await?;
         tx.commit().await
-    }
-
-    /// Starts deleting a cluster and cancels its other running operations.
-    pub(crate) async fn delete_cluster(
-        &self,
-        id: ClusterId,
-        operation: &OperationRow,
-        now: Timestamp,
-    ) -> Result<DeletionOutcome, DbError> {
-        let mut tx = self.begin().await?;
-        let updated = tx
-            .run(sql("UPDATE clusters SET state = 'deleting' WHERE id = $1 AND state <> 'deleting'").bind(id))
-            .await?;
-        if updated == 0 {
-            drop(tx);
-            let running = self.running_operation(id, None, OperationKind::ClusterDelete).await?;
-            return Ok(running.map_or(DeletionOutcome::NotFound, |running_deletion| {
-                DeletionOutcome::Running(Box::new(running_deletion))
-            }));
-        }
-        tx.run(
-            sql("UPDATE operations SET state = 'cancelled', message = 'the cluster is being deleted', finished_ms = $2
-                 WHERE cluster_id = $1 AND state = 'running'")
-            .bind(id)
-            .bind(now),
-        )
-        .await?;
-        insert_operation(&mut tx, operation).await?;
-        tx.commit().await?;
-        Ok(DeletionOutcome::Started)
     }
 
     /// Records that all of the cluster's cloud resources are deleted, so its store may be deleted next.

@@ -199,7 +199,8 @@ impl ManagerDb {
     ) -> Result<Vec<NodePool>, DbError> {
         self.all(
             select_pools!(
-                "WHERE c.organization_id = $1 AND ($2 IS NULL OR c.id = $2) ORDER BY c.name, p.name LIMIT $3"
+                "WHERE c.organization_id = $1 AND ($2 IS NULL OR c.id = $2) AND c.deleted_ms IS NULL
+                 ORDER BY c.name, p.name LIMIT $3"
             )
             .bind(organization)
             .bind(only_cluster)
@@ -424,7 +425,8 @@ impl ManagerDb {
 async fn bump_generation(tx: &mut DbTransaction, cluster: ClusterId) -> Result<bool, DbError> {
     let updated = tx
         .run(
-            sql("UPDATE clusters SET generation = generation + 1 WHERE id = $1 AND state <> 'deleting'")
+            sql("UPDATE clusters SET generation = generation + 1
+                 WHERE id = $1 AND state <> 'deleting' AND deleted_ms IS NULL")
                 .bind(cluster),
         )
         .await?;

@@ -136,8 +136,12 @@ impl ManagerDb {
         Ok(())
     }
 
+    /// Returns a token for authentication. A token that is limited to a deleted cluster is not found.
     pub(crate) async fn token(&self, id: &str) -> Result<Option<TokenRow>, DbError> {
-        self.one(select_tokens!("WHERE t.id = $1").bind(id)).await
+        let statement = select_tokens!(
+            "LEFT JOIN clusters c ON c.id = t.cluster_id WHERE t.id = $1 AND c.deleted_ms IS NULL"
+        );
+        self.one(statement.bind(id)).await
     }
 
     pub(crate) async fn token_count(&self, organization: OrgId) -> Result<i64, DbError> {
@@ -206,6 +210,10 @@ impl ManagerDb {
                 sql("SELECT organization_id AS id FROM kubeconfigs WHERE user_name = 'token:' || $1
                      UNION SELECT organization_id AS id FROM api_tokens
                          WHERE id = $1 AND organization_id IS NOT NULL
+                     -- After a restore, an older operator token may have unrecorded kubeconfigs anywhere.
+                     UNION SELECT k.organization_id AS id FROM api_tokens t, kubeconfigs k
+                         WHERE t.id = $1 AND t.organization_id IS NULL
+                             AND k.user_name = '' AND t.created_ms <= k.issued_ms
                      ORDER BY id")
                 .bind(id),
             )

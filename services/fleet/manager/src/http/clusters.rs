@@ -3,9 +3,12 @@
 //! Not here: validating, placing and storing a cluster (`lifecycle::clusters`).
 
 use axum::Json;
+use axum::extract::Query;
+use axum::extract::rejection::QueryRejection;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use base_ids::{ClusterId, OperationId};
-use fleet_model::{Cluster, CreateCluster, Operation, Page, Problem, UpdateCluster};
+use fleet_model::{Cluster, CreateCluster, Operation, Page, Problem, Role, UpdateCluster};
+use serde::Deserialize;
 
 use super::access::{ClusterContext, OrganizationContext};
 use super::body::JsonBody;
@@ -13,7 +16,9 @@ use super::extract::{NewId, PageQuery, page};
 use super::{ApiResult, AppState};
 use crate::db::ForkOrigin;
 use crate::lifecycle::clusters;
+use crate::lifecycle::deletion::{self, DeletionRequest};
 use crate::observe;
+use crate::problem::ApiError;
 
 /// Response header with the ID of the operation that a request started.
 const OPERATION_HEADER: HeaderName = HeaderName::from_static("roadstead-operation");
@@ -61,6 +66,7 @@ pub(super) async fn create_from(
     let (id, organization) = (ClusterId::from_uuid(new_id.id), &ctx.organization);
     let (cluster, operation) =
         clusters::create(&state, organization, id, new_id.is_retry, request, origin).await?;
+    let cluster = crate::names::with_endpoint(&state, cluster);
     Ok((StatusCode::CREATED, operation.map(operation_header).unwrap_or_default(), Json(cluster)))
 }
 
@@ -82,21 +88,39 @@ pub(super) async fn update(
     ctx: ClusterContext,
     JsonBody(change): JsonBody<UpdateCluster>,
 ) -> ApiResult<Json<Cluster>> {
-    clusters::update(&state, ctx.cluster, &change).await.map(Json)
+    let cluster = clusters::update(&state, ctx.cluster, &change, ctx.role >= Role::Admin).await?;
+    Ok(Json(crate::names::with_endpoint(&state, cluster)))
+}
+
+/// Options of a deletion.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct DeleteQuery {
+    /// Destroy the cluster's data, keys and backups now, without a retention period. Requires the admin role.
+    purge: Option<bool>,
 }
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/clusters/{cluster}", operation_id = "delete_cluster",
-    params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 202, description = "Deletion has started. The operation finishes with a receipt once all of the cluster's resources are \
-     deleted.", body = Operation,
+    params(("organization" = String, Path), ("cluster" = String, Path), DeleteQuery),
+    responses((status = 202, description = "Deletion has started. The operation finishes once the cluster's machines and load balancers are \
+     deleted. The cluster can be recovered until its retention period ends. A purge finishes with a receipt.", body = Operation,
             headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
-        (status = 401, body = Problem), (status = 403, body = Problem), (status = 404, body = Problem),
+        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
+        (status = 404, body = Problem),
+        (status = 409, description = "The cluster has deletion protection.", body = Problem),
         (status = 503, body = Problem)))]
 pub(super) async fn delete(
     state: AppState,
     ctx: ClusterContext,
+    query: Result<Query<DeleteQuery>, QueryRejection>,
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Operation>)> {
-    let operation = clusters::delete(&state, ctx.organization.id, &ctx.cluster).await?;
+    let purge = query.map_err(|error| ApiError::Invalid(error.body_text()))?.purge.unwrap_or_default();
+    if purge && ctx.role < Role::Admin {
+        return Err(ApiError::Forbidden("only an admin of the organization can purge a cluster"));
+    }
+    let request = if purge { DeletionRequest::Purge } else { DeletionRequest::Delete };
+    let operation = deletion::delete(&state, ctx.cluster.id, request).await?;
+    tracing::info!(tenant = %ctx.cluster.id, by = ctx.caller.name(), purge, "deletion requested");
     Ok(accepted(operation))
 }
 

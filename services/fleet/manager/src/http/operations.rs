@@ -19,7 +19,7 @@ use super::pools::{delete_pool, new_pool_operation, try_update};
 use super::{ApiResult, AppState};
 use crate::ManagerState;
 use crate::db::{OperationProgress, OperationRow};
-use crate::lifecycle::clusters;
+use crate::lifecycle::deletion::{self, DeletionRequest};
 use crate::lifecycle::plan::{CancelAction, cancel as plan_cancel};
 use crate::problem::ApiError;
 
@@ -125,7 +125,7 @@ async fn revert(
         CancelAction::Refuse(_) => {}
         CancelAction::KeepReplicas => super::replication::reverse(state, ctx, operation_row).await?,
         CancelAction::DeleteCluster => {
-            drop(clusters::delete(state, ctx.organization.id, &ctx.cluster).await?)
+            drop(deletion::delete(state, ctx.cluster.id, DeletionRequest::CancelCreation).await?)
         }
         CancelAction::DeletePool => {
             let pool = pool().await?;

@@ -71,7 +71,13 @@ pub(super) async fn delete(state: AppState, ctx: OrganizationContext) -> ApiResu
         Ok(true) => Ok(StatusCode::NO_CONTENT),
         Ok(false) => Err(ApiError::NotFound("organization")),
         Err(DbError::Constraint) => {
-            Err(ApiError::Conflict("the organization still has clusters; delete them first".to_owned()))
+            Err(ApiError::Conflict(match state.db.deleted_cluster_count(ctx.organization.id).await? {
+                0 => "the organization still has clusters; delete them first".to_owned(),
+                deleted => format!(
+                    "the organization still has clusters, including {deleted} in their retention period; purge \
+                     them first (`roadstead cluster list --deleted` lists them)"
+                ),
+            }))
         }
         Err(error) => Err(error.into()),
     }

@@ -1,5 +1,5 @@
 //! The role of backups in a cluster's lifecycle: a fork is filled from one before it becomes ready, and
-//! deleting a cluster deletes its backup.
+//! purging a cluster deletes its backup.
 
 use fleet_model::Cluster;
 use fleet_rpc::cell_client::CellClient;

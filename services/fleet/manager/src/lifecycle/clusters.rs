@@ -1,26 +1,26 @@
-//! Creates, updates and deletes clusters. Each function changes the database first and then reconciles the
+//! Creates and updates clusters. Each function changes the database first and then reconciles the
 //! cells.
 //!
-//! Not here: authorization and response formats (`http`), and the calls to the cells (`driver`).
+//! Not here: authorization and response formats (`http`), deleting (`deletion`), and the calls to the cells (`driver`).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::{ClusterId, OperationId, OrgId, Slug};
+use base_ids::{ClusterId, OperationId, Slug};
 use fleet_model::labels::check_labels;
 use fleet_model::replication::check_replicas;
 use fleet_model::{
-    Cluster, ClusterState, CreateCluster, DEFAULT_VERSION, Operation, OperationKind, OperationState,
-    Organization, UpdateCluster, server_name,
+    Cluster, ClusterState, CreateCluster, DEFAULT_VERSION, OperationKind, OperationState, Organization,
+    UpdateCluster, server_name,
 };
 
 use super::driver::drive_soon;
 use super::operations::new_operation;
-use super::placement::place_cluster;
-use crate::db::{DbError, DeletionOutcome, ForkOrigin};
+use super::placement::{default_replicas, place_cluster};
+use crate::db::{DbError, ForkOrigin};
 use crate::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
 use crate::validation::{check_identifier, check_name};
-use crate::{ManagerState, observe, routing};
+use crate::{ManagerState, observe};
 
 /// Time that a create request waits for the cluster to become ready. Creation continues in the background
 /// afterwards.
@@ -86,7 +86,11 @@ async fn insert(
     request: CreateCluster,
     origin: Option<ForkOrigin>,
 ) -> Result<Option<OperationId>, ApiError> {
-    let replicas = request.replicas.unwrap_or(1);
+    super::deletion::check_deleted_cluster_limit(state, organization.id).await?;
+    let replicas = match request.replicas {
+        Some(replicas) => replicas,
+        None => default_replicas(state).await?,
+    };
     let cells = place_cluster(state, replicas).await?;
     if let Some(name) = &request.provider {
         let mut errors = FieldErrors::default();
@@ -114,8 +118,11 @@ async fn insert(
         cells,
         provider,
         labels: request.labels,
+        deletion_protection: request.deletion_protection,
+        retention: None,
         operation: None,
         server_name: server_name(&id),
+        endpoint: None,
         created_at: state.now(),
     };
     let operation = new_operation(state, organization.id, OperationKind::ClusterCreate, &cluster);
@@ -131,11 +138,12 @@ async fn insert(
     }
 }
 
-/// Applies a patch to a cluster and returns the result.
+/// Applies a patch to a cluster and returns the result. Only an admin may turn deletion protection off.
 pub(crate) async fn update(
     state: &Arc<ManagerState>,
     cluster: Cluster,
     change: &UpdateCluster,
+    is_admin: bool,
 ) -> Result<Cluster, ApiError> {
     let mut before = observe::with_status(state, cluster);
     // Apply the patch to the latest state, and retry if a concurrent request changed it.
@@ -145,6 +153,12 @@ pub(crate) async fn update(
             after.name = name.clone();
         }
         change.labels.apply(&mut after.labels);
+        after.deletion_protection = change.deletion_protection.unwrap_or(before.deletion_protection);
+        if before.deletion_protection && !after.deletion_protection && !is_admin {
+            return Err(ApiError::Forbidden(
+                "only an admin of the organization can turn deletion protection off",
+            ));
+        }
         let mut errors = FieldErrors::default();
         errors.check("/name", check_name(&after.name));
         errors.add_nested("/labels", check_labels(&after.labels));
@@ -164,35 +178,11 @@ pub(crate) async fn update(
             Err(error) => return Err(error.into()),
         }
         before = state.db.cluster_row(before.id).await?.ok_or(ApiError::NotFound("cluster"))?.cluster;
-        if before.state == ClusterState::Deleting {
+        if matches!(before.state, ClusterState::Deleting | ClusterState::Deleted) {
             return Err(ApiError::Conflict("the cluster is being deleted".to_owned()));
         }
     }
     Err(concurrent_modification())
-}
-
-/// Starts deleting a cluster, or returns the deletion that is already running.
-pub(crate) async fn delete(
-    state: &Arc<ManagerState>,
-    organization: OrgId,
-    cluster: &Cluster,
-) -> Result<Operation, ApiError> {
-    let deletion = new_operation(state, organization, OperationKind::ClusterDelete, cluster);
-    match state.db.delete_cluster(cluster.id, &deletion, state.now()).await? {
-        DeletionOutcome::Started => {
-            state.changes.notify();
-            let (state, id) = (state.clone(), cluster.id);
-            tokio::spawn(async move {
-                // Remove the route immediately, before waiting for a deletion slot. If this fails, the driver
-                // retries it.
-                let _ = routing::publish_one(&state, id).await;
-                state.deletions.run(organization, async { drive_soon(&state, id).await }).await
-            });
-            Ok(deletion.operation)
-        }
-        DeletionOutcome::Running(operation) => Ok(*operation),
-        DeletionOutcome::NotFound => Err(ApiError::NotFound("cluster")),
-    }
 }
 
 fn name_in_use(organization: &Slug, name: &Slug) -> ApiError {

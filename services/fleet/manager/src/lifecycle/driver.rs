@@ -32,7 +32,8 @@ use crate::{ManagerState, cell_calls, cell_resync, routing};
 pub(crate) const MAX_CONCURRENT_DELETIONS: usize = 16;
 
 /// The note for a cluster that was deleted without its ledger.
-const CLOUD_RESOURCES_REMAIN: &str = "any machines and load balancers of this cluster remain at the cloud provider";
+const CLOUD_RESOURCES_REMAIN: &str =
+    "any machines and load balancers of this cluster remain at the cloud provider";
 
 #[derive(Debug, thiserror::Error)]
 pub enum DriveError {
@@ -93,7 +94,9 @@ async fn run_steps(state: &ManagerState, id: ClusterId) -> Result<(), DriveError
         match cell_resync::check_step(state, &row, step).await {
             Ok(true) => continue,
             Ok(false) => {}
-            Err(error) => return report_failure(state, &row, &error).await.map_err(Into::into).and(Err(error)),
+            Err(error) => {
+                return report_failure(state, &row, &error).await.map_err(Into::into).and(Err(error));
+            }
         }
         let step_result = match step {
             ClusterStep::Nothing => return Ok(()),
@@ -124,7 +127,10 @@ async fn run_steps(state: &ManagerState, id: ClusterId) -> Result<(), DriveError
 }
 
 /// Sends the current assignment to all of the cluster's cells. Returns the result for each, in their order.
-async fn send_assignment(state: &ManagerState, row: &ClusterRow) -> Result<Vec<Result<(), Status>>, DriveError> {
+async fn send_assignment(
+    state: &ManagerState,
+    row: &ClusterRow,
+) -> Result<Vec<Result<(), Status>>, DriveError> {
     let (cells, assignment) = prepare_assignment(state, row).await?;
     let lane = Lane::New(row.organization_id);
     Ok(join_all(cells.iter().map(|cell| cell_calls::assign_one(state, cell, lane, &assignment))).await)
@@ -250,7 +256,11 @@ enum DrainOutcome {
 }
 
 /// Removes the cluster's route and asks its leader to drain it. `generation` is that of `DrainClusterRequest`.
-async fn request_drain(state: &ManagerState, row: &ClusterRow, generation: i64) -> Result<DrainOutcome, DriveError> {
+async fn request_drain(
+    state: &ManagerState,
+    row: &ClusterRow,
+    generation: i64,
+) -> Result<DrainOutcome, DriveError> {
     let id = row.cluster.id;
     // Remove the route first, so that clients cannot write during the deletion.
     routing::publish_one(state, row.cluster.id).await?;

@@ -4,17 +4,20 @@
 //! A request changes rows in one transaction and returns ([`clusters`]). [`driver`] reconciles the cells with
 //! the rows, and [`reports`] collects the status of node pools. Both decide with the pure functions in
 //! [`plan`]; start reading there. [`changes`] notifies event streams that they should reread the rows.
-//! [`receipts`] signs the receipt of a deleted cluster.
+//! [`queue`] decides when the driver runs.
+//! [`deletion`] retains, recovers and purges clusters, and [`receipts`] signs the receipt of a purged cluster.
 //!
 //! Not here: HTTP (`http`), SQL (`db`), and creating machines (the cell's cloud controllers).
 
 pub(crate) mod backup;
 pub(crate) mod changes;
 pub(crate) mod clusters;
+pub(crate) mod deletion;
 pub(crate) mod driver;
 pub(crate) mod keyed_semaphore;
 pub(crate) mod operations;
-mod placement;
+pub(crate) mod placement;
 pub(crate) mod plan;
+pub(crate) mod queue;
 pub(crate) mod receipts;
 pub(crate) mod reports;

@@ -60,6 +60,14 @@ async fn every_route_and_every_caller() {
             let response = request_status(&harness, caller, &method, route.path).await;
             write!(line, "{response:<17}").unwrap();
         }
+        if method == Method::DELETE && route.path.ends_with("/clusters/{cluster}") {
+            // Recover the clusters, because the later routes need them and the tokens that are limited to them.
+            let db = &harness.manager.state.db;
+            for caller in &callers {
+                let cluster = db.cluster_row(caller.cluster).await.unwrap().unwrap().cluster;
+                db.undelete_cluster(cluster.id, &cluster.name, harness.now()).await.unwrap();
+            }
+        }
         lines.push((route.path, line.trim_end().to_owned()));
     }
     lines.sort();

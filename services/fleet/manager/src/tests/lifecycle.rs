@@ -147,7 +147,8 @@ pub(super) async fn a_cluster_is_changed_in_place_and_ends_in_a_receipt(harness:
 
     let pools = format!("{path}/nodepools");
     send(harness, &ann, "POST", &pools, json!({"name": "w", "size": 0})).await.expect_status(201);
-    let deletion = send(harness, &ann, "DELETE", &path, Value::Null).await.expect_status(202);
+    let (operator, purge) = (harness.operator_token().await, format!("{path}?purge=true"));
+    let deletion = send(harness, &operator, "DELETE", &purge, Value::Null).await.expect_status(202);
     let repeated = send(harness, &ann, "DELETE", &path, Value::Null).await.expect_status(202);
     assert_eq!(deletion.text("id"), repeated.text("id"));
     assert_eq!(deletion.header("roadstead-operation"), Some(deletion.text("id").as_str()));

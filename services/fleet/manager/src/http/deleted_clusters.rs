@@ -1,0 +1,90 @@
+//! Handlers for clusters that are deleted but not purged yet. They are addressed by ID, because several may have
+//! had the same name.
+//!
+//! Not here: deleting a cluster (`clusters`), and the rules of retention (`lifecycle::deletion`).
+
+use axum::Json;
+use axum::extract::Path;
+use axum::http::{HeaderMap, StatusCode};
+use fleet_model::{Cluster, Operation, Page, Problem, RecoverCluster};
+
+use super::access::OrganizationContext;
+use super::body::JsonBodyOrDefault;
+use super::extract::{NewId, PageQuery, page};
+use super::{ApiResult, AppState};
+use crate::ManagerState;
+use crate::db::ClusterRow;
+use crate::lifecycle::deletion::{self, DeletionRequest};
+use crate::problem::ApiError;
+
+const NOT_FOUND: ApiError = ApiError::NotFound("cluster");
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/deleted-clusters", operation_id = "list_deleted_clusters",
+    params(("organization" = String, Path), PageQuery),
+    responses((status = 200, description = "The clusters that are deleted but not purged yet. Those in the state `deleted` can be \
+     recovered.", body = Page<Cluster>),
+        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
+        (status = 404, body = Problem)))]
+pub(super) async fn list(
+    state: AppState,
+    ctx: OrganizationContext,
+    query: PageQuery,
+) -> ApiResult<Json<Page<Cluster>>> {
+    let limit = query.limit()?;
+    let items = state.db.deleted_clusters(ctx.organization.id, query.after(), limit + 1).await?;
+    let items = items.into_iter().map(|cluster| crate::names::with_endpoint(&state, cluster)).collect();
+    Ok(page(items, limit, |item| item.id.to_string()))
+}
+
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/deleted-clusters/{id}/recover", operation_id = "recover_cluster",
+    params(("organization" = String, Path), ("id" = String, Path, description = "ID of the deleted cluster")),
+    request_body = Option<RecoverCluster>,
+    responses((status = 200, description = "The cluster is back, with the same ID, CA and data. Its machines and load balancers are \
+     being created again.", body = Cluster),
+        (status = 202, description = "The change is saved but has not reached all of the cluster's cells yet. It is retried automatically.", body = Cluster),
+        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
+        (status = 404, body = Problem),
+        (status = 409, description = "The name is in use, or the cluster is being purged.", body = Problem),
+        (status = 413, body = Problem), (status = 415, body = Problem), (status = 422, body = Problem),
+        (status = 503, body = Problem)))]
+pub(super) async fn recover(
+    state: AppState,
+    ctx: OrganizationContext,
+    new_id: NewId,
+    Path(path): Path<(String, String)>,
+    JsonBodyOrDefault(request): JsonBodyOrDefault<RecoverCluster>,
+) -> ApiResult<(StatusCode, Json<Cluster>)> {
+    let cluster = find(&state, &ctx, &path.1).await?.cluster;
+    if cluster.retention.is_some() {
+        deletion::recover(&state, &cluster, request.name).await?;
+        tracing::info!(tenant = %cluster.id, by = ctx.caller.name(), "cluster recovered");
+    } else if !new_id.is_retry {
+        return Err(NOT_FOUND);
+    }
+    let row = find(&state, &ctx, &path.1).await?;
+    let code = if row.assigned_generation < row.generation { StatusCode::ACCEPTED } else { StatusCode::OK };
+    Ok((code, Json(crate::names::with_endpoint(&state, row.cluster))))
+}
+
+#[utoipa::path(delete, path = "/api/v1/organizations/{organization}/deleted-clusters/{id}", operation_id = "purge_deleted_cluster",
+    params(("organization" = String, Path), ("id" = String, Path, description = "ID of the deleted cluster")),
+    responses((status = 202, description = "The purge has started. The operation finishes with a receipt.", body = Operation,
+            headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
+        (status = 401, body = Problem), (status = 403, body = Problem), (status = 404, body = Problem),
+        (status = 409, body = Problem), (status = 503, body = Problem)))]
+pub(super) async fn purge(
+    state: AppState,
+    ctx: OrganizationContext,
+    Path(path): Path<(String, String)>,
+) -> ApiResult<(StatusCode, HeaderMap, Json<Operation>)> {
+    let id = find(&state, &ctx, &path.1).await?.cluster.id;
+    let operation = deletion::delete(&state, id, DeletionRequest::PurgeDeleted).await?;
+    tracing::info!(tenant = %id, by = ctx.caller.name(), "purge of a deleted cluster requested");
+    Ok(super::clusters::accepted(operation))
+}
+
+/// Returns a cluster of the caller's organization, deleted or not.
+async fn find(state: &ManagerState, ctx: &OrganizationContext, id: &str) -> ApiResult<ClusterRow> {
+    let row = state.db.cluster_row(id.parse().map_err(|_| NOT_FOUND)?).await?;
+    row.filter(|row| row.organization_id == ctx.organization.id).ok_or(NOT_FOUND)
+}
