@@ -40,7 +40,8 @@ pub fn schema() -> Schema {
             ),
             Attribute::text(
                 "ca_cert",
-                "CA certificate of the manager in PEM format. Can also be set with `ROADSTEAD_CA_CERT`.",
+                "CA certificate of the manager in PEM format. Can also be set with `ROADSTEAD_CA_CERT`. \
+                 Defaults to the system's root certificates.",
             ),
             Attribute::text(
                 "ca_cert_file",
@@ -75,6 +76,7 @@ fn parse_server_url(text: &str) -> Result<String, String> {
 #[derive(Clone, PartialEq, Eq)]
 pub struct ProviderSettings {
     pub server: String,
+    /// Empty for the system's roots.
     pub ca_pem: String,
     pub token: String,
     pub organization: Option<Slug>,
@@ -177,7 +179,9 @@ impl ProviderSettings {
         if organization.is_none() {
             organization = stored.as_ref().and_then(|stored| stored.organization.clone());
         }
-        let ca = ca.or_else(|| stored.map(|stored| stored.ca_pem));
+        // A CA that is set but empty is a mistake, and must not widen the trust to the system's roots.
+        let is_ca_empty = ca.as_deref().is_some_and(|pem| pem.trim().is_empty());
+        let ca_pem = ca.or_else(|| stored.map(|stored| stored.ca_pem)).unwrap_or_default();
         let mut report_missing = |setting: &str, attribute: &str, variables: &str| {
             let detail = format!(
                 "Set `{attribute}` in the provider block or {variables} in the environment, sign in with \
@@ -194,12 +198,12 @@ impl ProviderSettings {
             if is_blank(&token) {
                 report_missing("API token", "token_file", "ROADSTEAD_TOKEN_FILE (or ROADSTEAD_TOKEN)");
             }
-            if is_blank(&ca) {
+            if is_ca_empty {
                 report_missing("manager CA certificate", "ca_cert_file", "ROADSTEAD_CA_FILE");
             }
         }
-        match (server, token, ca) {
-            (Some(server), Some(token), Some(ca_pem)) if diagnostics.is_empty() => {
+        match (server, token) {
+            (Some(server), Some(token)) if diagnostics.is_empty() => {
                 Ok(ProviderSettings { server, ca_pem, token: token.trim().to_owned(), organization })
             }
             _ => Err(diagnostics),
@@ -315,7 +319,10 @@ mod tests {
             (&[("token_file", "token")], &[("ROADSTEAD_TOKEN", "rs_env")], "https://up:1 rs_file CA-up"),
             // The stored token is used only for the stored server.
             (&[("server", "https://up:1")], &[], "https://up:1 rs_up CA-up"),
-            (&[("server", "https://evil:1")], &[], "Missing API token, Missing manager CA certificate"),
+            (&[("server", "https://evil:1")], &[], "Missing API token"),
+            // Without a CA, the system's roots apply.
+            (&[("server", "https://public"), ("token", "rs_block")], &[], "https://public rs_block "),
+            (&[("ca_cert", "")], &[], "Missing manager CA certificate"),
             (&[], &[("ROADSTEAD_DATA", "nowhere")], "Missing manager address"),
             (&[], &[("ROADSTEAD_DATA", "../../.roadstead")], "https://up:1 rs_up CA-up"),
             (&[], &[("ROADSTEAD_CONFIG", "HERE/config")], "https://in:1 rss_in CA-in acme"),

@@ -8,10 +8,13 @@
 
 mod backup;
 pub mod events;
+mod fleet_members;
 mod identity;
 mod lifecycle;
+mod recovery;
 mod replication;
 mod store;
+pub mod upgrade;
 mod wait;
 
 use std::time::{Duration, Instant};
@@ -63,9 +66,13 @@ pub enum ClientError {
     Ca(#[source] reqwest::Error),
     #[error("no certificate found; a CA certificate begins with -----BEGIN CERTIFICATE-----")]
     NoCertificate,
-    /// The server's certificate failed verification against the configured CA.
-    #[error("{}", untrusted(server, ca, cause))]
-    Untrusted { server: String, ca: String, cause: rustls::CertificateError },
+    #[error(
+        "failed to load the system's root certificates; install them, or specify the manager's CA certificate"
+    )]
+    SystemRoots(#[source] reqwest::Error),
+    /// The server's certificate failed verification against the CA from `ca`, or else the system's roots.
+    #[error("{}", untrusted(server, ca.as_deref(), cause))]
+    Untrusted { server: String, ca: Option<String>, cause: rustls::CertificateError },
     /// The change was accepted, but its operation failed or was canceled.
     #[error("{} of {} {}: {}", .0.kind.as_str(), .0.target, .0.state.as_str(), .0.message)]
     OperationFailed(Operation),
@@ -76,14 +83,18 @@ pub enum ClientError {
     InvalidIdempotencyKey { given: String },
 }
 
-fn untrusted(server: &str, ca: &str, cause: &rustls::CertificateError) -> String {
+fn untrusted(server: &str, ca: Option<&str>, cause: &rustls::CertificateError) -> String {
     use rustls::CertificateError::{BadSignature, UnknownIssuer};
-    match cause {
-        UnknownIssuer | BadSignature => format!(
+    match (cause, ca) {
+        (UnknownIssuer | BadSignature, None) => format!(
+            "the certificate of the manager at {server} is not signed by a CA that this system trusts; if \
+             the fleet uses its own CA, specify that CA's certificate (--ca-file or ROADSTEAD_CA_FILE)"
+        ),
+        (UnknownIssuer | BadSignature, Some(ca)) => format!(
             "the certificate of the manager at {server} is not signed by the CA in {ca}; use that \
              fleet's CA certificate"
         ),
-        other => format!("the certificate of the manager at {server} is not accepted: {other}"),
+        (other, _) => format!("the certificate of the manager at {server} is not accepted: {other}"),
     }
 }
 
@@ -147,39 +158,51 @@ pub struct ManagerClient {
     http: reqwest::Client,
     server: String,
     token: String,
-    /// The origin of the CA certificate, for error messages.
-    ca_source: String,
+    /// The origin of the CA certificate, for error messages. `None` for the system's roots.
+    ca_source: Option<String>,
     /// The idempotency key for POST requests. If `None`, each request generates a new key.
     idempotency_key: Option<String>,
 }
 
 impl ManagerClient {
-    /// Creates a client for the manager at `server` (`https://host:port`). `ca_pem` is the only trusted CA.
-    /// `token` is an API token or a session secret, and may be empty for endpoints without authentication.
+    /// Creates a client for the manager at `server` (`https://host:port`). It trusts only the CAs in `ca_pem`,
+    /// or the system's roots if that is empty. `token` is an API token or a session secret, and may be empty for
+    /// endpoints without authentication.
     ///
     /// # Errors
-    /// Fails if `ca_pem` contains no valid certificate.
+    /// Fails if `ca_pem` is not empty and contains no valid certificate, or if it is empty and the system has
+    /// no roots.
     pub fn new(server: &str, ca_pem: &str, token: &str) -> Result<ManagerClient, ClientError> {
-        check_ca(ca_pem)?;
-        let ca = reqwest::Certificate::from_pem(ca_pem.as_bytes()).map_err(ClientError::Ca)?;
-        let http = reqwest::Client::builder()
-            .tls_certs_only([ca])
-            .connect_timeout(CONNECT_TIMEOUT)
-            .build()
-            .map_err(ClientError::Ca)?;
+        let builder = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT);
+        let http = if ca_pem.is_empty() {
+            builder.build().map_err(ClientError::SystemRoots)?
+        } else {
+            check_ca(ca_pem)?;
+            let bundle = reqwest::Certificate::from_pem_bundle(ca_pem.as_bytes()).map_err(ClientError::Ca)?;
+            builder.tls_certs_only(bundle).build().map_err(ClientError::Ca)?
+        };
         let (server, token) = (server.trim_end_matches('/').to_owned(), token.trim().to_owned());
         Ok(ManagerClient {
             http,
             server,
             token,
-            ca_source: "the given PEM data".to_owned(),
+            ca_source: (!ca_pem.is_empty()).then(|| "the given PEM data".to_owned()),
             idempotency_key: None,
         })
     }
 
-    /// Sets the origin of the CA certificate, such as a file path, for use in error messages.
+    /// Sets the origin of the CA certificate, such as a file path, for use in error messages. It has no
+    /// effect on a client that uses the system's roots.
     pub fn with_ca_source(self, source: &str) -> ManagerClient {
-        ManagerClient { ca_source: source.to_owned(), ..self }
+        ManagerClient { ca_source: self.ca_source.map(|_| source.to_owned()), ..self }
+    }
+
+    /// Returns a client for the same server and token that trusts the CAs in `ca_pem` instead.
+    ///
+    /// # Errors
+    /// Fails like [`ManagerClient::new`].
+    pub fn with_ca(&self, ca_pem: &str) -> Result<ManagerClient, ClientError> {
+        ManagerClient::new(&self.server, ca_pem, &self.token)
     }
 
     pub fn server(&self) -> &str {
@@ -228,6 +251,11 @@ impl ManagerClient {
     }
     pub async fn cells(&self) -> Result<Vec<CellInfo>, ClientError> {
         self.all_pages("/api/v1/cells").await
+    }
+
+    /// Returns the health of the fleet. Operator only.
+    pub async fn fleet_status(&self) -> Result<fleet_model::status::FleetStatus, ClientError> {
+        self.get("/api/v1/fleet/status").await
     }
 
     async fn all_pages<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ClientError> {
@@ -376,7 +404,7 @@ mod tests {
     fn rejects_invalid_ca_pem() {
         for (pem, expected) in [
             ("rubbish", "no certificate found"),
-            ("", "no certificate found"),
+            ("\n", "no certificate found"),
             ("-----BEGIN CERTIFICATE-----\nAA", "the CA certificate is not usable"),
         ] {
             let message = check_ca(pem).unwrap_err().to_string();

@@ -1,9 +1,11 @@
 //! Exit codes of the client commands. They are also listed in `roadstead --help`.
 //!
 //! 0 success · 1 failure · 2 invalid usage · 3 not found · 4 forbidden or not signed in · 5 conflict · 6
-//! unavailable or timed out · 141 standard output was closed.
+//! unavailable or timed out · 78 not or no longer a member of the fleet · 141 standard output was closed.
 
+use fleet_cell::{CellError, FormatError};
 use fleet_client::ClientError;
+use fleet_manager::ManagerError;
 
 use super::output::OutputError;
 
@@ -13,12 +15,14 @@ pub const NOT_FOUND: u8 = 3;
 pub const NOT_ALLOWED: u8 = 4;
 pub const CONFLICT: u8 = 5;
 pub const UNAVAILABLE: u8 = 6;
+/// A service cannot run until the operator acts, so neither systemd nor `up` restarts it.
+pub const NOT_A_MEMBER: u8 = base_child::EXIT_DO_NOT_RESTART;
 /// The code that a shell reports for a program ended by SIGPIPE.
 pub const BROKEN_PIPE: u8 = 128 + 13;
 
 /// Shown below `--help`.
 pub const HELP: &str = "Exit codes: 0 success, 1 failure, 2 invalid usage, 3 not found, 4 forbidden or not signed in, 5 \
- conflict, 6 unavailable or timed out";
+ conflict, 6 unavailable or timed out, 78 not or no longer a member of the fleet";
 
 /// An error that the CLI detects itself, without a response from the manager.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +33,9 @@ pub enum CliError {
     NotFound(String),
     #[error("{0}")]
     NotSignedIn(String),
+    /// The process has not joined, has expired, was removed, or does not support the fleet's data format.
+    #[error("{0}")]
+    NotAMember(String),
 }
 
 pub fn code(error: &anyhow::Error) -> u8 {
@@ -36,10 +43,16 @@ pub fn code(error: &anyhow::Error) -> u8 {
         Some(CliError::Usage(_)) => return USAGE,
         Some(CliError::NotFound(_)) => return NOT_FOUND,
         Some(CliError::NotSignedIn(_)) => return NOT_ALLOWED,
+        Some(CliError::NotAMember(_)) => return NOT_A_MEMBER,
         None => {}
     }
     if is_broken_pipe(error) {
         return BROKEN_PIPE;
+    }
+    if matches!(error.downcast_ref(), Some(ManagerError::Removed | ManagerError::UnsupportedFormat(_)))
+        || matches!(error.downcast_ref(), Some(CellError::Format(FormatError::Unsupported { .. })))
+    {
+        return NOT_A_MEMBER;
     }
     error.chain().find_map(|cause| cause.downcast_ref::<ClientError>()).map_or(FAILED, client_error_code)
 }
@@ -76,6 +89,7 @@ fn client_error_code(error: &ClientError) -> u8 {
         ClientError::InvalidResponse { .. }
         | ClientError::Ca(_)
         | ClientError::NoCertificate
+        | ClientError::SystemRoots(_)
         | ClientError::Untrusted { .. }
         | ClientError::OperationFailed(_) => FAILED,
     }

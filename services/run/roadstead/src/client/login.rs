@@ -27,6 +27,7 @@ const MAX_SECRET_BYTES: u64 = 4096;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredLogin {
     pub server: String,
+    /// Empty if the system's roots verify the server.
     pub ca_pem: String,
     /// A session's secret, or an API token.
     pub token: String,
@@ -59,15 +60,7 @@ fn login_file_path() -> Option<PathBuf> {
 
 pub async fn login(args: LoginArgs) -> Result<()> {
     let server = args.server.clone();
-    let ca_file = args.ca_file.clone().unwrap_or_else(|| DataDirLayout::new(&args.data).fleet_ca());
-    let ca_pem = std::fs::read_to_string(&ca_file).with_context(|| {
-        format!(
-            "no CA certificate in {}; pass the manager's CA certificate with --ca-file (`roadstead up` \
-             writes it to DIR/fleet-ca.pem)",
-            ca_file.display()
-        )
-    })?;
-    fleet_client::check_ca(&ca_pem).with_context(|| ca_file.display().to_string())?;
+    let (ca_pem, _) = super::select_ca(args.ca_file.as_deref(), &DataDirLayout::new(&args.data), &server)?;
     let (token, expires_at) = match (&args.token_file, &args.invitation_file) {
         (Some(file), _) => (read_secret_file(file)?, None),
         (None, Some(file)) => {
@@ -193,7 +186,7 @@ fn read_password(args: &LoginArgs, prompt: &str) -> Result<SecretString> {
     Ok(SecretString::new(text))
 }
 
-fn prompt_line(prompt: &str) -> Result<String> {
+pub(super) fn prompt_line(prompt: &str) -> Result<String> {
     if !std::io::stdin().is_terminal() {
         bail!("cannot prompt without a terminal: pass --email and --password-stdin, or --token-file");
     }
