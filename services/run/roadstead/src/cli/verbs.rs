@@ -63,7 +63,8 @@ pub struct LoginArgs {
     /// Your display name, when accepting an invitation
     #[arg(long, requires = "invitation_file", default_value = "")]
     pub name: String,
-    /// File that contains the manager's CA certificate. Default: the one that `roadstead up` wrote to --data
+    /// File that contains the manager's CA certificate. Default: the one that `roadstead up` wrote to --data if
+    /// it runs this manager, and otherwise the system's roots
     #[arg(long, env = "ROADSTEAD_CA_FILE", value_name = "FILE")]
     pub ca_file: Option<PathBuf>,
     /// Data directory of `roadstead up`
@@ -81,7 +82,8 @@ pub enum ClusterCommand {
     Create {
         /// Name of the new cluster: up to 40 lowercase letters, digits and hyphens
         name: Slug,
-        /// Number of control plane replicas: 1, 3 or 5
+        /// Number of control plane replicas: 1, 3 or 5. Default: 3 if the fleet has three hosts, unless the operator
+        /// has set another default
         #[arg(long, value_parser = parse_replicas)]
         replicas: Option<u8>,
         /// Kubernetes version, from `roadstead cluster versions`
@@ -96,6 +98,9 @@ pub enum ClusterCommand {
         /// Label for the cluster. May be repeated
         #[arg(long = "label", value_parser = parse_label, value_name = "KEY=VALUE")]
         labels: Vec<(String, String)>,
+        /// Refuse to delete the cluster until an admin turns this off
+        #[arg(long)]
+        deletion_protection: bool,
         #[command(flatten)]
         org_args: OrgArgs,
         #[command(flatten)]
@@ -104,8 +109,11 @@ pub enum ClusterCommand {
         output_args: OutputArgs,
     },
     /// List an organization's clusters
-    #[command(after_help = examples(&["roadstead cluster list --org acme"]))]
+    #[command(after_help = examples(&["roadstead cluster list --org acme", "roadstead cluster list --deleted"]))]
     List {
+        /// List the deleted clusters that have not been purged yet
+        #[arg(long)]
+        deleted: bool,
         #[command(flatten)]
         org_args: OrgArgs,
         #[command(flatten)]
@@ -121,14 +129,19 @@ pub enum ClusterCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Rename a cluster or change its labels. Existing kubeconfigs keep working
+    /// Change a cluster's name, labels or deletion protection. Existing kubeconfigs keep working
     #[command(after_help = examples(&[
         "roadstead cluster update prod --name shop",
         "roadstead cluster update prod --label team=shop --remove-label trial",
+        "roadstead cluster update prod --deletion-protection",
+        "roadstead cluster update prod --deletion-protection=false",
     ]))]
     Update {
         /// Cluster name or ID
         cluster: ClusterRef,
+        /// Refuse to delete the cluster. Only an admin can turn this off
+        #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+        deletion_protection: Option<bool>,
         /// New name of the cluster
         #[arg(long)]
         name: Option<Slug>,
@@ -175,6 +188,16 @@ pub enum ClusterCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
+    /// Show where a cluster's replicas are, and why other cells can or cannot take one (operator only)
+    #[command(after_help = examples(&["roadstead cluster placement prod --org acme"]))]
+    Placement {
+        /// Cluster name or ID
+        cluster: ClusterRef,
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
     /// Move one replica to another cell, without downtime (operator only)
     #[command(after_help = examples(&["roadstead cluster move prod --from cell-1 --to cell-4"]))]
     Move {
@@ -183,7 +206,7 @@ pub enum ClusterCommand {
         /// Cell that currently has the replica
         #[arg(long, value_name = "CELL")]
         from: Slug,
-        /// Target cell, which must not have a replica of the cluster. Default: the least loaded cell
+        /// Target cell, which must satisfy the placement rule. Default: the best ranked cell
         #[arg(long, value_name = "CELL")]
         to: Option<Slug>,
         #[command(flatten)]
@@ -191,15 +214,40 @@ pub enum ClusterCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Delete a cluster and all its data
-    #[command(after_help = examples(&["roadstead cluster delete staging"]))]
+    /// Delete a cluster with its machines and load balancers. Its data is kept for a retention period
+    #[command(after_help = examples(&[
+        "roadstead cluster delete staging",
+        "roadstead cluster delete staging --purge --yes",
+    ]))]
     Delete {
         /// Cluster name or ID
         cluster: ClusterRef,
+        /// Destroy the data, keys and backups now (admins only). Also works for a cluster that is already deleted
+        #[arg(long)]
+        purge: bool,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
         #[command(flatten)]
         org_args: OrgArgs,
         #[command(flatten)]
         wait: WaitArgs,
+    },
+    /// Bring back a deleted cluster, with the same ID, CA and data
+    #[command(after_help = examples(&[
+        "roadstead cluster recover staging",
+        "roadstead cluster recover 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10 --name staging-old",
+    ]))]
+    Recover {
+        /// Name or ID of a cluster in `cluster list --deleted`
+        cluster: ClusterRef,
+        /// New name, if another cluster has taken the old one
+        #[arg(long)]
+        name: Option<Slug>,
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
     },
     /// Print a personal kubeconfig. It is revoked if you leave the organization or get a lower role
     #[command(after_help = examples(&[
@@ -229,6 +277,10 @@ pub enum ClusterCommand {
         /// Print the `kubeadm join` commands for a machine with a stock kubelet
         #[arg(long)]
         kubeadm: bool,
+        /// Print the command for a machine that has roadstead and containerd already. It installs nothing, and
+        /// runs the node in the foreground
+        #[arg(long, conflicts_with = "kubeadm")]
+        foreground: bool,
         /// Lifetime of the join token, such as 90s, 10m or 24h. Default: 24h
         #[arg(long, value_parser = parse_duration, value_name = "TIME")]
         expires_in: Option<Duration>,
@@ -261,13 +313,13 @@ pub enum ClusterCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// List the signed receipts of deleted clusters, or show one
+    /// List the signed receipts of purged clusters, or show one
     #[command(after_help = examples(&[
         "roadstead cluster receipts",
         "roadstead cluster receipts 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10 -o json",
     ]))]
     Receipts {
-        /// ID of the deleted cluster
+        /// ID of the purged cluster
         id: Option<ClusterId>,
         #[command(flatten)]
         org_args: OrgArgs,
@@ -594,7 +646,7 @@ fn parse_size(text: &str) -> Result<u32, String> {
     size.ok_or_else(|| format!("a node pool must have 0 to {MAX_POOL_SIZE} machines"))
 }
 
-pub(super) fn parse_server(text: &str) -> Result<String, String> {
+pub(crate) fn parse_server(text: &str) -> Result<String, String> {
     let authority = text.strip_prefix("https://").unwrap_or_default().trim_end_matches('/');
     if authority.is_empty()
         || authority.contains('/')

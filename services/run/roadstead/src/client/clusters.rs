@@ -116,7 +116,15 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             let org = fleet.org(&org_args)?;
             let labels = labels.into_iter().collect();
             let spec = ClusterSpec { dual_stack };
-            let request = CreateCluster { name, kubernetes_version, replicas, provider, labels, deletion_protection, spec };
+            let request = CreateCluster {
+                name,
+                kubernetes_version,
+                replicas,
+                provider,
+                labels,
+                deletion_protection,
+                spec,
+            };
             let mut created = client.create_cluster(&org, &request).await?;
             if let Some(id) = created.operation.filter(|_| wait.wait) {
                 wait::with_progress(client, &org, id, wait.timeout).await?;
@@ -124,9 +132,11 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             }
             print_one(output_args.output, &created, &CLUSTER_COLUMNS)
         }
-        ClusterCommand::List { deleted: true, org_args, output_args } => {
-            print_list(output_args.output, &client.deleted_clusters(&fleet.org(&org_args)?).await?, &deletion::DELETED_COLUMNS)
-        }
+        ClusterCommand::List { deleted: true, org_args, output_args } => print_list(
+            output_args.output,
+            &client.deleted_clusters(&fleet.org(&org_args)?).await?,
+            &deletion::DELETED_COLUMNS,
+        ),
         ClusterCommand::List { deleted: false, org_args, output_args } => {
             let clusters = client.clusters(&fleet.org(&org_args)?).await?;
             let columns = if has_multiple_providers(client, &clusters).await {
@@ -234,7 +244,8 @@ fn kubeadm_commands(created: &fleet_model::JoinToken) -> String {
     let gateway = server.trim_start_matches("https://");
     let (address, port) = gateway.rsplit_once(':').unwrap_or((gateway, "443"));
     let address = address.trim_matches(['[', ']']);
-    let hosts = if address == name { String::new() } else { format!("echo '{address} {name}' >> /etc/hosts\n") };
+    let hosts =
+        if address == name { String::new() } else { format!("echo '{address} {name}' >> /etc/hosts\n") };
     format!(
         "{hosts}kubeadm join {name}:{port} --token {token} --discovery-token-ca-cert-hash {ca_cert_hash}\n\
          roadstead node companion"

@@ -8,14 +8,20 @@
 mod backup;
 mod cells;
 mod clusters;
+mod deletion;
 pub mod exit;
+mod fleet_members;
 pub mod login;
+mod monitoring;
 pub mod output;
 mod people;
 mod pools;
+mod recovery;
 mod store;
+mod upgrade;
 mod wait;
 
+use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
@@ -64,7 +70,7 @@ fn connect(connection: &ConnectionArgs) -> Result<FleetSession> {
             None => login.token,
         };
         let (ca, ca_source) = match &connection.ca_file {
-            Some(file) => (read_ca(file, true)?, file.display().to_string()),
+            Some(file) => (read_ca(file)?, file.display().to_string()),
             None => (login.ca_pem, "the stored session".to_owned()),
         };
         let client = ManagerClient::new(&login.server, &ca, &token)?.with_ca_source(&ca_source);
@@ -73,7 +79,6 @@ fn connect(connection: &ConnectionArgs) -> Result<FleetSession> {
     let data = connection.data.as_deref().unwrap_or(Path::new(".roadstead"));
     let layout = DataDirLayout::new(data);
     let token_file = connection.token_file.clone().unwrap_or_else(|| layout.admin_token());
-    let ca_file = connection.ca_file.clone().unwrap_or_else(|| layout.fleet_ca());
     let server = match &connection.server {
         Some(server) => server.clone(),
         None => read_connection_file(&layout.manager_url(), "manager's address", false)?.trim().to_owned(),
@@ -81,14 +86,31 @@ fn connect(connection: &ConnectionArgs) -> Result<FleetSession> {
     if !server.starts_with("https://") {
         bail!("the server must have the form https://HOST:PORT, not {server:?}");
     }
-    let ca = read_ca(&ca_file, connection.ca_file.is_some())?;
+    let (ca, ca_source) = select_ca(connection.ca_file.as_deref(), &layout, &server)?;
     let token = read_connection_file(&token_file, "API token", connection.token_file.is_some())?;
-    let client = ManagerClient::new(&server, &ca, &token)?.with_ca_source(&ca_file.display().to_string());
+    let client = ManagerClient::new(&server, &ca, &token)?.with_ca_source(&ca_source);
     Ok(FleetSession { client, organization: None })
 }
 
-fn read_ca(path: &Path, is_explicit: bool) -> Result<String> {
-    let pem = read_connection_file(path, "CA certificate", is_explicit)?;
+/// Returns the CA certificate for `server` and the name of its file. Both are empty for the system's roots, which
+/// apply unless `ca_file` is given or `server` may be the manager that `up` runs in `layout`.
+fn select_ca(ca_file: Option<&Path>, layout: &DataDirLayout, server: &str) -> Result<(String, String)> {
+    let local_ca = layout.fleet_ca();
+    let local_url = std::fs::read_to_string(layout.manager_url()).unwrap_or_default();
+    let host = server.trim_start_matches("https://").trim_end_matches('/');
+    let host = host.rsplit_once(':').map_or(host, |(host, _port)| host).trim_matches(['[', ']']);
+    let may_be_local = local_url.trim() == server || host == "localhost" || host.parse::<IpAddr>().is_ok();
+    match ca_file.or((may_be_local && local_ca.exists()).then_some(local_ca.as_path())) {
+        Some(path) => Ok((
+            read_ca(path).context("cannot use the manager's CA certificate (--ca-file)")?,
+            path.display().to_string(),
+        )),
+        None => Ok((String::new(), String::new())),
+    }
+}
+
+fn read_ca(path: &Path) -> Result<String> {
+    let pem = read_connection_file(path, "CA certificate", true)?;
     fleet_client::check_ca(&pem).with_context(|| path.display().to_string())?;
     Ok(pem)
 }
