@@ -63,7 +63,7 @@ fn the_quickstart_works() -> Result<()> {
     ensure!(terraform.plan()?.is_empty(), "after import: {:?}", terraform.plan()?);
 
     // Delete outside Terraform.
-    fleet.roadstead(&["cluster", "delete", "renamed", "--org", "demo", "--wait"])?;
+    fleet.roadstead(&["cluster", "delete", "renamed", "--org", "demo", "--yes"])?;
     ensure!(terraform.plan()?.contains(&"roadstead_cluster.quickstart: create".to_owned()));
     terraform.apply()?;
     assert_ne!(terraform.attribute("roadstead_cluster.quickstart", "id")?, id);
@@ -79,7 +79,7 @@ fn the_quickstart_works() -> Result<()> {
 }
 
 #[test]
-fn replicas_change_in_place() -> Result<()> {
+fn replicas_and_deletion_settings_change_in_place() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { cells: 3, ..FleetOptions::default() })?;
     let mut terraform = TerraformWorkspace::new(&TerraformWorkspace::provider()?)?;
     terraform.set_env("ROADSTEAD_DATA", &fleet.data().display().to_string());
@@ -92,6 +92,19 @@ fn replicas_change_in_place() -> Result<()> {
     terraform.apply()?;
     let cluster: Cluster = serde_json::from_str(&fleet.roadstead(&["cluster", "get", &id, "-o", "json"])?)?;
     ensure!(cluster.cells.len() == 3 && cluster.operation.is_none(), "{cluster:?}");
+
+    let with_protection = |protection: bool| {
+        single_replica
+            .replace('1', &format!("3\n deletion_protection = {protection}\n purge_on_destroy = true"))
+    };
+    terraform.write(&with_protection(true))?;
+    terraform.apply()?;
+    let output = terraform.error_output(&["destroy", "-auto-approve", "-no-color"])?;
+    ensure!(output.contains("protection"), "{output}");
+    terraform.write(&with_protection(false))?;
+    terraform.apply()?;
+    terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
+    fleet.roadstead(&["cluster", "receipts", &id])?;
     Ok(())
 }
 
