@@ -299,17 +299,31 @@ function journey({ browser, watched, directory, kubectl }) {
     ["a cluster is deleted once its name is typed", async () => {
       await page.goto(`${url}/o/demo/clusters/azure`);
       await button(page, "Delete cluster").click();
-      assert.equal(await button(page, "Delete permanently").isDisabled(), true);
+      assert.equal(await button(page, "Delete").isDisabled(), true);
       await field(page, "Type azure to confirm").fill("azure");
       await checkPage("delete");
-      await button(page, "Delete permanently").click();
+      await button(page, "Delete").click();
       await page.getByText("Cluster azure was deleted").waitFor();
       await link(page, "All clusters").click();
       await row(page, "Clusters", "demo").waitFor();
       assert.equal(await row(page, "Clusters", "azure").count(), 0);
       await button(page, "Deleted clusters").click();
+      await row(page, "Deleted clusters", "azure").waitFor();
+    }],
+    ["a deleted cluster is recovered, and later purged", async () => {
+      await row(page, "Deleted clusters", "azure").getByRole("button", { name: "Recover" }).click();
+      await submitDialog(page, "Recover");
+      await row(page, "Clusters", "azure").getByRole("link", { name: "azure" }).click();
+      await button(page, "Delete cluster").click();
+      await field(page, "Type azure to confirm").fill("azure");
+      await button(page, "Delete").click();
+      await link(page, "All clusters").click();
+      await button(page, "Deleted clusters").click();
+      await row(page, "Deleted clusters", "azure").getByRole("button", { name: "Purge" }).click();
+      await field(page, "Type azure to confirm").fill("azure");
+      await button(page, "Purge permanently").click();
       const downloaded = page.waitForEvent("download");
-      await row(page, "Deleted clusters", "azure").getByRole("button", { name: "Receipt" }).click();
+      await row(page, "Purged clusters", "azure").getByRole("button", { name: "Receipt" }).click();
       const receipt = JSON.parse(readFileSync(await (await downloaded).path(), "utf8"));
       assert.equal(receipt.name, "azure");
       assert(receipt.signature.length > 80, "the receipt is not signed");

@@ -4,13 +4,13 @@ import { request } from "./http";
 import type {
   AcceptInvitation,
   ApiToken,
-  CellInfo,
   Cluster,
   CreateCluster,
   CreatedToken,
   CreateFork,
   CreateNodePool,
   CreateToken,
+  FleetStatus,
   Fork,
   Identity,
   JoinToken,
@@ -120,6 +120,11 @@ export const changeCluster = (o: string, c: string, body: UpdateCluster) =>
   request<Cluster>(cluster(o, c), { method: "PATCH", body });
 export const deleteCluster = (o: string, c: string) =>
   request<Operation>(cluster(o, c), { method: "DELETE" });
+export const deletedClusters = (o: string) => all<Cluster>(`${org(o)}/deleted-clusters`);
+export const recoverCluster = (o: string, id: string, name: string) =>
+  request<Cluster>(`${org(o)}/deleted-clusters/${seg(id)}/recover`, { method: "POST", body: { name } });
+export const purgeCluster = (o: string, id: string) =>
+  request<Operation>(`${org(o)}/deleted-clusters/${seg(id)}`, { method: "DELETE" });
 export const kubeconfig = (o: string, c: string) =>
   request<Kubeconfig>(`${cluster(o, c)}/kubeconfig`, { method: "POST", body: {} });
 export const createJoinToken = (o: string, c: string) =>
@@ -176,4 +181,4 @@ export const cancelOperation = (o: string, id: string) =>
 
 export const versions = () => all<Version>("/versions");
 export const machineTypes = () => all<MachineType>("/machine-types");
-export const cells = () => all<CellInfo>("/cells");
+export const fleetStatus = () => request<FleetStatus>("/fleet/status");

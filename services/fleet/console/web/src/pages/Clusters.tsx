@@ -1,4 +1,4 @@
-import { useQuery } from "@tanstack/react-query";
+import { keepPreviousData, useQuery } from "@tanstack/react-query";
 import { Link, useParams } from "@tanstack/react-router";
 import { useState } from "react";
 import * as calls from "../api/calls";
@@ -6,9 +6,11 @@ import { asApiError } from "../api/http";
 import type { Cluster, Operation } from "../api/types";
 import { byName, operationsOf, poolsOf, useLive } from "../live";
 import { usePermissions } from "../session";
-import { Age, Badge, Button, download, Empty, Loading, ProblemNote, Progress, Table } from "../ui/basics";
+import { Age, Badge, Button, download, Empty, Loading, ProblemNote, Progress, Table, TextField } from "../ui/basics";
 import { Icon } from "../ui/icons";
+import { ConfirmDialog, FormDialog } from "../ui/overlays";
 import { toneOf } from "../ui/tone";
+import { SLUG, SLUG_HINT } from "./NewCluster";
 
 /** Lists the organization's clusters, with live updates. */
 export function Clusters() {
@@ -64,11 +66,23 @@ export function Clusters() {
   );
 }
 
-/** Lists the receipts of deleted clusters. They are fetched when the section is expanded. */
+/** Lists deleted clusters and the receipts of purged ones. They are fetched when the section is expanded. */
 function Deleted({ org }: { org: string }) {
   const [open, setOpen] = useState(false);
+  // Deletions, purges and recoveries all change this value, so the lists follow them.
+  const { clusters, operations } = useLive(org).shown;
+  const deletions = [...operations.values()].filter((one) => one.kind === "cluster.delete").map((one) => one.state);
+  const version = `${clusters.size} ${deletions.join()}`;
+  const retained = useQuery({
+    queryKey: ["deleted-clusters", org, version],
+    queryFn: () => calls.deletedClusters(org),
+    placeholderData: keepPreviousData,
+    enabled: open,
+    staleTime: 0,
+  });
   const receipts = useQuery({
-    queryKey: ["receipts", org],
+    queryKey: ["receipts", org, version],
+    placeholderData: keepPreviousData,
     queryFn: () => calls.receipts(org),
     enabled: open,
     staleTime: 0,
@@ -78,11 +92,15 @@ function Deleted({ org }: { org: string }) {
       <button type="button" className="disclose" aria-expanded={open} onClick={() => setOpen(!open)}>
         <Icon name={open ? "chevron" : "right"} /> Deleted clusters
       </button>
+      {open && retained.error && <ProblemNote error={asApiError(retained.error)} />}
+      {open && retained.data && retained.data.length > 0 && <Retained org={org} clusters={retained.data} />}
       {open && receipts.isPending && <Loading label="receipts" />}
       {open && receipts.error && <ProblemNote error={asApiError(receipts.error)} />}
-      {open && receipts.data?.length === 0 && <p className="hint">No clusters have been deleted.</p>}
+      {open && receipts.data?.length === 0 && retained.data?.length === 0 && (
+        <p className="hint">No clusters have been deleted.</p>
+      )}
       {open && receipts.data && receipts.data.length > 0 && (
-        <Table label="Deleted clusters" head={["Name", "Deleted", "Resources removed", ""]}>
+        <Table label="Purged clusters" head={["Name", "Purged", "Resources removed", ""]}>
           {receipts.data.map((receipt) => (
             <tr key={receipt.cluster}>
               <th scope="row">{receipt.name}</th>
@@ -107,6 +125,63 @@ function Deleted({ org }: { org: string }) {
         </Table>
       )}
     </section>
+  );
+}
+
+/** Lists the clusters that are in their retention period. */
+function Retained({ org, clusters }: { org: string; clusters: Cluster[] }) {
+  const { admin, developer } = usePermissions(org);
+  return (
+    <Table label="Deleted clusters" head={["Name", "Deleted", "Recoverable until", ""]}>
+      {clusters.map(({ id, name, state, retention }) => (
+        <tr key={id}>
+          <th scope="row">{name}</th>
+          <td>{retention && new Date(retention.deleted_at).toLocaleString()}</td>
+          <td>{retention && state === "deleted" ? new Date(retention.purge_at).toLocaleString() : "being purged"}</td>
+          <td className="row-actions">
+            {developer && state === "deleted" && (
+              <FormDialog
+                title={`Recover the cluster ${name}`}
+                trigger={<Button variant="quiet">Recover</Button>}
+                submit="Recover"
+                onSubmit={async (form) => {
+                  await calls.recoverCluster(org, id, String(form.get("name")).trim());
+                }}
+              >
+                <TextField
+                  label="Name"
+                  name="name"
+                  defaultValue={name}
+                  required
+                  autoFocus
+                  pattern={SLUG}
+                  maxLength={40}
+                  title={SLUG_HINT}
+                  hint="Existing kubeconfigs work again. Node pools and load balancers are created again."
+                />
+              </FormDialog>
+            )}
+            {admin && state === "deleted" && (
+              <ConfirmDialog
+                title={`Purge the cluster ${name}?`}
+                trigger={
+                  <Button variant="quiet" icon="trash">
+                    Purge
+                  </Button>
+                }
+                confirm="Purge permanently"
+                typed={name}
+                onConfirm={async () => {
+                  await calls.purgeCluster(org, id);
+                }}
+              >
+                All objects, secrets, keys and backups of this cluster are destroyed. This cannot be undone.
+              </ConfirmDialog>
+            )}
+          </td>
+        </tr>
+      ))}
+    </Table>
   );
 }
 

@@ -12,6 +12,7 @@ export const SLUG = "[a-z]([a-z0-9\\-]{0,38}[a-z0-9])?";
 export const SLUG_HINT = "Up to 40 lowercase letters, digits and hyphens, starting with a letter.";
 
 const replicas = [
+  { value: "", text: "Default: 3 if the fleet allows it" },
   { value: "1", text: "1: for testing" },
   { value: "3", text: "3: tolerates one machine failure" },
   { value: "5", text: "5: tolerates two machine failures" },
@@ -21,6 +22,12 @@ const families = [
   { value: "", text: "IPv4" },
   { value: "yes", text: "IPv4 and IPv6" },
 ];
+
+export const PROTECTION_OPTIONS = [
+  { value: "", text: "Off" },
+  { value: "yes", text: "On" },
+];
+export const PROTECTION_HINT = "A protected cluster cannot be deleted. Only an admin can turn the protection off.";
 
 export function NewCluster() {
   const { org } = useParams({ from: "/app/o/$org/clusters/new" });
@@ -32,11 +39,13 @@ function Create({ org }: { org: string }) {
   const versions = useQuery({ queryKey: ["versions"], queryFn: calls.versions });
   const form = useSubmit(async (data) => {
     const version = String(data.get("kubernetes_version") ?? "");
+    const count = Number(data.get("replicas"));
     const cluster = await calls.createCluster(org, {
       name: String(data.get("name")).trim(),
       ...(version && { kubernetes_version: version }),
-      replicas: Number(data.get("replicas")),
+      ...(count > 0 && { replicas: count }),
       dual_stack: data.get("dual_stack") === "yes",
+      deletion_protection: data.get("deletion_protection") === "yes",
     });
     liveOf(org).put({ type: "cluster", value: cluster });
     await navigate({ to: "/o/$org/clusters/$cluster", params: { org, cluster: cluster.name } });
@@ -86,15 +95,21 @@ function Create({ org }: { org: string }) {
         <SelectField
           label="Control plane replicas"
           name="replicas"
-          defaultValue="1"
+          defaultValue=""
           options={replicas}
-          hint="Three replicas require a fleet with at least three cells."
+          hint="Three replicas require a fleet with at least three hosts."
         />
         <SelectField
           label="IP families"
           name="dual_stack"
           options={families}
           hint="Applies to pods and Services. This cannot be changed later."
+        />
+        <SelectField
+          label="Deletion protection"
+          name="deletion_protection"
+          options={PROTECTION_OPTIONS}
+          hint={PROTECTION_HINT}
         />
       </Form>
     </main>
