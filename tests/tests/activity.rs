@@ -161,7 +161,7 @@ async fn no_request_fails_during_hibernation_and_wake(fleet: &TestFleet) -> Resu
     let stored = cluster.api.get(&format!("{MAPS}?fieldSelector=metadata.name!%3Dkube-root-ca.crt")).await?;
     ensure!(stored["items"].as_array().map(Vec::len) == Some(9), "{stored}");
     cluster.manager.hibernate_cluster(&cluster.org, &cluster.name, &Default::default()).await?;
-    fleet.roadstead(&["cluster", "delete", "racing", "--org", "cool", "--wait"]).map(drop)
+    fleet.roadstead(&["cluster", "delete", "racing", "--org", "cool", "--wait", "--yes"]).map(drop)
 }
 
 async fn idles_with_a_node_and_detects_its_failure(fleet: &TestFleet) -> Result<()> {

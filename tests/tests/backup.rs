@@ -151,6 +151,7 @@ async fn corrupt_backup_is_harmless_and_valid_backup_survives_cell_loss() -> Res
     cli(&fleet, "hibernate other")?;
     ensure!(backed_up_revision(&fleet, "other")? >= last, "hibernated with changes that are not backed up");
     let (backup, other_backup) = (backup_dir(&fleet, "demo")?, backup_dir(&fleet, "other")?);
+    verification_finds_a_lost_key(&fleet, &other_backup)?;
     let mut files = fs::read_dir(&backup)?.flatten().map(|file| file.path());
     let snapshot = files.find(|file| file.to_string_lossy().contains("snapshot")).context("no snapshot")?;
     let mut altered = fs::read(&snapshot)?;
@@ -173,7 +174,9 @@ async fn corrupt_backup_is_harmless_and_valid_backup_survives_cell_loss() -> Res
     assert_eq!(demo.names().await?, ["first", "second", "third"]);
     expect_failure(&fleet, "get never", "no such cluster")?;
 
-    cli(&fleet, "delete other")?;
+    cli(&fleet, "delete other --yes")?;
+    ensure!(other_backup.exists(), "the backup must stay until the purge");
+    cli(&fleet, "delete other --purge --yes")?;
     let receipts = json(&fleet, "receipts")?;
     ensure!(!other_backup.exists() && receipts["items"][0]["resources"][1]["kind"] == "backup", "{receipts}");
 
@@ -197,9 +200,23 @@ async fn corrupt_backup_is_harmless_and_valid_backup_survives_cell_loss() -> Res
         Ok(cli(&fleet, "get demo")?.contains("unavailable"))
     })
     .await?;
-    cli(&fleet, "delete demo --timeout 90s")?;
+    cli(&fleet, "delete demo --yes --timeout 90s")?;
+    ensure!(backup.exists(), "the backup of a damaged cluster must stay until the purge");
+    cli(&fleet, "delete demo --purge --yes --timeout 90s")?;
     let receipts = json(&fleet, "receipts")?.to_string();
     ensure!(!backup.exists() && receipts.contains("remain at the cloud provider"), "{receipts}");
+    Ok(())
+}
+
+/// `backup` belongs to one of the fleet's two clusters.
+fn verification_finds_a_lost_key(fleet: &TestFleet, backup: &std::path::Path) -> Result<()> {
+    let (key, verify) = (fs::read(backup.join("key"))?, || fleet.roadstead(&["fleet", "verify-backups"]));
+    fs::remove_file(backup.join("key"))?;
+    let failure = format!("{:#}", verify().err().context("the damage was not found")?);
+    ensure!(failure.contains("failed to verify 1 of 2 backups"), "{failure}");
+    fs::write(backup.join("key"), key)?;
+    let results = verify()?;
+    ensure!(results.lines().filter(|line| line.trim_end().ends_with(" ok")).count() == 2, "{results}");
     Ok(())
 }
 

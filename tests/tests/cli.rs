@@ -120,6 +120,7 @@ fn manages_a_fleet_from_the_command_line() -> Result<()> {
     let outcome = signing_in(&fleet)
         .and_then(|()| interrupted_prompt_restores_echo(&fleet))
         .and_then(|()| cluster_lifecycle(&fleet))
+        .and_then(|()| deletion_needs_the_typed_name(&fleet))
         .and_then(|()| kubeconfig_is_revoked_with_its_owner(&fleet))
         .and_then(|()| pools_and_operations(&fleet))
         .and_then(|()| user_errors_are_reported(&fleet));
@@ -147,6 +148,30 @@ os.write(terminal, b"half\x03")
 assert os.waitpid(pid, 0)[1] != 0, "the login succeeded"
 assert echoes(), "echo is still off"
 "#;
+
+/// Runs the arguments after the first in a pseudo-terminal, and types the first.
+const TYPE_LINE: &str = r#"
+import os, signal, subprocess, sys
+signal.alarm(60)
+keyboard, terminal = os.openpty()
+os.write(keyboard, sys.argv[1].encode() + b"\n")
+sys.exit(subprocess.call(sys.argv[2:], stdin=terminal))
+"#;
+
+fn deletion_needs_the_typed_name(fleet: &TestFleet) -> Result<()> {
+    fleet.roadstead(&["cluster", "create", "typed", "--org", "acme"])?;
+    for (typed, is_deleted) in [("yes", false), ("", false), ("typed", true)] {
+        let output = Command::new("python3")
+            .args(["-c", TYPE_LINE, typed])
+            .arg(fleet.binary())
+            .args(["cluster", "delete", "typed", "--org", "acme", "--data"])
+            .arg(fleet.data())
+            .output()?;
+        let is_gone = fleet.roadstead(&["cluster", "get", "typed", "--org", "acme"]).is_err();
+        ensure!((output.status.success(), is_gone) == (is_deleted, is_deleted), "{typed:?}: {output:?}");
+    }
+    Ok(())
+}
 
 fn interrupted_prompt_restores_echo(fleet: &TestFleet) -> Result<()> {
     let output = Command::new("python3")
@@ -278,10 +303,13 @@ fn cluster_lifecycle(fleet: &TestFleet) -> Result<()> {
     ann.run("cluster delete-join-token renamed ../../x")?.fails(3, "no such join token")?;
     ensure!(ann.run("cluster versions")?.ok()?.contains("v1.36"));
 
-    let output = ann.run("cluster delete renamed")?;
+    ann.run("cluster delete renamed")?.fails(2, "pass --yes")?;
+    let output = ann.run("cluster delete renamed --yes")?;
     ensure!(output.err.contains("cluster.delete renamed"), "no progress: {}", output.err);
     ensure!(output.ok()?.contains("renamed deleted"));
-    ann.run("cluster delete renamed")?.fails(3, "no such cluster")?;
+    ann.run("cluster delete renamed --yes")?.fails(3, "no such cluster")?;
+    ann.run("cluster delete renamed --purge --yes")?.fails(4, "admin")?;
+    fleet.roadstead(&["cluster", "delete", "renamed", "--org", "acme", "--purge", "--yes"])?;
     let receipt = ann.run(&format!("cluster receipts {id} -o json"))?.json()?;
     ensure!(receipt["name"] == "renamed" && receipt["resources"][0]["kind"] == "replica", "{receipt}");
     ensure!(receipt["signature"].as_str().is_some_and(|text| text.len() > 80), "{receipt}");
@@ -377,7 +405,7 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
     expect_unauthorized(&first)?;
     expect_unauthorized(&viewing)?;
     allowed(&operator_kubeconfig)?;
-    operator.run("cluster delete kept --org acme")?.ok().map(drop)
+    operator.run("cluster delete kept --org acme --yes")?.ok().map(drop)
 }
 
 fn pools_and_operations(fleet: &TestFleet) -> Result<()> {
@@ -417,9 +445,9 @@ fn pools_and_operations(fleet: &TestFleet) -> Result<()> {
     ensure!(ann.run("nodepool list --cluster pools -o json")?.json()?["items"] == serde_json::json!([]));
 
     // Without waiting, the deletion completes in the background.
-    ann.run("cluster delete pools --wait=false")?.ok()?;
+    ann.run("cluster delete pools --yes --wait=false")?.ok()?;
     let deadline = Instant::now() + Duration::from_secs(60);
-    while ann.run("cluster get pools")?.code == 0 {
+    while ann.run("operation list --state running")?.ok()?.contains("cluster.delete") {
         ensure!(Instant::now() < deadline, "the cluster was not deleted");
         std::thread::sleep(Duration::from_millis(200));
     }
@@ -487,18 +515,20 @@ fn invalid_ca_files(fleet: &TestFleet) -> Result<()> {
     let user = CliUser::new(fleet, "mistaken")?;
     std::fs::write(user.home.join("rubbish"), "rubbish")?;
     let data = fleet.data();
-    let other = data.join("cells").join("cell-1").join("config.json");
-    let config: Value = serde_json::from_slice(&std::fs::read(other)?)?;
     // A valid certificate, but not the manager's CA.
-    std::fs::write(user.home.join("other.pem"), config["cert_pem"].as_str().context("no certificate")?)?;
+    std::fs::write(user.home.join("other.pem"), fleet.cell_files(1).member_field("certificate_pem")?)?;
     let server = format!("https://{}", fleet.manager);
     let token = data.join("admin.token");
     for verb in [
-        format!("cluster list --server {server} --token-file {}", token.display()),
+        format!("cluster versions --server {server} --token-file {}", token.display()),
         format!("login {server} --token-file {}", token.display()),
     ] {
         user.run(&format!("{verb} --ca-file rubbish"))?.fails(1, "rubbish: no certificate found")?;
         user.run(&format!("{verb} --ca-file other.pem"))?.fails(1, "is not signed by the CA in")?;
+        // Without a CA file, the system's roots decide.
+        user.run(&verb)?.fails(1, "is not signed by a CA that this system trusts")?;
+        let output = user.command(&verb)?.env("SSL_CERT_FILE", data.join("fleet-ca.pem")).output()?;
+        ensure!(output.status.success(), "{output:?}");
     }
     Ok(())
 }

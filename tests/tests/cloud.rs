@@ -228,15 +228,29 @@ spec:
         self.client.wait_for_operation(&demo, operation.id, LONG_TIMEOUT, |_| ()).await?;
         ensure!(http_get(&address).is_err(), "{address} still responds");
         self.check_machine_count(0)?;
+
+        // A recovered cluster gets new machines and a new load balancer.
+        self.client.recover_cluster(&demo, cluster.id, &Default::default()).await?;
+        self.wait_for_pool(2).await?;
+        self.check_machine_count(2)?;
+        self.wait_until("the new load balancer serves the pods", || {
+            Ok(http_get(&self.address("last")?).is_ok_and(|body| body.contains("web-")))
+        })?;
+        let address = self.address("last")?;
+
+        let operation = self.client.purge_cluster(&demo, &demo).await?;
+        self.client.wait_for_operation(&demo, operation.id, LONG_TIMEOUT, |_| ()).await?;
+        ensure!(http_get(&address).is_err(), "{address} still responds");
+        self.check_machine_count(0)?;
         for dir in ["machines", "balancers"] {
             let remaining = std::fs::read_dir(self.fleet.data().join("cloud-local").join(dir))?.count();
             ensure!(remaining == 0, "{remaining} {dir} are left on disk");
         }
         let receipt = self.client.receipt(&demo, cluster.id).await?;
         let count = |kind: &str| receipt.resources.iter().filter(|resource| resource.kind == kind).count();
-        // Three Services in total. There were up to five machines at once, and one more was created after the
-        // pool shrank.
-        ensure!(count("load-balancer") == 3 && count("machine") >= 6, "{receipt:?}");
+        // Three Services in total, of which the last had two load balancers. There were up to five machines at
+        // once, one more was created after the pool shrank, and two after the recovery.
+        ensure!(count("load-balancer") == 4 && count("machine") >= 8, "{receipt:?}");
         ensure!(
             receipt.resources.iter().all(|resource| resource.created_at <= resource.deleted_at),
             "{receipt:?}"

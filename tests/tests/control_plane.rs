@@ -299,7 +299,7 @@ fn cli_commands(fleet: &TestFleet) -> Result<()> {
         let error = fleet.roadstead(&args).unwrap_err().to_string();
         ensure!(error.contains(expected), "{args:?}: {error}");
     }
-    fleet.roadstead(&["cluster", "delete", "acme"])?;
+    fleet.roadstead(&["cluster", "delete", "acme", "--yes"])?;
     ensure!(!kubectl.run("get configmap first")?.success, "a deleted cluster still responds");
     ensure!(!fleet.roadstead(&["cluster", "list"])?.contains("acme"));
     Ok(())
@@ -342,13 +342,13 @@ fn tenant_isolation(fleet: &TestFleet) -> Result<()> {
     for args in [
         vec!["cluster", "list", "--org", "demo"],
         vec!["cluster", "kubeconfig", "demo", "--org", "demo"],
-        vec!["cluster", "delete", "demo", "--org", "demo"],
+        vec!["cluster", "delete", "demo", "--org", "demo", "--yes"],
         vec!["org", "create", "mine"],
     ] {
         let error = as_red(&args).unwrap_err().to_string();
         ensure!(error.contains("Not found"), "{args:?}: {error}");
     }
-    fleet.roadstead(&["cluster", "delete", "red", "--org", "red"])?;
+    fleet.roadstead(&["cluster", "delete", "red", "--org", "red", "--purge", "--yes"])?;
     fleet.roadstead(&["org", "delete", "red"])?;
     Ok(())
 }

@@ -236,6 +236,31 @@ async fn idempotency_key_prevents_duplicates(fleet: &TestFleet) -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn deleted_cluster_is_purged_when_its_retention_period_ends() -> Result<()> {
+    let mut fleet = TestFleet::start(FleetOptions::default())?;
+    fleet.stop()?;
+    let path = fleet.data().join("manager.yaml");
+    let mut config: Value = serde_yaml::from_str(&std::fs::read_to_string(&path)?)?;
+    config["clusters"]["deletionRetention"] = json!("2s");
+    std::fs::write(&path, serde_yaml::to_string(&config)?)?;
+    fleet.restart()?;
+    let outcome = runtime()?.block_on(async {
+        let (client, demo) = (fleet.client()?, slug("demo"));
+        let id = client.cluster(&demo, &demo).await?.id;
+        let operation = client.delete_cluster(&demo, id).await?;
+        wait_until(|| async { Ok(client.deleted_clusters(&demo).await?.is_empty()) }).await?;
+        let purged_at = client.receipt(&demo, id).await?.deleted_at;
+        ensure!(
+            purged_at > operation.created_at + Duration::from_millis(1900),
+            "purged early, at {purged_at}"
+        );
+        ensure!(!fleet.data().join(format!("archive/{id}")).exists(), "the backup is left");
+        wait_until(|| async { Ok(client.cells().await?.iter().all(|cell| cell.clusters == 0)) }).await
+    });
+    fleet.with_diagnostics(outcome)
+}
+
 /// Tests real machines: creates a pool, runs a pod on it, follows its log through the proxy, and checks the
 /// deletion receipt.
 #[test]
@@ -283,7 +308,7 @@ fn pool_machines_are_created_and_deleted() -> Result<()> {
         let pool = client.update_node_pool(&demo, &demo, pool.id, &change).await?;
         wait_for_operation(&client, pool.operation).await?;
         let cluster = client.cluster(&demo, &demo).await?;
-        let operation = client.delete_cluster(&demo, cluster.id).await?;
+        let operation = client.purge_cluster(&demo, cluster.id).await?;
         wait_for_operation(&client, Some(operation.id)).await?;
         let receipt = client.receipt(&demo, cluster.id).await?;
         let machines = receipt.resources.iter().filter(|resource| resource.kind == "machine").count();
@@ -403,7 +428,7 @@ fn crash_round(
     // Repeat the crash for the deletion.
     let delete = {
         let (client, acme) = (fleet.client()?, acme.clone());
-        runtime.spawn(async move { client.delete_cluster(&acme, cluster.id).await })
+        runtime.spawn(async move { client.purge_cluster(&acme, cluster.id).await })
     };
     std::thread::sleep(delay);
     fleet.kill()?;
@@ -412,7 +437,7 @@ fn crash_round(
     runtime.block_on(async {
         let client = fleet.client()?;
         if accepted.is_err() {
-            match client.delete_cluster(acme, cluster.id).await {
+            match client.purge_cluster(acme, cluster.id).await {
                 Ok(_) => {}
                 Err(error) if error.is_not_found() => {}
                 Err(error) => bail!("round {round}: {error}"),

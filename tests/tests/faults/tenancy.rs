@@ -60,7 +60,7 @@ async fn deleted_cluster_leaves_nothing_and_other_clusters_are_unchanged() -> Re
         "the scan should find just its keys: {matching_files:?}"
     );
 
-    let operation = client.delete_cluster(&org, &deleted.name).await?;
+    let operation = client.purge_cluster(&org, &deleted.name).await?;
     client.wait_for_operation(&org, operation.id, LONG_TIMEOUT, |_| {}).await?;
     fleet.kill()?;
     let mut leftovers = scan(fleet.data(), &traces)?;

@@ -260,7 +260,8 @@ async fn delete_and_recover(fleet: &mut TestFleet) -> Result<()> {
 
     run(fleet, "cluster delete blue --org acme --yes")?;
     for cell in &cells {
-        let (status, body) = direct_client(fleet, *cell, &config)?.call(Method::GET, CONFIG_MAPS, None).await?;
+        let (status, body) =
+            direct_client(fleet, *cell, &config)?.call(Method::GET, CONFIG_MAPS, None).await?;
         ensure!(status == 503 && body.to_string().contains("deleted"), "cell {cell}: {status} {body}");
     }
     client.delete_token(&token.token.id).await?;
@@ -268,7 +269,10 @@ async fn delete_and_recover(fleet: &mut TestFleet) -> Result<()> {
     eventually("the replica has left", async || Ok(!has_cluster_files(fleet, cells[0], &cluster)?)).await?;
     fleet.stop()?;
     fleet.restart()?;
-    ensure!(ApiClient::new(&config)?.call(Method::GET, CONFIG_MAPS, None).await.is_err(), "it still has a route");
+    ensure!(
+        ApiClient::new(&config)?.call(Method::GET, CONFIG_MAPS, None).await.is_err(),
+        "it still has a route"
+    );
 
     // The name is free, so it no longer identifies one cluster.
     run(fleet, "cluster create blue --org acme --replicas 1")?;
@@ -282,7 +286,10 @@ async fn delete_and_recover(fleet: &mut TestFleet) -> Result<()> {
     ensure!(run(fleet, "cluster list --deleted --org acme")?.contains(&cluster.id.to_string()));
     ensure!(run(fleet, "cluster recover blue --org acme --name old")?.contains(&cluster.id.to_string()));
     let api = ApiClient::new(&config)?;
-    eventually("the old kubeconfig works", async || Ok(api.get(&format!("{CONFIG_MAPS}/kept")).await.is_ok())).await?;
+    eventually("the old kubeconfig works", async || {
+        Ok(api.get(&format!("{CONFIG_MAPS}/kept")).await.is_ok())
+    })
+    .await?;
     api.create(CONFIG_MAPS, &config_map("later")).await?;
     let (status, body) = ApiClient::new(&revoked_config)?.call(Method::GET, CONFIG_MAPS, None).await?;
     ensure!(status == 401, "{status} {body}");

@@ -81,7 +81,7 @@ fn key_file_rotates_under_load_and_a_missing_key_is_reported() -> Result<()> {
 #[test]
 fn cell_without_clusters_picks_up_a_new_backup_key() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
-    run(&fleet, "cluster delete demo --wait")?;
+    run(&fleet, "cluster delete demo --purge --yes")?;
     let (key, new) = (fleet.data().join("archive.key"), format!("{}\n", "5a".repeat(32)));
     fs::write(&key, format!("{new}{}", fs::read_to_string(&key)?))?;
     run(&fleet, "fleet rewrap-keys")?;
@@ -147,7 +147,7 @@ fn over_its_quota_a_cluster_raises_an_alarm_and_still_reads_and_deletes() -> Res
     let large = json!({"metadata": {"name": "large"}, "data": {"x": "x".repeat(1_000_000)}});
     check_fails(RUNTIME.block_on(api.create(MAPS, &large)), "its quota is 1048576")?;
     run(&fleet, "cluster set-quota demo --keys 100")?;
-    run(&fleet, "cluster delete demo --wait --timeout 60s").map(drop)
+    run(&fleet, "cluster delete demo --yes --timeout 60s").map(drop)
 }
 
 #[test]

@@ -251,7 +251,7 @@ impl DensityFleet {
     async fn delete(&self, count: usize) -> Result<()> {
         for first in (0..count).step_by(CHANGES_PER_TOKEN) {
             let manager = self.fleet.client_with(&self.token().await?)?;
-            let delete = async |name| Ok(manager.delete_cluster(&self.org, &name).await?);
+            let delete = async |name| Ok(manager.purge_cluster(&self.org, &name).await?);
             for_each_cluster((first..count).take(CHANGES_PER_TOKEN), delete).await?;
         }
         self.wait_for_all(None).await
