@@ -229,7 +229,8 @@ async fn refused_join_changes_nothing(harness: &Harness) {
 
     Machine::new(harness, FleetRole::Cell, "taken").await.join().await.unwrap();
     let machine = Machine::new(harness, FleetRole::Cell, "one").await;
-    let mistakes: [(&str, fn(&mut JoinOptions)); 7] = [
+    type Mistake = fn(&mut JoinOptions);
+    let mistakes: [(&str, Mistake); 7] = [
         ("does not match --ca-hash", |options| options.ca_hash = format!("sha256:{}", "0".repeat(64))),
         ("the token is unknown", |options| {
             options.token.replace_range(options.token.len() - 16.., &"0".repeat(16))
