@@ -66,6 +66,8 @@ pub(crate) struct PlanInputs<'a> {
     /// Returns the name of a pool's provider, or `None` if the cell does not have that provider.
     pub provider_of: &'a dyn Fn(&NodePoolSpec) -> Option<String>,
     pub draining: bool,
+    /// The time of the cluster's last recovery from a backup.
+    pub recovered_at: Option<Timestamp>,
     pub now: Timestamp,
 }
 
@@ -85,6 +87,26 @@ pub(crate) enum PoolAction {
 impl PlanInputs<'_> {
     fn active_pool(&self, id: NodePoolId) -> Option<&NodePoolSpec> {
         self.pools.iter().find(|pool| pool.id == id && !pool.deleting && !self.draining)
+    }
+
+    /// Returns true if a machine may be in use although the cluster's recovered state does not account for it.
+    /// Deleting the whole cluster ends this protection.
+    fn predates_recovery(&self, created_at: Timestamp) -> bool {
+        !self.draining && self.recovered_at.is_some_and(|recovered_at| created_at <= recovered_at)
+    }
+
+    /// Returns true if the machine belongs to a pool that was lost in a recovery.
+    fn is_in_lost_pool(&self, entry: &LedgerEntry) -> bool {
+        matches!(entry.resource, LedgerResource::Machine { pool, .. } if self.pools.iter().all(|known| known.id != pool))
+            && !entry.is_deleting()
+            && self.predates_recovery(entry.created_at)
+    }
+
+    /// Returns the listed machines that are neither in the ledger nor being deleted.
+    fn untracked<'a>(&'a self, listing: &'a MachineListing) -> impl Iterator<Item = &'a Machine> {
+        listing.machines.iter().filter(|machine| {
+            !self.entries.contains_key(&machine.client_token) && machine.state != MachineState::Deleting
+        })
     }
 
     /// Returns the machine as the provider last listed it.
@@ -120,7 +142,10 @@ impl PlanInputs<'_> {
             return Some(format!("the machine failed: {}", machine.message));
         }
         let has_no_node = !self.nodes.contains_key(entry.name());
-        if has_no_node && *created_at + JOIN_TIMEOUT < self.now {
+        // A recovered cluster may lack the Node, so the machine gets the full time to register again.
+        let waiting_since =
+            self.recovered_at.map_or(*created_at, |recovered_at| recovered_at.max(*created_at));
+        if has_no_node && waiting_since + JOIN_TIMEOUT < self.now {
             let minutes = JOIN_TIMEOUT.as_secs() / 60;
             return Some(match machine.message.as_str() {
                 "" => format!("the machine did not join within {minutes} min"),
@@ -166,27 +191,40 @@ pub(crate) fn plan(observed: &PlanInputs<'_>) -> Vec<PoolAction> {
             for entry in &live[..live.len() - size] {
                 actions.push(PoolAction::RemoveMachine { token: entry.token.clone(), failed: None });
             }
-        } else if (observed.provider_of)(pool).is_some() && !(observed.is_in_backoff)(pool.id) {
+        } else if let Some(provider) = (observed.provider_of)(pool) {
+            // After a recovery, the pool's missing machines may exist already. Adopt only as many as fit,
+            // because a surplus would be deleted.
+            let listing = observed.listings.get(&provider);
+            let survivors =
+                listing.into_iter().flat_map(|listing| observed.untracked(listing)).filter(|machine| {
+                    observed.predates_recovery(machine.created_at) && pool_of(machine) == Some(pool.id)
+                });
+            let mut missing = size - live.len();
+            for machine in survivors.take(missing) {
+                let (machine, provider) = (Box::new(machine.clone()), provider.clone());
+                actions.push(PoolAction::Adopt { machine, provider, keep: Some(pool.id) });
+                missing -= 1;
+            }
+            if (observed.is_in_backoff)(pool.id) || (observed.recovered_at.is_some() && listing.is_none()) {
+                continue;
+            }
             let in_flight = live.iter().filter(|entry| matches!(entry.phase, LedgerPhase::Intended)).count();
-            let create_count = (size - live.len()).min(MAX_CONCURRENT_CREATES.saturating_sub(in_flight));
+            let create_count = missing.min(MAX_CONCURRENT_CREATES.saturating_sub(in_flight));
             actions.extend((0..create_count).map(|_| PoolAction::AddMachine { pool: pool.id }));
         }
     }
     for entry in observed.entries.values().filter(|entry| !entry.is_deleting()) {
         if let LedgerResource::Machine { pool, .. } = entry.resource
             && observed.active_pool(pool).is_none()
+            && !observed.is_in_lost_pool(entry)
         {
             actions.push(PoolAction::RemoveMachine { token: entry.token.clone(), failed: None });
         }
     }
     for (provider, listing) in observed.listings {
-        for machine in &listing.machines {
-            if observed.entries.contains_key(&machine.client_token) || machine.state == MachineState::Deleting
-            {
-                continue;
-            }
-            let tagged_pool = machine.tags.get(TAG_POOL).and_then(|id| id.parse().ok());
-            let keep = tagged_pool.filter(|id| observed.active_pool(*id).is_some());
+        for machine in observed.untracked(listing).filter(|item| !observed.predates_recovery(item.created_at))
+        {
+            let keep = pool_of(machine).filter(|id| observed.active_pool(*id).is_some());
             let machine = Box::new(machine.clone());
             actions.push(PoolAction::Adopt { machine, provider: provider.clone(), keep });
         }
@@ -205,6 +243,26 @@ pub(crate) fn plan(observed: &PlanInputs<'_>) -> Vec<PoolAction> {
         }
     }
     actions
+}
+
+/// Returns the machines at `provider` that [`plan`] neither manages nor deletes, because they predate a
+/// recovery and no pool accounts for them.
+pub(crate) fn unrecognized_machines<'a>(observed: &'a PlanInputs<'_>, provider: &str) -> Vec<&'a Machine> {
+    let Some(listing) = observed.listings.get(provider) else { return Vec::new() };
+    let actions = plan(observed);
+    let is_adopted = |item: &Machine| {
+        actions
+            .iter()
+            .any(|action| matches!(action, PoolAction::Adopt { machine, .. } if machine.id == item.id))
+    };
+    let in_lost_pools = listing.machines.iter().filter(|machine| {
+        observed.entries.get(&machine.client_token).is_some_and(|entry| observed.is_in_lost_pool(entry))
+    });
+    observed.untracked(listing).filter(|machine| !is_adopted(machine)).chain(in_lost_pools).collect()
+}
+
+fn pool_of(machine: &Machine) -> Option<NodePoolId> {
+    machine.tags.get(TAG_POOL)?.parse().ok()
 }
 
 /// The next step for one machine.
@@ -252,6 +310,7 @@ pub(crate) fn next_step(
 ) -> MachineStep {
     let node = observed.nodes.get(entry.name());
     match &entry.phase {
+        _ if observed.is_in_lost_pool(entry) => MachineStep::Rest,
         LedgerPhase::Intended => MachineStep::Create,
         LedgerPhase::Created { .. } => {
             let LedgerResource::Machine { pool, .. } = &entry.resource else { return MachineStep::Rest };

@@ -25,6 +25,7 @@ struct PoolFixture {
     in_backoff: bool,
     draining: bool,
     no_provider: bool,
+    recovered_at: Option<Timestamp>,
 }
 
 fn pool_fixture(size: u32) -> PoolFixture {
@@ -47,6 +48,7 @@ fn pool_fixture(size: u32) -> PoolFixture {
         in_backoff: false,
         draining: false,
         no_provider: false,
+        recovered_at: None,
     }
 }
 
@@ -139,6 +141,7 @@ impl PoolFixture {
             is_in_backoff: &|_| self.in_backoff,
             provider_of: &|_| (!self.no_provider).then(|| "fake".to_owned()),
             draining: self.draining,
+            recovered_at: self.recovered_at,
             now: at(0),
         })
     }
@@ -439,4 +442,50 @@ fn status_reports_machine_phases() {
 fn call_settle_time_exceeds_call_timeout() {
     // `cloud_interface` times out a call after 30 s. A call that is still in flight must not be missed.
     assert!(CALL_SETTLE_TIME >= Duration::from_secs(2 * 30));
+}
+
+#[test]
+fn a_recovery_reports_the_machines_that_it_does_not_recognize() {
+    let untracked = |size| pool_fixture(size).joined("a").listed("b", MachineState::Running);
+    let lose_pool =
+        |fixture: &mut PoolFixture| (fixture.pool.id, fixture.pool.size) = (NodePoolId::generate(), 0);
+    // Columns: the plan without a recovery, the plan after one, and the machines that are then reported.
+    for (case, fixture, expected) in [
+        ("the pool has room", untracked(2), ["begin, adopt b", "adopt b", ""]),
+        ("the pool has more room", untracked(3), ["begin, begin, adopt b", "adopt b, begin", ""]),
+        ("the pool is full", untracked(1), ["adopt b", "", "b"]),
+        ("the pool is lost", untracked(1).with(lose_pool), ["leave a, delete b", "", "b a"]),
+        (
+            "a user deletes the pool",
+            untracked(1).with(|fixture| fixture.pool.deleting = true),
+            ["leave a, delete b", "leave a", "b"],
+        ),
+        (
+            "a user deletes the cluster",
+            untracked(1).with(lose_pool).with(|fixture| fixture.draining = true),
+            ["leave a, delete b", "leave a, delete b", ""],
+        ),
+        (
+            "the machine is newer than the recovery",
+            pool_fixture(0).listed("b", MachineState::Running).with(|fixture| {
+                fixture.listing.machines[0].created_at = at(10);
+                fixture.listing.machines[0].tags.clear();
+            }),
+            ["delete b", "delete b", ""],
+        ),
+        (
+            "the Node is not in the backup",
+            pool_fixture(1).created("a", 900).listed("a", MachineState::Running),
+            ["replace a (the machine did not join within 10 min: why), begin", "", ""],
+        ),
+    ] {
+        let without_recovery = fixture.plan();
+        let fixture = fixture.with(|fixture| fixture.recovered_at = Some(at(50)));
+        let reported = fixture.with_inputs(|observed| {
+            let names =
+                unrecognized_machines(observed, "fake").into_iter().map(|machine| machine.name.as_str());
+            names.collect::<Vec<_>>().join(" ")
+        });
+        assert_eq!([without_recovery, fixture.plan(), reported], expected, "{case}");
+    }
 }

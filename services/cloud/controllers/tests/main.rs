@@ -137,6 +137,7 @@ impl TestCluster {
             desired: self.desired.subscribe(),
             clock: self.clock.clone(),
             control: self.control.clone(),
+            recovered_at: None,
         };
         self.leader = Some(tokio::spawn(run(config, CancellationToken::new())));
     }
