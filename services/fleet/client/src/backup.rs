@@ -3,7 +3,8 @@
 use base_ids::Slug;
 use fleet_model::ClusterRef;
 use fleet_model::backup::{
-    CreateFork, Fork, RestoreCluster, RestorePoint, RestorePoints, RestoreResult, RestoreTarget, Undelete,
+    BackupVerification, CreateFork, Fork, RestoreCluster, RestorePoint, RestorePoints, RestoreResult,
+    RestoreTarget, Undelete,
 };
 
 use crate::lifecycle::cluster_path;
@@ -47,6 +48,10 @@ impl ManagerClient {
         request: &Undelete,
     ) -> Result<RestoreResult> {
         self.post(&format!("{}/undelete", cluster_path(org, cluster)), Some(request)).await
+    }
+    /// Restores the next sample of the fleet's backups in memory, and those that failed before. Operator only.
+    pub async fn verify_backups(&self) -> Result<BackupVerification> {
+        self.post("/api/v1/fleet/verify-backups", None::<&()>).await
     }
     /// Creates a new cluster from a backup. Like any new cluster, a large fork may still be `creating` when
     /// this returns.

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use base_ids::Slug;
+use base_ids::{ClusterId, Slug};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -102,7 +102,8 @@ pub struct CreateFork {
     #[serde(default)]
     #[schema(value_type = String, example = "latest")]
     pub point: RestoreTarget,
-    /// Number of control plane replicas: 1 (the default), 3 or 5.
+    /// Number of control plane replicas: 1, 3 or 5. The default is set by the operator, and is normally 3 in a
+    /// fleet with three hosts.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
     pub replicas: Option<u8>,
 }
@@ -112,6 +113,30 @@ pub struct CreateFork {
 pub struct Fork {
     pub cluster: Cluster,
     pub point: RestorePoint,
+}
+
+/// The result of restoring a sample of the fleet's backups.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackupVerification {
+    /// Empty if the fleet has no clusters or backups are disabled.
+    pub backups: Vec<VerifiedBackup>,
+    /// Number of backups that are still being verified. Their failures appear in the fleet's status.
+    pub unfinished: u64,
+}
+
+/// The result of restoring one cluster's backup in a cell's memory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct VerifiedBackup {
+    /// The cluster's ID.
+    #[schema(value_type = String, format = "uuid")]
+    pub id: ClusterId,
+    #[schema(value_type = String)]
+    pub organization: Slug,
+    #[schema(value_type = String)]
+    pub name: Slug,
+    /// Why the cluster could not be recovered from its backup. Absent if it could.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
 }
 
 impl FromStr for RestoreTarget {

@@ -8,8 +8,8 @@ use axum::http::{HeaderMap, StatusCode};
 use base_clock::Timestamp;
 use base_ids::ClusterId;
 use fleet_model::backup::{
-    CreateFork, Fork, RestoreCluster, RestorePoint, RestorePoints, RestoreResult, RestoreTarget,
-    RestoreWindow, Undelete,
+    BackupVerification, CreateFork, Fork, RestoreCluster, RestorePoint, RestorePoints, RestoreResult,
+    RestoreTarget, RestoreWindow, Undelete,
 };
 use fleet_model::{Cluster, CreateCluster, Problem};
 use fleet_rpc::restore_cluster_request::Action;
@@ -25,11 +25,11 @@ use super::body::JsonBody;
 use super::credentials::require_ready;
 use super::extract::NewId;
 use super::{ApiResult, AppState, clusters};
-use crate::ManagerState;
 use crate::db::ForkOrigin;
 use crate::lifecycle::backup;
 use crate::lifecycle::driver::DriveError;
 use crate::problem::{ApiError, DATA_LOST};
+use crate::{ManagerState, backup_verification};
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-points", operation_id = "list_restore_points",
     params(("organization" = String, Path), ("cluster" = String, Path)),
@@ -134,6 +134,14 @@ pub(super) async fn fork(
     Ok((status, headers, Json(Fork { cluster, point: to_restore_point(origin.state) })))
 }
 
+#[utoipa::path(post, path = "/api/v1/fleet/verify-backups", operation_id = "verify_backups",
+    description = "Restores the next sample of backups in memory, and those whose last verification failed. No \
+     cluster is woken or changed. Waits up to 20 s for the results.",
+    responses((status = 200, body = BackupVerification)))]
+pub(super) async fn verify_sample(state: AppState) -> ApiResult<Json<BackupVerification>> {
+    Ok(Json(backup_verification::run_now(&state).await?))
+}
+
 /// Verifies the state at `point`. With `must_fit`, rejects a state that exceeds a new cluster's quota.
 async fn verify(
     state: &ManagerState,
@@ -147,6 +155,7 @@ async fn verify(
             cluster_id: cluster.id.to_string(),
             point: Some(to_rpc_point(point)),
             for_fork: must_fit,
+            for_recovery: false,
         };
         cell.verify_restore_point(request).await
     });

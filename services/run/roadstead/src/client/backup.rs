@@ -1,11 +1,14 @@
-//! `roadstead cluster restore-points|restore|fork|undelete|view`.
+//! `roadstead cluster restore-points|restore|fork|undelete|view` and `roadstead fleet verify-backups`.
 
-use anyhow::{Context, Result};
-use fleet_model::backup::{CreateFork, Fork, RestoreCluster, RestoreResult, RestoreWindow, Undelete};
+use anyhow::{Context, Result, ensure};
+use fleet_client::ManagerClient;
+use fleet_model::backup::{
+    CreateFork, Fork, RestoreCluster, RestoreResult, RestoreWindow, Undelete, VerifiedBackup,
+};
 
 use super::output::{TableColumns, print_list, print_one, print_raw, print_stderr};
 use super::{FleetSession, wait};
-use crate::cli::BackupCommand;
+use crate::cli::{BackupCommand, OutputFormat};
 
 const WINDOW_COLUMNS: TableColumns<RestoreWindow> = TableColumns {
     names: &["FROM", "TO", "FIRST-REVISION", "LAST-REVISION"],
@@ -39,6 +42,31 @@ const FORK_COLUMNS: TableColumns<Fork> = TableColumns {
         ]
     },
 };
+
+const VERIFICATION_COLUMNS: TableColumns<VerifiedBackup> = TableColumns {
+    names: &["ORGANIZATION", "CLUSTER", "ID", "RESULT"],
+    row: |backup| {
+        let result = backup.problem.as_deref().unwrap_or("ok").to_owned();
+        vec![backup.organization.to_string(), backup.name.to_string(), backup.id.to_string(), result]
+    },
+};
+
+/// Prints the results of a verification run, and fails if any backup is unusable.
+pub(super) async fn verify_backups(client: &ManagerClient, output: OutputFormat) -> Result<()> {
+    let run = client.verify_backups().await?;
+    print_list(output, &run.backups, &VERIFICATION_COLUMNS)?;
+    if run.unfinished > 0 {
+        print_stderr(&format!(
+            "{} more are still being verified; `roadstead fleet status` shows failures",
+            run.unfinished
+        ));
+    } else if run.backups.is_empty() {
+        print_stderr("nothing was verified: the fleet has no clusters, or backups are disabled");
+    }
+    let failed = run.backups.iter().filter(|backup| backup.problem.is_some()).count();
+    ensure!(failed == 0, "failed to verify {failed} of {} backups", run.backups.len());
+    Ok(())
+}
 
 pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupCommand) -> Result<()> {
     let client = &fleet.client;
