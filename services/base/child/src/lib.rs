@@ -35,6 +35,9 @@ const LOG_TAIL_BYTES: u64 = 64 << 10;
 const RESTART_BACKOFF: ExponentialBackoff =
     ExponentialBackoff { initial: Duration::from_millis(200), max: Duration::from_secs(10) };
 
+/// The exit code with which a child says that a restart would not help (`EX_CONFIG` in sysexits.h).
+pub const EXIT_DO_NOT_RESTART: u8 = 78;
+
 /// Describes how to start a child process. Its standard error is appended to the file `log`.
 #[derive(Debug, Clone)]
 pub struct ChildSpec {
@@ -84,6 +87,40 @@ pub fn die_with_parent() -> Result<()> {
     Ok(())
 }
 
+/// Runs a program that does not report readiness, and restarts it whenever it exits, until `tasks` is stopped.
+/// It writes to this process's standard output and standard error.
+///
+/// # Errors
+/// Fails if the program cannot be started the first time.
+pub fn keep_restarting(name: &str, mut command: Command, tasks: &TaskGroup) -> Result<()> {
+    command.stdin(Stdio::null()).kill_on_drop(true);
+    let mut spawned = Ok(command.spawn().with_context(|| format!("cannot start {name}"))?);
+    let (name, stop) = (name.to_owned(), tasks.stopping());
+    tasks.spawn_graceful(async move {
+        let mut delays = RESTART_BACKOFF.delays();
+        loop {
+            let started = tokio::time::Instant::now();
+            let reason = match spawned {
+                Ok(mut child) => tokio::select! {
+                    status = child.wait() => describe_exit(status),
+                    () = stop.cancelled() => return terminate(&name, child).await,
+                },
+                Err(error) => format!("failed to start: {error}"),
+            };
+            if started.elapsed() > RESTART_BACKOFF.max {
+                delays.reset();
+            }
+            tracing::error!(child = %name, %reason, "child process is down; restarting it");
+            tokio::select! {
+                () = tokio::time::sleep(delays.next_delay()) => {}
+                () = stop.cancelled() => return,
+            }
+            spawned = command.spawn();
+        }
+    });
+    Ok(())
+}
+
 impl ChildSpec {
     /// Starts the child, waits until it is ready and keeps it running until `tasks` is stopped.
     ///
@@ -109,6 +146,10 @@ impl ChildSpec {
                         return;
                     }
                 };
+                if status.as_ref().is_ok_and(|status| status.code() == Some(EXIT_DO_NOT_RESTART.into())) {
+                    tracing::warn!(child = %self.name, reason = self.last_log_line(), "child process has stopped for good");
+                    return;
+                }
                 tracing::error!(child = %self.name, status = %describe_exit(status), log = %self.log.display(), "child process exited; restarting it");
                 loop {
                     tokio::select! {
