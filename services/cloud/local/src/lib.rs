@@ -49,10 +49,8 @@ pub struct LocalProviderConfig {
     /// If true and the port is in use, listen on another port and report it to the parent process.
     #[serde(default)]
     pub any_port_if_taken: bool,
+    /// Holds the provider's state and its `identity.json`.
     pub data_dir: PathBuf,
-    pub ca_pem: String,
-    pub cert_pem: String,
-    pub key_pem: String,
     /// The directory from which the bridge's name is derived. If `None`, machines are not supported.
     #[serde(default)]
     pub bridge_of: Option<PathBuf>,

@@ -22,8 +22,10 @@ pub struct FleetDirectory {
     pub root: PathBuf,
     /// The file that records the fleet's ID. It is created if it is missing.
     pub record: PathBuf,
-    /// The data directories of the cells, each with `config.json` and `assignments/`.
+    /// The data directories of the cells, each with `assignments/`.
     pub cells: Vec<PathBuf>,
+    /// The IDs of those cells, as far as they are readable.
+    pub cell_ids: Vec<CellId>,
 }
 
 /// The contents of `fleet.json`.
@@ -117,8 +119,8 @@ fn check_ownership(
 ) -> OwnershipDecision {
     let root = root.display();
     let shares_cells = database.cells.iter().any(|cell| data_dir.cells.contains(cell));
-    let adopt_hint = "--adopt-database starts with this database anyway, but clusters that it does not know are then \
-     unmanaged";
+    let adopt_hint = "`roadstead fleet recover` restores a lost database. --adopt-database starts with this one \
+     anyway and adopts the cells' clusters, but not the accounts and tokens";
     match (&data_dir.record, database.fleet) {
         (Some(record), Some(fleet)) if record.fleet == fleet => OwnershipDecision::Same(fleet),
         (Some(record), Some(other)) => OwnershipDecision::Refuse(format!(
@@ -165,12 +167,8 @@ impl DataDirState {
             })?),
             None => None,
         };
-        let mut data_dir = DataDirState { record, ..DataDirState::default() };
+        let mut data_dir = DataDirState { record, cells: directory.cell_ids.clone(), clusters: 0 };
         for dir in &directory.cells {
-            // A damaged file is reported later, when the cell starts.
-            let config = read_text(&dir.join("config.json"))?.unwrap_or_default();
-            let config: serde_json::Value = serde_json::from_str(&config).unwrap_or_default();
-            data_dir.cells.extend(config["id"].as_str().and_then(|id| id.parse::<CellId>().ok()));
             let assigned = std::fs::read_dir(dir.join("assignments")).into_iter().flatten().flatten();
             data_dir.clusters += assigned
                 .filter(|file| file.path().extension().is_some_and(|extension| extension == "json"))

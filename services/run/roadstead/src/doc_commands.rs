@@ -22,9 +22,9 @@ fn commands(markdown: &str) -> Vec<Vec<&str>> {
         .collect()
 }
 
-/// Splits a command line at spaces outside double quotes. A comment, a redirection or a pipe ends it.
+/// Splits a command line at spaces outside quotes. A comment, a redirection or a pipe ends it.
 fn arguments(line: &str) -> Vec<&str> {
-    line.split('"')
+    line.split(['"', '\''])
         .enumerate()
         .flat_map(|(index, part)| if index % 2 == 1 { vec![part] } else { part.split_whitespace().collect() })
         .take_while(|argument| !["#", ">", "|"].contains(argument))
@@ -34,7 +34,7 @@ fn arguments(line: &str) -> Vec<&str> {
 #[test]
 fn commands_in_the_guides_parse() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
-    let pages = [root.clone(), root.join("docs")]
+    let pages = [root.clone(), root.join("docs"), root.join("docs/operations")]
         .into_iter()
         .flat_map(|dir| fs::read_dir(dir).unwrap())
         .map(|entry| entry.unwrap().path())

@@ -5,8 +5,10 @@
 
 mod cli;
 mod client;
+mod config;
 #[cfg(test)]
 mod doc_commands;
+mod roles;
 mod service;
 mod up;
 
@@ -14,7 +16,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-use crate::cli::{Cli, CliCommand};
+use crate::cli::{Cli, CliCommand, ManagerCommand};
 use crate::client::output::print_stderr;
 
 /// A cell holds the objects of thousands of clusters for months. jemalloc stores them in fewer pages than the
@@ -57,7 +59,9 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     match cli.command {
         CliCommand::Up(options) => up::run(options).await,
         CliCommand::Cell(args) => client::cell(args).await,
-        CliCommand::Gateway { config } => service::gateway(&config).await,
+        CliCommand::Manager(ManagerCommand::Run(args)) => roles::manager::run(&args).await,
+        CliCommand::Gateway(command) => roles::gateway(command).await,
+        CliCommand::Provider(command) => roles::provider(command).await,
         CliCommand::CloudLocal { config } => service::cloud_local(&config).await,
         CliCommand::Node(command) => service::node(command).await,
         CliCommand::Login(args) => client::login::login(args).await,

@@ -1,17 +1,16 @@
-//! Entry points of the component processes, which `up` or the operator starts.
+//! Entry points of nodes and of the local cloud provider, and helpers that they share with the fleet's roles.
 
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use base_clock::SystemClock;
 use base_files::{DirLock, ensure_private_dir, lock_dir};
-use base_net::pki::CertificateAndKey;
 use base_net::tasks::TaskGroup;
+use cloud_interface::{IDENTITY_FILE, watch_identity_file};
 use cloud_local::LocalProvider;
-use fleet_cell::ProviderConfig;
 use node_agent::{CompanionOptions, JoinOptions, NodeConfig};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -21,6 +20,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::{CompanionArgs, LeaveArgs, NodeCommand};
+use crate::roles::node_service;
 use base_child::{die_with_parent, report_ready};
 
 /// Time that tasks get to finish after the stop signal.
@@ -28,15 +28,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Time to wait for the data directory's lock: longer than a cloud provider needs to stop its machines.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(25);
-
-#[derive(Debug, Serialize, Deserialize)]
-pub struct CellReady {
-    pub rpc: SocketAddr,
-    pub api: SocketAddr,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub struct GatewayReady {}
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CloudReady {
@@ -48,36 +39,8 @@ pub struct NodeReady {
     pub name: String,
 }
 
-pub async fn cell(config: &Path, clouds: Vec<ProviderConfig>) -> Result<()> {
-    die_with_parent()?;
-    let mut config: fleet_cell::CellConfig = read_config(config)?;
-    config.providers.extend(clouds);
-    let _telemetry = base_telemetry::init(&base_telemetry::TelemetryOptions::from_env("roadstead-cell"))?;
-    let tasks = TaskGroup::new();
-    let cell = fleet_cell::Cell::start(config, SystemClock::shared(), &tasks).await?;
-    report_ready(&CellReady { rpc: cell.rpc_address, api: cell.api_address })?;
-    tokio::select! {
-        signal = stop_signal() => signal?,
-        failure = cell.failed() => bail!("the cell's disk failed: {failure}"),
-    }
-    cell.stop().await;
-    tasks.stop(STOP_TIMEOUT).await;
-    Ok(())
-}
-
-pub async fn gateway(config: &Path) -> Result<()> {
-    die_with_parent()?;
-    let config: fleet_gateway::GatewayConfig = read_config(config)?;
-    let _telemetry = base_telemetry::init(&base_telemetry::TelemetryOptions::from_env("roadstead-gateway"))?;
-    let tasks = TaskGroup::new();
-    fleet_gateway::run(config, &tasks).await?;
-    report_ready(&GatewayReady {})?;
-    stop_signal().await?;
-    tasks.stop(STOP_TIMEOUT).await;
-    Ok(())
-}
-
 pub async fn cloud_local(config: &Path) -> Result<()> {
+    let mut signals = StopSignals::listen()?;
     die_with_parent()?;
     let config: cloud_local::LocalProviderConfig = read_config(config)?;
     let _telemetry =
@@ -89,10 +52,10 @@ pub async fn cloud_local(config: &Path) -> Result<()> {
     let listener = listen(config.listen, config.any_port_if_taken).await?;
     let rpc = listener.local_addr()?;
     let local = LocalProvider::start(&config, binary, SystemClock::shared(), &tasks).await?;
-    let identity = CertificateAndKey { cert_pem: config.cert_pem.clone(), key_pem: config.key_pem.clone() };
-    cloud_interface::serve(listener, &identity, &config.ca_pem, Arc::new(local.clone()), &tasks)?;
+    let (_, identity) = watch_identity_file(&config.data_dir.join(IDENTITY_FILE), &tasks)?;
+    cloud_interface::serve(listener, &identity, Arc::new(local.clone()), &tasks);
     report_ready(&CloudReady { rpc })?;
-    stop_signal().await?;
+    signals.recv().await;
     local.stop().await;
     tasks.stop(STOP_TIMEOUT).await;
     Ok(())
@@ -100,7 +63,7 @@ pub async fn cloud_local(config: &Path) -> Result<()> {
 
 /// Locks the directory, with retries. After a fleet is killed, its cloud provider may still be stopping
 /// machines when the next one starts.
-async fn lock_with_retry(dir: &Path) -> Result<DirLock> {
+pub async fn lock_with_retry(dir: &Path) -> Result<DirLock> {
     let deadline = tokio::time::Instant::now() + LOCK_TIMEOUT;
     loop {
         match lock_dir(dir) {
@@ -112,7 +75,7 @@ async fn lock_with_retry(dir: &Path) -> Result<DirLock> {
     }
 }
 
-async fn listen(address: SocketAddr, any_port_if_taken: bool) -> Result<TcpListener> {
+pub async fn listen(address: SocketAddr, any_port_if_taken: bool) -> Result<TcpListener> {
     let bound = match TcpListener::bind(address).await {
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse && any_port_if_taken => {
             TcpListener::bind(SocketAddr::new(address.ip(), 0)).await
@@ -120,12 +83,6 @@ async fn listen(address: SocketAddr, any_port_if_taken: bool) -> Result<TcpListe
         bound => bound,
     };
     bound.with_context(|| format!("failed to listen on {address}"))
-}
-
-/// Waits for SIGTERM or SIGINT.
-pub async fn stop_signal() -> Result<()> {
-    StopSignals::listen()?.recv().await;
-    Ok(())
 }
 
 /// Receives stop signals from the time it is created, so that a signal between two waits is not lost.
@@ -162,6 +119,9 @@ pub async fn node(command: NodeCommand) -> Result<()> {
             (config, false)
         }
         NodeCommand::Join(join) => {
+            if join.install {
+                node_service::prepare(&join.data)?;
+            }
             let options = JoinOptions {
                 server: join.server,
                 tls_server_name: join.tls_server_name,
@@ -172,7 +132,12 @@ pub async fn node(command: NodeCommand) -> Result<()> {
                 data_dir: join.data,
                 proxy: join.proxy,
             };
-            (node_agent::join(options).await?, true)
+            let config = node_agent::join(options).await?;
+            if join.install {
+                let started = node_service::start(&config.data_dir)?;
+                return Ok(writeln!(std::io::stdout(), "node {} has joined; {started}", config.name)?);
+            }
+            (config, true)
         }
         NodeCommand::Leave(args) => return leave(args).await,
         NodeCommand::Companion(args) => return companion(args).await,
@@ -200,6 +165,7 @@ pub async fn node(command: NodeCommand) -> Result<()> {
 
 async fn leave(args: LeaveArgs) -> Result<()> {
     let name = node_agent::leave(&args.data, (!args.no_drain).then_some(args.timeout)).await?;
+    node_service::remove(&args.data)?;
     Ok(writeln!(
         std::io::stdout(),
         "node {name} has left; run `kubectl delete node {name}` to remove its Node object"

@@ -107,6 +107,14 @@ pub struct BackupArgs {
     /// MiB is free. Saved for later starts. Default: inside --data
     #[arg(long, env = "ROADSTEAD_BACKUP_DIR", value_name = "DIR")]
     pub backup_dir: Option<PathBuf>,
+    /// Object store for backups instead of a directory: s3://BUCKET/PREFIX, gs://… or az://…. Existing backups
+    /// are not moved. Saved for later starts
+    #[arg(long, env = "ROADSTEAD_BACKUP_URL", value_name = "URL", conflicts_with_all = ["backup_dir", "backup_key"])]
+    pub backup_url: Option<String>,
+    /// YAML file with the object store's options and credentials, such as aws_region and aws_secret_access_key.
+    /// Its path is saved for later starts
+    #[arg(long, value_name = "FILE", requires = "backup_url")]
+    pub backup_options: Option<PathBuf>,
     /// File with the backup key, which is required to read backups. Created if missing. With --kms-plugin, the
     /// plug-in holds this key instead. Saved for later starts. Default: next to the key-encryption key
     #[arg(long, env = "ROADSTEAD_BACKUP_KEY", value_name = "FILE")]
@@ -116,6 +124,6 @@ pub struct BackupArgs {
     pub backup_retention: Option<Duration>,
     /// Disable backups, and with them restore, fork and undelete. Existing backups are neither pruned nor
     /// deleted
-    #[arg(long, conflicts_with_all = ["backup_dir", "backup_key", "backup_retention"])]
+    #[arg(long, conflicts_with_all = ["backup_dir", "backup_url", "backup_key", "backup_retention"])]
     pub no_backup: bool,
 }

@@ -4,27 +4,31 @@ use std::path::PathBuf;
 
 use base_ids::{ClusterId, Slug};
 use clap::{Args, Subcommand};
-use fleet_cell::ProviderConfig;
 
 use super::{ConnectionArgs, OutputArgs, WaitArgs, examples};
 
-/// Without a subcommand, runs a cell. `roadstead up` starts cells this way.
 #[derive(Debug, Args)]
-#[command(arg_required_else_help = true)]
 pub struct CellArgs {
-    #[arg(long, hide = true)]
-    pub config: Option<PathBuf>,
-    /// Cloud provider in addition to those in the configuration. May be repeated
-    #[arg(long = "cloud", value_name = "NAME=IP:PORT", hide = true)]
-    pub clouds: Vec<ProviderConfig>,
     #[command(flatten)]
     pub connection: ConnectionArgs,
     #[command(subcommand)]
-    pub verb: Option<CellCommand>,
+    pub verb: CellCommand,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum CellCommand {
+    /// Enroll this machine as a cell
+    ///
+    /// `roadstead fleet token create --role cell` prints this command with all values filled in. A cell whose
+    /// certificate has expired joins again in the same way, and keeps its data.
+    #[command(after_help = examples(&[
+        "roadstead cell join --manager fleet.internal:8444 --token TOKEN --ca-hash sha256:HEX --install",
+        "roadstead cell join --config cell.yaml --token-file token.txt --ca-hash sha256:HEX",
+    ]))]
+    Join(super::EnrollArgs),
+    /// Run a cell that has joined, in the foreground
+    #[command(after_help = examples(&["roadstead cell run --config /etc/roadstead/cell.yaml"]))]
+    Run(super::RunArgs),
     /// List the fleet's cells
     #[command(after_help = examples(&["roadstead cell list"]))]
     List {
@@ -61,6 +65,12 @@ pub enum CellCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
+    /// Remove a drained or lost cell from the fleet for good, and refuse its certificate
+    #[command(after_help = examples(&["roadstead cell remove cell-2"]))]
+    Remove {
+        /// Cell name, from `roadstead cell list`
+        cell: Slug,
+    },
     /// Show the replicas, keys or a value in a stopped cell's store, without changing it
     #[command(after_help = examples(&[
         "roadstead cell inspect .roadstead/cells/cell-1",
@@ -69,10 +79,10 @@ pub enum CellCommand {
     Inspect(super::InspectArgs),
     /// Recover clusters that have permanently lost their quorum, from the replica on a stopped cell
     #[command(after_help = examples(&[
-        "roadstead cell recover --config .roadstead/cells/cell-1/config.json --cluster 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10 --force-new-group",
+        "roadstead cell recover --config .roadstead/cells/cell-1/cell.yaml --cluster 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10 --force-new-group",
     ]))]
     Recover {
-        /// The config.json in the stopped cell's data directory
+        /// The stopped cell's configuration file
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
         /// ID of a cluster to recover. May be repeated

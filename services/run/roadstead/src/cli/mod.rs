@@ -7,14 +7,29 @@
 
 mod backup;
 mod cell;
+mod fleet;
+mod monitoring;
+mod fleet_members;
+mod recovery;
 #[cfg(test)]
 mod reference;
+mod roles;
 mod store;
+mod upgrade;
 mod verbs;
 
 pub use backup::{BackupArgs, BackupCommand};
 pub use cell::{CellArgs, CellCommand};
-pub use store::{FleetCommand, InspectArgs, StorageCommand};
+pub use monitoring::MonitoringCommand;
+pub use fleet::FleetCommand;
+pub use fleet_members::{EnrollmentTokenCommand, FleetMemberCommand, RotateCaArgs};
+pub use recovery::{FleetRecoveryCommand, RecoverArgs};
+pub use roles::{
+    DEFAULT_OPERATOR_EMAIL, EnrollArgs, GatewayCommand, InitArgs, ManagerCommand, ProviderCommand, RunArgs,
+};
+pub use store::{InspectArgs, StorageCommand};
+pub(crate) use verbs::parse_server;
+pub use upgrade::{FleetMaintenanceCommand, UpgradeArgs};
 pub use verbs::{
     ClusterCommand, LabelChange, LoginArgs, MemberCommand, NodePoolCommand, OperationCommand, OrgArgs,
     OrgCommand, OutputArgs, OutputFormat, TokenCommand, WaitArgs,
@@ -22,15 +37,17 @@ pub use verbs::{
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use fleet_cell::ProviderConfig;
 use fleet_manager::DatabaseUrl;
+use fleet_model::version::BuildVersion;
 
 #[derive(Debug, Parser)]
 #[command(
     name = "roadstead",
-    version,
+    version = version(),
     about = "Hosted Kubernetes: many clusters on few machines",
     max_term_width = 100,
     after_help = crate::client::exit::HELP
@@ -63,10 +80,10 @@ pub struct ConnectionArgs {
         help_heading = "Connection"
     )]
     pub token_file: Option<PathBuf>,
-    /// File that contains the manager's CA certificate
+    /// File that contains the manager's CA certificate, if the system's roots do not include it
     #[arg(long, global = true, env = "ROADSTEAD_CA_FILE", value_name = "FILE", help_heading = "Connection")]
     pub ca_file: Option<PathBuf>,
-    /// Data directory of `roadstead up`
+    /// Data directory of `roadstead up` or of a manager
     #[arg(long, global = true, env = "ROADSTEAD_DATA", value_name = "DIR", help_heading = "Connection")]
     pub data: Option<PathBuf>,
 }
@@ -88,14 +105,17 @@ pub enum CliCommand {
         "roadstead up --cells 3 --nodes 0 --data /srv/roadstead --backup-dir /mnt/backups",
     ]))]
     Up(UpArgs),
-    /// Manage cells, the processes that host control planes (operator only)
+    /// Run a manager, which serves the fleet's API and console
+    #[command(subcommand)]
+    Manager(ManagerCommand),
+    /// Add, run and manage cells, the processes that host control planes (operator only)
     Cell(CellArgs),
-    /// Run a gateway
-    #[command(hide = true)]
-    Gateway {
-        #[arg(long)]
-        config: PathBuf,
-    },
+    /// Add and run a gateway, which routes clients to their clusters
+    #[command(subcommand)]
+    Gateway(GatewayCommand),
+    /// Add and run a cloud provider, which creates machines and load balancers
+    #[command(subcommand)]
+    Provider(ProviderCommand),
     /// Run the local cloud provider
     #[command(hide = true)]
     CloudLocal {
@@ -214,7 +234,7 @@ pub enum NodeCommand {
         #[arg(long)]
         config: PathBuf,
     },
-    /// Join this machine to a cluster and run it as a node, in the foreground
+    /// Join this machine to a cluster and run it as a node
     ///
     /// `roadstead cluster join-command` prints this command with all values filled in.
     #[command(after_help = examples(&[
@@ -290,6 +310,19 @@ pub struct JoinArgs {
     /// Directory for the node's credentials and state
     #[arg(long, default_value = "/var/lib/roadstead", value_name = "DIR")]
     pub data: PathBuf,
+    /// Install missing packages, and run the node as a systemd service instead of in the foreground
+    #[arg(long)]
+    pub install: bool,
+}
+
+/// Returns the release, the commit and the supported data formats. `cargo xtask dist` sets the commit.
+pub fn version() -> &'static str {
+    static TEXT: LazyLock<String> = LazyLock::new(|| {
+        let BuildVersion { version, min_format, max_format } = BuildVersion::current();
+        let commit = option_env!("ROADSTEAD_COMMIT").unwrap_or("unknown");
+        format!("{version} (commit {commit}, data formats {min_format} to {max_format})")
+    });
+    &TEXT
 }
 
 /// Formats command lines as the last section of a command's help.

@@ -1,5 +1,5 @@
-//! Command-line definitions for stored data: the storage subcommands of `roadstead cluster`,
-//! `roadstead fleet rewrap-keys` and `roadstead cell inspect`.
+//! Command-line definitions for stored data: the storage subcommands of `roadstead cluster`, and
+//! `roadstead cell inspect`.
 
 use std::path::PathBuf;
 
@@ -51,20 +51,14 @@ pub enum StorageCommand {
     },
 }
 
-#[derive(Debug, Subcommand)]
-pub enum FleetCommand {
-    /// Rewrap all data keys with the newest key-encryption key, so that older keys can be retired
-    ///
-    /// First rotate the key in the KMS, or add a new key at the top of the key file.
-    #[command(after_help = examples(&["roadstead fleet rewrap-keys"]))]
-    RewrapKeys,
-}
-
 #[derive(Debug, Args)]
 pub struct InspectArgs {
     /// The cell's data directory, or a copy of it
     #[arg(value_name = "DIR")]
     pub directory: PathBuf,
+    /// The cell's configuration file. Default: cell.yaml in DIR, or else /etc/roadstead/cell.yaml
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
     /// List this cluster's keys instead of the cell's replicas
     #[arg(long, value_name = "ID")]
     pub cluster: Option<ClusterId>,
@@ -77,10 +71,10 @@ pub struct InspectArgs {
     /// Read at this revision, if it is still in the history
     #[arg(long, requires = "cluster")]
     pub revision: Option<u64>,
-    /// File with the key-encryption key. Default: as set in the directory's config.json
+    /// File with the key-encryption key. Default: as set in the configuration file
     #[arg(long, value_name = "FILE")]
     pub key_encryption_key: Option<PathBuf>,
-    /// Socket of the KMS v2 plug-in. Default: as set in the directory's config.json
+    /// Socket of the KMS v2 plug-in. Default: as set in the configuration file
     #[arg(long, value_name = "SOCKET")]
     pub kms_plugin: Option<PathBuf>,
     #[command(flatten)]

@@ -6,33 +6,52 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use base_ids::{ClusterId, Slug};
 use fleet_model::CellInfo;
+use fleet_model::fleet::FleetRole;
 use fleet_model::replication::CellState;
 
 use super::connect;
-use super::exit::CliError;
 use super::output::{TableColumns, print_line, print_list, print_stderr, sanitize};
 use crate::cli::{CellArgs, CellCommand, ConnectionArgs, WaitArgs};
-use crate::service;
+use crate::config::CellFile;
+use crate::roles::{join, member};
 
 /// Interval between checks of the replicas that remain on a cell.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-const STUCK_ADVICE: &str = "if such a cluster's cells or key do not come back, either run `cluster fork` to copy it from its backup \
- and then `cluster delete`, or run `cell recover` on a remaining replica";
+const STUCK_ADVICE: &str = "`cluster placement` shows why no cell can take a replica; if a cluster has no quorum and its cells \
+ or key do not come back, either run `cluster fork` to copy it from its backup \
+ and then `cluster delete --purge`, or run `cell recover` on a remaining replica";
 
 const CELL_COLUMNS: TableColumns<CellInfo> = TableColumns {
-    names: &["NAME", "STATE", "REACHABLE", "DISK", "REPLICAS", "LEADERS", "ID"],
+    names: &[
+        "NAME",
+        "ZONE",
+        "HOST",
+        "STATE",
+        "REACHABLE",
+        "FREE-MEMORY",
+        "FREE-DISK",
+        "REPLICAS",
+        "LEADERS",
+        "ID",
+    ],
     row: |cell| {
+        let gibibytes = |bytes: Option<u64>| {
+            bytes
+                .map_or_else(|| "-".to_owned(), |bytes| format!("{:.1}Gi", bytes as f64 / f64::from(1 << 30)))
+        };
         vec![
             cell.name.to_string(),
+            cell.zone.clone(),
+            cell.host.clone(),
             cell.state.as_str().to_owned(),
             if cell.reachable { "yes" } else { "no" }.to_owned(),
-            match (cell.reachable, cell.full) {
-                (false, _) => "-",
-                (true, true) => "full",
-                (true, false) => "ok",
-            }
-            .to_owned(),
+            gibibytes(cell.resources.map(|resources| resources.memory_free_bytes)),
+            if cell.full {
+                "full".to_owned()
+            } else {
+                gibibytes(cell.resources.map(|resources| resources.disk_free_bytes))
+            },
             cell.clusters.to_string(),
             cell.leaders.to_string(),
             cell.id.to_string(),
@@ -42,12 +61,9 @@ const CELL_COLUMNS: TableColumns<CellInfo> = TableColumns {
 
 pub async fn cell(args: CellArgs) -> Result<()> {
     let connection = &args.connection;
-    let Some(verb) = args.verb else {
-        let config =
-            args.config.ok_or_else(|| CliError::Usage("a subcommand is required; see --help".to_owned()))?;
-        return service::cell(&config, args.clouds).await;
-    };
-    match verb {
+    match args.verb {
+        CellCommand::Join(args) => join::run(FleetRole::Cell, args).await,
+        CellCommand::Run(args) => member::run_cell(&args).await,
         CellCommand::List { output_args } => {
             print_list(output_args.output, &connect(connection)?.client.cells().await?, &CELL_COLUMNS)
         }
@@ -60,6 +76,9 @@ pub async fn cell(args: CellArgs) -> Result<()> {
         CellCommand::Resume { cell } => {
             connect(connection)?.client.set_cell_state(&cell, CellState::Active).await?;
             Ok(print_line(&format!("cell {cell} accepts replicas and leaders again"))?)
+        }
+        CellCommand::Remove { cell } => {
+            super::fleet_members::remove(&connect(connection)?.client, FleetRole::Cell, &cell).await
         }
         CellCommand::Inspect(args) => super::store::inspect(args),
         CellCommand::Recover { config, clusters, force_new_group: _ } => recover(&config, &clusters).await,
@@ -114,7 +133,9 @@ async fn evacuate(
 }
 
 async fn recover(config: &Path, clusters: &[ClusterId]) -> Result<()> {
-    let outcomes = fleet_cell::force_new_groups(&service::read_config(config)?, clusters).await;
+    let file = CellFile::load(config)?;
+    let id = member::cell_id(&member::load_member(&file.member())?);
+    let outcomes = fleet_cell::force_new_groups(&file.to_cell_config(id), clusters).await;
     let mut failed = 0;
     for (cluster, outcome) in
         clusters.iter().zip(outcomes.context("the cell must be stopped and its files must be intact")?)

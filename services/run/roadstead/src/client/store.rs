@@ -4,13 +4,16 @@
 use anyhow::{Result, ensure};
 use fleet_cell::inspect::{CellInspector, KeyInfo, KeySource, ReplicaInfo};
 use fleet_client::ManagerClient;
+use fleet_model::fleet::FleetRole;
 use fleet_model::replication::CellState;
 use fleet_model::store::{StorageStatus, UpdateStorage};
 
 use super::output::{TableColumns, print_line, print_list, print_one, print_stderr};
 use super::{FleetSession, connect};
 use crate::cli::{ConnectionArgs, FleetCommand, InspectArgs, StorageCommand};
+use crate::config::{self, CellFile};
 use crate::service;
+use crate::up::layout::{LEGACY_CONFIG_FILE, config_file};
 
 const STORAGE_COLUMNS: TableColumns<StorageStatus> = TableColumns {
     names: &["REVISION", "BYTES", "KEYS", "ALARM"],
@@ -77,6 +80,14 @@ pub(super) async fn run_storage_command(fleet: &FleetSession, verb: StorageComma
 
 pub async fn fleet(connection: &ConnectionArgs, verb: FleetCommand) -> Result<()> {
     match verb {
+        FleetCommand::Member(verb) => super::fleet_members::run(connection, verb).await,
+        FleetCommand::Init(args) => crate::roles::init::run(args).await,
+        FleetCommand::VerifyBackups(output_args) => {
+            super::backup::verify_backups(&connect(connection)?.client, output_args.output).await
+        }
+        FleetCommand::Monitoring(verb) => super::monitoring::run(connection, verb).await,
+        FleetCommand::Maintenance(verb) => super::upgrade::run(connection, verb).await,
+        FleetCommand::Recovery(verb) => super::recovery::run(connection, verb).await,
         FleetCommand::RewrapKeys => rewrap(&connect(connection)?.client).await,
     }
 }
@@ -101,9 +112,19 @@ async fn rewrap(client: &ManagerClient) -> Result<()> {
     Ok(print_line("no cell needs an older key-encryption key any more")?)
 }
 
+fn configured_key_source(args: &InspectArgs) -> Result<KeySource> {
+    let legacy = args.directory.join(LEGACY_CONFIG_FILE);
+    if args.config.is_none() && legacy.exists() {
+        return service::read_config(&legacy);
+    }
+    let candidates = [config_file(&args.directory, FleetRole::Cell), config::default_path(FleetRole::Cell)];
+    let path = args.config.clone().or_else(|| candidates.into_iter().find(|path| path.exists()));
+    let encryption = path.map(|path| CellFile::load(&path)).transpose()?.unwrap_or_default().encryption;
+    Ok(KeySource { key_encryption_key: encryption.key_file, kms_plugin: encryption.kms_plugin })
+}
+
 pub(super) fn inspect(args: InspectArgs) -> Result<()> {
-    let config = args.directory.join("config.json");
-    let configured = if config.exists() { service::read_config(&config)? } else { KeySource::default() };
+    let configured = configured_key_source(&args)?;
     let source = KeySource {
         key_encryption_key: args.key_encryption_key.or(configured.key_encryption_key),
         kms_plugin: args.kms_plugin.or(configured.kms_plugin),

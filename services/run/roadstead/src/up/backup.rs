@@ -1,4 +1,4 @@
-//! The backup configuration of this fleet's cells.
+//! The backup settings: a directory by default, or an object store.
 
 use std::path::{Path, absolute};
 
@@ -9,21 +9,78 @@ use fleet_cell::BackupConfig;
 use super::layout::DataDirLayout;
 use crate::cli::BackupArgs;
 use crate::client::output::print_stderr;
+use crate::config::{self, BackupSection, LocalBackupSection, TimeSpan};
+use crate::roles::init::check_backup_store;
+use crate::roles::manager::remove_if_present;
 
-/// Default retention of one week: a mistake made on a Friday can be undone until the next Friday.
-const DEFAULT_RETENTION_SECONDS: u64 = 7 * 24 * 3600;
+#[derive(Default)]
+pub(super) struct BackupPlan {
+    /// The manager's setting.
+    pub fleet: Option<BackupSection>,
+    /// The cells' own setting. A directory has one, because its key can be kept apart from the data directory.
+    pub cells: Option<LocalBackupSection>,
+}
 
 /// Combines the options with those saved at the last start, and saves the result. Omitting an option must not
 /// move or shorten the backups.
-pub(super) fn resolve_config(
+pub(super) async fn resolve(
     options: &BackupArgs,
     layout: &DataDirLayout,
     key_encryption_key: Option<&Path>,
     has_kms: bool,
-) -> Result<Option<BackupConfig>> {
+) -> Result<BackupPlan> {
     if options.no_backup {
-        return Ok(None);
+        return Ok(BackupPlan::default());
     }
+    if let Some(store) = resolve_object_store(options, layout).await? {
+        return Ok(BackupPlan { fleet: Some(store), cells: None });
+    }
+    let BackupConfig { directory, key, retention_seconds } =
+        resolve_directory(options, layout, key_encryption_key, has_kms)?;
+    let retention = TimeSpan { seconds: retention_seconds };
+    let url = url::Url::from_file_path(&directory).ok().context("the backup directory has no file:// URL")?;
+    Ok(BackupPlan {
+        fleet: Some(BackupSection { retention, ..BackupSection::new(url.into()) }),
+        cells: Some(LocalBackupSection { directory, key_file: key, retention }),
+    })
+}
+
+/// Returns the object store that this or an earlier start has chosen, unless the options choose a directory.
+async fn resolve_object_store(options: &BackupArgs, layout: &DataDirLayout) -> Result<Option<BackupSection>> {
+    let file = layout.root().join("backup-store.yaml");
+    if options.backup_dir.is_some() {
+        return remove_if_present(&file).map(|()| None);
+    }
+    let saved: Option<BackupSection> = read_text(&file)?
+        .map(|text| serde_yaml::from_str(&text))
+        .transpose()
+        .with_context(|| format!("{} is damaged", file.display()))?;
+    let mut store = match (saved.clone(), options.backup_url.clone()) {
+        (None, None) => return Ok(None),
+        (None, Some(url)) => BackupSection::new(url),
+        (Some(saved), url) => BackupSection { url: url.unwrap_or(saved.url), ..saved },
+    };
+    store.retention = options.backup_retention.map_or(store.retention, TimeSpan::from);
+    store.credentials_file =
+        options.backup_options.as_ref().map(absolute).transpose()?.or(store.credentials_file);
+    // A store that has worked before must not prevent a start while it is unreachable.
+    if saved.as_ref() != Some(&store) {
+        check_backup_store(&store).await?;
+        write_private(&file, config::to_yaml(&store)?.as_bytes())?;
+        print_stderr(&format!(
+            "backups can be read only with {}; keep a copy of it",
+            layout.fleet_key().display()
+        ));
+    }
+    Ok(Some(store))
+}
+
+fn resolve_directory(
+    options: &BackupArgs,
+    layout: &DataDirLayout,
+    key_encryption_key: Option<&Path>,
+    has_kms: bool,
+) -> Result<BackupConfig> {
     let (file, default_directory) = (layout.root().join("archive.json"), layout.root().join("archive"));
     let mut config = match read_text(&file)? {
         Some(text) => {
@@ -35,7 +92,7 @@ pub(super) fn resolve_config(
             // If the key-encryption key is stored apart from the data, store the backup key there too.
             key: key_encryption_key
                 .map_or_else(|| "archive.key".into(), |key| key.with_added_extension("archive")),
-            retention_seconds: DEFAULT_RETENTION_SECONDS,
+            retention_seconds: BackupSection::default_retention().seconds,
         },
     };
     config.directory = options.backup_dir.as_ref().map_or(Ok(config.directory), absolute)?;
@@ -74,5 +131,5 @@ pub(super) fn resolve_config(
         )
     })?;
     write_private(&file, &saved_json)?;
-    Ok(Some(config))
+    Ok(config)
 }

@@ -1,22 +1,31 @@
 //! The cloud providers: the local one, which runs as a child process, and external ones.
+//!
+//! They do not enroll, because the options of each start decide which of them the cells use. `up` issues and
+//! renews their certificates instead.
 
 use std::net::{SocketAddr, TcpListener};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use base_child::ChildSpec;
 use base_files::{ensure_private_dir, read_text, write_private};
-use base_net::pki::{Ca, CertificateAndKey};
+use base_ids::FleetMemberId;
+use base_net::pki::{CertificateProfile, expires_at};
 use base_net::tasks::TaskGroup;
 use cloud_interface::{IDENTITY_FILE, ProviderIdentity};
 use fleet_cell::ProviderConfig;
-use fleet_pki::{external_provider_profile, local_provider_profile, reuse_or_issue};
+use fleet_manager::Manager;
+use fleet_model::fleet::FleetRole;
+use fleet_pki::{MemberSubject, is_renewal_due};
 
 use super::layout::DataDirLayout;
 use super::nodes::NodeNetwork;
-use super::progress;
+use super::{ANY_LOCAL_PORT, ZONE, gateway_address, progress};
 use crate::cli::UpArgs;
 use crate::client::exit::CliError;
+use crate::config::ProviderEntry;
+use crate::roles::manager::CA_CHECK_INTERVAL;
 use crate::service::CloudReady;
 
 /// Starts `roadstead cloud-local` and returns its address for the cells. Without a node network it offers
@@ -24,38 +33,35 @@ use crate::service::CloudReady;
 pub async fn start(
     options: &UpArgs,
     layout: &DataDirLayout,
-    ca: &Ca,
+    manager: &Manager,
     network: Option<&NodeNetwork>,
     binary: &Path,
     tasks: &TaskGroup,
-) -> Result<ProviderConfig> {
+) -> Result<ProviderEntry> {
     let dir = layout.cloud_local();
     ensure_private_dir(&dir)?;
     let config_file = dir.join("config.json");
-    let previous: Option<cloud_local::LocalProviderConfig> = match read_text(&config_file)? {
-        Some(text) => Some(serde_json::from_str(&text).with_context(|| {
-            format!("{} is damaged; restore it, or use another data directory", config_file.display())
-        })?),
-        None => None,
-    };
-    let existing = previous.as_ref().map(|previous| CertificateAndKey {
-        cert_pem: previous.cert_pem.clone(),
-        key_pem: previous.key_pem.clone(),
-    });
-    let certificate = reuse_or_issue(ca, &local_provider_profile(), existing)?;
+    // Only the port is kept, so the file may be that of an earlier release.
+    let previous: serde_json::Value =
+        read_text(&config_file)?.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+    let listen =
+        previous["listen"].as_str().and_then(|address| address.parse().ok()).unwrap_or(ANY_LOCAL_PORT);
     let gateway = match network {
         Some(network) => SocketAddr::new(network.host_address, options.gateway.port()),
-        None => options.gateway,
+        None => gateway_address(options),
     };
-    let listen = previous.map_or(SocketAddr::from(([127, 0, 0, 1], 0)), |config| config.listen);
+    // The local provider takes its address from its configuration, and not from this file.
+    IdentityFile {
+        path: dir.join(IDENTITY_FILE),
+        name: cloud_local::NAME.to_owned(),
+        address: ANY_LOCAL_PORT,
+    }
+    .maintain(manager, tasks)?;
     let mut config = cloud_local::LocalProviderConfig {
         listen,
         // If the port is free, this equals the saved value, so the file needs no rewrite.
         any_port_if_taken: TcpListener::bind(listen).is_err(),
         data_dir: dir,
-        ca_pem: ca.cert_pem().to_owned(),
-        cert_pem: certificate.cert_pem,
-        key_pem: certificate.key_pem,
         bridge_of: network.map(|network| network.named_after.clone()),
         gateway,
         machines_max: cloud_local::default_machines_max(),
@@ -80,7 +86,7 @@ pub async fn start(
     if !options.no_demo {
         allowed.push(super::demo_name()?);
     }
-    Ok(ProviderConfig { name: cloud_local::NAME.to_owned(), address: rpc, machines_only_for: Some(allowed) })
+    Ok(ProviderEntry { name: cloud_local::NAME.to_owned(), address: rpc, machines_only_for: Some(allowed) })
 }
 
 /// Validates the `--cloud` options before anything starts.
@@ -98,24 +104,18 @@ pub fn check(options: &UpArgs) -> Result<()> {
 
 /// Writes the credentials of the `--cloud` providers. A provider may start earlier or later, or run on
 /// another machine; cells retry until they reach it.
-pub fn register_external(options: &UpArgs, layout: &DataDirLayout, ca: &Ca) -> Result<Vec<ProviderConfig>> {
+pub fn register_external(
+    options: &UpArgs,
+    layout: &DataDirLayout,
+    manager: &Manager,
+    tasks: &TaskGroup,
+) -> Result<Vec<ProviderEntry>> {
     for provider in &options.clouds {
         let dir = layout.clouds().join(&provider.name);
         ensure_private_dir(&dir)?;
         let file = dir.join(IDENTITY_FILE);
-        let previous: Option<ProviderIdentity> =
-            read_text(&file)?.and_then(|text| serde_json::from_str(&text).ok());
-        let existing = previous
-            .map(|previous| CertificateAndKey { cert_pem: previous.cert_pem, key_pem: previous.key_pem });
-        let issued = reuse_or_issue(ca, &external_provider_profile(provider.address), existing)?;
-        let identity = ProviderIdentity {
-            name: provider.name.clone(),
-            address: provider.address,
-            ca_pem: ca.cert_pem().to_owned(),
-            cert_pem: issued.cert_pem,
-            key_pem: issued.key_pem,
-        };
-        write_private(&file, &serde_json::to_vec_pretty(&identity)?)?;
+        IdentityFile { path: file.clone(), name: provider.name.clone(), address: provider.address }
+            .maintain(manager, tasks)?;
         progress(&format!(
             "provider {} is expected at {}; its identity is in {}",
             provider.name,
@@ -130,7 +130,75 @@ pub fn register_external(options: &UpArgs, layout: &DataDirLayout, ca: &Ca) -> R
             layout.clouds().join(&name).display()
         ));
     }
-    Ok(options.clouds.clone())
+    let entry = |ProviderConfig { name, address, machines_only_for }| ProviderEntry {
+        name,
+        address,
+        machines_only_for,
+    };
+    Ok(options.clouds.iter().cloned().map(entry).collect())
+}
+
+/// The file from which a provider reads its certificate.
+struct IdentityFile {
+    path: PathBuf,
+    name: String,
+    address: SocketAddr,
+}
+
+impl IdentityFile {
+    /// Makes sure that the file exists, and keeps it current until `tasks` is stopped.
+    fn maintain(self, manager: &Manager, tasks: &TaskGroup) -> Result<()> {
+        let mut stored = read_text(&self.path)?.and_then(|text| serde_json::from_str(&text).ok());
+        // On a full disk, the previous certificate serves until there is space again.
+        if let Err(error) = self.update(manager, &mut stored)
+            && stored.is_none()
+        {
+            return Err(error);
+        }
+        let manager = manager.clone();
+        tasks.spawn(async move {
+            let mut was_failing = false;
+            loop {
+                tokio::time::sleep(CA_CHECK_INTERVAL).await;
+                let outcome = self.update(&manager, &mut stored);
+                if let (Err(error), false) = (&outcome, was_failing) {
+                    let error = base_error::chain(&**error);
+                    tracing::warn!(provider = self.name, %error, "failed to renew the certificate; will retry");
+                }
+                was_failing = outcome.is_err();
+            }
+        });
+        Ok(())
+    }
+
+    /// Issues a new certificate and rewrites the file if `stored`, its present content, is out of date.
+    fn update(&self, manager: &Manager, stored: &mut Option<ProviderIdentity>) -> Result<()> {
+        let (ca_pem, removed_members) = (manager.ca_bundle_pem(), manager.removed_members());
+        let is_current = stored.as_ref().is_some_and(|stored| {
+            (stored.address, &stored.ca_pem, &stored.removed_members)
+                == (self.address, &ca_pem, &removed_members)
+                && expires_at(&stored.cert_pem)
+                    .is_some_and(|expiry| !is_renewal_due(expiry, SystemTime::now()))
+        });
+        if is_current {
+            return Ok(());
+        }
+        let (id, role) = (FleetMemberId::generate(), FleetRole::Provider);
+        let subject = MemberSubject { id, role, name: self.name.parse()?, zone: ZONE.to_owned() };
+        // A server certificate is enough, because these providers never call the fleet.
+        let issued = manager.issue_certificate(&CertificateProfile { client: false, ..subject.profile() })?;
+        let identity = ProviderIdentity {
+            name: self.name.clone(),
+            address: self.address,
+            ca_pem,
+            cert_pem: issued.cert_pem,
+            key_pem: issued.key_pem,
+            removed_members,
+        };
+        write_private(&self.path, &serde_json::to_vec_pretty(&identity)?)?;
+        *stored = Some(identity);
+        Ok(())
+    }
 }
 
 /// Returns the providers that earlier starts had but this one does not.

@@ -1,8 +1,17 @@
-//! The paths of `up`'s files inside its data directory.
+//! The paths inside the data directory of `up`. A manager's own data directory has the same top-level files.
 
 use std::path::{Path, PathBuf};
 
 use fleet_manager::FleetDirectory;
+use fleet_model::fleet::FleetRole;
+
+/// The configuration file of a cell or gateway in releases without enrollment.
+pub const LEGACY_CONFIG_FILE: &str = "config.json";
+
+/// Returns the configuration file that `up` keeps in the data directory of a role.
+pub fn config_file(dir: &Path, role: FleetRole) -> PathBuf {
+    dir.join(format!("{role}.yaml"))
+}
 
 #[derive(Debug, Clone)]
 pub struct DataDirLayout {
@@ -26,6 +35,7 @@ impl DataDirLayout {
             root: self.root.clone(),
             record: self.root.join("fleet.json"),
             cells: (1..=u8::MAX).map(|number| self.cell(number)).filter(|dir| dir.is_dir()).collect(),
+            cell_ids: Vec::new(),
         }
     }
     /// The password of the operator account that is created at the first start.
@@ -41,6 +51,20 @@ impl DataDirLayout {
     pub fn demo_kubeconfig(&self) -> PathBuf {
         self.root.join("demo.kubeconfig")
     }
+    pub fn manager_config(&self) -> PathBuf {
+        config_file(&self.root, FleetRole::Manager)
+    }
+    pub fn manager_id(&self) -> PathBuf {
+        self.root.join("manager.id")
+    }
+    pub fn fleet_key(&self) -> PathBuf {
+        self.root.join("fleet.key")
+    }
+    /// The URL of a PostgreSQL database, which may contain a password.
+    pub fn database_url(&self) -> PathBuf {
+        self.root.join("database.url")
+    }
+    /// The CA's key in releases that did not store it in the database.
     pub fn fleet_ca_key(&self) -> PathBuf {
         self.root.join("fleet-ca.key")
     }

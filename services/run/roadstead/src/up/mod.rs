@@ -4,39 +4,39 @@
 mod backup;
 mod cloud;
 pub mod layout;
+mod manager;
+mod members;
 mod nodes;
 
-use std::fs::{self, File};
-use std::io::{Read, Write};
-use std::net::SocketAddr;
+use std::fs;
+use std::io::Write;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, anyhow};
-use base_clock::SystemClock;
-use base_ids::{CellId, Slug};
-use base_net::pki::{Ca, CertificateAndKey};
+use base_files::{ensure_private_dir, lock_dir, read_text, write_private};
+use base_ids::Slug;
 use base_net::tasks::TaskGroup;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use fleet_cell::{EgressConfig, ProviderConfig};
 use fleet_client::{ClientError, ManagerClient};
-use fleet_manager::{DatabaseUrl, Manager, UnservedCluster};
-use fleet_model::{Cluster, ClusterState, CreateCluster, CreateToken, EmailAddress, Role, SecretString};
-use fleet_pki::{cell_profile, gateway_profile, manager_profile, reuse_or_issue};
+use fleet_model::{Cluster, ClusterState, CreateCluster};
 
-use crate::cli::UpArgs;
+use crate::cli::{DEFAULT_OPERATOR_EMAIL, UpArgs};
 use crate::client::output::print_stderr;
-use crate::service::{CellReady, GatewayReady, StopSignals};
-use base_child::{ChildSpec, RunningChild};
-use base_files::{ensure_private_dir, lock_dir, read_text, write_private};
+use crate::service::StopSignals;
 
 use layout::DataDirLayout;
+use manager::LocalManager;
+use members::MemberLauncher;
 
-/// Maximum number of clusters per cell. The design goal is ten thousand on a small machine
-/// (`docs/architecture.md`).
-const CELL_CAPACITY: u32 = 10_000;
+/// The zone of all members.
+const ZONE: &str = "local";
+
+/// A loopback address whose port the kernel picks.
+const ANY_LOCAL_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// Time limit for the demo cluster to become ready.
 const DEMO_READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -109,41 +109,45 @@ async fn bring_up(
     fleet: &LocalFleet,
     started: Instant,
 ) -> Result<()> {
-    let database_url = options.database.clone().unwrap_or_else(|| DatabaseUrl::Sqlite(layout.database()));
-    fleet_manager::verify_and_claim_database(
-        &layout.fleet_directory(),
-        &database_url,
-        options.adopt_database,
-    )
-    .await?;
-    // The URL is written when the manager first serves. From then on, clients may have the CA certificate.
-    let ca_in_use = layout.manager_url().exists();
-    let ca = fleet_pki::load_or_create_ca(&layout.fleet_ca(), &layout.fleet_ca_key(), ca_in_use)?;
+    let database = manager::prepare_database(options, layout).await?;
     let binary = std::env::current_exe().context("failed to find the path of this executable")?;
     let network = nodes::prepare(options, layout).await?.map(|network| fleet.network.get_or_init(|| network));
+    let node_gateway = network.map(|network| SocketAddr::new(network.host_address, options.gateway.port()));
 
-    let mut gateways = vec![options.gateway];
-    gateways.extend(network.map(|network| SocketAddr::new(network.host_address, options.gateway.port())));
-    let manager = start_manager(options, database_url, layout, &ca, &gateways, &fleet.managers).await?;
-    let provider = cloud::start(options, layout, &ca, network, &binary, &fleet.clouds).await?;
+    let encryption = members::previous_cell_file(options, &layout.cell(1))?.encryption;
+    let backups = backup::resolve(
+        &options.backup,
+        layout,
+        encryption.key_file.as_deref(),
+        encryption.kms_plugin.is_some(),
+    )
+    .await?;
+    let gateways =
+        [gateway_address(options)].into_iter().chain(external_address(options)).chain(node_gateway).collect();
+    let local = manager::start(options, layout, database, gateways, backups.fleet, &fleet.managers).await?;
+    let LocalManager { manager, client, .. } = &local;
+    let provider = cloud::start(options, layout, manager, network, &binary, &fleet.clouds).await?;
     // The first provider is the default for clusters that do not name one.
-    let providers = [vec![provider], cloud::register_external(options, layout, &ca)?].concat();
-    let mut unserved = Vec::new();
+    let providers =
+        [vec![provider], cloud::register_external(options, layout, manager, &fleet.clouds)?].concat();
+    let known = client.fleet_members().await?;
+    let launcher = MemberLauncher { options, layout, binary: &binary, local: &local, known };
+    let mut cells = Vec::new();
     for number in 1..=options.cells {
-        let cells = &fleet.cells;
-        unserved
-            .extend(start_cell(options, number, layout, &ca, &binary, &manager, &providers, cells).await?);
+        cells.extend(launcher.start_cell(number, &providers, backups.cells.as_ref(), &fleet.cells).await?);
     }
-    progress(&format!("{} cell{} serving", options.cells, if options.cells == 1 { "" } else { "s" }));
-    start_gateway(layout, &ca, &binary, &manager, &gateways, &fleet.gateway).await?;
+    progress(&format!("{} cell{} serving", cells.len(), if cells.len() == 1 { "" } else { "s" }));
+    // A wildcard address includes the nodes' network.
+    let listen =
+        [options.gateway].into_iter().chain(node_gateway.filter(|_| !options.gateway.ip().is_unspecified()));
+    launcher.start_gateway(listen.collect(), &fleet.gateway).await?;
     progress(&format!("gateway on {}", options.gateway));
-    let client = admin_client(layout, &ca, &manager).await?;
-    ensure_operator(layout, &manager).await?;
+    manager::ensure_operator(layout, manager).await?;
     progress(&format!("manager on https://{}", manager.rest_address));
     progress(&if fleet_console::is_built() {
         let password = layout.admin_password();
         format!(
-            "console on https://{}: sign in as {OPERATOR_EMAIL}, password in {}",
+            "console on https://{}: sign in as {DEFAULT_OPERATOR_EMAIL}, password in {}",
             manager.rest_address,
             password.display()
         )
@@ -151,7 +155,7 @@ async fn bring_up(
         "this binary has no console: run `cargo xtask console` and rebuild to include it".to_owned()
     });
 
-    let demo = if options.no_demo { None } else { demo_to_serve(options, &client, &unserved).await? };
+    let demo = if options.no_demo { None } else { demo_to_serve(options, client, &cells.concat()).await? };
     let Some(cluster) = demo else {
         print_status(&format!(
             "ready in {:.1} s: manager https://{}, gateway {}, token {}",
@@ -177,10 +181,10 @@ async fn bring_up(
         ));
         return Ok(());
     };
-    let kubeconfig = demo_kubeconfig(options, layout, &client, &cluster).await?;
+    let kubeconfig = demo_kubeconfig(options, layout, client, &cluster).await?;
     progress("cluster demo serving");
     if let Some(network) = network {
-        nodes::start(options, layout, network, &client, &cluster, &binary, &fleet.nodes).await?;
+        nodes::start(options, layout, network, client, &cluster, &binary, &fleet.nodes).await?;
     }
     print_status(&format!(
         "ready in {:.1} s: manager https://{}, gateway {}, token {}, kubeconfig {}",
@@ -197,238 +201,17 @@ async fn bring_up(
     Ok(())
 }
 
-async fn start_manager(
-    options: &UpArgs,
-    database: DatabaseUrl,
-    layout: &DataDirLayout,
-    ca: &Ca,
-    gateways: &[SocketAddr],
-    tasks: &TaskGroup,
-) -> Result<Manager> {
-    let config = fleet_manager::ManagerConfig {
-        listen: options.manager,
-        rpc_listen: last_rpc_address(layout),
-        database,
-        https: ca.issue(&manager_profile(Some(options.manager)))?,
-        fleet_ca_pem: ca.cert_pem().to_owned(),
-        fleet: ca.issue(&manager_profile(None))?,
-        gateway_addresses: gateways.to_vec(),
-    };
-    let manager = Manager::start(config, SystemClock::shared(), tasks).await?;
-    write_private(&layout.manager_url(), format!("https://{}\n", manager.rest_address).as_bytes())?;
-    Ok(manager)
+/// Returns the address for join commands if the gateway listens on a wildcard: that of the default route.
+fn external_address(options: &UpArgs) -> Option<SocketAddr> {
+    // Any address outside the local networks selects the default route. Nothing is sent to it.
+    let ip = crate::config::source_address(([203, 0, 113, 1], 443).into()).ok()?;
+    options.gateway.ip().is_unspecified().then(|| SocketAddr::new(ip, options.gateway.port()))
 }
 
-/// Returns the manager's previous gRPC address if it is free. Reusing it avoids rewriting the files that
-/// contain it, which would fail on a full disk.
-fn last_rpc_address(layout: &DataDirLayout) -> SocketAddr {
-    let previous = read_text(&layout.gateway().join("config.json")).ok().flatten();
-    let previous = previous.and_then(|text| serde_json::from_str::<fleet_gateway::GatewayConfig>(&text).ok());
-    previous
-        .map(|config| config.manager)
-        .filter(|address| address.ip().is_loopback() && std::net::TcpListener::bind(address).is_ok())
-        .unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0)))
-}
-
-#[allow(clippy::too_many_arguments)] // A cell needs all of these, and there is only one caller.
-async fn start_cell(
-    options: &UpArgs,
-    number: u8,
-    layout: &DataDirLayout,
-    ca: &Ca,
-    binary: &Path,
-    manager: &Manager,
-    providers: &[ProviderConfig],
-    tasks: &TaskGroup,
-) -> Result<Vec<UnservedCluster>> {
-    let dir = layout.cell(number);
-    ensure_private_dir(&dir)?;
-    let config_file = dir.join("config.json");
-    let previous: Option<fleet_cell::CellConfig> = match read_text(&config_file)? {
-        Some(text) => Some(serde_json::from_str(&text).with_context(|| {
-            format!("{} is damaged; restore it, or use another data directory", config_file.display())
-        })?),
-        None => None,
-    };
-    // The ID must survive restarts, because clusters are assigned to it. Other cells identify this cell by
-    // its certificate.
-    let id = previous.as_ref().map_or_else(CellId::generate, |config| config.id);
-    let cert_profile = cell_profile(fleet_cell::certificate_name(id));
-    let existing = previous.as_ref().map(|previous| CertificateAndKey {
-        cert_pem: previous.cert_pem.clone(),
-        key_pem: previous.key_pem.clone(),
-    });
-    let certificate = reuse_or_issue(ca, &cert_profile, existing)?;
-    let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
-    let key_encryption_key = match &options.key_encryption_key {
-        Some(path) => Some(std::path::absolute(path)?),
-        None => previous.as_ref().and_then(|config| config.key_encryption_key.clone()),
-    };
-    let kms_plugin = match &options.kms_plugin {
-        // Also accept the `unix:` form that an EncryptionConfiguration uses.
-        Some(path) => Some(match path.strip_prefix("unix:") {
-            Ok(path) => Path::new("/").join(path),
-            Err(_) => std::path::absolute(path)?,
-        }),
-        None => previous.as_ref().and_then(|config| config.kms_plugin.clone()),
-    };
-    let mut config = fleet_cell::CellConfig {
-        id,
-        data_dir: dir,
-        // Reuse the previous ports if possible, so that a gateway finds the cell even without the manager.
-        rpc_listen: previous.as_ref().map_or(any_port, |config| config.rpc_listen),
-        api_listen: previous.as_ref().map_or(any_port, |config| config.api_listen),
-        any_port_if_taken: true,
-        egress: EgressConfig {
-            allow: options.egress_allow.clone(),
-            refuse: Vec::new(),
-            never: vec![manager.rest_address, manager.rpc_address],
-        },
-        providers: providers.to_vec(),
-        activity: fleet_cell::ActivityConfig {
-            idle_after_seconds: options.idle_after.as_secs(),
-            hibernate_after_seconds: options.hibernate_after.as_secs(),
-        },
-        backup: backup::resolve_config(
-            &options.backup,
-            layout,
-            key_encryption_key.as_deref(),
-            kms_plugin.is_some(),
-        )?,
-        key_encryption_key,
-        kms_plugin,
-        ca_pem: ca.cert_pem().to_owned(),
-        cert_pem: certificate.cert_pem,
-        key_pem: certificate.key_pem,
-    };
-    write_private(&config_file, &serde_json::to_vec_pretty(&config)?)?;
-    let name: Slug = format!("cell-{number}").parse()?;
-    let child_spec = ChildSpec {
-        name: name.to_string(),
-        program: binary.to_owned(),
-        arguments: vec!["cell".to_owned(), "--config".to_owned(), config_file.display().to_string()],
-        log: layout.log(name.as_str()),
-    };
-    let (ready, RunningChild { ready: mut restarts }): (CellReady, _) =
-        child_spec.keep_running(tasks).await?;
-    let unserved = manager.register_cell(config.id, &name, ready.rpc, ready.api, CELL_CAPACITY).await?;
-    report_unserved(&name, &unserved);
-    (config.rpc_listen, config.api_listen) = (ready.rpc, ready.api);
-    write_private(&config_file, &serde_json::to_vec_pretty(&config)?)?;
-    // Register the cell again after each restart, because its addresses may have changed.
-    let (manager, name, id) = (manager.clone(), name.clone(), config.id);
-    tasks.spawn(async move {
-        while let Some(ready) = restarts.recv().await {
-            match manager.register_cell(id, &name, ready.rpc, ready.api, CELL_CAPACITY).await {
-                Ok(unserved) => report_unserved(&name, &unserved),
-                Err(error) => {
-                    tracing::error!(
-                        error = %base_error::chain(&error),
-                        cell = %name,
-                        "failed to register cell"
-                    );
-                }
-            }
-        }
-    });
-    Ok(unserved)
-}
-
-/// Prints the clusters that a cell cannot serve. They do not stop startup, because a damaged cluster must not
-/// affect the others (`docs/architecture.md`).
-fn report_unserved(cell: &Slug, unserved: &[UnservedCluster]) {
-    for cluster in unserved {
-        progress(&format!(
-            "{cell} does not serve cluster {} of {} ({}): {}",
-            cluster.name, cluster.organization, cluster.cluster, cluster.reason
-        ));
-    }
-}
-
-async fn start_gateway(
-    layout: &DataDirLayout,
-    ca: &Ca,
-    binary: &Path,
-    manager: &Manager,
-    listen: &[SocketAddr],
-    tasks: &TaskGroup,
-) -> Result<()> {
-    let dir = layout.gateway();
-    ensure_private_dir(&dir)?;
-    let config_file = dir.join("config.json");
-    // Overwrite an unreadable file, because it holds no persistent state.
-    let previous: Option<fleet_gateway::GatewayConfig> =
-        read_text(&config_file)?.and_then(|text| serde_json::from_str(&text).ok());
-    let existing =
-        previous.map(|previous| CertificateAndKey { cert_pem: previous.cert_pem, key_pem: previous.key_pem });
-    let certificate = reuse_or_issue(ca, &gateway_profile(), existing)?;
-    let config = fleet_gateway::GatewayConfig {
-        listen: listen.to_vec(),
-        manager: manager.rpc_address,
-        ca_pem: ca.cert_pem().to_owned(),
-        cert_pem: certificate.cert_pem,
-        key_pem: certificate.key_pem,
-        state_file: dir.join("routes.json"),
-    };
-    write_private(&config_file, &serde_json::to_vec_pretty(&config)?)?;
-    let child_spec = ChildSpec {
-        name: "gateway".to_owned(),
-        program: binary.to_owned(),
-        arguments: vec!["gateway".to_owned(), "--config".to_owned(), config_file.display().to_string()],
-        log: layout.log("gateway"),
-    };
-    let (GatewayReady {}, _running) = child_spec.keep_running(tasks).await?;
-    Ok(())
-}
-
-/// Returns a client with the operator's token, which is created at the first start.
-async fn admin_client(layout: &DataDirLayout, ca: &Ca, manager: &Manager) -> Result<ManagerClient> {
-    let previous = read_text(&layout.admin_token())?;
-    let token = match previous {
-        Some(token) if manager.accepts(token.trim()).await? => token,
-        _ => {
-            let request = CreateToken {
-                description: "created by `roadstead up`".to_owned(),
-                role: Role::Operator,
-                organization: None,
-                cluster: None,
-                expires_in_seconds: None,
-            };
-            let secret = manager.create_token(&request).await?.secret;
-            write_private(&layout.admin_token(), format!("{secret}\n").as_bytes())?;
-            secret
-        }
-    };
-    Ok(ManagerClient::new(&format!("https://{}", manager.rest_address), ca.cert_pem(), &token)?)
-}
-
-/// The account for signing in to the console of a new fleet.
-const OPERATOR_EMAIL: &str = "admin@roadstead.local";
-
-/// Creates the operator's account if it is missing. Its password is stored in `admin.password`.
-async fn ensure_operator(layout: &DataDirLayout, manager: &Manager) -> Result<()> {
-    let email: EmailAddress = OPERATOR_EMAIL.parse()?;
-    if manager.has_user(&email).await? {
-        return Ok(());
-    }
-    let file = layout.admin_password();
-    // Reuse an existing password file, because an account in another database may depend on it.
-    let password = match read_text(&file)? {
-        Some(existing) => existing.trim().to_owned(),
-        None => {
-            let mut bytes = [0u8; 18];
-            File::open("/dev/urandom")
-                .and_then(|mut file| file.read_exact(&mut bytes))
-                .context("failed to read random bytes")?;
-            let generated = bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-            // Write the file first. An account whose password is stored nowhere would be unusable.
-            write_private(&file, format!("{generated}\n").as_bytes())?;
-            generated
-        }
-    };
-    manager.create_operator(&email, "Operator", &SecretString::new(password)).await.with_context(|| {
-        format!("failed to use {} as the password of {OPERATOR_EMAIL}; remove the file to generate a new password", file.display())
-    })
+/// Returns the address at which clients on this machine reach the gateway.
+fn gateway_address(options: &UpArgs) -> SocketAddr {
+    let ip = if options.gateway.ip().is_unspecified() { ANY_LOCAL_PORT.ip() } else { options.gateway.ip() };
+    SocketAddr::new(ip, options.gateway.port())
 }
 
 fn demo_name() -> Result<Slug> {
@@ -440,12 +223,12 @@ fn demo_name() -> Result<Slug> {
 async fn demo_to_serve(
     options: &UpArgs,
     client: &ManagerClient,
-    unserved: &[UnservedCluster],
+    unserved: &[String],
 ) -> Result<Option<Cluster>> {
     // With three or more cells, replicate the demo cluster.
     let replicas = (options.cells >= 3).then_some(3);
     let cluster = demo_cluster(client, replicas, options.dual_stack).await?;
-    let damaged = unserved.iter().filter(|entry| entry.cluster == cluster.id).count();
+    let damaged = unserved.iter().filter(|message| message.contains(&cluster.id.to_string())).count();
     if damaged > 0 && damaged >= cluster.cells.len() {
         progress("cluster demo is not served and gets no nodes; everything else is running");
         return Ok(None);
@@ -503,8 +286,8 @@ async fn demo_kubeconfig(
     cluster: &Cluster,
 ) -> Result<PathBuf> {
     let path = layout.demo_kubeconfig();
-    let is_usable =
-        read_text(&path)?.is_some_and(|text| is_current(&text, options.gateway, &cluster.server_name));
+    let is_usable = read_text(&path)?
+        .is_some_and(|text| is_current(&text, gateway_address(options), &cluster.server_name));
     if !is_usable {
         let issued = client.kubeconfig(&cluster.organization, &cluster.name).await?.kubeconfig;
         write_private(&path, issued.as_bytes())?;
@@ -547,36 +330,4 @@ fn create_and_canonicalize(path: &Path) -> Result<PathBuf> {
         ensure_private_dir(path)?;
     }
     fs::canonicalize(path).with_context(|| format!("failed to resolve {}", path.display()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reuses_previous_manager_address_if_free() {
-        let dir = std::env::temp_dir().join(format!("roadstead-up-{}", std::process::id()));
-        let layout = DataDirLayout::new(&dir);
-        std::fs::create_dir_all(layout.gateway()).unwrap();
-        let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
-        assert_eq!(last_rpc_address(&layout), any_port, "no previous address");
-        let file = layout.gateway().join("config.json");
-        std::fs::write(&file, "{").unwrap();
-        assert_eq!(last_rpc_address(&layout), any_port, "the previous address is unreadable");
-
-        let listener = std::net::TcpListener::bind(any_port).unwrap();
-        let config = fleet_gateway::GatewayConfig {
-            listen: Vec::new(),
-            manager: listener.local_addr().unwrap(),
-            ca_pem: String::new(),
-            cert_pem: String::new(),
-            key_pem: String::new(),
-            state_file: dir.join("routes.json"),
-        };
-        std::fs::write(&file, serde_json::to_vec(&config).unwrap()).unwrap();
-        assert_eq!(last_rpc_address(&layout), any_port, "the previous address is in use");
-        drop(listener);
-        assert_eq!(last_rpc_address(&layout), config.manager);
-        std::fs::remove_dir_all(dir).unwrap();
-    }
 }

@@ -1,0 +1,93 @@
+# Configuration of a manager, usually /etc/roadstead/manager.yaml.
+#
+# Pass it to `roadstead fleet init` once per fleet, and to `roadstead manager run` on every manager's machine.
+#
+# A line that is commented out shows an optional setting. Relative paths start at the directory of this file.
+
+# The manager's name, unique among managers. Default: the machine's host name.
+name: manager-1
+
+# The failure domain of this machine, such as an availability zone. Default: default.
+zone: a
+
+# The machine on which the manager runs. Default: the machine's host name.
+#host: rack-4-server-2
+
+# Holds the manager's ID and the files with which `roadstead … --data DIR` connects.
+# Default: /var/lib/roadstead-manager.
+dataDir: /var/lib/roadstead-manager
+
+# All managers of a fleet use the same PostgreSQL database. Default: a SQLite file in dataDir, for one manager.
+database:
+  # A file that contains postgres://USER:PASSWORD@HOST:PORT/NAME.
+  urlFile: /etc/roadstead/database.url
+  # Instead of urlFile: sqlite:PATH, or a PostgreSQL URL without a password.
+  #url: postgres://roadstead@db.internal/roadstead
+
+# The fleet key, which encrypts the fleet's CA key and the backups. `fleet init` creates it. Copy it to every
+# other manager, and keep a copy outside the fleet. Default: fleet.key in dataDir.
+keyFile: /etc/roadstead/fleet.key
+
+# The REST API and the console.
+api:
+  # Default: 0.0.0.0:8443. Use "[::]:8443" for both IPv6 and IPv4.
+  listen: 0.0.0.0:8443
+  # The address that users connect to. Default: the host of fleet.advertise, with the port of api.listen.
+  url: https://api.example.com:8443
+  # A certificate chain and its key, which are read again when they change. Without tls and acme, the fleet's
+  # own CA issues the certificate, and users need that CA's certificate.
+  tls:
+    certFile: /etc/roadstead/api.crt
+    keyFile: /etc/roadstead/api.key
+  # Instead of tls: get a certificate for the host of api.url from an ACME server.
+  #acme:
+  #  directoryUrl: https://acme-v02.api.letsencrypt.org/directory
+  #  # The contact address of the ACME account. Default: none.
+  #  email: ops@example.com
+  #  # The CA of the ACME server's own certificate. Default: the system's roots.
+  #  caFile: /etc/roadstead/acme-ca.pem
+
+# The gRPC service with which cells, gateways and cloud providers enroll and stay in contact.
+fleet:
+  # Default: 0.0.0.0:8444.
+  listen: 0.0.0.0:8444
+  # HOST:PORT at which members reach this manager. Default: the listen address, or if that is a wildcard, the
+  # address of the interface with the default route.
+  advertise: manager-1.internal:8444
+
+# Serves /metrics, /livez and /readyz over HTTP without authentication. Keep it on a private network.
+admin:
+  # Default: 127.0.0.1:9440.
+  listen: 10.0.1.2:9440
+  # Default: the listen address, or if that is a wildcard, the host of fleet.advertise.
+  #advertise: manager-1.internal:9440
+
+# `clusters` and `backup` apply to the whole fleet. Keep them the same on all managers: the manager that
+# started last decides.
+clusters:
+  # Clusters live at https://ID.DOMAIN:PORT. Point the wildcard record *.DOMAIN at the gateways.
+  domain: k8s.example.com
+  # The port at which clients reach the gateways. Default: 443.
+  port: 443
+  # Instead of domain, for a fleet without DNS: IP:PORT of the gateways. Kubeconfigs contain the first one.
+  #gatewayAddresses: [203.0.113.10:443]
+  # Replicas of a cluster that does not request a number: 1, 3 or 5. Default: 3 where the fleet allows it.
+  defaultReplicas: 3
+  # The time for which a deleted cluster can be brought back. Default: 7d.
+  deletionRetention: 7d
+
+# Without this section, neither the clusters nor the manager's database are backed up.
+backup:
+  # s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, or file:///DIRECTORY on a shared file system.
+  url: s3://example-backups/fleet
+  # Options of the `object_store` crate that are not secret. Default: none.
+  options:
+    aws_region: eu-west-1
+    #aws_endpoint: https://minio.internal:9000
+  # A YAML file with the secret options, one `NAME: VALUE` per line, such as aws_access_key_id and
+  # aws_secret_access_key. Managers send them to the cells. Default: each machine's own cloud credentials.
+  credentialsFile: /etc/roadstead/backup-credentials.yaml
+  # How far back a cluster can be restored. Default: 7d.
+  retention: 7d
+  # The space that one cluster's backup may use. Default: 8Gi.
+  #maxSizePerCluster: 8Gi

@@ -1,0 +1,32 @@
+//! `roadstead fleet …`: the operator's commands for the whole fleet.
+
+use clap::Subcommand;
+
+use super::examples;
+
+#[derive(Debug, Subcommand)]
+pub enum FleetCommand {
+    /// Create a fleet: its key, database schema, CA and first operator
+    ///
+    /// Run it on a manager's machine. Repeating it changes nothing that exists.
+    #[command(after_help = examples(&["roadstead fleet init --config /etc/roadstead/manager.yaml --install"]))]
+    Init(super::InitArgs),
+    #[command(flatten)]
+    Monitoring(super::MonitoringCommand),
+    #[command(flatten)]
+    Member(super::FleetMemberCommand),
+    #[command(flatten)]
+    Maintenance(super::FleetMaintenanceCommand),
+    #[command(flatten)]
+    Recovery(super::FleetRecoveryCommand),
+    /// Rewrap all data keys with the newest key-encryption key, so that older keys can be retired
+    ///
+    /// First rotate the key in the KMS, or add a new key at the top of the key file.
+    #[command(after_help = examples(&["roadstead fleet rewrap-keys"]))]
+    RewrapKeys,
+    /// Restore the next sample of backups in memory, and those that failed before
+    ///
+    /// No cluster is woken or changed. A manager does the same every hour.
+    #[command(after_help = examples(&["roadstead fleet verify-backups"]))]
+    VerifyBackups(super::OutputArgs),
+}

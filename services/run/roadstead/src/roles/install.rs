@@ -1,0 +1,246 @@
+//! `--install`: sets up a role as a systemd service that runs as the user `roadstead`.
+//!
+//! The units are those of the Debian package (`services/run/packaging/systemd`). Paths that differ from the
+//! package's go into a drop-in file, so that an upgrade of the package can replace the unit.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, bail, ensure};
+use fleet_model::fleet::FleetRole;
+use nix::unistd::User;
+
+use super::manager::remove_if_present;
+use crate::config::{default_data_dir, default_path};
+
+const USER: &str = "roadstead";
+const PACKAGED_BINARY: &str = "/usr/bin/roadstead";
+const COPIED_BINARY: &str = "/usr/local/bin/roadstead";
+const PACKAGED_UNIT_DIRECTORIES: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
+pub(super) const LOCAL_UNIT_DIRECTORY: &str = "/etc/systemd/system";
+
+/// Directories that `ProtectHome` and `PrivateTmp` hide from a service.
+const HIDDEN_DIRECTORIES: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
+
+/// The names, or their beginnings, that `join` and `fleet init` create in a data directory.
+const OWN_FILES: [&str; 7] =
+    ["member", "lock", "identity.json", "fleet.key", "fleet-ca.", "admin.", "manager."];
+
+fn unit_text(role: FleetRole) -> &'static str {
+    match role {
+        FleetRole::Manager => include_str!("../../../packaging/systemd/roadstead-manager.service"),
+        FleetRole::Cell => include_str!("../../../packaging/systemd/roadstead-cell.service"),
+        FleetRole::Gateway => include_str!("../../../packaging/systemd/roadstead-gateway.service"),
+        FleetRole::Provider => include_str!("../../../packaging/systemd/roadstead-provider.service"),
+    }
+}
+
+/// Fails if this process cannot install a service. It changes nothing.
+pub(super) fn check_requirements() -> Result<()> {
+    ensure!(
+        sd_notify::booted().unwrap_or(false),
+        "--install needs systemd, which does not run on this machine; omit it, and start the `run` command with \
+         your own process manager"
+    );
+    ensure!(is_root(), "--install needs root; run the command with sudo");
+    Ok(())
+}
+
+/// A service whose unit is installed, but that has not been started.
+pub(super) struct SystemdService {
+    unit: String,
+    data_dir: PathBuf,
+}
+
+impl SystemdService {
+    /// Creates the user, and installs this binary and the unit unless the package has. The paths are absolute.
+    pub fn install(role: FleetRole, config: &Path, data_dir: &Path) -> Result<SystemdService> {
+        let drop_in = drop_in(role, &install_binary()?, config, data_dir)?;
+        check_is_dedicated(data_dir)?;
+        if User::from_name(USER)?.is_none() {
+            let options =
+                ["--system", "--user-group", "--home-dir", "/nonexistent", "--shell", "/usr/sbin/nologin"];
+            run(Command::new("useradd").args(options).arg(USER))?;
+        }
+        let unit = format!("roadstead-{role}.service");
+        let local_unit = Path::new(LOCAL_UNIT_DIRECTORY).join(&unit);
+        if !PACKAGED_UNIT_DIRECTORIES.iter().any(|directory| Path::new(directory).join(&unit).exists()) {
+            write_public(&local_unit, unit_text(role))?;
+        }
+        let drop_in_file = local_unit.with_added_extension("d").join("paths.conf");
+        match drop_in {
+            Some(text) => write_public(&drop_in_file, &text)?,
+            None => remove_if_present(&drop_in_file)?,
+        }
+        run(Command::new("systemctl").arg("daemon-reload"))?;
+        Ok(SystemdService { unit, data_dir: data_dir.to_owned() })
+    }
+
+    /// Gives the data directory to the service's user, enables the service, and waits until it is ready.
+    /// Returns a line to print.
+    pub fn start(self) -> Result<String> {
+        let unit = &self.unit;
+        // The data directory itself may be a link.
+        change_owner(&format!("{USER}:"), &self.data_dir.join("."))?;
+        run(Command::new("systemctl").args(["enable", "--now", unit])).with_context(|| {
+            format!(
+                "failed to start {unit}; see `journalctl -u {unit}`, and then run `systemctl restart {unit}`"
+            )
+        })?;
+        Ok(format!("{unit} is running, and starts at boot; `journalctl -u {unit}` shows its log"))
+    }
+}
+
+/// Returns the path of this binary for a service. A binary outside `/usr` is copied there first.
+pub(super) fn install_binary() -> Result<PathBuf> {
+    let running = std::env::current_exe().context("failed to find the path of this executable")?;
+    if running.starts_with("/usr") {
+        return Ok(running);
+    }
+    // `install` replaces the file instead of writing into it, which would fail while a service runs it.
+    run(Command::new("install").args(["-D", "-m", "755"]).arg(running).arg(COPIED_BINARY))?;
+    Ok(COPIED_BINARY.into())
+}
+
+/// Fails if `path` has a character that has a meaning in a unit file.
+pub(super) fn check_plain_path(path: &Path) -> Result<()> {
+    let is_plain = |character: char| character.is_ascii_alphanumeric() || "/._-+".contains(character);
+    ensure!(
+        path.to_str().is_some_and(|text| text.chars().all(is_plain)),
+        "a service cannot use {path:?}; choose a path with only letters, digits and the characters / . _ - +"
+    );
+    Ok(())
+}
+
+/// Returns the settings that point the unit at these paths, or `None` if they are the unit's own.
+fn drop_in(role: FleetRole, binary: &Path, config: &Path, data_dir: &Path) -> Result<Option<String>> {
+    for path in [binary, config, data_dir] {
+        if let Some(hidden) = HIDDEN_DIRECTORIES.iter().find(|hidden| path.starts_with(hidden)) {
+            bail!(
+                "a service cannot use {}, because it does not see {hidden}; choose another path",
+                path.display()
+            );
+        }
+        check_plain_path(path)?;
+    }
+    if binary == Path::new(PACKAGED_BINARY)
+        && config == default_path(role)
+        && data_dir == default_data_dir(role)
+    {
+        return Ok(None);
+    }
+    let [binary, config, data_dir] = [binary, config, data_dir].map(Path::display);
+    Ok(Some(format!(
+        "[Unit]\nRequiresMountsFor={data_dir}\n\n[Service]\nExecStart=\n\
+         ExecStart={binary} {role} run --config {config}\nReadWritePaths={data_dir}\n"
+    )))
+}
+
+/// Fails for a directory such as `/srv` that also holds other files, because the service's user will own them all.
+fn check_is_dedicated(data_dir: &Path) -> Result<()> {
+    let has_joined = data_dir.join("member/member.json").exists();
+    match entry_names(data_dir)?.into_iter().find(|name| !is_own_file(name) && name != "lost+found") {
+        Some(name) if !has_joined => {
+            bail!("{} contains {name}; a service needs a data directory of its own", data_dir.display())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn is_own_file(name: &str) -> bool {
+    OWN_FILES.iter().any(|own| name.starts_with(own))
+}
+
+fn entry_names(directory: &Path) -> Result<Vec<String>> {
+    let entries = fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))?;
+    Ok(entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect())
+}
+
+/// Gives the files that root has just created in `directory` to the directory's owner, who runs the service.
+pub(super) fn give_to_directory_owner(directory: &Path) -> Result<()> {
+    let owner = fs::metadata(directory).with_context(|| format!("cannot read {}", directory.display()))?;
+    if is_root() && owner.uid() != 0 {
+        for name in entry_names(directory)?.iter().filter(|name| is_own_file(name)) {
+            change_owner(&format!("{}:{}", owner.uid(), owner.gid()), &directory.join(name))?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives a file that root has created to the services' user, if there is one.
+pub(super) fn give_to_service_user(file: &Path) -> Result<()> {
+    if is_root() && User::from_name(USER)?.is_some() {
+        change_owner(&format!("{USER}:"), file)?;
+    }
+    Ok(())
+}
+
+/// Changes the owner of root's files at and below `path`. It follows no symbolic links.
+fn change_owner(owner: &str, path: &Path) -> Result<()> {
+    run(Command::new("chown").args(["-R", "-P", "-h", "--from=0", owner]).arg(path))
+}
+
+fn is_root() -> bool {
+    rustix::process::geteuid().is_root()
+}
+
+pub(super) fn write_public(path: &Path, text: &str) -> Result<()> {
+    let write = || {
+        fs::create_dir_all(path.parent().unwrap_or(path))?;
+        fs::write(path, text)?;
+        fs::set_permissions(path, Permissions::from_mode(0o644))
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
+}
+
+pub(super) fn run(command: &mut Command) -> Result<()> {
+    let program = command.get_program().display().to_string();
+    let output = command.output().with_context(|| format!("failed to run {program}"))?;
+    ensure!(output.status.success(), "{program} failed: {}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::exit::{NOT_A_MEMBER, USAGE};
+
+    #[test]
+    fn units_match_the_default_paths_and_exit_codes() {
+        for role in FleetRole::ALL {
+            let state_directory = default_data_dir(role).display().to_string().replace("/var/lib/", "");
+            for line in [
+                format!("ExecStart={PACKAGED_BINARY} {role} run --config {}", default_path(role).display()),
+                format!("StateDirectory={state_directory}"),
+                format!("RestartPreventExitStatus={USAGE} {NOT_A_MEMBER}"),
+                format!("User={USER}"),
+            ] {
+                assert!(unit_text(role).lines().any(|actual| actual == line), "{role}: {line}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_shared_directory_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("lost+found")).unwrap();
+        fs::write(dir.path().join("lock"), "").unwrap();
+        check_is_dedicated(dir.path()).unwrap();
+        fs::create_dir(dir.path().join("postgresql")).unwrap();
+        assert!(check_is_dedicated(dir.path()).unwrap_err().to_string().contains("contains postgresql"));
+    }
+
+    #[test]
+    fn other_paths_need_a_drop_in_and_must_be_usable() {
+        let config = default_path(FleetRole::Cell);
+        let with_data_dir =
+            |path: &str| drop_in(FleetRole::Cell, PACKAGED_BINARY.as_ref(), &config, path.as_ref());
+        assert_eq!(with_data_dir("/var/lib/roadstead-cell").unwrap(), None);
+        assert!(with_data_dir("/srv/cell").unwrap().unwrap().ends_with("\nReadWritePaths=/srv/cell\n"));
+        for path in ["/home/ann/cell", "/tmp/cell", "/srv/a b", "/srv/%h", "/srv/a\nUser=root"] {
+            assert!(with_data_dir(path).is_err(), "{path}");
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! The cells and the gateway. They have the same configuration files and enroll in the same way as on machines
+//! of their own, except that `up` creates their tokens.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf, absolute};
+
+use anyhow::{Context, Result};
+use base_child::ChildSpec;
+use base_files::{ensure_private_dir, read_text, write_private};
+use base_ids::{CellId, FleetMemberId, Slug};
+use base_net::tasks::TaskGroup;
+use fleet_member::{JoinOptions, Member};
+use fleet_model::fleet::{FleetMember, FleetRole};
+use serde::Deserialize;
+use tokio::net::TcpListener;
+
+use super::layout::{DataDirLayout, LEGACY_CONFIG_FILE, config_file};
+use super::manager::LocalManager;
+use super::{ANY_LOCAL_PORT, ZONE, progress};
+use crate::cli::UpArgs;
+use crate::config::{
+    self, CellFile, GatewayFile, LocalBackupSection, MemberSettings, PortSection, ProviderEntry, TimeSpan,
+};
+use crate::roles::manager::remove_if_present;
+use crate::roles::member::{CellReady, cell_id};
+use crate::service::listen;
+
+/// The lasting parts of the `config.json` that a cell had in releases without enrollment.
+#[derive(Deserialize)]
+struct LegacyCellConfig {
+    id: CellId,
+    rpc_listen: SocketAddr,
+    api_listen: SocketAddr,
+    provider_key: Option<PathBuf>,
+    kms_plugin: Option<PathBuf>,
+}
+
+impl LegacyCellConfig {
+    fn read(dir: &Path) -> Result<Option<LegacyCellConfig>> {
+        let file = dir.join(LEGACY_CONFIG_FILE);
+        let config = read_text(&file)?.map(|text| serde_json::from_str(&text)).transpose();
+        config.with_context(|| {
+            format!("{} is damaged; restore it, or use another data directory", file.display())
+        })
+    }
+
+    fn into_file(self) -> CellFile {
+        let mut file = CellFile {
+            rpc: PortSection::listening_on(self.rpc_listen),
+            api: PortSection::listening_on(self.api_listen),
+            ..CellFile::default()
+        };
+        (file.encryption.key_file, file.encryption.kms_plugin) = (self.provider_key, self.kms_plugin);
+        file
+    }
+}
+
+/// Returns the ID of the cell in `dir`. A damaged file is reported later, when the cell starts.
+pub(super) fn stored_cell_id(dir: &Path) -> Option<CellId> {
+    let enrolled = Member::load(dir, &[]).ok().flatten().map(|member| cell_id(&member));
+    enrolled.or_else(|| Some(LegacyCellConfig::read(dir).ok()??.id))
+}
+
+/// Returns the settings that the cell in `dir` had at the last start, with the key options applied.
+pub(super) fn previous_cell_file(options: &UpArgs, dir: &Path) -> Result<CellFile> {
+    let path = config_file(dir, FleetRole::Cell);
+    let mut file = match path.exists() {
+        true => CellFile::load(&path)?,
+        false => LegacyCellConfig::read(dir)?.map(LegacyCellConfig::into_file).unwrap_or_default(),
+    };
+    if let Some(path) = &options.key_encryption_key {
+        file.encryption.key_file = Some(absolute(path)?);
+    }
+    if let Some(path) = &options.kms_plugin {
+        // Also accept the `unix:` form that an EncryptionConfiguration uses.
+        let socket =
+            path.strip_prefix("unix:").map_or_else(|_| absolute(path), |path| Ok(Path::new("/").join(path)));
+        file.encryption.kms_plugin = Some(socket?);
+    }
+    Ok(file)
+}
+
+/// Enrolls and starts the members of the local fleet.
+pub(super) struct MemberLauncher<'a> {
+    pub options: &'a UpArgs,
+    pub layout: &'a DataDirLayout,
+    pub binary: &'a Path,
+    pub local: &'a LocalManager,
+    /// The members that the manager's database had at the start.
+    pub known: Vec<FleetMember>,
+}
+
+impl MemberLauncher<'_> {
+    /// Starts a cell, and returns a message for each cluster that it cannot serve. Returns `None` for a cell that
+    /// the operator has removed.
+    pub async fn start_cell(
+        &self,
+        number: u8,
+        providers: &[ProviderEntry],
+        backup: Option<&LocalBackupSection>,
+        tasks: &TaskGroup,
+    ) -> Result<Option<Vec<String>>> {
+        let (options, manager) = (self.options, &self.local.manager);
+        let (dir, name): (_, Slug) = (self.layout.cell(number), format!("cell-{number}").parse()?);
+        ensure_private_dir(&dir)?;
+        let mut file = CellFile {
+            managers: vec![manager.rpc_address.into()],
+            name: Some(name.clone()),
+            // Two replicas of a cluster never share a host, so each cell counts as a host of its own.
+            host: Some(name.to_string()),
+            data_dir: Some(dir.clone()),
+            admin: PortSection::listening_on(ANY_LOCAL_PORT),
+            idle_after: Some(options.idle_after.into()),
+            hibernate_after: Some(options.hibernate_after.into()),
+            providers: providers.to_vec(),
+            backup: backup.cloned(),
+            // The ports stay the same if possible, so that a gateway finds the cell even without the manager.
+            ..previous_cell_file(options, &dir)?
+        };
+        file.egress.allow.clone_from(&options.egress_allow);
+        file.egress.never = vec![manager.rest_address, manager.rpc_address, self.local.admin_address];
+        let member = Member::load(&dir, &[])?;
+        if member.as_ref().is_some_and(|member| manager.removed_members().contains(&member.id())) {
+            progress(&format!(
+                "{name} was removed from the fleet; delete {} to get a new one",
+                dir.display()
+            ));
+            return Ok(None);
+        }
+        if !self.is_enrolled(member.as_ref()) || file.rpc.listen.is_none() || file.api.listen.is_none() {
+            let mut listeners = Vec::new();
+            for port in [&mut file.rpc, &mut file.api] {
+                let listener = listen(port.listen.unwrap_or(ANY_LOCAL_PORT), true).await?;
+                port.listen = Some(listener.local_addr()?);
+                listeners.push(listener);
+            }
+            // The ID must not change, because clusters are assigned to it.
+            let legacy_id =
+                LegacyCellConfig::read(&dir)?.map(|config| FleetMemberId::from_uuid(*config.id.as_uuid()));
+            self.enroll(&file.member(), &name, legacy_id, listeners).await?;
+        }
+        let path = config_file(&dir, FleetRole::Cell);
+        write_private(&path, config::to_yaml(&file)?.as_bytes())?;
+        remove_if_present(&dir.join(LEGACY_CONFIG_FILE))?;
+        let (ready, _running): (CellReady, _) =
+            self.child(FleetRole::Cell, &name, &path).keep_running(tasks).await?;
+        (file.rpc.listen, file.api.listen) = (Some(ready.rpc), Some(ready.api));
+        write_private(&path, config::to_yaml(&file)?.as_bytes())?;
+        // These do not stop the start, because a damaged cluster must not affect the others.
+        ready.unserved.iter().for_each(|message| progress(message));
+        Ok(Some(ready.unserved))
+    }
+
+    pub async fn start_gateway(&self, listen: Vec<SocketAddr>, tasks: &TaskGroup) -> Result<()> {
+        let (dir, name): (_, Slug) = (self.layout.gateway(), "gateway".parse()?);
+        ensure_private_dir(&dir)?;
+        let file = GatewayFile {
+            managers: vec![self.local.manager.rpc_address.into()],
+            name: Some(name.clone()),
+            data_dir: Some(dir.clone()),
+            listen,
+            admin: PortSection::listening_on(ANY_LOCAL_PORT),
+            // There is no other gateway to which clients could move.
+            drain_delay: TimeSpan { seconds: 0 },
+            drain_timeout: TimeSpan { seconds: 0 },
+            ..GatewayFile::default()
+        };
+        if !self.is_enrolled(Member::load(&dir, &[]).ok().flatten().as_ref()) {
+            // A gateway has no data, so it starts over with a new key. That also repairs damaged files.
+            let member_dir = dir.join("member");
+            if member_dir.exists() {
+                std::fs::remove_dir_all(&member_dir)
+                    .with_context(|| format!("cannot remove {}", member_dir.display()))?;
+            }
+            let previous =
+                self.known.iter().find(|known| known.role == FleetRole::Gateway && known.name == name);
+            self.enroll(&file.member(), &name, previous.map(|previous| previous.id), Vec::new()).await?;
+        }
+        let path = config_file(&dir, FleetRole::Gateway);
+        write_private(&path, config::to_yaml(&file)?.as_bytes())?;
+        remove_if_present(&dir.join(LEGACY_CONFIG_FILE))?;
+        let ((), _running) = self.child(FleetRole::Gateway, &name, &path).keep_running(tasks).await?;
+        Ok(())
+    }
+
+    /// Returns false if the member is new or has expired, or if the database or the CA is not the one that it knows.
+    fn is_enrolled(&self, member: Option<&Member>) -> bool {
+        member.is_some_and(|member| {
+            !member.is_expired()
+                && self.known.iter().any(|known| known.id == member.id())
+                && member.credentials().borrow().ca_bundle_pem == self.local.manager.ca_bundle_pem()
+        })
+    }
+
+    async fn enroll(
+        &self,
+        settings: &MemberSettings,
+        name: &Slug,
+        id: Option<FleetMemberId>,
+        listeners: Vec<TcpListener>,
+    ) -> Result<()> {
+        let token = self.local.manager.create_enrollment_token(settings.role, ZONE).await?;
+        let options = JoinOptions {
+            managers: settings.managers.clone(),
+            token: token.token,
+            ca_hash: token.ca_hash,
+            role: settings.role,
+            name: name.clone(),
+            id,
+            report: settings.report().await?,
+        };
+        let joined = fleet_member::join(&settings.data_dir, &options, listeners).await;
+        joined.map(drop).with_context(|| format!("failed to enroll {name}"))
+    }
+
+    fn child(&self, role: FleetRole, name: &Slug, config: &Path) -> ChildSpec {
+        let arguments = [role.as_str(), "run", "--supervised", "--config", &config.display().to_string()];
+        ChildSpec {
+            name: name.to_string(),
+            program: self.binary.to_owned(),
+            arguments: arguments.map(str::to_owned).to_vec(),
+            log: self.layout.log(name.as_str()),
+        }
+    }
+}
