@@ -26,8 +26,8 @@ fn cell_and_gateway_serve_without_a_manager() -> Result<()> {
     fleet.kubectl().ok("create configmap before")?;
     fleet.stop()?;
     // Start the cell and the gateway as `up` does, but no manager.
-    let _cell = start(&fleet, "cell", "cells/cell-1/config.json")?;
-    let _gateway = start(&fleet, "gateway", "gateway/config.json")?;
+    let _cell = start(&fleet, "cell", "cells/cell-1/cell.yaml")?;
+    let _gateway = start(&fleet, "gateway", "gateway/gateway.yaml")?;
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -48,12 +48,18 @@ fn cell_and_gateway_serve_without_a_manager() -> Result<()> {
 fn start(fleet: &TestFleet, verb: &str, config: &str) -> Result<ChildGuard> {
     let program = fleet.bare_command(verb).get_program().to_owned();
     let mut command = command_with_death_signal(program, Signal::SIGTERM);
-    command.args([verb, "--config"]).arg(fleet.data().join(config)).stdout(Stdio::piped());
+    command
+        .args([verb, "run", "--supervised", "--config"])
+        .arg(fleet.data().join(config))
+        .stdout(Stdio::piped());
     let mut child = dev_testkit::spawn_child(command).with_context(|| format!("failed to start {verb}"))?;
     let stdout = child.stdout.take().context("no output")?;
     let mut line = String::new();
     BufReader::new(stdout).read_line(&mut line)?;
     let running = ChildGuard(child);
-    ensure!(line.starts_with('{'), "{verb} printed {line:?} instead of its ready line");
+    ensure!(
+        serde_json::from_str::<serde_json::Value>(&line).is_ok(),
+        "{verb} printed {line:?} instead of its ready line"
+    );
     Ok(running)
 }

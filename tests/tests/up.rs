@@ -3,6 +3,7 @@
 use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
+use base_net::pki::{Ca, CertificateProfile, YEAR};
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
 use fleet_model::{ClusterState, CreateCluster};
 
@@ -102,6 +103,49 @@ fn fleet_starts_only_with_its_own_database() -> Result<()> {
     ensure!(std::fs::read(adopting.data().join("admin.password"))? == password, "the password changed");
     adopting.restart()?;
     sign_in(&adopting)
+}
+
+#[test]
+fn members_enroll_again_after_their_certificates_have_expired() -> Result<()> {
+    let mut fleet = TestFleet::start(FleetOptions::default())?;
+    fleet.kubectl().ok("create configmap kept")?;
+    fleet.stop()?;
+    let (cell, gateway_record) = (fleet.cell_files(1), fleet.data().join("gateway/member/member.json"));
+    let (id, address) = (cell.member_field("id")?, cell.address("api")?);
+    let profile = CertificateProfile { lifetime: YEAR, client: true, ..CertificateProfile::default() };
+    let expired = Ca::generate("fleet")?.issue_at(&profile, std::time::SystemTime::now() - 2 * YEAR)?;
+    cell.set_credentials(&(expired.cert_pem, expired.key_pem))?;
+    std::fs::write(gateway_record, "{")?;
+
+    let output = fleet.bare_command("cell").args(["run", "--config"]).arg(cell.config_path()).output()?;
+    let message = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.code() == Some(78) && message.contains("fleet token create"), "{message}");
+    fleet.restart()?;
+    ensure!((cell.member_field("id")?, cell.address("api")?) == (id, address), "the cell has changed");
+    fleet.with_diagnostics(fleet.kubectl().ok("get configmap kept").map(drop))
+}
+
+#[test]
+fn fleet_starts_on_a_full_disk_and_recovers_when_space_is_freed() -> Result<()> {
+    // Temporary directories, and so the fleet's, are then on a small file system.
+    let setup_script = "ip link set lo up && mount -t tmpfs -o size=300m disk /mnt && export TMPDIR=/mnt && ";
+    if let Some(status) = dev_testkit::rerun_in_namespaces(&["--net"], setup_script)? {
+        ensure!(status.success(), "{status}");
+        return Ok(());
+    }
+    let mut fleet = TestFleet::start(FleetOptions::default())?;
+    fleet.kubectl().ok("create configmap kept")?;
+    let filled = std::io::copy(&mut std::io::repeat(1), &mut std::fs::File::create("/mnt/filler")?);
+    ensure!(filled.is_err_and(|error| error.kind() == std::io::ErrorKind::StorageFull));
+    fleet.stop()?;
+    fleet.restart()?;
+    fleet.kubectl().ok("get configmap kept")?;
+    // This transaction may or may not fit into the space that the stop has freed.
+    let _ = fleet.roadstead(&["org", "create", "early"]);
+    std::fs::remove_file("/mnt/filler")?;
+    fleet.roadstead(&["org", "create", "acme"])?;
+    fleet.roadstead(&["token", "create", "ci", "--role", "admin", "--org", "acme"])?;
+    fleet.roadstead(&["org", "delete", "acme"]).map(drop)
 }
 
 #[test]

@@ -22,6 +22,9 @@ const EARLY_REVISION: &str = "233";
 #[test]
 fn an_old_data_directory_is_served() -> Result<()> {
     let fleet = start_old_fleet()?;
+    // Clients of the old fleet have this CA.
+    let ca = std::fs::read_to_string(fleet.data().join("fleet-ca.pem"))?;
+    base_net::pki::Ca::from_pem(&ca, &std::fs::read_to_string(fleet.data().join("fleet-ca.key"))?)?;
     let hibernated = cli(&fleet, "cluster get asleep --org acme -o json")?;
     ensure!(hibernated.contains("over budget"), "{hibernated}");
     cli(&fleet, "cluster wake asleep --org acme")?;

@@ -5,16 +5,14 @@
 //! Everything runs in namespaces that end with the test.
 
 use std::fs::{self, File};
-use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, rerun_in_namespaces};
+use dev_testkit::{ApiClient, CellFiles, FleetOptions, Kubeconfig, TestFleet, rerun_in_namespaces};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde_json::Value;
 
 use crate::faults::clients::CONFIG_MAPS;
 use crate::faults::eventually;
@@ -31,10 +29,7 @@ pub struct TestCells {
 
 /// Runs `test` once all cells are serving. Requires root.
 pub fn with_cells(test: impl AsyncFnOnce(&mut TestCells) -> Result<()>) -> Result<()> {
-    // The shell must remain PID 1, because a cell whose parent is PID 1 assumes that its real parent has
-    // died.
-    let setup_script = r#"ip link set lo up && "$0" --exact "$1" --nocapture; exit; "#;
-    if let Some(status) = rerun_in_namespaces(&["--net"], setup_script)? {
+    if let Some(status) = rerun_in_namespaces(&["--net"], "ip link set lo up && ")? {
         ensure!(status.success(), "{status}");
         return Ok(());
     }
@@ -74,8 +69,8 @@ impl TestCells {
         ensure!(Path::new(&faketime).exists(), "{faketime} is missing; `cargo xtask packages` installs it");
         let mut command = self.fleet.bare_command("cell");
         command
-            .arg("--config")
-            .arg(self.path(cell, "config.json"))
+            .args(["run", "--config"])
+            .arg(self.files(cell).config_path())
             .gid(FIRST_GID + cell as u32)
             .env("ROADSTEAD_LOG", "info,openraft=error,fleet_cell::hosted=debug")
             .env("LD_PRELOAD", faketime)
@@ -127,7 +122,7 @@ impl TestCells {
 
     /// Applies an nftables statement to the packets that `from` sends on its outgoing connection to `to`.
     pub fn filter(&self, from: usize, to: usize, statement: &str) -> Result<()> {
-        let (gid, port) = (FIRST_GID + from as u32, self.address(to, "rpc_listen")?.port());
+        let (gid, port) = (FIRST_GID + from as u32, self.files(to).address("rpc")?.port());
         nft(&format!("add rule ip faults out meta skgid {gid} tcp dport {port} {statement}"))
     }
 
@@ -155,7 +150,7 @@ impl TestCells {
 
     /// Returns a client that connects directly to this cell's API server.
     pub fn api(&self, cell: usize) -> Result<ApiClient> {
-        ApiClient::new(&Kubeconfig { address: self.address(cell, "api_listen")?, ..self.fleet.kubeconfig()? })
+        ApiClient::new(&Kubeconfig { address: self.files(cell).address("api")?, ..self.fleet.kubeconfig()? })
     }
 
     /// Waits until the cell serves a linearizable read.
@@ -200,12 +195,8 @@ impl TestCells {
         self.fleet.data().join(format!("cells/cell-{}/{relative_path}", cell + 1))
     }
 
-    pub fn config(&self, cell: usize) -> Result<Value> {
-        Ok(serde_json::from_slice(&fs::read(self.path(cell, "config.json"))?)?)
-    }
-
-    pub fn address(&self, cell: usize, field: &str) -> Result<SocketAddr> {
-        Ok(self.config(cell)?[field].as_str().context("no address")?.parse()?)
+    pub fn files(&self, cell: usize) -> CellFiles {
+        self.fleet.cell_files(cell as u8 + 1)
     }
 
     fn log_path(&self, cell: usize) -> PathBuf {

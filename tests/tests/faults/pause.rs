@@ -66,7 +66,7 @@ fn a_leader_stopped_for_30_s_changes_nothing_it_no_longer_owns() -> Result<()> {
         // On a busy machine the old leader may have won a new election, and then it rightly holds the Leases
         // again.
         let elected = cells.terms()[terms..].iter().any(|(_, cell)| *cell == old_leader);
-        let holder = format!(r#""holderIdentity":{}"#, cells.config(old_leader)?["id"]);
+        let holder = format!(r#""holderIdentity":"{}""#, cells.files(old_leader).member_field("id")?);
         ensure!(elected || !leases.contains(&holder), "the old leader took a Lease back: {leases}");
         Ok(())
     })

@@ -11,7 +11,6 @@ use fleet_rpc::peer_client::PeerClient;
 use fleet_rpc::{Hello, PeerCall, PeerFrame};
 use futures::{StreamExt, stream};
 use reqwest::Method;
-use serde_json::Value;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 use crate::faults::cells::{ALL_CELLS, TestCells, others, with_cells};
@@ -69,8 +68,8 @@ async fn altered_frames(cells: &TestCells, from: usize, to: usize) -> Result<()>
 
 /// Starts the cell with wrong certificates. Leaves it stopped, with its own certificate restored.
 async fn foreign_certificates(cells: &mut TestCells, cell: usize) -> Result<()> {
-    let (original_config, peer) = (cells.config(cell)?, others(cell)[0]);
-    let id = original_config["id"].as_str().context("no id")?;
+    let (files, peer) = (cells.files(cell), others(cell)[0]);
+    let (original, id) = (files.credentials()?, &files.member_field("id")?);
     let foreign = Ca::generate("another fleet")?.issue(&CertificateProfile {
         common_name: "cell".to_owned(),
         dns_names: vec![format!("{id}.cell.roadstead")],
@@ -79,21 +78,18 @@ async fn foreign_certificates(cells: &mut TestCells, cell: usize) -> Result<()> 
         lifetime: YEAR,
         ..CertificateProfile::default()
     })?;
-    let other_cell_config = cells.config(others(cell)[1])?;
-    let rows: [(Value, Value, &str, &str); 2] = [
-        (foreign.cert_pem.into(), foreign.key_pem.into(), "UnknownIssuer", "failed to connect to peer cell"),
+    let rows = [
+        ((foreign.cert_pem, foreign.key_pem), "UnknownIssuer", "failed to connect to peer cell"),
         (
-            other_cell_config["cert_pem"].clone(),
-            other_cell_config["key_pem"].clone(),
+            cells.files(others(cell)[1]).credentials()?,
             "not valid for name",
             "the client certificate does not belong to that cell",
         ),
     ];
-    for (certificate, key, peer_message, own_message) in rows {
+    for (credentials, peer_message, own_message) in rows {
         cells.kill(cell)?;
-        let (mut config, log_offset) = (original_config.clone(), ALL_CELLS.map(|cell| cells.log(cell).len()));
-        (config["cert_pem"], config["key_pem"]) = (certificate, key);
-        fs::write(cells.path(cell, "config.json"), config.to_string())?;
+        let log_offset = ALL_CELLS.map(|cell| cells.log(cell).len());
+        files.set_credentials(&credentials)?;
         cells.start(cell)?;
         cells.wait_for_log(peer, log_offset[peer], &[id, "invalid peer certificate", peer_message]).await?;
         cells.wait_for_log(cell, log_offset[cell], &[own_message]).await?;
@@ -103,7 +99,7 @@ async fn foreign_certificates(cells: &mut TestCells, cell: usize) -> Result<()> 
         ensure!(matches!(code, 503 | 504), "the cell takes part in the cluster: {code} {body}");
     }
     cells.kill(cell)?;
-    Ok(fs::write(cells.path(cell, "config.json"), original_config.to_string())?)
+    files.set_credentials(&original)
 }
 
 /// A log from a newer version is not corrupt. The cell must refuse to start and leave the log unchanged.
@@ -136,14 +132,14 @@ async fn send_peer_message(
     to: usize,
     message: &'static [u8],
 ) -> Result<String> {
-    let text =
-        |cell, field: &'static str| cells.config(cell)?[field].as_str().map(str::to_owned).context(field);
+    let text = |cell, field| cells.files(cell).member_field(field);
+    let (cert_pem, key_pem) = cells.files(from).credentials()?;
     base_net::tls::install_crypto_provider();
     let tls = ClientTlsConfig::new()
-        .ca_certificate(Certificate::from_pem(text(from, "ca_pem")?))
-        .identity(Identity::from_pem(text(from, "cert_pem")?, text(from, "key_pem")?))
+        .ca_certificate(Certificate::from_pem(text(from, "ca_bundle_pem")?))
+        .identity(Identity::from_pem(cert_pem, key_pem))
         .domain_name(format!("{}.cell.roadstead", text(to, "id")?));
-    let endpoint = Endpoint::from_shared(format!("https://{}", cells.address(to, "rpc_listen")?))?;
+    let endpoint = Endpoint::from_shared(format!("https://{}", cells.files(to).address("rpc")?))?;
     let mut client = PeerClient::new(endpoint.tls_config(tls)?.connect().await?);
     let hello = Some(Hello { cell_id: text(from, "id")?, ..Hello::default() });
     let cluster_id = cells.cluster.parse::<ClusterId>()?.as_uuid().as_bytes().to_vec().into();

@@ -94,7 +94,7 @@ impl FailoverBench {
         for (api, _) in &clusters {
             write(api, Instant::now()).await?;
         }
-        let config = fleet.data().join("cells/cell-1/config.json").display().to_string();
+        let config = fleet.cell_files(1).config_path().display().to_string();
         let cell = fleet.children(&config)?.pop().context("cell-1 is not running")?;
         if !restarts {
             std::fs::remove_file(&config)?;

@@ -78,11 +78,7 @@ impl TestFleet {
     /// # Errors
     /// Fails, with the output and logs of `up`, if it exits or is not ready within three minutes.
     pub fn start(options: FleetOptions) -> Result<TestFleet> {
-        let binary = match std::env::var_os("ROADSTEAD_BINARY") {
-            Some(path) => PathBuf::from(path),
-            None => default_binary()?,
-        };
-        TestFleet::start_binary(&binary, options)
+        TestFleet::start_binary(&binary_under_test()?, options)
     }
 
     pub fn start_binary(binary: &Path, options: FleetOptions) -> Result<TestFleet> {
@@ -119,6 +115,11 @@ impl TestFleet {
     /// Removes all extra arguments of `up`, from the next start on.
     pub fn clear_extra_args(&mut self) {
         self.options.extra_args.clear();
+    }
+
+    /// Replaces the environment variables for the next start.
+    pub fn set_env(&mut self, env: Vec<(&'static str, String)>) {
+        self.options.env = env;
     }
 
     /// Starts the fleet again after [`TestFleet::stop`] or [`TestFleet::kill`], with the same directory and
@@ -361,6 +362,11 @@ pub fn free_port() -> Result<SocketAddr> {
         }
     }
     bail!("no free port in {PORTS:?}")
+}
+
+/// Returns `ROADSTEAD_BINARY`, or else the binary in the test's target directory.
+pub fn binary_under_test() -> Result<PathBuf> {
+    std::env::var_os("ROADSTEAD_BINARY").map_or_else(default_binary, |path| Ok(PathBuf::from(path)))
 }
 
 /// `target/debug/deps/some_test-…` → `target/debug/roadstead`

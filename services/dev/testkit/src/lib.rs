@@ -5,24 +5,28 @@
 //! Not here: mocks, or anything in-process. A test that needs those belongs next to the code that it tests.
 
 mod api;
+mod cell_files;
 mod fleet;
 mod isolation;
 mod kubectl;
 mod machine;
 mod postgres;
 mod process;
+mod s3;
 mod terraform;
 mod tools;
 mod transcript;
 mod webhook;
 
 pub use api::{ApiClient, Kubeconfig};
-pub use fleet::{FleetOptions, TestFleet, copy_binary_for_other_users, free_port, is_root};
+pub use cell_files::CellFiles;
+pub use fleet::{FleetOptions, TestFleet, binary_under_test, copy_binary_for_other_users, free_port, is_root};
 pub use isolation::rerun_in_namespaces;
 pub use kubectl::{CommandOutput, Kubectl};
-pub use machine::TestMachine;
+pub use machine::{TestMachine, write_demo_image};
 pub use postgres::TestPostgres;
 pub use process::{children_of, command_line_of, command_with_death_signal, output_of, spawn_child};
+pub use s3::S3Server;
 pub use terraform::{PROVIDER_SOURCE, TerraformWorkspace};
 pub use tools::tool;
 pub use transcript::{Transcript, TranscriptRunner};

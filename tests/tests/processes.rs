@@ -1,0 +1,228 @@
+//! Sets up a fleet from separate processes, as an operator does, in namespaces where their parent is PID 1.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use dev_testkit::{Kubectl, rerun_in_namespaces};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+/// Long enough for a heartbeat on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+const MANAGER_FILE: &str = "
+name: manager-1
+dataDir: manager
+fleet: { advertise: 'localhost:8444' }
+api: { url: 'https://127.0.0.1:8443' }
+clusters: { gatewayAddresses: ['127.0.0.1:443'] }
+";
+
+/// A working directory with one configuration file and one data directory for each role.
+struct Machine(PathBuf);
+
+/// A running service, and the socket on which it notifies systemd.
+struct Service {
+    child: Child,
+    notifications: UnixDatagram,
+}
+
+impl Machine {
+    fn command(&self, line: &str) -> Result<Command> {
+        let mut command = Command::new(dev_testkit::binary_under_test()?);
+        command.args(line.split(' ')).current_dir(&self.0).stdin(Stdio::null());
+        // An operator's shell on a manager has these. They must not affect a join.
+        command.env("ROADSTEAD_DATA", "manager").env("ROADSTEAD_TOKEN_FILE", "manager/admin.token");
+        Ok(command)
+    }
+
+    fn ok(&self, line: &str) -> Result<String> {
+        let Output { status, stdout, stderr } = self.command(line)?.output()?;
+        ensure!(status.success(), "{line}: {}", String::from_utf8_lossy(&stderr));
+        Ok(String::from_utf8(stdout)?)
+    }
+
+    fn fails(&self, line: &str, code: i32, expected: &str) -> Result<()> {
+        let Output { status, stderr, .. } = self.command(line)?.output()?;
+        let message = String::from_utf8_lossy(&stderr);
+        ensure!(status.code() == Some(code) && message.contains(expected), "{line}: {status}: {message}");
+        Ok(())
+    }
+
+    /// Returns the arguments of a new token's join command.
+    fn join_command(&self, role: &str) -> Result<String> {
+        let output = self.ok(&format!("fleet token create --role {role} --zone a"))?;
+        let command = output.lines().find_map(|line| line.trim().strip_prefix("roadstead "));
+        Ok(format!(
+            "{} --config {role}.yaml",
+            command.context("no join command")?.trim_end_matches(" --install")
+        ))
+    }
+
+    fn start(&self, role: &str) -> Result<Service> {
+        let socket = self.0.join(format!("{role}.notify"));
+        let _ = fs::remove_file(&socket);
+        let notifications = UnixDatagram::bind(&socket)?;
+        notifications.set_read_timeout(Some(TIMEOUT))?;
+        let child = self
+            .command(&format!("{role} run --config {role}.yaml"))?
+            .env("NOTIFY_SOCKET", socket)
+            .spawn()?;
+        let service = Service { child, notifications };
+        service.expect_notification("READY=1").with_context(|| format!("the {role} did not start"))?;
+        Ok(service)
+    }
+}
+
+impl Service {
+    fn expect_notification(&self, expected: &str) -> Result<()> {
+        let mut message = [0; 64];
+        let length = self.notifications.recv(&mut message)?;
+        ensure!(
+            message[..length].trim_ascii() == expected.as_bytes(),
+            "{}",
+            String::from_utf8_lossy(&message)
+        );
+        Ok(())
+    }
+
+    fn terminate(&self) -> Result<()> {
+        Ok(kill(Pid::from_raw(i32::try_from(self.child.id())?), Signal::SIGTERM)?)
+    }
+
+    fn stop(mut self) -> Result<()> {
+        self.terminate()?;
+        self.expect_notification("STOPPING=1")?;
+        let status = self.child.wait()?;
+        ensure!(status.success(), "{status}");
+        Ok(())
+    }
+
+    /// Sends SIGTERM, runs `while_stopping`, and sends SIGTERM again.
+    fn stop_after(mut self, while_stopping: impl FnOnce() -> Result<()>) -> Result<()> {
+        self.terminate()?;
+        self.expect_notification("STOPPING=1")?;
+        while_stopping()?;
+        self.terminate()?;
+        wait_until("the service exits", || self.child.try_wait().is_ok_and(|status| status.is_some()))?;
+        ensure!(self.child.wait()?.success());
+        Ok(())
+    }
+}
+
+fn is_ready(admin_port: u16) -> Result<bool> {
+    let (mut stream, mut response) = (TcpStream::connect(("127.0.0.1", admin_port))?, String::new());
+    stream.write_all(b"GET /readyz HTTP/1.1\r\nHost: admin\r\nConnection: close\r\n\r\n")?;
+    stream.read_to_string(&mut response)?;
+    Ok(response.starts_with("HTTP/1.1 200"))
+}
+
+fn wait_until(description: &str, mut is_done: impl FnMut() -> bool) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    while !is_done() {
+        ensure!(Instant::now() < deadline, "timed out until {description}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    Ok(())
+}
+
+fn append(path: &Path, text: &str) -> Result<()> {
+    Ok(fs::File::options().append(true).open(path)?.write_all(text.as_bytes())?)
+}
+
+#[test]
+fn roles_are_set_up_and_run_as_services() -> Result<()> {
+    // An empty /run hides the host's systemd, if it has one.
+    let setup_script = "ip link set lo up && mount -t tmpfs run /run && ulimit -Sn 512 && ";
+    if let Some(status) = rerun_in_namespaces(&["--net"], setup_script)? {
+        ensure!(status.success(), "{status}");
+        return Ok(());
+    }
+    let dir = tempfile::tempdir()?;
+    let machine = Machine(dir.path().to_owned());
+    init_fleet(&machine)?;
+    let manager = machine.start("manager")?;
+    machine.fails("manager run --config manager.yaml", 1, "is in use by process")?;
+
+    // Failed joins leave the token unused, and no file behind.
+    let join = format!("{} --name cell-1 --data cell", machine.join_command("cell")?);
+    machine.fails(&format!("{join} --install"), 1, "needs systemd")?;
+    machine.fails(&format!("{join} --advertise 192.0.2.1"), 1, "cannot reach this machine")?;
+    machine.ok(&join)?;
+    machine.fails(&format!("{join} --advertise 192.0.2.1"), 2, "--advertise differs")?;
+    machine.ok(&format!("{} --name gateway-1 --data gateway", machine.join_command("gateway")?))?;
+    append(&dir.path().join("gateway.yaml"), "drainDelay: 1h\n")?;
+    let (cell, gateway) = (machine.start("cell")?, machine.start("gateway")?);
+    let limits = fs::read_to_string(format!("/proc/{}/limits", gateway.child.id()))?;
+    ensure!(
+        !limits.lines().any(|line| line.starts_with("Max open files") && line.contains(" 512 ")),
+        "{limits}"
+    );
+
+    machine.ok("org create acme")?;
+    wait_until("a cluster can be created", || machine.ok("cluster create blue --org acme").is_ok())?;
+    let kubeconfig = dir.path().join("blue.kubeconfig");
+    fs::write(&kubeconfig, machine.ok("cluster kubeconfig blue --org acme")?)?;
+    let kubectl = Kubectl::new(&kubeconfig);
+    kubectl.ok("create configmap kept")?;
+    provider_runs_its_program_until_it_is_removed(&machine)?;
+
+    // A stopping gateway fails its health check, but serves during the delay. A second signal ends that.
+    ensure!(is_ready(9442)?, "the gateway is not ready");
+    gateway.stop_after(|| {
+        ensure!(!is_ready(9442)?, "a stopping gateway is ready");
+        kubectl.ok("get configmap kept").map(drop)
+    })?;
+    cell.stop()?;
+    manager.stop()?;
+    let (_cell, _gateway) = (machine.start("cell")?, machine.start("gateway")?);
+    kubectl.wait_for_output("get configmap kept -o name", "configmap/kept", TIMEOUT).map(drop)
+}
+
+fn init_fleet(machine: &Machine) -> Result<()> {
+    let (config, key) = (machine.0.join("manager.yaml"), machine.0.join("manager/fleet.key"));
+    fs::write(&config, format!("{MANAGER_FILE}backup: {{ url: 'file://{}/backups' }}", machine.0.display()))?;
+    machine.fails("fleet init --config manager.yaml", 1, "for backups")?;
+    ensure!(!key.exists(), "a failed init has created a key");
+    fs::create_dir(machine.0.join("backups"))?;
+    let output = machine.ok("fleet init --config manager.yaml")?;
+    ensure!(output.contains("created a fleet") && output.contains("keep a copy"), "{output}");
+
+    let read_all = || {
+        ["fleet.key", "admin.token", "admin.password", "fleet-ca.pem"]
+            .map(|name| fs::read(key.with_file_name(name)).ok())
+    };
+    let files = read_all();
+    machine.ok("fleet init --config manager.yaml")?;
+    ensure!(files.iter().all(Option::is_some) && read_all() == files, "a second init has changed the files");
+
+    let moved_key = key.with_added_extension("moved");
+    fs::rename(&key, &moved_key)?;
+    machine.fails("fleet init --config manager.yaml", 1, "already holds a fleet")?;
+    ensure!(!key.exists(), "init has created a second key");
+    Ok(fs::rename(moved_key, key)?)
+}
+
+fn provider_runs_its_program_until_it_is_removed(machine: &Machine) -> Result<()> {
+    let config = machine.0.join("provider.yaml");
+    fs::write(&config, "name: aws\ndataDir: provider\n")?;
+    machine.fails("provider run --config provider.yaml", 78, "fleet token create --role provider")?;
+    machine.ok(&machine.join_command("provider")?)?;
+    append(&config, "command: [sh, -c, 'test -s identity.json && echo started >> starts']\n")?;
+    let provider = machine.start("provider")?;
+    let starts =
+        || fs::read_to_string(machine.0.join("provider/starts")).map_or(0, |text| text.lines().count());
+    wait_until("the program is restarted", || starts() >= 2)?;
+    provider.stop()?;
+
+    let mut too_new = machine.command("provider run --config provider.yaml")?;
+    ensure!(too_new.env("ROADSTEAD_TEST_VERSION", "9.0.0,8,9").status()?.code() == Some(78));
+    machine.ok("fleet remove provider aws")?;
+    machine.fails("provider run --config provider.yaml", 78, "was removed from the fleet")
+}
