@@ -289,7 +289,15 @@ impl ManagerDb {
     pub(crate) async fn begin(&self) -> Result<DbTransaction, DbError> {
         Ok(match &self.pool {
             DbPool::Sqlite { writer, .. } => {
-                DbTransaction::Sqlite(writer.begin_with("BEGIN IMMEDIATE").await?)
+                DbTransaction::Sqlite(match writer.begin_with("BEGIN IMMEDIATE").await {
+                    // On a full disk SQLite rolls back by itself. sqlx misses that, and refuses all further
+                    // transactions on the connection.
+                    Err(sqlx::Error::InvalidSavePointStatement) => {
+                        writer.acquire().await?.close().await?;
+                        writer.begin_with("BEGIN IMMEDIATE").await?
+                    }
+                    begun => begun?,
+                })
             }
             DbPool::Postgres(pool) => DbTransaction::Postgres(pool.begin().await?),
         })
