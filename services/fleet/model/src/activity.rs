@@ -18,6 +18,9 @@ pub enum ActivityState {
     /// The cluster is unloaded from memory. The next authenticated request wakes it, unless it was hibernated
     /// manually.
     Hibernated,
+    /// A value from a newer version. A manager sends it only if a newer manager has stored such a value.
+    #[serde(other)]
+    Unknown,
 }
 
 impl ActivityState {
@@ -26,6 +29,7 @@ impl ActivityState {
             ActivityState::Active => "active",
             ActivityState::Idle => "idle",
             ActivityState::Hibernated => "hibernated",
+            ActivityState::Unknown => "unknown",
         }
     }
 }

@@ -25,6 +25,9 @@ pub enum OperationKind {
     NodePoolResize,
     #[serde(rename = "nodepool.delete")]
     NodePoolDelete,
+    /// A value from a newer version. A manager sends it only if a newer manager has stored such a value.
+    #[serde(other, rename = "unknown")]
+    Unknown,
 }
 
 impl OperationKind {
@@ -46,6 +49,7 @@ impl OperationKind {
             OperationKind::NodePoolCreate => "nodepool.create",
             OperationKind::NodePoolResize => "nodepool.resize",
             OperationKind::NodePoolDelete => "nodepool.delete",
+            OperationKind::Unknown => "unknown",
         }
     }
     pub fn parse(text: &str) -> Option<OperationKind> {

@@ -27,6 +27,9 @@ pub enum NodePoolState {
     Deleting,
     /// A machine could not be created; see `message`. Creation is retried.
     Failed,
+    /// A value from a newer version. A manager sends it only if a newer manager has stored such a value.
+    #[serde(other)]
+    Unknown,
 }
 
 impl NodePoolState {
@@ -37,6 +40,7 @@ impl NodePoolState {
             NodePoolState::Resizing => "resizing",
             NodePoolState::Deleting => "deleting",
             NodePoolState::Failed => "failed",
+            NodePoolState::Unknown => "unknown",
         }
     }
 }
@@ -54,6 +58,9 @@ pub enum MachineState {
     Joined,
     Deleting,
     Failed,
+    /// A value from a newer version. A manager sends it only if a newer manager has stored such a value.
+    #[serde(other)]
+    Unknown,
 }
 
 impl MachineState {
@@ -73,6 +80,7 @@ impl MachineState {
             MachineState::Joined => "joined",
             MachineState::Deleting => "deleting",
             MachineState::Failed => "failed",
+            MachineState::Unknown => "unknown",
         }
     }
     pub fn parse(text: &str) -> Option<MachineState> {
