@@ -132,7 +132,7 @@ function Fork() {
   const navigate = useNavigate();
   return (
     <Card title="Fork">
-      <p>Creates a single-replica cluster with a copy of this cluster's objects, except nodes, tokens and webhooks.</p>
+      <p>Creates a new cluster with a copy of this cluster's objects, except nodes, tokens and webhooks.</p>
       <FormDialog
         title={`Fork ${cluster.name}`}
         trigger={<Button>Fork cluster</Button>}
