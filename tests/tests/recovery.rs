@@ -19,8 +19,13 @@ const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 async fn fleet_survives_an_old_dump_a_lost_database_and_lost_cells() -> Result<()> {
     let mut postgres = TestPostgres::start()?;
     let (database, spare) = (postgres.database()?, postgres.database()?);
-    let options =
-        FleetOptions { cells: 3, demo: false, database: Some(database.clone()), ..FleetOptions::default() };
+    let options = FleetOptions {
+        cells: 3,
+        demo: false,
+        database: Some(database.clone()),
+        extra_args: vec!["--local-machines-for=acme".to_owned()],
+        ..FleetOptions::default()
+    };
     let mut lab = RecoveryLab { fleet: TestFleet::start(options)?, postgres, database, spare };
     let outcome = async {
         let (valid, revoked) = lab.old_dump_catches_up_with_the_cells().await?;

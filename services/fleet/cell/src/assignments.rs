@@ -50,10 +50,16 @@ pub struct ClusterAssignment {
     /// Set while a user has requested hibernation. Holds the reason given, which may be empty.
     #[serde(default)]
     pub hibernated: Option<String>,
+    /// Kept for the manager. `None` if the assignment is from a release without descriptors.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub descriptor: Option<Box<crate::StoredDescriptor>>,
     /// Allows a cell that does not have the cluster to create it. Always false after a restart: a created
     /// cluster is on disk by then, and the manager repeats an unfinished creation.
     #[serde(skip)]
     pub may_create: bool,
+    /// With `may_create`: the cluster is created from its own backup instead of empty.
+    #[serde(skip)]
+    pub recover_from_backup: bool,
 }
 
 /// Revokes the credentials issued to `user` before `before_ms`. An empty `user` applies to all users for
@@ -187,7 +193,9 @@ pub(crate) mod tests {
             replicas: Vec::new(),
             revocations: vec![CredentialRevocation { user: "ann@example.com".to_owned(), before_ms: 1 }],
             hibernated: None,
+            descriptor: None,
             may_create: false,
+            recover_from_backup: false,
         }
     }
 
@@ -214,6 +222,22 @@ pub(crate) mod tests {
             "replicas": [], "revocations": [{"user": "ann@example.com", "before_ms": 1}], "hibernated": null,
         });
         assert_eq!(serde_json::from_str::<ClusterAssignment>(&file.to_string()).unwrap(), expected);
+    }
+
+    #[test]
+    fn samples_of_all_formats_keep_their_values() {
+        let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/fixtures/formats");
+        for format in fs::read_dir(formats).unwrap() {
+            let path = format.unwrap().path().join("assignment.json");
+            let sample: serde_json::Map<_, _> = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+            let mut file = sample.clone();
+            file.insert("from_a_newer_version".to_owned(), true.into());
+            let parsed: ClusterAssignment = serde_json::from_value(file.into()).unwrap();
+            let written = serde_json::to_value(parsed).unwrap();
+            for (field, value) in &sample {
+                assert_eq!(&written[field], value, "{field} in {}", path.display());
+            }
+        }
     }
 
     #[tokio::test]

@@ -15,15 +15,21 @@ mod activity;
 mod assignments;
 mod backup;
 mod cloud;
+mod descriptors;
+mod format;
+mod health;
 mod hosted;
 pub mod inspect;
 mod join_tokens;
 mod keys;
 mod kubeadm;
 mod membership;
+mod metrics;
+mod names;
 mod peers;
 mod quota;
 mod replicas;
+mod resources;
 mod rpc;
 mod signer;
 mod stagger;
@@ -38,8 +44,8 @@ use std::time::Duration;
 use base_clock::SharedClock;
 use base_handover::HandoverListener;
 use base_ids::{CellId, ClusterId};
-use base_net::pki::CertificateAndKey;
 use base_net::tasks::TaskGroup;
+use fleet_member::FleetLink;
 use futures::stream::{self, StreamExt};
 use serde::{Deserialize, Serialize};
 use store_raft::{HostConfig, KeyProvider, RaftHost};
@@ -52,9 +58,10 @@ pub use activity::ActivityConfig;
 pub use assignments::{AssignedReplica, AssignmentError, ClusterAssignment, ReplicaRole};
 pub use backup::BackupConfig;
 pub use cloud::ProviderConfig;
+pub use descriptors::StoredDescriptor;
+pub use format::FormatError;
 pub use hosted::ReplicaError;
 pub use membership::{RecoveredCluster, force_new_groups};
-pub use peers::certificate_name;
 pub use tenant_outbound::EgressConfig;
 
 use assignments::AssignmentStore;
@@ -82,10 +89,7 @@ const HISTORY_COMPRESSION_INTERVAL: Duration = Duration::from_secs(10);
 /// Time that clusters get to close their connections when the cell stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Configuration of a cell: its identity, listen addresses, keys and optional features.
-///
-/// `ca_pem` is the fleet's CA certificate. `cert_pem` and `key_pem` identify this cell in mutual TLS with the
-/// manager and with other cells.
+/// Configuration of a cell: its ID, listen addresses, keys and optional features.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CellConfig {
     pub id: CellId,
@@ -98,7 +102,15 @@ pub struct CellConfig {
     /// [`Cell`].
     #[serde(default)]
     pub any_port_if_taken: bool,
-    /// Cloud providers. The first one is the default for clusters that do not name one.
+    /// Maximum number of open client connections. Default: as many as fit into the process's file limit.
+    #[serde(default)]
+    pub max_connections: Option<usize>,
+    /// The memory that placement may fill on this cell. It is not enforced. Default: the machine's memory or
+    /// the cgroup's limit, whichever is smaller.
+    #[serde(default)]
+    pub memory_limit_bytes: Option<u64>,
+    /// Cloud providers in addition to the enrolled ones, which follow them. The first one is the default for
+    /// clusters that do not name one.
     #[serde(default)]
     pub providers: Vec<ProviderConfig>,
     /// Egress rules for tenants' webhooks and aggregated APIs: private addresses that they may use, and
@@ -122,15 +134,6 @@ pub struct CellConfig {
     #[serde(default)]
     #[serde(rename = "archive")]
     pub backup: Option<BackupConfig>,
-    pub ca_pem: String,
-    pub cert_pem: String,
-    pub key_pem: String,
-}
-
-impl CellConfig {
-    fn identity(&self) -> CertificateAndKey {
-        CertificateAndKey { cert_pem: self.cert_pem.clone(), key_pem: self.key_pem.clone() }
-    }
 }
 
 /// An error that prevents a cell from starting.
@@ -146,10 +149,10 @@ pub enum CellError {
     Providers(String),
     #[error("failed to load cluster assignments")]
     Assignments(#[from] AssignmentError),
+    #[error(transparent)]
+    Format(#[from] FormatError),
     #[error("invalid egress rules")]
     Egress(#[from] NetworkError),
-    #[error("failed to configure TLS for the gRPC server")]
-    Rpc(#[from] tonic::transport::Error),
 }
 
 /// A handle to a running cell. Clones refer to the same cell.
@@ -169,6 +172,7 @@ pub(crate) struct CellState {
     pub(crate) host: Arc<RaftHost>,
     /// Directory of the write-ahead log and the checkpoints.
     pub(crate) store: PathBuf,
+    pub(crate) memory_limit_bytes: Option<u64>,
     pub(crate) peers: Arc<PeerNetwork>,
     pub(crate) backups: Arc<backup::BackupService>,
     pub(crate) clock: SharedClock,
@@ -180,6 +184,9 @@ pub(crate) struct CellState {
     pub(crate) key_provider: Arc<dyn KeyProvider>,
     pub(crate) activity: ActivityConfig,
     pub(crate) wake_limits: activity::WakeLimits,
+    pub(crate) metrics: Arc<metrics::CellMetrics>,
+    pub(crate) clients: accept::ClientConnections,
+    pub(crate) domain: names::ClusterDomain,
     /// Per-cluster locks that serialize operations on a cluster. [`CellState::prune_cluster_locks`] removes
     /// unused entries.
     cluster_locks: parking_lot::Mutex<HashMap<ClusterId, Arc<Mutex<()>>>>,
@@ -187,7 +194,8 @@ pub(crate) struct CellState {
 }
 
 impl Cell {
-    /// Starts a cell and spawns its background loops on `tasks`.
+    /// Starts a cell and spawns its background loops on `tasks`. `link` provides its certificate and the fleet's
+    /// settings.
     ///
     /// When this returns, both listeners are bound and every assigned cluster is open or hibernated. A
     /// cluster that fails to open is logged and retried when the manager requests it; it does not fail the
@@ -196,13 +204,15 @@ impl Cell {
     /// # Errors
     /// Returns an error if the configuration is invalid, the key-encryption key, the store or the assignments
     /// cannot be loaded, or an address cannot be bound.
-    pub async fn start(config: CellConfig, clock: SharedClock, tasks: &TaskGroup) -> Result<Cell, CellError> {
+    pub async fn start(config: CellConfig, link: FleetLink, clock: SharedClock, tasks: &TaskGroup) -> Result<Cell, CellError> {
         ProviderConfig::check_all(&config.providers).map_err(CellError::Providers)?;
+        format::check(&config.data_dir)?;
+        tasks.spawn(format::record(config.data_dir.clone(), link.settings.clone()));
         let store_dir = config.data_dir.join("store");
         let assignment_store = AssignmentStore::open(&config.data_dir.join("assignments"))?;
         let replicas = ReplicaMap::default();
         assignment_store.load()?.into_iter().for_each(|assignment| replicas.set_assignment(assignment));
-        let peers = PeerNetwork::new(&config, tasks);
+        let peers = PeerNetwork::new(config.id, link.clone(), tasks);
         let mut host_config = HostConfig::new(config.id);
         host_config.transport = Some(peers.clone());
         let key_provider = keys::load_or_create_key_provider(&config, &store_dir)?;
@@ -210,13 +220,14 @@ impl Cell {
         let host = RaftHost::open(&store_dir, host_config)
             .await
             .map_err(|source| CellError::Store { path: store_dir.clone(), source })?;
-        let clouds = Arc::new(CloudProviders::new(&config)?);
+        let clouds = Arc::new(CloudProviders::new(&config, link.clone()));
         let shared = Arc::new(CellState {
             id: config.id,
             host,
             store: store_dir,
+            memory_limit_bytes: config.memory_limit_bytes,
             peers,
-            backups: backup::BackupService::new(&config, clock.clone())?,
+            backups: backup::BackupService::new(&config, &link, key_provider.clone(), clock.clone())?,
             clock,
             assignment_store,
             replicas,
@@ -225,6 +236,9 @@ impl Cell {
             stagger: Arc::default(),
             activity: config.activity,
             wake_limits: activity::WakeLimits::new(),
+            metrics: Arc::new(metrics::CellMetrics::new()),
+            clients: accept::ClientConnections::new(config.max_connections, tasks),
+            domain: names::ClusterDomain::new(link.settings.clone()),
             key_provider,
             cluster_locks: parking_lot::Mutex::default(),
             tasks: tasks.clone(),
@@ -245,10 +259,12 @@ impl Cell {
         };
         let rpc_address = address_of(&rpc, config.rpc_listen)?;
         let api_address = address_of(&api, config.api_listen)?;
-        shared.peers.set_local_address(rpc_address);
+        if config.any_port_if_taken {
+            shared.peers.set_local_address(rpc_address);
+        }
         shared.replicas.assignments().iter().for_each(|assignment| shared.resume_hibernation(assignment));
         // Start the gRPC server first: the replicas of a cluster need each other in order to open.
-        rpc::serve(rpc, &config, shared.clone(), tasks)?;
+        rpc::serve(rpc, &link.identity, shared.clone(), tasks);
         shared.clone().open_all().await;
         // Without the handover socket, gateways connect over TCP, as they do from other machines.
         let handover = HandoverListener::bind(api_address)
@@ -262,12 +278,14 @@ impl Cell {
         tasks.spawn(accept::run(api, handover, shared.clone()));
         tasks.spawn(sweep_expired(shared.clone()));
         tasks.spawn(compress_history(shared.clone()));
+        tasks.spawn(metrics::sample(shared.clone()));
         tasks.spawn(keys::retry_missing_keys(shared.clone()));
         tasks.spawn(backup::run(shared.clone()));
         tasks.spawn(membership::repair(shared.clone()));
         tasks.spawn(activity::idle::compress_unused(shared.clone()));
         tasks.spawn(activity::hibernate::run(shared.clone()));
         tasks.spawn(activity::wake::run_timers(shared.clone()));
+        tasks.spawn(clouds.clone().follow_settings());
         tasks.spawn(clouds.refresh_descriptions());
         Ok(Cell { shared, rpc_address, api_address })
     }
@@ -284,8 +302,9 @@ impl Cell {
         }
     }
 
-    /// Flushes pending backups, stops every cluster cleanly and closes the store.
+    /// Lets running requests finish, flushes pending backups, stops every cluster cleanly and closes the store.
     pub async fn stop(&self) {
+        self.shared.clients.drain().await;
         let replicas = &self.shared.replicas;
         let clusters: Vec<_> =
             replicas.ids_where(|_| true).into_iter().filter_map(|id| replicas.close(id)).collect();

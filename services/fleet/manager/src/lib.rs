@@ -10,58 +10,105 @@
 //! Not here: a cluster's keys and objects (the manager sees only certificates), and serving a cluster's
 //! clients.
 
-mod activity;
 mod auth;
+mod backup_verification;
+mod authority;
 mod cell_calls;
 mod cell_resync;
 mod cells;
+mod changefeed;
 mod db;
 mod fleet_id;
 mod fleet_id_check;
 mod http;
+mod https;
+mod leases;
 mod lifecycle;
+mod members;
+mod names;
+mod metrics;
+mod node_binary;
 mod observe;
 mod problem;
 mod proxy;
+mod recovery;
 mod replication;
 mod routing;
+mod rpc;
+mod settings;
+mod status;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 mod validation;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base_clock::{SharedClock, Timestamp};
-use base_ids::{CellId, Slug, UserId};
-use base_net::pki::CertificateAndKey;
+use base_ids::{CellId, FleetMemberId, Slug, UserId};
+use base_mtls::TlsIdentity;
 use base_net::tasks::TaskGroup;
 use base_net::tls::TlsError;
-use fleet_model::{ApiToken, CreateToken, CreatedToken, EmailAddress, SecretString, User};
+use fleet_model::enrollment::CreateEnrollmentToken;
+use fleet_model::fleet::{BackupSettings, ClusterSettings, FleetRole, FleetSettings};
+use fleet_model::version::BuildVersion;
+use fleet_model::{ApiToken, CreateToken, CreatedToken, EmailAddress, HostPort, Role, SecretString, User};
+use fleet_pki::FleetKey;
 use tokio::sync::Semaphore;
 
 pub use auth::password::PasswordError;
+pub use authority::{FleetInit, init_fleet, is_initialized};
 pub use cell_resync::UnservedCluster;
 pub use db::{DatabaseUrl, DbError, ParseDatabaseUrlError};
+pub use fleet_model::enrollment::EnrollmentToken;
 pub use fleet_id::{DatabaseOwner, claim_database, database_owner};
 pub use fleet_id_check::{FleetDirectory, verify_and_claim_database};
+pub use https::{HttpsConfig, HttpsError};
+pub use recovery::{RecoverOptions, RecoveredFleet, RecoveryError, recover_fleet};
 
-/// Configuration of a manager: its listen addresses, database and certificates.
-#[derive(Debug, Clone)]
+/// Configuration of a manager: its identity, addresses and database, and the fleet's settings.
+#[derive(Clone)]
 pub struct ManagerConfig {
+    /// Must stay the same across restarts.
+    pub id: FleetMemberId,
+    /// Unique among the managers.
+    pub name: Slug,
+    pub zone: String,
+    /// The name of this machine.
+    pub host: String,
     /// Listen address of the REST API (HTTPS).
     pub listen: SocketAddr,
-    /// Listen address of the gRPC service for gateways.
+    /// Listen address of the gRPC service for members.
     pub rpc_listen: SocketAddr,
+    /// The address at which members reach the gRPC service. `None` means the bound address, with `host` in
+    /// place of an unspecified IP address.
+    pub rpc_advertise: Option<HostPort>,
+    /// The address of this process's admin port, which the list of members shows.
+    pub admin_address: Option<HostPort>,
+    /// The public `https://` URL of the REST API. `None` means the bound address.
+    pub url: Option<String>,
     pub database: DatabaseUrl,
-    /// Certificate and key of the REST listener.
-    pub https: CertificateAndKey,
-    /// The fleet's CA, for mutual TLS with cells and gateways. `fleet` is this manager's identity under it.
-    pub fleet_ca_pem: String,
-    pub fleet: CertificateAndKey,
-    /// Gateway addresses. The first one is written into kubeconfigs.
+    /// The key with which the database was initialized.
+    pub fleet_key: FleetKey,
+    /// The source of the REST listener's certificate.
+    pub https: HttpsConfig,
+    /// Gateway addresses of a fleet without a cluster domain. The first one is written into kubeconfigs.
     pub gateway_addresses: Vec<SocketAddr>,
+    /// `clusters` and `backup` apply to the whole fleet. The manager that started last decides them.
+    pub clusters: ClusterSettings,
+    pub backup: Option<BackupSettings>,
+    /// Secret options of the backup store. They are sent to cells and never stored.
+    pub backup_credentials: BTreeMap<String, String>,
+}
+
+/// Omits the fields that contain secrets.
+impl std::fmt::Debug for ManagerConfig {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ManagerConfig").field("id", &self.id).field("name", &self.name).finish_non_exhaustive()
+    }
 }
 
 /// An error from starting a manager or from calling it in-process.
@@ -71,30 +118,54 @@ pub enum ManagerError {
     Listen { address: SocketAddr, cause: std::io::Error },
     #[error("database access failed")]
     Db(#[from] DbError),
+    #[error(
+        "cannot change clusters.domain, because existing kubeconfigs and nodes use {0}; set it to {0} again, or \
+         delete and purge all clusters first"
+    )]
+    DomainInUse(String),
+    #[error("clusters.domain must be a DNS name of at most 219 characters, not {0}")]
+    InvalidDomain(String),
     #[error("another cell named {0} is already registered; give this one a different name")]
     CellName(Slug),
     #[error("failed to configure TLS")]
     Tls(#[from] TlsError),
     #[error("failed to process a certificate")]
     Pki(#[from] base_net::pki::PkiError),
+    #[error("failed to load the HTTPS certificate")]
+    Https(#[from] HttpsError),
+    #[error("failed to compare the database with its journal in the bucket")]
+    Recovery(#[from] RecoveryError),
     #[error("failed to process the password")]
     Password(#[from] PasswordError),
     #[error("failed to load the receipt signing key")]
     Receipts(#[from] lifecycle::receipts::ReceiptError),
-    #[error("failed to configure TLS for the gRPC server")]
-    Rpc(#[from] tonic::transport::Error),
+    #[error("failed to configure mutual TLS")]
+    Mtls(#[from] base_mtls::MtlsError),
+    #[error("the database has no fleet yet; run `roadstead fleet init` first")]
+    NotInitialized,
+    #[error("the fleet key does not belong to this database; copy the key file from another manager")]
+    WrongFleetKey,
+    /// The text names both formats and the remedy.
+    #[error("{0}")]
+    UnsupportedFormat(String),
+    #[error("another manager named {name} is running at {address}; give this one a different name")]
+    ManagerName { name: Slug, address: String },
+    #[error("this manager was removed from the fleet; to use the machine again, start with an empty data directory")]
+    Removed,
+    #[error("the account {0} exists but is not an operator; use another email address")]
+    NotOperator(EmailAddress),
 }
 
 /// A handle to a running manager. Clones refer to the same manager.
 ///
-/// Its methods bypass authentication. They are for the process that starts the manager, which registers cells
-/// and creates the first credentials.
+/// Its methods bypass authentication. They are for the process that starts the manager, which enrolls its own
+/// members and creates the first credentials.
 #[derive(Clone)]
 pub struct Manager {
     state: Arc<ManagerState>,
     /// The bound address of the REST API.
     pub rest_address: SocketAddr,
-    /// The bound address of the gRPC service from which gateways get the routing table.
+    /// The bound address of the gRPC service that members call.
     pub rpc_address: SocketAddr,
 }
 
@@ -102,15 +173,23 @@ pub struct Manager {
 pub(crate) struct ManagerState {
     pub(crate) config: ManagerConfig,
     pub(crate) db: db::ManagerDb,
+    pub(crate) authority: authority::FleetAuthority,
+    /// This manager's identity in mutual TLS.
+    pub(crate) identity: TlsIdentity,
+    pub(crate) fleet_settings: settings::SettingsCache,
+    pub(crate) members: members::MemberTracker,
     pub(crate) cells: cells::CellClients,
     pub(crate) routes: routing::RoutePublisher,
     pub(crate) observed: observe::ObservedFleet,
-    pub(crate) activity: activity::ActivityTracker,
+    pub(crate) feed: changefeed::ChangeFeed,
+    pub(crate) lease: leases::BackgroundLease,
+    pub(crate) queue: lifecycle::queue::WorkQueue,
     pub(crate) clock: SharedClock,
-    pub(crate) metrics: http::HttpMetrics,
+    pub(crate) metrics: metrics::RequestMetrics,
+    pub(crate) node_binary: node_binary::NodeBinarySource,
     pub(crate) passwords: auth::password::PasswordService,
     pub(crate) throttle: auth::throttle::SignInRateLimiter,
-    /// Wakes the lifecycle driver.
+    /// Makes the work queue look for changed rows now.
     pub(crate) wake_driver: tokio::sync::Notify,
     /// Wakes event streams.
     pub(crate) changes: lifecycle::changes::ChangeNotifier,
@@ -118,6 +197,7 @@ pub(crate) struct ManagerState {
     /// redundant but harmless.
     pub(crate) cluster_locks: lifecycle::keyed_semaphore::KeyedSemaphore<base_ids::ClusterId>,
     pub(crate) deletions: lifecycle::keyed_semaphore::KeyedSemaphore<base_ids::OrgId>,
+    pub(crate) recovery: recovery::RecoveryState,
     pub(crate) replication: replication::ReplicationState,
     pub(crate) providers: lifecycle::reports::ProviderCatalog,
     pub(crate) receipts: lifecycle::receipts::ReceiptSigner,
@@ -126,10 +206,16 @@ pub(crate) struct ManagerState {
     /// Limits on concurrent event streams and proxied requests. Requests beyond a limit are rejected.
     pub(crate) event_stream_permits: Arc<Semaphore>,
     pub(crate) proxy_permits: Arc<Semaphore>,
+    pub(crate) https: https::HttpsCertificate,
     pub(crate) tasks: TaskGroup,
 }
 
 impl ManagerState {
+    /// Returns the fleet's settings from memory, so it also works while the database is down.
+    pub(crate) fn settings(&self) -> Arc<FleetSettings> {
+        self.fleet_settings.settings()
+    }
+
     /// Returns the current time truncated to milliseconds, the database's precision, so that an immediate
     /// response and a later read show the same time.
     pub(crate) fn now(&self) -> Timestamp {
@@ -147,24 +233,40 @@ impl Manager {
     /// closes when `tasks` is stopped.
     ///
     /// # Errors
-    /// Fails if the database cannot be opened, a certificate or key is invalid, or an address cannot be
-    /// bound.
+    /// Fails if the database cannot be opened or was not initialized with this fleet key ([`init_fleet`]), if
+    /// this binary does not support the fleet's data format, if a certificate is invalid, or if an address
+    /// cannot be bound.
     pub async fn start(
         config: ManagerConfig,
         clock: SharedClock,
         tasks: &TaskGroup,
     ) -> Result<Manager, ManagerError> {
         let db = db::ManagerDb::open(&config.database).await?;
-        let receipts = lifecycle::receipts::ReceiptSigner::open(&db).await?;
-        let cells = cells::CellClients::new(&config.fleet_ca_pem, &config.fleet);
+        let recovery = recovery::RecoveryState::open(&db, &config, clock.now()).await?;
+        let authority = authority::FleetAuthority::open(&db, &config).await?;
+        let fleet_settings = settings::SettingsCache::open(&db, &config.fleet_key).await?;
+        let format = fleet_settings.settings().format;
+        BuildVersion::current().check_format(format).map_err(ManagerError::UnsupportedFormat)?;
+        upgrade::record_version(&db).await?;
+        let identity = authority.identity.clone();
+        identity.set_removed_members(fleet_settings.settings().removed_members.clone());
+        let receipts = lifecycle::receipts::ReceiptSigner::open(&db, &config.fleet_key).await?;
+        let cells = cells::CellClients::new(identity.clone());
         let state = Arc::new(ManagerState {
             db,
+            authority,
+            identity,
+            fleet_settings,
+            members: members::MemberTracker::default(),
             cells,
             routes: routing::RoutePublisher::default(),
             observed: observe::ObservedFleet::default(),
-            activity: activity::ActivityTracker::default(),
+            feed: changefeed::ChangeFeed::default(),
+            lease: leases::BackgroundLease::default(),
+            queue: lifecycle::queue::WorkQueue::default(),
             clock,
-            metrics: http::HttpMetrics::default(),
+            metrics: metrics::RequestMetrics::default(),
+            node_binary: node_binary::NodeBinarySource::default(),
             passwords: auth::password::PasswordService::new()?,
             throttle: auth::throttle::SignInRateLimiter::default(),
             wake_driver: tokio::sync::Notify::new(),
@@ -173,6 +275,7 @@ impl Manager {
             deletions: lifecycle::keyed_semaphore::KeyedSemaphore::new(
                 lifecycle::driver::MAX_CONCURRENT_DELETIONS,
             ),
+            recovery,
             replication: replication::ReplicationState::default(),
             providers: lifecycle::reports::ProviderCatalog::default(),
             receipts,
@@ -180,28 +283,69 @@ impl Manager {
             tokens: proxy::TokenCache::default(),
             event_stream_permits: Arc::new(Semaphore::new(MAX_EVENT_STREAMS)),
             proxy_permits: Arc::new(Semaphore::new(MAX_PROXIED_REQUESTS)),
+            https: https::HttpsCertificate::default(),
             tasks: tasks.clone(),
             config,
         });
-        routing::publish(&state).await?;
-        let rpc_address = routing::serve(state.clone(), tasks).await?;
+        // Gateways must not receive the routes of a restored database before it has the newer clusters.
+        cell_resync::adopt_from_all_cells(&state).await?;
+        changefeed::load(&state).await?;
+        let listen_error = |cause| ManagerError::Listen { address: state.config.rpc_listen, cause };
+        let rpc_listener = tokio::net::TcpListener::bind(state.config.rpc_listen).await.map_err(listen_error)?;
+        let rpc_address = rpc_listener.local_addr().map_err(listen_error)?;
+        members::this_manager::start(&state, rpc_address).await?;
+        rpc::serve(&state, rpc_listener);
         let rest_address = http::serve(state.clone(), tasks).await?;
-        tasks.spawn(lifecycle::driver::run(state.clone()));
-        tasks.spawn(lifecycle::reports::run(state.clone()));
+        recovery::spawn(&state);
+        tasks.spawn(changefeed::run(state.clone()));
+        tasks.spawn(leases::run(state.clone()));
+        tasks.spawn(lifecycle::queue::run(state.clone()));
+        tasks.spawn(leases::run_exclusively(state.clone(), "reports", lifecycle::reports::run));
         tasks.spawn(replication::run(state.clone()));
-        tasks.spawn(replication::maintenance::run(state.clone()));
         tasks.spawn(observe::run(state.clone()));
-        tasks.spawn(delete_expired_rows(state.clone()));
+        tasks.spawn(leases::run_exclusively(state.clone(), "purge", lifecycle::deletion::run));
+        tasks.spawn(leases::run_exclusively(state.clone(), "backup-verification", backup_verification::run));
+        tasks.spawn(leases::run_exclusively(state.clone(), "expiry", delete_expired_rows));
         let (closing_state, stop) = (state.clone(), tasks.stopping());
         tasks.spawn_graceful(async move {
             stop.cancelled().await;
+            leases::release(&closing_state).await;
             closing_state.db.close().await;
         });
         Ok(Manager { state, rest_address, rpc_address })
     }
 
-    /// Registers a cell or updates its addresses. Returns the clusters that are assigned to it but that it
-    /// cannot serve.
+    /// Returns the trusted fleet CAs. There are two during a rotation.
+    pub fn ca_bundle_pem(&self) -> String {
+        self.state.authority.bundle_pem()
+    }
+
+    /// Issues a certificate from the fleet CA, for a cloud provider that this process sets up itself.
+    pub fn issue_certificate(
+        &self,
+        profile: &base_net::pki::CertificateProfile,
+    ) -> Result<base_net::pki::CertificateAndKey, ManagerError> {
+        Ok(self.state.authority.signing_ca().issue(profile)?)
+    }
+
+    /// Returns the members that were removed from the fleet.
+    pub fn removed_members(&self) -> std::collections::BTreeSet<FleetMemberId> {
+        self.state.settings().removed_members.clone()
+    }
+
+    /// Creates a token for a member that this process starts itself. Unlike a token from the REST API, it lets
+    /// its holder choose the member ID, so that a cell that predates enrollment keeps its clusters.
+    pub async fn create_enrollment_token(
+        &self,
+        role: FleetRole,
+        zone: &str,
+    ) -> Result<EnrollmentToken, ManagerError> {
+        let request = CreateEnrollmentToken { role, zone: zone.to_owned(), expires_in_seconds: None };
+        Ok(members::create_token(&self.state, auth::secret::random_hex::<16>(), &request, true).await?)
+    }
+
+    /// Registers a cell without enrollment, on a host of its own, for benchmarks. Returns the clusters that are
+    /// assigned to it but that it cannot serve.
     ///
     /// # Errors
     /// Returns [`ManagerError::CellName`] if another cell has the same name.
@@ -213,18 +357,9 @@ impl Manager {
         api_address: SocketAddr,
         capacity: u32,
     ) -> Result<Vec<UnservedCluster>, ManagerError> {
-        self.state.db.upsert_cell(id, name, rpc_address, api_address, capacity).await.map_err(|error| {
-            match error {
-                DbError::Constraint => ManagerError::CellName(name.clone()),
-                other => ManagerError::Db(other),
-            }
-        })?;
-        self.state.cells.invalidate(id);
-        replication::maintenance::record_recoveries(&self.state, &self.state.db.cells().await?, id).await?;
-        routing::publish(&self.state).await?;
-        let unserved = cell_resync::resync(&self.state, id, name).await?;
-        self.state.wake_driver.notify_one();
-        Ok(unserved)
+        let (name, zone, host) = (name.clone(), String::new(), name.to_string());
+        let cell = db::CellRegistration { id, name, zone, host, rpc_address, api_address, capacity };
+        members::heartbeat::register_cell(&self.state, &cell, true).await
     }
 
     /// Creates an API token without a caller, to bootstrap access to a new fleet.
@@ -269,6 +404,53 @@ impl Manager {
     pub async fn tokens(&self) -> Result<Vec<ApiToken>, ManagerError> {
         Ok(self.state.db.tokens(db::TokenScope::default(), "", i64::MAX).await?)
     }
+}
+
+/// Creates the operator account `email` if it is missing, and returns a new API token with the operator role.
+/// It needs no running manager. The password of an existing account stays as it is.
+///
+/// # Errors
+/// Fails if the database cannot be written, if the password has an invalid length, or if the account exists and
+/// is not an operator.
+pub async fn create_first_operator(
+    database: &DatabaseUrl,
+    email: &EmailAddress,
+    password: &SecretString,
+) -> Result<String, ManagerError> {
+    let db = db::ManagerDb::open(database).await?;
+    let create = async {
+        let now = Timestamp::now();
+        match db.user_by_email(email).await? {
+            Some(existing) => {
+                if !db.is_operator(existing.user.id).await? {
+                    return Err(ManagerError::NotOperator(email.clone()));
+                }
+            }
+            None => {
+                auth::password::check(password)?;
+                let hash = auth::password::PasswordService::new()?.hash(password).await?;
+                let user = User { id: UserId::generate(), email: email.clone(), name: "Operator".to_owned() };
+                db.insert_user(&user, &hash, true, now).await?;
+            }
+        }
+        let secret = auth::secret::generate(auth::secret::TOKEN_PREFIX);
+        let token = db::NewToken {
+            id: &secret.id,
+            description: "created by `roadstead fleet init`",
+            role: Role::Operator,
+            organization: None,
+            cluster: None,
+            created_by: None,
+            secret_hash: &secret.hash,
+            created_at: now,
+            expires_at: None,
+        };
+        db.put_token(&token).await?;
+        Ok(secret.plaintext)
+    };
+    let token = create.await;
+    db.close().await;
+    token
 }
 
 /// Interval between deletions of expired sessions, invitations and stored responses. Correctness does not

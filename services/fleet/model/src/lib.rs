@@ -9,22 +9,30 @@ mod activity;
 pub mod backup;
 mod cluster;
 mod create_request;
+pub mod enrollment;
+pub mod fleet;
+mod host_port;
 pub mod identity;
 pub mod labels;
 mod operation;
 pub mod placement;
 mod pool;
 mod problem;
+pub mod recovery;
 mod reference;
 pub mod replication;
 mod spec;
+pub mod status;
 pub mod store;
+pub mod upgrade;
+pub mod version;
 
 pub use activity::{ActivityState, Hibernation};
 pub use cluster::{
     Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateKubeconfig, JoinToken, JoinTokenInfo,
-    Kubeconfig, Receipt, ReceiptResource, UpdateCluster, Version,
+    Kubeconfig, NodeBinary, Receipt, ReceiptResource, RecoverCluster, Retention, UpdateCluster, Version,
 };
+pub use host_port::{HostPort, ParseHostPortError};
 pub use operation::{DeletedResource, Operation, OperationKind, OperationState, OrganizationEvent};
 pub use pool::{
     CreateNodePool, MAX_POOL_SIZE, Machine, MachineState, MachineType, NodePool, NodePoolState, Taint,
@@ -236,7 +244,18 @@ pub struct CellInfo {
     pub id: CellId,
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub name: Slug,
+    /// The cell's failure domain and machine. Empty if unknown.
+    #[serde(default)]
+    pub zone: String,
+    #[serde(default)]
+    pub host: String,
+    /// Absent while the cell is unreachable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resources: Option<fleet::CellResources>,
+    /// Number of replicas on the cell. `capacity` is its maximum.
     pub clusters: u32,
+    #[serde(default)]
+    pub capacity: u32,
     /// True if the cell responded to the latest health check.
     pub reachable: bool,
     #[serde(default)]
@@ -247,8 +266,7 @@ pub struct CellInfo {
     /// True if the cell's disk is full. It then receives no new replicas.
     #[serde(default)]
     pub full: bool,
-    /// For a draining or lost cell: up to 20 clusters that cannot leave it because they have no quorum, each
-    /// with the reason.
+    /// For a draining or lost cell: up to 20 clusters that cannot leave it now, each with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stuck: Vec<String>,
 }

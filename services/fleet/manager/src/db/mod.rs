@@ -6,21 +6,35 @@
 //!
 //! Not here: business decisions. Each method is one statement or a short transaction, and returns its result.
 
+mod backup_verification;
 mod cells;
+mod changes;
 mod clusters;
+mod deletion;
+mod descriptors;
+pub(crate) mod dump;
 mod fleet;
 mod forks;
 mod idempotency;
+pub(crate) mod journal;
+mod members;
+mod leases;
 mod operations;
 mod organization_members;
 mod organizations;
+mod placement;
 mod pools;
 mod receipts;
+pub(crate) mod recovery;
 mod replication;
 mod revocations;
+mod schema;
+mod settings;
 mod statement;
+mod status;
 mod tokens;
 mod users;
+mod versions;
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -29,15 +43,21 @@ use std::time::Duration;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions, SqliteSynchronous};
 
-pub(crate) use cells::{CellRow, RouteRow};
-pub(crate) use clusters::{ClusterRow, DeletionOutcome};
+pub(crate) use backup_verification::VerificationSummary;
+pub(crate) use cells::{CellRegistration, CellRow, RouteRow};
+pub(crate) use changes::ChangeRow;
+pub(crate) use clusters::ClusterRow;
+pub(crate) use descriptors::{Adoption, ClusterDescriptor};
 pub(crate) use forks::ForkOrigin;
 pub(crate) use idempotency::IdempotencyRowKey;
+pub(crate) use members::{EnrollmentTokenRow, MemberRow};
+pub(crate) use leases::LeaseRow;
 pub(crate) use operations::{OperationProgress, OperationRow};
 pub(crate) use organization_members::{InviteOutcome, MAX_MEMBERS, MemberChangeOutcome, NewInvitation};
 pub(crate) use pools::{MAX_POOLS, PoolChange, PoolPlanState};
 pub(crate) use replication::{ReplicaPlacement, StaleReplica};
 pub(crate) use revocations::RevocationRow;
+pub(crate) use settings::{AuthorityRow, StoredCa};
 pub(crate) use statement::{CountRow, DbRow, DbTransaction, FromDbRow, SqlStatement, sql, undecodable};
 pub(crate) use tokens::{MAX_TOKENS, NewToken, TokenRow, TokenScope};
 
@@ -59,6 +79,8 @@ pub enum DbError {
     /// A unique or foreign key constraint was violated.
     #[error("the change conflicts with existing data")]
     Constraint,
+    #[error("the database has no triggers; wait until its restore has finished, or else restart a manager")]
+    Restoring,
     /// PostgreSQL cannot store NUL in a text column.
     #[error("a value contains a NUL character")]
     Nul,
@@ -151,6 +173,10 @@ const MAX_CONNECTIONS: u32 = 8;
 /// Time that a request waits for a connection before it fails with a retryable error.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Makes PostgreSQL release the row locks of a manager that was cut off in the middle of a transaction. They would
+/// otherwise block the other managers until TCP gives up, which takes hours.
+const LIMIT_IDLE_TRANSACTIONS: &str = "SET idle_in_transaction_session_timeout = '10s'";
+
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
@@ -160,6 +186,9 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 #[derive(Debug, Clone)]
 pub(crate) struct ManagerDb {
     pool: statement::DbPool,
+    replica_count_cache: changes::ReplicaCountCache,
+    /// The tables as of this manager's start.
+    schema: std::sync::Arc<schema::Schema>,
 }
 
 impl ManagerDb {
@@ -167,7 +196,9 @@ impl ManagerDb {
     pub(crate) async fn open(location: &DatabaseUrl) -> Result<ManagerDb, DbError> {
         let open_error = |source| DbError::Open { place: location.clone(), source };
         let migrate_error = |source| DbError::Migrate { place: location.clone(), source };
-        let migrator = sqlx::migrate!("../../../migrations");
+        let mut migrator = sqlx::migrate!("../../../migrations");
+        // Migrations only add, so this binary can use a database that a newer one has migrated.
+        migrator.set_ignore_missing(true);
         let pool = match location {
             DatabaseUrl::Sqlite(path) => {
                 // Restrict access: the files hold password hashes and the receipt signing key. SQLite creates
@@ -208,8 +239,14 @@ impl ManagerDb {
                 let options =
                     PgConnectOptions::from_str(url).map_err(open_error)?.application_name("roadstead");
                 let pool = PgPoolOptions::new()
-                    .max_connections(MAX_CONNECTIONS)
+                    // One more for the change feed's listener.
+                    .max_connections(MAX_CONNECTIONS + 1)
                     .acquire_timeout(ACQUIRE_TIMEOUT)
+                    .after_connect(|connection, _| {
+                        Box::pin(async move {
+                            sqlx::query(LIMIT_IDLE_TRANSACTIONS).execute(connection).await.map(drop)
+                        })
+                    })
                     .connect_with(options)
                     .await
                     .map_err(open_error)?;
@@ -217,7 +254,9 @@ impl ManagerDb {
                 statement::DbPool::Postgres(pool)
             }
         };
-        Ok(ManagerDb { pool })
+        let db = ManagerDb { pool, replica_count_cache: Default::default(), schema: Default::default() };
+        db.install_triggers().await?;
+        db.prepare_journal().await
     }
 
     /// Waits for running statements and closes the connections. SQLite then checkpoints its WAL, so that the

@@ -19,7 +19,7 @@ use utoipa::{Modify, OpenApi as Derive, PartialSchema, ToSchema};
 use super::access::COOKIE;
 use super::routes::{self, RequiredAccess, RouteSpec};
 use super::{
-    backup, clusters, credentials, events, fleet, hibernation, operations, organization_members,
+    backup, clusters, credentials, deleted_clusters, events, fleet, fleet_members, hibernation, operations, organization_members,
     organizations, pools, proxy, replication, session, store, tokens,
 };
 
@@ -54,6 +54,9 @@ use super::{
         clusters::get,
         clusters::delete,
         clusters::update,
+        deleted_clusters::list,
+        deleted_clusters::recover,
+        deleted_clusters::purge,
         hibernation::hibernate,
         hibernation::wake,
         credentials::kubeconfig,
@@ -74,6 +77,7 @@ use super::{
         backup::restore,
         backup::undelete,
         backup::fork,
+        backup::verify_sample,
         proxy::forward,
         operations::list,
         operations::get,
@@ -88,10 +92,29 @@ use super::{
         tokens::create,
         tokens::get,
         tokens::delete,
+        super::node_binary::describe,
+        super::node_binary::download,
+        fleet::status,
         fleet::cells,
+        super::recovery::back_up,
+        super::recovery::status,
+        super::recovery::rebuild,
+        fleet_members::list,
+        fleet_members::remove,
+        fleet_members::list_tokens,
+        fleet_members::create_token,
+        fleet_members::delete_token,
+        fleet_members::ca,
+        fleet_members::rotate_ca,
         replication::resize,
         replication::move_replica,
         replication::update_cell,
+        replication::placement,
+        replication::rebalance,
+        replication::update_rebalance,
+        super::upgrade::format,
+        super::upgrade::finalize,
+        super::upgrade::check_stop,
     ),
     modifiers(&Common)
 )]

@@ -19,8 +19,8 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 use fleet_model::Role;
 
 use super::{
-    backup, clusters, credentials, events, fleet, hibernation, operations, organization_members,
-    organizations, pools, proxy, replication, session, store, tokens,
+    backup, clusters, credentials, deleted_clusters, events, fleet, fleet_members, hibernation, operations, organization_members,
+    organizations, pools, proxy, recovery, replication, session, store, tokens,
 };
 use crate::ManagerState;
 
@@ -68,10 +68,14 @@ pub(crate) fn all() -> Vec<RouteSpec> {
     const MEMBER: &str = "/api/v1/organizations/{organization}/members/{user}";
     const CLUSTERS: &str = "/api/v1/organizations/{organization}/clusters";
     const CLUSTER: &str = "/api/v1/organizations/{organization}/clusters/{cluster}";
+    const DELETED_CLUSTERS: &str = "/api/v1/organizations/{organization}/deleted-clusters";
+    const DELETED_CLUSTER: &str = "/api/v1/organizations/{organization}/deleted-clusters/{id}";
+    const RECOVER: &str = "/api/v1/organizations/{organization}/deleted-clusters/{id}/recover";
     const HIBERNATE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/hibernate";
     const WAKE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/wake";
     const RESIZE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/resize";
     const MOVE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/move";
+    const PLACEMENT: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/placement";
     const KUBECONFIG: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/kubeconfig";
     const STORAGE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/storage";
     const ROTATE_KEY: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/storage/rotate-key";
@@ -83,6 +87,7 @@ pub(crate) fn all() -> Vec<RouteSpec> {
     const POINT: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-points/{point}";
     const RESTORE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/restore";
     const UNDELETE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/undelete";
+    const REBUILD: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/rebuild";
     const FORKS: &str = "/api/v1/organizations/{organization}/forks";
     const PROXY: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/proxy/{*path}";
     const OPERATIONS: &str = "/api/v1/organizations/{organization}/operations";
@@ -115,10 +120,14 @@ pub(crate) fn all() -> Vec<RouteSpec> {
         route(GET, CLUSTER, Cluster(Viewer), clusters::get),
         route(PATCH, CLUSTER, Cluster(Developer), clusters::update),
         route(DELETE, CLUSTER, Cluster(Developer), clusters::delete),
+        route(GET, DELETED_CLUSTERS, Organization(Viewer), deleted_clusters::list),
+        route(POST, RECOVER, Organization(Developer), deleted_clusters::recover),
+        route(DELETE, DELETED_CLUSTER, Organization(Admin), deleted_clusters::purge),
         route(POST, HIBERNATE, Cluster(Developer), hibernation::hibernate),
         route(POST, WAKE, Cluster(Developer), hibernation::wake),
         route(POST, RESIZE, Cluster(Developer), replication::resize),
         route(POST, MOVE, Cluster(Role::Operator), replication::move_replica),
+        route(GET, PLACEMENT, Cluster(Role::Operator), replication::placement),
         route(POST, KUBECONFIG, Cluster(Viewer), credentials::kubeconfig),
         route(GET, STORAGE, Cluster(Viewer), store::get),
         route(PATCH, STORAGE, Cluster(Role::Operator), store::update),
@@ -135,6 +144,7 @@ pub(crate) fn all() -> Vec<RouteSpec> {
         route(GET, POINT, Cluster(Developer), backup::point),
         route(POST, RESTORE, Cluster(Developer), backup::restore),
         route(POST, UNDELETE, Cluster(Developer), backup::undelete),
+        route(POST, REBUILD, Cluster(Role::Operator), recovery::rebuild),
         route(POST, FORKS, Organization(Developer), backup::fork),
         route_any(PROXY, Cluster(Viewer), proxy::forward),
         route(GET, OPERATIONS, Filtered(Viewer), operations::list),
@@ -145,14 +155,32 @@ pub(crate) fn all() -> Vec<RouteSpec> {
         route(GET, EVENTS, Filtered(Viewer), events::watch),
         route(GET, "/api/v1/versions", SignedIn, operations::versions),
         route(GET, "/api/v1/machine-types", SignedIn, operations::machine_types),
+        route(GET, "/api/v1/node-binary", Public, super::node_binary::describe),
+        route(GET, "/api/v1/node-binary/{sha256}", Public, super::node_binary::download),
         route(GET, "/api/v1/receipt-key", Public, operations::receipt_key),
         route(GET, "/api/v1/tokens", AnyAdmin, tokens::list),
         route(POST, "/api/v1/tokens", AnyAdmin, tokens::create),
         route(GET, "/api/v1/tokens/{token}", AnyAdmin, tokens::get),
         route(DELETE, "/api/v1/tokens/{token}", AnyAdmin, tokens::delete),
+        route(GET, "/api/v1/fleet/status", Operator, fleet::status),
         route(GET, "/api/v1/cells", Operator, fleet::cells),
         route(PATCH, "/api/v1/cells/{cell}", Operator, replication::update_cell),
         route(POST, "/api/v1/cells/{cell}/rewrap", Operator, store::rewrap),
+        route(POST, "/api/v1/fleet/verify-backups", Operator, backup::verify_sample),
+        route(GET, "/api/v1/fleet/members", Operator, fleet_members::list),
+        route(DELETE, "/api/v1/fleet/members/{member}", Operator, fleet_members::remove),
+        route(GET, "/api/v1/fleet/tokens", Operator, fleet_members::list_tokens),
+        route(POST, "/api/v1/fleet/tokens", Operator, fleet_members::create_token),
+        route(DELETE, "/api/v1/fleet/tokens/{token}", Operator, fleet_members::delete_token),
+        route(GET, "/api/v1/fleet/ca", Operator, fleet_members::ca),
+        route(POST, "/api/v1/fleet/ca/rotate", Operator, fleet_members::rotate_ca),
+        route(GET, "/api/v1/cells/{cell}/stop-check", Operator, super::upgrade::check_stop),
+        route(GET, "/api/v1/fleet/format", Operator, super::upgrade::format),
+        route(POST, "/api/v1/fleet/finalize", Operator, super::upgrade::finalize),
+        route(GET, "/api/v1/fleet/rebalance", Operator, replication::rebalance),
+        route(PATCH, "/api/v1/fleet/rebalance", Operator, replication::update_rebalance),
+        route(POST, "/api/v1/fleet/backups", Operator, recovery::back_up),
+        route(GET, "/api/v1/fleet/recovery", Operator, recovery::status),
         route(GET, "/openapi.json", Public, fleet::openapi),
         route(GET, "/healthz", Public, fleet::healthy),
         route(GET, "/readyz", Public, fleet::ready),

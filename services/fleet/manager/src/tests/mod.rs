@@ -1,33 +1,41 @@
 //! Tests the REST API without a network, by calling a complete manager's router.
 //!
 //! Each behavior is written once and runs on SQLite and on a real PostgreSQL ([`suite`]). Cells exist only as
-//! rows and never respond. Behaviors that need a cell are covered by the end-to-end tests (`tests/`).
+//! rows and never respond, except for the fakes in `scaling`. Behaviors that need a cell are covered by the end-to-end tests (`tests/`).
 
 mod authorization;
+mod backup_verification;
 mod bodies;
+mod deletion;
+mod https;
 mod idempotency;
 mod identity;
 mod layers;
 mod lifecycle;
+mod names;
+mod members;
 mod openapi;
 mod openapi_file;
 mod races;
+mod recovery;
 mod replication;
 mod revocations;
+mod scaling;
+mod upgrade;
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
 use axum::http::{HeaderMap, Request, StatusCode};
 use base_clock::{ManualClock, Timestamp};
-use base_ids::{CellId, ClusterId, OrgId, Slug};
-use base_net::pki::{Ca, CertificateProfile, YEAR};
+use base_ids::{CellId, ClusterId, FleetMemberId, OrgId, Slug};
 use base_net::tasks::TaskGroup;
 use dev_testkit::TestPostgres;
 use fleet_model::{CreateToken, EmailAddress, Organization, Role, SecretString};
+use fleet_pki::FleetKey;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
@@ -69,7 +77,9 @@ suite!(
     identity::unused_invited_user_is_deleted,
     identity::an_expired_token_is_listed_for_a_while,
     identity::lists_come_in_pages,
+    backup_verification::samples_rotate_and_repeat_failures,
     bodies::every_refused_field_is_named,
+    names::domain_reaches_existing_clusters_and_cannot_be_replaced,
     idempotency::replays_first_response,
     idempotency::rejects_key_reuse_with_different_request,
     idempotency::does_not_store_rejections,
@@ -92,6 +102,12 @@ suite!(
     lifecycle::failed_creation_records_reason_and_spares_ready_cluster,
     replication::allows_one_change_until_it_ends_or_is_canceled,
     replication::long_unreachable_cell_is_evacuated,
+    scaling::feed_has_no_gaps_and_counts_follow_it,
+    replication::only_optional_moves_are_abandoned,
+    replication::clusters_that_cannot_be_placed_are_shown,
+    replication::only_a_new_cluster_fails_with_its_cell,
+    upgrade::operations_of_a_newer_version_are_listed,
+    upgrade::finalizing_needs_all_members,
 );
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -152,26 +168,36 @@ pub(super) enum TestCredentials {
 
 impl Harness {
     pub(super) async fn start(database: DatabaseUrl) -> Harness {
-        let ca = Ca::generate("test").unwrap();
-        let profile = CertificateProfile {
-            common_name: "manager".to_owned(),
-            organizations: vec!["roadstead".to_owned()],
-            dns_names: vec!["manager".to_owned()],
-            ip_addresses: vec![],
-            server: true,
-            client: true,
-            lifetime: YEAR,
-        };
+        Harness::start_with(Harness::config(database)).await
+    }
+
+    /// Returns the configuration of a manager with a new ID and name. All managers in tests share one fleet key.
+    pub(super) fn config(database: DatabaseUrl) -> ManagerConfig {
+        static FLEET_KEY: LazyLock<FleetKey> = LazyLock::new(FleetKey::generate);
         let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
-        let config = ManagerConfig {
+        ManagerConfig {
+            id: FleetMemberId::generate(),
+            name: format!("manager-{}", secret::random_hex::<4>()).parse().unwrap(),
+            zone: "a".to_owned(),
+            host: "localhost".to_owned(),
             listen: any_port,
             rpc_listen: any_port,
+            rpc_advertise: None,
+            admin_address: None,
+            url: None,
             database,
-            https: ca.issue(&profile).unwrap(),
-            fleet_ca_pem: ca.cert_pem().to_owned(),
-            fleet: ca.issue(&profile).unwrap(),
+            fleet_key: FLEET_KEY.clone(),
+            https: crate::HttpsConfig::FleetCa,
             gateway_addresses: vec![any_port],
-        };
+            clusters: Default::default(),
+            backup: None,
+            backup_credentials: Default::default(),
+        }
+    }
+
+    /// Starts a manager, after initializing the fleet if the database has none.
+    pub(super) async fn start_with(config: ManagerConfig) -> Harness {
+        crate::init_fleet(&config.database, &config.fleet_key, None).await.unwrap();
         let clock = ManualClock::new("2026-12-01T00:00:00Z".parse::<Timestamp>().unwrap());
         let tasks = TaskGroup::new();
         let manager = Manager::start(config, clock.clone(), &tasks).await.unwrap();
