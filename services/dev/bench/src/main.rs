@@ -11,6 +11,7 @@ mod console;
 mod density;
 mod etcd;
 mod failover;
+mod fleet;
 mod load;
 mod node;
 mod replicas;
@@ -51,6 +52,7 @@ const SECTIONS: &[&str] = &[
     "namespace",
     "idle",
     "scheduling",
+    "fleet",
 ];
 
 #[derive(Debug, Parser)]
@@ -78,6 +80,8 @@ struct BenchArgs {
     workloads: workloads::WorkloadsBench,
     #[command(flatten)]
     scheduling: scheduling::SchedulingBench,
+    #[command(flatten)]
+    fleet: fleet::FleetBench,
     /// Number of clusters to create
     #[arg(long, default_value_t = 200, value_parser = at_least_one)]
     clusters: usize,
@@ -197,6 +201,9 @@ fn main() -> Result<()> {
     }
     if arguments.is_selected("scheduling") {
         results.record("scheduling", runtime.block_on(arguments.scheduling.run(&arguments.binary)));
+    }
+    if arguments.is_selected("fleet") {
+        results.record("fleet", runtime.block_on(arguments.fleet.run(&arguments.binary)));
     }
     if arguments.is_selected("deployment") {
         results.record("deployment", runtime.block_on(arguments.workloads.deployment(&arguments.binary)));

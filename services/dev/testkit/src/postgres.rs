@@ -1,6 +1,6 @@
 //! Runs Debian's PostgreSQL server for one test.
 
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -20,7 +20,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct TestPostgres {
     child: Child,
     dir: TempDir,
-    port: u16,
+    address: SocketAddr,
     programs: PathBuf,
     user: Option<User>,
     databases: u32,
@@ -29,6 +29,12 @@ pub struct TestPostgres {
 impl TestPostgres {
     /// Starts an empty server and waits until it accepts connections.
     pub fn start() -> Result<TestPostgres> {
+        TestPostgres::start_on(Ipv4Addr::LOCALHOST)
+    }
+
+    /// Like [`TestPostgres::start`], on another address. The server trusts every client, so that address must
+    /// be in a network that the test has created.
+    pub fn start_on(ip: Ipv4Addr) -> Result<TestPostgres> {
         let programs = programs()?;
         // The server refuses to run as root.
         let user = match crate::is_root() {
@@ -50,28 +56,30 @@ impl TestPostgres {
         if !output.status.success() {
             bail!("initdb: {}", String::from_utf8_lossy(&output.stderr));
         }
-        let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
-        let log = std::fs::File::create(dir.path().join("log"))?;
-        // SIGQUIT is PostgreSQL's immediate shutdown, which is also used on drop.
-        let mut server = crate::command_with_death_signal(programs.join("postgres"), Signal::SIGQUIT);
-        as_user(&mut server, user.as_ref());
-        server
-            .arg("-D")
-            .arg(&data)
-            .arg("-p")
-            .arg(port.to_string())
-            .arg("-k")
-            .arg(dir.path())
-            // A test database does not need to survive a power loss.
-            .args(["-c", "listen_addresses=127.0.0.1", "-c", "fsync=off", "-c", "max_connections=200"])
-            .current_dir(dir.path())
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
-        let child = crate::spawn_child(server).context("failed to start postgres")?;
-        let mut postgres = TestPostgres { child, dir, port, programs, user, databases: 0 };
+        std::fs::write(data.join("pg_hba.conf"), "host all all samenet trust\n")?;
+        let address = TcpListener::bind((ip, 0))?.local_addr()?;
+        let child = spawn_server(&programs, user.as_ref(), dir.path(), address)?;
+        let mut postgres = TestPostgres { child, dir, address, programs, user, databases: 0 };
         postgres.wait_until_ready()?;
         Ok(postgres)
+    }
+
+    /// Kills the server and all its processes with SIGKILL.
+    pub fn kill(&mut self) -> Result<()> {
+        let server = Pid::from_raw(i32::try_from(self.child.id())?);
+        // A stopped server cannot start new processes while the others are killed.
+        kill(server, Signal::SIGSTOP)?;
+        for child in crate::children_of(server.as_raw())? {
+            let _ = kill(Pid::from_raw(child), Signal::SIGKILL);
+        }
+        self.child.kill()?;
+        Ok(self.child.wait().map(drop)?)
+    }
+
+    /// Starts a killed server again at the same address, and waits until it has recovered.
+    pub fn restart(&mut self) -> Result<()> {
+        self.child = spawn_server(&self.programs, self.user.as_ref(), self.dir.path(), self.address)?;
+        self.wait_until_ready()
     }
 
     /// Creates an empty database and returns its URL.
@@ -80,17 +88,36 @@ impl TestPostgres {
         let name = format!("test{}", self.databases);
         let output = self
             .program("createdb")
-            .args(["--host=127.0.0.1", "--username=postgres", "--port", &self.port.to_string(), &name])
+            .args(["--username=postgres", &name])
             .output()?;
         if !output.status.success() {
             bail!("createdb: {}", String::from_utf8_lossy(&output.stderr));
         }
-        Ok(format!("postgres://postgres@127.0.0.1:{}/{name}", self.port))
+        Ok(format!("postgres://postgres@{}/{name}", self.address))
+    }
+
+    /// Runs an SQL script with `psql` in the database at `url`, and stops at the first error.
+    pub fn run_script(&self, url: &str, script: &str) -> Result<()> {
+        let file = self.dir.path().join("script.sql");
+        std::fs::write(&file, script)?;
+        let mut psql = self.program("psql");
+        psql.args(["--quiet", "--no-psqlrc", "--set=ON_ERROR_STOP=1", "--dbname", url]);
+        let output = psql.stdin(std::fs::File::open(file)?).output()?;
+        if !output.status.success() {
+            bail!("psql: {}", String::from_utf8_lossy(&output.stderr));
+        }
+        Ok(())
+    }
+
+    /// Returns the ID of the server's main process.
+    pub fn pid(&self) -> Result<i32> {
+        Ok(i32::try_from(self.child.id())?)
     }
 
     fn program(&self, name: &str) -> Command {
         let mut command = command(&self.programs, name, self.user.as_ref());
         command.current_dir(self.dir.path());
+        command.env("PGHOST", self.address.ip().to_string()).env("PGPORT", self.address.port().to_string());
         command
     }
 
@@ -100,9 +127,7 @@ impl TestPostgres {
             if let Some(status) = self.child.try_wait()? {
                 bail!("postgres exited with {status}\n{}", self.log());
             }
-            let port = self.port.to_string();
-            let readiness =
-                self.program("pg_isready").args(["-q", "-h", "127.0.0.1", "-p", &port]).status()?;
+            let readiness = self.program("pg_isready").arg("--quiet").status()?;
             if readiness.success() {
                 return Ok(());
             }
@@ -120,12 +145,31 @@ impl TestPostgres {
 
 impl Drop for TestPostgres {
     fn drop(&mut self) {
-        if let Ok(pid) = i32::try_from(self.child.id()) {
+        if let (Ok(None), Ok(pid)) = (self.child.try_wait(), self.pid()) {
             // Immediate shutdown is fine, because the data is discarded.
             let _ = kill(Pid::from_raw(pid), Signal::SIGQUIT);
         }
         let _ = self.child.wait();
     }
+}
+
+fn spawn_server(programs: &Path, user: Option<&User>, dir: &Path, address: SocketAddr) -> Result<Child> {
+    let log = std::fs::File::options().create(true).append(true).open(dir.join("log"))?;
+    // SIGQUIT is PostgreSQL's immediate shutdown, which is also used on drop.
+    let mut server = crate::command_with_death_signal(programs.join("postgres"), Signal::SIGQUIT);
+    as_user(&mut server, user);
+    server
+        .arg("-D")
+        .arg(dir.join("data"))
+        .args(["-h", &address.ip().to_string(), "-p", &address.port().to_string(), "-k"])
+        .arg(dir)
+        // A test database does not need to survive a power loss.
+        .args(["-c", "fsync=off", "-c", "max_connections=200"])
+        .current_dir(dir)
+        .stdin(Stdio::null())
+        .stdout(log.try_clone()?)
+        .stderr(log);
+    crate::spawn_child(server).context("failed to start postgres")
 }
 
 fn command(programs: &Path, name: &str, user: Option<&User>) -> Command {
