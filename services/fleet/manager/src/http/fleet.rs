@@ -5,6 +5,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use fleet_model::replication::CellState;
 use fleet_model::{CellInfo, Page, Problem};
+use fleet_model::status::FleetStatus;
 use utoipa::OpenApi;
 
 use super::extract::{PageQuery, page};
@@ -42,8 +43,12 @@ pub(super) async fn info(state: &ManagerState, cell: CellRow) -> ApiResult<CellI
         full: state.observed.is_full(cell.id),
         reachable: state.observed.is_reachable(cell.id),
         leaders: state.observed.leaders_on(cell.id),
+        resources: state.observed.resources(cell.id),
         id: cell.id,
         name: cell.name,
+        zone: cell.zone,
+        host: cell.host,
+        capacity: cell.capacity,
         clusters: cell.clusters,
         state: cell.state,
     })
@@ -63,6 +68,13 @@ pub(super) async fn ready(state: AppState) -> ApiResult<&'static str> {
 }
 
 pub(super) async fn metrics(state: AppState) -> Response {
-    let text = base_telemetry::encode(&state.metrics.registry);
-    ([(header::CONTENT_TYPE, base_telemetry::METRICS_CONTENT_TYPE)], text).into_response()
+    let text = crate::metrics::collect(state.0).await.encode();
+    ([(header::CONTENT_TYPE, base_admin::METRICS_CONTENT_TYPE)], text).into_response()
+}
+
+/// Get the health of the fleet
+#[utoipa::path(get, path = "/api/v1/fleet/status", operation_id = "get_fleet_status",
+    responses((status = 200, body = FleetStatus)))]
+pub(super) async fn status(state: AppState) -> ApiResult<Json<FleetStatus>> {
+    Ok(Json(crate::status::with_cell_stats(&state).await?))
 }

@@ -68,7 +68,8 @@ pub(super) fn print_list<T: Serialize>(
     print(output, &serde_json::json!({ "items": items }), items, columns)
 }
 
-fn print<T: Serialize>(
+/// Prints `items` as a table, or else `document`.
+pub(super) fn print<T: Serialize>(
     output: OutputFormat,
     document: &impl Serialize,
     items: &[T],
