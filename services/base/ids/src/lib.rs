@@ -84,6 +84,12 @@ uuid_id!(
     "cell"
 );
 uuid_id!(
+    /// Identifies a member of a fleet: a manager, cell, gateway or cloud provider. A cell's member ID has the
+    /// same UUID as its [`CellId`].
+    FleetMemberId,
+    "fleet member"
+);
+uuid_id!(
     /// Identifies an operation: a long-running change.
     OperationId,
     "operation"
