@@ -299,16 +299,16 @@ impl ManagerDb {
                     begun => begun?,
                 })
             }
-            DbPool::Postgres(pool) => DbTransaction::Postgres(pool.begin().await?),
+            DbPool::Postgres(pool) => begin_on_postgres(pool, "BEGIN").await?,
         })
     }
     /// Begins a read-only transaction whose statements all see the same state. It does not block writers.
     pub(super) async fn snapshot(&self) -> Result<DbTransaction, DbError> {
         Ok(match &self.pool {
             DbPool::Sqlite { readers, .. } => DbTransaction::Sqlite(readers.begin().await?),
-            DbPool::Postgres(pool) => DbTransaction::Postgres(
-                pool.begin_with("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?,
-            ),
+            DbPool::Postgres(pool) => {
+                begin_on_postgres(pool, "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?
+            }
         })
     }
 }
@@ -366,5 +366,44 @@ impl DbTransaction {
             DbTransaction::Postgres(tx) => tx.commit().await?,
         }
         Ok(())
+    }
+}
+
+/// Begins a transaction in a task of its own, so that the caller may be canceled.
+///
+/// If sqlx's future is dropped while it waits for the server, the connection returns to the pool inside the
+/// transaction. Later statements on it would report success and never be committed.
+async fn begin_on_postgres(pool: &PgPool, statement: &'static str) -> Result<DbTransaction, DbError> {
+    let pool = pool.clone();
+    let begun = tokio::spawn(async move { pool.begin_with(statement).await }).await;
+    Ok(DbTransaction::Postgres(begun.unwrap_or(Err(sqlx::Error::PoolClosed))?))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Poll;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn canceled_begin_leaves_no_open_transaction_in_the_pool() {
+        let mut postgres = dev_testkit::TestPostgres::start().unwrap();
+        let options = sqlx::postgres::PgPoolOptions::new().max_connections(1);
+        let db = ManagerDb {
+            pool: DbPool::Postgres(options.connect(&postgres.database().unwrap()).await.unwrap()),
+        };
+        db.run(sql("CREATE TABLE t (n BIGINT)")).await.unwrap();
+        // Cancel at each point where the future waits.
+        for polls in 1..8 {
+            let (mut snapshot, mut remaining) = (Box::pin(db.snapshot()), polls);
+            std::future::poll_fn(|context| {
+                remaining -= 1;
+                let is_done = snapshot.as_mut().poll(context).is_ready();
+                if is_done || remaining == 0 { Poll::Ready(()) } else { Poll::Pending }
+            })
+            .await;
+            drop(snapshot);
+            db.run(sql("INSERT INTO t VALUES (1)")).await.unwrap();
+        }
     }
 }
