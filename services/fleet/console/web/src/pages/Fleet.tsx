@@ -4,15 +4,13 @@ import * as calls from "../api/calls";
 import { asApiError } from "../api/http";
 import { organizationsQuery, queryClient } from "../router";
 import { useIdentity } from "../session";
-import { Age, Badge, Button, Card, Empty, Loading, ProblemNote, Table, TextField } from "../ui/basics";
+import { Age, Button, Card, Empty, Loading, ProblemNote, Table, TextField } from "../ui/basics";
 import { FormDialog, showToast } from "../ui/overlays";
 import { NotAllowed } from "./Failed";
+import { FleetHealth } from "./FleetHealth";
 import { SLUG, SLUG_HINT } from "./NewCluster";
 
-/** Polling interval for the list of cells, which has no event stream. */
-const REFRESH_MS = 5000;
-
-/** Shows cells and organizations to operators. Users without an organization are told how to join one. */
+/** Shows the fleet's health and its organizations to operators. Users without an organization are told how to join one. */
 export function Fleet() {
   const { operator, memberships } = useIdentity();
   if (!operator && memberships.length > 0) return <NotAllowed requiredRole="operator" />;
@@ -28,35 +26,9 @@ export function Fleet() {
   return (
     <main id="content">
       <h1>Fleet</h1>
-      <Cells />
+      <FleetHealth />
       <Organizations />
     </main>
-  );
-}
-
-function Cells() {
-  const cells = useQuery({ queryKey: ["cells"], queryFn: calls.cells, refetchInterval: REFRESH_MS });
-  return (
-    <Card title="Cells">
-      {cells.isPending && <Loading label="cells" />}
-      {cells.error && <ProblemNote error={asApiError(cells.error)} />}
-      {cells.data && (
-        <Table label="Cells" head={["Name", "State", "Clusters", "ID"]}>
-          {cells.data.map((cell) => (
-            <tr key={cell.id}>
-              <th scope="row">{cell.name}</th>
-              <td>
-                <Badge tone={cell.reachable ? "good" : "bad"}>{cell.reachable ? "serving" : "unreachable"}</Badge>
-              </td>
-              <td>{cell.clusters}</td>
-              <td>
-                <code>{cell.id}</code>
-              </td>
-            </tr>
-          ))}
-        </Table>
-      )}
-    </Card>
   );
 }
 

@@ -1,0 +1,258 @@
+//! The cell's measurements, for the admin port and for `roadstead fleet status`.
+//!
+//! The number of series does not grow with the number of clusters: only the busiest and the largest ones appear
+//! by ID.
+//!
+//! Not here: a cluster's own metrics, which its API server serves to its tenant.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use base_admin::{AdminServer, Histogram, MetricSet};
+use base_ids::{CellId, ClusterId};
+use fleet_model::status::CellStats;
+use parking_lot::Mutex;
+use store_raft::{PeerStatus, PeerTransport};
+
+use crate::replicas::ReplicaState;
+use crate::{Cell, CellState};
+
+/// Interval over which rates and averages are computed. It is Prometheus's usual scrape interval.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Number of clusters that get a series of their own in each ranking.
+const TOP_CLUSTERS: usize = 10;
+
+const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
+
+/// Counters for all clusters of a cell.
+pub(crate) struct CellMetrics {
+    /// Indexed like [`STATUS_CLASSES`].
+    responses: [AtomicU64; STATUS_CLASSES.len()],
+    latency: Histogram,
+    latency_micros: AtomicU64,
+    pub(crate) leader_changes: AtomicU64,
+    last_sample: Mutex<RateSample>,
+}
+
+/// The values of the counters at one time.
+#[derive(Debug, Clone, Copy, Default)]
+struct CounterValues {
+    requests: u64,
+    errors: u64,
+    latency: Duration,
+    fsyncs: u64,
+    fsync_time: Duration,
+}
+
+/// The counters at the start and at the end of the last sampling interval.
+#[derive(Debug, Clone, Default)]
+struct RateSample {
+    start: CounterValues,
+    end: CounterValues,
+    /// The clusters with the most requests in the interval.
+    busiest: Vec<(ClusterId, u64)>,
+}
+
+impl CellMetrics {
+    pub(crate) fn new() -> CellMetrics {
+        CellMetrics {
+            responses: Default::default(),
+            latency: base_admin::latency_histogram(),
+            latency_micros: AtomicU64::new(0),
+            leader_changes: AtomicU64::new(0),
+            last_sample: Mutex::default(),
+        }
+    }
+
+    /// Records a client's request. `latency` is the time until the response's headers.
+    pub(crate) fn record_request(&self, status: u16, latency: Duration) {
+        self.responses[usize::from(status / 100).clamp(1, STATUS_CLASSES.len()) - 1].fetch_add(1, Relaxed);
+        self.latency.observe(latency.as_secs_f64());
+        self.latency_micros.fetch_add(u64::try_from(latency.as_micros()).unwrap_or(0), Relaxed);
+    }
+
+    fn response_counts(&self) -> [u64; STATUS_CLASSES.len()] {
+        self.responses.each_ref().map(|count| count.load(Relaxed))
+    }
+}
+
+/// Samples the counters at a fixed interval. Never returns.
+pub(crate) async fn sample(cell: Arc<CellState>) {
+    loop {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        let (responses @ [.., errors], log) = (cell.metrics.response_counts(), cell.host.log_stats());
+        let end = CounterValues {
+            requests: responses.iter().sum(),
+            errors,
+            latency: Duration::from_micros(cell.metrics.latency_micros.load(Relaxed)),
+            fsyncs: log.syncs,
+            fsync_time: log.sync_time,
+        };
+        let clusters = cell.replicas.open_clusters().into_iter();
+        let busiest = top(clusters.map(|hosted| (hosted.id(), hosted.recent_requests.swap(0, Relaxed))));
+        let mut sample = cell.metrics.last_sample.lock();
+        *sample = RateSample { start: sample.end, end, busiest };
+    }
+}
+
+/// Returns the clusters with the highest values above zero, in descending order.
+fn top(values: impl Iterator<Item = (ClusterId, u64)>) -> Vec<(ClusterId, u64)> {
+    let mut values: Vec<_> = values.filter(|(_, value)| *value > 0).collect();
+    values.sort_unstable_by_key(|(_, value)| std::cmp::Reverse(*value));
+    values.into_iter().take(TOP_CLUSTERS).collect()
+}
+
+fn per_second(count: u64) -> f64 {
+    count as f64 / SAMPLE_INTERVAL.as_secs_f64()
+}
+
+fn average_seconds(total: Duration, count: u64) -> f64 {
+    total.as_secs_f64() / count.max(1) as f64
+}
+
+fn state_label(state: &ReplicaState) -> &'static str {
+    match state {
+        ReplicaState::Closed => "closed",
+        ReplicaState::Open(_) => "open",
+        ReplicaState::Hibernated(_) => "hibernated",
+        ReplicaState::AwaitingKey { .. } => "awaiting_key",
+        ReplicaState::Damaged { .. } => "damaged",
+    }
+}
+
+/// Returns true if this cell reaches a majority of `voters`. A replica that is still joining knows none.
+fn reaches_quorum(cell: &CellState, voters: &[CellId]) -> bool {
+    let is_up = |voter: &&CellId| {
+        **voter == cell.id || matches!(cell.peers.peer_status(**voter), PeerStatus::Up { .. })
+    };
+    voters.is_empty() || voters.iter().filter(is_up).count() * 2 > voters.len()
+}
+
+/// Returns the cell's current measurements.
+pub(crate) fn stats(cell: &CellState) -> CellStats {
+    // Report empty states too, so that their series do not come and go.
+    let states = ["closed", "open", "hibernated", "awaiting_key", "damaged"];
+    let mut replicas: BTreeMap<String, u64> = states.map(|state| (state.to_owned(), 0)).into();
+    for state in cell.replicas.select(|_, replica| Some(state_label(&replica.state))) {
+        replicas.get_mut(state).into_iter().for_each(|count| *count += 1);
+    }
+    let open = cell.replicas.open_clusters();
+    let leaders = open.iter().filter(|hosted| hosted.group().leader_term().is_some());
+    let without_quorum =
+        open.iter().filter(|hosted| !reaches_quorum(cell, &hosted.group().membership().voters));
+    let RateSample { start, end, .. } = *cell.metrics.last_sample.lock();
+    let backups = cell.backups.status(cell);
+    CellStats {
+        replicas,
+        leaders: leaders.count() as u64,
+        replicas_without_quorum: without_quorum.count() as u64,
+        leader_changes: cell.metrics.leader_changes.load(Relaxed),
+        resources: crate::resources::measure(&cell.store, cell.memory_limit_bytes)
+            .map(|report| fleet_model::fleet::CellResources {
+                memory_total_bytes: report.memory_total_bytes,
+                memory_free_bytes: report.memory_free_bytes,
+                disk_total_bytes: report.disk_total_bytes,
+                disk_free_bytes: report.disk_free_bytes,
+            })
+            .unwrap_or_default(),
+        connections: cell.clients.open_count() as u64,
+        connection_limit: cell.clients.max_connections as u64,
+        backup_lag_seconds: backups.max_lag_seconds,
+        backup_failing_clusters: backups.failing_clusters,
+        requests_per_second: per_second(end.requests - start.requests),
+        errors_per_second: per_second(end.errors - start.errors),
+        average_latency_seconds: average_seconds(end.latency - start.latency, end.requests - start.requests),
+        average_fsync_seconds: average_seconds(end.fsync_time - start.fsync_time, end.fsyncs - start.fsyncs),
+    }
+}
+
+fn collect(cell: &CellState) -> MetricSet {
+    let (stats, log, mut metrics) = (stats(cell), cell.host.log_stats(), MetricSet::default());
+    let name = |suffix: &str| format!("roadstead_cell_{suffix}");
+    metrics.connections(stats.connections, stats.connection_limit);
+    metrics.labeled_gauge(&name("replicas"), "Replicas on this cell", "state", stats.replicas);
+    for (suffix, help, value) in [
+        ("leaders", "Open replicas that lead their cluster", stats.leaders),
+        (
+            "replicas_without_quorum",
+            "Open replicas that cannot reach a quorum",
+            stats.replicas_without_quorum,
+        ),
+        ("disk_size_bytes", "Size of the data disk", stats.resources.disk_total_bytes),
+        ("disk_free_bytes", "Free space on the data disk", stats.resources.disk_free_bytes),
+        ("memory_limit_bytes", "Memory that the cell may use", stats.resources.memory_total_bytes),
+        ("memory_free_bytes", "Memory that the cell can still allocate", stats.resources.memory_free_bytes),
+        ("backup_lag_seconds", "Age of the oldest change that is not backed up", stats.backup_lag_seconds),
+        (
+            "backup_failing_clusters",
+            "Clusters whose last backup attempt failed",
+            stats.backup_failing_clusters,
+        ),
+    ] {
+        metrics.gauge(&name(suffix), help, value);
+    }
+    for (suffix, help, value) in [
+        (
+            "leader_changes",
+            "Times that a replica of a multi-replica cluster became its leader",
+            stats.leader_changes,
+        ),
+        ("fsyncs", "Syncs of the write-ahead log", log.syncs),
+        ("slow_fsyncs", "Syncs of the write-ahead log that took longer than 100 ms", log.slow_syncs),
+        ("log_written_bytes", "Bytes written to the write-ahead log", log.bytes),
+    ] {
+        metrics.counter(&name(suffix), help, value);
+    }
+    metrics.counter(&name("fsync_seconds"), "Time spent in syncs of the write-ahead log", log.sync_time);
+    let responses = STATUS_CLASSES.into_iter().zip(cell.metrics.response_counts());
+    metrics.labeled_counter(&name("requests"), "Kubernetes API requests by status", "class", responses);
+    let help = "Time until the headers of a Kubernetes API response";
+    metrics.register(&name("request_duration_seconds"), help, cell.metrics.latency.clone());
+
+    let busiest = cell.metrics.last_sample.lock().busiest.clone();
+    let busiest = busiest.into_iter().map(|(id, requests)| (id, per_second(requests)));
+    let help = "Request rate of the ten busiest clusters";
+    metrics.labeled_gauge(&name("top_cluster_requests_per_second"), help, "cluster", busiest);
+    let open = cell.replicas.open_clusters().into_iter();
+    let largest = top(open.map(|hosted| (hosted.id(), hosted.group().space().usage().bytes)));
+    metrics.labeled_gauge(
+        &name("top_cluster_store_bytes"),
+        "Size of the ten largest open clusters",
+        "cluster",
+        largest,
+    );
+    metrics
+}
+
+impl Cell {
+    /// Adds the cell's metrics to `admin`.
+    pub fn register_metrics(&self, admin: &AdminServer) {
+        let cell = self.shared.clone();
+        admin.add_collector(move || std::future::ready(collect(&cell)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranking_is_bounded_and_omits_unused_clusters() {
+        let values = |count: u64| top((0..count).map(|value| (ClusterId::generate(), value)));
+        let ranked: Vec<u64> = values(1000).into_iter().map(|(_, value)| value).collect();
+        assert_eq!(ranked, (990..1000).rev().collect::<Vec<_>>());
+        assert_eq!(values(3).len(), 2);
+    }
+
+    #[test]
+    fn any_status_code_has_a_class() {
+        let metrics = CellMetrics::new();
+        for status in [101, 200, 201, 404, 503, 999] {
+            metrics.record_request(status, Duration::ZERO);
+        }
+        assert_eq!(metrics.response_counts(), [1, 2, 0, 1, 2]);
+    }
+}

@@ -1,0 +1,107 @@
+import { useQuery } from "@tanstack/react-query";
+import * as calls from "../api/calls";
+import { asApiError } from "../api/http";
+import type { CellStats, FleetStatus } from "../api/types";
+import { Badge, Card, Definitions, Loading, Note, ProblemNote, Table } from "../ui/basics";
+
+/** Polling interval for the fleet's status, which has no event stream. */
+const REFRESH_MS = 5000;
+
+const usedPercent = (free: number, total: number) => `${Math.round(100 - (100 * free) / Math.max(total, 1))} %`;
+const milliseconds = (seconds: number) => `${(seconds * 1000).toFixed(1)} ms`;
+
+/** The columns of a cell's measurements. */
+const MEASUREMENTS: readonly (readonly [string, (stats: CellStats) => string | number])[] = [
+  ["Replicas", (stats) => Object.values(stats.replicas).reduce((sum, count) => sum + count, 0)],
+  ["Leaders", (stats) => stats.leaders],
+  ["Elected", (stats) => stats.leader_changes],
+  ["Memory", ({ resources }) => usedPercent(resources.memory_free_bytes, resources.memory_total_bytes)],
+  ["Disk", ({ resources }) => usedPercent(resources.disk_free_bytes, resources.disk_total_bytes)],
+  ["fsync", (stats) => milliseconds(stats.average_fsync_seconds)],
+  ["Backup lag", (stats) => `${stats.backup_lag_seconds} s`],
+  ["Connections", (stats) => stats.connections],
+  ["Requests/s", (stats) => stats.requests_per_second.toFixed(1)],
+  ["Errors/s", (stats) => stats.errors_per_second.toFixed(1)],
+  ["Latency", (stats) => milliseconds(stats.average_latency_seconds)],
+];
+
+/** Shows the same information as `roadstead fleet status`, and the fleet's members. */
+export function FleetHealth() {
+  const status = useQuery({ queryKey: ["fleet-status"], queryFn: calls.fleetStatus, refetchInterval: REFRESH_MS });
+  if (status.error) return <ProblemNote error={asApiError(status.error)} />;
+  if (!status.data) return <Loading label="the fleet's status" />;
+  return (
+    <>
+      <Summary status={status.data} />
+      <Cells status={status.data} />
+      <Members status={status.data} />
+    </>
+  );
+}
+
+function Summary({ status }: { status: FleetStatus }) {
+  const { by_state, degraded, unavailable } = status.clusters;
+  const byState = Object.entries(by_state).map(([state, count]) => `${count} ${state}`);
+  const backupAge = status.manager_backup_age_seconds;
+  return (
+    <Card title="Health">
+      {status.problems.length === 0 && <Note tone="good">The fleet is healthy.</Note>}
+      {status.problems.map(({ alert, message }) => (
+        <Note key={message} tone="bad">
+          {message} (<code>{alert}</code>)
+        </Note>
+      ))}
+      <Definitions
+        inline
+        rows={[
+          ["Clusters", byState.join(", ")],
+          ["Quorum", `${degraded} degraded, ${unavailable} unavailable`],
+          ["Data format", status.format],
+          ["Database backup", backupAge == null ? "not configured" : `${Math.floor(backupAge / 60)} minutes old`],
+        ]}
+      />
+    </Card>
+  );
+}
+
+function Cells({ status }: { status: FleetStatus }) {
+  return (
+    <Card title="Cells">
+      <Table label="Cells" head={["Name", "Zone", "State", ...MEASUREMENTS.map(([title]) => title)]}>
+        {status.cells.map(({ name, zone, reachable, stats }) => (
+          <tr key={name}>
+            <th scope="row">{name}</th>
+            <td>{zone}</td>
+            <td>
+              <Badge tone={reachable ? "good" : "bad"}>{reachable ? "serving" : "unreachable"}</Badge>
+            </td>
+            {MEASUREMENTS.map(([title, format]) => (
+              <td key={title}>{stats ? format(stats) : "–"}</td>
+            ))}
+          </tr>
+        ))}
+      </Table>
+    </Card>
+  );
+}
+
+function Members({ status }: { status: FleetStatus }) {
+  return (
+    <Card title="Fleet members">
+      <Table label="Fleet members" head={["Name", "Role", "Zone", "State", "Version", "Certificate expires"]}>
+        {status.members.map((member) => (
+          <tr key={member.id}>
+            <th scope="row">{member.name}</th>
+            <td>{member.role}</td>
+            <td>{member.zone}</td>
+            <td>
+              <Badge tone={member.online ? "good" : "bad"}>{member.online ? "online" : "offline"}</Badge>
+            </td>
+            <td>{member.build.version}</td>
+            <td>{member.certificate_expires_at.slice(0, 10)}</td>
+          </tr>
+        ))}
+      </Table>
+    </Card>
+  );
+}

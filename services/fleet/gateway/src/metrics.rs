@@ -1,0 +1,30 @@
+//! The gateway's metrics on the admin port.
+
+use base_admin::{AdminServer, MetricSet};
+
+use crate::Gateway;
+
+impl Gateway {
+    /// Adds the gateway's metrics to `admin`.
+    pub fn register_metrics(&self, admin: &AdminServer) {
+        let gateway = self.clone();
+        admin.add_collector(move || {
+            let (stats, mut metrics) = (gateway.stats(), MetricSet::default());
+            metrics.connections(stats.open_connections, stats.max_connections);
+            metrics.gauge("roadstead_gateway_routes", "Clusters in the routing table", stats.routes);
+            metrics.gauge("roadstead_gateway_cells", "Cells that the routes name", stats.backends);
+            metrics.gauge(
+                "roadstead_gateway_cells_down",
+                "Cells that fail their health check",
+                stats.backends_down,
+            );
+            metrics.labeled_counter(
+                "roadstead_gateway_refused_connections",
+                "Connections that were not routed",
+                "reason",
+                stats.refused.into_iter().map(|(reason, count)| (reason.as_str(), count)),
+            );
+            std::future::ready(metrics)
+        });
+    }
+}

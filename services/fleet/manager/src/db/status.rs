@@ -1,0 +1,51 @@
+//! Queries for the fleet's status.
+
+use std::collections::BTreeMap;
+
+use base_ids::{CellId, ClusterId};
+
+use super::{DbError, DbRow, FromDbRow, ManagerDb, sql};
+
+struct StateCountRow(String, u32);
+
+impl FromDbRow for StateCountRow {
+    fn read(row: &DbRow) -> Result<StateCountRow, sqlx::Error> {
+        Ok(StateCountRow(row.text("state")?, row.count("clusters")?))
+    }
+}
+
+struct ReplicaRow(ClusterId, CellId);
+
+impl FromDbRow for ReplicaRow {
+    fn read(row: &DbRow) -> Result<ReplicaRow, sqlx::Error> {
+        Ok(ReplicaRow(row.parsed("cluster_id")?, row.parsed("cell_id")?))
+    }
+}
+
+impl ManagerDb {
+    /// Returns the number of clusters in each state. The state `ready` is always present.
+    pub(crate) async fn cluster_counts(&self) -> Result<BTreeMap<String, u64>, DbError> {
+        let rows: Vec<StateCountRow> =
+            self.all(sql("SELECT CASE WHEN state = 'ready' AND deleted_ms IS NOT NULL THEN 'deleted' ELSE state END AS state,
+                 COUNT(*) AS clusters FROM clusters GROUP BY 1")).await?;
+        let counts = rows.into_iter().map(|StateCountRow(state, count)| (state, count.into()));
+        Ok([("ready".to_owned(), 0)].into_iter().chain(counts).collect())
+    }
+
+    /// Returns the voting replicas of each ready cluster that has a replica on `cell`.
+    pub(crate) async fn replica_sets_with(
+        &self,
+        cell: CellId,
+    ) -> Result<BTreeMap<ClusterId, Vec<CellId>>, DbError> {
+        let statement = sql("SELECT peer.cluster_id, peer.cell_id
+             FROM cluster_replicas r
+                 JOIN clusters c ON c.id = r.cluster_id
+                 JOIN cluster_replicas peer ON peer.cluster_id = r.cluster_id
+             WHERE r.cell_id = $1 AND c.state = 'ready' AND c.deleted_ms IS NULL AND peer.role <> 'joining'");
+        let mut sets: BTreeMap<ClusterId, Vec<CellId>> = BTreeMap::new();
+        for ReplicaRow(cluster, cell) in self.all(statement.bind(cell)).await? {
+            sets.entry(cluster).or_default().push(cell);
+        }
+        Ok(sets)
+    }
+}

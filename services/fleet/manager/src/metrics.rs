@@ -1,0 +1,125 @@
+//! The manager's metrics and readiness on the admin port.
+//!
+//! Metrics named `roadstead_fleet_*` describe the whole fleet, so every manager reports them. They are absent
+//! while the database is unavailable.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base_admin::{AdminServer, Histogram, MetricSet};
+use fleet_model::status::{CellStatus, FleetStatus};
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+
+use crate::{Manager, ManagerState, status};
+
+/// A database that responds more slowly counts as unavailable. The admin port waits a second longer.
+const DATABASE_TIMEOUT: Duration = Duration::from_secs(4);
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct RequestLabels {
+    pub(crate) method: String,
+    pub(crate) route: String,
+    pub(crate) code: u16,
+}
+
+/// Counters of the REST API.
+#[derive(Debug)]
+pub(crate) struct RequestMetrics {
+    requests: Family<RequestLabels, Counter>,
+    latency: Histogram,
+}
+
+impl Default for RequestMetrics {
+    fn default() -> RequestMetrics {
+        RequestMetrics { requests: Family::default(), latency: base_admin::latency_histogram() }
+    }
+}
+
+impl RequestMetrics {
+    /// Records a request. `latency` is the time until the response's headers.
+    pub(crate) fn record(&self, labels: &RequestLabels, latency: Duration) {
+        self.requests.get_or_create(labels).inc();
+        self.latency.observe(latency.as_secs_f64());
+    }
+}
+
+impl Manager {
+    /// Adds the metrics of this manager and of the fleet to `admin`. The manager is ready only while its
+    /// database responds.
+    pub fn register_metrics(&self, admin: &AdminServer) {
+        let state = self.state.clone();
+        admin.add_collector(move || collect(state.clone()));
+        let state = self.state.clone();
+        admin.add_readiness_check(move || {
+            let state = state.clone();
+            async move { state.db.fleet_id().await.map(drop).map_err(|error| error.to_string()) }
+        });
+    }
+}
+
+pub(crate) async fn collect(state: Arc<ManagerState>) -> MetricSet {
+    let mut metrics = MetricSet::default();
+    metrics.register(
+        "roadstead_manager_requests",
+        "Requests to the REST API",
+        state.metrics.requests.clone(),
+    );
+    let help = "Time until the headers of a REST response";
+    metrics.register("roadstead_manager_request_duration_seconds", help, state.metrics.latency.clone());
+    metrics.certificate_expiry([("fleet", state.identity.expires_at()), ("https", state.https.expires_at())]);
+    metrics.gauge(
+        "roadstead_manager_lease_held",
+        "1 if this manager runs the background work",
+        state.lease.is_held(),
+    );
+    let help = "Clusters with a change that has not reached all of their replicas";
+    metrics.gauge("roadstead_manager_unfinished_clusters", help, state.queue.unfinished_count());
+    let status = async { status::without_cell_stats(&state, &state.db.cells().await?).await };
+    let status = tokio::time::timeout(DATABASE_TIMEOUT, status).await.ok().and_then(Result::ok);
+    metrics.gauge("roadstead_manager_database_up", "1 if the database responds", status.is_some());
+    if let Some(status) = status {
+        add_fleet_metrics(&mut metrics, &status);
+    }
+    metrics
+}
+
+fn add_fleet_metrics(metrics: &mut MetricSet, status: &FleetStatus) {
+    let name = |suffix: &str| format!("roadstead_fleet_{suffix}");
+    let members = status.members.iter().map(|member| {
+        let (role, name, zone) = (member.role.to_string(), member.name.to_string(), member.zone.clone());
+        (vec![("role", role), ("name", name), ("zone", zone)], member.online)
+    });
+    metrics.gauge_family(&name("member_online"), "1 if the member sends heartbeats", members);
+    let cells = status.cells.iter().map(|CellStatus { name, zone, reachable, .. }| {
+        (vec![("name", name.to_string()), ("zone", zone.clone())], *reachable)
+    });
+    metrics.gauge_family(&name("cell_reachable"), "1 if this manager reaches the cell", cells);
+    let by_state = status.clusters.by_state.iter().map(|(state, count)| (state, *count));
+    metrics.labeled_gauge(&name("clusters"), "Clusters by state", "state", by_state);
+    for (suffix, help, value) in [
+        ("clusters_unavailable", "Clusters without a quorum", status.clusters.unavailable),
+        (
+            "clusters_degraded",
+            "Clusters that have a quorum, but a replica that is down",
+            status.clusters.degraded,
+        ),
+        (
+            "backup_verification_failures",
+            "Backups that failed their last test restore",
+            status.backup_verification_failures,
+        ),
+        ("format", "The data format that the fleet writes", status.format.into()),
+        ("versions", "Different versions among the members", status.versions().len() as u64),
+    ] {
+        metrics.gauge(&name(suffix), help, value);
+    }
+    if let Some(age) = status.manager_backup_age_seconds {
+        metrics.gauge(
+            &name("manager_backup_age_seconds"),
+            "Time since the managers' database was backed up",
+            age,
+        );
+    }
+}

@@ -1,0 +1,262 @@
+//! The health of a whole fleet, as `roadstead fleet status` and the console show it.
+//!
+//! [`FleetStatus::find_problems`] applies the thresholds of the shipped alert rules to one snapshot.
+//!
+//! Not here: history and trends, which are Prometheus's job.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base_ids::{ClusterId, Slug};
+use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::fleet::{CellResources, FleetMember};
+
+// These thresholds match `services/run/packaging/monitoring/alerts.yaml`.
+const MIN_CERTIFICATE_VALIDITY: SignedDuration = SignedDuration::from_hours(14 * 24);
+const MAX_MANAGER_BACKUP_AGE_SECONDS: u64 = 3 * 3600;
+const MAX_BACKUP_LAG_SECONDS: u64 = 300;
+const MAX_FSYNC_SECONDS: f64 = 0.025;
+const MIN_FREE_PERCENT: u64 = 10;
+
+/// A snapshot of a fleet's health.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct FleetStatus {
+    /// Conditions that need the operator's attention. Empty if the fleet is healthy.
+    pub problems: Vec<FleetProblem>,
+    /// The data format that the fleet writes.
+    pub format: u32,
+    pub members: Vec<FleetMember>,
+    pub cells: Vec<CellStatus>,
+    pub clusters: ClusterCounts,
+    /// Time since the managers' database was last backed up. Absent if the fleet has no backup store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub manager_backup_age_seconds: Option<u64>,
+    /// Clusters whose backup failed its last test restore.
+    pub backup_verification_failures: u64,
+}
+
+/// A condition that needs the operator's attention.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct FleetProblem {
+    /// The name of the corresponding alert, which is also the title of its entry in the runbook.
+    pub alert: String,
+    pub message: String,
+}
+
+/// The number of clusters in each condition.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterCounts {
+    pub by_state: BTreeMap<String, u64>,
+    /// Clusters that have a quorum, although a replica is unreachable or damaged.
+    pub degraded: u64,
+    /// Clusters without a quorum.
+    pub unavailable: u64,
+    /// The IDs of at most 20 of the clusters without a quorum.
+    #[schema(value_type = Vec<String>)]
+    pub unavailable_examples: Vec<ClusterId>,
+}
+
+/// The health of one cell.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct CellStatus {
+    #[schema(value_type = String)]
+    pub name: Slug,
+    pub zone: String,
+    pub reachable: bool,
+    /// Absent if the cell did not respond.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stats: Option<CellStats>,
+}
+
+/// Measurements of a cell. Rates and averages cover its last sampling interval of 15 seconds.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct CellStats {
+    /// Replicas by state: `open`, `hibernated`, `closed`, `awaiting_key` or `damaged`.
+    pub replicas: BTreeMap<String, u64>,
+    /// Open replicas that lead their cluster.
+    pub leaders: u64,
+    /// Open replicas that cannot reach a quorum.
+    pub replicas_without_quorum: u64,
+    /// How often a replica of a multi-replica cluster became its leader since the cell started.
+    pub leader_changes: u64,
+    pub resources: CellResources,
+    pub connections: u64,
+    pub connection_limit: u64,
+    /// Age of the oldest change that is not backed up.
+    pub backup_lag_seconds: u64,
+    pub backup_failing_clusters: u64,
+    pub requests_per_second: f64,
+    /// Responses with a 5xx status.
+    pub errors_per_second: f64,
+    /// Average time until a response's headers.
+    pub average_latency_seconds: f64,
+    pub average_fsync_seconds: f64,
+}
+
+impl FleetStatus {
+    /// Returns the conditions in this snapshot that need attention at the time `now`.
+    pub fn find_problems(&self, now: Timestamp) -> Vec<FleetProblem> {
+        let mut problems = Vec::new();
+        let mut check = |is_problem: bool, alert: &str, message: String| {
+            problems.extend(is_problem.then(|| FleetProblem { alert: format!("Roadstead{alert}"), message }));
+        };
+        let ClusterCounts { unavailable, unavailable_examples, .. } = &self.clusters;
+        let examples: Vec<String> = unavailable_examples.iter().map(ToString::to_string).collect();
+        let message = format!("clusters without a quorum: {unavailable} ({})", examples.join(", "));
+        check(*unavailable > 0, "ClustersUnavailable", message);
+        for FleetMember { role, name, online, certificate_expires_at: expiry, .. } in &self.members {
+            check(!online, "MemberOffline", format!("{role} {name} sends no heartbeats"));
+            let message = format!("the certificate of {role} {name} expires at {expiry:.0}");
+            check(expiry.duration_since(now) < MIN_CERTIFICATE_VALIDITY, "CertificateExpiring", message);
+        }
+        for CellStatus { name, reachable, stats, .. } in &self.cells {
+            check(!reachable, "CellUnreachable", format!("cell {name} is unreachable"));
+            for (alert, condition) in stats.iter().flat_map(CellStats::problems) {
+                check(true, alert, format!("cell {name} {condition}"));
+            }
+        }
+        let age = self.manager_backup_age_seconds.unwrap_or(0);
+        let message = format!("the managers' database has not been backed up for {} hours", age / 3600);
+        check(age > MAX_MANAGER_BACKUP_AGE_SECONDS, "ManagerBackupOld", message);
+        let failures = self.backup_verification_failures;
+        check(
+            failures > 0,
+            "BackupVerificationFailed",
+            format!("backups that failed a test restore: {failures}"),
+        );
+        let versions: Vec<&str> = self.versions().into_iter().collect();
+        check(
+            versions.len() > 1,
+            "UpgradeUnfinished",
+            format!("members run versions {}", versions.join(" and ")),
+        );
+        problems
+    }
+
+    /// Returns the different versions that the members run.
+    pub fn versions(&self) -> BTreeSet<&str> {
+        self.members.iter().map(|member| member.build.version.as_str()).collect()
+    }
+}
+
+impl CellStats {
+    /// Returns the alert and a description for each threshold that is exceeded.
+    fn problems(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        let has_replicas = |state: &str| self.replicas.get(state).is_some_and(|count| *count > 0);
+        let is_low = |free: u64, total: u64| free < total / 100 * MIN_FREE_PERCENT;
+        let CellResources { memory_total_bytes, memory_free_bytes, disk_total_bytes, disk_free_bytes } =
+            self.resources;
+        let is_backup_late =
+            self.backup_lag_seconds > MAX_BACKUP_LAG_SECONDS || self.backup_failing_clusters > 0;
+        [
+            (
+                self.replicas_without_quorum > 0,
+                "ReplicasWithoutQuorum",
+                "has replicas that cannot reach a quorum",
+            ),
+            (has_replicas("damaged"), "ReplicasUnreadable", "has damaged replicas"),
+            (has_replicas("awaiting_key"), "ReplicasUnreadable", "has replicas whose key is unavailable"),
+            (
+                is_low(disk_free_bytes, disk_total_bytes),
+                "DiskAlmostFull",
+                "has less than 10 % of its disk free",
+            ),
+            (
+                is_low(memory_free_bytes, memory_total_bytes),
+                "MemoryAlmostFull",
+                "has less than 10 % of its memory free",
+            ),
+            (
+                self.average_fsync_seconds > MAX_FSYNC_SECONDS,
+                "SlowDisk",
+                "needs more than 25 ms for an fsync",
+            ),
+            (is_backup_late, "BackupLagging", "cannot back up its clusters"),
+            (
+                self.connections * 5 > self.connection_limit * 4,
+                "ConnectionsNearLimit",
+                "is near its connection limit",
+            ),
+        ]
+        .into_iter()
+        .filter_map(|(is_problem, alert, condition)| is_problem.then_some((alert, condition)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base_ids::FleetMemberId;
+
+    use super::*;
+    use crate::fleet::FleetRole;
+    use crate::version::BuildVersion;
+
+    const NOW: Timestamp = Timestamp::UNIX_EPOCH;
+
+    fn healthy() -> FleetStatus {
+        let member = FleetMember {
+            id: FleetMemberId::generate(),
+            role: FleetRole::Cell,
+            name: "a".parse().unwrap(),
+            zone: "a".to_owned(),
+            host: "a".to_owned(),
+            address: String::new(),
+            admin_address: String::new(),
+            build: BuildVersion::current().clone(),
+            certificate_expires_at: NOW + SignedDuration::from_hours(45 * 24),
+            started_at: NOW,
+            last_seen_at: NOW,
+            online: true,
+        };
+        let resources = CellResources {
+            memory_total_bytes: 1000,
+            memory_free_bytes: 100,
+            disk_total_bytes: 1000,
+            disk_free_bytes: 100,
+        };
+        let stats = CellStats { resources, connections: 80, connection_limit: 100, ..CellStats::default() };
+        let cell = CellStatus {
+            name: member.name.clone(),
+            zone: "a".to_owned(),
+            reachable: true,
+            stats: Some(stats),
+        };
+        FleetStatus { members: vec![member; 2], cells: vec![cell], ..FleetStatus::default() }
+    }
+
+    #[test]
+    fn each_problem_names_a_shipped_alert() {
+        fn stats(status: &mut FleetStatus) -> &mut CellStats {
+            status.cells[0].stats.as_mut().unwrap()
+        }
+        type Change = fn(&mut FleetStatus);
+        let cases: [(&str, Change); 14] = [
+            ("ClustersUnavailable", |status| status.clusters.unavailable = 1),
+            ("MemberOffline", |status| status.members[0].online = false),
+            ("CertificateExpiring", |status| status.members[0].certificate_expires_at = NOW),
+            ("CellUnreachable", |status| status.cells[0].reachable = false),
+            ("ManagerBackupOld", |status| status.manager_backup_age_seconds = Some(4 * 3600)),
+            ("BackupVerificationFailed", |status| status.backup_verification_failures = 1),
+            ("UpgradeUnfinished", |status| status.members[0].build.version = "9.0.0".to_owned()),
+            ("ReplicasWithoutQuorum", |status| stats(status).replicas_without_quorum = 1),
+            ("ReplicasUnreadable", |status| stats(status).replicas.extend([("damaged".to_owned(), 1)])),
+            ("DiskAlmostFull", |status| stats(status).resources.disk_free_bytes = 99),
+            ("MemoryAlmostFull", |status| stats(status).resources.memory_free_bytes = 99),
+            ("SlowDisk", |status| stats(status).average_fsync_seconds = 0.03),
+            ("BackupLagging", |status| stats(status).backup_lag_seconds = 301),
+            ("ConnectionsNearLimit", |status| stats(status).connections = 81),
+        ];
+        assert_eq!(healthy().find_problems(NOW), []);
+        let rules = include_str!("../../../run/packaging/monitoring/alerts.yaml");
+        for (alert, change) in cases {
+            let mut status = healthy();
+            change(&mut status);
+            let actual: Vec<String> =
+                status.find_problems(NOW).into_iter().map(|found| found.alert).collect();
+            assert_eq!(actual, [format!("Roadstead{alert}")]);
+            assert!(rules.contains(&format!("alert: Roadstead{alert}\n")), "{alert}");
+        }
+    }
+}

@@ -1,0 +1,137 @@
+# Prometheus alert rules for a Roadstead fleet. Each alert has an entry in docs/operations/runbook.md.
+groups:
+  - name: roadstead
+    rules:
+      - alert: RoadsteadProcessDown
+        expr: 'up{job=~"roadstead.*"} == 0'
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Prometheus cannot reach the admin port of a Roadstead process.
+          runbook: docs/operations/runbook.md#roadsteadprocessdown
+      - alert: RoadsteadDatabaseUnavailable
+        expr: 'roadstead_manager_database_up == 0'
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: A manager cannot query its database.
+          runbook: docs/operations/runbook.md#roadsteaddatabaseunavailable
+      - alert: RoadsteadMemberOffline
+        expr: 'max by (role, name, zone) (roadstead_fleet_member_online) == 0'
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A member of the fleet sends no heartbeats.
+          runbook: docs/operations/runbook.md#roadsteadmemberoffline
+      - alert: RoadsteadCellUnreachable
+        expr: 'min by (name, zone) (roadstead_fleet_cell_reachable) == 0'
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: A manager cannot reach a cell.
+          runbook: docs/operations/runbook.md#roadsteadcellunreachable
+      - alert: RoadsteadClustersUnavailable
+        expr: 'min(roadstead_fleet_clusters_unavailable) > 0'
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Some clusters have no quorum.
+          runbook: docs/operations/runbook.md#roadsteadclustersunavailable
+      - alert: RoadsteadReplicasWithoutQuorum
+        expr: 'roadstead_cell_replicas_without_quorum > 0'
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: A cell has replicas that cannot reach a quorum.
+          runbook: docs/operations/runbook.md#roadsteadreplicaswithoutquorum
+      - alert: RoadsteadFrequentLeaderChanges
+        expr: 'increase(roadstead_cell_leader_changes_total[15m]) > 3 * clamp_min(sum without (state) (roadstead_cell_replicas), 1)'
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Leaders move to a cell again and again.
+          runbook: docs/operations/runbook.md#roadsteadfrequentleaderchanges
+      - alert: RoadsteadReplicasUnreadable
+        expr: 'roadstead_cell_replicas{state=~"damaged|awaiting_key"} > 0'
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: A cell cannot open some of its replicas.
+          runbook: docs/operations/runbook.md#roadsteadreplicasunreadable
+      - alert: RoadsteadSlowDisk
+        expr: 'rate(roadstead_cell_fsync_seconds_total[5m]) / rate(roadstead_cell_fsyncs_total[5m]) > 0.025'
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: A cell's fsync takes more than 25 ms on average.
+          runbook: docs/operations/runbook.md#roadsteadslowdisk
+      - alert: RoadsteadDiskAlmostFull
+        expr: 'roadstead_cell_disk_free_bytes / roadstead_cell_disk_size_bytes < 0.1'
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: A cell has less than 10 % of its disk free.
+          runbook: docs/operations/runbook.md#roadsteaddiskalmostfull
+      - alert: RoadsteadMemoryAlmostFull
+        expr: 'roadstead_cell_memory_free_bytes / roadstead_cell_memory_limit_bytes < 0.1'
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: A cell has less than 10 % of its memory free.
+          runbook: docs/operations/runbook.md#roadsteadmemoryalmostfull
+      - alert: RoadsteadBackupLagging
+        expr: 'roadstead_cell_backup_lag_seconds > 300 or roadstead_cell_backup_failing_clusters > 0'
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: A cell cannot back up its clusters.
+          runbook: docs/operations/runbook.md#roadsteadbackuplagging
+      - alert: RoadsteadBackupVerificationFailed
+        expr: 'max(roadstead_fleet_backup_verification_failures) > 0'
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: A backup could not be restored in a test.
+          runbook: docs/operations/runbook.md#roadsteadbackupverificationfailed
+      - alert: RoadsteadManagerBackupOld
+        expr: 'min(roadstead_fleet_manager_backup_age_seconds) > 3 * 3600'
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: The managers' database has not been backed up for three hours.
+          runbook: docs/operations/runbook.md#roadsteadmanagerbackupold
+      - alert: RoadsteadCertificateExpiring
+        expr: 'roadstead_certificate_expiry_timestamp_seconds - time() < 14 * 86400'
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: A certificate expires in less than 14 days.
+          runbook: docs/operations/runbook.md#roadsteadcertificateexpiring
+      - alert: RoadsteadConnectionsNearLimit
+        expr: 'roadstead_connections / roadstead_connection_limit > 0.8'
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A gateway or cell uses more than 80 % of its connections.
+          runbook: docs/operations/runbook.md#roadsteadconnectionsnearlimit
+      - alert: RoadsteadHighErrorRate
+        expr: 'sum without (class) (rate(roadstead_cell_requests_total{class="5xx"}[5m])) / sum without (class) (rate(roadstead_cell_requests_total[5m])) > 0.05'
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: More than 5 % of a cell's API requests fail.
+          runbook: docs/operations/runbook.md#roadsteadhigherrorrate
+      - alert: RoadsteadHighLatency
+        expr: 'histogram_quantile(0.99, rate(roadstead_cell_request_duration_seconds_bucket[5m])) > 1'
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: More than 1 % of a cell's API requests take over a second.
+          runbook: docs/operations/runbook.md#roadsteadhighlatency
+      - alert: RoadsteadUpgradeUnfinished
+        expr: 'max(roadstead_fleet_versions) > 1'
+        for: 1d
+        labels: { severity: warning }
+        annotations:
+          summary: The fleet has run two versions for a day.
+          runbook: docs/operations/runbook.md#roadsteadupgradeunfinished

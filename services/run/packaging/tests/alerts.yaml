@@ -1,0 +1,326 @@
+# Unit tests of the alert rules, for `promtool test rules`. Each alert has one case that fires and one that does not.
+rule_files: [../monitoring/alerts.yaml]
+evaluation_interval: 1m
+tests:
+  - name: RoadsteadProcessDown fires
+    interval: 1m
+    input_series:
+      - { series: 'up{job="roadstead"}', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadProcessDown",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadProcessDown stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'up{job="roadstead"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadProcessDown",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadDatabaseUnavailable fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_manager_database_up', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadDatabaseUnavailable",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadDatabaseUnavailable stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_manager_database_up', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadDatabaseUnavailable",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadMemberOffline fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_member_online{role="cell",name="a",zone="a"}', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadMemberOffline",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadMemberOffline stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_member_online{role="cell",name="a",zone="a"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadMemberOffline",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadCellUnreachable fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_cell_reachable{name="a",zone="a"}', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadCellUnreachable",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadCellUnreachable stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_cell_reachable{name="a",zone="a"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadCellUnreachable",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadClustersUnavailable fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_clusters_unavailable', values: '2x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadClustersUnavailable",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadClustersUnavailable stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_clusters_unavailable', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadClustersUnavailable",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadReplicasWithoutQuorum fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_replicas_without_quorum', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadReplicasWithoutQuorum",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadReplicasWithoutQuorum stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_replicas_without_quorum', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadReplicasWithoutQuorum",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadFrequentLeaderChanges fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_leader_changes_total', values: '0+10x70' }
+      - { series: 'roadstead_cell_replicas{state="open"}', values: '10x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadFrequentLeaderChanges",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadFrequentLeaderChanges stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_leader_changes_total', values: '0+1x70' }
+      - { series: 'roadstead_cell_replicas{state="open"}', values: '10x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadFrequentLeaderChanges",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadReplicasUnreadable fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_replicas{state="damaged"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadReplicasUnreadable",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadReplicasUnreadable stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_replicas{state="damaged"}', values: '0x70' }
+      - { series: 'roadstead_cell_replicas{state="open"}', values: '5x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadReplicasUnreadable",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadSlowDisk fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_fsync_seconds_total', values: '0+5x70' }
+      - { series: 'roadstead_cell_fsyncs_total', values: '0+100x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadSlowDisk",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadSlowDisk stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_fsync_seconds_total', values: '0+0.2x70' }
+      - { series: 'roadstead_cell_fsyncs_total', values: '0+100x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadSlowDisk",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadDiskAlmostFull fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_disk_free_bytes', values: '5x70' }
+      - { series: 'roadstead_cell_disk_size_bytes', values: '100x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadDiskAlmostFull",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadDiskAlmostFull stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_disk_free_bytes', values: '50x70' }
+      - { series: 'roadstead_cell_disk_size_bytes', values: '100x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadDiskAlmostFull",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadMemoryAlmostFull fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_memory_free_bytes', values: '5x70' }
+      - { series: 'roadstead_cell_memory_limit_bytes', values: '100x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadMemoryAlmostFull",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadMemoryAlmostFull stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_memory_free_bytes', values: '50x70' }
+      - { series: 'roadstead_cell_memory_limit_bytes', values: '100x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadMemoryAlmostFull",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadBackupLagging fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_backup_lag_seconds', values: '900x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadBackupLagging",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadBackupLagging stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_backup_lag_seconds', values: '5x70' }
+      - { series: 'roadstead_cell_backup_failing_clusters', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadBackupLagging",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadBackupVerificationFailed fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_backup_verification_failures', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadBackupVerificationFailed",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadBackupVerificationFailed stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_backup_verification_failures', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadBackupVerificationFailed",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadManagerBackupOld fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_manager_backup_age_seconds', values: '20000x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadManagerBackupOld",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadManagerBackupOld stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_manager_backup_age_seconds', values: '1800x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadManagerBackupOld",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadCertificateExpiring fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_certificate_expiry_timestamp_seconds{certificate="fleet"}', values: '86400x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadCertificateExpiring",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadCertificateExpiring stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_certificate_expiry_timestamp_seconds{certificate="fleet"}', values: '5000000x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadCertificateExpiring",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadConnectionsNearLimit fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_connections', values: '90x70' }
+      - { series: 'roadstead_connection_limit', values: '100x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadConnectionsNearLimit",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadConnectionsNearLimit stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_connections', values: '10x70' }
+      - { series: 'roadstead_connection_limit', values: '100x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadConnectionsNearLimit",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadHighErrorRate fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_requests_total{class="5xx"}', values: '0+20x70' }
+      - { series: 'roadstead_cell_requests_total{class="2xx"}', values: '0+80x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadHighErrorRate",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadHighErrorRate stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_requests_total{class="5xx"}', values: '0+1x70' }
+      - { series: 'roadstead_cell_requests_total{class="2xx"}', values: '0+99x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadHighErrorRate",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadHighLatency fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_request_duration_seconds_bucket{le="1"}', values: '0+50x70' }
+      - { series: 'roadstead_cell_request_duration_seconds_bucket{le="5"}', values: '0+100x70' }
+      - { series: 'roadstead_cell_request_duration_seconds_bucket{le="+Inf"}', values: '0+100x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadHighLatency",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadHighLatency stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_request_duration_seconds_bucket{le="1"}', values: '0+100x70' }
+      - { series: 'roadstead_cell_request_duration_seconds_bucket{le="5"}', values: '0+100x70' }
+      - { series: 'roadstead_cell_request_duration_seconds_bucket{le="+Inf"}', values: '0+100x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadHighLatency",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadUpgradeUnfinished fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_versions', values: '2x1600' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadUpgradeUnfinished",alertstate="firing"})
+        eval_time: 25h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadUpgradeUnfinished stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_versions', values: '1x1600' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadUpgradeUnfinished",alertstate="firing"})
+        eval_time: 25h
+        exp_samples: []

@@ -1,0 +1,32 @@
+//! `roadstead fleet status` and `roadstead fleet support-bundle`.
+
+use std::path::PathBuf;
+
+use clap::Subcommand;
+
+use super::{OutputArgs, examples};
+
+#[derive(Debug, Subcommand)]
+pub enum MonitoringCommand {
+    /// Show the health of the fleet, and list what needs attention
+    #[command(after_help = examples(&["roadstead fleet status", "roadstead fleet status --check"]))]
+    Status {
+        /// Exit with status 1 if anything needs attention
+        #[arg(long)]
+        check: bool,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Collect the fleet's status, metrics and logs into one archive, without secrets
+    #[command(after_help = examples(&["roadstead fleet support-bundle --file bundle.tar.gz"]))]
+    SupportBundle {
+        /// The archive to write
+        #[arg(long, default_value = "roadstead-support.tar.gz")]
+        file: PathBuf,
+        /// Shell command that prints one member's log, for example with ssh. It runs for each member, with
+        /// ROADSTEAD_MEMBER, ROADSTEAD_ROLE, ROADSTEAD_HOST and ROADSTEAD_ZONE set. Default: the logs on this
+        /// machine
+        #[arg(long, value_name = "COMMAND")]
+        logs_command: Option<String>,
+    },
+}
