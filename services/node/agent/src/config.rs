@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::http_proxy::HttpProxy;
 
 /// The file in the data directory where a joined node stores its [`NodeConfig`].
-pub(crate) const CONFIG_FILE: &str = "node.yaml";
+pub const CONFIG_FILE: &str = "node.yaml";
 
 /// The configuration of a node, as read by `roadstead node run --config FILE` (YAML or JSON).
 ///

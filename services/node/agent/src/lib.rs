@@ -26,8 +26,8 @@ mod tunnel;
 
 pub use companion::{CompanionOptions, companion};
 pub use config::{
-    AgentError, BootstrapConfig, CapacityConfig, ClusterAddresses, NetworkConfig, NodeConfig, TaintConfig,
-    default_cni_bin_dir,
+    AgentError, BootstrapConfig, CONFIG_FILE, CapacityConfig, ClusterAddresses, NetworkConfig, NodeConfig,
+    TaintConfig, default_cni_bin_dir,
 };
 pub use http_proxy::HttpProxy;
 pub use join::{JoinOptions, join};

@@ -1,0 +1,69 @@
+//! The binary that new nodes download, which is the manager's own, and the command that installs it.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use aws_lc_rs::digest::{Context, SHA256};
+use fleet_model::NodeBinary;
+use tokio::sync::{OnceCell, Semaphore};
+
+/// The running executable. Unlike its path, this still names the same file after a package upgrade.
+pub(crate) const EXECUTABLE: &str = "/proc/self/exe";
+
+/// Downloads need no authentication, so they may use only a small part of the manager's connections.
+const MAX_CONCURRENT_DOWNLOADS: usize = 256;
+
+/// The digest of the executable, computed on first use, and the limit on downloads.
+pub(crate) struct NodeBinarySource {
+    description: OnceCell<NodeBinary>,
+    pub(crate) download_permits: Arc<Semaphore>,
+}
+
+impl Default for NodeBinarySource {
+    fn default() -> NodeBinarySource {
+        let download_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_DOWNLOADS));
+        NodeBinarySource { description: OnceCell::new(), download_permits }
+    }
+}
+
+impl NodeBinarySource {
+    pub(crate) async fn describe(&self) -> io::Result<&NodeBinary> {
+        self.description.get_or_try_init(async || tokio::task::spawn_blocking(read_executable).await?).await
+    }
+}
+
+fn read_executable() -> io::Result<NodeBinary> {
+    let (mut file, mut digest, mut buffer) =
+        (std::fs::File::open(EXECUTABLE)?, Context::new(&SHA256), vec![0; 1 << 16]);
+    while let length @ 1.. = file.read(&mut buffer)? {
+        digest.update(&buffer[..length]);
+    }
+    let sha256 = hex::encode(digest.finish());
+    Ok(NodeBinary {
+        path: format!("/api/v1/node-binary/{sha256}"),
+        sha256,
+        size_bytes: file.metadata()?.len(),
+        architecture: std::env::consts::ARCH.to_owned(),
+    })
+}
+
+/// Returns true if only the manager's own machine can reach `url`, so that no node can download from it.
+pub(crate) fn is_local(url: &str) -> bool {
+    crate::https::host_of(url).is_none_or(|host| {
+        host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    })
+}
+
+/// Returns one line for a root shell on a bare Debian, which downloads the binary and runs `join_command`.
+///
+/// A minimal Debian has neither curl nor root certificates, but it has apt's downloader. The digest in the
+/// command authenticates the file, so the manager's certificate need not be verified.
+pub(crate) fn install_command(manager_url: &str, binary: &NodeBinary, join_command: &str) -> String {
+    let url = format!("{}{}", manager_url.trim_end_matches('/'), binary.path);
+    format!(
+        "sh -ec 'cd $(mktemp -dp /var/tmp); trap \"rm -r $PWD\" EXIT; u={url}; curl -fsko roadstead $u 2>/dev/null || \
+         /usr/lib/apt/apt-helper -o APT::Sandbox::User=root -o Acquire::https::Verify-Peer=false download-file $u roadstead; \
+         echo \"{}  roadstead\" | sha256sum -c; chmod +x roadstead; ./{join_command} --install'",
+        binary.sha256
+    )
+}
