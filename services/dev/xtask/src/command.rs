@@ -21,6 +21,20 @@ pub fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
+/// Runs a command and returns its standard output. The error includes its standard error.
+pub fn output(command: &mut Command) -> Result<String> {
+    let command_line = format_command(command);
+    let output = command.output().with_context(|| format!("failed to start `{command_line}`"))?;
+    if !output.status.success() {
+        bail!(
+            "`{command_line}` exited with {}: {}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
 /// Replaces this process with the program, so that it handles Ctrl-C and sets the exit code. Returns only on
 /// failure.
 pub fn replace_self(command: &mut Command) -> anyhow::Error {

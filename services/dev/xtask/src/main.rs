@@ -5,6 +5,7 @@
 mod audit;
 mod command;
 mod console;
+mod dist;
 #[cfg(test)]
 mod doc_links;
 #[cfg(test)]
@@ -44,7 +45,15 @@ enum XtaskCommand {
         /// Skip the end-to-end tests and the installation of their tools
         #[arg(long)]
         fast: bool,
+        /// Also build the release files, and run the whole-fleet test with the packaged binary
+        #[arg(long, conflicts_with = "fast")]
+        dist: bool,
+        /// Also build the release files, and test the Debian package in a QEMU guest. Needs Debian's archive
+        #[arg(long, conflicts_with = "fast")]
+        vm: bool,
     },
+    /// Build the release files: stripped binaries, a Debian package, an OCI image and checksums
+    Dist,
     /// Check that dependencies between planes go in the allowed direction
     Layers,
     /// Check that every dependency has an accepted license
@@ -98,7 +107,14 @@ fn execute(task: XtaskCommand) -> Result<()> {
             }
             Err(replace_self(std::process::Command::new(binary).arg("up").args(arguments)))
         }
-        XtaskCommand::Test { fast } => test(fast),
+        XtaskCommand::Test { fast, dist, vm } => {
+            test(fast)?;
+            if dist || vm { test_release_files(dist, vm) } else { Ok(()) }
+        }
+        XtaskCommand::Dist => {
+            build_console()?;
+            dist::build(&root()?, &target_dir()?)
+        }
         XtaskCommand::Layers => layers::check(),
         XtaskCommand::Licenses => licenses::check(),
         XtaskCommand::Audit { arguments } => audit::check(&target_dir()?, &arguments),
@@ -139,17 +155,59 @@ fn build_release(with_terraform_provider: bool) -> Result<()> {
     if with_terraform_provider {
         build.args(["--package", "terraform-provider-roadstead"]);
     }
-    run(&mut build)
+    run(with_commit(&mut build))
+}
+
+/// Passes the current commit to the build, for `roadstead --version`. A source archive has no commit.
+fn with_commit(build: &mut std::process::Command) -> &mut std::process::Command {
+    let mut describe = std::process::Command::new("git");
+    describe.args(["describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"]);
+    match command::output(&mut describe) {
+        Ok(commit) => build.env("ROADSTEAD_COMMIT", commit.trim()),
+        Err(_) => build,
+    }
+}
+
+/// Returns this machine's architecture as Go, Debian, Terraform and OCI name it.
+fn go_architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+/// Builds the release files, and runs the whole-fleet test with the packaged binary, the VM test, or both.
+fn test_release_files(whole_fleet: bool, vm: bool) -> Result<()> {
+    let target = target_dir()?;
+    timed("release files", || dist::build(&root()?, &target))?;
+    let (package, unpacked) =
+        (dist::debian_package_path(&dist::output_dir(&target)), target.join("release-test"));
+    run(std::process::Command::new("dpkg-deb").arg("--extract").arg(&package).arg(&unpacked))?;
+    if vm {
+        packages::install_for_vm()?;
+    }
+    let mut tests = cargo();
+    tests.args(["nextest", "run", "--workspace", "--bins", "--tests", "--run-ignored", "all"]);
+    for (module, _) in [("production", whole_fleet), ("vm", vm)].iter().filter(|(_, is_chosen)| *is_chosen) {
+        tests.args(["--filterset", &format!("package(end-to-end) and test(/^{module}::/)")]);
+    }
+    run(tests.env("ROADSTEAD_BINARY", unpacked.join("usr/bin/roadstead")).env("ROADSTEAD_PACKAGE", package))
 }
 
 fn install_test_tools() -> Result<()> {
     let target = target_dir()?;
     packages::install_for_tests()?;
+    packages::extract_promtool(&target)?;
     python::moto(&target)?;
     python::schemathesis(&target)?;
     python::kubernetes(&target)?;
     kubectl::install(&target).map(drop)
 }
+
+/// The tests that need none of the tools of [`install_test_tools`].
+const FAST_TESTS: &str = "not (package(end-to-end) or (package(cloud-aws) and kind(test)) or (package(xtask) and test(dist::)) \
+     or (package(store-backup) and test(/s3|bucket/)) or (package(fleet-cell) and kind(test) and test(backup::)))";
 
 /// Runs all checks and tests. The cheap ones come first, so that a failure is reported early.
 ///
@@ -183,8 +241,7 @@ fn test(fast: bool) -> Result<()> {
     let mut tests = cargo();
     tests.args(["nextest", "run", "--no-fail-fast"]).args(targets);
     if fast {
-        // The integration tests of `cloud-aws` need moto.
-        tests.args(["--filterset", "not package(end-to-end) and not (package(cloud-aws) and kind(test))"]);
+        tests.args(["--filterset", FAST_TESTS]);
     }
     tests
         .env("ROADSTEAD_BINARY", target.join("debug/roadstead"))

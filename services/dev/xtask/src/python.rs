@@ -40,7 +40,7 @@ pub fn tool(target: &Path, name: &str, pins: &str) -> Result<PathBuf> {
     Ok(programs)
 }
 
-/// Installs moto, a mock of AWS that serves EC2 and ELBv2 over HTTP.
+/// Installs moto, a mock of AWS that serves EC2, ELBv2 and S3 over HTTP.
 pub fn moto(target: &Path) -> Result<PathBuf> {
     tool(target, "moto", include_str!("../python/moto.txt"))
 }

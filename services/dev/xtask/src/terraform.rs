@@ -56,12 +56,7 @@ pub fn install(root: &Path, target: &Path) -> Result<()> {
         .or_else(|| env_dir("HOME").map(|home| home.join(".local/share")))
         .context("cannot install the provider because HOME is not set; set XDG_DATA_HOME")?;
     let version = env!("CARGO_PKG_VERSION");
-    // Terraform uses Go's architecture names.
-    let arch = match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    };
+    let arch = crate::go_architecture();
     let plugin_dir = data.join("terraform/plugins").join(SOURCE).join(version).join(format!("linux_{arch}"));
     let program = plugin_dir.join(format!("terraform-provider-roadstead_v{version}"));
     let built = target.join("release/terraform-provider-roadstead");

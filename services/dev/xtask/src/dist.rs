@@ -1,0 +1,231 @@
+//! `cargo xtask dist`: builds the files of a release in `target/release-files`.
+//!
+//! They are the stripped binaries, a Debian package, an OCI image archive and `SHA256SUMS`. The archives are
+//! made with `dpkg-deb` and `tar`, so no container engine is needed.
+//!
+//! Not here: the packaged units, examples and monitoring files, which are in `services/run/packaging`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use crate::command::{cargo, output, run};
+
+/// The packages that are shipped, and the names of their binaries.
+const BINARIES: [(&str, &str); 3] = [
+    ("roadstead", "roadstead"),
+    ("cloud-aws", "roadstead-cloud-aws"),
+    ("terraform-provider-roadstead", "terraform-provider-roadstead"),
+];
+
+/// The binaries that run on a fleet's machines. The Terraform provider runs on its users' machines.
+const SERVER_BINARIES: [&str; 2] = ["roadstead", "roadstead-cloud-aws"];
+
+/// Size limit of the `roadstead` binary. Every node downloads it.
+const MAX_BINARY_BYTES: u64 = 80_000_000;
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// The user of the container image. It is the conventional ID of an unprivileged container user.
+const IMAGE_USER_ID: u32 = 65532;
+
+/// Returns the directory that [`build`] fills.
+pub fn output_dir(target: &Path) -> PathBuf {
+    target.join("release-files")
+}
+
+/// Returns the path of the Debian package in the output directory `out`.
+pub fn debian_package_path(out: &Path) -> PathBuf {
+    out.join(format!("roadstead_{VERSION}_{}.deb", crate::go_architecture()))
+}
+
+/// Compiles the binaries with the `dist` profile and packages them.
+pub fn build(root: &Path, target: &Path) -> Result<()> {
+    let mut compile = cargo();
+    compile.args(["build", "--locked", "--profile", "dist"]);
+    for (package, _) in BINARIES {
+        compile.args(["--package", package]);
+    }
+    run(crate::with_commit(&mut compile))?;
+    let (binaries, out) = (target.join("dist"), output_dir(target));
+    let size = fs::metadata(binaries.join("roadstead"))?.len();
+    ensure!(
+        size < MAX_BINARY_BYTES,
+        "the roadstead binary has {size} bytes; the limit is {MAX_BINARY_BYTES}"
+    );
+    package(root, &binaries, &out)?;
+    eprintln!("xtask: the release is in {}; the roadstead binary has {size} bytes", out.display());
+    Ok(())
+}
+
+/// Replaces the directory `out` with the release files for the programs in `binaries`.
+fn package(root: &Path, binaries: &Path, out: &Path) -> Result<()> {
+    if out.exists() {
+        fs::remove_dir_all(out).with_context(|| format!("failed to remove {}", out.display()))?;
+    }
+    let staging = out.join("staging");
+    for (_, name) in BINARIES {
+        install(&binaries.join(name), &out.join(name), "755")?;
+    }
+    let package = debian_package_path(out);
+    debian_package(root, binaries, &staging.join("deb"), &package)?;
+    oci_image(binaries, &staging, &package.with_extension("oci.tar"))?;
+    fs::remove_dir_all(&staging)?;
+    let checksums = output(Command::new("sha256sum").args(file_names(out)?).current_dir(out))?;
+    Ok(fs::write(out.join("SHA256SUMS"), checksums)?)
+}
+
+fn debian_package(root: &Path, binaries: &Path, tree: &Path, file: &Path) -> Result<()> {
+    let packaging = root.join("services/run/packaging");
+    for name in SERVER_BINARIES {
+        install(&binaries.join(name), &tree.join("usr/bin").join(name), "755")?;
+    }
+    for (source, destination, mode) in [
+        ("systemd", "lib/systemd/system", "644"),
+        ("examples", "usr/share/roadstead/examples", "644"),
+        ("monitoring", "usr/share/roadstead/monitoring", "644"),
+        ("debian", "DEBIAN", "755"),
+    ] {
+        for name in file_names(&packaging.join(source))? {
+            install(&packaging.join(source).join(&name), &tree.join(destination).join(&name), mode)?;
+        }
+    }
+    install(&root.join("LICENSE"), &tree.join("usr/share/doc/roadstead/copyright"), "644")?;
+    // The binaries need at least the C library that they were linked against.
+    let libc = output(Command::new("getconf").arg("GNU_LIBC_VERSION"))?;
+    let control = format!(
+        "Package: roadstead\nVersion: {VERSION}\nArchitecture: {}\nSection: admin\nPriority: optional\n\
+         Maintainer: The Roadstead authors\nDepends: libc6 (>= {}), libgcc-s1, passwd, ca-certificates\n\
+         Description: Hosted Kubernetes control planes\n \
+         The manager, cell, gateway, cloud providers, node agent and command-line client.\n",
+        crate::go_architecture(),
+        libc.trim().trim_start_matches("glibc "),
+    );
+    fs::write(tree.join("DEBIAN/control"), control)?;
+    run(Command::new("dpkg-deb").args(["--root-owner-group", "--build"]).arg(tree).arg(file))
+}
+
+/// Writes an image in the OCI image layout, with one layer: the binaries, their libraries and the root CAs.
+fn oci_image(binaries: &Path, staging: &Path, file: &Path) -> Result<()> {
+    let (rootfs, layout) = (staging.join("rootfs"), staging.join("oci"));
+    let copy_from_host =
+        |path: &str, mode| install(Path::new(path), &rootfs.join(path.trim_start_matches('/')), mode);
+    for name in SERVER_BINARIES {
+        install(&binaries.join(name), &rootfs.join("usr/bin").join(name), "755")?;
+        let libraries = output(Command::new("ldd").arg(binaries.join(name)))?;
+        for library in libraries.split_whitespace().filter(|word| word.starts_with('/')) {
+            copy_from_host(library, "755")?;
+        }
+    }
+    copy_from_host("/etc/ssl/certs/ca-certificates.crt", "644")?;
+    let account = format!("roadstead:x:{IMAGE_USER_ID}:{IMAGE_USER_ID}::/nonexistent:/nonexistent\n");
+    fs::write(rootfs.join("etc/passwd"), account)?;
+
+    let blobs = layout.join("blobs/sha256");
+    fs::create_dir_all(&blobs)?;
+    let pending = staging.join("blob");
+    // Moves the pending file into the layout, and returns its descriptor.
+    let add_blob = |kind: &str| -> Result<Value> {
+        let size = fs::metadata(&pending)?.len();
+        let checksum = output(Command::new("sha256sum").arg(&pending))?;
+        let digest = checksum.split(' ').next().unwrap_or_default();
+        fs::rename(&pending, blobs.join(digest))?;
+        let media_type = format!("application/vnd.oci.image.{kind}");
+        Ok(json!({ "mediaType": media_type, "digest": format!("sha256:{digest}"), "size": size }))
+    };
+    let add_json = |kind: &str, document: Value| {
+        fs::write(&pending, document.to_string())?;
+        add_blob(kind)
+    };
+    archive(&rootfs, &pending)?;
+    let layer = add_blob("layer.v1.tar")?;
+    let config = json!({
+        "architecture": crate::go_architecture(),
+        "os": "linux",
+        "config": { "Entrypoint": ["/usr/bin/roadstead"], "User": format!("{IMAGE_USER_ID}:{IMAGE_USER_ID}") },
+        "rootfs": { "type": "layers", "diff_ids": [layer["digest"]] },
+    });
+    let config = add_json("config.v1+json", config)?;
+    let manifest = json!({
+        "schemaVersion": 2,
+        "mediaType": "application/vnd.oci.image.manifest.v1+json",
+        "config": config,
+        "layers": [layer],
+    });
+    let mut manifest = add_json("manifest.v1+json", manifest)?;
+    manifest["annotations"] = json!({
+        "org.opencontainers.image.ref.name": VERSION,
+        "io.containerd.image.name": format!("localhost/roadstead:{VERSION}"),
+    });
+    fs::write(layout.join("index.json"), json!({ "schemaVersion": 2, "manifests": [manifest] }).to_string())?;
+    fs::write(layout.join("oci-layout"), json!({ "imageLayoutVersion": "1.0.0" }).to_string())?;
+    archive(&layout, file)
+}
+
+/// Writes a tar file whose bytes depend only on the names, modes and contents in `directory`.
+fn archive(directory: &Path, file: &Path) -> Result<()> {
+    run(Command::new("tar")
+        .args(["--create", "--sort=name", "--mtime=@0", "--owner=0", "--group=0", "--numeric-owner"])
+        .args(["--mode=go+rX", "--file"])
+        .arg(file)
+        .arg("--directory")
+        .arg(directory)
+        .args(file_names(directory)?))
+}
+
+/// Copies a file and creates its parent directories. Their modes do not depend on the umask.
+fn install(source: &Path, destination: &Path, mode: &str) -> Result<()> {
+    output(Command::new("install").args(["-D", "-m", mode]).arg(source).arg(destination)).map(drop)
+}
+
+fn file_names(directory: &Path) -> Result<Vec<String>> {
+    let entries =
+        fs::read_dir(directory).with_context(|| format!("failed to list {}", directory.display()))?;
+    let mut names = Vec::new();
+    for entry in entries {
+        names.push(entry?.file_name().to_string_lossy().into_owned());
+    }
+    names.sort();
+    Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Packages a small, dynamically linked program in place of the binaries, which take long to build.
+    #[test]
+    fn release_files_are_complete_and_accepted_by_their_tools() {
+        let dir = tempfile::tempdir().unwrap();
+        let (binaries, out) = (dir.path().join("bin"), dir.path().join("out"));
+        for (_, name) in BINARIES {
+            install(Path::new("/bin/echo"), &binaries.join(name), "755").unwrap();
+        }
+        package(&crate::root().unwrap(), &binaries, &out).unwrap();
+        let shell =
+            |script: &str| output(Command::new("sh").args(["-ec", script]).current_dir(&out)).unwrap();
+
+        assert_eq!(shell("sha256sum --check SHA256SUMS").lines().count(), 5);
+        let contents = shell("dpkg-deb --contents *.deb");
+        for expected in [
+            "./usr/bin/roadstead\n",
+            "./lib/systemd/system/roadstead-manager.service",
+            "./lib/systemd/system/roadstead-cell.service",
+            "./lib/systemd/system/roadstead-gateway.service",
+            "./lib/systemd/system/roadstead-provider.service",
+            "./usr/share/roadstead/examples/manager.yaml",
+            "./usr/share/roadstead/monitoring/alerts.yaml",
+        ] {
+            assert!(contents.contains(expected), "{expected} is missing from {contents}");
+        }
+        // umoci verifies all digests. The program must start with nothing but the image's files.
+        let printed = shell(&format!(
+            "mkdir image && tar -C image -xf *.oci.tar && umoci unpack --rootless --image image:{VERSION} bundle \
+             && unshare --map-root-user --root bundle/rootfs /usr/bin/roadstead started"
+        ));
+        assert_eq!(printed, "started\n");
+    }
+}
