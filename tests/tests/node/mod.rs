@@ -395,6 +395,11 @@ fn pods_survive_a_restart(fleet: &mut TestFleet) -> Result<()> {
         Ok(kubectl.ok(&query)?.trim().parse()?)
     };
     let before = restarts(&kubectl)?;
+    let agent = *fleet.children("node")?.first().context("the fleet runs no node")?;
+    let identified =
+        std::process::Command::new("ip").args(["netns", "identify", &agent.to_string()]).output()?;
+    let node_namespace = String::from_utf8_lossy(&identified.stdout).trim().to_owned();
+    ensure!(!node_namespace.is_empty(), "the node's network namespace has no name");
     fleet.stop()?;
     let namespaces = std::process::Command::new("ip").args(["netns", "list"]).output()?;
     let namespaces = String::from_utf8_lossy(&namespaces.stdout).into_owned();
@@ -402,7 +407,7 @@ fn pods_survive_a_restart(fleet: &mut TestFleet) -> Result<()> {
     let kubectl = fleet.kubectl();
     kubectl.wait_for_output("get nodes", " Ready ", WAIT_TIMEOUT)?;
     kubectl.ok("rollout status deployment/web --timeout=120s")?;
-    ensure!(!namespaces.contains("rs-"), "namespaces left behind after Ctrl-C: {namespaces}");
+    ensure!(!namespaces.contains(&node_namespace), "namespaces left behind after Ctrl-C: {namespaces}");
     // A pod with `restartPolicy: Never` is not run again. A pod with `Always` keeps its restart count and
     // last state.
     kubectl.wait_for_output("get pod once -o jsonpath={.status.phase}", "Failed", WAIT_TIMEOUT)?;
