@@ -56,8 +56,14 @@ impl Resource for JoinTokenResource {
                 )
                 .computed()
                 .sensitive(),
-                Attribute::text("server", "URL that the machine connects to.")
-                    .computed(),
+                Attribute::text(
+                    "install_command",
+                    "Command for a bare Debian machine, for example in its user data. It installs everything and \
+                     joins the cluster. It contains the token, and stops working when the fleet is upgraded.",
+                )
+                .computed()
+                .sensitive(),
+                Attribute::text("server", "URL that the machine connects to.").computed(),
                 Attribute::text("tls_server_name", "TLS server name (SNI) of the cluster at that address.")
                     .computed(),
                 Attribute::text("ca_cert_hash", "Hash of the cluster CA's public key, as `sha256:HEX`.")
@@ -188,6 +194,7 @@ fn to_state(token: &JoinToken, planned: &AttributeMap) -> AttributeMap {
         .with("id", token.id.as_str())
         .with("token", token.token.as_str())
         .with("command", token.command.as_str())
+        .with("install_command", token.install_command.clone())
         .with("server", token.server.as_str())
         .with("tls_server_name", token.tls_server_name.as_str())
         .with("ca_cert_hash", token.ca_cert_hash.as_str())
