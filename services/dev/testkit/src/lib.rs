@@ -20,7 +20,9 @@ mod webhook;
 
 pub use api::{ApiClient, Kubeconfig};
 pub use cell_files::CellFiles;
-pub use fleet::{FleetOptions, TestFleet, binary_under_test, copy_binary_for_other_users, free_port, is_root};
+pub use fleet::{
+    FleetOptions, TestFleet, binary_under_test, copy_binary_for_other_users, free_port, is_root,
+};
 pub use isolation::rerun_in_namespaces;
 pub use kubectl::{CommandOutput, Kubectl};
 pub use machine::{TestMachine, write_demo_image};

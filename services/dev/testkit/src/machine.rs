@@ -88,6 +88,13 @@ impl Drop for TestMachine {
     }
 }
 
+/// Puts the image `roadstead.local/demo:1` into a node's images directory, which is created if it is missing.
+pub async fn write_demo_image(images: &Path) -> Result<()> {
+    let image = node_runtime::images::demo_from_host_busybox(1).await?;
+    fs::create_dir_all(images)?;
+    Ok(fs::write(images.join(image.file_name()), image.tar)?)
+}
+
 fn spawn_init(netns: &str, name: &str, dir: &Path) -> Result<(Child, i32)> {
     // `/run` and the CNI directory must not be shared with the host. The rest of the disk can be.
     let script = r#"

@@ -86,10 +86,7 @@ impl TestPostgres {
     pub fn database(&mut self) -> Result<String> {
         self.databases += 1;
         let name = format!("test{}", self.databases);
-        let output = self
-            .program("createdb")
-            .args(["--username=postgres", &name])
-            .output()?;
+        let output = self.program("createdb").args(["--username=postgres", &name]).output()?;
         if !output.status.success() {
             bail!("createdb: {}", String::from_utf8_lossy(&output.stderr));
         }

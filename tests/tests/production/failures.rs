@@ -1,0 +1,131 @@
+//! Events that tenants must not notice: refused joins, a lost zone, killed processes, and upgrades.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+
+use super::ProductionFleet;
+use super::guide::wait_until_healthy;
+use super::lab::{ZONES, eventually};
+
+/// The requirements for a lost zone.
+const MAX_WRITE_PAUSE: Duration = Duration::from_secs(3);
+const MAX_REVOCATION_DELAY: Duration = Duration::from_secs(1);
+
+/// Time for which the probe keeps writing after a change, so that a late effect is noticed. It is longer than
+/// the pause that is allowed.
+const OBSERVATION_TIME: Duration = Duration::from_secs(4);
+
+pub fn bad_joins_are_refused(fleet: &mut ProductionFleet) -> Result<()> {
+    let lab = &fleet.lab;
+    let join = |role: &str| -> Result<String> {
+        let command = lab.run(&format!("roadstead fleet token create --role {role} --zone a"))?;
+        // The machine of a gateway has the cell's ports free.
+        Ok(command.replace(" --install", " --config /etc/roadstead/spare.yaml --data /var/lib/spare"))
+    };
+    let valid = join("cell")?;
+    let hash = valid.split(' ').find(|word| word.starts_with("sha256:")).context("no CA hash")?;
+    for (command, expected) in [
+        (join("gateway")?.replace("gateway join", "cell join"), "gateway"),
+        (valid.replace(hash, &format!("sha256:{}", "0".repeat(64))), "hash"),
+        (format!("{valid} --name cell-1"), "cell-1"),
+        (format!("{valid} --advertise 10.77.0.99"), "10.77.0.99"),
+        (format!("FAKETIME=+2h {valid}"), "clock"),
+        (format!("ROADSTEAD_TEST_VERSION=3.0.0,3,3 {valid}"), "format"),
+    ] {
+        let output = lab.run_on("gateway-1", &format!("if {command} 2>&1; then exit 1; fi"))?;
+        ensure!(output.contains(expected) && output.lines().count() == 1, "{command}: {output}");
+    }
+    // The refusals left nothing behind, and did not use up the token. One join does.
+    lab.run_on("gateway-1", &format!("{valid} --name spare"))?;
+    lab.run("roadstead cell remove spare")?;
+    let output = lab.run_on("gateway-2", &format!("if {valid} 2>&1; then exit 1; fi"))?;
+    ensure!(output.contains("used"), "{output}");
+    wait_until_healthy(lab)
+}
+
+/// Cuts off the zone that has a manager, a gateway, and one replica of every cluster.
+pub fn zone_is_cut_off_and_returns(fleet: &mut ProductionFleet) -> Result<()> {
+    let credential = fleet.create_credential("zone")?;
+    let report = fleet.with_probe("zone", |fleet| {
+        fleet.lab.point_api_at(&["manager-2"])?;
+        fleet.lab.set_zone_connected("a", false)?;
+        sleep(OBSERVATION_TIME);
+
+        // The first request may still use a connection into the lost zone.
+        fleet.wait_for_status(&credential.client, 200)?;
+        let revoked = Instant::now();
+        fleet.revoke(&credential)?;
+        while fleet.status_of(&credential.client)? != 401 && revoked.elapsed() < OBSERVATION_TIME {}
+        let delay = revoked.elapsed();
+        eprintln!("the revocation held after {delay:.2?}");
+        ensure!(delay < MAX_REVOCATION_DELAY, "the revocation took {delay:?}");
+
+        let created = fleet.create_cluster("during-outage")?;
+        fleet.runtime.block_on(created.write("first"))?;
+        fleet.lab.set_zone_connected("a", true)?;
+        fleet.lab.point_api_at(&["manager-1", "manager-2"])?;
+        wait_until_healthy(&fleet.lab)?;
+        eventually(|| {
+            let zones = fleet.zones_of("during-outage")?;
+            ensure!(zones == ZONES, "the new cluster has replicas in {zones:?}");
+            Ok(())
+        })?;
+        sleep(OBSERVATION_TIME);
+        Ok(())
+    })?;
+    ensure!(report.longest_pause < MAX_WRITE_PAUSE, "{report:?}");
+    ensure!(fleet.status_of(&credential.client)? == 401, "the revocation was lost");
+    eventually(|| fleet.lab.run("roadstead cluster delete during-outage --org acme --purge --yes"))?;
+    fleet.check_pod_kept_running()
+}
+
+pub fn processes_are_killed(fleet: &mut ProductionFleet) -> Result<()> {
+    let report = fleet.with_probe("kills", |fleet| {
+        fleet.lab.service("kill", ["manager-1"])?;
+        let created = fleet.create_cluster("one-manager")?;
+        // Only the other gateway is left, so both have been used for the new cluster by the end.
+        for (stopped, started) in [("gateway-1", "manager-1"), ("gateway-2", "gateway-1")] {
+            fleet.lab.service("start", [started])?;
+            eventually(|| {
+                fleet.lab.run_on("gateway-1", "curl --silent --fail http://gateway-1.internal:9442/readyz")
+            })?;
+            fleet.lab.service("kill", [stopped])?;
+            fleet.runtime.block_on(created.write(stopped))?;
+        }
+        // A gateway starts, and tenants work, while the database is down.
+        fleet.lab.postgres.kill()?;
+        fleet.lab.service("start", ["gateway-2"])?;
+        sleep(OBSERVATION_TIME);
+        fleet.lab.postgres.restart()?;
+        wait_until_healthy(&fleet.lab)?;
+        eventually(|| fleet.lab.run("roadstead cluster delete one-manager --org acme --purge --yes"))
+            .map(drop)
+    })?;
+    ensure!(report.failures.is_empty() && report.longest_pause < MAX_WRITE_PAUSE, "{report:?}");
+    fleet.check_pod_kept_running()
+}
+
+/// Upgrades to a version that also supports the next format, and rolls back.
+pub fn upgrade_and_rollback(fleet: &mut ProductionFleet) -> Result<()> {
+    let current = fleet_model::version::BuildVersion::current();
+    let (version, min, max) = (&current.version, current.min_format, current.max_format);
+    let report = fleet.with_probe("upgrade", |fleet| {
+        for (to, max_format, direction) in [("99.0.0", max + 1, ""), (version, max, "--rollback")] {
+            let install =
+                format!("sh service.sh install $ROADSTEAD_MEMBER $ROADSTEAD_VERSION,{min},{max_format}");
+            fleet.lab.run(&format!(
+                "roadstead fleet upgrade --to {to} {direction} --timeout 60s --command '{install}'"
+            ))?;
+            let status = fleet.json("fleet status")?;
+            let members = status["members"].as_array().context("no members")?;
+            ensure!(members.iter().all(|member| member["build"]["version"] == to), "{status}");
+            ensure!(status["format"] == max, "the format changed without `fleet finalize`");
+        }
+        Ok(())
+    })?;
+    ensure!(report.failures.is_empty(), "{report:?}");
+    wait_until_healthy(&fleet.lab)?;
+    fleet.check_pod_kept_running()
+}

@@ -1,0 +1,115 @@
+# Runs in the guest at each boot. /test has the package, kubectl and the demo image.
+set -eu
+export PATH=/test:$PATH HOME=/root ROADSTEAD_DATA=/var/lib/roadstead-manager KUBECONFIG=/root/kubeconfig
+trap '[ $? = 0 ] || { journalctl --no-pager -b -n 120 -u "roadstead-*"; kubectl get pods,events --request-timeout=10s; }' EXIT
+
+step() { echo "STEP $(cut -d. -f1 /proc/uptime) s: $*"; }
+# Repeats a command until its output matches a pattern. The limit suits an emulated CPU.
+expect() {
+  pattern=$1 deadline=$(($(date +%s) + 300))
+  shift
+  until output=$("$@" 2>&1) && echo "$output" | grep -Eq -- "$pattern"; do
+    [ "$(date +%s)" -lt $deadline ] || { echo "FAILED: $* printed: $output" && exit 1; }
+    sleep 1
+  done
+}
+# pod NAME RESTART_POLICY RESOURCES COMMAND
+pod() {
+  kubectl create --validate=false -f - <<POD
+{apiVersion: v1, kind: Pod, metadata: {name: $1}, spec: {restartPolicy: $2, terminationGracePeriodSeconds: 1,
+  containers: [{name: main, image: "roadstead.local/demo:1", resources: $3, command: [sh, -c, "$4"]}]}}
+POD
+}
+status() { kubectl get pod "$1" -o "jsonpath={.status.$2}"; }
+
+first_boot() {
+  step 'the machine is a bare Debian with cgroup v2'
+  [ "$(stat -fc %T /sys/fs/cgroup)" = cgroup2fs ] && [ ! -e /usr/bin/containerd ] && [ ! -e /usr/bin/curl ]
+
+  step 'install the package, and start a manager, a cell and a gateway as services'
+  apt-get update -qq
+  apt-get install -qq /test/roadstead.deb >/dev/null
+  printf 'api: {url: "https://10.0.2.15:8443"}\nclusters: {gatewayAddresses: ["10.0.2.15:443"]}\n' \
+    >/etc/roadstead/manager.yaml
+  roadstead fleet init --install
+  for role in cell gateway; do
+    sh -c "$(roadstead fleet token create --role $role --zone a)"
+  done
+  for role in manager cell gateway; do
+    [ "$(stat -c %U "/proc/$(systemctl show --value -p MainPID roadstead-$role)")" = roadstead ]
+  done
+  roadstead org create acme
+  expect shop roadstead cluster create shop --org acme
+  roadstead cluster kubeconfig shop --org acme >"$KUBECONFIG"
+
+  step 'join with the one-line command'
+  install -D -t /var/lib/roadstead/images /test/demo-1.tar
+  sh -c "$(roadstead cluster join-command shop --org acme)"
+  expect ' Ready ' kubectl get nodes
+
+  step 'limits reach the cgroup, and usage is measured'
+  pod web Always '{limits: {cpu: 250m, memory: 64Mi}}' 'echo hello > /tmp/index.html; exec httpd -f -p 8080 -h /tmp'
+  expect '^67108864$' kubectl exec web -- cat /sys/fs/cgroup/memory.max
+  expect '^25000 100000$' kubectl exec web -- cat /sys/fs/cgroup/cpu.max
+  expect '"workingSetBytes": ?[1-9]' kubectl get --raw /api/v1/nodes/guest/proxy/stats/summary
+  expect 'web +[0-9]+m +[0-9]+Mi' kubectl top pod web
+
+  step 'a Service is reached by its DNS name'
+  kubectl label pod web app=web
+  kubectl expose pod web --port 80 --target-port 8080
+  expect hello kubectl exec web -- wget -qO- -T 5 http://web
+
+  step 'a container over its memory limit is killed, and a pod over its disk limit is evicted'
+  pod greedy Never '{limits: {memory: 32Mi}}' 'exec tail /dev/zero'
+  pod writer Never '{limits: {ephemeral-storage: 5Mi}}' 'head -c 20000000 /dev/zero > /tmp/file; exec sleep 9999'
+  expect OOMKilled status greedy 'containerStatuses[0].state.terminated.reason'
+  expect Evicted status writer reason
+
+  step 'pods keep running while the agent restarts with a threshold for memory pressure'
+  available=$(kubectl get --raw /api/v1/nodes/guest/proxy/stats/summary | tr -d ' \n' |
+    sed 's/"memory":{/\n/' | sed -n 2p | grep -o '"availableBytes":[0-9]*' | head -n 1 | cut -d: -f2)
+  cp /var/lib/roadstead/node.yaml /root/node.yaml
+  echo "machine: {evictionHard: {memory.available: '$((available - 400000000))'}}" >>/var/lib/roadstead/node.yaml
+  systemctl restart roadstead-node
+  expect hello kubectl exec web -- wget -qO- -T 5 http://web
+  expect '^0$' status web 'containerStatuses[0].restartCount'
+
+  step 'memory pressure evicts the pod that uses most'
+  pod hog Never '{}' 'dd if=/dev/zero bs=700M count=1 | sleep 9999'
+  expect Evicted status hog reason
+  cp /root/node.yaml /var/lib/roadstead/node.yaml
+
+  step reboot
+  touch /root/rebooted
+  systemctl reboot
+}
+
+second_boot() {
+  step 'all services and the pod return after the reboot'
+  for role in manager cell gateway node; do
+    expect '^active$' systemctl is-active roadstead-$role
+  done
+  expect hello kubectl exec web -- wget -qO- -T 5 http://web
+  expect '1 of 1 managers, 1 of 1 cells, 1 of 1 gateways' roadstead fleet status
+
+  step 'the node leaves, and the package is removed'
+  roadstead node leave --no-drain
+  [ ! -e /etc/systemd/system/roadstead-node.service ]
+  cp /usr/bin/roadstead /root/roadstead
+  apt-get remove -qq roadstead >/dev/null
+  expect '^inactive$' systemctl show --value -p ActiveState roadstead-cell
+
+  step 'roadstead up runs a deployment'
+  apt-get install -qq busybox-static >/dev/null
+  systemd-run --quiet --unit roadstead-up /root/roadstead up --data /root/up
+  KUBECONFIG=/root/up/demo.kubeconfig
+  expect ' Ready ' kubectl get nodes
+  pod web Always '{limits: {memory: 64Mi}}' 'exec sleep 9999'
+  expect '^67108864$' kubectl exec web -- cat /sys/fs/cgroup/memory.max
+  systemctl stop roadstead-up
+
+  echo 'ALL STEPS PASSED'
+  systemctl poweroff
+}
+
+if [ -e /root/rebooted ]; then second_boot; else first_boot; fi
