@@ -204,7 +204,12 @@ impl Cell {
     /// # Errors
     /// Returns an error if the configuration is invalid, the key-encryption key, the store or the assignments
     /// cannot be loaded, or an address cannot be bound.
-    pub async fn start(config: CellConfig, link: FleetLink, clock: SharedClock, tasks: &TaskGroup) -> Result<Cell, CellError> {
+    pub async fn start(
+        config: CellConfig,
+        link: FleetLink,
+        clock: SharedClock,
+        tasks: &TaskGroup,
+    ) -> Result<Cell, CellError> {
         ProviderConfig::check_all(&config.providers).map_err(CellError::Providers)?;
         format::check(&config.data_dir)?;
         tasks.spawn(format::record(config.data_dir.clone(), link.settings.clone()));

@@ -15,13 +15,13 @@ use fleet_rpc::membership_server::MembershipServer;
 use fleet_rpc::{
     AssignClusterRequest, AssignClusterResponse, BackupPoint, ClusterReport, CreateJoinTokenRequest,
     CreateJoinTokenResponse, DeleteJoinTokenRequest, DeleteJoinTokenResponse, DestroyBackupRequest,
-    DestroyBackupResponse, DrainClusterRequest, DrainClusterResponse, GetStatsRequest, GetStatsResponse, HealthUpdate, WatchHealthRequest,
-    IssueCredentialRequest, IssueCredentialResponse, IssueTokenRequest, IssueTokenResponse,
+    DestroyBackupResponse, DrainClusterRequest, DrainClusterResponse, GetStatsRequest, GetStatsResponse,
+    HealthUpdate, IssueCredentialRequest, IssueCredentialResponse, IssueTokenRequest, IssueTokenResponse,
     ListJoinTokensRequest, ListJoinTokensResponse, ListRestorePointsRequest, ListRestorePointsResponse,
     RemoveClusterRequest, RemoveClusterResponse, ReportRequest, ReportResponse, RestoreClusterRequest,
     RestoreClusterResponse, RewrapKeysRequest, RewrapKeysResponse, RotateDataKeyRequest,
     RotateDataKeyResponse, StoreRequest, StoreResponse, VerifyRestorePointRequest, WakeClusterRequest,
-    WakeClusterResponse,
+    WakeClusterResponse, WatchHealthRequest,
 };
 use futures::stream::{BoxStream, StreamExt};
 use tokio::net::TcpListener;
@@ -44,7 +44,12 @@ const MAX_CREDENTIAL_LIFETIME: Duration = base_net::pki::YEAR;
 /// Time that a request to drain a hibernated cluster waits for this replica to win the election.
 const DRAIN_ELECTION_WAIT: Duration = Duration::from_secs(2);
 
-pub(crate) fn serve(listener: TcpListener, identity: &TlsIdentity, shared: Arc<CellState>, tasks: &TaskGroup) {
+pub(crate) fn serve(
+    listener: TcpListener,
+    identity: &TlsIdentity,
+    shared: Arc<CellState>,
+    tasks: &TaskGroup,
+) {
     let managers_only = require_role(fleet_pki::MANAGER_ROLE);
     let server = Server::builder()
         // One cell sends many clusters' messages through one stream.
@@ -263,13 +268,18 @@ impl Cell for CellService {
 
     type WatchHealthStream = BoxStream<'static, Result<HealthUpdate, Status>>;
 
-    async fn watch_health(&self, _: Request<WatchHealthRequest>) -> Result<Response<Self::WatchHealthStream>, Status> {
+    async fn watch_health(
+        &self,
+        _: Request<WatchHealthRequest>,
+    ) -> Result<Response<Self::WatchHealthStream>, Status> {
         Ok(Response::new(crate::health::watch(self.0.clone()).map(Ok).boxed()))
     }
 
     async fn get_stats(&self, _: Request<GetStatsRequest>) -> Result<Response<GetStatsResponse>, Status> {
         let json = serde_json::to_string(&crate::metrics::stats(&self.0));
-        Ok(Response::new(GetStatsResponse { json: json.map_err(|error| Status::internal(error.to_string()))? }))
+        Ok(Response::new(GetStatsResponse {
+            json: json.map_err(|error| Status::internal(error.to_string()))?,
+        }))
     }
 
     async fn store(&self, request: Request<StoreRequest>) -> Result<Response<StoreResponse>, Status> {
@@ -338,7 +348,10 @@ pub(crate) fn open_report(hosted: &HostedCluster) -> ClusterReport {
     let pools_digest = cloud.as_ref().filter(|_| !assignment.node_pools.is_empty()).map_or(0, |cloud| {
         let mut hasher = DefaultHasher::new();
         assignment.generation.hash(&mut hasher);
-        cloud.node_pools.iter().for_each(|pool| (&pool.id, &pool.machines, &pool.message, pool.refused).hash(&mut hasher));
+        cloud
+            .node_pools
+            .iter()
+            .for_each(|pool| (&pool.id, &pool.machines, &pool.message, pool.refused).hash(&mut hasher));
         hasher.finish().max(1)
     });
     let usage = hosted.group().space().usage();

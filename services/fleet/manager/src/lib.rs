@@ -11,8 +11,8 @@
 //! clients.
 
 mod auth;
-mod backup_verification;
 mod authority;
+mod backup_verification;
 mod cell_calls;
 mod cell_resync;
 mod cells;
@@ -25,8 +25,8 @@ mod https;
 mod leases;
 mod lifecycle;
 mod members;
-mod names;
 mod metrics;
+mod names;
 mod node_binary;
 mod observe;
 mod problem;
@@ -63,9 +63,9 @@ pub use auth::password::PasswordError;
 pub use authority::{FleetInit, init_fleet, is_initialized};
 pub use cell_resync::UnservedCluster;
 pub use db::{DatabaseUrl, DbError, ParseDatabaseUrlError};
-pub use fleet_model::enrollment::EnrollmentToken;
 pub use fleet_id::{DatabaseOwner, claim_database, database_owner};
 pub use fleet_id_check::{FleetDirectory, verify_and_claim_database};
+pub use fleet_model::enrollment::EnrollmentToken;
 pub use https::{HttpsConfig, HttpsError};
 pub use recovery::{RecoverOptions, RecoveredFleet, RecoveryError, recover_fleet};
 
@@ -107,7 +107,10 @@ pub struct ManagerConfig {
 /// Omits the fields that contain secrets.
 impl std::fmt::Debug for ManagerConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ManagerConfig").field("id", &self.id).field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("ManagerConfig")
+            .field("id", &self.id)
+            .field("name", &self.name)
+            .finish_non_exhaustive()
     }
 }
 
@@ -150,7 +153,9 @@ pub enum ManagerError {
     UnsupportedFormat(String),
     #[error("another manager named {name} is running at {address}; give this one a different name")]
     ManagerName { name: Slug, address: String },
-    #[error("this manager was removed from the fleet; to use the machine again, start with an empty data directory")]
+    #[error(
+        "this manager was removed from the fleet; to use the machine again, start with an empty data directory"
+    )]
     Removed,
     #[error("the account {0} exists but is not an operator; use another email address")]
     NotOperator(EmailAddress),
@@ -291,7 +296,8 @@ impl Manager {
         cell_resync::adopt_from_all_cells(&state).await?;
         changefeed::load(&state).await?;
         let listen_error = |cause| ManagerError::Listen { address: state.config.rpc_listen, cause };
-        let rpc_listener = tokio::net::TcpListener::bind(state.config.rpc_listen).await.map_err(listen_error)?;
+        let rpc_listener =
+            tokio::net::TcpListener::bind(state.config.rpc_listen).await.map_err(listen_error)?;
         let rpc_address = rpc_listener.local_addr().map_err(listen_error)?;
         members::this_manager::start(&state, rpc_address).await?;
         rpc::serve(&state, rpc_listener);

@@ -28,12 +28,12 @@ use std::sync::Arc;
 
 use store_raft::KeyProvider;
 
+pub use self::object_store::{ObjectStore, PutCondition};
 pub use backlog::BackupBacklog;
 pub use bucket::{Bucket, BucketStore};
 pub use directory::DirectoryStore;
 pub use error::BackupError;
 pub use manifest::{RestorePoint, RestoreWindow, RetentionPolicy, TimedRevision};
-pub use self::object_store::{ObjectStore, PutCondition};
 pub use read::RestoredState;
 
 /// The backups of all tenants in one object store.

@@ -106,7 +106,8 @@ pub(crate) fn output_attributes() -> Vec<Attribute> {
         )
         .computed()
         .sensitive(),
-        Attribute::text("host", "URL of the cluster, or of a gateway if the fleet has no DNS domain.").computed(),
+        Attribute::text("host", "URL of the cluster, or of a gateway if the fleet has no DNS domain.")
+            .computed(),
         Attribute::text("tls_server_name", "TLS server name (SNI). Null if `host` contains it.").computed(),
         Attribute::text("cluster_ca_certificate", "CA certificate of the cluster in PEM format.").computed(),
         Attribute::text("client_certificate", "Client certificate in PEM format.").computed(),

@@ -269,9 +269,10 @@ fn poll_result(pool: NodePool, failing_for: Duration) -> PollResult<NodePool> {
         NodePoolState::Ready => PollResult::Done(pool),
         NodePoolState::Deleting => PollResult::Failed("the node pool is being deleted".to_owned()),
         NodePoolState::Failed if failing_for >= MAX_FAILURE_DURATION => PollResult::Failed(progress),
-        NodePoolState::Failed | NodePoolState::Provisioning | NodePoolState::Resizing | NodePoolState::Unknown => {
-            PollResult::Pending(progress)
-        }
+        NodePoolState::Failed
+        | NodePoolState::Provisioning
+        | NodePoolState::Resizing
+        | NodePoolState::Unknown => PollResult::Pending(progress),
     }
 }
 

@@ -166,11 +166,13 @@ impl ManagerDb {
     ) -> Result<Option<Cluster>, DbError> {
         match name_or_id.parse() {
             Ok(ClusterRef::Id(id)) => {
-                let statement = select_clusters!("WHERE c.organization_id = $1 AND c.id = $2 AND c.deleted_ms IS NULL");
+                let statement =
+                    select_clusters!("WHERE c.organization_id = $1 AND c.id = $2 AND c.deleted_ms IS NULL");
                 self.one(statement.bind(organization).bind(id)).await
             }
             Ok(ClusterRef::Name(name)) => {
-                let statement = select_clusters!("WHERE c.organization_id = $1 AND c.name = $2 AND c.deleted_ms IS NULL");
+                let statement =
+                    select_clusters!("WHERE c.organization_id = $1 AND c.name = $2 AND c.deleted_ms IS NULL");
                 self.one(statement.bind(organization).bind(&name)).await
             }
             // An invalid name cannot match any cluster.
@@ -227,7 +229,9 @@ impl ManagerDb {
 
     /// Bumps the generation, so that the assignment is sent again even if the current one is confirmed later.
     pub(crate) async fn bump_generation(&self, id: ClusterId) -> Result<(), DbError> {
-        self.run(sql("UPDATE clusters SET generation = generation + 1 WHERE id = $1").bind(id)).await.map(drop)
+        self.run(sql("UPDATE clusters SET generation = generation + 1 WHERE id = $1").bind(id))
+            .await
+            .map(drop)
     }
 
     /// Sets or clears manual hibernation and bumps the generation. Returns false if the cluster is not ready,

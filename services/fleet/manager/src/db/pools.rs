@@ -427,7 +427,7 @@ async fn bump_generation(tx: &mut DbTransaction, cluster: ClusterId) -> Result<b
         .run(
             sql("UPDATE clusters SET generation = generation + 1
                  WHERE id = $1 AND state <> 'deleting' AND deleted_ms IS NULL")
-                .bind(cluster),
+            .bind(cluster),
         )
         .await?;
     Ok(updated > 0)

@@ -4,8 +4,8 @@ use axum::Json;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use fleet_model::replication::CellState;
-use fleet_model::{CellInfo, Page, Problem};
 use fleet_model::status::FleetStatus;
+use fleet_model::{CellInfo, Page, Problem};
 use utoipa::OpenApi;
 
 use super::extract::{PageQuery, page};

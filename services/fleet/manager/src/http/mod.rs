@@ -112,7 +112,8 @@ pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result
                 let _slot = slot;
                 // Without this, small responses would wait for the peer's delayed ACK.
                 let _ = stream.set_nodelay(true);
-                let Ok(Some(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, https::accept(&state, stream)).await
+                let Ok(Some(stream)) =
+                    tokio::time::timeout(HANDSHAKE_TIMEOUT, https::accept(&state, stream)).await
                 else {
                     return;
                 };

@@ -19,8 +19,8 @@ use utoipa::{Modify, OpenApi as Derive, PartialSchema, ToSchema};
 use super::access::COOKIE;
 use super::routes::{self, RequiredAccess, RouteSpec};
 use super::{
-    backup, clusters, credentials, deleted_clusters, events, fleet, fleet_members, hibernation, operations, organization_members,
-    organizations, pools, proxy, replication, session, store, tokens,
+    backup, clusters, credentials, deleted_clusters, events, fleet, fleet_members, hibernation, operations,
+    organization_members, organizations, pools, proxy, replication, session, store, tokens,
 };
 
 #[derive(Derive)]

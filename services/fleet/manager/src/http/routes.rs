@@ -19,8 +19,8 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 use fleet_model::Role;
 
 use super::{
-    backup, clusters, credentials, deleted_clusters, events, fleet, fleet_members, hibernation, operations, organization_members,
-    organizations, pools, proxy, recovery, replication, session, store, tokens,
+    backup, clusters, credentials, deleted_clusters, events, fleet, fleet_members, hibernation, operations,
+    organization_members, organizations, pools, proxy, recovery, replication, session, store, tokens,
 };
 use crate::ManagerState;
 

@@ -156,7 +156,9 @@ pub(crate) async fn recover(
     match state.db.undelete_cluster(id, &name, state.now()).await {
         Ok(true) => {}
         Ok(false) => {
-            return Err(ApiError::Conflict("the cluster is being purged, or is no longer deleted".to_owned()));
+            return Err(ApiError::Conflict(
+                "the cluster is being purged, or is no longer deleted".to_owned(),
+            ));
         }
         Err(DbError::Constraint) => {
             return Err(ApiError::Conflict(format!(

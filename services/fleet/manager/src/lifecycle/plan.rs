@@ -105,7 +105,9 @@ pub(crate) fn cancel(kind: OperationKind, state: OperationState) -> CancelAction
         return CancelAction::Refuse("the operation has ended");
     }
     match kind {
-        OperationKind::Unknown => CancelAction::Refuse("the operation is from a newer version; try again after the upgrade"),
+        OperationKind::Unknown => {
+            CancelAction::Refuse("the operation is from a newer version; try again after the upgrade")
+        }
         OperationKind::ClusterCreate => CancelAction::DeleteCluster,
         OperationKind::NodePoolCreate => CancelAction::DeletePool,
         OperationKind::NodePoolResize => CancelAction::ResizeBack,

@@ -45,7 +45,8 @@ impl ReceiptSigner {
         let generated = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new())
             .map_err(|_| ReceiptError::Key)?;
         // The first manager's key is stored, and all managers use the stored key.
-        let wrap = |der: &[u8]| format!("{WRAPPED_PREFIX}{}", STANDARD.encode(fleet_key.encrypt(KEY_NAME, der)));
+        let wrap =
+            |der: &[u8]| format!("{WRAPPED_PREFIX}{}", STANDARD.encode(fleet_key.encrypt(KEY_NAME, der)));
         let stored = db.get_or_insert_key(KEY_NAME, &wrap(generated.as_ref())).await?;
         let decode = |text: &str| STANDARD.decode(text).map_err(|_| ReceiptError::Key);
         let der = match stored.strip_prefix(WRAPPED_PREFIX) {

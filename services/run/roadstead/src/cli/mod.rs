@@ -8,8 +8,8 @@
 mod backup;
 mod cell;
 mod fleet;
-mod monitoring;
 mod fleet_members;
+mod monitoring;
 mod recovery;
 #[cfg(test)]
 mod reference;
@@ -20,16 +20,16 @@ mod verbs;
 
 pub use backup::{BackupArgs, BackupCommand};
 pub use cell::{CellArgs, CellCommand};
-pub use monitoring::MonitoringCommand;
 pub use fleet::FleetCommand;
 pub use fleet_members::{EnrollmentTokenCommand, FleetMemberCommand, RotateCaArgs};
+pub use monitoring::MonitoringCommand;
 pub use recovery::{FleetRecoveryCommand, RecoverArgs};
 pub use roles::{
     DEFAULT_OPERATOR_EMAIL, EnrollArgs, GatewayCommand, InitArgs, ManagerCommand, ProviderCommand, RunArgs,
 };
 pub use store::{InspectArgs, StorageCommand};
-pub(crate) use verbs::parse_server;
 pub use upgrade::{FleetMaintenanceCommand, UpgradeArgs};
+pub(crate) use verbs::parse_server;
 pub use verbs::{
     ClusterCommand, LabelChange, LoginArgs, MemberCommand, NodePoolCommand, OperationCommand, OrgArgs,
     OrgCommand, OutputArgs, OutputFormat, TokenCommand, WaitArgs,
