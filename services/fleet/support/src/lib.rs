@@ -83,11 +83,21 @@ async fn member_files(member: &FleetMember, logs: &LogSource) -> Vec<(String, Re
         files.push((format!("metrics/{name}.txt"), fetch_metrics(&member.admin_address).await));
     }
     if let LogSource::Command(script) = logs {
-        let mut shell = Command::new("sh");
-        shell.args(["-c", script]).envs(member.command_environment());
-        files.push((format!("logs/{name}.log"), run(&mut shell).await));
+        files.push((format!("logs/{name}.log"), run_logs_command(script, member).await));
     }
     files
+}
+
+async fn run_logs_command(script: &str, member: &FleetMember) -> Result<String> {
+    // A member chooses its own host name. It must not become an option or a command on the operator's machine.
+    ensure!(is_plain(&member.host), "the host name {:?} is not safe in a shell command", member.host);
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script]).envs(member.command_environment());
+    run(&mut shell).await
+}
+
+fn is_plain(host: &str) -> bool {
+    !host.starts_with('-') && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte))
 }
 
 async fn fetch_metrics(address: &str) -> Result<String> {
@@ -154,6 +164,16 @@ impl SupportBundle {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn options_and_shell_syntax_are_not_host_names() {
+        for host in ["cell-1.internal", "10.0.1.7", "fd00::7"] {
+            assert!(is_plain(host), "{host}");
+        }
+        for host in ["-oProxyCommand=id", "-v", "a;id", "$(id)", "root@a"] {
+            assert!(!is_plain(host), "{host}");
+        }
+    }
 
     #[test]
     fn a_long_log_keeps_its_last_whole_lines() {
