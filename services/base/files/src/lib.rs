@@ -8,7 +8,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, OFlags, flock};
 
 /// Atomically replaces the file at `path` with `content`, with mode 0600, and syncs it to disk.
 ///
@@ -84,6 +84,8 @@ pub fn lock_dir(dir: &Path) -> Result<DirLock> {
         .write(true)
         .create(true)
         .truncate(false)
+        // Root also locks directories that belong to a service's user, who could link to any file.
+        .custom_flags(OFlags::NOFOLLOW.bits().cast_signed())
         .open(&path)
         .with_context(|| format!("cannot open {}", path.display()))?;
     if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
@@ -113,6 +115,16 @@ mod tests {
         assert!(error.contains(&std::process::id().to_string()), "{error}");
         drop(first);
         lock_dir(dir.path()).unwrap();
+    }
+
+    #[test]
+    fn directory_lock_does_not_write_through_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("target");
+        fs::write(&target, "kept").unwrap();
+        std::os::unix::fs::symlink(&target, dir.path().join("lock")).unwrap();
+        assert!(lock_dir(dir.path()).is_err());
+        assert_eq!(fs::read_to_string(&target).unwrap(), "kept");
     }
 
     #[test]
