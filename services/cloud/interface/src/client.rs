@@ -24,6 +24,10 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum response size. The list of a cluster with a thousand machines is well below it.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
+/// Limits on a description, of which every manager keeps one copy per cell. EC2 has about 1,000 machine types.
+const MAX_DESCRIPTION_BYTES: usize = 256 << 10;
+const MAX_MACHINE_TYPES: usize = 4096;
+
 /// A [`CloudProvider`] that forwards calls over gRPC. It connects on the first call and reconnects after a
 /// failure. Clones share the connection.
 #[derive(Debug, Clone)]
@@ -61,7 +65,13 @@ fn empty_response() -> CloudError {
 #[async_trait]
 impl CloudProvider for RemoteProvider {
     async fn describe(&self) -> Result<ProviderDescription, CloudError> {
-        Ok(self.client.clone().describe(proto::DescribeRequest {}).await?.into_inner().into())
+        let mut client = self.client.clone().max_decoding_message_size(MAX_DESCRIPTION_BYTES);
+        let response = client.describe(proto::DescribeRequest {}).await?.into_inner();
+        if response.machine_types.len() > MAX_MACHINE_TYPES {
+            let message = format!("the provider has more than {MAX_MACHINE_TYPES} machine types");
+            return Err(CloudError::Unavailable(message));
+        }
+        Ok(response.into())
     }
 
     async fn create_machine(&self, spec: &MachineSpec) -> Result<Machine, CloudError> {
