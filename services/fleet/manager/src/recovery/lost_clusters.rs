@@ -82,6 +82,7 @@ pub(crate) async fn recover_cluster(state: &Arc<ManagerState>, id: ClusterId) ->
     backup::call_any_cell(state, &row.cluster, |mut cell| async move {
         cell.verify_restore_point(VerifyRestorePointRequest {
             cluster_id: id.to_string(),
+            for_recovery: true,
             ..Default::default()
         })
         .await
