@@ -365,7 +365,9 @@ impl BackupService {
         for _ in 1..MAX_FLUSH_ATTEMPTS {
             match self.flush_once(hosted).await {
                 Err(RestoreError::Backup(BackupError::Conflict)) => tokio::time::sleep(POLL_INTERVAL).await,
-                Err(RestoreError::Backup(BackupError::Ahead(revision))) => {
+                Err(RestoreError::Backup(BackupError::Ahead(revision)))
+                    if !recover::is_from_later_recovery(revision, hosted.group().space().revision()) =>
+                {
                     hosted.group().read_index().await?;
                     hosted.backup.backlog.confirm_rewind(revision);
                 }

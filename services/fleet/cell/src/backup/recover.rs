@@ -72,6 +72,12 @@ async fn initial_state(cell: &CellState, id: ClusterId) -> Result<KeySpace, Rest
     tokio::task::spawn_blocking(build).await.map_err(|_| RestoreError::Interrupted)
 }
 
+/// Returns true if a backup at revision `backed_up` was written by a group that has replaced the one at revision
+/// `own`. The old group must not write to it. Half of the gap allows for its revisions that were never backed up.
+pub(super) fn is_from_later_recovery(backed_up: Revision, own: Revision) -> bool {
+    backed_up.0.saturating_sub(own.0) > MIN_REVISIONS_SKIPPED / 2
+}
+
 /// Returns the revision at which a recovered cluster starts. It is at least the time in microseconds, so that
 /// a second recovery from the same backup also starts after everything that the first one served.
 fn first_revision(backed_up: Revision, now: Timestamp) -> Revision {
