@@ -69,12 +69,13 @@ fn verify(key: &FleetKey, held: &HeldDescriptor) -> Option<ClusterDescriptor> {
     serde_json::from_str(&held.json).ok()
 }
 
-/// Adds the cluster's descriptor to an assignment, and records that it is about to be sent.
+/// Adds the cluster's descriptor to an assignment, and records that it is about to be sent. Returns the descriptor's
+/// generation.
 pub(crate) async fn attach_descriptor(
     state: &ManagerState,
     id: ClusterId,
     assignment: &mut Assignment,
-) -> Result<(), DriveError> {
+) -> Result<i64, DriveError> {
     let mut snapshot = state.db.descriptor(id).await?.ok_or(DriveError::NoCell)?;
     // This cannot fail, because all map keys are strings.
     let json = serde_json::to_string(&snapshot.descriptor).unwrap_or_default();
@@ -87,7 +88,7 @@ pub(crate) async fn attach_descriptor(
     assignment.descriptor_signature = signature;
     assignment.confirmed_generation = snapshot.confirmed_generation;
     assignment.unconfirmed_signatures = snapshot.unconfirmed_signatures;
-    Ok(())
+    Ok(snapshot.descriptor.generation())
 }
 
 /// Reacts to a cell's refusal of an assignment: adopts the cell's newer state, or records why a recovery has failed.

@@ -170,7 +170,12 @@ pub(crate) async fn prepare_assignment(
     // Cells may create the cluster only until its creation is confirmed.
     let may_create = row.assigned_generation == 0 || row.recover_from_backup;
     let (cells, mut assignment) = cell_calls::add_replicas(state, cluster, assignment, may_create).await?;
-    cell_resync::attach_descriptor(state, cluster.id, &mut assignment).await?;
+    let current_generation = cell_resync::attach_descriptor(state, cluster.id, &mut assignment).await?;
+    // A cell's newer state may have been adopted since `row` was read. That cell must still refuse this assignment,
+    // which has the replaced node pools and revocations.
+    if current_generation != row.generation && assignment.confirmed_generation < row.generation {
+        assignment.confirmed_generation = assignment.confirmed_generation.min(row.assigned_generation);
+    }
     Ok((cells, assignment))
 }
 
