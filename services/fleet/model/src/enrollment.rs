@@ -77,7 +77,7 @@ impl EnrollmentToken {
         // A shell would expand the brackets of an IPv6 address.
         let managers = if managers.contains('[') { format!("'{managers}'") } else { managers };
         let EnrollmentToken { role, token, ca_hash, .. } = self;
-        format!("roadstead {role} join --manager {managers} --token {token} --ca-hash {ca_hash}")
+        format!("roadstead {role} join --manager {managers} --token {token} --ca-hash {ca_hash} --install")
     }
 }
 
