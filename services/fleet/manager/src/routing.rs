@@ -7,9 +7,10 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
-use base_ids::{CellId, ClusterId, OrgId};
+use base_ids::{CellId, ClusterId, FleetMemberId, OrgId};
 use fleet_model::server_name;
 use fleet_rpc::routing_server::Routing;
 use fleet_rpc::{GetRoutingStatusRequest, Route, RouteTable, RoutingStatus, WatchRoutesRequest};
@@ -25,6 +26,10 @@ use crate::{ManagerState, changefeed};
 
 /// Routes per message. With five IPv6 replicas each, a page has 650 KB; gRPC's limit is 4 MiB.
 const ROUTES_PER_PAGE: usize = 2000;
+
+/// Route streams per gateway. A gateway needs one, but streams of dead connections remain for a while. A further
+/// stream ends the oldest one.
+const MAX_STREAMS_PER_MEMBER: usize = 16;
 
 /// Holds the routing table and notifies subscribers.
 #[derive(Debug, Default)]
@@ -56,8 +61,18 @@ struct ClusterRoute {
 /// One gateway's stream.
 #[derive(Debug)]
 struct Subscriber {
+    /// `None` for certificates without a member ID, which share one limit.
+    member: Option<FleetMemberId>,
+    /// Set when newer streams have replaced this one. `unsent` is then incomplete.
+    evicted: AtomicBool,
     unsent: Mutex<BTreeSet<ClusterId>>,
     changed: Notify,
+}
+
+impl Subscriber {
+    fn is_evicted(&self) -> bool {
+        self.evicted.load(Ordering::SeqCst)
+    }
 }
 
 impl RoutePublisher {
@@ -66,11 +81,19 @@ impl RoutePublisher {
         self.table.read().clusters.get(&cluster).map(|route| route.addresses.clone()).unwrap_or_default()
     }
 
-    fn subscribe(&self) -> Arc<Subscriber> {
+    fn subscribe(&self, member: Option<FleetMemberId>) -> Arc<Subscriber> {
         let mut table = self.table.write();
         let unsent = Mutex::new(table.clusters.keys().copied().collect());
-        let subscriber = Arc::new(Subscriber { unsent, changed: Notify::new() });
-        table.subscribers.retain(|other| other.strong_count() > 0);
+        let subscriber =
+            Arc::new(Subscriber { member, evicted: AtomicBool::new(false), unsent, changed: Notify::new() });
+        let newest_first = table.subscribers.iter().rev().filter_map(Weak::upgrade);
+        for old in newest_first.filter(|other| other.member == member).skip(MAX_STREAMS_PER_MEMBER - 1) {
+            old.evicted.store(true, Ordering::SeqCst);
+            // Free the memory here, because a stream is not polled while its client does not read.
+            old.unsent.lock().clear();
+            old.changed.notify_one();
+        }
+        table.subscribers.retain(|other| other.upgrade().is_some_and(|other| !other.is_evicted()));
         table.subscribers.push(Arc::downgrade(&subscriber));
         subscriber
     }
@@ -233,12 +256,17 @@ impl Routing for RoutingService {
 
     async fn watch_routes(
         &self,
-        _: Request<WatchRoutesRequest>,
+        request: Request<WatchRoutesRequest>,
     ) -> Result<Response<Self::WatchRoutesStream>, Status> {
-        let start = (self.0.clone(), self.0.routes.subscribe(), false);
+        let member = base_mtls::peer(&request)?.id;
+        let start = (self.0.clone(), self.0.routes.subscribe(member), false);
         let pages = stream::unfold(start, |(state, subscriber, has_table)| async move {
             loop {
                 let (routes, more_unsent) = state.routes.next_page(&subscriber);
+                // Check after taking the page, so that an emptied set is never sent as the end of the table.
+                if subscriber.is_evicted() {
+                    return None;
+                }
                 if has_table && routes.is_empty() {
                     subscriber.changed.notified().await;
                     continue;
@@ -291,6 +319,16 @@ mod tests {
     }
 
     #[test]
+    fn stream_above_the_limit_evicts_the_oldest_of_the_same_member() {
+        let (routes, member) = (RoutePublisher::default(), Some(FleetMemberId::generate()));
+        let other = routes.subscribe(Some(FleetMemberId::generate()));
+        let streams: Vec<_> = (0..=MAX_STREAMS_PER_MEMBER).map(|_| routes.subscribe(member)).collect();
+        assert!(streams[0].is_evicted());
+        assert!(!streams[1].is_evicted() && !other.is_evicted());
+        assert_eq!(routes.table.read().subscribers.len(), MAX_STREAMS_PER_MEMBER + 1);
+    }
+
+    #[test]
     fn subscriber_receives_pages_and_then_only_changes() {
         let (routes, observed) = (RoutePublisher::default(), ObservedFleet::default());
         let (organization, cell) = (OrgId::generate(), CellId::generate());
@@ -298,7 +336,7 @@ mod tests {
         let ids: Vec<ClusterId> = (0..=ROUTES_PER_PAGE).map(|_| ClusterId::generate()).collect();
         let rows = ids.iter().copied().map(row).collect();
         routes.table.write().replace(&observed, ids.iter().copied().collect(), rows);
-        let subscriber = routes.subscribe();
+        let subscriber = routes.subscribe(None);
         for expected in [(ROUTES_PER_PAGE, true), (1, false), (0, false)] {
             let (page, more) = routes.next_page(&subscriber);
             assert_eq!((page.len(), more), expected);
