@@ -1,9 +1,11 @@
 //! The binary that new nodes download, which is the manager's own, and the command that installs it.
 
 use std::io::{self, Read};
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use base_net::limiter::{KeyedLimiter, KeyedPermit};
 use fleet_model::NodeBinary;
 use tokio::sync::{OnceCell, Semaphore};
 
@@ -13,20 +15,33 @@ pub(crate) const EXECUTABLE: &str = "/proc/self/exe";
 /// Downloads need no authentication, so they may use only a small part of the manager's connections.
 const MAX_CONCURRENT_DOWNLOADS: usize = 256;
 
+/// One client cannot take all downloads. The share is large because a whole node pool may be behind one NAT address.
+const MAX_CONCURRENT_DOWNLOADS_PER_ADDRESS: usize = 128;
+
 /// The digest of the executable, computed on first use, and the limit on downloads.
 pub(crate) struct NodeBinarySource {
     description: OnceCell<NodeBinary>,
     pub(crate) download_permits: Arc<Semaphore>,
+    downloads_per_address: KeyedLimiter<IpAddr>,
 }
 
 impl Default for NodeBinarySource {
     fn default() -> NodeBinarySource {
         let download_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_DOWNLOADS));
-        NodeBinarySource { description: OnceCell::new(), download_permits }
+        let downloads_per_address = KeyedLimiter::new(MAX_CONCURRENT_DOWNLOADS_PER_ADDRESS);
+        NodeBinarySource { description: OnceCell::new(), download_permits, downloads_per_address }
     }
 }
 
 impl NodeBinarySource {
+    /// Counts a download against `address`, or its /64 prefix for IPv6. Returns `None` at the limit.
+    pub(crate) fn try_acquire_for(&self, address: IpAddr) -> Option<KeyedPermit<IpAddr>> {
+        self.downloads_per_address.try_acquire(match address.to_canonical() {
+            IpAddr::V4(ipv4) => IpAddr::V4(ipv4),
+            IpAddr::V6(ipv6) => IpAddr::V6(Ipv6Addr::from(u128::from(ipv6) & (u128::MAX << 64))),
+        })
+    }
+
     pub(crate) async fn describe(&self) -> io::Result<&NodeBinary> {
         self.description.get_or_try_init(async || tokio::task::spawn_blocking(read_executable).await?).await
     }
@@ -49,9 +64,8 @@ fn read_executable() -> io::Result<NodeBinary> {
 
 /// Returns true if only the manager's own machine can reach `url`, so that no node can download from it.
 pub(crate) fn is_local(url: &str) -> bool {
-    crate::https::host_of(url).is_none_or(|host| {
-        host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
-    })
+    crate::https::host_of(url)
+        .is_none_or(|host| host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()))
 }
 
 /// Returns one line for a root shell on a bare Debian, which downloads the binary and runs `join_command`.

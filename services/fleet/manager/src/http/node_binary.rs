@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use fleet_model::{NodeBinary, Problem};
 use tokio::io::AsyncReadExt;
 
-use super::{ApiResult, AppState};
+use super::{ApiResult, AppState, PeerAddress};
 use crate::node_binary::EXECUTABLE;
 use crate::problem::ApiError;
 
@@ -39,14 +39,16 @@ pub(super) async fn describe(state: AppState) -> ApiResult<Json<NodeBinary>> {
     responses((status = 200, content_type = "application/octet-stream"), (status = 404, body = Problem)))]
 pub(super) async fn download(
     state: AppState,
+    Extension(peer): Extension<PeerAddress>,
     digest: Result<Path<String>, axum::extract::rejection::PathRejection>,
 ) -> ApiResult<Response> {
     let binary = state.node_binary.describe().await.map_err(unreadable)?;
     if !digest.is_ok_and(|digest| *digest == binary.sha256) {
         return Err(ApiError::NotFound("node binary"));
     }
-    let permit = state.node_binary.download_permits.clone().try_acquire_owned();
-    let permit = permit.map_err(|_| ApiError::Unavailable("too many downloads are running".to_owned()))?;
+    let permit = state.node_binary.download_permits.clone().try_acquire_owned().ok();
+    let permit = permit.zip(state.node_binary.try_acquire_for(peer.0.ip()));
+    let permit = permit.ok_or_else(|| ApiError::Unavailable("too many downloads are running".to_owned()))?;
     let mut file = tokio::fs::File::open(EXECUTABLE).await.map_err(unreadable)?;
     // A task feeds the body, so that the timeout also applies to a client that has stopped reading.
     let (mut writer, reader) = tokio::io::duplex(CHUNK_BYTES);
