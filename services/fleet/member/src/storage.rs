@@ -66,7 +66,17 @@ impl MemberDirectory {
         MemberDirectory(data_dir.join("member"))
     }
 
+    /// Root joins in data directories that belong to a service's user, who could link to any directory.
+    fn refuse_symlink(&self) -> Result<(), MemberError> {
+        if self.0.is_symlink() {
+            let message = format!("{} is a symbolic link; replace it with a directory", self.0.display());
+            return Err(MemberError::Storage(message.into()));
+        }
+        Ok(())
+    }
+
     pub(crate) fn read_key(&self) -> Result<Option<MemberKey>, MemberError> {
+        self.refuse_symlink()?;
         let path = self.0.join(KEY_FILE);
         let key = read_text(&path).map_err(storage_error)?.map(|pem| MemberKey::from_pem(&pem));
         key.transpose().map_err(|error| MemberError::Damaged { path, reason: error.to_string() })
@@ -74,6 +84,7 @@ impl MemberDirectory {
 
     pub(crate) fn create_key(&self) -> Result<MemberKey, MemberError> {
         let key = MemberKey::generate()?;
+        self.refuse_symlink()?;
         ensure_private_dir(&self.0).map_err(storage_error)?;
         write_private(&self.0.join(KEY_FILE), key.to_pem().as_bytes()).map_err(storage_error)?;
         Ok(key)
@@ -85,6 +96,7 @@ impl MemberDirectory {
     }
 
     pub(crate) async fn write_record(&self, record: &MemberRecord) -> Result<(), MemberError> {
+        self.refuse_symlink()?;
         let (path, record) = (self.0.join(RECORD_FILE), record.clone());
         let write = move || write_private(&path, &serde_json::to_vec_pretty(&record)?);
         let written = tokio::task::spawn_blocking(write).await;
