@@ -1,8 +1,10 @@
 //! The backup settings: a directory by default, or an object store.
 
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, absolute};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use base_files::{ensure_private_dir, read_text, write_private};
 use fleet_cell::BackupConfig;
 
@@ -33,16 +35,45 @@ pub(super) async fn resolve(
         return Ok(BackupPlan::default());
     }
     if let Some(store) = resolve_object_store(options, layout).await? {
+        claim_location(layout, store.url.as_str())?;
         return Ok(BackupPlan { fleet: Some(store), cells: None });
     }
     let BackupConfig { directory, key, retention_seconds } =
         resolve_directory(options, layout, key_encryption_key, has_kms)?;
     let retention = TimeSpan { seconds: retention_seconds };
     let url = url::Url::from_file_path(&directory).ok().context("the backup directory has no file:// URL")?;
+    if directory != layout.root().join("archive") {
+        claim_location(layout, url.as_str())?;
+    }
     Ok(BackupPlan {
         fleet: Some(BackupSection { retention, ..BackupSection::new(url.into()) }),
         cells: Some(LocalBackupSection { directory, key_file: key, retention }),
     })
+}
+
+/// Records that this data directory uses the backups at `url`.
+///
+/// # Errors
+/// Fails in a copy of a data directory that uses them too. Each would replay the other's journal, including purges.
+fn claim_location(layout: &DataDirLayout, url: &str) -> Result<()> {
+    let file = layout.root().join("backup-owner");
+    let record = read_text(&file)?.unwrap_or_default();
+    if let Some((recorded_url, original)) = record.split_once('\n') {
+        ensure!(
+            recorded_url != url || !is_copy_of(layout, &DataDirLayout::new(Path::new(original))),
+            "{} is a copy of {original}, and sharing its backups could delete the original's clusters; \
+             pass another --backup-dir or --backup-url, or --no-backup, or remove the original",
+            layout.root().display()
+        );
+    }
+    write_private(&file, format!("{url}\n{}", layout.root().display()).as_bytes())
+}
+
+/// Returns true if `original` is another directory that still holds the same fleet.
+fn is_copy_of(layout: &DataDirLayout, original: &DataDirLayout) -> bool {
+    let inode = |dir: &DataDirLayout| fs::metadata(dir.root()).ok().map(|found| (found.dev(), found.ino()));
+    let key = |dir: &DataDirLayout| fs::read(dir.fleet_key()).ok();
+    inode(layout) != inode(original) && key(original).is_some() && key(original) == key(layout)
 }
 
 /// Returns the object store that this or an earlier start has chosen, unless the options choose a directory.
@@ -132,4 +163,30 @@ fn resolve_directory(
     })?;
     write_private(&file, &saved_json)?;
     Ok(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copy_cannot_share_backups_while_the_original_exists() {
+        let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+        let (original, copy) = (DataDirLayout::new(dirs[0].path()), DataDirLayout::new(dirs[1].path()));
+        let copy_files = || {
+            for name in ["fleet.key", "backup-owner"] {
+                fs::copy(original.root().join(name), copy.root().join(name)).unwrap();
+            }
+        };
+        fs::write(original.fleet_key(), "key").unwrap();
+        claim_location(&original, "s3://shared").unwrap();
+        claim_location(&original, "s3://shared").unwrap();
+        copy_files();
+        assert!(claim_location(&copy, "s3://shared").is_err());
+        claim_location(&copy, "s3://other").unwrap();
+
+        copy_files();
+        fs::remove_dir_all(original.root()).unwrap();
+        claim_location(&copy, "s3://shared").unwrap();
+    }
 }
