@@ -146,7 +146,10 @@ pub(crate) async fn check_step(
 }
 
 /// Adopts a cell's descriptor of one cluster if the database does not know it. Returns true if it did, and false also
-/// if the cell does not respond.
+/// if the cell is unreachable.
+///
+/// # Errors
+/// Fails if a reachable cell does not respond in time, because it may hold newer state and accept the next call.
 pub(crate) async fn adopt_if_newer(
     state: &ManagerState,
     cell: &CellRow,
@@ -156,8 +159,14 @@ pub(crate) async fn adopt_if_newer(
     wait_until_current(state).await?;
     let timeout =
         if state.observed.is_reachable(cell.id) { WAITING_LIST_TIMEOUT } else { UNREACHABLE_LIST_TIMEOUT };
-    let Ok(held) = list_descriptors(state, cell, vec![id.to_string()], timeout).await else {
-        return Ok(false);
+    let held = match list_descriptors(state, cell, vec![id.to_string()], timeout).await {
+        Ok(held) => held,
+        Err(DriveError::Cell(status))
+            if status.code() == Code::DeadlineExceeded && state.observed.is_reachable(cell.id) =>
+        {
+            return Err(DriveError::Cell(status));
+        }
+        Err(_) => return Ok(false),
     };
     let Some(held) = held.first() else { return Ok(false) };
     Ok(adopt(state, cell, held).await? == Some(Adoption::Adopted))
