@@ -130,7 +130,8 @@ pub(crate) async fn check_step(
         return Ok(true);
     }
     // The cluster may have been purged or recovered since, on cells that know nothing about it any more.
-    if (is_creation || step == ClusterStep::Remove) && !journal::is_verified(state, row.cluster.created_at) {
+    let is_purge = matches!(step, ClusterStep::Drain | ClusterStep::Remove);
+    if (is_creation || is_purge) && !journal::is_verified(state, row.cluster.created_at) {
         return Err(DriveError::Backup {
             message: "the backup store is unavailable".to_owned(),
             transient: true,
