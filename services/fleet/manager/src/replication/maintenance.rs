@@ -4,8 +4,8 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use base_ids::{CellId, ClusterId};
-use fleet_model::Cluster;
 use fleet_model::replication::CellState;
+use fleet_model::{Cluster, ClusterState};
 use fleet_rpc::{DestroyBackupRequest, ListRecoveredRequest, RemoveReplicaRequest};
 use futures::stream::{self, StreamExt};
 use tokio::sync::broadcast::error::RecvError;
@@ -91,6 +91,17 @@ async fn remove_stale_replica(
     cells: &[CellRow],
     stale: StaleReplica,
 ) -> Result<(), DriveError> {
+    // Until a rebuild from the backup has succeeded, this replica may be the only copy. The exception is a cell that
+    // is back in service while the cluster has no place, because the rebuild may need that cell.
+    if let Some(row) = state.db.cluster_row(stale.cluster).await?
+        && row.recover_from_backup
+        && row.cluster.state != ClusterState::Deleting
+    {
+        let is_lost = cells.iter().any(|cell| cell.id == stale.cell && cell.state == CellState::Lost);
+        if is_lost || !row.cluster.cells.is_empty() {
+            return Ok(());
+        }
+    }
     let request =
         RemoveReplicaRequest { cluster_id: stale.cluster.to_string(), generation: stale.generation };
     membership_client(state, cells, stale.cell)?.remove_replica(request).await.map_err(DriveError::Cell)?;
