@@ -29,6 +29,9 @@ pub(crate) struct ClusterDescriptor {
     pools: Vec<Record>,
     replicas: Vec<Record>,
     cells: Vec<Record>,
+    /// The source of a fork that is still being created.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    origin: Option<Record>,
     /// Empty in the journal, which has an entry for each revocation.
     revocations: Vec<Record>,
 }
@@ -186,8 +189,12 @@ pub(super) async fn read(
     let of_replicas = "WHERE id IN (SELECT cell_id FROM cluster_replicas WHERE cluster_id = $1) ORDER BY id";
     let cells = rows_of(tx, schema.table("cells")?, of_replicas, id).await?;
     let organization = organization.unwrap_or_default();
+    let origin = match text(&cluster, "state") {
+        "creating" => schema.table("cluster_origins")?.get(tx, id).await?,
+        _ => None,
+    };
     let descriptor =
-        ClusterDescriptor { cluster, organization, pools, replicas, cells, revocations: Vec::new() };
+        ClusterDescriptor { cluster, organization, pools, replicas, cells, origin, revocations: Vec::new() };
     Ok(Some((descriptor, confirmed_generation)))
 }
 
@@ -259,6 +266,9 @@ pub(super) async fn adopt(
     }
     resolve_name_conflict(tx, schema, &mut cluster, source).await?;
     tx.run(schema.table("clusters")?.upsert(&cluster)).await?;
+    if let Some(origin) = &descriptor.origin {
+        tx.run(schema.table("cluster_origins")?.upsert(origin)).await?;
+    }
     replace_pools(tx, schema, id, descriptor).await?;
     replace_replicas(tx, schema, id, descriptor, number(&cluster, "generation")).await?;
     if source != DescriptorSource::Journal {

@@ -425,10 +425,9 @@ mod tests {
     /// A new table must be journaled, or be listed here because a recovery may lose its last hour.
     #[tokio::test]
     async fn every_table_is_journaled_or_may_be_outdated() {
-        let in_descriptors = ["cluster_replicas", "node_pools"];
+        let in_descriptors = ["cluster_origins", "cluster_replicas", "node_pools"];
         let may_be_outdated = [
             "changes",
-            "cluster_origins",
             "fleet",
             "fleet_versions",
             "idempotency",
