@@ -270,7 +270,7 @@ pub(super) async fn adopt(
         tx.run(schema.table("cluster_origins")?.upsert(origin)).await?;
     }
     replace_pools(tx, schema, id, descriptor).await?;
-    replace_replicas(tx, schema, id, descriptor, number(&cluster, "generation")).await?;
+    replace_replicas(tx, schema, id, descriptor).await?;
     if source != DescriptorSource::Journal {
         // The journal lacks these changes, so the requests behind them are unknown.
         for revocation in merge_revocations(tx, organization, &descriptor.revocations, now).await? {
@@ -396,14 +396,14 @@ async fn replace_replicas(
     schema: &Schema,
     id: ClusterId,
     descriptor: &ClusterDescriptor,
-    generation: i64,
 ) -> Result<(), DbError> {
     // While a cluster is restored from its backup, an old replica may be the only copy.
     if !descriptor.is_recovering() {
         let retire = sql("INSERT INTO stale_replicas (cluster_id, cell_id, generation)
              SELECT cluster_id, cell_id, $2 FROM cluster_replicas WHERE cluster_id = $1
              ON CONFLICT (cluster_id, cell_id) DO UPDATE SET generation = excluded.generation");
-        tx.run(retire.bind(id).bind(generation - 1)).await?;
+        // A cell keeps a replica that is newer than the descriptor, which may itself be outdated.
+        tx.run(retire.bind(id).bind(descriptor.generation())).await?;
     }
     tx.run(sql("DELETE FROM cluster_replicas WHERE cluster_id = $1").bind(id)).await?;
     for replica in &descriptor.replicas {
