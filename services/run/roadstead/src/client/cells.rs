@@ -19,8 +19,8 @@ use crate::roles::{join, member};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 const STUCK_ADVICE: &str = "`cluster placement` shows why no cell can take a replica; if a cluster has no quorum and its cells \
- or key do not come back, either run `cluster fork` to copy it from its backup \
- and then `cluster delete --purge`, or run `cell recover` on a remaining replica";
+ or key do not come back, either run `cell recover` on a remaining replica, or run `cell replace` \
+ for each of its cells and then `fleet rebuild-cluster` to restore it from its backup";
 
 const CELL_COLUMNS: TableColumns<CellInfo> = TableColumns {
     names: &[
