@@ -13,7 +13,7 @@ use super::connect;
 use super::output::{TableColumns, print_line, print_list, print_stderr, sanitize};
 use crate::cli::{CellArgs, CellCommand, ConnectionArgs, WaitArgs};
 use crate::config::CellFile;
-use crate::roles::{join, member};
+use crate::roles::{give_store_to_directory_owner, join, member};
 
 /// Interval between checks of the replicas that remain on a cell.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -136,6 +136,7 @@ async fn recover(config: &Path, clusters: &[ClusterId]) -> Result<()> {
     let file = CellFile::load(config)?;
     let id = member::cell_id(&member::load_member(&file.member())?);
     let outcomes = fleet_cell::force_new_groups(&file.to_cell_config(id), clusters).await;
+    let ownership = give_store_to_directory_owner(&file.member().data_dir);
     let mut failed = 0;
     for (cluster, outcome) in
         clusters.iter().zip(outcomes.context("the cell must be stopped and its files must be intact")?)
@@ -152,5 +153,5 @@ async fn recover(config: &Path, clusters: &[ClusterId]) -> Result<()> {
         }
     }
     ensure!(failed == 0, "{failed} of {} clusters were not recovered", clusters.len());
-    Ok(())
+    ownership
 }

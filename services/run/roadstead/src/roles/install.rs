@@ -169,6 +169,15 @@ pub(super) fn give_to_directory_owner(directory: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Gives the files that root has written in a cell's store to the owner of the cell's data `directory`.
+pub(crate) fn give_store_to_directory_owner(directory: &Path) -> Result<()> {
+    let owner = fs::metadata(directory).with_context(|| format!("cannot read {}", directory.display()))?;
+    if is_root() && owner.uid() != 0 {
+        change_owner(&format!("{}:{}", owner.uid(), owner.gid()), &directory.join("store"))?;
+    }
+    Ok(())
+}
+
 /// Gives a file that root has created to the services' user, if there is one.
 pub(super) fn give_to_service_user(file: &Path) -> Result<()> {
     if is_root() && User::from_name(USER)?.is_some() {

@@ -17,6 +17,7 @@ pub mod recover;
 use anyhow::Result;
 use fleet_model::fleet::FleetRole;
 
+pub(crate) use self::install::give_store_to_directory_owner;
 use crate::cli::{GatewayCommand, ProviderCommand};
 
 pub async fn gateway(command: GatewayCommand) -> Result<()> {
