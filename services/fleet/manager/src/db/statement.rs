@@ -388,10 +388,11 @@ mod tests {
     #[tokio::test]
     async fn canceled_begin_leaves_no_open_transaction_in_the_pool() {
         let mut postgres = dev_testkit::TestPostgres::start().unwrap();
-        let options = sqlx::postgres::PgPoolOptions::new().max_connections(1);
-        let db = ManagerDb {
-            pool: DbPool::Postgres(options.connect(&postgres.database().unwrap()).await.unwrap()),
-        };
+        let url = postgres.database().unwrap();
+        // With one connection, each statement uses the one that the canceled call had.
+        let pool = sqlx::postgres::PgPoolOptions::new().max_connections(1).connect(&url).await.unwrap();
+        let opened = ManagerDb::open(&url.parse().unwrap()).await.unwrap();
+        let db = ManagerDb { pool: DbPool::Postgres(pool), ..opened };
         db.run(sql("CREATE TABLE t (n BIGINT)")).await.unwrap();
         // Cancel at each point where the future waits.
         for polls in 1..8 {
