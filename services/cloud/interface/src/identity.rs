@@ -92,8 +92,7 @@ async fn reload_on_change(path: PathBuf, mut last_content: Vec<u8>, identity: Tl
             Ok(())
         };
         if let Err(error) = reload() {
-            let error = base_error::chain(&*error);
-            tracing::warn!(path = %path.display(), %error, "failed to reload the identity file");
+            tracing::warn!(path = %path.display(), error = %base_error::chain(&*error), "failed to reload the identity file");
         }
         last_content = content;
     }

@@ -231,8 +231,7 @@ impl CloudProviders {
     fn connect(&self, endpoint: ProviderEndpoint) -> Option<Arc<ConnectedProvider>> {
         let client = RemoteProvider::new(endpoint.address, &endpoint.server_name, &self.link.identity)
             .inspect_err(|error| {
-                let error = base_error::chain(error);
-                tracing::error!(provider = endpoint.name, %error, "failed to add cloud provider");
+                                tracing::error!(provider = endpoint.name, error = %base_error::chain(error), "failed to add cloud provider");
             })
             .ok()?;
         let status = Mutex::new((None, "not contacted yet".to_owned()));

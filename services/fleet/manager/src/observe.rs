@@ -412,10 +412,12 @@ async fn follow_cell(state: Arc<ManagerState>, link: Arc<CellLink>) {
         // A new connection finds a returning cell sooner than the retransmissions of the old one.
         state.cells.invalidate(cell.id);
         if connected || !in_outage {
-            let error = base_error::chain(&status).to_string();
+            let chain = base_error::chain(&status).to_string();
             match connected && !state.tasks.stopping().is_cancelled() {
-                true => tracing::warn!(cell = %cell.name, %error, "cell is unreachable"),
-                false => tracing::info!(cell = %cell.name, %error, "failed to connect to cell; will retry"),
+                true => tracing::warn!(cell = %cell.name, error = %chain, "cell is unreachable"),
+                false => {
+                    tracing::info!(cell = %cell.name, error = %chain, "failed to connect to cell; will retry")
+                }
             }
             in_outage = true;
             state.observed.snapshot.write().disconnect(cell.id);

@@ -125,7 +125,9 @@ impl Member {
             // Log each problem once, so that a manager that is down for an hour produces one line.
             match &problem {
                 _ if problem == last_problem => {}
-                Some(error) => tracing::warn!(%error, "failed to register with a manager; will retry"),
+                Some(chain) => {
+                    tracing::warn!(error = %chain, "failed to register with a manager; will retry")
+                }
                 None => tracing::info!("registered with a manager"),
             }
             last_problem = problem;

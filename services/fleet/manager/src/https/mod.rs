@@ -170,8 +170,8 @@ pub(crate) async fn run(state: Arc<ManagerState>) {
         let failure = refresh(&state, SystemTime::now()).await.err();
         let failure = failure.map(|error| base_error::chain(&error).to_string());
         // A bad file may stay for days, so each failure is logged once.
-        if let Some(error) = failure.as_ref().filter(|_| failure != last_failure) {
-            tracing::warn!(%error, "failed to update the HTTPS certificate; serving the previous one");
+        if let Some(chain) = failure.as_ref().filter(|_| failure != last_failure) {
+            tracing::warn!(error = %chain, "failed to update the HTTPS certificate; serving the previous one");
         }
         last_failure = failure;
     }
@@ -198,7 +198,7 @@ pub(crate) async fn refresh(state: &ManagerState, now: SystemTime) -> Result<(),
                     return Err(error);
                 }
                 // The manager starts anyway, because cells and gateways do not use this certificate.
-                tracing::error!(%error, "clients will refuse the HTTPS certificate");
+                tracing::error!(error = %base_error::chain(&error), "clients will refuse the HTTPS certificate");
             }
             state.https.replace(loaded);
             Ok(())

@@ -162,8 +162,7 @@ impl IdentityFile {
                 tokio::time::sleep(CA_CHECK_INTERVAL).await;
                 let outcome = self.update(&manager, &mut stored);
                 if let (Err(error), false) = (&outcome, was_failing) {
-                    let error = base_error::chain(&**error);
-                    tracing::warn!(provider = self.name, %error, "failed to renew the certificate; will retry");
+                                        tracing::warn!(provider = self.name, error = %base_error::chain(&**error), "failed to renew the certificate; will retry");
                 }
                 was_failing = outcome.is_err();
             }
