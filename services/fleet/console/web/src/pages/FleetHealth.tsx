@@ -67,7 +67,7 @@ function Summary({ status }: { status: FleetStatus }) {
 function Cells({ status }: { status: FleetStatus }) {
   return (
     <Card title="Cells">
-      <Table label="Cells" head={["Name", "Zone", "State", ...MEASUREMENTS.map(([title]) => title)]}>
+      <Table wide label="Cells" head={["Name", "Zone", "State", ...MEASUREMENTS.map(([title]) => title)]}>
         {status.cells.map(({ name, zone, reachable, stats }) => (
           <tr key={name}>
             <th scope="row">{name}</th>
@@ -88,7 +88,7 @@ function Cells({ status }: { status: FleetStatus }) {
 function Members({ status }: { status: FleetStatus }) {
   return (
     <Card title="Fleet members">
-      <Table label="Fleet members" head={["Name", "Role", "Zone", "State", "Version", "Certificate expires"]}>
+      <Table wide label="Fleet members" head={["Name", "Role", "Zone", "State", "Version", "Certificate expires"]}>
         {status.members.map((member) => (
           <tr key={member.id}>
             <th scope="row">{member.name}</th>

@@ -185,10 +185,12 @@ export function Card({ title, actions, children }: { title?: string; actions?: R
   );
 }
 
-/** A table that scrolls horizontally in narrow windows. */
-export function Table({ label, head, children }: { label: string; head: readonly string[]; children: ReactNode }) {
+type TableProps = { label: string; head: readonly string[]; wide?: boolean; children: ReactNode };
+
+/** A table that scrolls horizontally in narrow windows. A `wide` one can be focused, to scroll it by keyboard. */
+export function Table({ label, head, wide, children }: TableProps) {
   return (
-    <div className="table-frame">
+    <div className="table-frame" tabIndex={wide ? 0 : undefined}>
       <table aria-label={label}>
         <thead>
           <tr>
