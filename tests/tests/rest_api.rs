@@ -98,6 +98,10 @@ fn schemathesis_finds_nothing() -> Result<()> {
         .args(["--exclude-operation-id", "watch_events", "--exclude-operation-id", "proxy"])
         // These operations would revoke the test's own credentials.
         .args(["--exclude-operation-id", "delete_session", "--exclude-operation-id", "delete_token"])
+        // These would remove the fleet's gateway, and replace the CA that this client trusts.
+        .args(["--exclude-operation-id", "remove_fleet_member", "--exclude-operation-id", "rotate_fleet_ca"])
+        // The response is the whole debug binary. The whole-fleet test downloads it.
+        .args(["--exclude-operation-id", "download_node_binary"])
         .current_dir(fleet.data())
         .env("NO_COLOR", "1");
     let output = output_of(schemathesis)?;

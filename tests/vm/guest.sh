@@ -16,6 +16,7 @@ expect() {
 # pod NAME RESTART_POLICY RESOURCES COMMAND
 pod() {
   kubectl create --validate=false -f - <<POD
+--- # Without this line, kubectl would read the document as JSON.
 {apiVersion: v1, kind: Pod, metadata: {name: $1}, spec: {restartPolicy: $2, terminationGracePeriodSeconds: 1,
   containers: [{name: main, image: "roadstead.local/demo:1", resources: $3, command: [sh, -c, "$4"]}]}}
 POD

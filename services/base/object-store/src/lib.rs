@@ -141,7 +141,12 @@ mod tests {
     fn validates_urls_and_options_without_showing_secrets() {
         let plain_http = ("aws_endpoint", "http://127.0.0.1:9");
         for (url, options, expected) in [
-            ("s3://bucket/fleet", &[("aws_secret_access_key", "hunter2")][..], "ok"),
+            (
+                "s3://bucket/fleet",
+                &[("aws_access_key_id", "id"), ("aws_secret_access_key", "hunter2")][..],
+                "ok",
+            ),
+            ("s3://bucket/fleet", &[("aws_secret_access_key", "hunter2")], "invalid object store options"),
             ("s3://bucket", &[plain_http, ("allow_http", "true")], "ok"),
             ("gs://bucket/fleet", &[("google_skip_signature", "true")], "ok"),
             ("az://container/fleet", &[("azure_storage_account_name", "account")], "ok"),

@@ -24,7 +24,9 @@ fn commands(markdown: &str) -> Vec<Vec<&str>> {
 
 /// Splits a command line at spaces outside quotes. A comment, a redirection or a pipe ends it.
 fn arguments(line: &str) -> Vec<&str> {
-    line.split(['"', '\''])
+    // The first quote character decides. The other kind may appear inside it.
+    let quote = line.chars().find(|character| ['"', '\''].contains(character)).unwrap_or('"');
+    line.split(quote)
         .enumerate()
         .flat_map(|(index, part)| if index % 2 == 1 { vec![part] } else { part.split_whitespace().collect() })
         .take_while(|argument| !["#", ">", "|"].contains(argument))

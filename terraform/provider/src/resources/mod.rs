@@ -93,8 +93,8 @@ mod tests {
     fn secrets_are_marked_sensitive() {
         for resource in all() {
             for attribute in resource.schema().attributes {
-                let secret =
-                    ["token", "secret", "kubeconfig", "client_key", "command"].contains(&attribute.name);
+                let secret = ["token", "secret", "kubeconfig", "client_key", "command", "install_command"]
+                    .contains(&attribute.name);
                 assert_eq!(attribute.sensitive, secret, "{}.{}", resource.type_name(), attribute.name);
             }
         }

@@ -130,7 +130,7 @@ impl FleetScenario<'_> {
         // A cluster without an explicit provider uses the local one.
         let other = self.json(&["cluster", "create", "plain"])?;
         ensure!(["local", ""].contains(&other["provider"].as_str().unwrap_or("none")), "{other}");
-        self.roadstead(&["cluster", "delete", "plain"])?;
+        self.roadstead(&["cluster", "delete", "plain", "--purge", "--yes"])?;
         Ok(())
     }
 
@@ -319,7 +319,7 @@ impl FleetScenario<'_> {
         let pool = self.until_running(1).await?;
         let last = pool["machines"][0]["id"].as_str().context("an id")?.to_owned();
         let cluster = self.json(&["cluster", "get", "blue"])?;
-        self.roadstead(&["cluster", "delete", "blue", "--timeout", "2m"])?;
+        self.roadstead(&["cluster", "delete", "blue", "--purge", "--yes", "--timeout", "2m"])?;
         self.until_resources("instances 0, balancers 0, target groups 0, listeners 0, security groups 0")
             .await?;
         let id = cluster["id"].as_str().context("an id")?;

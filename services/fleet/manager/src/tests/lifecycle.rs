@@ -72,7 +72,6 @@ pub(super) async fn pools_follow_requests_and_reports(harness: &Harness) {
     }
     let pool = send(harness, &ann, "GET", &format!("{POOLS}/w"), Value::Null).await.expect_status(200);
     assert_eq!(pool.text("state"), "provisioning");
-    let first = pool.text("operation");
 
     // The leader's report determines the state.
     let rows = db.pool_rows(id).await.unwrap();
@@ -91,6 +90,10 @@ pub(super) async fn pools_follow_requests_and_reports(harness: &Harness) {
     assert_eq!((pool.text("state").as_str(), &pool.body["ready"]), ("ready", &json!(2)));
 
     // A resize starts a new operation and ends the previous one. A report about the old size is ignored.
+    // The creation's operation may have succeeded by now, so start one that cannot finish.
+    let grown =
+        send(harness, &ann, "PATCH", &format!("{POOLS}/w"), json!({"size": 3})).await.expect_status(200);
+    let first = grown.text("operation");
     let patch = json!({"size": 1, "name": "x", "labels": {"a": null, "c": "d"}});
     let pool = send(harness, &ann, "PATCH", &format!("{POOLS}/w"), patch).await.expect_status(200);
     assert_eq!(pool.body["labels"], json!({"c": "d"}));
@@ -105,7 +108,7 @@ pub(super) async fn pools_follow_requests_and_reports(harness: &Harness) {
         .expect_status(200);
     assert_eq!(canceled.text("message"), "cancelled by ann@red.example");
     let pool = send(harness, &ann, "GET", &format!("{POOLS}/x"), Value::Null).await.expect_status(200);
-    assert_eq!(pool.body["size"], json!(2), "the previous size is restored");
+    assert_eq!(pool.body["size"], json!(3), "the previous size is restored");
 
     // A repeated delete request returns the same operation.
     let deletion = send(harness, &ann, "DELETE", &format!("{POOLS}/x"), Value::Null).await.expect_status(202);
