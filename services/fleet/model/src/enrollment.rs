@@ -35,7 +35,7 @@ pub struct CreateEnrollmentToken {
     #[schema(pattern = "^[A-Za-z0-9._-]{1,63}$")]
     pub zone: String,
     /// Default: one hour.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
     #[schema(minimum = 1, maximum = 604800)]
     pub expires_in_seconds: Option<u32>,
 }
