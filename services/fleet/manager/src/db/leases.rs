@@ -5,7 +5,7 @@ use super::{DbError, DbRow, FromDbRow, ManagerDb, sql};
 /// A lease as it is stored. The default stands for a missing row.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LeaseRow {
-    /// Empty if nobody holds the lease.
+    /// Empty if no manager holds the lease.
     pub(crate) holder: String,
     pub(crate) renewals: i64,
     pub(crate) reachable_cells: u32,

@@ -71,8 +71,8 @@ pub(crate) async fn run(state: Arc<ManagerState>) {
     .await;
 }
 
-/// Records a change that nobody requested, with an operation that shows it to the tenant. Returns false if the
-/// cluster has changed since `placement` was read.
+/// Records a change that the manager started by itself, with an operation that shows it to the tenant. Returns
+/// false if the cluster has changed since `placement` was read.
 async fn start_automatic_change(
     state: &ManagerState,
     placement: &ReplicaPlacement,
