@@ -1,6 +1,7 @@
 //! Dials external hosts. A name is resolved once, every address is checked, and only a checked address is
 //! dialed.
 
+use std::collections::HashSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -57,7 +58,9 @@ const MAX_DIAL_ATTEMPTS: usize = 4;
 /// one dialer.
 pub struct EgressDialer {
     allow: Vec<AllowedTarget>,
-    denied_networks: RwLock<Vec<IpNetwork>>,
+    denied_networks: Vec<IpNetwork>,
+    /// The addresses of the fleet's other machines, as far as this process has learned them.
+    peer_addresses: RwLock<HashSet<IpAddr>>,
     fleet_listeners: Vec<SocketAddr>,
     resolver: Arc<dyn HostResolver>,
     lookup_permits: Arc<Semaphore>,
@@ -76,26 +79,25 @@ impl EgressDialer {
         let refuse = config.refuse.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
         Ok(Arc::new(EgressDialer {
             allow,
-            denied_networks: RwLock::new(refuse),
+            denied_networks: refuse,
+            peer_addresses: RwLock::default(),
             fleet_listeners: config.never.clone(),
             resolver,
             lookup_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LOOKUPS)),
         }))
     }
 
-    /// Blocks another address of the operator, such as that of the manager or another cell.
+    /// Blocks direct connections to another machine of the fleet, such as a cell.
     pub fn refuse(&self, ip: IpAddr) {
-        let network = IpNetwork::from(ip);
-        let mut refuse = self.denied_networks.write();
-        if !refuse.contains(&network) {
-            refuse.push(network);
-        }
+        self.peer_addresses.write().insert(ip.to_canonical());
     }
 
-    /// Returns true if an address belongs to the operator, either by configuration or because it is local to
-    /// this machine.
+    /// Returns true if an address belongs to the operator, because it is configured, is a peer's, or is local
+    /// to this machine.
     pub fn is_operator_address(&self, ip: IpAddr) -> bool {
-        self.denied_networks.read().iter().any(|network| network.contains(ip)) || is_this_machine(ip)
+        self.denied_networks.iter().any(|network| network.contains(ip))
+            || self.peer_addresses.read().contains(&ip.to_canonical())
+            || is_this_machine(ip)
     }
 
     fn is_fleet_listener(&self, address: SocketAddr) -> bool {
@@ -118,6 +120,9 @@ impl EgressDialer {
     }
 
     /// Returns true if a node may connect to `address` for this process.
+    ///
+    /// The addresses of other cells are allowed here. The node connects from the tenant's own network, where the
+    /// same private address can belong to a node or a pod.
     pub fn may_reach_inside(&self, address: SocketAddr) -> bool {
         if self.is_fleet_listener(address) {
             return false;
@@ -126,7 +131,7 @@ impl EgressDialer {
             return true;
         }
         crate::addresses::is_inside_cluster(address.ip())
-            && !self.denied_networks.read().iter().any(|network| network.contains(address.ip()))
+            && !self.denied_networks.iter().any(|network| network.contains(address.ip()))
     }
 
     /// Connects to `host`, which is a name or an address (in brackets if IPv6). It has no timeout, so drop
@@ -323,7 +328,7 @@ mod tests {
         for (address, external, inside) in [
             ("8.8.4.4:443", true, true),
             ("8.8.8.8:443", false, false),
-            ("9.9.9.9:443", false, false),
+            ("9.9.9.9:443", false, true),
             ("10.1.2.3:443", true, true),
             ("10.2.2.3:443", false, true),
             ("127.0.0.1:443", false, false),

@@ -173,7 +173,7 @@ async fn a_service_is_called_through_the_node_that_runs_its_endpoint() {
     let egress_dialer =
         EgressDialer::new(&EgressConfig { refuse: vec!["198.41.0.4".to_owned()], ..EgressConfig::default() })
             .unwrap();
-    // The address of the manager or another cell.
+    // The address of another cell. A pod in the tenant's network may have the same one.
     egress_dialer.refuse("10.200.0.1".parse().unwrap());
     for (ip, node, expected) in [
         ("10.244.0.5", Some("n1"), "200 web.ns.svc:443 /check hello"),
@@ -184,7 +184,7 @@ async fn a_service_is_called_through_the_node_that_runs_its_endpoint() {
         ("169.254.169.254", Some("n1"), "dial tcp 169.254.169.254:8443: address not allowed"),
         ("0.0.0.0", Some("n1"), "dial tcp 0.0.0.0:8443: address not allowed"),
         ("198.41.0.4", None, "dial tcp 198.41.0.4:8443: address not allowed"),
-        ("10.200.0.1", Some("n1"), "dial tcp 10.200.0.1:8443: address not allowed"),
+        ("10.200.0.1", Some("n1"), "200 web.ns.svc:443 /check hello"),
     ] {
         let node_dialer = FakeNodeDialer::new("n1", server.address);
         let directory = Arc::new(FakeServiceDirectory(vec![slice(ip, 8443, node)]));
