@@ -37,7 +37,12 @@ first_boot() {
     sh -c "$(roadstead fleet token create --role $role --zone a)"
   done
   for role in manager cell gateway; do
-    [ "$(stat -c %U "/proc/$(systemctl show --value -p MainPID roadstead-$role)")" = roadstead ]
+    [ "$(stat -c %U "/proc/$(systemctl show --value -p MainPID roadstead-$role)")" = roadstead-$role ]
+    runuser -u roadstead-$role -- cat /etc/roadstead/$role.yaml >/dev/null
+  done
+  manager=$(systemctl show --value -p MainPID roadstead-manager)
+  for path in /var/lib/roadstead-manager/fleet.key "/proc/$manager/root/var/lib/roadstead-manager/fleet.key"; do
+    expect 'Permission denied' sh -c "runuser -u roadstead-gateway -- wc -c $path || true"
   done
   roadstead org create acme
   expect shop roadstead cluster create shop --org acme

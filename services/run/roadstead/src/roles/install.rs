@@ -1,4 +1,5 @@
-//! `--install`: sets up a role as a systemd service that runs as the user `roadstead`.
+//! `--install`: sets up a role as a systemd service that runs as the user `roadstead-ROLE`. With a user of its
+//! own, a compromised role cannot read the files or the memory of the others.
 //!
 //! The units are those of the Debian package (`services/run/packaging/systemd`). Paths that differ from the
 //! package's go into a drop-in file, so that an upgrade of the package can replace the unit.
@@ -15,7 +16,19 @@ use nix::unistd::User;
 use super::manager::remove_if_present;
 use crate::config::{default_data_dir, default_path};
 
-const USER: &str = "roadstead";
+/// The group of all roles' users. It lets them enter `/etc/roadstead`, and must not own secrets.
+const SHARED_GROUP: &str = "roadstead";
+const USER_OPTIONS: [&str; 8] = [
+    "--system",
+    "--user-group",
+    "--groups",
+    SHARED_GROUP,
+    "--home-dir",
+    "/nonexistent",
+    "--shell",
+    "/usr/sbin/nologin",
+];
+
 const PACKAGED_BINARY: &str = "/usr/bin/roadstead";
 const COPIED_BINARY: &str = "/usr/local/bin/roadstead";
 const PACKAGED_UNIT_DIRECTORIES: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
@@ -27,6 +40,11 @@ const HIDDEN_DIRECTORIES: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/
 /// The names, or their beginnings, that `join` and `fleet init` create in a data directory.
 const OWN_FILES: [&str; 7] =
     ["member", "lock", "identity.json", "fleet.key", "fleet-ca.", "admin.", "manager."];
+
+/// Returns the name of the role's user, which is also the name of that user's own group.
+fn user_name(role: FleetRole) -> String {
+    format!("roadstead-{role}")
+}
 
 fn unit_text(role: FleetRole) -> &'static str {
     match role {
@@ -51,6 +69,7 @@ pub(super) fn check_requirements() -> Result<()> {
 /// A service whose unit is installed, but that has not been started.
 pub(super) struct SystemdService {
     unit: String,
+    user: String,
     data_dir: PathBuf,
 }
 
@@ -59,10 +78,10 @@ impl SystemdService {
     pub fn install(role: FleetRole, config: &Path, data_dir: &Path) -> Result<SystemdService> {
         let drop_in = drop_in(role, &install_binary()?, config, data_dir)?;
         check_is_dedicated(data_dir)?;
-        if User::from_name(USER)?.is_none() {
-            let options =
-                ["--system", "--user-group", "--home-dir", "/nonexistent", "--shell", "/usr/sbin/nologin"];
-            run(Command::new("useradd").args(options).arg(USER))?;
+        run(Command::new("groupadd").args(["--system", "--force", SHARED_GROUP]))?;
+        let user = user_name(role);
+        if User::from_name(&user)?.is_none() {
+            run(Command::new("useradd").args(USER_OPTIONS).arg(&user))?;
         }
         let unit = format!("roadstead-{role}.service");
         let local_unit = Path::new(LOCAL_UNIT_DIRECTORY).join(&unit);
@@ -75,7 +94,7 @@ impl SystemdService {
             None => remove_if_present(&drop_in_file)?,
         }
         run(Command::new("systemctl").arg("daemon-reload"))?;
-        Ok(SystemdService { unit, data_dir: data_dir.to_owned() })
+        Ok(SystemdService { unit, user, data_dir: data_dir.to_owned() })
     }
 
     /// Gives the data directory to the service's user, enables the service, and waits until it is ready.
@@ -83,7 +102,7 @@ impl SystemdService {
     pub fn start(self) -> Result<String> {
         let unit = &self.unit;
         // The data directory itself may be a link.
-        change_owner(&format!("{USER}:"), &self.data_dir.join("."))?;
+        change_owner(&format!("{}:", self.user), &self.data_dir.join("."))?;
         run(Command::new("systemctl").args(["enable", "--now", unit])).with_context(|| {
             format!(
                 "failed to start {unit}; see `journalctl -u {unit}`, and then run `systemctl restart {unit}`"
@@ -178,10 +197,11 @@ pub(crate) fn give_store_to_directory_owner(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Gives a file that root has created to the services' user, if there is one.
-pub(super) fn give_to_service_user(file: &Path) -> Result<()> {
-    if is_root() && User::from_name(USER)?.is_some() {
-        change_owner(&format!("{USER}:"), file)?;
+/// Gives a file that root has created to the role's user, if there is one.
+pub(super) fn give_to_service_user(role: FleetRole, file: &Path) -> Result<()> {
+    let user = user_name(role);
+    if is_root() && User::from_name(&user)?.is_some() {
+        change_owner(&format!("{user}:"), file)?;
     }
     Ok(())
 }
@@ -223,11 +243,27 @@ mod tests {
             for line in [
                 format!("ExecStart={PACKAGED_BINARY} {role} run --config {}", default_path(role).display()),
                 format!("StateDirectory={state_directory}"),
+                format!("SupplementaryGroups={SHARED_GROUP}"),
                 format!("RestartPreventExitStatus={USAGE} {NOT_A_MEMBER}"),
-                format!("User={USER}"),
             ] {
                 assert!(unit_text(role).lines().any(|actual| actual == line), "{role}: {line}");
             }
+        }
+    }
+
+    #[test]
+    fn each_role_has_its_own_user_with_and_without_the_package() {
+        for role in FleetRole::ALL {
+            let is_identity = |line: &&str| line.starts_with("User=") || line.starts_with("Group=");
+            let actual: Vec<&str> = unit_text(role).lines().filter(is_identity).collect();
+            assert_eq!(actual, [format!("User={}", user_name(role))]);
+        }
+        let script = include_str!("../../../packaging/debian/postinst");
+        let roles = script.lines().find_map(|line| line.strip_prefix("for role in ")).unwrap();
+        for role in FleetRole::ALL {
+            let command = format!("useradd {} {}\n", USER_OPTIONS.join(" "), user_name(role));
+            assert!(roles.contains(role.as_str()), "{role}");
+            assert!(script.replace("$role", role.as_str()).contains(&command), "{command}");
         }
     }
 

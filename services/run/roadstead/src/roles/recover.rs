@@ -33,7 +33,7 @@ pub async fn run(args: RecoverArgs) -> Result<()> {
     write_client_files(&file, &url, &fleet.ca_pem)?;
     install::give_to_directory_owner(layout.root())?;
     if !key_file.starts_with(layout.root()) {
-        install::give_to_service_user(&key_file)?;
+        install::give_to_service_user(FleetRole::Manager, &key_file)?;
     }
 
     print_line(&format!(
