@@ -5,14 +5,16 @@
 import { mkdirSync, readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { join } from "node:path";
+import { fileURLToPath } from "node:url";
 import { chromium } from "playwright-core";
 
 /** Generous enough for any single action on a busy two-core machine. */
 export const TIMEOUT_MS = 30_000;
 
-export async function launch() {
+/** Launches Chromium, by default through the script that hides changes of network interfaces from it. */
+export async function launch(executablePath = fileURLToPath(new URL("chromium.sh", import.meta.url))) {
   return await chromium.launch({
-    executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium",
+    executablePath,
     // Chromium's sandbox does not work as root, which CI uses. Only our own pages are loaded.
     args: ["--no-sandbox", "--disable-dev-shm-usage"],
   });
@@ -39,9 +41,6 @@ export async function watchedPage(browser, options = {}) {
   page.on("console", (message) => {
     if (message.type() !== "error" && message.type() !== "warning") return;
     const url = message.location()?.url ?? "";
-    // Starting a pod adds network devices to this machine, and Chromium then drops its connections and logs this error.
-    // The following steps verify that the page recovers.
-    if (message.text().includes("net::ERR_NETWORK_CHANGED")) return;
     if (!isExpected(message.text(), url)) errors.push(`${message.type()}: ${message.text()} (${url})`);
   });
   page.on("response", (response) => {

@@ -39,6 +39,20 @@ fn console_manages_replicated_clusters_and_machines() -> Result<()> {
     })
 }
 
+/// Other tests create network interfaces while the browser runs.
+#[test]
+fn browser_ignores_network_changes() -> Result<()> {
+    if !is_root() {
+        eprintln!("skipped: a network namespace requires root");
+        return Ok(());
+    }
+    let mut script = command_with_death_signal("unshare", Signal::SIGKILL);
+    script.args(["--net", "node"]).arg(scripts()?.join("network-change.mjs"));
+    let finished = output_of(script)?;
+    ensure!(finished.status.success(), "{}", String::from_utf8_lossy(&finished.stderr));
+    Ok(())
+}
+
 /// If a prerequisite is missing, the error names it and the command that installs it.
 #[test]
 fn reports_missing_prerequisites() -> Result<()> {
