@@ -338,11 +338,18 @@ function journey({ browser, watched, directory, kubectl }) {
       await checkPage("dark");
     }],
     ["signing out ends the session", async () => {
+      const api = await request.newContext({ ignoreHTTPSErrors: true, storageState: await first.context.storageState() });
+      const sessionStatus = async () => (await api.get(`${url}/api/v1/session`, { headers: { origin: url } })).status();
+      assert.equal(await sessionStatus(), 200);
+      // Until the page has processed the response, it can still reload a list or reopen its event stream.
+      first.expectResponse(401, "");
       await page.getByRole("button", { name: /^Account menu for/ }).click();
       await page.getByRole("menuitem", { name: "Sign out" }).click();
       await page.getByRole("heading", { name: "Sign in" }).waitFor();
       await page.goto(`${url}/o/demo/clusters`);
       await page.getByRole("heading", { name: "Sign in" }).waitFor();
+      assert.equal(await sessionStatus(), 401);
+      await api.dispose();
     }],
   ];
 }

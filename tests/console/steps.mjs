@@ -45,6 +45,8 @@ export async function runSteps(plan) {
       const started = Date.now();
       try {
         await step();
+        // Check after every step, so that a failure names the step and comes with a screenshot.
+        assert.deepEqual(watched.flatMap((one) => one.errors), [], "the browser reported errors");
       } catch (error) {
         await first.page.screenshot({ path: join(screenshotDir, "failed.png") }).catch(() => {});
         error.message = `${name}: ${error.message}\nat ${first.page.url()}`;
@@ -52,7 +54,6 @@ export async function runSteps(plan) {
       }
       console.log(`${name}: ${((Date.now() - started) / 1000).toFixed(1)} s`);
     }
-    assert.deepEqual(watched.flatMap((one) => one.errors), [], "the browser reported errors");
   } finally {
     await browser.close();
     rmSync(directory, { recursive: true, force: true });

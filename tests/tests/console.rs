@@ -20,8 +20,7 @@ fn console_supports_the_main_user_journey() -> Result<()> {
         journey
             .env("CONSOLE_KUBECONFIG", fleet.demo_kubeconfig())
             .env("CONSOLE_NODES", if is_root() { "1" } else { "0" });
-    })?;
-    first_paint(&scripts, &format!("https://{}", fleet.manager))
+    })
 }
 
 /// Tests the pages that need several cells or machines.
@@ -91,20 +90,25 @@ fn run_script(
     let finished = output_of(command).context("failed to start node")?;
     let output = String::from_utf8_lossy(&finished.stdout);
     println!("{output}");
+    // The script's error comes last, so that it survives when only the end of the output is kept.
     ensure!(
         finished.status.success(),
-        "{output}{}\nscreenshots: {}\n{}",
-        String::from_utf8_lossy(&finished.stderr),
+        "{}\nscreenshots: {}\n{output}{}",
+        fleet.logs(),
         screenshots.display(),
-        fleet.logs()
+        String::from_utf8_lossy(&finished.stderr)
     );
     Ok(())
 }
 
-/// Checks the time to first paint. The limit is generous, so that only a real regression fails.
-fn first_paint(scripts: &Path, url: &str) -> Result<()> {
+/// Checks the time to first paint. The limit is generous, so that only a real regression fails. It measures
+/// elapsed time, so `.config/nextest.toml` runs no other test beside it.
+#[test]
+fn first_paint_is_fast_and_small() -> Result<()> {
+    let scripts = scripts()?;
+    let fleet = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
     let mut script = command_with_death_signal("node", Signal::SIGKILL);
-    script.arg(scripts.join("first-paint.mjs")).env("CONSOLE_URL", url);
+    script.arg(scripts.join("first-paint.mjs")).env("CONSOLE_URL", format!("https://{}", fleet.manager));
     let measured = output_of(script)?;
     ensure!(measured.status.success(), "{}", String::from_utf8_lossy(&measured.stderr));
     let metrics: serde_json::Value = serde_json::from_slice(&measured.stdout)?;
