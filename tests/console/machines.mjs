@@ -1,12 +1,13 @@
-// Tests the console against a three-cell fleet: a three-replica cluster with its kubeconfig and join command, and a
-// node pool with a real machine. Start at `machines`.
+// Tests the console against a three-cell fleet: a three-replica cluster with its kubeconfig and join command, a
+// node pool with a real machine, and the operator's pages. Start at `machines`.
 //
 // Environment: the same as journey.mjs, plus CONSOLE_MACHINES (1 if the cloud provider can create machines).
 
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { screenshotter, accessibilityViolations } from "./browser.mjs";
-import { button, field, link, row, runSteps, settings, submitDialog, textBlock } from "./steps.mjs";
+import { button, dismissToasts, field, link, row, runSteps, settings, submitDialog, textBlock } from "./steps.mjs";
 
 const { url, email, password, screenshotDir } = settings();
 const hasMachines = process.env.CONSOLE_MACHINES === "1";
@@ -84,10 +85,64 @@ function machines({ watched, directory, kubectl }) {
       await submitDialog(page, "Delete");
       await page.getByText("No node pools").waitFor({ timeout: MACHINE_TIMEOUT_MS });
     }],
+    ["the cluster's placement is explained", async () => {
+      await link(page, "Placement").click();
+      await row(page, "Placement", /leader|member/).nth(2).waitFor();
+      await checkPage("placement");
+    }],
     ["the operator sees three cells serving", async () => {
       await link(page, "Fleet").click();
       await row(page, "Cells", "serving").nth(2).waitFor();
       await checkPage("cells");
+    }],
+    ["an enrollment token is created and deleted", async () => {
+      await button(page, "Create token").click();
+      await field(page, "Role").selectOption("gateway");
+      await field(page, "Zone").fill("north");
+      await submitDialog(page, "Create");
+      const command = (await textBlock(page, "the join command").textContent()) ?? "";
+      assert.match(command, /^roadstead gateway join --manager \S+:\d+ --token \S+ --ca-hash sha256:\w{64} --install$/);
+      const token = row(page, "Enrollment tokens", "north");
+      await token.getByText("unused").waitFor();
+      await checkPage("enrollment", { fullPage: true });
+      await token.getByRole("button").click();
+      await submitDialog(page, "Delete");
+      await token.waitFor({ state: "detached" });
+      assert.equal(await textBlock(page, "the join command").count(), 0);
+    }],
+    ["a cell with replicas cannot be removed", async () => {
+      const members = await page.evaluate(async () => (await (await fetch("/api/v1/fleet/members")).json()).items);
+      first.expectResponse(409, `/fleet/members/${members.find((member) => member.name === "cell-2").id}`);
+      await button(page, "Remove the cell cell-2").click();
+      assert.equal(await button(page, "Remove").isDisabled(), true);
+      await field(page, "Type cell-2 to confirm").fill("cell-2");
+      await button(page, "Remove").click();
+      await page.getByRole("alert").getByText("the cell cell-2 still holds replicas").waitFor();
+      await submitDialog(page, "Cancel");
+    }],
+    ["rebalancing is paused and resumed", async () => {
+      await link(page, "Maintenance").click();
+      await button(page, "Pause rebalancing").click();
+      await page.getByText("paused", { exact: true }).first().waitFor();
+      await page.getByText("Clusters to restore").locator("..").getByText("0", { exact: true }).waitFor();
+      await checkPage("maintenance", { fullPage: true });
+      await button(page, "Resume rebalancing").click();
+      await button(page, "Pause rebalancing").waitFor();
+    }],
+    ["the upgrade is finalized", async () => {
+      await button(page, "Finalize upgrade").click();
+      await field(page, "Type finalize to confirm").fill("finalize");
+      await submitDialog(page, "Finalize");
+      await dismissToasts(page);
+    }],
+    // This comes last, because the rotation goes on to replace the connections between members.
+    ["a rotation of the fleet CA starts and saves both CAs", async () => {
+      await button(page, "Rotate CA").click();
+      await field(page, "Type rotate to confirm").fill("rotate");
+      const downloaded = page.waitForEvent("download");
+      await submitDialog(page, "Rotate");
+      const bundle = readFileSync(await (await downloaded).path(), "utf8");
+      assert.equal(bundle.match(/BEGIN CERTIFICATE/g)?.length, 2);
     }],
   ];
 }

@@ -80,6 +80,12 @@ const fleet = createRoute({
   component: lazyRouteComponent(() => import("./pages/Fleet"), "Fleet"),
 });
 
+const fleetMaintenance = createRoute({
+  getParentRoute: () => app,
+  path: "/fleet/maintenance",
+  component: lazyRouteComponent(() => import("./pages/Fleet"), "FleetMaintenance"),
+});
+
 const account = createRoute({
   getParentRoute: () => app,
   path: "/account",
@@ -165,13 +171,19 @@ const clusterHistory = createRoute({
   component: lazyRouteComponent(clusterPages, "History"),
 });
 
+const placement = createRoute({
+  getParentRoute: () => cluster,
+  path: "/placement",
+  component: lazyRouteComponent(clusterPages, "Placement"),
+});
+
 const pod = createRoute({
   getParentRoute: () => cluster,
   path: "/pods/$namespace/$pod",
   component: lazyRouteComponent(clusterPages, "PodPage"),
 });
 
-const clusterTree = cluster.addChildren([overview, nodes, workloads, events, clusterHistory, pod]);
+const clusterTree = cluster.addChildren([overview, nodes, workloads, events, clusterHistory, placement, pod]);
 const organizationTree = organization.addChildren([
   organizationIndex,
   clusters,
@@ -182,7 +194,7 @@ const organizationTree = organization.addChildren([
 ]);
 
 export const router = createRouter({
-  routeTree: root.addChildren([signIn, accept, app.addChildren([home, fleet, account, organizationTree])]),
+  routeTree: root.addChildren([signIn, accept, app.addChildren([home, fleet, fleetMaintenance, account, organizationTree])]),
   context: {},
   defaultErrorComponent: Failed,
   defaultPendingComponent: () => <Loading label="the page" />,

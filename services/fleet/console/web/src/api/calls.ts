@@ -5,11 +5,17 @@ import type {
   AcceptInvitation,
   ApiToken,
   Cluster,
+  ClusterPlacement,
   CreateCluster,
   CreatedToken,
+  CreateEnrollmentToken,
   CreateFork,
   CreateNodePool,
   CreateToken,
+  EnrollmentToken,
+  EnrollmentTokenInfo,
+  FleetCa,
+  FleetFormat,
   FleetStatus,
   Fork,
   Identity,
@@ -22,7 +28,9 @@ import type {
   Operation,
   Organization,
   Page,
+  RebalanceStatus,
   Receipt,
+  RecoveryStatus,
   RestoreCluster,
   RestorePoints,
   RestoreResult,
@@ -182,3 +190,17 @@ export const cancelOperation = (o: string, id: string) =>
 export const versions = () => all<Version>("/versions");
 export const machineTypes = () => all<MachineType>("/machine-types");
 export const fleetStatus = () => request<FleetStatus>("/fleet/status");
+export const removeFleetMember = (id: string) => request<void>(`/fleet/members/${seg(id)}`, { method: "DELETE" });
+export const enrollmentTokens = () => all<EnrollmentTokenInfo>("/fleet/tokens");
+export const createEnrollmentToken = (body: CreateEnrollmentToken) =>
+  request<EnrollmentToken>("/fleet/tokens", { method: "POST", body });
+export const deleteEnrollmentToken = (id: string) => request<void>(`/fleet/tokens/${seg(id)}`, { method: "DELETE" });
+export const fleetCa = () => request<FleetCa>("/fleet/ca");
+export const rotateFleetCa = (currentHash: string) =>
+  request<FleetCa>("/fleet/ca/rotate", { method: "POST", body: { ca_hash: currentHash } });
+export const placement = (o: string, c: string) => request<ClusterPlacement>(`${cluster(o, c)}/placement`);
+export const rebalanceStatus = () => request<RebalanceStatus>("/fleet/rebalance");
+export const pauseRebalancing = (paused: boolean) =>
+  request<RebalanceStatus>("/fleet/rebalance", { method: "PATCH", body: { paused } });
+export const finalizeUpgrade = () => request<FleetFormat>("/fleet/finalize", { method: "POST" });
+export const recoveryStatus = () => request<RecoveryStatus>("/fleet/recovery");

@@ -1,5 +1,6 @@
 import { useQuery } from "@tanstack/react-query";
 import { Link } from "@tanstack/react-router";
+import type { ReactNode } from "react";
 import * as calls from "../api/calls";
 import { asApiError } from "../api/http";
 import { organizationsQuery, queryClient } from "../router";
@@ -8,9 +9,11 @@ import { Age, Button, Card, Empty, Loading, ProblemNote, Table, TextField } from
 import { FormDialog, showToast } from "../ui/overlays";
 import { NotAllowed } from "./Failed";
 import { FleetHealth } from "./FleetHealth";
+import { MaintenanceCards } from "./FleetMaintenance";
+import { FleetTokens } from "./FleetTokens";
 import { SLUG, SLUG_HINT } from "./NewCluster";
 
-/** Shows the fleet's health and its organizations to operators. Users without an organization are told how to join one. */
+/** Shows the fleet's health, members and organizations to operators. Users without an organization are told how to join one. */
 export function Fleet() {
   const { operator, memberships } = useIdentity();
   if (!operator && memberships.length > 0) return <NotAllowed requiredRole="operator" />;
@@ -24,10 +27,34 @@ export function Fleet() {
     );
   }
   return (
+    <FleetLayout>
+      <FleetHealth />
+      <FleetTokens />
+      <Organizations />
+    </FleetLayout>
+  );
+}
+
+export function FleetMaintenance() {
+  if (!useIdentity().operator) return <NotAllowed requiredRole="operator" />;
+  return (
+    <FleetLayout>
+      <MaintenanceCards />
+    </FleetLayout>
+  );
+}
+
+function FleetLayout({ children }: { children: ReactNode }) {
+  return (
     <main id="content">
       <h1>Fleet</h1>
-      <FleetHealth />
-      <Organizations />
+      <nav className="tabs" aria-label="Pages of the fleet">
+        <Link to="/fleet" activeOptions={{ exact: true }}>
+          Overview
+        </Link>
+        <Link to="/fleet/maintenance">Maintenance</Link>
+      </nav>
+      {children}
     </main>
   );
 }

@@ -1,11 +1,8 @@
-import { useQuery } from "@tanstack/react-query";
 import * as calls from "../api/calls";
-import { asApiError } from "../api/http";
-import type { CellStats, FleetStatus } from "../api/types";
-import { Badge, Card, Definitions, Loading, Note, ProblemNote, Table } from "../ui/basics";
-
-/** Polling interval for the fleet's status, which has no event stream. */
-const REFRESH_MS = 5000;
+import type { CellStats, FleetMember, FleetStatus } from "../api/types";
+import { Badge, Button, Card, Definitions, Note, Table } from "../ui/basics";
+import { ConfirmDialog } from "../ui/overlays";
+import { Polled, refreshFleet } from "./Polled";
 
 const usedPercent = (free: number, total: number) => `${Math.round(100 - (100 * free) / Math.max(total, 1))} %`;
 const milliseconds = (seconds: number) => `${(seconds * 1000).toFixed(1)} ms`;
@@ -27,15 +24,16 @@ const MEASUREMENTS: readonly (readonly [string, (stats: CellStats) => string | n
 
 /** Shows the same information as `roadstead fleet status`, and the fleet's members. */
 export function FleetHealth() {
-  const status = useQuery({ queryKey: ["fleet-status"], queryFn: calls.fleetStatus, refetchInterval: REFRESH_MS });
-  if (status.error) return <ProblemNote error={asApiError(status.error)} />;
-  if (!status.data) return <Loading label="the fleet's status" />;
   return (
-    <>
-      <Summary status={status.data} />
-      <Cells status={status.data} />
-      <Members status={status.data} />
-    </>
+    <Polled label="the fleet's status" load={calls.fleetStatus}>
+      {(status) => (
+        <>
+          <Summary status={status} />
+          <Cells status={status} />
+          <Members status={status} />
+        </>
+      )}
+    </Polled>
   );
 }
 
@@ -88,20 +86,48 @@ function Cells({ status }: { status: FleetStatus }) {
 function Members({ status }: { status: FleetStatus }) {
   return (
     <Card title="Fleet members">
-      <Table wide label="Fleet members" head={["Name", "Role", "Zone", "State", "Version", "Certificate expires"]}>
+      <Table wide label="Fleet members" head={["Name", "Role", "Zone", "Host", "State", "Version", "Certificate expires", ""]}>
         {status.members.map((member) => (
           <tr key={member.id}>
             <th scope="row">{member.name}</th>
             <td>{member.role}</td>
             <td>{member.zone}</td>
+            <td>{member.host}</td>
             <td>
               <Badge tone={member.online ? "good" : "bad"}>{member.online ? "online" : "offline"}</Badge>
             </td>
             <td>{member.build.version}</td>
             <td>{member.certificate_expires_at.slice(0, 10)}</td>
+            <td className="row-actions">
+              <RemoveMember member={member} />
+            </td>
           </tr>
         ))}
       </Table>
     </Card>
+  );
+}
+
+function RemoveMember({ member: { id, role, name } }: { member: FleetMember }) {
+  return (
+    <ConfirmDialog
+      title={`Remove the ${role} ${name}?`}
+      trigger={
+        <Button variant="quiet" icon="trash" aria-label={`Remove the ${role} ${name}`}>
+          Remove
+        </Button>
+      }
+      confirm="Remove"
+      typed={name}
+      onConfirm={async () => {
+        await calls.removeFleetMember(id);
+        await refreshFleet();
+      }}
+    >
+      The fleet refuses this member from now on, and its process exits. This cannot be undone: to use the machine again,
+      join with an empty data directory.
+      {role === "cell" && " Drain the cell first, or mark it as lost."}
+      {role === "manager" && " Stop the manager first."}
+    </ConfirmDialog>
   );
 }

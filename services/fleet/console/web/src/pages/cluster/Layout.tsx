@@ -6,7 +6,7 @@ import * as calls from "../../api/calls";
 import type { Operation } from "../../api/types";
 import { KubeCluster, KubeContext } from "../../kube/hooks";
 import { findCluster, operationsOf, useLive } from "../../live";
-import { usePermissions } from "../../session";
+import { useIdentity, usePermissions } from "../../session";
 import { Button, Empty, Note, Progress } from "../../ui/basics";
 import { showErrorToast } from "../../ui/overlays";
 import { Labels, ClusterState } from "../Clusters";
@@ -15,6 +15,7 @@ import { ClusterContext } from "./context";
 export function ClusterLayout() {
   const { org, cluster: name } = useParams({ from: "/app/o/$org/clusters/$cluster" });
   const live = useLive(org);
+  const { operator } = useIdentity();
   const navigate = useNavigate();
   // Remember the cluster's ID, so the page can follow a rename made here or in another window.
   const lastId = useRef<string>(undefined);
@@ -84,6 +85,11 @@ export function ClusterLayout() {
         <Link to="/o/$org/clusters/$cluster/history" params={params}>
           History
         </Link>
+        {operator && (
+          <Link to="/o/$org/clusters/$cluster/placement" params={params}>
+            Placement
+          </Link>
+        )}
       </nav>
       <ClusterContext value={context}>
         <KubeContext value={kube}>

@@ -4,5 +4,6 @@ export { History } from "./History";
 export { ClusterLayout } from "./Layout";
 export { Nodes } from "./Nodes";
 export { Overview } from "./Overview";
+export { Placement } from "./Placement";
 export { PodPage } from "./PodPage";
 export { Workloads } from "./Workloads";
