@@ -88,8 +88,10 @@ pub fn processes_are_killed(fleet: &mut ProductionFleet) -> Result<()> {
         // Only the other gateway is left, so both have been used for the new cluster by the end.
         for (stopped, started) in [("gateway-1", "manager-1"), ("gateway-2", "gateway-1")] {
             fleet.lab.service("start", [started])?;
+            // A manager that is still starting would exit when PostgreSQL is killed, and nothing restarts it here.
+            let port = if started == "manager-1" { 9440 } else { 9442 };
             eventually(|| {
-                fleet.lab.run_on("gateway-1", "curl --silent --fail http://gateway-1.internal:9442/readyz")
+                fleet.lab.run(&format!("curl --silent --fail http://{started}.internal:{port}/readyz"))
             })?;
             fleet.lab.service("kill", [stopped])?;
             fleet.runtime.block_on(created.write(stopped))?;

@@ -74,7 +74,7 @@ fn fleet_in_three_zones_survives_failures_upgrades_and_time() -> Result<()> {
                 Ok(()) => eprintln!("event {name} passed in {:.1?}", started.elapsed()),
                 Err(error) => {
                     eprintln!("event {name} failed at {:.3}: {error:#}", jiff::Timestamp::now());
-                    failed.push(name);
+                    failed.push(format!("{name}: {error:#}"));
                     fleet.lab.repair().with_context(|| format!("failed to continue after {failed:?}"))?;
                 }
             }

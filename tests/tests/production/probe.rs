@@ -29,6 +29,8 @@ pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 #[derive(Clone)]
 pub struct ClusterClient {
     http: reqwest::Client,
+    /// Opens a new connection for each request. When a gateway dies, all pooled connections to it are dead.
+    unpooled: reqwest::Client,
     pub server: String,
 }
 
@@ -40,28 +42,36 @@ impl ClusterClient {
         let field = |pointer: &str| yaml.pointer(pointer).and_then(Value::as_str).context(pointer.to_owned());
         let pem = |pointer| anyhow::Ok(base64::engine::general_purpose::STANDARD.decode(field(pointer)?)?);
         let identity = [pem("/users/0/user/client-certificate-data")?, pem("/users/0/user/client-key-data")?];
-        let http = reqwest::Client::builder()
-            .tls_certs_only([reqwest::Certificate::from_pem(&pem(
-                "/clusters/0/cluster/certificate-authority-data",
-            )?)?])
-            .identity(reqwest::Identity::from_pem(&identity.concat())?)
-            // With HTTP/1, a request does not queue on a connection that has silently died.
-            .http1_only()
-            .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(REQUEST_TIMEOUT);
-        Ok(ClusterClient { http: http.build()?, server: field("/clusters/0/cluster/server")?.to_owned() })
+        let ca = reqwest::Certificate::from_pem(&pem("/clusters/0/cluster/certificate-authority-data")?)?;
+        let identity = reqwest::Identity::from_pem(&identity.concat())?;
+        let builder = || {
+            reqwest::Client::builder()
+                .tls_certs_only([ca.clone()])
+                .identity(identity.clone())
+                // With HTTP/1, a request does not queue on a connection that has silently died.
+                .http1_only()
+                .connect_timeout(CONNECT_TIMEOUT)
+                .timeout(REQUEST_TIMEOUT)
+        };
+        Ok(ClusterClient {
+            http: builder().build()?,
+            unpooled: builder().pool_max_idle_per_host(0).build()?,
+            server: field("/clusters/0/cluster/server")?.to_owned(),
+        })
     }
 
     pub fn request(&self, method: Method, path: &str) -> reqwest::RequestBuilder {
         self.http.request(method, format!("{}{path}", self.server))
     }
 
-    /// Creates a ConfigMap. Retries once after a closed connection, and whenever the server sends Retry-After.
+    /// Creates a ConfigMap. Retries once, on a new connection, after a closed connection. Also follows Retry-After.
     pub async fn write(&self, name: &str) -> Result<()> {
         let mut was_closed = false;
         for attempt in 0..=MAX_RETRIES {
-            let request =
-                self.request(Method::POST, CONFIG_MAPS).json(&json!({ "metadata": { "name": name } }));
+            let http = if was_closed { &self.unpooled } else { &self.http };
+            let request = http
+                .post(format!("{}{CONFIG_MAPS}", self.server))
+                .json(&json!({ "metadata": { "name": name } }));
             let response = match request.send().await {
                 Ok(response) => response,
                 Err(error) if !was_closed && !error.is_timeout() => {
