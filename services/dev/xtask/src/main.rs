@@ -247,6 +247,8 @@ fn test(fast: bool) -> Result<()> {
         .env("ROADSTEAD_BINARY", target.join("debug/roadstead"))
         .env("ROADSTEAD_TERRAFORM", terraform::find(&target)?)
         .env("ROADSTEAD_TERRAFORM_PROVIDER", target.join("debug/terraform-provider-roadstead"))
+        // A backtrace of each returned error would bury its message. Panics still follow `RUST_BACKTRACE`.
+        .env("RUST_LIB_BACKTRACE", "0")
         // The browser tests and the JavaScript client run on this Node.
         .env("PATH", node.path());
     timed("tests", || run(&mut tests))
