@@ -3,7 +3,8 @@
 //! [`FakeCell`] stores assignments in memory, streams its health and lists what it holds. Its client port answers
 //! every connection with its own port number, so [`connect_through`] can tell where a gateway routed it.
 //!
-//! Not here: clusters, Raft and disks. Calls that need them return `UNIMPLEMENTED`.
+//! Not here: clusters, Raft and disks. Calls that need them return `UNIMPLEMENTED`, unless a test has
+//! chosen another [`FakeResponse`].
 
 use std::collections::{BTreeMap, HashSet};
 use std::convert::Infallible;
@@ -28,7 +29,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{broadcast, watch};
 use tonic::body::Body;
 use tonic::server::Grpc;
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 use tonic_prost::ProstCodec;
 
 /// The same interval as a real cell's.
@@ -48,7 +49,19 @@ pub struct FakeCell {
     state: Arc<FakeState>,
 }
 
+/// A fixed response to all calls of one method.
+#[derive(Debug, Clone, Copy)]
+pub enum FakeResponse {
+    /// Succeeds with a message whose fields all have their defaults.
+    Empty,
+    Error(Code),
+    /// Never responds.
+    Hang,
+}
+
 struct FakeState {
+    /// Fixed responses by method name.
+    responses: Mutex<BTreeMap<&'static str, FakeResponse>>,
     replicas: Mutex<BTreeMap<String, FakeReplica>>,
     /// Organizations whose assignments never get a response.
     stuck_organizations: Mutex<HashSet<String>>,
@@ -75,6 +88,7 @@ impl FakeCell {
         tasks: &TaskGroup,
     ) -> Result<FakeCell> {
         let state = Arc::new(FakeState {
+            responses: Mutex::default(),
             replicas: Mutex::default(),
             stuck_organizations: Mutex::default(),
             frozen: watch::Sender::new(false),
@@ -132,6 +146,11 @@ impl FakeCell {
     /// While the cell is frozen, managers receive nothing from it, as if its packets were dropped.
     pub fn set_frozen(&self, frozen: bool) {
         self.state.frozen.send_replace(frozen);
+    }
+
+    /// Fixes the response to a method of any service, such as `DrainCluster`. The calls then have no effect.
+    pub fn set_response(&self, method: &'static str, response: FakeResponse) {
+        self.state.responses.lock().insert(method, response);
     }
 
     /// Makes the cell never respond to assignments of an organization's clusters.
@@ -225,7 +244,14 @@ async fn handle(
     request: http::Request<Body>,
 ) -> Result<http::Response<Body>, Infallible> {
     state.thawed().await;
-    let method = request.uri().path().trim_start_matches("/roadstead.fleet.v1.Cell/").to_owned();
+    let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
+    let fixed_response = state.responses.lock().get(method.as_str()).copied();
+    match fixed_response {
+        Some(FakeResponse::Empty) => return Ok(unary(request, |(): ()| std::future::ready(())).await),
+        Some(FakeResponse::Error(code)) => return Ok(Status::new(code, "a fixed response").into_http()),
+        Some(FakeResponse::Hang) => return std::future::pending().await,
+        None => {}
+    }
     let cell = &*state;
     Ok(match method.as_str() {
         "AssignCluster" => {

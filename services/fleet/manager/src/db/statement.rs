@@ -386,6 +386,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn sqlite_accepts_transactions_after_it_has_rolled_one_back_by_itself() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = ManagerDb::open(&crate::DatabaseUrl::Sqlite(dir.path().join("manager.db"))).await.unwrap();
+        let mut tx = db.begin().await.unwrap();
+        // A full disk has the same effect.
+        tx.run(sql("ROLLBACK")).await.unwrap();
+        drop(tx);
+        db.begin().await.unwrap().commit().await.unwrap();
+        db.close().await;
+    }
+
+    #[tokio::test]
     async fn canceled_begin_leaves_no_open_transaction_in_the_pool() {
         let mut postgres = dev_testkit::TestPostgres::start().unwrap();
         let url = postgres.database().unwrap();

@@ -22,19 +22,19 @@ const RED: &str = "/api/v1/organizations/red";
 const NEW_PASSWORD: &str = "another long password";
 
 /// A source of empty databases and buckets.
-struct Site {
+pub(super) struct Site {
     dir: TempDir,
     postgres: Option<TestPostgres>,
     count: u32,
 }
 
 impl Site {
-    fn new(postgres: Option<TestPostgres>) -> Site {
+    pub(super) fn new(postgres: Option<TestPostgres>) -> Site {
         Site { dir: tempfile::tempdir().unwrap(), postgres, count: 0 }
     }
 
     /// Returns a configuration with an empty database, and with an empty bucket or a copy of the one of `source`.
-    fn config(&mut self, source: Option<&ManagerConfig>) -> ManagerConfig {
+    pub(super) fn config(&mut self, source: Option<&ManagerConfig>) -> ManagerConfig {
         self.count += 1;
         let path = self.dir.path().join(self.count.to_string());
         match source {
@@ -58,7 +58,7 @@ impl Site {
     }
 }
 
-fn bucket(config: &ManagerConfig) -> PathBuf {
+pub(super) fn bucket(config: &ManagerConfig) -> PathBuf {
     base_object_store::directory_of(&config.backup.as_ref().unwrap().url).unwrap()
 }
 
@@ -74,7 +74,7 @@ fn objects(config: &ManagerConfig, kind: &str) -> Vec<PathBuf> {
 }
 
 /// Replaces all rows with a dump, as `pg_restore` would.
-async fn restore(database: &DatabaseUrl, bytes: &[u8]) {
+pub(super) async fn restore(database: &DatabaseUrl, bytes: &[u8]) {
     let db = ManagerDb::open(database).await.unwrap();
     let mut tx = db.begin().await.unwrap();
     for statement in [
@@ -441,6 +441,7 @@ async fn cells_restore_what_no_journal_has(site: &mut Site) {
     after.advance(10);
     let (newer_shop, other_blue) =
         (confirmed_cluster(&after, red, "shop").await, after.organization("blue").await.id);
+    let outdated = db.cluster_row(kept).await.unwrap().unwrap();
     for expected in [Adoption::Adopted, Adoption::Known] {
         for assignment in &held {
             assert_eq!(adopt(&after, new_cell, assignment).await, expected);
@@ -450,7 +451,13 @@ async fn cells_restore_what_no_journal_has(site: &mut Site) {
     assert_eq!((row.cluster.retention, row.cluster.cells), (None, vec![new_cell]));
     assert!(row.generation > 100 && row.assigned_generation < row.generation);
     assert_eq!(pool_names(&after, kept).await, ["new"]);
-    assert_eq!(db.stale_replicas(Some(kept)).await.unwrap()[0].cell, old_cell);
+    // The old cell deletes its replica only if that is not newer than the adopted descriptor.
+    let retired = db.stale_replicas(Some(kept)).await.unwrap()[0];
+    assert_eq!((retired.cell, retired.generation), (old_cell, row.assigned_generation));
+    // The new cell must still refuse an assignment that is built from the replaced row.
+    let (_, late) =
+        crate::lifecycle::driver::prepare_assignment(&after.manager.state, &outdated).await.unwrap();
+    assert!(late.confirmed_generation < row.assigned_generation, "{late:?}");
     assert_eq!(revoked_users(&after, red).await, [format!("token:{revoked}")]);
     assert_eq!((status_of(&after, &token).await, status_of(&after, &session).await), (401, 401));
     let name = async |id| db.cluster_row(id).await.unwrap().unwrap().cluster.name.to_string();

@@ -1,0 +1,188 @@
+//! Tests what a manager does with fake cells when its rows are, or may be, outdated. `recovery` tests how the rows
+//! are rebuilt.
+
+use std::fs;
+use std::time::Duration;
+
+use base_ids::{CellId, ClusterId, FleetMemberId, OrgId};
+use base_net::pki::Ca;
+use base_net::tasks::TaskGroup;
+use dev_fake_cell::{FakeCell, FakeResponse};
+use fleet_model::fleet::FleetRole;
+use tokio::net::TcpListener;
+use tokio::time::Instant;
+use tonic::Code;
+
+use super::Harness;
+use super::recovery::{Site, bucket};
+use crate::db::{ClusterRow, sql};
+use crate::lifecycle::driver::{self, DriveError};
+use crate::lifecycle::plan::ClusterStep;
+use crate::recovery::journal;
+use crate::replication::maintenance;
+use crate::{ManagerConfig, ManagerState, cell_resync};
+
+/// Leaves a cluster without a listed replica on the fake cell.
+const MOVE_AWAY: &str = "UPDATE cluster_replicas SET cell_id = (SELECT id FROM cells WHERE name = 'nowhere') WHERE cluster_id = $1";
+
+async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !condition().await {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// A manager with a bucket, an organization and one fake cell.
+struct OneCellFleet {
+    harness: Harness,
+    config: ManagerConfig,
+    red: OrgId,
+    cell_id: CellId,
+    cell: FakeCell,
+    tasks: TaskGroup,
+}
+
+impl OneCellFleet {
+    async fn start(site: &mut Site) -> OneCellFleet {
+        base_net::tls::install_crypto_provider();
+        let (config, ca, tasks) = (site.config(None), Ca::generate("fleet").unwrap(), TaskGroup::new());
+        crate::init_fleet(&config.database, &config.fleet_key, Some(&ca)).await.unwrap();
+        let (harness, cell_id) = (Box::pin(Harness::start_with(config.clone())).await, CellId::generate());
+        let member = FleetMemberId::from_uuid(*cell_id.as_uuid());
+        let identity = fleet_pki::test_identity(&ca, FleetRole::Cell, member).unwrap();
+        let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let cell = FakeCell::start(&identity, bind().await, bind().await, &tasks).unwrap();
+        let name = "fake".parse().unwrap();
+        harness.manager.register_cell(cell_id, &name, cell.rpc_address, cell.api_address, 10).await.unwrap();
+        let red = harness.organization("red").await.id;
+        let fleet = OneCellFleet { harness, config, red, cell_id, cell, tasks };
+        fleet.wait_for_cell().await;
+        fleet
+    }
+
+    /// Stops the manager, and starts one with the configuration that `prepare` derives from the old one.
+    async fn restart(self, prepare: impl AsyncFnOnce(ManagerConfig) -> ManagerConfig) -> OneCellFleet {
+        self.harness.stop().await;
+        let config = prepare(self.config).await;
+        let fleet =
+            OneCellFleet { harness: Box::pin(Harness::start_with(config.clone())).await, config, ..self };
+        fleet.wait_for_cell().await;
+        fleet
+    }
+
+    async fn stop(self) {
+        self.harness.stop().await;
+        self.tasks.stop(Duration::from_secs(5)).await;
+    }
+
+    fn state(&self) -> &ManagerState {
+        &self.harness.manager.state
+    }
+
+    async fn wait_for_cell(&self) {
+        eventually("the cell is reachable", async || self.state().observed.is_reachable(self.cell_id)).await;
+    }
+
+    async fn row(&self, id: ClusterId) -> ClusterRow {
+        self.state().db.cluster_row(id).await.unwrap().unwrap()
+    }
+
+    /// Runs a statement whose only parameter is a cluster's ID.
+    async fn run(&self, statement: &'static str, id: ClusterId) {
+        self.state().db.run(sql(statement).bind(id)).await.unwrap();
+    }
+
+    /// Inserts a cluster, and keeps the driver away from it until `prepare` has finished.
+    async fn insert_cluster(&self, prepare: impl AsyncFnOnce(ClusterId)) -> ClusterId {
+        let id = ClusterId::generate();
+        let insert = async {
+            self.harness.cluster_as(id, self.red, "shop").await;
+            prepare(id).await;
+        };
+        self.state().cluster_locks.run(id, insert).await;
+        id
+    }
+
+    /// Takes steps until the cell has confirmed the cluster's current generation.
+    async fn settle(&self, id: ClusterId) {
+        eventually("the assignment is confirmed", async || {
+            let outcome = driver::drive(self.state(), id).await;
+            let row = self.row(id).await;
+            outcome.is_ok() && row.assigned_generation == row.generation
+        })
+        .await;
+    }
+
+    /// Creates a cluster on the fake cell, and then registers the unreachable cell for [`MOVE_AWAY`].
+    async fn running_cluster(&self) -> ClusterId {
+        let id = self.insert_cluster(async |_| ()).await;
+        self.settle(id).await;
+        let (name, address) = ("nowhere".parse().unwrap(), "127.0.0.1:1".parse().unwrap());
+        self.state().db.upsert_cell(CellId::generate(), &name, address, address, 10).await.unwrap();
+        id
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_destructive_step_waits_for_a_slow_cell_but_not_for_an_unreachable_one() {
+    let mut site = Site::new(None);
+    let fleet = OneCellFleet::start(&mut site).await;
+    let row = fleet.row(fleet.running_cluster().await).await;
+    let check = async || cell_resync::check_step(fleet.state(), &row, ClusterStep::Drain).await;
+    fleet.cell.set_response("ListDescriptors", FakeResponse::Hang);
+    eventually("the step is refused", async || {
+        matches!(check().await, Err(DriveError::Cell(status)) if status.code() == Code::DeadlineExceeded)
+    })
+    .await;
+    fleet.cell.set_frozen(true);
+    eventually("the step is allowed", async || matches!(check().await, Ok(false))).await;
+    fleet.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_purge_waits_until_the_journal_has_been_read() {
+    let mut site = Site::new(None);
+    let fleet = OneCellFleet::start(&mut site).await;
+    let id = fleet.running_cluster().await;
+    fleet.run("UPDATE clusters SET created_ms = 0 WHERE id = $1", id).await;
+    let directory = bucket(&fleet.config);
+    let away = directory.with_extension("away");
+    let hide_bucket = async |config: ManagerConfig| {
+        fs::rename(&directory, &away).unwrap();
+        config
+    };
+    let fleet = fleet.restart(hide_bucket).await;
+    let row = fleet.row(id).await;
+    let waits = async |step| {
+        matches!(cell_resync::check_step(fleet.state(), &row, step).await, Err(DriveError::Backup { .. }))
+    };
+    for (step, expected) in
+        [(ClusterStep::Retain, false), (ClusterStep::Drain, true), (ClusterStep::Remove, true)]
+    {
+        assert_eq!(waits(step).await, expected, "{step:?}");
+    }
+    fs::rename(&away, &directory).unwrap();
+    journal::sync(fleet.state()).await.unwrap();
+    assert!(!waits(ClusterStep::Drain).await);
+    fleet.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_replica_stays_until_its_cluster_is_rebuilt() {
+    let mut site = Site::new(None);
+    let fleet = OneCellFleet::start(&mut site).await;
+    let (state, id) = (fleet.state(), fleet.running_cluster().await);
+    fleet.cell.set_response("RemoveReplica", FakeResponse::Empty);
+    fleet.run("UPDATE clusters SET recovery_generation = 1000 WHERE id = $1", id).await;
+    fleet.run(MOVE_AWAY, id).await;
+    state.db.mark_replica_stale(id, fleet.cell_id).await.unwrap();
+    let replicas_left = async || {
+        maintenance::before_removal(state, &fleet.row(id).await.cluster).await.unwrap();
+        state.db.stale_replicas(Some(id)).await.unwrap().len()
+    };
+    assert_eq!(replicas_left().await, 1);
+    fleet.run("UPDATE clusters SET recovery_generation = NULL WHERE id = $1", id).await;
+    assert_eq!(replicas_left().await, 0);
+    fleet.stop().await;
+}
