@@ -12,9 +12,10 @@ use fleet_cell::Cell;
 use fleet_member::FleetLink;
 use fleet_model::fleet::{BackupSettings, FleetRole, FleetSecrets, FleetSettings};
 use fleet_rpc::cell_client::CellClient;
+use fleet_rpc::restore_cluster_request::Action;
 use fleet_rpc::{
     AssignClusterRequest, Assignment, DestroyBackupRequest, IssueCredentialRequest, ListRestorePointsRequest,
-    Replica, StoreRequest, VerifyRestorePointRequest,
+    Replica, RestoreClusterRequest, RestoreInPlace, StoreRequest, VerifyRestorePointRequest,
 };
 use futures::future::join_all;
 use reqwest::Method;
@@ -144,6 +145,17 @@ impl BackupFleet {
         let cluster_id = self.cluster.to_string();
         let request = VerifyRestorePointRequest { cluster_id, for_recovery: true, ..Default::default() };
         Ok(cell.rpc.clone().verify_restore_point(request).await?.into_inner().revision)
+    }
+
+    /// Restores the latest state of a backup into the cluster.
+    async fn restore(&self, cell: &RunningCell, request_id: &str, action: Action) -> Result<(), Status> {
+        let request = RestoreClusterRequest {
+            cluster_id: self.cluster.to_string(),
+            request_id: request_id.to_owned(),
+            action: Some(action),
+            ..Default::default()
+        };
+        cell.rpc.clone().restore_cluster(request).await.map(drop)
     }
 
     /// Sets the key quota if one is given, and returns it.
@@ -319,5 +331,31 @@ async fn a_store_that_ignores_conditions_gets_no_backup() {
     eventually("the refusal", async || fleet.verify(&cells[0]).await.err().filter(is_refusal)).await;
     let prefix = format!("PUT /backups/fleet/{}", fleet.cluster);
     assert!(!fleet.s3.requests().iter().any(|request| request.starts_with(&prefix)));
+    join_all(cells.map(RunningCell::stop)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fork_is_filled_only_once() {
+    let (mut fleet, dir) = (BackupFleet::new(start_s3()), tempfile::tempdir().unwrap());
+    fleet.enable_backups(fleet.s3.url());
+    let cells = [fleet.start_cell(CellId::generate(), dir.path()).await];
+    let cell = &cells[0];
+    cell.assign(fleet.assignment(&cells)).await.unwrap();
+    let inherited = create(&cell.api(&fleet.kubeconfig(cell).await), "inherited").await;
+    fleet.wait_for_backup(cell, revision(&inherited)).await;
+    let fork = Action::ForkOf(std::mem::replace(&mut fleet.cluster, ClusterId::generate()).to_string());
+    cell.assign(fleet.assignment(&cells)).await.unwrap();
+    let restore = async |request_id: &str, action: Action| {
+        eventually(request_id, async || fleet.restore(cell, request_id, action.clone()).await.ok()).await;
+    };
+    restore("fork", fork.clone()).await;
+    // This replaces the record of the fork's request.
+    restore("later", Action::InPlace(RestoreInPlace::default())).await;
+    let api = cell.api(&fleet.kubeconfig(cell).await);
+    create(&api, "own").await;
+    restore("fork", fork).await;
+    for name in ["inherited", "own"] {
+        api.get(&format!("{CONFIG_MAPS}/{name}")).await.unwrap();
+    }
     join_all(cells.map(RunningCell::stop)).await;
 }

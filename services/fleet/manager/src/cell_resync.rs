@@ -292,7 +292,7 @@ fn log_failure(cell: &Slug, error: &DriveError) {
 }
 
 /// Brings one cell and the database in line. Returns the clusters whose assignments the cell had lost.
-async fn reconcile(state: &ManagerState, cell: &CellRow) -> Result<Vec<ClusterId>, DriveError> {
+pub(crate) async fn reconcile(state: &ManagerState, cell: &CellRow) -> Result<Vec<ClusterId>, DriveError> {
     wait_until_current(state).await?;
     let inventory = list_descriptors(state, cell, Vec::new(), LIST_TIMEOUT).await?;
     let Differences { lost, undescribed } = compare(state, cell, inventory).await?;

@@ -174,6 +174,11 @@ pub(super) async fn start(
     if let Some(job) = load_job(space, &PENDING).filter(|job| job.request == request) {
         return finish(backups, hosted, term, job).await;
     }
+    // Only a filled fork accepts other jobs. A manager whose database was restored must not overwrite it.
+    let last_job = load_job(space, &FINISHED).or_else(|| load_job(space, &PENDING));
+    if let (RestoreKind::Fork { .. }, Some(job)) = (&kind, last_job) {
+        return Ok(job);
+    }
     let past_state = match &kind {
         RestoreKind::Fork { source, .. } => backups.read(*source, None, point).await?,
         // A restore replaces an unfinished job, so it is the way to recover from a job that cannot be

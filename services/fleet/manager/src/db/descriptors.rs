@@ -297,12 +297,14 @@ pub(super) async fn adopt(
 /// Builds the cluster's new row. `current` is empty if it has none.
 fn merge_cluster(current: &Record, descriptor: &ClusterDescriptor, source: DescriptorSource<'_>) -> Record {
     let mut cluster = descriptor.cluster.clone();
-    // A cell keeps the descriptor of the first assignment after the cluster has become ready. Only the journal
+    // A cell may keep the descriptor of the first assignment after the cluster has become ready. Only the journal
     // can tell that a creation is unfinished, which allows cells to create the cluster.
     let is_creating = text(&cluster, "state") == "creating";
     let may_create =
         is_creating && source == DescriptorSource::Journal && number(current, "assigned_generation") == 0;
-    if is_creating && !may_create {
+    // A fork may exist and still be empty. The driver requests its data again, which a filled fork ignores.
+    let may_be_empty = descriptor.origin.is_some() && text(current, "state") != "ready";
+    if is_creating && !may_create && !may_be_empty {
         cluster.insert("state".to_owned(), "ready".into());
     }
     let confirmed = if may_create { 0 } else { descriptor.generation() };

@@ -12,9 +12,9 @@ use tonic::{Code, Response, Status};
 use super::driver::DriveError;
 use crate::{ManagerState, cell_calls};
 
-/// If the cluster is a fork, fills it from its source's backup. Idempotent.
-pub(super) async fn fill_fork(state: &ManagerState, cluster: &Cluster) -> Result<(), DriveError> {
-    let Some(origin) = state.db.fork_origin(cluster.id).await? else { return Ok(()) };
+/// If the cluster is a fork, fills it from its source's backup and returns true. Idempotent.
+pub(super) async fn fill_fork(state: &ManagerState, cluster: &Cluster) -> Result<bool, DriveError> {
+    let Some(origin) = state.db.fork_origin(cluster.id).await? else { return Ok(false) };
     let request = RestoreClusterRequest {
         cluster_id: cluster.id.to_string(),
         request_id: cluster.id.to_string(),
@@ -22,7 +22,7 @@ pub(super) async fn fill_fork(state: &ManagerState, cluster: &Cluster) -> Result
         action: Some(Action::ForkOf(origin.source.to_string())),
         may_raise_quota: origin.by_operator,
     };
-    restore(state, cluster, &request).await.map(drop)
+    restore(state, cluster, &request).await.map(|_| true)
 }
 
 /// Deletes the cluster's backup. Call it only when no replica is left that could write to it. Returns false

@@ -187,9 +187,10 @@ async fn assign(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveErr
     if !is_partial {
         cell_calls::all_succeeded(results)?;
     }
-    backup::fill_fork(state, cluster).await?;
-    if is_partial {
-        // The cluster serves with a quorum. The next generation reaches the other cells when they return.
+    let is_fork = backup::fill_fork(state, cluster).await?;
+    if is_partial || is_fork {
+        // The next generation reaches the missing cells when they return, and its descriptor says that a fork is
+        // filled.
         state.db.bump_generation(cluster.id).await?;
     }
     // If the cluster was deleted in the meantime, it does not become ready, and the next step drains it.

@@ -32,9 +32,12 @@ pub(crate) fn next(row: &ClusterRow) -> ClusterStep {
     }
 }
 
-/// Returns true if the next step sends a changed assignment to cells that already have the cluster.
+/// Returns true if the next step sends a changed assignment to cells that already have the cluster. That
+/// excludes an adopted fork, which they have but which must still be filled.
 pub(crate) fn is_update(row: &ClusterRow) -> bool {
-    next(row) == ClusterStep::Assign && row.assigned_generation > 0
+    next(row) == ClusterStep::Assign
+        && row.assigned_generation > 0
+        && row.cluster.state != ClusterState::Creating
 }
 
 /// Computes the progress of an operation on a pool. `pool` is `None` if the pool no longer exists.

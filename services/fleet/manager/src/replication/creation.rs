@@ -51,7 +51,9 @@ async fn check(state: &Arc<ManagerState>, id: ClusterId) -> Result<(), DbError> 
     let is_dead = |cell: &CellId| unreachable_for(state, *cell).is_some_and(|outage| outage >= FAIL_AFTER);
     let (dead, others): (Vec<CellId>, Vec<CellId>) = cluster.cells.iter().partition(|cell| is_dead(cell));
     let age = state.now().duration_since(cluster.created_at).unsigned_abs();
-    if dead.is_empty() || age >= MAX_AGE_TO_FAIL || row.recover_from_backup {
+    // A fork that was adopted from a cell may have been filled, and may be in use.
+    let is_adopted = row.assigned_generation > 0;
+    if dead.is_empty() || age >= MAX_AGE_TO_FAIL || row.recover_from_backup || is_adopted {
         return Ok(());
     }
     let cells = state.db.cells().await?;

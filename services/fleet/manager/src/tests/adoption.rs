@@ -8,13 +8,14 @@ use base_ids::{CellId, ClusterId, FleetMemberId, OrgId};
 use base_net::pki::Ca;
 use base_net::tasks::TaskGroup;
 use dev_fake_cell::{FakeCell, FakeResponse};
+use fleet_model::ClusterState;
 use fleet_model::fleet::FleetRole;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tonic::Code;
 
 use super::Harness;
-use super::recovery::{Site, bucket};
+use super::recovery::{Site, bucket, restore};
 use crate::db::{ClusterRow, sql};
 use crate::lifecycle::driver::{self, DriveError};
 use crate::lifecycle::plan::ClusterStep;
@@ -68,6 +69,21 @@ impl OneCellFleet {
         let fleet =
             OneCellFleet { harness: Box::pin(Harness::start_with(config.clone())).await, config, ..self };
         fleet.wait_for_cell().await;
+        fleet
+    }
+
+    /// Restarts the manager on `dump`, with the journal or with an empty bucket.
+    async fn go_back(self, site: &mut Site, dump: &[u8], has_journal: bool) -> OneCellFleet {
+        journal::sync(self.state()).await.unwrap();
+        let prepare = async |old: ManagerConfig| {
+            let config = site.config(has_journal.then_some(&old));
+            restore(&config.database, dump).await;
+            config
+        };
+        let fleet = self.restart(prepare).await;
+        // On a slow machine, the manager may have started without the cell's descriptors.
+        let cell = fleet.state().db.cell(fleet.cell_id).await.unwrap().unwrap();
+        cell_resync::reconcile(fleet.state(), &cell).await.unwrap();
         fleet
     }
 
@@ -185,4 +201,41 @@ async fn an_old_replica_stays_until_its_cluster_is_rebuilt() {
     fleet.run("UPDATE clusters SET recovery_generation = NULL WHERE id = $1", id).await;
     assert_eq!(replicas_left().await, 0);
     fleet.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_adopted_fork_becomes_ready_only_when_it_is_filled() {
+    let mut site = Site::new(None);
+    for has_journal in [true, false] {
+        let fleet = OneCellFleet::start(&mut site).await;
+        let dump = fleet.state().db.dump().await.unwrap().bytes;
+        fleet.cell.set_response("RestoreCluster", FakeResponse::Error(Code::Aborted));
+        let make_fork = async |id| {
+            let origin =
+                "INSERT INTO cluster_origins (cluster_id, source_id, generation, revision, changed_ms)
+                 VALUES ($1, $1, 1, 1, 1)";
+            fleet.run(origin, id).await;
+            fleet.run("UPDATE clusters SET state = 'creating' WHERE id = $1", id).await;
+        };
+        let id = fleet.insert_cluster(make_fork).await;
+        let fail_to_fill = async |fleet: &OneCellFleet| {
+            eventually("the fork's data is requested", async || {
+                matches!(driver::drive(fleet.state(), id).await, Err(DriveError::Backup { .. }))
+            })
+            .await;
+        };
+        fail_to_fill(&fleet).await;
+
+        let fleet = fleet.go_back(&mut site, &dump, has_journal).await;
+        fail_to_fill(&fleet).await;
+        assert_eq!(fleet.row(id).await.cluster.state, ClusterState::Creating, "journal: {has_journal}");
+        fleet.cell.set_response("RestoreCluster", FakeResponse::Empty);
+        fleet.settle(id).await;
+
+        // From now on, the cell's descriptor is enough, even if the source's backup is gone.
+        fleet.cell.set_response("RestoreCluster", FakeResponse::Error(Code::OutOfRange));
+        let fleet = fleet.go_back(&mut site, &dump, false).await;
+        assert_eq!(fleet.row(id).await.cluster.state, ClusterState::Ready, "journal: {has_journal}");
+        fleet.stop().await;
+    }
 }

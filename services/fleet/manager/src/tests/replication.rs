@@ -127,6 +127,12 @@ pub(super) async fn only_a_new_cluster_fails_with_its_cell(harness: &Harness) {
     let old = harness.cluster(red.id, "old").await;
     harness.advance(3600);
     let (new, restored) = (harness.cluster(red.id, "new").await, harness.cluster(red.id, "restored").await);
+    let adopted = harness.cluster(red.id, "adopted").await;
+    state
+        .db
+        .run(sql("UPDATE clusters SET assigned_generation = 1 WHERE id = $1").bind(adopted))
+        .await
+        .unwrap();
     state.db.run(sql("UPDATE clusters SET state = 'creating'")).await.unwrap();
     state
         .db
@@ -138,7 +144,7 @@ pub(super) async fn only_a_new_cluster_fails_with_its_cell(harness: &Harness) {
         harness.advance(seconds);
         creation::run_round(state).await.unwrap();
         let mut states = Vec::new();
-        for id in [old, new, restored] {
+        for id in [old, new, restored, adopted] {
             states.push(state.db.cluster_row(id).await.unwrap().unwrap().cluster.state);
         }
         states
@@ -146,6 +152,6 @@ pub(super) async fn only_a_new_cluster_fails_with_its_cell(harness: &Harness) {
     assert_eq!(states_after(0).await[0], ClusterState::Creating);
     assert_eq!(
         states_after(130).await,
-        [ClusterState::Creating, ClusterState::Deleting, ClusterState::Creating]
+        [ClusterState::Creating, ClusterState::Deleting, ClusterState::Creating, ClusterState::Creating]
     );
 }
