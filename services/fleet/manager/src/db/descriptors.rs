@@ -32,6 +32,9 @@ pub(crate) struct ClusterDescriptor {
     /// The source of a fork that is still being created.
     #[serde(skip_serializing_if = "Option::is_none")]
     origin: Option<Record>,
+    /// Set only while a cluster is purged whose creation was never confirmed: its rows in `sent_descriptors`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unconfirmed: Option<Vec<Record>>,
     /// Empty in the journal, which has an entry for each revocation.
     revocations: Vec<Record>,
 }
@@ -193,8 +196,21 @@ pub(super) async fn read(
         "creating" => schema.table("cluster_origins")?.get(tx, id).await?,
         _ => None,
     };
-    let descriptor =
-        ClusterDescriptor { cluster, organization, pools, replicas, cells, origin, revocations: Vec::new() };
+    let mut unconfirmed = None;
+    if text(&cluster, "state") == "deleting" && confirmed_generation == 0 {
+        let sent = schema.table("sent_descriptors")?;
+        unconfirmed = Some(rows_of(tx, sent, "WHERE cluster_id = $1 ORDER BY signature", id).await?);
+    }
+    let descriptor = ClusterDescriptor {
+        cluster,
+        organization,
+        pools,
+        replicas,
+        cells,
+        origin,
+        unconfirmed,
+        revocations: Vec::new(),
+    };
     Ok(Some((descriptor, confirmed_generation)))
 }
 
@@ -269,6 +285,10 @@ pub(super) async fn adopt(
     if let Some(origin) = &descriptor.origin {
         tx.run(schema.table("cluster_origins")?.upsert(origin)).await?;
     }
+    // Otherwise a cell that has received the cluster would undo the purge with its descriptor.
+    for sent in descriptor.unconfirmed.iter().flatten() {
+        tx.run(schema.table("sent_descriptors")?.upsert(sent)).await?;
+    }
     replace_pools(tx, schema, id, descriptor).await?;
     replace_replicas(tx, schema, id, descriptor).await?;
     if source != DescriptorSource::Journal {
@@ -298,16 +318,18 @@ pub(super) async fn adopt(
 fn merge_cluster(current: &Record, descriptor: &ClusterDescriptor, source: DescriptorSource<'_>) -> Record {
     let mut cluster = descriptor.cluster.clone();
     // A cell may keep the descriptor of the first assignment after the cluster has become ready. Only the journal
-    // can tell that a creation is unfinished, which allows cells to create the cluster.
+    // can tell that a creation is unfinished, which allows cells to create the cluster, and a purge to finish
+    // without finding it.
     let is_creating = text(&cluster, "state") == "creating";
-    let may_create =
-        is_creating && source == DescriptorSource::Journal && number(current, "assigned_generation") == 0;
+    let is_never_confirmed = (is_creating || descriptor.unconfirmed.is_some())
+        && source == DescriptorSource::Journal
+        && number(current, "assigned_generation") == 0;
     // A fork may exist and still be empty. The driver requests its data again, which a filled fork ignores.
     let may_be_empty = descriptor.origin.is_some() && text(current, "state") != "ready";
-    if is_creating && !may_create && !may_be_empty {
+    if is_creating && !is_never_confirmed && !may_be_empty {
         cluster.insert("state".to_owned(), "ready".into());
     }
-    let confirmed = if may_create { 0 } else { descriptor.generation() };
+    let confirmed = if is_never_confirmed { 0 } else { descriptor.generation() };
     // The next assignment must be newer than any that was sent before or after the restore.
     let generation = descriptor.generation().max(number(current, "generation")) + 1;
     cluster.insert("assigned_generation".to_owned(), confirmed.into());

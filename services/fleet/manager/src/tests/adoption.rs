@@ -8,6 +8,7 @@ use base_ids::{CellId, ClusterId, FleetMemberId, OrgId};
 use base_net::pki::Ca;
 use base_net::tasks::TaskGroup;
 use dev_fake_cell::{FakeCell, FakeResponse};
+use dev_testkit::TestPostgres;
 use fleet_model::ClusterState;
 use fleet_model::fleet::FleetRole;
 use tokio::net::TcpListener;
@@ -19,9 +20,10 @@ use super::recovery::{Site, bucket, restore};
 use crate::db::{ClusterRow, sql};
 use crate::lifecycle::driver::{self, DriveError};
 use crate::lifecycle::plan::ClusterStep;
+use crate::lifecycle::queue::Lane;
 use crate::recovery::journal;
 use crate::replication::maintenance;
-use crate::{ManagerConfig, ManagerState, cell_resync};
+use crate::{ManagerConfig, ManagerState, cell_calls, cell_resync};
 
 /// Leaves a cluster without a listed replica on the fake cell.
 const MOVE_AWAY: &str = "UPDATE cluster_replicas SET cell_id = (SELECT id FROM cells WHERE name = 'nowhere') WHERE cluster_id = $1";
@@ -237,5 +239,41 @@ async fn an_adopted_fork_becomes_ready_only_when_it_is_filled() {
         let fleet = fleet.go_back(&mut site, &dump, false).await;
         assert_eq!(fleet.row(id).await.cluster.state, ClusterState::Ready, "journal: {has_journal}");
         fleet.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replayed_purge_of_an_unconfirmed_cluster_finishes() {
+    for mut site in [Site::new(None), Site::new(Some(TestPostgres::start().unwrap()))] {
+        for (is_received, drain_response) in
+            [(false, FakeResponse::Error(Code::NotFound)), (true, FakeResponse::Empty)]
+        {
+            let fleet = OneCellFleet::start(&mut site).await;
+            let state = fleet.state();
+            let dump = state.db.dump().await.unwrap().bytes;
+            let cancel_creation = async |id| {
+                fleet.run("UPDATE clusters SET state = 'creating' WHERE id = $1", id).await;
+                let (cells, assignment) =
+                    driver::prepare_assignment(state, &fleet.row(id).await).await.unwrap();
+                if is_received {
+                    eventually("the cell has the cluster", async || {
+                        cell_calls::assign_one(state, &cells[0], Lane::Backlog, &assignment).await.is_ok()
+                    })
+                    .await;
+                }
+                fleet.run("UPDATE clusters SET state = 'deleting' WHERE id = $1", id).await;
+            };
+            let id = fleet.insert_cluster(cancel_creation).await;
+
+            // The purge cannot finish yet, because the cell does not implement its calls.
+            let fleet = fleet.go_back(&mut site, &dump, true).await;
+            assert_eq!(fleet.row(id).await.cluster.state, ClusterState::Deleting, "received: {is_received}");
+            fleet.cell.set_response("DrainCluster", drain_response);
+            fleet.cell.set_response("RemoveCluster", FakeResponse::Empty);
+            fleet.cell.set_response("DestroyBackup", FakeResponse::Empty);
+            eventually("the purge finishes", async || driver::drive(fleet.state(), id).await.is_ok()).await;
+            assert_eq!(fleet.state().db.cluster_row(id).await.unwrap(), None);
+            fleet.stop().await;
+        }
     }
 }
