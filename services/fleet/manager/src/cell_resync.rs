@@ -213,12 +213,14 @@ async fn adopt(
     Ok(Some(adoption))
 }
 
-/// The clusters of a cell that need a new assignment.
+/// The clusters in which a cell differs from the database.
 #[derive(Default)]
-struct Differences {
+pub(crate) struct Differences {
     lost: Vec<ClusterId>,
     /// Their assignments are from a release without descriptors.
     undescribed: Vec<ClusterId>,
+    /// The cell holds a replica that the cluster does not list, and that nothing will delete before a purge.
+    pub(crate) unlisted: Vec<ClusterId>,
 }
 
 /// Adopts everything in a cell's `inventory` that is newer than the rows. If nothing is, this costs one query.
@@ -242,8 +244,13 @@ async fn compare(
     }
     for ids in suspects.chunks(DESCRIPTORS_PER_CALL) {
         for held in list_descriptors(state, cell, ids.to_vec(), LIST_TIMEOUT).await? {
-            if adopt(state, cell, &held).await?.is_none() {
-                unrecognized.insert(held.cluster_id);
+            let Ok(id) = held.cluster_id.parse::<ClusterId>() else { continue };
+            match adopt(state, cell, &held).await? {
+                None => drop(unrecognized.insert(held.cluster_id)),
+                Some(Adoption::Known) if is_unlisted(state, cell.id, id, held.generation).await? => {
+                    differences.unlisted.push(id);
+                }
+                Some(_) => {}
             }
         }
     }
@@ -263,6 +270,20 @@ async fn compare(
     }
     differences.lost = expected.into_keys().collect();
     Ok(differences)
+}
+
+/// Returns true if a cell's replica at `generation` is neither part of its cluster nor about to be deleted.
+async fn is_unlisted(
+    state: &ManagerState,
+    cell: CellId,
+    id: ClusterId,
+    generation: i64,
+) -> Result<bool, DbError> {
+    if state.db.cluster_row(id).await?.is_none_or(|row| row.cluster.cells.contains(&cell)) {
+        return Ok(false);
+    }
+    let stale = state.db.stale_replicas(Some(id)).await?;
+    Ok(!stale.iter().any(|stale| stale.cell == cell && stale.generation >= generation))
 }
 
 /// Adopts the newer state on every cell that responds. The others are compared when they connect.
@@ -291,17 +312,26 @@ fn log_failure(cell: &Slug, error: &DriveError) {
     tracing::warn!(%cell, error = %base_error::chain(error), "failed to compare the cell with the database; will retry");
 }
 
-/// Brings one cell and the database in line. Returns the clusters whose assignments the cell had lost.
-pub(crate) async fn reconcile(state: &ManagerState, cell: &CellRow) -> Result<Vec<ClusterId>, DriveError> {
+/// Brings one cell and the database in line. Returns how they differed.
+pub(crate) async fn reconcile(state: &ManagerState, cell: &CellRow) -> Result<Differences, DriveError> {
     wait_until_current(state).await?;
     let inventory = list_descriptors(state, cell, Vec::new(), LIST_TIMEOUT).await?;
-    let Differences { lost, undescribed } = compare(state, cell, inventory).await?;
+    let differences = compare(state, cell, inventory).await?;
+    for id in &differences.unlisted {
+        // If the restored rows have overtaken this replica, it has writes that the listed ones lack.
+        tracing::warn!(
+            tenant = %id,
+            cell = %cell.name,
+            "the cell holds a replica that the cluster does not list; it may have newer data, and is kept until the \
+             cluster is purged"
+        );
+    }
     // Clusters that were never confirmed are left to the driver, which may create them.
-    for id in lost.iter().chain(&undescribed) {
+    for id in differences.lost.iter().chain(&differences.undescribed) {
         state.db.request_reassignment(*id).await?;
     }
     state.changes.notify();
-    Ok(lost)
+    Ok(differences)
 }
 
 /// Reconciles each cell that connects. Returns when the manager stops.
@@ -347,7 +377,7 @@ pub(crate) async fn resync(
 ) -> Result<Vec<UnservedCluster>, ManagerError> {
     let Some(cell) = state.db.cell(id).await? else { return Ok(Vec::new()) };
     match reconcile(state, &cell).await {
-        Ok(lost) => resend_assignments(state, &lost).await,
+        Ok(differences) => resend_assignments(state, &differences.lost).await,
         Err(DriveError::Cell(_)) => return Ok(Vec::new()),
         Err(error) => log_failure(name, &error),
     }

@@ -277,3 +277,21 @@ async fn a_replayed_purge_of_an_unconfirmed_cluster_finishes() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unlisted_replica_is_reported_and_kept() {
+    let mut site = Site::new(None);
+    let fleet = OneCellFleet::start(&mut site).await;
+    let (state, id) = (fleet.state(), fleet.running_cluster().await);
+    let cell = state.db.cell(fleet.cell_id).await.unwrap().unwrap();
+    let unlisted = async || cell_resync::reconcile(state, &cell).await.unwrap().unlisted;
+    assert!(unlisted().await.is_empty());
+    fleet.run(MOVE_AWAY, id).await;
+    assert_eq!(unlisted().await, [id]);
+    assert!(state.db.stale_replicas(Some(id)).await.unwrap().is_empty());
+    state.db.mark_replica_stale(id, cell.id).await.unwrap();
+    assert!(unlisted().await.is_empty(), "a replica that is about to be deleted is not reported");
+    fleet.run("UPDATE stale_replicas SET generation = 0 WHERE cluster_id = $1", id).await;
+    assert_eq!(unlisted().await, [id], "the cell keeps a replica that is newer than the request");
+    fleet.stop().await;
+}
