@@ -15,6 +15,8 @@ pub struct S3Server {
     child: Child,
     address: SocketAddr,
     log: NamedTempFile,
+    /// Holds the error with which the server refuses uploads, or nothing.
+    put_error: NamedTempFile,
 }
 
 impl S3Server {
@@ -37,18 +39,20 @@ impl S3Server {
 
     fn start_with(ip: IpAddr, prefix: &[&str], ignored_headers: &[&str]) -> Result<S3Server> {
         let log = NamedTempFile::with_prefix("roadstead-s3-")?;
+        let put_error = NamedTempFile::with_prefix("roadstead-s3-")?;
         let mut command = crate::command_with_death_signal("env", Signal::SIGKILL);
         command
             .args(prefix)
             .arg(crate::tool("moto", "python")?)
             .args(["-c", include_str!("s3_server.py"), &ip.to_string(), S3Server::BUCKET])
             .args(ignored_headers)
+            .env("PUT_ERROR_FILE", put_error.path())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(log.reopen()?);
         let mut child = crate::spawn_child(command).context("failed to start moto")?;
         let stdout = child.stdout.take().context("moto has no standard output")?;
-        let mut server = S3Server { child, address: SocketAddr::new(ip, 0), log };
+        let mut server = S3Server { child, address: SocketAddr::new(ip, 0), log, put_error };
         let mut port = String::new();
         BufReader::new(stdout).read_line(&mut port)?;
         let port = port.trim().parse().with_context(|| format!("moto exited:\n{}", server.read_log()))?;
@@ -79,6 +83,12 @@ impl S3Server {
     /// Returns all requests so far, oldest first, as `METHOD PATH`.
     pub fn requests(&self) -> Vec<String> {
         self.read_log().lines().filter_map(|line| line.strip_prefix("request ")).map(str::to_owned).collect()
+    }
+
+    /// Refuses all uploads with an S3 error code and an HTTP status, such as `QuotaExceeded 403 Forbidden`, until it
+    /// is called with `None`. Reading, listing and deleting still work.
+    pub fn set_put_error(&self, error: Option<&str>) -> Result<()> {
+        Ok(std::fs::write(self.put_error.path(), error.unwrap_or_default())?)
     }
 
     /// Makes requests hang until [`S3Server::resume`], as if the network dropped all packets.

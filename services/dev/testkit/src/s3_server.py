@@ -1,12 +1,15 @@
 """Serves moto's S3 with one bucket. Arguments: IP BUCKET [HEADER TO IGNORE...].
 
 Prints the port to standard output when it is ready, and logs each request to standard error.
+Uploads fail while the file $PUT_ERROR_FILE holds an S3 error code and an HTTP status.
 """
 
 import io
 import logging
+import os
 import sys
 import threading
+from pathlib import Path
 
 from moto.moto_server.werkzeug_app import create_backend_app
 from werkzeug.serving import make_server
@@ -15,6 +18,7 @@ ip, bucket, *ignored_headers = sys.argv[1:]
 s3 = create_backend_app("s3")
 assert s3.test_client().put(f"/{bucket}").status_code == 200, "failed to create the bucket"
 lock = threading.Lock()
+put_error = Path(os.environ["PUT_ERROR_FILE"])
 
 
 def handle(request, start_response):
@@ -25,6 +29,10 @@ def handle(request, start_response):
     # moto checks a condition and writes in separate steps. The lock makes them atomic, as in S3.
     with lock:
         print("request", request["REQUEST_METHOD"], request["PATH_INFO"], file=sys.stderr, flush=True)
+        if request["REQUEST_METHOD"] == "PUT" and put_error.exists() and (error := put_error.read_text()):
+            code, status = error.split(" ", 1)
+            start_response(status, [("Content-Type", "application/xml")])
+            return [f"<Error><Code>{code}</Code></Error>".encode()]
         return s3(request, start_response)
 
 

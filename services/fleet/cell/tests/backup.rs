@@ -359,3 +359,36 @@ async fn a_fork_is_filled_only_once() {
     }
     join_all(cells.map(RunningCell::stop)).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_bucket_refuses_restores_and_blocks_nothing_else() {
+    let (fleet, dir) = (BackupFleet::new(start_s3()), tempfile::tempdir().unwrap());
+    fleet.enable_backups(fleet.s3.url());
+    let cells = [fleet.start_cell(CellId::generate(), dir.path()).await];
+    let cell = &cells[0];
+    cell.assign(fleet.assignment(&cells)).await.unwrap();
+    let api = cell.api(&fleet.kubeconfig(cell).await);
+    fleet.wait_for_backup(cell, revision(&create(&api, "first").await)).await;
+    for (name, error) in
+        [("quota", "QuotaExceeded 403 Forbidden"), ("disk", "XMinioStorageFull 507 Insufficient Storage")]
+    {
+        fleet.s3.set_put_error(Some(error)).unwrap();
+        let object = create(&api, name).await;
+        let refusal =
+            fleet.restore(cell, name, Action::InPlace(RestoreInPlace::default())).await.unwrap_err();
+        assert_eq!(
+            (refusal.code(), refusal.message()),
+            (Code::Aborted, "the backup store is full; the operator must free up space or raise its quota")
+        );
+        assert_eq!(api.get(&format!("{CONFIG_MAPS}/{name}")).await.unwrap(), object);
+        assert!(!fleet.windows(cell).await.unwrap().is_empty(), "the older points are still listed");
+        fleet.s3.set_put_error(None).unwrap();
+        fleet.wait_for_backup(cell, revision(&object)).await;
+    }
+
+    // A purge frees space without writing.
+    fleet.s3.set_put_error(Some("QuotaExceeded 403 Forbidden")).unwrap();
+    let request = DestroyBackupRequest { cluster_id: fleet.cluster.to_string() };
+    assert!(cell.rpc.clone().destroy_backup(request).await.unwrap().into_inner().destroyed);
+    join_all(cells.map(RunningCell::stop)).await;
+}

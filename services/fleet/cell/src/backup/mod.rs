@@ -112,7 +112,9 @@ pub(crate) enum RestoreError {
     #[error("backups are not enabled in this fleet")]
     Disabled,
     #[error(transparent)]
-    Backup(#[from] BackupError),
+    Backup(BackupError),
+    #[error("the backup store is full; the operator must free up space or raise its quota")]
+    BackupStoreFull(#[source] std::io::Error),
     #[error(transparent)]
     Undelete(#[from] UndeleteError),
     #[error("{0} is in the future")]
@@ -135,6 +137,15 @@ pub(crate) enum RestoreError {
     Interrupted,
 }
 
+impl From<BackupError> for RestoreError {
+    fn from(error: BackupError) -> RestoreError {
+        match error {
+            BackupError::Full(cause) => RestoreError::BackupStoreFull(cause),
+            other => RestoreError::Backup(other),
+        }
+    }
+}
+
 impl RestoreError {
     /// Returns true if a later retry may succeed.
     fn is_transient(&self) -> bool {
@@ -147,7 +158,11 @@ impl RestoreError {
             | Self::TooLargeToFork
             | Self::NoKeys
             | Self::Hibernated => false,
-            Self::Unfinished | Self::NotLeader | Self::Store(_) | Self::Interrupted => true,
+            Self::BackupStoreFull(_)
+            | Self::Unfinished
+            | Self::NotLeader
+            | Self::Store(_)
+            | Self::Interrupted => true,
         }
     }
 }

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use base_ids::FleetId;
 use fleet_model::recovery::ManagerBackup;
 
+use super::bucket::ManagerBucket;
 use super::{RecoveryError, journal, last_backup_at};
 use crate::ManagerState;
 
@@ -34,15 +36,27 @@ pub(crate) async fn back_up_if_due(state: &ManagerState) -> Result<(), RecoveryE
 /// Writes a dump now.
 pub(crate) async fn back_up(state: &ManagerState) -> Result<ManagerBackup, RecoveryError> {
     let (bucket, fleet) = state.recovery.bucket.as_ref().ok_or(RecoveryError::NoBucket)?;
+    let outcome = write_dump(state, bucket, *fleet).await;
+    // Expired dumps must not keep a bucket full.
+    if matches!(outcome, Ok(_) | Err(RecoveryError::BucketFull(_)))
+        && let Err(error) = bucket.delete_expired(*fleet, state.now()).await
+    {
+        tracing::warn!(error = %base_error::chain(&error), "failed to delete expired dumps");
+    }
+    outcome
+}
+
+async fn write_dump(
+    state: &ManagerState,
+    bucket: &ManagerBucket,
+    fleet: FleetId,
+) -> Result<ManagerBackup, RecoveryError> {
     // A restored database catches up first.
     journal::sync(state).await?;
     let created_at = state.now();
     let dump = state.db.dump().await?;
-    let name = bucket.put_dump(*fleet, &dump, created_at).await?;
+    let name = bucket.put_dump(fleet, &dump, created_at).await?;
     state.db.record_backup(created_at).await?;
-    if let Err(error) = bucket.delete_expired(*fleet, created_at).await {
-        tracing::warn!(error = %base_error::chain(&error), "failed to delete expired dumps");
-    }
     let backup =
         ManagerBackup { path: name.path().to_string(), size_bytes: dump.bytes.len() as u64, created_at };
     tracing::info!(path = backup.path, size_bytes = backup.size_bytes, "backed up the database");

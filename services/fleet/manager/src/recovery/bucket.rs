@@ -5,6 +5,7 @@
 //! on a lost database neither hides nor expires the backups of the real one.
 
 use std::collections::HashSet;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -174,8 +175,11 @@ impl ManagerBucket {
     /// The path is part of the key's purpose, so an object cannot be passed off as a newer one.
     async fn put(&self, path: &Path, plaintext: &[u8], mode: PutMode) -> Result<(), RecoveryError> {
         let ciphertext = self.key.encrypt(path.as_ref(), plaintext);
-        self.store.put_opts(path, ciphertext.into(), mode.into()).await?;
-        Ok(())
+        match self.store.put_opts(path, ciphertext.into(), mode.into()).await {
+            Ok(_) => Ok(()),
+            Err(error) if is_full(&error) => Err(RecoveryError::BucketFull(error)),
+            Err(error) => Err(error.into()),
+        }
     }
 
     async fn get(&self, path: &Path) -> Result<Vec<u8>, RecoveryError> {
@@ -184,6 +188,16 @@ impl ManagerBucket {
             .decrypt(path.as_ref(), &ciphertext)
             .map_err(|_| RecoveryError::Unreadable { path: path.to_string() })
     }
+}
+
+/// Returns true if a write failed for lack of space. The client passes on a server's status and error code only as
+/// text.
+fn is_full(error: &object_store::Error) -> bool {
+    let message = error.to_string();
+    let kind = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<io::Error>());
+    let kind = kind.map(io::Error::kind);
+    matches!(kind, Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+        || ["507 Insufficient Storage", "QuotaExceeded"].iter().any(|code| message.contains(code))
 }
 
 /// Splits `dumps`, which are sorted newest first, into those to keep and those to delete.
@@ -204,6 +218,16 @@ fn partition_by_retention(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn recognizes_a_full_directory() {
+        for (kind, expected) in [(io::ErrorKind::StorageFull, true), (io::ErrorKind::PermissionDenied, false)]
+        {
+            let error =
+                object_store::Error::Generic { store: "directory", source: io::Error::from(kind).into() };
+            assert_eq!(is_full(&error), expected, "{kind}");
+        }
+    }
 
     #[test]
     fn keeps_a_day_of_hourly_dumps_and_then_one_per_day() {

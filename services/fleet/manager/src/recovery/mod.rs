@@ -40,6 +40,8 @@ pub enum RecoveryError {
     Unreachable(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("a request to the bucket failed")]
     Bucket(#[from] object_store::Error),
+    #[error("the bucket is full; free up space or raise its quota. Changes wait in the database until then")]
+    BucketFull(#[source] object_store::Error),
     #[error(
         "{path} in the bucket is damaged or was encrypted with another fleet key; check the key, or delete that \
          object to continue without its changes"

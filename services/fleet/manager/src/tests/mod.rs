@@ -9,6 +9,7 @@ mod authorization;
 mod backup_verification;
 mod bodies;
 mod deletion;
+mod full_storage;
 mod https;
 mod idempotency;
 mod identity;
