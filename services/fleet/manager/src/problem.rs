@@ -142,6 +142,7 @@ impl From<DriveError> for ApiError {
             }
             DriveError::Backup { message: reason, transient: true } => ApiError::Unavailable(reason),
             DriveError::Backup { message: reason, transient: false } => ApiError::Conflict(reason),
+            DriveError::Db(error) => error.into(),
             other => ApiError::Internal(Box::new(other)),
         }
     }

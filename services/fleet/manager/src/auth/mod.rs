@@ -188,7 +188,11 @@ async fn find_session(
     let expires_at =
         saturating_add(now, SESSION_IDLE_TIMEOUT).min(saturating_add(row.created_at, MAX_SESSION_LIFETIME));
     if row.expires_at.saturating_add(SESSION_EXTENSION_STEP).is_ok_and(|due| due <= expires_at) {
-        state.db.extend_session(id, expires_at).await?;
+        match state.db.extend_session(id, expires_at).await {
+            // The session is still valid, and reading needs no space.
+            Ok(()) | Err(DbError::Full(_)) => {}
+            Err(error) => return Err(error),
+        }
     }
     let organizations = state.db.organizations_of(row.user.id).await?;
     Ok(Some(Caller {

@@ -1,13 +1,16 @@
 //! Tests a manager whose storage is full.
 
-use dev_testkit::S3Server;
+use axum::response::IntoResponse;
+use dev_testkit::{S3Server, TestPostgres};
 use fleet_model::fleet::BackupSettings;
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
 use serde_json::json;
 
 use super::Harness;
-use crate::db::ManagerDb;
+use crate::db::{ManagerDb, sql};
+use crate::lifecycle::driver::DriveError;
+use crate::problem::ApiError;
 use crate::recovery::{backups, journal};
 use crate::{DatabaseUrl, ManagerConfig, RecoverOptions, recover_fleet};
 
@@ -60,4 +63,49 @@ async fn a_full_bucket_fails_only_backups_and_loses_no_change() {
     let db = ManagerDb::open(&config("second.db").database).await.unwrap();
     assert_eq!(db.organizations("", 10).await.unwrap().len(), 2);
     db.close().await;
+}
+
+/// Makes writes to the tables whose names match a pattern in `test.full_tables` fail as they do on a full disk.
+const SIMULATE_FULL_DISK: &str = r"
+    CREATE SCHEMA test;
+    CREATE TABLE test.full_tables (pattern TEXT);
+    CREATE FUNCTION test.check_space() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+        IF EXISTS (SELECT 1 FROM test.full_tables WHERE TG_TABLE_NAME::text LIKE pattern) THEN
+            RAISE disk_full;
+        END IF;
+        RETURN NULL;
+    END $$;
+    SELECT format('CREATE TRIGGER check_space AFTER INSERT OR UPDATE OR DELETE ON %I
+        FOR EACH ROW EXECUTE FUNCTION test.check_space()', tablename) FROM pg_tables WHERE schemaname = 'public'
+    \gexec
+";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_postgresql_refuses_whole_changes_and_serves_reads() {
+    let mut postgres = TestPostgres::start().unwrap();
+    let url = postgres.database().unwrap();
+    let harness = Harness::start(url.parse().unwrap()).await;
+    let (db, red) = (&harness.manager.state.db, harness.organization("red").await.id);
+    let id = harness.cluster(red, "shop").await;
+    let session = harness.member("red", "ann@red.example", "admin").await;
+    postgres.run_script(&url, SIMULATE_FULL_DISK).unwrap();
+    let path = format!("{ORGANIZATIONS}/red/clusters/shop");
+
+    // First the disk fills up at the last statement of the deletion, and then no write succeeds.
+    for pattern in ["operations", "%"] {
+        db.run(sql("INSERT INTO test.full_tables VALUES ($1)").bind(pattern)).await.unwrap();
+        // The session is due to be extended.
+        harness.advance(600);
+        let refusal = harness.send(&session, "DELETE", &path, None).await.expect_status(507);
+        assert!(refusal.text("detail").ends_with("the operator must free up space"), "{refusal:?}");
+        let cluster = harness.send(&session, "GET", &path, None).await.expect_status(200);
+        assert_eq!(cluster.text("state"), "ready", "{pattern}");
+    }
+    let failed_step = DriveError::Db(db.bump_generation(id).await.unwrap_err());
+    assert_eq!(ApiError::from(failed_step).into_response().status().as_u16(), 507);
+
+    db.run(sql("DELETE FROM test.full_tables")).await.unwrap();
+    let deletion = harness.send(&session, "DELETE", &path, None).await;
+    assert!(deletion.status.is_success(), "{deletion:?}");
+    harness.stop().await;
 }
