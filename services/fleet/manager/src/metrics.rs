@@ -12,7 +12,7 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 
-use crate::{Manager, ManagerState, status};
+use crate::{Manager, ManagerState, https, recovery, status};
 
 /// A database that responds more slowly counts as unavailable. The admin port waits a second longer.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -69,6 +69,8 @@ pub(crate) async fn collect(state: Arc<ManagerState>) -> MetricSet {
     let help = "Time until the headers of a REST response";
     metrics.register("roadstead_manager_request_duration_seconds", help, state.metrics.latency.clone());
     metrics.certificate_expiry([("fleet", state.identity.expires_at()), ("https", state.https.expires_at())]);
+    let help = "1 if ACME is configured but has never issued a certificate";
+    metrics.gauge("roadstead_manager_acme_pending", help, https::is_acme_pending(&state));
     metrics.gauge(
         "roadstead_manager_lease_held",
         "1 if this manager runs the background work",
@@ -76,11 +78,16 @@ pub(crate) async fn collect(state: Arc<ManagerState>) -> MetricSet {
     );
     let help = "Clusters with a change that has not reached all of their replicas";
     metrics.gauge("roadstead_manager_unfinished_clusters", help, state.queue.unfinished_count());
-    let status = async { status::without_cell_stats(&state, &state.db.cells().await?).await };
+    let status = async {
+        let status = status::without_cell_stats(&state, &state.db.cells().await?).await?;
+        recovery::journal_lag(&state).await.map(|journal_lag| (status, journal_lag))
+    };
     let status = tokio::time::timeout(DATABASE_TIMEOUT, status).await.ok().and_then(Result::ok);
     metrics.gauge("roadstead_manager_database_up", "1 if the database responds", status.is_some());
-    if let Some(status) = status {
+    if let Some((status, journal_lag)) = status {
         add_fleet_metrics(&mut metrics, &status);
+        let help = "Age of the oldest change to the managers' database that is not in the bucket";
+        metrics.gauge("roadstead_fleet_journal_lag_seconds", help, journal_lag);
     }
     metrics
 }

@@ -100,6 +100,13 @@ groups:
         annotations:
           summary: The managers' database has not been backed up for three hours.
           runbook: docs/operations/runbook.md#roadsteadmanagerbackupold
+      - alert: RoadsteadJournalLagging
+        expr: 'max(roadstead_fleet_journal_lag_seconds) > 60'
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: Changes to the managers' database do not reach the bucket.
+          runbook: docs/operations/runbook.md#roadsteadjournallagging
       - alert: RoadsteadCertificateExpiring
         expr: 'roadstead_certificate_expiry_timestamp_seconds - time() < 14 * 86400'
         for: 30m
@@ -107,6 +114,13 @@ groups:
         annotations:
           summary: A certificate expires in less than 14 days.
           runbook: docs/operations/runbook.md#roadsteadcertificateexpiring
+      - alert: RoadsteadAcmeCertificateMissing
+        expr: 'roadstead_manager_acme_pending == 1'
+        for: 15m
+        labels: { severity: critical }
+        annotations:
+          summary: A manager has never obtained a certificate through ACME.
+          runbook: docs/operations/runbook.md#roadsteadacmecertificatemissing
       - alert: RoadsteadConnectionsNearLimit
         expr: 'roadstead_connections / roadstead_connection_limit > 0.8'
         for: 5m

@@ -236,6 +236,22 @@ tests:
       - expr: count(ALERTS{alertname="RoadsteadManagerBackupOld",alertstate="firing"})
         eval_time: 1h
         exp_samples: []
+  - name: RoadsteadJournalLagging fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_journal_lag_seconds', values: '0+60x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadJournalLagging",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadJournalLagging stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_journal_lag_seconds', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadJournalLagging",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
   - name: RoadsteadCertificateExpiring fires
     interval: 1m
     input_series:
@@ -250,6 +266,22 @@ tests:
       - { series: 'roadstead_certificate_expiry_timestamp_seconds{certificate="fleet"}', values: '5000000x70' }
     promql_expr_test:
       - expr: count(ALERTS{alertname="RoadsteadCertificateExpiring",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadAcmeCertificateMissing fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_manager_acme_pending', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadAcmeCertificateMissing",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadAcmeCertificateMissing stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_manager_acme_pending', values: '1x55 0x15' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadAcmeCertificateMissing",alertstate="firing"})
         eval_time: 1h
         exp_samples: []
   - name: RoadsteadConnectionsNearLimit fires

@@ -143,6 +143,12 @@ impl HttpsCertificate {
     }
 }
 
+/// Returns true while a certificate from the fleet CA stands in for the first one from ACME.
+pub(crate) fn is_acme_pending(state: &ManagerState) -> bool {
+    matches!(state.config.https, HttpsConfig::Acme { .. })
+        && state.https.current().is_none_or(|current| current.fleet_ca_pem.is_some())
+}
+
 /// Performs the TLS handshake. Returns `None` if it fails, or if it only served an ACME challenge.
 pub(crate) async fn accept(state: &ManagerState, stream: TcpStream) -> Option<TlsStream<TcpStream>> {
     let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await.ok()?;

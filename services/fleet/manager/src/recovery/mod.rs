@@ -15,6 +15,7 @@ mod restore;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64};
+use std::time::Duration;
 
 use base_clock::Timestamp;
 use base_ids::FleetId;
@@ -136,6 +137,13 @@ pub(crate) fn spawn(state: &Arc<ManagerState>) {
 /// Returns the time of the last dump that reached the bucket.
 pub(crate) async fn last_backup_at(state: &ManagerState) -> Result<Option<Timestamp>, DbError> {
     Ok(state.db.journal_state().await?.last_backup_at)
+}
+
+/// Returns the age of the oldest change that is not in the bucket. It is zero in a fleet without a bucket.
+pub(crate) async fn journal_lag(state: &ManagerState) -> Result<Duration, DbError> {
+    let since = state.db.journal_state().await?.pending_since.filter(|_| state.recovery.bucket.is_some());
+    // The age is negative if the database's clock is ahead.
+    Ok(since.and_then(|since| Duration::try_from(state.now().duration_since(since)).ok()).unwrap_or_default())
 }
 
 pub(crate) async fn status(state: &ManagerState) -> Result<RecoveryStatus, DbError> {

@@ -187,6 +187,7 @@ async fn managers_share_an_acme_certificate_and_its_challenge() {
         eventually("the order is done", async || served(&public, "localhost", &pebble.root_pem).await).await;
     let hidden = start(([127, 0, 0, 1], 0).into()).await;
     assert_eq!(served(&hidden, "localhost", &pebble.root_pem).await.as_ref(), Some(&first));
+    assert_eq!(hidden.metric("roadstead_manager_acme_pending").await, 0.0);
     let (state, now) = (&hidden.manager.state, SystemTime::now());
     let count = async |query| state.db.one::<CountRow>(sql(query)).await.unwrap().unwrap().0;
     let rows = async || count("SELECT COUNT(*) AS n FROM manager_keys WHERE name LIKE 'acme %'").await;
@@ -218,5 +219,6 @@ async fn fleet_ca_certificate_is_served_until_the_first_order_succeeds() {
     })
     .await;
     assert!(served(&harness, "api.example.com", &harness.manager.ca_bundle_pem()).await.is_some());
+    assert_eq!(harness.metric("roadstead_manager_acme_pending").await, 1.0);
     harness.stop().await;
 }

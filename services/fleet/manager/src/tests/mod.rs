@@ -370,6 +370,13 @@ impl Harness {
         TestCredentials::Bearer(new_secret.plaintext)
     }
 
+    /// Returns the value of a metric without labels.
+    pub(super) async fn metric(&self, name: &str) -> f64 {
+        let text = crate::metrics::collect(self.manager.state.clone()).await.encode();
+        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        value.unwrap_or_else(|| panic!("no {name} in {text}")).parse().unwrap()
+    }
+
     pub(super) fn now(&self) -> Timestamp {
         use base_clock::Clock;
         self.clock.now()

@@ -314,8 +314,17 @@ async fn recovery_refuses_what_it_cannot_restore(site: &mut Site) {
     harness.send(&operator, "POST", "/api/v1/fleet/backups", None).await.expect_status(503);
     let status = harness.send(&operator, "GET", "/api/v1/fleet/recovery", None).await;
     assert!(status.body["journal_pending_since"].is_string(), "{status:?}");
+    // Changes are timed by the database's clock, which the test does not control.
+    let backdate =
+        sql("UPDATE journal SET changed_ms = $1 WHERE segment IS NULL AND subject LIKE 'organizations/%'");
+    run(&harness, backdate.bind(harness.now())).await;
+    harness.advance(600);
+    assert!(harness.metric("roadstead_fleet_journal_lag_seconds").await >= 600.0);
     fs::rename(&away, bucket(&config)).unwrap();
     journal::sync(state).await.unwrap();
+    for name in ["roadstead_fleet_journal_lag_seconds", "roadstead_manager_acme_pending"] {
+        assert_eq!(harness.metric(name).await, 0.0, "{name}");
+    }
     let fleet = state.settings().fleet_id;
     harness.stop().await;
 
