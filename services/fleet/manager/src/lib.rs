@@ -17,6 +17,7 @@ mod cell_calls;
 mod cell_resync;
 mod cells;
 mod changefeed;
+mod client_slots;
 mod db;
 mod fleet_id;
 mod fleet_id_check;
@@ -346,7 +347,8 @@ impl Manager {
         role: FleetRole,
         zone: &str,
     ) -> Result<EnrollmentToken, ManagerError> {
-        let request = CreateEnrollmentToken { role, zone: zone.to_owned(), expires_in_seconds: None };
+        let request =
+            CreateEnrollmentToken { role, zone: zone.to_owned(), expires_in_seconds: None };
         Ok(members::create_token(&self.state, auth::secret::random_hex::<16>(), &request, true).await?)
     }
 

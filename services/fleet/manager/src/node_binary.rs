@@ -1,47 +1,35 @@
 //! The binary that new nodes download, which is the manager's own, and the command that installs it.
 
 use std::io::{self, Read};
-use std::net::{IpAddr, Ipv6Addr};
-use std::sync::Arc;
+use std::net::IpAddr;
 
 use aws_lc_rs::digest::{Context, SHA256};
-use base_net::limiter::{KeyedLimiter, KeyedPermit};
 use fleet_model::NodeBinary;
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::OnceCell;
+
+use crate::client_slots::{ClientSlots, SlotLimits};
 
 /// The running executable. Unlike its path, this still names the same file after a package upgrade.
 pub(crate) const EXECUTABLE: &str = "/proc/self/exe";
 
-/// Downloads need no authentication, so they may use only a small part of the manager's connections.
-const MAX_CONCURRENT_DOWNLOADS: usize = 256;
-
-/// One client cannot take all downloads. The share is large because a whole node pool may be behind one NAT address.
-const MAX_CONCURRENT_DOWNLOADS_PER_ADDRESS: usize = 128;
+/// Downloads need no authentication, so they may use only a small part of the manager's connections. The share
+/// of one address is large because a whole node pool may be behind one NAT. Taking all slots needs over 256 addresses.
+const DOWNLOAD_LIMITS: SlotLimits =
+    SlotLimits { total: 512, per_address: 128, reserve: 256, per_address_in_reserve: 1 };
 
 /// The digest of the executable, computed on first use, and the limit on downloads.
 pub(crate) struct NodeBinarySource {
     description: OnceCell<NodeBinary>,
-    pub(crate) download_permits: Arc<Semaphore>,
-    downloads_per_address: KeyedLimiter<IpAddr>,
+    pub(crate) downloads: ClientSlots,
 }
 
 impl Default for NodeBinarySource {
     fn default() -> NodeBinarySource {
-        let download_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_DOWNLOADS));
-        let downloads_per_address = KeyedLimiter::new(MAX_CONCURRENT_DOWNLOADS_PER_ADDRESS);
-        NodeBinarySource { description: OnceCell::new(), download_permits, downloads_per_address }
+        NodeBinarySource { description: OnceCell::new(), downloads: ClientSlots::new(DOWNLOAD_LIMITS) }
     }
 }
 
 impl NodeBinarySource {
-    /// Counts a download against `address`, or its /64 prefix for IPv6. Returns `None` at the limit.
-    pub(crate) fn try_acquire_for(&self, address: IpAddr) -> Option<KeyedPermit<IpAddr>> {
-        self.downloads_per_address.try_acquire(match address.to_canonical() {
-            IpAddr::V4(ipv4) => IpAddr::V4(ipv4),
-            IpAddr::V6(ipv6) => IpAddr::V6(Ipv6Addr::from(u128::from(ipv6) & (u128::MAX << 64))),
-        })
-    }
-
     pub(crate) async fn describe(&self) -> io::Result<&NodeBinary> {
         self.description.get_or_try_init(async || tokio::task::spawn_blocking(read_executable).await?).await
     }

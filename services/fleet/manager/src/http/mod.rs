@@ -49,8 +49,8 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 
+use crate::client_slots::{ClientSlots, SlotLimits};
 use crate::metrics::RequestLabels;
 use crate::problem::ApiError;
 use crate::{ManagerError, ManagerState, https, leases};
@@ -71,8 +71,10 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Length of the HTTP/2 connection preface (RFC 9113, 3.4).
 const PREFACE_BYTES: usize = 24;
 
-/// Maximum number of open connections. The clients are users and their tools, not thousands of machines.
-const MAX_CONNECTIONS: usize = 4096;
+/// Limits on open connections. The clients are users and their tools, not thousands of machines. Behind a load
+/// balancer they all have one address. A browser opens up to six connections.
+const CONNECTION_LIMITS: SlotLimits =
+    SlotLimits { total: 4096, per_address: 4096, reserve: 1024, per_address_in_reserve: 6 };
 
 /// The remote address of a connection.
 #[derive(Debug, Clone, Copy)]
@@ -94,11 +96,11 @@ pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result
     }
     let app = router(state.clone());
     let group = tasks.clone();
-    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let slots = ClientSlots::new(CONNECTION_LIMITS);
     tasks.spawn(async move {
         loop {
-            // Acquire the slot first, so that a full manager leaves new connections in the kernel's backlog.
-            let Ok(slot) = slots.clone().acquire_owned().await else { return };
+            // A full manager leaves new connections in the kernel's backlog.
+            slots.wait_for_free_slot().await;
             let (stream, peer) = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
@@ -107,6 +109,7 @@ pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result
                     continue;
                 }
             };
+            let Some(slot) = slots.try_acquire(peer.ip()) else { continue };
             let (state, app) = (state.clone(), app.clone().layer(Extension(PeerAddress(peer))));
             group.spawn(async move {
                 let _slot = slot;

@@ -46,8 +46,7 @@ pub(super) async fn download(
     if !digest.is_ok_and(|digest| *digest == binary.sha256) {
         return Err(ApiError::NotFound("node binary"));
     }
-    let permit = state.node_binary.download_permits.clone().try_acquire_owned().ok();
-    let permit = permit.zip(state.node_binary.try_acquire_for(peer.0.ip()));
+    let permit = state.node_binary.downloads.try_acquire(peer.0.ip());
     let permit = permit.ok_or_else(|| ApiError::Unavailable("too many downloads are running".to_owned()))?;
     let mut file = tokio::fs::File::open(EXECUTABLE).await.map_err(unreadable)?;
     // A task feeds the body, so that the timeout also applies to a client that has stopped reading.
