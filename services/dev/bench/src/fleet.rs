@@ -362,7 +362,7 @@ impl FleetBench {
 }
 
 async fn enrollment_token(client: &ManagerClient, role: FleetRole, zone: &str) -> Result<EnrollmentToken> {
-    let request = CreateEnrollmentToken { role, zone: zone.to_owned(), expires_in_seconds: None };
+    let request = CreateEnrollmentToken { role, zone: zone.to_owned(), host: None, expires_in_seconds: None };
     Ok(client.create_enrollment_token(&request).await?)
 }
 

@@ -348,7 +348,7 @@ impl Manager {
         zone: &str,
     ) -> Result<EnrollmentToken, ManagerError> {
         let request =
-            CreateEnrollmentToken { role, zone: zone.to_owned(), expires_in_seconds: None };
+            CreateEnrollmentToken { role, zone: zone.to_owned(), host: None, expires_in_seconds: None };
         Ok(members::create_token(&self.state, auth::secret::random_hex::<16>(), &request, true).await?)
     }
 

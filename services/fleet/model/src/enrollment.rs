@@ -25,6 +25,24 @@ pub fn check_zone(zone: &str) -> Result<(), &'static str> {
     if is_valid { Ok(()) } else { Err("must be 1 to 63 letters, digits, '.', '_' and '-'") }
 }
 
+/// The limit of a DNS name.
+const MAX_HOST_BYTES: usize = 253;
+
+/// Validates a member's host. A valid host is neither an option nor a command in a shell.
+///
+/// # Errors
+/// Returns the rule that the host violates.
+pub fn check_host(host: &str) -> Result<(), &'static str> {
+    let is_valid = host.len() <= MAX_HOST_BYTES
+        && host.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte));
+    if is_valid {
+        Ok(())
+    } else {
+        Err("must be 1 to 253 letters, digits, '.', '_', '-' and ':', and begin with a letter or a digit")
+    }
+}
+
 /// Request for a token with which one cell, gateway or cloud provider can join the fleet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -34,6 +52,9 @@ pub struct CreateEnrollmentToken {
     /// The failure domain that the member will belong to.
     #[schema(pattern = "^[A-Za-z0-9._-]{1,63}$")]
     pub zone: String,
+    /// The machine on which the member will run. Default: the host that the member states when it joins.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
     /// Default: one hour.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
     #[schema(minimum = 1, maximum = 604800)]

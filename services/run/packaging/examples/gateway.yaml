@@ -9,7 +9,7 @@ managers: [manager-1.internal:8444, manager-2.internal:8444]
 # The name with which the gateway joins, unique among gateways. Default: the machine's host name.
 name: gateway-1
 
-# The machine on which the gateway runs. Default: the machine's host name.
+# The machine on which the gateway runs. Only `join` uses it. Default: the machine's host name.
 #host: rack-4-server-2
 
 # Holds the gateway's certificate and the last routing table. Default: /var/lib/roadstead-gateway.

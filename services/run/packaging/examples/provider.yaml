@@ -9,7 +9,7 @@ managers: [manager-1.internal:8444, manager-2.internal:8444]
 # The name by which clusters and node pools refer to the provider. Default: the machine's host name.
 name: aws
 
-# The machine on which the provider runs. Default: the machine's host name.
+# The machine on which the provider runs. Only `join` uses it. Default: the machine's host name.
 #host: rack-4-server-2
 
 # Holds identity.json, from which the provider's program reads its certificate and its listen address.

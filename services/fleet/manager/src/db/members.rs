@@ -55,6 +55,8 @@ pub(crate) struct EnrollmentTokenRow {
     pub(crate) info: EnrollmentTokenInfo,
     pub(crate) secret_hash: String,
     pub(crate) may_adopt: bool,
+    /// The member's host, if the operator has chosen it.
+    pub(crate) host: Option<String>,
     /// Empty while the token is unused.
     pub(crate) used_by_key_hash: String,
 }
@@ -72,6 +74,7 @@ impl FromDbRow for EnrollmentTokenRow {
             },
             secret_hash: row.text("secret_hash")?,
             may_adopt: row.flag("may_adopt")?,
+            host: row.maybe_text("host")?,
             used_by_key_hash,
         })
     }
@@ -99,7 +102,8 @@ macro_rules! select_members {
 macro_rules! select_tokens {
     ($rest:literal) => {
         sql(concat!(
-            "SELECT id, secret_hash, role, zone, may_adopt, expires_ms, used_by_key_hash FROM enrollment_tokens ",
+            "SELECT id, secret_hash, role, zone, may_adopt, host, expires_ms, used_by_key_hash
+             FROM enrollment_tokens ",
             $rest
         ))
     };
@@ -182,8 +186,8 @@ impl ManagerDb {
     ) -> Result<bool, DbError> {
         self.run(sql("DELETE FROM enrollment_tokens WHERE expires_ms < $1").bind(expired_before)).await?;
         let insert = sql(
-            "INSERT INTO enrollment_tokens (id, secret_hash, role, zone, may_adopt, expires_ms, used_by_key_hash)
-             VALUES ($1, $2, $3, $4, $5, $6, '')
+            "INSERT INTO enrollment_tokens (id, secret_hash, role, zone, may_adopt, expires_ms, host, used_by_key_hash)
+             VALUES ($1, $2, $3, $4, $5, $6, $7, '')
              ON CONFLICT (id) DO UPDATE SET secret_hash = excluded.secret_hash, expires_ms = excluded.expires_ms
              WHERE enrollment_tokens.used_by_key_hash = ''",
         )
@@ -192,7 +196,8 @@ impl ManagerDb {
         .bind(row.info.role.as_str())
         .bind(&row.info.zone)
         .bind(row.may_adopt)
-        .bind(row.info.expires_at);
+        .bind(row.info.expires_at)
+        .bind(row.host.clone());
         Ok(self.run(insert).await? > 0)
     }
 

@@ -5,7 +5,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use fleet_model::enrollment::{
     CreateEnrollmentToken, EnrollmentToken, EnrollmentTokenInfo, FleetCa, MAX_TOKEN_LIFETIME_SECONDS,
-    RotateFleetCa, check_zone,
+    RotateFleetCa, check_host, check_zone,
 };
 use fleet_model::fleet::{FleetMember, FleetRole};
 use fleet_model::{Page, Problem};
@@ -63,6 +63,7 @@ pub(super) async fn create_token(
 ) -> ApiResult<(StatusCode, Json<EnrollmentToken>)> {
     let mut errors = FieldErrors::default();
     errors.check("/zone", check_zone(&request.zone));
+    errors.check("/host", request.host.as_deref().map_or(Ok(()), check_host));
     if request.expires_in_seconds.is_some_and(|seconds| !(1..=MAX_TOKEN_LIFETIME_SECONDS).contains(&seconds))
     {
         errors.check::<(), _>("/expires_in_seconds", Err("must be between 1 second and 7 days"));

@@ -22,7 +22,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A valid `MemberDescription`.
 #[derive(Debug, Clone)]
 pub(super) struct ValidDescription {
-    host: String,
+    pub(super) host: String,
     pub(super) rpc_address: Option<HostPort>,
     pub(super) api_address: Option<HostPort>,
     admin_address: Option<HostPort>,
@@ -44,6 +44,16 @@ pub(super) struct MemberRegistration {
     pub(super) row: MemberRow,
     /// Set for a cell that has both of its addresses.
     pub(super) cell: Option<CellRegistration>,
+}
+
+impl MemberRegistration {
+    pub(super) fn with_host(mut self, host: String) -> MemberRegistration {
+        if let Some(cell) = &mut self.cell {
+            cell.host.clone_from(&host);
+        }
+        self.row.member.host = host;
+        self
+    }
 }
 
 /// Checks text that is shown to operators, so that it cannot flood or garble their terminal.

@@ -111,13 +111,19 @@ async fn record_heartbeat(
     if let Err(error) = settings::restore_decisions(state, decisions).await {
         return RecordOutcome::failed(problem(error.into()));
     }
-    let registration = match description.resolve(subject, certificate, state.now()).await {
+    let reported = match description.resolve(subject, certificate, state.now()).await {
         Ok(registration) => registration,
         Err(problem) => return RecordOutcome::failed(problem),
     };
-    if !starting && is_recorded(state, &registration) {
+    if !starting && is_recorded(state, &reported) {
         return RecordOutcome::default();
     }
+    // Placement and the operator's commands rely on the host, so only a join with a new token can change it.
+    let registration = match state.db.fleet_member(subject.id).await {
+        Ok(Some(stored)) => reported.clone().with_host(stored.member.host),
+        Ok(None) => reported.clone(),
+        Err(error) => return RecordOutcome::failed(problem(error.into())),
+    };
     let mut outcome = RecordOutcome::default();
     match put_member(state, &registration).await {
         Ok(true) => {}
@@ -142,7 +148,7 @@ async fn record_heartbeat(
         }
     }
     if outcome.problem.is_empty() {
-        state.members.recorded.lock().insert(subject.id, registration);
+        state.members.recorded.lock().insert(subject.id, reported);
     }
     outcome
 }

@@ -10,6 +10,7 @@ use base_ids::{FleetMemberId, Slug};
 use base_mtls::Peer;
 use base_net::pki::{expires_at, public_key_hash};
 use fleet_model::HostPort;
+use fleet_model::enrollment::check_host;
 use fleet_model::fleet::FleetRole;
 use fleet_pki::{MemberSubject, check_clock_skew, derived_member_id, key_hash};
 use fleet_rpc::{IssuedCertificate, JoinRequest, JoinResponse, SettingsUpdate};
@@ -20,7 +21,7 @@ use tonic::Status;
 use super::TOKEN_PREFIX;
 use super::description::{CertificateState, ValidDescription};
 use crate::auth::secret;
-use crate::db::{DbError, EnrollmentTokenRow};
+use crate::db::{DbError, EnrollmentTokenRow, MemberRow};
 use crate::{ManagerState, settings};
 
 /// Time limit for reaching one advertised address. A firewall that drops packets uses all of it.
@@ -37,7 +38,7 @@ pub(crate) async fn join(state: &ManagerState, request: JoinRequest) -> Result<J
     let role = role.ok_or_else(|| invalid("role"))?;
     let name: Slug = request.name.parse().map_err(|_| invalid("name"))?;
     let id: FleetMemberId = request.member_id.parse().map_err(|_| invalid("member ID"))?;
-    let description = ValidDescription::parse(request.description)?;
+    let mut description = ValidDescription::parse(request.description)?;
     // Certificates are verified by the system's clock, so `state.clock` does not apply here.
     check_clock_skew(request.now_ms, Timestamp::now().as_millisecond())
         .map_err(Status::failed_precondition)?;
@@ -53,7 +54,13 @@ pub(crate) async fn join(state: &ManagerState, request: JoinRequest) -> Result<J
     if token.info.used && token.used_by_key_hash != certificate_state.key_hash {
         return Err(token_used());
     }
-    check_claim(state, &subject, &certificate_state.key_hash, token.may_adopt).await?;
+    if let Some(host) = &token.host {
+        description.host.clone_from(host);
+    }
+    check_host(&description.host).map_err(|rule| {
+        Status::invalid_argument(format!("the host name {rule}; set `host` in the configuration file"))
+    })?;
+    check_claim(state, &subject, &description.host, &certificate_state.key_hash, &token).await?;
     let registration = description
         .resolve(&subject, certificate_state, state.now())
         .await
@@ -139,21 +146,29 @@ fn token_used() -> Status {
     Status::permission_denied(format!("the token was already used by another machine; {NEW_TOKEN_ADVICE}"))
 }
 
-/// Checks that the holder of the key may have the ID and the name of `subject`.
+/// Checks that the holder of the key may have the ID and the name of `subject`, and the host.
 async fn check_claim(
     state: &ManagerState,
     subject: &MemberSubject,
+    host: &str,
     key_hash: &str,
-    may_adopt: bool,
+    token: &EnrollmentTokenRow,
 ) -> Result<(), Status> {
     let id = subject.id;
     if state.db.is_member_removed(id).await.map_err(database_error)? {
         return Err(base_mtls::removed_status());
     }
     let existing = state.db.fleet_member(id).await.map_err(database_error)?;
+    // A used token only repeats an interrupted join. Otherwise its holder could change its name and host.
+    let is_repeated = |row: &MemberRow| row.member.name == subject.name && row.member.host == host;
+    if token.info.used && !existing.as_ref().is_some_and(is_repeated) {
+        return Err(Status::permission_denied(format!(
+            "the token was already used with another name or host; {NEW_TOKEN_ADVICE}"
+        )));
+    }
     let has_key =
         id == derived_member_id(key_hash) || existing.as_ref().is_some_and(|row| row.key_hash == key_hash);
-    if !(has_key || may_adopt) || existing.is_some_and(|row| row.member.role != subject.role) {
+    if !(has_key || token.may_adopt) || existing.is_some_and(|row| row.member.role != subject.role) {
         return Err(Status::permission_denied(format!(
             "this machine's key does not belong to the {} with the ID {id}; restore the key, or join with an \
              empty data directory",

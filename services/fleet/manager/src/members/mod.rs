@@ -49,7 +49,7 @@ const MAX_RECORDINGS_PER_MEMBER: usize = 2;
 
 /// This manager's in-memory state about members.
 pub(crate) struct MemberTracker {
-    /// The last registration that this manager wrote for each member.
+    /// The last registration that this manager wrote for each member, with the host that the member reported.
     recorded: Mutex<HashMap<FleetMemberId, MemberRegistration>>,
     recordings: KeyedLimiter<FleetMemberId>,
     joins: Semaphore,
@@ -140,6 +140,7 @@ pub(crate) async fn create_token(
         info: EnrollmentTokenInfo { id: new_secret.id, role, zone: zone.clone(), expires_at, used: false },
         secret_hash: new_secret.hash,
         may_adopt,
+        host: request.host.clone(),
         used_by_key_hash: String::new(),
     };
     if !state

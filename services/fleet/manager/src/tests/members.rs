@@ -35,7 +35,10 @@ struct Machine {
 impl Machine {
     /// Creates a token for zone `b` through the REST API. The machine's advertised ports are closed.
     async fn new(harness: &Harness, role: FleetRole, name: &str) -> Machine {
-        let body = json!({"role": role, "zone": "b"});
+        Machine::with_token(harness, role, name, json!({"role": role, "zone": "b"})).await
+    }
+
+    async fn with_token(harness: &Harness, role: FleetRole, name: &str, body: Value) -> Machine {
         let created = harness.send(&harness.operator_token().await, "POST", TOKENS, Some(body)).await;
         let token: EnrollmentToken = serde_json::from_value(created.expect_status(201).body).unwrap();
         let report = MemberReport {
@@ -140,6 +143,7 @@ async fn sql_behaviors(mut database: impl FnMut() -> DatabaseUrl) {
     run(database(), a_token_enrolls_one_machine).await;
     run(database(), refused_join_changes_nothing).await;
     run(database(), an_id_belongs_to_its_key).await;
+    run(database(), only_a_new_token_changes_the_host).await;
     run(database(), removal_waits_for_replicas_and_reaches_open_connections).await;
     run(database(), ca_rotates_as_members_confirm).await;
 }
@@ -215,6 +219,7 @@ async fn refused_join_changes_nothing(harness: &Harness) {
     for (body, status) in [
         (json!({"role": "manager", "zone": "a"}), 422),
         (json!({"role": "cell", "zone": "a/b"}), 400),
+        (json!({"role": "cell", "zone": "a", "host": "-oProxyCommand"}), 400),
         (json!({"role": "cell", "zone": "a", "expires_in_seconds": 604_801}), 400),
     ] {
         harness.send(&operator, "POST", TOKENS, Some(body)).await.expect_status(status);
@@ -230,7 +235,7 @@ async fn refused_join_changes_nothing(harness: &Harness) {
     Machine::new(harness, FleetRole::Cell, "taken").await.join().await.unwrap();
     let machine = Machine::new(harness, FleetRole::Cell, "one").await;
     type Mistake = fn(&mut JoinOptions);
-    let mistakes: [(&str, Mistake); 7] = [
+    let mistakes: [(&str, Mistake); 9] = [
         ("does not match --ca-hash", |options| options.ca_hash = format!("sha256:{}", "0".repeat(64))),
         ("the token is unknown", |options| {
             options.token.replace_range(options.token.len() - 16.., &"0".repeat(16))
@@ -239,6 +244,8 @@ async fn refused_join_changes_nothing(harness: &Harness) {
         ("another cell is named taken", |options| options.name = "taken".parse().unwrap()),
         ("cannot be advertised", |options| options.report.rpc_address = "0.0.0.0:7000".parse().ok()),
         ("host name must be", |options| options.report.host = "\u{1b}[2J".to_owned()),
+        ("host name must be", |options| options.report.host = "root@db".to_owned()),
+        ("host name must be", |options| options.report.host.clear()),
         ("no manager is available", |options| options.managers = vec!["127.0.0.1:1".parse().unwrap()]),
     ];
     for (expected, make_mistake) in mistakes {
@@ -324,6 +331,34 @@ async fn an_id_belongs_to_its_key(harness: &Harness) {
     let returned = machine.join().await.unwrap();
     assert_eq!(returned.id(), member.id());
     machine.heartbeat(&returned).await;
+}
+
+async fn only_a_new_token_changes_the_host(harness: &Harness) {
+    let hosts = async || {
+        let cell = harness.manager.state.db.cells().await.unwrap().remove(0);
+        [enrolled(harness).await.remove(0).host, cell.host]
+    };
+    let (mut machine, member) = Machine::running(harness, FleetRole::Cell, "one").await;
+    let mut renamed = machine.options.clone();
+    renamed.name = "two".parse().unwrap();
+    assert_refused(
+        fleet_member::join(machine.dir.path(), &renamed, Vec::new()).await,
+        "another name or host",
+    );
+    machine.options.report.host = "elsewhere".to_owned();
+    assert_refused(machine.join().await, "another name or host");
+    machine.heartbeat(&member).await;
+    assert_eq!(hosts().await, ["host-of-one"; 2]);
+
+    for (token_host, expected) in [(None, "elsewhere"), (Some("rack-4"), "rack-4")] {
+        let body = json!({"role": "cell", "zone": "b", "host": token_host});
+        machine.options.token =
+            Machine::with_token(harness, FleetRole::Cell, "one", body).await.options.token;
+        machine.join().await.unwrap();
+        let repeated = machine.join().await.unwrap();
+        machine.heartbeat(&repeated).await;
+        assert_eq!(hosts().await, [expected; 2]);
+    }
 }
 
 async fn removal_waits_for_replicas_and_reaches_open_connections(harness: &Harness) {

@@ -58,6 +58,9 @@ pub enum EnrollmentTokenCommand {
         /// Failure domain of the machine, such as its availability zone. Required for a cell
         #[arg(long, required_if_eq("role", "cell"))]
         zone: Option<String>,
+        /// Host of the member, for placement and `fleet upgrade`. Default: the host that it states when it joins
+        #[arg(long)]
+        host: Option<String>,
         /// Time after which the token expires, up to 168h
         #[arg(long, default_value = "1h", value_parser = parse_duration, value_name = "TIME")]
         expires_in: Duration,

@@ -70,10 +70,11 @@ pub(super) async fn run(connection: &ConnectionArgs, verb: FleetMemberCommand) -
 
 async fn token(client: &ManagerClient, verb: EnrollmentTokenCommand) -> Result<()> {
     match verb {
-        EnrollmentTokenCommand::Create { role, zone, expires_in, output_args } => {
+        EnrollmentTokenCommand::Create { role, zone, host, expires_in, output_args } => {
             let request = CreateEnrollmentToken {
                 role,
                 zone: zone.unwrap_or_else(|| DEFAULT_ZONE.to_owned()),
+                host,
                 expires_in_seconds: Some(expires_in.as_secs().try_into().unwrap_or(u32::MAX)),
             };
             let token = client.create_enrollment_token(&request).await?;
