@@ -1,11 +1,13 @@
 //! The gRPC client for a provider in another process.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use base_ids::ClusterId;
 use base_mtls::{MtlsError, TlsIdentity};
+use parking_lot::Mutex;
 use tonic::transport::Channel;
 
 use crate::model::*;
@@ -32,7 +34,7 @@ const MAX_MACHINE_TYPES: usize = 4096;
 /// failure. Clones share the connection.
 #[derive(Debug, Clone)]
 pub struct RemoteProvider {
-    client: ProviderClient<Channel>,
+    client: Arc<Mutex<ProviderClient<Channel>>>,
 }
 
 impl RemoteProvider {
@@ -50,7 +52,17 @@ impl RemoteProvider {
             endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT)
         })?;
         let client = ProviderClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        Ok(RemoteProvider { client })
+        Ok(RemoteProvider { client: Arc::new(Mutex::new(client)) })
+    }
+
+    /// Sends all later calls of this client and its clones to the server of `target`.
+    pub fn redirect(&self, target: &RemoteProvider) {
+        let client = target.client();
+        *self.client.lock() = client;
+    }
+
+    fn client(&self) -> ProviderClient<Channel> {
+        self.client.lock().clone()
     }
 }
 
@@ -65,7 +77,7 @@ fn empty_response() -> CloudError {
 #[async_trait]
 impl CloudProvider for RemoteProvider {
     async fn describe(&self) -> Result<ProviderDescription, CloudError> {
-        let mut client = self.client.clone().max_decoding_message_size(MAX_DESCRIPTION_BYTES);
+        let mut client = self.client().max_decoding_message_size(MAX_DESCRIPTION_BYTES);
         let response = client.describe(proto::DescribeRequest {}).await?.into_inner();
         if response.machine_types.len() > MAX_MACHINE_TYPES {
             let message = format!("the provider has more than {MAX_MACHINE_TYPES} machine types");
@@ -75,37 +87,37 @@ impl CloudProvider for RemoteProvider {
     }
 
     async fn create_machine(&self, spec: &MachineSpec) -> Result<Machine, CloudError> {
-        let response = self.client.clone().create_machine(proto::CreateMachineRequest::from(spec)).await?;
+        let response = self.client().create_machine(proto::CreateMachineRequest::from(spec)).await?;
         response.into_inner().machine.ok_or_else(empty_response)?.try_into().map_err(malformed_response)
     }
 
     async fn list_machines(&self, cluster: ClusterId) -> Result<Vec<Machine>, CloudError> {
         let request = proto::ListMachinesRequest { cluster_id: cluster.to_string() };
-        let response = self.client.clone().list_machines(request).await?.into_inner();
+        let response = self.client().list_machines(request).await?.into_inner();
         response.machines.into_iter().map(|item| item.try_into().map_err(malformed_response)).collect()
     }
 
     async fn delete_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         let request = proto::DeleteMachineRequest { cluster_id: cluster.to_string(), id: id.to_owned() };
-        self.client.clone().delete_machine(request).await?;
+        self.client().delete_machine(request).await?;
         Ok(())
     }
 
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         let request = proto::EnsureLoadBalancerRequest::from(spec);
-        let response = self.client.clone().ensure_load_balancer(request).await?;
+        let response = self.client().ensure_load_balancer(request).await?;
         response.into_inner().load_balancer.ok_or_else(empty_response)?.try_into().map_err(malformed_response)
     }
 
     async fn list_balancers(&self, cluster: ClusterId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
         let request = proto::ListLoadBalancersRequest { cluster_id: cluster.to_string() };
-        let response = self.client.clone().list_load_balancers(request).await?.into_inner();
+        let response = self.client().list_load_balancers(request).await?.into_inner();
         response.load_balancers.into_iter().map(|item| item.try_into().map_err(malformed_response)).collect()
     }
 
     async fn delete_balancer(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         let request = proto::DeleteLoadBalancerRequest { cluster_id: cluster.to_string(), id: id.to_owned() };
-        self.client.clone().delete_load_balancer(request).await?;
+        self.client().delete_load_balancer(request).await?;
         Ok(())
     }
 }

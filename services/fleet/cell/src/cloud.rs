@@ -13,14 +13,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use base_clock::SharedClock;
-use base_ids::Slug;
+use base_ids::{FleetMemberId, Slug};
 use bytes::Bytes;
 use cloud_controllers::{
     CloudControllerHandle, CloudLedger, CloudStatus, DeletedResource, DesiredCloudState, JoinTokens,
     LedgerEntry, LedgerError, ProviderRegistry,
 };
 use cloud_interface::{
-    ClientToken, JoinParameters, ProviderDescription, RemoteProvider, SharedCloud, WithoutNewMachines,
+    ClientToken, CloudProvider, JoinParameters, ProviderDescription, RemoteProvider, SharedCloud,
+    WithoutNewMachines,
 };
 use fleet_member::FleetLink;
 use fleet_model::fleet::{EnrolledProvider, FleetRole};
@@ -84,6 +85,9 @@ pub struct ProviderConfig {
     /// The name by which clusters and node pools refer to the provider. It must be a valid [`Slug`].
     pub name: String,
     pub address: SocketAddr,
+    /// The only member whose certificate is accepted at `address`. `None` accepts any provider of the fleet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member_id: Option<FleetMemberId>,
     /// The only organizations that may create machines with this provider. `None` allows all of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machines_only_for: Option<Vec<Slug>>,
@@ -99,6 +103,7 @@ impl FromStr for ProviderConfig {
         let provider = ProviderConfig {
             name: name.to_owned(),
             address: address.parse().map_err(|_| format!("{address:?} is not IP:PORT"))?,
+            member_id: None,
             machines_only_for: None,
         };
         provider.check()?;
@@ -163,32 +168,28 @@ struct ProviderEndpoint {
 }
 
 struct ConnectedProvider {
-    endpoint: ProviderEndpoint,
-    client: SharedCloud,
+    name: String,
+    server_name: String,
+    address: Mutex<SocketAddr>,
+    client: RemoteProvider,
     /// The last known description, and the last error (empty while the provider is healthy).
     status: Mutex<(Option<ProviderDescription>, String)>,
 }
 
-/// Merges both lists. A configured provider keeps its position and address. If a provider with its name has
-/// enrolled, only that member's certificate is accepted.
+/// Merges both lists. A member chooses its own name, so it has no effect on a configured provider with that name.
 fn provider_endpoints(configured: &[ProviderConfig], enrolled: &[EnrolledProvider]) -> Vec<ProviderEndpoint> {
-    let mut endpoints: Vec<ProviderEndpoint> = configured
+    let endpoint = |name: &str, address: SocketAddr, id: Option<FleetMemberId>| {
+        let server_name = id.map(|id| fleet_pki::server_name(FleetRole::Provider, id));
+        let server_name = server_name.unwrap_or_else(|| cloud_interface::TLS_NAME.to_owned());
+        ProviderEndpoint { name: name.to_owned(), address, server_name }
+    };
+    let others = enrolled
         .iter()
-        .map(|provider| ProviderEndpoint {
-            name: provider.name.clone(),
-            address: provider.address,
-            server_name: cloud_interface::TLS_NAME.to_owned(),
-        })
-        .collect();
-    for provider in enrolled {
-        let (name, server_name) =
-            (provider.name.to_string(), fleet_pki::server_name(FleetRole::Provider, provider.id));
-        match endpoints.iter_mut().find(|endpoint| endpoint.name == name) {
-            Some(endpoint) => endpoint.server_name = server_name,
-            None => endpoints.push(ProviderEndpoint { name, address: provider.address, server_name }),
-        }
-    }
-    endpoints
+        .filter(|member| configured.iter().all(|provider| provider.name != member.name.as_str()))
+        .map(|member| endpoint(member.name.as_str(), member.address, Some(member.id)));
+    let configured =
+        configured.iter().map(|provider| endpoint(&provider.name, provider.address, provider.member_id));
+    configured.chain(others).collect()
 }
 
 impl CloudProviders {
@@ -201,7 +202,7 @@ impl CloudProviders {
         let providers = watch::Sender::new(Vec::new());
         let clouds =
             CloudProviders { configured: config.providers.clone(), link, providers, machine_allow_lists };
-        clouds.apply_settings();
+        clouds.apply_settings(&clouds.link.settings.borrow().providers);
         clouds
     }
 
@@ -209,39 +210,53 @@ impl CloudProviders {
     pub(crate) async fn follow_settings(self: Arc<CloudProviders>) {
         let mut settings = self.link.settings.clone();
         while settings.changed().await.is_ok() {
-            self.apply_settings();
+            self.apply_settings(&settings.borrow().providers);
         }
     }
 
-    fn apply_settings(&self) {
-        let desired = provider_endpoints(&self.configured, &self.link.settings.borrow().providers);
+    /// Notifies the subscribers only if a provider was added or removed, because that restarts the cloud
+    /// controllers of every cluster. A provider can change its own address at any time.
+    fn apply_settings(&self, enrolled: &[EnrolledProvider]) {
         self.providers.send_if_modified(|providers| {
-            if providers.iter().map(|provider| &provider.endpoint).eq(&desired) {
-                return false;
-            }
-            let keep_or_connect = |endpoint: ProviderEndpoint| {
-                let existing = providers.iter().find(|provider| provider.endpoint == endpoint);
-                existing.cloned().or_else(|| self.connect(endpoint))
-            };
-            *providers = desired.into_iter().filter_map(keep_or_connect).collect();
-            true
+            let endpoints = provider_endpoints(&self.configured, enrolled).into_iter();
+            let desired: Vec<_> =
+                endpoints.filter_map(|endpoint| self.connect(endpoint, providers)).collect();
+            let has_changed = !providers.iter().map(Arc::as_ptr).eq(desired.iter().map(Arc::as_ptr));
+            *providers = desired;
+            has_changed
         });
     }
 
-    fn connect(&self, endpoint: ProviderEndpoint) -> Option<Arc<ConnectedProvider>> {
-        let client = RemoteProvider::new(endpoint.address, &endpoint.server_name, &self.link.identity)
+    /// Returns the matching provider from `connected`, redirected if it has moved, or else a new one.
+    fn connect(
+        &self,
+        endpoint: ProviderEndpoint,
+        connected: &[Arc<ConnectedProvider>],
+    ) -> Option<Arc<ConnectedProvider>> {
+        let ProviderEndpoint { name, address, server_name } = endpoint;
+        // This opens no connection yet.
+        let client = RemoteProvider::new(address, &server_name, &self.link.identity)
             .inspect_err(|error| {
-                                tracing::error!(provider = endpoint.name, error = %base_error::chain(error), "failed to add cloud provider");
+                tracing::error!(provider = name, error = %base_error::chain(error), "failed to add cloud provider");
             })
             .ok()?;
-        let status = Mutex::new((None, "not contacted yet".to_owned()));
-        Some(Arc::new(ConnectedProvider { endpoint, client: Arc::new(client), status }))
+        if let Some(existing) =
+            connected.iter().find(|other| other.name == name && other.server_name == server_name)
+        {
+            if std::mem::replace(&mut *existing.address.lock(), address) != address {
+                existing.client.redirect(&client);
+            }
+            return Some(existing.clone());
+        }
+        let (address, status) = (Mutex::new(address), Mutex::new((None, "not contacted yet".to_owned())));
+        Some(Arc::new(ConnectedProvider { name, server_name, address, client, status }))
     }
 
     /// Returns the providers as the clusters of `organization` may use them.
     fn providers_for(&self, organization: &Slug) -> ProviderRegistry {
         let entry = |provider: &Arc<ConnectedProvider>| {
-            let (name, mut client) = (provider.endpoint.name.clone(), provider.client.clone());
+            let name = provider.name.clone();
+            let mut client: SharedCloud = Arc::new(provider.client.clone());
             if self.machine_allow_lists.get(&name).is_some_and(|allowed| !allowed.contains(organization)) {
                 client = Arc::new(WithoutNewMachines(client));
             }
@@ -273,7 +288,7 @@ impl CloudProviders {
     pub(crate) fn report(&self) -> Vec<ProviderReport> {
         let providers = self.providers.borrow();
         let reports = providers.iter().map(|provider| {
-            let (name, status) = (&provider.endpoint.name, provider.status.lock());
+            let (name, status) = (&provider.name, provider.status.lock());
             let (description, problem) = &*status;
             let machine_types = description.iter().flat_map(|entry| &entry.machine_types);
             ProviderReport {
@@ -327,7 +342,7 @@ impl CloudControllerState {
         self.awake_generation.send_replace(awake_generation(assignment));
     }
 
-    /// Runs the cloud controllers for one leader term. They restart whenever the cell's providers change.
+    /// Runs the cloud controllers for one leader term. They restart when a provider is added or removed.
     pub(crate) async fn run_for_term(
         hosted: Arc<HostedCluster>,
         clock: SharedClock,
@@ -744,10 +759,13 @@ mod tests {
     }
 
     #[test]
-    fn enrolled_providers_follow_configured_ones_and_pin_their_certificates() {
-        let configured = ["local=127.0.0.1:1", "manual=127.0.0.1:2"].map(|text| text.parse().unwrap());
-        let enrolled = [("aws", 3), ("local", 4)].map(|(name, port)| EnrolledProvider {
-            id: base_ids::FleetMemberId::generate(),
+    fn enrolled_providers_follow_configured_ones_and_cannot_take_their_names() {
+        let mut configured: [ProviderConfig; 2] =
+            ["local=127.0.0.1:1", "pinned=127.0.0.1:2"].map(|text| text.parse().unwrap());
+        let pinned = FleetMemberId::generate();
+        configured[1].member_id = Some(pinned);
+        let enrolled = [("aws", 3), ("local", 4), ("pinned", 2)].map(|(name, port)| EnrolledProvider {
+            id: FleetMemberId::generate(),
             name: name.parse().unwrap(),
             address: ([127, 0, 0, 1], port).into(),
         });
@@ -756,11 +774,39 @@ mod tests {
             .map(|endpoint| format!("{} {} {}", endpoint.name, endpoint.address.port(), endpoint.server_name))
             .collect();
         let expected = [
-            format!("local 1 {}.cloud.roadstead", enrolled[1].id),
-            "manual 2 cloud".to_owned(),
+            "local 1 cloud".to_owned(),
+            format!("pinned 2 {pinned}.cloud.roadstead"),
             format!("aws 3 {}.cloud.roadstead", enrolled[0].id),
         ];
         assert_eq!(actual, expected);
+    }
+
+    #[tokio::test]
+    async fn a_new_address_reaches_running_controllers_without_a_restart() {
+        base_net::tls::install_crypto_provider();
+        let (ca, id) = (base_net::pki::Ca::generate("fleet").unwrap(), FleetMemberId::generate());
+        let identity = fleet_pki::test_identity(&ca, FleetRole::Cell, id).unwrap();
+        let clouds = CloudProviders {
+            configured: Vec::new(),
+            link: FleetLink::fixed(identity, Default::default()),
+            providers: watch::Sender::new(Vec::new()),
+            machine_allow_lists: HashMap::new(),
+        };
+        let aws = EnrolledProvider { id, name: "aws".parse().unwrap(), address: ([127, 0, 0, 1], 1).into() };
+        clouds.apply_settings(std::slice::from_ref(&aws));
+        let (restarts, registry) = (clouds.providers.subscribe(), clouds.providers_for(&aws.name));
+
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        clouds.apply_settings(&[EnrolledProvider { address: listener.local_addr().unwrap(), ..aws.clone() }]);
+        assert!(!restarts.has_changed().unwrap());
+        tokio::select! {
+            biased;
+            accepted = listener.accept() => drop(accepted.unwrap()),
+            outcome = registry.0[0].1.describe() => panic!("the call went to the old address: {outcome:?}"),
+        }
+
+        clouds.apply_settings(&[EnrolledProvider { id: FleetMemberId::generate(), ..aws }]);
+        assert!(restarts.has_changed().unwrap(), "another member has replaced the provider");
     }
 
     #[tokio::test]

@@ -10,7 +10,7 @@ managers: [manager-1.internal:8444, manager-2.internal:8444]
 name: cell-1
 
 # Cells with the same host never hold two replicas of one cluster. Set it to the physical machine if several
-# virtual machines share one. Default: the machine's host name.
+# virtual machines share one. Only `join` uses it. Default: the machine's host name.
 #host: rack-4-server-2
 
 # Holds the cell's certificate and the data of its clusters. Default: /var/lib/roadstead-cell.
@@ -67,10 +67,13 @@ idleAfter: 5m
 hibernateAfter: 15m
 
 # Cloud providers with a fixed address, in addition to those that have joined the fleet. The first one is the
-# default for clusters. Default: none.
+# default for clusters. An entry takes the place of a provider that has joined with the same name. Default: none.
 #providers:
 #  - name: aws
 #    address: 10.0.1.9:7443
+#    # The provider's ID from `roadstead fleet members -o json`. Only its certificate is then accepted at the
+#    # address. Default: that of any provider of the fleet.
+#    memberId: 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10
 #    # The only organizations that may create machines. Default: all.
 #    machinesOnlyFor: [acme]
 

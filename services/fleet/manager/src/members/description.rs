@@ -104,6 +104,10 @@ impl ValidDescription {
         certificate: CertificateState,
         now: Timestamp,
     ) -> Result<MemberRegistration, String> {
+        // Otherwise a provider could leave and enter the fleet's settings at will, which restarts all cloud controllers.
+        if subject.role == FleetRole::Provider && self.rpc_address.is_none() {
+            return Err("a provider must advertise an address; set `rpc.advertise`".to_owned());
+        }
         let (rpc_address, api_address) =
             tokio::try_join!(resolve(self.rpc_address.as_ref()), resolve(self.api_address.as_ref()))?;
         let cell_addresses = rpc_address.zip(api_address).filter(|_| subject.role == FleetRole::Cell);

@@ -206,6 +206,9 @@ async fn a_token_enrolls_one_machine(harness: &Harness) {
     // Providers reach cells through the settings, and only cells get secrets.
     let (_dir, provider) = Machine::running(harness, FleetRole::Provider, "aws").await;
     assert!(provider.link().secrets.borrow().is_none());
+    let without_address = MemberReport { rpc_address: None, ..machine.options.report.clone() };
+    let problem = provider.heartbeat(&without_address).await.unwrap().problem;
+    assert!(problem.unwrap().contains("must advertise an address"));
     machine.heartbeat(&member).await;
     let providers = machine.restart(harness).link().settings.borrow().providers.clone();
     assert_eq!(

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use base_ids::{CellId, Slug};
+use base_ids::{CellId, FleetMemberId, Slug};
 use fleet_cell::{ActivityConfig, BackupConfig, CellConfig, EgressConfig, ProviderConfig};
 use fleet_member::MemberReport;
 use fleet_model::HostPort;
@@ -176,6 +176,7 @@ pub struct EgressSection {
 pub struct ProviderEntry {
     pub name: String,
     pub address: SocketAddr,
+    pub member_id: Option<FleetMemberId>,
     pub machines_only_for: Option<Vec<Slug>>,
 }
 
@@ -233,9 +234,10 @@ impl CellFile {
 
     pub fn to_cell_config(&self, id: CellId) -> CellConfig {
         let (activity, file) = (ActivityConfig::default(), self.clone());
-        let provider = |ProviderEntry { name, address, machines_only_for }| ProviderConfig {
+        let provider = |ProviderEntry { name, address, member_id, machines_only_for }| ProviderConfig {
             name,
             address,
+            member_id,
             machines_only_for,
         };
         CellConfig {

@@ -117,6 +117,7 @@ fn an_empty_allow_list_is_written() {
     let entry = |machines_only_for| ProviderEntry {
         name: "local".to_owned(),
         address: "127.0.0.1:1".parse().unwrap(),
+        member_id: None,
         machines_only_for,
     };
     let file = CellFile { providers: vec![entry(Some(Vec::new())), entry(None)], ..CellFile::default() };

@@ -86,7 +86,12 @@ pub async fn start(
     if !options.no_demo {
         allowed.push(super::demo_name()?);
     }
-    Ok(ProviderEntry { name: cloud_local::NAME.to_owned(), address: rpc, machines_only_for: Some(allowed) })
+    Ok(ProviderEntry {
+        name: cloud_local::NAME.to_owned(),
+        address: rpc,
+        member_id: None,
+        machines_only_for: Some(allowed),
+    })
 }
 
 /// Validates the `--cloud` options before anything starts.
@@ -130,9 +135,10 @@ pub fn register_external(
             layout.clouds().join(&name).display()
         ));
     }
-    let entry = |ProviderConfig { name, address, machines_only_for }| ProviderEntry {
+    let entry = |ProviderConfig { name, address, member_id, machines_only_for }| ProviderEntry {
         name,
         address,
+        member_id,
         machines_only_for,
     };
     Ok(options.clouds.iter().cloned().map(entry).collect())
