@@ -9,7 +9,7 @@ use crate::config::AwsConfig;
 const MAX_BYTES: usize = 16 * 1024;
 
 /// Returns the script that downloads the node binary, verifies its digest and joins the cluster. It runs
-/// once. On later boots, systemd starts the node, which reads its identity from disk.
+/// once. `--install` adds the node's packages and its systemd unit, which starts it on later boots.
 pub(crate) fn script(spec: &MachineSpec, config: &AwsConfig) -> Result<String, CloudError> {
     let join = &spec.join;
     let server = server_arguments(spec, config)?;
@@ -23,28 +23,12 @@ pub(crate) fn script(spec: &MachineSpec, config: &AwsConfig) -> Result<String, C
         "#!/bin/bash
 set -euo pipefail
 export DEBIAN_FRONTEND=noninteractive
-until apt-get update -q && apt-get install -qy ca-certificates curl containerd runc containernetworking-plugins nftables conntrack iptables; do sleep 5; done
+until apt-get update -q && apt-get install -qy ca-certificates curl; do sleep 5; done
 until curl -fsSL --retry 5 -o /usr/local/bin/roadstead.new {url}; do sleep 5; done
 echo {digest} | sha256sum -c --quiet
 chmod 755 /usr/local/bin/roadstead.new
 mv /usr/local/bin/roadstead.new /usr/local/bin/roadstead
-cat > /etc/systemd/system/roadstead-node.service <<'UNIT'
-[Unit]
-Description=Kubernetes node
-After=network-online.target containerd.service
-Wants=network-online.target
-[Service]
-ExecStart=/usr/local/bin/roadstead node join {server} --token {token} {hashes} --name {node}
-Restart=always
-RestartSec=5
-Delegate=yes
-KillMode=process
-[Install]
-WantedBy=multi-user.target
-UNIT
-chmod 600 /etc/systemd/system/roadstead-node.service
-systemctl daemon-reload
-systemctl enable --now roadstead-node.service
+until /usr/local/bin/roadstead node join {server} --token {token} {hashes} --name {node} --install; do sleep 5; done
 ",
         url = quote(&binary.url),
         digest = quote(&format!("{}  /usr/local/bin/roadstead.new", binary.sha256)),
@@ -81,7 +65,7 @@ fn server_arguments(spec: &MachineSpec, config: &AwsConfig) -> Result<String, Cl
     }
 }
 
-/// Quotes `text` as one argument for both the shell and systemd. Special characters such as `%` and line
+/// Quotes `text` as one argument for the shell. Special characters such as quotes and line
 /// breaks are removed. Valid values never contain them.
 fn quote(text: &str) -> String {
     let sanitized: String = text.chars().filter(|c| !c.is_control() && !"'%\\$`\"".contains(*c)).collect();
@@ -131,11 +115,13 @@ mod tests {
             "--tls-server-name 'c1.example'",
             "--token 'abcdef.0123456789abcdef'",
             "--discovery-token-ca-cert-hash 'sha256:00'",
-            "--name 'workers-1'",
+            "--name 'workers-1' --install; do sleep 5; done\n",
             "sha256sum -c",
         ] {
             assert!(text.contains(part), "{part} is missing in\n{text}");
         }
+        assert_eq!(text.matches("abcdef.0123456789abcdef").count(), 1);
+        assert!(!text.contains("/etc/systemd"), "a unit with the token would keep it on the disk");
         let hostile = script(&spec("x' ; rm -rf / ; '\nUNIT\nreboot", 1), &config()).unwrap();
         assert_eq!(hostile.lines().filter(|line| line.trim() == "reboot").count(), 0, "{hostile}");
         assert_eq!(hostile.matches("'x ; rm -rf / ; UNITreboot'").count(), 1, "{hostile}");
