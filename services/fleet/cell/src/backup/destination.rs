@@ -140,10 +140,11 @@ fn resolve(
     let describe = |error: io::Error| base_error::chain(&error).to_string();
     // A failure to save does not stop backups: the secrets are in memory until the process ends.
     let save_problem = received.as_ref().and_then(|secrets| file.save(secrets).err()).map(describe);
-    let opened = received.map_or_else(|| file.load(), |secrets| Ok(Some(secrets))).and_then(|secrets| {
-        let secrets = secrets.ok_or_else(|| io::Error::other("no manager has sent the backup key yet"))?;
-        Destination::of_fleet(&settings, &secrets)
-    });
+    let Some(secrets) = received.map(Ok).or_else(|| file.load().transpose()) else {
+        // This is normal until a new cell's first heartbeat, which brings the secrets.
+        return (DestinationState::Unavailable("no manager has sent the backup key yet".to_owned()), None);
+    };
+    let opened = secrets.and_then(|secrets| Destination::of_fleet(&settings, &secrets));
     match opened.map_err(describe) {
         Ok(destination) => (DestinationState::Ready(Arc::new(destination)), save_problem),
         Err(reason) => (DestinationState::Unavailable(reason.clone()), Some(reason)),
@@ -154,5 +155,29 @@ fn resolve(
 async fn changed<T>(receiver: &mut watch::Receiver<T>) {
     if receiver.changed().await.is_err() {
         std::future::pending().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_secrets_are_no_problem_but_damaged_ones_are() {
+        let dir = tempfile::tempdir().unwrap();
+        let key = FixedKey::from_hex("test", &"01".repeat(32)).unwrap();
+        let file = SecretsFile::new(dir.path(), base_ids::CellId::generate(), Arc::new(key));
+        let settings = BackupSettings {
+            url: "file:///backups".to_owned(),
+            options: Default::default(),
+            retention_seconds: 60,
+            max_bytes_per_cluster: None,
+        };
+        assert!(matches!(
+            resolve(Some(settings.clone()), None, &file),
+            (DestinationState::Unavailable(_), None)
+        ));
+        std::fs::write(dir.path().join("backup-secrets.json"), "damaged").unwrap();
+        assert!(matches!(resolve(Some(settings), None, &file), (DestinationState::Unavailable(_), Some(_))));
     }
 }
