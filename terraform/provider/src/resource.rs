@@ -314,6 +314,16 @@ pub fn client_diagnostic(action: &str, error: &ClientError) -> Diagnostic {
     }
 }
 
+/// Like [`client_diagnostic`], for a request that only operators may send. The manager responds to most other
+/// callers with 404.
+pub fn operator_diagnostic(action: &str, error: &ClientError) -> Diagnostic {
+    if matches!(error.status(), Some(403 | 404)) {
+        let detail = "Only operators may do this. Use a token with the operator role.";
+        return Diagnostic::error(format!("Cannot {action}"), detail);
+    }
+    client_diagnostic(action, error)
+}
+
 impl WaitError {
     /// Converts the error into a diagnostic for a request that was accepted but did not complete.
     pub fn into_diagnostic(self, action: &str) -> Diagnostic {

@@ -136,6 +136,62 @@ output "name" {
     Ok(())
 }
 
+/// Applies the example `fleet`. A new token would replace the machine that has the old one in its user data.
+#[test]
+fn enrollment_tokens_are_kept_after_use_and_expiry() -> Result<()> {
+    let TestSetup { mut terraform, fake, _runtime } = start_setup()?;
+    // An operator needs no organization.
+    terraform.set_env("ROADSTEAD_ORG", "");
+    std::fs::write(terraform.work_dir().join("main.tf"), include_str!("../../examples/fleet/main.tf"))?;
+    terraform.init()?;
+    let member = |number: u8, role: &str, address: &str, online: bool| {
+        let time = "2026-01-01T00:00:00Z";
+        json!({
+            "id": format!("01938f5e-7c1a-7c3b-9d1f-{number:012}"), "role": role, "name": format!("m{number}"),
+            "zone": "a", "host": "h", "address": address, "admin_address": "", "online": online,
+            "build": {"version": "0.1.0", "min_format": 1, "max_format": 1},
+            "certificate_expires_at": time, "started_at": time, "last_seen_at": time,
+        })
+    };
+    fake.state().members =
+        vec![member(1, "cell", "h:1", true), member(2, "cell", "h:2", false), member(3, "gateway", "", true)];
+    let output = terraform.apply()?;
+    ensure!(!output.contains("secret0"), "{output}");
+    assert_eq!(terraform.ok(&["output", "-json", "online_cells"])?.trim(), r#"{"m1":"h:1"}"#);
+    assert_eq!(fake.state().enrollment_tokens.len(), 3);
+    ensure!(fake.state().enrollment_tokens.iter().any(|token| token["zone"] == "b" && token["host"] == "b1"));
+    let b1 = r#"roadstead_enrollment_token.cell["b1"]"#;
+    let token = terraform.attribute(b1, "token")?;
+    assert_eq!(
+        terraform.attribute(b1, "command")?,
+        format!("roadstead cell join --manager m1:8444 --token {token} --ca-hash sha256:00 --install")
+    );
+
+    fake.state().enrollment_tokens[0]["used"] = true.into();
+    fake.state().enrollment_tokens[1]["expires_at"] = "2001-01-01T00:00:00Z".into();
+    fake.state().enrollment_tokens.pop();
+    assert_eq!(terraform.plan()?, Vec::<String>::new());
+
+    terraform.set_env("TF_VAR_cells", r#"{ a1 = "a", a2 = "a", b1 = "c" }"#);
+    assert_eq!(
+        terraform.plan()?,
+        ["output.join_commands: update".to_owned(), format!("{b1}: delete+create")]
+    );
+
+    // A caller who is not an operator gets 404. That must not count as a successful deletion.
+    fake.state().reject_with = Some(404);
+    let stderr = terraform.error_output(&["destroy", "-auto-approve", "-refresh=false", "-no-color"])?;
+    ensure!(
+        stderr.contains("Cannot delete the enrollment token") && stderr.contains("operator role"),
+        "{stderr}"
+    );
+    fake.state().reject_with = None;
+
+    terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
+    ensure!(fake.state().enrollment_tokens.is_empty());
+    Ok(())
+}
+
 #[test]
 fn corrects_drift() -> Result<()> {
     let TestSetup { terraform, fake, _runtime } = setup_with(&format!("{WEB}{POOL}"))?;
@@ -191,7 +247,14 @@ fn errors_name_the_problem_and_its_location() -> Result<()> {
             "resource \"roadstead_node_pool\" \"x\" {{\n  cluster = \"web\"\n  name = \"p\"\n{rest}\n}}\n"
         )
     };
+    let enrollment = |role: &str, zone: &str| {
+        format!(
+            "resource \"roadstead_enrollment_token\" \"x\" {{\n  role = {role:?}\n  zone = {zone:?}\n}}\n"
+        )
+    };
     for (configuration, expected) in [
+        (enrollment("manager", "a"), "A manager needs no token."),
+        (enrollment("cell", "a b"), "The zone \"a b\" must be 1 to 63 letters"),
         (cluster("name = \"../x\""), "with roadstead_cluster.x, on main.tf line 7"),
         (cluster("name = \"../x\""), "\"../x\" is not a valid name"),
         (cluster("name = \"x\"\nreplicas = 2"), "The number of replicas must be 1, 3 or 5, not 2."),

@@ -1,6 +1,7 @@
 //! The data sources, one per file.
 
 mod cluster;
+mod fleet_members;
 mod kubeconfig;
 mod versions;
 
@@ -11,5 +12,6 @@ pub fn all() -> Vec<Box<dyn DataSource>> {
         Box::new(cluster::ClusterDataSource),
         Box::new(kubeconfig::KubeconfigDataSource),
         Box::new(versions::VersionsDataSource),
+        Box::new(fleet_members::FleetMembersDataSource),
     ]
 }

@@ -60,6 +60,10 @@ pub fn join_token_seconds(value: &TerraformValue) -> Result<(), String> {
     check_range(value, 1, 30 * 24 * 3600, "seconds")
 }
 
+pub fn enrollment_token_seconds(value: &TerraformValue) -> Result<(), String> {
+    check_range(value, 1, fleet_model::enrollment::MAX_TOKEN_LIFETIME_SECONDS, "seconds")
+}
+
 pub fn seconds(value: &TerraformValue) -> Result<(), String> {
     check_range(value, 1, u32::MAX, "seconds")
 }
@@ -122,6 +126,8 @@ mod tests {
             (size, TerraformValue::Number(f64::NAN), "NaN is not"),
             (seconds, 0u32.into(), "0 is not"),
             (join_token_seconds, 2_592_001u32.into(), "2592001 is not"),
+            (enrollment_token_seconds, 604_800u32.into(), "fine"),
+            (enrollment_token_seconds, 604_801u32.into(), "604801 is not"),
         ] {
             let actual = check(&value).err().unwrap_or_else(|| "fine".to_owned());
             assert!(actual.starts_with(expected), "{value:?}: {actual}");

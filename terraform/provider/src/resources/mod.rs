@@ -5,6 +5,7 @@ pub mod timeouts;
 
 mod api_token;
 mod cluster;
+mod enrollment_token;
 mod join_token;
 pub(crate) mod kubeconfig;
 mod node_pool;
@@ -22,6 +23,7 @@ pub fn all() -> Vec<Box<dyn Resource>> {
         Box::new(join_token::JoinTokenResource),
         Box::new(api_token::ApiTokenResource),
         Box::new(kubeconfig::KubeconfigResource),
+        Box::new(enrollment_token::EnrollmentTokenResource),
     ]
 }
 

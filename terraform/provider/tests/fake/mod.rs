@@ -28,6 +28,8 @@ pub struct ManagerState {
     pub pools: Vec<Value>,
     pub join_tokens: Vec<Value>,
     pub tokens: Vec<Value>,
+    pub enrollment_tokens: Vec<Value>,
+    pub members: Vec<Value>,
     /// The first response for each idempotency key.
     responses: HashMap<String, (String, StatusCode, Value)>,
     operations: u32,
@@ -220,6 +222,28 @@ impl ManagerState {
             }
             ("DELETE", ["tokens", token]) => {
                 self.tokens.retain(|item| item["id"] != **token);
+                (StatusCode::NO_CONTENT, Value::Null)
+            }
+            ("GET", ["fleet", "members"]) => page(&self.members),
+            ("GET", ["fleet", "tokens"]) => page(&self.enrollment_tokens),
+            ("POST", ["fleet", "tokens"]) => {
+                let id = format!("{:032x}", self.changes.len());
+                let mut token = json!({
+                    "id": id, "role": request["role"], "zone": request["zone"], "host": request["host"],
+                    "used": false,
+                    "expires_at": "2999-01-01T00:00:00Z",
+                });
+                self.enrollment_tokens.push(token.clone());
+                let rest =
+                    json!({"token": format!("secret{id}"), "ca_hash": "sha256:00", "managers": ["m1:8444"]});
+                merge(&mut token, &rest);
+                (StatusCode::CREATED, token)
+            }
+            ("DELETE", ["fleet", "tokens", token]) => {
+                let Some(index) = self.enrollment_tokens.iter().position(|item| item["id"] == **token) else {
+                    return missing("token");
+                };
+                self.enrollment_tokens.remove(index);
                 (StatusCode::NO_CONTENT, Value::Null)
             }
             (_, ["organizations", org, ..]) if *org != "acme" => missing("organization"),

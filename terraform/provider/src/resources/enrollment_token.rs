@@ -1,0 +1,173 @@
+//! `roadstead_enrollment_token`: the token with which one cell, gateway or cloud provider joins the fleet.
+//!
+//! Unlike other tokens, it stays in the state after it has been used, has expired or was deleted. Its command
+//! is usually part of a machine's user data, so a new token would replace a machine that has long since joined.
+
+use async_trait::async_trait;
+use fleet_client::{ClientError, ManagerClient};
+use fleet_model::enrollment::{CreateEnrollmentToken, EnrollmentToken, check_host, check_zone};
+use fleet_model::fleet::FleetRole;
+
+use crate::diagnostic::Diagnostic;
+use crate::resource::{ApplyError, CreateError, RequestContext, Resource, operator_diagnostic};
+use crate::resources::checks;
+use crate::schema::{Attribute, Schema};
+use crate::value::{AttributeMap, TerraformValue};
+
+const TYPE: &str = "roadstead_enrollment_token";
+
+pub struct EnrollmentTokenResource;
+
+#[async_trait]
+impl Resource for EnrollmentTokenResource {
+    fn type_name(&self) -> &'static str {
+        TYPE
+    }
+
+    fn schema(&self) -> Schema {
+        Schema {
+            description: "A single-use token with which one cell, gateway or cloud provider joins the fleet. It \
+             requires the operator role. Changing any argument replaces the token. A token that was used, has \
+             expired or was deleted is not replaced, so machines that depend on it are kept. Destroying the token \
+             does not remove the member that joined with it.",
+            attributes: vec![
+                Attribute::text("role", "Role of the new member: `cell`, `gateway` or `provider`.")
+                    .required()
+                    .requires_replace()
+                    .with_validator(validate_role),
+                Attribute::text("zone", "Failure domain of the new member, such as an availability zone.")
+                    .required()
+                    .requires_replace()
+                    .with_validator(validate_zone),
+                Attribute::text(
+                    "host",
+                    "Machine on which the new member runs. Defaults to the host that it states when it joins.",
+                )
+                .requires_replace()
+                .with_validator(validate_host),
+                Attribute::number(
+                    "expires_in_seconds",
+                    "Lifetime of the token in seconds. Defaults to one hour. The maximum is 7 days.",
+                )
+                .requires_replace()
+                .with_validator(checks::enrollment_token_seconds),
+                Attribute::text("id", "ID of the token.").computed(),
+                Attribute::text("token", "Secret value of the token.").computed().sensitive(),
+                Attribute::text(
+                    "command",
+                    "Command to run as root on the machine. It joins the fleet and installs a systemd service. \
+                     It contains the token.",
+                )
+                .computed()
+                .sensitive(),
+                Attribute::text_list("managers", "`HOST:PORT` of each manager's gRPC service.").computed(),
+                Attribute::text("ca_hash", "Hash of the fleet CA's public key, as `sha256:HEX`.").computed(),
+                Attribute::text("expires_at", "Expiration time in RFC 3339 format.").computed(),
+            ],
+        }
+    }
+
+    async fn create(&self, ctx: &RequestContext, planned: &AttributeMap) -> Result<AttributeMap, ApplyError> {
+        let request = CreateEnrollmentToken {
+            role: parse_role(planned.text("role").unwrap_or_default())
+                .map_err(|reason| Diagnostic::error("Invalid role", reason).for_attribute("role"))?,
+            zone: planned.text("zone").unwrap_or_default().to_owned(),
+            host: planned.text("host").map(str::to_owned),
+            expires_in_seconds: planned.unsigned("expires_in_seconds"),
+        };
+        let action = "create an enrollment token";
+        let created = ctx
+            .create_once(
+                TYPE,
+                "fleet",
+                &request,
+                |client| {
+                    let request = request.clone();
+                    async move { client.create_enrollment_token(&request).await }
+                },
+                |client, id| async move { is_usable(&client, &id).await },
+                |token: &EnrollmentToken| token.id.clone(),
+            )
+            .await
+            .map_err(|error| match &error {
+                CreateError::Client(error) => operator_diagnostic(action, error),
+                CreateError::Journal(_) | CreateError::Request(_) => error.to_diagnostic(action),
+            })?;
+        let managers = created.managers.iter().map(|manager| manager.to_string().into()).collect();
+        Ok(planned
+            .clone()
+            .with("id", created.id.as_str())
+            .with("token", created.token.as_str())
+            .with("command", created.join_command())
+            .with("managers", TerraformValue::List(managers))
+            .with("ca_hash", created.ca_hash.as_str())
+            .with("expires_at", created.expires_at.to_string()))
+    }
+
+    async fn read(
+        &self,
+        _ctx: &RequestContext,
+        state: &AttributeMap,
+    ) -> Result<Option<AttributeMap>, Diagnostic> {
+        // The manager forgets expired tokens, including used ones, so a missing token is not drift.
+        Ok(Some(state.clone()))
+    }
+
+    async fn update(
+        &self,
+        _ctx: &RequestContext,
+        _state: &AttributeMap,
+        planned: &AttributeMap,
+    ) -> Result<AttributeMap, ApplyError> {
+        // Every attribute forces a replacement, so there is nothing to update.
+        Ok(planned.clone())
+    }
+
+    async fn delete(&self, ctx: &RequestContext, state: &AttributeMap) -> Result<(), Diagnostic> {
+        let Some(id) = state.text("id") else { return Ok(()) };
+        let result = match ctx.client().delete_enrollment_token(id).await {
+            // A caller who is not an operator also gets 404, but cannot list the tokens.
+            Err(error) if error.is_not_found() => ctx.client().enrollment_tokens().await.map(drop),
+            result => result,
+        };
+        result.map_err(|error| operator_diagnostic(&format!("delete the enrollment token {id}"), &error))
+    }
+
+    async fn import(&self, _ctx: &RequestContext, id: &str) -> Result<AttributeMap, Diagnostic> {
+        Err(Diagnostic::error(
+            "Enrollment tokens cannot be imported",
+            format!(
+                "The secret of {id:?} was returned only when the token was created. Create a new token \
+                 with Terraform and delete this one."
+            ),
+        ))
+    }
+}
+
+/// Returns true if a machine can still join with the token.
+async fn is_usable(client: &ManagerClient, id: &str) -> Result<bool, ClientError> {
+    let now = jiff::Timestamp::now();
+    let tokens = client.enrollment_tokens().await?;
+    Ok(tokens.iter().any(|token| token.id == id && !token.used && token.expires_at > now))
+}
+
+fn parse_role(text: &str) -> Result<FleetRole, String> {
+    FleetRole::parse(text).filter(|role| *role != FleetRole::Manager).ok_or_else(|| {
+        format!("{text:?} is not a valid role. Use cell, gateway or provider. A manager needs no token.")
+    })
+}
+
+fn validate_role(value: &TerraformValue) -> Result<(), String> {
+    let TerraformValue::Text(text) = value else { return Ok(()) };
+    parse_role(text).map(drop)
+}
+
+fn validate_host(value: &TerraformValue) -> Result<(), String> {
+    let TerraformValue::Text(text) = value else { return Ok(()) };
+    check_host(text).map_err(|rule| format!("The host {text:?} {rule}."))
+}
+
+fn validate_zone(value: &TerraformValue) -> Result<(), String> {
+    let TerraformValue::Text(text) = value else { return Ok(()) };
+    check_zone(text).map_err(|rule| format!("The zone {text:?} {rule}."))
+}
