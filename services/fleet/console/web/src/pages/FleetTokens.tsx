@@ -31,10 +31,12 @@ export function FleetTokens() {
       trigger={<Button icon="plus">Create token</Button>}
       submit="Create"
       onSubmit={async (form) => {
+        const host = String(form.get("host")).trim();
         setCreated(
           await calls.createEnrollmentToken({
             role: String(form.get("role")) as FleetRole,
             zone: String(form.get("zone")).trim(),
+            ...(host && { host }),
             expires_in_seconds: Number(form.get("expires_in_seconds")),
           }),
         );
@@ -43,6 +45,7 @@ export function FleetTokens() {
     >
       <SelectField label="Role" name="role" options={ROLES} autoFocus />
       <TextField label="Zone" name="zone" required maxLength={63} hint="The failure domain that the machine is in." />
+      <TextField label="Host" name="host" maxLength={253} hint="Optional. By default, the member states its host when it joins." />
       <SelectField label="Expiration" name="expires_in_seconds" options={LIFETIMES} />
     </FormDialog>
   );
