@@ -232,10 +232,9 @@ fn object_from_schema(
     name: &str,
     nested: &dyn Fn(&Json, &str) -> Option<DeclType>,
 ) -> DeclType {
-    let required = |field: &str| {
-        let names = schema.get("required").and_then(Json::as_array);
-        names.is_some_and(|names| names.iter().any(|required_name| required_name.as_str() == Some(field)))
-    };
+    let names = schema.get("required").and_then(Json::as_array).into_iter().flatten();
+    let required_names: std::collections::BTreeSet<&str> = names.filter_map(Json::as_str).collect();
+    let required = |field: &str| required_names.contains(field);
     let mut fields = BTreeMap::new();
     let mut min_size = 2;
     for (field, property) in schema.get("properties").and_then(Json::as_object).into_iter().flatten() {

@@ -149,20 +149,21 @@ impl CostMeter {
 
 pub(crate) type EvalResult<'a> = Result<Value<'a>, EvalError>;
 
-/// Evaluates `node` and returns the result and its cost.
+/// Evaluates `node` and returns the result, its cost, and its uncharged work in cost units.
 pub(crate) fn run<'a>(
     node: &'a PlanNode,
     slots: usize,
     activation: &dyn Activation<'a>,
     limit: u64,
-) -> (EvalResult<'a>, u64) {
+) -> (EvalResult<'a>, u64, u64) {
     let mut interpreter = Interpreter {
         activation,
         meter: CostMeter::new(limit),
         slots: (0..slots).map(|_| VariableSlot::Empty).collect(),
     };
     let outcome = interpreter.eval(node);
-    (outcome, interpreter.meter.cost)
+    let work = interpreter.meter.work.div_ceil(STEPS_PER_UNIT).min(limit.saturating_add(1));
+    (outcome, interpreter.meter.cost, work)
 }
 
 /// The value of a variable bound by a macro.

@@ -5,7 +5,14 @@
 //! `{` that does not start a repeat count is a literal. Only `^`, `-`, `\` and `]` are special inside a
 //! character class. A repetition operator cannot follow another one.
 
+use api_machinery::truncate_text;
 use regex::{Regex, RegexBuilder};
+
+/// Maximum length of a pattern. The `regex` crate builds a character class in quadratic time, before it
+/// applies its own size limit. The longest real patterns, for IPv6 addresses and URLs, have a few KiB.
+const MAX_PATTERN_BYTES: usize = 32 << 10;
+/// Length of the longest named class after its `[:`, which is `^xdigit:]`.
+const MAX_CLASS_NAME_CHARS: usize = 9;
 
 /// Maximum size of a compiled pattern. Nested repeat counts multiply, as in `(a{1000}){1000}`, so a limit is
 /// needed. Go has comparable limits: it rejects counts above 1000 and programs above about 128 MB.
@@ -19,6 +26,9 @@ const MAX_DFA_CACHE_BYTES: usize = 256 << 10;
 /// Returns a message that matches Go's wherever the cause can be identified.
 pub fn compile(text: &str) -> Result<Regex, String> {
     let parse_error = |reason: String| format!("error parsing regexp: {reason}");
+    if text.len() > MAX_PATTERN_BYTES {
+        return Err(parse_error(format!("expression too large: `{}`", truncate_text(text, 256))));
+    }
     let translated = translate(text).map_err(parse_error)?;
     RegexBuilder::new(&translated)
         .size_limit(MAX_COMPILED_BYTES)
@@ -108,7 +118,34 @@ pub fn estimate_states(text: &str) -> u64 {
         }
         pos = end;
     }
-    groups.iter().fold(0u64, |total, (sum, last)| total.saturating_add(*sum).saturating_add(*last))
+    let folding = case_folding_states(text);
+    groups.iter().fold(folding, |total, (sum, last)| total.saturating_add(*sum).saturating_add(*last))
+}
+
+/// Returns the steps that are charged for matching `text` against a pattern with `states` states. In the
+/// worst case every state is visited for every byte. That is rare, so 64 visits count as one step, and a
+/// short text is assumed to reach only a part of a large pattern.
+pub fn match_steps(states: u64, text: &str) -> u64 {
+    let bytes = text.len() as u64;
+    states.min(256 * bytes).saturating_mul(bytes) / 64
+}
+
+/// Returns the cost of making a pattern case-insensitive, as the number of states that take as long to
+/// compile. The `regex` crate visits every code point of a class for this, and a class of a few bytes can
+/// have a million.
+pub fn case_folding_states(text: &str) -> u64 {
+    const STATES_PER_WIDE_CLASS: u64 = 5000;
+    let sets_flag = |group: &str| group.bytes().take_while(u8::is_ascii_alphabetic).any(|flag| flag == b'i');
+    if !text.split("(?").skip(1).any(sets_flag) {
+        return 0;
+    }
+    let wide_classes = text.as_bytes().windows(2).filter(|pair| {
+        matches!(
+            pair,
+            [b'\\', b'D' | b'S' | b'W' | b'p' | b'P'] | [b'x', b'{'] | [b':', b'^'] | [b'-', 0xe0..=0xff]
+        )
+    });
+    wide_classes.count() as u64 * STATES_PER_WIDE_CLASS
 }
 
 /// Returns the number of unclosed parentheses, ignoring character classes and escapes. Returns a negative
@@ -211,13 +248,14 @@ fn repetition_end(chars: &[char], pos: usize) -> Option<usize> {
 
 /// Returns true if `chars` starts with a repeat count: `{2}`, `{2,}` or `{2,3}`.
 fn is_repeat_count(chars: &[char]) -> bool {
-    let end = chars.iter().position(|&char| char == '}');
-    let Some(inside) = end.map(|end| &chars[1..end]) else { return false };
+    // Stop at the first character that a count cannot contain. Searching for `}` would be quadratic.
+    let length = chars[1..].iter().take_while(|&&char| char.is_ascii_digit() || char == ',').count();
+    if chars.get(1 + length) != Some(&'}') {
+        return false;
+    }
+    let inside = &chars[1..1 + length];
     let mut parts = inside.split(|&char| char == ',');
-    let all_digits = |part: &[char]| part.iter().all(char::is_ascii_digit);
-    let first = parts.next().unwrap_or_default();
-    let second = parts.next();
-    !first.is_empty() && all_digits(first) && second.is_none_or(all_digits) && parts.next().is_none()
+    parts.next().is_some_and(|min| !min.is_empty()) && parts.count() <= 1
 }
 
 /// Returns the members of a Perl character class such as `\d`, and whether the class is negated.
@@ -353,7 +391,8 @@ fn translate_class(chars: &[char], start: usize, out: &mut String) -> Result<usi
                 return Ok(pos + 1);
             }
             Some('[') if next == Some(':') => {
-                if let Some(end) = chars[pos + 2..].windows(2).position(|pair| pair == [':', ']']) {
+                let mut name = chars[pos + 2..].windows(2).take(MAX_CLASS_NAME_CHARS);
+                if let Some(end) = name.position(|pair| pair == [':', ']']) {
                     out.extend(&chars[pos..pos + end + 4]);
                     pos += end + 4;
                     continue;
@@ -467,6 +506,35 @@ mod tests {
             assert_eq!(compile(pattern).unwrap_err(), reason, "{pattern}");
         }
         assert!(compile("((a{999}){999}){999}").is_err());
+    }
+
+    /// A search to the end of the pattern from each position would take hours.
+    #[test]
+    fn unclosed_brackets_take_linear_time() {
+        let braces = "{".repeat(1 << 20);
+        assert_eq!(estimate_states(&braces), 1 << 20);
+        assert_eq!(translate(&braces).unwrap().len(), 2 << 20);
+        assert!(translate(&"[:".repeat(1 << 19)).unwrap_err().starts_with("missing closing ]"));
+        assert!(compile("^[[:^xdigit:]]$").unwrap().is_match("g"));
+    }
+
+    #[test]
+    fn long_patterns_are_rejected_with_a_short_message() {
+        let message = compile(&format!("[{}]", "a".repeat(MAX_PATTERN_BYTES))).unwrap_err();
+        assert!(message.starts_with("error parsing regexp: expression too large") && message.len() < 512);
+    }
+
+    #[test]
+    fn case_insensitive_wide_classes_are_expensive() {
+        for (pattern, is_expensive) in [
+            ("(?i)^(abort|warn)[a-z]$", false),
+            ("(?P<id>[ -\\x{10ffff}])", false),
+            ("(?i)[ -\\x{10ffff}]", true),
+            ("(?si:[ -\u{10ffff}])", true),
+            ("(?i)[a\\D]", true),
+        ] {
+            assert_eq!(estimate_states(pattern) > 1000, is_expensive, "{pattern}");
+        }
     }
 
     proptest::proptest! {

@@ -164,16 +164,18 @@ impl Program {
         budget: &mut CostBudget,
     ) -> (Result<Value<'a>, EvalError>, u64) {
         let limit = budget.per_call.min(budget.remaining);
-        let (outcome, cost) = eval::run(&self.0.node, self.0.slots, activation, limit);
+        let (outcome, cost, work) = eval::run(&self.0.node, self.0.slots, activation, limit);
+        // Otherwise a million evaluations with a low cost could each do a second of work.
+        let charged = cost.max(work);
         let outcome = match outcome {
             Err(EvalError::CostLimitExceeded)
-                if cost > budget.remaining && budget.remaining < budget.per_call =>
+                if charged > budget.remaining && budget.remaining < budget.per_call =>
             {
                 Err(EvalError::BudgetExhausted)
             }
             outcome => outcome,
         };
-        budget.remaining = budget.remaining.saturating_sub(cost);
+        budget.remaining = budget.remaining.saturating_sub(charged);
         (outcome, cost)
     }
 }

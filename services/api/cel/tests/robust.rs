@@ -173,6 +173,19 @@ fn growth_is_bounded() {
 }
 
 #[test]
+fn work_without_a_cost_uses_up_the_budget() {
+    let program = compile(&env(), "x.matches('a([ab]{100}){10}c')").unwrap();
+    let text = json!("ab".repeat(5000));
+    // The CEL cost is about 5,000. Matching is charged about 100,000.
+    for (remaining, expected) in [(1_000_000, Ok(())), (20_000, Err(EvalError::BudgetExhausted))] {
+        let mut budget = CostBudget::new(remaining);
+        let outcome = program.eval(&[("x", Value::from_json(&text))], &mut budget);
+        assert_eq!(outcome.map(|_| ()), expected);
+        assert!(remaining - budget.remaining >= 20_000);
+    }
+}
+
+#[test]
 fn exhausted_budget_always_stops_evaluation() {
     let program = compile(&env(), "l.all(y, lists.range(100).all(z, z >= 0))").unwrap();
     let numbers = json!([1, 2, 3]);

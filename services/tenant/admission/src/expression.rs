@@ -589,9 +589,12 @@ impl<'a> EvaluationScope<'a> {
         let remaining = api_cel::limits::RUNTIME_BUDGET
             .min(self.input.remaining_budget())
             .saturating_sub(self.pending_cost.get());
-        let (outcome, cost) = program
-            .eval_with_cost(self, &mut CostBudget::new(api_cel::limits::PER_CALL_LIMIT.min(remaining)));
-        self.pending_cost.set(self.pending_cost.get().saturating_add(cost));
+        let limit = api_cel::limits::PER_CALL_LIMIT.min(remaining);
+        let mut budget = CostBudget::new(limit);
+        let (outcome, cost) = program.eval_with_cost(self, &mut budget);
+        // The budget is also charged for work that has no CEL cost.
+        let charged = cost.max(limit - budget.remaining);
+        self.pending_cost.set(self.pending_cost.get().saturating_add(charged));
         match outcome {
             Ok(value) => Some(value),
             Err(cause) => record_error(format!("composited variable {name:?} fails to evaluate: {cause}")),

@@ -9,7 +9,10 @@ use crate::plan::PlannedCall;
 use crate::value::{ListValue, Value};
 
 #[derive(Debug, Clone)]
-pub(crate) struct CompiledRegex(Regex);
+pub(crate) struct CompiledRegex {
+    regex: Regex,
+    states: u64,
+}
 
 /// Maximum total number of states of all constant patterns in one expression. They stay in memory as long as
 /// the program does.
@@ -17,35 +20,43 @@ pub(crate) const MAX_REGEX_STATES: u64 = 200_000;
 
 impl CompiledRegex {
     pub fn new(pattern: &str) -> Result<CompiledRegex, EvalError> {
-        go_regex::compile(pattern).map(CompiledRegex).map_err(EvalError::failed)
+        let regex = go_regex::compile(pattern).map_err(EvalError::failed)?;
+        Ok(CompiledRegex { regex, states: go_regex::estimate_states(pattern) })
     }
 }
 
 pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] =
     &[("matches", matches), ("find", find), ("findAll", find_all)];
 
-/// Calls `apply` with the precompiled pattern, or compiles the pattern first.
+/// Calls `apply` with the precompiled pattern, or compiles the pattern first. Counts the work of matching
+/// `text`, because the CEL cost ignores repeat counts.
 fn with_regex<'a>(
     meter: &mut CostMeter,
     call: &PlannedCall,
+    text: &str,
     pattern: &str,
     apply: impl FnOnce(&Regex) -> EvalResult<'a>,
 ) -> EvalResult<'a> {
-    if let Some(pattern) = &call.pattern {
-        return apply(&pattern.0);
-    }
-    match meter.compile_regex(pattern) {
-        Ok(pattern) => apply(&pattern.0),
-        Err(err) if err.is_fatal() => Err(err),
-        Err(err) if call.function == "matches" => Err(err),
-        Err(err) => Err(EvalError::failed(format!("Illegal regex: {err}"))),
-    }
+    let dynamic;
+    let compiled = match &call.pattern {
+        Some(constant) => constant,
+        None => {
+            dynamic = match meter.compile_regex(pattern) {
+                Ok(compiled) => compiled,
+                Err(err) if err.is_fatal() || call.function == "matches" => return Err(err),
+                Err(err) => return Err(EvalError::failed(format!("Illegal regex: {err}"))),
+            };
+            &dynamic
+        }
+    };
+    meter.count_work(go_regex::match_steps(compiled.states, text))?;
+    apply(&compiled.regex)
 }
 
 fn matches<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [Value::String(text), Value::String(pattern)] => {
-            with_regex(meter, call, pattern, |regex| bool_value(regex.is_match(text)))
+            with_regex(meter, call, text, pattern, |regex| bool_value(regex.is_match(text)))
         }
         _ => no_overload(call, args),
     }
@@ -53,7 +64,7 @@ fn matches<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) ->
 
 fn find<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
-        [Value::String(text), Value::String(pattern)] => with_regex(meter, call, pattern, |regex| {
+        [Value::String(text), Value::String(pattern)] => with_regex(meter, call, text, pattern, |regex| {
             text_value(regex.find(text).map_or("", |matched| matched.as_str()))
         }),
         _ => no_overload(call, args),
@@ -68,7 +79,7 @@ fn find_all<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -
     };
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let mut steps = 0;
-    let matched = with_regex(meter, call, pattern, |regex| {
+    let matched = with_regex(meter, call, text, pattern, |regex| {
         let mut parts = Vec::new();
         let mut previous_end = None;
         for matched in regex.find_iter(text) {
