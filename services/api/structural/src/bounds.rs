@@ -7,6 +7,7 @@
 use std::cell::Cell;
 
 use api_cel::CostBudget;
+use api_cel::go_regex::case_folding_states;
 use api_machinery::{FieldError, truncate_text};
 use serde_json::Value;
 
@@ -23,7 +24,7 @@ pub(crate) const MAX_DISPLAY_BYTES: usize = 16 << 10;
 
 /// Maximum number of steps in one validation, which takes a few seconds. A step is one check of a value
 /// against a schema, or equivalent work.
-const MAX_STEPS: u64 = 20_000_000;
+pub(crate) const MAX_STEPS: u64 = 20_000_000;
 
 /// Step limit for inline validation, which blocks other work. It allows a few milliseconds. Also used as the
 /// CEL cost budget in that case.
@@ -37,6 +38,23 @@ const MAX_RULES: usize = 5000;
 /// Maximum total number of automaton states for all patterns of a schema. This is about 100 MB.
 const MAX_PATTERN_STATES: u64 = 1_000_000;
 
+/// Maximum total number of automaton states for all versions of a CRD, which are validated together.
+const MAX_DEFINITION_PATTERN_STATES: u64 = 4 * MAX_PATTERN_STATES;
+
+/// Returns an error message if the schemas of one CRD are too expensive to compile together. A schema that is
+/// too expensive by itself is not counted, because `compile_limit_error` reports it.
+pub(crate) fn total_compile_limit_error(schemas: &[&SchemaNode]) -> Option<&'static str> {
+    let mut states = 0_u64;
+    for schema in schemas.iter().filter(|schema| compile_limit_error(schema).is_none()) {
+        schema.any(&mut |schema| {
+            states += schema.pattern.as_ref().map_or(0, |pattern| pattern.states());
+            false
+        });
+    }
+    (states > MAX_DEFINITION_PATTERN_STATES)
+        .then_some("must have fewer or smaller patterns in all versions together")
+}
+
 /// Returns an error message if the schema is too expensive to compile.
 pub(crate) fn compile_limit_error(schema: &SchemaNode) -> Option<String> {
     let (mut patterns, mut rules, mut states) = (0, 0, 0_u64);
@@ -44,7 +62,7 @@ pub(crate) fn compile_limit_error(schema: &SchemaNode) -> Option<String> {
         rules += schema.rules.len();
         if let Some(pattern) = &schema.pattern {
             patterns += 1;
-            states = states.saturating_add(pattern_states(pattern.as_str()));
+            states = states.saturating_add(pattern.states());
         }
         patterns > MAX_PATTERNS || rules > MAX_RULES || states > MAX_PATTERN_STATES
     });
@@ -128,7 +146,7 @@ pub(crate) fn pattern_states(pattern: &str) -> u64 {
             _ => groups[top].add(1),
         }
     }
-    groups.iter().map(GroupStates::states).fold(0, u64::saturating_add)
+    groups.iter().map(GroupStates::states).fold(case_folding_states(pattern), u64::saturating_add)
 }
 
 /// The number of steps that a validation may still take.

@@ -4,36 +4,67 @@
 
 use serde_json::Value;
 
+use crate::bounds::MAX_STEPS;
 use crate::schema::SchemaNode;
 
 /// Maximum number of bytes that defaults may add to one object. This is far more than can be stored. Without
 /// a limit, a list of nulls and one large default could exhaust memory.
 const MAX_ADDED_BYTES: usize = 8 << 20;
 
+/// Defaults may add this many bytes to a stored object when it is read, plus `READ_GROWTH_FACTOR` times its
+/// size. The storage quota does not count these bytes, and one new default in a CRD is copied into all its
+/// objects.
+const READ_ALLOWANCE_BYTES: usize = 32 << 10;
+const READ_GROWTH_FACTOR: usize = 8;
+/// Approximate memory size of a value or a key, apart from its text.
+const NODE_BYTES: usize = 32;
+
 /// Applies defaults from the top down, because a default may contain fields that have their own defaults.
-/// Call `prune_nulls` first. Returns false if the defaults exceeded the size limit.
+/// Call `prune_nulls` first. Returns false if a limit was reached and the remaining defaults were skipped.
 pub(crate) fn apply_defaults(value: &mut Value, schema: &SchemaNode) -> bool {
-    let mut defaulter = Defaulter(MAX_ADDED_BYTES);
-    defaulter.fill(value, schema);
-    defaulter.0 > 0
+    apply_within(value, schema, MAX_ADDED_BYTES)
 }
 
-/// Applies defaults, and holds the number of bytes that may still be added.
-struct Defaulter(usize);
+/// Like `apply_defaults`, with the lower limit for an object that takes `stored_bytes` in the store.
+pub(crate) fn apply_read_defaults(value: &mut Value, schema: &SchemaNode, stored_bytes: usize) -> bool {
+    apply_within(value, schema, MAX_ADDED_BYTES.min(READ_ALLOWANCE_BYTES + READ_GROWTH_FACTOR * stored_bytes))
+}
+
+fn apply_within(value: &mut Value, schema: &SchemaNode, max_bytes: usize) -> bool {
+    let mut defaulter = Defaulter { bytes_left: max_bytes, steps_left: MAX_STEPS };
+    defaulter.fill(value, schema);
+    !defaulter.is_exhausted()
+}
+
+struct Defaulter {
+    bytes_left: usize,
+    /// Every property of a schema is visited for every object. Validation counts the same steps, so it
+    /// rejects an object that runs out of them here.
+    steps_left: u64,
+}
 
 impl Defaulter {
-    fn clone_within_budget(&mut self, default: &Value) -> Option<Value> {
-        self.0 = self.0.saturating_sub(approximate_size(default));
-        (self.0 > 0).then(|| default.clone())
+    fn is_exhausted(&self) -> bool {
+        self.bytes_left == 0 || self.steps_left == 0
+    }
+
+    /// Returns a copy of `default`, which will be stored under a new key of `key_bytes` bytes.
+    fn clone_within_budget(&mut self, key_bytes: usize, default: &Value) -> Option<Value> {
+        self.bytes_left = bytes_left_after(default, self.bytes_left.saturating_sub(key_bytes)).unwrap_or(0);
+        (self.bytes_left > 0).then(|| default.clone())
     }
 
     fn fill(&mut self, value: &mut Value, schema: &SchemaNode) {
+        if self.is_exhausted() {
+            return;
+        }
         match value {
             Value::Object(members) => {
+                self.steps_left = self.steps_left.saturating_sub(schema.properties.len() as u64);
                 for (key, property) in &schema.properties {
                     let Some(default) = &property.default else { continue };
                     if members.get(key).is_none_or(|current| current.is_null() && !property.nullable)
-                        && let Some(default) = self.clone_within_budget(default)
+                        && let Some(default) = self.clone_within_budget(key.len(), default)
                     {
                         members.insert(key.clone(), default);
                     }
@@ -62,22 +93,23 @@ impl Defaulter {
         if value.is_null()
             && !schema.nullable
             && let Some(default) =
-                schema.default.as_ref().and_then(|default| self.clone_within_budget(default))
+                schema.default.as_ref().and_then(|default| self.clone_within_budget(0, default))
         {
             *value = default;
         }
     }
 }
 
-/// Returns the approximate memory size of a value in bytes.
-fn approximate_size(value: &Value) -> usize {
-    32 + match value {
-        Value::String(text) => text.len(),
-        Value::Array(items) => items.iter().map(approximate_size).sum(),
-        Value::Object(members) => {
-            members.iter().map(|(key, value)| 32 + key.len() + approximate_size(value)).sum()
-        }
-        _ => 0,
+/// Subtracts the approximate memory size of `value` from `bytes`. Returns `None` as soon as it does not fit.
+fn bytes_left_after(value: &Value, bytes: usize) -> Option<usize> {
+    let bytes = bytes.checked_sub(NODE_BYTES)?;
+    match value {
+        Value::String(text) => bytes.checked_sub(text.len()),
+        Value::Array(items) => items.iter().try_fold(bytes, |bytes, item| bytes_left_after(item, bytes)),
+        Value::Object(members) => members.iter().try_fold(bytes, |bytes, (key, member)| {
+            bytes_left_after(member, bytes.checked_sub(NODE_BYTES + key.len())?)
+        }),
+        _ => Some(bytes),
     }
 }
 
@@ -111,10 +143,19 @@ mod tests {
 
     #[test]
     fn size_of_defaults_is_limited() {
-        let large = json!("x".repeat(1 << 20));
-        let schema = json!({"properties": {"l": {"items": {"default": large}}}});
-        let mut value = json!({"l": vec![Value::Null; 1000]});
-        assert!(!apply_defaults(&mut value, &SchemaNode::from_props(&schema).unwrap()));
-        assert!(approximate_size(&value) < 2 * MAX_ADDED_BYTES);
+        let large = "x".repeat(1 << 20);
+        let properties: serde_json::Map<String, Value> =
+            (0..10_000).map(|n| (n.to_string(), json!({}))).collect();
+        for (row, item_schema, item) in [
+            ("a long default", json!({"default": large}), Value::Null),
+            ("a default with many items", json!({"default": vec![0; 100_000]}), Value::Null),
+            ("a long key", json!({"properties": {large.as_str(): {"default": 0}}}), json!({})),
+            ("many properties", json!({"properties": properties}), json!({})),
+        ] {
+            let schema = SchemaNode::from_props(&json!({"items": item_schema})).unwrap();
+            let mut value = Value::Array(vec![item; 200_000]);
+            assert!(!apply_defaults(&mut value, &schema), "{row}");
+            assert!(bytes_left_after(&value, 2 * MAX_ADDED_BYTES).is_some(), "{row}");
+        }
     }
 }

@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 use api_machinery::{FieldError, FieldPath};
 use serde_json::{Value, json};
 
-use crate::bounds::MAX_ERRORS;
+use crate::bounds::{self, MAX_ERRORS};
 use crate::nonstructural;
 use crate::publish::has_unknown_types;
 use crate::schema::SchemaNode;
@@ -84,11 +84,11 @@ pub fn default_definition(definition: &mut Value) {
 /// that `old` already used are not reported again.
 pub fn definition_warnings(definition: &Value, old: Option<&Value>) -> Vec<String> {
     let unknown_formats = |definition: &Value| {
-        let mut formats = Vec::new();
+        let (mut formats, mut unique) = (Vec::new(), BTreeSet::new());
         for schema in InternalCrd::from_json(definition).schemas() {
             schema.any(&mut |schema| {
                 let format = &schema.format;
-                if value::effective_format(schema) != format && !formats.contains(format) {
+                if value::effective_format(schema) != format && unique.insert(format.clone()) {
                     formats.push(format.clone());
                 }
                 false
@@ -96,7 +96,7 @@ pub fn definition_warnings(definition: &Value, old: Option<&Value>) -> Vec<Strin
         }
         formats
     };
-    let already_reported = old.map(unknown_formats).unwrap_or_default();
+    let already_reported: BTreeSet<String> = old.map(unknown_formats).into_iter().flatten().collect();
     let new = unknown_formats(definition).into_iter().filter(|format| !already_reported.contains(format));
     new.map(|format| format!("unrecognized format {format:?}")).collect()
 }
@@ -131,6 +131,9 @@ pub fn validate_definition(definition: &Value, old: Option<&Value>) -> Vec<Field
     let max_versions = old_crd.as_ref().map_or(0, |old_crd| old_crd.versions.len()).max(MAX_VERSIONS);
     if crd.versions.len() > max_versions {
         return vec![FieldPath::new("spec").child("versions").too_many(crd.versions.len(), max_versions)];
+    }
+    if let Some(reason) = bounds::total_compile_limit_error(&crd.schemas()) {
+        return vec![FieldPath::new("spec").child("versions").forbidden(reason)];
     }
     let options = match (&old_crd, old) {
         (Some(old_crd), Some(old)) => options_for_update(&crd, old_crd, old),
@@ -241,14 +244,15 @@ fn validate_stored_versions(
         errors.push(field_path.invalid(displayed, "must have at least one stored version"));
         return;
     }
+    let displayed = bounds::truncate_value(&json!(stored));
     for version in crd.versions.iter().filter(|version| version.storage) {
         if !stored.contains(&version.name) {
             let reason = format!("must have the storage version {}", version.name);
-            errors.push(field_path.invalid(json!(stored), reason));
+            errors.push(field_path.invalid(displayed.clone(), reason));
         }
     }
     for (index, name) in stored.iter().enumerate() {
-        if !crd.versions.iter().any(|version| version.name == *name) {
+        if errors.len() < MAX_ERRORS && !crd.versions.iter().any(|version| version.name == *name) {
             let reason = format!(
                 "missing from spec.versions; {name} was previously a storage version, and must remain in spec.versions until a storage migration ensures no data remains persisted in {name} and removes {name} from status.storedVersions"
             );

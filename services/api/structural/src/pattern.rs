@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-use api_cel::go_regex::compile;
+use api_cel::go_regex::{compile, match_steps};
 use regex::Regex;
 
 use crate::bounds::pattern_states;
@@ -13,12 +13,13 @@ use crate::bounds::pattern_states;
 #[derive(Clone)]
 pub(crate) struct LazyPattern {
     text: String,
+    states: u64,
     compiled: Arc<OnceLock<Result<Regex, String>>>,
 }
 
 impl LazyPattern {
     pub fn new(text: String) -> LazyPattern {
-        LazyPattern { text, compiled: Arc::default() }
+        LazyPattern { states: pattern_states(&text), text, compiled: Arc::default() }
     }
     pub fn as_str(&self) -> &str {
         &self.text
@@ -26,9 +27,17 @@ impl LazyPattern {
     pub fn is_compiled(&self) -> bool {
         self.compiled.get().is_some()
     }
+    /// Returns the estimated number of automaton states.
+    pub fn states(&self) -> u64 {
+        self.states
+    }
+    /// Returns the cost of matching `text`, in steps of `StepBudget`.
+    pub fn steps_to_match(&self, text: &str) -> usize {
+        usize::try_from(match_steps(self.states, text)).unwrap_or(usize::MAX)
+    }
     /// Returns the cost of compiling the pattern, in steps of `StepBudget`.
     pub fn steps_to_compile(&self) -> usize {
-        usize::try_from(pattern_states(&self.text).saturating_mul(4)).unwrap_or(usize::MAX)
+        usize::try_from(self.states.saturating_mul(4)).unwrap_or(usize::MAX)
     }
     pub fn compiled(&self) -> Result<&Regex, &str> {
         self.compiled.get_or_init(|| compile(&self.text)).as_ref().map_err(String::as_str)

@@ -137,7 +137,7 @@ impl StructuralSchema {
         Ok(paths)
     }
 
-    /// Applies defaults to an object from a request or from the store. Call [`StructuralSchema::prune`]
+    /// Applies defaults to an object from a request. Call [`StructuralSchema::prune`]
     /// first.
     ///
     /// Returns false if the defaults would add more than 8 MiB. The caller must then reject the request as
@@ -147,6 +147,15 @@ impl StructuralSchema {
         let complete = default::apply_defaults(object, &self.root);
         restore_metadata(object, metadata);
         complete
+    }
+
+    /// Like [`StructuralSchema::apply_defaults`], for an object that is read from the store, where it takes
+    /// `stored_bytes`. Defaults may add 32 KiB plus eight times that size. Further ones are skipped until the
+    /// object is written again.
+    pub fn apply_read_defaults(&self, object: &mut Value, stored_bytes: usize) {
+        let metadata = take_metadata(object);
+        default::apply_read_defaults(object, &self.root, stored_bytes);
+        restore_metadata(object, metadata);
     }
 
     /// Validates an object, except for its own metadata.

@@ -188,6 +188,7 @@ fn check_node(
             check_string(text, schema, lazy_path, &mut outcome, step_budget);
             outcome.checks += 1;
             if let Some(check) = formats::validator_for(format) {
+                step_budget.consume(text.len() / 16);
                 if !check(text) {
                     let path = lazy_path.path();
                     outcome.add(SchemaViolation::wrong_type(&path, format, text), step_budget);
@@ -317,6 +318,9 @@ fn check_string(
     }
     let Some(pattern) = &schema.pattern else { return };
     if !pattern.is_compiled() && !step_budget.consume(pattern.steps_to_compile()) {
+        return;
+    }
+    if !step_budget.consume(pattern.steps_to_match(text)) {
         return;
     }
     let displayed_pattern = match pattern.compiled() {

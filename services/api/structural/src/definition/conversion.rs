@@ -1,5 +1,7 @@
 //! Validates `spec.conversion`.
 
+use std::collections::HashSet;
+
 use api_machinery::{FieldError, FieldPath};
 use base64::Engine;
 use serde_json::{Value, json};
@@ -85,10 +87,10 @@ pub(super) fn validate(
         errors.push(versions_path.required(""));
         return;
     }
-    let mut unique_versions = Vec::new();
+    let (mut unique_versions, mut listed) = (Vec::new(), HashSet::new());
     for (index, version) in versions.iter().filter_map(Value::as_str).enumerate() {
         let field_path = versions_path.index(index);
-        if unique_versions.contains(&version) {
+        if !listed.insert(version) {
             errors.push(field_path.invalid(version, "duplicate version"));
             continue;
         }

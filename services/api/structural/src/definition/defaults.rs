@@ -48,8 +48,13 @@ pub(super) fn validate(
     errors: &mut Vec<FieldError>,
 ) {
     let enclosing = EnclosingResource { schema, path: &DefaultPath::Root, in_metadata: false };
-    DefaultsValidator { require_pruned, budget: rules::object_budget(), errors }
-        .walk(field_path, schema, true, enclosing);
+    DefaultsValidator {
+        require_pruned,
+        budget: rules::object_budget(),
+        step_budget: StepBudget::new(),
+        errors,
+    }
+    .walk(field_path, schema, true, enclosing);
 }
 
 /// The resource that encloses a schema node.
@@ -66,6 +71,8 @@ struct DefaultsValidator<'a> {
     require_pruned: bool,
     /// The CEL cost budget shared by all defaults.
     budget: CostBudget,
+    /// The validation steps shared by all defaults.
+    step_budget: StepBudget,
     errors: &'a mut Vec<FieldError>,
 }
 
@@ -120,7 +127,7 @@ impl DefaultsValidator<'_> {
             false => self.validate_outside_metadata(field_path, default, schema, embedded),
         };
         if default_errors.is_empty() {
-            default_errors = value::validate(field_path, default, schema, None, &StepBudget::new());
+            default_errors = value::validate(field_path, default, schema, None, &self.step_budget);
         }
         if default_errors.is_empty()
             && let Some(rules) = RuleValidator::from_schema(schema, embedded)

@@ -3,6 +3,7 @@
 //!
 //! Upstream: `pkg/apis/apiextensions/validation/validation.go` in `k8s.io/apiextensions-apiserver`.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -529,10 +530,17 @@ pub(super) fn has_non_atomic_set_items(schema: &SchemaNode) -> bool {
     }
 }
 
+/// Maximum number of keys of a map list. Every key is looked up in every item. Real lists have a few.
+const MAX_LIST_MAP_KEYS: usize = 64;
+
 fn validate_map_list(field_path: &FieldPath, schema: &SchemaNode, errors: &mut Vec<FieldError>) {
     let keys_path = field_path.child("x-kubernetes-list-map-keys");
     if schema.list_map_keys.is_empty() {
         errors.push(keys_path.required("must not be empty if x-kubernetes-list-type is map"));
+    }
+    if schema.list_map_keys.len() > MAX_LIST_MAP_KEYS {
+        errors.push(keys_path.too_many(schema.list_map_keys.len(), MAX_LIST_MAP_KEYS));
+        return;
     }
     let items_path = field_path.child("items");
     let Some(items) = schema.items() else {
@@ -552,7 +560,7 @@ fn validate_map_list(field_path: &FieldPath, schema: &SchemaNode, errors: &mut V
     }
     let mut unique_keys = BTreeSet::new();
     let keys = bounds::truncate_value(&json!(schema.list_map_keys));
-    for key in schema.list_map_keys.iter().take(MAX_ERRORS) {
+    for key in &schema.list_map_keys {
         match items.property(key) {
             Some(property) if property.kind == "array" || property.kind == "object" => {
                 let field_path = items_path.child("properties").key(key).child("type");
@@ -588,7 +596,7 @@ pub(super) fn validate_map_keys_and_set_items(
     if kind == "set" {
         return;
     }
-    for key in &schema.list_map_keys {
+    for key in schema.list_map_keys.iter().take(MAX_LIST_MAP_KEYS) {
         let Some(property) = items.property(key) else { continue };
         let field_path = field_path.child("properties").key(key);
         if !items.required.contains(key) && property.default.is_none() {
@@ -610,6 +618,7 @@ const RULE_REASONS: [&str; 4] =
 /// and `fieldPath`.
 fn validate_rule_fields(field_path: &FieldPath, schema: &SchemaNode, errors: &mut Vec<FieldError>) {
     let has_line_break = |text: &str| text.contains(['\n', '\r']);
+    let is_supported = LazyCell::new(|| nonstructural::find_unsupported_keyword(schema).is_none());
     for (index, rule) in schema.rules.iter().enumerate() {
         if errors.len() >= MAX_ERRORS {
             return;
@@ -647,9 +656,7 @@ fn validate_rule_fields(field_path: &FieldPath, schema: &SchemaNode, errors: &mu
         if has_line_break(path) {
             report("must not contain line breaks");
         }
-        if nonstructural::find_unsupported_keyword(schema).is_none()
-            && path::resolve(path, schema, true).is_err()
-        {
+        if *is_supported && path::resolve(path, schema, true).is_err() {
             report("must be a valid path");
         }
     }

@@ -755,3 +755,52 @@ fn warns_once_per_unknown_format() {
         ["unrecognized format \"y\""]
     );
 }
+
+#[test]
+fn patterns_of_all_versions_share_a_limit() {
+    let versions: Vec<Value> = (0..100)
+        .map(|n| {
+            let text = json!({"type": "string", "pattern": format!("(a{{1000}}){{90}}{n}")});
+            let schema = json!({"type": "object", "properties": {"text": text}});
+            json!({"name": format!("v{n}"), "storage": n == 0, "schema": {"openAPIV3Schema": schema}})
+        })
+        .collect();
+    let expected = "spec.versions: Forbidden: must have fewer or smaller patterns in all versions together";
+    check("/spec/versions", versions.into(), &[expected]);
+}
+
+#[test]
+fn huge_patterns_and_key_lists_are_rejected() {
+    let keys: Vec<String> = (0..65).map(|n| format!("k{n}")).collect();
+    let list = json!({"type": "array", "items": {"type": "object"},
+        "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": keys});
+    for (property, expected) in [
+        (json!({"type": "string", "pattern": "{".repeat(1_200_000)}), "expression too large"),
+        (list, "must have at most 64 items"),
+    ] {
+        let definition = crd_with_schema(json!({"type": "object", "properties": {"x": property}}));
+        let errors = validate_definition(&definition, None);
+        assert!(errors.iter().any(|error| error.detail.contains(expected)), "{expected}");
+    }
+}
+
+/// A linear search for duplicates would take minutes.
+#[test]
+fn long_lists_of_review_versions_take_linear_time() {
+    let versions: Vec<String> = (1..200_000).map(|n| format!("v{n}")).collect();
+    let webhook =
+        json!({"clientConfig": {"url": "https://example.com"}, "conversionReviewVersions": versions});
+    check("/spec/conversion", json!({"strategy": "Webhook", "webhook": webhook}), &[]);
+}
+
+#[test]
+fn type_names_do_not_repeat_long_keys() {
+    let inner = json!({"type": "object", "properties": {"a": {"type": "object"}, "b": {"type": "object"}}});
+    let schema =
+        SchemaNode::from_props(&json!({"type": "object", "properties": {"k".repeat(100_000): inner}}));
+    let decl = crate::rules::declare(&schema.unwrap(), false, "self").unwrap();
+    let api_cel::DeclShape::Object(outer) = &decl.shape else { panic!("expected an object") };
+    let field = outer.fields.values().next().unwrap();
+    let api_cel::DeclShape::Object(inner) = &field.decl.shape else { panic!("expected an object") };
+    assert!(inner.name.len() < 100 && inner.fields.len() == 2);
+}

@@ -4,11 +4,12 @@
 //! Upstream: `k8s.io/apiserver/pkg/cel/common/schemas.go`, and `schema/cel/model` in
 //! `k8s.io/apiextensions-apiserver`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api_cel::limits::MAX_REQUEST_BYTES;
 use api_cel::{DeclField, DeclShape, DeclType, ListKind, ObjectType, Type, escape};
+use sha2::{Digest, Sha256};
 
 use crate::schema::{ListType, SchemaNode};
 
@@ -18,6 +19,9 @@ use crate::schema::{ListType, SchemaNode};
 /// Set `root` for a whole resource, whose `kind`, `apiVersion`, `metadata.name` and `metadata.generateName`
 /// are always accessible. `name` is the type name and must be unique.
 pub(crate) fn declare(schema: &SchemaNode, root: bool, name: &str) -> Option<DeclType> {
+    if name.len() > MAX_TYPE_NAME_BYTES {
+        return declare(schema, root, &format!("@{:x}", Sha256::digest(name)));
+    }
     let decl = if schema.int_or_string {
         let max = schema.max_length.map(in_bytes).unwrap_or(MAX_STRING_BYTES);
         decl(Type::Dyn, DeclShape::IntOrString, max, 1)
@@ -49,6 +53,9 @@ pub(crate) fn declare(schema: &SchemaNode, root: bool, name: &str) -> Option<Dec
     };
     Some(DeclType { nullable: schema.nullable, ..decl })
 }
+
+/// Longer type names are replaced by their hash, because every nested type repeats the name of its parent.
+const MAX_TYPE_NAME_BYTES: usize = 1024;
 
 /// Length of a string that fills a whole request, without its quotes.
 const MAX_STRING_BYTES: u64 = MAX_REQUEST_BYTES - 2;
@@ -91,6 +98,7 @@ fn declare_string(schema: &SchemaNode) -> DeclType {
 fn declare_object(schema: &SchemaNode, root: bool, name: &str) -> DeclType {
     let mut fields = BTreeMap::new();
     let mut min_size = 2;
+    let required_keys: BTreeSet<&str> = schema.required.iter().map(String::as_str).collect();
     // If the schema declares all of these fields itself, its declarations replace the implicit ones.
     let implicit = root && !has_type_and_names(schema);
     for (key, property) in &schema.properties {
@@ -100,7 +108,7 @@ fn declare_object(schema: &SchemaNode, root: bool, name: &str) -> DeclType {
         let escaped = escape(key);
         let property_type_name = format!("{name}.{}", escaped.as_deref().unwrap_or(key));
         let Some(decl) = declare(property, property.embedded_resource, &property_type_name) else { continue };
-        let required = schema.required.contains(key);
+        let required = required_keys.contains(key.as_str());
         if required && property.default.is_none() {
             min_size += key.len() as u64 + decl.min_size + 4;
         }
@@ -110,7 +118,7 @@ fn declare_object(schema: &SchemaNode, root: bool, name: &str) -> DeclType {
     }
     if implicit {
         let field = |key: &str, decl: DeclType, min_size: &mut u64| {
-            let required = schema.required.iter().any(|required| required == key);
+            let required = required_keys.contains(key);
             if required {
                 *min_size += key.len() as u64 + decl.min_size + 4;
             }

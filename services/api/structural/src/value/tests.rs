@@ -258,3 +258,12 @@ fn errors_in_unchanged_values_are_ratcheted() {
         assert_eq!(actual, expected, "{old} {new}");
     }
 }
+
+#[test]
+fn matching_is_charged_by_the_size_of_pattern_and_text() {
+    let schema = json!({"type": "string", "pattern": "a([ab]{100}){50}c"});
+    let actual = errors(schema, json!("ab".repeat(1 << 19)));
+    assert!(actual.len() == 1 && actual[0].ends_with("takes too long"), "{actual:?}");
+    let base64 = json!({"type": "string", "pattern": "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==)?$"});
+    assert_eq!(errors(base64, json!("QUJD".repeat(1 << 18))), [""; 0]);
+}

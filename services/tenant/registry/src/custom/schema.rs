@@ -43,6 +43,11 @@ impl CrdSchema {
         with_value(document, |value| self.0.apply_defaults(value));
     }
 
+    /// Applies the defaults that a stored object lacks, up to a limit that depends on its stored size.
+    pub(super) fn apply_read_defaults(&self, document: &mut Document, stored_bytes: usize) {
+        with_value(document, |value| self.0.apply_read_defaults(value, stored_bytes));
+    }
+
     /// Returns the errors and warnings. Returns `None` if `inline_only` is set and validation would be slow.
     pub(super) fn validate(
         &self,

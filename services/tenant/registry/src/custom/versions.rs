@@ -80,7 +80,7 @@ impl CustomResource {
             self.version_of(stored).and_then(|stored_version| self.spec.schema(stored_version))
         {
             schema.prune_stored(&mut document);
-            schema.apply_defaults(&mut document);
+            schema.apply_read_defaults(&mut document, stored.body().len());
         }
         if document.generation() == 0 {
             document.set_generation(1);
