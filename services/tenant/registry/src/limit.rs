@@ -1,4 +1,4 @@
-//! The size limit of stored objects.
+//! The size and depth limits of stored objects.
 //!
 //! Upstream's limit is etcd's (`--max-request-bytes`, 1.5 MiB) and applies to the stored form: protobuf for
 //! built-in kinds and JSON for custom ones. Roadstead stores everything as JSON, so a built-in object that is
@@ -9,7 +9,7 @@
 
 use std::borrow::Cow;
 
-use api_machinery::{Document, Status, StatusReason};
+use api_machinery::{Document, MAX_DEPTH, Status, StatusReason, is_deeper_than};
 use store_mvcc::{KeyPrecondition, StoreKey, WriteOp};
 
 use crate::create::put;
@@ -18,9 +18,13 @@ use crate::resource::ResourceHandle;
 /// etcd's default. <https://etcd.io/docs/v3.6/dev-guide/limit/>
 const OBJECT_LIMIT_BYTES: usize = 1536 * 1024;
 
-/// Like [`put`], but enforces the size limit. If the object only fits without `metadata.managedFields`, it is
-/// stored without them, as upstream's retry does. Otherwise the error has etcd's message, which clients match
-/// on.
+/// Levels by which `metadata` may exceed `MAX_DEPTH`. `managedFields` mirrors the object a few levels further
+/// down.
+const METADATA_EXTRA_DEPTH: usize = 8;
+
+/// Like [`put`], but enforces the depth and size limits. If the object only fits without
+/// `metadata.managedFields`, it is stored without them, as upstream's retry does. Otherwise the error has
+/// etcd's message, which clients match on.
 pub(crate) fn put_within_limit(
     resource: &ResourceHandle,
     key: StoreKey,
@@ -28,6 +32,12 @@ pub(crate) fn put_within_limit(
     expect: KeyPrecondition,
     now_ms: i64,
 ) -> Result<WriteOp, Status> {
+    // The request was checked when it was decoded, but patches, defaults and webhooks have changed it since.
+    // An object that is too deep to parse could be neither read nor deleted.
+    let max_depth = |key: &str| MAX_DEPTH - 1 + if key == "metadata" { METADATA_EXTRA_DEPTH } else { 0 };
+    if stored.0.iter().any(|(key, value)| is_deeper_than(value, max_depth(key))) {
+        return Err(Status::bad_request("exceeded max depth"));
+    }
     let op = put(resource, key.clone(), &stored, expect, now_ms);
     if is_within_limit(resource, &stored, &op) {
         return Ok(op);

@@ -629,3 +629,34 @@ async fn conversion_webhook_converts_reads_writes_and_watches() {
     );
     assert!(cluster.get(WIDGETS, "default/a").await.is_ok(), "a read that needs no conversion still works");
 }
+
+#[tokio::test]
+async fn large_new_default_is_not_copied_into_stored_objects() {
+    let cluster = cluster().await;
+    cluster.define(definition(vec![version("v1", true, spec())])).await;
+    cluster.create(WIDGETS, widget("a", json!({}))).await.unwrap();
+    let set_default = async |bytes: usize| {
+        let mut spec = spec();
+        spec["properties"]["text"] = json!({"type": "string", "default": "x".repeat(bytes)});
+        cluster.redefine(|crd| crd.set("spec.versions", json!([version("v1", true, spec)]))).await;
+    };
+    let text_bytes = |widget: Document| widget.get_str("spec.text").map(str::len);
+    set_default(10_000).await;
+    assert_eq!(text_bytes(cluster.get(WIDGETS, "default/a").await.unwrap()), Some(10_000));
+    set_default(1_000_000).await;
+    assert_eq!(text_bytes(cluster.get(WIDGETS, "default/a").await.unwrap()), None);
+    // A write stores the default, so the quota counts it.
+    assert_eq!(text_bytes(cluster.create(WIDGETS, widget("b", json!({}))).await.unwrap()), Some(1_000_000));
+}
+
+#[tokio::test]
+async fn objects_that_are_too_deep_are_not_stored() {
+    let cluster = cluster().await;
+    let any = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    cluster.define(definition(vec![version("v1", true, any)])).await;
+    // The widget itself is one more level.
+    let nested = |levels: usize| (1..levels).fold(json!({}), |inner, _| json!({"a": inner}));
+    cluster.create(WIDGETS, widget("a", nested(99))).await.unwrap();
+    let refused = cluster.create(WIDGETS, widget("b", nested(100))).await.unwrap_err();
+    assert_eq!((refused.code, refused.message.as_str()), (400, "exceeded max depth"));
+}
