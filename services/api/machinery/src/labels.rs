@@ -1,5 +1,6 @@
 //! Compact storage for an object's labels.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Index;
 
@@ -22,7 +23,24 @@ pub struct Labels {
 impl Labels {
     pub fn get(&self, key: &str) -> Option<&str> {
         // A linear scan is faster than a binary search for typical label counts.
-        self.iter().find(|(candidate, _)| *candidate == key).map(|(_, value)| value)
+        if self.len() <= 16 {
+            return self.iter().find(|(candidate, _)| *candidate == key).map(|(_, value)| value);
+        }
+        let (mut low, mut high) = (0, self.len());
+        while low < high {
+            let middle = low.midpoint(high);
+            match self.part(2 * middle).cmp(key) {
+                Ordering::Less => low = middle + 1,
+                Ordering::Equal => return Some(self.part(2 * middle + 1)),
+                Ordering::Greater => high = middle,
+            }
+        }
+        None
+    }
+    /// Returns the key or value that ends at `ends[index]`.
+    fn part(&self, index: usize) -> &str {
+        let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous]);
+        &self.text[start as usize..self.ends[index] as usize]
     }
     pub fn contains_key(&self, key: &str) -> bool {
         self.get(key).is_some()
@@ -136,5 +154,14 @@ mod tests {
             }
             assert_eq!(labels.get("none"), None);
         }
+    }
+
+    /// A selector can have as many requirements as an object has labels. A linear scan would take minutes.
+    #[test]
+    fn finds_each_of_many_labels() {
+        let map: BTreeMap<String, String> = (0..100_000).map(|n| (format!("k{n}"), n.to_string())).collect();
+        let labels = Labels::from(map.clone());
+        assert!(map.iter().all(|(key, value)| labels.get(key) == Some(value.as_str())));
+        assert_eq!(["", "k5x", "z"].map(|key| labels.get(key)), [None; 3]);
     }
 }

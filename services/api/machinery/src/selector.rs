@@ -4,6 +4,8 @@
 
 mod parse;
 
+use std::collections::BTreeMap;
+
 use crate::LabelSet;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -16,7 +18,7 @@ pub struct LabelSelector {
     pub requirements: Vec<LabelRequirement>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum LabelRequirement {
     In(String, Vec<String>),
     NotIn(String, Vec<String>),
@@ -94,7 +96,12 @@ impl FieldSelector {
     /// Returns true if all terms hold. `field` returns the value at a path as text, or an empty string if it
     /// is absent.
     pub fn matches(&self, mut field: impl FnMut(&str) -> String) -> bool {
-        self.terms.iter().all(|(path, expected, equal)| (field(path) == *expected) == *equal)
+        // Reading a field parses the object, and thousands of terms can name the same field.
+        let mut values: BTreeMap<&str, String> = BTreeMap::new();
+        self.terms.iter().all(|(path, expected, equal)| {
+            let value = values.entry(path.as_str()).or_insert_with(|| field(path));
+            (*value == *expected) == *equal
+        })
     }
     /// Returns the name if the selector requires `metadata.name` to equal one value.
     pub fn single_name(&self) -> Option<&str> {
@@ -151,5 +158,16 @@ mod tests {
         ] {
             assert_eq!(FieldSelector::parse(text).ok().map(|s| s.matches(field)), expected, "{text:?}");
         }
+    }
+
+    #[test]
+    fn field_selectors_read_each_field_once() {
+        let mut reads = 0;
+        let selector = FieldSelector::parse("a!=1,b!=1,a!=2,b!=2").unwrap();
+        let is_match = selector.matches(|_| {
+            reads += 1;
+            String::new()
+        });
+        assert_eq!((is_match, reads), (true, 2));
     }
 }

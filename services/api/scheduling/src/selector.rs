@@ -1,6 +1,6 @@
 //! Compiles API selectors into a form that can be matched, compared and hashed.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::{Hash, Hasher};
 
 use api_machinery::{LabelRequirement, LabelSelector as Selector};
@@ -48,8 +48,9 @@ pub(crate) fn merge_label_keys(
     labels: &Labels,
     must_match: bool,
 ) {
-    let Some(selector) = selector else { return };
-    for key in keys.into_iter().flatten() {
+    let (Some(selector), Some(keys)) = (selector, keys) else { return };
+    let mut existing: HashSet<LabelRequirement> = selector.requirements.iter().cloned().collect();
+    for key in keys {
         let Some(value) = labels.get(key) else { continue };
         let values = vec![value.clone()];
         let requirement = if must_match {
@@ -57,7 +58,7 @@ pub(crate) fn merge_label_keys(
         } else {
             LabelRequirement::NotIn(key.clone(), values)
         };
-        if !selector.requirements.contains(&requirement) {
+        if existing.insert(requirement.clone()) {
             selector.requirements.push(requirement);
         }
     }
