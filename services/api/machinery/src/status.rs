@@ -50,6 +50,10 @@ struct StatusMeta {
     continue_token: Option<String>,
 }
 
+/// An `Invalid` status reports no further errors once their text has this size. A few bytes of a request can
+/// cause an error of several hundred.
+const MAX_REPORTED_ERROR_BYTES: usize = 1 << 20;
+
 /// The cause that tells clients that the requested revision is in the future.
 const RESOURCE_VERSION_TOO_LARGE: &str = "ResourceVersionTooLarge";
 
@@ -184,12 +188,23 @@ impl Status {
         Status::failure(403, StatusReason::Forbidden, message).with_object(gvr, name)
     }
     /// An `Invalid` (422) status for the object with this group, kind and name, with one cause per error.
+    /// Errors after the first MiB of text are only counted.
     pub fn invalid(group: &str, kind: &str, name: &str, errors: &[FieldError]) -> Status {
         // The message lists each distinct error once, but every error becomes a cause. Use a set, because the
         // number of errors can grow with the request size.
         let mut unique = HashSet::new();
-        let mut messages: Vec<String> = errors.iter().map(FieldError::to_string).collect();
+        let mut bytes = 0;
+        let within_limit = errors.iter().map(FieldError::to_string).take_while(|text| {
+            let has_room = bytes < MAX_REPORTED_ERROR_BYTES;
+            bytes += text.len();
+            has_room
+        });
+        let mut messages: Vec<String> = within_limit.collect();
+        let (errors, omitted) = errors.split_at(messages.len());
         messages.retain(|text| unique.insert(text.clone()));
+        if !omitted.is_empty() {
+            messages.push(format!("and {} more errors", omitted.len()));
+        }
         let list =
             if messages.len() == 1 { messages[0].clone() } else { format!("[{}]", messages.join(", ")) };
         let subject = if group.is_empty() { kind.to_owned() } else { format!("{kind}.{group}") };
@@ -355,9 +370,10 @@ mod tests {
             "Deployment.apps \"web\" is invalid: [data[0]: Required value, data[1]: Required value]"
         );
         assert_eq!(status.details.unwrap().causes.len(), 3);
-        // As many errors as a maximum-size body can cause. Quadratic deduplication would take minutes.
-        assert!(
-            Status::invalid("", "ConfigMap", "web", &errors(400_000)).message.ends_with("Required value]")
-        );
+        // As many errors as a maximum-size body can cause.
+        let status = Status::invalid("", "ConfigMap", "web", &errors(400_000));
+        let omitted = 400_000 - status.details.unwrap().causes.len();
+        assert!(status.message.ends_with(&format!("Required value, and {omitted} more errors]")));
+        assert!(status.message.len() < 2 * MAX_REPORTED_ERROR_BYTES);
     }
 }

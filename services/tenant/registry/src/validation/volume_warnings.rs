@@ -93,6 +93,8 @@ fn overlap_warnings(volume: &FieldCursor<'_>) -> Vec<String> {
 }
 
 fn describe_source(kind: &str, name: &str) -> String {
+    // Validation does not limit this name, and every path holds a copy. No object has a longer one.
+    let name = truncate_text(name, 253);
     match kind {
         "configMap" => format!("ConfigMap {name:?}"),
         "secret" => format!("Secret {name:?}"),
