@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
+const INDENTED: &str = "application/json;pretty=1";
 const PARTIAL: &str = "as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
 
 /// Base64 lengths of the Secret values, both below and above the size at which an object is sent without
@@ -74,10 +75,15 @@ async fn all_formats_return_the_same_list() {
 
     let protobuf = list(&cluster, &[("accept", PROTOBUF)]).await;
     assert_eq!(decoded(&protobuf.body, "SecretList", "")["items"], json["items"]);
-    let indented = list(&cluster, &[("accept", "application/json;pretty=1")]).await;
+    let indented = list(&cluster, &[("accept", INDENTED)]).await;
     assert_eq!(indented.json(), json);
     let yaml = list(&cluster, &[("accept", "application/yaml")]).await;
     assert_eq!(yaml.text().matches("\n    name: s0").count(), 10);
+    assert!(yaml.text() == api_wire::yaml::from_json(&json), "the streamed YAML differs");
+    let table = list(&cluster, &[("accept", "application/yaml;as=Table;v=v1;g=meta.k8s.io")]).await;
+    let parsed_table = api_wire::yaml::read(&table.body).unwrap().value;
+    assert_eq!(parsed_table["rows"][9]["cells"][0], "s009");
+    assert_eq!(table.text(), api_wire::yaml::from_json(&parsed_table));
 
     let partial = list(&cluster, &[("accept", &format!("application/json;{PARTIAL}"))]).await.json();
     assert_eq!(partial["items"][4]["metadata"], single["metadata"]);
@@ -104,8 +110,9 @@ async fn unread_responses_use_bounded_memory() {
     let concurrent = list(&cluster, &[("accept", PROTOBUF)]).await;
     assert!(concurrent.body == baseline.body, "the list differs when the budget is exhausted");
     assert_eq!(names_and_values(&list(&cluster, &[]).await.json()).len(), 110);
-    let refused =
-        cluster.send(Some(&cluster.admin()), "GET", SECRETS, &[("accept", "application/yaml")], "").await;
+    let yaml = list(&cluster, &[("accept", "application/yaml")]).await;
+    assert!(yaml.body.len() > 16_000_000 && yaml.header("content-length").is_empty());
+    let refused = cluster.send(Some(&cluster.admin()), "GET", SECRETS, &[("accept", INDENTED)], "").await;
     assert_eq!((refused.code, refused.header("retry-after")), (429, "1"), "{}", refused.text());
 
     let last = unread.pop().unwrap().into_body().collect().await.unwrap().to_bytes();
@@ -113,8 +120,7 @@ async fn unread_responses_use_bounded_memory() {
     drop(unread);
     for _ in 0..100 {
         let admin = cluster.admin();
-        let response =
-            cluster.send(Some(&admin), "GET", SECRETS, &[("accept", "application/yaml")], "").await;
+        let response = cluster.send(Some(&admin), "GET", SECRETS, &[("accept", INDENTED)], "").await;
         if response.code == 200 {
             return;
         }

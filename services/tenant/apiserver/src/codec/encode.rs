@@ -122,7 +122,7 @@ pub(crate) fn table(format: &ResponseFormat, code: u16, json: Vec<u8>) -> Respon
         _ => "application/json",
     };
     let body = match format.negotiated.media {
-        MediaType::Yaml => transcode::json_to_yaml(&json).unwrap_or(json),
+        MediaType::Yaml => transcode::table_to_yaml(&json).unwrap_or(json),
         _ => with_newline(format.negotiated, json),
     };
     bytes(format.gzip, code, content_type, body)

@@ -2,8 +2,9 @@
 //!
 //! A list can exceed a cell's spare memory: a hundred slow clients that each read 100 MB must not use 10 GB.
 //! JSON is therefore produced from the stored bytes while it is sent, mostly without copying. Protobuf starts
-//! with a length, so it is encoded twice unless the memory budget allows buffering it. Formats that must be
-//! buffered (YAML, indented JSON, tables) reserve from that budget or fail with 429.
+//! with a length, so it is encoded twice unless the memory budget allows buffering it. YAML is converted one
+//! item at a time. Formats that must be buffered (indented JSON, tables) reserve from that budget or fail
+//! with 429.
 //!
 //! Not here: selecting the objects (`tenant-registry`).
 
@@ -11,7 +12,7 @@ use std::io::Write;
 use std::sync::{Arc, LazyLock};
 
 use api_machinery::{Gvk, Object, Status};
-use api_wire::protobuf;
+use api_wire::{protobuf, yaml};
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -118,6 +119,9 @@ pub async fn respond_with_scan(
                 Ok(streamed_response(format, MediaType::Protobuf, protobuf_chunks(head, encoder)))
             }
         },
+        MediaType::Yaml if stored_bytes > MAX_UNSTREAMED_BYTES => {
+            Ok(streamed_response(format, MediaType::Yaml, yaml_chunks(encoder)))
+        }
         // Parsing and re-encoding takes several times the stored size.
         _ => {
             let permit =
@@ -233,13 +237,17 @@ impl ListEncoder {
             if index > 0 {
                 out.push(b',');
             }
-            match self.representation {
-                Representation::PartialMetadata => partial_metadata(item, &mut out),
-                _ => item.write_json(self.item_gvk(), &mut out),
-            }
+            self.write_json_item(item, &mut out);
         }
         out.extend_from_slice(b"]}");
         out
+    }
+
+    fn write_json_item(&self, item: &Object, out: &mut Vec<u8>) {
+        match self.representation {
+            Representation::PartialMetadata => partial_metadata(item, out),
+            _ => item.write_json(self.item_gvk(), out),
+        }
     }
 
     async fn protobuf(&self) -> Result<Vec<u8>, Status> {
@@ -332,6 +340,36 @@ fn json_chunks(
                 _ => item.write_json(encoder.item_gvk(), &mut out),
             }
         }
+        Some(Ok(out.into()))
+    })
+}
+
+/// Yields the YAML form of `ListEncoder::json`. The list must not be empty. Keys are sorted, so `items` comes
+/// after `apiVersion` and before the other members.
+fn yaml_chunks(encoder: ListEncoder) -> impl Iterator<Item = ChunkResult> + Send + 'static {
+    let gvk = encoder.gvk();
+    let mut head = yaml::from_json(&json!({"apiVersion": gvk.api_version()})) + "items:\n";
+    let mut tail = Some(yaml::from_json(&json!({"kind": gvk.kind, "metadata": encoder.metadata})));
+    let mut next_index = 0;
+    std::iter::from_fn(move || {
+        let mut out = std::mem::take(&mut head);
+        while let Some(item) = encoder.list.items.get(next_index) {
+            if out.len() >= CHUNK_BYTES {
+                return Some(Ok(out.into()));
+            }
+            next_index += 1;
+            let mut json = Vec::new();
+            encoder.write_json_item(item, &mut json);
+            match transcode::yaml_item(&json) {
+                Ok(text) => out.push_str(&text),
+                // It is too late to send a `Status`. Clients treat a truncated body as an error.
+                Err(status) => {
+                    (next_index, tail) = (usize::MAX, None);
+                    return Some(Err(BodyError::other(status.message)));
+                }
+            }
+        }
+        out.push_str(&tail.take()?);
         Some(Ok(out.into()))
     })
 }

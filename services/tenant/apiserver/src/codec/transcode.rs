@@ -1,13 +1,41 @@
 //! Converts between JSON, in which all responses are first built, and the other wire formats (YAML and
 //! protobuf).
 
+use std::collections::BTreeMap;
+
 use api_machinery::{Gvk, Status};
 use api_wire::{protobuf, yaml};
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 /// Converts compact JSON to YAML.
 pub fn json_to_yaml(json: &[u8]) -> Result<Vec<u8>, Status> {
     Ok(yaml::from_json(&parse_json(json)?).into_bytes())
+}
+
+/// Converts the compact JSON of one list item to an entry of a top-level YAML sequence.
+pub fn yaml_item(json: &[u8]) -> Result<String, Status> {
+    Ok(yaml::from_json(&Value::Array(vec![parse_json(json)?])))
+}
+
+/// Like `json_to_yaml` for a table. It parses one row at a time, because parsed JSON can be a hundred times
+/// as large as its text.
+pub fn table_to_yaml(json: &[u8]) -> Result<Vec<u8>, Status> {
+    let internal = |cause: serde_json::Error| Status::internal(cause.to_string());
+    let members: BTreeMap<String, &RawValue> = serde_json::from_slice(json).map_err(internal)?;
+    let mut out = String::new();
+    for (key, value) in members {
+        if key == "rows" && value.get().starts_with("[{") {
+            out.push_str("rows:\n");
+            for row in serde_json::from_str::<Vec<&RawValue>>(value.get()).map_err(internal)? {
+                out.push_str(&yaml_item(row.get().as_bytes())?);
+            }
+        } else {
+            let member = (key, parse_json(value.get().as_bytes())?);
+            out.push_str(&yaml::from_json(&Value::Object([member].into_iter().collect())));
+        }
+    }
+    Ok(out.into_bytes())
 }
 
 /// Converts the compact JSON of an object to a protobuf body, including the envelope.
