@@ -1,39 +1,52 @@
-//! Filters the headers that the proxy forwards between a user and a cluster.
+//! Selects the headers that the proxy forwards between a user and a cluster.
+//!
+//! All lists are allow lists, because browsers keep gaining headers that affect a whole origin.
 
 use axum::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
-/// Hop-by-hop headers (RFC 9110, 7.6.1).
-const HOP_BY_HOP: [&str; 9] = [
-    "connection",
-    "keep-alive",
-    "proxy-authenticate",
-    "proxy-authorization",
-    "proxy-connection",
-    "te",
-    "trailer",
-    "transfer-encoding",
-    "upgrade",
+/// Credentials, identity and trace context are absent: the cluster must receive those only from the manager.
+const REQUEST_HEADERS: [&str; 10] = [
+    "accept",
+    "accept-encoding",
+    "audit-id",
+    "content-encoding",
+    "content-length",
+    "content-type",
+    "if-none-match",
+    "kubectl-command",
+    "kubectl-session",
+    "user-agent",
 ];
 
-/// Request headers that carry credentials or identity. The cluster must receive those only from the manager.
-const BLOCKED_REQUEST_HEADERS: [&str; 8] =
-    ["authorization", "cookie", "expect", "forwarded", "host", "idempotency-key", "origin", "referer"];
-const BLOCKED_REQUEST_PREFIXES: [&str; 5] = ["impersonate-", "x-remote-", "x-forwarded-", "sec-", "x-real-"];
-
-/// Response headers that a cluster must not set on the manager's origin.
-const BLOCKED_RESPONSE_HEADERS: [&str; 6] = [
-    "set-cookie",
-    "www-authenticate",
-    "strict-transport-security",
-    "clear-site-data",
-    "content-security-policy",
-    "service-worker-allowed",
+/// `Location` is absent, so that a cluster cannot redirect from the manager's origin.
+const RESPONSE_HEADERS: [&str; 9] = [
+    "audit-id",
+    "content-encoding",
+    "content-length",
+    "etag",
+    "retry-after",
+    "vary",
+    "warning",
+    "x-kubernetes-pf-flowschema-uid",
+    "x-kubernetes-pf-prioritylevel-uid",
 ];
-const BLOCKED_RESPONSE_PREFIXES: [&str; 1] = ["access-control-"];
+
+/// The media types of the Kubernetes API. A browser neither runs them nor renders them as a page.
+const MEDIA_TYPES: [&str; 6] = [
+    "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
+    "application/com.github.proto-openapi.spec.v3.v1.0+protobuf",
+    "application/json",
+    "application/vnd.kubernetes.protobuf",
+    "application/yaml",
+    "text/plain",
+];
+
+/// The API server's own `Cache-Control`. Any other value could keep a response after its reader's access has ended.
+const REVALIDATE: &str = "no-cache, private";
 
 /// Returns the headers to send to the cluster, with `token` as the credential.
 pub(crate) fn request_headers(original: &HeaderMap, token: &str) -> HeaderMap {
-    let mut headers = filter_headers(original, &BLOCKED_REQUEST_HEADERS, &BLOCKED_REQUEST_PREFIXES);
+    let mut headers = select_headers(original, &REQUEST_HEADERS);
     // A cell's token contains only base64 and dots, so it is always a valid header value.
     if let Ok(mut value) = HeaderValue::from_str(&format!("Bearer {token}")) {
         value.set_sensitive(true);
@@ -42,9 +55,12 @@ pub(crate) fn request_headers(original: &HeaderMap, token: &str) -> HeaderMap {
     headers
 }
 
-/// Returns the headers to send back to the user.
+/// Returns the headers to send back to the user. A media type that is not allowed becomes `text/plain`.
 pub(crate) fn response_headers(original: &HeaderMap) -> HeaderMap {
-    let mut headers = filter_headers(original, &BLOCKED_RESPONSE_HEADERS, &BLOCKED_RESPONSE_PREFIXES);
+    let mut headers = select_headers(original, &RESPONSE_HEADERS);
+    let content_type =
+        original.get(header::CONTENT_TYPE).filter(|value| is_allowed_media_type(value)).cloned();
+    headers.insert(header::CONTENT_TYPE, content_type.unwrap_or(HeaderValue::from_static("text/plain")));
     // Sandbox the response, so that a pod's page reached through the API's proxy cannot act as the viewer.
     headers.insert(
         header::CONTENT_SECURITY_POLICY,
@@ -55,33 +71,22 @@ pub(crate) fn response_headers(original: &HeaderMap) -> HeaderMap {
         HeaderName::from_static("cross-origin-resource-policy"),
         HeaderValue::from_static("same-origin"),
     );
-    if !headers.contains_key(header::CACHE_CONTROL) {
-        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    }
+    let revalidates = original.get(header::CACHE_CONTROL).is_some_and(|value| value == REVALIDATE);
+    let cache_control = if revalidates { REVALIDATE } else { "no-store" };
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static(cache_control));
     headers
 }
 
-fn filter_headers(original: &HeaderMap, blocked: &[&str], prefixes: &[&str]) -> HeaderMap {
-    // `Connection` can list further hop-by-hop headers.
-    let connection_headers: Vec<String> = original
-        .get_all(header::CONNECTION)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .map(|name| name.trim().to_ascii_lowercase())
-        .collect();
-    let mut filtered = HeaderMap::with_capacity(original.len());
-    for (name, value) in original {
-        let text = name.as_str();
-        let is_blocked = HOP_BY_HOP.contains(&text)
-            || blocked.contains(&text)
-            || prefixes.iter().any(|prefix| text.starts_with(prefix))
-            || connection_headers.iter().any(|listed| listed == text);
-        if !is_blocked {
-            filtered.append(name.clone(), value.clone());
-        }
-    }
-    filtered
+fn is_allowed_media_type(value: &HeaderValue) -> bool {
+    let text = value.to_str().unwrap_or_default();
+    let media_type = text.split(';').next().unwrap_or_default().trim();
+    // A browser uses the last type of a list.
+    !text.contains(',') && MEDIA_TYPES.iter().any(|allowed| allowed.eq_ignore_ascii_case(media_type))
+}
+
+fn select_headers(original: &HeaderMap, allowed: &[&str]) -> HeaderMap {
+    let selected = original.iter().filter(|(name, _)| allowed.contains(&name.as_str()));
+    selected.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
 #[cfg(test)]
@@ -124,6 +129,30 @@ mod tests {
     }
 
     #[test]
+    fn only_api_media_types_keep_their_label() {
+        for (content_type, is_kept) in [
+            ("application/json", true),
+            ("Application/JSON ;g=apidiscovery.k8s.io;v=v2", true),
+            ("application/vnd.kubernetes.protobuf;stream=watch", true),
+            ("text/javascript", false),
+            ("text/css", false),
+            ("image/svg+xml", false),
+            ("application/jsonp", false),
+            ("application/json;a=b, text/javascript", false),
+        ] {
+            let returned = response_headers(&headers(&[
+                ("Content-Type", content_type),
+                ("Content-Type", "text/html"),
+                ("Cache-Control", "public, max-age=999"),
+            ]));
+            let actual: Vec<&HeaderValue> = returned.get_all("content-type").iter().collect();
+            assert_eq!(actual.len(), 1, "{content_type}");
+            assert_eq!(actual[0].to_str().unwrap(), if is_kept { content_type } else { "text/plain" });
+            assert_eq!(returned["cache-control"], "no-store");
+        }
+    }
+
+    #[test]
     fn strips_origin_affecting_headers_from_responses() {
         let original = headers(&[
             ("Content-Type", "text/html"),
@@ -133,6 +162,12 @@ mod tests {
             ("Content-Security-Policy", "script-src *"),
             ("Clear-Site-Data", "\"*\""),
             ("Audit-Id", "1"),
+            ("NEL", "{}"),
+            ("Report-To", "{}"),
+            ("Alt-Svc", "clear"),
+            ("Refresh", "0"),
+            ("Location", "//evil.example"),
+            ("X-Not-Invented-Yet", "1"),
             ("Warning", "299 - \"one\""),
             ("Warning", "299 - \"two\""),
             ("Cache-Control", "no-cache, private"),
@@ -140,7 +175,13 @@ mod tests {
         let returned = response_headers(&original);
         assert_eq!(returned.get_all("warning").iter().count(), 2);
         for (name, expected) in [
-            ("content-type", Some("text/html")),
+            ("content-type", Some("text/plain")),
+            ("nel", None),
+            ("report-to", None),
+            ("alt-svc", None),
+            ("refresh", None),
+            ("location", None),
+            ("x-not-invented-yet", None),
             ("set-cookie", None),
             ("access-control-allow-origin", None),
             ("clear-site-data", None),
