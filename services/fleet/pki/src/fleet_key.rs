@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result, anyhow};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hmac;
+use zeroize::{Zeroize, Zeroizing};
 
 /// The first byte of a ciphertext. It is followed by the nonce, the encrypted data and the tag.
 const CIPHERTEXT_FORMAT: u8 = 1;
@@ -88,8 +89,14 @@ impl FleetKey {
 
     fn cipher(&self, purpose: &str) -> LessSafeKey {
         // The prefix keeps these keys apart from derived keys that are sent to cells.
-        let key = self.derive(&format!("encrypt:{purpose}"));
-        LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key).expect("AES-256 takes 32 bytes"))
+        let key = Zeroizing::new(self.derive(&format!("encrypt:{purpose}")));
+        LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key.as_slice()).expect("AES-256 takes 32 bytes"))
+    }
+}
+
+impl Drop for FleetKey {
+    fn drop(&mut self) {
+        self.0.zeroize();
     }
 }
 

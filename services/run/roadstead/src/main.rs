@@ -14,6 +14,7 @@ mod up;
 
 use std::process::ExitCode;
 
+use anyhow::Context;
 use clap::Parser;
 
 use crate::cli::{Cli, CliCommand, ManagerCommand};
@@ -55,7 +56,27 @@ fn main() -> ExitCode {
     }
 }
 
+/// Keeps keys out of core dumps, and keeps other processes of the same user from reading this one's memory. Unlike
+/// `RLIMIT_CORE`, the flag also applies to dumps that are piped to a program, and child programs do not inherit it.
+fn forbid_memory_dumps() -> std::io::Result<()> {
+    #[cfg(target_os = "linux")]
+    rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable)?;
+    Ok(())
+}
+
 async fn run(cli: Cli) -> anyhow::Result<()> {
+    let holds_keys = matches!(
+        cli.command,
+        CliCommand::Up(_)
+            | CliCommand::Cell(_)
+            | CliCommand::Manager(_)
+            | CliCommand::Gateway(_)
+            | CliCommand::Provider(_)
+            | CliCommand::Fleet(_)
+    );
+    if holds_keys {
+        forbid_memory_dumps().context("failed to disable core dumps")?;
+    }
     match cli.command {
         CliCommand::Up(options) => up::run(options).await,
         CliCommand::Cell(args) => client::cell(args).await,
@@ -77,5 +98,16 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         CliCommand::Org(args) => client::org(&args.connection, args.verb).await,
         CliCommand::Token(args) => client::token(&args.connection, args.verb).await,
         CliCommand::Completion { shell } => Ok(client::output::print_raw(&cli::completion(shell))?),
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use rustix::process::{DumpableBehavior, dumpable_behavior};
+
+    #[test]
+    fn process_cannot_be_dumped() {
+        super::forbid_memory_dumps().unwrap();
+        assert_eq!(dumpable_behavior().unwrap(), DumpableBehavior::NotDumpable);
     }
 }
