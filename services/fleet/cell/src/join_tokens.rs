@@ -13,10 +13,10 @@ use std::time::Duration;
 use api_machinery::{Document, FieldSelector, Gvr, Object};
 use base_clock::Timestamp;
 use base64::Engine;
-use fleet_rpc::{CreateJoinTokenResponse, JoinTokenInfo};
+use fleet_rpc::{CreateJoinTokenRequest, CreateJoinTokenResponse, JoinTokenInfo};
 use rand::Rng;
 use serde_json::json;
-use tenant_auth::TOKEN_NODE_ANNOTATION;
+use tenant_auth::{CredentialChain, IssuedCredential, TOKEN_NODE_ANNOTATION};
 use tenant_client::{CreateOptions, DeleteOptions, ListOptions, SharedApi, UserInfo};
 use tonic::Status;
 
@@ -36,20 +36,6 @@ const REQUEST_ID_ANNOTATION: &str = "roadstead.dev/request-id";
 /// Maximum lifetime of a join token.
 const MAX_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Creates a token and returns it with the CA information that a machine needs to join.
-pub(crate) async fn create(
-    hosted: &HostedCluster,
-    now: Timestamp,
-    lifetime: Duration,
-    description: &str,
-) -> Result<CreateJoinTokenResponse, Status> {
-    let token = BootstrapToken::generate();
-    create_secret(hosted, &token, now + lifetime.min(MAX_LIFETIME), description)
-        .await
-        .map_err(unavailable)?;
-    token_response(hosted, &token)
-}
-
 /// Creates a token that lets a machine join only as the node `node`.
 pub(crate) async fn create_for_node(
     hosted: &HostedCluster,
@@ -65,32 +51,38 @@ pub(crate) async fn create_for_node(
     token_response(hosted, &token)
 }
 
-/// Creates the token for `request` (a UUID). Repeating the request replaces that token's secret, so a retry
-/// after a lost response does not leave a second token behind.
+/// Creates the token for `request`, and returns it with the CA information that a machine needs to join. Repeating
+/// the request replaces that token's secret, so a retry after a lost response does not leave a second token behind.
 pub(crate) async fn create_idempotent(
     hosted: &HostedCluster,
     now: Timestamp,
-    lifetime: Duration,
-    description: &str,
-    request: &str,
+    request: &CreateJoinTokenRequest,
 ) -> Result<CreateJoinTokenResponse, Status> {
     crate::kubeadm::publish(&manager_client(hosted), &hosted.assignment()).await;
-    let Some(id) = token_id_for_request(request) else {
-        return create(hosted, now, lifetime, description).await;
+    let expires = now + Duration::from_secs(request.lifetime_seconds).min(MAX_LIFETIME);
+    let creator = IssuedCredential {
+        user: request.created_by.clone(),
+        issued_seconds: request.issued_unix_ms / 1000,
+        expires_seconds: expires.as_second(),
     };
-    let token = BootstrapToken { id, request, ..BootstrapToken::generate() };
-    let expires = now + lifetime.min(MAX_LIFETIME);
-    match create_secret(hosted, &token, expires, description).await {
-        Ok(()) => return token_response(hosted, &token),
-        Err(status) if status.is_already_exists() => {}
-        Err(status) => return Err(unavailable(status)),
+    // An older manager does not name the creator.
+    let origin = if creator.user.is_empty() { String::new() } else { creator.to_string() };
+    let mut token = BootstrapToken { origin: &origin, ..BootstrapToken::generate() };
+    if let Some(id) = token_id_for_request(&request.request_id) {
+        token = BootstrapToken { id, request: &request.request_id, ..token };
+        match create_secret(hosted, &token, expires, &request.description).await {
+            Ok(()) => return token_response(hosted, &token),
+            Err(status) if status.is_already_exists() => {}
+            Err(status) => return Err(unavailable(status)),
+        }
+        if belongs_to_request(hosted, &token.id, token.request).await? {
+            delete(hosted, &token.id).await?;
+        } else {
+            // The six-character ID collides with another request's token.
+            token = BootstrapToken { origin: &origin, ..BootstrapToken::generate() };
+        }
     }
-    if !belongs_to_request(hosted, &token.id, request).await? {
-        // The six-character ID collides with another request's token.
-        return create(hosted, now, lifetime, description).await;
-    }
-    delete(hosted, &token.id).await?;
-    create_secret(hosted, &token, expires, description).await.map_err(unavailable)?;
+    create_secret(hosted, &token, expires, &request.description).await.map_err(unavailable)?;
     token_response(hosted, &token)
 }
 
@@ -101,6 +93,8 @@ struct BootstrapToken<'a> {
     request: &'a str,
     /// The only node name that the token may register. Empty allows any name.
     node: &'a str,
+    /// The creator as an [`IssuedCredential`], whose revocation ends the token. Empty if it is not known.
+    origin: &'a str,
 }
 
 impl BootstrapToken<'_> {
@@ -110,6 +104,7 @@ impl BootstrapToken<'_> {
             secret: random_token(SECRET_CHARS),
             request: "",
             node: "",
+            origin: "",
         }
     }
 }
@@ -138,7 +133,11 @@ async fn create_secret(
             "description": description,
         },
     });
-    for (name, text) in [(REQUEST_ID_ANNOTATION, token.request), (TOKEN_NODE_ANNOTATION, token.node)] {
+    for (name, text) in [
+        (REQUEST_ID_ANNOTATION, token.request),
+        (TOKEN_NODE_ANNOTATION, token.node),
+        (UserInfo::ORIGIN_KEY, token.origin),
+    ] {
         if !text.is_empty() {
             value["metadata"]["annotations"][name] = text.into();
         }
@@ -179,10 +178,17 @@ fn unavailable(status: api_machinery::Status) -> Status {
     Status::unavailable(status.message)
 }
 
-/// Lists the tokens, sorted by ID. Secrets that are not valid bootstrap tokens are skipped.
+/// Lists the tokens, sorted by ID. Secrets that are not valid bootstrap tokens are skipped, and so are tokens
+/// whose creator is revoked. The token cleaner deletes those when they expire.
 pub(crate) async fn list(hosted: &HostedCluster) -> Result<Vec<JoinTokenInfo>, Status> {
+    let is_usable = |object: &Object| {
+        let metadata = object.field("metadata").unwrap_or_default();
+        let origin = metadata["annotations"][UserInfo::ORIGIN_KEY].as_str().map(IssuedCredential::parse);
+        origin.is_none_or(|origin| hosted.plane().accepts(&CredentialChain::new(origin)))
+    };
+    let secrets = list_token_secrets(hosted).await?;
     let mut tokens: Vec<JoinTokenInfo> =
-        list_token_secrets(hosted).await?.iter().filter_map(|object| parse_token_info(object)).collect();
+        secrets.iter().filter_map(|object| parse_token_info(object).filter(|_| is_usable(object))).collect();
     tokens.sort_by(|a, b| a.id.cmp(&b.id));
     Ok(tokens)
 }

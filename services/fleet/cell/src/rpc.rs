@@ -155,11 +155,7 @@ impl Cell for CellService {
     ) -> Result<Response<CreateJoinTokenResponse>, Status> {
         let request = request.into_inner();
         let hosted = self.hosted(&request.cluster_id).await?;
-        let lifetime = Duration::from_secs(request.lifetime_seconds);
-        let now = self.0.clock.now();
-        let created =
-            join_tokens::create_idempotent(&hosted, now, lifetime, &request.description, &request.request_id)
-                .await?;
+        let created = join_tokens::create_idempotent(&hosted, self.0.clock.now(), &request).await?;
         Ok(Response::new(created))
     }
 

@@ -4,7 +4,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_clock::Timestamp;
 use base_net::pki::{Ca, CertificateProfile, PkiError, YEAR};
+use tenant_auth::{IssuedCredential, ORIGIN_GROUP_PREFIX};
 use tenant_controllers::{CertificateSigner, SignError, SignProfile};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
@@ -15,23 +17,27 @@ use x509_parser::prelude::FromDer;
 const MIN_LIFETIME: Duration = Duration::from_secs(600);
 const MAX_LIFETIME: Duration = YEAR;
 
+/// DNS names and gateway addresses.
+type ServingNames = (Vec<String>, Vec<IpAddr>);
+
 pub(crate) struct ClusterSigner {
     pub(crate) ca: Arc<Ca>,
-    /// The names by which clients verify the API server. A certificate for one of them could impersonate the
-    /// API server, so it is never signed, even if approved.
-    pub(crate) server_names: Vec<String>,
+    /// Returns the names and addresses by which clients now verify the API server, or `None` if the cluster has
+    /// closed. A certificate for one of them could impersonate the API server, so it is never signed, even if
+    /// approved.
+    pub(crate) serving_names: Box<dyn Fn() -> Option<ServingNames> + Send + Sync>,
 }
 
 /// The cluster IP of the `kubernetes` Service.
 const SERVICE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1));
 
-impl ClusterSigner {
-    fn names_api_server(&self, requested: &CertificateProfile) -> bool {
-        let mut server_names =
-            tenant_auth::API_SERVER_NAMES.into_iter().chain(self.server_names.iter().map(String::as_str));
-        server_names.any(|server_name| requested.dns_names.iter().any(|name| matches_host(name, server_name)))
-            || requested.ip_addresses.iter().any(|address| address.to_canonical() == SERVICE_IP)
-    }
+fn names_api_server(requested: &CertificateProfile, (names, gateways): &ServingNames) -> bool {
+    let mut names = tenant_auth::API_SERVER_NAMES.into_iter().chain(names.iter().map(String::as_str));
+    let is_server_address = |address: IpAddr| {
+        address == SERVICE_IP || address.is_loopback() || gateways.iter().any(|gateway| gateway.to_canonical() == address)
+    };
+    names.any(|server_name| requested.dns_names.iter().any(|name| matches_host(name, server_name)))
+        || requested.ip_addresses.iter().any(|address| is_server_address(address.to_canonical()))
 }
 
 /// Returns true if a TLS client would accept the certificate name `pattern` for `host` (RFC 6125, section 6.4).
@@ -45,6 +51,28 @@ fn matches_host(pattern: &str, host: &str) -> bool {
         }
         _ => pattern.eq_ignore_ascii_case(host),
     }
+}
+
+/// Makes a client certificate end with `origin`: it records the origin, and limits the lifetime to the origin's. A
+/// revocation is kept only for that long.
+fn bind_to_origin(
+    requested: &mut CertificateProfile,
+    origin: Option<&str>,
+    now: Timestamp,
+) -> Result<(), SignError> {
+    requested.organizations.retain(|organization| !organization.starts_with(ORIGIN_GROUP_PREFIX));
+    // A certificate without any extended key usage is also valid for clients.
+    let is_client = requested.client || !requested.server;
+    let Some(origin) = origin.filter(|_| is_client).map(IssuedCredential::parse) else { return Ok(()) };
+    let remaining_seconds = origin.expires_seconds.saturating_sub(now.as_second());
+    if remaining_seconds <= 0 {
+        return Err(SignError::BadRequest(
+            "the credential that made or approved the request has expired".to_owned(),
+        ));
+    }
+    requested.lifetime = requested.lifetime.min(Duration::from_secs(remaining_seconds.unsigned_abs()));
+    requested.organizations.push(format!("{ORIGIN_GROUP_PREFIX}{origin}"));
+    Ok(())
 }
 
 impl CertificateSigner for ClusterSigner {
@@ -90,9 +118,11 @@ impl CertificateSigner for ClusterSigner {
                 }
             }
         }
-        if self.names_api_server(&requested) {
+        let serving_names = (self.serving_names)().ok_or_else(|| SignError::Unavailable("the cluster has closed".to_owned()))?;
+        if names_api_server(&requested, &serving_names) {
             return Err(bad_request("the request contains a name or address of the API server"));
         }
+        bind_to_origin(&mut requested, profile.origin.as_deref(), Timestamp::now())?;
         self.ca.sign_csr(request_pem, &requested).map_err(|error| match error {
             PkiError::Input { .. } | PkiError::Pem { .. } | PkiError::Subject => {
                 SignError::BadRequest(error.to_string())
@@ -117,10 +147,37 @@ mod tests {
     use super::*;
 
     #[test]
+    fn client_certificate_is_bound_to_its_origin() {
+        const BOUND: &str = "ops roadstead:origin:1:700:a@b";
+        for (origin, client, server, expected) in [
+            (None, true, false, Some(("ops", 3600))),
+            (Some("1:700:a@b"), true, false, Some((BOUND, 600))),
+            (Some("1:700:a@b"), true, true, Some((BOUND, 600))),
+            (Some("1:700:a@b"), false, false, Some((BOUND, 600))),
+            (Some("1:700:a@b"), false, true, Some(("ops", 3600))),
+            (Some("1:9000:a@b"), true, false, Some(("ops roadstead:origin:1:9000:a@b", 3600))),
+            (Some("1:100:a@b"), true, false, None),
+        ] {
+            let mut requested = CertificateProfile {
+                organizations: vec!["ops".to_owned(), "roadstead:origin:1:9999:forged@b".to_owned()],
+                client,
+                server,
+                lifetime: Duration::from_secs(3600),
+                ..CertificateProfile::default()
+            };
+            let bound = bind_to_origin(&mut requested, origin, Timestamp::from_second(100).unwrap());
+            let organizations = requested.organizations.join(" ");
+            let actual = bound.is_ok().then_some((organizations.as_str(), requested.lifetime.as_secs()));
+            assert_eq!(actual, expected, "{origin:?} {client} {server}");
+        }
+    }
+
+    #[test]
     fn rejects_api_server_names_and_addresses() {
         let ca = Arc::new(Ca::generate("test").unwrap());
         let server_names = vec!["c1.roadstead.local".to_owned(), "c1.k8s.example.com".to_owned()];
-        let signer = ClusterSigner { ca, server_names };
+        let gateways = vec![IpAddr::from([10, 0, 0, 9])];
+        let signer = ClusterSigner { ca, serving_names: Box::new(move || Some((server_names.clone(), gateways.clone()))) };
         for (dns, ip, expected) in [
             (&["n1"][..], "10.0.0.1", true),
             (&["n1", "kubernetes.default.svc"], "10.0.0.1", false),
@@ -128,6 +185,8 @@ mod tests {
             (&["localhost"], "10.0.0.1", false),
             (&["C1.roadstead.local"], "10.0.0.1", false),
             (&["n1"], "10.96.0.1", false),
+            (&["n1"], "10.0.0.9", false),
+            (&["n1"], "127.0.0.1", false),
             (&["n1"], "::ffff:10.96.0.1", false),
             (&["*.default.svc"], "10.0.0.1", false),
             (&["k*.Default.svc.cluster.local"], "10.0.0.1", false),
@@ -148,6 +207,7 @@ mod tests {
                 signer_name: "kubernetes.io/kubelet-serving".to_owned(),
                 usages: vec!["server auth".to_owned()],
                 lifetime: None,
+                origin: None,
             };
             let signed = signer.sign(&request, &profile);
             assert_eq!(signed.is_ok(), expected, "{dns:?} {ip} {signed:?}");

@@ -16,7 +16,7 @@ use tenant_auth::{Authenticator, ClusterAuthorizer, ClusterPki, RbacEscalationCh
 use tenant_client::{NodeDialer, SharedApi, SharedAuthorizer, UserInfo};
 use tenant_outbound::{ClusterOutbound, EgressDialer, Outbound};
 use tenant_registry::Registry;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use crate::aggregation::AggregationState;
 use crate::flowcontrol::FlowControl;
@@ -76,6 +76,8 @@ pub struct ControlPlane {
     pub(crate) tenant_text: Arc<str>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) authenticator: Authenticator,
+    /// Makes long-running requests check their credentials again.
+    pub(crate) revocations_changed: watch::Sender<()>,
     pub(crate) authorizer: Arc<ClusterAuthorizer>,
     pub(crate) pki: ClusterPki,
     pub(crate) clock: SharedClock,
@@ -159,6 +161,7 @@ impl ControlPlane {
             tenant_text: tenant.to_string().into(),
             registry,
             authenticator,
+            revocations_changed: watch::Sender::new(()),
             authorizer: cluster_authorizer,
             pki,
             clock,
@@ -215,9 +218,11 @@ impl ControlPlane {
         &self.pki
     }
 
-    /// Replaces the complete list of revocations. Matching certificates and tokens are rejected from now on.
+    /// Replaces the complete list of revocations. Matching certificates and tokens are rejected from now on,
+    /// and their long-running requests end.
     pub fn revoke(&self, revocations: impl IntoIterator<Item = UserRevocation>) {
         self.authenticator.set_revocations(revocations);
+        self.revocations_changed.send_replace(());
     }
 
     pub fn registry(&self) -> &Arc<Registry> {

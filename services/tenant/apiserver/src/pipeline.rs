@@ -12,16 +12,17 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::Status;
+use api_machinery::{Status, truncate_text};
 use base_telemetry::CallerTrust;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_TYPE, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Body as _;
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use tenant_admission::{AuditAnnotations, WarningRecorder};
-use tenant_auth::{AuthenticationError, RequestCredentials};
+use tenant_auth::{AuthenticationError, CredentialChain, RequestCredentials};
 use tenant_client::UserInfo;
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
@@ -44,6 +45,13 @@ use crate::transport::connection::{ClientAddress, PeerCertificates};
 /// Matches upstream's `--request-timeout`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Maximum length of a URL's path. Errors repeat parts of it. Only proxied paths come near this, and most web
+/// servers have the same limit. The `http` crate limits the whole URL to 64 KiB.
+const MAX_PATH_BYTES: usize = 8 * 1024;
+
+/// Maximum length of a log field whose text a client controls.
+const MAX_LOGGED_BYTES: usize = 512;
+
 /// Handles one request. Errors and panics are converted to error responses.
 pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: Request) -> Response {
     let started = plane.clock.monotonic();
@@ -63,8 +71,8 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         "request",
         tenant = %plane.tenant_text,
         id = %request_id,
-        verb = %info.verb,
-        path = %info.path,
+        verb = %truncate_text(&info.verb, MAX_LOGGED_BYTES),
+        path = %truncate_text(&info.path, MAX_LOGGED_BYTES),
         client.address = client_address(request.extensions()).map(tracing::field::display),
         otel.kind = "server",
     );
@@ -90,9 +98,8 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         Ok(Ok(response)) => response,
         Ok(Err(status)) => {
             if status.code >= 500 {
-                span.in_scope(
-                    || tracing::info!(code = status.code, message = %status.message, "request failed"),
-                );
+                let message = truncate_text(&status.message, MAX_LOGGED_BYTES);
+                span.in_scope(|| tracing::info!(code = status.code, message = %message, "request failed"));
             }
             encode::status(&status, error_format)
         }
@@ -146,20 +153,35 @@ async fn process(
     span: Span,
     classification: &mut Classification,
 ) -> Result<Response, Status> {
+    if parsed.request.uri().path().len() > MAX_PATH_BYTES {
+        return Ok(plain_response(414, "text/plain; charset=utf-8", "414 URI Too Long"));
+    }
     if query::has_invalid_escape(&parsed.info.path) {
         return Ok(plain_response(400, "text/plain; charset=utf-8", "400 Bad Request"));
     }
     // Upstream validates `timeout` before authentication. Long-running requests ignore the parameter.
     let long_running = parsed.long_running_guard.is_some();
     let timeout = if long_running { REQUEST_TIMEOUT } else { request_timeout(&parsed.query)? };
-    let user = match parsed.request.extensions().get() {
-        Some(PreauthorizedUser(user)) => user.clone(),
+    let (mut user, chain) = match parsed.request.extensions().get() {
+        Some(PreauthorizedUser(user)) => (user.clone(), CredentialChain::default()),
         None => authenticate(&plane, peer, parsed.request.headers(), &span)?,
     };
+    if parsed.info.resource.as_ref().is_some_and(|target| target.resource == "certificatesigningrequests") {
+        set_origin(&mut user, &chain);
+    }
     let headers = parsed.request.headers();
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     base_telemetry::continue_trace(&span, header, trace_trust(&user));
-    serve(plane, parsed, timeout, user, classification).instrument(span).await
+    serve(plane, parsed, timeout, user, chain, classification).instrument(span).await
+}
+
+/// Puts the origin of the client's credentials into the user's `extra`, from where the registry copies it
+/// into a CertificateSigningRequest. Impersonation can neither hide nor replace it.
+fn set_origin(user: &mut UserInfo, chain: &CredentialChain) {
+    user.extra.remove(UserInfo::ORIGIN_KEY);
+    if let Some(origin) = chain.origin() {
+        user.extra.insert(UserInfo::ORIGIN_KEY.to_owned(), vec![origin.to_string()]);
+    }
 }
 
 /// Decides whether to continue the caller's trace. As in upstream's `WithTracing` filter, only these groups
@@ -174,6 +196,7 @@ async fn serve(
     parsed: ParsedRequest,
     request_timeout: Duration,
     user: UserInfo,
+    chain: CredentialChain,
     classification: &mut Classification,
 ) -> Result<Response, Status> {
     let ParsedRequest {
@@ -234,6 +257,7 @@ async fn serve(
         accept,
         gzip,
         user,
+        chain,
         request_id,
         deadline: (!long_running).then(|| Instant::now() + request_timeout),
         warnings,
@@ -259,7 +283,7 @@ async fn serve(
     }
     .boxed();
     let response = if long_running {
-        handler.await
+        until_credential_ends(&api_request, handler).await
     } else {
         tokio::time::timeout(request_timeout, handler).await.unwrap_or_else(|_| {
             Err(Status::timeout(
@@ -279,6 +303,26 @@ async fn serve(
             response.map(|response| response.map(until_sent))
         }
     }
+}
+
+/// Runs the handler of a long-running request. The handler and its response end when the request's credential
+/// expires or is revoked. For upgraded connections, see `ApiRequest::spawn_upgraded`.
+async fn until_credential_ends(
+    request: &ApiRequest,
+    handler: BoxFuture<'_, Result<Response, Status>>,
+) -> Result<Response, Status> {
+    if request.chain.expires_seconds().is_none() {
+        return handler.await;
+    }
+    let mut ended = request.plane.credential_ended(request.chain.clone()).boxed();
+    let response = tokio::select! {
+        biased;
+        () = &mut ended => return Err(Status::unauthorized()),
+        response = handler => response?,
+    };
+    // A watch may end at any time. Other responses must not look complete.
+    let error = (request.info.verb != "watch").then_some("the credential has expired or is revoked");
+    Ok(response.map(|body| body::take_until(body, ended, error)))
 }
 
 /// Returns the request timeout: the client's `timeout` parameter, capped at `REQUEST_TIMEOUT`.
@@ -308,10 +352,10 @@ fn authenticate(
     peer: PeerCertificates,
     headers: &HeaderMap,
     span: &Span,
-) -> Result<UserInfo, Status> {
+) -> Result<(UserInfo, CredentialChain), Status> {
     let credentials = RequestCredentials { peer_certificates: &peer, headers };
     match plane.authenticator.authenticate(&credentials, &*plane.authorizer) {
-        Ok(identity) => Ok(identity.user),
+        Ok(identity) => Ok((identity.user, identity.chain)),
         Err(error) => {
             if let AuthenticationError::Unauthorized(reason) = &error {
                 tracing::debug!(parent: span, reason, "unauthorized");

@@ -9,4 +9,5 @@ mod hostile;
 mod lists;
 mod nodes;
 mod rbac_reconciliation;
+mod revocation;
 mod support;

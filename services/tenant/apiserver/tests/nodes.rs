@@ -120,7 +120,7 @@ async fn fake_kubelet(
     Ok(response)
 }
 
-async fn cluster_with_node() -> support::TestCluster {
+pub async fn cluster_with_node() -> support::TestCluster {
     let pki = ClusterPki::generate().unwrap();
     let identity = pki
         .ca()

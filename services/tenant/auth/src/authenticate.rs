@@ -28,6 +28,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::authorizer::require;
 use crate::bootstrap_token;
 use crate::legacy_token::{self, LegacyTokenUse};
+use crate::origin::{CredentialChain, IssuedCredential, ORIGIN_GROUP_PREFIX};
 use crate::pki::{ClusterPki, PkiEntryError};
 use crate::revocations::{RevocationList, UserRevocation};
 use crate::stored;
@@ -50,6 +51,8 @@ pub struct RequestIdentity {
     pub user: UserInfo,
     /// The authenticated user, if the request impersonates another. Used for audit.
     pub impersonator: Option<UserInfo>,
+    /// The credentials that the client presented. Impersonation does not change them.
+    pub chain: CredentialChain,
 }
 
 /// The reason why authentication failed.
@@ -82,7 +85,7 @@ const MAX_CACHED_TOKENS: usize = 512;
 const DELETION_LEEWAY_SECONDS: i64 = 60;
 
 /// See [`base_net::pki::BACKDATE`].
-pub(crate) const BACKDATE_SECONDS: i64 = base_net::pki::BACKDATE.as_secs().cast_signed();
+const BACKDATE_SECONDS: i64 = base_net::pki::BACKDATE.as_secs().cast_signed();
 
 /// Authenticates requests to one cluster.
 ///
@@ -152,6 +155,11 @@ impl Authenticator {
         self.revocations.replace(revocations);
     }
 
+    /// Returns true if no credential of `chain` has expired or is revoked.
+    pub fn is_valid(&self, chain: &CredentialChain) -> bool {
+        chain.check(&self.revocations, self.clock.now()).is_ok()
+    }
+
     /// Authenticates a request and applies its impersonation headers.
     ///
     /// A request without credentials authenticates as `system:anonymous`. `authorizer` decides whether the
@@ -165,10 +173,12 @@ impl Authenticator {
         credentials: &RequestCredentials<'_>,
         authorizer: &dyn Authorizer,
     ) -> Result<RequestIdentity, AuthenticationError> {
-        let user = self.authenticate_sender(credentials)?;
+        let (user, chain) = self.authenticate_sender(credentials)?;
         match impersonate(credentials.headers, &user, authorizer) {
-            Ok(None) => Ok(RequestIdentity { user, impersonator: None }),
-            Ok(Some(impersonated)) => Ok(RequestIdentity { user: impersonated, impersonator: Some(user) }),
+            Ok(None) => Ok(RequestIdentity { user, impersonator: None, chain }),
+            Ok(Some(impersonated)) => {
+                Ok(RequestIdentity { user: impersonated, impersonator: Some(user), chain })
+            }
             Err(status) => Err(AuthenticationError::Impersonation(Box::new(status))),
         }
     }
@@ -186,6 +196,14 @@ impl Authenticator {
         token: &str,
         audiences: &[String],
     ) -> Result<(UserInfo, Vec<String>), TokenError> {
+        self.verify_token(token, audiences).map(|(user, audiences, _)| (user, audiences))
+    }
+
+    fn verify_token(
+        &self,
+        token: &str,
+        audiences: &[String],
+    ) -> Result<(UserInfo, Vec<String>, CredentialChain), TokenError> {
         let own_audiences = [ISSUER.to_owned()];
         let accepted_audiences = if audiences.is_empty() { &own_audiences } else { audiences };
         let now = self.clock.now();
@@ -194,19 +212,22 @@ impl Authenticator {
             if !accepted_audiences.contains(&own_audiences[0]) {
                 return Err(TokenError::Foreign);
             }
-            let mut user =
+            let (mut user, chain) =
                 bootstrap_token::authenticate(&self.key_space, token, now).ok_or(TokenError::Foreign)?;
+            chain.check(&self.revocations, now).map_err(TokenError::Invalid)?;
             user.groups.push(UserInfo::AUTHENTICATED.to_owned());
-            return Ok((user, own_audiences.to_vec()));
+            return Ok((user, own_audiences.to_vec(), chain));
         }
         // User tokens are also valid only for the API server's audience.
         if accepted_audiences.contains(&own_audiences[0]) {
             match user_token::authenticate(&self.keys, token, now) {
                 Err(TokenError::Foreign) => {}
-                Ok((user, issued)) if self.revocations.is_revoked(&user.name, issued) => {
-                    return Err(TokenError::Invalid(format!("the token of {} is revoked", user.name)));
+                result => {
+                    let (user, issued) = result?;
+                    let chain = CredentialChain::new(issued);
+                    chain.check(&self.revocations, now).map_err(TokenError::Invalid)?;
+                    return Ok((user, own_audiences.to_vec(), chain));
                 }
-                result => return result.map(|(user, _)| (user, own_audiences.to_vec())),
             }
         }
         let claims = match self.verify_cached(token, now) {
@@ -217,51 +238,49 @@ impl Authenticator {
                     }
                 };
                 let user = legacy_token::authenticate(&self.keys, &self.key_space, token, now, record)?;
-                return Ok((user, own_audiences.to_vec()));
+                return Ok((user, own_audiences.to_vec(), CredentialChain::default()));
             }
             verified => verified?,
         };
         let common_audiences = claims.check(now, accepted_audiences)?;
-        Ok((service_account_user(&claims), common_audiences))
+        Ok((service_account_user(&claims), common_audiences, CredentialChain::default()))
     }
 
     fn authenticate_sender(
         &self,
         credentials: &RequestCredentials<'_>,
-    ) -> Result<UserInfo, AuthenticationError> {
+    ) -> Result<(UserInfo, CredentialChain), AuthenticationError> {
         let unauthorized = |reason: &str| AuthenticationError::Unauthorized(reason.to_owned());
         if let Some(leaf) = credentials.peer_certificates.first() {
             let (_, certificate) = X509Certificate::from_der(leaf)
                 .map_err(|_| unauthorized("failed to parse client certificate"))?;
-            if certificate.validity().not_after.timestamp() < self.clock.now().as_second() {
+            let now = self.clock.now();
+            if certificate.validity().not_after.timestamp() < now.as_second() {
                 return Err(unauthorized("the client certificate has expired"));
             }
             if certificate.issuer().as_raw() == self.front_proxy_subject {
                 if let Some(user) = user_from_front_proxy(credentials.headers) {
-                    return Ok(with_authenticated_group(user));
+                    return Ok((with_authenticated_group(user), CredentialChain::default()));
                 }
-            } else if let Some(user) = user_from_certificate(&certificate, leaf) {
-                let issued = certificate.validity().not_before.timestamp() + BACKDATE_SECONDS;
-                if self.revocations.is_revoked(&user.name, issued) {
-                    return Err(AuthenticationError::Unauthorized(format!(
-                        "the certificate of {} is revoked",
-                        user.name
-                    )));
-                }
-                return Ok(with_authenticated_group(user));
+            } else if let Some((user, chain)) = user_from_certificate(&certificate, leaf) {
+                chain.check(&self.revocations, now).map_err(AuthenticationError::Unauthorized)?;
+                return Ok((with_authenticated_group(user), chain));
             }
         }
         match bearer_token(credentials.headers) {
-            Some(token) => match self.authenticate_token(&token, &[]) {
-                Ok((user, _)) => Ok(user),
+            Some(token) => match self.verify_token(&token, &[]) {
+                Ok((user, _, chain)) => Ok((user, chain)),
                 Err(TokenError::Foreign) => Err(unauthorized("invalid bearer token")),
                 Err(other) => Err(AuthenticationError::Unauthorized(other.to_string())),
             },
-            None => Ok(UserInfo {
-                name: "system:anonymous".to_owned(),
-                groups: vec![UserInfo::UNAUTHENTICATED.to_owned()],
-                ..UserInfo::default()
-            }),
+            None => {
+                let anonymous = UserInfo {
+                    name: "system:anonymous".to_owned(),
+                    groups: vec![UserInfo::UNAUTHENTICATED.to_owned()],
+                    ..UserInfo::default()
+                };
+                Ok((anonymous, CredentialChain::default()))
+            }
         }
     }
 
@@ -375,8 +394,11 @@ fn service_account_user(claims: &TokenClaims) -> UserInfo {
 }
 
 /// Returns the user that a certificate names: the CN is the user name and each O is a group. Returns `None`
-/// if there is no CN or it is not a client certificate.
-pub(crate) fn user_from_certificate(certificate: &X509Certificate<'_>, der: &[u8]) -> Option<UserInfo> {
+/// if there is no CN or it is not a client certificate. The caller checks the returned chain.
+pub(crate) fn user_from_certificate(
+    certificate: &X509Certificate<'_>,
+    der: &[u8],
+) -> Option<(UserInfo, CredentialChain)> {
     if let Ok(Some(usage)) = certificate.extended_key_usage()
         && !usage.value.client_auth
         && !usage.value.any
@@ -385,14 +407,21 @@ pub(crate) fn user_from_certificate(certificate: &X509Certificate<'_>, der: &[u8
     }
     let subject = certificate.subject();
     let name = subject.iter_common_name().next()?.as_str().ok().filter(|name| !name.is_empty())?;
-    let groups = subject
-        .iter_organization()
-        .filter_map(|organization| organization.as_str().ok())
-        .map(str::to_owned)
-        .collect();
+    let mut chain = CredentialChain::new(IssuedCredential {
+        user: name.to_owned(),
+        issued_seconds: certificate.validity().not_before.timestamp() + BACKDATE_SECONDS,
+        expires_seconds: certificate.validity().not_after.timestamp() + 1,
+    });
+    let mut groups = Vec::new();
+    for organization in subject.iter_organization().filter_map(|organization| organization.as_str().ok()) {
+        match organization.strip_prefix(ORIGIN_GROUP_PREFIX) {
+            Some(origin) => chain.origin = Some(IssuedCredential::parse(origin)),
+            None => groups.push(organization.to_owned()),
+        }
+    }
     let id = format!("X509SHA256={}", hex::encode(Sha256::digest(der)));
     let extra = BTreeMap::from([("authentication.kubernetes.io/credential-id".to_owned(), vec![id])]);
-    Some(UserInfo { name: name.to_owned(), uid: String::new(), groups, extra })
+    Some((UserInfo { name: name.to_owned(), uid: String::new(), groups, extra }, chain))
 }
 
 /// Returns the user from the `X-Remote-*` headers that an authenticating front proxy set.

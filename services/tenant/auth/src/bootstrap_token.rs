@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use store_mvcc::KeySpace;
 use tenant_client::UserInfo;
 
+use crate::origin::{CredentialChain, IssuedCredential};
 use crate::stored;
 
 const NAMESPACE: &str = "kube-system";
@@ -31,11 +32,15 @@ pub(crate) fn split(token: &str) -> Option<(&str, &str)> {
     (is_valid(id, 6) && is_valid(secret, 16)).then_some((id, secret))
 }
 
-/// Returns the token's user if the token is valid for authentication at `now`.
+/// Returns the token's user if the token is valid for authentication at `now`. The caller checks the returned chain.
 ///
 /// All failures return the same `None`, so that a caller who cannot read the Secret learns nothing about the
 /// cause.
-pub(crate) fn authenticate(key_space: &KeySpace, token: &str, now: Timestamp) -> Option<UserInfo> {
+pub(crate) fn authenticate(
+    key_space: &KeySpace,
+    token: &str,
+    now: Timestamp,
+) -> Option<(UserInfo, CredentialChain)> {
     #[derive(Default, Deserialize)]
     struct SecretMetadata {
         #[serde(default)]
@@ -90,7 +95,10 @@ pub(crate) fn authenticate(key_space: &KeySpace, token: &str, now: Timestamp) ->
     }
     let node = stored.metadata.annotations.get(TOKEN_NODE_ANNOTATION);
     let extra = node.map(|node| (TOKEN_NODE_ANNOTATION.to_owned(), vec![node.clone()])).into_iter().collect();
-    Some(UserInfo { name: format!("system:bootstrap:{id}"), groups, extra, ..UserInfo::default() })
+    let creator =
+        stored.metadata.annotations.get(UserInfo::ORIGIN_KEY).map(|text| IssuedCredential::parse(text));
+    let chain = CredentialChain { presented: creator, origin: None, is_join_token: true };
+    Some((UserInfo { name: format!("system:bootstrap:{id}"), groups, extra, ..UserInfo::default() }, chain))
 }
 
 /// Returns every token that is valid for authentication at `now`.

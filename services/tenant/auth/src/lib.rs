@@ -21,6 +21,7 @@ mod authorizer;
 mod bootstrap_token;
 mod legacy_token;
 mod node;
+mod origin;
 mod pki;
 pub mod policy;
 mod rbac;
@@ -37,8 +38,9 @@ pub use authorizer::{ClusterAuthorizer, forbidden};
 pub use bootstrap_token::TOKEN_NODE_ANNOTATION;
 pub use legacy_token::LegacyTokenUse;
 pub use node::NodeAuthorizer;
+pub use origin::{CredentialChain, IssuedCredential, ORIGIN_GROUP_PREFIX};
 pub use pki::{API_SERVER_NAMES, ClusterPki, PkiEntryError, is_api_server_name, kubeconfig};
-pub use rbac::{PolicyRule, RbacAuthorizer, RbacEscalationCheck, RuleGrant, uncovered_rules};
+pub use rbac::{PolicyRule, RbacAuthorizer, RbacEscalationCheck, uncovered_rules};
 pub use revocations::UserRevocation;
 pub use token::{
     ISSUER, KubernetesClaims, ObjectRef, TokenBinding, TokenClaims, TokenError, TokenIssuer, TokenKeys,

@@ -51,7 +51,7 @@ impl RevocationList {
 
 /// Returns true for user names that the manager issues: an email address or an API token. Nodes, service
 /// accounts and components never match.
-fn is_manager_user(user: &str) -> bool {
+pub(crate) fn is_manager_user(user: &str) -> bool {
     !user.starts_with("system:") && (user.contains('@') || user.starts_with("token:"))
 }
 

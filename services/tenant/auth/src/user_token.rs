@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tenant_client::UserInfo;
 
+use crate::origin::IssuedCredential;
 use crate::token::{LEEWAY_SECONDS, TokenError, TokenIssuer, TokenKeys};
 
 /// The issuer of user tokens. It differs from the service account issuer of every cluster.
@@ -74,13 +75,13 @@ pub fn issue_user_token(
     Ok((token, Timestamp::from_second(expires_at).unwrap_or(Timestamp::MAX)))
 }
 
-/// Returns the token's user and its issue time in Unix seconds. Returns [`TokenError::Foreign`] if it has
+/// Returns the token's user and its validity period. Returns [`TokenError::Foreign`] if it has
 /// another issuer.
 pub(crate) fn authenticate(
     keys: &TokenKeys,
     token: &str,
     now: Timestamp,
-) -> Result<(UserInfo, i64), TokenError> {
+) -> Result<(UserInfo, IssuedCredential), TokenError> {
     let payload = keys.verified_payload(token, USER_TOKEN_ISSUER)?;
     let invalid = |reason: &str| TokenError::Invalid(reason.to_owned());
     let claims: UserClaims =
@@ -98,7 +99,9 @@ pub(crate) fn authenticate(
     user.groups.push(UserInfo::AUTHENTICATED.to_owned());
     user.extra
         .insert("authentication.kubernetes.io/credential-id".to_owned(), vec![format!("JTI={}", claims.jti)]);
-    Ok((user, claims.iat))
+    let issued =
+        IssuedCredential { user: user.name.clone(), issued_seconds: claims.iat, expires_seconds: claims.exp };
+    Ok((user, issued))
 }
 
 #[cfg(test)]
@@ -119,7 +122,7 @@ mod tests {
             issue_user_token(&issuer, "ada@example.com", &groups, time_at(0), 600).unwrap();
         assert_eq!(expires_at, time_at(600));
         let (user, issued) = authenticate(issuer.keys(), &token, time_at(1)).unwrap();
-        assert_eq!(issued, time_at(0).as_second());
+        assert_eq!(issued.issued_seconds, time_at(0).as_second());
         assert_eq!((user.name.as_str(), user.is_in_group(UserInfo::MASTERS)), ("ada@example.com", true));
         assert!(user.is_in_group(UserInfo::AUTHENTICATED));
         for (row, keys, when) in [

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 use store_mvcc::KeySpace;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::authenticate::{BACKDATE_SECONDS, RequestCredentials, bearer_token, user_from_certificate};
+use crate::authenticate::{RequestCredentials, bearer_token, user_from_certificate};
 use crate::revocations::{RevocationList, UserRevocation};
 use crate::token::{ISSUER, TokenKeys};
 use crate::{ClusterPki, bootstrap_token, legacy_token, user_token};
@@ -45,18 +45,16 @@ impl CredentialVerifier {
         revocations.replace(revoked);
         if let Some(leaf) = credentials.peer_certificates.first()
             && let Ok((_, certificate)) = X509Certificate::from_der(leaf)
-            && let Some(user) = user_from_certificate(&certificate, leaf)
+            && let Some((_, chain)) = user_from_certificate(&certificate, leaf)
         {
-            let issued = certificate.validity().not_before.timestamp() + BACKDATE_SECONDS;
-            let has_expired = certificate.validity().not_after.timestamp() < now.as_second();
-            return !has_expired && !revocations.is_revoked(&user.name, issued);
+            return chain.check(&revocations, now).is_ok();
         }
         let Some(token) = bearer_token(credentials.headers) else { return false };
         if bootstrap_token::split(&token).is_some() {
             return self.bootstrap_tokens.contains(&hash(&token));
         }
         if let Ok((user, issued)) = user_token::authenticate(&self.keys, &token, now) {
-            return !revocations.is_revoked(&user.name, issued);
+            return !revocations.is_revoked(&user.name, issued.issued_seconds);
         }
         if self.keys.verified_payload(&token, legacy_token::ISSUER).is_ok() {
             return true;

@@ -19,6 +19,9 @@ impl UserInfo {
     pub const MASTERS: &'static str = "system:masters";
     pub const AUTHENTICATED: &'static str = "system:authenticated";
     pub const UNAUTHENTICATED: &'static str = "system:unauthenticated";
+    /// Names the manager's credential from which another one is derived (`tenant_auth::IssuedCredential`). It is a
+    /// key in `extra` during requests for CertificateSigningRequests, and an annotation on a join token's Secret.
+    pub const ORIGIN_KEY: &'static str = "roadstead.dev/origin";
 
     /// Returns the identity of a control plane component, such as `system:kube-scheduler`.
     pub fn component(name: &str) -> UserInfo {

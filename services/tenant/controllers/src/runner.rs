@@ -41,6 +41,8 @@ pub struct SignProfile {
     pub usages: Vec<String>,
     /// From `spec.expirationSeconds`; the signer caps it.
     pub lifetime: Option<Duration>,
+    /// The credential from which the certificate is derived, as the API server recorded it in `spec.extra`.
+    pub origin: Option<String>,
 }
 
 /// An error from [`CertificateSigner::sign`].
@@ -443,6 +445,10 @@ impl PlanExecutor {
             signer_name: profile.to_owned(),
             usages: usages.collect(),
             lifetime: lifetime.map(Duration::from_secs),
+            origin: object
+                .get("spec.extra")
+                .and_then(|extra| extra[tenant_client::UserInfo::ORIGIN_KEY][0].as_str())
+                .map(str::to_owned),
         };
         let signed = match request {
             Some(request) => signer.sign(&request, &profile),

@@ -640,7 +640,7 @@ pub(crate) fn reset_other_fields(
     subresource: &str,
     new: &mut Document,
     old: &Document,
-    now: jiff::Timestamp,
+    write_ctx: &crate::strategy::WriteContext<'_>,
 ) {
     // Restores the old object except for `path`. Some subresources also allow metadata changes.
     let keep_only = |new: &mut Document, path: &str, with_metadata: bool| {
@@ -657,7 +657,8 @@ pub(crate) fn reset_other_fields(
         "finalize" => keep_only(new, "spec.finalizers", true),
         "approval" => {
             keep_only(new, "status.conditions", true);
-            kinds::certificates::stamp_conditions(new, old, now);
+            kinds::certificates::stamp_conditions(new, old, write_ctx.now);
+            kinds::certificates::record_approver(new, old, write_ctx.user);
         }
         "ephemeralcontainers" => keep_only(new, "spec.ephemeralContainers", false),
         "resize" => {

@@ -318,7 +318,7 @@ impl Registry {
         // Reset other fields only now, because admission and field tracking must see everything that was
         // sent.
         if let UpdatePart::Subresource(name) = part {
-            subresource::reset_other_fields(name, &mut new, old, now);
+            subresource::reset_other_fields(name, &mut new, old, &write_ctx);
         }
         self.default_and_reset(&write_ctx, target, &mut new, old);
 

@@ -21,7 +21,7 @@ use super::body::{JsonBody, JsonBodyOrDefault, check_description};
 use super::extract::{NewId, PageQuery, page};
 use super::{ApiResult, AppState};
 use crate::auth::{self, saturating_add};
-use crate::problem::{ApiError, FieldErrors};
+use crate::problem::{ApiError, FieldErrors, concurrent_modification};
 use crate::proxy::{ProxyTarget, dial};
 use crate::{ManagerState, cell_calls, names};
 
@@ -34,6 +34,9 @@ const MAX_KUBECONFIG_SECONDS: u32 = 365 * 24 * 3600;
 /// Default lifetime of a join token (the same as kubeadm's) and its maximum.
 const DEFAULT_JOIN_TOKEN_SECONDS: u32 = 24 * 3600;
 const MAX_JOIN_TOKEN_SECONDS: u32 = 30 * 24 * 3600;
+
+/// The cell computes a join token's expiry later, and with its own clock. A revocation must outlast the token.
+const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(300);
 
 /// Time limit for verifying a new token. A gateway that has just started must receive the cluster's route
 /// first.
@@ -66,12 +69,8 @@ pub(super) async fn kubeconfig(
     let now = state.now();
     let requested = saturating_add(now, Duration::from_secs(u64::from(seconds)));
     let expires_at = ctx.caller.expires_at().map_or(requested, |caller_expiry| requested.min(caller_expiry));
-    let user = ctx.caller.name();
-    let issued_at = state.db.record_kubeconfig(ctx.organization.id, &user, now, expires_at).await?;
-    // Check the role again. A caller removed between authorization and that record would not be covered by
-    // any revocation.
-    let role = auth::current_role(&state, &ctx.caller, &ctx.organization.name).await?;
-    let role = role.ok_or(ApiError::NotFound("organization"))?.min(ctx.role);
+    let (user, role) = (ctx.caller.name(), ctx.role);
+    let issued_at = record_credential(&state, &ctx, expires_at).await?;
     let cluster = names::with_endpoint(&state, ctx.cluster);
     let request = IssueCredentialRequest {
         cluster_id: cluster.id.to_string(),
@@ -88,6 +87,24 @@ pub(super) async fn kubeconfig(
     .await?;
     let kubeconfig = render_kubeconfig(&cluster, state.config.gateway_addresses.first(), &issued);
     Ok(Json(Kubeconfig { kubeconfig, expires_at }))
+}
+
+/// Records that the caller gets a credential for the cluster that is valid until `expires_at`, so that losing access
+/// leads to a revocation. Returns the issue time to put in the credential.
+pub(super) async fn record_credential(
+    state: &ManagerState,
+    ctx: &ClusterContext,
+    expires_at: Timestamp,
+) -> ApiResult<Timestamp> {
+    let user = ctx.caller.name();
+    let issued_at = state.db.record_kubeconfig(ctx.organization.id, &user, state.now(), expires_at).await?;
+    // Check the role again. A caller removed or demoted between authorization and that record would not be covered
+    // by any revocation.
+    match auth::current_role(state, &ctx.caller, &ctx.organization.name).await? {
+        Some(role) if role >= ctx.role => Ok(issued_at),
+        Some(_) => Err(concurrent_modification()),
+        None => Err(ApiError::NotFound("organization")),
+    }
 }
 
 /// Returns the Kubernetes group for a role's client certificates. Administrators get their access through a
@@ -144,7 +161,6 @@ pub(super) async fn create(
     new_id: NewId,
     JsonBody(request): JsonBody<CreateJoinToken>,
 ) -> ApiResult<(StatusCode, Json<JoinToken>)> {
-    let cluster = ctx.cluster;
     let seconds = request.expires_in_seconds.unwrap_or(DEFAULT_JOIN_TOKEN_SECONDS);
     let description = request.description.unwrap_or_default();
     let mut errors = FieldErrors::default();
@@ -154,8 +170,14 @@ pub(super) async fn create(
     }
     errors.check("/description", check_description(&description));
     errors.into_result()?;
-    require_ready(&cluster)?;
+    require_ready(&ctx.cluster)?;
+    let revocable_until =
+        saturating_add(state.now(), Duration::from_secs(u64::from(seconds)) + CLOCK_SKEW_MARGIN);
+    let issued_at = record_credential(&state, &ctx, revocable_until).await?;
+    let cluster = ctx.cluster;
     let request = CreateJoinTokenRequest {
+        created_by: ctx.caller.name(),
+        issued_unix_ms: issued_at.as_millisecond(),
         cluster_id: cluster.id.to_string(),
         lifetime_seconds: u64::from(seconds),
         description,

@@ -31,6 +31,8 @@ const MASTERS: &str = "system:masters";
 /// Groups of users' kubeconfigs. Only the API server knows whether one was revoked, so these users must
 /// connect through it.
 const REVOCABLE_GROUPS: [&str; 2] = ["kubeadm:cluster-admins", "roadstead:viewers"];
+/// Marks a certificate that is revoked together with a kubeconfig (`tenant_auth::ORIGIN_GROUP_PREFIX`).
+const ORIGIN_GROUP_PREFIX: &str = "roadstead:origin:";
 
 /// Cache lifetime of decisions: upstream's token cache TTL for allowed requests, and a short one for denied
 /// requests.
@@ -90,20 +92,12 @@ impl RequestAuthorizer {
             .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
         let credential =
             match (request.extensions.get::<Option<ClientIdentity>>().and_then(Option::as_ref), token) {
-                (Some(caller), _)
-                    if caller.groups.iter().any(|group| REVOCABLE_GROUPS.contains(&group.as_str())) =>
-                {
-                    return Err((
-                        StatusCode::FORBIDDEN,
-                        "Forbidden: a kubeconfig reaches nodes through the API server".into(),
-                    ));
+                (Some(caller), _) => {
+                    match decide_locally(caller, self.kubelet.config.clock.now().as_second()) {
+                        Some(decision) => return decision,
+                        None => ClientCredential::Certificate(caller),
+                    }
                 }
-                (Some(caller), _)
-                    if caller.name == API_SERVER || caller.groups.iter().any(|group| group == MASTERS) =>
-                {
-                    return Ok(());
-                }
-                (Some(caller), _) => ClientCredential::Certificate(caller),
                 (None, Some((_, token))) => ClientCredential::Token(token),
                 (None, None) => return unauthorized(),
             };
@@ -178,7 +172,7 @@ impl RequestAuthorizer {
 
     async fn authenticate(&self, credential: ClientCredential<'_>) -> Result<Option<UserInfo>, kube::Error> {
         match credential {
-            ClientCredential::Certificate(ClientIdentity { name, groups }) => {
+            ClientCredential::Certificate(ClientIdentity { name, groups, .. }) => {
                 let groups = groups.iter().cloned().chain(["system:authenticated".to_owned()]).collect();
                 Ok(Some(UserInfo {
                     username: Some(name.clone()),
@@ -199,6 +193,20 @@ impl RequestAuthorizer {
             }
         }
     }
+}
+
+/// Returns the decision for a certificate at `now_seconds` (Unix time), or `None` if the API server must review it.
+fn decide_locally(caller: &ClientIdentity, now_seconds: i64) -> Option<AccessDecision> {
+    let is_revocable =
+        |group: &String| REVOCABLE_GROUPS.contains(&group.as_str()) || group.starts_with(ORIGIN_GROUP_PREFIX);
+    if caller.not_after_seconds < now_seconds {
+        return Some(unauthorized());
+    }
+    if caller.groups.iter().any(is_revocable) {
+        let message = "Forbidden: a kubeconfig reaches nodes through the API server";
+        return Some(Err((StatusCode::FORBIDDEN, message.to_owned())));
+    }
+    (caller.name == API_SERVER || caller.groups.iter().any(|group| group == MASTERS)).then_some(Ok(()))
 }
 
 fn unauthorized() -> AccessDecision {
@@ -222,6 +230,24 @@ fn required_permission(method: &Method, path: &str) -> RequiredPermission {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn expired_and_revocable_certificates_are_refused() {
+        for (name, group, now_seconds, expected) in [
+            (API_SERVER, "", 100, Some(200)),
+            (API_SERVER, "", 101, Some(401)),
+            ("scraper", "", 100, None),
+            ("scraper", "", 101, Some(401)),
+            ("ann@red.example", "kubeadm:cluster-admins", 100, Some(403)),
+            (API_SERVER, "roadstead:origin:1:200:ann@red.example", 100, Some(403)),
+        ] {
+            let caller =
+                ClientIdentity { name: name.into(), groups: vec![group.into()], not_after_seconds: 100 };
+            let actual = decide_locally(&caller, now_seconds)
+                .map(|decision| decision.map_or_else(|(code, _)| code.as_u16(), |()| 200));
+            assert_eq!(actual, expected, "{name} {group} {now_seconds}");
+        }
+    }
 
     #[test]
     fn each_path_needs_its_subresource() {

@@ -36,6 +36,8 @@ const HEADERS_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct ClientIdentity {
     pub name: String,
     pub groups: Vec<String>,
+    /// The last second of the certificate's validity, in Unix time. A connection can stay open for longer.
+    pub not_after_seconds: i64,
 }
 
 /// Serves `router` forever. Each request has an `Option<ClientIdentity>` extension.
@@ -147,7 +149,11 @@ fn client_identity(certificate: &rustls::pki_types::CertificateDer<'_>) -> Optio
     let text = |value: &x509_parser::x509::AttributeTypeAndValue<'_>| value.as_str().ok().map(str::to_owned);
     let subject = parsed.subject();
     let name = subject.iter_common_name().filter_map(text).next()?;
-    Some(ClientIdentity { name, groups: subject.iter_organization().filter_map(text).collect() })
+    Some(ClientIdentity {
+        name,
+        groups: subject.iter_organization().filter_map(text).collect(),
+        not_after_seconds: parsed.validity().not_after.timestamp(),
+    })
 }
 
 #[cfg(test)]
@@ -164,10 +170,13 @@ mod tests {
             lifetime: base_net::pki::YEAR,
             ..Default::default()
         };
-        let issued = ca.issue(&profile).unwrap();
+        let issued = ca.issue_at(&profile, std::time::UNIX_EPOCH + base_net::pki::YEAR).unwrap();
         let certificate = &certs_from_pem(&issued.cert_pem).unwrap()[0];
-        let expected =
-            ClientIdentity { name: "kube-admin".into(), groups: vec!["admins".into(), "others".into()] };
+        let expected = ClientIdentity {
+            name: "kube-admin".into(),
+            groups: vec!["admins".into(), "others".into()],
+            not_after_seconds: 2 * 365 * 24 * 3600,
+        };
         assert_eq!(client_identity(certificate), Some(expected));
     }
 }

@@ -87,10 +87,9 @@ pub fn relay_upgraded(
     let client = upgrade.ok_or_else(|| Status::bad_request("Upgrade request required"))?;
     let backend = hyper::upgrade::on(&mut response);
     let split_frames = is_websocket(response.headers());
-    let plane = request.plane.clone();
     let span = tracing::Span::current();
     let long_running_guard = request.long_running_guard.lock().take();
-    let relay = plane.with_cpu_share(async move {
+    let relay = request.plane.with_cpu_share(async move {
         let _running = long_running_guard;
         let (client, backend) = match tokio::try_join!(client, backend) {
             Ok(connections) => connections,
@@ -119,7 +118,7 @@ pub fn relay_upgraded(
             });
         }
     });
-    plane.tasks.spawn(relay);
+    request.spawn_upgraded(relay);
     let (parts, _) = response.into_parts();
     let mut client_response = Response::new(empty());
     *client_response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -248,6 +247,6 @@ where
         }
         let _ = socket.close(None).await;
     });
-    request.plane.tasks.spawn(sending);
+    request.spawn_upgraded(sending);
     Ok(response)
 }

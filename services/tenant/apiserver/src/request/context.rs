@@ -10,6 +10,7 @@ use http_body::Body as _;
 use hyper::upgrade::OnUpgrade;
 use parking_lot::Mutex;
 use tenant_admission::{AuditAnnotations, WarningRecorder};
+use tenant_auth::CredentialChain;
 use tenant_client::UserInfo;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -39,6 +40,8 @@ pub struct ApiRequest {
     /// True if the client accepts gzip encoding.
     pub gzip: bool,
     pub user: UserInfo,
+    /// The request, and any connection that it upgrades, must end when these credentials become invalid.
+    pub chain: CredentialChain,
     pub request_id: Arc<str>,
     /// Request deadline. `None` for long-running requests such as watches.
     pub deadline: Option<Instant>,
@@ -58,6 +61,19 @@ pub struct RequestPayload {
 }
 
 impl ApiRequest {
+    /// Spawns the task that serves an upgraded connection. It is dropped when the request's credential expires or
+    /// is revoked.
+    pub fn spawn_upgraded(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let ended = self.plane.credential_ended(self.chain.clone());
+        self.plane.tasks.spawn(async move {
+            tokio::select! {
+                biased;
+                () = ended => {}
+                () = task => {}
+            }
+        });
+    }
+
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }

@@ -2,11 +2,12 @@
 //!
 //! `info` derives the verb and the resource from the URL. `query` parses the query string, and `options`
 //! validates it for each verb. `context` combines them with the authenticated user into the `ApiRequest` that
-//! handlers receive.
+//! handlers receive. `credential_watch` ends a long-running request together with its credential.
 //!
 //! Not here: decoding the body (`codec`).
 
 pub mod context;
+mod credential_watch;
 pub mod info;
 pub mod options;
 pub mod query;

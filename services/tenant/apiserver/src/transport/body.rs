@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use api_machinery::Status;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
 use http_body::{Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -64,6 +65,40 @@ pub fn hold_while_streaming(response: Response, guard: impl Send + Unpin + 'stat
             let _held = &guard;
         })
     })
+}
+
+/// Drops `body` as soon as `stop` resolves, even if it has data ready. The result then ends with `error`, if any.
+pub fn take_until(body: Body, stop: BoxFuture<'static, ()>, error: Option<&'static str>) -> Body {
+    StoppableBody { running: Some((body, stop)), error }.boxed_unsync()
+}
+
+struct StoppableBody {
+    running: Option<(Body, BoxFuture<'static, ()>)>,
+    error: Option<&'static str>,
+}
+
+impl http_body::Body for StoppableBody {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        if let Some((body, stop)) = &mut self.running
+            && stop.as_mut().poll(context).is_pending()
+        {
+            return Pin::new(body).poll_frame(context);
+        }
+        self.running = None;
+        Poll::Ready(self.error.take().map(|message| Err(BodyError::other(message))))
+    }
+    fn is_end_stream(&self) -> bool {
+        self.running.as_ref().is_some_and(|(body, _)| body.is_end_stream())
+    }
+    fn size_hint(&self) -> SizeHint {
+        self.running.as_ref().map_or_else(SizeHint::default, |(body, _)| body.size_hint())
+    }
 }
 
 struct ObservedBody<F> {

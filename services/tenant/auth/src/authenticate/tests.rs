@@ -280,6 +280,63 @@ fn credentials_issued_before_revocation_are_unauthorized() {
 }
 
 #[test]
+fn derived_credentials_end_with_their_origin() {
+    let cluster = cluster();
+    let now = cluster.clock.now().as_second();
+    let origin = IssuedCredential {
+        user: "ann@red.example".to_owned(),
+        issued_seconds: now - 9,
+        expires_seconds: now + 60,
+    };
+    let groups = ["ops", &format!("{ORIGIN_GROUP_PREFIX}{origin}")];
+    let certificate =
+        cluster.pki.issue_client_at("mallory", &groups, cluster.clock.now().into(), YEAR).unwrap().cert_pem;
+    let encode = |text: &str| base64::engine::general_purpose::STANDARD.encode(text);
+    put(
+        &cluster.key_space,
+        "secrets",
+        json!({
+            "metadata": {"name": "bootstrap-token-abcdef", "namespace": "kube-system", "uid": SA_UID,
+                "annotations": {"roadstead.dev/origin": origin.to_string()}},
+            "type": "bootstrap.kubernetes.io/token",
+            "data": {"token-id": encode("abcdef"), "token-secret": encode("0123456789abcdef"),
+                "usage-bootstrap-authentication": encode("true")},
+        }),
+    );
+    let (peer, no_headers) = (certs_from_pem(&certificate).unwrap(), HeaderMap::new());
+    let join_token = headers(&[("Authorization", "Bearer abcdef.0123456789abcdef")]);
+    let authenticate = || {
+        [
+            RequestCredentials { peer_certificates: &peer, headers: &no_headers },
+            RequestCredentials { peer_certificates: &[], headers: &join_token },
+        ]
+        .map(|credentials| cluster.authenticator.authenticate(&credentials, &AllowList(&[])).ok())
+    };
+    let [by_certificate, by_token] = authenticate().map(Option::unwrap);
+    assert_eq!(by_certificate.user.groups, ["ops", "system:authenticated"]);
+    assert_eq!(by_certificate.chain.origin(), Some(&origin));
+    assert_eq!(by_token.chain.origin(), None, "nodes outlive their join token");
+
+    for (user, before_seconds, expected) in [
+        ("bob@red.example", now, true),
+        ("ann@red.example", now - 10, true),
+        ("ann@red.example", now - 9, false),
+        ("", now, false),
+    ] {
+        let revocation = UserRevocation { user: user.to_owned(), before_ms: before_seconds * 1000 };
+        cluster.authenticator.set_revocations([revocation]);
+        assert_eq!(
+            authenticate().map(|identity| identity.is_some()),
+            [expected; 2],
+            "{user} {before_seconds}"
+        );
+    }
+    cluster.authenticator.set_revocations([]);
+    cluster.clock.advance(std::time::Duration::from_secs(60));
+    assert_eq!(authenticate(), [None, None], "the origin has expired");
+}
+
+#[test]
 fn bound_tokens_are_invalid_after_their_object_is_deleted() {
     let bound =
         |kind: &str, name: &str| json!({"boundObjectRef": {"apiVersion": "v1", "kind": kind, "name": name}});

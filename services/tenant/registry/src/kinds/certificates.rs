@@ -11,6 +11,7 @@ use api_machinery::{Document, FieldPath};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
+use tenant_client::UserInfo;
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer, X509Certificate, X509CertificationRequest};
 
@@ -84,13 +85,14 @@ impl Strategy for CsrStrategy {
         // Restore the stored approval conditions. If their number changed, leave them for validation to
         // reject.
         for kind in APPROVAL_CONDITIONS {
-            let mut old_conditions = conditions(old, kind);
+            let old_conditions = conditions(old, kind);
             if old_conditions.len() != conditions(new, kind).len() {
                 continue;
             }
             if let Some(Value::Array(new_conditions)) = new.get_mut("status.conditions") {
-                for condition in new_conditions.iter_mut().filter(|condition| condition["type"] == kind) {
-                    *condition = old_conditions.remove(0).clone();
+                let of_kind = new_conditions.iter_mut().filter(|condition| condition["type"] == kind);
+                for (condition, old_condition) in of_kind.zip(old_conditions) {
+                    *condition = old_condition.clone();
                 }
             }
         }
@@ -286,6 +288,20 @@ pub(crate) fn stamp_conditions(new: &mut Document, old: &Document, now: jiff::Ti
         if !condition.contains_key("lastTransitionTime") {
             condition.insert("lastTransitionTime".to_owned(), transition_time.unwrap_or(now));
         }
+    }
+}
+
+/// Records the origin of the approver's credentials in a request that has none, such as a service account's. The
+/// certificate is then revoked together with the approver. Other signers are exempt, so that nodes keep working.
+pub(crate) fn record_approver(new: &mut Document, old: &Document, approver: &UserInfo) {
+    let is_approval = conditions(old, "Approved").is_empty() && !conditions(new, "Approved").is_empty();
+    if is_approval
+        && new.get_str("spec.signerName") == Some("kubernetes.io/kube-apiserver-client")
+        && let Some(origin) = approver.extra.get(UserInfo::ORIGIN_KEY)
+    {
+        new.object_mut("spec.extra")
+            .entry(UserInfo::ORIGIN_KEY)
+            .or_insert_with(|| Value::from(origin.clone()));
     }
 }
 

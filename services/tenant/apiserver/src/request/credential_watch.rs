@@ -1,0 +1,45 @@
+//! Ends long-running requests when their credential expires or is revoked. Upstream lets them continue.
+//!
+//! A waiting request costs one timer and no task. Other requests never create the future.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tenant_auth::CredentialChain;
+
+use crate::control_plane::ControlPlane;
+
+/// Timers do not follow the wall clock. This bounds the delay after that clock has jumped past an expiry.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+
+impl ControlPlane {
+    /// Returns true if no credential of `chain` has expired or is revoked.
+    pub fn accepts(&self, chain: &CredentialChain) -> bool {
+        self.authenticator.is_valid(chain)
+    }
+
+    /// Resolves when `chain` becomes invalid, or when the control plane is dropped and so learns of no more
+    /// revocations. Never resolves for an empty chain.
+    pub(crate) fn credential_ended(
+        self: &Arc<ControlPlane>,
+        chain: CredentialChain,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        let (weak_plane, mut changes) = (Arc::downgrade(self), self.revocations_changed.subscribe());
+        async move {
+            let Some(expires_seconds) = chain.expires_seconds() else { return pending::<()>().await };
+            loop {
+                let now =
+                    weak_plane.upgrade().filter(|plane| plane.accepts(&chain)).map(|plane| plane.clock.now());
+                let Some(now) = now else { return };
+                let remaining_ms = expires_seconds.saturating_mul(1000).saturating_sub(now.as_millisecond());
+                let remaining = Duration::from_millis(u64::try_from(remaining_ms).unwrap_or(0));
+                if let Ok(Err(_)) =
+                    tokio::time::timeout(remaining.min(MAX_CHECK_INTERVAL), changes.changed()).await
+                {
+                    return;
+                }
+            }
+        }
+    }
+}

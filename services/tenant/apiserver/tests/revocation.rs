@@ -1,0 +1,145 @@
+//! Access ends with its credential: open streams, and the origin in CertificateSigningRequests.
+
+use std::time::Duration;
+
+use base_clock::{ManualClock, Timestamp};
+use base_net::pki::{CertificateAndKey, CertificateProfile, generate_csr};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use http_body_util::BodyExt;
+use hyper_util::rt::TokioIo;
+use serde_json::{Value, json};
+use tenant_auth::{ClusterPki, IssuedCredential, UserRevocation};
+use tokio::io::AsyncReadExt;
+
+use crate::nodes::cluster_with_node;
+use crate::support::{TestCluster, cluster, cluster_with_pki};
+
+const ANN: &str = "ann@red.example";
+const SECRETS: &str = "/api/v1/namespaces/default/secrets";
+const WATCH: &str = "/api/v1/namespaces/default/secrets?watch=true";
+const HOUR: Duration = Duration::from_secs(3600);
+/// Only reached by a test that fails.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+fn certificate(cluster: &TestCluster, user: &str) -> CertificateAndKey {
+    cluster.pki.issue_client(user, &["system:masters"], HOUR).unwrap()
+}
+
+async fn create_secret(cluster: &TestCluster) {
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "later"}});
+    assert_eq!(cluster.admin_send("POST", SECRETS, secret).await.code, 201);
+}
+
+#[tokio::test]
+async fn revocation_ends_only_the_streams_of_its_user() {
+    let cluster = cluster_with_node().await;
+    let (ann, bob) = (certificate(&cluster, ANN), certificate(&cluster, "bob@red.example"));
+    let websocket = [
+        ("connection", "Upgrade"),
+        ("upgrade", "websocket"),
+        ("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ=="),
+        ("sec-websocket-version", "13"),
+    ];
+    let mut upgraded = Vec::new();
+    for path in [WATCH, "/api/v1/namespaces/default/pods/web/exec?command=cat&stdin=1&stdout=1"] {
+        let response = cluster.send_streaming(Some(&ann), "GET", path, &websocket, "").await;
+        upgraded.push(TokioIo::new(hyper::upgrade::on(response).await.unwrap()));
+    }
+    let impersonation = [("impersonate-user", "bob@red.example"), ("impersonate-group", "system:masters")];
+    let watches = [
+        cluster.send_streaming(Some(&ann), "GET", WATCH, &[], "").await,
+        cluster.send_streaming(Some(&ann), "GET", WATCH, &impersonation, "").await,
+    ];
+    let mut other_watch = cluster.send_streaming(Some(&bob), "GET", WATCH, &[], "").await;
+
+    cluster.plane.revoke([UserRevocation { user: ANN.to_owned(), before_ms: i64::MAX }]);
+    create_secret(&cluster).await;
+    for watch in watches {
+        assert_eq!(watch.status(), 200);
+        let body = tokio::time::timeout(TIMEOUT, watch.into_body().collect()).await.unwrap();
+        assert!(body.unwrap().to_bytes().is_empty());
+    }
+    for mut stream in upgraded {
+        let mut received = Vec::new();
+        // The connection is dropped without a TLS alert, which the client reports as an error.
+        let _ = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut received)).await.unwrap();
+        assert!(received.is_empty());
+    }
+    let event = other_watch.body_mut().frame().await.unwrap().unwrap().into_data().unwrap();
+    assert!(event.starts_with(br#"{"type":"ADDED""#));
+}
+
+#[tokio::test]
+async fn expiry_ends_a_watch_unless_it_belongs_to_a_service_account() {
+    let start = Timestamp::from_second(Timestamp::now().as_second()).unwrap();
+    let clock = ManualClock::new(start);
+    let cluster = cluster_with_pki(ClusterPki::generate().unwrap(), None, clock.clone()).await;
+    let binding = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRoleBinding",
+        "metadata": {"name": "web"},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"},
+        "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": "web"}]});
+    let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "web"}});
+    let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {"expirationSeconds": 600}});
+    let mut created = Value::Null;
+    for (path, body) in [
+        ("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding),
+        ("/api/v1/namespaces/default/serviceaccounts", account),
+        ("/api/v1/namespaces/default/serviceaccounts/web/token", request),
+    ] {
+        created = cluster.admin_send("POST", path, body).await.json();
+    }
+    let watch_with = async |token: &str| {
+        let bearer = format!("Bearer {token}");
+        cluster.send_streaming(None, "GET", WATCH, &[("authorization", bearer.as_str())], "").await
+    };
+    let mut account_watch = watch_with(created["status"]["token"].as_str().unwrap()).await;
+    let masters = ["system:masters".to_owned()];
+    let (token, _) = tenant_auth::issue_user_token(cluster.pki.issuer(), ANN, &masters, start, 1).unwrap();
+    let user_watch = watch_with(&token).await;
+    assert_eq!((user_watch.status().as_u16(), account_watch.status().as_u16()), (200, 200));
+
+    clock.advance(HOUR / 2);
+    tokio::time::timeout(TIMEOUT, user_watch.into_body().collect()).await.unwrap().unwrap();
+    cluster.plane.revoke([]);
+    create_secret(&cluster).await;
+    assert!(account_watch.body_mut().frame().await.unwrap().is_ok());
+}
+
+#[tokio::test]
+async fn signing_request_records_the_origin_of_its_requester_or_approver() {
+    const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
+    const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
+    const KUBELET: &str = "kubernetes.io/kube-apiserver-client-kubelet";
+    let cluster = cluster().await;
+    let (ann, bob, admin) =
+        (certificate(&cluster, ANN), certificate(&cluster, "bob@red.example"), cluster.admin());
+    let profile = CertificateProfile { common_name: "mallory".to_owned(), ..CertificateProfile::default() };
+    let pem = STANDARD.encode(generate_csr(&profile).unwrap().0);
+    let headers = [
+        ("content-type", "application/json"),
+        ("impersonate-user", "somebody"),
+        ("impersonate-group", "system:masters"),
+        ("impersonate-extra-roadstead.dev%2forigin", "1:9999999999:eve@red.example"),
+    ];
+    for (name, signer, requester, approver, expected) in [
+        ("requester", CLIENT, &ann, &bob, Some(ANN)),
+        ("approver", CLIENT, &admin, &ann, Some(ANN)),
+        ("neither", CLIENT, &admin, &admin, None),
+        ("requested-node", KUBELET, &ann, &admin, Some(ANN)),
+        ("approved-node", KUBELET, &admin, &ann, None),
+    ] {
+        let request = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
+            "metadata": {"name": name}, "spec": {"request": pem, "signerName": signer, "usages": ["client auth"]}});
+        let mut request =
+            cluster.send(Some(requester), "POST", REQUESTS, &headers, request.to_string()).await.json();
+        request["status"] = json!({"conditions": [{"type": "Approved", "status": "True"}]});
+        request["spec"]["extra"] = json!({});
+        let path = format!("{REQUESTS}/{name}/approval");
+        let approved = cluster.send(Some(approver), "PUT", &path, &headers, request.to_string()).await;
+        assert_eq!(approved.code, 200, "{name}: {}", approved.text());
+        let actual =
+            approved.json()["spec"]["extra"]["roadstead.dev/origin"][0].as_str().map(IssuedCredential::parse);
+        assert_eq!(actual.as_ref().map(|origin| origin.user.as_str()), expected, "{name}");
+    }
+}
