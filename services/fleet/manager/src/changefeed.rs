@@ -11,7 +11,8 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use base_ids::UserId;
+use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
 use crate::db::{ChangeRow, DbError};
@@ -33,6 +34,29 @@ const BATCH_SIZE: i64 = 1000;
 
 /// Number of changes that stay in the feed, about a megabyte. It covers the creation of a thousand clusters.
 const RETAINED_CHANGES: i64 = 10_000;
+
+/// Begins the topic of a change to someone's access. The rest is the user's ID, or empty for tokens without a creator.
+const ACCESS_TOPIC_PREFIX: &str = "access:";
+
+/// Number of access changes that a subscriber may fall behind. Beyond it, it checks its caller without a reason.
+const ACCESS_QUEUE_CAPACITY: usize = 1024;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum AccessChange {
+    /// The sessions, tokens or roles of this user. `None` stands for tokens without a creator.
+    User(Option<UserId>),
+    /// Changes may have been missed.
+    Unknown,
+}
+
+#[derive(Debug)]
+struct AccessChanges(broadcast::Sender<AccessChange>);
+
+impl Default for AccessChanges {
+    fn default() -> AccessChanges {
+        AccessChanges(broadcast::Sender::new(ACCESS_QUEUE_CAPACITY))
+    }
+}
 
 /// A kind of change that other modules can wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,12 +92,24 @@ pub(crate) struct ChangeFeed {
     /// The cursor's revision, and the last time at which it was read from the database.
     progress: parking_lot::Mutex<Option<(i64, Instant)>>,
     topics: [watch::Sender<u64>; Topic::ALL.len()],
+    access: AccessChanges,
 }
 
 impl ChangeFeed {
     /// Returns a counter that increases after any manager has changed rows of `topic`.
     pub(crate) fn subscribe(&self, topic: Topic) -> watch::Receiver<u64> {
         self.topics[topic as usize].subscribe()
+    }
+
+    /// Resolves when `user` may have lost access after this call. See [`announce_access_change`].
+    pub(crate) fn access_changed(&self, user: Option<UserId>) -> impl Future<Output = ()> + Send + use<> {
+        let mut changes = self.access.0.subscribe();
+        async move { while matches!(changes.recv().await, Ok(AccessChange::User(changed)) if changed != user) {} }
+    }
+
+    fn notify_access(&self, change: AccessChange) {
+        // Sending fails only if no stream is open.
+        let _ = self.access.0.send(change);
     }
 
     /// Returns the revision of the last applied change.
@@ -101,6 +137,16 @@ pub(crate) async fn announce(state: &ManagerState, topic: Topic) {
     state.feed.notify(topic);
     if let Err(error) = state.db.append_change(topic.as_str()).await {
         tracing::warn!(error = %base_error::chain(&error), ?topic, "failed to announce a change");
+    }
+}
+
+/// Makes every manager check the open streams of `user` and of their tokens again. `None` stands for tokens without
+/// a creator. If the database fails, other managers notice the change at their next periodic check.
+pub(crate) async fn announce_access_change(state: &ManagerState, user: Option<UserId>) {
+    state.feed.notify_access(AccessChange::User(user));
+    let topic = format!("{ACCESS_TOPIC_PREFIX}{}", user.map(|user| user.to_string()).unwrap_or_default());
+    if let Err(error) = state.db.append_change(&topic).await {
+        tracing::warn!(error = %base_error::chain(&error), "failed to announce a change of access");
     }
 }
 
@@ -161,6 +207,9 @@ async fn apply_batch(state: &ManagerState, cursor: &mut Option<ChangeRow>) -> Re
         state.feed.record_progress(cursor.as_ref());
         return Ok(BatchOutcome::CaughtUp);
     };
+    for user in changes.iter().filter_map(|change| change.topic.strip_prefix(ACCESS_TOPIC_PREFIX)) {
+        state.feed.notify_access(AccessChange::User(user.parse().ok()));
+    }
     if changes.iter().any(|change| Topic::Cells.matches(change)) {
         reload_cells(state).await?;
     }
@@ -190,6 +239,7 @@ async fn reload(state: &ManagerState, cursor: &mut Option<ChangeRow>) -> Result<
     routing::reload_all(state).await?;
     state.queue.resume(state.db.unfinished_clusters().await?);
     state.changes.wake_all_streams();
+    state.feed.notify_access(AccessChange::Unknown);
     Topic::ALL.into_iter().for_each(|topic| state.feed.notify(topic));
     *cursor = newest;
     state.feed.record_progress(cursor.as_ref());

@@ -349,7 +349,7 @@ impl Manager {
     ) -> Result<EnrollmentToken, ManagerError> {
         let request =
             CreateEnrollmentToken { role, zone: zone.to_owned(), host: None, expires_in_seconds: None };
-        Ok(members::create_token(&self.state, auth::secret::random_hex::<16>(), &request, true).await?)
+        Ok(members::create_token(&self.state, auth::secret::random_hex::<16>(), &request, true, None).await?)
     }
 
     /// Registers a cell without enrollment, on a host of its own, for benchmarks. Returns the clusters that are
@@ -377,6 +377,7 @@ impl Manager {
             organization: None,
             cluster: None,
             created_by: None,
+            created_by_token: None,
             max_expires_at: None,
         };
         Ok(auth::create_token(&self.state, request, scope).await?)
@@ -449,6 +450,7 @@ pub async fn create_first_operator(
             organization: None,
             cluster: None,
             created_by: None,
+            created_by_token: None,
             secret_hash: &secret.hash,
             created_at: now,
             expires_at: None,

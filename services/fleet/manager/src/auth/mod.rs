@@ -45,7 +45,7 @@ pub(crate) struct Caller {
 
 #[derive(Debug, Clone)]
 enum CallerPrincipal {
-    Person { user: User, session: String },
+    Person { user: User, session: String, session_ends_at: Timestamp },
     Token { token: Box<ApiToken>, created_by: Option<UserId> },
 }
 
@@ -92,6 +92,23 @@ impl Caller {
             CallerPrincipal::Person { session, .. } => Some(session),
             CallerPrincipal::Token { .. } => None,
         }
+    }
+
+    /// Returns the API token's ID, or `None` for a signed-in user.
+    pub(crate) fn token_id(&self) -> Option<&str> {
+        match &self.principal {
+            CallerPrincipal::Person { .. } => None,
+            CallerPrincipal::Token { token, .. } => Some(token.id.as_str()),
+        }
+    }
+
+    /// Returns the time for which the caller's session or token can still be valid.
+    fn remaining_lifetime(&self, now: Timestamp) -> Duration {
+        let ends_at = match &self.principal {
+            CallerPrincipal::Person { session_ends_at, .. } => *session_ends_at,
+            CallerPrincipal::Token { token, .. } => token.expires_at.unwrap_or(Timestamp::MAX),
+        };
+        Duration::try_from(ends_at.duration_since(now)).unwrap_or_default()
     }
 
     /// Returns the user whose permissions the caller acts with: the signed-in user or the token's creator.
@@ -160,8 +177,31 @@ pub(crate) async fn authenticate(state: &ManagerState, credential: &str) -> Resu
     }
 }
 
-/// Interval at which the caller of a long-running response is authenticated again.
-pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Bounds of the interval at which the caller of a long-running response is authenticated again. The maximum covers
+/// changes that were not announced. The minimum limits the load that many announcements can cause.
+const MIN_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Resolves when the caller's credential has ended, or its role in `organization` is below `min_role`. While the
+/// database fails, it resolves only on expiry.
+pub(crate) async fn access_ended(state: &ManagerState, caller: &Caller, organization: &Slug, min_role: Role) {
+    let user = caller.responsible_user();
+    // The early first check covers a change between the request's authorization and this subscription.
+    let (mut changed, mut interval) = (state.feed.access_changed(user), MIN_RECHECK_INTERVAL);
+    loop {
+        let _ = tokio::time::timeout(interval.min(caller.remaining_lifetime(state.now())), changed).await;
+        changed = state.feed.access_changed(user);
+        if caller.remaining_lifetime(state.now()).is_zero() {
+            return;
+        }
+        interval = match current_role(state, caller, organization).await {
+            Ok(role) if role.is_none_or(|role| role < min_role) => return,
+            Ok(_) => MAX_RECHECK_INTERVAL,
+            Err(_) => MIN_RECHECK_INTERVAL,
+        };
+        tokio::time::sleep(MIN_RECHECK_INTERVAL).await;
+    }
+}
 
 /// Returns the caller's current role in an organization, or `None` if the membership or the credential has
 /// ended.
@@ -185,8 +225,8 @@ async fn find_session(
     if row.secret_hash != secret::hash(secret) || row.expires_at <= now {
         return Ok(None);
     }
-    let expires_at =
-        saturating_add(now, SESSION_IDLE_TIMEOUT).min(saturating_add(row.created_at, MAX_SESSION_LIFETIME));
+    let session_ends_at = saturating_add(row.created_at, MAX_SESSION_LIFETIME);
+    let expires_at = saturating_add(now, SESSION_IDLE_TIMEOUT).min(session_ends_at);
     if row.expires_at.saturating_add(SESSION_EXTENSION_STEP).is_ok_and(|due| due <= expires_at) {
         match state.db.extend_session(id, expires_at).await {
             // The session is still valid, and reading needs no space.
@@ -199,7 +239,7 @@ async fn find_session(
         operator: row.operator,
         organizations: if row.operator { Vec::new() } else { organizations },
         only_cluster: None,
-        principal: CallerPrincipal::Person { user: row.user, session: id.to_owned() },
+        principal: CallerPrincipal::Person { user: row.user, session: id.to_owned(), session_ends_at },
         credential: SecretString::new(credential.trim()),
     }))
 }
@@ -237,6 +277,7 @@ pub(crate) struct NewTokenScope {
     pub(crate) organization: Option<OrgId>,
     pub(crate) cluster: Option<ClusterId>,
     pub(crate) created_by: Option<UserId>,
+    pub(crate) created_by_token: Option<String>,
     /// Upper bound for the token's expiry.
     pub(crate) max_expires_at: Option<Timestamp>,
 }
@@ -258,6 +299,7 @@ pub(crate) async fn create_token(
         organization: scope.organization,
         cluster: scope.cluster,
         created_by: scope.created_by,
+        created_by_token: scope.created_by_token.as_deref(),
         secret_hash: &new_secret.hash,
         created_at: now,
         expires_at: match (requested, scope.max_expires_at) {

@@ -294,7 +294,7 @@ pub(super) async fn adopt(
     if source != DescriptorSource::Journal {
         // The journal lacks these changes, so the requests behind them are unknown.
         for revocation in merge_revocations(tx, organization, &descriptor.revocations, now).await? {
-            withdraw_access(tx, organization, &revocation).await?;
+            withdraw_access(tx, organization, &revocation, now).await?;
         }
         mark_kubeconfigs_unknown(tx, Some(organization), now).await?;
     }

@@ -18,6 +18,7 @@ use super::descriptors::{self, ClusterDescriptor, DescriptorSource};
 use super::revocations::{mark_kubeconfigs_unknown, merge_revocations};
 use super::schema::{Record, Schema, Table, text};
 use super::statement::dynamic_sql;
+use super::tokens::delete_derived;
 use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, sql, to_json, undecodable};
 
 /// Number of changes that one transaction collects, and of entries in one segment. It keeps SQLite's only writer
@@ -383,6 +384,11 @@ async fn apply(
     match (name, &entry.content) {
         // Only a receipt purges a cluster.
         ("clusters" | "revocations", None) => {}
+        ("api_tokens", None) => {
+            tx.run(schema.table(name)?.delete(key)).await?;
+            // The restored token may have created credentials that the journal does not know.
+            delete_derived(tx, key, now).await?;
+        }
         (_, None) => drop(tx.run(schema.table(name)?.delete(key)).await?),
         ("clusters", Some(content)) => {
             let descriptor: ClusterDescriptor = serde_json::from_str(content).map_err(invalid)?;

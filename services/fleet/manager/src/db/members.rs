@@ -7,6 +7,7 @@ use base_ids::{CellId, FleetMemberId};
 use fleet_model::enrollment::EnrollmentTokenInfo;
 use fleet_model::fleet::{FleetMember, FleetRole};
 
+use super::tokens::lock_creating_token;
 use super::{
     CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, SqlStatement, sql, to_json, undecodable,
 };
@@ -182,12 +183,14 @@ impl ManagerDb {
     pub(crate) async fn put_enrollment_token(
         &self,
         row: &EnrollmentTokenRow,
+        created_by_token: Option<&str>,
         expired_before: Timestamp,
     ) -> Result<bool, DbError> {
         self.run(sql("DELETE FROM enrollment_tokens WHERE expires_ms < $1").bind(expired_before)).await?;
         let insert = sql(
-            "INSERT INTO enrollment_tokens (id, secret_hash, role, zone, may_adopt, expires_ms, host, used_by_key_hash)
-             VALUES ($1, $2, $3, $4, $5, $6, $7, '')
+            "INSERT INTO enrollment_tokens (id, secret_hash, role, zone, may_adopt, expires_ms, used_by_key_hash,
+                 host, created_by_token)
+             VALUES ($1, $2, $3, $4, $5, $6, '', $7, $8)
              ON CONFLICT (id) DO UPDATE SET secret_hash = excluded.secret_hash, expires_ms = excluded.expires_ms
              WHERE enrollment_tokens.used_by_key_hash = ''",
         )
@@ -197,8 +200,13 @@ impl ManagerDb {
         .bind(&row.info.zone)
         .bind(row.may_adopt)
         .bind(row.info.expires_at)
-        .bind(row.host.clone());
-        Ok(self.run(insert).await? > 0)
+        .bind(row.host.clone())
+        .bind(created_by_token);
+        let mut tx = self.begin().await?;
+        lock_creating_token(&mut tx, created_by_token).await?;
+        let is_stored = tx.run(insert).await? > 0;
+        tx.commit().await?;
+        Ok(is_stored)
     }
 
     pub(crate) async fn enrollment_token(&self, id: &str) -> Result<Option<EnrollmentTokenRow>, DbError> {

@@ -5,6 +5,7 @@ use base_ids::{OrgId, UserId};
 use fleet_model::{EmailAddress, Member, Role, User};
 
 use super::revocations::revoke_user;
+use super::tokens::lock_creating_token;
 use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, sql, undecodable};
 
 /// The result of changing or removing a member.
@@ -23,6 +24,8 @@ pub(crate) enum InviteOutcome {
     /// The user is already a member.
     IsMember,
     TooMany,
+    /// The inviter was removed or demoted after the request was authorized.
+    InviterRemoved,
 }
 
 /// Maximum number of members per organization, including invited ones. It is far above real needs, and stops
@@ -42,6 +45,9 @@ pub(crate) struct InvitationRow {
 pub(crate) struct NewInvitation<'a> {
     pub(crate) id: &'a str,
     pub(crate) secret_hash: &'a str,
+    /// The inviting user and API token. The invitation is deleted when either loses its access.
+    pub(crate) created_by: Option<UserId>,
+    pub(crate) created_by_token: Option<&'a str>,
     pub(crate) expires_at: Timestamp,
 }
 
@@ -110,7 +116,7 @@ impl ManagerDb {
     }
 
     /// Invites a person, creating the user if necessary and replacing any earlier invitation. Returns
-    /// [`DbError::Constraint`] if the organization or the user was deleted concurrently.
+    /// [`DbError::Constraint`] if the organization, the user or the inviting token was deleted concurrently.
     pub(crate) async fn invite(
         &self,
         organization: OrgId,
@@ -121,6 +127,15 @@ impl ManagerDb {
     ) -> Result<InviteOutcome, DbError> {
         let mut tx = self.begin().await?;
         lock_organization(&mut tx, organization).await?;
+        lock_creating_token(&mut tx, invitation.created_by_token).await?;
+        if let Some(inviter) = invitation.created_by {
+            let may_invite = sql("SELECT COUNT(*) AS n FROM users u WHERE u.id = $2 AND (u.provider = 1 OR EXISTS
+                 (SELECT 1 FROM members m WHERE m.organization_id = $1 AND m.user_id = $2 AND m.role = 'admin'))");
+            let may_invite: Option<CountRow> = tx.one(may_invite.bind(organization).bind(inviter)).await?;
+            if may_invite.is_none_or(|count| count.0 == 0) {
+                return Ok(InviteOutcome::InviterRemoved);
+            }
+        }
         tx.run(
             sql("INSERT INTO users (id, email, name, password_hash, provider, created_ms)
                  VALUES ($1, $2, '', NULL, 0, $3) ON CONFLICT (email) DO NOTHING")
@@ -166,13 +181,16 @@ impl ManagerDb {
         .await?;
         tx.run(delete_invitation(organization, user.id)).await?;
         tx.run(
-            sql("INSERT INTO invitations (id, organization_id, user_id, secret_hash, expires_ms)
-                 VALUES ($1, $2, $3, $4, $5)")
+            sql("INSERT INTO invitations (id, organization_id, user_id, secret_hash, expires_ms, created_by,
+                     created_by_token)
+                 VALUES ($1, $2, $3, $4, $5, $6, $7)")
             .bind(invitation.id)
             .bind(organization)
             .bind(user.id)
             .bind(invitation.secret_hash)
-            .bind(invitation.expires_at),
+            .bind(invitation.expires_at)
+            .bind(invitation.created_by)
+            .bind(invitation.created_by_token),
         )
         .await?;
         let member = tx
@@ -235,7 +253,7 @@ impl ManagerDb {
         Ok(true)
     }
 
-    /// Changes a member's role. A demotion revokes the member's kubeconfigs.
+    /// Changes a member's role. A demotion revokes the member's kubeconfigs and the invitations that they sent.
     pub(crate) async fn set_role(
         &self,
         organization: OrgId,
@@ -257,6 +275,7 @@ impl ManagerDb {
             .await?;
         if before.is_some_and(|before| role < before.role) {
             revoke_user(&mut tx, organization, user, now).await?;
+            delete_sent_invitations(&mut tx, organization, user).await?;
         }
         let changed = tx
             .run(
@@ -270,7 +289,8 @@ impl ManagerDb {
         Ok(if changed > 0 { MemberChangeOutcome::Done } else { MemberChangeOutcome::Missing })
     }
 
-    /// Removes a member together with their invitation, the tokens that they created, and their kubeconfigs.
+    /// Removes a member together with their invitation, their kubeconfigs, and the tokens and invitations that
+    /// they created.
     pub(crate) async fn remove_member(
         &self,
         organization: OrgId,
@@ -283,6 +303,7 @@ impl ManagerDb {
             return Ok(MemberChangeOutcome::LastAdmin);
         }
         tx.run(delete_invitation(organization, user)).await?;
+        delete_sent_invitations(&mut tx, organization, user).await?;
         // Revoke first, while the user's tokens can still be looked up.
         revoke_user(&mut tx, organization, user, now).await?;
         tx.run(
@@ -319,6 +340,22 @@ async fn is_last_admin(tx: &mut DbTransaction, organization: OrgId, user: UserId
     let is_admin: Option<CountRow> = tx.one(sql(count).bind(organization).bind(user)).await?;
     let other_admins: Option<CountRow> = tx.one(sql(other_admins).bind(organization).bind(user)).await?;
     Ok(is_admin.is_some_and(|row| row.0 > 0) && other_admins.is_none_or(|other_admins| other_admins.0 == 0))
+}
+
+/// Deletes the pending invitations that `inviter` sent, directly or through a token.
+async fn delete_sent_invitations(
+    tx: &mut DbTransaction,
+    organization: OrgId,
+    inviter: UserId,
+) -> Result<(), DbError> {
+    for statement in [
+        "DELETE FROM members WHERE organization_id = $1 AND invited = 1
+             AND user_id IN (SELECT user_id FROM invitations WHERE organization_id = $1 AND created_by = $2)",
+        "DELETE FROM invitations WHERE organization_id = $1 AND created_by = $2",
+    ] {
+        tx.run(sql(statement).bind(organization).bind(inviter)).await?;
+    }
+    Ok(())
 }
 
 fn delete_invitation(organization: OrgId, user: UserId) -> super::SqlStatement {

@@ -2,13 +2,14 @@
 //!
 //! A kubeconfig is recorded before it is issued, and both recording and revoking take the organization's
 //! lock. So either the revocation covers the kubeconfig, or the issuing request sees that its caller has lost
-//! access.
+//! access. Join tokens and the proxy's tokens are recorded as kubeconfigs too, because the same revocations end them.
 
 use base_clock::Timestamp;
 use base_ids::{OrgId, UserId};
 
 use super::organization_members::lock_organization;
 use super::schema::{Record, number, text};
+use super::tokens::delete_derived;
 use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, sql};
 
 /// Maximum number of revocations per organization, because cells hold them in memory. Beyond it, the older
@@ -175,6 +176,7 @@ pub(super) async fn withdraw_access(
     tx: &mut DbTransaction,
     organization: OrgId,
     revocation: &RevocationRow,
+    now: Timestamp,
 ) -> Result<(), DbError> {
     let mut deleted = 0;
     for statement in [
@@ -182,6 +184,9 @@ pub(super) async fn withdraw_access(
              AND (organization_id = $1 OR organization_id IS NULL)",
         "DELETE FROM api_tokens WHERE organization_id = $1 AND created_ms <= $3
              AND created_by IN (SELECT id FROM users WHERE email = $2)",
+        "DELETE FROM invitations WHERE organization_id = $1 AND created_by IN (SELECT m.user_id
+             FROM members m JOIN users u ON u.id = m.user_id
+             WHERE m.organization_id = $1 AND u.email = $2 AND m.created_ms <= $3)",
         "DELETE FROM members WHERE organization_id = $1 AND created_ms <= $3
              AND user_id IN (SELECT id FROM users WHERE email = $2)",
     ] {
@@ -190,6 +195,9 @@ pub(super) async fn withdraw_access(
             .await?;
     }
     if deleted > 0 {
+        if let Some(token) = revocation.user.strip_prefix("token:") {
+            delete_derived(tx, token, now).await?;
+        }
         tracing::warn!(%organization, user = revocation.user, "removed access that was revoked before the restore");
     }
     Ok(())

@@ -6,7 +6,7 @@ use fleet_model::{ApiToken, Organization, Role};
 
 use super::organization_members::lock_organization;
 use super::revocations::revoke_token;
-use super::{CountRow, DbError, DbRow, FromDbRow, ManagerDb, sql, undecodable};
+use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, sql, undecodable};
 
 /// A token with the data needed for authentication.
 #[derive(Debug, Clone)]
@@ -41,6 +41,8 @@ pub(crate) struct NewToken<'a> {
     pub(crate) organization: Option<OrgId>,
     pub(crate) cluster: Option<ClusterId>,
     pub(crate) created_by: Option<UserId>,
+    /// The API token that creates this one. Deleting it also deletes this one.
+    pub(crate) created_by_token: Option<&'a str>,
     pub(crate) secret_hash: &'a str,
     pub(crate) created_at: Timestamp,
     pub(crate) expires_at: Option<Timestamp>,
@@ -113,14 +115,25 @@ impl FromDbRow for IdRow {
     }
 }
 
+struct TokenIdRow(String);
+
+impl FromDbRow for TokenIdRow {
+    fn read(row: &DbRow) -> Result<TokenIdRow, sqlx::Error> {
+        Ok(TokenIdRow(row.text("id")?))
+    }
+}
+
 impl ManagerDb {
     /// Inserts a token, or replaces the secret if the ID exists. An ID is reused only when a creation request
-    /// is retried and its caller never received the secret.
+    /// is retried and its caller never received the secret. Returns [`DbError::Constraint`] if the creating token
+    /// was deleted.
     pub(crate) async fn put_token(&self, token: &NewToken<'_>) -> Result<(), DbError> {
-        self.run(
+        let mut tx = self.begin().await?;
+        lock_creating_token(&mut tx, token.created_by_token).await?;
+        tx.run(
             sql("INSERT INTO api_tokens (id, description, role, organization_id, cluster_id, created_by,
-                     secret_hash, created_ms, expires_ms)
-                 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9)
+                     secret_hash, created_ms, expires_ms, created_by_token)
+                 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)
                  ON CONFLICT (id) DO UPDATE SET secret_hash = excluded.secret_hash")
             .bind(token.id)
             .bind(token.description)
@@ -130,10 +143,11 @@ impl ManagerDb {
             .bind(token.created_by)
             .bind(token.secret_hash)
             .bind(token.created_at)
-            .bind(token.expires_at),
+            .bind(token.expires_at)
+            .bind(token.created_by_token),
         )
         .await?;
-        Ok(())
+        tx.commit().await
     }
 
     /// Returns a token for authentication. A token that is limited to a deleted cluster is not found.
@@ -195,50 +209,86 @@ impl ManagerDb {
         Ok(rows.into_iter().map(|row| row.token).collect())
     }
 
-    /// Deletes a token and revokes its kubeconfigs. Returns false if `scope` contains no such token.
+    /// Deletes a token with everything that is derived from it, and revokes their kubeconfigs. Returns false if
+    /// `scope` contains no such token.
     pub(crate) async fn delete_token(
         &self,
         scope: TokenScope<'_>,
         id: &str,
         now: Timestamp,
     ) -> Result<bool, DbError> {
-        let mut tx = self.begin().await?;
-        // Usually one organization, but an operator token may have kubeconfigs in several. Lock them in ID
-        // order to avoid deadlocks.
-        let organizations: Vec<IdRow> = tx
-            .all(
-                sql("SELECT organization_id AS id FROM kubeconfigs WHERE user_name = 'token:' || $1
-                     UNION SELECT organization_id AS id FROM api_tokens
-                         WHERE id = $1 AND organization_id IS NOT NULL
-                     -- After a restore, an older operator token may have unrecorded kubeconfigs anywhere.
-                     UNION SELECT k.organization_id AS id FROM api_tokens t, kubeconfigs k
-                         WHERE t.id = $1 AND t.organization_id IS NULL
-                             AND k.user_name = '' AND t.created_ms <= k.issued_ms
-                     ORDER BY id")
-                .bind(id),
-            )
-            .await?;
-        for IdRow(organization) in &organizations {
-            lock_organization(&mut tx, *organization).await?;
-            revoke_token(&mut tx, *organization, id, now).await?;
-        }
-        let deleted = tx
-            .run(
-                sql("DELETE FROM api_tokens WHERE id = $1
-                     AND ($2 IS NULL OR organization_id = (SELECT id FROM organizations WHERE name = $2))
-                     AND ($3 IS NULL OR EXISTS (SELECT 1 FROM members a
-                         WHERE a.organization_id = api_tokens.organization_id
-                         AND a.user_id = $3 AND a.role = 'admin' AND a.invited = 0))")
-                .bind(id)
-                .bind(scope.organization)
-                .bind(scope.admin),
-            )
-            .await?;
-        // The caller may not delete this token, so roll back the revocations too.
-        if deleted == 0 {
+        if self.token_in_scope(scope, id).await?.is_none() {
             return Ok(false);
         }
+        let mut tx = self.begin().await?;
+        if !revoke_and_delete(&mut tx, id, now).await? {
+            return Ok(false);
+        }
+        delete_derived(&mut tx, id, now).await?;
         tx.commit().await?;
         Ok(true)
     }
+}
+
+/// Locks the row of the token that is creating a credential. A concurrent deletion of that token then either comes
+/// first, which gives [`DbError::Constraint`], or finds the new credential.
+pub(super) async fn lock_creating_token(tx: &mut DbTransaction, id: Option<&str>) -> Result<(), DbError> {
+    let Some(id) = id else { return Ok(()) };
+    // An `UPDATE` would count as a change in the journal, and could override the token's deletion in a replay.
+    let select = match tx {
+        DbTransaction::Sqlite(_) => "SELECT id FROM api_tokens WHERE id = $1",
+        DbTransaction::Postgres(_) => "SELECT id FROM api_tokens WHERE id = $1 FOR KEY SHARE",
+    };
+    let row: Option<TokenIdRow> = tx.one(sql(select).bind(id)).await?;
+    row.map(drop).ok_or(DbError::Constraint)
+}
+
+/// Deletes the tokens, pending invitations and unused enrollment tokens that the deleted token `id` created,
+/// directly or through other tokens.
+///
+/// Each token is deleted before its children are read, as [`lock_creating_token`] requires. One recursive query
+/// could miss a child that is being inserted.
+pub(super) async fn delete_derived(tx: &mut DbTransaction, id: &str, now: Timestamp) -> Result<(), DbError> {
+    let mut deleted = vec![id.to_owned()];
+    while let Some(parent) = deleted.pop() {
+        for statement in [
+            "DELETE FROM members WHERE invited = 1 AND (organization_id, user_id) IN
+                 (SELECT organization_id, user_id FROM invitations WHERE created_by_token = $1)",
+            "DELETE FROM invitations WHERE created_by_token = $1",
+            "DELETE FROM enrollment_tokens WHERE created_by_token = $1 AND used_by_key_hash = ''",
+        ] {
+            tx.run(sql(statement).bind(&parent)).await?;
+        }
+        let children: Vec<TokenIdRow> =
+            tx.all(sql("SELECT id FROM api_tokens WHERE created_by_token = $1").bind(&parent)).await?;
+        for TokenIdRow(child) in children {
+            revoke_and_delete(tx, &child, now).await?;
+            deleted.push(child);
+        }
+    }
+    Ok(())
+}
+
+/// Deletes one token and revokes its kubeconfigs. Returns false if it does not exist.
+async fn revoke_and_delete(tx: &mut DbTransaction, id: &str, now: Timestamp) -> Result<bool, DbError> {
+    // Usually one organization, but an operator token may have kubeconfigs in several. Lock them in ID
+    // order to avoid deadlocks.
+    let organizations: Vec<IdRow> = tx
+        .all(
+            sql("SELECT organization_id AS id FROM kubeconfigs WHERE user_name = 'token:' || $1
+                 UNION SELECT organization_id AS id FROM api_tokens
+                     WHERE id = $1 AND organization_id IS NOT NULL
+                 -- After a restore, an older operator token may have unrecorded kubeconfigs anywhere.
+                 UNION SELECT k.organization_id AS id FROM api_tokens t, kubeconfigs k
+                     WHERE t.id = $1 AND t.organization_id IS NULL
+                         AND k.user_name = '' AND t.created_ms <= k.issued_ms
+                 ORDER BY id")
+            .bind(id),
+        )
+        .await?;
+    for IdRow(organization) in organizations {
+        lock_organization(tx, organization).await?;
+        revoke_token(tx, organization, id, now).await?;
+    }
+    Ok(tx.run(sql("DELETE FROM api_tokens WHERE id = $1").bind(id)).await? > 0)
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use axum::response::sse::{Event as Message, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use fleet_model::{DeletedResource, OrganizationEvent, Problem};
+use fleet_model::{DeletedResource, OrganizationEvent, Problem, Role};
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -65,7 +65,9 @@ pub(super) async fn watch(state: AppState, ctx: OrganizationContext) -> ApiResul
         tokio::select! {
             () = stop.cancelled() => {}
             () = sender.closed() => {}
-            ended = stream_events(&state, ctx, &sender) => if let Err(error) = ended {
+            // Every role sees the same events, so any role is sufficient.
+            () = auth::access_ended(&state, &ctx.caller, &ctx.organization.name, Role::Viewer) => {}
+            ended = stream_events(&state, &ctx, &sender) => if let Err(error) = ended {
                 tracing::warn!(error = %base_error::chain(&error), "failed to stream events");
             },
         }
@@ -77,20 +79,19 @@ pub(super) async fn watch(state: AppState, ctx: OrganizationContext) -> ApiResul
     Ok(Sse::new(stream).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response())
 }
 
-/// Sends events until the reader disconnects, is too slow or loses access.
+/// Sends events until the reader disconnects or is too slow.
 async fn stream_events(
     state: &Arc<ManagerState>,
-    ctx: OrganizationContext,
+    ctx: &OrganizationContext,
     sender: &mpsc::Sender<Message>,
 ) -> Result<(), DbError> {
     let mut changes = state.changes.subscribe(ctx.organization.id);
     let mut sent = SentObjects::default();
     let mut synced = false;
-    let mut next_auth_check = Instant::now() + auth::RECHECK_INTERVAL;
     loop {
         changes.mark_unchanged();
         let read_started = Instant::now();
-        let objects = read_current(state, &ctx).await?;
+        let objects = read_current(state, ctx).await?;
         let pause = DEBOUNCE.max(read_started.elapsed() * 10).min(MAX_DEBOUNCE);
         let mut messages = sent.diff(objects);
         if !synced {
@@ -103,18 +104,7 @@ async fn stream_events(
                 return Ok(());
             }
         }
-        loop {
-            tokio::select! {
-                biased;
-                () = tokio::time::sleep_until(next_auth_check) => {}
-                _ = changes.changed() => break,
-            }
-            next_auth_check = Instant::now() + auth::RECHECK_INTERVAL;
-            // Every role sees the same events, so any role is sufficient.
-            if auth::current_role(state, &ctx.caller, &ctx.organization.name).await?.is_none() {
-                return Ok(());
-            }
-        }
+        let _ = changes.changed().await;
         tokio::time::sleep(pause).await;
     }
 }

@@ -13,6 +13,7 @@ use fleet_model::{Page, Problem};
 use super::body::JsonBody;
 use super::extract::{NewId, PageQuery, page};
 use super::{ApiResult, AppState};
+use crate::auth::Caller;
 use crate::db::DbError;
 use crate::problem::{ApiError, FieldErrors};
 use crate::{authority, members};
@@ -58,6 +59,7 @@ pub(super) async fn list_tokens(
         (status = 422, body = Problem)))]
 pub(super) async fn create_token(
     state: AppState,
+    caller: Caller,
     new_id: NewId,
     JsonBody(request): JsonBody<CreateEnrollmentToken>,
 ) -> ApiResult<(StatusCode, Json<EnrollmentToken>)> {
@@ -73,7 +75,9 @@ pub(super) async fn create_token(
         let reason = "a manager needs no token: it joins with the database URL and the fleet key";
         return Err(ApiError::Contradiction { field: "/role", reason });
     }
-    match members::create_token(&state, new_id.id.simple().to_string(), &request, false).await {
+    match members::create_token(&state, new_id.id.simple().to_string(), &request, false, caller.token_id())
+        .await
+    {
         Ok(token) => Ok((StatusCode::CREATED, Json(token))),
         Err(DbError::Constraint) => {
             Err(ApiError::Conflict("the token of this request was used already".to_owned()))

@@ -13,6 +13,7 @@ use super::body::JsonBody;
 use super::extract::{PageQuery, page};
 use super::{ApiResult, AppState};
 use crate::auth::{saturating_add, secret};
+use crate::changefeed::announce_access_change;
 use crate::db::{DbError, InviteOutcome, MAX_MEMBERS, MemberChangeOutcome, NewInvitation};
 use crate::problem::{ApiError, concurrent_modification};
 
@@ -51,6 +52,8 @@ pub(super) async fn create(
     let invitation = NewInvitation {
         id: &new_secret.id,
         secret_hash: &new_secret.hash,
+        created_by: ctx.caller.responsible_user(),
+        created_by_token: ctx.caller.token_id(),
         expires_at: saturating_add(now, INVITATION_LIFETIME),
     };
     let organization = &ctx.organization;
@@ -65,6 +68,7 @@ pub(super) async fn create(
         Ok(InviteOutcome::TooMany) => {
             conflict(format!("an organization can have at most {MAX_MEMBERS} members"))
         }
+        Ok(InviteOutcome::InviterRemoved) => Err(ApiError::NotFound("organization")),
         Err(DbError::Constraint) => Err(concurrent_modification()),
         Err(error) => Err(error.into()),
     }
@@ -86,6 +90,7 @@ pub(super) async fn update(
     to_result(state.db.set_role(ctx.organization.id, user, request.role, state.now()).await?)?;
     // A demotion revokes kubeconfigs, which must reach the clusters.
     state.wake_driver.notify_one();
+    announce_access_change(&state, Some(user)).await;
     let member = state.db.member(ctx.organization.id, user).await?;
     member.map(Json).ok_or(ApiError::NotFound("member"))
 }
@@ -101,8 +106,10 @@ pub(super) async fn delete(
     ctx: OrganizationContext,
     Path((_organization, user)): Path<(String, String)>,
 ) -> ApiResult<StatusCode> {
-    to_result(state.db.remove_member(ctx.organization.id, parse_user_id(&user)?, state.now()).await?)?;
+    let user = parse_user_id(&user)?;
+    to_result(state.db.remove_member(ctx.organization.id, user, state.now()).await?)?;
     state.wake_driver.notify_one();
+    announce_access_change(&state, Some(user)).await;
     Ok(StatusCode::NO_CONTENT)
 }
 

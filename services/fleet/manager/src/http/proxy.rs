@@ -1,18 +1,19 @@
 //! Proxies a cluster's Kubernetes API under the manager's address for authenticated callers.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{StatusCode, Uri, Version};
 use axum::response::Response;
+use base_clock::Timestamp;
 use fleet_model::{Cluster, ClusterState, Problem};
 use fleet_rpc::IssueTokenRequest;
 use futures::StreamExt;
+use tokio::task::JoinSet;
 
 use super::access::ClusterContext;
-use super::credentials::require_ready;
+use super::credentials::{record_credential, require_ready};
 use super::{ApiResult, AppState};
 use crate::problem::ApiError;
 use crate::proxy::{
@@ -37,6 +38,11 @@ pub(super) async fn forward(state: AppState, ctx: ClusterContext, request: Reque
         state.proxy_permits.clone().try_acquire_owned().map_err(|_| ApiError::RateLimited(RETRY_AFTER))?;
     let cluster_user = ClusterUser::new(ctx.cluster.id, ctx.caller.name(), ctx.role);
     let cluster_token = get_or_issue_token(&state, &ctx.cluster, cluster_user.clone()).await?;
+    if !request.method().is_safe() {
+        // The request may create a certificate, which is valid for as long as the token.
+        let expires_at = Timestamp::from_second(cluster_token.expires_at_seconds).unwrap_or(Timestamp::MAX);
+        record_credential(&state, &ctx, expires_at).await?;
+    }
     let target = ProxyTarget {
         cluster: ctx.cluster.id,
         addresses: state.routes.addresses(ctx.cluster.id),
@@ -49,11 +55,18 @@ pub(super) async fn forward(state: AppState, ctx: ClusterContext, request: Reque
     parts.uri = uri;
     parts.version = Version::HTTP_2;
     parts.extensions.clear();
-    let response = state
-        .cluster_connections
-        .send(&target, Request::from_parts(parts, body))
-        .await
-        .map_err(unreachable_error)?;
+    // The check has its own task, because a body that the client does not read is not polled, and would keep a
+    // database connection. Dropping the set aborts the task.
+    let (mut access_check, manager) = (JoinSet::new(), state.0.clone());
+    access_check.spawn(async move {
+        auth::access_ended(&manager, &ctx.caller, &ctx.organization.name, ctx.role).await;
+    });
+    let response = tokio::select! {
+        sent = state.cluster_connections.send(&target, Request::from_parts(parts, body)) => {
+            sent.map_err(unreachable_error)?
+        }
+        _ = access_check.join_next() => return Err(ApiError::Unauthorized),
+    };
     let (mut parts, body) = response.into_parts();
     if parts.status == StatusCode::UNAUTHORIZED {
         state.tokens.remove(&cluster_user);
@@ -61,7 +74,7 @@ pub(super) async fn forward(state: AppState, ctx: ClusterContext, request: Reque
     parts.headers = response_headers(&parts.headers);
     parts.extensions.clear();
     // A watch can last a long time, so end it if the caller loses their role.
-    let body = Body::new(body).into_data_stream().take_until(access_revoked(state.0.clone(), ctx));
+    let body = Body::new(body).into_data_stream().take_until(async move { access_check.join_next().await });
     let body = body.map(move |chunk| {
         let _permit = &permit;
         chunk
@@ -108,20 +121,6 @@ fn upstream_uri(uri: &Uri, server_name: &str) -> Option<Uri> {
     let upstream_path = uri.path().splitn(9, '/').nth(8)?;
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     format!("https://{server_name}/{upstream_path}{query}").parse().ok()
-}
-
-/// Resolves when the caller's role is reduced or removed.
-async fn access_revoked(state: Arc<ManagerState>, ctx: ClusterContext) {
-    loop {
-        tokio::time::sleep(auth::RECHECK_INTERVAL).await;
-        // If the check fails, keep the stream open.
-        let Ok(role) = auth::current_role(&state, &ctx.caller, &ctx.organization.name).await else {
-            continue;
-        };
-        if role.is_none_or(|role| role < ctx.role) {
-            return;
-        }
-    }
 }
 
 fn unreachable_error(error: LinkError) -> ApiError {

@@ -61,6 +61,7 @@ pub(super) async fn delete(state: AppState, caller: Caller) -> ApiResult<Respons
         return Err(ApiError::Conflict("this is an API token, not a session; delete the token".to_owned()));
     };
     state.db.delete_session(session).await?;
+    crate::changefeed::announce_access_change(&state, caller.responsible_user()).await;
     let mut response = StatusCode::NO_CONTENT.into_response();
     response.headers_mut().insert(SET_COOKIE, session_cookie("", 0)?);
     Ok(response)
@@ -94,6 +95,7 @@ pub(super) async fn change_password(
     if !state.db.change_password(user.id, &hash.unwrap_or_default(), &new_hash, session).await? {
         return Err(ApiError::Conflict("the password was changed at the same time".to_owned()));
     }
+    crate::changefeed::announce_access_change(&state, Some(user.id)).await;
     Ok(StatusCode::NO_CONTENT)
 }
 

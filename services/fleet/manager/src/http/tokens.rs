@@ -12,8 +12,9 @@ use super::extract::{NewId, PageQuery, page};
 use super::{ApiResult, AppState};
 use crate::ManagerState;
 use crate::auth::{self, Caller, NewTokenScope};
-use crate::db::{MAX_TOKENS, TokenScope};
-use crate::problem::{ApiError, FieldErrors};
+use crate::changefeed::announce_access_change;
+use crate::db::{DbError, MAX_TOKENS, TokenScope};
+use crate::problem::{ApiError, FieldErrors, concurrent_modification};
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -104,10 +105,14 @@ pub(super) async fn create(
         organization,
         cluster,
         created_by: caller.responsible_user(),
+        created_by_token: caller.token_id().map(str::to_owned),
         max_expires_at: caller.expires_at(),
     };
-    let created = auth::create_token(&state, &request, scope).await?;
-    Ok((StatusCode::CREATED, Json(created)))
+    match auth::create_token(&state, &request, scope).await {
+        Ok(created) => Ok((StatusCode::CREATED, Json(created))),
+        Err(DbError::Constraint) => Err(concurrent_modification()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 #[utoipa::path(get, path = "/api/v1/tokens/{token}", params(("token" = String, Path)),
@@ -125,9 +130,12 @@ pub(super) async fn get(
 #[utoipa::path(delete, path = "/api/v1/tokens/{token}", params(("token" = String, Path)),
     operation_id = "delete_token", tag = "tokens", responses((status = 204), (status = 404, body = Problem)))]
 pub(super) async fn delete(state: AppState, caller: Caller, Path(id): Path<String>) -> ApiResult<StatusCode> {
+    // The tokens that are deleted with this one have the same creator.
+    let creator = state.db.token(&id).await?.and_then(|row| row.created_by);
     if state.db.delete_token(token_scope(&caller), &id, state.now()).await? {
         // Deleting a token revokes its kubeconfigs, which must reach the clusters.
         state.wake_driver.notify_one();
+        announce_access_change(&state, creator).await;
         Ok(StatusCode::NO_CONTENT)
     } else {
         Err(ApiError::NotFound("token"))

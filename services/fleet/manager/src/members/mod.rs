@@ -130,6 +130,7 @@ pub(crate) async fn create_token(
     id: String,
     request: &CreateEnrollmentToken,
     may_adopt: bool,
+    created_by_token: Option<&str>,
 ) -> Result<EnrollmentToken, DbError> {
     let (now, new_secret) = (state.now(), secret::with_id(TOKEN_PREFIX, id));
     let lifetime = request
@@ -145,7 +146,11 @@ pub(crate) async fn create_token(
     };
     if !state
         .db
-        .put_enrollment_token(&row, now.saturating_sub(EXPIRED_TOKEN_RETENTION).unwrap_or(now))
+        .put_enrollment_token(
+            &row,
+            created_by_token,
+            now.saturating_sub(EXPIRED_TOKEN_RETENTION).unwrap_or(now),
+        )
         .await?
     {
         return Err(DbError::Constraint);

@@ -84,6 +84,7 @@ pub async fn recover_fleet(
             organization: None,
             cluster: None,
             created_by: None,
+            created_by_token: None,
             secret_hash: &token.hash,
             created_at: now,
             expires_at: None,

@@ -1,11 +1,17 @@
 //! Tests the rows of kubeconfig revocations. No cell responds, so no kubeconfig is issued, but each is
 //! recorded before that step.
 
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::Request;
 use fleet_model::Role;
 use serde_json::{Value, json};
+use tower::ServiceExt;
 
-use super::{Harness, TestCredentials};
-use crate::db::sql;
+use super::{Harness, PASSWORD, TestCredentials};
+use crate::db::{DbError, NewToken, sql};
+use crate::http::PeerAddress;
 
 const KUBECONFIG: &str = "/api/v1/organizations/red/clusters/demo/kubeconfig";
 const MEMBERS: &str = "/api/v1/organizations/red/members";
@@ -146,4 +152,125 @@ pub(super) async fn revocations_are_bounded(harness: &Harness) {
     assert_eq!((rows[0].user.as_str(), rows[0].before_ms), ("", now - 1000 + 249));
     assert!(rows.iter().any(|row| row.user == format!("token:{id}")));
     assert!(rows.iter().all(|row| row.user != "token:249") && rows.iter().any(|row| row.user == "token:250"));
+}
+
+/// Returns the ID and the credentials of a new token.
+async fn create_token(harness: &Harness, creator: &TestCredentials, role: &str) -> (String, TestCredentials) {
+    let organization = (role != "operator").then_some("red");
+    let body = json!({"description": "", "role": role, "organization": organization});
+    let created = harness.send(creator, "POST", "/api/v1/tokens", Some(body)).await.expect_status(201);
+    (created.text("id"), TestCredentials::Bearer(created.text("secret")))
+}
+
+async fn invite(harness: &Harness, inviter: &TestCredentials, email: &str) -> String {
+    let body = json!({"email": email, "role": "admin"});
+    harness.send(inviter, "POST", MEMBERS, Some(body)).await.expect_status(201).text("invitation")
+}
+
+async fn can_accept(harness: &Harness, invitation: &str) -> bool {
+    let body = json!({"invitation": invitation, "name": "x", "password": PASSWORD});
+    let path = "/api/v1/invitations/accept";
+    harness.send(&TestCredentials::Anonymous, "POST", path, Some(body)).await.status.is_success()
+}
+
+pub(super) async fn deleting_a_token_ends_what_it_created(harness: &Harness) {
+    let red = harness.organization("red").await;
+    harness.cluster(red.id, "demo").await;
+    let root = harness.operator_token().await;
+    let (_, sibling) = create_token(harness, &root, "operator").await;
+    let (parent_id, parent) = create_token(harness, &root, "operator").await;
+    let (_, child) = create_token(harness, &parent, "operator").await;
+    let (grandchild_id, grandchild) = create_token(harness, &child, "admin").await;
+    assert_eq!(request_kubeconfig(harness, &grandchild, None).await, 503);
+    let ended = invite(harness, &grandchild, "ended@red.example").await;
+    let kept = invite(harness, &sibling, "kept@red.example").await;
+    for creator in [&child, &sibling] {
+        let body = json!({"role": "cell", "zone": "a"});
+        harness.send(creator, "POST", "/api/v1/fleet/tokens", Some(body)).await.expect_status(201);
+    }
+
+    harness.send(&root, "DELETE", &format!("/api/v1/tokens/{parent_id}"), None).await.expect_status(204);
+    for (token, expected) in
+        [(&root, 200), (&sibling, 200), (&parent, 401), (&child, 401), (&grandchild, 401)]
+    {
+        harness.send(token, "GET", "/api/v1/session", None).await.expect_status(expected);
+    }
+    let db = &harness.manager.state.db;
+    let revoked: Vec<String> =
+        db.revocations(red.id).await.unwrap().into_iter().map(|row| row.user).collect();
+    assert_eq!(revoked, [format!("token:{grandchild_id}")]);
+    assert_eq!(db.enrollment_tokens("", 10).await.unwrap().len(), 1);
+    assert_eq!(db.members(red.id, "", 10).await.unwrap().len(), 1);
+    assert_eq!((can_accept(harness, &ended).await, can_accept(harness, &kept).await), (false, true));
+
+    // This request was authorized before the deletion.
+    let late = NewToken {
+        id: "late",
+        description: "",
+        role: Role::Operator,
+        organization: None,
+        cluster: None,
+        created_by: None,
+        created_by_token: Some(parent_id.as_str()),
+        secret_hash: "",
+        created_at: harness.now(),
+        expires_at: None,
+    };
+    assert!(matches!(db.put_token(&late).await, Err(DbError::Constraint)));
+}
+
+pub(super) async fn invitations_and_join_tokens_end_with_their_creator(harness: &Harness) {
+    let red = harness.organization("red").await;
+    harness.cluster(red.id, "demo").await;
+    let ann = harness.member("red", "ann@red.example", "admin").await;
+    let kept = invite(harness, &ann, "kept@red.example").await;
+    for (email, method, body, status) in [
+        ("bob@red.example", "DELETE", None, 204),
+        ("eve@red.example", "PATCH", Some(json!({"role": "developer"})), 200),
+    ] {
+        let member = harness.member("red", email, "admin").await;
+        let (_, token) = create_token(harness, &member, "admin").await;
+        let direct = invite(harness, &member, &format!("second-{email}")).await;
+        let through_token = invite(harness, &token, &format!("third-{email}")).await;
+        let join_tokens = "/api/v1/organizations/red/clusters/demo/join-tokens";
+        harness.send(&member, "POST", join_tokens, Some(json!({}))).await.expect_status(503);
+
+        let path = format!("{MEMBERS}/{}", harness.user_id(email).await);
+        harness.send(&ann, method, &path, body).await.expect_status(status);
+        assert!(
+            !can_accept(harness, &direct).await && !can_accept(harness, &through_token).await,
+            "{method}"
+        );
+        let revocations = harness.manager.state.db.revocations(red.id).await.unwrap();
+        assert!(revocations.iter().any(|row| row.user == email), "{method}");
+    }
+    assert!(can_accept(harness, &kept).await);
+}
+
+pub(super) async fn event_stream_ends_with_access(harness: &Harness) {
+    harness.organization("red").await;
+    let ann = harness.member("red", "ann@red.example", "admin").await;
+    let bob = harness.member("red", "bob@red.example", "viewer").await;
+    let bob_path = format!("{MEMBERS}/{}", harness.user_id("bob@red.example").await);
+    let (token_id, token) = create_token(harness, &ann, "viewer").await;
+    let token_path = format!("/api/v1/tokens/{token_id}");
+    for (reader, email, path) in [
+        (&bob, "bob@red.example", bob_path.as_str()),
+        (&token, "ann@red.example", token_path.as_str()),
+        (&ann, "ann@red.example", "/api/v1/session"),
+    ] {
+        let TestCredentials::Bearer(secret) = reader else { unreachable!() };
+        let request = Request::get("/api/v1/organizations/red/events")
+            .header("host", "roadstead.test:8443")
+            .header("authorization", format!("Bearer {secret}"))
+            .extension(PeerAddress(([192, 0, 2, 1], 4711).into()));
+        let response = harness.router.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+        assert_eq!(response.status(), 200);
+        // The periodic check would end the stream too, so also require the announcement.
+        let user = harness.user_id(email).await.parse().ok();
+        let announced = harness.manager.state.feed.access_changed(user);
+        harness.send(&ann, "DELETE", path, None).await.expect_status(204);
+        let ended = async { tokio::join!(announced, axum::body::to_bytes(response.into_body(), 1 << 20)).1 };
+        tokio::time::timeout(Duration::from_secs(120), ended).await.expect(path).unwrap();
+    }
 }
