@@ -3,18 +3,25 @@
 //!
 //! Each function takes the decoded document and returns it with `status` set.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
 
 use api_machinery::{Document, FieldError, FieldPath, FieldSelector, Status, truncate_value};
 use serde_json::{Map, Value, json};
 use tenant_client::{AuthorizationDecision, AuthorizationTarget, Authorizer, RequestAttributes, UserInfo};
 
 use crate::authenticate::Authenticator;
-use crate::rbac::RbacAuthorizer;
+use crate::rbac::{PolicyRule, RbacAuthorizer};
 use crate::token::TokenError;
 
 const AUTHENTICATION: &str = "authentication.k8s.io";
 const AUTHORIZATION: &str = "authorization.k8s.io";
+
+/// Maximum memory size of the rules in a SelfSubjectRulesReview. This allows about 10,000 ordinary rules.
+const MAX_LISTED_RULE_BYTES: usize = 8 << 20;
+/// Upstream lists a role once per binding. Above this size, roles are not repeated, which loses no
+/// information.
+const MAX_REPEATED_RULE_BYTES: usize = 1 << 20;
 
 /// Handles a TokenReview: authenticates a token.
 pub fn token(authenticator: &Authenticator, mut review: Document) -> Result<Document, Status> {
@@ -94,11 +101,15 @@ pub fn self_subject_rules(
     if namespace.is_empty() {
         return Err(Status::bad_request("no namespace on request"));
     }
-    let (grants, missing) = rbac.grants(user, &namespace);
-    let mut rules: Vec<_> = grants.into_iter().map(|grant| grant.rule).collect();
+    let (roles, mut errors) = rbac.bound_roles(user, &namespace);
+    let (mut rules, is_complete) = rules_to_list(&roles);
+    if !is_complete {
+        errors.push("there are too many rules to list".to_owned());
+    }
+    let full_authority = PolicyRule::full_authority();
     if user.is_in_group(UserInfo::MASTERS) {
         // The permissions of `system:masters` come from no rule, but are equivalent to these.
-        rules.extend(crate::rbac::PolicyRule::full_authority());
+        rules.extend(&full_authority);
     }
     let mut resources = Vec::new();
     let mut paths = Vec::new();
@@ -115,7 +126,6 @@ pub fn self_subject_rules(
             paths.push(json!({"verbs": rule.verbs, "nonResourceURLs": rule.non_resource_urls}));
         }
     }
-    let mut errors = missing;
     let is_node = user.is_in_group("system:nodes");
     if is_node {
         errors.insert(0, "node authorizer does not support user rule resolution".to_owned());
@@ -130,6 +140,24 @@ pub fn self_subject_rules(
     review.set("spec", json!({}));
     review.set("status", status);
     Ok(review)
+}
+
+/// Returns the rules of `roles` that fit in a response, and whether those are all.
+fn rules_to_list(roles: &[Arc<[PolicyRule]>]) -> (Vec<&PolicyRule>, bool) {
+    let (mut rules, mut listed_roles, mut bytes) = (Vec::new(), HashSet::new(), 0);
+    for role in roles {
+        if !listed_roles.insert(role.as_ptr()) && bytes > MAX_REPEATED_RULE_BYTES {
+            continue;
+        }
+        for rule in role.iter() {
+            bytes += rule.json_bytes();
+            if bytes > MAX_LISTED_RULE_BYTES {
+                return (rules, false);
+            }
+            rules.push(rule);
+        }
+    }
+    (rules, true)
 }
 
 /// Returns the API's JSON form of a `UserInfo`.

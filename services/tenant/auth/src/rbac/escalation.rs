@@ -6,6 +6,7 @@
 //!
 //! Upstream: `pkg/registry/rbac/escalation_check.go`, `pkg/registry/rbac/validation/rule.go`.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use api_machinery::{Document, Gvr, Status};
@@ -14,12 +15,18 @@ use tenant_admission::{AdmissionAttributes, AdmissionOperation, AdmissionPlugin,
 use tenant_client::{AuthorizationTarget, Authorizer, RequestAttributes, UserInfo};
 
 use super::RbacAuthorizer;
-use super::rule::{PolicyRule, uncovered_rules};
+use super::rule::{PolicyRule, RuleComparer};
 use crate::ClusterAuthorizer;
 
 /// Maximum combinations of verb, group, resource and name that are compared for one role. The default `admin`
 /// role, the largest that is granted without wildcards, has about 1,000.
 const MAX_RULE_COMBINATIONS: usize = 8192;
+/// Maximum text in those combinations. This allows 512 bytes for each.
+const MAX_COMBINATION_BYTES: usize = 4 << 20;
+/// Maximum steps to compare a role with the permissions held, which take about 0.1 seconds. Comparing 2,000
+/// ordinary rules with themselves takes a third of this.
+const MAX_COMPARISON_STEPS: usize = 20_000_000;
+const TOO_LARGE_TO_COMPARE: &str = "the rules are too large and cannot be compared with the permissions held";
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
@@ -139,22 +146,29 @@ impl RbacAuthorizer {
         namespace: &str,
         required: &[PolicyRule],
     ) -> Result<(), String> {
-        let (grants, unresolved) = self.grants(user, namespace);
+        let (mut roles, unresolved) = self.bound_roles(user, namespace);
+        let mut unique = HashSet::new();
+        roles.retain(|rules| unique.insert(rules.as_ptr()));
+        let comparer = RuleComparer::new(roles.iter().flat_map(|rules| rules.iter()), MAX_COMPARISON_STEPS);
+        let to_split = comparer.not_covered_whole(required);
         // Rules are expanded into single combinations for comparison. Limit their number, so that one request
         // cannot exhaust the memory of a process that hosts many clusters.
-        let needs_splitting = |rule: &&PolicyRule| !grants.iter().any(|grant| grant.rule.covers_piece(rule));
-        let combinations = required
-            .iter()
-            .filter(needs_splitting)
-            .map(PolicyRule::piece_count)
-            .fold(0usize, usize::saturating_add);
+        let combinations = to_split.iter().map(|rule| rule.piece_count()).fold(0usize, usize::saturating_add);
         if combinations > MAX_RULE_COMBINATIONS {
             return Err(format!(
                 "the rules expand to {combinations} combinations of verbs, groups, resources and names, which \
                  cannot be compared with the permissions held; the limit is {MAX_RULE_COMBINATIONS}"
             ));
         }
-        let missing = uncovered_rules(grants.iter().map(|grant| &grant.rule), required);
+        if to_split.iter().map(|rule| rule.piece_bytes()).fold(0usize, usize::saturating_add)
+            > MAX_COMBINATION_BYTES
+        {
+            return Err(TOO_LARGE_TO_COMPARE.to_owned());
+        }
+        let missing = comparer.uncovered_pieces(&to_split);
+        if comparer.is_exhausted() {
+            return Err(TOO_LARGE_TO_COMPARE.to_owned());
+        }
         if missing.is_empty() {
             return Ok(());
         }

@@ -4,7 +4,7 @@
 //! object is therefore cached by the address of its bytes. Clusters whose policies consist of the same
 //! objects share one index, so a new cluster needs no memory for rules.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, LazyLock, Weak};
 
@@ -62,17 +62,16 @@ pub(super) struct BindingSubject {
 }
 
 impl BindingSubject {
-    /// Returns true if this subject matches `user`. A ServiceAccount subject without a namespace defaults to
-    /// `binding_namespace`.
-    fn matches(&self, user: &UserInfo, binding_namespace: &str) -> bool {
+    /// Returns true if this subject matches the user. A ServiceAccount subject without a namespace defaults
+    /// to `binding_namespace`.
+    fn matches(&self, user_name: &str, sorted_groups: &[&str], binding_namespace: &str) -> bool {
         match self.kind.as_str() {
-            "User" => self.name == user.name,
-            "Group" => user.is_in_group(&self.name),
+            "User" => self.name == user_name,
+            "Group" => sorted_groups.binary_search(&self.name.as_str()).is_ok(),
             "ServiceAccount" => {
                 let namespace = if self.namespace.is_empty() { binding_namespace } else { &self.namespace };
                 !namespace.is_empty()
-                    && user
-                        .name
+                    && user_name
                         .strip_prefix("system:serviceaccount:")
                         .and_then(|rest| rest.split_once(':'))
                         .is_some_and(|(account_namespace, name)| {
@@ -106,9 +105,14 @@ impl BindingSubject {
 }
 
 impl ParsedBinding {
-    /// Returns the index of the first subject that matches `user`.
-    pub(super) fn subject_for(&self, user: &UserInfo, binding_namespace: &str) -> Option<usize> {
-        self.subjects.iter().position(|subject| subject.matches(user, binding_namespace))
+    /// Returns the index of the first subject that matches the user.
+    pub(super) fn subject_for(
+        &self,
+        user_name: &str,
+        sorted_groups: &[&str],
+        binding_namespace: &str,
+    ) -> Option<usize> {
+        self.subjects.iter().position(|subject| subject.matches(user_name, sorted_groups, binding_namespace))
     }
 }
 
@@ -213,6 +217,8 @@ impl PolicyIndex {
                 })
         };
         let binding_count: usize = self.bindings.values().map(Vec::len).sum();
+        // The bindings of a namespace are in the order of the snapshot.
+        let mut unmatched = HashMap::new();
         same_roles(&self.cluster_roles, cluster_roles)
             && same_roles(&self.roles, roles)
             && self.cluster_bindings.len() == cluster_bindings.entries.len()
@@ -221,9 +227,9 @@ impl PolicyIndex {
             && binding_count == bindings.entries.len()
             && bindings.entries.values().all(|entry| {
                 let namespace = entry.key.name.split_once('/').map_or("", |(namespace, _)| namespace);
-                self.bindings_of(namespace)
-                    .iter()
-                    .any(|binding| is_same_allocation(&binding.body, &entry.value.body))
+                let remaining =
+                    unmatched.entry(namespace).or_insert_with(|| self.bindings_of(namespace).iter());
+                remaining.next().is_some_and(|binding| is_same_allocation(&binding.body, &entry.value.body))
             })
     }
 
@@ -236,16 +242,18 @@ impl PolicyIndex {
         parsed_role.map(|parsed| &parsed.value)
     }
 
-    /// Returns the ClusterRoleBindings that name `user` or one of its groups. A binding can occur more than
-    /// once.
+    /// Returns the ClusterRoleBindings that name `user` or one of its groups, each once.
     pub(super) fn cluster_bindings<'a>(
         &'a self,
         user: &'a UserInfo,
     ) -> impl Iterator<Item = &'a ParsedBinding> + 'a {
-        let names = std::iter::once((false, &user.name)).chain(user.groups.iter().map(|group| (true, group)));
+        let (mut unique_groups, mut unique_positions) = (HashSet::new(), HashSet::new());
+        let groups = user.groups.iter().filter(move |&group| unique_groups.insert(group));
+        let names = std::iter::once((false, &user.name)).chain(groups.map(|group| (true, group)));
         names
             .filter_map(|(is_group, name)| self.by_subject.get(&(is_group, name.clone())))
             .flatten()
+            .filter(move |&&position| unique_positions.insert(position))
             .filter_map(|&position| self.cluster_bindings.get(position as usize))
             .map(|parsed| &parsed.value)
     }

@@ -11,6 +11,7 @@ mod escalation;
 mod index;
 mod rule;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
@@ -44,14 +45,6 @@ struct IndexedPolicy {
     index: Arc<PolicyIndex>,
 }
 
-/// A rule that a user holds, and the binding that grants it.
-#[derive(Debug, Clone)]
-pub struct RuleGrant {
-    pub rule: PolicyRule,
-    /// `ClusterRoleBinding "x" of ClusterRole "y" to Group "z"`
-    pub source: String,
-}
-
 impl std::fmt::Debug for RbacAuthorizer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Rbac").finish_non_exhaustive()
@@ -63,16 +56,16 @@ impl RbacAuthorizer {
         RbacAuthorizer { key_space, policy: ArcSwapOption::empty(), indexing: Mutex::new(()) }
     }
 
-    /// Returns all rules that `user` holds in `namespace`, or only cluster-wide rules if it is empty. Also
-    /// returns an error message for each binding whose role is missing, as `kubectl auth can-i --list` shows
-    /// them.
-    pub fn grants(&self, user: &UserInfo, namespace: &str) -> (Vec<RuleGrant>, Vec<String>) {
-        let mut grants = Vec::new();
-        let missing = self.visit(user, namespace, |source, rule| {
-            grants.push(RuleGrant { rule: rule.clone(), source: source.to_string() });
+    /// Returns the rules of each role that is bound to `user` in `namespace`, or only cluster-wide if it is
+    /// empty. A role occurs once per binding, always as the same allocation. Also returns an error message
+    /// for each binding whose role is missing, as `kubectl auth can-i --list` shows them.
+    pub fn bound_roles(&self, user: &UserInfo, namespace: &str) -> (Vec<Arc<[PolicyRule]>>, Vec<String>) {
+        let mut roles = Vec::new();
+        let missing = self.visit(user, namespace, |_, rules| {
+            roles.push(rules);
             true
         });
-        (grants, missing)
+        (roles, missing)
     }
 
     /// Returns the rules of a role that a binding in `namespace` can refer to, or `None` if the role does not
@@ -82,24 +75,29 @@ impl RbacAuthorizer {
         self.index().rules(&reference, namespace).map(|role| role.rules())
     }
 
-    /// Calls `visitor` with each rule and its source until it returns false. Returns a message for each
-    /// missing role.
+    /// Calls `visitor` with each binding and its role's rules until it returns false. Returns a message for
+    /// each missing role.
     fn visit(
         &self,
         user: &UserInfo,
         namespace: &str,
-        mut visitor: impl FnMut(&RuleSource<'_>, &PolicyRule) -> bool,
+        mut visitor: impl FnMut(&RuleSource<'_>, Arc<[PolicyRule]>) -> bool,
     ) -> Vec<String> {
         let index = self.index();
         let mut missing = Vec::new();
+        // An access review can name any number of groups, and a binding any number of subjects.
+        let mut sorted_groups: Vec<&str> = user.groups.iter().map(String::as_str).collect();
+        sorted_groups.sort_unstable();
         let mut visit_binding = |binding: &ParsedBinding, binding_namespace: &str| {
-            let Some(subject) = binding.subject_for(user, binding_namespace) else { return true };
+            let Some(subject) = binding.subject_for(&user.name, &sorted_groups, binding_namespace) else {
+                return true;
+            };
             let Some(role) = index.rules(&binding.role, binding_namespace) else {
                 missing.push(binding.role.not_found());
                 return true;
             };
             let source = RuleSource { binding, subject, binding_namespace };
-            role.rules().iter().all(|rule| visitor(&source, rule))
+            visitor(&source, role.rules())
         };
         let mut should_continue = true;
         for binding in index.cluster_bindings(user) {
@@ -170,8 +168,10 @@ impl Authorizer for RbacAuthorizer {
             AuthorizationTarget::Path(_) => "",
         };
         let mut allowed = None;
-        let missing = self.visit(user, namespace, |source, rule| {
-            if rule.allows(access) {
+        // Many bindings can refer to one large role.
+        let mut checked_roles = HashSet::new();
+        let missing = self.visit(user, namespace, |source, rules| {
+            if checked_roles.insert(rules.as_ptr()) && rules.iter().any(|rule| rule.allows(access)) {
                 allowed = Some(format!("RBAC: allowed by {source}"));
             }
             allowed.is_none()

@@ -3,6 +3,9 @@
 //! Upstream: `pkg/apis/rbac/v1/evaluation_helpers.go`,
 //! `component-helpers/auth/rbac/validation/policy_comparator.go`.
 
+use std::cell::Cell;
+use std::collections::{HashMap, HashSet};
+
 use serde::{Deserialize, Serialize};
 use tenant_client::{AuthorizationTarget, RequestAttributes};
 
@@ -108,28 +111,21 @@ impl PolicyRule {
         pieces
     }
 
-    /// Returns true if this rule alone allows everything that `piece` allows (see [`PolicyRule::pieces`]).
-    pub(super) fn covers_piece(&self, piece: &PolicyRule) -> bool {
-        let covers_all = |owned: &[String], required: &[String]| {
-            contains_value(owned, "*") || required.iter().all(|item| contains_value(owned, item))
-        };
-        let covers_names = self.resource_names.is_empty()
-            || (!piece.resource_names.is_empty()
-                && piece.resource_names.iter().all(|item| contains_value(&self.resource_names, item)));
-        let covers_resource = |required: &String| {
-            contains_value(&self.resources, required)
-                || required
-                    .split_once('/')
-                    .is_some_and(|(_, sub)| contains_value(&self.resources, &format!("*/{sub}")))
-        };
-        covers_all(&self.verbs, &piece.verbs)
-            && covers_all(&self.api_groups, &piece.api_groups)
-            && (contains_value(&self.resources, "*") || piece.resources.iter().all(covers_resource))
-            && covers_names
-            && piece
-                .non_resource_urls
-                .iter()
-                .all(|required| self.non_resource_urls.iter().any(|owned| url_covers(owned, required)))
+    fn lists(&self) -> [&[String]; 5] {
+        [&self.api_groups, &self.non_resource_urls, &self.resource_names, &self.resources, &self.verbs]
+    }
+
+    /// Returns an upper bound on the text in all [`PolicyRule::pieces`], each of which copies its values.
+    pub(super) fn piece_bytes(&self) -> usize {
+        let longest = self.lists().map(|list| list.iter().map(String::len).max().unwrap_or(0));
+        self.piece_count().saturating_mul(longest.iter().sum())
+    }
+
+    /// Returns the approximate memory size of the rule as a JSON value.
+    pub(crate) fn json_bytes(&self) -> usize {
+        const RULE_BYTES: usize = 512;
+        const VALUE_BYTES: usize = 32;
+        RULE_BYTES + self.lists().into_iter().flatten().map(|value| VALUE_BYTES + value.len()).sum::<usize>()
     }
 
     /// Formats the rule as in escalation errors: `{APIGroups:["apps"], Resources:["deployments"],
@@ -178,32 +174,92 @@ fn url_covers(owned: &str, required: &str) -> bool {
 
 /// Returns the parts of `required` that `owned` does not allow, or an empty list if it allows all. Parts that
 /// differ only in their verb are merged, to keep error messages short.
+///
+/// The work is not limited, so `required` must be trusted.
 pub fn uncovered_rules<'a>(
-    owned: impl Iterator<Item = &'a PolicyRule> + Clone,
+    owned: impl Iterator<Item = &'a PolicyRule>,
     required: &[PolicyRule],
 ) -> Vec<PolicyRule> {
-    let mut missing: Vec<PolicyRule> = Vec::new();
-    // A rule that one owned rule covers completely need not be split. For admins this is true of every rule.
-    let not_fully_covered =
-        required.iter().filter(|rule| !owned.clone().any(|owned| owned.covers_piece(rule)));
-    for piece in not_fully_covered.flat_map(PolicyRule::pieces) {
-        if owned.clone().any(|rule| rule.covers_piece(&piece)) {
-            continue;
-        }
-        let same_target = missing.iter_mut().find(|existing| {
-            (&existing.api_groups, &existing.resources, &existing.resource_names, &existing.non_resource_urls)
-                == (&piece.api_groups, &piece.resources, &piece.resource_names, &piece.non_resource_urls)
-        });
-        match same_target {
-            Some(existing) => {
-                for verb in piece.verbs {
-                    if !contains_value(&existing.verbs, &verb) {
-                        existing.verbs.push(verb);
-                    }
-                }
-            }
-            None => missing.push(piece),
-        }
+    let comparer = RuleComparer::new(owned, usize::MAX);
+    comparer.uncovered_pieces(&comparer.not_covered_whole(required))
+}
+
+/// Compares rules with the rules that a user holds, in a limited number of steps. A step compares two short
+/// strings. Once the steps are used up, nothing is covered.
+pub(super) struct RuleComparer<'a> {
+    owned: Vec<&'a PolicyRule>,
+    steps_left: Cell<usize>,
+}
+
+impl<'a> RuleComparer<'a> {
+    pub(super) fn new(owned: impl Iterator<Item = &'a PolicyRule>, max_steps: usize) -> RuleComparer<'a> {
+        RuleComparer { owned: owned.collect(), steps_left: Cell::new(max_steps) }
     }
-    missing
+
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.steps_left.get() == 0
+    }
+
+    /// Returns the rules that no single owned rule covers. Only these need to be split. For admins there are
+    /// none.
+    pub(super) fn not_covered_whole<'r>(&self, required: &'r [PolicyRule]) -> Vec<&'r PolicyRule> {
+        required.iter().filter(|rule| !self.covers(rule)).collect()
+    }
+
+    /// Splits `required` into pieces and returns those that are not covered, merged by verb.
+    pub(super) fn uncovered_pieces(&self, required: &[&PolicyRule]) -> Vec<PolicyRule> {
+        let mut missing: Vec<PolicyRule> = Vec::new();
+        let mut reported = HashSet::new();
+        let mut position_by_target = HashMap::new();
+        for mut piece in required.iter().copied().flat_map(PolicyRule::pieces) {
+            if self.covers(&piece) || !reported.insert(piece.clone()) {
+                continue;
+            }
+            let verbs = std::mem::take(&mut piece.verbs);
+            let position = *position_by_target.entry(piece.clone()).or_insert(missing.len());
+            if position == missing.len() {
+                missing.push(piece);
+            }
+            missing[position].verbs.extend(verbs);
+        }
+        missing
+    }
+
+    /// Charges for reading `text`. Returns false if no steps are left.
+    fn charge(&self, text: &str) -> bool {
+        self.steps_left.set(self.steps_left.get().saturating_sub(1 + text.len() / 64));
+        !self.is_exhausted()
+    }
+
+    fn any(&self, values: &[String], predicate: impl Fn(&str) -> bool) -> bool {
+        values.iter().map(String::as_str).take_while(|value| self.charge(value)).any(predicate)
+    }
+
+    /// Returns true if one owned rule alone allows everything that `required` allows.
+    fn covers(&self, required: &PolicyRule) -> bool {
+        self.owned.iter().take_while(|_| self.charge("")).any(|owned| self.rule_covers(owned, required))
+    }
+
+    fn rule_covers(&self, owned: &PolicyRule, required: &PolicyRule) -> bool {
+        let has = |values: &[String], expected: &str| self.any(values, |value| value == expected);
+        let has_all = |values: &[String], expected: &[String]| expected.iter().all(|item| has(values, item));
+        let covers_all =
+            |values: &[String], expected: &[String]| has(values, "*") || has_all(values, expected);
+        let covers_resource = |resource: &String| {
+            has(&owned.resources, resource)
+                || (self.charge(resource)
+                    && resource.split_once('/').is_some_and(|(_, subresource)| {
+                        self.any(&owned.resources, |value| value.strip_prefix("*/") == Some(subresource))
+                    }))
+        };
+        let covers_url = |url: &String| self.any(&owned.non_resource_urls, |value| url_covers(value, url));
+        // Groups come first, because they rule out most pairs in the fewest steps.
+        covers_all(&owned.api_groups, &required.api_groups)
+            && (has(&owned.resources, "*") || required.resources.iter().all(covers_resource))
+            && covers_all(&owned.verbs, &required.verbs)
+            && (owned.resource_names.is_empty()
+                || (!required.resource_names.is_empty()
+                    && has_all(&owned.resource_names, &required.resource_names)))
+            && required.non_resource_urls.iter().all(covers_url)
+    }
 }

@@ -335,3 +335,74 @@ async fn admission_rejects_privilege_escalation() {
         assert_eq!(result.is_err(), is_rejected, "{row}");
     }
 }
+
+fn numbered(prefix: &str, count: usize) -> Vec<String> {
+    (0..count).map(|n| format!("{prefix}{n}")).collect()
+}
+
+fn pod_rule(verbs: Vec<String>) -> Value {
+    json!({"verbs": verbs, "apiGroups": [""], "resources": ["pods"]})
+}
+
+/// Creates a role in the namespace `blue`, and binds it to the user `eve` `count` times.
+fn bind_to_eve(key_space: &KeySpace, name: &str, rules: Value, count: usize) {
+    put(key_space, "roles", role("blue", name, rules));
+    for binding_name in numbered(&format!("{name}-"), count) {
+        let subjects = json!([{"kind": "User", "name": "eve"}]);
+        put(key_space, "rolebindings", binding("blue", &binding_name, ("Role", name), subjects));
+    }
+}
+
+#[test]
+fn escalation_check_has_bounded_cost() {
+    let many_verbs = json!([pod_rule(numbered("v", 120_000))]);
+    let long_verb =
+        json!([{"verbs": ["v".repeat(1 << 20)], "apiGroups": [""], "resources": numbered("r", 8000)}]);
+    let per_group =
+        |group: String| json!({"verbs": ["get", "list"], "apiGroups": [group], "resources": ["a", "b"]});
+    let many_groups: Value = numbered("g", 1000).into_iter().map(per_group).collect();
+    for (row, held, requested, is_ok) in [
+        ("many verbs", many_verbs.clone(), many_verbs, false),
+        ("a long verb in many combinations", json!([]), long_verb, false),
+        ("a large real role", many_groups.clone(), many_groups, true),
+    ] {
+        let key_space = cluster();
+        bind_to_eve(&key_space, "held", held, 100);
+        let rbac = RbacAuthorizer::new(key_space);
+        let new = Document::from_value(role("blue", "new", requested)).unwrap();
+        match rbac.check_role_write(&rbac, &user("eve", &[]), &Gvr::new(GROUP, "v1", "roles"), None, &new) {
+            Ok(()) => assert!(is_ok, "{row}"),
+            Err(status) => assert!(!is_ok && status.message.contains("cannot be compared"), "{row}"),
+        }
+    }
+}
+
+#[test]
+fn rules_review_has_bounded_size() {
+    for (roles, verbs, bindings, listed, is_incomplete) in
+        [(1, 2, 3, 3, false), (1, 120_000, 400, 1, false), (2, 120_000, 1, 1, true)]
+    {
+        let key_space = cluster();
+        for name in numbered("role", roles) {
+            bind_to_eve(&key_space, &name, json!([pod_rule(numbered("v", verbs))]), bindings);
+        }
+        let request = Document::from_value(json!({"spec": {"namespace": "blue"}})).unwrap();
+        let rbac = RbacAuthorizer::new(key_space);
+        let review = crate::review::self_subject_rules(&rbac, &user("eve", &[]), request).unwrap();
+        assert_eq!(review.get_array("status.resourceRules").len(), listed);
+        assert_eq!(review.get("status.incomplete"), Some(&json!(is_incomplete)));
+    }
+}
+
+/// Comparing every group with every subject, once per matching group, would take days.
+#[test]
+fn many_groups_and_subjects_take_linear_time() {
+    let key_space = cluster();
+    let names = numbered("other", 15_000).into_iter().chain(numbered("own", 15_000));
+    let subjects: Value = names.map(|name| json!({"kind": "Group", "name": name})).collect();
+    put(&key_space, "clusterrolebindings", binding("", "wide", ("ClusterRole", "reader"), subjects));
+    let rbac = RbacAuthorizer::new(key_space);
+    let eve = UserInfo { groups: numbered("own", 50_000), ..user("eve", &[]) };
+    assert!(rbac.authorize(&eve, &access("get", "pods", "blue", "a")).is_allowed());
+    assert!(!rbac.authorize(&eve, &access("delete", "pods", "blue", "a")).is_allowed());
+}
