@@ -8,7 +8,7 @@
 //!
 //! Upstream: `plugin/pkg/auth/authorizer/node/node_authorizer.go`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -46,7 +46,7 @@ struct PodReferences {
     references: Vec<(ReferenceKind, Box<str>)>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ReferenceKind {
     Secret,
     ConfigMap,
@@ -416,19 +416,15 @@ fn array_at<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
 fn bound_pod(entry: &StoredEntry) -> Option<(Box<str>, PodReferences)> {
     let body: Value = stored::body(entry)?;
     let node = string_at(&body, "/spec/nodeName")?;
-    let mut references = Vec::new();
+    let mut references: BTreeSet<(ReferenceKind, Box<str>)> = BTreeSet::new();
     // A node creates its own mirror pods. If their references were trusted, a node could read any object.
     let is_mirror = body
         .pointer("/metadata/annotations")
         .is_some_and(|annotations| annotations.get("kubernetes.io/config.mirror").is_some());
     if !is_mirror {
         let mut add_reference = |kind, name: Option<&str>| {
-            if let Some(name) = name
-                && !references.iter().any(|(other, existing): &(ReferenceKind, Box<str>)| {
-                    *other == kind && **existing == *name
-                })
-            {
-                references.push((kind, name.into()));
+            if let Some(name) = name {
+                references.insert((kind, name.into()));
             }
         };
         add_reference(ReferenceKind::ServiceAccount, string_at(&body, "/spec/serviceAccountName"));
@@ -481,7 +477,7 @@ fn bound_pod(entry: &StoredEntry) -> Option<(Box<str>, PodReferences)> {
             string_at(&body, "/status/extendedResourceClaimStatus/resourceClaimName"),
         );
     }
-    Some((node.into(), PodReferences { references }))
+    Some((node.into(), PodReferences { references: references.into_iter().collect() }))
 }
 
 /// Returns true if the volume's source refers to the requested Secret. A reference without a namespace uses

@@ -314,8 +314,9 @@ impl TokenClaims {
         if self.sub != format!("system:serviceaccount:{namespace}:{}", serviceaccount.name) {
             return invalid("service account token's subject does not match its claims");
         }
+        let targets: std::collections::BTreeSet<&String> = target_audiences.iter().collect();
         let common_audiences: Vec<String> =
-            self.aud.iter().filter(|audience| target_audiences.contains(audience)).cloned().collect();
+            self.aud.iter().filter(|audience| targets.contains(audience)).cloned().collect();
         if common_audiences.is_empty() {
             return Err(TokenError::Invalid(format!(
                 "token audiences {:?} is invalid for the target audiences {target_audiences:?}",
