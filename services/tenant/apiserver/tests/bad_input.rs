@@ -435,3 +435,20 @@ async fn unauthorized_and_foreign_credentials_are_rejected() {
     };
     assert!(refused, "another cluster's client certificate was accepted");
 }
+
+#[tokio::test]
+async fn errors_do_not_repeat_long_urls() {
+    let cluster = crate::support::cluster().await;
+    let nobody = cluster.pki.issue_client("nobody", &[], std::time::Duration::from_secs(3600)).unwrap();
+    let long = "x".repeat(8000);
+    for (path, code) in [
+        (format!("/{long}"), 403),
+        (format!("/api/v1/namespaces/default/pods/{long}"), 403),
+        (format!("/api/v1/pods?fieldSelector=metadata.name%3D{long}"), 403),
+        (format!("/{long}/{long}"), 414),
+    ] {
+        let response = cluster.send(Some(&nobody), "GET", &path, &[], "").await;
+        assert_eq!(response.code, code, "{}", &path[..40]);
+        assert!(response.body.len() < 2048, "{}", &path[..40]);
+    }
+}

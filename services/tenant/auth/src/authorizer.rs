@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use api_machinery::{Gvr, Status, StatusDetails, StatusReason};
+use api_machinery::{Gvr, Status, StatusDetails, StatusReason, truncate_text};
 use store_mvcc::KeySpace;
 use tenant_client::{AuthorizationDecision, AuthorizationTarget, Authorizer, RequestAttributes, UserInfo};
 
@@ -77,18 +77,24 @@ pub(crate) fn require(
 
 /// Returns the `Forbidden` (403) status for `access`, with upstream's wording.
 pub fn forbidden(user: &UserInfo, access: &RequestAttributes, reason: &str) -> Status {
-    let reason_suffix = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    // Even a client without credentials gets this response, so it must stay small whatever the request was.
+    let shorten = |text: &str| truncate_text(text, 512).into_owned();
+    let (user_name, verb) = (shorten(&user.name), shorten(&access.verb));
+    let reason_suffix =
+        if reason.is_empty() { String::new() } else { format!(": {}", truncate_text(reason, 4096)) };
     match &access.target {
         AuthorizationTarget::Path(path) => {
             let message = format!(
-                "forbidden: User {:?} cannot {} path {path:?}{reason_suffix}",
-                user.name, access.verb
+                "forbidden: User {user_name:?} cannot {verb} path {:?}{reason_suffix}",
+                shorten(path)
             );
             let mut status = Status::failure(403, StatusReason::Forbidden, message);
             status.details = Some(StatusDetails::default());
             status
         }
         AuthorizationTarget::Resource { group, version, resource, subresource, namespace, name } => {
+            let [group, version, resource, subresource, namespace, name] =
+                [group, version, resource, subresource, namespace, name].map(|text| shorten(text));
             let full_resource =
                 if subresource.is_empty() { resource.clone() } else { format!("{resource}/{subresource}") };
             let scope = if namespace.is_empty() {
@@ -96,16 +102,11 @@ pub fn forbidden(user: &UserInfo, access: &RequestAttributes, reason: &str) -> S
             } else {
                 format!("in the namespace {namespace:?}")
             };
-            let gvr = Gvr {
-                group: group.clone().into(),
-                version: version.clone().into(),
-                resource: resource.clone().into(),
-            };
             let detail = format!(
-                "User {:?} cannot {} resource {full_resource:?} in API group {group:?} {scope}{reason_suffix}",
-                user.name, access.verb
+                "User {user_name:?} cannot {verb} resource {full_resource:?} in API group {group:?} {scope}{reason_suffix}"
             );
-            Status::forbidden(&gvr, name, &detail)
+            let gvr = Gvr { group: group.into(), version: version.into(), resource: resource.into() };
+            Status::forbidden(&gvr, &name, &detail)
         }
     }
 }
