@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tenant_client::{AuthorizationTarget, RequestAttributes};
-use x509_parser::prelude::{FromDer, X509CertificationRequest};
+use x509_parser::prelude::{FromDer, X509CertificationRequest, X509Name};
 
 use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
 use crate::chain::AdmissionPlugin;
@@ -52,16 +52,11 @@ impl AdmissionPlugin for CertificateAdmission {
                 }
             }
             (AdmissionOperation::Update, "status") => {
-                let certificate = |document: Option<&Document>| {
-                    document.and_then(|document| document.get("status.certificate")).cloned()
-                };
-                let failed_count = |document: Option<&Document>| {
-                    let condition_list =
-                        document.map(|document| document.get_array("status.conditions")).unwrap_or(&[]);
-                    condition_list.iter().filter(|condition| condition["type"] == "Failed").count()
-                };
-                if certificate(Some(new)) != certificate(old) || failed_count(Some(new)) != failed_count(old)
-                {
+                let is_unchanged = old.is_some_and(|old| {
+                    old.get("status.certificate") == new.get("status.certificate")
+                        && old.get_array("status.conditions") == new.get_array("status.conditions")
+                });
+                if !is_unchanged {
                     let signer = old.and_then(|old| old.get_str("spec.signerName")).unwrap_or_default();
                     if !is_permitted(attributes, "sign", signer) {
                         let reason =
@@ -94,12 +89,46 @@ fn is_permitted(attributes: &AdmissionAttributes<'_>, verb: &str, signer: &str) 
 }
 
 fn requests_masters_group(request: &Document) -> bool {
+    with_subject(request, |subject| {
+        subject.iter_organization().any(|name| name.as_str().is_ok_and(|name| name == MASTERS))
+    })
+}
+
+/// Applies `predicate` to the subject of a CertificateSigningRequest. Returns false if the request is malformed.
+pub(crate) fn with_subject(request: &Document, predicate: impl FnOnce(&X509Name<'_>) -> bool) -> bool {
     let Ok(pem) = STANDARD.decode(request.get_str("spec.request").unwrap_or_default()) else { return false };
     let Ok((_, block)) = x509_parser::pem::parse_x509_pem(&pem) else { return false };
     let Ok((_, parsed)) = X509CertificationRequest::from_der(&block.contents) else { return false };
-    parsed
-        .certification_request_info
-        .subject
-        .iter_organization()
-        .any(|name| name.as_str().is_ok_and(|name| name == MASTERS))
+    predicate(&parsed.certification_request_info.subject)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::{FakeCluster, assert_outcome, request};
+
+    #[tokio::test]
+    async fn only_a_signer_changes_the_status() {
+        let cluster = FakeCluster::default();
+        let csr = |status: serde_json::Value| {
+            Document::from_value(json!({"spec": {"signerName": "example.com/s"}, "status": status})).unwrap()
+        };
+        let condition = |kind: &str| json!({"conditions": [{"type": kind, "status": "True"}]});
+        for (user, status, expected) in [
+            ("eve", json!({}), ""),
+            ("eve", json!({"certificate": "eA=="}), "not permitted to sign"),
+            ("eve", condition("Failed"), "not permitted to sign"),
+            ("eve", condition("Issuing"), "not permitted to sign"),
+            ("ann", condition("Issuing"), ""),
+        ] {
+            let resource = "certificates.k8s.io/v1/certificatesigningrequests";
+            let mut request = request(&cluster, AdmissionOperation::Update, resource, "status", "", "r");
+            request.user.name = user.to_owned();
+            let (new, old) = (csr(status.clone()), csr(json!({})));
+            let outcome = CertificateAdmission.validate(&request.attributes(), Some(&new), Some(&old)).await;
+            assert_outcome(outcome, expected, &format!("{user} {status}"));
+        }
+    }
 }

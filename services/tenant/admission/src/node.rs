@@ -2,11 +2,15 @@
 //!
 //! Upstream: `nodetaint`, `podtopologylabels` and `noderestriction` in `plugin/pkg/admission`.
 
-use api_machinery::{Document, Gvr, Status};
+use std::collections::BTreeSet;
+
+use api_machinery::{Document, Gvr, Object, Status};
 use async_trait::async_trait;
 use serde_json::{Value, json};
+use tenant_client::{AuthorizationTarget, RequestAttributes};
 
 use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
+use crate::certificates::with_subject;
 use crate::chain::AdmissionPlugin;
 
 /// Adds the `not-ready` taint to a new node, so that no pods are scheduled on it until the node controller
@@ -76,6 +80,9 @@ impl AdmissionPlugin for PodTopologyLabels {
 pub(crate) struct NodeRestriction;
 
 const PODS: Gvr = Gvr::core("pods");
+const CLAIMS: Gvr = Gvr::core("persistentvolumeclaims");
+const VOLUMES: Gvr = Gvr::core("persistentvolumes");
+const CSI_DRIVERS: Gvr = Gvr::new("storage.k8s.io", "v1", "csidrivers");
 const NODES_GROUP: &str = "system:nodes";
 const NODE_USER_PREFIX: &str = "system:node:";
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
@@ -97,8 +104,14 @@ impl AdmissionPlugin for NodeRestriction {
             return Err(attributes.forbidden(format!("could not determine node from user {name:?}")));
         }
         let object = object.as_deref();
+        // A `generateName` equal to the node's name must not count as that name.
+        let is_create = attributes.operation == AdmissionOperation::Create;
+        let name = if is_create { attributes.request_name } else { attributes.name };
         match (&*attributes.gvr.group, &*attributes.gvr.resource) {
             ("", "pods") => admit_pod(attributes, node, object, old),
+            ("", "nodes") if name != node => {
+                Err(attributes.forbidden(format!("node {node:?} is not allowed to modify node {name:?}")))
+            }
             ("", "nodes") => admit_node(attributes, node, object, old),
             ("", "serviceaccounts") if attributes.subresource == "token" => {
                 admit_token_request(attributes, node, object)
@@ -108,28 +121,36 @@ impl AdmissionPlugin for NodeRestriction {
                     return Err(attributes
                         .forbidden("can only access leases in the \"kube-node-lease\" system namespace"));
                 }
-                if attributes.name != node {
+                if name != node {
                     return Err(attributes
                         .forbidden("can only access node lease with the same name as the requesting node"));
                 }
                 Ok(())
             }
-            ("storage.k8s.io", "csinodes") if attributes.name != node => {
+            ("storage.k8s.io", "csinodes") if name != node => {
                 Err(attributes.forbidden("can only access CSINode with the same name as the requesting node"))
             }
-            ("resource.k8s.io", "resourceslices") if attributes.operation == AdmissionOperation::Create => {
-                // The node authorizer checks changes to existing slices. Only admission can see the content
-                // of a new one.
-                let is_own_slice = object.and_then(|slice| slice.get_str("spec.nodeName")) == Some(node);
-                if is_own_slice {
+            ("resource.k8s.io", "resourceslices") => {
+                // The node authorizer checks updates, which cannot change the node name.
+                let (verb, slice) = match attributes.operation {
+                    AdmissionOperation::Create => ("create", object),
+                    AdmissionOperation::Delete => ("delete", old),
+                    AdmissionOperation::Update | AdmissionOperation::Connect => return Ok(()),
+                };
+                if slice.is_some_and(|slice| node_name_of(slice) == node) {
                     return Ok(());
                 }
-                Err(attributes
-                    .forbidden("can only create ResourceSlice with the same NodeName as the requesting node"))
+                Err(attributes.forbidden(format!(
+                    "can only {verb} ResourceSlice with the same NodeName as the requesting node"
+                )))
+            }
+            ("certificates.k8s.io", "certificatesigningrequests") if is_create => {
+                admit_csr(attributes, node, object)
             }
             ("", "persistentvolumeclaims") if attributes.subresource != "status" => {
                 Err(attributes.forbidden("may only update PVC status"))
             }
+            ("", "persistentvolumeclaims") => admit_claim_status(attributes, node, object, old),
             _ => Ok(()),
         }
     }
@@ -167,29 +188,8 @@ fn admit_pod(
                     "node {node:?} can only create pods with spec.nodeName set to itself"
                 )));
             }
-            match &pod.owners()[..] {
-                [owner] if owner.kind == "Node" && owner.name == node => {}
-                _ => {
-                    return Err(attributes.forbidden(format!(
-                        "node {node:?} can only create pods with an owner reference set to itself"
-                    )));
-                }
-            }
-            for (path, referenced) in
-                [("spec.serviceAccountName", "serviceaccounts"), ("spec.imagePullSecrets", "secrets")]
-            {
-                let refers = match pod.get(path) {
-                    Some(Value::String(text)) => !text.is_empty(),
-                    Some(Value::Array(items)) => !items.is_empty(),
-                    _ => false,
-                };
-                if refers {
-                    return Err(attributes.forbidden(format!(
-                        "node {node:?} can not create pods that reference {referenced}"
-                    )));
-                }
-            }
-            if let Some(referenced) = referenced_resource(pod) {
+            check_mirror_owner(attributes, node, pod)?;
+            if let Some(referenced) = referenced_resources(pod).first() {
                 return Err(attributes
                     .forbidden(format!("node {node:?} can not create pods that reference {referenced}")));
             }
@@ -219,6 +219,16 @@ fn admit_pod(
                     attributes.forbidden(format!("node {node:?} cannot update labels through pod status"))
                 );
             }
+            // The node authorizer lets a node read the claims that these fields name. The first message has
+            // upstream's spelling.
+            for (path, description) in [
+                ("status.resourceClaimStatuses", "resource claim statues"),
+                ("status.extendedResourceClaimStatus", "extended resource claim status"),
+            ] {
+                if non_empty(object, path) != non_empty(old, path) {
+                    return Err(attributes.forbidden(format!("node {node:?} cannot update {description}")));
+                }
+            }
             Ok(())
         }
         ("eviction", _) => {
@@ -236,64 +246,192 @@ fn admit_pod(
     }
 }
 
-/// Returns the resource name of the first API object that the pod refers to, if any. A mirror pod comes from
-/// a file on its node and must not refer to any.
-fn referenced_resource(pod: &Document) -> Option<&'static str> {
-    for volume in pod.get_array("spec.volumes") {
-        for (source, referenced) in [
-            ("secret", "secrets"),
-            ("configMap", "configmaps"),
-            ("persistentVolumeClaim", "persistentvolumeclaims"),
-            ("ephemeral", "persistentvolumeclaims"),
-        ] {
-            if volume.get(source).is_some_and(|source| !source.is_null()) {
-                return Some(referenced);
-            }
-        }
-        let projected = volume.pointer("/projected/sources").and_then(Value::as_array);
-        for source in projected.into_iter().flatten() {
-            for (kind, referenced) in [
-                ("secret", "secrets"),
-                ("configMap", "configmaps"),
-                ("serviceAccountToken", "serviceaccounts"),
-                ("clusterTrustBundle", "clustertrustbundles"),
-                ("podCertificate", "podcertificaterequests"),
-            ] {
-                if source.get(kind).is_some_and(|source| !source.is_null()) {
-                    return Some(referenced);
-                }
-            }
-        }
-        // Volume types that have their own Secret, such as cephfs, rbd, iscsi, csi and azureFile.
-        let drivers = volume.as_object().into_iter().flat_map(|volume| volume.values());
-        for driver in drivers {
-            for name in ["secretRef", "nodePublishSecretRef", "secretName"] {
-                if driver.get(name).is_some_and(|secret| !secret.is_null()) {
-                    return Some("secrets");
-                }
-            }
+/// Returns the value at `path`, unless it is null or an empty collection, which upstream treats as absent.
+fn non_empty<'a>(document: Option<&'a Document>, path: &str) -> Option<&'a Value> {
+    document?.get(path).filter(|value| is_set(value))
+}
+
+fn is_set(value: &Value) -> bool {
+    match value {
+        Value::Null => false,
+        Value::Array(items) => !items.is_empty(),
+        Value::Object(members) => !members.is_empty(),
+        _ => true,
+    }
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// A mirror pod's only owner must be its Node. Any other owner would let it pass for a controller's pod.
+fn check_mirror_owner(
+    attributes: &AdmissionAttributes<'_>,
+    node: &str,
+    pod: &Document,
+) -> Result<(), Status> {
+    let requires = |what: &str| {
+        attributes.forbidden(format!(
+            "node {node:?} can only create pods with {what} owner reference set to itself"
+        ))
+    };
+    let owners = pod.owners();
+    let owner = match &owners[..] {
+        [owner] if owner.api_version == "v1" && owner.kind == "Node" && owner.name == node => owner,
+        [] | [_] => return Err(requires("an")),
+        _ => return Err(requires("a single")),
+    };
+    if owner.controller != Some(true) {
+        return Err(requires("a controller"));
+    }
+    if owner.block_owner_deletion == Some(true) {
+        return Err(attributes
+            .forbidden(format!("node {node:?} must not set blockOwnerDeletion on an owner reference")));
+    }
+    let stored = attributes.lookup.get(&NODES, None, node).ok_or_else(|| Status::not_found(&NODES, node))?;
+    let uid = stored.header.uid.to_string();
+    if owner.uid != uid {
+        return Err(
+            attributes.forbidden(format!("node {node} UID mismatch: expected {} got {uid}", owner.uid))
+        );
+    }
+    Ok(())
+}
+
+/// The volume types and projections that need no API object, except for an optional `secretRef`.
+const SELF_CONTAINED_VOLUMES: [&str; 22] = [
+    "awsElasticBlockStore",
+    "azureDisk",
+    "cephfs",
+    "cinder",
+    "downwardAPI",
+    "emptyDir",
+    "fc",
+    "flexVolume",
+    "flocker",
+    "gcePersistentDisk",
+    "gitRepo",
+    "hostPath",
+    "image",
+    "iscsi",
+    "nfs",
+    "photonPersistentDisk",
+    "portworxVolume",
+    "quobyte",
+    "rbd",
+    "scaleIO",
+    "storageos",
+    "vsphereVolume",
+];
+
+/// Returns the resources of the API objects that the pod refers to. A mirror pod comes from a file on its node
+/// and must not refer to any. A volume type that is not known to be self-contained counts as a reference.
+///
+/// Upstream: `HasAPIObjectReference` in `pkg/api/pod/util.go`.
+pub(crate) fn referenced_resources(pod: &Document) -> Vec<&'static str> {
+    let mut resources = Vec::new();
+    if pod.get_str("spec.serviceAccountName").is_some_and(|name| !name.is_empty()) {
+        resources.push("serviceaccounts");
+    }
+    for (path, resource) in [("spec.imagePullSecrets", "secrets"), ("spec.resourceClaims", "resourceclaims")]
+    {
+        if !pod.get_array(path).is_empty() {
+            resources.push(resource);
         }
     }
     for list in ["spec.containers", "spec.initContainers", "spec.ephemeralContainers"] {
         for container in pod.get_array(list) {
-            let items = |name: &str| container.get(name).and_then(Value::as_array).into_iter().flatten();
-            let env_sources =
-                items("envFrom").chain(items("env").filter_map(|variable| variable.get("valueFrom")));
-            for source in env_sources {
-                for (kind, referenced) in [
+            let value_sources = items(&container["env"]).iter().map(|variable| &variable["valueFrom"]);
+            for source in items(&container["envFrom"]).iter().chain(value_sources) {
+                for (kind, resource) in [
                     ("secretRef", "secrets"),
                     ("secretKeyRef", "secrets"),
                     ("configMapRef", "configmaps"),
                     ("configMapKeyRef", "configmaps"),
                 ] {
-                    if source.get(kind).is_some_and(|source| !source.is_null()) {
-                        return Some(referenced);
+                    if !source[kind].is_null() {
+                        resources.push(resource);
                     }
                 }
             }
         }
     }
-    (!pod.get_array("spec.resourceClaims").is_empty()).then_some("resourceclaims")
+    let volumes = pod.get_array("spec.volumes");
+    let projections = volumes.iter().flat_map(|volume| items(&volume["projected"]["sources"]));
+    for (kind, source) in volumes.iter().chain(projections).filter_map(Value::as_object).flatten() {
+        if source.is_null() {
+            continue;
+        }
+        if !source["secretRef"].is_null() || !source["nodePublishSecretRef"].is_null() {
+            resources.push("secrets");
+        }
+        resources.push(match kind.as_str() {
+            "name" | "projected" => continue,
+            other if SELF_CONTAINED_VOLUMES.contains(&other) => continue,
+            "secret" | "azureFile" => "secrets",
+            "configMap" => "configmaps",
+            "persistentVolumeClaim" | "ephemeral" => "persistentvolumeclaims",
+            "csi" => "csidrivers",
+            "glusterfs" => "endpoints",
+            "serviceAccountToken" => "serviceaccounts",
+            "clusterTrustBundle" => "clustertrustbundles",
+            "podCertificate" => "podcertificates",
+            _ => "an unknown volume type",
+        });
+    }
+    resources
+}
+
+/// A node may change only the status fields of a claim that report an expansion.
+fn admit_claim_status(
+    attributes: &AdmissionAttributes<'_>,
+    node: &str,
+    object: Option<&Document>,
+    old: Option<&Document>,
+) -> Result<(), Status> {
+    const EXPANSION_FIELDS: [&str; 4] =
+        ["capacity", "conditions", "allocatedResources", "allocatedResourceStatuses"];
+    let other_status = |claim: Option<&Document>| {
+        let mut status =
+            claim.and_then(Document::status).and_then(Value::as_object).cloned().unwrap_or_default();
+        status.retain(|field, value| !EXPANSION_FIELDS.contains(&field.as_str()) && is_set(value));
+        status
+    };
+    // The registry has already reset the spec, and it owns the rest of the metadata.
+    let changes_metadata =
+        ["metadata.labels", "metadata.annotations", "metadata.finalizers", "metadata.ownerReferences"]
+            .into_iter()
+            .any(|path| non_empty(object, path) != non_empty(old, path));
+    if changes_metadata || other_status(object) != other_status(old) {
+        return Err(attributes.forbidden(format!(
+            "node {node:?} is not allowed to update fields other than status.quantity and status.conditions"
+        )));
+    }
+    Ok(())
+}
+
+/// A node may request kubelet certificates only in its own name.
+fn admit_csr(
+    attributes: &AdmissionAttributes<'_>,
+    node: &str,
+    object: Option<&Document>,
+) -> Result<(), Status> {
+    let is_for_kubelet = |request: &&Document| {
+        matches!(
+            request.get_str("spec.signerName"),
+            Some("kubernetes.io/kubelet-serving" | "kubernetes.io/kube-apiserver-client-kubelet")
+        )
+    };
+    let Some(request) = object.filter(is_for_kubelet) else { return Ok(()) };
+    let expected = format!("{NODE_USER_PREFIX}{node}");
+    // Parsers disagree on which of several common names counts, so there must be exactly one.
+    let is_own = with_subject(request, |subject| {
+        subject.iter_common_name().map(|name| name.as_str().ok()).eq([Some(expected.as_str())])
+    });
+    if is_own {
+        return Ok(());
+    }
+    Err(attributes.forbidden(format!("can only create a node CSR with CN={expected}")))
 }
 
 /// The `kubernetes.io` labels that a kubelet may set, in addition to those under `kubelet.kubernetes.io` and
@@ -329,14 +467,16 @@ fn admit_node(
     object: Option<&Document>,
     old: Option<&Document>,
 ) -> Result<(), Status> {
-    let requested =
-        if attributes.name.is_empty() { object.map_or("", Document::name) } else { attributes.name };
-    if requested != node {
-        return Err(
-            attributes.forbidden(format!("node {node:?} is not allowed to modify node {requested:?}"))
-        );
-    }
     let Some(new) = object else { return Ok(()) };
+    let config_source = non_empty(object, "spec.configSource");
+    if config_source.is_some() && config_source != non_empty(old, "spec.configSource") {
+        return Err(attributes.forbidden(match attributes.operation {
+            AdmissionOperation::Create => {
+                format!("node {node:?} is not allowed to create pods with a non-nil configSource")
+            }
+            _ => format!("node {node:?} is not allowed to update configSource to a new non-nil configSource"),
+        }));
+    }
     let labels = new.labels();
     let before = old.map(Document::labels).unwrap_or_default();
     let restricted = |key: &str| {
@@ -375,7 +515,7 @@ fn admit_node(
     Ok(())
 }
 
-/// A node may request only tokens that are bound to one of its own pods.
+/// A node may request only tokens that are bound to one of its own pods, for an audience that the pod uses.
 fn admit_token_request(
     attributes: &AdmissionAttributes<'_>,
     node: &str,
@@ -383,7 +523,10 @@ fn admit_token_request(
 ) -> Result<(), Status> {
     let Some(request) = object else { return Ok(()) };
     let text = |path: &str| request.get_str(path).unwrap_or_default();
-    if text("spec.boundObjectRef.kind") != "Pod" || text("spec.boundObjectRef.name").is_empty() {
+    if text("spec.boundObjectRef.apiVersion") != "v1"
+        || text("spec.boundObjectRef.kind") != "Pod"
+        || text("spec.boundObjectRef.name").is_empty()
+    {
         return Err(attributes.forbidden("node requested token not bound to a pod"));
     }
     let uid = text("spec.boundObjectRef.uid");
@@ -400,5 +543,260 @@ fn admit_token_request(
     if pod.field("spec.nodeName").is_none_or(|bound| bound != node) {
         return Err(attributes.forbidden("node requested token bound to a pod scheduled on a different node"));
     }
-    Ok(())
+    // The empty string stands for the API server's default audience.
+    let audience = match request.get_array("spec.audiences") {
+        [] => "",
+        [audience] => audience.as_str().unwrap_or_default(),
+        _ => return Err(attributes.forbidden("node may only request 0 or 1 audiences")),
+    };
+    if uses_audience(attributes, &pod, audience) {
+        return Ok(());
+    }
+    // RBAC can grant further audiences, for example to image credential providers.
+    let access = RequestAttributes {
+        verb: "request-serviceaccounts-token-audience".to_owned(),
+        target: AuthorizationTarget::Resource {
+            group: String::new(),
+            version: "v1".to_owned(),
+            resource: audience.to_owned(),
+            subresource: String::new(),
+            namespace: attributes.namespace.to_owned(),
+            name: attributes.name.to_owned(),
+        },
+        ..RequestAttributes::default()
+    };
+    if attributes.lookup.authorizer().authorize(attributes.user, &access).is_allowed() {
+        return Ok(());
+    }
+    Err(attributes.forbidden(format!(
+        "audience {audience:?} not found in pod spec volume, {} is not authorized to request tokens for this audience",
+        attributes.user.name
+    )))
+}
+
+/// The in-tree volume types that upstream's kubelet mounts through a CSI driver.
+const MIGRATED_VOLUMES: [(&str, &str); 7] = [
+    ("awsElasticBlockStore", "ebs.csi.aws.com"),
+    ("azureDisk", "disk.csi.azure.com"),
+    ("azureFile", "file.csi.azure.com"),
+    ("cinder", "cinder.csi.openstack.org"),
+    ("gcePersistentDisk", "pd.csi.storage.gke.io"),
+    ("portworxVolume", "pxd.portworx.com"),
+    ("vsphereVolume", "csi.vsphere.vmware.com"),
+];
+
+/// Returns the CSI driver of a pod's volume or of a PersistentVolume's spec.
+fn csi_driver(source: &Value) -> Option<String> {
+    let migrated = MIGRATED_VOLUMES.into_iter().find(|(kind, _)| !source[*kind].is_null());
+    source["csi"]["driver"].as_str().or(migrated.map(|(_, driver)| driver)).map(str::to_owned)
+}
+
+/// Returns true if a projected volume of the pod, or the CSI driver of one of its volumes, asks for tokens with
+/// this audience.
+fn uses_audience(attributes: &AdmissionAttributes<'_>, pod: &Object, audience: &str) -> bool {
+    let has_audience =
+        |request: &Value| request.is_object() && request["audience"].as_str().unwrap_or_default() == audience;
+    let volumes = pod.field("spec.volumes").unwrap_or_default();
+    let volumes = items(&volumes);
+    let mut projections = volumes.iter().flat_map(|volume| items(&volume["projected"]["sources"]));
+    if projections.any(|source| has_audience(&source["serviceAccountToken"])) {
+        return true;
+    }
+    let claim_name = |volume: &Value| {
+        if volume["ephemeral"].is_object() {
+            return Some(format!("{}-{}", pod.header.name, volume["name"].as_str()?));
+        }
+        volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned)
+    };
+    let volume_name = |claim: &String| {
+        let claim = attributes.lookup.get(&CLAIMS, Some(attributes.namespace), claim)?;
+        claim.field("spec.volumeName")?.as_str().map(str::to_owned)
+    };
+    let driver_name =
+        |volume: &String| csi_driver(&attributes.lookup.get(&VOLUMES, None, volume)?.field("spec")?);
+    // Sets, so that each object is parsed once, however often the pod names it.
+    let claims: BTreeSet<String> = volumes.iter().filter_map(claim_name).collect();
+    let bound_volumes: BTreeSet<String> = claims.iter().filter_map(volume_name).collect();
+    let mut drivers: BTreeSet<String> = bound_volumes.iter().filter_map(driver_name).collect();
+    drivers.extend(volumes.iter().filter_map(csi_driver));
+    drivers
+        .iter()
+        .filter_map(|driver| attributes.lookup.get(&CSI_DRIVERS, None, driver)?.field("spec.tokenRequests"))
+        .any(|requests| items(&requests).iter().any(has_audience))
+}
+
+#[cfg(test)]
+mod tests {
+    use base_net::pki::{CertificateProfile, generate_csr};
+    use base64::Engine;
+    use base64::engine::general_purpose::STANDARD;
+
+    use super::*;
+    use crate::attributes::AdmissionOperation::{Create, Delete, Update};
+    use crate::testing::{FakeCluster, assert_outcome, request};
+
+    const UID: &str = "0f3f6c1e-0000-4000-8000-000000000001";
+
+    /// Returns a cluster with the node `n1` and its pod `web`, which has these volumes.
+    fn cluster(volumes: Value) -> FakeCluster {
+        let mut cluster = FakeCluster::default();
+        for (resource, namespace, name, spec) in [
+            ("v1/nodes", "", "n1", json!({})),
+            ("v1/pods", "default", "web", json!({"nodeName": "n1", "volumes": volumes})),
+            ("v1/persistentvolumeclaims", "default", "web-data", json!({"volumeName": "disk"})),
+            ("v1/persistentvolumes", "", "disk", json!({"csi": {"driver": "ebs.csi.aws.com"}})),
+            (
+                "storage.k8s.io/v1/csidrivers",
+                "",
+                "ebs.csi.aws.com",
+                json!({"tokenRequests": [{"audience": "sts"}]}),
+            ),
+        ] {
+            let mut metadata = json!({"name": name, "uid": UID});
+            if !namespace.is_empty() {
+                metadata["namespace"] = namespace.into();
+            }
+            cluster.put(resource, json!({"metadata": metadata, "spec": spec}));
+        }
+        cluster
+    }
+
+    /// Admits a request from `n1`. Its name is that of the object, as in the registry.
+    async fn admit(
+        cluster: &FakeCluster,
+        (operation, resource, subresource): (AdmissionOperation, &str, &str),
+        new: Value,
+        old: Value,
+    ) -> Result<(), Status> {
+        let (mut new, old) = (Document::from_value(new), Document::from_value(old));
+        let named = new.as_ref().or(old.as_ref()).unwrap();
+        let namespace = if resource.ends_with("leases") { "kube-node-lease" } else { "default" };
+        let (name, prefix) = (named.name().to_owned(), named.generate_name().to_owned());
+        let mut request = request(cluster, operation, resource, subresource, namespace, &name);
+        request.user.name = "system:node:n1".to_owned();
+        request.user.groups = vec![NODES_GROUP.to_owned()];
+        let mut attributes = request.attributes();
+        if name.is_empty() {
+            attributes.name = &prefix;
+        }
+        NodeRestriction.admit(&attributes, new.as_mut(), old.as_ref()).await
+    }
+
+    #[tokio::test]
+    async fn node_gets_tokens_only_for_the_audiences_of_its_pods() {
+        let projected = |token: Value| json!({"projected": {"sources": [{"serviceAccountToken": token}]}});
+        let refused = "not found in pod spec volume";
+        for (volume, audiences, expected) in [
+            (projected(json!({"path": "t"})), json!([]), ""),
+            (projected(json!({"path": "t"})), json!(["sts"]), refused),
+            (projected(json!({"audience": "sts"})), json!(["sts"]), ""),
+            (projected(json!({"audience": "sts"})), json!([]), refused),
+            (projected(json!({"audience": "sts"})), json!(["sts", "x"]), "0 or 1 audiences"),
+            (json!({"projected": {"sources": [{"downwardAPI": {}}]}}), json!([]), refused),
+            (json!({"csi": {"driver": "ebs.csi.aws.com"}}), json!(["sts"]), ""),
+            (json!({"csi": {"driver": "ebs.csi.aws.com"}}), json!(["x"]), refused),
+            (json!({"csi": {"driver": "other"}}), json!(["sts"]), refused),
+            (json!({"persistentVolumeClaim": {"claimName": "web-data"}}), json!(["sts"]), ""),
+            (json!({"name": "data", "ephemeral": {"volumeClaimTemplate": {}}}), json!(["sts"]), ""),
+            (json!({"awsElasticBlockStore": {"volumeID": "v"}}), json!(["sts"]), ""),
+        ] {
+            let pod = json!({"apiVersion": "v1", "kind": "Pod", "name": "web", "uid": UID});
+            let body = json!({"spec": {"audiences": audiences, "boundObjectRef": pod}});
+            let target = (Create, "v1/serviceaccounts", "token");
+            let outcome = admit(&cluster(json!([volume])), target, body, Value::Null).await;
+            assert_outcome(outcome, expected, &format!("{volume} {audiences}"));
+        }
+    }
+
+    #[tokio::test]
+    async fn mirror_pod_is_owned_by_its_node_and_refers_to_nothing_else() {
+        let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "n1", "uid": UID, "controller": true, "blockOwnerDeletion": false});
+        for (pointer, value, expected) in [
+            ("/spec/volumes/0", json!({"name": "v", "hostPath": {"path": "/"}}), ""),
+            ("/spec/volumes/0", json!({"projected": {"sources": [{"downwardAPI": {}}]}}), ""),
+            ("/spec/volumes/0", json!({"csi": {"driver": "d"}}), "reference csidrivers"),
+            ("/spec/volumes/0", json!({"glusterfs": {"endpoints": "e"}}), "reference endpoints"),
+            ("/spec/volumes/0", json!({"rbd": {"secretRef": {"name": "s"}}}), "reference secrets"),
+            ("/spec/volumes/0", json!({"future": {}}), "unknown volume type"),
+            ("/spec/resourceClaims", json!([{"name": "gpu"}]), "reference resourceclaims"), // CVE-2025-4563
+            ("/metadata/ownerReferences", json!([]), "an owner reference"),
+            ("/metadata/ownerReferences", json!([owner, owner]), "a single owner reference"),
+            ("/metadata/ownerReferences/0/apiVersion", json!("example.com/v1"), "an owner reference"),
+            ("/metadata/ownerReferences/0/controller", json!(false), "a controller owner reference"),
+            ("/metadata/ownerReferences/0/blockOwnerDeletion", json!(true), "blockOwnerDeletion"),
+            ("/metadata/ownerReferences/0/uid", json!("other"), "UID mismatch"),
+        ] {
+            let mut pod = json!({
+                "metadata": {"name": "p", "annotations": {MIRROR_ANNOTATION: "x"}, "ownerReferences": [owner]},
+                "spec": {"nodeName": "n1", "volumes": [{"emptyDir": {}}], "resourceClaims": []},
+            });
+            *pod.pointer_mut(pointer).unwrap() = value.clone();
+            let outcome = admit(&cluster(json!([])), (Create, "v1/pods", ""), pod, Value::Null).await;
+            assert_outcome(outcome, expected, &format!("{pointer} {value}"));
+        }
+    }
+
+    #[tokio::test]
+    async fn node_updates_only_its_own_fields() {
+        let (pods, claims, nodes) =
+            (("v1/pods", "status"), ("v1/persistentvolumeclaims", "status"), ("v1/nodes", ""));
+        let owners = json!([{"apiVersion": "v1", "kind": "Namespace", "name": "x", "uid": UID}]);
+        for ((resource, subresource), path, value, expected) in [
+            (pods, "status.phase", json!("Running"), ""),
+            (pods, "status.resourceClaimStatuses", json!([]), ""),
+            (pods, "status.resourceClaimStatuses", json!([{"name": "a"}]), "resource claim"),
+            (pods, "status.extendedResourceClaimStatus", json!({"resourceClaimName": "a"}), "extended"),
+            (claims, "status.capacity", json!({"storage": "2Gi"}), ""),
+            (claims, "status.conditions", json!([{"type": "Resizing"}]), ""),
+            (claims, "status.phase", json!("Lost"), "fields other than"),
+            (claims, "metadata.annotations", json!({"a": "b"}), "fields other than"),
+            (claims, "metadata.ownerReferences", owners.clone(), "fields other than"),
+            (nodes, "spec.unschedulable", json!(true), ""),
+            (nodes, "spec.configSource", json!({"configMap": {"name": "m"}}), "configSource"),
+            (nodes, "metadata.ownerReferences", owners.clone(), "ownerReferences"), // CVE-2025-5187
+        ] {
+            let old = json!({"metadata": {"name": "n1"}, "spec": {"nodeName": "n1"}, "status": {"phase": "Pending"}});
+            let mut new = Document::from_value(old.clone()).unwrap();
+            new.set(path, value);
+            let outcome =
+                admit(&cluster(json!([])), (Update, resource, subresource), new.into_value(), old).await;
+            assert_outcome(outcome, expected, &format!("{resource} {path}"));
+        }
+    }
+
+    #[tokio::test]
+    async fn node_creates_and_deletes_only_its_own_objects() {
+        let csr = |signer: &str, node: &str| {
+            let profile = CertificateProfile {
+                common_name: format!("system:node:{node}"),
+                ..CertificateProfile::default()
+            };
+            json!({"spec": {"signerName": signer, "request": STANDARD.encode(generate_csr(&profile).unwrap().0)}})
+        };
+        let (named, generated) =
+            (json!({"metadata": {"name": "n1"}}), json!({"metadata": {"generateName": "n1"}}));
+        let requests = "certificates.k8s.io/v1/certificatesigningrequests";
+        let (leases, slices) = ("coordination.k8s.io/v1/leases", "resource.k8s.io/v1/resourceslices");
+        for (operation, resource, object, expected) in [
+            (Create, "v1/nodes", named.clone(), ""),
+            (Create, "v1/nodes", generated.clone(), "not allowed to modify node"),
+            (Create, leases, named, ""),
+            (Create, leases, generated.clone(), "same name"),
+            (Create, "storage.k8s.io/v1/csinodes", generated, "same name"),
+            (Delete, slices, json!({"spec": {"nodeName": "n1"}}), ""),
+            (Delete, slices, json!({"spec": {"nodeName": "n2"}}), "can only delete ResourceSlice"),
+            (Create, requests, csr("kubernetes.io/kubelet-serving", "n1"), ""),
+            (Create, requests, csr("kubernetes.io/kubelet-serving", "n2"), "CN=system:node:n1"),
+            (Create, requests, csr("kubernetes.io/kube-apiserver-client-kubelet", "n2"), "CN=system:node:n1"),
+            (Create, requests, csr("example.com/other", "n2"), ""),
+        ] {
+            let row = format!("{operation:?} {resource} {object}");
+            let (new, old) = if operation == Delete { (Value::Null, object) } else { (object, Value::Null) };
+            assert_outcome(
+                admit(&cluster(json!([])), (operation, resource, ""), new, old).await,
+                expected,
+                &row,
+            );
+        }
+    }
 }

@@ -66,18 +66,16 @@ impl AdmissionPlugin for PodSecurity {
             let level_label = format!("{text}:{}", version.unwrap_or("latest"));
             Some((SecurityLevel::parse(text).unwrap_or(SecurityLevel::Restricted), level_label))
         };
-        let spec = match template {
-            Some(path) => new.get(&path),
-            None => new.get("spec"),
-        };
-        let Some(spec) = spec else { return Ok(Vec::new()) };
+        let spec_path = template.as_deref().unwrap_or("spec");
+        let Some(spec) = new.get(spec_path) else { return Ok(Vec::new()) };
+        let annotations = new.get(&format!("{}metadata.annotations", spec_path.trim_end_matches("spec")));
         if is_pod {
             // An update that leaves the spec unchanged is not blocked by a policy that was added later.
             let unchanged = attributes.operation == AdmissionOperation::Update
                 && attributes.subresource.is_empty()
                 && old.is_some_and(|old| old.spec() == new.spec());
             if let Some((level, level_label)) = level("enforce").filter(|_| !unchanged) {
-                let violations = violations(spec, level);
+                let violations = violations(spec, annotations, level);
                 if !violations.is_empty() {
                     return Err(attributes.forbidden(format!(
                         "violates PodSecurity {level_label:?}: {}",
@@ -86,8 +84,9 @@ impl AdmissionPlugin for PodSecurity {
                 }
             }
         }
-        if let Some((level, level_label)) = level("warn") {
-            let violations = violations(spec, level);
+        // Without a `warn` label, workloads get warnings about the pods that `enforce` will reject.
+        if let Some((level, level_label)) = level("warn").or_else(|| level("enforce").filter(|_| !is_pod)) {
+            let violations = violations(spec, annotations, level);
             if !violations.is_empty() {
                 attributes
                     .warnings
@@ -142,8 +141,8 @@ struct PodSpecView<'a> {
     linux: bool,
 }
 
-/// Returns the violations of `level` in `spec`, each as `reason (detail)`.
-fn violations(spec: &Value, level: SecurityLevel) -> Vec<String> {
+/// Returns the violations of `level` in a pod's `spec` and annotations, each as `reason (detail)`.
+fn violations(spec: &Value, annotations: Option<&Value>, level: SecurityLevel) -> Vec<String> {
     let list = |name: &str| spec.get(name).and_then(Value::as_array).into_iter().flatten();
     let containers =
         list("initContainers").chain(list("containers")).chain(list("ephemeralContainers")).collect();
@@ -182,9 +181,11 @@ fn violations(spec: &Value, level: SecurityLevel) -> Vec<String> {
         report("seLinuxOptions", pod.selinux());
         report(
             "forbidden AppArmor profile",
-            pod.forbidden_profiles("appArmorProfile", &["RuntimeDefault", "Localhost"]).map(
-                |(subjects, value)| format!("{subjects} must not set AppArmor profile type to {value:?}"),
-            ),
+            pod.forbidden_profiles("appArmorProfile", &["RuntimeDefault", "Localhost"])
+                .map(|(subjects, value)| {
+                    format!("{subjects} must not set AppArmor profile type to {value:?}")
+                })
+                .or_else(|| forbidden_app_armor_annotation(annotations?)),
         );
         if level == SecurityLevel::Baseline {
             report(
@@ -197,15 +198,7 @@ fn violations(spec: &Value, level: SecurityLevel) -> Vec<String> {
             );
         }
         report("forbidden sysctls", pod.sysctls());
-        report(
-            "hostProcess",
-            pod.describe_containers_where(|container| {
-                bool_at(container, "/securityContext/windowsOptions/hostProcess") == Some(true)
-            })
-            .map(|subjects| {
-                format!("{subjects} must not set securityContext.windowsOptions.hostProcess=true")
-            }),
-        );
+        report("hostProcess", pod.host_process());
         report("probe or lifecycle host", pod.probe_hosts());
     }
     if level >= SecurityLevel::Restricted {
@@ -231,6 +224,16 @@ fn violations(spec: &Value, level: SecurityLevel) -> Vec<String> {
     messages
 }
 
+/// Checks the annotations that preceded `appArmorProfile`, which upstream's kubelet still reads.
+fn forbidden_app_armor_annotation(annotations: &Value) -> Option<String> {
+    annotations.as_object()?.iter().find_map(|(key, profile)| {
+        let profile = profile.as_str()?;
+        let is_allowed = matches!(profile, "" | "runtime/default") || profile.starts_with("localhost/");
+        (key.starts_with("container.apparmor.security.beta.kubernetes.io/") && !is_allowed)
+            .then(|| format!("annotation must not set AppArmor profile type to \"{key}={profile:?}\""))
+    })
+}
+
 const BASELINE_CAPABILITIES: [&str; 13] = [
     "AUDIT_WRITE",
     "CHOWN",
@@ -247,7 +250,7 @@ const BASELINE_CAPABILITIES: [&str; 13] = [
     "SYS_CHROOT",
 ];
 
-const SAFE_SYSCTLS: [&str; 10] = [
+const SAFE_SYSCTLS: [&str; 12] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
     "net.ipv4.ip_local_reserved_ports",
@@ -257,7 +260,9 @@ const SAFE_SYSCTLS: [&str; 10] = [
     "net.ipv4.tcp_keepalive_intvl",
     "net.ipv4.tcp_keepalive_probes",
     "net.ipv4.tcp_keepalive_time",
+    "net.ipv4.tcp_rmem",
     "net.ipv4.tcp_syncookies",
+    "net.ipv4.tcp_wmem",
 ];
 
 fn bool_at(value: &Value, pointer: &str) -> Option<bool> {
@@ -301,6 +306,19 @@ impl PodSpecView<'_> {
             .map(|flag| format!("{flag}=true"))
             .collect();
         (!set.is_empty()).then(|| set.join(", "))
+    }
+
+    fn host_process(&self) -> Option<String> {
+        let is_set =
+            |value: &Value| bool_at(value, "/securityContext/windowsOptions/hostProcess") == Some(true);
+        let mut setters = Vec::new();
+        if is_set(self.spec) {
+            setters.push("pod".to_owned());
+        }
+        setters.extend(self.describe_containers_where(is_set));
+        (!setters.is_empty()).then(|| {
+            format!("{} must not set securityContext.windowsOptions.hostProcess=true", setters.join(" and "))
+        })
     }
 
     fn forbidden_added_capabilities(&self, allowed: &[&str]) -> (Vec<&str>, Vec<String>) {
@@ -590,7 +608,27 @@ mod tests {
                 ],
             ),
         ] {
-            assert_eq!(violations(spec, level), expected);
+            assert_eq!(violations(spec, None, level), expected);
+        }
+    }
+
+    #[test]
+    fn baseline_checks_pod_level_settings() {
+        let app_armor = |profile: &str| json!({"container.apparmor.security.beta.kubernetes.io/c": profile});
+        let sysctl = |name: &str| json!({"sysctls": [{"name": name}]});
+        for (context, annotations, expected) in [
+            (json!({"windowsOptions": {"hostProcess": true}}), json!({}), "hostProcess"),
+            (json!({"windowsOptions": {"hostProcess": false}}), json!({}), ""),
+            (sysctl("net.ipv4.tcp_rmem"), json!({}), ""),
+            (sysctl("net.ipv4.tcp_wmem"), json!({}), ""),
+            (sysctl("net.ipv4.tcp_mem"), json!({}), "forbidden sysctls"),
+            (json!({}), app_armor("unconfined"), "forbidden AppArmor profile"),
+            (json!({}), app_armor("runtime/default"), ""),
+            (json!({}), app_armor("localhost/strict"), ""),
+        ] {
+            let spec = json!({"securityContext": context, "containers": [{"name": "c"}]});
+            let actual = violations(&spec, Some(&annotations), SecurityLevel::Baseline).join(", ");
+            assert_eq!(actual.split(" (").next(), Some(expected), "{context} {annotations}");
         }
     }
 }

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api_helpers::{PodView, QosClass};
+use api_helpers::{PodView, QosClass, is_pod_level_resource};
 use api_machinery::{Document, Gvr, Object, Quantity, Status};
 use async_trait::async_trait;
 use serde_json::{Map, Value};
@@ -17,10 +17,13 @@ use serde_json::{Map, Value};
 use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
 use crate::chain::AdmissionPlugin;
 use crate::resources::ResourceList;
+use crate::storage::class_of;
 
 pub(crate) struct ResourceQuota;
 
 const QUOTAS: Gvr = Gvr::core("resourcequotas");
+/// The charge for a request for all matching devices: the most that one claim can be allocated.
+const MAX_DEVICES_PER_CLAIM: i64 = 32;
 
 #[async_trait]
 impl AdmissionPlugin for ResourceQuota {
@@ -32,7 +35,7 @@ impl AdmissionPlugin for ResourceQuota {
     ) -> Result<Vec<SideWrite>, Status> {
         let Some(new) = object else { return Ok(Vec::new()) };
         let counted = attributes.subresource.is_empty() || attributes.subresource == "resize";
-        if attributes.namespace.is_empty() || !counted || attributes.is_resource("", "resourcequotas") {
+        if attributes.namespace.is_empty() || !counted {
             return Ok(Vec::new());
         }
         let quotas = attributes.lookup.list(&QUOTAS, Some(attributes.namespace));
@@ -40,7 +43,8 @@ impl AdmissionPlugin for ResourceQuota {
             return Ok(Vec::new());
         }
         let group_resource = attributes.gvr.group_resource();
-        let mut increase = object_usage(attributes.gvr, new);
+        let usage = object_usage(attributes.gvr, new);
+        let mut increase = usage.clone();
         if attributes.operation == AdmissionOperation::Update
             && let Some(old) = old
         {
@@ -55,7 +59,14 @@ impl AdmissionPlugin for ResourceQuota {
         }
         let mut writes = Vec::new();
         for quota in quotas {
-            if let Some(write) = charge(attributes, &quota, new, &increase, &group_resource)? {
+            let spec = quota.field("spec").unwrap_or_default();
+            if !in_scope(&spec, new, &group_resource) {
+                continue;
+            }
+            // An update can move an object into the quota's scope. Nothing has been charged for it there yet.
+            let was_counted = old.is_some_and(|old| in_scope(&spec, old, &group_resource));
+            let amounts = if was_counted { &increase } else { &usage };
+            if let Some(write) = charge(attributes, &quota, new, amounts, &group_resource)? {
                 writes.push(write);
             }
         }
@@ -70,13 +81,12 @@ fn charge(
     increase: &ResourceList,
     group_resource: &str,
 ) -> Result<Option<SideWrite>, Status> {
-    if !in_scope(&quota.field("spec").unwrap_or_default(), new, group_resource) {
-        return Ok(None);
-    }
     let amounts = |path: &str| crate::resources::amounts(quota.field(path).as_ref());
     let hard = amounts("spec.hard");
     let name = &quota.header.name;
-    if group_resource == "pods" && attributes.operation == AdmissionOperation::Create {
+    if group_resource == "pods"
+        && (attributes.operation == AdmissionOperation::Create || attributes.subresource == "resize")
+    {
         check_required_resources(attributes, name, &hard, new)?;
     }
     let requested: ResourceList = increase
@@ -163,6 +173,9 @@ fn object_usage(gvr: &Gvr, object: &Document) -> ResourceList {
         format!("count/{}.{}", gvr.resource, gvr.group)
     };
     usage.insert(generic, one);
+    if gvr.group == "resource.k8s.io" && gvr.resource == "resourceclaims" {
+        add_device_usage(object, &mut usage);
+    }
     if !gvr.group.is_empty() {
         return usage;
     }
@@ -197,9 +210,12 @@ fn object_usage(gvr: &Gvr, object: &Document) -> ResourceList {
         }
         "persistentvolumeclaims" => {
             usage.insert("persistentvolumeclaims".to_owned(), one);
-            let size =
-                object.get("spec.resources.requests.storage").and_then(|size| Quantity::from_json(size).ok());
-            let class = object.get_str("spec.storageClassName").unwrap_or_default();
+            // After a failed expansion the request can be lowered, but the volume may already have grown.
+            let size = ["/spec/resources/requests/storage", "/status/allocatedResources/storage"]
+                .into_iter()
+                .filter_map(|pointer| Quantity::from_json(object.pointer(pointer)?).ok())
+                .reduce(|requested, allocated| if allocated > requested { allocated } else { requested });
+            let class = class_of(object);
             let class_resource = |rest: &str| format!("{class}.storageclass.storage.k8s.io/{rest}");
             if !class.is_empty() {
                 usage.insert(class_resource("persistentvolumeclaims"), one);
@@ -217,6 +233,29 @@ fn object_usage(gvr: &Gvr, object: &Document) -> ResourceList {
         _ => {}
     }
     usage
+}
+
+/// Adds a ResourceClaim's devices by class. Of a request's alternatives, the largest of each class counts.
+fn add_device_usage(claim: &Document, usage: &mut ResourceList) {
+    for request in claim.get_array("spec.devices.requests") {
+        let mut counts: BTreeMap<&str, i64> = BTreeMap::new();
+        for alternative in
+            request["firstAvailable"].as_array().into_iter().flatten().chain(request.get("exactly"))
+        {
+            let Some(class) = alternative["deviceClassName"].as_str() else { continue };
+            let count = match alternative["allocationMode"].as_str() {
+                Some("All") => MAX_DEVICES_PER_CLAIM,
+                _ => alternative["count"].as_i64().unwrap_or(1),
+            };
+            let largest = counts.entry(class).or_default();
+            *largest = count.max(*largest);
+        }
+        for (class, count) in counts {
+            let total =
+                usage.entry(format!("{class}.deviceclass.resource.k8s.io/devices")).or_insert(Quantity::ZERO);
+            *total = total.plus(Quantity::whole(count));
+        }
+    }
 }
 
 fn add_pod_usage(pod: &Document, usage: &mut ResourceList) {
@@ -247,7 +286,8 @@ fn add_pod_usage(pod: &Document, usage: &mut ResourceList) {
     }
 }
 
-/// If a quota limits CPU or memory, every container must specify the corresponding request or limit.
+/// If a quota limits CPU or memory, every container must specify the corresponding request or limit,
+/// unless the pod sets pod-level resources.
 fn check_required_resources(
     attributes: &AdmissionAttributes<'_>,
     quota: &str,
@@ -273,7 +313,11 @@ fn check_required_resources(
             }
         }
     }
-    if missing.is_empty() || pod.get("spec.resources").is_some() {
+    let has_pod_level_resources = ["spec.resources.requests", "spec.resources.limits"]
+        .into_iter()
+        .filter_map(|path| pod.get(path)?.as_object())
+        .any(|list| list.keys().any(|name| is_pod_level_resource(name)));
+    if missing.is_empty() || has_pod_level_resources {
         return Ok(());
     }
     let descriptions: Vec<String> = missing
@@ -335,5 +379,56 @@ fn scope_matches(scope: &str, operator: &str, values: &[&str], new: &Document, g
             text.contains("\"namespaces\"") || text.contains("\"namespaceSelector\"")
         }),
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::{FakeCluster, assert_outcome, request};
+
+    #[tokio::test]
+    async fn requests_cannot_avoid_their_charge() {
+        let (claims, device_claims) = ("v1/persistentvolumeclaims", "resource.k8s.io/v1/resourceclaims");
+        let cpu = json!({"hard": {"requests.cpu": "1"}});
+        let pod = |resources: Value| json!({"spec": {"resources": resources, "containers": [{"name": "c"}]}});
+        let terminating = json!({"hard": {"pods": "0"}, "scopes": ["Terminating"]});
+        let deadline = |seconds: i64| json!({"spec": {"activeDeadlineSeconds": seconds}});
+        let gold = json!({"hard": {"gold.storageclass.storage.k8s.io/persistentvolumeclaims": "0"}});
+        let annotated =
+            json!({"metadata": {"annotations": {"volume.beta.kubernetes.io/storage-class": "gold"}}});
+        let gpus = json!({"hard": {"gpu.deviceclass.resource.k8s.io/devices": "3"}});
+        let devices = |requests: Value| json!({"spec": {"devices": {"requests": requests}}});
+        let two = json!({"deviceClassName": "gpu", "count": 2});
+        let all = json!({"deviceClassName": "gpu", "allocationMode": "All"});
+        let quota_count = json!({"hard": {"resourcequotas": "0"}});
+        for (spec, resource, new, old, expected) in [
+            (&cpu, "v1/pods", pod(json!({})), None, "must specify"),
+            (&cpu, "v1/pods", pod(json!({"requests": {}})), None, "must specify"),
+            (&cpu, "v1/pods", pod(json!({"requests": {"cpu": "1"}})), None, ""),
+            (&terminating, "v1/pods", deadline(9), Some(json!({"spec": {}})), "exceeded"),
+            (&terminating, "v1/pods", deadline(9), Some(deadline(10)), ""),
+            (&gold, claims, annotated, None, "exceeded"),
+            (&gpus, device_claims, devices(json!([{"firstAvailable": [two, two]}])), None, ""),
+            (&gpus, device_claims, devices(json!([{"exactly": two}, {"exactly": two}])), None, "exceeded"),
+            (&gpus, device_claims, devices(json!([{"exactly": all}])), None, "exceeded"),
+            (&quota_count, "v1/resourcequotas", json!({}), None, "exceeded"),
+        ] {
+            let mut cluster = FakeCluster::default();
+            let metadata = json!({"name": "q", "namespace": "default"});
+            cluster.put(
+                "v1/resourcequotas",
+                json!({"metadata": metadata, "spec": spec, "status": {"hard": spec["hard"]}}),
+            );
+            let row = format!("{spec} {new}");
+            let (new, old) = (Document::from_value(new), old.and_then(Document::from_value));
+            let operation =
+                if old.is_some() { AdmissionOperation::Update } else { AdmissionOperation::Create };
+            let request = request(&cluster, operation, resource, "", "default", "x");
+            let outcome = ResourceQuota.validate(&request.attributes(), new.as_ref(), old.as_ref()).await;
+            assert_outcome(outcome, expected, &row);
+        }
     }
 }

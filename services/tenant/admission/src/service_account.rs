@@ -1,8 +1,10 @@
 //! ServiceAccount: gives every pod a service account, and mounts that account's token unless the pod or the
-//! account opts out.
+//! account opts out. An account with the annotation `kubernetes.io/enforce-mountable-secrets` limits its pods to
+//! the Secrets that it lists.
 //!
 //! Upstream: `plugin/pkg/admission/serviceaccount/admission.go`.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +15,7 @@ use serde_json::{Value, json};
 
 use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
 use crate::chain::AdmissionPlugin;
+use crate::node::referenced_resources;
 
 pub(crate) struct ServiceAccount;
 
@@ -20,6 +23,7 @@ const ACCOUNTS: Gvr = Gvr::core("serviceaccounts");
 const DEFAULT_ACCOUNT: &str = "default";
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+const ENFORCE_ANNOTATION: &str = "kubernetes.io/enforce-mountable-secrets";
 /// As upstream, 3607 seconds instead of one hour. The odd value distinguishes injected tokens from explicitly
 /// requested ones.
 const TOKEN_SECONDS: i64 = 3607;
@@ -75,28 +79,96 @@ impl AdmissionPlugin for ServiceAccount {
         object: Option<&Document>,
         _old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
-        let Some(pod) = object.filter(|_| {
-            attributes.is_resource("", "pods") && attributes.operation == AdmissionOperation::Create
-        }) else {
-            return Ok(Vec::new());
-        };
-        if pod.annotation(MIRROR_ANNOTATION).is_some() {
-            if pod.get_str("spec.serviceAccountName").is_some_and(|name| !name.is_empty()) {
-                return Err(attributes.forbidden("a mirror pod may not reference service accounts"));
-            }
-            for volume in pod.get_array("spec.volumes") {
-                if volume.get("secret").is_some() {
-                    return Err(attributes.forbidden("a mirror pod may not reference secrets"));
-                }
-                let sources = volume.pointer("/projected/sources").and_then(Value::as_array);
-                if sources.into_iter().flatten().any(|source| source.get("serviceAccountToken").is_some()) {
-                    return Err(attributes
-                        .forbidden("a mirror pod may not use ServiceAccountToken volume projections"));
+        let is_create =
+            attributes.subresource.is_empty() && attributes.operation == AdmissionOperation::Create;
+        let applies = attributes.is_resource_or_subresource("", "pods")
+            && (is_create || attributes.subresource == "ephemeralcontainers");
+        let Some(pod) = object.filter(|_| applies) else { return Ok(Vec::new()) };
+        let name = pod.get_str("spec.serviceAccountName").unwrap_or_default();
+        if is_create && pod.annotation(MIRROR_ANNOTATION).is_some() {
+            let referenced = referenced_resources(pod);
+            let reason = if !name.is_empty() {
+                "a mirror pod may not reference service accounts"
+            } else if referenced.contains(&"secrets") {
+                "a mirror pod may not reference secrets"
+            } else if referenced.contains(&"serviceaccounts") {
+                "a mirror pod may not use ServiceAccountToken volume projections"
+            } else {
+                return Ok(Vec::new());
+            };
+            return Err(attributes.forbidden(reason));
+        }
+        // A webhook may have changed the account since the mutating phase.
+        if name.is_empty() {
+            let reason =
+                format!("no service account specified for pod {}/{}", attributes.namespace, pod.name());
+            return Err(attributes.forbidden(reason));
+        }
+        let account = find_account(attributes, name).await?;
+        match unlisted_secret(&account, pod, is_create) {
+            Some(reason) => Err(attributes.forbidden(reason)),
+            None => Ok(Vec::new()),
+        }
+    }
+}
+
+/// Describes the first reference to a Secret that `account` does not allow. After the pod's creation, only its
+/// ephemeral containers are checked.
+fn unlisted_secret(account: &Object, pod: &Document, is_create: bool) -> Option<String> {
+    // The values that Go's `strconv.ParseBool` takes as true.
+    let annotations = account.field("metadata.annotations")?;
+    if !matches!(annotations[ENFORCE_ANNOTATION].as_str()?, "1" | "t" | "T" | "true" | "TRUE" | "True") {
+        return None;
+    }
+    let name_of = |value: &Value| value["name"].as_str().unwrap_or_default().to_owned();
+    let listed = |list: Option<Value>| -> HashSet<String> {
+        list.iter().filter_map(Value::as_array).flatten().map(name_of).collect()
+    };
+    let not_allowed = |subject: String, noun: &str| {
+        let account = &account.header.name;
+        Some(format!(
+            "{subject} is not allowed because service account {account} does not reference that {noun}"
+        ))
+    };
+    let secrets = listed(account.field("secrets"));
+    let lists: &[(&str, &str)] = if is_create {
+        &[("spec.initContainers", "init container"), ("spec.containers", "container")]
+    } else {
+        &[("spec.ephemeralContainers", "ephemeral container")]
+    };
+    for (list, noun) in lists {
+        for container in pod.get_array(list) {
+            let variables = container["env"].as_array().into_iter().flatten();
+            let variables =
+                variables.map(|variable| (Some(variable), &variable["valueFrom"]["secretKeyRef"]));
+            let sources = container["envFrom"].as_array().into_iter().flatten();
+            for (variable, reference) in variables.chain(sources.map(|source| (None, &source["secretRef"]))) {
+                let secret = name_of(reference);
+                if reference.is_object() && !secrets.contains(&secret) {
+                    let usage = match variable {
+                        Some(variable) => format!("envVar {}", name_of(variable)),
+                        None => "envFrom".to_owned(),
+                    };
+                    let container = name_of(container);
+                    let subject =
+                        format!("{noun} {container} with {usage} referencing secret.secretName={secret:?}");
+                    return not_allowed(subject, "secret");
                 }
             }
         }
-        Ok(Vec::new())
     }
+    if !is_create {
+        return None;
+    }
+    let mut mounted =
+        pod.get_array("spec.volumes").iter().filter_map(|volume| volume["secret"]["secretName"].as_str());
+    if let Some(secret) = mounted.find(|secret| !secrets.contains(*secret)) {
+        return not_allowed(format!("volume with secret.secretName={secret:?}"), "secret");
+    }
+    let pull_secrets = listed(account.field("imagePullSecrets"));
+    let mut requested = pod.get_array("spec.imagePullSecrets").iter().map(name_of).enumerate();
+    let (index, secret) = requested.find(|(_, secret)| !pull_secrets.contains(secret))?;
+    not_allowed(format!("imagePullSecrets[{index}].name={secret:?}"), "imagePullSecret")
 }
 
 async fn find_account(attributes: &AdmissionAttributes<'_>, name: &str) -> Result<Arc<Object>, Status> {
@@ -153,4 +225,67 @@ fn random_suffix() -> String {
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     let mut rng = rand::rng();
     (0..5).map(|_| ALPHABET[rng.random_range(0..ALPHABET.len())] as char).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeCluster, assert_outcome, request};
+
+    async fn validate(enforce: &str, subresource: &str, pod: Value) -> Result<Vec<SideWrite>, Status> {
+        let mut cluster = FakeCluster::default();
+        let metadata =
+            json!({"name": "app", "namespace": "default", "annotations": {ENFORCE_ANNOTATION: enforce}});
+        let listed = json!([{"name": "listed"}]);
+        cluster.put(
+            "v1/serviceaccounts",
+            json!({"metadata": metadata, "secrets": listed, "imagePullSecrets": listed}),
+        );
+        let operation =
+            if subresource.is_empty() { AdmissionOperation::Create } else { AdmissionOperation::Update };
+        let request = request(&cluster, operation, "v1/pods", subresource, "default", "p");
+        let (attributes, pod) = (request.attributes(), Document::from_value(pod).unwrap());
+        ServiceAccount.validate(&attributes, Some(&pod), None).await
+    }
+
+    /// Covers CVE-2023-2728 and CVE-2024-3177.
+    #[tokio::test]
+    async fn pods_use_only_the_secrets_that_an_enforcing_account_lists() {
+        for (enforce, secret, expected) in
+            [("true", "listed", ""), ("True", "other", "does not reference that"), ("false", "other", "")]
+        {
+            let env = json!([{"name": "c", "env": [{"name": "E", "valueFrom": {"secretKeyRef": {"name": secret}}}]}]);
+            let env_from = json!([{"name": "c", "envFrom": [{"secretRef": {"name": secret}}]}]);
+            for (subresource, field, value) in [
+                ("", "volumes", json!([{"secret": {"secretName": secret}}])),
+                ("", "imagePullSecrets", json!([{"name": secret}])),
+                ("", "containers", env.clone()),
+                ("", "containers", env_from.clone()),
+                ("", "initContainers", env.clone()),
+                ("", "initContainers", env_from.clone()),
+                ("ephemeralcontainers", "ephemeralContainers", env),
+                ("ephemeralcontainers", "ephemeralContainers", env_from),
+            ] {
+                let pod = json!({"spec": {"serviceAccountName": "app", field: value}});
+                let row = format!("{enforce} {pod}");
+                assert_outcome(validate(enforce, subresource, pod).await, expected, &row);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn mirror_pods_do_not_bypass_the_account() {
+        let projected = |source: Value| json!({"volumes": [{"projected": {"sources": [source]}}]});
+        for (subresource, spec, expected) in [
+            ("", json!({"volumes": [{"configMap": {"name": "m"}}]}), ""),
+            ("", json!({"serviceAccountName": "app"}), "service accounts"),
+            ("", json!({"containers": [{"envFrom": [{"secretRef": {"name": "s"}}]}]}), "reference secrets"),
+            ("", projected(json!({"secret": {"name": "s"}})), "reference secrets"),
+            ("", projected(json!({"serviceAccountToken": {}})), "ServiceAccountToken"),
+            ("ephemeralcontainers", json!({}), "no service account specified"),
+        ] {
+            let pod = json!({"metadata": {"annotations": {MIRROR_ANNOTATION: "x"}}, "spec": spec});
+            assert_outcome(validate("true", subresource, pod).await, expected, &spec.to_string());
+        }
+    }
 }

@@ -121,7 +121,7 @@ impl AdmissionPlugin for PersistentVolumeClaimResize {
 }
 
 /// Returns the claim's class, from the legacy annotation or from `spec.storageClassName`.
-fn class_of(claim: &Document) -> &str {
+pub(crate) fn class_of(claim: &Document) -> &str {
     let annotation = claim.annotation("volume.beta.kubernetes.io/storage-class");
     annotation.or_else(|| claim.get_str("spec.storageClassName")).unwrap_or_default()
 }

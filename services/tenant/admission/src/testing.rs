@@ -100,6 +100,14 @@ impl ClusterLookup for FakeCluster {
     }
 }
 
+/// Asserts that a request was admitted if `expected` is empty, and otherwise that the error contains it.
+pub(crate) fn assert_outcome<T>(outcome: Result<T, Status>, expected: &str, row: &str) {
+    match outcome {
+        Ok(_) => assert!(expected.is_empty(), "{row}: admitted, expected {expected:?}"),
+        Err(status) => assert!(!expected.is_empty() && status.message.contains(expected), "{row}: {status}"),
+    }
+}
+
 /// A test request, which owns the data that [`AdmissionAttributes`] borrows.
 pub(crate) struct TestRequest<'a> {
     pub(crate) operation: AdmissionOperation,

@@ -163,6 +163,7 @@ fn charged_resource(catalog: &ResourceCatalog, name: &str) -> Option<ResourceId>
         _ if name == "requests.storage" || name.contains(".storageclass.storage.k8s.io/") => {
             "persistentvolumeclaims"
         }
+        _ if name.ends_with(".deviceclass.resource.k8s.io/devices") => "resourceclaims.resource.k8s.io",
         _ if ["requests.", "limits.", "hugepages-"].iter().any(|prefix| name.starts_with(prefix)) => "pods",
         _ => name.strip_prefix("count/").unwrap_or(name),
     };

@@ -29,6 +29,7 @@ fn counts_from_api_regardless_of_cache() {
         ("cpu", None, json!("250m")),
         ("requests.example.com/gpu", None, json!("0")),
         ("gold.storageclass.storage.k8s.io/requests.storage", None, json!("1Gi")),
+        ("gpu.deviceclass.resource.k8s.io/devices", None, json!("0")),
         ("secrets", None, json!("1")),
         ("count/jobs.batch", None, json!("0")),
         ("count/unknown.example.com", None, Value::Null),
