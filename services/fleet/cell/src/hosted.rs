@@ -435,12 +435,13 @@ fn start_loops(
     let (aggregation_plane, rbac_plane) = (plane.clone(), plane.clone());
     let api_for = move |component: &str| plane.client(tenant_controllers::identity(component), Some(term));
     let pki = hosted.plane.pki().clone();
+    let weak_cluster = Arc::downgrade(hosted);
     let config = tenant_controllers::ControllerManagerConfig {
         cluster_info: hosted.cluster_info(),
         dual_stack: bootstrap::is_dual_stack(hosted.group.space()),
         signer: Some(Arc::new(ClusterSigner {
             ca: hosted.plane.pki().ca().clone(),
-            server_names: hosted.serving_names().0,
+            serving_names: Box::new(move || Some(weak_cluster.upgrade()?.serving_names())),
         })),
         token_signer: Some(Arc::new(move |account, secret| pki.issuer().sign_legacy(account, secret).ok())),
         ..tenant_controllers::ControllerManagerConfig::new(holder, hosted.plane.pki().ca_pem())

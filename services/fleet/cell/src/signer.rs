@@ -34,7 +34,9 @@ const SERVICE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1));
 fn names_api_server(requested: &CertificateProfile, (names, gateways): &ServingNames) -> bool {
     let mut names = tenant_auth::API_SERVER_NAMES.into_iter().chain(names.iter().map(String::as_str));
     let is_server_address = |address: IpAddr| {
-        address == SERVICE_IP || address.is_loopback() || gateways.iter().any(|gateway| gateway.to_canonical() == address)
+        address == SERVICE_IP
+            || address.is_loopback()
+            || gateways.iter().any(|gateway| gateway.to_canonical() == address)
     };
     names.any(|server_name| requested.dns_names.iter().any(|name| matches_host(name, server_name)))
         || requested.ip_addresses.iter().any(|address| is_server_address(address.to_canonical()))
@@ -118,7 +120,8 @@ impl CertificateSigner for ClusterSigner {
                 }
             }
         }
-        let serving_names = (self.serving_names)().ok_or_else(|| SignError::Unavailable("the cluster has closed".to_owned()))?;
+        let serving_names = (self.serving_names)()
+            .ok_or_else(|| SignError::Unavailable("the cluster has closed".to_owned()))?;
         if names_api_server(&requested, &serving_names) {
             return Err(bad_request("the request contains a name or address of the API server"));
         }
@@ -177,7 +180,10 @@ mod tests {
         let ca = Arc::new(Ca::generate("test").unwrap());
         let server_names = vec!["c1.roadstead.local".to_owned(), "c1.k8s.example.com".to_owned()];
         let gateways = vec![IpAddr::from([10, 0, 0, 9])];
-        let signer = ClusterSigner { ca, serving_names: Box::new(move || Some((server_names.clone(), gateways.clone()))) };
+        let signer = ClusterSigner {
+            ca,
+            serving_names: Box::new(move || Some((server_names.clone(), gateways.clone()))),
+        };
         for (dns, ip, expected) in [
             (&["n1"][..], "10.0.0.1", true),
             (&["n1", "kubernetes.default.svc"], "10.0.0.1", false),

@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use crate::config::NodeConfig;
+use crate::config::{AgentError, NodeConfig};
 use crate::connect::RotatingIdentity;
 use crate::join::{self, CLIENT_SIGNER, NodeCredentials, SERVING_SIGNER};
 
@@ -24,6 +24,10 @@ const RENEW_UNTIL: f64 = 0.7;
 
 const RETRY_BACKOFF: ExponentialBackoff =
     ExponentialBackoff { initial: Duration::from_millis(500), max: Duration::from_secs(10 * 60) };
+
+/// Time to wait for a serving certificate that includes the node's address before requesting one without it.
+/// Automatic approval takes less than a second once the Node is registered.
+const ADDRESS_APPROVAL_DELAY: Duration = Duration::from_secs(15);
 
 /// Interval between checks of the wall clock. Timers do not notice a suspend or a clock jump.
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,23 +71,78 @@ pub async fn rotate_serving_certificate(
     if let Some(issued) = &current {
         serving.send_replace(Some(issued.clone()));
     }
-    loop {
-        if let Some(issued) = &current {
-            wait_until_due(issued).await;
-        }
-        let profile = CertificateProfile {
-            dns_names: vec![config.name.clone()],
-            ip_addresses: vec![address],
-            server: true,
-            ..join::node_cert_profile(&config.name)
-        };
-        let issued = request_with_retry(&client, &profile, SERVING_SIGNER, "server auth").await;
-        if let Err(error) = crate::config::write_private(&path, &join::join_pem(&issued)) {
+    let publish = |issued: &CertificateAndKey| {
+        if let Err(error) = crate::config::write_private(&path, &join::join_pem(issued)) {
             warn!(error = %base_error::chain(&error), "failed to store the serving certificate");
         }
         info!("serving certificate issued");
         serving.send_replace(Some(issued.clone()));
-        current = Some(issued);
+    };
+    let name_only = CertificateProfile {
+        dns_names: vec![config.name.clone()],
+        server: true,
+        ..join::node_cert_profile(&config.name)
+    };
+    let with_address = CertificateProfile { ip_addresses: vec![address], ..name_only.clone() };
+    loop {
+        if let Some(issued) = &current {
+            wait_until_due(issued).await;
+        }
+        let preferred = request_until_refused(&client, &with_address);
+        let fallback = request_with_retry(&client, &name_only, SERVING_SIGNER, "server auth");
+        current = Some(prefer_with_fallback(preferred, fallback, &publish).await);
+    }
+}
+
+/// Returns the result of `preferred`, or that of `fallback` if it has none. Both are passed to `publish` as they
+/// arrive. `fallback` starts only if `preferred` is refused or slow.
+///
+/// A public or shared address is not approved automatically. The API server verifies only the node's name, so a
+/// certificate without the address keeps logs and exec working.
+async fn prefer_with_fallback<T>(
+    preferred: impl Future<Output = Option<T>>,
+    fallback: impl Future<Output = T>,
+    publish: impl Fn(&T),
+) -> T {
+    let (mut preferred, mut fallback) = (Box::pin(preferred), Box::pin(fallback));
+    let delayed_fallback = async {
+        tokio::time::sleep(ADDRESS_APPROVAL_DELAY).await;
+        fallback.as_mut().await
+    };
+    let first = tokio::select! {
+        result = preferred.as_mut() => Ok(result),
+        interim = delayed_fallback => Err(interim),
+    };
+    let issued = match first {
+        Ok(Some(issued)) => issued,
+        Ok(None) => fallback.await,
+        Err(interim) => {
+            publish(&interim);
+            let Some(issued) = preferred.await else { return interim };
+            issued
+        }
+    };
+    publish(&issued);
+    issued
+}
+
+/// Requests a serving certificate. Retries after errors, but returns `None` if it is denied or stays pending.
+async fn request_until_refused(
+    client: &kube::Client,
+    profile: &CertificateProfile,
+) -> Option<CertificateAndKey> {
+    let mut delays = RETRY_BACKOFF.delays();
+    loop {
+        match join::request_certificate(client, profile, SERVING_SIGNER, "server auth").await {
+            Ok(issued) => return Some(issued),
+            Err(error) => {
+                warn!(error = %base_error::chain(&error), "failed to get a serving certificate for the node's address");
+                if matches!(error, AgentError::Denied { .. } | AgentError::NotApproved { .. }) {
+                    return None;
+                }
+            }
+        }
+        tokio::time::sleep(delays.next_delay()).await;
     }
 }
 
@@ -254,6 +313,26 @@ mod tests {
         };
         let renewed = tokio::time::timeout(Duration::from_secs(60), renewed).await.unwrap();
         assert_eq!(std::fs::read_to_string(stored).unwrap(), join::join_pem(&renewed));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn certificate_without_the_address_is_only_a_fallback() {
+        for (delay_s, preferred, expected) in [
+            (1, Some("address"), &["address"][..]),
+            (1, None, &["name"]),
+            (60, Some("address"), &["name", "address"]),
+            (60, None, &["name"]),
+        ] {
+            let published = parking_lot::Mutex::new(Vec::new());
+            let slow = async {
+                tokio::time::sleep(Duration::from_secs(delay_s)).await;
+                preferred
+            };
+            let last =
+                prefer_with_fallback(slow, async { "name" }, |issued| published.lock().push(*issued)).await;
+            assert_eq!(published.into_inner(), expected, "{delay_s} {preferred:?}");
+            assert_eq!(expected.last(), Some(&last));
+        }
     }
 
     #[test]

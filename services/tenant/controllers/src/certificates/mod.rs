@@ -1,8 +1,8 @@
 //! Approves node CertificateSigningRequests, signs approved requests, and deletes old ones.
 //!
 //! `policy` alone defines the automatic approvals. A node gets its own client certificate, first with a
-//! bootstrap token and later with its current certificate. It also gets a serving certificate for the names
-//! and addresses in its Node object. As upstream, RBAC decides on client certificates, through a
+//! bootstrap token and later with its current certificate. It also gets a serving certificate for its name
+//! and its private addresses. As upstream, RBAC decides on client certificates, through a
 //! SubjectAccessReview for `nodeclient` and `selfnodeclient`.
 //!
 //! Upstream: `pkg/controller/certificates`.
@@ -10,9 +10,10 @@
 mod policy;
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
-use api_machinery::{Document, Gvr};
+use api_machinery::{Document, Gvr, Object};
 use api_reconcile::{ReconcileAction, ReconcilePlan, ReviewSubject};
 use base_clock::{Timestamp, rfc3339};
 use ipnet::IpNet;
@@ -22,10 +23,12 @@ use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
 use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
+use crate::nodes::ranges;
 use crate::pending_work::TimerKind;
 
 use policy::{
     API_CLIENT_SIGNER, ApprovalDecision, ApprovalPermission, KUBELET_CLIENT, KUBELET_SERVING, LEGACY_SIGNER,
+    ServingContext,
 };
 
 #[derive(Default)]
@@ -51,7 +54,7 @@ impl Controller for CsrController {
         TimerKind::Stored
     }
     fn resources(&self) -> &'static [ResourceId] {
-        &[res::SIGNING_REQUESTS, res::NODES]
+        &[res::SIGNING_REQUESTS, res::NODES, res::NAMESPACES, res::SERVICES, res::SERVICE_CIDRS]
     }
 
     fn keys_for_event(
@@ -65,10 +68,15 @@ impl Controller for CsrController {
             enqueue(ObjectKey::for_object(res::SIGNING_REQUESTS, change.object));
             return;
         }
-        // A serving certificate can be approved only after its node has reported its addresses.
-        let addresses = |node: &api_machinery::Object| node.field("status.addresses");
+        // The other resources only restrict approvals. They are listed so that none is given before they are synced.
+        if change.resource != res::NODES {
+            return;
+        }
+        // A serving certificate can be approved only after its node has reported its addresses, and no other node
+        // has them.
+        let addresses = |node: &Object| node.field("status.addresses");
         let addresses_changed = change.old.is_none_or(|old| addresses(old) != addresses(change.object));
-        if addresses_changed && change.kind != ChangeKind::Deleted {
+        if addresses_changed || change.kind == ChangeKind::Deleted {
             for request in cache.all(res::SIGNING_REQUESTS) {
                 enqueue(ObjectKey::for_object(res::SIGNING_REQUESTS, request));
             }
@@ -113,17 +121,7 @@ impl Controller for CsrController {
             object: document,
         };
         if !has_condition("Approved") {
-            let node =
-                |name: &str| cache.get(res::NODES, "", name).and_then(|node| node.field("status.addresses"));
-            let service_cidrs: Vec<IpNet> = cache
-                .all(res::SERVICE_CIDRS)
-                .filter_map(|service_cidr| {
-                    serde_json::from_value::<Vec<String>>(service_cidr.field("spec.cidrs")?).ok()
-                })
-                .flatten()
-                .filter_map(|cidr| cidr.parse().ok())
-                .collect();
-            let approval_message = match policy::evaluate(&document, &service_cidrs, node) {
+            let approval_message = match policy::evaluate(&document, |node| serving_context(cache, node)) {
                 ApprovalDecision::Undecided => None,
                 ApprovalDecision::Approve(message) => Some(message),
                 ApprovalDecision::CheckAccess(permissions) => match self.reviewed.remove(key) {
@@ -185,6 +183,37 @@ impl Controller for CsrController {
             | ActionResult::Read { .. } => {}
         }
     }
+}
+
+/// Collects the state that limits a node's serving certificate. Returns `None` if the node does not exist.
+fn serving_context(cache: &InformerCache, name: &str) -> Option<ServingContext> {
+    let node_addresses = |node: &Object| parse_list::<IpAddr>(node.field("status.addresses"), "/address");
+    let mut context = ServingContext {
+        reported: node_addresses(cache.get(res::NODES, "", name)?).into_iter().collect(),
+        taken: vec![ranges::IPV4.0, ranges::IPV6.0],
+        namespaces: cache.all(res::NAMESPACES).map(|namespace| namespace.header.name.to_string()).collect(),
+        services: Vec::new(),
+    };
+    for service_cidr in cache.all(res::SERVICE_CIDRS) {
+        context.taken.extend(parse_list::<IpNet>(service_cidr.field("spec.cidrs"), ""));
+    }
+    for other in cache.all(res::NODES).filter(|node| &*node.header.name != name) {
+        context.taken.extend(node_addresses(other).into_iter().map(IpNet::from));
+    }
+    for service in cache.all(res::SERVICES) {
+        let namespace = service.header.namespace.as_deref().unwrap_or_default();
+        context.services.push((service.header.name.to_string(), namespace.to_owned()));
+        let mut addresses = parse_list::<IpAddr>(service.field("spec.externalIPs"), "");
+        addresses.extend(parse_list::<IpAddr>(service.field("status.loadBalancer.ingress"), "/ip"));
+        context.taken.extend(addresses.into_iter().map(IpNet::from));
+    }
+    Some(context)
+}
+
+/// Parses the string at `pointer` in each item of a JSON list, and skips the items that have no valid one.
+fn parse_list<T: std::str::FromStr>(list: Option<Value>, pointer: &str) -> Vec<T> {
+    let items = list.iter().filter_map(Value::as_array).flatten();
+    items.filter_map(|item| item.pointer(pointer)?.as_str()?.parse().ok()).collect()
 }
 
 /// Builds a SubjectAccessReview that checks whether the requester may `create` the subresource.

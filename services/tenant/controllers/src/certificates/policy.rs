@@ -24,6 +24,22 @@ const NODES_GROUP: &str = "system:nodes";
 /// machine.
 const TOKEN_NODE_EXTRA_KEY: &str = "roadstead.dev/node";
 
+/// Maximum IP addresses in a serving certificate that is approved automatically. Each is compared with all
+/// addresses of the cluster, and real nodes have a few.
+const MAX_SERVING_ADDRESSES: usize = 64;
+
+/// The cluster state that decides which names and addresses one node may claim.
+#[derive(Debug, Default)]
+pub(super) struct ServingContext {
+    /// The IP addresses that the node reports.
+    pub(super) reported: HashSet<IpAddr>,
+    /// The Service and pod ranges, and the addresses of Services and of other nodes.
+    pub(super) taken: Vec<IpNet>,
+    pub(super) namespaces: HashSet<String>,
+    /// The name and namespace of each Service.
+    pub(super) services: Vec<(String, String)>,
+}
+
 /// A CSR subresource for which `create` permission grants the certificate, and the message for the approval.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ApprovalPermission {
@@ -59,12 +75,10 @@ struct RequestedIdentity {
     other_san_count: usize,
 }
 
-/// Decides whether to approve `request`. `addresses_of` returns a node's `status.addresses` if the node
-/// exists.
+/// Decides whether to approve `request`. `context_of` returns `None` if there is no node with that name.
 pub(super) fn evaluate(
     request: &Document,
-    service_cidrs: &[IpNet],
-    addresses_of: impl Fn(&str) -> Option<Value>,
+    context_of: impl Fn(&str) -> Option<ServingContext>,
 ) -> ApprovalDecision {
     let Some(requested) = parse_request(request) else { return ApprovalDecision::Undecided };
     let user = request.get_str("spec.username").unwrap_or_default();
@@ -86,8 +100,7 @@ pub(super) fn evaluate(
         KUBELET_CLIENT => ApprovalDecision::CheckAccess(&[NODE_CLIENT]),
         KUBELET_SERVING if user == requested.common_name && groups.contains(&NODES_GROUP) => {
             let name = requested.common_name.strip_prefix(NODE_PREFIX).unwrap_or_default();
-            let Some(addresses) = addresses_of(name) else { return ApprovalDecision::Undecided };
-            if is_own_identity(name, &addresses, &requested, service_cidrs) {
+            if context_of(name).is_some_and(|context| is_own_identity(name, &requested, &context)) {
                 ApprovalDecision::Approve(
                     "Auto approving kubelet serving certificate for the node's own names and addresses.",
                 )
@@ -102,13 +115,19 @@ pub(super) fn evaluate(
 /// Returns the reason why the request is invalid for its signer, or `None` if it can be signed.
 pub(super) fn validation_error(request: &Document) -> Option<String> {
     let signer = request.get_str("spec.signerName").unwrap_or_default();
-    if signer == API_CLIENT_SIGNER || signer == LEGACY_SIGNER {
+    if signer == LEGACY_SIGNER {
         return None;
+    }
+    let usages: BTreeSet<&str> = request.get_array("spec.usages").iter().filter_map(Value::as_str).collect();
+    if signer == API_CLIENT_SIGNER {
+        // Whoever may approve client certificates must not thereby be able to issue serving certificates.
+        let is_for_clients = usages.contains("client auth")
+            && usages.is_subset(&BTreeSet::from(["client auth", "digital signature", "key encipherment"]));
+        return (!is_for_clients).then(|| "the usages are not valid for this signer".to_owned());
     }
     let Some(requested) = parse_request(request) else {
         return Some("spec.request is not a certificate request".to_owned());
     };
-    let usages: BTreeSet<&str> = request.get_array("spec.usages").iter().filter_map(Value::as_str).collect();
     let (required_usage, requires_sans) =
         if signer == KUBELET_SERVING { ("server auth", true) } else { ("client auth", false) };
     let mut allowed_usages = BTreeSet::from([required_usage, "digital signature"]);
@@ -136,29 +155,46 @@ pub(super) fn validation_error(request: &Document) -> Option<String> {
 /// Returns true if a serving certificate with the requested names could only identify this node.
 ///
 /// A node writes its own `status.addresses`, so that list proves nothing. The only DNS name approved is the node's
-/// name, which its client certificate proves. An IP address must be listed and must not be a Service's or a
-/// loopback address. Other requests wait for an administrator, as all serving requests do upstream.
-fn is_own_identity(
-    name: &str,
-    addresses: &Value,
-    requested: &RequestedIdentity,
-    service_cidrs: &[IpNet],
-) -> bool {
-    let listed = addresses.as_array().into_iter().flatten();
-    let listed: HashSet<IpAddr> =
-        listed.filter_map(|entry| entry["address"].as_str()?.parse().ok()).collect();
-    let is_reserved = |ip: IpAddr| {
-        ip.is_loopback() || ip.is_unspecified() || service_cidrs.iter().any(|cidr| cidr.contains(&ip))
+/// name, which its client certificate proves. An IP address must be listed, private, and not in use by anything
+/// else in the cluster. Other requests wait for an administrator, as all serving requests do upstream.
+fn is_own_identity(name: &str, requested: &RequestedIdentity, context: &ServingContext) -> bool {
+    let is_own_address = |ip: &IpAddr| {
+        is_private(*ip)
+            && context.reported.contains(ip)
+            && !context.taken.iter().any(|range| range.contains(ip))
     };
-    requested.dns.iter().all(|dns| dns == name && !is_cluster_dns_name(dns))
-        && requested.ips.iter().all(|ip| listed.contains(ip) && !is_reserved(ip.to_canonical()))
+    requested.dns.iter().all(|dns| dns == name)
+        && (requested.dns.is_empty() || !names_other_server(name, context))
+        && requested.ips.len() <= MAX_SERVING_ADDRESSES
+        && requested.ips.iter().all(is_own_address)
 }
 
-/// Returns true for the names under which clients verify Services and pods, such as `hook.policy.svc`.
-///
-/// The holder of a join token chooses the node's name, so the name itself must be checked too.
-fn is_cluster_dns_name(name: &str) -> bool {
-    name.ends_with(".cluster.local") || name.split('.').skip(1).any(|label| label == "svc")
+/// Returns true for the ranges of private networks (RFC 1918, RFC 6598 and RFC 4193).
+fn is_private(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..=127, _, _]),
+        IpAddr::V6(ip) => ip.is_unique_local(),
+    }
+}
+
+/// Returns true if a client in a pod could mean a Service or a pod by `name`, in full or through its search
+/// domains. The holder of a join token chooses the node's name, so the name itself must be checked too.
+fn names_other_server(name: &str, context: &ServingContext) -> bool {
+    let is_service = |label: &str| context.services.iter().any(|(service, _)| service == label);
+    let labels: Vec<&str> = name.split('.').collect();
+    let is_short_name = match labels[..] {
+        [service] => is_service(service),
+        // `service.namespace`, or `pod.service` of a headless Service.
+        [_, parent] => context.namespaces.contains(parent) || is_service(parent),
+        [_, parent, grandparent] => {
+            context.services.iter().any(|(service, namespace)| service == parent && namespace == grandparent)
+        }
+        _ => false,
+    };
+    is_short_name
+        || name.ends_with(".cluster.local")
+        || labels.iter().skip(1).any(|label| matches!(*label, "svc" | "pod"))
+        || name.parse::<IpAddr>().is_ok()
 }
 
 /// Returns the strings of a JSON list. Other values become the empty string, which matches no node name.
@@ -205,6 +241,13 @@ mod tests {
     use super::*;
     use rcgen::{CertificateParams, DnType, KeyPair};
     use serde_json::json;
+
+    fn reporting(address: &str) -> ServingContext {
+        ServingContext {
+            reported: address.parse::<IpAddr>().into_iter().collect(),
+            ..ServingContext::default()
+        }
+    }
 
     fn request(
         signer: &str,
@@ -253,27 +296,22 @@ mod tests {
             (KUBELET_SERVING, "system:node:n1", nodes, node, &["n1", "10.0.0.1"], server, "yes"),
             (KUBELET_SERVING, "system:node:n1", nodes, node, &["other"], server, "no"),
             (KUBELET_SERVING, "system:node:n1", nodes, node, &["10.0.0.2"], server, "no"),
-            // n1 reports an address that is the name of another node.
             (KUBELET_SERVING, "system:node:n1", nodes, node, &["n1", "n2"], server, "no"),
             (KUBELET_SERVING, "system:node:n1", nodes, node, &[], server, "no"),
             (KUBELET_SERVING, "system:node:n2", nodes, node, &["n1"], server, "no"),
             (KUBELET_SERVING, "system:node:n1", nodes, node, &["n1"], client, "no"),
             (API_CLIENT_SIGNER, "system:node:n1", nodes, node, &[], client, "no"),
         ] {
-            let addresses = json!([{"type": "InternalIP", "address": "10.0.0.1"},
-                {"type": "Hostname", "address": "n1"}, {"type": "InternalDNS", "address": "n2"}]);
             let request = request(signer, user, groups, subject, sans, usage);
-            let actual =
-                match evaluate(&request, &[], |name| ["n1", "n2"].contains(&name).then(|| addresses.clone()))
-                {
-                    ApprovalDecision::Undecided => "no".to_owned(),
-                    ApprovalDecision::Approve(_) => "yes".to_owned(),
-                    ApprovalDecision::CheckAccess(permissions) => permissions
-                        .iter()
-                        .map(|permission| permission.subresource)
-                        .collect::<Vec<_>>()
-                        .join(" "),
-                };
+            let actual = match evaluate(&request, |name| {
+                ["n1", "n2"].contains(&name).then(|| reporting("10.0.0.1"))
+            }) {
+                ApprovalDecision::Undecided => "no".to_owned(),
+                ApprovalDecision::Approve(_) => "yes".to_owned(),
+                ApprovalDecision::CheckAccess(permissions) => {
+                    permissions.iter().map(|permission| permission.subresource).collect::<Vec<_>>().join(" ")
+                }
+            };
             assert_eq!(actual, expected, "{signer} {user} {subject:?} {sans:?} {usage}");
         }
     }
@@ -294,7 +332,7 @@ mod tests {
             let mut request =
                 request(KUBELET_CLIENT, "system:bootstrap:abcdef", token, subject, &[], "client auth");
             request.set("spec.extra", extra.clone());
-            assert_eq!(evaluate(&request, &[], |_| None), expected, "{extra}");
+            assert_eq!(evaluate(&request, |_| None), expected, "{extra}");
         }
     }
 
@@ -304,28 +342,51 @@ mod tests {
             let request =
                 Document::from_value(json!({"spec": {"request": text, "signerName": KUBELET_CLIENT}}))
                     .unwrap();
-            assert_eq!(evaluate(&request, &[], |_| None), ApprovalDecision::Undecided);
+            assert_eq!(evaluate(&request, |_| None), ApprovalDecision::Undecided);
             assert!(validation_error(&request).is_some());
         }
     }
 
     #[test]
-    fn a_node_cannot_get_the_identity_of_a_service() {
-        let service_cidrs = ["10.96.0.0/16".parse().unwrap(), "fd52:10:96::/112".parse().unwrap()];
+    fn client_signer_issues_no_serving_certificates() {
+        for (usages, is_valid) in [
+            (json!(["client auth"]), true),
+            (json!(["client auth", "digital signature", "key encipherment"]), true),
+            (json!(["client auth", "server auth"]), false),
+            (json!(["digital signature"]), false),
+        ] {
+            let spec = json!({"signerName": API_CLIENT_SIGNER, "usages": usages});
+            let request = Document::from_value(json!({"spec": spec})).unwrap();
+            assert_eq!(validation_error(&request).is_none(), is_valid, "{usages}");
+        }
+    }
+
+    #[test]
+    fn a_node_cannot_get_the_identity_of_another_server() {
         for (node, claimed, expected) in [
             ("n1", "n1", true),
             ("n1.example.com", "n1.example.com", true),
             ("n1", "10.0.0.1", true),
+            ("n1", "100.64.0.1", true),
+            ("n1", "fd00::1", true),
             ("n1", "*.default.svc", false),
             ("n1", "hook.policy.svc", false),
             ("n1", "hook.example.com", false),
             ("hook.policy.svc", "hook.policy.svc", false),
             ("db.shop.svc.cluster.local", "db.shop.svc.cluster.local", false),
+            ("10-244-0-5.shop.pod", "10-244-0-5.shop.pod", false),
+            ("db", "db", false),
+            ("future.shop", "future.shop", false),
+            ("db-0.db", "db-0.db", false),
+            ("db-0.db.shop", "db-0.db.shop", false),
             ("n1", "10.96.0.10", false),
             ("n1", "::ffff:10.96.0.1", false),
             ("n1", "fd52:10:96::1", false),
             ("n1", "127.0.0.1", false),
             ("n1", "0.0.0.0", false),
+            ("n1", "169.254.169.254", false),
+            ("n1", "8.8.8.8", false),
+            ("n1", "2001:4860:4860::8888", false),
         ] {
             let user = format!("system:node:{node}");
             let request = request(
@@ -336,9 +397,14 @@ mod tests {
                 &[claimed],
                 "server auth",
             );
-            let addresses = json!([{"type": "Hostname", "address": claimed}]);
-            let decision =
-                evaluate(&request, &service_cidrs, |name| (name == node).then(|| addresses.clone()));
+            let decision = evaluate(&request, |_| {
+                Some(ServingContext {
+                    taken: vec!["10.96.0.0/16".parse().unwrap(), "fd52:10:96::/112".parse().unwrap()],
+                    namespaces: HashSet::from(["shop".to_owned()]),
+                    services: vec![("db".to_owned(), "shop".to_owned())],
+                    ..reporting(claimed)
+                })
+            });
             assert_eq!(matches!(decision, ApprovalDecision::Approve(_)), expected, "{node} claims {claimed}");
         }
     }

@@ -28,3 +28,27 @@ fn invalid_approved_request_is_marked_failed() {
     fixture.assert_written_once(REQUESTS, "r", (REQUESTS, "r"), "update certificatesigningrequests/status r");
     assert!(fixture.condition_of(REQUESTS, "r", "Failed").starts_with("True SignerValidationFailure"));
 }
+
+#[test]
+fn addresses_of_other_nodes_services_and_pods_are_taken() {
+    let mut fixture = ControllerFixture::new(CsrController::default());
+    let node = |address: &str| json!({"status": {"addresses": [{"type": "InternalIP", "address": address}]}});
+    fixture.put(res::NODES, "n1", node("10.0.0.1"));
+    fixture.put(res::NODES, "n2", node("10.0.0.2"));
+    fixture.put(res::SERVICE_CIDRS, "kubernetes", json!({"spec": {"cidrs": ["10.96.0.0/16"]}}));
+    let status = json!({"loadBalancer": {"ingress": [{"ip": "10.0.0.4"}]}});
+    fixture.put(res::SERVICES, "web", json!({"spec": {"externalIPs": ["10.0.0.3"]}, "status": status}));
+    let context = serving_context(&fixture.cache, "n1").unwrap();
+    for (address, expected) in [
+        ("10.0.0.1", false),
+        ("10.0.0.2", true),
+        ("10.0.0.3", true),
+        ("10.0.0.4", true),
+        ("10.96.3.3", true),
+        ("10.244.3.3", true),
+    ] {
+        let ip: IpAddr = address.parse().unwrap();
+        assert_eq!(context.taken.iter().any(|range| range.contains(&ip)), expected, "{address}");
+    }
+    assert_eq!(context.services, [("web".to_owned(), "default".to_owned())]);
+}

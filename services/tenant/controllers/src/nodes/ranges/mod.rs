@@ -19,8 +19,8 @@ use crate::convert;
 
 /// The pod range of every cluster, which nodes also know, and the prefix length of a node's CIDR. Each family
 /// has room for 256 nodes.
-const IPV4: (IpNet, u8) = (IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(10, 244, 0, 0)), 16), 24);
-const IPV6: (IpNet, u8) =
+pub(crate) const IPV4: (IpNet, u8) = (IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(10, 244, 0, 0)), 16), 24);
+pub(crate) const IPV6: (IpNet, u8) =
     (IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfd52, 0x10, 0x244, 0, 0, 0, 0, 0)), 56), 64);
 
 pub struct NodeIpamController {
