@@ -5,7 +5,8 @@
 //! so the load balancer is listed as long as any part of it exists. All names are derived from the cluster
 //! and client token, so a retry resumes an interrupted call.
 //!
-//! Targets are IP addresses and not instances, so that manually joined nodes can be targets too.
+//! Targets are the IP addresses of the cluster's instances. Manually joined nodes are ignored, because their
+//! addresses are the tenant's claim, and could be those of another tenant in the VPC.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -520,19 +521,11 @@ impl AwsProvider {
     ) -> Result<(), CloudError> {
         let desired: BTreeSet<(String, i32)> = targets
             .iter()
+            .filter(|target| target.machine_id.is_some())
             .map(|target| (target.address.to_string(), i32::from(nlb_listener.node_port)))
             .collect();
-        let in_vpc: BTreeSet<String> = targets
-            .iter()
-            .filter(|target| target.machine_id.is_some())
-            .map(|target| target.address.to_string())
-            .collect();
-        let describe = |(address, port): &(String, i32)| {
-            let target = TargetDescription::builder().id(address).port(*port);
-            // Addresses outside the VPC have no availability zone.
-            let target = if in_vpc.contains(address) { target } else { target.availability_zone("all") };
-            target.build()
-        };
+        let describe =
+            |(address, port): &(String, i32)| TargetDescription::builder().id(address).port(*port).build();
         for _ in 0..MAX_TARGET_SYNC_PASSES {
             let registered = self.registered_targets(group).await?;
             let missing: Vec<_> = desired.difference(&registered).map(describe).collect();
@@ -541,10 +534,7 @@ impl AwsProvider {
                     self.elb.register_targets().target_group_arn(group).set_targets(Some(chunk.to_vec()));
                 request.send().await.or_cloud_error("failed to register targets")?;
             }
-            let surplus: Vec<_> = registered
-                .difference(&desired)
-                .map(|(address, port)| TargetDescription::builder().id(address).port(*port).build())
-                .collect();
+            let surplus: Vec<_> = registered.difference(&desired).map(describe).collect();
             for chunk in surplus.chunks(MAX_TARGETS_PER_CALL) {
                 let request =
                     self.elb.deregister_targets().target_group_arn(group).set_targets(Some(chunk.to_vec()));

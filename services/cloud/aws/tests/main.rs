@@ -45,7 +45,7 @@ fn target(n: u8) -> LoadBalancerTarget {
     LoadBalancerTarget {
         name: format!("n{n}"),
         address: format!("10.0.0.{n}").parse().unwrap(),
-        machine_id: None,
+        machine_id: Some(format!("i-{n}")),
     }
 }
 
@@ -129,7 +129,8 @@ async fn load_balancer_matches_its_spec_and_is_updated_in_place() {
 
     // Change a target, add a port with both protocols, restrict the source ranges, and change the health
     // check.
-    spec.targets = vec![target(11), target(12)];
+    let self_joined = LoadBalancerTarget { machine_id: None, ..target(13) };
+    spec.targets = vec![target(11), target(12), self_joined];
     spec.listeners = vec![
         LoadBalancerListener { port: 80, protocol: Protocol::Tcp, node_port: 30_081 },
         LoadBalancerListener { port: 53, protocol: Protocol::Tcp, node_port: 30_053 },

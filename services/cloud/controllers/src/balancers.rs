@@ -1,7 +1,6 @@
 //! Executes load balancer actions against the cloud provider. Each call handles one Service or one orphaned
 //! load balancer.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api_machinery::Status;
@@ -13,13 +12,15 @@ use serde_json::{Value, json};
 use tenant_client::PatchRequest;
 
 use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource};
-use crate::model::NodeView;
 use crate::pools::CALL_SETTLE_TIME;
 use crate::runner::{CloudContext, JobOutcome, SERVICES};
 use crate::services::{BalancerNeed, FINALIZER, ServiceView, balancer_status, targets};
 
 /// Polling interval while the provider is creating or deleting a load balancer.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The only provider that can verify a node that is not one of its machines: a demo node on its own bridge.
+const LOCAL_PROVIDER: &str = "local";
 
 /// Creates, updates or deletes a Service's load balancer to match the Service.
 pub(crate) async fn reconcile_service(context: &CloudContext, key: &str) -> JobOutcome {
@@ -103,7 +104,7 @@ async fn ensure_balancer(
         None => context.providers.choose("", &desired.provider).map_err(SyncError::Reported)?.0.clone(),
     };
     let cloud = context.cloud(&provider).map_err(SyncError::Reported)?;
-    let targets = current_targets(context);
+    let Some(targets) = current_targets(context, &provider) else { return Ok(Some(POLL_INTERVAL)) };
     let spec = view.spec(context.cluster, token.clone(), targets).map_err(SyncError::Reported)?;
     let (applied, cached_balancer) = {
         let state = context.state.lock();
@@ -181,18 +182,24 @@ async fn ensure_at_provider(
     }
 }
 
-fn current_targets(context: &CloudContext) -> Vec<LoadBalancerTarget> {
+/// Returns the targets for a load balancer at `provider`. Returns `None` until the cluster's machines there have
+/// been listed, because a new leader would otherwise remove all targets.
+fn current_targets(context: &CloudContext, provider: &str) -> Option<Vec<LoadBalancerTarget>> {
     let state = context.state.lock();
     let is_being_deleted =
         |name: &str| state.entries.values().any(|entry| entry.is_deleting() && entry.name() == name);
-    let ids: BTreeMap<&str, &str> = state
-        .listings
-        .values()
-        .flat_map(|listing| &listing.machines)
-        .map(|machine| (machine.provider_id.as_str(), machine.id.as_str()))
-        .collect();
-    let machine_of = |node: &NodeView| Some((*ids.get(node.provider_id.as_deref()?)?).to_owned());
-    targets(&state.nodes, &is_being_deleted, &machine_of)
+    // After a recovery, an older load balancer may have targets that the ledger does not know.
+    let implies_machines = |entry: &LedgerEntry| {
+        entry.provider == provider
+            && (matches!(entry.resource, LedgerResource::Machine { .. })
+                || context.recovered_at.is_some_and(|recovered_at| entry.created_at <= recovered_at))
+    };
+    let machines = match state.listings.get(provider) {
+        Some(listing) => listing.machines.as_slice(),
+        None if state.entries.values().any(implies_machines) => return None,
+        None => &[],
+    };
+    Some(targets(&state.nodes, &is_being_deleted, machines, provider == LOCAL_PROVIDER))
 }
 
 /// Writes the load balancer's addresses to the Service's status if they differ.

@@ -668,6 +668,10 @@ async fn poll_provider(context: &CloudContext, name: &str) -> JobOutcome {
     let mut state = context.state.lock();
     state.provider_errors.remove(name);
     state.schemes.insert(name.to_owned(), scheme.clone());
+    if state.listings.get(name).is_none_or(|previous| previous.machines != machines) {
+        // The machines are the targets of load balancers.
+        enqueue.extend(state.services.keys().cloned().map(WorkKey::Service));
+    }
     state.listings.insert(name.to_owned(), MachineListing { listed_at, scheme, machines });
     for entry in &entries {
         match &entry.resource {

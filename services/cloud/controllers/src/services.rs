@@ -12,7 +12,7 @@ use api_machinery::Object;
 use base_ids::ClusterId;
 use cloud_interface::{
     ClientToken, CloudLoadBalancer, HealthCheck, LoadBalancerListener, LoadBalancerSpec, LoadBalancerTarget,
-    Protocol, ResourceTags,
+    Machine, MachineState, Protocol, ResourceTags,
 };
 use serde_json::{Value, json};
 
@@ -180,11 +180,18 @@ impl ServiceView {
 
 /// Returns the nodes to which a load balancer sends traffic. `is_being_deleted` is true for nodes whose
 /// machines are being deleted.
+///
+/// A tenant can write any address into a Node, so a target's address comes from `machines`, the cluster's machines
+/// as the provider lists them. Other nodes are targets only with `include_self_joined`, and then the provider must
+/// verify their addresses.
 pub(crate) fn targets(
     nodes: &BTreeMap<String, NodeView>,
     is_being_deleted: &dyn Fn(&str) -> bool,
-    machine_of: &dyn Fn(&NodeView) -> Option<String>,
+    machines: &[Machine],
+    include_self_joined: bool,
 ) -> Vec<LoadBalancerTarget> {
+    let machines: BTreeMap<&str, &Machine> =
+        machines.iter().map(|machine| (machine.name.as_str(), machine)).collect();
     let is_eligible = |node: &&NodeView| {
         !node.deleting
             && !node.labels.contains_key(EXCLUDE_LABEL)
@@ -192,11 +199,14 @@ pub(crate) fn targets(
             && !is_being_deleted(&node.name)
     };
     let target = |node: &NodeView| {
-        Some(LoadBalancerTarget {
-            name: node.name.clone(),
-            address: node.internal_ip?,
-            machine_id: machine_of(node),
-        })
+        let (address, machine_id) = match machines.get(node.name.as_str()) {
+            // The provider may give the address of a deleted machine to another cluster.
+            Some(machine) if machine.state == MachineState::Deleting => return None,
+            Some(machine) => (*machine.addresses.first()?, Some(machine.id.clone())),
+            None if include_self_joined => (node.internal_ip?, None),
+            None => return None,
+        };
+        Some(LoadBalancerTarget { name: node.name.clone(), address, machine_id })
     };
     nodes.values().filter(is_eligible).filter_map(target).collect()
 }

@@ -152,20 +152,56 @@ fn derives_load_balancer_spec_from_service() {
     }
 }
 
-#[test]
-fn selects_target_nodes() {
-    let node = |name: &str| NodeView {
+fn node(name: &str) -> NodeView {
+    NodeView {
         name: name.to_owned(),
         uid: String::new(),
         ready: true,
         unschedulable: false,
         deleting: false,
-        provider_id: Some(format!("fake:///{name}")),
-        internal_ip: Some("192.0.2.1".parse().unwrap()),
+        provider_id: Some("fake:///m-1".to_owned()),
+        internal_ip: Some("127.0.22.1".parse().unwrap()),
         labels: BTreeMap::new(),
         taints: Vec::new(),
         created: "2026-12-01T00:00:00Z".parse().unwrap(),
-    };
+    }
+}
+
+#[test]
+fn target_addresses_come_from_the_provider() {
+    for (name, state, include_self_joined, expected) in [
+        ("pooled", MachineState::Running, false, Some("192.0.2.1")),
+        ("pooled", MachineState::Running, true, Some("192.0.2.1")),
+        ("pooled", MachineState::Deleting, true, None),
+        // This node claims the machine's provider ID.
+        ("made-up", MachineState::Running, false, None),
+        ("made-up", MachineState::Running, true, Some("127.0.22.1")),
+    ] {
+        let machine = Machine {
+            id: "m-1".to_owned(),
+            cluster: ClusterId::generate(),
+            client_token: "m".parse().unwrap(),
+            name: "pooled".to_owned(),
+            machine_type: String::new(),
+            provider_id: "fake:///m-1".to_owned(),
+            state,
+            addresses: vec!["192.0.2.1".parse().unwrap()],
+            zone: String::new(),
+            region: String::new(),
+            message: String::new(),
+            created_at: "2026-12-01T00:00:00Z".parse().unwrap(),
+            tags: ResourceTags::new(),
+        };
+        let nodes = BTreeMap::from([(name.to_owned(), node(name))]);
+        let target = targets(&nodes, &|_| false, &[machine], include_self_joined).pop();
+        let address = target.as_ref().map(|target| target.address.to_string());
+        assert_eq!(address.as_deref(), expected, "{name} {state:?} {include_self_joined}");
+        assert!(target.is_none_or(|target| target.machine_id.is_some() == (name == "pooled")));
+    }
+}
+
+#[test]
+fn selects_target_nodes() {
     type ServiceEdit = fn(&mut NodeView);
     let rows: &[(&str, ServiceEdit, bool)] = &[
         ("a node", |_| {}, true),
@@ -188,7 +224,7 @@ fn selects_target_nodes() {
         let mut item = node("a");
         change(&mut item);
         let nodes = BTreeMap::from([(item.name.clone(), item)]);
-        let selected = targets(&nodes, &|name| name == "leaving", &|node| node.provider_id.clone());
+        let selected = targets(&nodes, &|name| name == "leaving", &[], true);
         assert_eq!(selected.len(), usize::from(*expected), "{description}");
     }
 }

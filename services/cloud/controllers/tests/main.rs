@@ -460,7 +460,10 @@ async fn machines_that_fail_or_vanish_are_replaced() {
 #[tokio::test]
 async fn service_load_balancer_is_created_updated_and_deleted() {
     let cluster = TestCluster::new();
-    cluster.node("n1", true);
+    // A Node that is not one of the provider's machines is never a target.
+    cluster.node("made-up", true);
+    let pool = cluster.pool(1);
+    cluster.until_joined(1).await;
     cluster.service("web", "LoadBalancer");
     cluster.until("an address", |cluster| cluster.address("web").is_some()).await;
     let service = cluster.api.read(&SERVICES, "default", "web").unwrap();
@@ -468,21 +471,23 @@ async fn service_load_balancer_is_created_updated_and_deleted() {
     assert_eq!(service["status"]["loadBalancer"]["ingress"][0]["ipMode"], "VIP");
     let (spec, balancer) = cluster.cloud.balancers().remove(0);
     assert_eq!(balancer.addresses[0].to_string(), cluster.address("web").unwrap());
-    assert_eq!(spec.targets.len(), 1);
+    let addresses: Vec<_> = spec.targets.iter().map(|target| target.address).collect();
+    assert_eq!(addresses, cluster.cloud.machines()[0].addresses);
     cluster
         .until("events", |cluster| cluster.reasons() == ["EnsuredLoadBalancer", "EnsuringLoadBalancer"])
         .await;
 
     // Add and remove nodes.
-    cluster.node("n2", true);
+    cluster.resize(pool, 2);
     cluster.until("two targets", |cluster| cluster.cloud.balancers()[0].0.targets.len() == 2).await;
     cluster
         .until("the update is reported", |cluster| {
             cluster.reasons().contains(&"UpdatedLoadBalancer".to_owned())
         })
         .await;
-    cluster.api.remove(&NODES, "", "n1");
-    cluster.until("one target", |cluster| cluster.cloud.balancers()[0].0.targets.len() == 1).await;
+    cluster.resize(pool, 0);
+    cluster.until("the machines are deleted", |cluster| cluster.ledger.entries.lock().len() == 1).await;
+    cluster.until("no target", |cluster| cluster.cloud.balancers()[0].0.targets.is_empty()).await;
 
     // An unchanged Service causes no further provider calls.
     let calls = cluster.cloud.count(ProviderCall::EnsureBalancer);
@@ -502,13 +507,31 @@ async fn service_load_balancer_is_created_updated_and_deleted() {
                 && cluster.address("web").is_none()
         })
         .await;
-    assert_eq!(cluster.ledger.receipt_lines.lock()[0].kind, "load-balancer");
+    assert_eq!(cluster.ledger.receipt_lines.lock().last().unwrap().kind, "load-balancer");
 
     // Change the type back.
     let mut changed = cluster.api.read(&SERVICES, "default", "web").unwrap();
     changed["spec"]["type"] = json!("LoadBalancer");
     cluster.api.put(&SERVICES, changed);
     cluster.until("an address again", |cluster| cluster.address("web").is_some()).await;
+}
+
+#[tokio::test]
+async fn new_leader_keeps_the_targets_until_it_has_listed_the_machines() {
+    let mut cluster = TestCluster::new();
+    cluster.pool(1);
+    cluster.until_joined(1).await;
+    cluster.service("web", "LoadBalancer");
+    cluster.until("an address", |cluster| cluster.address("web").is_some()).await;
+    cluster.kill().await;
+    let calls = cluster.cloud.count(ProviderCall::EnsureBalancer);
+    let listing = cluster.cloud.hold(ProviderCall::ListMachines, false);
+    cluster.start_leader();
+    listing.reached().await;
+    assert_eq!(cluster.cloud.count(ProviderCall::EnsureBalancer), calls);
+    listing.release();
+    cluster.until("the update", |cluster| cluster.cloud.count(ProviderCall::EnsureBalancer) > calls).await;
+    assert_eq!(cluster.cloud.balancers()[0].0.targets.len(), 1);
 }
 
 #[tokio::test]

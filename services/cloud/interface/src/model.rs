@@ -250,7 +250,8 @@ pub struct LoadBalancerTarget {
     /// The Node's name.
     pub name: String,
     pub address: IpAddr,
-    /// `None` for manually joined nodes.
+    /// `None` for manually joined nodes. The tenant chose their `address`, so a provider must ignore such a
+    /// target unless it can verify it.
     pub machine_id: Option<String>,
 }
 

@@ -8,7 +8,8 @@ use crate::{
     ProviderDescription, SharedCloud,
 };
 
-/// A provider that refuses to create machines. Existing machines can still be listed and deleted.
+/// A provider that refuses to create machines. Existing machines can still be listed and deleted, and they
+/// are the only load balancer targets: the other nodes that the provider would accept belong to the operator.
 pub struct WithoutNewMachines(pub SharedCloud);
 
 #[async_trait]
@@ -31,7 +32,9 @@ impl CloudProvider for WithoutNewMachines {
     }
 
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
-        self.0.ensure_balancer(spec).await
+        let mut spec = spec.clone();
+        spec.targets.retain(|target| target.machine_id.is_some());
+        self.0.ensure_balancer(&spec).await
     }
 
     async fn list_balancers(&self, cluster: ClusterId) -> Result<Vec<CloudLoadBalancer>, CloudError> {

@@ -12,7 +12,7 @@ mod balancers;
 mod machines;
 mod proxy;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -101,6 +101,8 @@ pub struct LocalProvider {
     description: Arc<ProviderDescription>,
     machines: Option<Arc<MachineManager>>,
     balancers: Arc<BalancerManager>,
+    /// The addresses at which load balancers may reach nodes that are not this provider's machines.
+    self_joined: Vec<IpAddr>,
 }
 
 impl LocalProvider {
@@ -147,7 +149,14 @@ impl LocalProvider {
             address_pools: vec![config.balancer_pool.to_string()],
             region: REGION.to_owned(),
         };
-        Ok(LocalProvider { description: Arc::new(description), machines, balancers })
+        let self_joined = machines.as_ref().map(|machines| machines.reserved_addresses()).unwrap_or_default();
+        Ok(LocalProvider { description: Arc::new(description), machines, balancers, self_joined })
+    }
+
+    /// Sets the addresses that load balancers may forward to besides the cluster's own machines. By default these
+    /// are the addresses that the bridge reserves for the demo nodes.
+    pub fn with_self_joined_nodes(self, self_joined: Vec<IpAddr>) -> LocalProvider {
+        LocalProvider { self_joined, ..self }
     }
 
     fn machines(&self) -> Result<&Arc<MachineManager>, CloudError> {
@@ -186,7 +195,16 @@ impl CloudProvider for LocalProvider {
         }
     }
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
-        self.balancers.ensure(spec).await
+        // The proxy connects from the operator's host, so it must not reach an address that a tenant made up.
+        let machines = self.list_machines(spec.cluster).await?;
+        let mut spec = spec.clone();
+        spec.targets.retain(|target| match &target.machine_id {
+            Some(id) => machines
+                .iter()
+                .any(|machine| machine.id == *id && machine.addresses.contains(&target.address)),
+            None => self.self_joined.contains(&target.address),
+        });
+        self.balancers.ensure(&spec).await
     }
     async fn list_balancers(&self, cluster: ClusterId) -> Result<Vec<CloudLoadBalancer>, CloudError> {
         Ok(self.balancers.list(cluster).await)

@@ -181,6 +181,14 @@ impl MachineManager {
         Ok(machine)
     }
 
+    /// Returns the addresses of the node numbers that are reserved for the bridge's creator.
+    pub(crate) fn reserved_addresses(&self) -> Vec<IpAddr> {
+        (0..FIRST_NODE_NUMBER)
+            .filter_map(|number| self.host.node_address(number).ok())
+            .map(IpAddr::V4)
+            .collect()
+    }
+
     pub(crate) fn list(&self, cluster: ClusterId) -> Vec<Machine> {
         let slots = self.slots.lock();
         let cluster_machines =

@@ -37,8 +37,11 @@ async fn start(config: &LocalProviderConfig, binary: &Path, tasks: &TaskGroup) -
     LocalProvider::start(config, binary.to_owned(), SystemClock::shared(), tasks).await.unwrap()
 }
 
+/// Starts a provider without machines, whose load balancers may forward to the addresses of their own pool.
 async fn balancers_only(data: &Path, pool: &str, tasks: &TaskGroup) -> LocalProvider {
-    start(&config(data, pool), Path::new("/bin/false"), tasks).await
+    let config = config(data, pool);
+    let nodes = (0..256).filter_map(|offset| config.balancer_pool.address_at(offset)).collect();
+    start(&config, Path::new("/bin/false"), tasks).await.with_self_joined_nodes(nodes)
 }
 
 /// Starts a server that reads each connection to its end, and then responds with its own IP address and the
@@ -111,6 +114,21 @@ async fn load_balancers_pass_conformance_suite() {
     let local = balancers_only(data.path(), "127.78.1.0/24", &tasks).await;
     let harness = SuiteHarness::new(std::sync::Arc::new(local));
     suite::balancers(&harness).await;
+}
+
+#[tokio::test]
+async fn unverified_targets_get_no_traffic() {
+    let (data, tasks) = (tempfile::tempdir().unwrap(), TaskGroup::new());
+    let local = balancers_only(data.path(), "127.78.21.0/24", &tasks).await;
+    let (node, _node_task) = server("127.78.21.201:0").await;
+    let (operator, _operator_task) = server(&format!("127.78.22.1:{}", node.port())).await;
+    let false_machine = LoadBalancerTarget { machine_id: Some("m-1".to_owned()), ..target(operator.ip()) };
+    let targets = vec![target(operator.ip()), false_machine, target(node.ip())];
+    let desired = spec(ClusterId::generate(), tcp(8080, node.port()), targets);
+    let web = address(&local.ensure_balancer(&desired).await.unwrap(), 8080);
+    for _ in 0..3 {
+        assert_eq!(send_request(web, "hello").await.unwrap(), format!("{} hello", node.ip()));
+    }
 }
 
 #[tokio::test]
