@@ -105,8 +105,26 @@ impl FromStr for AllowedTarget {
 /// Source: the IANA special-purpose address registries.
 pub fn is_public(ip: IpAddr) -> bool {
     match ip.to_canonical() {
+        ip if is_metadata_service(ip) => false,
         IpAddr::V4(ip) => is_public_v4(ip),
         IpAddr::V6(ip) => is_public_v6(ip),
+    }
+}
+
+/// Returns true for the addresses outside the link-local ranges at which clouds serve a machine's credentials.
+fn is_metadata_service(ip: IpAddr) -> bool {
+    match ip {
+        // Alibaba Cloud, Azure and Oracle Cloud.
+        IpAddr::V4(ip) => matches!(ip.octets(), [100, 100, 100, 200] | [168, 63, 129, 16] | [192, 0, 0, 192]),
+        // AWS (a range that includes EKS Pod Identity), Google Cloud, Oracle Cloud, Akamai and Scaleway.
+        IpAddr::V6(ip) => matches!(
+            ip.segments(),
+            [0xfd00, 0xec2, ..]
+                | [0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254]
+                | [0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe]
+                | [0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1]
+                | [0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42]
+        ),
     }
 }
 
@@ -142,16 +160,17 @@ fn is_public_v6(ip: Ipv6Addr) -> bool {
 }
 
 /// Returns true if a node may connect to `ip` for this process. A node's network belongs to the tenant, but
-/// its loopback and link-local addresses are excluded, because agents and clouds serve credentials there. No
+/// its loopback, link-local and metadata addresses are excluded, because agents and clouds serve credentials there. No
 /// pod has such an address, regardless of its status.
 pub fn is_inside_cluster(ip: IpAddr) -> bool {
     match ip.to_canonical() {
+        ip if is_metadata_service(ip) => false,
         IpAddr::V4(ip) => {
             let zero_net = ip.octets()[0] == 0;
             !(ip.is_loopback() || ip.is_link_local() || zero_net || ip.is_multicast() || ip.is_broadcast())
         }
         IpAddr::V6(ip) => {
-            let embeds_v4 = ip.segments()[..6] == [0; 6] || ip.segments()[..6] == [0x64, 0xff9b, 0, 0, 0, 0];
+            let embeds_v4 = matches!(ip.segments(), [0, 0, 0, 0, 0, 0, _, _] | [0x64, 0xff9b, ..]);
             !(ip.is_loopback()
                 || ip.is_unicast_link_local()
                 || ip.is_unspecified()
@@ -176,14 +195,16 @@ mod tests {
             ("127.255.0.9", false, false),
             ("10.244.0.5", false, true),
             ("100.64.0.1", false, true),
-            ("100.100.100.200", false, true),
+            ("100.100.100.200", false, false),
+            ("::ffff:100.100.100.200", false, false),
+            ("168.63.129.16", false, false),
             ("100.128.0.1", true, true),
             ("169.254.169.254", false, false),
             ("172.15.0.1", true, true),
             ("172.16.0.1", false, true),
             ("172.31.255.255", false, true),
             ("172.32.0.1", true, true),
-            ("192.0.0.192", false, true),
+            ("192.0.0.192", false, false),
             ("192.0.2.1", false, true),
             ("192.88.99.1", false, true),
             ("192.168.1.1", false, true),
@@ -209,7 +230,10 @@ mod tests {
             ("2002:7f00:1::1", false, true),
             ("3fff:0:1::1", false, true),
             ("fc00::1", false, true),
-            ("fd00:ec2::254", false, true),
+            ("fd00:ec2::254", false, false),
+            ("fd00:ec2::23", false, false),
+            ("fd20:ce::254", false, false),
+            ("64:ff9b:1::a9fe:a9fe", false, false),
             ("fe80::1", false, false),
             ("ff02::1", false, false),
         ] {
