@@ -151,6 +151,9 @@ async fn requests_are_proxied_with_the_users_identity() {
         (flunders.clone(), 200, "\"FlunderList\""),
         (format!("{flunders}?watch=true&resourceVersion=0"), 200, "\"type\":\"ADDED\""),
         (format!("{flunders}/b"), 404, "no such flunder"),
+        // The backend could resolve this to another namespace than the authorized one.
+        (format!("{flunders}/../../other/flunders"), 404, "could not find the requested resource"),
+        // CVE-2022-3172
         (
             format!("{base}/moved"),
             502,

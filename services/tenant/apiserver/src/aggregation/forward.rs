@@ -42,6 +42,9 @@ pub async fn handle(
     api: &AggregatedApi,
     inbound: RequestPayload,
 ) -> Result<Response, Status> {
+    if request.info.is_ambiguous() {
+        return Err(Status::no_route());
+    }
     if !api.available {
         return Ok(ProxyError(503, "service unavailable".to_owned()).response());
     }

@@ -161,7 +161,7 @@ async fn handle_subresource(
     }
     // OPTIONS and HEAD have no verb in discovery, but a proxy backend may support them.
     let is_allowed = match request.method {
-        Method::OPTIONS | Method::HEAD => target.subresource == "proxy",
+        Method::OPTIONS | Method::HEAD => target.subresource == "proxy" && request.info.verb != "watch",
         _ => subresource.allows(&request.info.verb),
     };
     if !is_allowed {

@@ -122,7 +122,7 @@ impl RequestInfo {
                 "delete" => verb = "deletecollection",
                 _ => {}
             }
-            if matches!(verb, "list" | "watch" | "deletecollection")
+            if matches!(verb, "list" | "watch")
                 && let Some(name) = query.non_empty("fieldSelector").and_then(single_name)
             {
                 resource.name = name;
@@ -145,6 +145,18 @@ impl RequestInfo {
             },
         };
         RequestAttributes { verb: self.verb.clone(), target, ..RequestAttributes::default() }
+    }
+
+    /// Returns true if another server could take the path for a different request than the authorized one.
+    ///
+    /// Go decodes a path before it splits it, and its routers resolve `..` and empty segments. Such a path must
+    /// not be forwarded. Encoded slashes and empty segments are harmless after the subresource.
+    pub fn is_ambiguous(&self) -> bool {
+        let rest = self.resource.as_ref().and_then(|target| target.rest.as_deref()).unwrap_or_default();
+        let authorized = self.path.strip_suffix(rest).unwrap_or(&self.path);
+        decode(&self.path).split('/').any(|segment| matches!(segment, "." | ".."))
+            || authorized.contains("//")
+            || authorized.split('/').any(|segment| decode(segment).contains('/'))
     }
 
     /// Returns true for watch, exec, attach, port-forward, proxy and log requests, which have no request
@@ -206,6 +218,7 @@ mod tests {
             ("GET", "/api/v1/namespaces/blue/pods/a/log", "get /v1 pods ns=blue name=a sub=log"),
             ("POST", "/api/v1/namespaces/blue/pods", "create /v1 pods ns=blue"),
             ("DELETE", "/api/v1/namespaces/blue/pods", "deletecollection /v1 pods ns=blue"),
+            ("DELETE", "/api/v1/nodes?fieldSelector=metadata.name%3Dn1", "deletecollection /v1 nodes"),
             ("DELETE", "/api/v1/namespaces/blue/pods/a", "delete /v1 pods ns=blue name=a"),
             (
                 "PATCH",
@@ -231,6 +244,24 @@ mod tests {
             let (path, query) = url.split_once('?').map_or((url, None), |(path, query)| (path, Some(query)));
             let info = RequestInfo::parse(&method.parse().unwrap(), path, &QueryParams::parse(query));
             assert_eq!(summarize(&info), expected, "{method} {url}");
+        }
+    }
+
+    #[test]
+    fn paths_that_a_backend_could_parse_differently_are_ambiguous() {
+        for (path, expected) in [
+            ("/apis/g/v1", false),
+            ("/apis/g/v1/namespaces/mine/things/", false),
+            ("/apis/g/v1/namespaces/mine/things/a..b", false),
+            ("/apis/g/v1/namespaces/mine/things/a/proxy/x%2Fy//z/", false),
+            ("/apis/g/v1/namespaces/mine/things/a%2Fexec", true),
+            ("/apis/g/v1/namespaces/mine/things//a", true),
+            ("/apis/g/v1/namespaces/mine/things/a/proxy/../../../../other/things", true),
+            ("/apis/g/v1/namespaces/mine/things/a/proxy/%2e%2e%2Fexec", true),
+            ("/openapi/v3/apis/g/v1/../../../../../apis/g/v1/things", true),
+        ] {
+            let info = RequestInfo::parse(&Method::GET, path, &QueryParams::default());
+            assert_eq!(info.is_ambiguous(), expected, "{path}");
         }
     }
 
