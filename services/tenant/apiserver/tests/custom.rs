@@ -41,6 +41,19 @@ async fn create_established_crd(cluster: &TestCluster) {
     assert_eq!(set.code, 200, "{}", set.text());
 }
 
+/// Covers CVE-2022-3162.
+#[tokio::test]
+async fn dot_segments_as_a_namespace_select_no_objects() {
+    let cluster = cluster().await;
+    create_established_crd(&cluster).await;
+    assert_eq!(cluster.admin_send("POST", WIDGETS, widget("a")).await.code, 201);
+    for (namespace, expected) in [("default", 1), ("..", 0), (".", 0), ("%2E%2E%2Fwidgets", 0)] {
+        let path = format!("/apis/example.com/v1/namespaces/{namespace}/widgets");
+        let list = cluster.admin_send("GET", &path, Value::Null).await.json();
+        assert_eq!(list["items"].as_array().map_or(0, Vec::len), expected, "{namespace}");
+    }
+}
+
 #[tokio::test]
 async fn custom_resources_are_served_in_every_format() {
     let cluster = cluster().await;

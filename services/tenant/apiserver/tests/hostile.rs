@@ -264,6 +264,8 @@ async fn proxy_rejects_loopback_and_link_local_addresses() {
         ("0.0.0.0", 400, "address not allowed"),
         ("::1", 400, "address not allowed"),
         ("fe80::1", 400, "address not allowed"),
+        ("fd00:ec2::254", 400, "address not allowed"),
+        ("100.100.100.200", 400, "address not allowed"),
         ("10.244.0.9", 503, "n1 was asked for 10.244.0.9:80"),
     ] {
         let status = json!({"status": {"podIP": ip, "podIPs": [{"ip": ip}]}});
@@ -478,6 +480,66 @@ async fn urls_cannot_reach_keys_or_unauthorized_objects() {
         let path = format!("{CONFIGMAPS}?watch=1&timeoutSeconds={seconds}");
         let response = cluster.send_streaming(Some(&cluster.admin()), "GET", &path, &[], "").await;
         assert_eq!(response.status(), 200, "{seconds}");
+    }
+}
+
+/// Covers CVE-2019-11253 and CVE-2019-1002100.
+#[tokio::test]
+async fn small_bodies_that_cause_much_work_are_rejected() {
+    let cluster = cluster().await;
+    create(&cluster, CONFIGMAPS, json!({"metadata": {"name": "here"}})).await;
+    let levels = (1..10).map(|n| format!("a{n}: &a{n} [{}]\n", vec![format!("*a{}", n - 1); 9].join(",")));
+    let aliases = format!("a0: &a0 [x]\n{}", levels.collect::<String>());
+    let operations =
+        json!(vec![json!({"op": "test", "path": "/kind", "value": "ConfigMap"}); 10_001]).to_string();
+    for (method, path, kind, body, code, expected) in [
+        ("POST", CONFIGMAPS.to_owned(), "application/yaml", aliases, 400, "excessive aliasing"),
+        (
+            "PATCH",
+            format!("{CONFIGMAPS}/here"),
+            "application/json-patch+json",
+            operations,
+            413,
+            "maximum operations",
+        ),
+    ] {
+        let response =
+            cluster.send(Some(&cluster.admin()), method, &path, &[("content-type", kind)], body).await;
+        assert_response(&response, code, expected, kind);
+    }
+}
+
+/// Covers rapid reset (CVE-2023-44487) and the CONTINUATION flood (CVE-2023-45288).
+#[tokio::test]
+async fn http2_floods_close_the_connection() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    // Frame types and flags of RFC 9113.
+    let (headers, rst_stream, settings, continuation, end_stream_and_headers) = (1, 3, 4, 9, 5);
+    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+        [&[0, 0, payload.len() as u8, kind, flags][..], &stream.to_be_bytes(), payload].concat()
+    };
+    // `GET https://k/` in HPACK.
+    let get = [0x82, 0x87, 0x84, 0x01, 1, b'k'];
+    let reset = |stream: u32| {
+        [frame(headers, end_stream_and_headers, stream, &get), frame(rst_stream, 0, stream, &[0, 0, 0, 8])]
+            .concat()
+    };
+    let cluster = cluster().await;
+    for (name, flood) in [
+        ("rapid reset", (1..2000).step_by(2).flat_map(reset).collect::<Vec<u8>>()),
+        ("continuation", [frame(headers, 0, 1, &get), frame(continuation, 0, 1, &[]).repeat(3000)].concat()),
+    ] {
+        let mut stream = cluster.connect(None).await.unwrap();
+        let bytes =
+            [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(settings, 0, 0, &[]), flood].concat();
+        // The server may reset the connection at any point, so errors count as closed.
+        let closed = async {
+            stream.write_all(&bytes).await?;
+            stream.flush().await?;
+            stream.read_to_end(&mut Vec::new()).await
+        };
+        // Shorter than the keep-alive timeout, which would close the connection too.
+        assert!(tokio::time::timeout(Duration::from_secs(30), closed).await.is_ok(), "{name}");
     }
 }
 

@@ -95,6 +95,10 @@ async fn fake_kubelet(
             b"container \"c\" in pod \"broken\" is waiting to start: ContainerCreating",
         ));
     }
+    if target.starts_with("/portForward/") {
+        *response.status_mut() = http::StatusCode::FOUND;
+        response.headers_mut().insert("location", http::HeaderValue::from_static("https://n2:10250/exec"));
+    }
     if target.starts_with("/exec/") {
         assert!(
             request.headers().get("authorization").is_none(),
@@ -213,6 +217,21 @@ async fn exec_is_a_tunnel_to_the_kubelet() {
         let upgrade_response =
             cluster.send_streaming(Some(&cluster.admin()), "POST", path, &headers, "").await;
         assert_eq!(upgrade_response.status(), code, "{upgrade}");
+    }
+}
+
+/// A kubelet that does not upgrade must neither get a tunnel (CVE-2018-1002105) nor redirect the client
+/// (CVE-2020-8559).
+#[tokio::test]
+async fn refused_upgrade_is_not_relayed() {
+    let cluster = cluster_with_node().await;
+    for (subresource, kubelet_code) in [("attach?stdout=1", 200), ("portforward?ports=80", 302)] {
+        let path = format!("/api/v1/namespaces/default/pods/web/{subresource}");
+        let headers = [("connection", "Upgrade"), ("upgrade", "SPDY/3.1")];
+        let response = cluster.send(Some(&cluster.admin()), "POST", &path, &headers, "").await;
+        let expected = format!("invalid upgrade response: status code {kubelet_code}");
+        assert!(response.code == 500 && response.text().contains(&expected), "{path}: {}", response.text());
+        assert!(!response.headers.contains_key("location"), "{path}");
     }
 }
 
