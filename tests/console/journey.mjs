@@ -262,11 +262,12 @@ function journey({ browser, watched, directory, kubectl }) {
         assert.equal(await guest.page.locator("main button").count(), 0, path);
       }
 
+      // The removal ends the viewer's event stream at once, and the open page then loads its data again.
+      guest.expectResponse(404, "/organizations/demo");
+      guest.expectResponse(404, "/organizations/demo/events");
       await button(page, "Remove vera@example.com").click();
       await submitDialog(page, "Remove");
       await row(page, "Members", "vera@example.com").waitFor({ state: "detached" });
-      guest.expectResponse(404, "/organizations/demo");
-      guest.expectResponse(404, "/organizations/demo/events");
       await guest.page.goto(`${url}/o/demo/clusters`);
       await guest.page.getByRole("alert").getByText("Not found").first().waitFor();
       await guest.context.close();
