@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use aws_sdk_ec2::config::timeout::TimeoutConfig;
 use aws_sdk_ec2::types::{Filter, Instance, ResourceType, Tag, TagSpecification};
 use axum::Router;
 use axum::body::{Body, Bytes};
@@ -110,6 +111,9 @@ impl MotoServer {
         });
 
         let sdk = cloud_aws::sdk_config(&configuration(moto, directory.path())).await;
+        // Moto loads each service at its first request, which can exceed the provider's own timeouts.
+        let timeouts = TimeoutConfig::builder().operation_timeout(START_TIMEOUT).build();
+        let sdk = sdk.into_builder().timeout_config(timeouts).build();
         let mut this = MotoServer {
             ec2: aws_sdk_ec2::Client::new(&sdk),
             elb: aws_sdk_elasticloadbalancingv2::Client::new(&sdk),
