@@ -62,7 +62,9 @@ async fn fill_empty_cell(fleet: &TestFleet) -> Result<()> {
     };
     eventually("rebalancing is paused", async || has_settled("paused by the operator", [6, 0]).await).await?;
     run(fleet, "fleet rebalance --resume")?;
-    eventually("the cells are balanced", async || has_settled("balanced", [4, 2]).await).await
+    eventually("the cells are balanced", async || has_settled("balanced", [4, 2]).await)
+        .await
+        .context("a cell receives replicas only if 20 % of its memory and disk are free")
 }
 
 #[test]

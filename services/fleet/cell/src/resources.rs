@@ -17,10 +17,12 @@ pub(crate) fn measure(store: &Path, memory_limit_bytes: Option<u64>) -> Option<R
     let disk = rustix::fs::statvfs(store).ok()?;
     let (memory_total_bytes, memory_free_bytes) =
         memory(|path| std::fs::read_to_string(path).ok(), memory_limit_bytes)?;
+    // As in `df`, reserved blocks do not count. Otherwise an empty disk with a large reserve would look full.
+    let usable_blocks = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
     Some(ResourceReport {
         memory_total_bytes,
         memory_free_bytes,
-        disk_total_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
+        disk_total_bytes: usable_blocks.saturating_mul(disk.f_frsize),
         disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
     })
 }
