@@ -9,7 +9,7 @@ use fleet_model::replication::{CellState, ClusterReplicas, MembershipChange};
 
 use super::operations::{OperationRow, insert_operation};
 use super::placement::request_check;
-use super::{DbError, DbRow, FromDbRow, ManagerDb, SqlStatement, sql, undecodable};
+use super::{CountRow, DbError, DbRow, FromDbRow, ManagerDb, SqlStatement, sql, undecodable};
 
 /// The stored replicas of a ready cluster.
 #[derive(Debug, Clone)]
@@ -231,6 +231,12 @@ impl ManagerDb {
                  WHERE NOT EXISTS (SELECT 1 FROM clusters c WHERE c.id = s.cluster_id AND c.changing = 1)"),
         })
         .await
+    }
+
+    pub(crate) async fn count_stale_replicas_on(&self, cell: CellId) -> Result<u32, DbError> {
+        let select = sql("SELECT COUNT(*) AS n FROM stale_replicas WHERE cell_id = $1");
+        let count: Option<CountRow> = self.one(select.bind(cell)).await?;
+        Ok(count.map_or(0, |count| u32::try_from(count.0).unwrap_or(u32::MAX)))
     }
 
     pub(crate) async fn delete_stale_replica(&self, stale: StaleReplica) -> Result<(), DbError> {

@@ -34,6 +34,13 @@ pub(super) async fn cells(state: AppState, query: PageQuery) -> ApiResult<Json<P
 /// as the slowest one.
 pub(super) async fn info(state: &ManagerState, cell: CellRow) -> ApiResult<CellInfo> {
     let is_draining = cell.state != CellState::Active && cell.clusters > 0;
+    let reachable = state.observed.is_reachable(cell.id);
+    // A drain ends when the cell has also deleted the replicas that have moved, because they prevent its removal.
+    let undeleted = if cell.state == CellState::Draining && reachable {
+        state.db.count_stale_replicas_on(cell.id).await?
+    } else {
+        0
+    };
     Ok(CellInfo {
         stuck: if is_draining {
             crate::replication::stuck_clusters(state, cell.id).await?
@@ -41,7 +48,7 @@ pub(super) async fn info(state: &ManagerState, cell: CellRow) -> ApiResult<CellI
             Vec::new()
         },
         full: state.observed.is_full(cell.id),
-        reachable: state.observed.is_reachable(cell.id),
+        reachable,
         leaders: state.observed.leaders_on(cell.id),
         resources: state.observed.resources(cell.id),
         id: cell.id,
@@ -49,7 +56,7 @@ pub(super) async fn info(state: &ManagerState, cell: CellRow) -> ApiResult<CellI
         zone: cell.zone,
         host: cell.host,
         capacity: cell.capacity,
-        clusters: cell.clusters,
+        clusters: cell.clusters.saturating_add(undeleted),
         state: cell.state,
     })
 }
