@@ -67,6 +67,9 @@ async fn fetch_stats(state: &ManagerState, cell: &CellRow) -> Option<CellStats> 
 /// Counts the clusters. It reads only the replicas of clusters that share a cell with an outage.
 async fn count_clusters(state: &ManagerState, cells: &[CellRow]) -> Result<ClusterCounts, DbError> {
     let mut counts = ClusterCounts { by_state: state.db.cluster_counts().await?, ..ClusterCounts::default() };
+    // A cluster that waits to be restored from its backup serves nothing, and may have no cells to check.
+    counts.unavailable_examples = state.db.recovering_cluster_ids().await?;
+    counts.unavailable = counts.unavailable_examples.len() as u64;
     let mut affected: BTreeMap<ClusterId, Vec<CellId>> = BTreeMap::new();
     for cell in cells.iter().filter(|cell| state.observed.has_outage(cell.id)) {
         affected.extend(state.db.replica_sets_with(cell.id).await?);

@@ -89,6 +89,10 @@ impl FromDbRow for RemovedRow {
     }
 }
 
+/// Selects the removed cells whose rows are still in service or have their old names.
+const SELECT_UNRETIRED_CELLS: &str = "SELECT id FROM cells WHERE id IN (SELECT id FROM removed_members)
+     AND (state <> 'lost' OR name NOT LIKE 'removed-%')";
+
 macro_rules! select_members {
     ($rest:literal) => {
         sql(concat!(
@@ -146,6 +150,9 @@ impl ManagerDb {
             return Ok(false);
         }
         tx.run(upsert_member(row)).await?;
+        // A join is not a heartbeat: the member is offline until its process starts.
+        let never_seen = sql("UPDATE fleet_members SET last_seen_ms = 0 WHERE id = $1");
+        tx.run(never_seen.bind(row.member.id.to_string())).await?;
         tx.commit().await?;
         Ok(true)
     }
@@ -176,6 +183,16 @@ impl ManagerDb {
         }
         tx.commit().await?;
         Ok(true)
+    }
+
+    /// Repeats the removal of cells that a restore under an earlier release has brought back. It writes nothing if
+    /// there are none.
+    pub(crate) async fn repeat_cell_removals(&self) -> Result<(), DbError> {
+        let cells: Vec<RemovedRow> = self.all(sql(SELECT_UNRETIRED_CELLS)).await?;
+        for RemovedRow(id) in cells {
+            self.remove_fleet_member(id, true).await?;
+        }
+        Ok(())
     }
 
     /// Stores a token, and deletes those that expired before `expired_before`. An unused token with the same ID
@@ -252,6 +269,16 @@ fn upsert_member(row: &MemberRow) -> SqlStatement {
     .bind(member.certificate_expires_at)
     .bind(member.started_at)
     .bind(member.last_seen_at)
+}
+
+/// Applies [`retire_cell`] to removed cells whose rows come from a dump, a journal entry or a descriptor that is
+/// older than the removal.
+pub(super) async fn retire_removed_cells(tx: &mut DbTransaction) -> Result<(), DbError> {
+    let cells: Vec<RemovedRow> = tx.all(sql(SELECT_UNRETIRED_CELLS)).await?;
+    for RemovedRow(id) in cells {
+        retire_cell(tx, CellId::from_uuid(*id.as_uuid()), true).await?;
+    }
+    Ok(())
 }
 
 /// Deletes the cell's row if there is one. A row that replicas still refer to stays as a lost cell under

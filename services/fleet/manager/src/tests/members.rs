@@ -174,6 +174,7 @@ async fn a_token_enrolls_one_machine(harness: &Harness) {
     machine.options.managers.insert(0, "127.0.0.1:1".parse().unwrap());
     let first = fleet_member::join(machine.dir.path(), &machine.options, listeners).await.unwrap();
     assert!(state.db.cells().await.unwrap().is_empty(), "a cell that is not running gets no replicas");
+    assert!(!enrolled(harness).await[0].online, "a join is not a heartbeat");
 
     // The process was killed before it stored the response.
     std::fs::remove_file(machine.dir.path().join("member/member.json")).unwrap();

@@ -9,6 +9,7 @@ use base_ids::{CellId, ClusterId, FleetMemberId, OrgId};
 use dev_testkit::TestPostgres;
 use fleet_model::Role;
 use fleet_model::fleet::BackupSettings;
+use fleet_model::replication::CellState;
 use fleet_pki::FleetKey;
 use serde_json::json;
 use tempfile::TempDir;
@@ -377,6 +378,8 @@ async fn lost_cells_are_removed_and_their_clusters_wait(site: &mut Site) {
         status["clusters"],
         json!([{"id": id, "organization": "red", "name": "shop", "placed": false, "error": null}])
     );
+    let counts = crate::status::without_cell_stats(state, &[]).await.unwrap().clusters;
+    assert_eq!((counts.by_state["ready"], counts.by_state["recovering"], counts.unavailable), (0, 1, 1));
 
     let (new_cell, nowhere) = (CellId::generate(), "127.0.0.1:1".parse().unwrap());
     state.db.upsert_cell(new_cell, &"nowhere".parse().unwrap(), nowhere, nowhere, 10).await.unwrap();
@@ -486,11 +489,79 @@ async fn cells_restore_what_no_journal_has(site: &mut Site) {
     after.stop().await;
 }
 
+async fn listed_cells(harness: &Harness) -> Vec<(CellId, String, CellState)> {
+    let cells = harness.manager.state.db.cells().await.unwrap();
+    cells.into_iter().map(|cell| (cell.id, cell.name.to_string(), cell.state)).collect()
+}
+
+/// Returns the entry of [`listed_cells`] for a removed cell to which rows still refer.
+fn retired_cell(cell: CellId) -> (CellId, String, CellState) {
+    (cell, format!("removed-{}", cell.as_uuid().simple()), CellState::Lost)
+}
+
+async fn removed_cells_stay_removed_after_a_restore(site: &mut Site) {
+    for is_drained in [true, false] {
+        let config = site.config(None);
+        let source = Harness::start_with(config.clone()).await;
+        let (state, red) = (&source.manager.state, source.organization("red").await.id);
+        let id = confirmed_cluster(&source, red, "shop").await;
+        let old_cell = state.db.cells().await.unwrap()[0].id;
+        backups::back_up(state).await.unwrap();
+        let old_dump = state.db.dump().await.unwrap().bytes;
+
+        // After the dump, the cell is removed and another one takes its name.
+        let (new_cell, nowhere) = (CellId::generate(), "127.0.0.1:1".parse().unwrap());
+        state.db.upsert_cell(new_cell, &"second".parse().unwrap(), nowhere, nowhere, 10).await.unwrap();
+        if is_drained {
+            run(&source, sql("UPDATE cluster_replicas SET cell_id = $1").bind(new_cell)).await;
+            state.db.bump_generation(id).await.unwrap();
+        }
+        let member = FleetMemberId::from_uuid(*old_cell.as_uuid());
+        assert!(state.db.remove_fleet_member(member, !is_drained).await.unwrap());
+        state.db.upsert_cell(new_cell, &"nowhere".parse().unwrap(), nowhere, nowhere, 10).await.unwrap();
+        journal::sync(state).await.unwrap();
+        source.stop().await;
+
+        let target = site.config(Some(&config));
+        restore(&target.database, &old_dump).await;
+        let restored = Harness::start_with(target).await;
+        let mut expected = vec![(new_cell, "nowhere".to_owned(), CellState::Active)];
+        expected.extend((!is_drained).then(|| retired_cell(old_cell)));
+        assert_eq!(listed_cells(&restored).await, expected, "drained: {is_drained}");
+        let row = restored.manager.state.db.cluster_row(id).await.unwrap().unwrap();
+        assert!(row.cluster.cells.contains(if is_drained { &new_cell } else { &old_cell }), "{row:?}");
+        restored.stop().await;
+    }
+}
+
+async fn removed_cells_stay_removed_after_adoption_and_restart(site: &mut Site) {
+    let before = Harness::start(site.config(None).database).await;
+    let id = confirmed_cluster(&before, before.organization("red").await.id, "shop").await;
+    let (cell, held) = (listed_cells(&before).await[0].0, send(&before, id).await);
+    before.stop().await;
+
+    let database = site.config(None).database;
+    let after = Harness::start(database.clone()).await;
+    let member = FleetMemberId::from_uuid(*cell.as_uuid());
+    after.manager.state.db.remove_fleet_member(member, true).await.unwrap();
+    assert_eq!(adopt(&after, CellId::generate(), &held).await, Adoption::Adopted);
+    assert_eq!(listed_cells(&after).await, [retired_cell(cell)]);
+
+    // A restore under an earlier release left such a row.
+    run(&after, sql("UPDATE cells SET name = 'nowhere', state = 'active'")).await;
+    after.stop().await;
+    let restarted = Harness::start(database).await;
+    assert_eq!(listed_cells(&restarted).await, [retired_cell(cell)]);
+    restarted.stop().await;
+}
+
 async fn suite(mut site: Site) {
     every_way_back_keeps_the_later_changes(&mut site).await;
     recovery_refuses_what_it_cannot_restore(&mut site).await;
     lost_cells_are_removed_and_their_clusters_wait(&mut site).await;
     cells_restore_what_no_journal_has(&mut site).await;
+    removed_cells_stay_removed_after_a_restore(&mut site).await;
+    removed_cells_stay_removed_after_adoption_and_restart(&mut site).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

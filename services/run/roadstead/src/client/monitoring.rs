@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use fleet_model::fleet::FleetRole;
+use fleet_model::fleet::{FleetMember, FleetRole};
 use fleet_model::status::{CellStatus, FleetStatus};
 use fleet_support::LogSource;
 
@@ -81,9 +81,14 @@ pub(super) async fn run(connection: &ConnectionArgs, verb: MonitoringCommand) ->
 }
 
 fn print_status(status: &FleetStatus) -> Result<()> {
+    // The manager notices an unreachable cell within seconds, but missing heartbeats only after 90 s.
+    let is_online = |member: &FleetMember| {
+        let is_unreachable = |cell: &CellStatus| cell.name == member.name && !cell.reachable;
+        member.online && !(member.role == FleetRole::Cell && status.cells.iter().any(is_unreachable))
+    };
     let online = |role: FleetRole| {
         let members = || status.members.iter().filter(|member| member.role == role);
-        let (online, all) = (members().filter(|member| member.online).count(), members().count());
+        let (online, all) = (members().filter(|&member| is_online(member)).count(), members().count());
         (all > 0).then(|| format!("{online} of {all} {role}s"))
     };
     let online: Vec<String> = FleetRole::ALL.into_iter().filter_map(online).collect();
