@@ -7,13 +7,14 @@
 
 mod redact;
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use fleet_client::ManagerClient;
-use fleet_model::fleet::FleetMember;
+use fleet_model::fleet::{FleetMember, FleetRole};
 use futures::stream::{self, StreamExt};
 use tokio::process::Command;
 
@@ -45,15 +46,28 @@ pub struct SupportBundle {
     files: Vec<(String, String)>,
     /// One line for each source that could not be read.
     pub errors: Vec<String>,
+    /// False if no manager returned the fleet's status, so that the members are unknown.
+    pub has_status: bool,
 }
 
 /// Collects the fleet's status, each member's metrics, and logs. `client` needs the operator role.
-pub async fn collect(client: &ManagerClient, logs: &LogSource) -> SupportBundle {
-    let mut bundle = SupportBundle::default();
+///
+/// Without the status, it collects the metrics of `local_admin_ports` instead of the members'.
+pub async fn collect(
+    client: &ManagerClient,
+    logs: &LogSource,
+    local_admin_ports: &[(FleetRole, SocketAddr)],
+) -> SupportBundle {
     let status = client.fleet_status().await;
+    let mut bundle = SupportBundle { has_status: status.is_ok(), ..SupportBundle::default() };
     let members = status.as_ref().map(|status| status.members.clone()).unwrap_or_default();
     bundle.add("status.json".to_owned(), to_json(status));
     bundle.add("cells.json".to_owned(), to_json(client.cells().await));
+    if !bundle.has_status {
+        for (role, address) in local_admin_ports {
+            bundle.add(format!("metrics/local-{role}.txt"), fetch_metrics(&address.to_string()).await);
+        }
+    }
     let member_files = stream::iter(&members).map(|member| member_files(member, logs));
     for (name, content) in member_files.buffered(MAX_CONCURRENT_MEMBERS).concat().await {
         bundle.add(name, content);
@@ -137,6 +151,11 @@ fn to_json(response: Result<impl serde::Serialize, fleet_client::ClientError>) -
 }
 
 impl SupportBundle {
+    /// Returns true if no source could be read.
+    pub fn is_empty(&self) -> bool {
+        self.files.is_empty()
+    }
+
     fn add(&mut self, name: String, content: Result<String>) {
         match content {
             Ok(text) => self.files.push((name, redact::redact(&text))),

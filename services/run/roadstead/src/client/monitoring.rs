@@ -1,5 +1,6 @@
 //! `roadstead fleet status` and `roadstead fleet support-bundle`.
 
+use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
@@ -10,7 +11,11 @@ use fleet_support::LogSource;
 use super::connect;
 use super::output::{TableColumns, print_line, print_list, print_one, print_stderr, sanitize};
 use crate::cli::{ConnectionArgs, MonitoringCommand, OutputFormat};
+use crate::config::{self, ManagerFile, MemberSettings};
 use crate::up::layout::DataDirLayout;
+
+const MANUAL_COLLECTION_ADVICE: &str = "on each machine, save the output of `journalctl --unit='roadstead-*' --since=-1d` and of \
+ `curl http://ADDRESS/metrics`, where ADDRESS is `admin.listen` in the configuration file";
 
 const CELL_COLUMNS: TableColumns<CellStatus> = TableColumns {
     names: &[
@@ -71,13 +76,30 @@ pub(super) async fn run(connection: &ConnectionArgs, verb: MonitoringCommand) ->
                 None if up_logs.is_dir() => LogSource::Directory(up_logs),
                 None => LogSource::LocalJournal,
             };
-            let bundle = fleet_support::collect(&client, &logs).await;
+            let bundle = fleet_support::collect(&client, &logs, &FleetRole::ALL.map(local_admin_port)).await;
             bundle.errors.iter().for_each(|error| print_stderr(&sanitize(error)));
+            ensure!(!bundle.is_empty(), "nothing could be collected; {MANUAL_COLLECTION_ADVICE}");
+            if !bundle.has_status {
+                print_stderr(&format!(
+                    "warning: without the fleet's status, the bundle covers only this machine; {MANUAL_COLLECTION_ADVICE}"
+                ));
+            }
             base_files::write_private(&std::path::absolute(&file)?, &bundle.to_archive()?)?;
             print_line(&format!("wrote {}", file.display()))?;
         }
     }
     Ok(())
+}
+
+/// Returns the admin port of a role on this machine: from its default configuration file, or else the default port.
+fn local_admin_port(role: FleetRole) -> (FleetRole, SocketAddr) {
+    let path = config::default_path(role);
+    let configured = match role {
+        FleetRole::Manager => ManagerFile::load(&path).map(|file| file.admin_port().listen),
+        _ => MemberSettings::load(role, &path).map(|settings| settings.admin.listen),
+    };
+    let default = SocketAddr::from(([127, 0, 0, 1], config::default_admin_port(role)));
+    (role, configured.unwrap_or(default))
 }
 
 fn print_status(status: &FleetStatus) -> Result<()> {
