@@ -66,6 +66,9 @@ pub fn is_broken_pipe(error: &anyhow::Error) -> bool {
 pub fn advice(error: &anyhow::Error) -> Option<&'static str> {
     // An error with added context already includes its own hint.
     let error = error.chain().next()?.downcast_ref::<ClientError>()?;
+    if matches!(error, ClientError::Untrusted { ca: Some(ca), .. } if ca == super::STORED_SESSION) {
+        return Some("if the fleet CA was rotated, run `roadstead login URL --ca-file FILE` with the new CA");
+    }
     match error.status() {
         Some(401) => Some("the credentials are invalid or expired; sign in with `roadstead login URL`"),
         _ => None,

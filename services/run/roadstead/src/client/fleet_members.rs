@@ -129,6 +129,8 @@ async fn rotate_ca(mut client: ManagerClient, args: &RotateCaArgs) -> Result<()>
     }
     ca = client.rotate_fleet_ca(&ca.ca_hash).await?;
     save(&ca)?;
+    // The bundle has both CAs now, so the session keeps working if this command does not see the end.
+    update_session(&client, &ca).await;
     let (started, mut last_line) = (Instant::now(), String::new());
     while args.wait.wait && ca.phase != RotationPhase::Idle {
         let line = describe(&ca);
@@ -151,7 +153,18 @@ async fn rotate_ca(mut client: ManagerClient, args: &RotateCaArgs) -> Result<()>
         };
     }
     save(&ca)?;
+    update_session(&client, &ca).await;
     Ok(print_line(&describe(&ca))?)
+}
+
+/// Only warns about a failure, because the rotation continues regardless.
+async fn update_session(client: &ManagerClient, ca: &FleetCa) {
+    if let Err(error) = super::login::update_stored_ca(client, &ca.ca_bundle_pem).await {
+        print_stderr(&format!(
+            "warning: failed to update the stored session ({error:#}); run `roadstead login URL --ca-file FILE` \
+             with the new CA"
+        ));
+    }
 }
 
 fn describe(ca: &FleetCa) -> String {

@@ -50,6 +50,20 @@ pub fn load_stored_login() -> Result<Option<StoredLogin>> {
     }
 }
 
+/// Replaces the stored session's CA with `bundle_pem`, if the session is for the server of `client` and the bundle
+/// verifies that server. A session for a server with a certificate from another CA stays unchanged.
+pub(super) async fn update_stored_ca(client: &ManagerClient, bundle_pem: &str) -> Result<()> {
+    let (Some(login), Some(path)) = (load_stored_login()?, login_file_path()) else { return Ok(()) };
+    let is_outdated = login.server.trim_end_matches('/') == client.server().trim_end_matches('/')
+        && !login.ca_pem.is_empty()
+        && login.ca_pem != bundle_pem;
+    if is_outdated && client.with_ca(bundle_pem)?.identity().await.is_ok() {
+        let updated = StoredLogin { ca_pem: bundle_pem.to_owned(), ..login };
+        write_private(&path, &serde_json::to_vec_pretty(&updated)?)?;
+    }
+    Ok(())
+}
+
 fn login_file_path() -> Option<PathBuf> {
     let directory = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let config = directory("ROADSTEAD_CONFIG")

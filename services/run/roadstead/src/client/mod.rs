@@ -41,6 +41,9 @@ use exit::CliError;
 /// The organization that `up` creates. It is the default if neither the options nor the session name one.
 const DEFAULT_ORG: &str = "demo";
 
+/// The origin of a CA certificate that comes from `login.json`, as error messages name it.
+const STORED_SESSION: &str = "the stored session";
+
 /// A client for one fleet, with the default organization.
 struct FleetSession {
     client: ManagerClient,
@@ -71,7 +74,7 @@ fn connect(connection: &ConnectionArgs) -> Result<FleetSession> {
         };
         let (ca, ca_source) = match &connection.ca_file {
             Some(file) => (read_ca(file)?, file.display().to_string()),
-            None => (login.ca_pem, "the stored session".to_owned()),
+            None => (login.ca_pem, STORED_SESSION.to_owned()),
         };
         let client = ManagerClient::new(&login.server, &ca, &token)?.with_ca_source(&ca_source);
         return Ok(FleetSession { client, organization: login.organization });
