@@ -92,7 +92,7 @@ impl From<DbError> for ApiError {
     fn from(error: DbError) -> ApiError {
         match error {
             DbError::Nul => ApiError::Invalid("a text value contains a NUL character".to_owned()),
-            DbError::Busy(_) | DbError::Restoring => {
+            DbError::Busy(_) | DbError::Restoring | DbError::Unreachable { .. } => {
                 tracing::warn!(error = %base_error::chain(&error), "failed to handle request");
                 ApiError::Unavailable("the manager's database is busy or unavailable".to_owned())
             }

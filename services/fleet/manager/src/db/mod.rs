@@ -66,6 +66,10 @@ pub(crate) use tokens::{MAX_TOKENS, NewToken, TokenRow, TokenScope};
 pub enum DbError {
     #[error("failed to open the database {place}")]
     Open { place: DatabaseUrl, source: sqlx::Error },
+    #[error(
+        "{place} accepts no connections; check that the server is running and reachable from this machine"
+    )]
+    Unreachable { place: DatabaseUrl },
     #[error("{place} is not a database of this version")]
     Migrate { place: DatabaseUrl, source: sqlx::migrate::MigrateError },
     #[error("database query failed")]
@@ -249,7 +253,11 @@ impl ManagerDb {
                     })
                     .connect_with(options)
                     .await
-                    .map_err(open_error)?;
+                    .map_err(|error| match error {
+                        // The pool retries a refused connection until its timeout, and then hides the cause.
+                        sqlx::Error::PoolTimedOut => DbError::Unreachable { place: location.clone() },
+                        other => open_error(other),
+                    })?;
                 migrator.run(&pool).await.map_err(migrate_error)?;
                 statement::DbPool::Postgres(pool)
             }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow};
 use base_files::{ensure_private_dir, read_text, write_private};
 use base_ids::{FleetMemberId, Slug};
+use base_object_store::OpenError;
 use fleet_manager::{DatabaseUrl, HttpsConfig, ManagerConfig};
 use fleet_model::HostPort;
 use fleet_model::fleet::{BackupSettings, ClusterSettings, FleetRole};
@@ -16,13 +17,17 @@ use serde::{Deserialize, Serialize};
 use super::values::{ByteSize, TimeSpan};
 use super::{
     Port, PortSection, check_rules, default_admin_port, default_data_dir, host_name, host_port,
-    name_or_host_name, read, resolve_paths, source_address,
+    name_or_host_name, read, resolve_paths, similar_key, source_address,
 };
 use crate::client::exit::CliError;
 use crate::up::layout::DataDirLayout;
 
 /// Public addresses that are reserved for documentation (RFC 5737, RFC 3849). Only a default route leads there.
 const DEFAULT_ROUTE_PROBES: [&str; 2] = ["198.51.100.1:9", "[2001:db8::1]:9"];
+
+/// The keys that are suggested for a misspelled one in `backup.options`. The object store cannot list its keys.
+const COMMON_BACKUP_OPTIONS: [&str; 4] =
+    ["aws_region", "aws_endpoint", "aws_allow_http", "azure_storage_account_name"];
 
 /// The contents of `manager.yaml`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -111,6 +116,19 @@ impl BackupSection {
         TimeSpan { seconds: 7 * 24 * 3600 }
     }
 
+    /// Refuses an unknown key in `options`. Other mistakes show only together with the credentials.
+    fn check_option_names(&self, path: &Path) -> Result<(), CliError> {
+        let Err(OpenError::UnknownOption { scheme, key }) = base_object_store::open(&self.url, &self.options)
+        else {
+            return Ok(());
+        };
+        let advice = match similar_key(&key, &COMMON_BACKUP_OPTIONS).filter(|similar| *similar != key) {
+            Some(similar) => format!("did you mean `{similar}`?"),
+            None => format!("see docs/operations/backups.md for the options of {scheme}:// stores"),
+        };
+        Err(CliError::Usage(format!("{}: backup.options: unknown key `{key}`; {advice}", path.display())))
+    }
+
     /// Reads the secret options.
     pub fn credentials(&self) -> Result<BTreeMap<String, String>> {
         let Some(file) = &self.credentials_file else { return Ok(BTreeMap::new()) };
@@ -192,7 +210,11 @@ impl ManagerFile {
                  backup.credentialsFile",
             ),
         ];
-        check_rules(path, &rules)
+        check_rules(path, &rules)?;
+        match &self.backup {
+            Some(backup) if !backup.options.is_empty() => backup.check_option_names(path),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the paths inside the data directory.

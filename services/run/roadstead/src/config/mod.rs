@@ -136,12 +136,17 @@ fn describe_unknown_key(message: &str) -> Option<String> {
     let mut quoted = rest.split('`').skip(1).step_by(2);
     let unknown = quoted.next()?;
     let known: Vec<&str> = quoted.collect();
-    let similarity = |key: &str| strsim::jaro(&unknown.to_lowercase(), &key.to_lowercase());
-    let closest = known.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
-    Some(match closest.filter(|key| similarity(key) >= MIN_SIMILARITY) {
+    Some(match similar_key(unknown, &known) {
         Some(key) => format!("{section}unknown key `{unknown}`; did you mean `{key}`?"),
         None => format!("{section}unknown key `{unknown}`; the keys here are {}", known.join(", ")),
     })
+}
+
+/// Returns the known key that is closest to `unknown`, if it is similar enough to suggest.
+fn similar_key<'a>(unknown: &str, known: &[&'a str]) -> Option<&'a str> {
+    let similarity = |key: &str| strsim::jaro(&unknown.to_lowercase(), &key.to_lowercase());
+    let closest = known.iter().copied().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
+    closest.filter(|key| similarity(key) >= MIN_SIMILARITY)
 }
 
 /// Formats a configuration file, without the settings that have no value.

@@ -95,6 +95,11 @@ fn mistakes_are_explained() {
             "clusters: {domain: a.example}\nbackup: {url: 's3://b', options: {aws_secret_access_key: hunter2}}",
             "backup.credentialsFile",
         ),
+        (
+            Manager,
+            "clusters: {domain: a.example}\nbackup: {url: 's3://b', options: {aws_regon: hunter2}}",
+            "x.yaml: backup.options: unknown key `aws_regon`; did you mean `aws_region`?",
+        ),
     ] {
         let actual = error_of(role, text);
         assert!(actual.contains(expected) && !actual.contains("hunter2"), "{text}: {actual}");

@@ -90,7 +90,10 @@ pub async fn check_backup_store(backup: &BackupSection) -> Result<()> {
     let store = base_object_store::open(&backup.url, &options).context("invalid backup settings")?;
     base_object_store::check(store.as_ref())
         .await
-        .with_context(|| format!("cannot use {} for backups", backup.url))
+        // The store's errors repeat their causes, which `chain` leaves out.
+        .map_err(|error| {
+            anyhow::anyhow!("cannot use {} for backups: {}", backup.url, base_error::chain(&error))
+        })
 }
 
 /// Returns true if the database has a fleet CA, which only its own fleet key can decrypt.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf, absolute};
 
 use anyhow::{Context, Result};
 use base_files::{ensure_private_dir, lock_dir, write_private};
-use fleet_member::{JoinOptions, Member};
+use fleet_member::{JoinOptions, Member, MemberError};
 use fleet_model::fleet::FleetRole;
 use serde::Serialize;
 use tokio::net::TcpListener;
@@ -89,11 +89,23 @@ async fn enroll(
         report: settings.report().await?,
     };
     let service = args.install.then(|| SystemdService::install(role, path, &data_dir)).transpose()?;
-    let member = fleet_member::join(&data_dir, &options, listeners).await?;
+    let member = fleet_member::join(&data_dir, &options, listeners).await.map_err(explain_wrong_port)?;
     if let (FleetRole::Provider, Some(rpc)) = (role, &settings.rpc) {
         write_identity(&member, &data_dir, rpc.listen)?;
     }
     Ok((member, service, data_dir))
+}
+
+/// Replaces the error that gRPC reports when it receives an ordinary HTTP response, as from the REST API's port.
+fn explain_wrong_port(error: MemberError) -> anyhow::Error {
+    if !error.to_string().contains("invalid compression flag") {
+        return error.into();
+    }
+    usage(
+        "the manager's address is not a fleet port; use the port of `fleet.listen` (8444 by default), not that of \
+         the REST API (8443)"
+            .to_owned(),
+    )
 }
 
 /// Refuses options that contradict the file, because the service will read only the file.
