@@ -254,6 +254,7 @@ impl Manager {
         let format = fleet_settings.settings().format;
         BuildVersion::current().check_format(format).map_err(ManagerError::UnsupportedFormat)?;
         upgrade::record_version(&db).await?;
+        db.repeat_cell_removals().await?;
         let identity = authority.identity.clone();
         identity.set_removed_members(fleet_settings.settings().removed_members.clone());
         let receipts = lifecycle::receipts::ReceiptSigner::open(&db, &config.fleet_key).await?;

@@ -10,6 +10,7 @@ use base_clock::Timestamp;
 use base_ids::{CellId, ClusterId, OrgId};
 use serde::{Deserialize, Serialize};
 
+use super::members::retire_removed_cells;
 use super::revocations::{mark_kubeconfigs_unknown, merge_revocations, withdraw_access};
 use super::schema::{Record, Schema, Table, number, text};
 use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, sql, undecodable};
@@ -291,6 +292,7 @@ pub(super) async fn adopt(
     }
     replace_pools(tx, schema, id, descriptor).await?;
     replace_replicas(tx, schema, id, descriptor).await?;
+    retire_removed_cells(tx).await?;
     if source != DescriptorSource::Journal {
         // The journal lacks these changes, so the requests behind them are unknown.
         for revocation in merge_revocations(tx, organization, &descriptor.revocations, now).await? {

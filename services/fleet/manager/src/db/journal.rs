@@ -15,6 +15,7 @@ use base_ids::OrgId;
 use serde::{Deserialize, Serialize};
 
 use super::descriptors::{self, ClusterDescriptor, DescriptorSource};
+use super::members::retire_removed_cells;
 use super::revocations::{mark_kubeconfigs_unknown, merge_revocations};
 use super::schema::{Record, Schema, Table, text};
 use super::statement::dynamic_sql;
@@ -281,10 +282,10 @@ impl ManagerDb {
             // A table of a newer release is left out.
             let Some(rank) = self.schema.tables.iter().position(|table| table.name == name) else { continue };
             if !SUMMARIZED_TABLES.contains(&name) && is_news(tx, &entry).await? {
-                // Purges and deletions free names. Rows are deleted before, and inserted after, those that they
-                // reference.
+                // Purges, removals and deletions free names. Rows are deleted before, and inserted after, those that
+                // they reference.
                 let order = match entry.content {
-                    _ if name == "receipts" => (0, 0),
+                    _ if matches!(name, "receipts" | "removed_members") => (0, 0),
                     None => (1, usize::MAX - rank),
                     Some(_) => (2, rank),
                 };
@@ -389,6 +390,11 @@ async fn apply(
             // The restored token may have created credentials that the journal does not know.
             delete_derived(tx, key, now).await?;
         }
+        ("cells", None) => {
+            // The cell had no stale replicas when its row was deleted. These are from the dump or from this replay.
+            tx.run(sql("DELETE FROM stale_replicas WHERE cell_id = $1").bind(key)).await?;
+            tx.run(schema.table(name)?.delete(key)).await?;
+        }
         (_, None) => drop(tx.run(schema.table(name)?.delete(key)).await?),
         ("clusters", Some(content)) => {
             let descriptor: ClusterDescriptor = serde_json::from_str(content).map_err(invalid)?;
@@ -404,6 +410,9 @@ async fn apply(
                 tx.run(schema.table(name)?.upsert(&record)).await?;
             }
         }
+    }
+    if matches!(name, "cells" | "removed_members") {
+        retire_removed_cells(tx).await?;
     }
     if name == "receipts" {
         let finish = sql(
