@@ -68,7 +68,7 @@ pub use fleet_id::{DatabaseOwner, claim_database, database_owner};
 pub use fleet_id_check::{FleetDirectory, verify_and_claim_database};
 pub use fleet_model::enrollment::EnrollmentToken;
 pub use https::{HttpsConfig, HttpsError};
-pub use recovery::{RecoverOptions, RecoveredFleet, RecoveryError, recover_fleet};
+pub use recovery::{RecoverOptions, RecoveredFleet, RecoveryError, has_readable_dump, recover_fleet};
 
 /// Configuration of a manager: its identity, addresses and database, and the fleet's settings.
 #[derive(Clone)]
@@ -145,7 +145,10 @@ pub enum ManagerError {
     Receipts(#[from] lifecycle::receipts::ReceiptError),
     #[error("failed to configure mutual TLS")]
     Mtls(#[from] base_mtls::MtlsError),
-    #[error("the database has no fleet yet; run `roadstead fleet init` first")]
+    #[error(
+        "the database has no fleet; run `roadstead fleet recover` if the database was lost, or `roadstead fleet \
+         init` for a new fleet"
+    )]
     NotInitialized,
     #[error("the fleet key does not belong to this database; copy the key file from another manager")]
     WrongFleetKey,

@@ -4,7 +4,7 @@
 //! `manager/journal/<fleet>/<segment>`. The fleet's ID is part of the path, so a fleet that is initialized by mistake
 //! on a lost database neither hides nor expires the backups of the real one.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -188,6 +188,22 @@ impl ManagerBucket {
             .decrypt(path.as_ref(), &ciphertext)
             .map_err(|_| RecoveryError::Unreadable { path: path.to_string() })
     }
+}
+
+/// Returns true if the store at `url` has a dump that `key` decrypts, from which a fleet can be recovered. `options`
+/// include the credentials.
+///
+/// # Errors
+/// Fails if the settings are invalid, or if the store cannot be listed or read.
+pub async fn has_readable_dump(
+    url: &str,
+    options: &BTreeMap<String, String>,
+    key: &FleetKey,
+) -> Result<bool, RecoveryError> {
+    let store = base_object_store::open(url, options)?;
+    let bucket = ManagerBucket { store, key: key.clone(), retention: Duration::MAX };
+    let dumps = bucket.dumps(None).await?;
+    Ok(bucket.first_readable(&dumps).await?.is_some())
 }
 
 /// Returns true if a write failed for lack of space. The client passes on a server's status and error code only as

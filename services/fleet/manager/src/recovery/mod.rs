@@ -21,6 +21,7 @@ use base_clock::Timestamp;
 use base_ids::FleetId;
 use fleet_model::recovery::RecoveryStatus;
 
+pub use bucket::has_readable_dump;
 pub use restore::{RecoverOptions, RecoveredFleet, recover_fleet};
 
 use self::bucket::ManagerBucket;

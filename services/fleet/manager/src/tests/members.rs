@@ -574,6 +574,8 @@ async fn managers_share_one_fleet() {
         outcome
     };
     assert!(matches!(start(config.clone()).await, Err(ManagerError::NotInitialized)));
+    let advice = ManagerError::NotInitialized.to_string();
+    assert!(advice.contains("fleet recover") && advice.contains("fleet init"), "{advice}");
     let first = Harness::start_with(config.clone()).await;
     let again = crate::init_fleet(&config.database, &config.fleet_key, None).await.unwrap();
     assert_eq!((again.created, again.ca_pem), (false, first.manager.ca_bundle_pem()));

@@ -1,5 +1,6 @@
 //! `roadstead fleet init`: prepares a new fleet's key, database and first operator. It can be repeated.
 
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, absolute};
 
@@ -35,7 +36,11 @@ pub async fn run(args: InitArgs) -> Result<()> {
         .then(|| SystemdService::install(FleetRole::Manager, &path, layout.root()))
         .transpose()?;
     let is_initialized = is_initialized(&database).await?;
+    let may_have_dumps = !is_initialized && key_file.exists();
     let key = load_or_create_key(&key_file, is_initialized)?;
+    if may_have_dumps && let Some(backup) = &file.backup {
+        check_no_fleet_to_recover(backup, &key, &path).await?;
+    }
     // The password is stored before the database changes, so that a repeated command finds it. On another
     // manager's machine the account exists already, and keeps its password.
     let has_password = !is_initialized || layout.admin_password().exists();
@@ -82,10 +87,32 @@ pub async fn run(args: InitArgs) -> Result<()> {
     ))?)
 }
 
-/// Fails unless the store is reachable and writable, and honors conditional writes.
-pub async fn check_backup_store(backup: &BackupSection) -> Result<()> {
+/// Fails if the store has dumps that `key` decrypts, because the empty database then replaces a lost one.
+async fn check_no_fleet_to_recover(backup: &BackupSection, key: &FleetKey, config: &Path) -> Result<()> {
+    let has_dump = fleet_manager::has_readable_dump(&backup.url, &store_options(backup)?, key)
+        .await
+        .with_context(|| format!("failed to look for an existing fleet in {}", backup.url))?;
+    ensure!(
+        !has_dump,
+        "the database is empty, but {} holds backups of a fleet with this fleet key; to restore that fleet, run \
+         `roadstead fleet recover --config {}`. To start a new fleet instead, set backup.url to another bucket or \
+         prefix, or set keyFile to a new path and keep the old key",
+        backup.url,
+        config.display()
+    );
+    Ok(())
+}
+
+/// Returns the store's options, including its credentials.
+fn store_options(backup: &BackupSection) -> Result<BTreeMap<String, String>> {
     let mut options = backup.options.clone();
     options.extend(backup.credentials()?);
+    Ok(options)
+}
+
+/// Fails unless the store is reachable and writable, and honors conditional writes.
+pub async fn check_backup_store(backup: &BackupSection) -> Result<()> {
+    let options = store_options(backup)?;
     // The URL is not repeated here, because it may be invalid for containing a password.
     let store = base_object_store::open(&backup.url, &options).context("invalid backup settings")?;
     base_object_store::check(store.as_ref())
@@ -130,4 +157,45 @@ fn random_password() -> Result<SecretString> {
         .and_then(|mut file| file.read_exact(&mut bytes))
         .context("failed to read random bytes")?;
     Ok(SecretString::new(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn refuses_a_new_fleet_only_where_one_can_be_recovered() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        let init = async |database: &str, key: &str, bucket: &str| {
+            let (config, bucket) = (root.join("manager.yaml"), root.join(bucket));
+            fs::create_dir_all(&bucket).unwrap();
+            let text = format!(
+                "dataDir: data\nkeyFile: data/{key}\ndatabase: {{ url: 'sqlite:data/{database}' }}\n\
+                 api: {{ url: 'https://127.0.0.1:8443' }}\nclusters: {{ domain: k8s.example }}\n\
+                 backup: {{ url: 'file://{}' }}\n",
+                bucket.display()
+            );
+            fs::write(&config, text).unwrap();
+            run(InitArgs { config, email: "operator@example.com".parse().unwrap(), install: false }).await
+        };
+        init("first.db", "fleet.key", "bucket").await.unwrap();
+        let name = format!("manager/dumps/{}/{:020}-0", base_ids::FleetId::generate(), 1);
+        let (key, dump) =
+            (FleetKey::load(&root.join("data/fleet.key")).unwrap(), root.join("bucket").join(&name));
+        fs::create_dir_all(dump.parent().unwrap()).unwrap();
+        fs::write(dump, key.encrypt(&name, b"rows")).unwrap();
+        init("first.db", "fleet.key", "bucket").await.unwrap();
+
+        let error = init("empty.db", "fleet.key", "bucket").await.unwrap_err().to_string();
+        assert!(error.contains("roadstead fleet recover"), "{error}");
+        assert!(!is_initialized(&DatabaseUrl::Sqlite(root.join("data/empty.db"))).await.unwrap());
+
+        init("other-bucket.db", "fleet.key", "other").await.unwrap();
+        init("new-key.db", "new.key", "bucket").await.unwrap();
+        // The new key exists by now, but does not decrypt the dump.
+        init("unrelated-key.db", "new.key", "bucket").await.unwrap();
+    }
 }
