@@ -54,6 +54,7 @@ pub struct CreateEnrollmentToken {
     pub zone: String,
     /// The machine on which the member will run. Default: the host that the member states when it joins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(pattern = "^[A-Za-z0-9][A-Za-z0-9._:-]{0,252}$")]
     pub host: Option<String>,
     /// Default: one hour.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
