@@ -388,7 +388,8 @@ mod tests {
     #[tokio::test]
     async fn sqlite_accepts_transactions_after_it_has_rolled_one_back_by_itself() {
         let dir = tempfile::tempdir().unwrap();
-        let db = ManagerDb::open(&crate::DatabaseUrl::Sqlite(dir.path().join("manager.db"))).await.unwrap();
+        let db =
+            ManagerDb::open(&crate::db::DatabaseUrl::Sqlite(dir.path().join("manager.db"))).await.unwrap();
         let mut tx = db.begin().await.unwrap();
         // A full disk has the same effect.
         tx.run(sql("ROLLBACK")).await.unwrap();

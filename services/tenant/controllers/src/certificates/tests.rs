@@ -50,5 +50,5 @@ fn addresses_of_other_nodes_services_and_pods_are_taken() {
         let ip: IpAddr = address.parse().unwrap();
         assert_eq!(context.taken.iter().any(|range| range.contains(&ip)), expected, "{address}");
     }
-    assert_eq!(context.services, [("web".to_owned(), "default".to_owned())]);
+    assert_eq!(context.services, [("web".to_owned(), "d".to_owned())]);
 }
