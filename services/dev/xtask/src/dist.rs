@@ -51,12 +51,13 @@ pub fn build(root: &Path, target: &Path) -> Result<()> {
     }
     run(crate::with_commit(&mut compile))?;
     let (binaries, out) = (target.join("dist"), output_dir(target));
+    package(root, &binaries, &out)?;
     let size = fs::metadata(binaries.join("roadstead"))?.len();
     ensure!(
         size < MAX_BINARY_BYTES,
-        "the roadstead binary has {size} bytes; the limit is {MAX_BINARY_BYTES}"
+        "the release is in {}, but the roadstead binary has {size} bytes; the limit is {MAX_BINARY_BYTES}",
+        out.display()
     );
-    package(root, &binaries, &out)?;
     eprintln!("xtask: the release is in {}; the roadstead binary has {size} bytes", out.display());
     Ok(())
 }
