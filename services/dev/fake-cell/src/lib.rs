@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use base_handover::preamble::{PROBE, PROBE_READY};
 use base_ids::ClusterId;
 use base_mtls::{ClientAuth, TlsIdentity};
 use base_net::tasks::TaskGroup;
@@ -293,9 +294,12 @@ where
     Grpc::new(ProstCodec::<Reply, Call>::default()).unary(service, request).await
 }
 
-/// Responds to a client's or a health check's first bytes, and keeps the connection open until the peer closes it.
+/// Responds to each health check, or to a client's first bytes, and keeps the connection open until the peer closes it.
 async fn greet(mut client: TcpStream, port: u16) -> std::io::Result<()> {
-    client.read_u8().await?;
+    while client.read_u8().await? == PROBE[0] {
+        client.read_exact(&mut [0; PROBE.len() - 1]).await?;
+        client.write_u8(PROBE_READY).await?;
+    }
     let [high, low] = port.to_be_bytes();
     client.write_all(&[GREETING, high, low]).await?;
     while client.read(&mut [0; 256]).await? > 0 {}
