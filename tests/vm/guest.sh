@@ -63,7 +63,7 @@ first_boot() {
   step 'a Service is reached by its DNS name'
   kubectl label pod web app=web
   kubectl expose pod web --port 80 --target-port 8080
-  expect hello kubectl exec web -- timeout 5 wget -qO- http://web
+  expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
 
   step 'a container over its memory limit is killed, and a pod over its disk limit is evicted'
   pod greedy Never '{limits: {memory: 32Mi}}' 'exec tail /dev/zero'
@@ -77,7 +77,7 @@ first_boot() {
   cp /var/lib/roadstead/node.yaml /root/node.yaml
   echo "machine: {evictionHard: {memory.available: '$((available - 400000000))'}}" >>/var/lib/roadstead/node.yaml
   systemctl restart roadstead-node
-  expect hello kubectl exec web -- timeout 5 wget -qO- http://web
+  expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
   expect '^0$' status web 'containerStatuses[0].restartCount'
 
   step 'memory pressure evicts the pod that uses most'
@@ -95,7 +95,7 @@ second_boot() {
   for role in manager cell gateway node; do
     expect '^active$' systemctl is-active roadstead-$role
   done
-  expect hello kubectl exec web -- timeout 5 wget -qO- http://web
+  expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
   expect '1 of 1 managers, 1 of 1 cells, 1 of 1 gateways' roadstead fleet status
 
   step 'the node leaves, and the package is removed'
