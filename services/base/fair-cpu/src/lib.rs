@@ -2,53 +2,65 @@
 //!
 //! Flow control limits a cluster's concurrent requests, but hundreds of runnable requests of one cluster
 //! would still queue ahead of another cluster's single request. All of a cluster's work is therefore wrapped
-//! in [`TenantShare::schedule`]. Each poll needs a permit, and there is one permit per CPU. Under contention,
-//! the next permit is granted to the cluster with the least virtual runtime (CPU time used). A cluster that
-//! was idle resumes at the others' virtual runtime, so it can neither save up CPU time nor owe it forever. A
-//! quiet cluster waits for at most one poll of the others. Long computations must therefore yield, or use
-//! [`offload`] if they cannot.
+//! in [`TenantShare::schedule`]. Each poll needs a permit. A cluster may hold one permit per CPU, and there is one
+//! more, so no cluster ever holds them all. Under contention, the next permit is granted to the cluster with the
+//! least virtual runtime (CPU time used). A cluster that was idle resumes at the others' virtual runtime, so it can
+//! neither save up CPU time nor owe it forever.
 //!
-//! No task waits while permits are free, and an idle cluster costs one counter. Only
-//! [`TenantShare::schedule`] and [`offload`] read the clock.
+//! Long computations must yield, or use [`offload`] if they cannot. [`inspect_threads`] deals with those that do
+//! neither. Everything that a poll allocates is charged to [`TenantShare::memory`].
+//!
+//! No task waits while its cluster may take a free permit, and an idle cluster costs a few counters.
 
-use std::cell::RefCell;
+mod watchdog;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use base_ids::ClusterId;
+use base_memory::MemoryAccount;
 use futures::task::AtomicWaker;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::sync::{Notify, Semaphore};
+use tokio::task::JoinHandle;
+
+pub use watchdog::{
+    LongRunningWork, RunningWork, WATCHDOG_INTERVAL, describe, inspect_threads, work_on_thread,
+};
+use watchdog::{SlicePermit, TimeSlice, with_slice};
 
 /// The scheduler for all clusters of this process, which share one set of CPUs.
 static GLOBAL_SCHEDULER: LazyLock<Arc<FairScheduler>> = LazyLock::new(|| {
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    Arc::new(FairScheduler::new(cpus))
+    Arc::new(FairScheduler::new(cpus + 1, cpus))
 });
 
-/// A poll that takes this long is logged, because it noticeably delays other clusters.
-const SLOW_POLL_THRESHOLD: Duration = Duration::from_millis(10);
+/// Time for which a cluster stays restricted after a very long poll. See [`TenantShare::is_restricted`].
+const RESTRICTION_PERIOD: Duration = Duration::from_secs(10);
+
+/// Number of long offloaded jobs per CPU that may run in addition to the short ones. Each takes CPU time from polls.
+const LONG_OFFLOADS_PER_CPU: usize = 4;
 
 /// The CPU permits and the queue of tasks that wait for one.
 #[derive(Debug)]
 struct FairScheduler {
     /// Maximum number of concurrent polls.
     permits: usize,
+    /// Maximum number of concurrent polls of one cluster.
+    permits_per_share: usize,
     state: Mutex<SchedulerState>,
-    /// Limits offloaded work to as many threads as there are permits, which leaves at least half of the CPU
-    /// time for polls. Each cluster offloads one job at a time, so clusters alternate.
-    offload_slots: Semaphore,
-    /// Notified whenever an offloaded job finishes.
+    /// Limits offloaded work to one thread per CPU, which leaves at least half of the CPU time for polls. Each
+    /// cluster offloads one job at a time, so clusters alternate.
+    offload_slots: Arc<Semaphore>,
+    /// The watchdog moves long jobs here, so that they do not keep the short jobs of other clusters waiting.
+    long_offload_slots: Arc<Semaphore>,
+    /// Notified whenever an offload slot becomes free.
     offload_finished: Notify,
-}
-
-thread_local! {
-    /// The time slice that this thread is currently running.
-    static CURRENT_SLICE: RefCell<Option<TimeSlice>> = const { RefCell::new(None) };
 }
 
 #[derive(Debug, Default)]
@@ -58,7 +70,13 @@ struct SchedulerState {
     min_vruntime: u64,
     last_share_id: u64,
     /// Waiters by cluster, ordered by virtual runtime and then by share ID.
-    waiting: BTreeMap<(u64, u64), VecDeque<Arc<PermitWaiter>>>,
+    waiting: BTreeMap<(u64, u64), ShareQueue>,
+}
+
+#[derive(Debug)]
+struct ShareQueue {
+    account: Arc<ShareAccount>,
+    waiters: VecDeque<Arc<PermitWaiter>>,
 }
 
 #[derive(Debug, Default)]
@@ -69,43 +87,104 @@ struct PermitWaiter {
     waker: AtomicWaker,
 }
 
-/// One cluster's share of the CPUs. Wrap the cluster's futures with [`TenantShare::schedule`]. Clones refer
-/// to the same share.
+/// One cluster's share of the CPUs, and its memory account. Wrap the cluster's futures with
+/// [`TenantShare::schedule`]. Clones refer to the same share.
 #[derive(Debug, Clone)]
 pub struct TenantShare {
     scheduler: Arc<FairScheduler>,
     account: Arc<ShareAccount>,
 }
 
+/// The counters of a share. They change only under the scheduler's lock.
 #[derive(Debug)]
 struct ShareAccount {
     id: u64,
-    /// Virtual runtime: nanoseconds of CPU used, raised to `min_vruntime` when the cluster is scheduled. It
-    /// changes only under the scheduler's lock.
+    cluster: Option<ClusterId>,
+    memory: MemoryAccount,
+    /// Virtual runtime: nanoseconds of CPU used, raised to `min_vruntime` when the cluster is scheduled.
     vruntime: AtomicU64,
+    used_nanoseconds: AtomicU64,
+    /// Number of running polls, including those whose permit was revoked.
+    running: AtomicUsize,
+    /// The time of the last very long poll, until `RESTRICTION_PERIOD` has passed.
+    restricted_since: Mutex<Option<Instant>>,
     /// Allows one offloaded job per cluster at a time.
     offload_slot: Semaphore,
 }
 
+impl ShareAccount {
+    fn is_restricted(&self) -> bool {
+        let mut since = self.restricted_since.lock();
+        since.take_if(|since| since.elapsed() >= RESTRICTION_PERIOD);
+        since.is_some()
+    }
+}
+
 impl FairScheduler {
-    fn new(permits: usize) -> FairScheduler {
+    fn new(permits: usize, permits_per_share: usize) -> FairScheduler {
         FairScheduler {
             permits,
+            permits_per_share,
             state: Mutex::default(),
-            offload_slots: Semaphore::new(permits),
+            offload_slots: Arc::new(Semaphore::new(permits_per_share)),
+            long_offload_slots: Arc::new(Semaphore::new(permits_per_share * LONG_OFFLOADS_PER_CPU)),
             offload_finished: Notify::new(),
         }
     }
 
-    fn new_share(self: &Arc<FairScheduler>) -> TenantShare {
+    fn new_share(self: &Arc<FairScheduler>, cluster: Option<ClusterId>) -> TenantShare {
         let mut state = self.state.lock();
         state.last_share_id += 1;
         let account = ShareAccount {
             id: state.last_share_id,
+            cluster,
+            memory: MemoryAccount::new(),
             vruntime: AtomicU64::new(0),
+            used_nanoseconds: AtomicU64::new(0),
+            running: AtomicUsize::new(0),
+            restricted_since: Mutex::new(None),
             offload_slot: Semaphore::new(1),
         };
         TenantShare { scheduler: self.clone(), account: Arc::new(account) }
+    }
+
+    /// Returns true if the cluster is below its maximum of concurrent polls.
+    fn may_run(&self, account: &ShareAccount) -> bool {
+        let running = account.running.load(Ordering::Relaxed);
+        running == 0 || (running < self.permits_per_share && !account.is_restricted())
+    }
+
+    /// Grants the free permits to waiters, and wakes those after unlocking `state`.
+    fn grant_permits(&self, mut state: MutexGuard<'_, SchedulerState>) {
+        let mut woken = Vec::new();
+        while state.running < self.permits {
+            // Only clusters that are running can be skipped, so this search is short.
+            let next = state.waiting.iter_mut().find(|(_, queue)| self.may_run(&queue.account));
+            let Some((&key, queue)) = next else { break };
+            let waiter = queue.waiters.pop_front().filter(|waiter| !waiter.abandoned.load(Ordering::Relaxed));
+            if waiter.is_some() {
+                queue.account.running.fetch_add(1, Ordering::Relaxed);
+            }
+            if queue.waiters.is_empty() {
+                state.waiting.remove(&key);
+            }
+            let Some(waiter) = waiter else { continue };
+            state.running += 1;
+            state.min_vruntime = state.min_vruntime.max(key.0);
+            waiter.granted.store(true, Ordering::Release);
+            woken.push(waiter);
+        }
+        drop(state);
+        for waiter in woken {
+            waiter.waker.wake();
+        }
+    }
+
+    /// Passes on the permit of a poll that continues without it.
+    fn release_revoked(&self) {
+        let mut state = self.state.lock();
+        state.running -= 1;
+        self.grant_permits(state);
     }
 }
 
@@ -116,81 +195,87 @@ impl Default for TenantShare {
 }
 
 impl TenantShare {
-    /// Creates a share in the process-wide scheduler.
+    /// Creates a share in the process-wide scheduler. Its work is never reported as a cluster's.
     pub fn new() -> TenantShare {
-        GLOBAL_SCHEDULER.new_share()
+        GLOBAL_SCHEDULER.new_share(None)
+    }
+
+    /// Creates the share of a cluster in the process-wide scheduler.
+    pub fn for_cluster(cluster: ClusterId) -> TenantShare {
+        GLOBAL_SCHEDULER.new_share(Some(cluster))
+    }
+
+    /// Returns the share whose work this thread is running.
+    pub fn current() -> Option<TenantShare> {
+        with_slice(|slice| slice.as_ref().map(|slice| slice.share.clone()))
     }
 
     /// Wraps `work` so that each poll first waits for a CPU permit and is charged to this share.
     pub fn schedule<F: Future>(&self, work: F) -> ScheduledFuture<F> {
-        ScheduledFuture { share: self.clone(), work: Box::pin(work), waiter: None }
+        ScheduledFuture { share: self.clone(), work: self.memory().run(|| Box::pin(work)), waiter: None }
+    }
+
+    /// Returns the account to which this share's polls charge their allocations.
+    pub fn memory(&self) -> &MemoryAccount {
+        &self.account.memory
+    }
+
+    /// Returns the total duration of this share's finished polls and offloaded jobs.
+    pub fn cpu_time(&self) -> Duration {
+        Duration::from_nanos(self.account.used_nanoseconds.load(Ordering::Relaxed))
+    }
+
+    /// Returns true if one of this share's polls recently computed for a long time without yielding. The share then
+    /// runs one poll at a time, and the runtime continues on another thread meanwhile.
+    pub fn is_restricted(&self) -> bool {
+        self.account.is_restricted()
+    }
+
+    fn restrict(&self) {
+        *self.account.restricted_since.lock() = Some(Instant::now());
     }
 
     /// Takes a permit and returns `None`, or queues for one and returns the waiter.
     fn acquire(&self) -> Option<Arc<PermitWaiter>> {
         let mut state = self.scheduler.state.lock();
-        let vruntime = self.account.vruntime.load(Ordering::Relaxed).max(state.min_vruntime);
-        if state.running < self.scheduler.permits && state.waiting.is_empty() {
+        let previous_vruntime = self.account.vruntime.load(Ordering::Relaxed);
+        // A share that is already waiting keeps its position in the queue.
+        let is_waiting = state.waiting.contains_key(&(previous_vruntime, self.account.id));
+        let vruntime = if is_waiting { previous_vruntime } else { previous_vruntime.max(state.min_vruntime) };
+        self.account.vruntime.store(vruntime, Ordering::Relaxed);
+        // If a permit is free, all waiters belong to clusters that are at their maximum.
+        if !is_waiting && state.running < self.scheduler.permits && self.scheduler.may_run(&self.account) {
             state.running += 1;
             state.min_vruntime = vruntime;
-            self.account.vruntime.store(vruntime, Ordering::Relaxed);
+            self.account.running.fetch_add(1, Ordering::Relaxed);
             return None;
         }
         let waiter = Arc::new(PermitWaiter::default());
-        let previous_vruntime = self.account.vruntime.load(Ordering::Relaxed);
-        // A share that is already waiting keeps its position in the queue.
-        let key = if state.waiting.contains_key(&(previous_vruntime, self.account.id)) {
-            previous_vruntime
-        } else {
-            vruntime
-        };
-        self.account.vruntime.store(key, Ordering::Relaxed);
-        state.waiting.entry((key, self.account.id)).or_default().push_back(waiter.clone());
+        let new_queue = || ShareQueue { account: self.account.clone(), waiters: VecDeque::new() };
+        let queue = state.waiting.entry((vruntime, self.account.id)).or_insert_with(new_queue);
+        queue.waiters.push_back(waiter.clone());
         Some(waiter)
     }
 
-    /// Releases a permit, charges `nanoseconds` to this share and grants the permit to the next waiter.
-    fn release(&self, nanoseconds: u64) {
-        let mut woken = Vec::new();
-        {
-            let mut state = self.scheduler.state.lock();
+    /// Gives up `permit`, charges `duration` to this share and lets the next waiters run.
+    fn release(&self, permit: SlicePermit, duration: Duration) {
+        let mut state = self.scheduler.state.lock();
+        if matches!(permit, SlicePermit::Held) {
             state.running -= 1;
-            self.charge(&mut state, nanoseconds);
-            while state.running < self.scheduler.permits {
-                let Some(mut first_entry) = state.waiting.first_entry() else { break };
-                let vruntime = first_entry.key().0;
-                let waiter = first_entry.get_mut().pop_front();
-                if first_entry.get().is_empty() {
-                    first_entry.remove();
-                }
-                let Some(waiter) = waiter.filter(|waiter| !waiter.abandoned.load(Ordering::Relaxed)) else {
-                    continue;
-                };
-                state.running += 1;
-                state.min_vruntime = state.min_vruntime.max(vruntime);
-                waiter.granted.store(true, Ordering::Release);
-                woken.push(waiter);
-            }
         }
-        for waiter in woken {
-            waiter.waker.wake();
+        if matches!(permit, SlicePermit::Held | SlicePermit::Revoked) {
+            self.account.running.fetch_sub(1, Ordering::Relaxed);
         }
-    }
-
-    fn try_acquire_offload(&self) -> Option<OffloadPermit<'_>> {
-        let permits =
-            (self.account.offload_slot.try_acquire().ok()?, self.scheduler.offload_slots.try_acquire().ok()?);
-        Some(OffloadPermit { permits: Some(permits), finished: &self.scheduler.offload_finished })
-    }
-
-    /// Adds CPU time to this share and moves its waiters back in the queue accordingly.
-    fn charge(&self, state: &mut SchedulerState, nanoseconds: u64) {
+        // The share's waiters move back in the queue.
+        let nanoseconds = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let previous_vruntime = self.account.vruntime.load(Ordering::Relaxed);
         let vruntime = previous_vruntime.saturating_add(nanoseconds);
         self.account.vruntime.store(vruntime, Ordering::Relaxed);
-        if let Some(waiters) = state.waiting.remove(&(previous_vruntime, self.account.id)) {
-            state.waiting.insert((vruntime, self.account.id), waiters);
+        self.account.used_nanoseconds.fetch_add(nanoseconds, Ordering::Relaxed);
+        if let Some(queue) = state.waiting.remove(&(previous_vruntime, self.account.id)) {
+            state.waiting.insert((vruntime, self.account.id), queue);
         }
+        self.scheduler.grant_permits(state);
     }
 
     /// Cancels a waiter, and releases its permit if one was already granted.
@@ -201,7 +286,7 @@ impl TenantShare {
             waiter.granted.load(Ordering::Relaxed)
         };
         if granted {
-            self.release(0);
+            self.release(SlicePermit::Held, Duration::ZERO);
         }
     }
 }
@@ -218,19 +303,29 @@ impl<F: Future> Future for ScheduledFuture<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        if self.waiter.is_none() {
-            self.waiter = self.share.acquire();
+        let ScheduledFuture { share, work, waiter } = &mut *self;
+        // A second permit for a nested poll might never be granted, because the outer poll holds the first.
+        if with_slice(|slice| {
+            slice.as_ref().is_some_and(|outer| Arc::ptr_eq(&outer.share.account, &share.account))
+        }) {
+            if let Some(waiter) = waiter.take() {
+                share.abandon(&waiter);
+            }
+            return work.as_mut().poll(context);
         }
-        if let Some(waiter) = &self.waiter {
+        if waiter.is_none() {
+            *waiter = share.acquire();
+        }
+        if let Some(waiter) = waiter {
             waiter.waker.register(context.waker());
             if !waiter.granted.load(Ordering::Acquire) {
                 return Poll::Pending;
             }
-            self.waiter = None;
         }
-        let slice = TimeSlice { share: self.share.clone(), started: Instant::now() };
-        let _guard = SliceGuard { outer: CURRENT_SLICE.replace(Some(slice)) };
-        self.work.as_mut().poll(context)
+        *waiter = None;
+        let _guard = SliceGuard { outer: with_slice(|slice| slice.replace(TimeSlice::new(share.clone()))) };
+        let mut poll = || share.memory().run(|| work.as_mut().poll(context));
+        if share.is_restricted() { outside_runtime(poll) } else { poll() }
     }
 }
 
@@ -242,25 +337,68 @@ impl<F> Drop for ScheduledFuture<F> {
     }
 }
 
+/// Ends this thread's time slice on drop, so a panic cannot leak its permit.
+struct SliceGuard {
+    /// The enclosing time slice, if polls of different shares are nested.
+    outer: Option<TimeSlice>,
+}
+
+impl Drop for SliceGuard {
+    fn drop(&mut self) {
+        if let Some(slice) = with_slice(|slice| std::mem::replace(slice, self.outer.take())) {
+            slice.share.release(slice.permit, slice.started.elapsed());
+        }
+    }
+}
+
+/// Runs `work` on this thread, and lets another thread run the runtime's tasks meanwhile.
+fn outside_runtime<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current() {
+        // `block_on` gives `work` a cooperative budget, without which a poll might never yield.
+        Ok(runtime) if runtime.runtime_flavor() == RuntimeFlavor::MultiThread => {
+            tokio::task::block_in_place(|| runtime.block_on(async { work() }))
+        }
+        _ => work(),
+    }
+}
+
+/// Like [`tokio::spawn`], but the task runs under the caller's share, if it has one.
+pub fn spawn<F>(work: F) -> JoinHandle<F::Output>
+where
+    F: Future + Send + 'static,
+    F::Output: Send + 'static,
+{
+    match TenantShare::current() {
+        Some(share) => tokio::spawn(share.schedule(work)),
+        None => tokio::spawn(work),
+    }
+}
+
 /// Runs a long computation that cannot yield, without blocking other clusters.
 ///
 /// `work` runs on the calling thread, which releases its CPU permit meanwhile. The runtime continues on
 /// another thread. A cluster offloads one job at a time. Offloading costs a thread wake-up, so use it for
 /// work of a millisecond or more. Other futures of the same task wait until `work` returns.
 pub async fn offload<T>(work: impl FnOnce() -> T) -> T {
-    let share = CURRENT_SLICE.with_borrow(|slice| slice.as_ref().map(|slice| slice.share.clone()));
-    // Outside the scheduler there are no other clusters to protect.
+    // Outside the scheduler there are no other clusters to protect. Inside a job, the slots are already taken.
+    let is_in_job = |slice: &&TimeSlice| matches!(slice.permit, SlicePermit::Offloaded { .. });
+    let share =
+        with_slice(|slice| slice.as_ref().filter(|slice| !is_in_job(slice)).map(|slice| slice.share.clone()));
     let Some(share) = share else { return work() };
+    // Only a running thread holds slots, never a waiting future, because a future that is not polled would hold them
+    // forever. For the same reason there is no queue: the cluster with the least virtual runtime is polled first, so
+    // that cluster gets the free slot.
     let output = loop {
         let finished = share.scheduler.offload_finished.notified();
-        if let Some(_permit) = share.try_acquire_offload() {
-            drop(CURRENT_SLICE.take());
-            let started = Instant::now();
-            let has_threads = Handle::try_current()
-                .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
-            let output = if has_threads { tokio::task::block_in_place(work) } else { work() };
-            share.charge(&mut share.scheduler.state.lock(), nanoseconds(started.elapsed()));
-            break output;
+        if let Ok(own_slot) = share.account.offload_slot.try_acquire()
+            && let Ok(permit) = share.scheduler.offload_slots.clone().try_acquire_owned()
+        {
+            let _job = OffloadGuard { share: &share, own_slot: Some(own_slot) };
+            if let Some(previous) = replace_permit(SlicePermit::Offloaded { _permit: permit, is_long: false })
+            {
+                share.release(previous, Duration::ZERO);
+            }
+            break outside_runtime(work);
         }
         finished.await;
     };
@@ -269,52 +407,20 @@ pub async fn offload<T>(work: impl FnOnce() -> T) -> T {
     output
 }
 
-/// Permission to run one offloaded job. Only a running thread holds the permit, never a waiting future,
-/// because a future that is not polled would hold it forever. For the same reason there is no queue: the
-/// cluster with the least virtual runtime is polled first, so that cluster gets the free permit.
-struct OffloadPermit<'a> {
-    /// The cluster's permit and one of the process-wide permits.
-    permits: Option<(SemaphorePermit<'a>, SemaphorePermit<'a>)>,
-    finished: &'a Notify,
+fn replace_permit(permit: SlicePermit) -> Option<SlicePermit> {
+    with_slice(|slice| Some(std::mem::replace(&mut slice.as_mut()?.permit, permit)))
 }
 
-impl Drop for OffloadPermit<'_> {
+/// Frees the slots of an offloaded job on drop.
+struct OffloadGuard<'a> {
+    share: &'a TenantShare,
+    own_slot: Option<tokio::sync::SemaphorePermit<'a>>,
+}
+
+impl Drop for OffloadGuard<'_> {
     fn drop(&mut self) {
-        self.permits = None;
-        self.finished.notify_waiters();
-    }
-}
-
-fn nanoseconds(duration: Duration) -> u64 {
-    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
-}
-
-/// One poll with a CPU permit. The permit is released on drop, so a panic cannot leak it.
-#[derive(Debug)]
-struct TimeSlice {
-    share: TenantShare,
-    started: Instant,
-}
-
-impl Drop for TimeSlice {
-    fn drop(&mut self) {
-        let elapsed = self.started.elapsed();
-        if elapsed >= SLOW_POLL_THRESHOLD {
-            tracing::debug!(ms = elapsed.as_millis(), "a cluster task ran for a long time without yielding");
-        }
-        self.share.release(nanoseconds(elapsed));
-    }
-}
-
-/// Ends this thread's time slice on drop, unless `offload` has already ended it.
-struct SliceGuard {
-    /// The enclosing time slice, if polls are nested.
-    outer: Option<TimeSlice>,
-}
-
-impl Drop for SliceGuard {
-    fn drop(&mut self) {
-        drop(CURRENT_SLICE.replace(self.outer.take()));
+        drop((self.own_slot.take(), replace_permit(SlicePermit::Released)));
+        self.share.scheduler.offload_finished.notify_waiters();
     }
 }
 
@@ -341,9 +447,9 @@ mod tests {
 
     impl SchedulerHarness {
         fn new(permits: usize, shares: usize) -> SchedulerHarness {
-            let scheduler = Arc::new(FairScheduler::new(permits));
+            let scheduler = Arc::new(FairScheduler::new(permits, permits.min(2)));
             SchedulerHarness {
-                shares: (0..shares).map(|_| scheduler.new_share()).collect(),
+                shares: (0..shares).map(|_| scheduler.new_share(None)).collect(),
                 waiters: Vec::new(),
             }
         }
@@ -355,7 +461,7 @@ mod tests {
         }
         /// Releases a permit of `share` and returns the labels of the waiters that were granted one.
         fn release(&mut self, share: usize, nanoseconds: u64) -> Vec<&'static str> {
-            self.shares[share].release(nanoseconds);
+            self.shares[share].release(SlicePermit::Held, Duration::from_nanos(nanoseconds));
             let granted =
                 |(_, waiter): &mut (&str, Arc<PermitWaiter>)| waiter.granted.load(Ordering::Relaxed);
             self.waiters.extract_if(.., granted).map(|(label, _)| label).collect()
@@ -380,6 +486,40 @@ mod tests {
         assert_eq!(harness.release(0, 1000), ["quiet again"]);
         assert_eq!(harness.release(1, 5000), ["third"]);
         assert_eq!(harness.release(2, 5000), ["flood 2"]);
+    }
+
+    #[test]
+    fn one_cluster_never_holds_all_permits() {
+        let mut harness = SchedulerHarness::new(3, 2);
+        assert!(harness.acquire(0, "") && harness.acquire(0, ""));
+        assert!(!harness.acquire(0, "third"));
+        assert!(harness.acquire(1, ""), "the last permit is free for another cluster");
+        assert!(harness.release(1, 1_000_000).is_empty());
+        assert_eq!(harness.release(0, 1000), ["third"]);
+        harness.shares[0].restrict();
+        assert!(!harness.acquire(0, "restricted"));
+        assert!(harness.release(0, 1000).is_empty());
+        assert_eq!(harness.release(0, 1000), ["restricted"]);
+    }
+
+    #[tokio::test]
+    async fn nested_and_spawned_work_stays_in_its_share() {
+        let share = Arc::new(FairScheduler::new(1, 1)).new_share(None);
+        let inner = share.schedule(async { spawn(async { TenantShare::current() }).await.unwrap() });
+        assert!(Arc::ptr_eq(&share.schedule(inner).await.unwrap().account, &share.account));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn restricted_share_still_yields() {
+        let share = Arc::new(FairScheduler::new(1, 1)).new_share(None);
+        share.restrict();
+        let endless = async {
+            loop {
+                tokio::task::consume_budget().await;
+            }
+        };
+        let work = tokio::time::timeout(Duration::from_millis(50), share.schedule(endless));
+        tokio::spawn(work).await.unwrap().unwrap_err();
     }
 
     #[test]
@@ -420,8 +560,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn permits_are_released_after_panics_and_aborts() {
-        let scheduler = Arc::new(FairScheduler::new(2));
-        let shares: Vec<TenantShare> = (0..8).map(|_| scheduler.new_share()).collect();
+        let scheduler = Arc::new(FairScheduler::new(3, 2));
+        let shares: Vec<TenantShare> = (0..8).map(|_| scheduler.new_share(None)).collect();
         let tasks: Vec<_> = (0..400)
             .map(|number: usize| {
                 let work = async move {
@@ -447,12 +587,17 @@ mod tests {
     /// With one permit and one thread, the second share can only run if the first has released both.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn offload_releases_permit_and_thread() {
-        let scheduler = Arc::new(FairScheduler::new(1));
-        let (busy, quiet) = (scheduler.new_share(), scheduler.new_share());
+        let scheduler = Arc::new(FairScheduler::new(1, 1));
+        let (busy, quiet) = (scheduler.new_share(None), scheduler.new_share(None));
         let (sender, receiver) = std::sync::mpsc::channel();
         let long = tokio::spawn(busy.schedule(async move {
             let received = offload(move || receiver.recv_timeout(Duration::from_secs(60))).await;
-            (received, CURRENT_SLICE.with_borrow(Option::is_some))
+            (
+                received,
+                with_slice(|slice| {
+                    slice.as_ref().is_some_and(|slice| matches!(slice.permit, SlicePermit::Held))
+                }),
+            )
         }));
         while scheduler.offload_slots.available_permits() > 0 {
             tokio::task::yield_now().await;

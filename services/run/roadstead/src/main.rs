@@ -15,7 +15,9 @@ mod up;
 use std::process::ExitCode;
 
 use anyhow::Context;
+use base_memory::AccountingAllocator;
 use clap::Parser;
+use tikv_jemallocator::Jemalloc;
 
 use crate::cli::{Cli, CliCommand, ManagerCommand};
 use crate::client::output::print_stderr;
@@ -23,11 +25,11 @@ use crate::client::output::print_stderr;
 /// A cell holds the objects of thousands of clusters for months. jemalloc stores them in fewer pages than the
 /// system allocator, and returns memory after a burst. Its settings are in `.cargo/config.toml`.
 #[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+static ALLOCATOR: AccountingAllocator<Jemalloc> = AccountingAllocator(Jemalloc);
 
 /// Runtime threads in addition to one per CPU. The fair CPU scheduler (`base-fair-cpu`) lets clusters occupy at
-/// most one thread per CPU, so these stay free for accepting connections, handshakes and network I/O.
-const SPARE_THREADS: usize = 2;
+/// most one of these. The others are for accepting connections, network I/O and polls that have lost their permit.
+const SPARE_THREADS: usize = 4;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
