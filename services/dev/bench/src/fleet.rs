@@ -244,6 +244,7 @@ impl FleetBench {
         let data_dir = dir.join(name.as_str());
         std::fs::create_dir(&data_dir)?;
         let options = JoinOptions {
+            dedicated: false,
             managers: vec![manager.into()],
             token: token.token,
             ca_hash: token.ca_hash,
@@ -362,7 +363,13 @@ impl FleetBench {
 }
 
 async fn enrollment_token(client: &ManagerClient, role: FleetRole, zone: &str) -> Result<EnrollmentToken> {
-    let request = CreateEnrollmentToken { role, zone: zone.to_owned(), host: None, expires_in_seconds: None };
+    let request = CreateEnrollmentToken {
+        role,
+        zone: zone.to_owned(),
+        host: None,
+        dedicated: false,
+        expires_in_seconds: None,
+    };
     Ok(client.create_enrollment_token(&request).await?)
 }
 

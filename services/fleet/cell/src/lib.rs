@@ -169,6 +169,8 @@ pub struct Cell {
 /// State shared by all tasks of a cell.
 pub(crate) struct CellState {
     pub(crate) id: CellId,
+    /// True if this cell has enrolled as a dedicated cell, which hosts one cluster at a time.
+    pub(crate) dedicated: bool,
     pub(crate) host: Arc<RaftHost>,
     /// Directory of the write-ahead log and the checkpoints.
     pub(crate) store: PathBuf,
@@ -228,6 +230,7 @@ impl Cell {
         let clouds = Arc::new(CloudProviders::new(&config, link.clone()));
         let shared = Arc::new(CellState {
             id: config.id,
+            dedicated: link.is_dedicated(),
             host,
             store: store_dir,
             memory_limit_bytes: config.memory_limit_bytes,

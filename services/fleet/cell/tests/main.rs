@@ -136,6 +136,7 @@ async fn peer_certificate_must_match_announced_cell_id() {
         role: FleetRole::Cell,
         name: "a".parse().unwrap(),
         zone: "a".into(),
+        dedicated: false,
     };
     let foreign = TlsIdentity::new(fixture.ca.cert_pem(), &foreign_ca.issue(&subject.profile()).unwrap());
     let mut client = PeerClient::new(fixture.channel(&foreign.unwrap()));

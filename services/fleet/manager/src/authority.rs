@@ -144,7 +144,8 @@ impl FleetAuthority {
     pub(crate) async fn open(db: &ManagerDb, config: &ManagerConfig) -> Result<FleetAuthority, ManagerError> {
         let loaded = LoadedAuthority::read(db, &config.fleet_key).await?;
         let (name, zone) = (config.name.clone(), config.zone.clone());
-        let profile = MemberSubject { id: config.id, role: FleetRole::Manager, name, zone }.profile();
+        let profile =
+            MemberSubject { id: config.id, role: FleetRole::Manager, name, zone, dedicated: false }.profile();
         let identity = TlsIdentity::new(&loaded.bundle_pem, &loaded.signing_ca.issue(&profile)?)?;
         Ok(FleetAuthority { current: RwLock::new(Arc::new(loaded)), profile, identity })
     }

@@ -350,9 +350,15 @@ impl Manager {
         &self,
         role: FleetRole,
         zone: &str,
+        dedicated: bool,
     ) -> Result<EnrollmentToken, ManagerError> {
-        let request =
-            CreateEnrollmentToken { role, zone: zone.to_owned(), host: None, expires_in_seconds: None };
+        let request = CreateEnrollmentToken {
+            role,
+            zone: zone.to_owned(),
+            host: None,
+            dedicated,
+            expires_in_seconds: None,
+        };
         Ok(members::create_token(&self.state, auth::secret::random_hex::<16>(), &request, true, None).await?)
     }
 
@@ -370,7 +376,16 @@ impl Manager {
         capacity: u32,
     ) -> Result<Vec<UnservedCluster>, ManagerError> {
         let (name, zone, host) = (name.clone(), String::new(), name.to_string());
-        let cell = db::CellRegistration { id, name, zone, host, rpc_address, api_address, capacity };
+        let cell = db::CellRegistration {
+            id,
+            name,
+            zone,
+            host,
+            rpc_address,
+            api_address,
+            capacity,
+            dedicated: false,
+        };
         members::heartbeat::register_cell(&self.state, &cell, true).await
     }
 

@@ -37,6 +37,8 @@ pub struct JoinOptions {
     /// The ID of a cell that predates enrollment. Only a token that the manager's own process has created can
     /// claim it. If `None`, the ID is derived from the member's key.
     pub id: Option<FleetMemberId>,
+    /// True to join as a dedicated cell. The token must say the same.
+    pub dedicated: bool,
     pub report: MemberReport,
 }
 
@@ -56,7 +58,9 @@ pub async fn join(
     let directory = MemberDirectory::new(data_dir);
     let previous = directory.read_record()?;
     if let Some(previous) = &previous
-        && (previous.role != options.role || options.id.is_some_and(|id| id != previous.id))
+        && (previous.role != options.role
+            || previous.dedicated != options.dedicated
+            || options.id.is_some_and(|id| id != previous.id))
     {
         return Err(MemberError::Refused(format!(
             "{} belongs to the {} {} ({}); use another data directory",
@@ -83,6 +87,7 @@ pub async fn join(
         description: Some(options.report.to_proto(Timestamp::now())),
         now_ms: 0,
         probe: probe.clone().into(),
+        dedicated: options.dedicated,
     };
     let mut responders = tokio::task::JoinSet::new();
     for listener in listeners {
@@ -91,14 +96,23 @@ pub async fn join(
     let response = join_any_manager(options, &request).await;
     // The caller binds the ports again as soon as this function returns.
     responders.shutdown().await;
-    let JoinResponse { zone, certificate: Some(certificate), settings: Some(settings) } = response? else {
+    let JoinResponse { zone, dedicated, certificate: Some(certificate), settings: Some(settings) } =
+        response?
+    else {
         return Err(MemberError::Malformed("the certificate or the settings are missing".to_owned()));
     };
+    if dedicated != options.dedicated {
+        return Err(MemberError::Refused(
+            "the manager does not support dedicated cells; upgrade all managers, and remove this member"
+                .to_owned(),
+        ));
+    }
     let mut record = MemberRecord {
         id,
         role: options.role,
         name: options.name.clone(),
         zone,
+        dedicated,
         joined_through: options.managers.clone(),
         certificate_pem: certificate.certificate_pem,
         ca_bundle_pem: certificate.ca_bundle_pem,

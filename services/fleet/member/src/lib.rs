@@ -153,13 +153,19 @@ impl Member {
             .map_err(|error| directory.damaged_record(base_error::chain(&error)))?;
         identity.set_removed_members(credentials.removed_members.clone());
         let managers = managers.iter().chain(&record.joined_through).cloned().collect();
-        let MemberRecord { id, role, .. } = record;
+        let MemberRecord { id, role, dedicated, .. } = record;
         Ok(Member(Arc::new(MemberState {
-            subject: MemberSubject { id, role, name: record.name.clone(), zone: record.zone.clone() },
+            subject: MemberSubject {
+                id,
+                role,
+                name: record.name.clone(),
+                zone: record.zone.clone(),
+                dedicated,
+            },
             key,
             directory,
             started_at: Timestamp::now(),
-            link: FleetLink::new(identity, record.settings.clone(), managers),
+            link: FleetLink::new(identity, record.settings.clone(), managers, dedicated),
             credentials: watch::Sender::new(credentials),
             removed: watch::Sender::new(false),
             unsupported: watch::Sender::new(None),

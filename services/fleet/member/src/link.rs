@@ -37,21 +37,38 @@ pub(crate) struct LinkState {
     pub(crate) secrets: watch::Sender<Option<FleetSecrets>>,
     pub(crate) rpc_address: watch::Sender<Option<SocketAddr>>,
     configured_managers: Vec<HostPort>,
+    dedicated: bool,
     channels: Mutex<HashMap<HostPort, Channel>>,
 }
 
 impl FleetLink {
     /// Returns a link whose settings never change, for tests and benchmarks.
     pub fn fixed(identity: TlsIdentity, settings: FleetSettings) -> FleetLink {
-        FleetLink::new(identity, settings, Vec::new())
+        FleetLink::new(identity, settings, Vec::new(), false)
     }
 
-    pub(crate) fn new(identity: TlsIdentity, settings: FleetSettings, managers: Vec<HostPort>) -> FleetLink {
+    /// Like [`FleetLink::fixed`], for a dedicated cell.
+    pub fn fixed_dedicated(identity: TlsIdentity, settings: FleetSettings) -> FleetLink {
+        FleetLink::new(identity, settings, Vec::new(), true)
+    }
+
+    /// Returns true if the member has enrolled as a dedicated cell.
+    pub fn is_dedicated(&self) -> bool {
+        self.shared.dedicated
+    }
+
+    pub(crate) fn new(
+        identity: TlsIdentity,
+        settings: FleetSettings,
+        managers: Vec<HostPort>,
+        dedicated: bool,
+    ) -> FleetLink {
         let shared = Arc::new(LinkState {
             settings: watch::Sender::new(settings),
             secrets: watch::Sender::new(None),
             rpc_address: watch::Sender::new(None),
             configured_managers: managers,
+            dedicated,
             channels: Mutex::default(),
         });
         FleetLink {

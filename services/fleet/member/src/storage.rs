@@ -26,6 +26,8 @@ pub(crate) struct MemberRecord {
     pub(crate) role: FleetRole,
     pub(crate) name: Slug,
     pub(crate) zone: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) dedicated: bool,
     /// The managers in the join command.
     pub(crate) joined_through: Vec<HostPort>,
     pub(crate) certificate_pem: String,

@@ -56,6 +56,9 @@ pub struct CreateEnrollmentToken {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(pattern = "^[A-Za-z0-9][A-Za-z0-9._:-]{0,252}$")]
     pub host: Option<String>,
+    /// For the role `cell`: the member will be a dedicated cell, which hosts one cluster at a time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dedicated: bool,
     /// Default: one hour.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
     #[schema(minimum = 1, maximum = 604800)]
@@ -72,6 +75,9 @@ pub struct EnrollmentTokenInfo {
     pub expires_at: Timestamp,
     /// True once a member has joined with it.
     pub used: bool,
+    /// True if the token is for a dedicated cell.
+    #[serde(default)]
+    pub dedicated: bool,
 }
 
 /// A new enrollment token, with everything else that a join command needs.
@@ -89,6 +95,9 @@ pub struct EnrollmentToken {
     /// The `HOST:PORT` of each manager's gRPC service.
     #[schema(value_type = Vec<String>)]
     pub managers: Vec<HostPort>,
+    /// True if the token is for a dedicated cell.
+    #[serde(default)]
+    pub dedicated: bool,
 }
 
 impl EnrollmentToken {
@@ -99,7 +108,8 @@ impl EnrollmentToken {
         // A shell would expand the brackets of an IPv6 address.
         let managers = if managers.contains('[') { format!("'{managers}'") } else { managers };
         let EnrollmentToken { role, token, ca_hash, .. } = self;
-        format!("roadstead {role} join --manager {managers} --token {token} --ca-hash {ca_hash} --install")
+        let options = if self.dedicated { "--dedicated --install" } else { "--install" };
+        format!("roadstead {role} join --manager {managers} --token {token} --ca-hash {ca_hash} {options}")
     }
 }
 

@@ -62,6 +62,9 @@ pub struct FleetMember {
     pub zone: String,
     /// The machine on which the member runs.
     pub host: String,
+    /// True for a dedicated cell, which hosts one cluster at a time.
+    #[serde(default)]
+    pub dedicated: bool,
     /// The `HOST:PORT` of the member's gRPC service. Empty for a gateway.
     pub address: String,
     /// The `HOST:PORT` of the member's admin port. Empty if it has none.

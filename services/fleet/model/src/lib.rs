@@ -249,6 +249,9 @@ pub struct CellInfo {
     pub zone: String,
     #[serde(default)]
     pub host: String,
+    /// True for a dedicated cell, which hosts one cluster at a time.
+    #[serde(default)]
+    pub dedicated: bool,
     /// Absent while the cell is unreachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<fleet::CellResources>,

@@ -202,6 +202,7 @@ mod tests {
             name: "a".parse().unwrap(),
             zone: "a".to_owned(),
             host: "a".to_owned(),
+            dedicated: false,
             address: String::new(),
             admin_address: String::new(),
             build: BuildVersion::current().clone(),

@@ -10,7 +10,8 @@
 //! # fn main() -> anyhow::Result<()> {
 //! let key = MemberKey::generate()?;
 //! let id = derived_member_id(&key.hash());
-//! let subject = MemberSubject { id, role: FleetRole::Cell, name: "cell-1".parse()?, zone: "a".to_owned() };
+//! let (name, zone) = ("cell-1".parse()?, "a".to_owned());
+//! let subject = MemberSubject { id, role: FleetRole::Cell, name, zone, dedicated: false };
 //! let ca = base_net::pki::Ca::generate("fleet")?;
 //! let certificate_pem = ca.sign_csr(&key.csr_pem()?, &subject.profile())?;
 //! assert_eq!(base_net::pki::public_key_hash(&certificate_pem)?, key.hash());

@@ -24,6 +24,10 @@ pub const MANAGER_ROLE: &str = "manager";
 pub const CELL_ROLE: &str = "cell";
 pub const GATEWAY_ROLE: &str = "gateway";
 
+/// Starts the organization in a dedicated cell's certificate. A manager that predates dedicated cells cannot
+/// parse such a name, so it refuses the cell instead of sending it the fleet's secrets.
+const DEDICATED_PREFIX: &str = "dedicated:";
+
 fn common_name(role: FleetRole) -> &'static str {
     match role {
         FleetRole::Manager => MANAGER_ROLE,
@@ -45,6 +49,8 @@ pub struct MemberSubject {
     pub role: FleetRole,
     pub name: Slug,
     pub zone: String,
+    /// True for a cell that hosts a single cluster and is not trusted with any other.
+    pub dedicated: bool,
 }
 
 impl MemberSubject {
@@ -52,9 +58,10 @@ impl MemberSubject {
     /// member cannot choose a name that impersonates a server.
     pub fn profile(&self) -> CertificateProfile {
         let role = common_name(self.role);
+        let prefix = if self.dedicated { DEDICATED_PREFIX } else { "" };
         CertificateProfile {
             common_name: role.to_owned(),
-            organizations: vec![format!("{}/{}", self.name, self.zone)],
+            organizations: vec![format!("{prefix}{}/{}", self.name, self.zone)],
             dns_names: vec![role.to_owned(), server_name(self.role, self.id)],
             ip_addresses: Vec::new(),
             server: self.role != FleetRole::Gateway,
@@ -67,7 +74,9 @@ impl MemberSubject {
     pub fn from_peer(peer: &Peer) -> Option<MemberSubject> {
         let role = FleetRole::ALL.into_iter().find(|role| common_name(*role) == peer.role)?;
         let (name, zone) = peer.organization.split_once('/')?;
-        Some(MemberSubject { id: peer.id?, role, name: name.parse().ok()?, zone: zone.to_owned() })
+        let (name, dedicated) =
+            name.strip_prefix(DEDICATED_PREFIX).map_or((name, false), |name| (name, true));
+        Some(MemberSubject { id: peer.id?, role, name: name.parse().ok()?, zone: zone.to_owned(), dedicated })
     }
 }
 
@@ -147,7 +156,8 @@ pub fn check_clock_skew(member_ms: i64, manager_ms: i64) -> Result<(), String> {
 /// # Errors
 /// Fails if the CA cannot sign.
 pub fn test_identity(ca: &Ca, role: FleetRole, id: FleetMemberId) -> Result<TlsIdentity> {
-    let subject = MemberSubject { id, role, name: role.as_str().parse()?, zone: "test".to_owned() };
+    let subject =
+        MemberSubject { id, role, name: role.as_str().parse()?, zone: "test".to_owned(), dedicated: false };
     Ok(TlsIdentity::new(ca.cert_pem(), &ca.issue(&subject.profile())?)?)
 }
 

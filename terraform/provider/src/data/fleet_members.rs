@@ -23,6 +23,7 @@ impl DataSource for FleetMembersDataSource {
             Attribute::text("name", "Name of the member, unique within its role."),
             Attribute::text("zone", "Failure domain of the member."),
             Attribute::text("host", "Machine on which the member runs."),
+            Attribute::bool("dedicated", "Whether the member is a dedicated cell."),
             Attribute::text("address", "`HOST:PORT` of the member's gRPC service. Null for a gateway."),
             Attribute::text("admin_address", "`HOST:PORT` of the member's admin port. Null if it has none."),
             Attribute::text("version", "Roadstead version that the member runs."),
@@ -60,6 +61,7 @@ fn to_value(member: &FleetMember) -> TerraformValue {
         .with("name", member.name.as_str())
         .with("zone", member.zone.as_str())
         .with("host", member.host.as_str())
+        .with("dedicated", member.dedicated)
         .with("address", non_empty(&member.address))
         .with("admin_address", non_empty(&member.admin_address))
         .with("version", member.build.version.as_str())

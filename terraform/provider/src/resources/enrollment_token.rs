@@ -45,6 +45,8 @@ impl Resource for EnrollmentTokenResource {
                 )
                 .requires_replace()
                 .with_validator(validate_host),
+                Attribute::bool("dedicated", "Whether the new cell is a dedicated cell, which hosts one cluster at a time.")
+.requires_replace(),
                 Attribute::number(
                     "expires_in_seconds",
                     "Lifetime of the token in seconds. Defaults to one hour. The maximum is 7 days.",
@@ -73,6 +75,7 @@ impl Resource for EnrollmentTokenResource {
                 .map_err(|reason| Diagnostic::error("Invalid role", reason).for_attribute("role"))?,
             zone: planned.text("zone").unwrap_or_default().to_owned(),
             host: planned.text("host").map(str::to_owned),
+            dedicated: planned.bool("dedicated").unwrap_or_default(),
             expires_in_seconds: planned.unsigned("expires_in_seconds"),
         };
         let action = "create an enrollment token";

@@ -16,6 +16,7 @@ pub(crate) struct CellRow {
     /// The zone and the host are empty for a cell that has never enrolled.
     pub(crate) zone: String,
     pub(crate) host: String,
+    pub(crate) dedicated: bool,
     pub(crate) rpc_address: SocketAddr,
     pub(crate) capacity: u32,
     pub(crate) clusters: u32,
@@ -30,6 +31,7 @@ impl FromDbRow for CellRow {
             name: row.parsed("name")?,
             zone: row.text("zone")?,
             host: row.text("host")?,
+            dedicated: row.flag("dedicated")?,
             rpc_address: row.parsed("rpc_address")?,
             capacity: row.count("capacity")?,
             // `cells` fills this in.
@@ -49,6 +51,7 @@ pub(crate) struct CellRegistration {
     pub(crate) rpc_address: SocketAddr,
     pub(crate) api_address: SocketAddr,
     pub(crate) capacity: u32,
+    pub(crate) dedicated: bool,
 }
 
 /// One replica that clients may reach.
@@ -98,20 +101,22 @@ impl ManagerDb {
     /// Inserts or updates a cell, and returns true if that changed anything. An unchanged row is not written, so
     /// this also works on a full disk.
     pub(crate) async fn put_cell(&self, cell: &CellRegistration) -> Result<bool, DbError> {
-        let upsert = sql("INSERT INTO cells (id, name, zone, host, rpc_address, api_address, capacity)
-             VALUES ($1, $2, $3, $4, $5, $6, $7)
+        let upsert = sql("INSERT INTO cells (id, name, zone, host, rpc_address, api_address, capacity, dedicated)
+             VALUES ($1, $2, $3, $4, $5, $6, $7, $8)
              ON CONFLICT (id) DO UPDATE SET name = excluded.name, zone = excluded.zone, host = excluded.host,
-                 rpc_address = excluded.rpc_address, api_address = excluded.api_address, capacity = excluded.capacity
+                 rpc_address = excluded.rpc_address, api_address = excluded.api_address, capacity = excluded.capacity,
+                 dedicated = excluded.dedicated
              WHERE cells.name <> excluded.name OR cells.zone <> excluded.zone OR cells.host <> excluded.host
                  OR cells.rpc_address <> excluded.rpc_address OR cells.api_address <> excluded.api_address
-                 OR cells.capacity <> excluded.capacity")
+                 OR cells.capacity <> excluded.capacity OR cells.dedicated <> excluded.dedicated")
         .bind(cell.id)
         .bind(&cell.name)
         .bind(&cell.zone)
         .bind(&cell.host)
         .bind(cell.rpc_address.to_string())
         .bind(cell.api_address.to_string())
-        .bind(cell.capacity);
+        .bind(cell.capacity)
+        .bind(cell.dedicated);
         Ok(self.run(upsert).await? > 0)
     }
 
@@ -126,15 +131,24 @@ impl ManagerDb {
         capacity: u32,
     ) -> Result<(), DbError> {
         let (name, zone, host) = (name.clone(), String::new(), name.to_string());
-        self.put_cell(&CellRegistration { id, name, zone, host, rpc_address, api_address, capacity })
-            .await
-            .map(drop)
+        self.put_cell(&CellRegistration {
+            id,
+            name,
+            zone,
+            host,
+            rpc_address,
+            api_address,
+            capacity,
+            dedicated: false,
+        })
+        .await
+        .map(drop)
     }
 
     pub(crate) async fn cells(&self) -> Result<Vec<CellRow>, DbError> {
         let counts = self.replica_counts().await?;
         let mut cells: Vec<CellRow> = self
-            .all(sql("SELECT id, name, zone, host, rpc_address, capacity, state FROM cells ORDER BY name"))
+            .all(sql("SELECT id, name, zone, host, dedicated, rpc_address, capacity, state FROM cells ORDER BY name"))
             .await?;
         cells.iter_mut().for_each(|cell| cell.clusters = counts.get(&cell.id).copied().unwrap_or(0));
         Ok(cells)

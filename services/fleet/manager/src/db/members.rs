@@ -35,6 +35,7 @@ impl FromDbRow for MemberRow {
                 name: row.parsed("name")?,
                 zone: row.text("zone")?,
                 host: row.text("host")?,
+                dedicated: row.flag("dedicated")?,
                 address: row.text("address")?,
                 admin_address: row.text("admin_address")?,
                 build: row.json("build")?,
@@ -72,6 +73,7 @@ impl FromDbRow for EnrollmentTokenRow {
                 zone: row.text("zone")?,
                 expires_at: row.time("expires_ms")?,
                 used: !used_by_key_hash.is_empty(),
+                dedicated: row.flag("dedicated")?,
             },
             secret_hash: row.text("secret_hash")?,
             may_adopt: row.flag("may_adopt")?,
@@ -97,7 +99,7 @@ macro_rules! select_members {
     ($rest:literal) => {
         sql(concat!(
             "SELECT id, role, name, zone, host, address, resolved_address, admin_address, build, key_hash,
-                 ca_bundle_digest, certificate_expires_ms, started_ms, last_seen_ms
+                 ca_bundle_digest, certificate_expires_ms, started_ms, last_seen_ms, dedicated
              FROM fleet_members ",
             $rest
         ))
@@ -107,7 +109,7 @@ macro_rules! select_members {
 macro_rules! select_tokens {
     ($rest:literal) => {
         sql(concat!(
-            "SELECT id, secret_hash, role, zone, may_adopt, host, expires_ms, used_by_key_hash
+            "SELECT id, secret_hash, role, zone, may_adopt, host, expires_ms, used_by_key_hash, dedicated
              FROM enrollment_tokens ",
             $rest
         ))
@@ -206,8 +208,8 @@ impl ManagerDb {
         self.run(sql("DELETE FROM enrollment_tokens WHERE expires_ms < $1").bind(expired_before)).await?;
         let insert = sql(
             "INSERT INTO enrollment_tokens (id, secret_hash, role, zone, may_adopt, expires_ms, used_by_key_hash,
-                 host, created_by_token)
-             VALUES ($1, $2, $3, $4, $5, $6, '', $7, $8)
+                 host, created_by_token, dedicated)
+             VALUES ($1, $2, $3, $4, $5, $6, '', $7, $8, $9)
              ON CONFLICT (id) DO UPDATE SET secret_hash = excluded.secret_hash, expires_ms = excluded.expires_ms
              WHERE enrollment_tokens.used_by_key_hash = ''",
         )
@@ -218,7 +220,8 @@ impl ManagerDb {
         .bind(row.may_adopt)
         .bind(row.info.expires_at)
         .bind(row.host.clone())
-        .bind(created_by_token);
+        .bind(created_by_token)
+        .bind(row.info.dedicated);
         let mut tx = self.begin().await?;
         lock_creating_token(&mut tx, created_by_token).await?;
         let is_stored = tx.run(insert).await? > 0;
@@ -248,13 +251,13 @@ impl ManagerDb {
 fn upsert_member(row: &MemberRow) -> SqlStatement {
     let member = &row.member;
     sql("INSERT INTO fleet_members (id, role, name, zone, host, address, resolved_address, admin_address, build,
-             key_hash, ca_bundle_digest, certificate_expires_ms, started_ms, last_seen_ms, joined_ms)
-         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $14)
+             key_hash, ca_bundle_digest, certificate_expires_ms, started_ms, last_seen_ms, joined_ms, dedicated)
+         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $14, $15)
          ON CONFLICT (id) DO UPDATE SET name = excluded.name, zone = excluded.zone, host = excluded.host,
              address = excluded.address, resolved_address = excluded.resolved_address,
              admin_address = excluded.admin_address, build = excluded.build, key_hash = excluded.key_hash,
              ca_bundle_digest = excluded.ca_bundle_digest, certificate_expires_ms = excluded.certificate_expires_ms,
-             started_ms = excluded.started_ms, last_seen_ms = excluded.last_seen_ms")
+             started_ms = excluded.started_ms, last_seen_ms = excluded.last_seen_ms, dedicated = excluded.dedicated")
     .bind(member.id.to_string())
     .bind(member.role.as_str())
     .bind(&member.name)
@@ -269,6 +272,7 @@ fn upsert_member(row: &MemberRow) -> SqlStatement {
     .bind(member.certificate_expires_at)
     .bind(member.started_at)
     .bind(member.last_seen_at)
+    .bind(member.dedicated)
 }
 
 /// Applies [`retire_cell`] to removed cells whose rows come from a dump, a journal entry or a descriptor that is

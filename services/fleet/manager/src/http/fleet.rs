@@ -55,6 +55,7 @@ pub(super) async fn info(state: &ManagerState, cell: CellRow) -> ApiResult<CellI
         name: cell.name,
         zone: cell.zone,
         host: cell.host,
+        dedicated: cell.dedicated,
         capacity: cell.capacity,
         clusters: cell.clusters.saturating_add(undeleted),
         state: cell.state,

@@ -75,6 +75,9 @@ pub(super) async fn create_token(
         let reason = "a manager needs no token: it joins with the database URL and the fleet key";
         return Err(ApiError::Contradiction { field: "/role", reason });
     }
+    if request.dedicated && request.role != FleetRole::Cell {
+        return Err(ApiError::Contradiction { field: "/dedicated", reason: "only a cell can be dedicated" });
+    }
     match members::create_token(&state, new_id.id.simple().to_string(), &request, false, caller.token_id())
         .await
     {

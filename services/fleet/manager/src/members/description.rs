@@ -118,7 +118,8 @@ impl ValidDescription {
             host: self.host.clone(),
             rpc_address,
             api_address,
-            capacity: self.max_replicas,
+            capacity: if subject.dedicated { 1 } else { self.max_replicas },
+            dedicated: subject.dedicated,
         });
         let text = |address: &Option<HostPort>| address.as_ref().map(ToString::to_string).unwrap_or_default();
         let member = FleetMember {
@@ -127,6 +128,7 @@ impl ValidDescription {
             name: subject.name.clone(),
             zone: subject.zone.clone(),
             host: self.host.clone(),
+            dedicated: subject.dedicated,
             address: text(&self.rpc_address),
             admin_address: text(&self.admin_address),
             build: self.build.clone(),

@@ -49,7 +49,14 @@ pub(crate) async fn join(state: &ManagerState, request: JoinRequest) -> Result<J
         find_token(state, &request.token, role).await?
     };
     description.build.check_format(state.settings().format).map_err(Status::failed_precondition)?;
-    let subject = MemberSubject { id, role, name, zone: token.info.zone.clone() };
+    let dedicated = token.info.dedicated;
+    if request.dedicated != dedicated {
+        return Err(Status::permission_denied(match dedicated {
+            true => "the token is for a dedicated cell; join with --dedicated",
+            false => "the token is not for a dedicated cell; create one with --dedicated",
+        }));
+    }
+    let subject = MemberSubject { id, role, name, zone: token.info.zone.clone(), dedicated };
     let (certificate, certificate_state) = issue(state, &subject, &request.csr_pem)?;
     if token.info.used && token.used_by_key_hash != certificate_state.key_hash {
         return Err(token_used());
@@ -87,7 +94,12 @@ pub(crate) async fn join(state: &ManagerState, request: JoinRequest) -> Result<J
         settings::publish(state).await;
     }
     let settings = SettingsUpdate::clone(&state.fleet_settings.update());
-    Ok(JoinResponse { zone: subject.zone, certificate: Some(certificate), settings: Some(settings) })
+    Ok(JoinResponse {
+        zone: subject.zone,
+        dedicated,
+        certificate: Some(certificate),
+        settings: Some(settings),
+    })
 }
 
 /// Issues a certificate with the same subject and key as the caller's.
@@ -165,6 +177,12 @@ async fn check_claim(
         return Err(Status::permission_denied(format!(
             "the token was already used with another name or host; {NEW_TOKEN_ADVICE}"
         )));
+    }
+    // A shared cell has held the fleet's secrets, and a dedicated cell may have been taken over by its tenant.
+    if existing.as_ref().is_some_and(|row| row.member.dedicated != subject.dedicated) {
+        return Err(Status::permission_denied(
+            "a cell cannot change between shared and dedicated; join with an empty data directory",
+        ));
     }
     let has_key =
         id == derived_member_id(key_hash) || existing.as_ref().is_some_and(|row| row.key_hash == key_hash);

@@ -138,7 +138,14 @@ pub(crate) async fn create_token(
         .map_or(DEFAULT_TOKEN_LIFETIME, |seconds| Duration::from_secs(seconds.into()));
     let (role, zone, expires_at) = (request.role, request.zone.clone(), saturating_add(now, lifetime));
     let row = EnrollmentTokenRow {
-        info: EnrollmentTokenInfo { id: new_secret.id, role, zone: zone.clone(), expires_at, used: false },
+        info: EnrollmentTokenInfo {
+            id: new_secret.id,
+            role,
+            zone: zone.clone(),
+            expires_at,
+            used: false,
+            dedicated: request.dedicated,
+        },
         secret_hash: new_secret.hash,
         may_adopt,
         host: request.host.clone(),
@@ -163,5 +170,6 @@ pub(crate) async fn create_token(
         token: new_secret.plaintext,
         ca_hash: state.authority.current().ca_hash.clone(),
         managers: state.settings().managers.clone(),
+        dedicated: request.dedicated,
     })
 }

@@ -46,6 +46,7 @@ pub(crate) async fn start(state: &Arc<ManagerState>, bound: SocketAddr) -> Resul
         name: config.name.clone(),
         zone: config.zone.clone(),
         host: config.host.clone(),
+        dedicated: false,
         address: address.to_string(),
         admin_address: config.admin_address.as_ref().map(ToString::to_string).unwrap_or_default(),
         build: BuildVersion::current().clone(),

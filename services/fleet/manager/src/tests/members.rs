@@ -48,9 +48,17 @@ impl Machine {
             admin_address: None,
             max_replicas: 10,
         };
-        let EnrollmentToken { token, ca_hash, managers, .. } = token;
-        let options =
-            JoinOptions { managers, token, ca_hash, role, name: name.parse().unwrap(), id: None, report };
+        let EnrollmentToken { token, ca_hash, managers, dedicated, .. } = token;
+        let options = JoinOptions {
+            managers,
+            token,
+            ca_hash,
+            role,
+            name: name.parse().unwrap(),
+            id: None,
+            dedicated,
+            report,
+        };
         Machine { dir: tempfile::tempdir().unwrap(), options }
     }
 
@@ -82,8 +90,13 @@ impl Machine {
     /// Replaces the stored certificate with one that was issued `age` ago, and restarts the member.
     fn age_certificate(&self, harness: &Harness, age: Duration) -> Member {
         let member = self.restart(harness);
-        let subject =
-            MemberSubject { id: member.id(), role: member.role(), name: member.name(), zone: member.zone() };
+        let subject = MemberSubject {
+            id: member.id(),
+            role: member.role(),
+            name: member.name(),
+            zone: member.zone(),
+            dedicated: member.link().is_dedicated(),
+        };
         let files = ["key.pem", "member.json"].map(|name| self.dir.path().join("member").join(name));
         let key = rcgen::KeyPair::from_pem(&std::fs::read_to_string(&files[0]).unwrap()).unwrap();
         let (ca, profile) = (harness.manager.state.authority.signing_ca(), subject.profile());
@@ -273,6 +286,7 @@ async fn refused_join_changes_nothing(harness: &Harness) {
         description: Some(MemberDescription { min_format: 1, max_format: u32::MAX, ..Default::default() }),
         now_ms: Timestamp::now().as_millisecond(),
         probe: Default::default(),
+        dedicated: false,
     };
     let newer = MemberDescription { min_format: 98, max_format: 99, ..Default::default() };
     let mut client = EnrollmentClient::new(anonymous_channel(harness));
@@ -309,7 +323,8 @@ async fn an_id_belongs_to_its_key(harness: &Harness) {
     // cell's key proves it.
     other.options.id = Some(legacy);
     let rest_token = other.options.token.clone();
-    other.options.token = harness.manager.create_enrollment_token(FleetRole::Cell, "a").await.unwrap().token;
+    other.options.token =
+        harness.manager.create_enrollment_token(FleetRole::Cell, "a", false).await.unwrap().token;
     assert_eq!(other.join().await.unwrap().id(), legacy);
     other.options.token = rest_token;
     assert_eq!(other.join().await.unwrap().id(), legacy);

@@ -118,6 +118,7 @@ impl TestFleet {
                 rpc_address: cell.rpc_address,
                 api_address: cell.api_address,
                 capacity: 10_000,
+                dedicated: false,
             };
             first.manager.state.db.put_cell(&registration).await.unwrap();
             cells.push((id, cell));

@@ -49,6 +49,7 @@ pub enum EnrollmentTokenCommand {
     /// Create a token for one machine, and print its join command
     #[command(after_help = examples(&[
         "roadstead fleet token create --role cell --zone a",
+        "roadstead fleet token create --role cell --zone a --dedicated",
         "roadstead fleet token create --role gateway --expires-in 24h",
     ]))]
     Create {
@@ -61,6 +62,9 @@ pub enum EnrollmentTokenCommand {
         /// Host of the member, for placement and `fleet upgrade`. Default: the host that it states when it joins
         #[arg(long)]
         host: Option<String>,
+        /// Make the cell a dedicated cell, which hosts one cluster at a time
+        #[arg(long)]
+        dedicated: bool,
         /// Time after which the token expires, up to 168h
         #[arg(long, default_value = "1h", value_parser = parse_duration, value_name = "TIME")]
         expires_in: Duration,

@@ -33,6 +33,7 @@ const CELL_COLUMNS: TableColumns<CellInfo> = TableColumns {
         "FREE-DISK",
         "REPLICAS",
         "LEADERS",
+        "DEDICATED",
         "ID",
     ],
     row: |cell| {
@@ -54,6 +55,7 @@ const CELL_COLUMNS: TableColumns<CellInfo> = TableColumns {
             },
             cell.clusters.to_string(),
             cell.leaders.to_string(),
+            if cell.dedicated { "yes" } else { "no" }.to_owned(),
             cell.id.to_string(),
         ]
     },

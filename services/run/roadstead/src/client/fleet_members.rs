@@ -23,7 +23,17 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_NAMED_MEMBERS: usize = 10;
 
 const MEMBER_COLUMNS: TableColumns<FleetMember> = TableColumns {
-    names: &["ROLE", "NAME", "ZONE", "HOST", "ADDRESS", "VERSION", "ONLINE", "CERTIFICATE EXPIRES"],
+    names: &[
+        "ROLE",
+        "NAME",
+        "ZONE",
+        "HOST",
+        "ADDRESS",
+        "VERSION",
+        "ONLINE",
+        "CERTIFICATE EXPIRES",
+        "DEDICATED",
+    ],
     row: |member| {
         vec![
             member.role.to_string(),
@@ -34,12 +44,13 @@ const MEMBER_COLUMNS: TableColumns<FleetMember> = TableColumns {
             member.build.version.clone(),
             if member.online { "yes" } else { "no" }.to_owned(),
             rfc3339(member.certificate_expires_at),
+            if member.dedicated { "yes" } else { "no" }.to_owned(),
         ]
     },
 };
 
 const TOKEN_COLUMNS: TableColumns<EnrollmentTokenInfo> = TableColumns {
-    names: &["ID", "ROLE", "ZONE", "STATE", "EXPIRES"],
+    names: &["ID", "ROLE", "ZONE", "STATE", "EXPIRES", "DEDICATED"],
     row: |token| {
         let state = match (token.used, token.expires_at <= Timestamp::now()) {
             (true, _) => "used",
@@ -52,6 +63,7 @@ const TOKEN_COLUMNS: TableColumns<EnrollmentTokenInfo> = TableColumns {
             token.zone.clone(),
             state.to_owned(),
             rfc3339(token.expires_at),
+            if token.dedicated { "yes" } else { "no" }.to_owned(),
         ]
     },
 };
@@ -70,11 +82,12 @@ pub(super) async fn run(connection: &ConnectionArgs, verb: FleetMemberCommand) -
 
 async fn token(client: &ManagerClient, verb: EnrollmentTokenCommand) -> Result<()> {
     match verb {
-        EnrollmentTokenCommand::Create { role, zone, host, expires_in, output_args } => {
+        EnrollmentTokenCommand::Create { role, zone, host, dedicated, expires_in, output_args } => {
             let request = CreateEnrollmentToken {
                 role,
                 zone: zone.unwrap_or_else(|| DEFAULT_ZONE.to_owned()),
                 host,
+                dedicated,
                 expires_in_seconds: Some(expires_in.as_secs().try_into().unwrap_or(u32::MAX)),
             };
             let token = client.create_enrollment_token(&request).await?;

@@ -86,6 +86,7 @@ async fn enroll(
         role,
         name: name_or_host_name(args.name.as_ref().or(settings.name.as_ref()).or(previous_name.as_ref()))?,
         id: None,
+        dedicated: false,
         report: settings.report().await?,
     };
     let service = args.install.then(|| SystemdService::install(role, path, &data_dir)).transpose()?;

@@ -189,7 +189,8 @@ impl IdentityFile {
             return Ok(());
         }
         let (id, role) = (FleetMemberId::generate(), FleetRole::Provider);
-        let subject = MemberSubject { id, role, name: self.name.parse()?, zone: ZONE.to_owned() };
+        let subject =
+            MemberSubject { id, role, name: self.name.parse()?, zone: ZONE.to_owned(), dedicated: false };
         // A server certificate is enough, because these providers never call the fleet.
         let issued = manager.issue_certificate(&CertificateProfile { client: false, ..subject.profile() })?;
         let identity = ProviderIdentity {

@@ -199,7 +199,7 @@ impl MemberLauncher<'_> {
         id: Option<FleetMemberId>,
         listeners: Vec<TcpListener>,
     ) -> Result<()> {
-        let token = self.local.manager.create_enrollment_token(settings.role, ZONE).await?;
+        let token = self.local.manager.create_enrollment_token(settings.role, ZONE, false).await?;
         let options = JoinOptions {
             managers: settings.managers.clone(),
             token: token.token,
@@ -207,6 +207,7 @@ impl MemberLauncher<'_> {
             role: settings.role,
             name: name.clone(),
             id,
+            dedicated: false,
             report: settings.report().await?,
         };
         let joined = fleet_member::join(&settings.data_dir, &options, listeners).await;

@@ -90,7 +90,7 @@ function Members({ status }: { status: FleetStatus }) {
         {status.members.map((member) => (
           <tr key={member.id}>
             <th scope="row">{member.name}</th>
-            <td>{member.role}</td>
+            <td>{member.dedicated ? "dedicated cell" : member.role}</td>
             <td>{member.zone}</td>
             <td>{member.host}</td>
             <td>

@@ -8,8 +8,9 @@ import { joinCommand } from "./joinCommand";
 import { Polled, refreshFleet } from "./Polled";
 
 /** Managers need no token. */
-const ROLES: readonly { value: FleetRole; text: string }[] = [
+const ROLES: readonly { value: FleetRole | "dedicated"; text: string }[] = [
   { value: "cell", text: "Cell" },
+  { value: "dedicated", text: "Dedicated cell" },
   { value: "gateway", text: "Gateway" },
   { value: "provider", text: "Cloud provider" },
 ];
@@ -32,9 +33,10 @@ export function FleetTokens() {
       submit="Create"
       onSubmit={async (form) => {
         const host = String(form.get("host")).trim();
+        const role = String(form.get("role")) as FleetRole | "dedicated";
         setCreated(
           await calls.createEnrollmentToken({
-            role: String(form.get("role")) as FleetRole,
+            ...(role === "dedicated" ? { role: "cell" as const, dedicated: true } : { role }),
             zone: String(form.get("zone")).trim(),
             ...(host && { host }),
             expires_in_seconds: Number(form.get("expires_in_seconds")),
@@ -63,14 +65,14 @@ export function FleetTokens() {
             <Empty title="No enrollment tokens" />
           ) : (
             <Table label="Enrollment tokens" head={["ID", "Role", "Zone", "State", "Expires", ""]}>
-              {tokens.map(({ id, role, zone, used, expires_at }) => {
+              {tokens.map(({ id, role, dedicated, zone, used, expires_at }) => {
                 const state = used ? "used" : Date.parse(expires_at) <= now ? "expired" : "unused";
                 return (
                   <tr key={id}>
                     <th scope="row">
                       <code>{id}</code>
                     </th>
-                    <td>{role}</td>
+                    <td>{dedicated ? "dedicated cell" : role}</td>
                     <td>{zone}</td>
                     <td>
                       <Badge tone={state === "unused" ? "good" : "idle"}>{state}</Badge>

@@ -9,3 +9,8 @@ test.each([
   const command = joinCommand({ id: "1", role: "gateway", zone: "a", expires_at: "", token: "T", ca_hash: "sha256:00", managers });
   expect(command).toBe(`roadstead gateway join --manager ${expected} --token T --ca-hash sha256:00 --install`);
 });
+
+test("the join command of a dedicated cell says so", () => {
+  const token = { id: "1", zone: "a", expires_at: "", token: "T", ca_hash: "sha256:00", managers: ["m1:8444"] };
+  expect(joinCommand({ ...token, role: "cell", dedicated: true })).toMatch(/ --dedicated --install$/);
+});
