@@ -122,6 +122,9 @@ async fn wake_recovers_from_io_error(fleet: &TestFleet) -> Result<()> {
     let cluster = Cluster::create(fleet, "unlucky", 1).await?;
     cluster.write("before").await?;
     cluster.wait_until_hibernated().await?;
+    // Only an open replica knows its budget, so this also shows that the request wakes nothing.
+    let usage = cluster.manager.cluster_usage(&cluster.org, &cluster.name).await?;
+    ensure!(usage.memory.budget_bytes.is_none() && usage.storage.used_keys > 0, "{usage:?}");
     let checkpoint_path =
         |cell| fleet.data().join(format!("cells/cell-{cell}/store/checkpoints/{}.checkpoint", cluster.id));
     let checkpoint = (1..=3).map(checkpoint_path).find(|file| file.exists()).context("no checkpoint")?;

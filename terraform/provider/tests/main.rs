@@ -78,6 +78,12 @@ data "roadstead_versions" "all" {}
 data "roadstead_cluster" "web" {
   cluster = roadstead_cluster.web.id
 }
+data "roadstead_cluster_usage" "web" {
+  cluster = roadstead_cluster.web.id
+}
+output "usage" {
+  value = "${one(data.roadstead_cluster_usage.web.clients).user} ${data.roadstead_cluster_usage.web.memory_budget_bytes}"
+}
 output "kubeconfig" {
   value     = roadstead_kubeconfig.web.kubeconfig
   sensitive = true
@@ -97,6 +103,7 @@ output "name" {
     ensure!(terraform.plan()?.is_empty(), "second plan: {:?}", terraform.plan()?);
     assert_eq!(terraform.output("version")?, "v1.36.0");
     assert_eq!(terraform.output("name")?, "web");
+    assert_eq!(terraform.output("usage")?, "ann 8589934592");
     ensure!(terraform.output("kubeconfig")?.contains("client-key-data"));
     let id = terraform.attribute("roadstead_cluster.web", "id")?;
     assert_eq!(terraform.attribute("roadstead_node_pool.workers", "cluster_id")?, id);

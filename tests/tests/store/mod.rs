@@ -134,6 +134,12 @@ fn over_its_quota_a_cluster_raises_an_alarm_and_still_reads_and_deletes() -> Res
     let status: Value = serde_json::from_str(&run(&fleet, "cluster storage demo -o json")?)?;
     ensure!(status["keys"]["alarm"] == true && status["bytes"]["alarm"] == false, "{status}");
     check_fails(create(&fleet, "refused"), "its quota is 100; deleting still works")?;
+    let usage: Value = serde_json::from_str(&run(&fleet, "cluster usage demo -o json")?)?;
+    ensure!(
+        usage["storage"]["quota_keys"] == 100 && usage["memory"]["used_bytes"].as_u64() > Some(0),
+        "{usage}"
+    );
+    check_contains(run(&fleet, "cluster usage demo")?, "USER-AGENT")?;
     let api = ApiClient::new(&fleet.kubeconfig()?)?;
     let metrics =
         RUNTIME.block_on(async { api.request(Method::GET, "/metrics").send().await?.text().await })?;

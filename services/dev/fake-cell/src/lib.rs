@@ -18,10 +18,10 @@ use base_ids::ClusterId;
 use base_mtls::{ClientAuth, TlsIdentity};
 use base_net::tasks::TaskGroup;
 use fleet_rpc::{
-    AssignClusterRequest, AssignClusterResponse, Assignment, CloudReport, ClusterReport, HealthUpdate,
-    HeldDescriptor, IssueCredentialRequest, IssueCredentialResponse, ListDescriptorsRequest,
-    ListDescriptorsResponse, ReplicaHealth, ReportRequest, ReportResponse, ResourceReport,
-    WatchHealthRequest,
+    AssignClusterRequest, AssignClusterResponse, Assignment, CloudReport, ClusterReport, GetUsageRequest,
+    GetUsageResponse, HealthUpdate, HeldDescriptor, IssueCredentialRequest, IssueCredentialResponse,
+    ListDescriptorsRequest, ListDescriptorsResponse, ReplicaHealth, ReportRequest, ReportResponse,
+    ResourceReport, WatchHealthRequest,
 };
 use futures::{Stream, stream};
 use parking_lot::Mutex;
@@ -75,6 +75,7 @@ struct FakeReplica {
     assignment: Box<Assignment>,
     health: ReplicaHealth,
     cloud: Option<CloudReport>,
+    usage_json: String,
 }
 
 impl FakeCell {
@@ -124,6 +125,7 @@ impl FakeCell {
             }),
             health: ReplicaHealth { leader_term, ..empty_health(cluster) },
             cloud: None,
+            usage_json: String::new(),
         };
         self.state.replicas.lock().insert(cluster.to_string(), replica);
     }
@@ -142,6 +144,11 @@ impl FakeCell {
         replica.cloud = cloud;
         // Fails only if no manager is connected.
         let _ = self.state.health_changes.send(replica.health.clone());
+    }
+
+    /// Sets the JSON document that `GetUsage` returns for a cluster.
+    pub fn set_usage(&self, cluster: ClusterId, json: String) {
+        self.state.replicas.lock().entry(cluster.to_string()).or_default().usage_json = json;
     }
 
     /// While the cell is frozen, managers receive nothing from it, as if its packets were dropped.
@@ -198,6 +205,11 @@ impl FakeState {
             ..ClusterReport::default()
         });
         ReportResponse { clusters, ..ReportResponse::default() }
+    }
+
+    fn usage(&self, request: GetUsageRequest) -> GetUsageResponse {
+        let json = self.describe(&[request.cluster_id], |_, replica| replica.usage_json.clone()).pop();
+        GetUsageResponse { json: json.unwrap_or_default() }
     }
 
     fn list_descriptors(&self, request: &ListDescriptorsRequest) -> ListDescriptorsResponse {
@@ -260,6 +272,7 @@ async fn handle(
                 .await
         }
         "Report" => unary(request, |call: ReportRequest| std::future::ready(cell.report(&call))).await,
+        "GetUsage" => unary(request, |call: GetUsageRequest| std::future::ready(cell.usage(call))).await,
         "ListDescriptors" => {
             unary(request, |call: ListDescriptorsRequest| std::future::ready(cell.list_descriptors(&call)))
                 .await

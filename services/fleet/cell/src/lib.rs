@@ -34,6 +34,7 @@ mod rpc;
 mod signer;
 mod stagger;
 mod tunnels;
+mod usage;
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;

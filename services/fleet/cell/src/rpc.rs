@@ -284,6 +284,16 @@ impl Cell for CellService {
         quota::handle(hosted.group(), &request, self.0.clock.now().as_millisecond()).await.map(Response::new)
     }
 
+    async fn get_usage(
+        &self,
+        request: Request<fleet_rpc::GetUsageRequest>,
+    ) -> Result<Response<fleet_rpc::GetUsageResponse>, Status> {
+        let usage = crate::usage::describe(&self.0, parse_cluster_id(&request.into_inner().cluster_id)?)
+            .ok_or_else(|| Status::not_found("this cell does not serve that cluster"))?;
+        let json = serde_json::to_string(&usage).map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Response::new(fleet_rpc::GetUsageResponse { json }))
+    }
+
     async fn rotate_data_key(
         &self,
         request: Request<RotateDataKeyRequest>,

@@ -1,8 +1,9 @@
-//! Endpoints for clusters' storage quotas and encryption keys.
+//! Endpoints for clusters' usage, quotas and encryption keys.
 
 use base_ids::Slug;
 use fleet_model::ClusterRef;
 use fleet_model::store::{RewrapKeys, RewrapKeysResult, RotateKeyResult, StorageStatus, UpdateStorage};
+use fleet_model::usage::ClusterUsage;
 
 use crate::lifecycle::cluster_path;
 use crate::{ClientError, ManagerClient};
@@ -10,6 +11,11 @@ use crate::{ClientError, ManagerClient};
 type Result<T> = std::result::Result<T, ClientError>;
 
 impl ManagerClient {
+    /// Returns the cluster's limits, usage and heaviest clients. It does not wake a hibernated cluster.
+    pub async fn cluster_usage(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<ClusterUsage> {
+        self.get(&format!("{}/usage", cluster_path(org, cluster))).await
+    }
+
     /// Returns the cluster's storage usage, quota and alarms.
     pub async fn store(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<StorageStatus> {
         self.get(&format!("{}/storage", cluster_path(org, cluster))).await

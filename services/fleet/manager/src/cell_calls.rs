@@ -7,6 +7,7 @@
 
 use base_ids::CellId;
 use fleet_model::Cluster;
+use fleet_model::usage::ClusterUsage;
 use fleet_rpc::cell_client::CellClient;
 use fleet_rpc::replica::Role;
 use fleet_rpc::{AssignClusterRequest, Assignment, RemoveClusterRequest, Replica};
@@ -115,6 +116,25 @@ pub(crate) async fn remove(state: &ManagerState, cluster: &Cluster) -> Result<()
     };
     let results = join_all(cells.iter().map(|cell| call_cell(state, cell, true, call))).await;
     all_succeeded(results)
+}
+
+/// Asks each of the cluster's cells for its usage. The result is `None` for a cell that does not respond in time,
+/// has no working replica, or is too old to know the call.
+pub(crate) async fn usage(
+    state: &ManagerState,
+    cluster: &Cluster,
+) -> Result<Vec<Option<ClusterUsage>>, DriveError> {
+    /// Shorter than the 5 s between two of the console's requests.
+    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(4);
+    let cells = cells(state, cluster).await?;
+    let call = |mut client: CellClient<Channel>| async move {
+        client.get_usage(fleet_rpc::GetUsageRequest { cluster_id: cluster.id.to_string() }).await
+    };
+    let calls = cells.iter().map(|cell| async move {
+        let response = tokio::time::timeout(TIMEOUT, call_cell(state, cell, true, call)).await.ok()?.ok()?;
+        serde_json::from_str::<ClusterUsage>(&response.json).ok()
+    });
+    Ok(join_all(calls).await)
 }
 
 /// Combines the results of calls to several cells. An error from a reachable cell takes precedence, because it

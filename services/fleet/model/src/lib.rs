@@ -25,6 +25,7 @@ mod spec;
 pub mod status;
 pub mod store;
 pub mod upgrade;
+pub mod usage;
 pub mod version;
 
 pub use activity::{ActivityState, Hibernation};

@@ -19,6 +19,7 @@ use tenant_registry::Registry;
 use tokio::sync::{Semaphore, watch};
 
 use crate::aggregation::AggregationState;
+use crate::client_load::{ClientLoad, ClientTable};
 use crate::flowcontrol::FlowControl;
 use crate::handlers::resource_metrics::ScrapeCache;
 use crate::local_client::LocalClient;
@@ -90,6 +91,7 @@ pub struct ControlPlane {
     /// Budget for large request bodies, in KiB. See `ApiRequest::read_body`.
     pub(crate) body_budget: Arc<Semaphore>,
     pub(crate) metrics: ApiServerMetrics,
+    pub(crate) clients: ClientTable,
     pub(crate) tasks: TaskGroup,
     /// This cluster's share in the fair CPU scheduler.
     pub(crate) cpu_share: TenantShare,
@@ -163,6 +165,7 @@ impl ControlPlane {
             authenticator,
             revocations_changed: watch::Sender::new(()),
             authorizer: cluster_authorizer,
+            clients: ClientTable::new(clock.monotonic()),
             pki,
             clock,
             dialer,
@@ -227,6 +230,11 @@ impl ControlPlane {
 
     pub fn registry(&self) -> &Arc<Registry> {
         &self.registry
+    }
+
+    /// Returns a recent span of time, and the load that HTTP clients have caused in it, in no particular order.
+    pub fn client_load(&self) -> (Duration, Vec<ClientLoad>) {
+        self.clients.report(self.clock.monotonic())
     }
 
     /// Returns the client for endpoints that the cluster's owner configured, such as webhooks.

@@ -21,6 +21,7 @@
 //! (`tenant-auth`), and SNI routing (`fleet`).
 
 mod aggregation;
+mod client_load;
 mod codec;
 mod control_plane;
 mod flowcontrol;
@@ -28,6 +29,7 @@ mod handlers;
 mod hibernation_stub;
 mod history;
 mod legacy_token_tracking;
+mod limits;
 mod local_client;
 mod loopback;
 mod metrics;
@@ -41,9 +43,11 @@ mod service_directory;
 mod transport;
 
 pub use aggregation::availability::run as keep_availability;
+pub use client_load::{ClientLoad, LoadCounts};
 pub use control_plane::{ControlPlane, ControlPlaneConfig, StartError};
 pub use hibernation_stub::{HibernationStub, error_response};
 pub use history::HISTORY_PREFIX;
+pub use limits::FIXED_LIMITS;
 pub use local_client::LocalClient;
 pub use mount::MountedService;
 pub use rbac_reconciliation::reconcile_rbac;

@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
 use crate::aggregation;
+use crate::client_load::RequestMeter;
 use crate::codec::encode;
 use crate::codec::negotiate::Accept;
 use crate::control_plane::ControlPlane;
@@ -43,11 +44,11 @@ use crate::transport::connection::{ClientAddress, PeerCertificates};
 
 /// The API server's request timeout: the default and the maximum for requests that are not long-running.
 /// Matches upstream's `--request-timeout`.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum length of a URL's path. Errors repeat parts of it. Only proxied paths come near this, and most web
 /// servers have the same limit. The `http` crate limits the whole URL to 64 KiB.
-const MAX_PATH_BYTES: usize = 8 * 1024;
+pub const MAX_PATH_BYTES: usize = 8 * 1024;
 
 /// Maximum length of a log field whose text a client controls.
 const MAX_LOGGED_BYTES: usize = 512;
@@ -55,6 +56,7 @@ const MAX_LOGGED_BYTES: usize = 512;
 /// Handles one request. Errors and panics are converted to error responses.
 pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: Request) -> Response {
     let started = plane.clock.monotonic();
+    let mut meter = RequestMeter::start(&plane.clients, &*plane.clock, request.headers().get(USER_AGENT));
     let request_id = request_id(request.headers());
     let query = QueryParams::parse(request.uri().query());
     let info = RequestInfo::parse(request.method(), request.uri().path(), &query);
@@ -63,6 +65,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         value.split(',').any(|encoding| encoding.split(';').next().is_some_and(|name| name.trim() == "gzip"))
     });
     let long_running = info.is_long_running();
+    let is_watch = info.verb == "watch";
     let labels = request_labels(&plane, &info, &request);
     let dry_run = if query.non_empty("dryRun").is_some() { "All" } else { "" };
     let system_client = system_client(header_str(&request, &USER_AGENT));
@@ -92,7 +95,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     };
     let request_id = parsed.request_id.clone();
     let mut classification = Classification::default();
-    let work = process(plane.clone(), peer, parsed, span.clone(), &mut classification);
+    let work = process(plane.clone(), peer, parsed, span.clone(), &mut classification, &mut meter);
     let work = AssertUnwindSafe(work);
     let mut response = match work.catch_unwind().await {
         Ok(Ok(response)) => response,
@@ -130,7 +133,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     let duration = plane.clock.monotonic().saturating_sub(started);
     let completed = CompletedRequest { code, dry_run, system_client, duration, waited, long_running };
     plane.metrics.record_request(labels, &completed);
-    response
+    meter.finish(response, is_watch, waited)
 }
 
 struct ParsedRequest {
@@ -152,6 +155,7 @@ async fn process(
     parsed: ParsedRequest,
     span: Span,
     classification: &mut Classification,
+    meter: &mut RequestMeter<'_>,
 ) -> Result<Response, Status> {
     if parsed.request.uri().path().len() > MAX_PATH_BYTES {
         return Ok(plain_response(414, "text/plain; charset=utf-8", "414 URI Too Long"));
@@ -166,6 +170,7 @@ async fn process(
         Some(PreauthorizedUser(user)) => (user.clone(), CredentialChain::default()),
         None => authenticate(&plane, peer, parsed.request.headers(), &span)?,
     };
+    meter.set_user(&user.name);
     if parsed.info.resource.as_ref().is_some_and(|target| target.resource == "certificatesigningrequests") {
         set_origin(&mut user, &chain);
     }

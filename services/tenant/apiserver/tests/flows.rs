@@ -466,3 +466,28 @@ async fn concurrent_watches_see_the_same_order() {
     assert_eq!(first_events.len(), 40);
     assert_eq!(first_events, second_events);
 }
+
+#[tokio::test]
+async fn load_is_counted_by_user_and_user_agent() {
+    let cluster = cluster().await;
+    let (admin, agent) = (cluster.admin(), ("user-agent", "test/1"));
+    let list = cluster.send(Some(&admin), "GET", CONFIGMAPS, &[agent], "").await;
+    cluster.send(None, "GET", CONFIGMAPS, &[agent], "").await;
+    cluster.send(None, "GET", CONFIGMAPS, &[agent, ("authorization", "Bearer wrong")], "").await;
+    let watch_path = format!("{CONFIGMAPS}?watch=1");
+    let _watch = cluster.send_streaming(Some(&admin), "GET", &watch_path, &[], "").await;
+
+    let (_, clients) = cluster.plane.client_load();
+    let actual: Vec<_> = clients
+        .iter()
+        .map(|one| (one.user.as_str(), one.user_agent.as_str(), one.counts.requests, one.open_watches))
+        .collect();
+    let expected = [
+        ("admin", "test/1", 1, 0),
+        ("system:anonymous", "test/1", 1, 0),
+        ("(unauthenticated)", "test/1", 1, 0),
+        ("admin", "", 1, 1),
+    ];
+    assert_eq!(actual, expected);
+    assert_eq!(clients[0].counts.response_bytes, list.body.len() as u64);
+}

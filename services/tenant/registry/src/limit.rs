@@ -15,8 +15,8 @@ use store_mvcc::{KeyPrecondition, StoreKey, WriteOp};
 use crate::create::put;
 use crate::resource::ResourceHandle;
 
-/// etcd's default. <https://etcd.io/docs/v3.6/dev-guide/limit/>
-const OBJECT_LIMIT_BYTES: usize = 1536 * 1024;
+/// Maximum size of a stored object: etcd's default. <https://etcd.io/docs/v3.6/dev-guide/limit/>
+pub const OBJECT_LIMIT_BYTES: usize = 1536 * 1024;
 
 /// Levels by which `metadata` may exceed `MAX_DEPTH`. `managedFields` mirrors the object a few levels further
 /// down.

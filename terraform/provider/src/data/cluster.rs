@@ -10,6 +10,14 @@ use crate::value::AttributeMap;
 
 pub struct ClusterDataSource;
 
+/// Parses the attribute `cluster`.
+pub(super) fn cluster_reference(text: &str) -> Result<fleet_model::ClusterRef, Diagnostic> {
+    text.parse().map_err(|_| {
+        let reason = checks::reference(&text.into()).err().unwrap_or_default();
+        Diagnostic::error("Invalid cluster", reason).for_attribute("cluster")
+    })
+}
+
 #[async_trait]
 impl DataSource for ClusterDataSource {
     fn type_name(&self) -> &'static str {
@@ -66,10 +74,7 @@ impl DataSource for ClusterDataSource {
     async fn read(&self, ctx: &RequestContext, config: &AttributeMap) -> Result<AttributeMap, Diagnostic> {
         let org = ctx.organization(config)?;
         let text = config.text("cluster").unwrap_or_default();
-        let reference: fleet_model::ClusterRef = text.parse().map_err(|_| {
-            let reason = checks::reference(&text.into()).err().unwrap_or_default();
-            Diagnostic::error("Invalid cluster", reason).for_attribute("cluster")
-        })?;
+        let reference = cluster_reference(text)?;
         let cluster = ctx.client().cluster(&org, reference).await.map_err(|error| {
             client_diagnostic(&format!("read the cluster {text} of {org}"), &error).for_attribute("cluster")
         })?;

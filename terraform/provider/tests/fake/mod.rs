@@ -294,6 +294,18 @@ impl ManagerState {
                 StatusCode::CREATED,
                 json!({"kubeconfig": *fake.kubeconfig, "expires_at": "2999-01-01T00:00:00Z"}),
             ),
+            ("GET", ["usage"]) => (
+                StatusCode::OK,
+                json!({
+                    "memory": {"used_bytes": 1, "budget_bytes": 1u64 << 33},
+                    "storage": {"used_bytes": 2, "quota_bytes": null, "used_keys": 3, "quota_keys": null},
+                    "cpu_seconds": 0.5, "limits": {"object_bytes": 4}, "window_seconds": 300, "missing_replicas": 0,
+                    "clients": [{
+                        "user": "ann", "user_agent": "kubectl", "requests": 5, "rejected_requests": 0,
+                        "duration_ms": 6, "response_bytes": 7, "open_watches": 0,
+                    }],
+                }),
+            ),
             ("GET", ["join-tokens"]) => page(&self.join_tokens),
             ("POST", ["join-tokens"]) => {
                 let number = self.changes.len();

@@ -171,6 +171,12 @@ const clusterHistory = createRoute({
   component: lazyRouteComponent(clusterPages, "History"),
 });
 
+const usage = createRoute({
+  getParentRoute: () => cluster,
+  path: "/usage",
+  component: lazyRouteComponent(clusterPages, "Usage"),
+});
+
 const placement = createRoute({
   getParentRoute: () => cluster,
   path: "/placement",
@@ -183,7 +189,7 @@ const pod = createRoute({
   component: lazyRouteComponent(clusterPages, "PodPage"),
 });
 
-const clusterTree = cluster.addChildren([overview, nodes, workloads, events, clusterHistory, placement, pod]);
+const clusterTree = cluster.addChildren([overview, nodes, workloads, events, clusterHistory, usage, placement, pod]);
 const organizationTree = organization.addChildren([
   organizationIndex,
   clusters,

@@ -32,6 +32,7 @@ mod session;
 mod store;
 mod tokens;
 mod upgrade;
+mod usage;
 
 use std::io::Cursor;
 use std::net::SocketAddr;

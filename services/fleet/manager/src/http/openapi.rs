@@ -20,7 +20,7 @@ use super::access::COOKIE;
 use super::routes::{self, RequiredAccess, RouteSpec};
 use super::{
     backup, clusters, credentials, deleted_clusters, events, fleet, fleet_members, hibernation, operations,
-    organization_members, organizations, pools, proxy, replication, session, store, tokens,
+    organization_members, organizations, pools, proxy, replication, session, store, tokens, usage,
 };
 
 #[derive(Derive)]
@@ -67,6 +67,7 @@ use super::{
         store::update,
         store::rotate_key,
         store::rewrap,
+        usage::get,
         pools::list,
         pools::create,
         pools::get,

@@ -20,7 +20,7 @@ use fleet_model::Role;
 
 use super::{
     backup, clusters, credentials, deleted_clusters, events, fleet, fleet_members, hibernation, operations,
-    organization_members, organizations, pools, proxy, recovery, replication, session, store, tokens,
+    organization_members, organizations, pools, proxy, recovery, replication, session, store, tokens, usage,
 };
 use crate::ManagerState;
 
@@ -79,6 +79,7 @@ pub(crate) fn all() -> Vec<RouteSpec> {
     const KUBECONFIG: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/kubeconfig";
     const STORAGE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/storage";
     const ROTATE_KEY: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/storage/rotate-key";
+    const USAGE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/usage";
     const JOIN_TOKENS: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/join-tokens";
     const JOIN_TOKEN: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/join-tokens/{token}";
     const NODE_POOLS: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools";
@@ -129,6 +130,7 @@ pub(crate) fn all() -> Vec<RouteSpec> {
         route(POST, MOVE, Cluster(Role::Operator), replication::move_replica),
         route(GET, PLACEMENT, Cluster(Role::Operator), replication::placement),
         route(POST, KUBECONFIG, Cluster(Viewer), credentials::kubeconfig),
+        route(GET, USAGE, Cluster(Viewer), usage::get),
         route(GET, STORAGE, Cluster(Viewer), store::get),
         route(PATCH, STORAGE, Cluster(Role::Operator), store::update),
         route(POST, ROTATE_KEY, Cluster(Role::Operator), store::rotate_key),

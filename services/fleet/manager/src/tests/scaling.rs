@@ -10,12 +10,13 @@ use std::time::Duration;
 use base_ids::{CellId, ClusterId, FleetMemberId, OrgId};
 use base_net::pki::Ca;
 use base_net::tasks::TaskGroup;
-use dev_fake_cell::{CAPACITY_BYTES, FakeCell, connect_through};
+use dev_fake_cell::{CAPACITY_BYTES, FakeCell, FakeResponse, connect_through};
 use dev_testkit::TestPostgres;
 use fleet_gateway::{Gateway, GatewayConfig};
 use fleet_member::FleetLink;
 use fleet_model::fleet::{FleetRole, FleetSettings};
 use fleet_model::server_name;
+use fleet_model::usage::{ClientUsage, ClusterUsage};
 use fleet_rpc::{CloudReport, MachineReport, NodePoolReport};
 use futures::future::join_all;
 use serde_json::json;
@@ -357,4 +358,22 @@ pub(super) async fn feed_has_no_gaps_and_counts_follow_it(harness: &Harness) {
     changefeed::catch_up(state).await.unwrap();
     assert_eq!((state.routes.addresses(first).len(), state.routes.addresses(added[0]).len()), (0, 1));
     assert_eq!(replicas().await, 20);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn usage_is_merged_from_the_cells_that_report_it() {
+    let fleet = TestFleet::start().await;
+    let cluster = fleet.create(0, "demo").await;
+    let path = format!("{CLUSTERS}/demo/usage");
+    let get = async || fleet.managers[0].send(&fleet.operator, "GET", &path, None).await;
+    get().await.expect_status(503);
+
+    let clients = vec![ClientUsage { requests: 5, ..ClientUsage::default() }];
+    let usage = serde_json::to_string(&ClusterUsage { clients, ..ClusterUsage::default() }).unwrap();
+    for (_, cell) in &fleet.cells {
+        cell.set_usage(cluster, usage.clone());
+    }
+    fleet.cells[0].1.set_response("GetUsage", FakeResponse::Error(tonic::Code::Unimplemented));
+    let merged = get().await.expect_status(200).body;
+    assert_eq!((&merged["clients"][0]["requests"], &merged["missing_replicas"]), (&json!(10), &json!(1)));
 }

@@ -11,6 +11,18 @@ use super::{OrgArgs, OutputArgs, examples};
 
 #[derive(Debug, Subcommand)]
 pub enum StorageCommand {
+    /// Show a cluster's limits, its usage, and the clients that cause its load
+    ///
+    /// The clients' figures cover the last five to ten minutes. A hibernated cluster is not woken.
+    #[command(after_help = examples(&["roadstead cluster usage prod"]))]
+    Usage {
+        /// Cluster name or ID
+        cluster: ClusterRef,
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
     /// Show a cluster's storage usage, quota and alarms
     #[command(after_help = examples(&["roadstead cluster storage prod"]))]
     Storage {

@@ -19,6 +19,7 @@ mod pools;
 mod recovery;
 mod store;
 mod upgrade;
+mod usage;
 mod wait;
 
 use std::net::IpAddr;

@@ -58,6 +58,10 @@ const KEY_COLUMNS: TableColumns<KeyInfo> = TableColumns {
 pub(super) async fn run_storage_command(fleet: &FleetSession, verb: StorageCommand) -> Result<()> {
     let client = &fleet.client;
     match verb {
+        StorageCommand::Usage { cluster, org_args, output_args } => {
+            let usage = client.cluster_usage(&fleet.org(&org_args)?, &cluster).await?;
+            super::usage::print_usage(output_args.output, &usage)
+        }
         StorageCommand::Storage { cluster, org_args, output_args } => print_one(
             output_args.output,
             &client.store(&fleet.org(&org_args)?, &cluster).await?,

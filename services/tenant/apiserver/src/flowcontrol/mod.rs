@@ -34,6 +34,7 @@ use tokio::time::Instant;
 
 use crate::request::info::RequestInfo;
 use metrics::{ExecutionGuard, FlowMetrics};
+pub use rules::TOTAL_SEATS;
 use rules::{FlowRules, RequestClass};
 use seats::{EnterOutcome, RejectReason, SeatAllocator, SeatClaim};
 

@@ -35,7 +35,7 @@ pub struct ClientAddress(pub IpAddr);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum concurrent streams per HTTP/2 connection. Upstream allows 100, but a node's tunnel uses one stream
 /// per followed log and per pod connection to the API.
-const MAX_CONCURRENT_STREAMS: u32 = 576;
+pub const MAX_CONCURRENT_STREAMS: u32 = 576;
 /// Flow control window per stream. One stalled stream of a tunnel must not stall the others.
 const STREAM_WINDOW_BYTES: u32 = 128 * 1024;
 /// Flow control window per connection, enough for 64 stalled streams. It also limits the memory that a

@@ -6,6 +6,7 @@ import type {
   ApiToken,
   Cluster,
   ClusterPlacement,
+  ClusterUsage,
   CreateCluster,
   CreatedToken,
   CreateEnrollmentToken,
@@ -198,6 +199,7 @@ export const deleteEnrollmentToken = (id: string) => request<void>(`/fleet/token
 export const fleetCa = () => request<FleetCa>("/fleet/ca");
 export const rotateFleetCa = (currentHash: string) =>
   request<FleetCa>("/fleet/ca/rotate", { method: "POST", body: { ca_hash: currentHash } });
+export const usage = (o: string, c: string) => request<ClusterUsage>(`${cluster(o, c)}/usage`);
 export const placement = (o: string, c: string) => request<ClusterPlacement>(`${cluster(o, c)}/placement`);
 export const rebalanceStatus = () => request<RebalanceStatus>("/fleet/rebalance");
 export const pauseRebalancing = (paused: boolean) =>

@@ -1,4 +1,4 @@
-/** Loads the operator's views of the fleet, which have no event stream. */
+/** Loads views that have no event stream, such as the operator's views of the fleet. */
 
 import { useQuery } from "@tanstack/react-query";
 import type { ReactNode } from "react";

@@ -85,6 +85,9 @@ export function ClusterLayout() {
         <Link to="/o/$org/clusters/$cluster/history" params={params}>
           History
         </Link>
+        <Link to="/o/$org/clusters/$cluster/usage" params={params}>
+          Usage
+        </Link>
         {operator && (
           <Link to="/o/$org/clusters/$cluster/placement" params={params}>
             Placement

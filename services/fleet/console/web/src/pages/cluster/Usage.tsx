@@ -1,0 +1,100 @@
+/** Shows the same information as `roadstead cluster usage`. */
+
+import * as calls from "../../api/calls";
+import type { ClusterUsage } from "../../api/types";
+import { bytes } from "../../kube/format";
+import { Card, Note, Table } from "../../ui/basics";
+import { Polled } from "../Polled";
+import { useCluster } from "./context";
+
+const count = (value: number) => value.toLocaleString();
+
+export function Usage() {
+  const { org, cluster } = useCluster();
+  return (
+    <Polled label="the usage" id={cluster.id} load={() => calls.usage(org, cluster.id)}>
+      {(usage) => (
+        <>
+          {usage.missing_replicas > 0 && (
+            <Note tone="bad">Replicas that did not respond: {usage.missing_replicas}. Their load is missing below.</Note>
+          )}
+          <Resources usage={usage} />
+          <Clients usage={usage} />
+          <Limits usage={usage} />
+        </>
+      )}
+    </Polled>
+  );
+}
+
+function Resources({ usage: { memory, storage, cpu_seconds } }: { usage: ClusterUsage }) {
+  const rows = [
+    ["Memory", memory.used_bytes, memory.budget_bytes, bytes],
+    ["Storage", storage.used_bytes, storage.quota_bytes, bytes],
+    ["Stored keys", storage.used_keys, storage.quota_keys, count],
+  ] as const;
+  return (
+    <Card title="Usage">
+      <Table label="Usage" head={["Resource", "Used", "Limit"]}>
+        {rows.map(([name, used, limit, format]) => (
+          <tr key={name}>
+            <th scope="row">{name}</th>
+            <td>{format(used)}</td>
+            <td>{limit == null ? "Unknown while hibernated" : format(limit)}</td>
+          </tr>
+        ))}
+        <tr>
+          <th scope="row">CPU time</th>
+          <td>{cpu_seconds.toFixed(1)} s</td>
+          <td>A fair share</td>
+        </tr>
+      </Table>
+    </Card>
+  );
+}
+
+/** Anyone who can reach the cluster chooses these strings. Render them only as text. */
+function Clients({ usage: { clients, window_seconds } }: { usage: ClusterUsage }) {
+  if (clients.length === 0) {
+    return (
+      <Card title="Clients">
+        <p>No recent requests.</p>
+      </Card>
+    );
+  }
+  return (
+    <Card title="Clients">
+      <p>The heaviest clients of the last {Math.max(1, Math.round(window_seconds / 60))} min.</p>
+      <Table wide label="Clients" head={["User", "User agent", "Requests", "Rejected", "Time", "Sent", "Watches"]}>
+        {clients.map((client) => (
+          <tr key={JSON.stringify([client.user, client.user_agent])}>
+            <td className="message">{client.user}</td>
+            <td className="message">{client.user_agent || "–"}</td>
+            <td>{count(client.requests)}</td>
+            <td>{count(client.rejected_requests)}</td>
+            <td>{count(client.duration_ms)} ms</td>
+            <td>{bytes(client.response_bytes)}</td>
+            <td>{count(client.open_watches)}</td>
+          </tr>
+        ))}
+      </Table>
+    </Card>
+  );
+}
+
+function Limits({ usage: { limits } }: { usage: ClusterUsage }) {
+  return (
+    <Card title="Fixed limits">
+      <Table label="Fixed limits" head={["Limit", "Value"]}>
+        {Object.entries(limits).map(([name, value]) => (
+          <tr key={name}>
+            <th scope="row">
+              <code>{name}</code>
+            </th>
+            <td>{name.endsWith("_bytes") ? bytes(value) : count(value)}</td>
+          </tr>
+        ))}
+      </Table>
+    </Card>
+  );
+}

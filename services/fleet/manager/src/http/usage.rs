@@ -1,0 +1,20 @@
+//! The handler for a cluster's limits and usage. The manager stores none of it and asks the cells each time.
+
+use axum::Json;
+use fleet_model::Problem;
+use fleet_model::usage::ClusterUsage;
+
+use super::access::ClusterContext;
+use super::{ApiResult, AppState};
+use crate::cell_calls;
+use crate::problem::ApiError;
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/usage", operation_id = "get_usage",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    responses((status = 200, description = "The cluster's limits, usage and heaviest clients. A hibernated cluster is not woken.", body = ClusterUsage),
+        (status = 503, description = "No replica responded.", body = Problem)))]
+pub(super) async fn get(state: AppState, ctx: ClusterContext) -> ApiResult<Json<ClusterUsage>> {
+    let replicas = cell_calls::usage(&state, &ctx.cluster).await?;
+    let usage = ClusterUsage::merge(&replicas).map(Json);
+    usage.ok_or_else(|| ApiError::Unavailable("no replica of the cluster reported its usage".to_owned()))
+}
