@@ -54,6 +54,12 @@ pub fn crashed_thread() -> Option<CrashedThread> {
     Some(CrashedThread { thread_id: (crash >> 32) as i32, signal: signal.as_str() })
 }
 
+/// Ends the process without running exit handlers, which could wait for a lock that a faulty thread holds.
+pub fn exit_immediately(code: u8) -> ! {
+    // SAFETY: `_exit` has no preconditions.
+    unsafe { libc::_exit(code.into()) }
+}
+
 extern "C" fn handle_crash(signal: c_int, info: *mut libc::siginfo_t, _context: *mut c_void) {
     // SAFETY: the kernel passes a valid `siginfo_t`. A code below 1 means that a process sent the signal, and
     // then the sender's ID is set.

@@ -50,6 +50,12 @@ pub struct ClusterAssignment {
     /// Set while a user has requested hibernation. Holds the reason given, which may be empty.
     #[serde(default)]
     pub hibernated: Option<String>,
+    /// The cluster has caused a fault, so a shared cell opens it store-only (`containment`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub quarantined: bool,
+    /// The generation at which the operator last released the cluster. Faults of lower generations are forgotten.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub released_generation: i64,
     /// Kept for the manager. `None` if the assignment is from a release without descriptors.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub descriptor: Option<Box<crate::StoredDescriptor>>,
@@ -60,6 +66,10 @@ pub struct ClusterAssignment {
     /// With `may_create`: the cluster is created from its own backup instead of empty.
     #[serde(skip)]
     pub recover_from_backup: bool,
+}
+
+fn is_zero(value: &i64) -> bool {
+    *value == 0
 }
 
 /// Revokes the credentials issued to `user` before `before_ms`. An empty `user` applies to all users for
@@ -193,6 +203,8 @@ pub(crate) mod tests {
             replicas: Vec::new(),
             revocations: vec![CredentialRevocation { user: "ann@example.com".to_owned(), before_ms: 1 }],
             hibernated: None,
+            quarantined: false,
+            released_generation: 0,
             descriptor: None,
             may_create: false,
             recover_from_backup: false,

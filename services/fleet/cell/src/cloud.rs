@@ -39,6 +39,7 @@ use tenant_client::UserInfo;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::containment::EmptyApi;
 use crate::hosted::HostedCluster;
 use crate::rpc::truncate_message;
 use crate::{CellConfig, ClusterAssignment, join_tokens};
@@ -74,6 +75,8 @@ const DRAIN_WAIT: Duration = Duration::from_secs(3);
 
 /// Delay before another attempt to end the drain of a recovered cluster.
 const END_DRAIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a store-only leader checks whether a requested drain has begun.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Quota granted to a draining cluster above its current usage when a ledger write is rejected. It is small
 /// because the cluster's controllers can use it too.
@@ -376,10 +379,19 @@ impl CloudControllerState {
         let service_controller = UserInfo::service_account("kube-system", "service-controller");
         let cloud_state = hosted.cloud_state();
         let ledger = Arc::new(RaftLedger { group: hosted.group().clone(), clock: clock.clone(), term });
+        // Without the cluster's objects, every load balancer and machine looks unused. A store-only replica therefore
+        // runs the controllers only during a drain, and never ends the drain.
+        let is_store_only = hosted.is_store_only();
+        while is_store_only && !matches!(ledger.load().await, Ok((_, true))) {
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        }
+        let api_for = |user: UserInfo| -> tenant_client::SharedApi {
+            if is_store_only { Arc::new(EmptyApi) } else { hosted.plane().client(user, Some(term)) }
+        };
         let config = cloud_controllers::CloudControllerConfig {
             cluster: hosted.id(),
-            api: hosted.plane().client(cloud_user, Some(term)),
-            service_api: hosted.plane().client(service_controller, Some(term)),
+            api: api_for(cloud_user),
+            service_api: api_for(service_controller),
             ledger: ledger.clone(),
             providers: cloud_state.clouds.providers_for(&hosted.assignment().organization),
             join_tokens: Arc::new(JoinTokenIssuer { hosted: hosted.clone(), clock: clock.clone() }),
@@ -390,7 +402,7 @@ impl CloudControllerState {
         };
         tokio::select! {
             () = cloud_controllers::run(config, stop) => {}
-            () = cloud_state.resume_when_recovered(&ledger) => {}
+            () = cloud_state.resume_when_recovered(&ledger), if !is_store_only => {}
         }
     }
 
@@ -667,6 +679,10 @@ struct JoinTokenIssuer {
 #[async_trait]
 impl JoinTokens for JoinTokenIssuer {
     async fn revoke(&self, node: &str) -> Result<(), String> {
+        // The deletion would run the tenant's admission policies. The token expires soon.
+        if self.hosted.is_store_only() {
+            return Ok(());
+        }
         let deleted = join_tokens::delete_for_node(&self.hosted, node).await;
         deleted.map_err(|status| format!("failed to revoke join token: {}", status.message()))
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use base_ids::ClusterId;
 use bytes::Bytes;
 use fleet_rpc::replica_health::Condition;
-use fleet_rpc::{HealthUpdate, ProviderList, ProviderReport, ReplicaHealth};
+use fleet_rpc::{ClusterFault, HealthUpdate, ProviderList, ProviderReport, ReplicaHealth};
 use futures::{Stream, StreamExt, stream};
 use tonic::Code;
 
@@ -38,11 +38,12 @@ struct HealthSample {
 }
 
 /// The fields of [`ReplicaHealth`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 struct ReplicaStatus {
     condition: Condition,
     leader_term: u64,
     pools_digest: u64,
+    fault: Option<ClusterFault>,
 }
 
 /// Returns the messages for one manager. The stream ends when the cell stops.
@@ -72,7 +73,10 @@ fn sample(cell: &CellState) -> HealthSample {
     let states = cell
         .replicas
         .select(|id, replica| Some((id, replica.state.clone(), !replica.assignment.node_pools.is_empty())));
-    let statuses = states.iter().map(|(id, state, has_pools)| (*id, replica_status(state, *has_pools)));
+    let faults = cell.reported_faults();
+    let statuses = states.iter().map(|(id, state, has_pools)| {
+        (*id, ReplicaStatus { fault: faults.get(id).cloned(), ..replica_status(state, *has_pools) })
+    });
     HealthSample {
         replicas: statuses.filter(|(_, status)| *status != ReplicaStatus::default()).collect(),
         full: crate::is_free_space_below(&cell.store, MIN_FREE_BYTES),
@@ -111,13 +115,15 @@ fn replica_status(state: &ReplicaState, has_pools: bool) -> ReplicaStatus {
 fn difference(sent: &HealthSample, current: &HealthSample) -> HealthUpdate {
     let changed = current.replicas.iter().filter(|(id, status)| sent.replicas.get(id) != Some(status));
     let reset = sent.replicas.keys().filter(|id| !current.replicas.contains_key(id));
-    let replicas =
-        changed.map(|(id, status)| (id, *status)).chain(reset.map(|id| (id, ReplicaStatus::default())));
+    let replicas = changed
+        .map(|(id, status)| (id, status.clone()))
+        .chain(reset.map(|id| (id, ReplicaStatus::default())));
     let to_message = |(id, status): (&ClusterId, ReplicaStatus)| ReplicaHealth {
         cluster_id: Bytes::copy_from_slice(id.as_uuid().as_bytes()),
         condition: status.condition.into(),
         leader_term: status.leader_term,
         pools_digest: status.pools_digest,
+        fault: status.fault,
     };
     let providers = current.providers.as_ref().filter(|_| current.providers != sent.providers);
     HealthUpdate {

@@ -154,8 +154,10 @@ pub(crate) struct HostedCluster {
     /// Set while this replica is the leader and has stopped its controllers because the cluster is idle.
     pub(crate) idle: parking_lot::Mutex<Option<IdleState>>,
     /// The leader's control loops do not start until this token is canceled. It holds them back while a user
-    /// has hibernated the cluster.
+    /// has hibernated the cluster, and in a store-only replica.
     loops_allowed: CancellationToken,
+    /// The cluster was quarantined when it was opened (`containment`).
+    store_only: bool,
     tasks: TaskGroup,
 }
 
@@ -179,26 +181,29 @@ impl HostedCluster {
             TunnelMount::new(&tunnels, late_plane.clone(), group.space().clone(), tasks.clone());
         let (dns_names, ip_addresses) = cell.domain.serving_names(&assignment);
         let frontend = cell.frontend_for(id);
-        let plane = ControlPlane::start_with_share(
-            frontend.share.clone(),
-            tenant_apiserver::ControlPlaneConfig {
-                tenant: id,
-                group: group.clone(),
-                pki,
-                clock: cell.clock.clone(),
-                dialer: Some(Arc::new(TunnelDialer {
-                    cluster: id,
+        let start = async {
+            ControlPlane::start_with_share(
+                frontend.share.clone(),
+                tenant_apiserver::ControlPlaneConfig {
+                    tenant: id,
                     group: group.clone(),
-                    registry: tunnels.clone(),
-                    peers: cell.peers.clone(),
-                })),
-                egress: cell.egress.clone(),
-                mount: Some(Arc::new(HistoryMount::new(cell, late_hosted.clone(), tunnel_mount))),
-                dns_names,
-                ip_addresses,
-                tasks: tasks.clone(),
-            },
-        )?;
+                    pki,
+                    clock: cell.clock.clone(),
+                    dialer: Some(Arc::new(TunnelDialer {
+                        cluster: id,
+                        group: group.clone(),
+                        registry: tunnels.clone(),
+                        peers: cell.peers.clone(),
+                    })),
+                    egress: cell.egress.clone(),
+                    mount: Some(Arc::new(HistoryMount::new(cell, late_hosted.clone(), tunnel_mount))),
+                    dns_names,
+                    ip_addresses,
+                    tasks: tasks.clone(),
+                },
+            )
+        };
+        let plane = frontend.run("starting the API server", start).await?;
         plane.revoke(revocations(&assignment));
         // This is the only place that sets the value, so it cannot fail.
         let _ = late_plane.set(Arc::downgrade(&plane));
@@ -215,6 +220,7 @@ impl HostedCluster {
             activity_config: cell.activity,
             idle: parking_lot::Mutex::default(),
             loops_allowed: CancellationToken::new(),
+            store_only: cell.is_quarantined(id),
             id,
             group,
             plane,
@@ -222,7 +228,7 @@ impl HostedCluster {
             cloud_state,
             tasks,
         });
-        if hosted.manual_hibernation_reason().is_none() {
+        if hosted.manual_hibernation_reason().is_none() && !hosted.store_only {
             hosted.allow_loops();
         }
         let _ = late_hosted.set(Arc::downgrade(&hosted));
@@ -232,12 +238,17 @@ impl HostedCluster {
             cell.clock.clone(),
             cell.stagger.clone(),
             cell.metrics.clone(),
+            cell.crash_loop_backoff(),
         ));
         Ok(hosted)
     }
 
     pub(crate) fn id(&self) -> ClusterId {
         self.id
+    }
+    /// Returns true if only the Raft replica runs, because the cluster is quarantined.
+    pub(crate) fn is_store_only(&self) -> bool {
+        self.store_only
     }
     /// Returns the latest assignment from the manager.
     pub(crate) fn assignment(&self) -> ClusterAssignment {
@@ -247,7 +258,7 @@ impl HostedCluster {
     pub(crate) fn reassign(&self, assignment: ClusterAssignment) {
         self.plane.revoke(revocations(&assignment));
         self.cloud_state.reassign(&assignment);
-        if assignment.hibernated.is_none() {
+        if assignment.hibernated.is_none() && !self.store_only {
             self.allow_loops();
         }
         self.assignment.send_replace(assignment);
@@ -288,6 +299,11 @@ impl HostedCluster {
         self.frontend.stop.cancel();
         self.stop_tasks(timeout).await;
         self.group.close().await;
+    }
+
+    /// Cancels the control loops and watches at once. [`HostedCluster::stop_tasks`] first waits for the backup.
+    pub(crate) fn cancel_tasks(&self) {
+        self.tasks.stopping().cancel();
     }
 
     /// Stops the control loops and tunnels.
@@ -382,7 +398,11 @@ async fn run_leader_loops(
     clock: SharedClock,
     stagger: Arc<StartStagger>,
     metrics: Arc<crate::metrics::CellMetrics>,
+    backoff: Duration,
 ) {
+    if !backoff.is_zero() {
+        tokio::time::sleep(backoff).await;
+    }
     hosted.loops_allowed.cancelled().await;
     let mut leadership = hosted.group.leadership();
     let mut running: Option<(Term, CancellationToken, TaskGroup)> = None;
@@ -431,6 +451,17 @@ fn start_loops(
 ) -> (Term, CancellationToken, TaskGroup) {
     let loops = hosted.tasks.child();
     let stop = loops.stopping();
+    let id = hosted.id();
+    loops.spawn(hosted.plane.with_cpu_share(restart_on_panic(id, "cloud", {
+        let (hosted, clock, stop) = (hosted.clone(), clock.clone(), stop.clone());
+        move || CloudControllerState::run_for_term(hosted.clone(), clock.clone(), term, stop.clone())
+    })));
+    // A store-only replica gets here only to delete the cluster's cloud resources.
+    if hosted.store_only {
+        return (term, stop, loops);
+    }
+    #[cfg(debug_assertions)]
+    crate::containment::injection::spawn_control_loop(hosted, &loops);
     let plane = hosted.plane.clone();
     let (aggregation_plane, rbac_plane) = (plane.clone(), plane.clone());
     let api_for = move |component: &str| plane.client(tenant_controllers::identity(component), Some(term));
@@ -448,16 +479,12 @@ fn start_loops(
     };
     let scheduler_options = tenant_scheduler::SchedulerOptions { holder: holder.to_owned() };
     let share_owner = hosted.plane.clone();
-    let (id, clock) = (hosted.id(), clock.clone());
+    let clock = clock.clone();
     loops.spawn(share_owner.with_cpu_share(restart_on_panic(id, "roles", move || {
         tenant_apiserver::reconcile_rbac(rbac_plane.clone(), term)
     })));
     loops.spawn(share_owner.with_cpu_share(restart_on_panic(id, "aggregation", move || {
         tenant_apiserver::keep_availability(aggregation_plane.clone(), term)
-    })));
-    loops.spawn(share_owner.with_cpu_share(restart_on_panic(id, "cloud", {
-        let (hosted, clock, stop) = (hosted.clone(), clock.clone(), stop.clone());
-        move || CloudControllerState::run_for_term(hosted.clone(), clock.clone(), term, stop.clone())
     })));
     let start_active = {
         let (loops, share_owner, clock) = (loops.clone(), share_owner.clone(), clock.clone());
@@ -490,7 +517,13 @@ const PANIC_RESTART_DELAY: Duration = Duration::from_secs(5);
 /// panics is restarted. This is safe because loops keep no state across runs, and necessary because another
 /// replica may never become leader.
 async fn restart_on_panic<F: Future<Output = ()>>(cluster: ClusterId, name: &str, run: impl Fn() -> F) {
-    while AssertUnwindSafe(run()).catch_unwind().await.is_err() {
+    let activity: Arc<str> = format!("control loop: {name}").into();
+    // Boxed, because `describe` would otherwise hold two copies of the loop's state.
+    while AssertUnwindSafe(base_fair_cpu::describe(activity.clone(), Box::pin(run())))
+        .catch_unwind()
+        .await
+        .is_err()
+    {
         tracing::error!(tenant = %cluster, name, "leader control loop panicked; restarting it");
         tokio::time::sleep(PANIC_RESTART_DELAY).await;
     }

@@ -5,7 +5,8 @@
 //! replicas on other cells (`peers`). The cell stores its assignments on its own disk, so it keeps serving
 //! while the manager is unavailable. `hosted` runs one cluster: its Raft group, its API server and, on the
 //! Raft leader, the controllers, the scheduler and the cloud controllers. `replicas` holds the state of
-//! every assigned cluster and defines its transitions.
+//! every assigned cluster and defines its transitions. `containment` quarantines a cluster that harms the
+//! process.
 //!
 //! Not here: Kubernetes semantics (`tenant/*`), storage (`store/*`), organizations and their permissions (the
 //! manager).
@@ -15,6 +16,8 @@ mod activity;
 mod assignments;
 mod backup;
 mod cloud;
+mod containment;
+mod dedicated;
 mod descriptors;
 mod format;
 mod health;
@@ -24,6 +27,7 @@ mod join_tokens;
 mod keys;
 mod kubeadm;
 mod membership;
+mod memory;
 mod metrics;
 mod names;
 mod peers;
@@ -59,6 +63,7 @@ pub use activity::ActivityConfig;
 pub use assignments::{AssignedReplica, AssignmentError, ClusterAssignment, ReplicaRole};
 pub use backup::BackupConfig;
 pub use cloud::ProviderConfig;
+pub use containment::DEFAULT_STALL_TIMEOUT;
 pub use descriptors::StoredDescriptor;
 pub use format::FormatError;
 pub use hosted::ReplicaError;
@@ -106,10 +111,13 @@ pub struct CellConfig {
     /// Maximum number of open client connections. Default: as many as fit into the process's file limit.
     #[serde(default)]
     pub max_connections: Option<usize>,
-    /// The memory that placement may fill on this cell. It is not enforced. Default: the machine's memory or
-    /// the cgroup's limit, whichever is smaller.
+    /// The cell's total memory. Placement fills it, and the cell sheds load before it is exhausted. Default: the
+    /// machine's memory or the cgroup's limit, whichever is smaller.
     #[serde(default)]
     pub memory_limit_bytes: Option<u64>,
+    /// The memory budget of a cluster that has none of its own. Default: 1 GiB.
+    #[serde(default)]
+    pub cluster_memory_bytes: Option<u64>,
     /// Cloud providers in addition to the enrolled ones, which follow them. The first one is the default for
     /// clusters that do not name one.
     #[serde(default)]
@@ -131,6 +139,10 @@ pub struct CellConfig {
     #[serde(default)]
     #[serde(rename = "temperatures")]
     pub activity: ActivityConfig,
+    /// CPU time after which work that does not yield counts as a stall. Setting it starts the watchdog, which
+    /// installs signal handlers and ends the process after a fault. Use `None` unless the cell owns its process.
+    #[serde(default)]
+    pub stall_timeout: Option<Duration>,
     /// Backup location and retention. `None` disables backups.
     #[serde(default)]
     #[serde(rename = "archive")]
@@ -146,12 +158,18 @@ pub enum CellError {
     Store { path: PathBuf, source: store_raft::HostError },
     #[error("failed to load the key-encryption key from {}", path.display())]
     KeyEncryptionKey { path: PathBuf, source: std::io::Error },
+    #[error("failed to delete the previous cluster's files in {}", path.display())]
+    Wipe { path: PathBuf, source: std::io::Error },
     #[error("invalid cloud provider configuration: {0}")]
     Providers(String),
     #[error("failed to load cluster assignments")]
     Assignments(#[from] AssignmentError),
     #[error(transparent)]
     Format(#[from] FormatError),
+    #[error("failed to open the record of faults in {}", path.display())]
+    FaultRecords { path: PathBuf, source: std::io::Error },
+    #[error("failed to start the watchdog")]
+    Watchdog(#[source] std::io::Error),
     #[error("invalid egress rules")]
     Egress(#[from] NetworkError),
 }
@@ -163,6 +181,7 @@ pub enum CellError {
 #[derive(Clone)]
 pub struct Cell {
     shared: Arc<CellState>,
+    _watchdog: Option<Arc<containment::Watchdog>>,
     pub rpc_address: SocketAddr,
     pub api_address: SocketAddr,
 }
@@ -172,15 +191,18 @@ pub(crate) struct CellState {
     pub(crate) id: CellId,
     /// True if this cell has enrolled as a dedicated cell, which hosts one cluster at a time.
     pub(crate) dedicated: bool,
+    pub(crate) occupancy: Arc<dedicated::Occupancy>,
     pub(crate) host: Arc<RaftHost>,
     /// Directory of the write-ahead log and the checkpoints.
     pub(crate) store: PathBuf,
     pub(crate) memory_limit_bytes: Option<u64>,
+    pub(crate) memory: Arc<memory::MemoryMonitor>,
     pub(crate) peers: Arc<PeerNetwork>,
     pub(crate) backups: Arc<backup::BackupService>,
     pub(crate) clock: SharedClock,
     assignment_store: AssignmentStore,
     pub(crate) replicas: ReplicaMap,
+    pub(crate) faults: containment::FaultRecords,
     pub(crate) clouds: Arc<CloudProviders>,
     pub(crate) egress: Arc<EgressDialer>,
     pub(crate) stagger: Arc<StartStagger>,
@@ -215,19 +237,28 @@ impl Cell {
     ) -> Result<Cell, CellError> {
         ProviderConfig::check_all(&config.providers).map_err(CellError::Providers)?;
         format::check(&config.data_dir)?;
+        dedicated::wipe_if_vacated(&config.data_dir)
+            .map_err(|source| CellError::Wipe { path: config.data_dir.clone(), source })?;
         tasks.spawn(format::record(config.data_dir.clone(), link.settings.clone()));
         let store_dir = config.data_dir.join("store");
         let assignment_store = AssignmentStore::open(&config.data_dir.join("assignments"))?;
         let replicas = ReplicaMap::default();
         assignment_store.load()?.into_iter().for_each(|assignment| replicas.set_assignment(assignment));
+        let occupant = link.is_dedicated().then(|| replicas.assignments().pop()).flatten();
+        let occupant = occupant.map(|assignment| assignment.cluster);
+        let occupancy = Arc::new(dedicated::Occupancy::new(&config.data_dir, occupant));
         let peers = PeerNetwork::new(config.id, link.clone(), tasks);
         let mut host_config = HostConfig::new(config.id);
         host_config.transport = Some(peers.clone());
+        let memory = memory::MemoryMonitor::new(config.cluster_memory_bytes, config.memory_limit_bytes);
+        host_config.accounts = Some(memory.clone());
         let key_provider = keys::load_or_create_key_provider(&config, &store_dir)?;
         host_config.key_provider = Some(key_provider.clone());
         let host = RaftHost::open(&store_dir, host_config)
             .await
             .map_err(|source| CellError::Store { path: store_dir.clone(), source })?;
+        let faults = containment::FaultRecords::open(&config.data_dir)
+            .map_err(|source| CellError::FaultRecords { path: config.data_dir.clone(), source })?;
         let clouds = Arc::new(CloudProviders::new(&config, link.clone()));
         let shared = Arc::new(CellState {
             id: config.id,
@@ -235,11 +266,20 @@ impl Cell {
             host,
             store: store_dir,
             memory_limit_bytes: config.memory_limit_bytes,
+            memory,
             peers,
-            backups: backup::BackupService::new(&config, &link, key_provider.clone(), clock.clone())?,
+            backups: backup::BackupService::new(
+                &config,
+                &link,
+                key_provider.clone(),
+                occupancy.clone(),
+                clock.clone(),
+            )?,
+            occupancy,
             clock,
             assignment_store,
             replicas,
+            faults,
             clouds: clouds.clone(),
             egress: EgressDialer::new(&config.egress)?,
             stagger: Arc::default(),
@@ -252,6 +292,11 @@ impl Cell {
             cluster_locks: parking_lot::Mutex::default(),
             tasks: tasks.clone(),
         });
+        // Both come before any cluster opens, because opening one may repeat its fault.
+        shared.recover_faults().await;
+        let watchdog =
+            config.stall_timeout.map(|timeout| containment::Watchdog::start(shared.clone(), timeout));
+        let watchdog = watchdog.transpose().map_err(CellError::Watchdog)?.map(Arc::new);
         let bind = async |address: SocketAddr| {
             let bound = match TcpListener::bind(address).await {
                 Err(error) if error.kind() == std::io::ErrorKind::AddrInUse && config.any_port_if_taken => {
@@ -274,6 +319,8 @@ impl Cell {
         shared.replicas.assignments().iter().for_each(|assignment| shared.resume_hibernation(assignment));
         // Start the gRPC server first: the replicas of a cluster need each other in order to open.
         rpc::serve(rpc, &link.identity, shared.clone(), tasks);
+        tasks.spawn(containment::notice::repeat(shared.clone()));
+        tasks.spawn(memory::run(shared.clone()));
         shared.clone().open_all().await;
         // Without the handover socket, gateways connect over TCP, as they do from other machines.
         let handover = HandoverListener::bind(api_address)
@@ -296,7 +343,7 @@ impl Cell {
         tasks.spawn(activity::wake::run_timers(shared.clone()));
         tasks.spawn(clouds.clone().follow_settings());
         tasks.spawn(clouds.refresh_descriptions());
-        Ok(Cell { shared, rpc_address, api_address })
+        Ok(Cell { shared, _watchdog: watchdog, rpc_address, api_address })
     }
 
     /// Resolves with an error message when the disk of the write-ahead log fails.
@@ -403,9 +450,11 @@ impl CellState {
                     assignment.hibernated.is_some() && hosted.manual_hibernation_reason().is_none();
                 membership::register_replicas(self, &assignment);
                 hosted.reassign(assignment);
-                if should_hibernate {
+                let hosted = self.apply_quarantine(hosted).await?;
+                if should_hibernate && !hosted.is_store_only() {
                     activity::hibernate::hibernate_now(self, &hosted).await;
                 }
+                return Ok(hosted);
             }
             return Ok(hosted);
         }
@@ -422,6 +471,7 @@ impl CellState {
         if self.replicas.assignment(assignment.cluster).as_ref() != Some(assignment) {
             self.assignment_store.put(assignment).await?;
             self.replicas.set_assignment(assignment.clone());
+            self.faults.forget_before(assignment.cluster, assignment.released_generation).await;
         }
         Ok(())
     }
@@ -459,6 +509,9 @@ impl CellState {
         }
         self.assignment_store.remove(id).await?;
         self.replicas.remove(id);
+        self.occupancy.vacate(id).await;
+        self.memory.remove(id);
+        self.faults.forget_before(id, i64::MAX).await;
         Ok(())
     }
 

@@ -34,6 +34,8 @@ pub(crate) struct CellMetrics {
     latency: Histogram,
     latency_micros: AtomicU64,
     pub(crate) leader_changes: AtomicU64,
+    /// The number of times that the watchdog saw a thread whose work has not yielded since its previous look.
+    pub(crate) long_poll_samples: AtomicU64,
     last_sample: Mutex<RateSample>,
 }
 
@@ -63,6 +65,7 @@ impl CellMetrics {
             latency: base_admin::latency_histogram(),
             latency_micros: AtomicU64::new(0),
             leader_changes: AtomicU64::new(0),
+            long_poll_samples: AtomicU64::new(0),
             last_sample: Mutex::default(),
         }
     }
@@ -99,7 +102,7 @@ pub(crate) async fn sample(cell: Arc<CellState>) {
 }
 
 /// Returns the clusters with the highest values above zero, in descending order.
-fn top(values: impl Iterator<Item = (ClusterId, u64)>) -> Vec<(ClusterId, u64)> {
+pub(crate) fn top(values: impl Iterator<Item = (ClusterId, u64)>) -> Vec<(ClusterId, u64)> {
     let mut values: Vec<_> = values.filter(|(_, value)| *value > 0).collect();
     values.sort_unstable_by_key(|(_, value)| std::cmp::Reverse(*value));
     values.into_iter().take(TOP_CLUSTERS).collect()
@@ -173,6 +176,11 @@ fn collect(cell: &CellState) -> MetricSet {
     let (stats, log, mut metrics) = (stats(cell), cell.host.log_stats(), MetricSet::default());
     let name = |suffix: &str| format!("roadstead_cell_{suffix}");
     metrics.connections(stats.connections, stats.connection_limit);
+    metrics.counter(
+        &name("evicted_connections"),
+        "Unauthenticated connections that were closed to make room for newer ones",
+        cell.clients.evictions.load(std::sync::atomic::Ordering::Relaxed),
+    );
     metrics.labeled_gauge(&name("replicas"), "Replicas on this cell", "state", stats.replicas);
     for (suffix, help, value) in [
         ("leaders", "Open replicas that lead their cluster", stats.leaders),
@@ -207,11 +215,20 @@ fn collect(cell: &CellState) -> MetricSet {
         metrics.counter(&name(suffix), help, value);
     }
     metrics.counter(&name("fsync_seconds"), "Time spent in syncs of the write-ahead log", log.sync_time);
+    let long_polls =
+        base_fair_cpu::WATCHDOG_INTERVAL.mul_f64(cell.metrics.long_poll_samples.load(Relaxed) as f64);
+    let help = "Time that clusters' work ran without yielding, beyond the first 20 ms of each poll";
+    metrics.counter(&name("long_poll_seconds"), help, long_polls);
+    let store_only =
+        cell.replicas.open_clusters().iter().filter(|hosted| hosted.is_store_only()).count() as u64;
+    let help = "Replicas of quarantined clusters that wait for a dedicated cell";
+    metrics.gauge(&name("store_only_replicas"), help, store_only);
     let responses = STATUS_CLASSES.into_iter().zip(cell.metrics.response_counts());
     metrics.labeled_counter(&name("requests"), "Kubernetes API requests by status", "class", responses);
     let help = "Time until the headers of a Kubernetes API response";
     metrics.register(&name("request_duration_seconds"), help, cell.metrics.latency.clone());
 
+    cell.memory.collect(&mut metrics);
     let busiest = cell.metrics.last_sample.lock().busiest.clone();
     let busiest = busiest.into_iter().map(|(id, requests)| (id, per_second(requests)));
     let help = "Request rate of the ten busiest clusters";

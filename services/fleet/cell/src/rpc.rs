@@ -10,6 +10,7 @@ use base_mtls::{ClientAuth, TlsIdentity, require_role};
 use base_net::tasks::TaskGroup;
 use cloud_controllers::NodePoolSpec;
 use fleet_model::ClusterSpec;
+use fleet_rpc::backup_keys_server::BackupKeysServer;
 use fleet_rpc::cell_server::{Cell, CellServer};
 use fleet_rpc::membership_server::MembershipServer;
 use fleet_rpc::{
@@ -59,6 +60,10 @@ pub(crate) fn serve(
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .add_service(PeerService::server(shared.clone()))
+        .add_service(BackupKeysServer::with_interceptor(
+            backup::BackupKeyService(shared.clone()),
+            managers_only,
+        ))
         .add_service(MembershipServer::with_interceptor(MembershipService(shared.clone()), managers_only))
         .add_service(CellServer::with_interceptor(CellService(shared), managers_only));
     let (incoming, stop) = (identity.incoming(listener, ClientAuth::Required), tasks.stopping());
@@ -80,6 +85,15 @@ impl CellService {
             _ => Status::not_found("this cell does not serve that cluster"),
         })
     }
+
+    /// Like `hosted`, for a request that reads or writes the cluster's objects. Refuses a quarantined cluster.
+    async fn served(&self, id: &str) -> Result<Arc<HostedCluster>, Status> {
+        let hosted = self.hosted(id).await?;
+        if self.0.is_quarantined(hosted.id()) {
+            return Err(Status::unavailable(crate::containment::QUARANTINE_MESSAGE));
+        }
+        Ok(hosted)
+    }
 }
 
 #[tonic::async_trait]
@@ -95,6 +109,9 @@ impl Cell for CellService {
         let stored = self.0.replicas.assignment(parse_cluster_id(&assignment.cluster_id)?);
         crate::descriptors::check_history(stored.as_ref(), &assignment)?;
         let assignment = parse_assignment(assignment)?;
+        if self.0.dedicated {
+            self.0.occupancy.claim(assignment.cluster)?;
+        }
         let cell = self.0.clone();
         let assigned = run_to_completion(async move {
             match cell.assign_hibernated(&assignment).await? {
@@ -154,8 +171,9 @@ impl Cell for CellService {
         request: Request<CreateJoinTokenRequest>,
     ) -> Result<Response<CreateJoinTokenResponse>, Status> {
         let request = request.into_inner();
-        let hosted = self.hosted(&request.cluster_id).await?;
-        let created = join_tokens::create_idempotent(&hosted, self.0.clock.now(), &request).await?;
+        let hosted = self.served(&request.cluster_id).await?;
+        let create = join_tokens::create_idempotent(&hosted, self.0.clock.now(), &request);
+        let created = hosted.frontend.run("creating a join token", create).await?;
         Ok(Response::new(created))
     }
 
@@ -163,8 +181,9 @@ impl Cell for CellService {
         &self,
         request: Request<ListJoinTokensRequest>,
     ) -> Result<Response<ListJoinTokensResponse>, Status> {
-        let hosted = self.hosted(&request.into_inner().cluster_id).await?;
-        Ok(Response::new(ListJoinTokensResponse { tokens: join_tokens::list(&hosted).await? }))
+        let hosted = self.served(&request.into_inner().cluster_id).await?;
+        let tokens = hosted.frontend.run("listing join tokens", join_tokens::list(&hosted)).await?;
+        Ok(Response::new(ListJoinTokensResponse { tokens }))
     }
 
     async fn delete_join_token(
@@ -172,8 +191,9 @@ impl Cell for CellService {
         request: Request<DeleteJoinTokenRequest>,
     ) -> Result<Response<DeleteJoinTokenResponse>, Status> {
         let request = request.into_inner();
-        let hosted = self.hosted(&request.cluster_id).await?;
-        let found = join_tokens::delete(&hosted, &request.id).await?;
+        let hosted = self.served(&request.cluster_id).await?;
+        let found =
+            hosted.frontend.run("deleting a join token", join_tokens::delete(&hosted, &request.id)).await?;
         Ok(Response::new(DeleteJoinTokenResponse { found }))
     }
 
@@ -249,7 +269,7 @@ impl Cell for CellService {
         request: Request<RestoreClusterRequest>,
     ) -> Result<Response<RestoreClusterResponse>, Status> {
         let request = request.into_inner();
-        let hosted = self.hosted(&request.cluster_id).await?;
+        let hosted = self.served(&request.cluster_id).await?;
         backup::handlers::restore(&self.0, hosted, request).await.map(Response::new)
     }
 
@@ -427,6 +447,8 @@ fn parse_assignment(proto: fleet_rpc::Assignment) -> Result<ClusterAssignment, S
         may_create: proto.founding,
         recover_from_backup: proto.recover_from_backup,
         hibernated: proto.hibernated,
+        quarantined: proto.quarantined,
+        released_generation: proto.released_generation,
         descriptor: crate::StoredDescriptor::new(proto.descriptor_json, proto.descriptor_signature),
         revocations: proto
             .revocations

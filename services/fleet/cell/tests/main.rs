@@ -3,6 +3,7 @@
 mod api_port;
 
 mod backup;
+mod quarantine;
 
 use std::time::Duration;
 
@@ -56,9 +57,11 @@ fn cell_config(id: CellId, data_dir: &std::path::Path) -> CellConfig {
         any_port_if_taken: true,
         max_connections: None,
         memory_limit_bytes: None,
+        cluster_memory_bytes: None,
         egress: Default::default(),
         key_encryption_key: None,
         kms_plugin: None,
+        stall_timeout: None,
         backup: None,
         activity: Default::default(),
         providers: Vec::new(),

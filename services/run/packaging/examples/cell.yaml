@@ -66,6 +66,10 @@ idleAfter: 5m
 # The time without use after which an idle cluster is unloaded from memory. 0 disables this. Default: 15m.
 hibernateAfter: 15m
 
+# The CPU time after which a request or controller that does not yield counts as a stall. The cell then restarts,
+# and the cluster is quarantined. Default: 5s.
+stallTimeout: 5s
+
 # Cloud providers with a fixed address, in addition to those that have joined the fleet. The first one is the
 # default for clusters. An entry takes the place of a provider that has joined with the same name. Default: none.
 #providers:

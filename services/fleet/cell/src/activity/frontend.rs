@@ -7,6 +7,7 @@ use std::sync::Arc;
 use api_machinery::Status;
 use base_fair_cpu::TenantShare;
 use base_ids::ClusterId;
+use base_net::eviction::{EvictingPool, EvictionTicket};
 use tenant_apiserver::{
     ClientAddress, PeerCertificates, Request, Response, error_response, hold_while_streaming,
 };
@@ -17,7 +18,11 @@ use tokio_util::sync::CancellationToken;
 use super::UsageGuard;
 use super::wake::LoadedStub;
 use crate::CellState;
+use crate::containment::QUARANTINE_MESSAGE;
 use crate::hosted::{HostedCluster, revocations};
+
+/// `Retry-After` for a quarantined cluster. Moving a small cluster takes about this long.
+const QUARANTINE_RETRY_SECONDS: u32 = 2;
 
 /// State shared by a cluster's connections in every activity state.
 #[derive(Clone)]
@@ -25,6 +30,15 @@ pub(crate) struct ClusterFrontend {
     pub(crate) share: TenantShare,
     /// Closes the connections when the cluster leaves this cell or the cell stops.
     pub(crate) stop: CancellationToken,
+    /// The connections whose client has not authenticated.
+    pub(crate) unauthenticated: EvictingPool,
+}
+
+/// The client of one connection.
+pub(crate) struct ConnectedClient {
+    pub(crate) certificates: PeerCertificates,
+    pub(crate) address: IpAddr,
+    pub(crate) ticket: EvictionTicket,
 }
 
 /// Returns the TLS configuration for a handshake with the cluster, or `None` if this cell does not serve it.
@@ -56,6 +70,11 @@ pub(crate) async fn tls_config_for_cluster(
 }
 
 impl ClusterFrontend {
+    /// Runs `work` under the cluster's share, so that a fault in it is blamed on the cluster and on `activity`.
+    pub(crate) fn run<F: Future>(&self, activity: &str, work: F) -> impl Future<Output = F::Output> + use<F> {
+        self.share.schedule(base_fair_cpu::describe(activity.into(), work))
+    }
+
     /// Serves one connection after its TLS handshake, until it closes. Canceling `close`, which must be a child
     /// of `self.stop`, closes it gracefully.
     pub(crate) async fn serve<S>(
@@ -63,15 +82,15 @@ impl ClusterFrontend {
         shared: Arc<CellState>,
         id: ClusterId,
         stream: S,
-        peer: PeerCertificates,
-        client_address: IpAddr,
+        client: ConnectedClient,
         close: CancellationToken,
     ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let handler = move |mut request: Request| {
-            request.extensions_mut().insert(ClientAddress(client_address));
-            shared.clients.requests.track_future(handle_request(shared.clone(), id, peer.clone(), request))
+            request.extensions_mut().insert(ClientAddress(client.address));
+            let (peer, ticket) = (client.certificates.clone(), client.ticket.clone());
+            shared.clients.requests.track_future(handle_request(shared.clone(), id, peer, ticket, request))
         };
         tenant_apiserver::serve_connection(id, stream, &self.share, close, handler).await;
     }
@@ -81,21 +100,36 @@ async fn handle_request(
     shared: Arc<CellState>,
     id: ClusterId,
     peer: PeerCertificates,
+    ticket: EvictionTicket,
     mut request: Request,
 ) -> Response {
     let started = std::time::Instant::now();
+    // This precedes authentication, which reads the cluster's objects.
+    if shared.is_quarantined(id) {
+        let status = Status::unavailable(QUARANTINE_MESSAGE).retry_after(QUARANTINE_RETRY_SECONDS);
+        return error_response(&request, &status);
+    }
     let (hosted, mut usage_guard) = match shared.enter(id) {
         Some(entered) => entered,
         // Boxed because this path is rare, and its state would otherwise enlarge every request's future.
-        None => match Box::pin(wake_for_request(&shared, id, &peer, &mut request)).await {
+        None => match Box::pin(wake_for_request(&shared, id, &peer, &ticket, &mut request)).await {
             Ok(entered) => entered,
             Err(response) => return *response,
         },
     };
     usage_guard.set_resets_idle_time(false);
+    // This is checked before the request runs, so that a slow first request cannot be evicted.
+    if !ticket.is_promoted() && hosted.plane().authenticates(&peer, &request) {
+        shared.clients.promote(id, &ticket);
+    }
     if let Some(reason) = hosted.manual_hibernation_reason() {
         let reason = hosted.plane().authenticates(&peer, &request).then_some(reason);
         return error_response(&request, &hibernated_status(reason));
+    }
+    #[cfg(debug_assertions)]
+    {
+        let fault = crate::containment::injection::requested(&hosted, &peer, &request);
+        crate::containment::injection::cause(fault).await;
     }
     let is_anonymous = RequestCredentials { peer_certificates: &peer, headers: request.headers() }.is_empty();
     let response = hosted.plane().handle_request(peer, request).await;
@@ -114,6 +148,7 @@ async fn wake_for_request(
     shared: &Arc<CellState>,
     id: ClusterId,
     peer: &PeerCertificates,
+    ticket: &EvictionTicket,
     request: &mut Request,
 ) -> Result<(Arc<HostedCluster>, UsageGuard), Box<Response>> {
     if shared.cluster(id).is_some() {
@@ -126,6 +161,9 @@ async fn wake_for_request(
     {
         let is_authenticated =
             loaded.stub.authenticates(peer, request, revocations(&assignment), shared.clock.now());
+        if is_authenticated {
+            shared.clients.promote(id, ticket);
+        }
         if let Some(reason) = assignment.hibernated {
             return Err(Box::new(error_response(
                 request,
@@ -137,7 +175,7 @@ async fn wake_for_request(
         }
     }
     // The cause of a failure appears in the cell's log and in its report.
-    let entered = shared.wake_and_enter(id).await.ok().flatten();
+    let entered = shared.wake_and_enter(id).await.ok().flatten().filter(|_| !shared.is_quarantined(id));
     let unavailable =
         || Status::unavailable("the cluster is temporarily not served by this cell").retry_after(1);
     entered.ok_or_else(|| Box::new(error_response(request, &unavailable())))

@@ -88,7 +88,10 @@ pub(crate) async fn run(shared: Arc<CellState>) {
         let idle = |hosted: &Arc<HostedCluster>| {
             let manual_delay = hosted.manual_hibernation_reason().map(|_| MANUAL_HIBERNATION_DELAY);
             let idle_threshold = manual_delay.or(shared.activity.hibernate_after())?;
-            hosted.activity.is_idle(idle_threshold).then(|| (hosted.clone(), idle_threshold))
+            // Building a stub evaluates the cluster's RBAC rules, so a quarantined cluster stays open.
+            let may_hibernate =
+                hosted.activity.is_idle(idle_threshold) && !shared.is_quarantined(hosted.id());
+            may_hibernate.then(|| (hosted.clone(), idle_threshold))
         };
         let idle: Vec<_> = shared.replicas.open_clusters().iter().filter_map(idle).collect();
         let check = |(hosted, idle_threshold)| try_hibernate(shared.clone(), hosted, idle_threshold);
@@ -100,7 +103,7 @@ pub(crate) async fn run(shared: Arc<CellState>) {
 /// Closes a cluster that a user has just hibernated, ending its watches and tunnels. The caller holds the
 /// cluster lock.
 pub(crate) async fn hibernate_now(shared: &CellState, hosted: &HostedCluster) {
-    let stub = build_stub(hosted).unwrap_or_default();
+    let stub = build_stub(hosted).await.unwrap_or_default();
     hosted.activity.close();
     close(shared, hosted, &stub, shared.clock.now().as_millisecond() + MAX_HIBERNATION_MS).await;
 }
@@ -123,9 +126,12 @@ async fn try_hibernate(shared: Arc<CellState>, hosted: Arc<HostedCluster>, idle_
     let _ = tokio::time::timeout(CHECKPOINT_TIMEOUT, shared.host.checkpoint(id)).await;
     let cluster_lock = shared.cluster_lock(id);
     let Ok(_guard) = cluster_lock.try_lock() else { return };
+    if shared.is_quarantined(id) {
+        return;
+    }
     let observed = observe(&hosted);
     let HibernationAction::Hibernate { due_ms } = decide(observed, now_ms) else { return };
-    let Some(stub) = build_stub(&hosted) else {
+    let Some(stub) = build_stub(&hosted).await else {
         // Retry after another full period of inactivity.
         return drop(hosted.keep_awake());
     };
@@ -185,9 +191,10 @@ async fn announce_wake_time(hosted: &HostedCluster, due_ms: i64, now_ms: i64) {
     }
 }
 
-fn build_stub(hosted: &HostedCluster) -> Option<Vec<u8>> {
+async fn build_stub(hosted: &HostedCluster) -> Option<Vec<u8>> {
     let (dns_names, ip_addresses) = hosted.serving_names();
-    let stub = hosted.plane().hibernation_stub(&dns_names, ip_addresses).ok()?;
+    let build = async { hosted.plane().hibernation_stub(&dns_names, ip_addresses) };
+    let stub = hosted.frontend.run("building the hibernation stub", build).await.ok()?;
     serde_json::to_vec(&stub).ok().filter(|bytes| bytes.len() <= MAX_STUB_BYTES)
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use base_fair_cpu::TenantShare;
 use base_ids::{CellId, ClusterId};
+use base_net::eviction::EvictingPool;
 use bytes::Bytes;
 use fleet_rpc::ClusterReport;
 use parking_lot::Mutex;
@@ -152,11 +153,19 @@ impl CellState {
             .apply(id, ReplicaEvent::Hibernated(HibernatedCluster::new(self.frontend_for(id), summary)));
     }
 
-    /// Returns the frontend for a cluster that is being opened: the one from its hibernation, or a new one.
+    /// Returns the frontend for a cluster that is being opened: the one that it has, or a new one.
     pub(crate) fn frontend_for(&self, id: ClusterId) -> ClusterFrontend {
+        // A cluster is reopened when its quarantine begins or ends.
+        if let Some(hosted) = self.cluster(id) {
+            return hosted.frontend.clone();
+        }
         match self.hibernated_cluster(id) {
             Some(hibernated_cluster) => hibernated_cluster.frontend.clone(),
-            None => ClusterFrontend { share: TenantShare::new(), stop: self.clients.cluster_stop_token() },
+            None => ClusterFrontend {
+                share: TenantShare::for_cluster(id),
+                stop: self.clients.cluster_stop_token(),
+                unauthenticated: EvictingPool::new(base_handover::MAX_UNAUTHENTICATED_PER_CLUSTER),
+            },
         }
     }
 
@@ -248,8 +257,12 @@ impl CellState {
         let _guard = cluster_lock.lock().await;
         if cached().is_none() {
             let _permit = self.wake_limits.decryptions.acquire().await;
-            let stub: HibernationStub = serde_json::from_slice(&self.host.stub_secret(id).await?).ok()?;
-            let loaded = LoadedStub { tls: stub.tls_config().ok()?, stub, loaded_at: Instant::now() };
+            let secret = self.host.stub_secret(id).await?;
+            let parse = async {
+                let stub: HibernationStub = serde_json::from_slice(&secret).ok()?;
+                Some(LoadedStub { tls: stub.tls_config().ok()?, stub, loaded_at: Instant::now() })
+            };
+            let loaded = hibernated_cluster.frontend.run("loading the hibernation stub", parse).await?;
             *hibernated_cluster.loaded.lock() = Some(Arc::new(loaded));
         }
         cached()

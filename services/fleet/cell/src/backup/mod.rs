@@ -7,6 +7,7 @@
 //!
 //! Not here: the backup format (`store-backup`) and the restore rules for each kind (`tenant-restore`).
 
+mod delegated;
 mod destination;
 pub(crate) mod handlers;
 mod maintenance;
@@ -32,13 +33,17 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
+use self::delegated::DelegatedKeys;
 use self::destination::{Destination, DestinationState};
 use self::secrets::SecretsFile;
+use crate::dedicated::Occupancy;
 use crate::hosted::HostedCluster;
 use crate::{CellConfig, CellError, CellState, keys};
 
+pub(crate) use delegated::{BackupKeyService, SAVED_KEY_FILE};
 pub(crate) use destination::DestinationId;
 pub(crate) use restore::give_up as give_up_restore;
+pub(crate) use secrets::FILE_NAME as SECRETS_FILE;
 pub(crate) use view::HistoryMount;
 
 /// Interval between polls for new writes. It is short enough that the event ring buffers do not overflow in
@@ -172,6 +177,8 @@ pub(crate) struct BackupService {
     destination: RwLock<DestinationState>,
     /// The source of the fleet's settings, and the saved secrets. `None` if the cell has its own configuration.
     fleet: Option<(FleetLink, Arc<SecretsFile>)>,
+    /// Set in a dedicated cell, which does not have the key that wraps the backup keys.
+    delegated_keys: Option<Arc<dyn KeyProvider>>,
     clock: SharedClock,
     flushes: Arc<Semaphore>,
     reads: Arc<Semaphore>,
@@ -240,11 +247,18 @@ impl BackupService {
         cell: &CellConfig,
         link: &FleetLink,
         key_provider: Arc<dyn KeyProvider>,
+        occupancy: Arc<Occupancy>,
         clock: SharedClock,
     ) -> Result<Arc<BackupService>, CellError> {
+        let delegated_keys = link.is_dedicated().then(|| -> Arc<dyn KeyProvider> {
+            Arc::new(DelegatedKeys::new(&cell.data_dir, link.clone(), occupancy, key_provider.clone()))
+        });
         let (destination, fleet, max_flushes) = match &cell.backup {
             Some(config) => {
-                let backup_keys = keys::load_key_provider(&config.key, cell.kms_plugin.as_deref())?;
+                let backup_keys = match &delegated_keys {
+                    Some(delegated) => delegated.clone(),
+                    None => keys::load_key_provider(&config.key, cell.kms_plugin.as_deref())?,
+                };
                 let destination = Arc::new(Destination::local(config, backup_keys));
                 (DestinationState::Ready(destination), None, MAX_CONCURRENT_LOCAL_FLUSHES)
             }
@@ -260,6 +274,7 @@ impl BackupService {
         Ok(Arc::new(BackupService {
             destination: RwLock::new(destination),
             fleet,
+            delegated_keys,
             clock,
             flushes: Arc::new(Semaphore::new(max_flushes)),
             reads: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)),
@@ -358,8 +373,10 @@ impl BackupService {
     /// Rewraps the backup keys of `clusters` with the newest key. Returns one message for each failure.
     pub(crate) async fn rewrap(&self, clusters: &[ClusterId]) -> Vec<String> {
         let mut problems = Vec::new();
-        // The fleet's backup key does not depend on any cell's key-encryption key.
-        for &id in clusters.iter().filter(|_| self.fleet.is_none()) {
+        // The fleet's backup key does not depend on any cell's key-encryption key, but a dedicated cell's saved
+        // copy of its cluster's key does.
+        let is_needed = self.fleet.is_none() || (self.delegated_keys.is_some() && self.is_enabled());
+        for &id in clusters.iter().filter(|_| is_needed) {
             let rewrap = move |store: &BackupStore| store.rewrap(id);
             let mut outcome = self.run_blocking(&self.flushes, rewrap).await;
             if matches!(outcome, Err(RestoreError::Backup(BackupError::Conflict))) {
@@ -536,7 +553,7 @@ fn claim_if_due(hosted: &HostedCluster, destination: Option<DestinationId>, now:
     let is_moved = destination.is_some() && schedule.flushed_to != destination;
     let pending_bytes = pending_bytes.or(is_moved.then_some(0));
     schedule.behind_since = pending_bytes.map(|_| schedule.behind_since.unwrap_or(now));
-    let has_interrupted_restore = backup_state.gate.has_interrupted_job(space);
+    let has_interrupted_restore = !hosted.is_store_only() && backup_state.gate.has_interrupted_job(space);
     if pending_bytes.is_none() && !has_interrupted_restore {
         schedule.pending_since = None;
         return false;

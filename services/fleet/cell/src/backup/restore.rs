@@ -211,7 +211,8 @@ pub(super) async fn start(
 /// Finishes the job that a crash or a leader change interrupted, if there is one.
 pub(super) async fn resume(backups: &BackupService, hosted: &HostedCluster) -> Result<(), RestoreError> {
     let space = hosted.group().space();
-    if !is_pending(space) {
+    // A restore interprets the cluster's objects, so it waits for the end of a quarantine.
+    if !is_pending(space) || hosted.is_store_only() {
         return Ok(());
     }
     let Ok(mut failing_since) = hosted.backup.gate.restore_lock.try_lock() else { return Ok(()) };

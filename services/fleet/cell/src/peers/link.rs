@@ -174,6 +174,23 @@ pub(super) async fn run(link: Arc<PeerLink>, peers: Arc<PeerNetwork>) {
     }
 }
 
+impl PeerNetwork {
+    /// Returns a client with a connection of its own, which runs on the caller's runtime. `assigned_address` is used
+    /// if no newer address of the cell is known.
+    pub(crate) fn dial(
+        &self,
+        cell: CellId,
+        assigned_address: SocketAddr,
+    ) -> Result<PeerClient<Channel>, base_mtls::MtlsError> {
+        let address = self.link_to(cell).map_or(assigned_address, |link| *link.address.borrow());
+        let server_name = fleet_pki::server_name(FleetRole::Cell, FleetMemberId::from_uuid(*cell.as_uuid()));
+        self.fleet
+            .identity
+            .channel(&address.to_string(), &server_name, |endpoint| endpoint)
+            .map(PeerClient::new)
+    }
+}
+
 enum Never {}
 
 /// Runs one connection until it ends, and returns the reason as the error.

@@ -4,8 +4,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use base_ids::CellId;
+use fleet_pki::MemberSubject;
 use fleet_rpc::peer_server::{Peer, PeerServer};
-use fleet_rpc::{PeerCall, PeerFrame, PeerResponse, RelayChunk};
+use fleet_rpc::{PeerCall, PeerFrame, PeerResponse, RelayChunk, ReportFaultRequest, ReportFaultResponse};
 use futures::Stream;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::StreamExt;
@@ -40,6 +41,8 @@ impl Peer for PeerService {
         request: Request<Streaming<PeerFrame>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
         let caller = calling_cell(&request)?;
+        let is_dedicated =
+            MemberSubject::from_peer(&*base_mtls::peer(&request)?).is_some_and(|subject| subject.dedicated);
         let mut inbound = request.into_inner();
         let first = inbound.message().await?.and_then(|frame| frame.hello);
         let hello = first.ok_or_else(|| Status::invalid_argument("the first frame must be a Hello"))?;
@@ -58,7 +61,7 @@ impl Peer for PeerService {
         let shared = self.0.clone();
         self.0.tasks.spawn(async move {
             let exchange = shared.peers.begin_exchange();
-            handle_frames(&shared, cell, exchange, inbound, frames).await;
+            handle_frames(&shared, cell, is_dedicated, exchange, inbound, frames).await;
             shared.peers.end_exchange(cell, exchange);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(outbound))))
@@ -72,6 +75,23 @@ impl Peer for PeerService {
         let caller = calling_cell(&request)?;
         let outbound = relay::serve(&self.0, caller, request.into_inner()).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(outbound).map(Ok))))
+    }
+
+    async fn report_fault(
+        &self,
+        request: Request<ReportFaultRequest>,
+    ) -> Result<Response<ReportFaultResponse>, Status> {
+        let (caller, peer) = (calling_cell(&request)?, base_mtls::peer(&request)?);
+        // A fault in a dedicated cell harms nobody else, and such a cell is less trusted.
+        if fleet_pki::MemberSubject::from_peer(&peer).is_none_or(|subject| subject.dedicated) {
+            return Err(Status::permission_denied("only a shared cell may report a fault"));
+        }
+        let ReportFaultRequest { cluster_id, fault } = request.into_inner();
+        let (cluster, fault) = parse_cluster_id(&cluster_id)
+            .zip(fault)
+            .ok_or_else(|| Status::invalid_argument("a cluster ID and a fault are required"))?;
+        crate::containment::notice::receive(&self.0, caller, cluster, &fault).await?;
+        Ok(Response::new(ReportFaultResponse {}))
     }
 }
 
@@ -88,6 +108,7 @@ fn calling_cell<T>(request: &Request<T>) -> Result<CellId, Status> {
 async fn handle_frames(
     shared: &Arc<CellState>,
     from: CellId,
+    is_dedicated: bool,
     exchange: u64,
     mut inbound: Streaming<PeerFrame>,
     frames: mpsc::Sender<Result<PeerFrame, Status>>,
@@ -107,6 +128,10 @@ async fn handle_frames(
             // Record clusters that are not open yet too, because tunnels are announced only once. Whether
             // that cell has a replica is checked at lookup time.
             if let Some(cluster) = parse_cluster_id(&announcement.cluster_id) {
+                if is_dedicated {
+                    // It has one cluster, and must not fill this cell's memory with announcements for others.
+                    shared.peers.forget_tunnels_of(from);
+                }
                 shared.peers.set_remote_tunnels(cluster, from, exchange, announcement.nodes);
             }
         }

@@ -85,6 +85,11 @@ impl ReplicaMap {
         assignment.map(Arc::unwrap_or_clone)
     }
 
+    /// Returns true if the manager has marked the cluster as quarantined.
+    pub(crate) fn is_quarantined(&self, id: ClusterId) -> bool {
+        self.0.read().get(&id).is_some_and(|replica| replica.assignment.quarantined)
+    }
+
     pub(crate) fn assignments(&self) -> Vec<ClusterAssignment> {
         let assignments = self.select(|_, replica| Some(replica.assignment.clone()));
         assignments.into_iter().map(Arc::unwrap_or_clone).collect()

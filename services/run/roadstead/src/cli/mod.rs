@@ -170,6 +170,9 @@ pub struct UpArgs {
     /// Number of cells to run, each as a separate process
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=32))]
     pub cells: u8,
+    /// Maximum number of dedicated cells. One is started when a dedicated or quarantined cluster needs it
+    #[arg(long, default_value_t = 4, value_name = "NUMBER")]
+    pub max_dedicated_cells: u8,
     /// Number of worker nodes for the demo cluster. Nodes require root
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=16))]
     pub nodes: u8,
@@ -210,6 +213,9 @@ pub struct UpArgs {
     /// Time without use after which an idle cluster hibernates and is unloaded from memory. 0 disables this
     #[arg(long, default_value = "15m", value_parser = verbs::parse_duration, value_name = "TIME")]
     pub hibernate_after: std::time::Duration,
+    /// CPU time after which a request or controller that does not yield gets its cluster quarantined. Default: 5s
+    #[arg(long, value_parser = verbs::parse_duration, value_name = "TIME")]
+    pub stall_timeout: Option<std::time::Duration>,
     #[command(flatten)]
     pub backup: BackupArgs,
     /// Private CIDR (such as 192.0.2.0/24) or IP:PORT that webhooks and aggregated APIs may connect to. May

@@ -145,6 +145,7 @@ pub struct CellFile {
     pub egress: EgressSection,
     pub idle_after: Option<TimeSpan>,
     pub hibernate_after: Option<TimeSpan>,
+    pub stall_timeout: Option<TimeSpan>,
     pub providers: Vec<ProviderEntry>,
     pub backup: Option<LocalBackupSection>,
 }
@@ -196,6 +197,7 @@ impl CellFile {
         let rules = [
             (file.capacity.replicas != Some(0), "capacity.replicas must be at least 1"),
             (file.capacity.memory.is_none_or(|size| size.bytes > 0), "capacity.memory must not be 0"),
+            (file.stall_timeout.is_none_or(|time| time.seconds > 0), "stallTimeout must be at least 1s"),
         ];
         check_rules(path, &rules)?;
         let (backups, backup_key) =
@@ -263,6 +265,9 @@ impl CellFile {
                     .hibernate_after
                     .map_or(activity.hibernate_after_seconds, |time| time.seconds),
             },
+            stall_timeout: Some(
+                file.stall_timeout.map_or(fleet_cell::DEFAULT_STALL_TIMEOUT, TimeSpan::duration),
+            ),
             backup: file.backup.map(|backup| BackupConfig {
                 directory: backup.directory,
                 key: backup.key_file,

@@ -80,6 +80,17 @@ pub(super) fn previous_cell_file(options: &UpArgs, dir: &Path) -> Result<CellFil
     Ok(file)
 }
 
+/// Identifies a cell of the local fleet.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum LocalCell<'a> {
+    Shared(u8),
+    /// `host` is that of the shared cell that it accompanies.
+    Dedicated {
+        number: u8,
+        host: &'a str,
+    },
+}
+
 /// Enrolls and starts the members of the local fleet.
 pub(super) struct MemberLauncher<'a> {
     pub options: &'a UpArgs,
@@ -95,28 +106,43 @@ impl MemberLauncher<'_> {
     /// the operator has removed.
     pub async fn start_cell(
         &self,
-        number: u8,
+        cell: LocalCell<'_>,
         providers: &[ProviderEntry],
         backup: Option<&LocalBackupSection>,
         tasks: &TaskGroup,
     ) -> Result<Option<Vec<String>>> {
         let (options, manager) = (self.options, &self.local.manager);
-        let (dir, name): (_, Slug) = (self.layout.cell(number), format!("cell-{number}").parse()?);
+        let (dir, name, host) = match cell {
+            // Two replicas of a cluster never share a host, so each shared cell counts as a host of its own.
+            LocalCell::Shared(number) => {
+                (self.layout.cell(number), format!("cell-{number}"), format!("cell-{number}"))
+            }
+            LocalCell::Dedicated { number, host } => {
+                (self.layout.dedicated_cell(number), format!("dedicated-{number}"), host.to_owned())
+            }
+        };
+        let (name, dedicated) = (name.parse::<Slug>()?, matches!(cell, LocalCell::Dedicated { .. }));
         ensure_private_dir(&dir)?;
         let mut file = CellFile {
             managers: vec![manager.rpc_address.into()],
             name: Some(name.clone()),
-            // Two replicas of a cluster never share a host, so each cell counts as a host of its own.
-            host: Some(name.to_string()),
+            host: Some(host),
             data_dir: Some(dir.clone()),
             admin: PortSection::listening_on(ANY_LOCAL_PORT),
             idle_after: Some(options.idle_after.into()),
             hibernate_after: Some(options.hibernate_after.into()),
+            stall_timeout: options.stall_timeout.map(Into::into),
             providers: providers.to_vec(),
             backup: backup.cloned(),
             // The ports stay the same if possible, so that a gateway finds the cell even without the manager.
             ..previous_cell_file(options, &dir)?
         };
+        if dedicated {
+            // It gets a key-encryption key of its own, which is kept wherever that of the shared cells is.
+            file.encryption = previous_cell_file(options, &self.layout.cell(1))?.encryption;
+            let shared_key = file.encryption.key_file.take().filter(|_| !dir.join("provider.key").exists());
+            file.encryption.key_file = shared_key.map(|key| key.with_added_extension(name.as_str()));
+        }
         file.egress.allow.clone_from(&options.egress_allow);
         file.egress.never = vec![manager.rest_address, manager.rpc_address, self.local.admin_address];
         let member = Member::load(&dir, &[])?;
@@ -137,7 +163,7 @@ impl MemberLauncher<'_> {
             // The ID must not change, because clusters are assigned to it.
             let legacy_id =
                 LegacyCellConfig::read(&dir)?.map(|config| FleetMemberId::from_uuid(*config.id.as_uuid()));
-            self.enroll(&file.member(), &name, legacy_id, listeners).await?;
+            self.enroll(&file.member(), &name, legacy_id, dedicated, listeners).await?;
         }
         let path = config_file(&dir, FleetRole::Cell);
         write_private(&path, config::to_yaml(&file)?.as_bytes())?;
@@ -174,7 +200,8 @@ impl MemberLauncher<'_> {
             }
             let previous =
                 self.known.iter().find(|known| known.role == FleetRole::Gateway && known.name == name);
-            self.enroll(&file.member(), &name, previous.map(|previous| previous.id), Vec::new()).await?;
+            self.enroll(&file.member(), &name, previous.map(|previous| previous.id), false, Vec::new())
+                .await?;
         }
         let path = config_file(&dir, FleetRole::Gateway);
         write_private(&path, config::to_yaml(&file)?.as_bytes())?;
@@ -197,9 +224,10 @@ impl MemberLauncher<'_> {
         settings: &MemberSettings,
         name: &Slug,
         id: Option<FleetMemberId>,
+        dedicated: bool,
         listeners: Vec<TcpListener>,
     ) -> Result<()> {
-        let token = self.local.manager.create_enrollment_token(settings.role, ZONE, false).await?;
+        let token = self.local.manager.create_enrollment_token(settings.role, ZONE, dedicated).await?;
         let options = JoinOptions {
             managers: settings.managers.clone(),
             token: token.token,
@@ -207,7 +235,7 @@ impl MemberLauncher<'_> {
             role: settings.role,
             name: name.clone(),
             id,
-            dedicated: false,
+            dedicated,
             report: settings.report().await?,
         };
         let joined = fleet_member::join(&settings.data_dir, &options, listeners).await;
