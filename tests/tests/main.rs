@@ -7,6 +7,7 @@ mod cli;
 mod clients;
 mod cloud;
 mod console;
+mod containment;
 mod control_plane;
 mod custom_resources;
 mod density;
