@@ -10,6 +10,7 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+use zeroize::Zeroizing;
 
 use crate::subject;
 
@@ -78,8 +79,27 @@ impl std::fmt::Debug for CertificateAndKey {
 /// [`Ca::from_pem`].
 pub struct Ca {
     cert_pem: String,
-    key_pem: String,
-    issuer: Issuer<'static, KeyPair>,
+    key_pem: Zeroizing<String>,
+    issuer: Issuer<'static, CaKey>,
+}
+
+/// A key whose encoded form is erased when it is dropped. AWS-LC erases its own copy.
+struct CaKey(Zeroizing<KeyPair>);
+
+impl PublicKeyData for CaKey {
+    fn der_bytes(&self) -> &[u8] {
+        self.0.der_bytes()
+    }
+
+    fn algorithm(&self) -> &'static rcgen::SignatureAlgorithm {
+        self.0.algorithm()
+    }
+}
+
+impl rcgen::SigningKey for CaKey {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        rcgen::SigningKey::sign(&*self.0, message)
+    }
 }
 
 impl Ca {
@@ -108,7 +128,7 @@ impl Ca {
     pub fn from_pem(cert_pem: &str, key_pem: &str) -> Result<Ca, PkiError> {
         let key = KeyPair::from_pem(key_pem).map_err(|cause| PkiError::CaKey { cause })?;
         let public_key = key.subject_public_key_info();
-        let issuer = Issuer::from_ca_cert_pem(cert_pem, key)
+        let issuer = Issuer::from_ca_cert_pem(cert_pem, CaKey(Zeroizing::new(key)))
             .map_err(|cause| PkiError::Input { input: "CA certificate", cause })?;
         let der = CertificateDer::from_pem_slice(cert_pem.as_bytes())
             .map_err(|cause| PkiError::Pem { input: "CA certificate", cause })?;
@@ -117,7 +137,7 @@ impl Ca {
         if !matches_key {
             return Err(PkiError::KeyMismatch);
         }
-        Ok(Ca { cert_pem: cert_pem.to_owned(), key_pem: key_pem.to_owned(), issuer })
+        Ok(Ca { cert_pem: cert_pem.to_owned(), key_pem: key_pem.to_owned().into(), issuer })
     }
 
     pub fn cert_pem(&self) -> &str {

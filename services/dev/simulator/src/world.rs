@@ -134,7 +134,7 @@ impl KeyProvider for FakeKms {
     fn unwrap(&self, _: ClusterId, wrapped: &[u8]) -> io::Result<UnwrappedKey> {
         match wrapped.split_at(wrapped.len() / 2) {
             (first @ [version, key @ ..], second) if first == second => Ok(UnwrappedKey {
-                key: key.to_vec(),
+                key: key.to_vec().into(),
                 stale: *version != self.version.load(Ordering::Relaxed),
             }),
             _ => Err(io::Error::new(

@@ -10,6 +10,7 @@ use base_ids::{ClusterId, FleetId, FleetMemberId, Slug};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+use zeroize::Zeroize;
 
 use crate::HostPort;
 use crate::version::BuildVersion;
@@ -84,13 +85,25 @@ pub struct FleetMember {
 
 impl FleetMember {
     /// Returns the environment variables that identify the member to an operator's command.
-    pub fn command_environment(&self) -> [(&'static str, String); 4] {
+    pub fn command_environment(&self) -> [(&'static str, String); 5] {
         [
             ("ROADSTEAD_MEMBER", self.name.to_string()),
             ("ROADSTEAD_ROLE", self.role.to_string()),
             ("ROADSTEAD_HOST", self.host.clone()),
             ("ROADSTEAD_ZONE", self.zone.clone()),
+            ("ROADSTEAD_UNIT", self.systemd_unit()),
         ]
+    }
+
+    /// Returns the systemd unit that `--install` creates for the member. The name of a dedicated cell ends with the
+    /// number of its instance.
+    pub fn systemd_unit(&self) -> String {
+        match self.dedicated {
+            true => {
+                format!("roadstead-dedicated@{}", self.name.as_str().rsplit('-').next().unwrap_or_default())
+            }
+            false => format!("roadstead-{}", self.role),
+        }
     }
 }
 
@@ -134,6 +147,9 @@ pub struct ClusterSettings {
     pub default_replicas: Option<u8>,
     /// Time for which a deleted cluster can be brought back. If `None`, seven days.
     pub deletion_retention_seconds: Option<u64>,
+    /// Maximum number of dedicated cells for one organization, besides those of its first two quarantined
+    /// clusters. If `None`, six.
+    pub dedicated_cells_per_organization: Option<u32>,
 }
 
 impl ClusterSettings {
@@ -166,12 +182,20 @@ pub struct BackupSettings {
 
 /// Secrets that managers send to cells only.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct FleetSecrets {
-    /// The key that wraps each cluster's backup key: 32 bytes in hexadecimal.
+    /// The key that wraps each cluster's backup key: 32 bytes in hexadecimal. Empty for a dedicated cell.
+    #[serde(default)]
     pub backup_key: String,
     /// Secret options of the `object_store` crate, such as `aws_secret_access_key`.
+    #[serde(default)]
     pub backup_credentials: BTreeMap<String, String>,
+}
+
+impl Drop for FleetSecrets {
+    fn drop(&mut self) {
+        self.backup_key.zeroize();
+        self.backup_credentials.values_mut().for_each(Zeroize::zeroize);
+    }
 }
 
 impl fmt::Debug for FleetSecrets {

@@ -9,6 +9,7 @@ use base_mtls::{Peer, TlsIdentity, member_dns_name};
 use base_net::pki::{Ca, CertificateProfile, PkiError};
 use fleet_model::fleet::FleetRole;
 use rcgen::{CertificateParams, KeyPair, PublicKeyData};
+use zeroize::Zeroize;
 
 /// Lifetime of a member's certificate. It is renewed at half, so a member or all managers can be off for at
 /// least 45 days.
@@ -83,6 +84,12 @@ impl MemberSubject {
 /// A member's private key. It stays the same across renewals, and proves the member's ID when the member
 /// joins again.
 pub struct MemberKey(KeyPair);
+
+impl Drop for MemberKey {
+    fn drop(&mut self) {
+        self.0.zeroize();
+    }
+}
 
 impl MemberKey {
     /// Generates an ECDSA P-256 key.

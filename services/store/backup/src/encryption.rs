@@ -11,6 +11,7 @@ use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, NONCE_LEN, Nonce, RandomizedNonceKey
 use base_ids::ClusterId;
 use parking_lot::Mutex;
 use store_raft::UnwrappedKey;
+use zeroize::Zeroizing;
 
 use crate::manifest::BackupManifest;
 use crate::{BackupError, BackupStore, ObjectStore, PutCondition};
@@ -31,7 +32,9 @@ pub(crate) struct EncryptedStore<'a> {
 /// Caches a writer's backup key, wrapped and in plaintext, so that a flush needs no KMS call and works during
 /// a KMS outage.
 #[derive(Default)]
-pub(crate) struct KeyCache(Mutex<Option<(Vec<u8>, Vec<u8>)>>);
+pub(crate) struct KeyCache(Mutex<Option<(Vec<u8>, PlaintextKey)>>);
+
+type PlaintextKey = Zeroizing<Vec<u8>>;
 
 impl BackupStore {
     /// Checks which key-encryption key is currently the newest. Call it before [`BackupStore::rewrap`].
@@ -109,7 +112,7 @@ impl BackupStore {
         let (mut store, manifest) = match self.open_with(tenant, cache)? {
             Some(opened) => opened,
             None => {
-                let mut key = [0; 32];
+                let mut key = Zeroizing::new(vec![0; 32]);
                 aws_lc_rs::rand::fill(&mut key).map_err(random_error)?;
                 let wrapped = self.key_provider.wrap(tenant, &key).map_err(BackupError::KeyService)?;
                 // If another replica created a key first, use that key.

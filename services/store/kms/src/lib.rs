@@ -161,7 +161,7 @@ impl KeyProvider for KmsKeyProvider {
             });
         };
         let response = EncryptResponse::decode(response).map_err(io::Error::other)?;
-        let key = self.decrypt(tenant, response.clone())?;
+        let key = self.decrypt(tenant, response.clone())?.into();
         Ok(UnwrappedKey { key, stale: self.newest_key_id().is_some_and(|newest| newest != response.key_id) })
     }
 

@@ -17,6 +17,7 @@ use base_ids::ClusterId;
 use parking_lot::RwLock;
 use store_log::LogPosition;
 use store_mvcc::WireWriter;
+use zeroize::Zeroizing;
 
 pub(crate) const KEY_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
@@ -44,7 +45,7 @@ pub trait KeyProvider: fmt::Debug + Send + Sync {
 
 /// A decrypted data key.
 pub struct UnwrappedKey {
-    pub key: Vec<u8>,
+    pub key: Zeroizing<Vec<u8>>,
     /// True if a newer key-encryption key exists, so that this key should be rewrapped.
     pub stale: bool,
 }
@@ -60,15 +61,15 @@ pub(crate) struct ReplicaCipher {
 }
 
 struct CipherKeys {
-    /// The raw bytes of both keys, in the layout that is wrapped.
-    bytes: Vec<u8>,
+    /// The raw bytes of both keys, in the layout that is wrapped. AWS-LC erases its own copies.
+    bytes: Zeroizing<Vec<u8>>,
     current: RandomizedNonceKey,
     /// During a rotation, the old key, which is used only for decryption.
     retiring: Option<RandomizedNonceKey>,
 }
 
 impl CipherKeys {
-    fn new(bytes: Vec<u8>) -> io::Result<CipherKeys> {
+    fn new(bytes: Zeroizing<Vec<u8>>) -> io::Result<CipherKeys> {
         let key = |bytes: &[u8]| {
             RandomizedNonceKey::new(&AES_256_GCM_SIV, bytes)
                 .map_err(|_| io::Error::other("the data key has the wrong length"))
@@ -98,7 +99,11 @@ pub(crate) enum EncryptionContext {
 
 impl ReplicaCipher {
     /// Creates a cipher from one key, or from the new and the old key of a rotation.
-    pub(crate) fn new(tenant: ClusterId, keys: Vec<u8>, plaintext_below: u64) -> io::Result<ReplicaCipher> {
+    pub(crate) fn new(
+        tenant: ClusterId,
+        keys: Zeroizing<Vec<u8>>,
+        plaintext_below: u64,
+    ) -> io::Result<ReplicaCipher> {
         Ok(ReplicaCipher {
             tenant,
             keys: RwLock::new(CipherKeys::new(keys)?),
@@ -107,12 +112,12 @@ impl ReplicaCipher {
         })
     }
 
-    pub(crate) fn keys(&self) -> Vec<u8> {
+    pub(crate) fn keys(&self) -> Zeroizing<Vec<u8>> {
         self.keys.read().bytes.clone()
     }
 
     /// Replaces the keys. After it returns, nothing is encrypted with the previous key.
-    pub(crate) fn set_keys(&self, keys: Vec<u8>) -> io::Result<()> {
+    pub(crate) fn set_keys(&self, keys: Zeroizing<Vec<u8>>) -> io::Result<()> {
         *self.keys.write() = CipherKeys::new(keys)?;
         Ok(())
     }
@@ -214,8 +219,8 @@ impl<'a> Extend<&'a u8> for VecSuffix<'_> {
 }
 
 /// Generates a random data key.
-pub(crate) fn new_key() -> Vec<u8> {
-    let mut key = vec![0; KEY_BYTES];
+pub(crate) fn new_key() -> Zeroizing<Vec<u8>> {
+    let mut key = Zeroizing::new(vec![0; KEY_BYTES]);
     aws_lc_rs::rand::fill(&mut key).expect("the system random number source is available");
     key
 }

@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base_ids::ClusterId;
 use parking_lot::RwLock;
+use zeroize::Zeroizing;
 
+use crate::encryption::{KEY_BYTES, OVERHEAD, new_key};
 use crate::{KeyProvider, UnwrappedKey};
 
 /// A [`KeyProvider`] whose keys are in a local file.
@@ -39,9 +41,9 @@ impl KeyFile {
             io::Error::new(io::ErrorKind::InvalidData, text)
         };
         let mut keys = Vec::new();
-        for (number, line) in std::fs::read_to_string(path)?.lines().enumerate() {
-            let key = hex::decode(line.trim()).map_err(|_| invalid_line(number))?;
-            keys.push(RandomizedNonceKey::new(&AES_256_GCM_SIV, &key).map_err(|_| invalid_line(number))?);
+        let text = Zeroizing::new(std::fs::read_to_string(path)?);
+        for (number, line) in text.lines().enumerate() {
+            keys.push(parse_key(line.trim()).ok_or_else(|| invalid_line(number))?);
         }
         if keys.is_empty() {
             return Err(invalid_line(0));
@@ -51,12 +53,11 @@ impl KeyFile {
 
     /// Creates the file with a new random key. It is durable on return. Fails if the file exists.
     pub fn create(path: &Path) -> io::Result<KeyFile> {
-        let mut key = [0; 32];
-        aws_lc_rs::rand::fill(&mut key).map_err(|_| io::Error::other("failed to generate random bytes"))?;
+        let digits = Zeroizing::new(hex::encode(new_key().as_slice()));
         let temp_path = path.with_extension("unfinished");
         let mut file =
             OpenOptions::new().mode(0o600).write(true).create(true).truncate(true).open(&temp_path)?;
-        writeln!(file, "{}", hex::encode(key))?;
+        writeln!(file, "{}", digits.as_str())?;
         file.sync_all()?;
         std::fs::hard_link(&temp_path, path)?;
         std::fs::remove_file(&temp_path)?;
@@ -67,9 +68,18 @@ impl KeyFile {
     }
 }
 
+/// Parses 64 hexadecimal digits. AWS-LC erases the result when it is dropped.
+fn parse_key(digits: &str) -> Option<RandomizedNonceKey> {
+    let mut key = Zeroizing::new([0; KEY_BYTES]);
+    hex::decode_to_slice(digits, key.as_mut_slice()).ok()?;
+    RandomizedNonceKey::new(&AES_256_GCM_SIV, key.as_slice()).ok()
+}
+
 impl KeyProvider for KeyFile {
     fn wrap(&self, tenant: ClusterId, key: &[u8]) -> io::Result<Vec<u8>> {
-        let mut wrapped = key.to_vec();
+        // The buffer must not move while it holds the plaintext.
+        let mut wrapped = Vec::with_capacity(key.len() + OVERHEAD);
+        wrapped.extend_from_slice(key);
         let nonce = self.keys.read()[0]
             .seal_in_place_append_tag(Aad::from(tenant.as_uuid().as_bytes()), &mut wrapped);
         let nonce = nonce.map_err(|_| io::Error::other("failed to generate random bytes"))?;
@@ -104,9 +114,7 @@ impl FixedKey {
     /// # Errors
     /// `InvalidData` if `digits` is not such a key.
     pub fn from_hex(name: &str, digits: &str) -> io::Result<FixedKey> {
-        let key =
-            hex::decode(digits).ok().and_then(|key| RandomizedNonceKey::new(&AES_256_GCM_SIV, &key).ok());
-        let key = key.ok_or_else(|| {
+        let key = parse_key(digits).ok_or_else(|| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("the key in {name} is not 64 hexadecimal digits"),
@@ -136,11 +144,11 @@ impl KeyFile {
             wrapped.split_at_checked(wrapped.len().wrapping_sub(NONCE_LEN)).ok_or_else(unknown_key_error)?;
         for (index, key) in self.keys.read().iter().enumerate() {
             let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| unknown_key_error())?;
-            let mut bytes = ciphertext.to_vec();
+            let mut bytes = Zeroizing::new(ciphertext.to_vec());
             if let Ok(plaintext) =
                 key.open_in_place(nonce, Aad::from(tenant.as_uuid().as_bytes()), &mut bytes)
             {
-                return Ok(UnwrappedKey { key: plaintext.to_vec(), stale: index > 0 });
+                return Ok(UnwrappedKey { key: plaintext.to_vec().into(), stale: index > 0 });
             }
         }
         Err(unknown_key_error())

@@ -21,6 +21,7 @@ use rustls_pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest, Sha256};
+use zeroize::Zeroizing;
 
 /// The issuer of every cluster's service-account tokens, and their default audience.
 pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
@@ -50,7 +51,7 @@ pub enum TokenError {
 /// Signs a cluster's service account tokens and user tokens with its P-256 key.
 pub struct TokenIssuer {
     key: EcdsaKeyPair,
-    key_pem: String,
+    key_pem: Zeroizing<String>,
     keys: TokenKeys,
 }
 
@@ -81,7 +82,7 @@ impl TokenIssuer {
         let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, der.secret_pkcs8_der())
             .map_err(|_| TokenError::Key)?;
         let keys = TokenKeys::new(key.public_key().as_ref().to_vec());
-        Ok(TokenIssuer { key, key_pem: key_pem.to_owned(), keys })
+        Ok(TokenIssuer { key, key_pem: key_pem.to_owned().into(), keys })
     }
 
     pub fn key_pem(&self) -> &str {

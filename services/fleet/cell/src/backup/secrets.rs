@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use store_raft::{FixedKey, KeyProvider};
 
-const FILE_NAME: &str = "backup-secrets.json";
+pub(crate) const FILE_NAME: &str = "backup-secrets.json";
 
 /// The file with the encrypted secrets. All calls block.
 pub(super) struct SecretsFile {
@@ -106,7 +106,7 @@ mod tests {
                 .unwrap();
             SecretsFile::new(dir.path(), cell, Arc::new(KeyFile::read(&path).unwrap()))
         };
-        let secrets = FleetSecrets { backup_key: "cd".repeat(32), ..FleetSecrets::default() };
+        let secrets = FleetSecrets { backup_key: "cd".repeat(32), backup_credentials: Default::default() };
         assert_eq!(with_keys(&["01"]).load().unwrap(), None);
         with_keys(&["01"]).save(&secrets).unwrap();
         let content = std::fs::read_to_string(dir.path().join(FILE_NAME)).unwrap();

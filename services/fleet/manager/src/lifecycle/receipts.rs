@@ -141,6 +141,31 @@ mod tests {
         text.parse().unwrap()
     }
 
+    #[tokio::test]
+    async fn signing_key_is_stored_only_under_the_fleet_key() {
+        let (dir, fleet_key) = (tempfile::tempdir().unwrap(), FleetKey::generate());
+        let db = ManagerDb::open(&crate::DatabaseUrl::Sqlite(dir.path().join("manager.db"))).await.unwrap();
+        let der =
+            EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new()).unwrap();
+        let in_clear = STANDARD.encode(der.as_ref());
+        // The first start creates a key. The second finds one that an earlier release has stored in clear.
+        for earlier in [None, Some(&in_clear)] {
+            if let Some(stored) = earlier {
+                db.replace_key(KEY_NAME, stored).await.unwrap();
+            }
+            let signer = ReceiptSigner::open(&db, &fleet_key).await.unwrap();
+            let stored = db.manager_key(KEY_NAME).await.unwrap().unwrap();
+            let bytes = STANDARD.decode(stored.strip_prefix(WRAPPED_PREFIX).unwrap()).unwrap();
+            assert!(ReceiptSigner::from_pkcs8(&bytes).is_err());
+            assert!(ReceiptSigner::open(&db, &FleetKey::generate()).await.is_err());
+            assert_eq!(
+                signer.key_id == ReceiptSigner::from_pkcs8(der.as_ref()).unwrap().key_id,
+                earlier.is_some()
+            );
+        }
+        db.close().await;
+    }
+
     #[test]
     fn signature_covers_canonical_receipt() {
         let der =

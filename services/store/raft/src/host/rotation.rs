@@ -50,7 +50,9 @@ impl RaftHost {
         let _guard = member.open().await.map_err(rotation_error)?;
         let add_new_key = |keys: &mut Vec<u8>| {
             if keys.len() == KEY_BYTES {
-                keys.splice(..0, encryption::new_key());
+                // A vector that grows in place would leave a copy of the old key behind.
+                let old_key = zeroize::Zeroizing::new(std::mem::take(keys));
+                *keys = [encryption::new_key().as_slice(), old_key.as_slice()].concat();
             }
         };
         change_keys(replica, add_new_key).await?;
