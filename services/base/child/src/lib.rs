@@ -28,8 +28,12 @@ const READY_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long a child may take to stop before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Number of bytes at the end of a child's log that are searched for its last line. Logs can grow for years.
+/// Number of bytes at the end of a child's log that are searched for its last line.
 const LOG_TAIL_BYTES: u64 = 64 << 10;
+
+/// Size at which a child's log is rotated. One older file is kept. Logs often share a disk with the store.
+const MAX_LOG_BYTES: u64 = 32 << 20;
+const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Backoff before a child is restarted. A successful start resets it.
 const RESTART_BACKOFF: ExponentialBackoff =
@@ -38,7 +42,8 @@ const RESTART_BACKOFF: ExponentialBackoff =
 /// The exit code with which a child says that a restart would not help (`EX_CONFIG` in sysexits.h).
 pub const EXIT_DO_NOT_RESTART: u8 = 78;
 
-/// Describes how to start a child process. Its standard error is appended to the file `log`.
+/// Describes how to start a child process. Its standard error is appended to the file `log`, which is rotated to
+/// `log` with the suffix `.1`.
 #[derive(Debug, Clone)]
 pub struct ChildSpec {
     /// Name of the child in logs and error messages.
@@ -134,6 +139,7 @@ impl ChildSpec {
         tasks: &TaskGroup,
     ) -> Result<(T, RunningChild<T>)> {
         let (mut child, first_message) = self.start(READY_TIMEOUT).await?;
+        tasks.spawn(keep_rotating(self.log.clone()));
         let (sender, ready) = mpsc::channel(8);
         let stop = tasks.stopping();
         tasks.spawn_graceful(async move {
@@ -150,7 +156,11 @@ impl ChildSpec {
                     tracing::warn!(child = %self.name, reason = self.last_log_line(), "child process has stopped for good");
                     return;
                 }
-                tracing::error!(child = %self.name, status = %describe_exit(status), log = %self.log.display(), "child process exited; restarting it");
+                if status.as_ref().is_ok_and(ExitStatus::success) {
+                    tracing::info!(child = %self.name, "child process has finished; restarting it");
+                } else {
+                    tracing::error!(child = %self.name, status = %describe_exit(status), log = %self.log.display(), "child process exited; restarting it");
+                }
                 loop {
                     tokio::select! {
                         () = tokio::time::sleep(delays.next_delay()) => {}
@@ -184,6 +194,7 @@ impl ChildSpec {
     /// Keeps the child running until `tasks` is stopped, even if it never becomes ready. The content of the
     /// readiness message is ignored. A child that is not ready within `timeout` is restarted.
     pub fn keep_trying(self, timeout: Duration, tasks: &TaskGroup) -> watch::Receiver<ChildHealth> {
+        tasks.spawn(keep_rotating(self.log.clone()));
         let (sender, health) = watch::channel(ChildHealth::Starting);
         let stop = tasks.stopping();
         tasks.spawn_graceful(async move {
@@ -265,6 +276,31 @@ impl ChildSpec {
     }
 }
 
+async fn keep_rotating(log: PathBuf) {
+    loop {
+        tokio::time::sleep(LOG_CHECK_INTERVAL).await;
+        if let Err(error) = rotate(&log, MAX_LOG_BYTES).await
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::warn!(log = %log.display(), error = %base_error::chain(&error), "failed to rotate a log");
+        }
+    }
+}
+
+/// Copies a log that is longer than `max_bytes` and then empties it, like logrotate's `copytruncate`. Lines written
+/// in between are lost. With a pipe instead of the file, a child would block whenever its parent does.
+async fn rotate(log: &Path, max_bytes: u64) -> std::io::Result<()> {
+    if tokio::fs::metadata(log).await?.len() <= max_bytes {
+        return Ok(());
+    }
+    let mut previous = log.as_os_str().to_owned();
+    previous.push(".1");
+    // The log is emptied even if the copy fails, because the usual cause is a full disk.
+    let copied = tokio::fs::copy(log, previous).await;
+    tokio::fs::OpenOptions::new().write(true).truncate(true).open(log).await?;
+    copied.map(drop)
+}
+
 /// Reads the last `bytes` bytes of a file.
 fn read_tail(path: &Path, bytes: u64) -> std::io::Result<String> {
     let mut file = File::open(path)?;
@@ -291,5 +327,27 @@ async fn terminate(name: &str, mut child: Child) {
     if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
         tracing::warn!(child = name, "child process failed to stop within {STOP_TIMEOUT:?}; killing it");
         let _ = child.kill().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn log_is_rotated_while_the_child_keeps_it_open() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("cell.log");
+        let mut stderr = OpenOptions::new().create(true).append(true).open(&log).unwrap();
+        let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap_or_default();
+        for (written, current, previous) in
+            [("abc", "abc", ""), ("de", "", "abcde"), ("f", "f", "abcde"), ("ghij", "", "fghij")]
+        {
+            stderr.write_all(written.as_bytes()).unwrap();
+            rotate(&log, 4).await.unwrap();
+            assert_eq!([read("cell.log"), read("cell.log.1")], [current, previous], "{written}");
+        }
     }
 }

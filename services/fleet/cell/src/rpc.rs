@@ -301,7 +301,7 @@ impl Cell for CellService {
     async fn store(&self, request: Request<StoreRequest>) -> Result<Response<StoreResponse>, Status> {
         let request = request.into_inner();
         let hosted = self.hosted(&request.cluster_id).await?;
-        quota::handle(hosted.group(), &request, self.0.clock.now().as_millisecond()).await.map(Response::new)
+        quota::handle(&self.0, &hosted, &request).await.map(Response::new)
     }
 
     async fn get_usage(

@@ -11,11 +11,14 @@ use dev_testkit::{ApiClient, Kubeconfig, S3Server};
 use fleet_cell::Cell;
 use fleet_member::FleetLink;
 use fleet_model::fleet::{BackupSettings, FleetRole, FleetSecrets, FleetSettings};
+use fleet_rpc::backup_keys_client::BackupKeysClient;
+use fleet_rpc::backup_keys_server::{BackupKeys, BackupKeysServer};
 use fleet_rpc::cell_client::CellClient;
 use fleet_rpc::restore_cluster_request::Action;
 use fleet_rpc::{
-    AssignClusterRequest, Assignment, DestroyBackupRequest, IssueCredentialRequest, ListRestorePointsRequest,
-    Replica, RestoreClusterRequest, RestoreInPlace, StoreRequest, VerifyRestorePointRequest,
+    AssignClusterRequest, Assignment, ConvertBackupKeyRequest, ConvertBackupKeyResponse,
+    DestroyBackupRequest, IssueCredentialRequest, ListRestorePointsRequest, RemoveClusterRequest, Replica,
+    RestoreClusterRequest, RestoreInPlace, StoreRequest, VerifyRestorePointRequest,
 };
 use futures::future::join_all;
 use reqwest::Method;
@@ -73,6 +76,33 @@ impl BackupFleet {
     async fn start_cell(&self, id: CellId, parent_dir: &Path) -> RunningCell {
         let mut link = FleetLink::fixed(identity(&self.ca, FleetRole::Cell, id), FleetSettings::default());
         (link.settings, link.secrets) = (self.settings.subscribe(), self.secrets.subscribe());
+        self.start_with_link(id, parent_dir, link).await
+    }
+
+    /// Starts a dedicated cell, which gets the bucket's credentials but no backup key.
+    async fn start_dedicated_cell(&self, id: CellId, parent_dir: &Path) -> RunningCell {
+        let mut link =
+            FleetLink::fixed_dedicated(identity(&self.ca, FleetRole::Cell, id), FleetSettings::default());
+        let secrets = FleetSecrets { backup_key: String::new(), backup_credentials: self.s3.credentials() };
+        (link.settings, link.secrets) = (self.settings.subscribe(), watch::channel(Some(secrets)).1);
+        self.start_with_link(id, parent_dir, link).await
+    }
+
+    /// Starts a manager that passes all requests for backup keys on to `shared`, and runs as long as that cell.
+    async fn start_key_relay(&self, shared: &RunningCell) {
+        let manager = identity(&self.ca, FleetRole::Manager, CellId::generate());
+        let server_name = fleet_pki::server_name(FleetRole::Cell, member_id(shared.id));
+        let channel =
+            manager.channel(&shared.cell.rpc_address.to_string(), &server_name, |endpoint| endpoint);
+        let service = BackupKeysServer::new(KeyRelay(BackupKeysClient::new(channel.unwrap())));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        self.settings.send_modify(|settings| settings.managers = vec![listener.local_addr().unwrap().into()]);
+        let incoming = manager.incoming(listener, base_mtls::ClientAuth::Required);
+        let server = tonic::transport::Server::builder().add_service(service);
+        shared.tasks.spawn(async move { server.serve_with_incoming(incoming).await.unwrap() });
+    }
+
+    async fn start_with_link(&self, id: CellId, parent_dir: &Path, link: FleetLink) -> RunningCell {
         let (config, tasks) = (cell_config(id, &parent_dir.join(id.to_string())), TaskGroup::new());
         let cell = Cell::start(config, link, SystemClock::shared(), &tasks).await.unwrap();
         let manager = identity(&self.ca, FleetRole::Manager, CellId::generate());
@@ -160,7 +190,7 @@ impl BackupFleet {
 
     /// Sets the key quota if one is given, and returns it.
     async fn key_quota(&self, cell: &RunningCell, quota_keys: Option<u64>) -> u64 {
-        let request = StoreRequest { cluster_id: self.cluster.to_string(), quota_bytes: None, quota_keys };
+        let request = StoreRequest { cluster_id: self.cluster.to_string(), quota_keys, ..StoreRequest::default() };
         cell.rpc.clone().store(request).await.unwrap().into_inner().keys.unwrap().quota
     }
 }
@@ -178,6 +208,19 @@ impl RunningCell {
     async fn stop(self) {
         self.cell.stop().await;
         assert!(self.tasks.stop(Duration::from_secs(10)).await);
+    }
+}
+
+struct KeyRelay(BackupKeysClient<Channel>);
+
+#[tonic::async_trait]
+impl BackupKeys for KeyRelay {
+    async fn convert_backup_key(
+        &self,
+        request: tonic::Request<ConvertBackupKeyRequest>,
+    ) -> Result<tonic::Response<ConvertBackupKeyResponse>, Status> {
+        let response = self.0.clone().convert_backup_key(request.into_inner()).await?;
+        Ok(tonic::Response::new(response.into_inner()))
     }
 }
 
@@ -391,4 +434,54 @@ async fn a_full_bucket_refuses_restores_and_blocks_nothing_else() {
     let request = DestroyBackupRequest { cluster_id: fleet.cluster.to_string() };
     assert!(cell.rpc.clone().destroy_backup(request).await.unwrap().into_inner().destroyed);
     join_all(cells.map(RunningCell::stop)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dedicated_cell_backs_up_one_cluster_without_the_fleets_key() {
+    let (mut fleet, dir) = (BackupFleet::new(start_s3()), tempfile::tempdir().unwrap());
+    fleet.enable_backups(fleet.s3.url());
+    let shared = [fleet.start_cell(CellId::generate(), dir.path()).await];
+    fleet.start_key_relay(&shared[0]).await;
+    let source = fleet.cluster;
+    shared[0].assign(fleet.assignment(&shared)).await.unwrap();
+    create(&shared[0].api(&fleet.kubeconfig(&shared[0]).await), "original").await;
+    eventually("the source's backup", async || fleet.verify(&shared[0]).await.ok()).await;
+
+    // Each kind of cell reads the backups that the other has written.
+    let id = CellId::generate();
+    let dedicated = [fleet.start_dedicated_cell(id, dir.path()).await];
+    let second_cluster = fleet.assignment(&dedicated);
+    fleet.cluster = ClusterId::generate();
+    dedicated[0].assign(fleet.assignment(&dedicated)).await.unwrap();
+    let fork = async || fleet.restore(&dedicated[0], "fork", Action::ForkOf(source.to_string())).await.ok();
+    eventually("the fork", fork).await;
+    let kubeconfig = fleet.kubeconfig(&dedicated[0]).await;
+    dedicated[0].api(&kubeconfig).get(&format!("{CONFIG_MAPS}/original")).await.unwrap();
+    let backed_up = eventually("the fork's backup", async || fleet.verify(&dedicated[0]).await.ok()).await;
+    assert!(fleet.verify(&shared[0]).await.unwrap() >= backed_up);
+
+    // After a restart, backups continue without a manager, and the cell is still taken.
+    join_all(shared.into_iter().chain(dedicated).map(RunningCell::stop)).await;
+    let cell = fleet.start_dedicated_cell(id, dir.path()).await;
+    let last_revision = revision(&create(&cell.api(&kubeconfig), "last").await);
+    assert!(eventually("the saved key", async || fleet.verify(&cell).await.ok()).await >= last_revision);
+    let refusal = cell.assign(second_cluster.clone()).await.unwrap_err();
+    assert!(refusal.message().contains("already has another cluster"), "{refusal}");
+
+    // The next cluster gets a new process and a new key-encryption key.
+    let read_file = |name: &str| std::fs::read(dir.path().join(id.to_string()).join(name)).ok();
+    let old_key = read_file("provider.key").unwrap();
+    cell.rpc
+        .clone()
+        .remove_cluster(RemoveClusterRequest { cluster_id: fleet.cluster.to_string() })
+        .await
+        .unwrap();
+    cell.cell.vacated().await;
+    assert!(cell.assign(second_cluster.clone()).await.is_err());
+    cell.stop().await;
+    let cell = fleet.start_dedicated_cell(id, dir.path()).await;
+    assert_ne!(read_file("provider.key").unwrap(), old_key);
+    assert_eq!(read_file("backup-key"), None);
+    cell.assign(second_cluster).await.unwrap();
+    cell.stop().await;
 }

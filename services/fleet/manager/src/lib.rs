@@ -12,12 +12,12 @@
 
 mod auth;
 mod authority;
+mod backup_keys;
 mod backup_verification;
 mod cell_calls;
 mod cell_resync;
 mod cells;
 mod changefeed;
-mod client_slots;
 mod db;
 mod fleet_id;
 mod fleet_id_check;
@@ -25,6 +25,7 @@ mod http;
 mod https;
 mod leases;
 mod lifecycle;
+mod limits;
 mod members;
 mod metrics;
 mod names;
@@ -51,6 +52,7 @@ use std::time::Duration;
 use base_clock::{SharedClock, Timestamp};
 use base_ids::{CellId, FleetMemberId, Slug, UserId};
 use base_mtls::TlsIdentity;
+use base_net::limiter::KeyedLimiter;
 use base_net::tasks::TaskGroup;
 use base_net::tls::TlsError;
 use fleet_model::enrollment::CreateEnrollmentToken;
@@ -58,7 +60,6 @@ use fleet_model::fleet::{BackupSettings, ClusterSettings, FleetRole, FleetSettin
 use fleet_model::version::BuildVersion;
 use fleet_model::{ApiToken, CreateToken, CreatedToken, EmailAddress, HostPort, Role, SecretString, User};
 use fleet_pki::FleetKey;
-use tokio::sync::Semaphore;
 
 pub use auth::password::PasswordError;
 pub use authority::{FleetInit, init_fleet, is_initialized};
@@ -204,17 +205,15 @@ pub(crate) struct ManagerState {
     pub(crate) changes: lifecycle::changes::ChangeNotifier,
     /// Allows one driver run per cluster at a time in this manager. A concurrent run in another manager is
     /// redundant but harmless.
-    pub(crate) cluster_locks: lifecycle::keyed_semaphore::KeyedSemaphore<base_ids::ClusterId>,
-    pub(crate) deletions: lifecycle::keyed_semaphore::KeyedSemaphore<base_ids::OrgId>,
+    pub(crate) cluster_locks: KeyedLimiter<base_ids::ClusterId>,
+    pub(crate) deletions: KeyedLimiter<base_ids::OrgId>,
     pub(crate) recovery: recovery::RecoveryState,
     pub(crate) replication: replication::ReplicationState,
     pub(crate) providers: lifecycle::reports::ProviderCatalog,
     pub(crate) receipts: lifecycle::receipts::ReceiptSigner,
     pub(crate) cluster_connections: proxy::ClusterConnections,
     pub(crate) tokens: proxy::TokenCache,
-    /// Limits on concurrent event streams and proxied requests. Requests beyond a limit are rejected.
-    pub(crate) event_stream_permits: Arc<Semaphore>,
-    pub(crate) proxy_permits: Arc<Semaphore>,
+    pub(crate) limits: limits::ClientLimits,
     pub(crate) https: https::HttpsCertificate,
     pub(crate) tasks: TaskGroup,
 }
@@ -232,10 +231,6 @@ impl ManagerState {
         Timestamp::from_millisecond(now.as_millisecond()).unwrap_or(now)
     }
 }
-
-/// Limits on concurrent streams. Each open console page holds one event stream and a few watches.
-const MAX_EVENT_STREAMS: usize = 1024;
-const MAX_PROXIED_REQUESTS: usize = 4096;
 
 impl Manager {
     /// Opens the database, binds both listeners and spawns the background loops on `tasks`. The database
@@ -281,8 +276,8 @@ impl Manager {
             throttle: auth::throttle::SignInRateLimiter::default(),
             wake_driver: tokio::sync::Notify::new(),
             changes: lifecycle::changes::ChangeNotifier::default(),
-            cluster_locks: lifecycle::keyed_semaphore::KeyedSemaphore::new(1),
-            deletions: lifecycle::keyed_semaphore::KeyedSemaphore::new(
+            cluster_locks: KeyedLimiter::new(1),
+            deletions: KeyedLimiter::new(
                 lifecycle::driver::MAX_CONCURRENT_DELETIONS,
             ),
             recovery,
@@ -291,8 +286,7 @@ impl Manager {
             receipts,
             cluster_connections: proxy::ClusterConnections::default(),
             tokens: proxy::TokenCache::default(),
-            event_stream_permits: Arc::new(Semaphore::new(MAX_EVENT_STREAMS)),
-            proxy_permits: Arc::new(Semaphore::new(MAX_PROXIED_REQUESTS)),
+            limits: limits::ClientLimits::default(),
             https: https::HttpsCertificate::default(),
             tasks: tasks.clone(),
             config,
@@ -418,7 +412,7 @@ impl Manager {
         password: &SecretString,
     ) -> Result<(), ManagerError> {
         auth::password::check(password)?;
-        let hash = self.state.passwords.hash(password).await?;
+        let hash = self.state.passwords.hash(auth::password::LOCAL_CLIENT, password).await?;
         let user = User { id: UserId::generate(), email: email.clone(), name: name.to_owned() };
         Ok(self.state.db.insert_user(&user, &hash, true, self.state.now()).await?)
     }
@@ -456,7 +450,7 @@ pub async fn create_first_operator(
             }
             None => {
                 auth::password::check(password)?;
-                let hash = auth::password::PasswordService::new()?.hash(password).await?;
+                let hash = auth::password::PasswordService::new()?.hash(auth::password::LOCAL_CLIENT, password).await?;
                 let user = User { id: UserId::generate(), email: email.clone(), name: "Operator".to_owned() };
                 db.insert_user(&user, &hash, true, now).await?;
             }

@@ -431,6 +431,29 @@ async fn follow_cell(state: Arc<ManagerState>, link: Arc<CellLink>) {
     }
 }
 
+/// Removes what a dedicated cell says about clusters that were not placed on it, because its tenant may have taken it
+/// over. `own_clusters` caches the clusters that were placed on it during this stream.
+pub(crate) async fn drop_foreign_replicas(
+    state: &ManagerState,
+    cell: CellId,
+    own_clusters: &mut Vec<ClusterId>,
+    update: &mut HealthUpdate,
+) {
+    let is_among = |clusters: &[ClusterId], health: &fleet_rpc::ReplicaHealth| {
+        clusters.iter().any(|id| id.as_uuid().as_bytes()[..] == health.cluster_id[..])
+    };
+    if !update.replicas.iter().all(|health| is_among(own_clusters, health)) {
+        match state.db.clusters_on_cell(cell).await {
+            Ok(placed) if placed.is_empty() => {}
+            Ok(placed) => *own_clusters = placed,
+            Err(error) => {
+                tracing::warn!(%cell, error = %base_error::chain(&error), "failed to check a cell's health report");
+            }
+        }
+        update.replicas.retain(|health| is_among(own_clusters, health));
+    }
+}
+
 /// Applies one health stream until it fails. Sets `connected` once the snapshot has arrived.
 async fn receive_health(
     state: &ManagerState,
@@ -442,9 +465,13 @@ async fn receive_health(
     let mut client = state.cells.client(cell).map_err(|error| Status::unavailable(error.to_string()))?;
     let response = tokio::time::timeout(HEALTH_TIMEOUT, client.watch_health(WatchHealthRequest {})).await;
     let mut updates = response.map_err(timed_out)??.into_inner();
+    let mut own_clusters = Vec::new();
     loop {
         let update = tokio::time::timeout(HEALTH_TIMEOUT, updates.message()).await.map_err(timed_out)??;
-        let update = update.ok_or_else(|| Status::unavailable("the cell is stopping"))?;
+        let mut update = update.ok_or_else(|| Status::unavailable("the cell is stopping"))?;
+        if cell.dedicated {
+            drop_foreign_replicas(state, cell.id, &mut own_clusters, &mut update).await;
+        }
         let changed = state.observed.snapshot.write().apply(cell.id, &update);
         if let Some(providers) = update.providers {
             state.providers.update(cell.id, providers.reports);

@@ -3,13 +3,14 @@
 //! Clients without a certificate can connect, because joining machines have none. Every call except `Discover`
 //! and `Join` therefore checks its caller.
 //!
-//! Not here: what the calls do (`members`, `routing`).
+//! Not here: what the calls do (`members`, `backup_keys`, `routing`).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use base_clock::Timestamp;
 use base_mtls::{ClientAuth, require_role};
+use fleet_rpc::backup_keys_server::BackupKeysServer;
 use fleet_rpc::enrollment_server::{Enrollment, EnrollmentServer};
 use fleet_rpc::routing_server::RoutingServer;
 use fleet_rpc::{
@@ -21,6 +22,7 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
 use crate::ManagerState;
+use crate::backup_keys::BackupKeyService;
 use crate::members::{heartbeat, join};
 use crate::routing::RoutingService;
 
@@ -37,12 +39,14 @@ const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// Serves on `listener` until the manager's tasks stop.
 pub(crate) fn serve(state: &Arc<ManagerState>, listener: TcpListener) {
     let enrollment = EnrollmentServer::new(EnrollmentService(state.clone()));
+    let backup_keys = BackupKeysServer::new(BackupKeyService::new(state.clone()));
     let gateways_only = require_role(fleet_pki::GATEWAY_ROLE);
     let server = Server::builder()
         .max_concurrent_streams(MAX_STREAMS_PER_CONNECTION)
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .add_service(enrollment.max_decoding_message_size(MAX_REQUEST_BYTES))
+        .add_service(backup_keys.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(RoutingServer::with_interceptor(RoutingService(state.clone()), gateways_only));
     let (incoming, stop) = (state.identity.incoming(listener, ClientAuth::Optional), state.tasks.stopping());
     state.tasks.spawn(async move {

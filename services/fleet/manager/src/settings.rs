@@ -89,10 +89,10 @@ pub(crate) async fn publish(state: &ManagerState) {
     changefeed::announce(state, Topic::Settings).await;
 }
 
-/// Returns the secrets that cells receive.
-pub(crate) fn secrets(config: &ManagerConfig) -> FleetSecrets {
+/// Returns the secrets that cells receive. A `dedicated` cell does not get the backup key.
+pub(crate) fn secrets(config: &ManagerConfig, dedicated: bool) -> FleetSecrets {
     FleetSecrets {
-        backup_key: hex::encode(config.fleet_key.derive("backup")),
+        backup_key: if dedicated { String::new() } else { hex::encode(config.fleet_key.derive("backup")) },
         backup_credentials: config.backup_credentials.clone(),
     }
 }

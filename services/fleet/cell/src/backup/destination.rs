@@ -39,7 +39,7 @@ pub(super) enum DestinationState {
 pub(super) struct Destination {
     pub(super) id: DestinationId,
     backend: Backend,
-    key_provider: Arc<dyn KeyProvider>,
+    pub(super) key_provider: Arc<dyn KeyProvider>,
     retention: RetentionPolicy,
 }
 
@@ -59,7 +59,12 @@ impl Destination {
     }
 
     /// Opens the fleet's store. It sends no request, but blocks to load the system's root certificates.
-    fn of_fleet(settings: &BackupSettings, secrets: &FleetSecrets) -> io::Result<Destination> {
+    /// `delegated_keys` take the place of the backup key in `secrets`.
+    fn of_fleet(
+        settings: &BackupSettings,
+        secrets: &FleetSecrets,
+        delegated_keys: Option<Arc<dyn KeyProvider>>,
+    ) -> io::Result<Destination> {
         let backend = match base_object_store::directory_of(&settings.url) {
             Some(directory) => Backend::Directory(Arc::new(DirectoryStore::new(directory, RESERVE_BYTES))),
             None => {
@@ -76,10 +81,14 @@ impl Destination {
             .filter(|(key, _)| key.ends_with("endpoint") || key.ends_with("account_name"));
         let location =
             servers.fold(settings.url.clone(), |location, (_, server)| format!("{location} {server}"));
+        let key_provider: Arc<dyn KeyProvider> = match delegated_keys {
+            Some(keys) => keys,
+            None => Arc::new(FixedKey::from_hex("the fleet's backup secrets", &secrets.backup_key)?),
+        };
         Ok(Destination {
             id: destination_id(&location),
             backend,
-            key_provider: Arc::new(FixedKey::from_hex("the fleet's backup secrets", &secrets.backup_key)?),
+            key_provider,
             retention: retention_policy(settings.retention_seconds, settings.max_bytes_per_cluster),
         })
     }
@@ -108,12 +117,14 @@ pub(super) async fn follow(backups: Arc<BackupService>, mut link: FleetLink, fil
     let (mut applied, mut last_problem) = (None, None);
     loop {
         let settings = link.settings.borrow_and_update().backup.clone();
-        let received =
-            link.secrets.borrow_and_update().clone().filter(|secrets| !secrets.backup_key.is_empty());
+        let delegated_keys = backups.delegated_keys.clone();
+        let received = link.secrets.borrow_and_update().clone();
+        let received = received.filter(|secrets| delegated_keys.is_some() || !secrets.backup_key.is_empty());
         let desired = Some((settings.clone(), received.clone()));
         if applied != desired || last_problem.is_some() {
             let file = file.clone();
-            let task = tokio::task::spawn_blocking(move || resolve(settings, received, &file));
+            let task =
+                tokio::task::spawn_blocking(move || resolve(settings, received, &file, delegated_keys));
             let Ok((state, problem)) = task.await else { return };
             if let Some(error) = problem.as_ref().filter(|_| problem != last_problem) {
                 tracing::warn!(error, "failed to apply the fleet's backup settings; retrying");
@@ -135,6 +146,7 @@ fn resolve(
     settings: Option<BackupSettings>,
     received: Option<FleetSecrets>,
     file: &SecretsFile,
+    delegated_keys: Option<Arc<dyn KeyProvider>>,
 ) -> (DestinationState, Option<String>) {
     let Some(settings) = settings else { return (DestinationState::Disabled, None) };
     let describe = |error: io::Error| base_error::chain(&error).to_string();
@@ -144,7 +156,7 @@ fn resolve(
         // This is normal until a new cell's first heartbeat, which brings the secrets.
         return (DestinationState::Unavailable("no manager has sent the backup key yet".to_owned()), None);
     };
-    let opened = secrets.and_then(|secrets| Destination::of_fleet(&settings, &secrets));
+    let opened = secrets.and_then(|secrets| Destination::of_fleet(&settings, &secrets, delegated_keys));
     match opened.map_err(describe) {
         Ok(destination) => (DestinationState::Ready(Arc::new(destination)), save_problem),
         Err(reason) => (DestinationState::Unavailable(reason.clone()), Some(reason)),
@@ -174,10 +186,13 @@ mod tests {
             max_bytes_per_cluster: None,
         };
         assert!(matches!(
-            resolve(Some(settings.clone()), None, &file),
+            resolve(Some(settings.clone()), None, &file, None),
             (DestinationState::Unavailable(_), None)
         ));
         std::fs::write(dir.path().join("backup-secrets.json"), "damaged").unwrap();
-        assert!(matches!(resolve(Some(settings), None, &file), (DestinationState::Unavailable(_), Some(_))));
+        assert!(matches!(
+            resolve(Some(settings), None, &file, None),
+            (DestinationState::Unavailable(_), Some(_))
+        ));
     }
 }

@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use base_clock::SharedClock;
 use base_ids::ClusterId;
+use base_net::limiter::KeyedLimiter;
 use fleet_member::FleetLink;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -60,12 +61,14 @@ const FLUSH_THRESHOLD_BYTES: u64 = 2 << 20;
 const MAX_CONCURRENT_FLUSHES: usize = 32;
 /// The same limit for a cell's own backup directory, which may share a disk with the write-ahead log.
 const MAX_CONCURRENT_LOCAL_FLUSHES: usize = 8;
+/// One cluster's share of these threads: one for a flush, and one for listing or pruning its restore points.
+const MAX_CONCURRENT_FLUSHES_PER_CLUSTER: usize = 2;
 /// Time that a closing cluster waits for its last flush. Its clients and the cell's shutdown wait as well.
 const CLOSING_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a failing backup keeps an unused cluster from hibernating. During a longer outage, the
 /// cell would run out of memory. The cluster is woken again when the object store is back.
 const MAX_HIBERNATION_DELAY: Duration = Duration::from_secs(300);
-/// Maximum number of concurrent backup reads. Each builds a whole cluster in memory.
+/// Maximum number of concurrent backup reads. Each builds a whole cluster in memory. A cluster runs one at a time.
 const MAX_CONCURRENT_READS: usize = 2;
 /// Maximum number of attempts for a flush that conflicts with another replica's flush.
 const MAX_FLUSH_ATTEMPTS: u32 = 5;
@@ -180,8 +183,9 @@ pub(crate) struct BackupService {
     /// Set in a dedicated cell, which does not have the key that wraps the backup keys.
     delegated_keys: Option<Arc<dyn KeyProvider>>,
     clock: SharedClock,
-    flushes: Arc<Semaphore>,
-    reads: Arc<Semaphore>,
+    /// Both are shared by cluster. `None` is the key of work for the whole cell.
+    flushes: KeyedLimiter<Option<ClusterId>>,
+    reads: KeyedLimiter<Option<ClusterId>>,
     views: view::ViewCache,
     verifications: handlers::RunningVerifications,
     /// The time at which each backup next has expired data. It is unknown for clusters without an entry.
@@ -276,8 +280,8 @@ impl BackupService {
             fleet,
             delegated_keys,
             clock,
-            flushes: Arc::new(Semaphore::new(max_flushes)),
-            reads: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)),
+            flushes: KeyedLimiter::new(MAX_CONCURRENT_FLUSHES_PER_CLUSTER).with_total(max_flushes),
+            reads: KeyedLimiter::new(1).with_total(MAX_CONCURRENT_READS),
             views: view::ViewCache::default(),
             verifications: Default::default(),
             next_prune_ms: Mutex::default(),
@@ -364,7 +368,7 @@ impl BackupService {
     /// for clusters assigned to it later.
     pub(crate) async fn refresh_keys(&self) -> Result<(), RestoreError> {
         let Some((_, secrets)) = self.fleet.clone() else {
-            return self.run_blocking(&self.flushes, BackupStore::refresh_keys).await;
+            return self.run_blocking(&self.flushes, None, BackupStore::refresh_keys).await;
         };
         let rewrapped = tokio::task::spawn_blocking(move || secrets.rewrap()).await;
         Ok(rewrapped.map_err(|_| RestoreError::Interrupted)?.map_err(BackupError::KeyService)?)
@@ -378,10 +382,10 @@ impl BackupService {
         let is_needed = self.fleet.is_none() || (self.delegated_keys.is_some() && self.is_enabled());
         for &id in clusters.iter().filter(|_| is_needed) {
             let rewrap = move |store: &BackupStore| store.rewrap(id);
-            let mut outcome = self.run_blocking(&self.flushes, rewrap).await;
+            let mut outcome = self.run_blocking(&self.flushes, None, rewrap).await;
             if matches!(outcome, Err(RestoreError::Backup(BackupError::Conflict))) {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                outcome = self.run_blocking(&self.flushes, rewrap).await;
+                outcome = self.run_blocking(&self.flushes, None, rewrap).await;
             }
             problems.extend(
                 outcome
@@ -416,7 +420,7 @@ impl BackupService {
             let destination = self.destination_id();
             let (id, space) = (hosted.id(), hosted.group().space().clone());
             let (backup_state, clock) = (hosted.backup.clone(), self.clock.clone());
-            let flushed = self.run_blocking(&self.flushes, move |store| {
+            let flushed = self.run_blocking(&self.flushes, Some(id), move |store| {
                 let _flush_guard = flush_guard;
                 store.flush(id, &backup_state.backlog, &space, clock.now().as_millisecond())?;
                 backup_state.schedule.lock().flushed_to = destination;
@@ -466,7 +470,7 @@ impl BackupService {
         {
             // A full backup store is still readable, but an older state must not be returned in place of the
             // requested one.
-            let windows = self.run_blocking(&self.flushes, move |store| store.windows(id)).await?;
+            let windows = self.run_blocking(&self.flushes, Some(id), move |store| store.windows(id)).await?;
             let is_backed_up = windows.last().is_some_and(|window| match point {
                 RestorePoint::Latest => false,
                 RestorePoint::Revision(revision) | RestorePoint::Exact { revision, .. } => {
@@ -478,17 +482,18 @@ impl BackupService {
                 return Err(error);
             }
         }
-        self.run_blocking(&self.reads, move |store| store.read(id, point)).await
+        self.run_blocking(&self.reads, Some(id), move |store| store.read(id, point)).await
     }
 
     /// Runs `work` on a blocking thread while holding one of `permits`. Dropping the future cancels the
     /// thread's requests to a bucket.
     async fn run_blocking<T: Send + 'static>(
         &self,
-        permits: &Arc<Semaphore>,
+        permits: &KeyedLimiter<Option<ClusterId>>,
+        cluster: Option<ClusterId>,
         work: impl FnOnce(&BackupStore) -> Result<T, BackupError> + Send + 'static,
     ) -> Result<T, RestoreError> {
-        let permit = permits.clone().acquire_owned().await;
+        let permit = permits.acquire(cluster).await;
         let cancel = CancellationToken::new();
         let store = self.destination()?.store(cancel.clone());
         let _cancel_on_drop = cancel.drop_guard();

@@ -34,7 +34,7 @@ use tokio::sync::watch;
 use link::PeerLink;
 
 pub(crate) use link::KEEP_ALIVE;
-pub(crate) use relay::open as open_relay;
+pub(crate) use relay::{RelayConnections, open as open_relay};
 pub(crate) use serve::PeerService;
 
 /// Interval between heartbeats of a pair of cells (`docs/architecture.md`).
@@ -221,6 +221,10 @@ impl PeerNetwork {
         } else {
             remote_tunnels.insert((cluster, cell), RemoteTunnels { nodes, exchange });
         }
+    }
+
+    fn forget_tunnels_of(&self, cell: CellId) {
+        self.remote_tunnels.write().retain(|(_, holder), _| *holder != cell);
     }
 
     /// Removes the tunnels announced on a connection that has ended. The cell may already have reconnected;

@@ -97,7 +97,32 @@ impl FromDbRow for ApiAddressRow {
     }
 }
 
+struct ClusterIdRow(ClusterId);
+
+impl FromDbRow for ClusterIdRow {
+    fn read(row: &DbRow) -> Result<ClusterIdRow, sqlx::Error> {
+        Ok(ClusterIdRow(row.parsed("id")?))
+    }
+}
+
 impl ManagerDb {
+    /// Returns the clusters that have a replica on the cell, in any role.
+    pub(crate) async fn clusters_on_cell(&self, cell: CellId) -> Result<Vec<ClusterId>, DbError> {
+        let select = sql("SELECT cluster_id AS id FROM cluster_replicas WHERE cell_id = $1");
+        let rows: Vec<ClusterIdRow> = self.all(select.bind(cell)).await?;
+        Ok(rows.into_iter().map(|row| row.0).collect())
+    }
+
+    /// Returns the clusters from whose backups forks are being created on the cell.
+    pub(crate) async fn fork_sources_of_cell(&self, cell: CellId) -> Result<Vec<ClusterId>, DbError> {
+        let select = sql("SELECT o.source_id AS id FROM cluster_replicas r
+                 JOIN cluster_origins o ON o.cluster_id = r.cluster_id
+                 JOIN clusters c ON c.id = r.cluster_id
+             WHERE r.cell_id = $1 AND c.state = 'creating'");
+        let rows: Vec<ClusterIdRow> = self.all(select.bind(cell)).await?;
+        Ok(rows.into_iter().map(|row| row.0).collect())
+    }
+
     /// Inserts or updates a cell, and returns true if that changed anything. An unchanged row is not written, so
     /// this also works on a full disk.
     pub(crate) async fn put_cell(&self, cell: &CellRegistration) -> Result<bool, DbError> {

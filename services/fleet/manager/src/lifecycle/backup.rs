@@ -61,8 +61,10 @@ where
         response => return response,
     };
     let cells = state.db.cells().await?;
-    let fallback_cell =
-        cells.iter().find(|cell| !cluster.cells.contains(&cell.id) && state.observed.is_reachable(cell.id));
+    // A dedicated cell is trusted only with its own cluster.
+    let fallback_cell = cells.iter().find(|cell| {
+        !cell.dedicated && !cluster.cells.contains(&cell.id) && state.observed.is_reachable(cell.id)
+    });
     let response = call(state.cells.client(fallback_cell.ok_or(failure)?)?).await;
     response.map(Response::into_inner).map_err(|status| classify_error(DriveError::Cell(status)))
 }

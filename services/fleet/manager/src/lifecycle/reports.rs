@@ -224,6 +224,10 @@ async fn store_reports(
             }
         };
         for report in reports {
+            // A dedicated cell may have been taken over, so it reports only what it was asked about.
+            if cell.dedicated && !report.cluster_id.parse::<ClusterId>().is_ok_and(|id| batch.contains(&id)) {
+                continue;
+            }
             let entry = report.cluster_id.parse().ok().map(|cluster| (cluster, report.pools_digest));
             let _permit = stores.acquire().await;
             apply_report(state, report).await?;

@@ -31,7 +31,7 @@ pub(crate) async fn heartbeat(
     request: HeartbeatRequest,
 ) -> Result<HeartbeatResponse, Status> {
     let subject = enrolled_subject(peer)?;
-    let (id, role, starting) = (subject.id, subject.role, request.starting);
+    let (id, role, dedicated, starting) = (subject.id, subject.role, subject.dedicated, request.starting);
     let description = ValidDescription::parse(request.description)?;
     description.build.check_format(state.settings().format).map_err(Status::failed_precondition)?;
     let certificate = CertificateState {
@@ -67,7 +67,9 @@ pub(crate) async fn heartbeat(
     Ok(HeartbeatResponse {
         settings: (update.digest != request.settings_digest).then(|| SettingsUpdate::clone(&update)),
         secrets_json: match role {
-            FleetRole::Cell => serde_json::to_string(&settings::secrets(&state.config)).unwrap_or_default(),
+            FleetRole::Cell => {
+                serde_json::to_string(&settings::secrets(&state.config, dedicated)).unwrap_or_default()
+            }
             _ => String::new(),
         },
         ca_bundle_digest: authority.bundle_digest.clone(),

@@ -10,6 +10,7 @@ use fleet_member::{JoinOptions, Member, MemberError, MemberReport};
 use fleet_model::enrollment::EnrollmentToken;
 use fleet_model::fleet::{FleetMember, FleetRole};
 use fleet_pki::{CERTIFICATE_LIFETIME, FleetKey, MANAGER_ROLE, MemberKey, MemberSubject, derived_member_id};
+use fleet_rpc::backup_keys_client::BackupKeysClient;
 use fleet_rpc::enrollment_client::EnrollmentClient;
 use fleet_rpc::routing_client::RoutingClient;
 use fleet_rpc::{HeartbeatRequest, JoinRequest, MemberDescription, RenewRequest, WatchRoutesRequest};
@@ -155,6 +156,7 @@ async fn sql_behaviors(mut database: impl FnMut() -> DatabaseUrl) {
     }
     run(database(), a_token_enrolls_one_machine).await;
     run(database(), refused_join_changes_nothing).await;
+    run(database(), a_dedicated_cell_is_trusted_only_with_its_cluster).await;
     run(database(), an_id_belongs_to_its_key).await;
     run(database(), only_a_new_token_changes_the_host).await;
     run(database(), removal_waits_for_replicas_and_reaches_open_connections).await;
@@ -171,6 +173,74 @@ async fn with_sqlite() {
 async fn with_postgres() {
     let mut postgres = dev_testkit::TestPostgres::start().unwrap();
     sql_behaviors(|| postgres.database().unwrap().parse().unwrap()).await;
+}
+
+async fn a_dedicated_cell_is_trusted_only_with_its_cluster(harness: &Harness) {
+    let (state, operator) = (&harness.manager.state, harness.operator_token().await);
+    let body = |role: &str| json!({"role": role, "zone": "b", "dedicated": true});
+    assert!(harness.send(&operator, "POST", TOKENS, Some(body("gateway"))).await.status.is_client_error());
+    let mut machine = Machine::with_token(harness, FleetRole::Cell, "own", body("cell")).await;
+    machine.options.dedicated = false;
+    assert_refused(machine.join().await, "join with --dedicated");
+    machine.options.dedicated = true;
+    machine.join().await.unwrap();
+
+    // The certificate alone restores the flag in a database that has lost the member.
+    let member = machine.restart(harness);
+    state.db.forget_fleet_member(member.id()).await.unwrap();
+    machine.heartbeat(&member).await;
+    assert!(member.link().is_dedicated() && enrolled(harness).await[0].dedicated);
+    let cell = state.db.cell(CellId::from_uuid(*member.id().as_uuid())).await.unwrap().unwrap();
+    assert_eq!((cell.dedicated, cell.capacity), (true, 1));
+    let (_machine, shared) = Machine::running(harness, FleetRole::Cell, "shared").await;
+    let has_backup_key =
+        |member: &Member| !member.link().secrets.borrow().as_ref().unwrap().backup_key.is_empty();
+    assert_eq!((has_backup_key(&member), has_backup_key(&shared)), (false, true));
+
+    let organization = harness.organization("acme").await.id;
+    let own = harness.cluster(organization, "own").await;
+    let source = harness.cluster(organization, "source").await;
+    let foreign = harness.cluster(organization, "foreign").await;
+    state.db.run(sql("DELETE FROM cluster_replicas WHERE cell_id = $1").bind(cell.id)).await.unwrap();
+    let place = sql("INSERT INTO cluster_replicas (cluster_id, number, cell_id) VALUES ($1, 99, $2)");
+    state.db.run(place.bind(own).bind(cell.id)).await.unwrap();
+    let fork = sql("INSERT INTO cluster_origins (cluster_id, source_id, generation, revision, changed_ms)
+         VALUES ($1, $2, 1, 1, 1)");
+    state.db.run(fork.bind(own).bind(source)).await.unwrap();
+    // No shared cell is running, so an authorized call fails with UNAVAILABLE.
+    for (caller, own_state, cluster, wrap, expected) in [
+        (&member, "creating", own, true, Code::Unavailable),
+        (&member, "creating", source, false, Code::Unavailable),
+        (&member, "creating", source, true, Code::PermissionDenied),
+        (&member, "creating", foreign, false, Code::PermissionDenied),
+        (&member, "ready", source, false, Code::PermissionDenied),
+        (&member, "ready", own, false, Code::Unavailable),
+        (&shared, "ready", own, false, Code::PermissionDenied),
+    ] {
+        state
+            .db
+            .run(sql("UPDATE clusters SET state = $2 WHERE id = $1").bind(own).bind(own_state))
+            .await
+            .unwrap();
+        let request = fleet_rpc::ConvertBackupKeyRequest {
+            cluster_id: cluster.to_string(),
+            wrap,
+            ..Default::default()
+        };
+        let mut client = BackupKeysClient::new(channel(harness, &caller.link().identity));
+        let status = client.convert_backup_key(request).await.unwrap_err();
+        assert_eq!(status.code(), expected, "{own_state}, wrap: {wrap}: {status}");
+    }
+
+    let claim = |cluster: base_ids::ClusterId| fleet_rpc::ReplicaHealth {
+        cluster_id: cluster.as_uuid().as_bytes().to_vec().into(),
+        leader_term: 9,
+        ..Default::default()
+    };
+    let mut update =
+        fleet_rpc::HealthUpdate { replicas: vec![claim(foreign), claim(own)], ..Default::default() };
+    crate::observe::drop_foreign_replicas(state, cell.id, &mut Vec::new(), &mut update).await;
+    assert_eq!(update.replicas, [claim(own)]);
 }
 
 async fn a_token_enrolls_one_machine(harness: &Harness) {

@@ -128,6 +128,11 @@ pub async fn run_cell(args: &RunArgs) -> Result<()> {
     process.report_ready(&CellReady { rpc: cell.rpc_address, api: cell.api_address, unserved })?;
     let outcome = tokio::select! {
         outcome = serve_until_stopped(&mut process, &member) => outcome,
+        () = cell.vacated() => {
+            tracing::info!("the dedicated cell's cluster has left; exiting in order to be restarted");
+            process.report_stopping();
+            Ok(())
+        }
         failure = cell.failed() => return Err(anyhow!("the cell's disk failed: {failure}")),
     };
     cell.stop().await;
