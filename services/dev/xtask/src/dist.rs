@@ -215,6 +215,7 @@ mod tests {
             "./usr/bin/roadstead\n",
             "./lib/systemd/system/roadstead-manager.service",
             "./lib/systemd/system/roadstead-cell.service",
+            "./lib/systemd/system/roadstead-dedicated@.service",
             "./lib/systemd/system/roadstead-gateway.service",
             "./lib/systemd/system/roadstead-provider.service",
             "./usr/share/roadstead/examples/manager.yaml",

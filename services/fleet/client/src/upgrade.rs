@@ -251,6 +251,7 @@ pub async fn run_install_command(command: &str, member: &FleetMember, version: &
         )));
     }
     let mut shell = tokio::process::Command::new("sh");
+    shell.env("ROADSTEAD_UNIT", member.systemd_unit());
     let status: ExitStatus =
         shell.args(["-c", command]).envs(variables).stdin(Stdio::null()).status().await?;
     if status.success() { Ok(()) } else { Err(std::io::Error::other(status.to_string())) }
@@ -370,6 +371,10 @@ mod tests {
 
     #[tokio::test]
     async fn the_command_gets_the_member_but_no_hostile_host_name() {
+        for (dedicated, unit) in [(false, "roadstead-cell"), (true, "roadstead-dedicated@3")] {
+            let cell = FleetMember { dedicated, ..member("cell", "a-dedicated-3") };
+            run_install_command(&format!("test $ROADSTEAD_UNIT = {unit}"), &cell, "2").await.unwrap();
+        }
         let command = r#"test "$ROADSTEAD_MEMBER $ROADSTEAD_ROLE $ROADSTEAD_HOST $ROADSTEAD_ZONE $ROADSTEAD_VERSION" = "a cell h z 2""#;
         run_install_command(command, &member("cell", "a"), "2").await.unwrap();
         run_install_command(command, &member("cell", "b"), "2").await.unwrap_err();

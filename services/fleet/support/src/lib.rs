@@ -36,7 +36,7 @@ pub enum LogSource {
     /// The files in the log directory of `roadstead up`.
     Directory(PathBuf),
     /// A shell command that prints one member's log. It runs once for each member, with `ROADSTEAD_MEMBER`,
-    /// `ROADSTEAD_ROLE`, `ROADSTEAD_HOST` and `ROADSTEAD_ZONE` set.
+    /// `ROADSTEAD_ROLE`, `ROADSTEAD_UNIT`, `ROADSTEAD_HOST` and `ROADSTEAD_ZONE` set.
     Command(String),
 }
 

@@ -23,6 +23,7 @@ pub enum CellCommand {
     /// certificate has expired joins again in the same way, and keeps its data.
     #[command(after_help = examples(&[
         "roadstead cell join --manager fleet.internal:8444 --token TOKEN --ca-hash sha256:HEX --install",
+        "roadstead cell join --manager fleet.internal:8444 --token TOKEN --ca-hash sha256:HEX --dedicated --install",
         "roadstead cell join --config cell.yaml --token-file token.txt --ca-hash sha256:HEX",
     ]))]
     Join(super::EnrollArgs),

@@ -24,7 +24,7 @@ pub enum MonitoringCommand {
         #[arg(long, default_value = "roadstead-support.tar.gz")]
         file: PathBuf,
         /// Shell command that prints one member's log, for example with ssh. It runs for each member, with
-        /// ROADSTEAD_MEMBER, ROADSTEAD_ROLE, ROADSTEAD_HOST and ROADSTEAD_ZONE set. Default: the logs on this
+        /// ROADSTEAD_MEMBER, ROADSTEAD_ROLE, ROADSTEAD_UNIT, ROADSTEAD_HOST and ROADSTEAD_ZONE set. Default: the logs on this
         /// machine
         #[arg(long, value_name = "COMMAND")]
         logs_command: Option<String>,

@@ -95,6 +95,10 @@ pub struct EnrollArgs {
     /// IP address or DNS name at which the fleet reaches this machine. Default: its address toward the manager
     #[arg(long, value_name = "HOST")]
     pub advertise: Option<String>,
+    /// Join as this machine's dedicated cell with this number, from 1 to 99. Default: the first number that has no
+    /// configuration file. The number selects the ports, the files and the service, and is appended to the name
+    #[arg(long, value_name = "NUMBER", num_args = 0..=1, default_missing_value = "0", value_parser = clap::value_parser!(u8).range(0..=99))]
+    pub dedicated: Option<u8>,
     /// Also install, enable and start the systemd service. Requires root
     #[arg(long)]
     pub install: bool,

@@ -42,7 +42,7 @@ pub struct UpgradeArgs {
     #[arg(long, value_name = "VERSION")]
     pub to: String,
     /// Shell command that installs the version on one member and restarts it. It runs on this machine, with
-    /// ROADSTEAD_MEMBER, ROADSTEAD_ROLE, ROADSTEAD_HOST, ROADSTEAD_ZONE and ROADSTEAD_VERSION set
+    /// ROADSTEAD_MEMBER, ROADSTEAD_ROLE, ROADSTEAD_UNIT, ROADSTEAD_HOST, ROADSTEAD_ZONE and ROADSTEAD_VERSION set
     #[arg(long, required_unless_present = "dry_run", value_name = "COMMAND")]
     pub command: Option<String>,
     /// Return to an earlier version: use the reverse order, and start with members that are down

@@ -1,5 +1,5 @@
 //! `--install`: sets up a role as a systemd service that runs as the user `roadstead-ROLE`. With a user of its
-//! own, a compromised role cannot read the files or the memory of the others.
+//! own, a compromised role cannot read the files or the memory of the others. Each dedicated cell has its own user too.
 //!
 //! The units are those of the Debian package (`services/run/packaging/systemd`). Paths that differ from the
 //! package's go into a drop-in file, so that an upgrade of the package can replace the unit.
@@ -41,17 +41,80 @@ const HIDDEN_DIRECTORIES: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/
 const OWN_FILES: [&str; 7] =
     ["member", "lock", "identity.json", "fleet.key", "fleet-ca.", "admin.", "manager."];
 
-/// Returns the name of the role's user, which is also the name of that user's own group.
-fn user_name(role: FleetRole) -> String {
-    format!("roadstead-{role}")
+/// Identifies a service on this machine.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ServiceUnit {
+    Role(FleetRole),
+    /// The dedicated cell with this number, which is an instance of a template unit.
+    Dedicated(u8),
 }
 
-fn unit_text(role: FleetRole) -> &'static str {
-    match role {
-        FleetRole::Manager => include_str!("../../../packaging/systemd/roadstead-manager.service"),
-        FleetRole::Cell => include_str!("../../../packaging/systemd/roadstead-cell.service"),
-        FleetRole::Gateway => include_str!("../../../packaging/systemd/roadstead-gateway.service"),
-        FleetRole::Provider => include_str!("../../../packaging/systemd/roadstead-provider.service"),
+impl From<FleetRole> for ServiceUnit {
+    fn from(role: FleetRole) -> ServiceUnit {
+        ServiceUnit::Role(role)
+    }
+}
+
+impl ServiceUnit {
+    pub fn role(self) -> FleetRole {
+        match self {
+            ServiceUnit::Role(role) => role,
+            ServiceUnit::Dedicated(_) => FleetRole::Cell,
+        }
+    }
+
+    pub fn config_path(self) -> PathBuf {
+        match self {
+            ServiceUnit::Role(role) => default_path(role),
+            ServiceUnit::Dedicated(number) => format!("/etc/roadstead/dedicated-{number}.yaml").into(),
+        }
+    }
+
+    pub fn data_dir(self) -> PathBuf {
+        match self {
+            ServiceUnit::Role(role) => default_data_dir(role),
+            ServiceUnit::Dedicated(_) => Path::new("/var/lib").join(self.user_name()),
+        }
+    }
+
+    /// Returns the name of the service's user, which is also the name of that user's own group.
+    fn user_name(self) -> String {
+        match self {
+            ServiceUnit::Role(role) => format!("roadstead-{role}"),
+            ServiceUnit::Dedicated(number) => format!("roadstead-dedicated-{number}"),
+        }
+    }
+
+    /// Returns the name of the unit, and that of its file.
+    fn names(self) -> (String, String) {
+        match self {
+            ServiceUnit::Role(role) => {
+                (format!("roadstead-{role}.service"), format!("roadstead-{role}.service"))
+            }
+            ServiceUnit::Dedicated(number) => {
+                (format!("roadstead-dedicated@{number}.service"), "roadstead-dedicated@.service".to_owned())
+            }
+        }
+    }
+
+    fn text(self) -> &'static str {
+        match self {
+            ServiceUnit::Role(FleetRole::Manager) => {
+                include_str!("../../../packaging/systemd/roadstead-manager.service")
+            }
+            ServiceUnit::Role(FleetRole::Cell) => {
+                include_str!("../../../packaging/systemd/roadstead-cell.service")
+            }
+            ServiceUnit::Role(FleetRole::Gateway) => {
+                include_str!("../../../packaging/systemd/roadstead-gateway.service")
+            }
+            ServiceUnit::Role(FleetRole::Provider) => {
+                include_str!("../../../packaging/systemd/roadstead-provider.service")
+            }
+            ServiceUnit::Dedicated(_) => {
+                include_str!("../../../packaging/systemd/roadstead-dedicated@.service")
+            }
+        }
     }
 }
 
@@ -75,20 +138,25 @@ pub(super) struct SystemdService {
 
 impl SystemdService {
     /// Creates the user, and installs this binary and the unit unless the package has. The paths are absolute.
-    pub fn install(role: FleetRole, config: &Path, data_dir: &Path) -> Result<SystemdService> {
-        let drop_in = drop_in(role, &install_binary()?, config, data_dir)?;
+    pub fn install(
+        service: impl Into<ServiceUnit>,
+        config: &Path,
+        data_dir: &Path,
+    ) -> Result<SystemdService> {
+        let service: ServiceUnit = service.into();
+        let drop_in = drop_in(service, &install_binary()?, config, data_dir)?;
         check_is_dedicated(data_dir)?;
         run(Command::new("groupadd").args(["--system", "--force", SHARED_GROUP]))?;
-        let user = user_name(role);
+        let user = service.user_name();
         if User::from_name(&user)?.is_none() {
             run(Command::new("useradd").args(USER_OPTIONS).arg(&user))?;
         }
-        let unit = format!("roadstead-{role}.service");
-        let local_unit = Path::new(LOCAL_UNIT_DIRECTORY).join(&unit);
-        if !PACKAGED_UNIT_DIRECTORIES.iter().any(|directory| Path::new(directory).join(&unit).exists()) {
-            write_public(&local_unit, unit_text(role))?;
+        let (unit, file) = service.names();
+        let local_units = Path::new(LOCAL_UNIT_DIRECTORY);
+        if !PACKAGED_UNIT_DIRECTORIES.iter().any(|directory| Path::new(directory).join(&file).exists()) {
+            write_public(&local_units.join(&file), service.text())?;
         }
-        let drop_in_file = local_unit.with_added_extension("d").join("paths.conf");
+        let drop_in_file = local_units.join(format!("{unit}.d/paths.conf"));
         match drop_in {
             Some(text) => write_public(&drop_in_file, &text)?,
             None => remove_if_present(&drop_in_file)?,
@@ -134,7 +202,7 @@ pub(super) fn check_plain_path(path: &Path) -> Result<()> {
 }
 
 /// Returns the settings that point the unit at these paths, or `None` if they are the unit's own.
-fn drop_in(role: FleetRole, binary: &Path, config: &Path, data_dir: &Path) -> Result<Option<String>> {
+fn drop_in(service: ServiceUnit, binary: &Path, config: &Path, data_dir: &Path) -> Result<Option<String>> {
     for path in [binary, config, data_dir] {
         if let Some(hidden) = HIDDEN_DIRECTORIES.iter().find(|hidden| path.starts_with(hidden)) {
             bail!(
@@ -145,11 +213,12 @@ fn drop_in(role: FleetRole, binary: &Path, config: &Path, data_dir: &Path) -> Re
         check_plain_path(path)?;
     }
     if binary == Path::new(PACKAGED_BINARY)
-        && config == default_path(role)
-        && data_dir == default_data_dir(role)
+        && config == service.config_path()
+        && data_dir == service.data_dir()
     {
         return Ok(None);
     }
+    let role = service.role();
     let [binary, config, data_dir] = [binary, config, data_dir].map(Path::display);
     Ok(Some(format!(
         "[Unit]\nRequiresMountsFor={data_dir}\n\n[Service]\nExecStart=\n\
@@ -199,7 +268,7 @@ pub(crate) fn give_store_to_directory_owner(directory: &Path) -> Result<()> {
 
 /// Gives a file that root has created to the role's user, if there is one.
 pub(super) fn give_to_service_user(role: FleetRole, file: &Path) -> Result<()> {
-    let user = user_name(role);
+    let user = ServiceUnit::Role(role).user_name();
     if is_root() && User::from_name(&user)?.is_some() {
         change_owner(&format!("{user}:"), file)?;
     }
@@ -246,7 +315,10 @@ mod tests {
                 format!("SupplementaryGroups={SHARED_GROUP}"),
                 format!("RestartPreventExitStatus={USAGE} {NOT_A_MEMBER}"),
             ] {
-                assert!(unit_text(role).lines().any(|actual| actual == line), "{role}: {line}");
+                assert!(
+                    ServiceUnit::Role(role).text().lines().any(|actual| actual == line),
+                    "{role}: {line}"
+                );
             }
         }
     }
@@ -255,15 +327,37 @@ mod tests {
     fn each_role_has_its_own_user_with_and_without_the_package() {
         for role in FleetRole::ALL {
             let is_identity = |line: &&str| line.starts_with("User=") || line.starts_with("Group=");
-            let actual: Vec<&str> = unit_text(role).lines().filter(is_identity).collect();
-            assert_eq!(actual, [format!("User={}", user_name(role))]);
+            let actual: Vec<&str> = ServiceUnit::Role(role).text().lines().filter(is_identity).collect();
+            assert_eq!(actual, [format!("User={}", ServiceUnit::Role(role).user_name())]);
         }
         let script = include_str!("../../../packaging/debian/postinst");
         let roles = script.lines().find_map(|line| line.strip_prefix("for role in ")).unwrap();
         for role in FleetRole::ALL {
-            let command = format!("useradd {} {}\n", USER_OPTIONS.join(" "), user_name(role));
+            let command =
+                format!("useradd {} {}\n", USER_OPTIONS.join(" "), ServiceUnit::Role(role).user_name());
             assert!(roles.contains(role.as_str()), "{role}");
             assert!(script.replace("$role", role.as_str()).contains(&command), "{command}");
+        }
+    }
+
+    #[test]
+    fn a_dedicated_cell_has_its_own_user_and_limits_and_all_hardening_of_a_cell() {
+        let service = ServiceUnit::Dedicated(7);
+        let (text, cell) = (service.text().replace("%i", "7"), ServiceUnit::Role(FleetRole::Cell).text());
+        let own = [
+            format!("User={}", service.user_name()),
+            format!("ExecStart={PACKAGED_BINARY} cell run --config {}", service.config_path().display()),
+            format!("StateDirectory={}", service.data_dir().strip_prefix("/var/lib").unwrap().display()),
+            format!("RestartPreventExitStatus={USAGE} {NOT_A_MEMBER}"),
+        ];
+        let hardening = cell.lines().skip_while(|line| *line != "NoNewPrivileges=yes");
+        let fixed = ["NoNewPrivileges=yes", "StateDirectoryMode=0700", "Restart=always"];
+        for line in own.iter().map(String::as_str).chain(hardening).chain(fixed) {
+            assert!(text.lines().any(|actual| actual == line), "{line}");
+        }
+        let hidden = FleetRole::ALL.map(|role| format!("-{}", default_data_dir(role).display()));
+        for part in hidden.iter().map(String::as_str).chain(["\nMemoryMax=", "\nCPUQuota=", "\nTasksMax="]) {
+            assert!(text.contains(part), "{part}");
         }
     }
 
@@ -281,7 +375,7 @@ mod tests {
     fn other_paths_need_a_drop_in_and_must_be_usable() {
         let config = default_path(FleetRole::Cell);
         let with_data_dir =
-            |path: &str| drop_in(FleetRole::Cell, PACKAGED_BINARY.as_ref(), &config, path.as_ref());
+            |path: &str| drop_in(FleetRole::Cell.into(), PACKAGED_BINARY.as_ref(), &config, path.as_ref());
         assert_eq!(with_data_dir("/var/lib/roadstead-cell").unwrap(), None);
         assert!(with_data_dir("/srv/cell").unwrap().unwrap().ends_with("\nReadWritePaths=/srv/cell\n"));
         for path in ["/home/ann/cell", "/tmp/cell", "/srv/a b", "/srv/%h", "/srv/a\nUser=root"] {

@@ -14,12 +14,18 @@ use fleet_model::fleet::FleetRole;
 use serde::Serialize;
 use tokio::net::TcpListener;
 
-use super::install::{self, SystemdService};
+use super::install::{self, ServiceUnit, SystemdService};
 use super::member::write_identity;
 use crate::cli::EnrollArgs;
 use crate::client::exit::CliError;
 use crate::client::output::print_line;
-use crate::config::{self, MemberSettings, Port, PortSection, host_port, name_or_host_name};
+use crate::config::{self, CellFile, MemberSettings, Port, PortSection, host_port, name_or_host_name};
+
+/// The highest number of a dedicated cell on one machine. It keeps the ranges of their ports apart.
+const MAX_DEDICATED_NUMBER: u8 = 99;
+
+/// A dedicated cell listens on these ports plus its number: RPC, API and admin.
+const DEDICATED_BASE_PORTS: [u16; 3] = [7100, 7200, 9500];
 
 pub async fn run(role: FleetRole, mut args: EnrollArgs) -> Result<()> {
     if args.install {
@@ -36,12 +42,25 @@ pub async fn run(role: FleetRole, mut args: EnrollArgs) -> Result<()> {
         }
         _ => return Err(usage("pass --token or --token-file".to_owned())),
     };
-    let path = absolute(args.config.clone().unwrap_or_else(|| config::default_path(role)))?;
+    if args.dedicated == Some(0) && args.config.is_some() {
+        return Err(usage("with --config, --dedicated needs the cell's number".to_owned()));
+    }
+    let unit = select_unit(role, args.dedicated, |unit| unit.config_path().exists())?;
+    args.name = args.name.as_ref().map(|name| member_name(unit, Some(name))).transpose()?;
+    let path = absolute(args.config.clone().unwrap_or_else(|| unit.config_path()))?;
     let is_new_file = !path.exists();
     if is_new_file {
-        write_config(&path, &new_config(role, &args).await?)?;
+        let chosen = new_config(unit, &args).await?;
+        match unit {
+            ServiceUnit::Role(_) => write_config(&path, &chosen)?,
+            ServiceUnit::Dedicated(_) => {
+                let shared = config::default_path(role);
+                let shared = if shared.exists() { CellFile::load(&shared)? } else { CellFile::default() };
+                write_config(&path, &dedicated_config(chosen, shared))?;
+            }
+        }
     }
-    let (member, service, data_dir) = enroll(role, &args, &path, token.trim()).await.inspect_err(|_| {
+    let (member, service, data_dir) = enroll(unit, &args, &path, token.trim()).await.inspect_err(|_| {
         if is_new_file {
             // Otherwise the file would overrule the corrected options of the next attempt.
             let _ = fs::remove_file(&path);
@@ -55,13 +74,45 @@ pub async fn run(role: FleetRole, mut args: EnrollArgs) -> Result<()> {
     })?)
 }
 
+/// Returns the service that `--dedicated` selects. The number 0 stands for the first one that is not taken.
+fn select_unit(
+    role: FleetRole,
+    dedicated: Option<u8>,
+    is_taken: impl Fn(ServiceUnit) -> bool,
+) -> Result<ServiceUnit> {
+    match dedicated {
+        None => Ok(ServiceUnit::Role(role)),
+        Some(_) if role != FleetRole::Cell => Err(usage("only a cell can be dedicated".to_owned())),
+        Some(0) => (1..=MAX_DEDICATED_NUMBER)
+            .map(ServiceUnit::Dedicated)
+            .find(|unit| !is_taken(*unit))
+            .ok_or_else(|| usage(format!("this machine already has {MAX_DEDICATED_NUMBER} dedicated cells"))),
+        Some(number) => Ok(ServiceUnit::Dedicated(number)),
+    }
+}
+
+/// Returns the member's name. That of a dedicated cell ends with its number, from which `fleet upgrade` derives its
+/// unit.
+fn member_name(unit: ServiceUnit, chosen: Option<&base_ids::Slug>) -> Result<base_ids::Slug> {
+    let name = name_or_host_name(chosen)?;
+    match unit {
+        ServiceUnit::Dedicated(number) if !name.as_str().ends_with(&format!("-dedicated-{number}")) => {
+            let name = format!("{name}-dedicated-{number}");
+            name.parse()
+                .map_err(|_| usage(format!("the name {name} is too long; choose a shorter one with --name")))
+        }
+        _ => Ok(name),
+    }
+}
+
 /// Joins with the settings in the file at `path`. Also returns the service to start, and the data directory.
 async fn enroll(
-    role: FleetRole,
+    unit: ServiceUnit,
     args: &EnrollArgs,
     path: &Path,
     token: &str,
 ) -> Result<(Member, Option<SystemdService>, PathBuf)> {
+    let role = unit.role();
     let mut settings = MemberSettings::load(role, path)?;
     if !args.managers.is_empty() {
         settings.managers.clone_from(&args.managers);
@@ -84,12 +135,12 @@ async fn enroll(
         token: token.to_owned(),
         ca_hash: args.ca_hash.clone(),
         role,
-        name: name_or_host_name(args.name.as_ref().or(settings.name.as_ref()).or(previous_name.as_ref()))?,
+        name: member_name(unit, args.name.as_ref().or(settings.name.as_ref()).or(previous_name.as_ref()))?,
         id: None,
-        dedicated: false,
+        dedicated: args.dedicated.is_some(),
         report: settings.report().await?,
     };
-    let service = args.install.then(|| SystemdService::install(role, path, &data_dir)).transpose()?;
+    let service = args.install.then(|| SystemdService::install(unit, path, &data_dir)).transpose()?;
     let member = fleet_member::join(&data_dir, &options, listeners).await.map_err(explain_wrong_port)?;
     if let (FleetRole::Provider, Some(rpc)) = (role, &settings.rpc) {
         write_identity(&member, &data_dir, rpc.listen)?;
@@ -147,11 +198,22 @@ struct NewConfig {
     admin: PortSection,
 }
 
-async fn new_config(role: FleetRole, args: &EnrollArgs) -> Result<NewConfig> {
+async fn new_config(unit: ServiceUnit, args: &EnrollArgs) -> Result<NewConfig> {
     if args.managers.is_empty() {
         return Err(usage("pass --manager, or an existing file with --config".to_owned()));
     }
-    let defaults = MemberSettings { managers: args.managers.clone(), ..MemberSettings::defaults(role) };
+    let role = unit.role();
+    let mut defaults = MemberSettings {
+        managers: args.managers.clone(),
+        data_dir: unit.data_dir(),
+        ..MemberSettings::defaults(role)
+    };
+    if let ServiceUnit::Dedicated(number) = unit {
+        let ports = defaults.rpc.iter_mut().chain(&mut defaults.api).chain([&mut defaults.admin]);
+        for (port, base) in ports.zip(DEDICATED_BASE_PORTS) {
+            port.listen.set_port(base + u16::from(number));
+        }
+    }
     let source = defaults.source_address().await?;
     let host = args.advertise.clone().unwrap_or_else(|| source.to_string());
     let advertise = |port: u16| {
@@ -167,7 +229,7 @@ async fn new_config(role: FleetRole, args: &EnrollArgs) -> Result<NewConfig> {
     };
     let admin_port = defaults.admin.listen.port();
     Ok(NewConfig {
-        name: name_or_host_name(args.name.as_ref())?,
+        name: member_name(unit, args.name.as_ref())?,
         data_dir: args.data.clone().unwrap_or(defaults.data_dir),
         listen: (role == FleetRole::Gateway).then_some([SocketAddr::new(wildcard, 443)]),
         rpc: defaults.rpc.as_ref().map(section).transpose()?,
@@ -181,8 +243,23 @@ async fn new_config(role: FleetRole, args: &EnrollArgs) -> Result<NewConfig> {
     })
 }
 
+/// Returns the file of a dedicated cell. It treats clusters like the machine's `shared` cell, but has its own keys.
+fn dedicated_config(chosen: NewConfig, shared: CellFile) -> CellFile {
+    CellFile {
+        managers: chosen.managers,
+        name: Some(chosen.name),
+        data_dir: Some(chosen.data_dir),
+        rpc: chosen.rpc.unwrap_or_default(),
+        api: chosen.api.unwrap_or_default(),
+        admin: chosen.admin,
+        capacity: Default::default(),
+        encryption: Default::default(),
+        ..shared
+    }
+}
+
 /// Writes a new file that the service's user can read. It has no secrets.
-fn write_config(path: &Path, content: &NewConfig) -> Result<()> {
+fn write_config(path: &Path, content: &impl Serialize) -> Result<()> {
     let text =
         format!("# See docs/reference/configuration.md for all settings.\n{}", config::to_yaml(content)?);
     if let Some(directory) = path.parent().filter(|directory| !directory.exists()) {
@@ -198,4 +275,36 @@ fn write_config(path: &Path, content: &NewConfig) -> Result<()> {
 
 fn usage(message: String) -> anyhow::Error {
     CliError::Usage(message).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args, FromArgMatches};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn dedicated_cells_of_one_machine_share_rules_but_no_name_port_directory_or_key() {
+        let line = "join --manager 127.0.0.1:8444 --token t --ca-hash h --name box --dedicated --install";
+        let matches =
+            EnrollArgs::augment_args(clap::Command::new("join")).try_get_matches_from(line.split(' '));
+        let args = EnrollArgs::from_arg_matches(&matches.unwrap()).unwrap();
+        assert!(select_unit(FleetRole::Gateway, args.dedicated, |_| false).is_err());
+        let is_taken = |unit: ServiceUnit| matches!(unit, ServiceUnit::Dedicated(1));
+        let unit = select_unit(FleetRole::Cell, args.dedicated, is_taken).unwrap();
+
+        let mut shared = CellFile { host: Some("rack-1".to_owned()), ..CellFile::default() };
+        shared.egress.refuse.push("203.0.113.0/24".to_owned());
+        shared.encryption.key_file = Some("/keys/cell".into());
+        let file = dedicated_config(new_config(unit, &args).await.unwrap(), shared.clone());
+        assert_eq!(
+            (&file.host, &file.egress, &file.encryption.key_file),
+            (&shared.host, &shared.egress, &None)
+        );
+        let member = file.member();
+        assert_eq!(member_name(unit, member.name.as_ref()).unwrap().as_str(), "box-dedicated-2");
+        assert_eq!(member.data_dir, Path::new("/var/lib/roadstead-dedicated-2"));
+        let ports = [member.rpc.unwrap(), member.api.unwrap(), member.admin].map(|port| port.listen.port());
+        assert_eq!(ports, [7102, 7202, 9502]);
+    }
 }
