@@ -213,6 +213,9 @@ pub struct UpArgs {
     /// Time without use after which an idle cluster hibernates and is unloaded from memory. 0 disables this
     #[arg(long, default_value = "15m", value_parser = verbs::parse_duration, value_name = "TIME")]
     pub hibernate_after: std::time::Duration,
+    /// Memory budget of each cluster that has none of its own, such as 512Mi or 4Gi. Default: 1Gi
+    #[arg(long, value_name = "SIZE")]
+    pub cluster_memory: Option<crate::config::ByteSize>,
     /// CPU time after which a request or controller that does not yield gets its cluster quarantined. Default: 5s
     #[arg(long, value_parser = verbs::parse_duration, value_name = "TIME")]
     pub stall_timeout: Option<std::time::Duration>,

@@ -34,7 +34,10 @@ impl DataDirLayout {
         FleetDirectory {
             root: self.root.clone(),
             record: self.root.join("fleet.json"),
-            cells: (1..=u8::MAX).map(|number| self.cell(number)).filter(|dir| dir.is_dir()).collect(),
+            cells: (1..=u8::MAX)
+                .flat_map(|number| [self.cell(number), self.dedicated_cell(number)])
+                .filter(|dir| dir.is_dir())
+                .collect(),
             cell_ids: Vec::new(),
         }
     }
@@ -73,6 +76,9 @@ impl DataDirLayout {
     }
     pub fn cell(&self, number: u8) -> PathBuf {
         self.root.join("cells").join(format!("cell-{number}"))
+    }
+    pub fn dedicated_cell(&self, number: u8) -> PathBuf {
+        self.root.join("cells").join(format!("dedicated-{number}"))
     }
     pub fn gateway(&self) -> PathBuf {
         self.root.join("gateway")

@@ -18,6 +18,7 @@ use crate::config::{self, BackupSection, DatabaseSection, ManagerFile, PortSecti
 use crate::roles::init::{is_initialized, load_or_create_key, load_or_create_password};
 use crate::roles::manager::maintain_client_files;
 
+#[derive(Clone)]
 pub(super) struct LocalManager {
     pub manager: Manager,
     pub admin_address: SocketAddr,

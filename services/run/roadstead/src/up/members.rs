@@ -131,6 +131,7 @@ impl MemberLauncher<'_> {
             admin: PortSection::listening_on(ANY_LOCAL_PORT),
             idle_after: Some(options.idle_after.into()),
             hibernate_after: Some(options.hibernate_after.into()),
+            cluster_memory: options.cluster_memory,
             stall_timeout: options.stall_timeout.map(Into::into),
             providers: providers.to_vec(),
             backup: backup.cloned(),

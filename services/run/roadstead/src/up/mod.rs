@@ -3,6 +3,7 @@
 
 mod backup;
 mod cloud;
+mod dedicated;
 pub mod layout;
 mod manager;
 mod members;
@@ -28,9 +29,10 @@ use crate::cli::{DEFAULT_OPERATOR_EMAIL, UpArgs};
 use crate::client::output::print_stderr;
 use crate::service::StopSignals;
 
+use dedicated::DedicatedCells;
 use layout::DataDirLayout;
 use manager::LocalManager;
-use members::MemberLauncher;
+use members::{LocalCell, MemberLauncher};
 
 /// The zone of all members.
 const ZONE: &str = "local";
@@ -134,9 +136,14 @@ async fn bring_up(
     let launcher = MemberLauncher { options, layout, binary: &binary, local: &local, known };
     let mut cells = Vec::new();
     for number in 1..=options.cells {
-        cells.extend(launcher.start_cell(number, &providers, backups.cells.as_ref(), &fleet.cells).await?);
+        cells.extend(
+            launcher
+                .start_cell(LocalCell::Shared(number), &providers, backups.cells.as_ref(), &fleet.cells)
+                .await?,
+        );
     }
     progress(&format!("{} cell{} serving", cells.len(), if cells.len() == 1 { "" } else { "s" }));
+    cells.push(DedicatedCells::new(&launcher, providers, backups.cells, &fleet.cells).start().await?);
     // A wildcard address includes the nodes' network.
     let listen =
         [options.gateway].into_iter().chain(node_gateway.filter(|_| !options.gateway.ip().is_unspecified()));
