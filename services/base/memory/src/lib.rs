@@ -24,6 +24,7 @@
 //! ```
 
 mod allocator;
+mod peak;
 
 use std::collections::VecDeque;
 use std::marker::PhantomData;
@@ -37,6 +38,7 @@ use tokio::sync::Notify;
 
 pub use allocator::AccountingAllocator;
 use allocator::{MAX_TAGS, NO_ACCOUNT, Tag};
+pub use peak::{PeakAllocator, measure_peak};
 
 /// Interval at which a waiting reservation checks the account. The allocator cannot wake it when memory is freed.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -170,6 +172,17 @@ impl MemoryAccount {
     /// Returns true if the live allocations alone exceed the limit. Waiting for running work may then not help.
     pub fn is_over_budget(&self) -> bool {
         self.allocated_bytes() > self.limit_bytes()
+    }
+
+    /// Returns true if the live allocations exceed three quarters of the limit. Caches must then stop growing, and
+    /// the cell evicts them.
+    pub fn is_under_pressure(&self) -> bool {
+        self.allocated_bytes() > self.limit_bytes() / 4 * 3
+    }
+
+    /// Returns true if `bytes` of long-lived data fit into seven eighths of the limit. The rest is left for requests.
+    pub fn has_room_to_store(&self, bytes: u64) -> bool {
+        self.allocated_bytes().saturating_add(bytes) <= self.limit_bytes() / 8 * 7
     }
 
     /// Reserves `bytes` if they fit now, even if other reservations are waiting.

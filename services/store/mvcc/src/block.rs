@@ -50,6 +50,7 @@ impl KeySpace {
     /// Compresses events that are at least ten seconds old at `now_ms`, if that frees enough memory. Returns
     /// the number of events compressed. This is CPU-intensive, but does not hold the lock while compressing.
     pub fn compress_history(&self, now_ms: i64) -> usize {
+        let _account = self.enter_account();
         let (blocks, compressible): (Vec<_>, Vec<_>) = self.read(|state| {
             let rings = || state.collections.values().map(|collection| &collection.ring);
             (

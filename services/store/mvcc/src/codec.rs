@@ -192,6 +192,8 @@ impl KeySpace {
     /// A running watch continues if the image's history includes its position. Otherwise it ends with a
     /// compaction error.
     pub fn install(&self, image: &[u8]) -> Result<(), DecodeError> {
+        let _account = self.enter_account();
+        self.stored_bytes.fetch_max(image.len() as u64, std::sync::atomic::Ordering::Relaxed);
         self.replace(read_state(image)?);
         Ok(())
     }

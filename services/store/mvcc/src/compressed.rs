@@ -8,6 +8,7 @@ use std::ops::{Deref, DerefMut, RangeInclusive};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use base_memory::MemoryAccount;
 use flate2::Compression;
 use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
@@ -36,6 +37,8 @@ pub(crate) struct CompressibleEntries {
 struct CompressedEntries {
     collection: Arc<str>,
     bytes: DeflatedBytes,
+    /// Is charged for the decompressed entries, whoever reads them first.
+    memory: Option<MemoryAccount>,
 }
 
 /// The `expect` message that explains why decompression cannot fail.
@@ -67,6 +70,7 @@ impl KeySpace {
     /// Compresses the collections that were neither read nor written since the last call, and returns their
     /// number. This is CPU-intensive, but does not hold the lock while compressing.
     pub fn compress_unused(&self) -> usize {
+        let _account = self.enter_account();
         let unused: Vec<(Arc<str>, CompressibleEntries)> = self.read(|state| {
             let collections = state.collections.iter().map(|(name, collection)| (name, &collection.entries));
             let unused = collections.filter(|(_, entries)| !entries.used.swap(false, Ordering::Relaxed));
@@ -76,7 +80,7 @@ impl KeySpace {
         for (name, CompressibleEntries { map, compressed, .. }) in unused {
             let Some(map) = map.get() else { continue };
             let Some(compressed) =
-                compressed.or_else(|| CompressedEntries::compress(&name, map).map(Arc::new))
+                compressed.or_else(|| CompressedEntries::compress(&name, map, self.memory()).map(Arc::new))
             else {
                 continue;
             };
@@ -102,6 +106,11 @@ impl CompressibleEntries {
             compressed: self.compressed.clone(),
             used: AtomicBool::new(false),
         }
+    }
+
+    /// Returns the entries unless that would decompress them. This does not count as a use.
+    pub(crate) fn if_decompressed(&self) -> Option<&EntriesByName> {
+        self.map.get()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -138,7 +147,11 @@ impl DerefMut for CompressibleEntries {
 
 impl CompressedEntries {
     /// Returns `None` if the size is outside [`COMPRESSIBLE_BYTES`].
-    fn compress(collection: &Arc<str>, map: &EntriesByName) -> Option<CompressedEntries> {
+    fn compress(
+        collection: &Arc<str>,
+        map: &EntriesByName,
+        memory: Option<&MemoryAccount>,
+    ) -> Option<CompressedEntries> {
         // Shared and expiring entries are also referenced elsewhere, so compression does not free them.
         let freed = map.values().filter(|entry| !entry.shared && entry.expires_at_ms.is_none());
         if !COMPRESSIBLE_BYTES.contains(&freed.map(|entry| entry.cost()).sum()) {
@@ -149,10 +162,12 @@ impl CompressedEntries {
         Some(CompressedEntries {
             collection: collection.clone(),
             bytes: DeflatedBytes::compress(&uncompressed.finish())?,
+            memory: memory.cloned(),
         })
     }
 
     fn decompress(&self) -> EntriesByName {
+        let _account = self.memory.as_ref().map(MemoryAccount::enter);
         let uncompressed = self.bytes.decompress();
         let (mut reader, mut map) = (WireReader::new(&uncompressed), EntriesByName::new());
         while reader.remaining() > 0 {

@@ -1,9 +1,10 @@
 //! Interns data that is identical for all tenants, collection names and the bodies of default objects, so
-//! that a process holds one copy.
+//! that a process holds one copy. That copy is charged to no tenant.
 
 use std::collections::HashSet;
 use std::sync::{Arc, LazyLock};
 
+use base_memory::unaccounted;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
@@ -22,11 +23,14 @@ pub(crate) fn body(body: &[u8]) -> Bytes {
         return interned.clone();
     }
     // Copy, because `body` may be a slice that keeps a whole log entry alive.
-    let interned = Bytes::copy_from_slice(body);
-    if bodies.len() < MAX_BODIES {
-        bodies.insert(interned.clone());
+    if bodies.len() >= MAX_BODIES {
+        return Bytes::copy_from_slice(body);
     }
-    interned
+    unaccounted(|| {
+        let interned = Bytes::copy_from_slice(body);
+        bodies.insert(interned.clone());
+        interned
+    })
 }
 
 pub(crate) fn name(name: &str) -> Arc<str> {
@@ -34,9 +38,12 @@ pub(crate) fn name(name: &str) -> Arc<str> {
     if let Some(interned) = names.get(name) {
         return interned.clone();
     }
-    let interned: Arc<str> = name.into();
-    if names.len() < MAX_NAMES {
-        names.insert(interned.clone());
+    if names.len() >= MAX_NAMES {
+        return name.into();
     }
-    interned
+    unaccounted(|| {
+        let interned: Arc<str> = name.into();
+        names.insert(interned.clone());
+        interned
+    })
 }

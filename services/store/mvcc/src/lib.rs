@@ -16,6 +16,7 @@ mod compressed;
 mod export;
 mod intern;
 mod memo;
+mod memory;
 mod quota;
 mod ring;
 mod space;

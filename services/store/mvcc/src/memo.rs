@@ -25,6 +25,11 @@ impl MemoSlot {
             .downcast_ref()
             .expect("a memo slot has one owner and so one type")
     }
+
+    /// Returns the derived value if it has been computed and is a `T`.
+    pub fn get<T: Any + Send + Sync>(&self) -> Option<&T> {
+        self.0.get()?.downcast_ref()
+    }
 }
 
 impl fmt::Debug for MemoSlot {

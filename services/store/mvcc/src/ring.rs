@@ -20,7 +20,7 @@ const MAX_EXPIRED_PER_STEP: usize = 256;
 pub(crate) struct EventRing {
     /// Compressed events, all older than `events`.
     blocks: VecDeque<Arc<EventBlock>>,
-    /// Uncompressed events. The newest event is always here.
+    /// Uncompressed events. The newest event is here, unless the ring is empty.
     events: VecDeque<Arc<StoreEvent>>,
     /// `count` and `bytes` include compressed events, at their uncompressed size.
     count: usize,
@@ -123,6 +123,28 @@ impl EventRing {
         }
         self.shrink();
         initial_count - self.count
+    }
+
+    /// Removes the events before `oldest_ms`, even the newest one. The caller drops them outside the lock.
+    pub(crate) fn evict_before(&mut self, oldest_ms: i64) -> EventRange {
+        let mut evicted = EventRange { after: self.complete_after, ..EventRange::default() };
+        let old_blocks = self.blocks.iter().take_while(|block| block.newest_ms < oldest_ms).count();
+        evicted.blocks.extend(self.blocks.drain(..old_blocks));
+        if self.blocks.is_empty() {
+            let old_events = self.events.iter().take_while(|event| event.at_ms < oldest_ms).count();
+            evicted.events.extend(self.events.drain(..old_events));
+        }
+        self.count -= evicted.blocks.iter().map(|block| block.count).sum::<usize>() + evicted.events.len();
+        self.bytes -= evicted.blocks.iter().map(|block| block.cost).sum::<usize>();
+        self.bytes -= evicted.events.iter().map(|event| cost(event)).sum::<usize>();
+        self.complete_after = evicted.last().unwrap_or(evicted.after);
+        self.shrink();
+        evicted
+    }
+
+    /// Returns the total [`cost`] of the events.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Returns up to `limit` events with `revision > after`, plus the rest of a block that crosses the limit.

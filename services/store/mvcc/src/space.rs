@@ -1,8 +1,10 @@
 //! The key space: the state machine that applies commands, and its read operations.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
+use base_memory::MemoryAccount;
 use bytes::Bytes;
 use imbl::OrdMap;
 use parking_lot::RwLock;
@@ -74,6 +76,10 @@ const ENTRY_OVERHEAD: u64 = 200;
 pub struct KeySpace {
     limits: KeySpaceLimits,
     pub(crate) state: RwLock<KeySpaceState>,
+    /// See [`KeySpace::set_memory`].
+    pub(crate) memory: OnceLock<MemoryAccount>,
+    /// See [`KeySpace::stored_bytes`].
+    pub(crate) stored_bytes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -141,11 +147,12 @@ fn prefix_end(prefix: &str) -> Option<String> {
 
 impl KeySpace {
     pub fn new(limits: KeySpaceLimits) -> KeySpace {
-        KeySpace { limits, state: RwLock::new(KeySpaceState::default()) }
+        KeySpace::from_state(limits, KeySpaceState::default())
     }
 
     pub(crate) fn from_state(limits: KeySpaceLimits, state: KeySpaceState) -> KeySpace {
-        KeySpace { limits, state: RwLock::new(state) }
+        let stored_bytes = AtomicU64::new(state.usage.bytes);
+        KeySpace { limits, state: RwLock::new(state), memory: OnceLock::new(), stored_bytes }
     }
 
     /// Atomically applies one committed command of `term` and wakes the affected watchers. Returns one result
@@ -157,6 +164,7 @@ impl KeySpace {
     /// `Fenced` if the command's fence is not `term`, `Conflict` if a precondition fails, and `OverQuota` or
     /// `OverKeyQuota`. No entry changes in these cases.
     pub fn apply(&self, term: Term, command: &WriteCommand) -> ApplyResult {
+        let _account = self.enter_account();
         let mut state = self.state.write();
         state.term = state.term.max(term);
         if let Some(fence_term) = command.fence
@@ -169,6 +177,7 @@ impl KeySpace {
         let oldest_ms = command.at_ms.saturating_sub(self.limits.history_ms);
         let applied =
             command.ops.iter().map(|op| state.apply_op(op, command.at_ms, oldest_ms, &self.limits)).collect();
+        self.stored_bytes.store(state.usage.bytes, Ordering::Relaxed);
         Ok(applied)
     }
 
@@ -339,6 +348,7 @@ impl KeySpace {
         for name in state.collections.keys() {
             new_state.collection_or_create(name);
         }
+        self.stored_bytes.store(new_state.usage.bytes, Ordering::Relaxed);
         let old = std::mem::replace(&mut *state, new_state);
         drop(state);
         for collection in old.collections.values() {
@@ -430,8 +440,11 @@ impl KeySpaceState {
                     StoredValue::copy_compact(&value.stamp, &value.body)
                 };
                 let collection_name = self.interned_name(&key.collection);
+                // The command's copy of the name may be charged to another account, or to none.
+                let name =
+                    previous.as_ref().map_or_else(|| Arc::from(&*key.name), |before| before.key.name.clone());
                 let entry = Arc::new(StoredEntry {
-                    key: StoreKey { collection: collection_name, name: key.name.clone() },
+                    key: StoreKey { collection: collection_name, name },
                     value,
                     created: previous.as_ref().map_or(revision, |before| before.created),
                     modified: revision,

@@ -13,6 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base_ids::{CellId, ClusterId};
+use base_memory::MemoryAccount;
 use bytes::Bytes;
 use openraft::SnapshotPolicy;
 use parking_lot::Mutex;
@@ -31,6 +32,12 @@ use crate::replica::{LocalReplica, group_of, tenant_of};
 use crate::transport::PeerTransport;
 use crate::types::{CommandProposal, Membership, Payload, ReplicaLocation, StoredMembership, Vote, log_id};
 use crate::{HostError, RaftGroup, WriteError, codec, metadata, tick};
+
+/// Provides the account to which a tenant's key space and log entries are charged.
+pub trait AccountProvider: std::fmt::Debug + Send + Sync {
+    /// Called whenever the tenant's replica is created or loaded.
+    fn account(&self, tenant: ClusterId) -> MemoryAccount;
+}
 
 /// Configuration of a [`RaftHost`].
 #[derive(Clone, Debug)]
@@ -55,6 +62,8 @@ pub struct HostConfig {
     pub transport: Option<Arc<dyn PeerTransport>>,
     /// Wraps the clusters' data keys. Without it, data is stored unencrypted.
     pub key_provider: Option<Arc<dyn KeyProvider>>,
+    /// Without it, the memory of replicas is not charged to their tenants.
+    pub accounts: Option<Arc<dyn AccountProvider>>,
 }
 
 impl HostConfig {
@@ -69,6 +78,7 @@ impl HostConfig {
             retained_entries: 2_000,
             transport: None,
             key_provider: None,
+            accounts: None,
         }
     }
 }
@@ -317,6 +327,9 @@ impl RaftHost {
         let cipher = created.await.map_err(|_| HostError::Closed)??;
         let (limits, log, checkpoints) = (self.config.limits, self.log.clone(), self.checkpoints.clone());
         let mut replica = LocalReplica::empty(tenant, id, limits, log, checkpoints, cipher);
+        if let Some(account) = self.account(tenant) {
+            replica.space.set_memory(account);
+        }
         let locations: BTreeMap<u64, ReplicaLocation> =
             (FIRST_REPLICA..).zip(cells.iter().map(|cell| ReplicaLocation { cell: *cell })).collect();
         if locations.values().map(|location| location.cell).collect::<BTreeSet<_>>().len() != locations.len()
@@ -403,12 +416,17 @@ impl RaftHost {
         // The group may have just been closed with writes still queued, and a sole voter applies every entry
         // that it finds.
         log.wait_synced(group_of(tenant)).await?;
+        let account = self.account(tenant);
         let loaded = crate::blocking::spawn(move || {
-            let replica = LocalReplica::load(tenant, limits, log, checkpoints)?;
+            let replica = LocalReplica::load(tenant, limits, log, checkpoints, account)?;
             crate::storage::discard_outdated_log(&replica).map(|()| replica).map_err(HostError::from)
         });
         let replica = loaded.await.map_err(|_| HostError::Closed)??;
         self.new_member(replica, false)
+    }
+
+    fn account(&self, tenant: ClusterId) -> Option<MemoryAccount> {
+        self.config.accounts.as_ref().map(|accounts| accounts.account(tenant))
     }
 
     fn new_member(&self, replica: LocalReplica, founder: bool) -> Result<Arc<RaftMember>, HostError> {
@@ -419,14 +437,21 @@ impl RaftHost {
     /// have verified that the sender is a cell of the same fleet. Errors are reported in the response.
     pub async fn receive(&self, tenant: ClusterId, from: CellId, message: &[u8]) -> Bytes {
         let failed = |reason: String| PeerResponse::Failed { reason }.encode();
-        let (address, request) = match PeerRequest::decode(message) {
+        let opened = self.opened_member(tenant);
+        let decoded = {
+            // The decoded entries stay in memory until they are applied.
+            let _account =
+                opened.as_ref().and_then(|member| member.space().memory()).map(MemoryAccount::enter);
+            PeerRequest::decode(message)
+        };
+        let (address, request) = match decoded {
             Ok(request) => request,
             Err(error) => return failed(format!("failed to decode the message: {error}")),
         };
         // Open a group that was not opened yet, but never reopen a closed one. Its owner closed it
         // deliberately, and a replica reopened during its deletion would keep running in memory without any
         // data on disk.
-        let member = match self.opened_member(tenant) {
+        let member = match opened {
             Some(member) => member,
             // Do not occupy the slot, because the replica may be about to be created.
             None if self.replica_id(tenant).is_none() => {

@@ -49,7 +49,7 @@ mod types;
 pub use encryption::{KeyProvider, UnwrappedKey};
 pub use error::{HostError, WriteError};
 pub use group::RaftGroup;
-pub use host::{HostConfig, RaftHost};
+pub use host::{AccountProvider, HostConfig, RaftHost};
 pub use key_file::{FixedKey, KeyFile};
 pub use membership::{AssignedCells, GroupMembers, MembershipError};
 pub use offline::{OfflineHost, ReplayedReplica, ReplicaDiskUsage};

@@ -82,7 +82,7 @@ impl OfflineHost {
     pub fn replay(&self, tenant: ClusterId) -> Result<ReplayedReplica, HostError> {
         let has_no_key = matches!(self.unencrypted.keys.open(tenant), Ok(None));
         let checkpoints = if has_no_key { &self.unencrypted } else { &self.checkpoints };
-        let replica = LocalReplica::load(tenant, self.limits, self.log.clone(), checkpoints.clone())?;
+        let replica = LocalReplica::load(tenant, self.limits, self.log.clone(), checkpoints.clone(), None)?;
         let (applied, membership) = replica.applied_state();
         let applied = applied.unwrap_or_default();
         Ok(ReplayedReplica {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::{CellId, ClusterId};
+use base_memory::MemoryAccount;
 use parking_lot::Mutex;
 use store_log::{GroupId, LogPosition, SpaceShortageGuard, WriteAheadLog};
 use store_mvcc::{ApplyError, ApplyResult, KeySpace, KeySpaceLimits, Term};
@@ -156,12 +157,14 @@ impl LocalReplica {
         }
     }
 
-    /// Loads the checkpoint and log of a group that exists on this host. Blocks.
+    /// Loads the checkpoint and log of a group that exists on this host. Its key space is charged to `account`,
+    /// but the encoded checkpoint is not. Blocks.
     pub(crate) fn load(
         tenant: ClusterId,
         limits: KeySpaceLimits,
         log: WriteAheadLog,
         checkpoints: CheckpointStore,
+        account: Option<MemoryAccount>,
     ) -> Result<LocalReplica, HostError> {
         let group = group_of(tenant);
         // Check for damage first: a damaged group may have lost its identity, and must not be reported as
@@ -178,6 +181,7 @@ impl LocalReplica {
         let mut replica = LocalReplica::empty(tenant, id, limits, log, checkpoints, cipher);
         if let Some(checkpoint) = replica.checkpoints.load(tenant, replica.cipher.as_ref())? {
             let path = std::path::PathBuf::from(format!("{tenant}.checkpoint"));
+            let _account = account.as_ref().map(MemoryAccount::enter);
             let space = KeySpace::restore(limits, &checkpoint.image)
                 .map_err(|source| HostError::Checkpoint { path, source })?;
             replica.space = Arc::new(space);
@@ -197,6 +201,9 @@ impl LocalReplica {
             progress.membership = checkpoint.membership;
             progress.checkpoint = Some(saved);
             replica.next_to_apply.send_replace(checkpoint.applied.index + 1);
+        }
+        if let Some(account) = account {
+            replica.space.set_memory(account);
         }
         replica.replay()?;
         Ok(replica)

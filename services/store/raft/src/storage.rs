@@ -183,6 +183,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         let changes = entries
             .iter()
             .map(|entry| {
+                let _account = self.replica.space.memory().map(base_memory::MemoryAccount::enter);
                 let cipher = self.replica.cipher.as_ref();
                 LogChange::Append(codec::encode_record(cipher, position(&entry.log_id), &entry.payload))
             })

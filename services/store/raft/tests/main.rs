@@ -4,5 +4,6 @@ mod cells;
 mod disk;
 mod encryption;
 mod kill;
+mod memory;
 mod replicas;
 mod suite;
