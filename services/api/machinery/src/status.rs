@@ -288,6 +288,10 @@ impl Status {
     pub fn too_many_requests(message: impl Into<String>, retry_after_seconds: u32) -> Status {
         Status::failure(429, StatusReason::TooManyRequests, message).retry_after(retry_after_seconds)
     }
+    /// The cluster's memory budget has no room for the data (507). Kubernetes has no reason for this code.
+    pub fn insufficient_storage(message: impl Into<String>) -> Status {
+        Status { reason: None, ..Status::failure(507, StatusReason::Unknown, message) }
+    }
     pub fn unavailable(message: impl Into<String>) -> Status {
         Status::failure(503, StatusReason::ServiceUnavailable, message)
     }

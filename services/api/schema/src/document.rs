@@ -141,8 +141,8 @@ fn get_or_generate(path: &str, generate: impl FnOnce() -> OpenApiDocument) -> Op
         return document.clone();
     }
     // Generate outside the lock. Concurrent callers may each generate the document, and their results are
-    // identical.
-    let document = generate();
+    // identical. All clusters share the result, so the first one to ask does not pay for it.
+    let document = base_memory::unaccounted(generate);
     lock().entry(path.to_owned()).or_insert(document).clone()
 }
 
@@ -329,8 +329,11 @@ fn build_v2(
     aggregated_specs: &[Arc<AggregatedSpec>],
 ) -> OpenApiDocument {
     static BUILT_IN: [OnceLock<[DeflateChunk; 3]>; 2] = [OnceLock::new(), OnceLock::new()];
-    let [paths, definitions, parameters] = BUILT_IN[encoding as usize]
-        .get_or_init(|| v2_built_in(encoding).texts.each_ref().map(|text| DeflateChunk::new(text)));
+    let [paths, definitions, parameters] = BUILT_IN[encoding as usize].get_or_init(|| {
+        base_memory::unaccounted(|| {
+            v2_built_in(encoding).texts.each_ref().map(|text| DeflateChunk::new(text))
+        })
+    });
     let cluster_sections = v2_cluster_specific(encoding, custom, aggregated_specs);
     let [cluster_paths, cluster_definitions, cluster_parameters] = &cluster_sections.texts;
     let built_in = built_in_hash(if encoding == V2Encoding::Json { "v2" } else { "v2.pb" });

@@ -39,4 +39,4 @@ pub use outline::parse_without_schemas;
 pub use publish::{OpenApiVersion, PublishOptions, publish};
 pub use scale::{ScalePaths, validate_scale};
 pub use schema::{ListType, MAX_DEPTH, SchemaNode};
-pub use structural::{PruneOptions, SchemaValidation, StructuralSchema, UpdateScope};
+pub use structural::{PruneOptions, SchemaValidation, StructuralSchema, UpdateScope, set_schema_sharing};

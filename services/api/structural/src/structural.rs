@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError, Weak};
 
 use api_cel::CostBudget;
@@ -71,6 +72,16 @@ impl Deref for StructuralSchema {
 static SCHEMA_CACHE: LazyLock<Mutex<HashMap<[u8; 32], Weak<StructuralSchema>>>> =
     LazyLock::new(Mutex::default);
 
+static IS_SHARING: AtomicBool = AtomicBool::new(true);
+
+/// Sets whether [`StructuralSchema::parse`] shares equal schemas in this process, which it does by default.
+///
+/// A shared schema is charged to the cluster that parsed it first, and may outlive that cluster. A cell turns
+/// sharing off while such memory, for which nobody pays, exceeds its bound.
+pub fn set_schema_sharing(is_enabled: bool) {
+    IS_SHARING.store(is_enabled, Ordering::Relaxed);
+}
+
 impl StructuralSchema {
     /// Parses `openAPIV3Schema`, or returns the shared instance if an equal schema is in use. Use
     /// [`StructuralSchema::violations`] to check that the schema is structural.
@@ -78,6 +89,9 @@ impl StructuralSchema {
     /// # Errors
     /// Fails if the schema is nested too deeply or uses a keyword that custom resources do not support.
     pub fn parse(props: &Value) -> Result<Arc<StructuralSchema>, Vec<FieldError>> {
+        if !IS_SHARING.load(Ordering::Relaxed) {
+            return StructuralSchema::parse_uncached(props).map(Arc::new);
+        }
         let mut hasher = Sha256::new();
         // Writing to a hasher cannot fail. Object keys are sorted, so the hash is deterministic.
         let _ = serde_json::to_writer(&mut hasher, props);
@@ -117,7 +131,7 @@ impl StructuralSchema {
     /// normalizes embedded metadata. The object's own metadata is not changed.
     ///
     /// With `options.report_unknown`, returns the paths of the unknown fields, such as `spec.list[0].x`. The
-    /// pruned fields come first, then the embedded metadata fields, each sorted.
+    /// pruned fields come first, then the embedded metadata fields, each sorted and about 1,000 at most.
     ///
     /// # Errors
     /// Fails on malformed embedded metadata, unless `options.from_store` is set.
@@ -211,7 +225,7 @@ impl StructuralSchema {
         errors.truncate(MAX_ERRORS);
         let mut warnings = Vec::new();
         if let Some(rules) = self.rules() {
-            if errors.iter().any(blocks_rules) {
+            if step_budget.is_exhausted() || errors.iter().any(blocks_rules) {
                 let skipped_rules_error = FieldError {
                     field: "<nil>".to_owned(),
                     ..FieldPath::default().invalid(Value::Null, RULES_NOT_CHECKED)

@@ -237,6 +237,12 @@ impl ControlPlane {
         self.clients.report(self.clock.monotonic())
     }
 
+    /// Drops cached encodings and the caches of [`Registry::evict_caches`]. It may take long.
+    pub fn evict_caches(&self) {
+        self.registry.evict_caches();
+        self.registry.group().space().visit_memos(crate::handlers::watch::evict_frames);
+    }
+
     /// Returns the client for endpoints that the cluster's owner configured, such as webhooks.
     pub fn outbound(&self) -> &Arc<dyn Outbound> {
         &self.outbound

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use base_net::limiter::PermitStream;
 use base_net::tasks::TaskGroup;
 use bytes::Bytes;
 use http::header::HOST;
@@ -15,7 +16,7 @@ use tenant_client::{NodeDialer, NodeStream};
 use tokio::sync::Semaphore;
 
 use crate::destination::{CallLimits, Destination, DestinationLocation, OutboundError};
-use crate::egress::EgressDialer;
+use crate::egress::{EgressClientId, EgressDialer};
 use crate::endpoints::{DialTarget, ServiceResolver, resolve_service};
 use crate::pool::{ConnectionPool, PoolKey, RequestSender, TlsConfigRef};
 use crate::tls::{TlsConfigCache, go_tls_error};
@@ -61,6 +62,7 @@ pub struct ClusterOutbound {
     service_resolver: Arc<dyn ServiceResolver>,
     dialer: Option<Arc<dyn NodeDialer>>,
     egress: Arc<EgressDialer>,
+    egress_client: EgressClientId,
     call_permits: Semaphore,
     tls_configs: TlsConfigCache,
     pool: Arc<ConnectionPool>,
@@ -86,6 +88,7 @@ impl ClusterOutbound {
             service_resolver,
             dialer,
             egress,
+            egress_client: EgressClientId(rand::random()),
             call_permits: Semaphore::new(MAX_CONCURRENT_CALLS),
             tls_configs: TlsConfigCache::default(),
             pool: Arc::default(),
@@ -131,7 +134,10 @@ impl ClusterOutbound {
                     cause: crate::egress::go_connect_error(cause),
                 })?
             }
-            DialTarget::External(host, port) => Box::new(self.egress.dial(host, *port).await?),
+            DialTarget::External(host, port) => {
+                let permit = self.egress.connection_permit(self.egress_client)?;
+                Box::new(PermitStream::new(self.egress.dial(self.egress_client, host, *port).await?, permit))
+            }
         };
         let tls = tokio_rustls::TlsConnector::from(route.key.tls.0.clone())
             .connect(route.server_name.clone(), tcp)
@@ -145,10 +151,14 @@ impl ClusterOutbound {
         let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|cause| OutboundError::Http(cause.to_string()))?;
-        self.tasks.spawn(async move {
+        let drive = async move {
             // A connection error is reported to the caller that waits for the response.
             let _ = connection.await;
-        });
+        };
+        match base_fair_cpu::TenantShare::current() {
+            Some(share) => self.tasks.spawn(share.schedule(drive)),
+            None => self.tasks.spawn(drive),
+        }
         Ok(sender)
     }
 

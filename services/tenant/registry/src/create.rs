@@ -139,7 +139,9 @@ impl Registry {
                 0,
                 put_within_limit(resource, object_key.clone(), stored, KeyPrecondition::Absent, now_ms)?,
             );
-            match self.group.write(self.command(ctx, ops)).await {
+            let command = self.command(ctx, ops);
+            self.check_memory(ctx, &command)?;
+            match self.group.write(command).await {
                 Ok(applied) => {
                     let entry = applied.into_iter().next().and_then(|first| first.entry);
                     let entry =

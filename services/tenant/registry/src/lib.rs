@@ -16,6 +16,7 @@
 //! Upstream: `apiserver/pkg/registry/generic/registry/store.go` and `pkg/registry/`.
 
 pub mod bootstrap;
+mod budget;
 mod context;
 mod convert;
 mod create;
@@ -37,7 +38,8 @@ mod update;
 mod validation;
 mod watch;
 
-pub use api_structural::OpenApiVersion;
+pub use api_structural::{OpenApiVersion, set_schema_sharing};
+pub use budget::has_room_to_cache;
 pub use context::{
     DeleteOutcome, FieldValidation, GetOptions, ListOptions, ObjectList, RegistryResponse, RequestContext,
     WatchOptions, WrittenObject,

@@ -322,7 +322,11 @@ pub(crate) fn object_for_selection(
     entry: &store_mvcc::StoredEntry,
 ) -> Result<Arc<Object>, Status> {
     match resource.custom().filter(|custom| !custom.may_need_webhook()) {
-        Some(custom) => custom.serve(entry),
+        Some(custom) => {
+            let served = custom.serve(entry)?;
+            crate::budget::check_enlarged_copy(entry.value.len(), served.body().len())?;
+            Ok(served)
+        }
         None => object_from_entry(entry),
     }
 }

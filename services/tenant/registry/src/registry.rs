@@ -192,6 +192,19 @@ impl Registry {
         WriteCommand { ops, fence: ctx.fence, at_ms: self.now().as_millisecond(), ..WriteCommand::default() }
     }
 
+    /// Drops the converted and defaulted copies of custom objects, and the CRD catalog with its compiled schemas,
+    /// discovery and OpenAPI documents. It visits every object, so it may take long.
+    pub fn evict_caches(&self) {
+        self.catalog.store(CrdCatalog::empty());
+        self.group.space().visit_memos(|memo| {
+            if let Some(cache) = memo.get::<EntryCache>()
+                && let Some(Ok(stored)) = cache.object.get()
+            {
+                cache.served.evict(stored);
+            }
+        });
+    }
+
     /// Returns the current term if this replica is the leader. Controllers use it as their fence.
     pub fn leader_term(&self) -> Option<Term> {
         self.group.leader_term()

@@ -204,6 +204,7 @@ impl Registry {
             let leads_to_delete =
                 new.is_deleting() || (ctx.fence.is_some() && resource.strategy().blocks_deletions());
             let command = WriteCommand { leads_to_delete, ..self.command(ctx, ops) };
+            self.check_memory(ctx, &command)?;
             match self.group.write(command).await {
                 Ok(applied) => {
                     let first = applied.into_iter().next();

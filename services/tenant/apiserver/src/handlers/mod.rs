@@ -14,4 +14,4 @@ pub mod openapi;
 pub mod resource_metrics;
 pub mod resources;
 mod reviews;
-mod watch;
+pub(crate) mod watch;

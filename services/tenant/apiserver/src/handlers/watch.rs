@@ -244,10 +244,17 @@ impl FrameCache {
             return frame.clone();
         }
         let frame = make();
-        if cached.len() < MAX_CACHED_FRAMES {
+        if cached.len() < MAX_CACHED_FRAMES && tenant_registry::has_room_to_cache() {
             cached.push((key, frame.clone()));
         }
         frame
+    }
+}
+
+/// Drops the encoded frames if `memo` belongs to an event.
+pub(crate) fn evict_frames(memo: &store_mvcc::MemoSlot) {
+    if let Some(frames) = memo.get::<FrameCache>() {
+        frames.0.lock().clear();
     }
 }
 

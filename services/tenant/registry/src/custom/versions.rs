@@ -14,6 +14,7 @@ use store_mvcc::StoredEntry;
 use uuid::Uuid;
 
 use super::definition::{CrdVersion, CustomResource};
+use crate::budget::{check_enlarged_copy, has_room_to_cache};
 use crate::convert;
 use crate::registry::{self, Registry, object_from_entry};
 use crate::resource::ResourceHandle;
@@ -21,6 +22,13 @@ use crate::resource::ResourceHandle;
 /// Caches the form in which an entry was last served, because lists and watches request it repeatedly.
 #[derive(Default)]
 pub(crate) struct ServedCache(Mutex<Option<Box<ServedObject>>>);
+
+impl ServedCache {
+    /// Drops the cached object unless it is `stored` itself, which costs nothing.
+    pub(crate) fn evict(&self, stored: &Arc<Object>) {
+        self.0.lock().take_if(|cached| !Arc::ptr_eq(&cached.object, stored));
+    }
+}
 
 struct ServedObject {
     spec_version: (Uuid, i64),
@@ -42,6 +50,10 @@ impl CustomResource {
             return Ok(cached.object.clone());
         }
         let served = self.to_served_object(&stored)?;
+        if !Arc::ptr_eq(&served, &stored) && !has_room_to_cache() {
+            *cached = None;
+            return Ok(served);
+        }
         *cached = Some(Box::new(ServedObject {
             spec_version: self.spec_version(),
             version: self.version().name.clone(),
@@ -202,12 +214,23 @@ impl Registry {
         objects: &mut [Arc<Object>],
     ) -> Result<(), Status> {
         let target_version = custom.info().gvk.api_version();
+        // A single object must stay readable, so that it can be deleted.
+        let is_list = objects.len() > 1;
         let mut for_webhook = Vec::new();
         for (index, stored) in objects.iter_mut().enumerate() {
-            if custom.needs_webhook(stored) {
-                for_webhook.push((index, custom.decode_stored(stored)?));
+            let stored_bytes = stored.body().len();
+            let served_bytes = if custom.needs_webhook(stored) {
+                let document = custom.decode_stored(stored)?;
+                // Measuring costs an encoding, so it waits until memory is short.
+                let bytes = if has_room_to_cache() { 0 } else { document.to_stored().0.len() };
+                for_webhook.push((index, document));
+                bytes
             } else {
                 *stored = custom.to_served_object(stored)?;
+                stored.body().len()
+            };
+            if is_list {
+                check_enlarged_copy(stored_bytes, served_bytes)?;
             }
         }
         if for_webhook.is_empty() {
