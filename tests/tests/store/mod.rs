@@ -148,6 +148,9 @@ fn over_its_quota_a_cluster_raises_an_alarm_and_still_reads_and_deletes() -> Res
         ensure!(RUNTIME.block_on(api.call(method, &format!("{MAPS}/before"), None))?.0 == 200);
     }
     check_fails(run(&fleet, "cluster set-quota demo --keys 0"), "between 1 and")?;
+    check_fails(run(&fleet, "cluster set-quota demo --memory-mib 1"), "at least 16")?;
+    check_contains(run(&fleet, "cluster set-quota demo --memory-mib 300")?, "/314572800")?;
+    check_contains(run(&fleet, "cluster set-quota demo --memory-mib 0")?, "/1073741824")?;
     check_contains(run(&fleet, "cluster set-quota demo --keys 10000 --mib 1")?, "none")?;
     create(&fleet, "after")?;
     let large = json!({"metadata": {"name": "large"}, "data": {"x": "x".repeat(1_000_000)}});

@@ -29,6 +29,7 @@ use crate::activity::{ActivityConfig, ClusterFrontend, UsageGuard, UsageTracker}
 use crate::assignments::{AssignmentError, ClusterAssignment, CredentialRevocation};
 use crate::backup::{ClusterBackupState, HistoryMount};
 use crate::cloud::CloudControllerState;
+use crate::memory::{self, ClusterMemory};
 use crate::names::ClusterDomain;
 use crate::signer::ClusterSigner;
 use crate::stagger::StartStagger;
@@ -146,6 +147,7 @@ pub(crate) struct HostedCluster {
     cloud_state: CloudControllerState,
     pub(crate) backup: Arc<ClusterBackupState>,
     pub(crate) frontend: ClusterFrontend,
+    pub(crate) memory: Arc<ClusterMemory>,
     pub(crate) domain: ClusterDomain,
     pub(crate) activity: UsageTracker,
     /// Client requests since the cell last sampled its metrics.
@@ -190,6 +192,7 @@ impl HostedCluster {
                     pki,
                     clock: cell.clock.clone(),
                     dialer: Some(Arc::new(TunnelDialer {
+                        relays: Default::default(),
                         cluster: id,
                         group: group.clone(),
                         registry: tunnels.clone(),
@@ -212,6 +215,7 @@ impl HostedCluster {
         tasks.spawn(announce_tunnels(group.clone(), id, tunnels.clone(), cell.peers.clone()));
         let hosted = Arc::new(HostedCluster {
             assignment,
+            memory: ClusterMemory::new(id, &frontend.share, group.space()),
             frontend,
             domain: cell.domain.clone(),
             backup: Arc::new(ClusterBackupState::new()),
@@ -228,6 +232,7 @@ impl HostedCluster {
             cloud_state,
             tasks,
         });
+        cell.update_memory_limit(&hosted);
         if hosted.manual_hibernation_reason().is_none() && !hosted.store_only {
             hosted.allow_loops();
         }
@@ -488,14 +493,15 @@ fn start_loops(
     })));
     let start_active = {
         let (loops, share_owner, clock) = (loops.clone(), share_owner.clone(), clock.clone());
+        let hosted = hosted.clone();
         move |pending_timers| {
             let active_tasks = loops.child();
-            active_tasks.spawn(share_owner.with_cpu_share(restart_on_panic(id, "scheduler", {
+            active_tasks.spawn(share_owner.with_cpu_share(supervise(hosted.clone(), "scheduler", {
                 let (api_for, clock, stop) = (api_for.clone(), clock.clone(), active_tasks.stopping());
                 let config = scheduler_options.clone();
                 move || Scheduler::run(api_for("kube-scheduler"), clock.clone(), config.clone(), stop.clone())
             })));
-            active_tasks.spawn(share_owner.with_cpu_share(restart_on_panic(id, "controllers", {
+            active_tasks.spawn(share_owner.with_cpu_share(supervise(hosted.clone(), "controllers", {
                 let (api_for, clock, stop) = (api_for.clone(), clock.clone(), active_tasks.stopping());
                 let config = tenant_controllers::ControllerManagerConfig {
                     pending_work: pending_timers,
@@ -508,6 +514,19 @@ fn start_loops(
     };
     loops.spawn(share_owner.with_cpu_share(idle::run(hosted.clone(), clock, start_active)));
     (term, stop, loops)
+}
+
+/// Runs a control loop whose state grows with the cluster's objects. It is restarted if it panics or takes the
+/// cluster far over its memory limit.
+async fn supervise<F: Future<Output = ()>>(
+    hosted: Arc<HostedCluster>,
+    name: &'static str,
+    run: impl Fn() -> F + Clone,
+) {
+    let id = hosted.id();
+    let limited =
+        move || memory::run_within_limit(hosted.memory.clone(), hosted.plane.clone(), name, run.clone());
+    restart_on_panic(id, name, limited).await;
 }
 
 /// Delay before a control loop restarts after a panic.

@@ -1,17 +1,21 @@
-//! Reads and sets a cluster's storage quota for the manager. The quota is stored in the cluster's own key
-//! space ([`store_mvcc::StorageQuota`]), so any replica can handle the request.
+//! Reads and sets a cluster's storage quota and memory budget for the manager. Both are stored in the
+//! cluster's own key space ([`store_mvcc::StorageQuota`]), so any replica can handle the request.
 
 use fleet_rpc::{QuotaUsage, StoreRequest, StoreResponse};
-use store_mvcc::{StorageQuota, WriteCommand};
-use store_raft::{RaftGroup, WriteError};
+use store_mvcc::{KeySpace, StorageQuota, WriteCommand};
+use store_raft::WriteError;
 use tonic::Status;
+
+use crate::CellState;
+use crate::hosted::HostedCluster;
 
 /// Applies the limits given in `request` and returns the resulting quota and usage.
 pub(crate) async fn handle(
-    group: &RaftGroup,
+    cell: &CellState,
+    hosted: &HostedCluster,
     request: &StoreRequest,
-    at_ms: i64,
 ) -> Result<StoreResponse, Status> {
+    let (group, at_ms) = (hosted.group(), cell.clock.now().as_millisecond());
     let to_status = |error: WriteError| match error {
         WriteError::NoSpace => Status::resource_exhausted(error.to_string()),
         _ => Status::unavailable(error.to_string()),
@@ -23,17 +27,23 @@ pub(crate) async fn handle(
         bytes: request.quota_bytes.unwrap_or(current_quota.bytes),
         keys: request.quota_keys.unwrap_or(current_quota.keys),
     };
-    if quota != current_quota {
-        group
-            .write(WriteCommand { ops: vec![quota.to_op()], at_ms, ..WriteCommand::default() })
-            .await
-            .map_err(to_status)?;
+    let budget_op =
+        request.quota_memory_bytes.map(|bytes| KeySpace::memory_budget_op((bytes > 0).then_some(bytes)));
+    let ops: Vec<_> = (quota != current_quota).then(|| quota.to_op()).into_iter().chain(budget_op).collect();
+    if !ops.is_empty() {
+        group.write(WriteCommand { ops, at_ms, ..WriteCommand::default() }).await.map_err(to_status)?;
     }
-    let usage = space.usage();
+    cell.update_memory_limit(hosted);
+    let (usage, account) = (space.usage(), hosted.frontend.share.memory());
     let alarms = quota.alarms(usage);
     Ok(StoreResponse {
         revision: space.revision().0,
         bytes: Some(QuotaUsage { used: usage.bytes, quota: quota.bytes, alarm: alarms.bytes }),
         keys: Some(QuotaUsage { used: usage.keys, quota: quota.keys, alarm: alarms.keys }),
+        memory: Some(QuotaUsage {
+            used: account.allocated_bytes(),
+            quota: cell.memory_budget_bytes(hosted),
+            alarm: account.is_under_pressure(),
+        }),
     })
 }

@@ -27,6 +27,16 @@ pub(crate) fn measure(store: &Path, memory_limit_bytes: Option<u64>) -> Option<R
     })
 }
 
+/// Returns the memory that this process may use, whatever other processes use.
+pub(crate) fn memory_total_bytes(memory_limit_bytes: Option<u64>) -> Option<u64> {
+    memory(|path| std::fs::read_to_string(path).ok(), memory_limit_bytes).map(|(total, _)| total)
+}
+
+/// Returns the resident memory of this process, without the pages of files, which the kernel can reclaim.
+pub(crate) fn resident_bytes() -> Option<u64> {
+    Some(field(&std::fs::read_to_string("/proc/self/status").ok()?, "RssAnon:")?.saturating_mul(1024))
+}
+
 /// Returns the total and the free memory in bytes. `read` returns the contents of a file.
 fn memory(read: impl Fn(&Path) -> Option<String>, configured_limit: Option<u64>) -> Option<(u64, u64)> {
     let kibibytes = |text: &str, key| Some(field(text, key)?.saturating_mul(1024));

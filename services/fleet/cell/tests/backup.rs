@@ -190,7 +190,8 @@ impl BackupFleet {
 
     /// Sets the key quota if one is given, and returns it.
     async fn key_quota(&self, cell: &RunningCell, quota_keys: Option<u64>) -> u64 {
-        let request = StoreRequest { cluster_id: self.cluster.to_string(), quota_keys, ..StoreRequest::default() };
+        let request =
+            StoreRequest { cluster_id: self.cluster.to_string(), quota_keys, ..StoreRequest::default() };
         cell.rpc.clone().store(request).await.unwrap().into_inner().keys.unwrap().quota
     }
 }

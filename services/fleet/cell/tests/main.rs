@@ -36,13 +36,17 @@ struct TestCell {
 }
 
 async fn start_cell() -> TestCell {
+    start_cell_with_limit(None).await
+}
+
+async fn start_cell_with_limit(max_connections: Option<usize>) -> TestCell {
     base_net::tls::install_crypto_provider();
     let ca = Ca::generate("fleet").unwrap();
     let (id, dir, tasks) = (CellId::generate(), tempfile::tempdir().unwrap(), TaskGroup::new());
     let (identity, settings) = (identity(&ca, FleetRole::Cell, id), watch::Sender::default());
     let mut link = FleetLink::fixed(identity.clone(), FleetSettings::default());
     link.settings = settings.subscribe();
-    let config = cell_config(id, dir.path());
+    let config = CellConfig { max_connections, ..cell_config(id, dir.path()) };
     let cell = Cell::start(config, link, SystemClock::shared(), &tasks).await.unwrap();
     TestCell { ca, cell, id, identity, settings, tasks, _dir: dir }
 }

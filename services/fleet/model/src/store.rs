@@ -11,6 +11,10 @@ pub struct StorageStatus {
     pub bytes: QuotaUsage,
     /// Number of keys: one for each object, plus a few internal ones.
     pub keys: QuotaUsage,
+    /// Memory use and budget of one replica, in bytes. Its alarm turns on at 75%, when caches are evicted. Absent
+    /// if the cell runs a release without memory budgets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory: Option<QuotaUsage>,
 }
 
 /// Usage of one quota. When the quota is reached, creating objects fails, but reads and deletes still work.
@@ -33,11 +37,16 @@ pub struct UpdateStorage {
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
     #[schema(minimum = 1, maximum = 1_073_741_824)]
     pub quota_keys: Option<u32>,
+    /// The memory budget of each replica in MiB, at least 16. 0 returns the cluster to the cells' default.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
+    pub quota_memory_mib: Option<u32>,
 }
 
 impl UpdateStorage {
     /// The maximum quota. A snapshot, including its history, must fit into the 2 GiB that a replica accepts.
     pub const MAX_QUOTA: u32 = 1 << 30;
+    /// The smallest memory budget. An empty cluster's API server and controllers need a good part of it.
+    pub const MIN_MEMORY_MIB: u32 = 16;
 }
 
 /// The result of a key rotation. Every replica has a new data key, and the old keys are destroyed.

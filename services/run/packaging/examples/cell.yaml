@@ -41,8 +41,12 @@ admin:
 capacity:
   # The maximum number of replicas. Default: 10000.
   replicas: 2000
-  # The memory that placement may fill. Default: the cgroup's limit, or else the machine's memory.
+  # The cell's total memory. Placement fills it, and near it the cell limits its largest clusters.
+  # Default: the cgroup's limit, or else the machine's memory.
   memory: 48Gi
+
+# The memory budget of each cluster that has none of its own. Use the same value on all cells. Default: 1Gi.
+clusterMemory: 1Gi
 
 # The key-encryption key, which wraps the keys of the clusters' data on this cell's disk.
 encryption:

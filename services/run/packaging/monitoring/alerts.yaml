@@ -79,6 +79,13 @@ groups:
         annotations:
           summary: A cell has less than 10 % of its memory free.
           runbook: docs/operations/runbook.md#roadsteadmemoryalmostfull
+      - alert: RoadsteadSheddingLoad
+        expr: 'roadstead_cell_memory_shed_clusters > 0 or roadstead_cell_memory_refusing_wakes > 0'
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: A cell lacks memory, and keeps clusters below their budget or hibernated.
+          runbook: docs/operations/runbook.md#roadsteadsheddingload
       - alert: RoadsteadBackupLagging
         expr: 'roadstead_cell_backup_lag_seconds > 300 or roadstead_cell_backup_failing_clusters > 0'
         for: 10m

@@ -187,6 +187,24 @@ tests:
       - expr: count(ALERTS{alertname="RoadsteadMemoryAlmostFull",alertstate="firing"})
         eval_time: 1h
         exp_samples: []
+  - name: RoadsteadSheddingLoad fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_memory_shed_clusters', values: '2x70' }
+      - { series: 'roadstead_cell_memory_refusing_wakes', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadSheddingLoad",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadSheddingLoad stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_memory_shed_clusters', values: '0x70' }
+      - { series: 'roadstead_cell_memory_refusing_wakes', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadSheddingLoad",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
   - name: RoadsteadBackupLagging fires
     interval: 1m
     input_series:

@@ -174,6 +174,11 @@ async fn wake_for_request(
             return Err(Box::new(loaded.stub.handle_unauthenticated(peer, request)));
         }
     }
+    // The manager and peers can still wake the cluster, in order to move it or to keep its quorum.
+    if shared.memory.refuses_wakes() && shared.is_hibernated(id) {
+        let status = Status::unavailable("the cell has too little memory to wake the cluster");
+        return Err(Box::new(error_response(request, &status.retry_after(5))));
+    }
     // The cause of a failure appears in the cell's log and in its report.
     let entered = shared.wake_and_enter(id).await.ok().flatten().filter(|_| !shared.is_quarantined(id));
     let unavailable =

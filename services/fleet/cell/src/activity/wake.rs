@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use base_fair_cpu::TenantShare;
 use base_ids::{CellId, ClusterId};
 use base_net::eviction::EvictingPool;
 use bytes::Bytes;
@@ -162,7 +161,7 @@ impl CellState {
         match self.hibernated_cluster(id) {
             Some(hibernated_cluster) => hibernated_cluster.frontend.clone(),
             None => ClusterFrontend {
-                share: TenantShare::for_cluster(id),
+                share: self.memory.share(id),
                 stop: self.clients.cluster_stop_token(),
                 unauthenticated: EvictingPool::new(base_handover::MAX_UNAUTHENTICATED_PER_CLUSTER),
             },
@@ -290,13 +289,14 @@ pub(crate) async fn run_timers(shared: Arc<CellState>) {
     loop {
         tokio::time::sleep(TIMER_CHECK_INTERVAL).await;
         let now_ms = shared.clock.now().as_millisecond();
+        let refuses_wakes = shared.memory.refuses_wakes();
         // Expired stubs are collected, so that they are freed outside the map's lock.
         let mut expired = Vec::new();
         let due = shared.replicas.select(|id, replica| {
             let cluster = replica.state.hibernated()?;
             expired
                 .extend(cluster.loaded.lock().take_if(|loaded| loaded.loaded_at.elapsed() > STUB_CACHE_TTL));
-            if cluster.wake_at_ms.load(Ordering::Relaxed) > now_ms {
+            if refuses_wakes || cluster.wake_at_ms.load(Ordering::Relaxed) > now_ms {
                 return None;
             }
             cluster.wake_at_ms.store(now_ms + TIMER_RETRY_MS, Ordering::Relaxed);

@@ -29,7 +29,7 @@ pub(super) type RunningVerifications =
 /// see how far the backup lags.
 pub(crate) async fn list(cell: &CellState, id: ClusterId) -> Result<ListRestorePointsResponse, Status> {
     let backups = &cell.backups;
-    let windows = backups.run_blocking(&backups.flushes, move |store| store.windows(id)).await?;
+    let windows = backups.run_blocking(&backups.flushes, Some(id), move |store| store.windows(id)).await?;
     let to_backup_window = |range: RestoreWindow| BackupWindow {
         first: Some(to_backup_point(0, range.first)),
         last: Some(to_backup_point(0, range.last)),
@@ -109,10 +109,11 @@ pub(crate) async fn restore(
     };
     let (backups, point) = (cell.backups.clone(), to_restore_point(request.point));
     // Run in a separate task: a large restore outlasts the manager's request timeout.
-    let job = tokio::spawn(async move {
-        let _awake = hosted.keep_awake();
+    let share = hosted.frontend.share.clone();
+    let job = tokio::spawn(share.schedule(async move {
+        let (_awake, _reading) = (hosted.keep_awake(), hosted.memory.begin_backup_read());
         restore::start(&backups, &hosted, request.request_id, kind, point).await.map_err(Status::from)
-    });
+    }));
     let job = job.await.map_err(|_| RestoreError::Interrupted)??;
     Ok(RestoreClusterResponse {
         state: Some(BackupPoint { generation: job.generation, revision: job.revision, unix_ms: job.at_ms }),
@@ -126,7 +127,7 @@ pub(crate) async fn restore(
 /// Deletes the cluster's backup. Returns false if backups are disabled.
 pub(crate) async fn destroy(cell: &CellState, id: ClusterId) -> Result<bool, Status> {
     cell.backups.closed_behind.lock().remove(&id);
-    match cell.backups.run_blocking(&cell.backups.flushes, move |store| store.destroy(id)).await {
+    match cell.backups.run_blocking(&cell.backups.flushes, Some(id), move |store| store.destroy(id)).await {
         Ok(()) => Ok(true),
         Err(RestoreError::Disabled) => Ok(false),
         Err(error) => Err(error.into()),

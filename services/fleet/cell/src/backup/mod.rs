@@ -497,7 +497,7 @@ impl BackupService {
         let cancel = CancellationToken::new();
         let store = self.destination()?.store(cancel.clone());
         let _cancel_on_drop = cancel.drop_guard();
-        let task = tokio::task::spawn_blocking(move || {
+        let task = crate::memory::spawn_blocking(move || {
             let _permit = permit;
             work(&store)
         });
@@ -524,7 +524,8 @@ pub(crate) async fn run(shared: Arc<CellState>) {
         }
         let (open_clusters, destination) = (shared.replicas.open_clusters(), backups.destination_id());
         for hosted in open_clusters.into_iter().filter(|hosted| claim_if_due(hosted, destination, now)) {
-            shared.tasks.spawn(resume_and_flush(backups.clone(), hosted));
+            let share = hosted.frontend.share.clone();
+            shared.tasks.spawn(share.schedule(resume_and_flush(backups.clone(), hosted)));
         }
     }
 }

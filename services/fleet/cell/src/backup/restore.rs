@@ -216,6 +216,7 @@ pub(super) async fn resume(backups: &BackupService, hosted: &HostedCluster) -> R
         return Ok(());
     }
     let Ok(mut failing_since) = hosted.backup.gate.restore_lock.try_lock() else { return Ok(()) };
+    let _reading = hosted.memory.begin_backup_read();
     let term = confirm_leadership(hosted).await?;
     let Some(job) = load_job(space, &PENDING) else { return Ok(()) };
     tracing::warn!(tenant = %hosted.id(), revision = job.revision, "finishing an interrupted restore");
@@ -310,7 +311,7 @@ async fn read_state_before_deletion(
     root: StoreKey,
 ) -> Result<RestoredState, RestoreError> {
     let key = root.clone();
-    let search = backups.run_blocking(&backups.reads, move |store| {
+    let search = backups.run_blocking(&backups.reads, Some(id), move |store| {
         store.last_point_with_entry(id, &key, tenant_restore::is_live)
     });
     let point = search.await?.ok_or(UndeleteError::NotInBackup(root))?;
@@ -331,7 +332,7 @@ async fn apply(
         let now = backups.clock.now();
         let (kind, space, past_state) =
             (job.kind.clone(), hosted.group().space().clone(), past_state.clone());
-        let plan = tokio::task::spawn_blocking(move || plan(&kind, &space, &past_state, now));
+        let plan = crate::memory::spawn_blocking(move || plan(&kind, &space, &past_state, now));
         let plan = plan.await.map_err(|_| RestoreError::Interrupted)??;
         job.rbac_withheld = plan.rbac_withheld as u64;
         ensure_quota(hosted.group(), term, &job.kind, &plan, now).await?;

@@ -25,7 +25,9 @@ use crate::CellState;
 use crate::hosted::HostedCluster;
 
 /// Maximum number of views per cell, whether loading, in use or cached. Each holds a whole cluster in memory.
-const MAX_VIEWS: usize = 4;
+const MAX_VIEWS: usize = 6;
+/// The last views of a cell are for clusters that are not reading one already.
+const RESERVED_VIEWS: usize = 3;
 /// Maximum number of views per cluster: enough to compare two revisions while leaving room for other
 /// clusters.
 const MAX_VIEWS_PER_CLUSTER: usize = 2;
@@ -67,6 +69,10 @@ impl ViewCache {
             views.remove(index).slot
         } else {
             let is_same_cluster = |view: &CachedView| view.key.0 == key.0;
+            let in_use = || views.iter().filter(|view| view.is_in_use());
+            if in_use().count() >= MAX_VIEWS - RESERVED_VIEWS && in_use().any(is_same_cluster) {
+                return None;
+            }
             let at_cluster_limit =
                 views.iter().filter(|view| is_same_cluster(view)).count() >= MAX_VIEWS_PER_CLUSTER;
             if at_cluster_limit || views.len() >= MAX_VIEWS {
@@ -120,7 +126,13 @@ impl<M> HistoryMount<M> {
         if let Some(plane) = slot.get() {
             return Ok(plane.clone());
         }
+        let _reading = hosted.memory.begin_backup_read();
         let plane = self.load(hosted, revision).await?;
+        // Its size is unknown until it is loaded. Keeping it would make the cluster refuse writes.
+        if !hosted.frontend.share.memory().has_room_to_store(0) {
+            let message = "this revision does not fit into the cluster's memory budget; read it in a fork";
+            return Err(Status::insufficient_storage(message));
+        }
         Ok(slot.get_or_init(|| plane).clone())
     }
 
@@ -134,7 +146,7 @@ impl<M> HistoryMount<M> {
             .read(hosted.id(), Some(hosted), RestorePoint::Revision(revision))
             .await
             .map_err(to_status)?;
-        let space = backups.run_blocking(&backups.reads, move |_| {
+        let space = backups.run_blocking(&backups.reads, Some(hosted.id()), move |_| {
             past_state.entries.retain(|_, entry| tenant_restore::is_viewable(entry));
             Ok(KeySpace::from_entries(KeySpaceLimits::default(), revision, past_state.entries))
         });
@@ -188,10 +200,12 @@ mod tests {
         let reds = [1, 2].map(|revision| acquire(red, revision).unwrap());
         assert!(acquire(red, 3).is_none());
         assert!(Arc::ptr_eq(&acquire(red, 1).unwrap(), &reds[0]), "readers of one revision share it");
-        let blues = [1, 2].map(|revision| acquire(blue, revision).unwrap());
+        let blue_view = acquire(blue, 1).unwrap();
+        assert!(acquire(blue, 2).is_none(), "the remaining views are for other clusters");
+        let others = [(); RESERVED_VIEWS].map(|()| acquire(ClusterId::generate(), 1).unwrap());
         views.expire(Instant::now() + 2 * VIEW_TTL);
         assert!(acquire(green, 1).is_none());
-        drop(blues);
+        drop((blue_view, others));
         assert!(acquire(red, 3).is_none() && acquire(green, 1).is_some());
         drop(reds);
         assert!(acquire(red, 3).is_some());

@@ -42,6 +42,11 @@ pub(super) async fn update(
             is_valid.then_some(()).ok_or(format!("must be between 1 and {}", UpdateStorage::MAX_QUOTA)),
         );
     }
+    let is_valid = change.quota_memory_mib.is_none_or(|mib| mib == 0 || mib >= UpdateStorage::MIN_MEMORY_MIB);
+    errors.check(
+        "/quota_memory_mib",
+        is_valid.then_some(()).ok_or(format!("must be 0 or at least {}", UpdateStorage::MIN_MEMORY_MIB)),
+    );
     errors.into_result()?;
     call_store(&state, &ctx.cluster, change).await
 }
@@ -104,15 +109,18 @@ async fn call_store(
             cluster_id: cluster.id.to_string(),
             quota_bytes: change.quota_bytes.map(u64::from),
             quota_keys: change.quota_keys.map(u64::from),
+            quota_memory_bytes: change.quota_memory_mib.map(|mib| u64::from(mib) << 20),
         };
         async move { cell.store(request).await }
     });
     let response = call.await?;
-    let [bytes, keys] = [response.bytes, response.keys].map(|usage| {
-        let fleet_rpc::QuotaUsage { used, quota, alarm } = usage.unwrap_or_default();
-        QuotaUsage { used, quota, alarm }
-    });
-    Ok(Json(StorageStatus { revision: response.revision, bytes, keys }))
+    if change.quota_memory_mib.is_some() && response.memory.is_none() {
+        let message = "the cluster's cell must be upgraded before it can set a memory budget";
+        return Err(ApiError::Unavailable(message.to_owned()));
+    }
+    let convert = |fleet_rpc::QuotaUsage { used, quota, alarm }| QuotaUsage { used, quota, alarm };
+    let [bytes, keys] = [response.bytes, response.keys].map(|usage| convert(usage.unwrap_or_default()));
+    Ok(Json(StorageStatus { revision: response.revision, bytes, keys, memory: response.memory.map(convert) }))
 }
 
 /// Passes on a cell's error message. Use it only for operator routes, because the message can name files and

@@ -33,7 +33,7 @@ pub enum StorageCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Set a cluster's storage quota (operator only)
+    /// Set a cluster's storage quota or memory budget (operator only)
     ///
     /// A cluster that exceeds its quota cannot create objects. Reads and deletes still work.
     #[command(after_help = examples(&["roadstead cluster set-quota prod --mib 256 --keys 50000"]))]
@@ -41,11 +41,14 @@ pub enum StorageCommand {
         /// Cluster name or ID
         cluster: ClusterRef,
         /// Maximum size in MiB, up to 1024
-        #[arg(long, required_unless_present = "keys", value_parser = clap::value_parser!(u32).range(1..=1024))]
+        #[arg(long, required_unless_present_any = ["keys", "memory_mib"], value_parser = clap::value_parser!(u32).range(1..=1024))]
         mib: Option<u32>,
         /// Maximum number of keys. Each object uses one key
         #[arg(long)]
         keys: Option<u32>,
+        /// Memory budget of each replica in MiB, at least 16. 0 returns to the cells' default
+        #[arg(long)]
+        memory_mib: Option<u32>,
         #[command(flatten)]
         org_args: OrgArgs,
         #[command(flatten)]

@@ -6,7 +6,7 @@ use fleet_cell::inspect::{CellInspector, KeyInfo, KeySource, ReplicaInfo};
 use fleet_client::ManagerClient;
 use fleet_model::fleet::FleetRole;
 use fleet_model::replication::CellState;
-use fleet_model::store::{StorageStatus, UpdateStorage};
+use fleet_model::store::{QuotaUsage, StorageStatus, UpdateStorage};
 
 use super::output::{TableColumns, print_line, print_list, print_one, print_stderr};
 use super::{FleetSession, connect};
@@ -16,16 +16,18 @@ use crate::service;
 use crate::up::layout::{LEGACY_CONFIG_FILE, config_file};
 
 const STORAGE_COLUMNS: TableColumns<StorageStatus> = TableColumns {
-    names: &["REVISION", "BYTES", "KEYS", "ALARM"],
+    names: &["REVISION", "BYTES", "KEYS", "MEMORY", "ALARM"],
     row: |status| {
-        let [bytes, keys] = [status.bytes, status.keys].map(|one| format!("{}/{}", one.used, one.quota));
-        let alarm = match (status.bytes.alarm, status.keys.alarm) {
-            (false, false) => "none",
-            (true, false) => "bytes",
-            (false, true) => "keys",
-            (true, true) => "bytes,keys",
-        };
-        vec![status.revision.to_string(), bytes, keys, alarm.to_owned()]
+        let quotas = [("bytes", Some(status.bytes)), ("keys", Some(status.keys)), ("memory", status.memory)];
+        let describe = |usage: QuotaUsage| format!("{}/{}", usage.used, usage.quota);
+        let [bytes, keys, memory] = quotas.map(|(_, usage)| usage.map_or_else(|| "-".to_owned(), describe));
+        let alarms: Vec<&str> = quotas
+            .iter()
+            .filter(|(_, usage)| usage.is_some_and(|usage| usage.alarm))
+            .map(|(name, _)| *name)
+            .collect();
+        let alarm = if alarms.is_empty() { "none".to_owned() } else { alarms.join(",") };
+        vec![status.revision.to_string(), bytes, keys, memory, alarm]
     },
 };
 
@@ -67,8 +69,12 @@ pub(super) async fn run_storage_command(fleet: &FleetSession, verb: StorageComma
             &client.store(&fleet.org(&org_args)?, &cluster).await?,
             &STORAGE_COLUMNS,
         ),
-        StorageCommand::SetQuota { cluster, mib, keys, org_args, output_args } => {
-            let change = UpdateStorage { quota_bytes: mib.map(|mib| mib << 20), quota_keys: keys };
+        StorageCommand::SetQuota { cluster, mib, keys, memory_mib, org_args, output_args } => {
+            let change = UpdateStorage {
+                quota_bytes: mib.map(|mib| mib << 20),
+                quota_keys: keys,
+                quota_memory_mib: memory_mib,
+            };
             print_one(
                 output_args.output,
                 &client.update_store(&fleet.org(&org_args)?, &cluster, &change).await?,

@@ -10,6 +10,7 @@ use fleet_cell::{ActivityConfig, BackupConfig, CellConfig, EgressConfig, Provide
 use fleet_member::MemberReport;
 use fleet_model::HostPort;
 use fleet_model::fleet::FleetRole;
+use fleet_model::store::UpdateStorage;
 use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -141,6 +142,7 @@ pub struct CellFile {
     pub api: PortSection,
     pub admin: PortSection,
     pub capacity: CapacitySection,
+    pub cluster_memory: Option<ByteSize>,
     pub encryption: EncryptionSection,
     pub egress: EgressSection,
     pub idle_after: Option<TimeSpan>,
@@ -197,6 +199,11 @@ impl CellFile {
         let rules = [
             (file.capacity.replicas != Some(0), "capacity.replicas must be at least 1"),
             (file.capacity.memory.is_none_or(|size| size.bytes > 0), "capacity.memory must not be 0"),
+            (
+                file.cluster_memory
+                    .is_none_or(|size| size.bytes >> 20 >= u64::from(UpdateStorage::MIN_MEMORY_MIB)),
+                "clusterMemory must be at least 16Mi",
+            ),
             (file.stall_timeout.is_none_or(|time| time.seconds > 0), "stallTimeout must be at least 1s"),
         ];
         check_rules(path, &rules)?;
@@ -251,6 +258,7 @@ impl CellFile {
             // Derived from the limit on open files.
             max_connections: None,
             memory_limit_bytes: file.capacity.memory.map(|size| size.bytes),
+            cluster_memory_bytes: file.cluster_memory.map(|size| size.bytes),
             providers: file.providers.into_iter().map(provider).collect(),
             egress: EgressConfig {
                 allow: file.egress.allow,

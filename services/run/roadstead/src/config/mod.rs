@@ -27,7 +27,7 @@ pub use member::{
     CellFile, GatewayFile, LocalBackupSection, MemberSettings, ProviderEntry, ProviderFile,
     default_admin_port,
 };
-pub use values::TimeSpan;
+pub use values::{ByteSize, TimeSpan};
 
 use crate::client::exit::CliError;
 

@@ -50,6 +50,14 @@ impl<'de> Deserialize<'de> for ByteSize {
     }
 }
 
+impl std::str::FromStr for ByteSize {
+    type Err = serde::de::value::Error;
+
+    fn from_str(text: &str) -> Result<ByteSize, Self::Err> {
+        ByteSize::deserialize(serde::de::value::StrDeserializer::<Self::Err>::new(text))
+    }
+}
+
 impl Serialize for TimeSpan {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&with_largest_unit(self.seconds, TIME_UNITS))

@@ -1,0 +1,472 @@
+//! The memory of the cell: each cluster's budget, the cell's total, and the reactions when either runs out.
+//!
+//! Four times a second, [`run`] samples all accounts, calls [`plan`] and sets the clusters' limits. A cluster that
+//! approaches its limit loses its caches and then its history ([`evict`]). Above the limit, its controllers are
+//! stopped ([`run_within_limit`]). [`MemoryMonitor::culprit`] names a cluster that keeps growing in spite of that.
+//!
+//! Not here: measuring (`base-memory`), refusing writes (`tenant-registry`) and requests (`tenant-apiserver`), and
+//! quarantine (`containment`).
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use api_machinery::{Document, Gvr};
+use base_admin::MetricSet;
+use base_backoff::ExponentialBackoff;
+use base_clock::rfc3339;
+use base_fair_cpu::TenantShare;
+use base_ids::ClusterId;
+use base_memory::MemoryAccount;
+use parking_lot::Mutex;
+use serde_json::json;
+use store_mvcc::{KeySpace, KeySpaceLimits};
+use store_raft::AccountProvider;
+use tenant_apiserver::ControlPlane;
+use tenant_client::{CreateOptions, UserInfo};
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use crate::hosted::HostedCluster;
+use crate::{CellState, resources};
+
+/// Memory per stored byte that a default budget allows for: the object, its parsed header, the controllers' state
+/// and room for requests.
+const BUDGET_PER_QUOTA_BYTE: u64 = 2;
+const DEFAULT_BUDGET_BYTES: u64 = BUDGET_PER_QUOTA_BYTE * KeySpaceLimits::DEFAULT.quota_bytes;
+
+/// Interval between samples. Budgets are enforced in between, so it only delays eviction and load shedding.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// The cell's total is read from a dozen files and rarely changes.
+const TOTAL_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum interval between searches for a culprit, each of which reads all open clusters' accounts.
+const SCAN_INTERVAL: Duration = Duration::from_millis(50);
+/// Minimum interval between evictions of one cluster's caches. A cluster may stay under pressure because of its
+/// stored objects, and must not rebuild its caches all the time.
+const CACHE_EVICTION_INTERVAL: Duration = Duration::from_secs(30);
+/// Ages above which events are evicted, tried in turn. Watches and backups normally lag by less than the last one.
+const HISTORY_AGES_MS: [i64; 3] = [60_000, 10_000, 1000];
+
+/// The part of the cell's total that clusters may fill. The rest absorbs their growth between two samples.
+const TARGET_PERCENT: u64 = 85;
+/// Above this part, lowering the limits has not been enough, and the kernel may kill the process at any time.
+const CRITICAL_PERCENT: u64 = 90;
+/// Above this part, the cell restarts without its largest cluster.
+const EXHAUSTED_PERCENT: u64 = 95;
+/// Load shedding never lowers a limit below this, and never blames a smaller cluster.
+const SMALL_CLUSTER_BYTES: u64 = 64 << 20;
+/// A cluster may exceed even a small budget by this much before it is a culprit: one large request can take that.
+const MIN_RUNAWAY_BYTES: u64 = 512 << 20;
+/// Maximum memory that removed clusters may have left in shared caches. Above it, schemas are no longer shared.
+const MAX_LEFTOVER_BYTES: u64 = 128 << 20;
+/// A removed cluster's account is forgotten below this size.
+const MIN_LEFTOVER_BYTES: u64 = 256 << 10;
+
+/// Delay before a control loop that exceeded the limit runs again. It will probably do the same again.
+const RESTART_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_secs(5), max: Duration::from_secs(300) };
+
+/// The clusters' shares and the latest sample of their memory.
+pub(crate) struct MemoryMonitor {
+    default_budget_bytes: u64,
+    /// The share of every cluster on this cell. It exists before the cluster's store is loaded, and until the
+    /// cluster is removed.
+    shares: Mutex<BTreeMap<ClusterId, TenantShare>>,
+    /// The accounts of removed clusters that still have allocations.
+    removed: Mutex<Vec<MemoryAccount>>,
+    sample: Mutex<MemorySample>,
+}
+
+struct MemorySample {
+    clusters: Vec<Arc<ClusterMemory>>,
+    total_bytes: u64,
+    resident_bytes: u64,
+    /// The sum over `clusters`.
+    accounted_bytes: u64,
+    plan: MemoryPlan,
+    last_scan: Option<(Instant, Suspects)>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Suspects {
+    culprit: Option<ClusterId>,
+    oom_victim: Option<ClusterId>,
+}
+
+/// The cell's reaction to its memory use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct MemoryPlan {
+    /// No cluster's limit exceeds this, whatever its budget.
+    max_limit_bytes: u64,
+    refuses_wakes: bool,
+}
+
+/// The memory state of one open cluster.
+pub(crate) struct ClusterMemory {
+    id: ClusterId,
+    account: MemoryAccount,
+    space: Arc<KeySpace>,
+    budget_bytes: AtomicU64,
+    /// See [`ClusterMemory::begin_backup_read`].
+    backup_reads: AtomicUsize,
+    /// Tells the control loops to stop.
+    over_limit: Notify,
+    caches_evicted_at: Mutex<Option<Instant>>,
+}
+
+/// See [`ClusterMemory::begin_backup_read`].
+pub(crate) struct BackupReadGuard<'a>(&'a ClusterMemory);
+
+impl Drop for BackupReadGuard<'_> {
+    fn drop(&mut self) {
+        self.0.backup_reads.fetch_sub(1, Relaxed);
+    }
+}
+
+impl ClusterMemory {
+    pub(crate) fn new(id: ClusterId, share: &TenantShare, space: &Arc<KeySpace>) -> Arc<ClusterMemory> {
+        Arc::new(ClusterMemory {
+            id,
+            account: share.memory().clone(),
+            space: space.clone(),
+            budget_bytes: AtomicU64::new(u64::MAX),
+            backup_reads: AtomicUsize::new(0),
+            over_limit: Notify::new(),
+            caches_evicted_at: Mutex::default(),
+        })
+    }
+
+    /// Excuses the cluster's size while the guard is held. A past state may be far larger than the current one,
+    /// and that is no fault.
+    pub(crate) fn begin_backup_read(&self) -> BackupReadGuard<'_> {
+        self.backup_reads.fetch_add(1, Relaxed);
+        BackupReadGuard(self)
+    }
+
+    /// Returns true if the cluster keeps allocating although it is far over its budget. Stored objects do not
+    /// count, nor do the copies of them that checkpoints and snapshots need.
+    fn is_runaway(&self, allocated_bytes: u64) -> bool {
+        let budget_bytes = self.budget_bytes.load(Relaxed);
+        let allowed_bytes = budget_bytes.saturating_add(budget_bytes.max(MIN_RUNAWAY_BYTES));
+        allocated_bytes > allowed_bytes
+            && allocated_bytes - allowed_bytes > 4 * self.space.stored_bytes()
+            && self.backup_reads.load(Relaxed) == 0
+    }
+
+    /// Returns true if the control loops must stop. They keep running if the stored objects explain the size, as
+    /// under a lowered budget, because deleting those objects needs the controllers.
+    fn must_stop_loops(&self) -> bool {
+        let (allocated_bytes, limit_bytes) = (self.account.allocated_bytes(), self.account.limit_bytes());
+        allocated_bytes > limit_bytes.saturating_add(limit_bytes / 8)
+            && allocated_bytes > 3 * self.space.stored_bytes() + SMALL_CLUSTER_BYTES
+            && self.backup_reads.load(Relaxed) == 0
+    }
+}
+
+impl MemoryMonitor {
+    /// Takes `cluster_memory_bytes` and `memory_limit_bytes` of the cell's configuration.
+    pub(crate) fn new(default_budget_bytes: Option<u64>, limit_bytes: Option<u64>) -> Arc<MemoryMonitor> {
+        let total_bytes = resources::memory_total_bytes(limit_bytes).unwrap_or(u64::MAX);
+        Arc::new(MemoryMonitor {
+            default_budget_bytes: default_budget_bytes.unwrap_or(DEFAULT_BUDGET_BYTES),
+            shares: Mutex::default(),
+            removed: Mutex::default(),
+            sample: Mutex::new(MemorySample {
+                clusters: Vec::new(),
+                total_bytes,
+                resident_bytes: 0,
+                accounted_bytes: 0,
+                plan: plan(total_bytes, 0, Vec::new()),
+                last_scan: None,
+            }),
+        })
+    }
+
+    /// Returns the cluster's share, which has its memory account. It is created on first use.
+    pub(crate) fn share(&self, id: ClusterId) -> TenantShare {
+        self.shares.lock().entry(id).or_insert_with(|| TenantShare::for_cluster(id)).clone()
+    }
+
+    /// Forgets the share of a cluster that has been removed from this cell.
+    pub(crate) fn remove(&self, id: ClusterId) {
+        let share = self.shares.lock().remove(&id);
+        self.removed.lock().extend(share.map(|share| share.memory().clone()));
+    }
+
+    /// Returns true if clients and timers must not wake hibernated clusters.
+    pub(crate) fn refuses_wakes(&self) -> bool {
+        self.sample.lock().plan.refuses_wakes
+    }
+
+    /// Returns a cluster without which the cell must restart: one that is far over its budget, or the largest one
+    /// if this process is about to exceed the cell's total. Other processes have no influence.
+    ///
+    /// It does no I/O and takes no lock that a cluster's work may hold for long.
+    pub(crate) fn culprit(&self) -> Option<ClusterId> {
+        self.suspects(Instant::now()).culprit
+    }
+
+    /// Returns the largest cluster while this process is so large that the kernel may kill it.
+    pub(crate) fn likely_oom_victim(&self) -> Option<ClusterId> {
+        self.suspects(Instant::now()).oom_victim
+    }
+
+    fn suspects(&self, now: Instant) -> Suspects {
+        let mut sample = self.sample.lock();
+        if let Some((scanned_at, suspects)) = sample.last_scan
+            && now < scanned_at + SCAN_INTERVAL
+        {
+            return suspects;
+        }
+        let (mut suspects, mut accounted_bytes) = (Suspects::default(), 0u64);
+        for cluster in &sample.clusters {
+            let allocated_bytes = cluster.account.allocated_bytes();
+            accounted_bytes += allocated_bytes;
+            if cluster.is_runaway(allocated_bytes) {
+                suspects.culprit = Some(cluster.id);
+            }
+        }
+        let resident_bytes = sample.resident_bytes + accounted_bytes.saturating_sub(sample.accounted_bytes);
+        if resident_bytes > percent(sample.total_bytes, CRITICAL_PERCENT) {
+            // Include the clusters that are being opened.
+            let largest =
+                self.shares.lock().iter().map(|(id, share)| (share.memory().allocated_bytes(), *id)).max();
+            suspects.oom_victim = largest.map(|(_, id)| id);
+            // A restart without a small cluster would not help a cell that has too many of them.
+            let is_large =
+                largest.is_some_and(|(bytes, _)| bytes > SMALL_CLUSTER_BYTES.max(sample.total_bytes / 20));
+            if is_large && resident_bytes > percent(sample.total_bytes, EXHAUSTED_PERCENT) {
+                suspects.culprit = suspects.culprit.or(suspects.oom_victim);
+            }
+        }
+        sample.last_scan = Some((now, suspects));
+        suspects
+    }
+
+    /// Stores a new sample and plans the limits from it.
+    fn record(&self, clusters: Vec<Arc<ClusterMemory>>, total_bytes: u64, resident_bytes: u64) {
+        let sizes: Vec<u64> = clusters.iter().map(|cluster| cluster.account.allocated_bytes()).collect();
+        let accounted_bytes = sizes.iter().sum();
+        let plan = plan(total_bytes, resident_bytes, sizes);
+        let sample =
+            MemorySample { clusters, total_bytes, resident_bytes, accounted_bytes, plan, last_scan: None };
+        // The previous sample may be the last owner of a key space, which is freed outside the lock.
+        let previous = std::mem::replace(&mut *self.sample.lock(), sample);
+        drop(previous);
+    }
+
+    /// Returns the memory that is still allocated in the name of removed clusters.
+    fn leftover_bytes(&self) -> u64 {
+        let mut removed = self.removed.lock();
+        removed.retain(|account| account.allocated_bytes() >= MIN_LEFTOVER_BYTES);
+        removed.iter().map(MemoryAccount::allocated_bytes).sum()
+    }
+
+    /// Adds the latest sample to `metrics`.
+    pub(crate) fn collect(&self, metrics: &mut MetricSet) {
+        let sample = self.sample.lock();
+        let is_shed = |cluster: &&Arc<ClusterMemory>| {
+            cluster.account.limit_bytes() < cluster.budget_bytes.load(Relaxed)
+                && cluster.account.is_under_pressure()
+        };
+        let shed_clusters = sample.clusters.iter().filter(is_shed).count() as u64;
+        for (suffix, help, value) in [
+            ("resident_bytes", "Resident memory of the cell's process, without files", sample.resident_bytes),
+            ("accounted_bytes", "Memory that is charged to open clusters", sample.accounted_bytes),
+            (
+                "shed_clusters",
+                "Clusters that the cell's lack of memory keeps below their budget",
+                shed_clusters,
+            ),
+            (
+                "refusing_wakes",
+                "1 while a lack of memory prevents wakes",
+                u64::from(sample.plan.refuses_wakes),
+            ),
+        ] {
+            metrics.gauge(&format!("roadstead_cell_memory_{suffix}"), help, value);
+        }
+        let sizes = sample.clusters.iter().map(|cluster| (cluster.id, cluster.account.allocated_bytes()));
+        let help = "Memory of the ten open clusters that use most";
+        metrics.labeled_gauge(
+            "roadstead_cell_top_cluster_memory_bytes",
+            help,
+            "cluster",
+            crate::metrics::top(sizes),
+        );
+    }
+}
+
+impl AccountProvider for MemoryMonitor {
+    fn account(&self, tenant: ClusterId) -> MemoryAccount {
+        self.share(tenant).memory().clone()
+    }
+}
+
+impl std::fmt::Debug for MemoryMonitor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MemoryMonitor").finish_non_exhaustive()
+    }
+}
+
+impl CellState {
+    /// Returns the cluster's configured budget. Its limit is lower while the cell sheds load.
+    pub(crate) fn memory_budget_bytes(&self, hosted: &HostedCluster) -> u64 {
+        let dedicated_total_bytes = self.dedicated.then(|| self.memory.sample.lock().total_bytes);
+        budget_bytes(hosted.group().space(), self.memory.default_budget_bytes, dedicated_total_bytes)
+    }
+
+    /// Sets the cluster's limit from its budget and the latest plan.
+    pub(crate) fn update_memory_limit(&self, hosted: &HostedCluster) {
+        let budget_bytes = self.memory_budget_bytes(hosted);
+        let max_limit_bytes = self.memory.sample.lock().plan.max_limit_bytes;
+        hosted.memory.budget_bytes.store(budget_bytes, Relaxed);
+        hosted.memory.account.set_limit_bytes(budget_bytes.min(max_limit_bytes));
+    }
+}
+
+/// Like [`tokio::task::spawn_blocking`], but charges the allocations to the caller's cluster, if it has one.
+pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    let share = TenantShare::current();
+    tokio::task::spawn_blocking(move || {
+        let _account = share.as_ref().map(|share| share.memory().enter());
+        work()
+    })
+}
+
+fn budget_bytes(space: &KeySpace, default_bytes: u64, dedicated_total_bytes: Option<u64>) -> u64 {
+    if let Some(bytes) = space.memory_budget_bytes().or(dedicated_total_bytes.map(|total| total / 4 * 3)) {
+        return bytes;
+    }
+    // An operator who has raised the storage quota expects the cluster to be able to fill it.
+    match space.quota().bytes {
+        raised if raised > space.limits().quota_bytes => {
+            default_bytes.max(raised.saturating_mul(BUDGET_PER_QUOTA_BYTE))
+        }
+        _ => default_bytes,
+    }
+}
+
+fn percent(bytes: u64, percent: u64) -> u64 {
+    bytes / 100 * percent
+}
+
+/// Returns the highest common limit at which clusters that now use `sizes` fit into the cell.
+///
+/// This is water filling: clusters below the limit keep what they use, and the others share the rest equally. If
+/// all fit, the limit lets the largest one grow into the free memory.
+fn plan(total_bytes: u64, resident_bytes: u64, mut sizes: Vec<u64>) -> MemoryPlan {
+    let unaccounted_bytes = resident_bytes.saturating_sub(sizes.iter().sum());
+    let mut remaining_bytes = percent(total_bytes, TARGET_PERCENT).saturating_sub(unaccounted_bytes);
+    let mut level = remaining_bytes;
+    sizes.sort_unstable();
+    for (index, size) in sizes.iter().enumerate() {
+        level = remaining_bytes / (sizes.len() - index) as u64;
+        if *size >= level {
+            break;
+        }
+        remaining_bytes -= size;
+    }
+    MemoryPlan {
+        max_limit_bytes: level.max(SMALL_CLUSTER_BYTES),
+        refuses_wakes: resident_bytes > percent(total_bytes, CRITICAL_PERCENT),
+    }
+}
+
+/// Samples the cell's memory and reacts to it. Never returns.
+pub(crate) async fn run(cell: Arc<CellState>) {
+    let (mut total_bytes, mut total_read_at) = (cell.memory.sample.lock().total_bytes, Instant::now());
+    let mut eviction: Option<JoinHandle<()>> = None;
+    loop {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        if total_read_at.elapsed() >= TOTAL_INTERVAL {
+            total_bytes = resources::memory_total_bytes(cell.memory_limit_bytes).unwrap_or(total_bytes);
+            total_read_at = Instant::now();
+        }
+        let mut open = cell.replicas.open_clusters();
+        let clusters = open.iter().map(|hosted| hosted.memory.clone()).collect();
+        cell.memory.record(clusters, total_bytes, resources::resident_bytes().unwrap_or(0));
+        tenant_registry::set_schema_sharing(cell.memory.leftover_bytes() <= MAX_LEFTOVER_BYTES);
+        open.iter().for_each(|hosted| cell.update_memory_limit(hosted));
+        open.retain(|hosted| hosted.memory.account.is_under_pressure());
+        for hosted in open.iter().filter(|hosted| hosted.memory.must_stop_loops()) {
+            hosted.memory.over_limit.notify_waiters();
+        }
+        if !open.is_empty() && eviction.as_ref().is_none_or(|running| running.is_finished()) {
+            let now_ms = cell.clock.now().as_millisecond();
+            let evict_all =
+                move || open.iter().for_each(|hosted| evict(&hosted.memory, hosted.plane(), now_ms));
+            eviction = Some(tokio::task::spawn_blocking(evict_all));
+        }
+    }
+}
+
+/// Evicts a cluster's caches and then its history, until it is no longer under pressure. History of up to a
+/// sixteenth of the limit stays, because clients that lose it list again, which costs more.
+fn evict(cluster: &ClusterMemory, plane: &ControlPlane, now_ms: i64) {
+    let ClusterMemory { account, space, caches_evicted_at, .. } = cluster;
+    if caches_evicted_at.lock().is_none_or(|evicted_at| evicted_at.elapsed() >= CACHE_EVICTION_INTERVAL) {
+        *caches_evicted_at.lock() = Some(Instant::now());
+        plane.evict_caches();
+    }
+    for age_ms in HISTORY_AGES_MS {
+        if account.is_under_pressure() && space.history_bytes() > account.limit_bytes() / 16 {
+            space.evict_history(now_ms - age_ms);
+        }
+    }
+}
+
+/// Runs the control loop `name` until it returns. While the cluster is far over its limit, the loop is dropped with
+/// all its state, reported in an Event, and started again after a backoff.
+pub(crate) async fn run_within_limit<F: Future<Output = ()>>(
+    cluster: Arc<ClusterMemory>,
+    plane: Arc<ControlPlane>,
+    name: &'static str,
+    run: impl Fn() -> F,
+) {
+    let mut delays = RESTART_BACKOFF.delays();
+    loop {
+        let (started, control_loop) = (Instant::now(), Box::pin(run()));
+        tokio::select! {
+            () = control_loop => return,
+            () = cluster.over_limit.notified() => {}
+        }
+        if started.elapsed() > RESTART_BACKOFF.max {
+            delays.reset();
+        }
+        let delay = delays.next_delay();
+        tracing::warn!(tenant = %cluster.id, name, ?delay, "stopped a control loop: the cluster is over its memory limit");
+        let message = format!(
+            "Stopped the {name} for {} s, because the cluster exceeded its memory limit of {} MiB. Delete or shrink \
+             objects, or ask the operator to raise the memory budget.",
+            delay.as_secs(),
+            cluster.account.limit_bytes() >> 20
+        );
+        record_event(&plane, name, &message).await;
+        tokio::time::sleep(delay).await;
+    }
+}
+
+async fn record_event(plane: &Arc<ControlPlane>, name: &str, message: &str) {
+    let now = rfc3339(plane.registry().clock().now());
+    let event = json!({
+        "metadata": {"generateName": format!("{name}-"), "namespace": "default"},
+        "involvedObject": {"apiVersion": "v1", "kind": "Namespace", "name": "kube-system"},
+        "type": "Warning", "reason": "MemoryBudgetExceeded", "message": message,
+        "source": {"component": "apiserver"}, "firstTimestamp": now, "lastTimestamp": now, "count": 1,
+    });
+    let mut user = UserInfo::component("system:apiserver");
+    user.groups.push(UserInfo::MASTERS.to_owned());
+    let api = plane.client(user, plane.registry().leader_term());
+    let options = CreateOptions { namespace: Some("default".to_owned()), subresource: None };
+    let created =
+        api.create(&Gvr::core("events"), Document::from_value(event).unwrap_or_default(), options).await;
+    if let Err(error) = created {
+        tracing::debug!(tenant = %plane.tenant(), error = %base_error::chain(&error), "failed to write event");
+    }
+}
