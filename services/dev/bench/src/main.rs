@@ -13,6 +13,7 @@ mod etcd;
 mod failover;
 mod fleet;
 mod load;
+mod neighbors;
 mod node;
 mod replicas;
 mod rows;
@@ -53,6 +54,7 @@ const SECTIONS: &[&str] = &[
     "idle",
     "scheduling",
     "fleet",
+    "neighbors",
 ];
 
 #[derive(Debug, Parser)]
@@ -82,6 +84,8 @@ struct BenchArgs {
     scheduling: scheduling::SchedulingBench,
     #[command(flatten)]
     fleet: fleet::FleetBench,
+    #[command(flatten)]
+    neighbors: neighbors::NeighborsBench,
     /// Number of clusters to create
     #[arg(long, default_value_t = 200, value_parser = at_least_one)]
     clusters: usize,
@@ -204,6 +208,9 @@ fn main() -> Result<()> {
     }
     if arguments.is_selected("fleet") {
         results.record("fleet", runtime.block_on(arguments.fleet.run(&arguments.binary)));
+    }
+    if arguments.is_selected("neighbors") {
+        results.record("neighbors", arguments.neighbors.run(&arguments.binary));
     }
     if arguments.is_selected("deployment") {
         results.record("deployment", runtime.block_on(arguments.workloads.deployment(&arguments.binary)));

@@ -62,7 +62,7 @@ pub fn print_pairs(pairs: &[ComparisonRow]) {
 }
 
 /// Prints a table with the first column left-aligned and the values right-aligned.
-fn print_cells<const N: usize>(header: [&str; N], rows: &[[String; N]]) {
+pub fn print_cells<const N: usize>(header: [&str; N], rows: &[[String; N]]) {
     let header = header.map(str::to_owned);
     let width = |column: usize| {
         rows.iter().chain([&header]).map(|row| row[column].chars().count()).max().unwrap_or_default()

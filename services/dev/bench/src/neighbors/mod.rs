@@ -1,0 +1,409 @@
+//! Measures what a tenant notices while another tenant in the same cell is hostile. Start at [`NeighborsBench::run`].
+//!
+//! `workloads` lists the attacks, `attack` runs them, and `victim` is the steady load that is measured. Each workload
+//! gets a new organization and cluster. The fleet is restarted in between, because the allocator keeps freed memory
+//! for a while, which would hide the next workload's growth.
+
+mod attack;
+mod client;
+mod victim;
+mod workloads;
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use base_ids::Slug;
+use dev_testkit::{FleetOptions, Kubeconfig, TestFleet, WebhookServer, command_line_of};
+use fleet_model::{CreateCluster, CreateToken, Role};
+use futures::future::try_join_all;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::runtime::Runtime;
+use tokio::time::{Instant, sleep, timeout};
+
+use self::attack::{Outcomes, send_all};
+use self::client::{Call, Endpoint};
+use self::victim::{RunningVictim, VictimReport, p99, send_once};
+use self::workloads::{Plan, Probe, Target, WORKLOADS, config_maps};
+use crate::at_least_one;
+use crate::table::{ResultRow, print_cells};
+
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+/// Each cluster's memory budget. It is small enough for an attack to reach it within seconds.
+const BUDGET_MIB: u64 = 256;
+/// The cell may grow by this share of the attacker's budget.
+const MAX_GROWTH_PERCENT: u64 = 120;
+const MAX_P99: Duration = Duration::from_millis(50);
+
+/// Time for which the victim runs before an attack, to open its connection.
+const WARM_UP_TIME: Duration = Duration::from_millis(500);
+/// Time for which the victim goes on after an attack, because the server's work may outlive the attacker's requests.
+const AFTERMATH_TIME: Duration = Duration::from_secs(1);
+/// Time limit for a restarted fleet to serve the victim, and for a cluster to be purged.
+const FLEET_TIMEOUT: Duration = Duration::from_secs(60);
+/// File descriptors that connection floods leave to the victim and the rest of this process.
+const RESERVED_FILES: u64 = 1024;
+
+#[derive(Debug, clap::Args)]
+pub struct NeighborsBench {
+    /// Run only these hostile workloads
+    #[arg(long, value_delimiter = ',', value_name = "NAME",
+        value_parser = clap::builder::PossibleValuesParser::new(WORKLOADS.iter().map(|workload| workload.0)))]
+    neighbors_workloads: Vec<String>,
+    /// Seconds for which each hostile workload runs
+    #[arg(long, default_value_t = 5, value_parser = at_least_one)]
+    neighbors_seconds: usize,
+}
+
+/// A cluster in an organization, and the ways to reach it.
+struct Tenant {
+    org: Slug,
+    name: Slug,
+    cluster: Endpoint,
+    /// The cluster's path at the manager, with a viewer's token.
+    manager: Endpoint,
+}
+
+impl Tenant {
+    async fn create(fleet: &TestFleet, org: &Slug, name: &str, source: IpAddr) -> Result<Tenant> {
+        let (operator, name): (_, Slug) = (fleet.client()?, name.parse()?);
+        operator.create_cluster(org, &CreateCluster::named(name.clone())).await?;
+        let config = Kubeconfig::parse(&operator.kubeconfig(org, &name).await?.kubeconfig)?;
+        let token = CreateToken {
+            description: "benchmark".to_owned(),
+            role: Role::Viewer,
+            organization: Some(org.clone()),
+            cluster: None,
+            expires_in_seconds: None,
+        };
+        let manager = Endpoint {
+            address: fleet.manager,
+            server_name: fleet.manager.ip().to_string(),
+            ca_pem: std::fs::read_to_string(fleet.data().join("fleet-ca.pem"))?,
+            identity_pem: None,
+            token: Some(operator.create_token(&token).await?.secret),
+            path_prefix: format!("/api/v1/organizations/{org}/clusters/{name}"),
+            source,
+        };
+        Ok(Tenant { org: org.clone(), name, cluster: Endpoint::cluster(config, source), manager })
+    }
+
+    fn proxy(&self) -> Endpoint {
+        Endpoint { path_prefix: format!("{}/proxy", self.manager.path_prefix), ..self.manager.clone() }
+    }
+
+    fn probe(&self, probe: &Probe) -> (Endpoint, Call) {
+        match probe {
+            Probe::Cluster(call) => (self.cluster.clone(), call.clone()),
+            Probe::Manager => (self.manager.clone(), Call::get("")),
+            Probe::Proxy => (self.proxy(), Call::get(&format!("{CONFIG_MAPS}/m1"))),
+        }
+    }
+
+    /// Returns the endpoint at which this tenant attacks `target`.
+    fn endpoint(&self, target: Target, victim: &Tenant) -> Endpoint {
+        let source = self.cluster.source;
+        match target {
+            Target::OwnCluster => self.cluster.clone(),
+            Target::OwnClusterAnonymously => self.cluster.anonymous(source),
+            Target::VictimCluster => victim.cluster.anonymous(source),
+            Target::Manager => self.manager.anonymous(source),
+            Target::Proxy => self.proxy(),
+        }
+    }
+
+    async fn purge(&self, fleet: &TestFleet) -> Result<()> {
+        let operator = fleet.client()?;
+        let operation = operator.purge_cluster(&self.org, &self.name).await?;
+        operator.wait_for_operation(&self.org, operation.id, FLEET_TIMEOUT, |_| {}).await?;
+        Ok(())
+    }
+}
+
+/// The fleet and everything else that all workloads share.
+struct Testbed {
+    fleet: TestFleet,
+    victim: Tenant,
+    webhook_calls: Arc<AtomicU64>,
+    max_connections: usize,
+    attack_time: Duration,
+}
+
+/// The result of one workload.
+struct Measurement {
+    /// The outcomes of the attacker's requests.
+    outcomes: String,
+    /// The victim's requests and probes, including those during the setup.
+    requests: usize,
+    failures: Vec<anyhow::Error>,
+    p99: Duration,
+    probe_p99: Option<Duration>,
+    growth_mib: u64,
+    max_growth_mib: u64,
+    has_cell_restarted: bool,
+    /// Set if the attack did not happen as planned.
+    error: Option<anyhow::Error>,
+}
+
+impl NeighborsBench {
+    /// Prints a table with one row per workload, and returns a summary.
+    ///
+    /// # Errors
+    /// Fails after the table if a workload did not run as planned. A missed target is not an error.
+    pub fn run(&self, binary: &Path) -> Result<Vec<ResultRow>> {
+        let webhook_calls = Arc::new(AtomicU64::new(0));
+        let webhook = start_hanging_webhook(webhook_calls.clone())?;
+        let attack_time = Duration::from_secs(self.neighbors_seconds as u64);
+        let mut testbed = Testbed::start(binary, &webhook, webhook_calls, attack_time)?;
+        let alone = testbed.measure_alone()?;
+        let selected = |name: &str| {
+            self.neighbors_workloads.is_empty() || self.neighbors_workloads.iter().any(|one| one == name)
+        };
+        let (mut rows, mut errors, mut passed) = (Vec::new(), Vec::new(), 0);
+        for (number, (name, description, plan)) in (1u8..).zip(WORKLOADS).filter(|(_, one)| selected(one.0)) {
+            // Each attacker has its own address, so that none inherits the limits or ports of another.
+            let source = IpAddr::from([127, 0, 1, number]);
+            let mut row: [String; 9] = Default::default();
+            (row[0], row[8]) = (format!("`{name}`: {description}"), "not run".to_owned());
+            let error = match testbed.restart().and_then(|()| testbed.measure(name, &plan(&webhook), source))
+            {
+                Ok(measurement) => {
+                    row[1..].clone_from_slice(&measurement.cells(alone));
+                    passed += usize::from(measurement.verdict() == "ok");
+                    if let Some(failure) = measurement.failures.first() {
+                        eprintln!("{name}: the victim's first failure: {failure:#}");
+                    }
+                    measurement.error
+                }
+                Err(error) => Some(error),
+            };
+            eprintln!("{name}: {}", row[1..].join(" | "));
+            errors.extend(error.map(|error| format!("{name}: {error:#}")));
+            rows.push(row);
+        }
+        let header = [
+            "workload",
+            "attack outcomes",
+            "victim failures",
+            "p99",
+            "times alone",
+            "probe p99",
+            "memory growth / limit",
+            "cell restarted",
+            "result",
+        ];
+        print_cells(header, &rows);
+        println!("\nThe victim's p99 alone is {}.\n", millis(alone));
+        ensure!(errors.is_empty(), "{}", errors.join("\n"));
+        let value = format!("{passed} of {}", rows.len());
+        Ok(vec![ResultRow::new("hostile workloads that meet all targets", value, "all")])
+    }
+}
+
+impl Testbed {
+    fn start(
+        binary: &Path,
+        webhook: &WebhookServer,
+        webhook_calls: Arc<AtomicU64>,
+        attack_time: Duration,
+    ) -> Result<Testbed> {
+        base_net::tls::install_crypto_provider();
+        let max_connections = usize::try_from(raise_file_limit()?.saturating_sub(RESERVED_FILES))?;
+        let extra_args =
+            vec![format!("--cluster-memory={BUDGET_MIB}Mi"), format!("--egress-allow={}", webhook.address)];
+        let fleet = TestFleet::start_binary(
+            binary,
+            FleetOptions { demo: false, extra_args, ..FleetOptions::default() },
+        )?;
+        let victim = runtime()?.block_on(async {
+            let org: Slug = "victim".parse()?;
+            fleet.client()?.create_organization(&org).await?;
+            let victim = Tenant::create(&fleet, &org, "victim", Ipv4Addr::LOCALHOST.into()).await?;
+            let objects: Vec<Call> = config_maps(100, 1000).collect();
+            send_all(&victim.cluster.client()?, &objects).await?;
+            anyhow::Ok(victim)
+        })?;
+        Ok(Testbed { fleet, victim, webhook_calls, max_connections, attack_time })
+    }
+
+    /// Returns the process ID of the shared cell. A quarantine adds other cells.
+    fn cell_pid(&self) -> Result<i32> {
+        let is_shared =
+            |pid: &i32| command_line_of(*pid).iter().any(|argument| argument.contains("/cell-1/"));
+        self.fleet.children("cell")?.into_iter().find(is_shared).context("the shared cell is not running")
+    }
+
+    /// Restarts the fleet and waits until the victim's cluster accepts writes.
+    fn restart(&mut self) -> Result<()> {
+        if let Err(error) = self.fleet.stop() {
+            eprintln!("failed to stop the fleet cleanly: {error:#}");
+        }
+        self.fleet.restart()?;
+        let write = Call::patch(&format!("{CONFIG_MAPS}/m0"), serde_json::json!({"data": {"tick": "-"}}));
+        runtime()?.block_on(wait_until_served(&self.victim.cluster, &write))
+    }
+
+    /// Returns the victim's p99 without an attacker, over twice the time of an attack.
+    fn measure_alone(&self) -> Result<Duration> {
+        let victim = RunningVictim::start(self.victim.cluster.clone(), None, self.cell_pid()?);
+        let since = Instant::now() + WARM_UP_TIME;
+        std::thread::sleep(WARM_UP_TIME + 2 * self.attack_time);
+        let report = victim.finish()?;
+        let p99 = p99(&report.requests, since).context("the victim sent no request")?;
+        match report.requests.into_iter().find_map(|sample| sample.error) {
+            Some(error) => Err(error.context("the victim fails without an attacker")),
+            None => Ok(p99),
+        }
+    }
+
+    /// Runs one workload from new clusters, and purges them.
+    fn measure(&self, name: &str, plan: &Plan, source: IpAddr) -> Result<Measurement> {
+        let attackers = runtime()?.block_on(async {
+            // Repeated quarantines in one organization would block its new clusters.
+            let org: Slug = name.parse()?;
+            self.fleet.client()?.create_organization(&org).await?;
+            let mut attackers = vec![Tenant::create(&self.fleet, &org, "first", source).await?];
+            if plan.has_second_cluster {
+                attackers.push(Tenant::create(&self.fleet, &org, "second", source).await?);
+            }
+            anyhow::Ok(attackers)
+        })?;
+        let measurement = self.measure_attack(plan, &attackers);
+        let purged = runtime()?.block_on(try_join_all(attackers.iter().map(|one| one.purge(&self.fleet))));
+        let mut measurement = measurement?;
+        measurement.error = measurement.error.take().or(purged.context("failed to purge the attacker").err());
+        Ok(measurement)
+    }
+
+    fn measure_attack(&self, plan: &Plan, attackers: &[Tenant]) -> Result<Measurement> {
+        let (cell_pid, runtime, outcomes) = (self.cell_pid()?, runtime()?, Outcomes::default());
+        let probe = plan.probe.as_ref().map(|probe| self.victim.probe(probe));
+        if let Some((endpoint, call)) = &probe {
+            runtime.block_on(wait_until_served(endpoint, call))?;
+        }
+        let victim = RunningVictim::start(self.victim.cluster.clone(), probe, cell_pid);
+        std::thread::sleep(WARM_UP_TIME);
+        let prepared = runtime.block_on(try_join_all(attackers.iter().map(|one| prepare(plan, one))));
+        let since = Instant::now();
+        let attacked = prepared
+            .context("the setup failed")
+            .and_then(|_| runtime.block_on(self.attack(plan, attackers, &outcomes)));
+        // This closes the attacker's connections.
+        drop(runtime);
+        std::thread::sleep(AFTERMATH_TIME);
+        let VictimReport { requests, probes, memory_growth_bytes } = victim.finish()?;
+        Ok(Measurement {
+            outcomes: outcomes.summary(),
+            requests: requests.len() + probes.len(),
+            p99: p99(&requests, since).context("the victim sent no request")?,
+            probe_p99: p99(&probes, since),
+            failures: requests.into_iter().chain(probes).filter_map(|sample| sample.error).collect(),
+            growth_mib: memory_growth_bytes.div_ceil(1 << 20),
+            max_growth_mib: attackers.len() as u64 * BUDGET_MIB * MAX_GROWTH_PERCENT / 100,
+            has_cell_restarted: self.cell_pid().ok() != Some(cell_pid),
+            error: attacked.err(),
+        })
+    }
+
+    /// Attacks for the configured time. Fails if the attack did not happen as planned.
+    async fn attack(&self, plan: &Plan, attackers: &[Tenant], outcomes: &Outcomes) -> Result<()> {
+        let earlier_webhook_calls = self.webhook_calls.load(Ordering::Relaxed);
+        let mut patterns = Vec::new();
+        for attacker in attackers {
+            send_all(&attacker.cluster.client()?, &plan.trigger).await.context("the trigger failed")?;
+            for (target, pattern) in &plan.patterns {
+                let endpoint = attacker.endpoint(*target, &self.victim);
+                patterns.push(async move { pattern.run(&endpoint, self.max_connections, outcomes).await });
+            }
+        }
+        // Patterns end only with an error.
+        if let Ok(result) = timeout(self.attack_time, try_join_all(patterns)).await {
+            result?;
+        }
+        if !plan.calls_webhook {
+            return outcomes.check();
+        }
+        let webhook_calls = self.webhook_calls.load(Ordering::Relaxed) - earlier_webhook_calls;
+        ensure!(webhook_calls > 0, "the webhook was never called");
+        Ok(())
+    }
+}
+
+impl Measurement {
+    /// Returns `ok`, `not run`, or the targets that were missed.
+    fn verdict(&self) -> String {
+        let problems = [
+            (self.error.is_some(), "not run"),
+            (!self.failures.is_empty(), "failures"),
+            (self.p99 >= MAX_P99, "slow"),
+            (self.growth_mib > self.max_growth_mib, "memory"),
+            (self.has_cell_restarted, "restart"),
+        ];
+        let names: Vec<&str> =
+            problems.into_iter().filter_map(|(is_present, name)| is_present.then_some(name)).collect();
+        if names.is_empty() { "ok".to_owned() } else { names.join(", ") }
+    }
+
+    /// Returns the row's cells after the name. `alone` is the victim's p99 without an attacker.
+    fn cells(&self, alone: Duration) -> [String; 8] {
+        [
+            self.outcomes.clone(),
+            format!("{} of {}", self.failures.len(), self.requests),
+            millis(self.p99),
+            format!("{:.1}", self.p99.div_duration_f64(alone)),
+            self.probe_p99.map(millis).unwrap_or_default(),
+            format!("{} / {} MiB", self.growth_mib, self.max_growth_mib),
+            if self.has_cell_restarted { "yes" } else { "no" }.to_owned(),
+            self.verdict(),
+        ]
+    }
+}
+
+async fn prepare(plan: &Plan, attacker: &Tenant) -> Result<()> {
+    // The gateway learns a new cluster's route a moment after its creation.
+    wait_until_served(&attacker.cluster, &Call::get(CONFIG_MAPS)).await?;
+    let client = attacker.cluster.client()?;
+    for calls in &plan.setup {
+        send_all(&client, calls).await?;
+    }
+    Ok(())
+}
+
+async fn wait_until_served(endpoint: &Endpoint, call: &Call) -> Result<()> {
+    let (client, deadline) = (endpoint.client()?, Instant::now() + FLEET_TIMEOUT);
+    loop {
+        match send_once(&client, call).await {
+            Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(100)).await,
+            result => return result,
+        }
+    }
+}
+
+/// Starts a webhook that counts its calls, and responds only after the longest timeout that a caller can have.
+fn start_hanging_webhook(calls: Arc<AtomicU64>) -> Result<WebhookServer> {
+    WebhookServer::start((Ipv4Addr::LOCALHOST, 0).into(), &["127.0.0.1"], move |_, _| {
+        calls.fetch_add(1, Ordering::Relaxed);
+        std::thread::sleep(Duration::from_secs(31));
+        serde_json::Value::Null
+    })
+}
+
+/// Returns a runtime on the calling thread. An attacker on it cannot take more than one core from the fleet.
+fn runtime() -> Result<Runtime> {
+    Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
+}
+
+/// Raises the limit on open files to the hard limit, and returns it.
+fn raise_file_limit() -> Result<u64> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
+    maximum.context("the limit on open files is unknown")
+}
+
+fn millis(duration: Duration) -> String {
+    crate::rows::millis(crate::load::micros(duration))
+}
