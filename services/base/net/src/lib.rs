@@ -1,13 +1,15 @@
 //! TLS, certificates, task groups and connection helpers shared by all Roadstead processes.
 //!
 //! [`pki`] creates and parses certificates, and [`tls`] turns them into rustls configurations. [`tasks`]
-//! stops groups of tasks, [`limiter`] limits concurrent use per key, and [`relay()`] joins two connections.
+//! stops groups of tasks, [`limiter`] limits concurrent use per key, [`eviction`] limits connections that
+//! have not authenticated, and [`relay()`] joins two connections.
 //! All keys are ECDSA P-256. Generating one takes well under a millisecond, so a cluster and its CA can be
 //! created in tens of milliseconds.
 //!
 //! Not here: mapping certificate subjects to Kubernetes users (`tenant-auth`), routes, protocols.
 
 pub mod drain;
+pub mod eviction;
 pub mod limiter;
 pub mod pki;
 mod relay;
