@@ -30,6 +30,10 @@ use rustix::net::{
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixListener, UnixStream};
 
+/// Maximum number of connections that a cell lets unauthenticated clients hold to one cluster. It leaves room for
+/// a burst of clients with tokens. A gateway cannot see authentication, so it must allow a cluster more than this.
+pub const MAX_UNAUTHENTICATED_PER_CLUSTER: usize = 768;
+
 /// Maximum length of the client's IP address, which is sent as text together with the socket. The longest
 /// IPv6 address has 45 characters.
 const MAX_PAYLOAD_BYTES: usize = 64;

@@ -5,13 +5,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use base_net::eviction::{EvictionFuture, EvictionTicket};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
 use tokio_rustls::TlsStream;
 use tonic::transport::server::Connected;
 
-use crate::server::ConnectionPermit;
 use crate::{Caller, Peer, TlsIdentity};
 
 /// An established connection. See the crate's documentation for when it ends.
@@ -24,8 +24,13 @@ pub struct MtlsStream {
 pub(crate) enum Admission {
     /// While `identity` accepts the peer.
     Authenticated { identity: TlsIdentity, peer: Arc<Peer> },
-    /// Until the deadline.
-    Unauthenticated { caller: Caller, deadline: Pin<Box<Sleep>>, _permit: ConnectionPermit },
+    /// Until the deadline, or until a newer connection evicts it.
+    Unauthenticated {
+        caller: Caller,
+        deadline: Pin<Box<Sleep>>,
+        evicted: Pin<Box<EvictionFuture>>,
+        _ticket: EvictionTicket,
+    },
 }
 
 impl MtlsStream {
@@ -33,7 +38,10 @@ impl MtlsStream {
     fn checked(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {
         match &mut self.admission {
             Admission::Authenticated { identity, peer } => identity.check(peer).map_err(io::Error::other)?,
-            Admission::Unauthenticated { deadline, .. } => {
+            Admission::Unauthenticated { deadline, evicted, .. } => {
+                if evicted.as_mut().poll(cx).is_ready() {
+                    return Err(io::ErrorKind::ConnectionAborted.into());
+                }
                 if deadline.as_mut().poll(cx).is_ready() {
                     return Err(io::ErrorKind::TimedOut.into());
                 }

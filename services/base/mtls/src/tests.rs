@@ -15,7 +15,7 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::server::Connected;
 
 use super::*;
-use crate::server::{MAX_UNAUTHENTICATED_PER_ADDRESS, UNAUTHENTICATED_LIFETIME};
+use crate::server::UNAUTHENTICATED_LIFETIME;
 use crate::stream::Admission;
 
 fn profile(id: FleetMemberId) -> CertificateProfile {
@@ -37,6 +37,8 @@ fn client_config(ca: &Ca, certificate: &CertificateAndKey) -> Arc<ClientConfig> 
     tls::client(ca.cert_pem(), Some(certificate), &[ALPN_H2]).unwrap()
 }
 
+const MAX_UNAUTHENTICATED: usize = 8;
+
 struct TestServer {
     identity: TlsIdentity,
     address: SocketAddr,
@@ -48,7 +50,8 @@ impl TestServer {
         let identity = TlsIdentity::new(ca.cert_pem(), &issue(ca)).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        TestServer { address, incoming: Box::pin(identity.incoming(listener, client_auth)), identity }
+        let incoming = Box::pin(identity.incoming_with_limit(listener, client_auth, MAX_UNAUTHENTICATED));
+        TestServer { address, incoming, identity }
     }
 
     /// Returns both ends of a connection, or `None` if either side refuses it.
@@ -128,13 +131,15 @@ async fn unauthenticated_connections_are_limited_in_number_and_time() {
     let ca = Ca::generate("fleet").unwrap();
     let mut server = TestServer::start(&ca, ClientAuth::Optional).await;
     let anonymous = tls::client(ca.cert_pem(), None, &[ALPN_H2]).unwrap();
-    let mut connections = Vec::new();
-    for _ in 0..MAX_UNAUTHENTICATED_PER_ADDRESS {
-        connections.push(server.connect(anonymous.clone()).await.unwrap());
+    let (_member, mut member_stream) = server.connect(client_config(&ca, &issue(&ca))).await.unwrap();
+    let (_oldest, mut oldest_stream) = server.connect(anonymous.clone()).await.unwrap();
+    let mut silent = Vec::new();
+    for _ in 0..2 * MAX_UNAUTHENTICATED {
+        silent.push(TcpStream::connect(server.address).await.unwrap());
     }
-    assert!(server.connect(anonymous.clone()).await.is_none());
-    connections.pop();
-    let (_client, mut stream) = server.connect(anonymous).await.unwrap();
+    let (_client, mut stream) = server.connect(anonymous).await.expect("the flood does not block enrollment");
+    assert_eq!(oldest_stream.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
+    member_stream.write_u8(1).await.expect("members are not evicted");
     assert!(matches!(stream.connect_info(), Caller::Anonymous));
     tokio::time::pause();
     let read =

@@ -1,29 +1,36 @@
 //! Accepts client connections and routes each to its cluster by TLS server name (SNI), before any cluster key
 //! is used. The port also serves the gateways' health checks and close requests ([`preamble`]).
+//!
+//! Until its client has authenticated, a connection can be evicted by newer ones, both from the cell's pool and
+//! from its cluster's (`base_net::eviction`). After that it counts against its cluster's share.
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base_handover::preamble::{self, Preamble};
 use base_handover::{HandoverListener, HandoverReceiver};
 use base_ids::ClusterId;
+use base_net::eviction::{EvictingPool, EvictionTicket};
+use base_net::limiter::{KeyedLimiter, PermitStream};
 use base_net::tasks::TaskGroup;
 use base_net::tls::UNRECOGNIZED_NAME;
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use rustls::server::Acceptor;
+use tenant_apiserver::PeerCertificates;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::CellState;
-use crate::activity::frontend;
+use crate::activity::frontend::{self, ConnectedClient};
 
 /// Time limit for each step before a client's first request, and for the pause between two health probes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,6 +42,19 @@ const MAX_DEFAULT_CONNECTIONS: usize = 50_000;
 /// File descriptors that are not available to clients. They are for the store, other cells and webhooks.
 const RESERVED_FILES: u64 = 2048;
 
+/// Connections that have not authenticated may hold this fraction (1/4) of the slots.
+const UNAUTHENTICATED_DIVISOR: usize = 4;
+
+/// The authenticated connections of one cluster may hold this fraction (1/4) of the *remaining* slots. It is more
+/// than a gateway allows, because several gateways lead to one cell.
+const FREE_SLOTS_DIVISOR: usize = 4;
+/// Authenticated connections that a cluster is always allowed, as long as the cell has free slots.
+const MIN_CONNECTIONS_PER_CLUSTER: usize = 64;
+
+/// Handshakes of one cluster that may wait for the CPU at once. A cluster's polls run in arrival order, so a flood
+/// of handshakes delays a request on an established connection by only this many signatures.
+const MAX_CONCURRENT_HANDSHAKES: usize = 4;
+
 /// Time for which a stopping cell expects requests that were sent before their client received the GOAWAY.
 const GOAWAY_DELAY: Duration = Duration::from_millis(100);
 /// Time that a stopping cell waits for running requests. It is longer than a request waits for a quorum.
@@ -45,6 +65,11 @@ pub(crate) struct ClientConnections {
     /// At this limit, further clients wait in the kernel's backlog, and gateways prefer other cells.
     pub(crate) max_connections: usize,
     slots: Arc<Semaphore>,
+    unauthenticated: EvictingPool,
+    authenticated: KeyedLimiter<ClusterId>,
+    handshakes: KeyedLimiter<ClusterId>,
+    /// Number of connections that any pool has evicted.
+    pub(crate) evictions: AtomicU64,
     /// Canceled when the cell stops. It closes the listeners and, gracefully, every connection.
     stopping: CancellationToken,
     /// The requests that have no response yet.
@@ -78,6 +103,10 @@ impl ClientConnections {
         ClientConnections {
             max_connections,
             slots: Arc::new(Semaphore::new(max_connections)),
+            unauthenticated: EvictingPool::new(max_connections.div_ceil(UNAUTHENTICATED_DIVISOR)),
+            authenticated: KeyedLimiter::new(max_connections),
+            handshakes: KeyedLimiter::new(MAX_CONCURRENT_HANDSHAKES),
+            evictions: AtomicU64::new(0),
             stopping: tasks.stopping().child_token(),
             requests: TaskTracker::new(),
             proxied: Mutex::default(),
@@ -88,6 +117,12 @@ impl ClientConnections {
     pub(crate) fn open_count(&self) -> usize {
         // The accept loop holds one slot in advance.
         (self.max_connections - self.slots.available_permits()).saturating_sub(1)
+    }
+
+    /// Protects an authenticated connection from eviction, unless its cluster already holds its share.
+    pub(crate) fn promote(&self, id: ClusterId, ticket: &EvictionTicket) {
+        let max = MIN_CONNECTIONS_PER_CLUSTER.max(self.slots.available_permits() / FREE_SLOTS_DIVISOR);
+        ticket.promote(|| self.authenticated.try_acquire_up_to(id, max));
     }
 
     /// Returns a new token for closing the connections of one cluster.
@@ -125,21 +160,39 @@ async fn accept_all(listener: TcpListener, handover: Option<HandoverListener>, s
             }
         };
         let accepted = tokio::select! {
-            dialed = listener.accept() => dialed.map(|(stream, _)| AcceptedConnection::Dialed(stream)),
+            dialed = listener.accept() => dialed.map(|(stream, peer)| AcceptedConnection::Dialed(stream, peer.ip())),
             offer = handed_over => offer.map(AcceptedConnection::HandedOver),
         };
         match accepted {
             Ok(accepted) => {
+                let peer = match &accepted {
+                    AcceptedConnection::Dialed(_, peer) => *peer,
+                    AcceptedConnection::HandedOver(_) => Ipv6Addr::UNSPECIFIED.into(),
+                };
+                let ticket = EvictionTicket::new(&shared.clients.unauthenticated, peer);
+                let permits = ConnectionPermits { _slot: slot, ticket: ticket.clone() };
                 let task_state = shared.clone();
                 shared.tasks.spawn(async move {
-                    let served = match accepted {
-                        AcceptedConnection::Dialed(stream) => serve_dialed(stream, &task_state).await,
-                        AcceptedConnection::HandedOver(offer) => serve_handed_over(offer, &task_state).await,
-                    };
-                    if let Err(error) = served {
-                        tracing::debug!(error = %base_error::chain(&error), "connection ended");
+                    // Boxed, because each layer that wraps a future reserves space for it again.
+                    let serving = Box::pin(async {
+                        match accepted {
+                            AcceptedConnection::Dialed(stream, _) => {
+                                serve_dialed(stream, peer, permits, &task_state).await
+                            }
+                            AcceptedConnection::HandedOver(offer) => {
+                                serve_handed_over(offer, permits, &task_state).await
+                            }
+                        }
+                    });
+                    match ticket.unless_evicted(serving).await {
+                        Some(Ok(())) => {}
+                        Some(Err(error)) => {
+                            tracing::debug!(error = %base_error::chain(&error), "connection ended")
+                        }
+                        None => {
+                            task_state.clients.evictions.fetch_add(1, Ordering::Relaxed);
+                        }
                     }
-                    drop(slot);
                 });
             }
             Err(error) => {
@@ -152,22 +205,33 @@ async fn accept_all(listener: TcpListener, handover: Option<HandoverListener>, s
 }
 
 enum AcceptedConnection {
-    Dialed(TcpStream),
+    Dialed(TcpStream, IpAddr),
     HandedOver(HandoverReceiver),
+}
+
+/// The limits that one connection counts against.
+struct ConnectionPermits {
+    _slot: OwnedSemaphorePermit,
+    ticket: EvictionTicket,
 }
 
 async fn with_timeout<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     tokio::time::timeout(HANDSHAKE_TIMEOUT, step).await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
-async fn serve_dialed(mut stream: TcpStream, shared: &Arc<CellState>) -> io::Result<()> {
+async fn serve_dialed(
+    mut stream: TcpStream,
+    peer: IpAddr,
+    permits: ConnectionPermits,
+    shared: &Arc<CellState>,
+) -> io::Result<()> {
     // Watch events and small responses must not wait for the peer's delayed ACK.
     stream.set_nodelay(true)?;
-    let peer = stream.peer_addr()?.ip().to_canonical();
+    let peer = peer.to_canonical();
     match with_timeout(preamble::read(&mut stream)).await? {
         Preamble::Tls { client } => {
             let proxied = client.map(|client| (peer, client));
-            serve(stream, client.map_or(peer, |client| client.ip()), proxied, shared).await
+            serve(stream, client.map_or(peer, |client| client.ip()), proxied, permits, shared).await
         }
         Preamble::Close { client } => {
             if let Some(close) = shared.clients.proxied.lock().get(&(peer, client)) {
@@ -175,7 +239,11 @@ async fn serve_dialed(mut stream: TcpStream, shared: &Arc<CellState>) -> io::Res
             }
             Ok(())
         }
-        Preamble::HealthCheck => respond_to_probes(stream, &shared.clients).await,
+        Preamble::HealthCheck => {
+            // A gateway would take an eviction for a failure of the cell.
+            permits.ticket.leave();
+            respond_to_probes(stream, &shared.clients).await
+        }
     }
 }
 
@@ -192,21 +260,31 @@ async fn respond_to_probes(mut stream: TcpStream, clients: &ClientConnections) -
     }
 }
 
-async fn serve_handed_over(offer: HandoverReceiver, shared: &Arc<CellState>) -> io::Result<()> {
+async fn serve_handed_over(
+    offer: HandoverReceiver,
+    permits: ConnectionPermits,
+    shared: &Arc<CellState>,
+) -> io::Result<()> {
     let stream = with_timeout(offer.receive_connection()).await?;
     let client_address = stream.client_address();
-    serve(stream, client_address, None, shared).await
+    serve(stream, client_address, None, permits, shared).await
 }
 
 async fn serve<S>(
     stream: S,
     client_address: IpAddr,
     proxied: Option<ProxiedClient>,
+    permits: ConnectionPermits,
     shared: &Arc<CellState>,
 ) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
+    let ticket = permits.ticket.clone();
+    // From now on, the connection counts against the client's address and not the gateway's.
+    ticket.enter(&shared.clients.unauthenticated, client_address);
+    // An upgraded connection outlives this function.
+    let stream = PermitStream::new(stream, permits);
     let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out");
     let acceptor = LazyConfigAcceptor::new(Acceptor::default(), stream);
     tokio::pin!(acceptor);
@@ -238,9 +316,16 @@ where
         }
         return Err(io::Error::other("the requested cluster is not hosted on this cell"));
     };
-    let stream =
-        tokio::time::timeout(HANDSHAKE_TIMEOUT, start.into_stream(tls)).await.map_err(|_| timed_out())??;
-    let peer_certificates = stream
+    // This step computes the key exchange and the signature. Only then does the connection enter the cluster's pool,
+    // so that a flood cannot evict connections faster than the cell can respond to them.
+    let respond = futures::future::lazy(|_| {
+        ticket.enter(&frontend.unauthenticated, client_address);
+        start.into_stream(tls)
+    });
+    let handshake = shared.clients.handshakes.run(id, frontend.share.schedule(respond)).await;
+    let handshake = frontend.share.schedule(handshake);
+    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(|_| timed_out())??;
+    let peer_certificates: PeerCertificates = stream
         .get_ref()
         .1
         .peer_certificates()
@@ -248,12 +333,16 @@ where
         .iter()
         .map(|certificate| certificate.clone().into_owned())
         .collect();
+    if !peer_certificates.is_empty() {
+        shared.clients.promote(id, &ticket);
+    }
     let close = frontend.stop.child_token();
     let _guard = proxied.map(|client| {
         shared.clients.proxied.lock().insert(client, close.clone());
         ProxiedGuard(&shared.clients, client)
     });
-    frontend.serve(shared.clone(), id, stream, peer_certificates, client_address, close).await;
+    let client = ConnectedClient { certificates: peer_certificates, address: client_address, ticket };
+    frontend.serve(shared.clone(), id, stream, client, close).await;
     Ok(())
 }
 
@@ -266,5 +355,19 @@ mod tests {
         for (file_limit, expected) in [(1024, 256), (20_000, 8_976), (u64::MAX, MAX_DEFAULT_CONNECTIONS)] {
             assert_eq!(max_connections_for(file_limit), expected, "{file_limit}");
         }
+    }
+
+    #[test]
+    fn a_cluster_protects_only_its_share_of_connections() {
+        let clients = ClientConnections::new(Some(1000), &TaskGroup::new());
+        let promote = |id| {
+            let ticket = EvictionTicket::default();
+            clients.promote(id, &ticket);
+            ticket.is_promoted().then_some(ticket)
+        };
+        let greedy = ClusterId::generate();
+        let held: Vec<_> = std::iter::from_fn(|| promote(greedy)).collect();
+        assert_eq!(held.len(), 1000 / FREE_SLOTS_DIVISOR);
+        assert!(promote(ClusterId::generate()).is_some());
     }
 }

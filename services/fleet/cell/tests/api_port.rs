@@ -9,12 +9,12 @@ use base_handover::proxy_protocol;
 use base_ids::{CellId, ClusterId};
 use fleet_model::fleet::FleetRole;
 use fleet_rpc::cell_client::CellClient;
-use fleet_rpc::{AssignClusterRequest, Assignment};
+use fleet_rpc::{AssignClusterRequest, Assignment, IssueTokenRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use crate::{TestCell, identity, start_cell};
+use crate::{TestCell, identity, start_cell, start_cell_with_limit};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 const CLUSTER_INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
@@ -28,8 +28,11 @@ struct TestCluster {
 
 impl TestCluster {
     async fn start() -> TestCluster {
-        let mut cluster =
-            TestCluster { fixture: start_cell().await, id: ClusterId::generate(), ca_pem: String::new() };
+        TestCluster::start_in(start_cell().await).await
+    }
+
+    async fn start_in(fixture: TestCell) -> TestCluster {
+        let mut cluster = TestCluster { fixture, id: ClusterId::generate(), ca_pem: String::new() };
         cluster.ca_pem = cluster.assign(1, None).await;
         cluster
     }
@@ -156,4 +159,35 @@ async fn stopping_cell_refuses_connections_but_responds_to_probes() {
     fixture.cell.stop().await;
     assert_eq!(probe().await, PROBE_FULL);
     assert!(TcpStream::connect(fixture.cell.api_address).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn anonymous_floods_do_not_lock_out_the_owner() {
+    const MAX_CONNECTIONS: usize = 32;
+    let cluster = TestCluster::start_in(start_cell_with_limit(Some(MAX_CONNECTIONS)).await).await;
+    let manager = identity(&cluster.fixture.ca, FleetRole::Manager, CellId::generate());
+    let request = IssueTokenRequest {
+        cluster_id: cluster.id.to_string(),
+        user: "ann".to_owned(),
+        groups: Vec::new(),
+        lifetime_seconds: 600,
+    };
+    let mut cell = CellClient::new(cluster.fixture.channel(&manager));
+    let token = cell.issue_token(request).await.unwrap().into_inner().token;
+    let request = format!("GET /livez HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {token}\r\n");
+    let mut owner = cluster.connect(&[], "roadstead.local").await.unwrap();
+    owner.write_all(format!("{request}\r\n").as_bytes()).await.unwrap();
+    owner.read_u8().await.unwrap();
+
+    let (mut idle, mut silent) = (Vec::new(), Vec::new());
+    for _ in 0..MAX_CONNECTIONS {
+        idle.push(cluster.connect(&[], "roadstead.local").await.unwrap());
+        silent.push(cluster.send(&[]).await.unwrap());
+    }
+    read_until_closed(&mut idle[0]).await;
+    for mut stream in [cluster.connect(&[], "roadstead.local").await.unwrap(), owner] {
+        stream.write_all(format!("{request}Connection: close\r\n\r\n").as_bytes()).await.unwrap();
+        assert!(read_until_closed(&mut stream).await.contains("HTTP/1.1 200"));
+    }
+    cluster.fixture.stop().await;
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base_handover::{HandoverSender, preamble, proxy_protocol};
+use base_net::eviction::EvictionTicket;
 use base_net::tls::UNRECOGNIZED_NAME;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{KeepAlive, TcpKeepCount, TcpKeepIdle, TcpKeepInterval};
@@ -18,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 use crate::backends::BackendHealth;
 use crate::drain::CLOSE_GRACE_PERIOD;
 use crate::hello::{self, HelloError, ParsedHello};
-use crate::pending::PendingConnection;
 use crate::{GatewayState, relay};
 
 /// TCP keep-alive settings: probing starts after the idle time, and the connection closes after three
@@ -34,6 +34,9 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// cluster's creation, and the first request may arrive in that gap.
 const ROUTE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Time that a connection waits while its cluster is at its limit. Clients allow ten seconds for a handshake.
+const CLUSTER_SLOT_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Time limit for connecting to one cell before the next one is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same limit for the last cell. It allows two retransmissions of the SYN.
@@ -48,7 +51,7 @@ pub enum RefusalReason {
     /// A load balancer sent no valid PROXY header.
     ProxyHeader,
     HelloTimeout,
-    /// Too many connections had not sent a ClientHello, and this was the oldest.
+    /// Too many connections were not routed yet, and this was the oldest of the address with the most.
     PendingLimit,
     /// The client sent something other than a ClientHello with a server name.
     InvalidHello,
@@ -133,7 +136,7 @@ pub(crate) async fn accept_all(listener: TcpListener, state: Arc<GatewayState>) 
         match listener.accept().await {
             Ok((stream, peer)) => {
                 let mut client_address = canonical(peer);
-                let pending = state.limits.pending.enter(client_address.ip());
+                let pending = EvictionTicket::new(&state.limits.pending, client_address.ip());
                 let (task_state, tracked) = (state.clone(), state.connections.token());
                 // Boxed, because each layer that wraps a future reserves space for it again.
                 state.connection_tasks.spawn(Box::pin(async move {
@@ -169,16 +172,27 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 async fn route(
     mut client: TcpStream,
     client_address: &mut SocketAddr,
-    pending: PendingConnection,
+    pending: EvictionTicket,
     state: &GatewayState,
 ) -> Result<(), RoutingError> {
     let accepted_at = Instant::now();
     set_socket_options(&client)?;
     // Boxed, so that an established connection does not keep the TLS parser's memory.
     let (name, hello_bytes, addresses) =
-        Box::pin(resolve(&mut client, client_address, pending, state)).await?;
-    let Some(_cluster_slot) = state.limits.try_acquire_cluster_slot(&name) else {
+        Box::pin(resolve(&mut client, client_address, &pending, state)).await?;
+    let waiting =
+        Box::pin(tokio::time::timeout(CLUSTER_SLOT_TIMEOUT, state.limits.acquire_cluster_slot(&name)));
+    let Ok(cluster_slot) = unless_evicted(&pending, waiting).await? else {
         return Err(RoutingError::TooManyConnections(name));
+    };
+    pending.leave();
+    // A connection that its cell has closed must not count against the cluster, or a client could keep the slots
+    // of evicted connections. From its first poll, this future counts the connection as pending instead.
+    let client_ip = client_address.ip();
+    let evicted_after_release = async move {
+        drop(cluster_slot);
+        pending.enter(&state.limits.pending, client_ip);
+        pending.evicted().await;
     };
     let connecting = Box::pin(connect(&name, &addresses, &state.backends, hello_bytes.is_empty()));
     let (address, down, transport) = connecting.await?;
@@ -187,7 +201,11 @@ async fn route(
             let mut handed_over = sender.send_connection(client, client_address.ip()).await?;
             tokio::select! {
                 () = handed_over.closed() => {
-                    relay::close_gracefully(handed_over.into_stream()?).await;
+                    let client = handed_over.into_stream()?;
+                    tokio::select! {
+                        () = relay::close_gracefully(client) => {}
+                        () = evicted_after_release => {}
+                    }
                     Ok(())
                 }
                 () = down.cancelled() => {
@@ -209,8 +227,14 @@ async fn route(
                 let _ = tokio::time::timeout(CONNECT_TIMEOUT, request_close(address, *client_address)).await;
                 tokio::time::sleep(CLOSE_GRACE_PERIOD).await;
             };
+            let inactive = CancellationToken::new();
+            let evicted = async {
+                inactive.cancelled().await;
+                evicted_after_release.await;
+            };
             tokio::select! {
-                proxied = relay::proxy(client, cell) => Ok(proxied?),
+                proxied = relay::proxy(client, cell, &inactive) => Ok(proxied?),
+                () = evicted => Ok(()),
                 // The client reconnects and reaches another replica.
                 () = down.cancelled() => Err(RoutingError::CellDown { name, address }),
                 () = drained => Ok(()),
@@ -224,18 +248,17 @@ async fn route(
 async fn resolve(
     client: &mut TcpStream,
     client_address: &mut SocketAddr,
-    mut pending: PendingConnection,
+    pending: &EvictionTicket,
     state: &GatewayState,
 ) -> Result<(String, Vec<u8>, Vec<SocketAddr>), RoutingError> {
     let deadline = Instant::now() + HELLO_TIMEOUT;
     if state.proxy_protocol_from.iter().any(|network| network.contains(&client_address.ip())) {
         let header = tokio::time::timeout_at(deadline, proxy_protocol::read_header(client));
-        let header = unless_evicted(&pending, header).await?.map_err(|_| RoutingError::HelloTimeout)?;
+        let header = unless_evicted(pending, header).await?.map_err(|_| RoutingError::HelloTimeout)?;
         if let Some(source) = header.map_err(RoutingError::ProxyHeader)? {
             *client_address = canonical(source);
             // From now on, the connection counts against the client's limit and not the load balancer's.
-            drop(pending);
-            pending = state.limits.pending.enter(client_address.ip());
+            pending.enter(&state.limits.pending, client_address.ip());
         }
     }
     let hello = tokio::time::timeout_at(deadline, async {
@@ -244,9 +267,9 @@ async fn resolve(
             None => hello::read(client).await,
         }
     });
-    let hello = unless_evicted(&pending, hello).await?.map_err(|_| RoutingError::HelloTimeout)??;
+    let hello = unless_evicted(pending, hello).await?.map_err(|_| RoutingError::HelloTimeout)??;
     let name = route_name(&hello.server_name);
-    let Some(addresses) = unless_evicted(&pending, state.routes.wait_for(&name, ROUTE_WAIT_TIMEOUT)).await?
+    let Some(addresses) = unless_evicted(pending, state.routes.wait_for(&name, ROUTE_WAIT_TIMEOUT)).await?
     else {
         client.write_all(&UNRECOGNIZED_NAME).await?;
         return Err(RoutingError::UnknownName(hello.server_name));
@@ -255,15 +278,10 @@ async fn resolve(
 }
 
 async fn unless_evicted<T>(
-    pending: &PendingConnection,
+    pending: &EvictionTicket,
     step: impl Future<Output = T>,
 ) -> Result<T, RoutingError> {
-    tokio::select! {
-        // A step that has completed counts, even if the connection was evicted at the same moment.
-        biased;
-        result = step => Ok(result),
-        () = pending.evicted() => Err(RoutingError::Evicted),
-    }
+    pending.unless_evicted(step).await.ok_or(RoutingError::Evicted)
 }
 
 /// Returns the key of the routing table for a server name. Only the first label identifies the cluster, so

@@ -16,7 +16,6 @@ mod limits;
 mod listen;
 mod managers;
 mod metrics;
-mod pending;
 mod relay;
 mod routes;
 #[cfg(test)]

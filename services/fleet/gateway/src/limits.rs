@@ -1,11 +1,11 @@
 //! Connection limits: in total, for pending handshakes, and per cluster.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use base_net::eviction::EvictingPool;
 use base_net::limiter::{KeyedLimiter, KeyedPermit};
 use tokio::sync::Semaphore;
-
-use crate::pending::PendingConnections;
 
 /// Upper bound for any configured limit. The kernel's buffers for this many connections take gigabytes.
 const MAX_CONNECTIONS: usize = 250_000;
@@ -22,13 +22,16 @@ const FREE_SLOTS_DIVISOR: usize = 8;
 /// Connections that a cluster is always allowed, as long as the gateway has free slots.
 const MIN_CONNECTIONS_PER_CLUSTER: usize = 64;
 
-/// Maximum number of connections from one address that have not sent a ClientHello yet. Beyond it, the oldest
-/// is closed. A normal client needs milliseconds, but a program that opens thousands of connections may need
-/// seconds for the last one.
-const MAX_PENDING_PER_ADDRESS: usize = 2_500;
+/// Connections that a cluster is allowed until the gateway is three quarters full. It is more than a cell lets
+/// unauthenticated clients hold, so they cannot lock out the cluster's owner.
+const USUAL_MIN_CONNECTIONS_PER_CLUSTER: usize = base_handover::MAX_UNAUTHENTICATED_PER_CLUSTER + 256;
 
-/// Pending connections from all addresses may hold this fraction (1/4) of the slots. That leaves most slots
-/// to routed connections during a distributed flood.
+/// Interval at which the first waiting connection of a cluster checks its limit, which changes with every
+/// connection of any cluster.
+const SLOT_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Pending connections may hold this fraction (1/4) of the slots. That leaves most slots to routed connections
+/// during a flood.
 const PENDING_DIVISOR: usize = 4;
 
 /// Returns the number of connections that fit into a limit of `file_limit` open files. Each needs two: the
@@ -45,8 +48,11 @@ pub fn max_connections_for(file_limit: u64) -> usize {
 pub(crate) struct ConnectionLimits {
     pub(crate) max_connections: usize,
     pub(crate) slots: Arc<Semaphore>,
-    pub(crate) pending: PendingConnections,
+    /// The connections that count against no cluster: those that are not routed yet, are closing, or have stalled.
+    pub(crate) pending: EvictingPool,
     per_cluster: KeyedLimiter<String>,
+    /// Orders the connections that wait for a slot of their cluster.
+    waiting: KeyedLimiter<String>,
 }
 
 impl ConnectionLimits {
@@ -56,15 +62,30 @@ impl ConnectionLimits {
         ConnectionLimits {
             max_connections,
             slots: Arc::new(Semaphore::new(max_connections)),
-            pending: PendingConnections::new(MAX_PENDING_PER_ADDRESS, max_pending),
+            pending: EvictingPool::new(max_pending),
+            waiting: KeyedLimiter::new(1),
             per_cluster: KeyedLimiter::new(max_connections),
         }
     }
 
-    /// Takes a connection slot for the cluster `name`, or returns `None` if it is at its limit.
-    pub(crate) fn try_acquire_cluster_slot(&self, name: &str) -> Option<KeyedPermit<String>> {
-        let limit = self.slots.available_permits() / FREE_SLOTS_DIVISOR;
-        self.per_cluster.try_acquire_up_to(name.to_owned(), limit.max(MIN_CONNECTIONS_PER_CLUSTER))
+    /// Waits for a connection slot of the cluster `name`, in arrival order. A flood can reach the limit before the
+    /// cell has evicted any of its connections, so refusing at once would also refuse the cluster's owner.
+    pub(crate) async fn acquire_cluster_slot(&self, name: &str) -> KeyedPermit<String> {
+        let _first = self.waiting.acquire(name.to_owned()).await;
+        loop {
+            if let Some(slot) = self.try_acquire_cluster_slot(name) {
+                return slot;
+            }
+            tokio::time::sleep(SLOT_CHECK_INTERVAL).await;
+        }
+    }
+
+    fn try_acquire_cluster_slot(&self, name: &str) -> Option<KeyedPermit<String>> {
+        let free = self.slots.available_permits();
+        let is_nearly_full = free <= self.max_connections / 4;
+        let min =
+            if is_nearly_full { MIN_CONNECTIONS_PER_CLUSTER } else { USUAL_MIN_CONNECTIONS_PER_CLUSTER };
+        self.per_cluster.try_acquire_up_to(name.to_owned(), min.max(free / FREE_SLOTS_DIVISOR))
     }
 }
 
@@ -95,5 +116,16 @@ mod tests {
         for _ in 0..MIN_CONNECTIONS_PER_CLUSTER {
             assert!(take("modest"), "no slot is left for a small cluster");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connection_at_the_limit_waits_for_a_slot() {
+        let limits = ConnectionLimits::new(2_000);
+        let mut held: Vec<_> = std::iter::from_fn(|| limits.try_acquire_cluster_slot("c1")).collect();
+        assert!(held.len() > base_handover::MAX_UNAUTHENTICATED_PER_CLUSTER);
+        let mut waiting = std::pin::pin!(limits.acquire_cluster_slot("c1"));
+        assert!(tokio::time::timeout(Duration::from_secs(1), waiting.as_mut()).await.is_err());
+        held.pop();
+        assert!(tokio::time::timeout(Duration::from_secs(1), waiting).await.is_ok());
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio_util::sync::CancellationToken;
 
 /// Size of the copy buffer: one TLS record. A client that stops reading keeps one allocated.
 const BUFFER_BYTES: usize = 16 * 1024;
@@ -17,18 +18,29 @@ const BUFFER_BYTES: usize = 16 * 1024;
 /// stay half-open forever.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Time after which a client that accepts no data counts as inactive. While it blocks the copy, the gateway cannot
+/// notice that the cell has closed the connection.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Copies bytes in both directions until the cell closes. A client that has shut down its write side may
 /// still be reading, but a cell that has closed reads nothing more.
-pub(crate) async fn proxy(mut client: TcpStream, mut cell: TcpStream) -> io::Result<()> {
+///
+/// Cancels `inactive` when the cell has closed or the client has stopped reading.
+pub(crate) async fn proxy(
+    mut client: TcpStream,
+    mut cell: TcpStream,
+    inactive: &CancellationToken,
+) -> io::Result<()> {
     let (from_client, to_client) = client.split();
     let (from_cell, to_cell) = cell.split();
     tokio::pin! {
-        let client_to_cell = copy(from_client, to_cell);
-        let cell_to_client = copy(from_cell, to_client);
+        let client_to_cell = copy(from_client, to_cell, None);
+        let cell_to_client = copy(from_cell, to_client, Some(inactive));
     }
     tokio::select! {
         ended = &mut cell_to_client => {
             ended?;
+            inactive.cancel();
             tokio::time::timeout(LINGER_TIMEOUT, client_to_cell).await.unwrap_or(Ok(()))
         }
         // After a failed write to the cell, its last response may still be on the way to the client.
@@ -42,14 +54,29 @@ pub(crate) async fn proxy(mut client: TcpStream, mut cell: TcpStream) -> io::Res
     }
 }
 
-/// Copies until `source` ends, and then shuts `sink` down.
-async fn copy(source: ReadHalf<'_>, mut sink: WriteHalf<'_>) -> io::Result<()> {
+/// Copies until `source` ends, and then shuts `sink` down. Cancels `stalled` if `sink` stops accepting data.
+async fn copy(
+    source: ReadHalf<'_>,
+    mut sink: WriteHalf<'_>,
+    stalled: Option<&CancellationToken>,
+) -> io::Result<()> {
     loop {
         source.readable().await?;
         let mut buffer = Vec::with_capacity(BUFFER_BYTES);
         match source.try_read_buf(&mut buffer) {
             Ok(0) => return sink.shutdown().await,
-            Ok(_) => sink.write_all(&buffer).await?,
+            Ok(_) => {
+                let mut write = std::pin::pin!(sink.write_all(&buffer));
+                match tokio::time::timeout(STALL_TIMEOUT, write.as_mut()).await {
+                    Ok(written) => written?,
+                    Err(_) => {
+                        if let Some(stalled) = stalled {
+                            stalled.cancel();
+                        }
+                        write.await?;
+                    }
+                }
+            }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
         }
@@ -84,7 +111,8 @@ mod tests {
     async fn proxies_both_directions_and_closes_half_open_client() {
         let (mut client, client_here) = pair().await;
         let (mut cell, cell_here) = pair().await;
-        let proxied = tokio::spawn(proxy(client_here, cell_here));
+        let proxied =
+            tokio::spawn(async move { proxy(client_here, cell_here, &CancellationToken::new()).await });
         client.write_all(b"ask").await.unwrap();
         let mut request = [0; 3];
         cell.read_exact(&mut request).await.unwrap();
@@ -104,7 +132,8 @@ mod tests {
     async fn delivers_response_after_client_half_close() {
         let (mut client, client_here) = pair().await;
         let (mut cell, cell_here) = pair().await;
-        let proxied = tokio::spawn(proxy(client_here, cell_here));
+        let proxied =
+            tokio::spawn(async move { proxy(client_here, cell_here, &CancellationToken::new()).await });
         client.shutdown().await.unwrap();
         let mut request = Vec::new();
         cell.read_to_end(&mut request).await.unwrap();
@@ -120,10 +149,35 @@ mod tests {
     async fn copies_more_than_the_buffers_hold() {
         let (mut client, client_here) = pair().await;
         let (mut cell, cell_here) = pair().await;
-        tokio::spawn(proxy(client_here, cell_here));
+        tokio::spawn(async move { proxy(client_here, cell_here, &CancellationToken::new()).await });
         let sent: Vec<u8> = (0..=250).cycle().take(4 << 20).collect();
         let mut received = vec![0; sent.len()];
         tokio::try_join!(cell.write_all(&sent), client.read_exact(&mut received)).unwrap();
         assert!(sent == received);
+    }
+
+    #[tokio::test]
+    async fn client_that_lingers_or_does_not_read_becomes_inactive() {
+        for cell_closes in [true, false] {
+            let (_client, client_here) = pair().await;
+            let (mut cell, cell_here) = pair().await;
+            let inactive = CancellationToken::new();
+            let run_cell = async move {
+                if !cell_closes {
+                    while cell.write_all(&[0; BUFFER_BYTES]).await.is_ok() {}
+                }
+                drop(cell);
+                std::future::pending::<()>().await;
+            };
+            tokio::time::pause();
+            tokio::select! {
+                biased;
+                () = inactive.cancelled() => {}
+                () = run_cell => {}
+                ended = proxy(client_here, cell_here, &inactive) => ended.unwrap(),
+            }
+            assert!(inactive.is_cancelled(), "{cell_closes}");
+            tokio::time::resume();
+        }
     }
 }

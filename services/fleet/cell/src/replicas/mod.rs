@@ -154,7 +154,11 @@ mod tests {
             let (replicas, assignment, stop) =
                 (ReplicaMap::default(), assignment(), CancellationToken::new());
             let id = assignment.cluster;
-            let frontend = ClusterFrontend { share: TenantShare::new(), stop: stop.clone() };
+            let frontend = ClusterFrontend {
+                share: TenantShare::new(),
+                stop: stop.clone(),
+                unauthenticated: base_net::eviction::EvictingPool::new(1),
+            };
             replicas.set_assignment(assignment);
             replicas.apply(
                 id,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
+use base_net::eviction::{EvictingPool, EvictionTicket};
 use base_net::limiter::KeyedLimiter;
 use base_net::pki::{CertificateAndKey, certs_from_pem, key_from_pem};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -22,9 +23,14 @@ use super::ServerError;
 /// -f` or `exec`.
 const MAX_CONNECTIONS: usize = 1000;
 
-/// Maximum number of connections per address without a client certificate. Pods can reach this port and must
-/// not exhaust it.
-const MAX_UNAUTHENTICATED_CONNECTIONS_PER_IP: usize = 32;
+/// Maximum number of connections without a client certificate. Pods can reach this port and must not exhaust it, so
+/// a further connection evicts the oldest one of the address that holds the most.
+const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 256;
+
+/// Connections with a client certificate that cannot be evicted, in total and per subject. Any certificate of the
+/// cluster passes the handshake, also one without permissions. One subject's share covers all streams of a tunnel.
+const MAX_PROTECTED_CONNECTIONS: usize = 704;
+const MAX_PROTECTED_CONNECTIONS_PER_SUBJECT: usize = 512;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -43,7 +49,9 @@ pub struct ClientIdentity {
 /// Serves `router` forever. Each request has an `Option<ClientIdentity>` extension.
 pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router) {
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    let per_ip = KeyedLimiter::new(MAX_UNAUTHENTICATED_CONNECTIONS_PER_IP);
+    let unauthenticated = EvictingPool::new(MAX_UNAUTHENTICATED_CONNECTIONS);
+    let protected =
+        KeyedLimiter::new(MAX_PROTECTED_CONNECTIONS_PER_SUBJECT).with_total(MAX_PROTECTED_CONNECTIONS);
     loop {
         let Ok(permit) = slots.clone().acquire_owned().await else { return };
         let (stream, peer) = match listener.accept().await {
@@ -58,21 +66,20 @@ pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router
                 continue;
             }
         };
-        let Some(ip_permit) = per_ip.try_acquire(peer.ip().to_canonical()) else { continue };
-        let (acceptor, router) = (acceptor.clone(), router.clone());
+        let ticket = EvictionTicket::new(&unauthenticated, peer.ip());
+        let (acceptor, router, protected) = (acceptor.clone(), router.clone(), protected.clone());
         tokio::spawn(async move {
             let _permit = permit;
             // Disable Nagle's algorithm, so that keystrokes and a command's last output are not delayed.
             let _ = stream.set_nodelay(true);
-            let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
-            let Ok(Ok(stream)) = handshake else {
+            let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream));
+            let Some(Ok(Ok(stream))) = ticket.unless_evicted(handshake).await else {
                 tracing::debug!(%peer, "failed to complete TLS handshake");
                 return;
             };
             let caller =
                 stream.get_ref().1.peer_certificates().and_then(|chain| client_identity(chain.first()?));
-            // Only a connection without a client certificate keeps counting against the per-address limit.
-            let _ip_permit = caller.is_none().then_some(ip_permit);
+            ticket.promote(|| protected.try_acquire(caller.as_ref()?.name.clone()));
             let service = tower::ServiceExt::<Request>::map_request(
                 router,
                 move |mut request: http::Request<hyper::body::Incoming>| {
@@ -90,7 +97,7 @@ pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router
                 .keep_alive_timeout(HEADERS_TIMEOUT);
             let served = builder
                 .serve_connection_with_upgrades(TokioIo::new(stream), TowerToHyperService::new(service));
-            if let Err(error) = served.await {
+            if let Some(Err(error)) = ticket.unless_evicted(served).await {
                 tracing::debug!(%peer, error = %base_error::chain(&*error), "failed to serve connection");
             }
         });
