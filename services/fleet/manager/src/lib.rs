@@ -277,9 +277,7 @@ impl Manager {
             wake_driver: tokio::sync::Notify::new(),
             changes: lifecycle::changes::ChangeNotifier::default(),
             cluster_locks: KeyedLimiter::new(1),
-            deletions: KeyedLimiter::new(
-                lifecycle::driver::MAX_CONCURRENT_DELETIONS,
-            ),
+            deletions: KeyedLimiter::new(lifecycle::driver::MAX_CONCURRENT_DELETIONS),
             recovery,
             replication: replication::ReplicationState::default(),
             providers: lifecycle::reports::ProviderCatalog::default(),
@@ -383,6 +381,19 @@ impl Manager {
         members::heartbeat::register_cell(&self.state, &cell, true).await
     }
 
+    /// Returns one host name for each replica that waits for a free dedicated cell, most urgent first. It is the
+    /// host where the replica is now, if it has one. Replicas for which a free cell exists are not listed.
+    ///
+    /// The caller is expected to start those cells. After the first call, this manager therefore accepts requests for
+    /// more dedicated cells than the fleet has.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn hosts_needing_dedicated_cells(&self) -> Result<Vec<String>, ManagerError> {
+        self.state.replication.has_cells_on_demand.store(true, std::sync::atomic::Ordering::Relaxed);
+        Ok(replication::isolation::waiting_hosts(&self.state).await?)
+    }
+
     /// Creates an API token without a caller, to bootstrap access to a new fleet.
     pub async fn create_token(&self, request: &CreateToken) -> Result<CreatedToken, ManagerError> {
         let scope = auth::NewTokenScope {
@@ -450,7 +461,9 @@ pub async fn create_first_operator(
             }
             None => {
                 auth::password::check(password)?;
-                let hash = auth::password::PasswordService::new()?.hash(auth::password::LOCAL_CLIENT, password).await?;
+                let hash = auth::password::PasswordService::new()?
+                    .hash(auth::password::LOCAL_CLIENT, password)
+                    .await?;
                 let user = User { id: UserId::generate(), email: email.clone(), name: "Operator".to_owned() };
                 db.insert_user(&user, &hash, true, now).await?;
             }

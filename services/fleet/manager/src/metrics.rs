@@ -68,6 +68,15 @@ pub(crate) async fn collect(state: Arc<ManagerState>) -> MetricSet {
     );
     let help = "Time until the headers of a REST response";
     metrics.register("roadstead_manager_request_duration_seconds", help, state.metrics.latency.clone());
+    metrics.labeled_counter(
+        "roadstead_manager_evictions",
+        "Unauthenticated connections and requests that were ended to make room for newer ones",
+        "kind",
+        [
+            ("connection", state.limits.unauthenticated_connections.evictions()),
+            ("request", state.limits.unauthenticated_requests.evictions()),
+        ],
+    );
     metrics.certificate_expiry([("fleet", state.identity.expires_at()), ("https", state.https.expires_at())]);
     let help = "1 if ACME is configured but has never issued a certificate";
     metrics.gauge("roadstead_manager_acme_pending", help, https::is_acme_pending(&state));
@@ -116,6 +125,22 @@ fn add_fleet_metrics(metrics: &mut MetricSet, status: &FleetStatus) {
             "backup_verification_failures",
             "Backups that failed their last test restore",
             status.backup_verification_failures,
+        ),
+        (
+            "clusters_quarantined",
+            "Clusters that caused a fault and were not released",
+            status.isolation.quarantined_clusters,
+        ),
+        (
+            "clusters_awaiting_dedicated_cell",
+            "Clusters that wait for a dedicated cell",
+            status.isolation.waiting_clusters,
+        ),
+        ("dedicated_cells", "Dedicated cells that are not lost", status.isolation.dedicated_cells),
+        (
+            "dedicated_cells_free",
+            "Dedicated cells that can take a replica",
+            status.isolation.free_dedicated_cells,
         ),
         ("format", "The data format that the fleet writes", status.format.into()),
         ("versions", "Different versions among the members", status.versions().len() as u64),

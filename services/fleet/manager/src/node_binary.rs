@@ -4,28 +4,30 @@ use std::io::{self, Read};
 use std::net::IpAddr;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use base_net::limiter::KeyedLimiter;
 use fleet_model::NodeBinary;
 use tokio::sync::OnceCell;
-
-use crate::client_slots::{ClientSlots, SlotLimits};
 
 /// The running executable. Unlike its path, this still names the same file after a package upgrade.
 pub(crate) const EXECUTABLE: &str = "/proc/self/exe";
 
 /// Downloads need no authentication, so they may use only a small part of the manager's connections. The share
 /// of one address is large because a whole node pool may be behind one NAT. Taking all slots needs over 256 addresses.
-const DOWNLOAD_LIMITS: SlotLimits =
-    SlotLimits { total: 512, per_address: 128, reserve: 256, per_address_in_reserve: 1 };
+const MAX_DOWNLOADS: usize = 512;
+const MAX_DOWNLOADS_PER_ADDRESS: usize = 128;
 
 /// The digest of the executable, computed on first use, and the limit on downloads.
 pub(crate) struct NodeBinarySource {
     description: OnceCell<NodeBinary>,
-    pub(crate) downloads: ClientSlots,
+    pub(crate) downloads: KeyedLimiter<IpAddr>,
 }
 
 impl Default for NodeBinarySource {
     fn default() -> NodeBinarySource {
-        NodeBinarySource { description: OnceCell::new(), downloads: ClientSlots::new(DOWNLOAD_LIMITS) }
+        let downloads = KeyedLimiter::new(MAX_DOWNLOADS_PER_ADDRESS)
+            .with_total(MAX_DOWNLOADS)
+            .with_reserve(MAX_DOWNLOADS / 2, 1);
+        NodeBinarySource { description: OnceCell::new(), downloads }
     }
 }
 

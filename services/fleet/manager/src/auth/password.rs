@@ -2,13 +2,15 @@
 //!
 //! Not here: rate limiting of sign-in attempts (`throttle`).
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
 use argon2::{Algorithm, Argon2, Params, Version};
+use base_net::eviction::client_network;
+use base_net::limiter::KeyedLimiter;
 use fleet_model::SecretString;
-use tokio::sync::Semaphore;
 
 use super::secret::random;
 
@@ -24,8 +26,13 @@ const MAX_CONCURRENT_HASHES: usize = 2;
 /// Maximum time that a request waits for its turn before it is rejected as busy.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of waiting requests. Further requests are rejected immediately.
-const MAX_QUEUED: usize = 64;
+/// Maximum number of running and waiting requests. Further requests are rejected immediately. Addresses take turns,
+/// and the second half of the queue is for addresses that have no other request in it.
+const MAX_QUEUED: usize = 256;
+const MAX_QUEUED_PER_ADDRESS: usize = 66;
+
+/// The client address for work that no request causes.
+pub(crate) const LOCAL_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Password length limits, in characters. NIST SP 800-63B requires a minimum of at least 8 and a maximum of
 /// at least 64. Our higher minimum encourages passphrases.
@@ -51,8 +58,8 @@ pub(crate) fn check(password: &SecretString) -> Result<(), PasswordError> {
 /// Hashes and verifies passwords. Clones share the concurrency limit.
 #[derive(Debug, Clone)]
 pub(crate) struct PasswordService {
-    permits: Arc<Semaphore>,
-    queue: Arc<Semaphore>,
+    permits: KeyedLimiter<IpAddr>,
+    queue: KeyedLimiter<IpAddr>,
     /// The hash of a random password. It is verified for unknown users, so that the response takes the same
     /// time.
     dummy_hash: Arc<str>,
@@ -62,21 +69,28 @@ impl PasswordService {
     pub(crate) fn new() -> Result<PasswordService, PasswordError> {
         let dummy_hash = hash_blocking(&hex::encode(random::<32>()))?;
         Ok(PasswordService {
-            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_HASHES)),
-            queue: Arc::new(Semaphore::new(MAX_CONCURRENT_HASHES + MAX_QUEUED)),
+            permits: KeyedLimiter::new(MAX_CONCURRENT_HASHES).with_total(MAX_CONCURRENT_HASHES),
+            queue: KeyedLimiter::new(MAX_QUEUED_PER_ADDRESS)
+                .with_total(MAX_QUEUED)
+                .with_reserve(MAX_QUEUED / 2, 1),
             dummy_hash: dummy_hash.into(),
         })
     }
 
     /// Returns the PHC string to store. The caller has validated the password with [`check`].
-    pub(crate) async fn hash(&self, password: &SecretString) -> Result<String, PasswordError> {
+    pub(crate) async fn hash(
+        &self,
+        client: IpAddr,
+        password: &SecretString,
+    ) -> Result<String, PasswordError> {
         let password = password.clone();
-        self.run_limited(move || hash_blocking(password.expose())).await?
+        self.run_limited(client, move || hash_blocking(password.expose())).await?
     }
 
     /// Returns true if `password` matches `hash`. Without a hash, it does the same work and returns false.
     pub(crate) async fn matches(
         &self,
+        client: IpAddr,
         password: &SecretString,
         hash: Option<&str>,
     ) -> Result<bool, PasswordError> {
@@ -86,18 +100,19 @@ impl PasswordService {
         }
         let (has_hash, hash) = (hash.is_some(), hash.unwrap_or(&self.dummy_hash).to_owned());
         let password = password.clone();
-        let is_match = self.run_limited(move || verify_blocking(password.expose(), &hash)).await??;
+        let is_match = self.run_limited(client, move || verify_blocking(password.expose(), &hash)).await??;
         Ok(has_hash && is_match)
     }
 
     async fn run_limited<T: Send + 'static>(
         &self,
+        client: IpAddr,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PasswordError> {
-        let _queue_slot = self.queue.clone().try_acquire_owned().map_err(|_| PasswordError::Busy)?;
-        let permit = tokio::time::timeout(QUEUE_TIMEOUT, self.permits.clone().acquire_owned())
+        let client = client_network(client);
+        let _queue_slot = self.queue.try_acquire(client).ok_or(PasswordError::Busy)?;
+        let permit = tokio::time::timeout(QUEUE_TIMEOUT, self.permits.acquire(client))
             .await
-            .map_err(|_| PasswordError::Busy)?
             .map_err(|_| PasswordError::Busy)?;
         // Hold the permit until the work ends, even if the caller is canceled.
         let task = tokio::task::spawn_blocking(move || {
@@ -138,7 +153,7 @@ mod tests {
     async fn the_right_password_matches_and_nothing_else_does() {
         let hasher = PasswordService::new().unwrap();
         let right = SecretString::new("correct horse battery");
-        let hash = hasher.hash(&right).await.unwrap();
+        let hash = hasher.hash(LOCAL_CLIENT, &right).await.unwrap();
         assert!(hash.starts_with("$argon2id$v=19$m=19456,t=2,p=1$"), "{hash}");
         let long = "x".repeat(1_000_000);
         for (password, hash, expected) in [
@@ -149,12 +164,12 @@ mod tests {
             ("correct horse battery", None, false),
         ] {
             assert_eq!(
-                hasher.matches(&SecretString::new(password), hash).await.unwrap(),
+                hasher.matches(LOCAL_CLIENT, &SecretString::new(password), hash).await.unwrap(),
                 expected,
                 "{password:.30}"
             );
         }
-        assert!(hasher.matches(&right, Some("no hash")).await.is_err());
+        assert!(hasher.matches(LOCAL_CLIENT, &right, Some("no hash")).await.is_err());
     }
 
     #[test]
@@ -169,5 +184,15 @@ mod tests {
         ] {
             assert_eq!(check(&SecretString::new(password)).is_ok(), is_valid, "{password}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_few_addresses_cannot_fill_the_queue() {
+        let (hasher, address) = (PasswordService::new().unwrap(), |last: u8| IpAddr::from([192, 0, 2, last]));
+        let take_all =
+            |last| -> Vec<_> { std::iter::from_fn(|| hasher.queue.try_acquire(address(last))).collect() };
+        let _held: Vec<_> = (0..100).map(take_all).collect();
+        assert!(matches!(hasher.run_limited(address(0), || ()).await, Err(PasswordError::Busy)));
+        assert!(hasher.run_limited(address(100), || ()).await.is_ok());
     }
 }

@@ -5,19 +5,22 @@
 //! access decisions.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use axum::extract::{FromRequestParts, RawPathParams, Request, State as Extract};
+use axum::extract::{FromRequestParts, MatchedPath, RawPathParams, Request, State as Extract};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base_ids::{ClusterId, Slug};
+use base_net::eviction::{EvictionTicket, client_network};
 use fleet_model::{Cluster, Organization, Role};
 
-use super::ApiResult;
-use super::routes::RequiredAccess;
+use super::routes::{self, RequiredAccess};
+use super::{ApiResult, PeerAddress};
 use crate::ManagerState;
 use crate::auth::{self, Caller};
+use crate::limits::RestConnection;
 use crate::problem::ApiError;
 
 /// Name of the cookie that holds the session secret.
@@ -79,7 +82,48 @@ pub(super) async fn authorize(
         }
         Err(failure) => return failure.into_response(),
     }
-    next.run(Request::from_parts(parts, body)).await
+    run_within_share(&state, Request::from_parts(parts, body), next).await
+}
+
+/// Runs an authorized request within the share of its organization. The operator's requests are not limited.
+async fn run_within_share(state: &ManagerState, request: Request, next: Next) -> Response {
+    let (limits, extensions) = (&state.limits, request.extensions());
+    let Some(caller) = extensions.get::<Caller>() else { return next.run(request).await };
+    let organization = extensions
+        .get::<ClusterContext>()
+        .map(|context| context.organization.id)
+        .or(extensions.get::<OrganizationContext>().map(|context| context.organization.id))
+        .or(caller.organizations().first().map(|(organization, _)| organization.id))
+        .filter(|_| !caller.is_operator());
+    let key = organization.map_or_else(|| caller.name(), |id| id.to_string());
+    if let Some(connection) = extensions.get::<RestConnection>() {
+        connection.owner.get_or_init(|| key.clone());
+        connection.ticket.promote(|| limits.connections.try_acquire(key.clone()));
+    }
+    let ticket = extensions.get::<EvictionTicket>().cloned().unwrap_or_default();
+    if caller.is_operator() {
+        ticket.leave();
+        return next.run(request).await;
+    }
+    ticket.promote(|| limits.requests.try_acquire(key.clone()));
+    if !ticket.is_promoted() {
+        return ApiError::RateLimited(Duration::ZERO).into_response();
+    }
+    // A proxied request may wait for a tenant's webhook, so the proxy has its own limit.
+    if extensions.get::<MatchedPath>().is_some_and(|path| routes::is_streamed(path.as_str())) {
+        return next.run(request).await;
+    }
+    limits.handlers.run(key, next.run(request)).await
+}
+
+/// Returns the key under which a request waits for the database before its caller is known. Anonymous clients
+/// cannot delay a connection that has authenticated before, even from the same address.
+fn access_check_key(request: &Parts) -> String {
+    let owner =
+        request.extensions.get::<RestConnection>().and_then(|connection| connection.owner.get().cloned());
+    let network =
+        || request.extensions.get::<PeerAddress>().map(|peer| client_network(peer.0.ip()).to_string());
+    owner.or_else(network).unwrap_or_default()
 }
 
 enum AccessGrant {
@@ -99,6 +143,7 @@ async fn check_access(
     if required == RequiredAccess::Public {
         return Ok(AccessGrant::Anonymous);
     }
+    let _turn = state.limits.access_checks.acquire(access_check_key(request)).await;
     let caller = authenticate(state, &request.method, &request.uri, &request.headers).await?;
     match required {
         RequiredAccess::Public => Ok(AccessGrant::Anonymous),

@@ -52,11 +52,8 @@ const MAX_OPERATIONS: i64 = 100;
             content_type = "text/event-stream", body = String),
         (status = 401, body = Problem), (status = 404, body = Problem), (status = 429, body = Problem)))]
 pub(super) async fn watch(state: AppState, ctx: OrganizationContext) -> ApiResult<Response> {
-    let permit = state
-        .event_stream_permits
-        .clone()
-        .try_acquire_owned()
-        .map_err(|_| ApiError::RateLimited(KEEP_ALIVE))?;
+    let permit = state.limits.event_streams.try_acquire(ctx.organization.id, ctx.caller.name());
+    let permit = permit.ok_or(ApiError::RateLimited(KEEP_ALIVE))?;
     let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let state = state.0.clone();
     let stop = state.tasks.stopping();
@@ -91,7 +88,7 @@ async fn stream_events(
     loop {
         changes.mark_unchanged();
         let read_started = Instant::now();
-        let objects = read_current(state, ctx).await?;
+        let objects = state.limits.event_reads.run(ctx.organization.id, read_current(state, ctx)).await?;
         let pause = DEBOUNCE.max(read_started.elapsed() * 10).min(MAX_DEBOUNCE);
         let mut messages = sent.diff(objects);
         if !synced {

@@ -1,7 +1,7 @@
 //! The REST API's listener and middleware.
 //!
-//! A request passes through `observe`, `buffer_body`, `access::authorize`, `idempotency::once` and then its
-//! handler. Start reading at `routes`, the table of all routes and their required permissions. `extract` and
+//! A request passes through `observe`, `evict_unauthenticated`, `buffer_body`, `access::authorize`,
+//! `idempotency::once` and then its handler. Start reading at `routes`, the table of all routes and their required permissions. `extract` and
 //! `body` contain the extractors, and [`crate::problem`] the error responses.
 //!
 //! Not here: the console's files (`fleet-console`), which are served for every path that is not a route.
@@ -34,24 +34,29 @@ mod tokens;
 mod upgrade;
 mod usage;
 
+use std::convert::Infallible;
 use std::io::Cursor;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::Router;
-use axum::extract::{Extension, Request, State as Extract};
+use axum::extract::{Request, State as Extract};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use base_net::drain::DrainOnDrop;
+use base_net::eviction::EvictionTicket;
 use base_net::tasks::TaskGroup;
+use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tower::ServiceExt;
 
-use crate::client_slots::{ClientSlots, SlotLimits};
+use crate::limits::{MAX_CONNECTIONS, RestConnection};
 use crate::metrics::RequestLabels;
 use crate::problem::ApiError;
 use crate::{ManagerError, ManagerState, https, leases};
@@ -72,10 +77,9 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Length of the HTTP/2 connection preface (RFC 9113, 3.4).
 const PREFACE_BYTES: usize = 24;
 
-/// Limits on open connections. The clients are users and their tools, not thousands of machines. Behind a load
-/// balancer they all have one address. A browser opens up to six connections.
-const CONNECTION_LIMITS: SlotLimits =
-    SlotLimits { total: 4096, per_address: 4096, reserve: 1024, per_address_in_reserve: 6 };
+/// Bytes that are buffered for a response that its client does not read, and for HTTP/1 headers. Hyper's default is
+/// 400 KiB, which thousands of proxied watches would multiply.
+const MAX_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The remote address of a connection.
 #[derive(Debug, Clone, Copy)]
@@ -97,11 +101,11 @@ pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result
     }
     let app = router(state.clone());
     let group = tasks.clone();
-    let slots = ClientSlots::new(CONNECTION_LIMITS);
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     tasks.spawn(async move {
         loop {
             // A full manager leaves new connections in the kernel's backlog.
-            slots.wait_for_free_slot().await;
+            let Ok(slot) = slots.clone().acquire_owned().await else { return };
             let (stream, peer) = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
@@ -110,19 +114,27 @@ pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result
                     continue;
                 }
             };
-            let Some(slot) = slots.try_acquire(peer.ip()) else { continue };
-            let (state, app) = (state.clone(), app.clone().layer(Extension(PeerAddress(peer))));
+            let ticket = EvictionTicket::new(&state.limits.unauthenticated_connections, peer.ip());
+            let (state, app) = (state.clone(), app.clone());
             group.spawn(async move {
                 let _slot = slot;
                 // Without this, small responses would wait for the peer's delayed ACK.
                 let _ = stream.set_nodelay(true);
-                let Ok(Some(stream)) =
-                    tokio::time::timeout(HANDSHAKE_TIMEOUT, https::accept(&state, stream)).await
-                else {
-                    return;
-                };
+                let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, https::accept(&state, stream));
+                let Some(Ok(Some(stream))) = ticket.unless_evicted(handshake).await else { return };
+                let connection = RestConnection { ticket: ticket.clone(), owner: Arc::default() };
                 let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-                if let Err(error) = serve_connection(is_http2, stream, TowerToHyperService::new(app)).await {
+                // `Router::layer` would copy every route for each connection.
+                let service = ServiceExt::<Request<Incoming>>::map_request(
+                    app,
+                    move |mut request: Request<Incoming>| {
+                        request.extensions_mut().insert(PeerAddress(peer));
+                        request.extensions_mut().insert(connection.clone());
+                        request
+                    },
+                );
+                let serving = serve_connection(is_http2, stream, TowerToHyperService::new(service));
+                if let Some(Err(error)) = ticket.unless_evicted(serving).await {
                     tracing::debug!(error = %base_error::chain(&*error), "connection ended");
                 }
             });
@@ -135,14 +147,18 @@ pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result
 ///
 /// The HTTP version comes from ALPN, not from sniffing the first bytes. Hyper's sniffing has no timeout, so a
 /// client that sends nothing would hold its slot forever.
-async fn serve_connection(
+async fn serve_connection<S>(
     is_http2: bool,
     mut stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    service: TowerToHyperService<Router>,
-) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    service: TowerToHyperService<S>,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>>
+where
+    S: tower::Service<Request<Incoming>, Response = Response, Error = Infallible> + Clone + Send + 'static,
+    S::Future: Send + 'static,
+{
     if !is_http2 {
         let mut server = http1::Builder::new();
-        server.timer(TokioTimer::new()).header_read_timeout(HEADERS_TIMEOUT);
+        server.timer(TokioTimer::new()).header_read_timeout(HEADERS_TIMEOUT).max_buf_size(MAX_BUFFER_BYTES);
         return Ok(server.serve_connection(TokioIo::new(stream), service).await?);
     }
     // Read the preface with a timeout, because hyper's keep-alive pings start only after it.
@@ -154,6 +170,7 @@ async fn serve_connection(
     server
         .timer(TokioTimer::new())
         .max_concurrent_streams(100)
+        .max_send_buf_size(MAX_BUFFER_BYTES)
         .max_header_list_size(64 * 1024)
         .keep_alive_interval(HEADERS_TIMEOUT)
         .keep_alive_timeout(HEADERS_TIMEOUT);
@@ -183,6 +200,7 @@ pub(crate) fn router(state: Arc<ManagerState>) -> Router {
         .fallback(fallback)
         .method_not_allowed_fallback(|| async { ApiError::MethodNotAllowed })
         .layer(middleware::from_fn(buffer_body))
+        .layer(middleware::from_fn_with_state(state.clone(), evict_unauthenticated))
         .layer(middleware::from_fn_with_state(state.clone(), observe))
         .layer(middleware::map_request(async |request: Request| {
             request.map(|body| axum::body::Body::new(DrainOnDrop::new(body)))
@@ -198,6 +216,16 @@ async fn fallback(request: Request) -> Response {
         return ApiError::NotFound("path").into_response();
     }
     fleet_console::respond(request.method(), path, request.headers())
+}
+
+/// Ends a request early if too many newer ones arrive before `access::authorize` has identified its caller.
+async fn evict_unauthenticated(state: AppState, mut request: Request, next: Next) -> Response {
+    let address =
+        request.extensions().get::<PeerAddress>().map_or(Ipv4Addr::UNSPECIFIED.into(), |peer| peer.0.ip());
+    let ticket = EvictionTicket::new(&state.limits.unauthenticated_requests, address);
+    request.extensions_mut().insert(ticket.clone());
+    let evicted = || ApiError::Unavailable("too many unauthenticated requests are running".to_owned());
+    ticket.unless_evicted(next.run(request)).await.unwrap_or_else(|| evicted().into_response())
 }
 
 /// Reads the whole body before any other processing. Responding with the body unread would reset the stream,
@@ -255,7 +283,7 @@ mod tests {
         ] {
             let (mut client, server) = tokio::io::duplex(4096);
             client.write_all(sent).await.unwrap();
-            let service = TowerToHyperService::new(Router::new());
+            let service = TowerToHyperService::new(Router::<()>::new());
             let ended =
                 tokio::time::timeout(3 * HEADERS_TIMEOUT, serve_connection(is_http2, server, service)).await;
             assert!(ended.is_ok(), "{is_http2} {:?}", String::from_utf8_lossy(sent));
@@ -267,7 +295,7 @@ mod tests {
         use hyper::client::conn;
         for is_http2 in [false, true] {
             let (client, server) = tokio::io::duplex(4096);
-            let app = Router::new().route("/x", axum::routing::get(|| async { "here" }));
+            let app: Router = Router::new().route("/x", axum::routing::get(|| async { "here" }));
             let serving = tokio::spawn(serve_connection(is_http2, server, TowerToHyperService::new(app)));
             let request =
                 Request::builder().uri("https://manager/x").body(axum::body::Body::empty()).unwrap();

@@ -7,6 +7,7 @@ use axum::extract::Path;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use base_net::eviction::client_network;
 use fleet_model::{NodeBinary, Problem};
 use tokio::io::AsyncReadExt;
 
@@ -46,7 +47,7 @@ pub(super) async fn download(
     if !digest.is_ok_and(|digest| *digest == binary.sha256) {
         return Err(ApiError::NotFound("node binary"));
     }
-    let permit = state.node_binary.downloads.try_acquire(peer.0.ip());
+    let permit = state.node_binary.downloads.try_acquire(client_network(peer.0.ip()));
     let permit = permit.ok_or_else(|| ApiError::Unavailable("too many downloads are running".to_owned()))?;
     let mut file = tokio::fs::File::open(EXECUTABLE).await.map_err(unreadable)?;
     // A task feeds the body, so that the timeout also applies to a client that has stopped reading.

@@ -34,8 +34,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
         (status = "default", description = "The cluster's response.", content_type = "application/json", body = Object),
         (status = 401, body = Problem), (status = 404, body = Problem), (status = 429, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn forward(state: AppState, ctx: ClusterContext, request: Request) -> ApiResult<Response> {
-    let permit =
-        state.proxy_permits.clone().try_acquire_owned().map_err(|_| ApiError::RateLimited(RETRY_AFTER))?;
+    let permit = state.limits.proxied_requests.try_acquire(ctx.organization.id, ctx.caller.name());
+    let permit = permit.ok_or(ApiError::RateLimited(RETRY_AFTER))?;
     let cluster_user = ClusterUser::new(ctx.cluster.id, ctx.caller.name(), ctx.role);
     let cluster_token = get_or_issue_token(&state, &ctx.cluster, cluster_user.clone()).await?;
     if !request.method().is_safe() {

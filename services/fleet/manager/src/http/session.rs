@@ -39,7 +39,7 @@ pub(super) async fn create(
         Err(_) => None,
     };
     let hash = user_row.as_ref().and_then(|row| row.password_hash.as_deref());
-    let matches = state.passwords.matches(&request.password, hash).await?;
+    let matches = state.passwords.matches(peer.0.ip(), &request.password, hash).await?;
     let Some(row) = user_row.filter(|_| matches) else {
         return Err(ApiError::WrongPassword(INVALID_CREDENTIALS));
     };
@@ -87,11 +87,11 @@ pub(super) async fn change_password(
         .take(user.email.as_str(), Some(peer.0.ip()), state.clock.monotonic())
         .map_err(ApiError::RateLimited)?;
     let hash = state.db.user(user.id).await?.and_then(|row| row.password_hash);
-    if !state.passwords.matches(&request.current, hash.as_deref()).await? {
+    if !state.passwords.matches(peer.0.ip(), &request.current, hash.as_deref()).await? {
         return Err(ApiError::Forbidden("the current password is incorrect"));
     }
     state.throttle.refund(&attempt, state.clock.monotonic());
-    let new_hash = state.passwords.hash(&request.new).await?;
+    let new_hash = state.passwords.hash(peer.0.ip(), &request.new).await?;
     if !state.db.change_password(user.id, &hash.unwrap_or_default(), &new_hash, session).await? {
         return Err(ApiError::Conflict("the password was changed at the same time".to_owned()));
     }
@@ -125,7 +125,7 @@ pub(super) async fn accept(
                 .throttle
                 .take(user.email.as_str(), Some(peer.0.ip()), state.clock.monotonic())
                 .map_err(ApiError::RateLimited)?;
-            if !state.passwords.matches(&request.password, Some(&hash)).await? {
+            if !state.passwords.matches(peer.0.ip(), &request.password, Some(&hash)).await? {
                 return Err(ApiError::WrongPassword(
                     "an account with this email address already exists; enter its password",
                 ));
@@ -137,7 +137,7 @@ pub(super) async fn accept(
             let name = validate_display_name(&request.name)?;
             password::check(&request.password)
                 .map_err(|error| ApiError::field("/password", error.to_string()))?;
-            let hash = state.passwords.hash(&request.password).await?;
+            let hash = state.passwords.hash(peer.0.ip(), &request.password).await?;
             let accepted = state.db.accept_invitation(id, user.id, Some((&name, &hash))).await?;
             user.name = name;
             accepted

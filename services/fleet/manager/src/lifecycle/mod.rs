@@ -14,7 +14,6 @@ pub(crate) mod changes;
 pub(crate) mod clusters;
 pub(crate) mod deletion;
 pub(crate) mod driver;
-pub(crate) mod keyed_semaphore;
 pub(crate) mod operations;
 pub(crate) mod placement;
 pub(crate) mod plan;

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use base_backoff::ExponentialBackoff;
 use base_ids::{CellId, ClusterId, OrgId};
+use base_net::limiter::KeyedLimiter;
 use fleet_model::ClusterState;
 use fleet_rpc::Assignment;
 use futures::future::join_all;
@@ -26,7 +27,6 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::driver::{self, DriveError};
-use super::keyed_semaphore::KeyedSemaphore;
 use super::plan::{self, ClusterStep};
 use crate::db::{CellRow, ClusterRow};
 use crate::{ManagerState, cell_calls, routing};
@@ -51,7 +51,7 @@ const MAX_QUERIES_PER_LANE: usize = 2;
 const MAX_CALLS_PER_LANE: usize = 16;
 
 /// A class of work with its own concurrency limits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Lane {
     /// The first attempt at a change. It can wait only for other new changes of the same organization.
     New(OrgId),
@@ -66,8 +66,8 @@ pub(crate) struct WorkQueue {
     /// The items that have no task yet.
     unstarted: Mutex<Vec<ClusterId>>,
     item_added: Notify,
-    queries: KeyedSemaphore<Lane>,
-    pub(crate) calls: KeyedSemaphore<(CellId, Lane)>,
+    queries: KeyedLimiter<Lane>,
+    pub(crate) calls: KeyedLimiter<(CellId, Lane)>,
 }
 
 #[derive(Debug)]
@@ -104,8 +104,8 @@ impl Default for WorkQueue {
             items: Mutex::default(),
             unstarted: Mutex::default(),
             item_added: Notify::new(),
-            queries: KeyedSemaphore::new(MAX_QUERIES_PER_LANE),
-            calls: KeyedSemaphore::new(MAX_CALLS_PER_LANE),
+            queries: KeyedLimiter::new(MAX_QUERIES_PER_LANE),
+            calls: KeyedLimiter::new(MAX_CALLS_PER_LANE),
         }
     }
 }

@@ -30,6 +30,11 @@ const MAX_CONNECTIONS: usize = 256;
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// HTTP/2 receive windows. A client that does not read makes the manager buffer one stream window. The connection's
+/// window covers all streams that a cell allows, so that such clients do not stall the cluster's other users.
+const STREAM_WINDOW_BYTES: u32 = 64 << 10;
+const CONNECTION_WINDOW_BYTES: u32 = 1024 * STREAM_WINDOW_BYTES;
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LinkError {
     #[error("no cell is currently serving the cluster")]
@@ -136,6 +141,8 @@ pub(crate) async fn dial(target: &ProxyTarget) -> Result<(SendRequest<Body>, Soc
         };
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
             .handshake(TokioIo::new(stream))

@@ -15,6 +15,7 @@ mod idempotency;
 mod identity;
 mod layers;
 mod lifecycle;
+mod limits;
 mod members;
 mod names;
 mod openapi;
@@ -82,6 +83,7 @@ suite!(
     identity::lists_come_in_pages,
     backup_verification::samples_rotate_and_repeat_failures,
     bodies::every_refused_field_is_named,
+    limits::one_caller_cannot_use_up_a_pool,
     names::domain_reaches_existing_clusters_and_cannot_be_replaced,
     idempotency::replays_first_response,
     idempotency::rejects_key_reuse_with_different_request,
