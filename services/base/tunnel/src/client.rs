@@ -430,7 +430,7 @@ async fn open_stream(
         StreamRpc::Dial => client.dial(request).await,
     };
     let inbound = response.map_err(status_to_io)?.into_inner();
-    Ok(TunnelStream::new(inbound, sender, Some(slot)))
+    Ok(TunnelStream::new(inbound, sender, slot))
 }
 
 fn refusal_reason(error: &io::Error) -> Reason {

@@ -4,13 +4,14 @@ use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use base_net::limiter::{KeyedLimiter, KeyedPermit};
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
@@ -33,6 +34,11 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Capacity of the queue of control messages to one node. A burst may request every stream at once, and ping,
 /// drain and supersede messages need additional room.
 const CONTROL_QUEUE: usize = MAX_STREAMS_PER_NODE + 16;
+
+/// Maximum number of streams of all nodes of a registry, since a tenant can make up any number of nodes. The second
+/// half is for nodes that hold few.
+const MAX_STREAMS: usize = 32_768;
+const MAX_STREAMS_PER_NODE_IN_RESERVE: usize = 32;
 
 /// Maximum length kept of an `instance`, `version` or `message` sent by a node.
 const MAX_TEXT_LEN: usize = 256;
@@ -74,10 +80,9 @@ pub struct TunnelRegistry {
 struct RegistryInner {
     nodes: Mutex<HashMap<String, NodeConnection>>,
     pending: Mutex<HashMap<u64, PendingStream>>,
-    /// Remaining stream permits per node. Streams outlive a superseded connection, so they are counted per
-    /// node. Otherwise a node could bypass the limit by reconnecting. An entry lives as long as a connection
-    /// or stream of the node.
-    slots: Mutex<HashMap<String, Weak<Semaphore>>>,
+    /// Streams outlive a superseded connection, so they are counted per node. Otherwise a node could bypass the
+    /// limit by reconnecting.
+    slots: KeyedLimiter<String>,
     next_stream: AtomicU64,
     next_generation: AtomicU64,
     changes: watch::Sender<u64>,
@@ -89,14 +94,13 @@ struct NodeConnection {
     generation: u64,
     instance: String,
     control: mpsc::Sender<Result<ToNode, Status>>,
-    slots: Arc<Semaphore>,
     superseded: CancellationToken,
 }
 
 /// A stream that was requested from a node and is not yet open.
 struct PendingStream {
     node: String,
-    slot: OwnedSemaphorePermit,
+    slot: KeyedPermit<String>,
     reply: oneshot::Sender<io::Result<TunnelStream>>,
 }
 
@@ -112,7 +116,9 @@ impl TunnelRegistry {
             shared: Arc::new(RegistryInner {
                 nodes: Mutex::default(),
                 pending: Mutex::default(),
-                slots: Mutex::default(),
+                slots: KeyedLimiter::new(MAX_STREAMS_PER_NODE)
+                    .with_total(MAX_STREAMS)
+                    .with_reserve(MAX_STREAMS / 2, MAX_STREAMS_PER_NODE_IN_RESERVE),
                 next_stream: AtomicU64::new(1),
                 next_generation: AtomicU64::new(1),
                 changes: watch::Sender::new(0),
@@ -157,12 +163,12 @@ impl TunnelRegistry {
     ) -> io::Result<oneshot::Receiver<io::Result<TunnelStream>>> {
         let busy =
             |problem: &str| io::Error::new(io::ErrorKind::ResourceBusy, format!("node {node} {problem}"));
-        let (control, slots) = {
-            let nodes = self.shared.nodes.lock();
-            let connection = nodes.get(node).ok_or_else(|| not_connected(node))?;
-            (connection.control.clone(), connection.slots.clone())
-        };
-        let slot = slots.try_acquire_owned().map_err(|_| busy("has too many streams open"))?;
+        let control = self.shared.nodes.lock().get(node).ok_or_else(|| not_connected(node))?.control.clone();
+        let slot = self
+            .shared
+            .slots
+            .try_acquire(node.to_owned())
+            .ok_or_else(|| busy("has too many streams open"))?;
         let (reply, response) = oneshot::channel();
         self.shared.pending.lock().insert(id, PendingStream { node: node.to_owned(), slot, reply });
         let open = to_node::Message::Open(proto::Open { id, address: address.to_string() });
@@ -236,17 +242,6 @@ impl Drop for PendingGuard<'_> {
 impl RegistryInner {
     fn notify_changed(&self) {
         self.changes.send_modify(|count| *count += 1);
-    }
-
-    fn stream_permits(&self, node: &str) -> Arc<Semaphore> {
-        let mut slots = self.slots.lock();
-        slots.retain(|_, slots| slots.strong_count() > 0);
-        if let Some(existing) = slots.get(node).and_then(Weak::upgrade) {
-            return existing;
-        }
-        let permits = Arc::new(Semaphore::new(MAX_STREAMS_PER_NODE));
-        slots.insert(node.to_owned(), Arc::downgrade(&permits));
-        permits
     }
 
     /// Removes and returns the pending stream `id`, if it was requested from `node`.
@@ -324,7 +319,6 @@ impl<H: DialHandler> tunnel_server::Tunnel for TunnelEndpoint<H> {
                 generation,
                 instance: instance.clone(),
                 control: control.clone(),
-                slots: self.shared.stream_permits(&node),
                 superseded: superseded.clone(),
             },
         );
@@ -353,7 +347,7 @@ impl<H: DialHandler> tunnel_server::Tunnel for TunnelEndpoint<H> {
             .shared
             .take_pending(&node, id)
             .ok_or_else(|| Status::not_found("no pending request for this stream"))?;
-        let (stream, outbound) = accept_stream(request.into_inner(), Some(pending.slot));
+        let (stream, outbound) = accept_stream(request.into_inner(), pending.slot);
         if pending.reply.send(Ok(stream)).is_err() {
             return Err(Status::cancelled("the request for this stream was canceled"));
         }
@@ -373,11 +367,12 @@ impl<H: DialHandler> tunnel_server::Tunnel for TunnelEndpoint<H> {
             io::ErrorKind::PermissionDenied => Status::permission_denied(error.to_string()),
             _ => Status::unavailable(error.to_string()),
         })?;
-        let slots = self.shared.nodes.lock().get(&node).map(|connection| connection.slots.clone());
-        let slots = slots.ok_or_else(|| Status::failed_precondition("no control stream"))?;
-        let slot =
-            slots.try_acquire_owned().map_err(|_| Status::resource_exhausted("too many streams are open"))?;
-        let (stream, outbound) = accept_stream(request.into_inner(), Some(slot));
+        if !self.shared.nodes.lock().contains_key(&node) {
+            return Err(Status::failed_precondition("no control stream"));
+        }
+        let slot = self.shared.slots.try_acquire(node.clone());
+        let slot = slot.ok_or_else(|| Status::resource_exhausted("too many streams are open"))?;
+        let (stream, outbound) = accept_stream(request.into_inner(), slot);
         self.dials.accept(&node, &target, stream);
         Ok(Response::new(outbound))
     }
@@ -425,7 +420,7 @@ async fn run_control_stream(
 
 fn accept_stream(
     inbound: Streaming<Chunk>,
-    slot: Option<OwnedSemaphorePermit>,
+    slot: KeyedPermit<String>,
 ) -> (TunnelStream, ResponseStream<Chunk>) {
     let (sender, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT);
     let stream = TunnelStream::new(inbound, sender, slot);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use futures::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio_util::sync::PollSender;
 use tonic::Streaming;
 
@@ -39,7 +39,7 @@ pub struct TunnelStream {
     outbound: PollSender<Chunk>,
     writing: WriteState,
     /// Counts this stream against the node's limit until it is dropped.
-    _slot: Option<OwnedSemaphorePermit>,
+    _slot: Box<dyn std::fmt::Debug + Send + Sync>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl TunnelStream {
     pub(crate) fn new(
         inbound: Streaming<Chunk>,
         outbound: mpsc::Sender<Chunk>,
-        slot: Option<OwnedSemaphorePermit>,
+        slot: impl std::fmt::Debug + Send + Sync + 'static,
     ) -> TunnelStream {
         TunnelStream {
             inbound: Some(inbound),
@@ -67,7 +67,7 @@ impl TunnelStream {
             reading: ReadState::Open,
             outbound: PollSender::new(outbound),
             writing: WriteState::Open,
-            _slot: slot,
+            _slot: Box::new(slot),
         }
     }
 

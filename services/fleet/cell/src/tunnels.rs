@@ -15,7 +15,7 @@ use tenant_apiserver::{ControlPlane, MountedService, Request, Response, erase};
 use tenant_client::{NodeDialer, NodeStream, UserInfo};
 use tower::ServiceExt;
 
-use crate::peers::{PeerNetwork, open_relay};
+use crate::peers::{PeerNetwork, RelayConnections, open_relay};
 
 /// The only target that nodes may dial: their cluster's API server, as raw TLS. This serves clients without
 /// SNI (`docs/architecture.md`).
@@ -30,6 +30,7 @@ pub(crate) struct TunnelDialer {
     pub(crate) group: RaftGroup,
     pub(crate) registry: TunnelRegistry,
     pub(crate) peers: Arc<PeerNetwork>,
+    pub(crate) relays: RelayConnections,
 }
 
 #[async_trait]
@@ -38,7 +39,9 @@ impl NodeDialer for TunnelDialer {
         if !self.registry.is_connected(node)
             && let Some(cell) = self.peers.tunnel_holder(self.cluster, &self.group.cells(), node)
         {
-            return Ok(Box::new(open_relay(&self.peers, cell, self.cluster, node, address).await?));
+            return Ok(Box::new(
+                open_relay(&self.peers, &self.relays, cell, self.cluster, node, address).await?,
+            ));
         }
         Ok(Box::new(self.registry.open(node, address).await?))
     }

@@ -7,10 +7,10 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use base_net::limiter::{KeyedLimiter, KeyedPermit};
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
 
 use crate::addresses::{AllowedTarget, IpNetwork, NetworkError, is_public};
 use crate::destination::OutboundError;
@@ -50,7 +50,19 @@ impl HostResolver for SystemResolver {
 
 /// Maximum number of concurrent DNS lookups for all clusters. Each blocks a runtime thread, and an
 /// unresponsive name server must not use them all.
-const MAX_CONCURRENT_LOOKUPS: usize = 32;
+const MAX_CONCURRENT_LOOKUPS: usize = 128;
+/// One cluster's share of the lookups. Connections are pooled, so lookups are rare unless a name server hangs.
+const MAX_CONCURRENT_LOOKUPS_PER_CLUSTER: usize = 4;
+
+/// Maximum number of connections to external hosts, which use the process's file descriptors. A cluster's share
+/// covers its calls, its idle connections and some streams. The second half is for clusters that hold few.
+const MAX_CONNECTIONS: usize = 4096;
+const MAX_CONNECTIONS_PER_CLUSTER: usize = 512;
+const MAX_CONNECTIONS_PER_CLUSTER_IN_RESERVE: usize = 16;
+
+/// Identifies one cluster to an [`EgressDialer`], which gives each a share of its pools.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct EgressClientId(pub(crate) u64);
 /// Maximum number of a name's addresses that are tried.
 const MAX_DIAL_ATTEMPTS: usize = 4;
 
@@ -63,7 +75,8 @@ pub struct EgressDialer {
     peer_addresses: RwLock<HashSet<IpAddr>>,
     fleet_listeners: Vec<SocketAddr>,
     resolver: Arc<dyn HostResolver>,
-    lookup_permits: Arc<Semaphore>,
+    lookup_permits: KeyedLimiter<EgressClientId>,
+    connection_permits: KeyedLimiter<EgressClientId>,
 }
 
 impl EgressDialer {
@@ -83,7 +96,11 @@ impl EgressDialer {
             peer_addresses: RwLock::default(),
             fleet_listeners: config.never.clone(),
             resolver,
-            lookup_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LOOKUPS)),
+            lookup_permits: KeyedLimiter::new(MAX_CONCURRENT_LOOKUPS_PER_CLUSTER)
+                .with_total(MAX_CONCURRENT_LOOKUPS),
+            connection_permits: KeyedLimiter::new(MAX_CONNECTIONS_PER_CLUSTER)
+                .with_total(MAX_CONNECTIONS)
+                .with_reserve(MAX_CONNECTIONS / 2, MAX_CONNECTIONS_PER_CLUSTER_IN_RESERVE),
         }))
     }
 
@@ -134,13 +151,26 @@ impl EgressDialer {
             && !self.denied_networks.iter().any(|network| network.contains(address.ip()))
     }
 
+    /// Returns the permit for one connection, or `Busy` if `client` holds its share.
+    pub(crate) fn connection_permit(
+        &self,
+        client: EgressClientId,
+    ) -> Result<KeyedPermit<EgressClientId>, OutboundError> {
+        self.connection_permits.try_acquire(client).ok_or(OutboundError::Busy)
+    }
+
     /// Connects to `host`, which is a name or an address (in brackets if IPv6). It has no timeout, so drop
     /// the future to cancel it.
     ///
     /// # Errors
     /// `Refused` for a literal address that is not allowed, `NoHost` for a name without allowed addresses,
     /// and `Connect` if all attempts fail.
-    pub async fn dial(&self, host: &str, port: u16) -> Result<TcpStream, OutboundError> {
+    pub(crate) async fn dial(
+        &self,
+        client: EgressClientId,
+        host: &str,
+        port: u16,
+    ) -> Result<TcpStream, OutboundError> {
         let unbracketed = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
         let candidates = match unbracketed.parse::<IpAddr>() {
             Ok(ip) => {
@@ -150,7 +180,7 @@ impl EgressDialer {
                 }
                 vec![address]
             }
-            Err(_) => self.resolve_allowed(unbracketed, port).await?,
+            Err(_) => self.resolve_allowed(client, unbracketed, port).await?,
         };
         let mut last_error = OutboundError::NoHost(unbracketed.to_owned());
         for address in candidates.into_iter().take(MAX_DIAL_ATTEMPTS) {
@@ -167,9 +197,14 @@ impl EgressDialer {
 
     /// Resolves `host` and returns the allowed addresses. They are dialed without a second lookup, which
     /// prevents DNS rebinding.
-    async fn resolve_allowed(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, OutboundError> {
+    async fn resolve_allowed(
+        &self,
+        client: EgressClientId,
+        host: &str,
+        port: u16,
+    ) -> Result<Vec<SocketAddr>, OutboundError> {
         let no_host = || OutboundError::NoHost(host.to_owned());
-        let permit = self.lookup_permits.clone().acquire_owned().await.map_err(|_| no_host())?;
+        let permit = self.lookup_permits.acquire(client).await;
         let (resolver, name) = (self.resolver.clone(), host.to_owned());
         // Use a separate task, so that the permit is held until the lookup's thread finishes, even if the
         // caller is canceled.
@@ -216,6 +251,8 @@ mod tests {
 
     use super::*;
 
+    const CLIENT: EgressClientId = EgressClientId(1);
+
     /// Returns the given results in order, and then repeats the last one.
     struct ScriptedResolver(Mutex<VecDeque<Vec<IpAddr>>>, Mutex<usize>);
 
@@ -261,7 +298,7 @@ mod tests {
             ("127.1", "dial tcp: lookup 127.1: no such host"),
             ("localhost", "dial tcp: lookup localhost: no such host"),
         ] {
-            assert_eq!(egress.dial(host, 443).await.unwrap_err().to_string(), expected, "{host}");
+            assert_eq!(egress.dial(CLIENT, host, 443).await.unwrap_err().to_string(), expected, "{host}");
         }
     }
 
@@ -270,7 +307,7 @@ mod tests {
         for ip in ["127.0.0.1", "10.0.0.1", "169.254.169.254", "::1", "::ffff:127.0.0.1", "64:ff9b::7f00:1"] {
             let egress =
                 EgressDialer::with_resolver(&config(&[], &[]), ScriptedResolver::new(&[&[ip]])).unwrap();
-            let actual = egress.dial("0177.0.0.1", 443).await.unwrap_err().to_string();
+            let actual = egress.dial(CLIENT, "0177.0.0.1", 443).await.unwrap_err().to_string();
             assert_eq!(actual, "dial tcp: lookup 0177.0.0.1: no such host", "{ip}");
         }
     }
@@ -283,10 +320,10 @@ mod tests {
         // The first result is allowed and the second is not, so a second lookup would fail.
         let script = ScriptedResolver::new(&[&["127.0.0.1"], &["127.0.0.2"]]);
         let egress = EgressDialer::with_resolver(&config(&[&allowed], &[]), script.clone()).unwrap();
-        let stream = egress.dial("rebinding.example.com", port).await.unwrap();
+        let stream = egress.dial(CLIENT, "rebinding.example.com", port).await.unwrap();
         assert_eq!(stream.peer_addr().unwrap(), listener.local_addr().unwrap());
         assert_eq!(*script.1.lock(), 1, "one lookup per connection");
-        let second = egress.dial("rebinding.example.com", port).await.unwrap_err().to_string();
+        let second = egress.dial(CLIENT, "rebinding.example.com", port).await.unwrap_err().to_string();
         assert_eq!(second, "dial tcp: lookup rebinding.example.com: no such host");
     }
 
@@ -297,7 +334,7 @@ mod tests {
         let allowed = format!("127.0.0.3:{port}");
         let script = ScriptedResolver::new(&[&["169.254.169.254", "127.0.0.1", "127.0.0.3"]]);
         let egress = EgressDialer::with_resolver(&config(&[&allowed], &[]), script).unwrap();
-        let stream = egress.dial("mixed.example.com", port).await.unwrap();
+        let stream = egress.dial(CLIENT, "mixed.example.com", port).await.unwrap();
         assert_eq!(stream.peer_addr().unwrap(), listener.local_addr().unwrap());
     }
 
@@ -340,5 +377,31 @@ mod tests {
                 "{address}"
             );
         }
+    }
+
+    /// Never responds for `slow.example.com`, and knows no other name.
+    struct HangingResolver;
+
+    #[async_trait]
+    impl HostResolver for HangingResolver {
+        async fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {
+            if host == "slow.example.com" { std::future::pending().await } else { Ok(Vec::new()) }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_cluster_cannot_use_up_lookups_or_connections() {
+        let egress = EgressDialer::with_resolver(&config(&[], &[]), Arc::new(HangingResolver)).unwrap();
+        let (timeout, other) = (std::time::Duration::from_secs(1), EgressClientId(2));
+        for _ in 0..MAX_CONCURRENT_LOOKUPS {
+            assert!(
+                tokio::time::timeout(timeout, egress.dial(CLIENT, "slow.example.com", 443)).await.is_err()
+            );
+        }
+        assert!(tokio::time::timeout(timeout, egress.dial(other, "example.com", 443)).await.is_ok());
+
+        let held: Vec<_> = std::iter::from_fn(|| egress.connection_permit(CLIENT).ok()).collect();
+        assert_eq!(held.len(), MAX_CONNECTIONS_PER_CLUSTER);
+        assert!(egress.connection_permit(other).is_ok());
     }
 }

@@ -40,7 +40,8 @@ pub(super) async fn prune(cell: Arc<CellState>) {
             }
             // Insert first, so that the removal by a concurrent flush is not lost.
             backups.next_prune_ms.lock().insert(id, now_ms);
-            match backups.run_blocking(&backups.flushes, move |store| store.prune(id, now_ms)).await {
+            match backups.run_blocking(&backups.flushes, Some(id), move |store| store.prune(id, now_ms)).await
+            {
                 Ok(next_ms) => {
                     backups
                         .next_prune_ms
@@ -72,7 +73,7 @@ pub(super) async fn wake_clusters_without_backup(cell: Arc<CellState>) {
             .replicas
             .select(|id, replica| (replica.state.hibernated()?.backed_up_to() != current).then_some(id));
         for id in clusters {
-            match backups.run_blocking(&backups.flushes, move |store| store.windows(id)).await {
+            match backups.run_blocking(&backups.flushes, Some(id), move |store| store.windows(id)).await {
                 // `get_or_wake` logs its own failures.
                 Ok(_) => drop(cell.get_or_wake(id).await),
                 Err(error) if error.is_transient() => break,

@@ -30,7 +30,6 @@ use serde::{Deserialize, Serialize};
 use store_backup::{BackupBacklog, BackupError, BackupStore, RestorePoint, RestoredState};
 use store_raft::{KeyFile, KeyProvider, WriteError};
 use tenant_restore::UndeleteError;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 

@@ -25,7 +25,7 @@ use super::{
 };
 
 /// Time limit for the TCP connection and the TLS handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to reach an unavailable cell. It is short because a Raft group may need that cell
 /// for its quorum.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
@@ -54,8 +54,6 @@ struct LinkSession {
     boot_id: u64,
     last_received: Arc<Mutex<Instant>>,
     calls: mpsc::Sender<PeerCall>,
-    /// Used to open relay streams on the same connection.
-    client: PeerClient<Channel>,
 }
 
 /// A call that is waiting for its response.
@@ -90,8 +88,10 @@ impl PeerLink {
         (session.last_received.lock().elapsed() < HEARTBEAT_TIMEOUT).then_some(session.boot_id)
     }
 
-    pub(super) fn client(&self) -> Option<PeerClient<Channel>> {
-        self.session.read().as_ref().map(|session| session.client.clone())
+    /// Returns the boot ID of the cell's process and its address, while connected.
+    pub(super) fn connected_process(&self) -> Option<(u64, SocketAddr)> {
+        let boot_id = self.session.read().as_ref()?.boot_id;
+        Some((boot_id, *self.address.borrow()))
     }
 
     pub(super) async fn call(&self, tenant: ClusterId, message: Bytes) -> Result<Bytes, TransportError> {
@@ -227,7 +227,7 @@ async fn run_session(
     }
     let (calls, queue) = mpsc::channel(CALL_QUEUE_CAPACITY);
     let last_received = Arc::new(Mutex::new(Instant::now()));
-    let session = LinkSession { boot_id: hello.boot, last_received: last_received.clone(), calls, client };
+    let session = LinkSession { boot_id: hello.boot, last_received: last_received.clone(), calls };
     *link.session.write() = Some(session);
     tracing::debug!(cell = %link.cell, %at, "connected to peer cell");
     tokio::select! {
@@ -336,7 +336,6 @@ async fn heartbeat_timeout(last_received: &Mutex<Instant>) {
 
 #[cfg(test)]
 mod tests {
-    use tonic::transport::Endpoint;
 
     use super::*;
 
@@ -346,13 +345,8 @@ mod tests {
         let link = Arc::new(PeerLink::new(CellId::generate(), ([127, 0, 0, 1], 1).into()));
         let ((calls, queue), (frames, outbound)) =
             (mpsc::channel(CALL_QUEUE_CAPACITY), mpsc::channel(FRAME_QUEUE_CAPACITY));
-        let client = PeerClient::new(Endpoint::from_static("http://127.0.0.1:1").connect_lazy());
-        *link.session.write() = Some(LinkSession {
-            boot_id: 1,
-            last_received: Arc::new(Mutex::new(Instant::now())),
-            calls,
-            client,
-        });
+        *link.session.write() =
+            Some(LinkSession { boot_id: 1, last_received: Arc::new(Mutex::new(Instant::now())), calls });
         let sending = link.clone();
         tokio::spawn(async move { send_frames(&sending, &peers, queue, frames).await });
         (link, outbound)

@@ -3,19 +3,26 @@
 //! Relaying is limited to one hop: a cell that does not hold the requested tunnel returns an error and does
 //! not forward the request.
 
+use std::collections::HashMap;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use base_ids::{CellId, ClusterId};
+use base_ids::{CellId, ClusterId, FleetMemberId};
 use bytes::Bytes;
+use fleet_model::fleet::FleetRole;
+use fleet_rpc::peer_client::PeerClient;
 use fleet_rpc::relay_chunk::Message;
 use fleet_rpc::relay_opened::Kind;
 use fleet_rpc::{RelayChunk, RelayEnd, RelayOpen, RelayOpened};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
+use super::link::{CONNECT_TIMEOUT, KEEP_ALIVE};
 use super::{PeerNetwork, parse_cluster_id};
 use crate::CellState;
 
@@ -29,17 +36,54 @@ const CHUNK_QUEUE_CAPACITY: usize = 2;
 /// more specific error arrives first.
 const OPEN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 
+/// One cluster's connections to other cells, which close when this is dropped.
+///
+/// Relayed streams do not use the connection that carries the Raft messages of all clusters. A few streams that
+/// nobody reads would use up its flow control window.
+#[derive(Default)]
+pub(crate) struct RelayConnections(Mutex<HashMap<CellId, RelayConnection>>);
+
+struct RelayConnection {
+    /// The boot ID and the address of the other cell's process.
+    process: (u64, SocketAddr),
+    channel: Channel,
+}
+
+impl RelayConnections {
+    /// Returns a client that connects on first use, or `None` if `cell` is unreachable.
+    fn client(&self, peers: &PeerNetwork, cell: CellId) -> Option<PeerClient<Channel>> {
+        let process = peers.link_to(cell)?.connected_process()?;
+        let mut connections = self.0.lock();
+        if let Some(connection) = connections.get(&cell).filter(|connection| connection.process == process) {
+            return Some(PeerClient::new(connection.channel.clone()));
+        }
+        let server_name = fleet_pki::server_name(FleetRole::Cell, FleetMemberId::from_uuid(*cell.as_uuid()));
+        let channel = peers.fleet.identity.channel(&process.1.to_string(), &server_name, |endpoint| {
+            endpoint
+                .connect_timeout(CONNECT_TIMEOUT)
+                .initial_stream_window_size(base_tunnel::STREAM_WINDOW_BYTES)
+                .initial_connection_window_size(base_tunnel::CONNECTION_WINDOW_BYTES)
+                .http2_keep_alive_interval(KEEP_ALIVE)
+                .keep_alive_timeout(KEEP_ALIVE)
+        });
+        let channel = channel.ok()?;
+        connections.insert(cell, RelayConnection { process, channel: channel.clone() });
+        Some(PeerClient::new(channel))
+    }
+}
+
 /// Opens a stream from `node` to `address`, through `cell`, which holds the node's tunnel.
 pub(crate) async fn open(
     peers: &PeerNetwork,
+    connections: &RelayConnections,
     cell: CellId,
     cluster: ClusterId,
     node: &str,
-    address: std::net::SocketAddr,
+    address: SocketAddr,
 ) -> io::Result<DuplexStream> {
     let not_connected =
         |reason: String| io::Error::new(io::ErrorKind::NotConnected, format!("node {node}: {reason}"));
-    let client = peers.link_to(cell).and_then(|link| link.client());
+    let client = connections.client(peers, cell);
     let mut client =
         client.ok_or_else(|| not_connected("the cell that holds its tunnel is unreachable".to_owned()))?;
     let (chunks, outbound) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
