@@ -2,11 +2,12 @@
 //!
 //! `main` calls [`init`] once. Spans carry `tenant` and `request_id`. A tenant is always identified by its
 //! ID, never by a user-chosen name (`docs/architecture.md`). The `trace` module links a request's span to its
-//! caller's trace.
+//! caller's trace, and `rate_limit` limits each tenant's log output.
 //!
 //! Not here: metric definitions. Each plane registers its own in a [`Registry`] that is passed to it.
 
 mod export;
+mod rate_limit;
 mod trace;
 
 use opentelemetry::trace::TracerProvider as _;
@@ -118,7 +119,11 @@ where
         .as_ref()
         .map(|provider| tracing_opentelemetry::layer().with_tracer(provider.tracer("roadstead")));
     Ok((
-        tracing_subscriber::registry().with(filter).with(trace_layer).with(log_layer),
+        tracing_subscriber::registry()
+            .with(filter)
+            .with(rate_limit::LogRateLimit::default())
+            .with(trace_layer)
+            .with(log_layer),
         TelemetryGuard { provider },
     ))
 }
