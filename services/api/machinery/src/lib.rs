@@ -11,6 +11,7 @@
 //! Not here: I/O, the meaning of individual kinds (`api-kinds`), encodings other than JSON (`api-wire`).
 
 mod document;
+mod error_list;
 mod field;
 pub mod go;
 pub mod label_bloom;
@@ -24,6 +25,7 @@ mod status;
 pub mod validation;
 
 pub use document::{Document, MAX_DEPTH, is_deeper_than};
+pub use error_list::ErrorList;
 pub use field::{FieldError, FieldErrorKind, FieldPath, truncate_text, truncate_value};
 pub use labels::{LabelSet, Labels};
 pub use names::{Gvk, Gvr};

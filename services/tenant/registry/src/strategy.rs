@@ -4,7 +4,7 @@
 //! `apiserver/pkg/registry/rest/` (`create.go`, `update.go`, `delete.go`).
 
 use api_kinds::ResourceInfo;
-use api_machinery::{Document, FieldError, Gvr, Object, Status};
+use api_machinery::{Document, ErrorList, Gvr, Object, Status};
 use jiff::Timestamp;
 use store_mvcc::{KeySpace, WriteOp};
 use tenant_admission::ClusterLookup;
@@ -91,15 +91,15 @@ pub trait Strategy: Send + Sync {
     /// Prepares a status update. `new` has the client's status, and the rest comes from `old`.
     fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, _new: &mut Document, _old: &Document) {
     }
-    fn validate(&self, _new: &Document) -> Vec<FieldError> {
-        Vec::new()
+    fn validate(&self, _new: &Document) -> ErrorList {
+        ErrorList::new()
     }
     /// Called instead of [`Strategy::validate`], which it may use.
-    fn validate_update(&self, new: &Document, _old: &Document) -> Vec<FieldError> {
+    fn validate_update(&self, new: &Document, _old: &Document) -> ErrorList {
         self.validate(new)
     }
-    fn validate_status_update(&self, _new: &Document, _old: &Document) -> Vec<FieldError> {
-        Vec::new()
+    fn validate_status_update(&self, _new: &Document, _old: &Document) -> ErrorList {
+        ErrorList::new()
     }
     /// Checks rules that depend on more than the object, such as the requested version, the user's
     /// permissions or the namespace. It runs in addition to the other validation.
@@ -109,8 +109,8 @@ pub trait Strategy: Send + Sync {
         _new: &Document,
         _old: Option<&Document>,
         _write: WriteScope,
-    ) -> Vec<FieldError> {
-        Vec::new()
+    ) -> ErrorList {
+        ErrorList::new()
     }
     fn warnings(&self, _new: &Document, _old: Option<&Document>) -> Vec<String> {
         Vec::new()
@@ -126,7 +126,7 @@ pub trait Strategy: Send + Sync {
         old: Option<&Document>,
         write: WriteScope,
         _warnings: &mut Vec<String>,
-    ) -> Vec<FieldError> {
+    ) -> ErrorList {
         match (write, old) {
             (WriteScope::Status, Some(old)) => self.validate_status_update(new, old),
             (WriteScope::Object, Some(old)) => self.validate_update(new, old),
@@ -141,7 +141,7 @@ pub trait Strategy: Send + Sync {
         old: Option<&Document>,
         write: WriteScope,
         warnings: &mut Vec<String>,
-    ) -> Option<Vec<FieldError>> {
+    ) -> Option<ErrorList> {
         Some(self.validate_write(new, old, write, warnings))
     }
     /// Returns the warning for a deletion that specifies no propagation policy.
@@ -235,8 +235,8 @@ pub(crate) async fn run_validation(
     new: &Document,
     old: Option<&Document>,
     write: WriteScope,
-) -> (Vec<FieldError>, Vec<String>) {
-    let with_warnings = |errors: Vec<FieldError>, mut warnings: Vec<String>| {
+) -> (ErrorList, Vec<String>) {
+    let with_warnings = |errors: ErrorList, mut warnings: Vec<String>| {
         if errors.is_empty() {
             warnings.extend(match write {
                 WriteScope::Object => strategy.warnings(new, old),

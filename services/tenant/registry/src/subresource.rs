@@ -9,7 +9,7 @@
 //! Upstream, for bindings and evictions: `pkg/registry/core/pod/storage/storage.go` and `eviction.go`.
 
 use api_kinds::{MessageId, ResourceInfo};
-use api_machinery::{Document, FieldError, FieldPath, Gvk, Gvr, Status, StatusCause};
+use api_machinery::{Document, ErrorList, FieldPath, Gvk, Gvr, Status, StatusCause};
 use api_patch::{ConvertedObject, FieldManagerContext, VersionConverter, scale, track_update};
 use serde_json::{Map, Value, json};
 use tenant_admission::{AdmissionAttributes, AdmissionOperation, ReinvocationContext};
@@ -671,11 +671,7 @@ pub(crate) fn reset_other_fields(
 }
 
 /// Validates a subresource update after `reset_other_fields`.
-pub(crate) fn validate_subresource_update(
-    subresource: &str,
-    new: &Document,
-    old: &Document,
-) -> Vec<FieldError> {
+pub(crate) fn validate_subresource_update(subresource: &str, new: &Document, old: &Document) -> ErrorList {
     match subresource {
         "finalize" => {
             let field = FieldPath::new("spec.finalizers");
@@ -688,7 +684,7 @@ pub(crate) fn validate_subresource_update(
         "approval" => kinds::certificates::validate_approval(new, old),
         "ephemeralcontainers" => pod_update::validate_ephemeral_update(new, old),
         "resize" => pod_update::validate_resize(new, old),
-        _ => Vec::new(),
+        _ => ErrorList::new(),
     }
 }
 

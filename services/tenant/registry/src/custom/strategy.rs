@@ -4,7 +4,7 @@
 
 use std::collections::HashSet;
 
-use api_machinery::{Document, FieldError, Object};
+use api_machinery::{Document, ErrorList, Object};
 use api_structural::{ScalePaths, UpdateScope};
 use serde_json::Value;
 
@@ -37,7 +37,7 @@ impl Strategy for CustomResource {
         old: Option<&Document>,
         write: WriteScope,
         warnings: &mut Vec<String>,
-    ) -> Vec<FieldError> {
+    ) -> ErrorList {
         self.validate_against_schema(new, old, write, warnings, false).unwrap_or_default()
     }
     fn try_validate_inline(
@@ -46,7 +46,7 @@ impl Strategy for CustomResource {
         old: Option<&Document>,
         write: WriteScope,
         warnings: &mut Vec<String>,
-    ) -> Option<Vec<FieldError>> {
+    ) -> Option<ErrorList> {
         self.validate_against_schema(new, old, write, warnings, true)
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
@@ -86,8 +86,8 @@ impl CustomResource {
         write: WriteScope,
         warnings: &mut Vec<String>,
         inline_only: bool,
-    ) -> Option<Vec<FieldError>> {
-        let mut errors = Vec::new();
+    ) -> Option<ErrorList> {
+        let mut errors = ErrorList::new();
         let scope = if write == WriteScope::Status { UpdateScope::Status } else { UpdateScope::Whole };
         if let Some(schema) = self.schema() {
             let (schema_errors, schema_warnings) = schema.validate(new, old, scope, inline_only)?;

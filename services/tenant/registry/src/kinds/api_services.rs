@@ -44,7 +44,7 @@ impl Strategy for ApiServiceStrategy {
     fn validate(&self, new: &Document) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");
         let (group, version) = (spec.get("group"), spec.get("version"));
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let expected = format!("{}.{}", version.text(), group.text());
         if new.name() != expected {
             let detail = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
@@ -93,7 +93,7 @@ impl Strategy for ApiServiceStrategy {
         errors
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         for condition in FieldCursor::top(new, "status").get("conditions").items() {
             let status = condition.get("status");
             if !matches!(status.text(), "True" | "False" | "Unknown") {

@@ -53,7 +53,7 @@ impl Strategy for DeploymentStrategy {
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         spec.get("replicas").check_non_negative(&mut errors);
         if validate_selector(&spec, "deployment", &mut errors) {
             validate_template(&spec, "ReplicaSet", &mut errors);
@@ -200,7 +200,7 @@ fn validate_immutable(new: &Document, old: &Document, path: &str, errors: &mut E
 /// Checks that none of `counts` is negative and none of `parts` exceeds `status.replicas`.
 fn validate_replica_counts(new: &Document, counts: &[&str], parts: &[&str]) -> ErrorList {
     let status = FieldCursor::top(new, "status");
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     for name in counts {
         status.get(name).check_non_negative(&mut errors);
     }
@@ -272,7 +272,7 @@ impl Strategy for ReplicaStrategy {
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         spec.get("replicas").check_non_negative(&mut errors);
         spec.get("minReadySeconds").check_non_negative(&mut errors);
         match self {
@@ -440,7 +440,7 @@ impl Strategy for StatefulSetStrategy {
 /// Runs the checks that apply to both create and update of a StatefulSet.
 fn validate_stateful_set_spec(new: &Document) -> ErrorList {
     let spec = FieldCursor::top(new, "spec");
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     let (management, strategy) = (spec.get("podManagementPolicy"), spec.get("updateStrategy"));
     if !matches!(management.text(), "OrderedReady" | "Parallel") {
         errors.push(management.invalid("must be 'OrderedReady' or 'Parallel'"));
@@ -548,7 +548,7 @@ impl Strategy for DaemonSetStrategy {
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let selector_field = spec.get("selector");
         let selector_errors = selector::validate(
             Some(selector_field.value).filter(|_| selector_field.is_set()),
@@ -591,7 +591,7 @@ impl Strategy for DaemonSetStrategy {
     }
     fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
         let status = FieldCursor::top(new, "status");
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         for name in [
             "currentNumberScheduled",
             "numberMisscheduled",
@@ -622,7 +622,7 @@ pub(crate) struct ControllerRevisionStrategy;
 
 impl Strategy for ControllerRevisionStrategy {
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         FieldCursor::top(new, "revision").check_non_negative(&mut errors);
         match FieldCursor::top(new, "data").value {
             Value::Object(_) => {}
@@ -632,7 +632,7 @@ impl Strategy for ControllerRevisionStrategy {
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         FieldCursor::top(new, "revision").check_non_negative(&mut errors);
         validate_immutable(new, old, "data", &mut errors);
         errors

@@ -55,7 +55,7 @@ impl Strategy for HpaStrategy {
         validate(new, Some(old))
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         for name in ["currentReplicas", "desiredReplicas"] {
             FieldCursor::top(new, "status").get(name).check_non_negative(&mut errors);
         }
@@ -76,7 +76,7 @@ enum ApiVersionRule {
 /// Validates an autoscaler. An invalid `apiVersion` or zero `minReplicas` is allowed if `old` already had it.
 fn validate(new: &Document, old: Option<&Document>) -> ErrorList {
     let spec = FieldCursor::top(new, "spec");
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     let (min, max) = (spec.get("minReplicas"), spec.get("maxReplicas"));
     // Upstream allows scaling to zero only behind a feature gate.
     let lower_bound = i64::from(old.and_then(|old| old.get_i64("spec.minReplicas")) != Some(0));

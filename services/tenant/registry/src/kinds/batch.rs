@@ -58,13 +58,13 @@ impl Strategy for JobStrategy {
         default_labels_from_template(new);
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         validate_generated_selector(new, true, &mut errors);
         validate_job(new, &mut errors);
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let labels = FieldCursor::top(old, "spec").get("template").get("metadata").get("labels");
         let had_prefixed_labels = [JOB_NAME, CONTROLLER_UID].iter().all(|key| labels.get(key).is_set());
         validate_generated_selector(new, had_prefixed_labels, &mut errors);
@@ -385,7 +385,7 @@ impl Strategy for CronJobStrategy {
 
 fn validate_cron_job_spec(new: &Document, old: Option<&Document>) -> ErrorList {
     let spec = FieldCursor::top(new, "spec");
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     let (schedule, zone) = (spec.get("schedule"), spec.get("timeZone"));
     if schedule.require(&mut errors) {
         errors.extend(CronSchedule::parse(schedule.text()).err().map(|detail| schedule.invalid(detail)));

@@ -128,7 +128,7 @@ impl Strategy for CsrStrategy {
 /// Runs the checks that apply to every write. An unchanged certificate is not validated again.
 fn validate_csr(new: &Document, old: Option<&Document>) -> ErrorList {
     let spec = FieldCursor::top(new, "spec");
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     let request = spec.get("request");
     if let Err(detail) = check_request(request.text()) {
         errors.push(request.invalid(detail));

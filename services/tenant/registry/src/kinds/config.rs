@@ -3,7 +3,7 @@
 //! Upstream: `pkg/registry/core/{configmap,secret,serviceaccount}/strategy.go` and
 //! `pkg/apis/core/validation/validation.go`.
 
-use api_machinery::{Document, FieldError, FieldPath, go};
+use api_machinery::{Document, ErrorList, FieldError, FieldPath, go};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
@@ -20,8 +20,8 @@ const MAX_DATA_BYTES: usize = 1 << 20;
 pub(crate) struct ConfigMapStrategy;
 
 impl Strategy for ConfigMapStrategy {
-    fn validate(&self, new: &Document) -> Vec<FieldError> {
-        let mut errors = Vec::new();
+    fn validate(&self, new: &Document) -> ErrorList {
+        let mut errors = ErrorList::new();
         let (data, binary) = (FieldCursor::top(new, "data"), FieldCursor::top(new, "binaryData"));
         let mut bytes = 0;
         for (key, entry) in data.members() {
@@ -41,7 +41,7 @@ impl Strategy for ConfigMapStrategy {
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Vec<FieldError> {
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = validate_immutable_data(new, old, &["data", "binaryData"]);
         errors.extend(self.validate(new));
         errors
@@ -49,8 +49,8 @@ impl Strategy for ConfigMapStrategy {
 }
 
 /// Forbids changes to `fields` and to `immutable` once `immutable` is true.
-fn validate_immutable_data(new: &Document, old: &Document, fields: &[&str]) -> Vec<FieldError> {
-    let mut errors = Vec::new();
+fn validate_immutable_data(new: &Document, old: &Document, fields: &[&str]) -> ErrorList {
+    let mut errors = ErrorList::new();
     if old.get("immutable") != Some(&Value::Bool(true)) {
         return errors;
     }
@@ -80,8 +80,8 @@ impl Strategy for SecretStrategy {
             new.set("type", "Opaque");
         }
     }
-    fn validate(&self, new: &Document) -> Vec<FieldError> {
-        let mut errors = Vec::new();
+    fn validate(&self, new: &Document) -> ErrorList {
+        let mut errors = ErrorList::new();
         let data = FieldCursor::top(new, "data");
         let mut bytes = 0;
         for (key, entry) in data.members() {
@@ -119,8 +119,8 @@ impl Strategy for SecretStrategy {
         }
         errors
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> Vec<FieldError> {
-        let mut errors = Vec::new();
+    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
+        let mut errors = ErrorList::new();
         errors.extend(check_immutable(new.get("type"), old.get("type"), &FieldPath::new("type")));
         errors.extend(validate_immutable_data(new, old, &["data"]));
         errors.extend(self.validate(new));

@@ -76,7 +76,7 @@ impl Strategy for CsiDriverStrategy {
         }
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let spec = FieldCursor::top(new, "spec");
         spec.get("fsGroupPolicy").check_one_of(&mut errors, &["File", "None", "ReadWriteOnceWithFSType"]);
         let tokens = spec.get("tokenRequests");
@@ -155,7 +155,7 @@ impl Strategy for CsiNodeStrategy {
         false
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let mut seen = HashSet::new();
         for driver in FieldCursor::top(new, "spec").get("drivers").items() {
             let name = driver.get("name");
@@ -225,7 +225,7 @@ impl Strategy for CsiStorageCapacityStrategy {
         false
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let topology = FieldCursor::top(new, "nodeTopology");
         if topology.is_set() {
             errors.extend(selector::validate(Some(topology.value), &topology.field));
@@ -303,7 +303,7 @@ impl Strategy for VolumeAttachmentStrategy {
         false
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let spec = FieldCursor::top(new, "spec");
         validate_driver_name(&spec.get("attacher"), &mut errors);
         let source = spec.get("source");
@@ -336,7 +336,7 @@ impl Strategy for VolumeAttachmentStrategy {
         metadata::reset_metadata_for_status(new, old);
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         VolumeAttachmentStrategy::validate_status(new, &mut errors);
         errors
     }
@@ -349,7 +349,7 @@ pub(crate) struct VolumeAttributesClassStrategy;
 
 impl Strategy for VolumeAttributesClassStrategy {
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         validate_provisioner(&FieldCursor::top(new, "driverName"), &mut errors);
         let parameters_field = FieldCursor::top(new, "parameters");
         validate_parameters(&parameters_field, &mut errors);
@@ -359,7 +359,7 @@ impl Strategy for VolumeAttributesClassStrategy {
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         for name in ["driverName", "parameters"] {
             if new.0.get(name) != old.0.get(name) {
                 errors.push(FieldPath::new(name).forbidden(format!("updates to {name} are forbidden.")));

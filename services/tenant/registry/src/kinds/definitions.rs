@@ -40,13 +40,13 @@ impl Strategy for CrdStrategy {
         complete_status(new);
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        api_structural::validate_definition(&to_value(new), None)
+        api_structural::validate_definition(&to_value(new), None).into_iter().collect()
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
-        api_structural::validate_definition(&to_value(new), Some(&to_value(old)))
+        api_structural::validate_definition(&to_value(new), Some(&to_value(old))).into_iter().collect()
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
-        api_structural::validate_definition_status(&to_value(new))
+        api_structural::validate_definition_status(&to_value(new)).into_iter().collect()
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
         api_structural::definition_warnings(&to_value(new), old.map(to_value).as_ref())

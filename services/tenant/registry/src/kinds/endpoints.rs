@@ -33,7 +33,7 @@ impl Strategy for EndpointsStrategy {
         }
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         for subset in FieldCursor::top(new, "subsets").items() {
             let lists = [subset.get("addresses"), subset.get("notReadyAddresses")];
             if lists.iter().all(FieldCursor::is_empty) {
@@ -68,7 +68,7 @@ impl Strategy for EndpointsStrategy {
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         // Unchanged addresses are not validated again, because they may predate a rule.
-        if new.0.get("subsets") == old.0.get("subsets") { Vec::new() } else { self.validate(new) }
+        if new.0.get("subsets") == old.0.get("subsets") { ErrorList::new() } else { self.validate(new) }
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
         if new.label("endpoints.kubernetes.io/managed-by") == Some("endpoint-controller") {
@@ -158,7 +158,7 @@ fn drop_deprecated_topology(new: &mut Document, old: Option<&Document>) {
 }
 
 fn validate_type_and_ports(new: &Document) -> ErrorList {
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     FieldCursor::top(new, "addressType").must_be_one_of(&mut errors, &["FQDN", "IPv4", "IPv6"]);
     let ports = FieldCursor::top(new, "ports");
     if ports.len() > MAX_PORTS {

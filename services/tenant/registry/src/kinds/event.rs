@@ -5,7 +5,7 @@
 //!
 //! Upstream: `pkg/registry/core/event/strategy.go` and `pkg/apis/core/validation/events.go`.
 
-use api_machinery::{Document, FieldError, FieldPath, Object};
+use api_machinery::{Document, FieldPath, Object};
 
 use crate::strategy::{GarbageCollectionPolicy, Strategy, WriteContext, WriteScope};
 use crate::validation::cursor::{ErrorList, FieldCursor};
@@ -55,7 +55,7 @@ impl Strategy for EventStrategy {
         new: &Document,
         old: Option<&Document>,
         _write: WriteScope,
-    ) -> Vec<FieldError> {
+    ) -> ErrorList {
         let is_core = write_ctx.requested.group.is_empty();
         let mut errors =
             validate_common(new, if is_core { "reportingComponent" } else { "reportingController" });
@@ -101,8 +101,8 @@ impl Strategy for EventStrategy {
 }
 
 /// Runs the checks common to both groups. Legacy events, which have no `eventTime`, have almost no rules.
-fn validate_common(new: &Document, reporter_field: &str) -> Vec<FieldError> {
-    let mut errors = Vec::new();
+fn validate_common(new: &Document, reporter_field: &str) -> ErrorList {
+    let mut errors = ErrorList::new();
     let involved = FieldCursor::top(new, "involvedObject").get("namespace");
     let is_legacy = FieldCursor::top(new, "eventTime").is_empty();
     let is_namespace_valid = match involved.text() {

@@ -35,7 +35,7 @@ impl Strategy for FlowSchemaStrategy {
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let precedence = spec.get("matchingPrecedence");
         let number = precedence.int().unwrap_or(0);
         if number <= 0 {
@@ -68,7 +68,7 @@ impl Strategy for FlowSchemaStrategy {
         errors
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         check_status(new, &mut errors);
         errors
     }
@@ -235,7 +235,7 @@ impl Strategy for PriorityLevelStrategy {
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let (kind, limited, exempt) = (spec.get("type"), spec.get("limited"), spec.get("exempt"));
         if (new.name() == "exempt") != (kind.text() == "Exempt") {
             errors.push(kind.invalid("must be 'Exempt' if and only if `name` is 'exempt'"));
@@ -283,7 +283,7 @@ impl Strategy for PriorityLevelStrategy {
         errors
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         check_status(new, &mut errors);
         errors
     }

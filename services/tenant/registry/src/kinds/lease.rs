@@ -27,7 +27,7 @@ impl Strategy for LeaseStrategy {
         drop_coordination(new);
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let spec = FieldCursor::top(new, "spec");
         spec.get("leaseDurationSeconds").check_positive(&mut errors);
         spec.get("leaseTransitions").check_non_negative(&mut errors);

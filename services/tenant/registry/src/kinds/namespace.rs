@@ -5,7 +5,7 @@
 //!
 //! Upstream: `pkg/registry/core/namespace/strategy.go` and `pkg/registry/core/namespace/storage/storage.go`.
 
-use api_machinery::{Document, FieldError};
+use api_machinery::{Document, ErrorList};
 use serde_json::{Value, json};
 
 use crate::strategy::{NameRule, Strategy, WriteContext};
@@ -49,18 +49,20 @@ impl Strategy for NamespaceStrategy {
         }
         new.keep_status_of(old);
     }
-    fn validate_status_update(&self, new: &Document, _old: &Document) -> Vec<FieldError> {
+    fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
         let field = api_machinery::FieldPath::new("status.Phase");
         let phase = new.get_str("status.phase").unwrap_or_default();
         match (phase, new.is_deleting()) {
-            ("Terminating", true) | ("Active" | "", false) => Vec::new(),
-            (_, false) => vec![field.invalid(phase, "may only be 'Active' if `deletionTimestamp` is empty")],
-            (_, true) => {
-                vec![field.invalid(phase, "may only be 'Terminating' if `deletionTimestamp` is not empty")]
+            ("Terminating", true) | ("Active" | "", false) => ErrorList::new(),
+            (_, false) => {
+                ErrorList::from(field.invalid(phase, "may only be 'Active' if `deletionTimestamp` is empty"))
             }
+            (_, true) => ErrorList::from(
+                field.invalid(phase, "may only be 'Terminating' if `deletionTimestamp` is not empty"),
+            ),
         }
     }
-    fn validate(&self, new: &Document) -> Vec<FieldError> {
+    fn validate(&self, new: &Document) -> ErrorList {
         let field = api_machinery::FieldPath::new("spec.finalizers");
         let names = new.get_array("spec.finalizers").iter().filter_map(Value::as_str);
         names.flat_map(|name| meta::validate_finalizer_name(name, &field)).collect()

@@ -36,7 +36,7 @@ impl Strategy for IngressStrategy {
     fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
         let old_ips: HashSet<&str> =
             load_balancer_ingresses(old).map(|entry| entry.get("ip").text()).collect();
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         for ingress_point in load_balancer_ingresses(new) {
             let (ip, host) = (ingress_point.get("ip"), ingress_point.get("hostname"));
             if !ip.is_empty() && !old_ips.contains(ip.text()) {
@@ -113,7 +113,7 @@ fn check_host_name(host: &FieldCursor<'_>, errors: &mut ErrorList) {
 /// Validates an Ingress spec. Invalid TLS secret names are allowed if `old` already had one.
 fn check_ingress(new: &Document, old: Option<&Document>) -> ErrorList {
     let spec = FieldCursor::top(new, "spec");
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     let backend = spec.get("defaultBackend");
     if spec.get("rules").is_empty() && !backend.is_set() {
         errors.push(spec.field.invalid(Value::Null, "either `defaultBackend` or `rules` must be specified"));
@@ -272,7 +272,7 @@ fn policy_cidrs(policy: &Document) -> Vec<FieldCursor<'_>> {
 
 fn check_policy(new: &Document, old_cidrs: &HashSet<&str>) -> ErrorList {
     let spec = FieldCursor::top(new, "spec");
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     let pods = spec.get("podSelector");
     errors.extend(selector::validate(Some(pods.value), &pods.field));
     for (list, peers_field) in RULE_DIRECTIONS {
@@ -363,7 +363,7 @@ impl Strategy for IpAddressStrategy {
         NameRule::IpAddress
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let parent = FieldCursor::top(new, "spec").get("parentRef");
         if !parent.is_set() {
             errors.push(parent.required(""));
@@ -419,7 +419,7 @@ impl Strategy for ServiceCidrStrategy {
         metadata::reset_metadata_for_status(new, old);
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let cidrs = FieldCursor::top(new, "spec").get("cidrs");
         if cidrs.is_empty() {
             errors.push(cidrs.required("at least one CIDR required"));
@@ -452,7 +452,7 @@ impl Strategy for ServiceCidrStrategy {
         let cidrs = FieldCursor::top(new, "spec").get("cidrs");
         let adds_second_family = previous.len() == 1 && new_cidrs.len() == 2;
         if new_cidrs.len() != previous.len() && !adds_second_family {
-            return vec![cidrs.invalid(meta::IMMUTABLE)];
+            return ErrorList::from(cidrs.invalid(meta::IMMUTABLE));
         }
         let changed = cidrs.items().zip(previous).filter(|(cursor, previous)| cursor.value != *previous);
         let mut errors: ErrorList = changed.map(|(cursor, _)| cursor.invalid(meta::IMMUTABLE)).collect();
@@ -491,7 +491,7 @@ impl Strategy for IngressClassStrategy {
         }
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let spec = FieldCursor::top(new, "spec");
         let controller = spec.get("controller");
         if controller.text().len() > MAX_CONTROLLER_BYTES {

@@ -48,20 +48,20 @@ impl Strategy for NodeStrategy {
         }
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         validate_node(new, &mut errors);
         validate_pod_cidrs(new, &mut errors);
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         validate_node(new, &mut errors);
         validate_pod_cidrs(new, &mut errors);
         validate_node_update(new, old, &mut errors);
         errors
     }
     fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         validate_node(new, &mut errors);
         validate_node_update(new, old, &mut errors);
         errors
@@ -205,7 +205,7 @@ impl Strategy for RuntimeClassStrategy {
         true
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let handler = FieldCursor::top(new, "handler");
         if handler.require(&mut errors) {
             handler.report_invalid(&mut errors, names::dns_label(handler.text()));

@@ -13,6 +13,7 @@ use serde_json::{Map, Value, json};
 use super::pod_defaults;
 use crate::strategy::{GenerationPolicy, Strategy, WriteContext};
 use crate::validation::cursor::{ErrorList, FieldCursor};
+use crate::validation::scheduling::MAX_TERMS;
 use crate::validation::{annotations, pod, pod_status, pod_update, pod_warnings};
 
 pub(crate) struct PodStrategy;
@@ -54,7 +55,7 @@ impl Strategy for PodStrategy {
         keep_observed_generations(new, old);
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         pod::validate_pod(new, &mut errors);
         let spec = FieldCursor::top(new, "spec");
         let ephemeral = spec.get("ephemeralContainers");
@@ -126,17 +127,21 @@ impl Strategy for PodStrategy {
 
 /// Merges the pod's values for `matchLabelKeys` and `mismatchLabelKeys` into its label selectors. This
 /// happens once, on create, so the scheduler only needs to evaluate selectors.
+///
+/// This runs before validation and multiplies the size of its input, so it skips what validation will reject.
 fn merge_label_keys(pod: &mut Document) {
     let labels = pod.labels();
     let spread = pod_defaults::objects_mut(pod.get_mut("spec.topologySpreadConstraints"));
-    spread.for_each(|constraint| merge_into_selector(constraint, &labels));
+    spread.take(MAX_TERMS).for_each(|constraint| merge_into_selector(constraint, &labels));
     for kind in ["podAffinity", "podAntiAffinity"] {
         let path = format!("spec.affinity.{kind}");
         let Some(Value::Object(affinity)) = pod.get_mut(&path) else { continue };
         let required = affinity.get_mut("requiredDuringSchedulingIgnoredDuringExecution");
-        pod_defaults::objects_mut(required).for_each(|term| merge_into_selector(term, &labels));
+        pod_defaults::objects_mut(required)
+            .take(MAX_TERMS)
+            .for_each(|term| merge_into_selector(term, &labels));
         let preferred = affinity.get_mut("preferredDuringSchedulingIgnoredDuringExecution");
-        for weighted in pod_defaults::objects_mut(preferred) {
+        for weighted in pod_defaults::objects_mut(preferred).take(MAX_TERMS) {
             if let Some(Value::Object(term)) = weighted.get_mut("podAffinityTerm") {
                 merge_into_selector(term, &labels);
             }
@@ -145,11 +150,12 @@ fn merge_label_keys(pod: &mut Document) {
 }
 
 fn merge_into_selector(term: &mut Map<String, Value>, labels: &std::collections::BTreeMap<String, String>) {
+    const MAX_LABEL_VALUE_BYTES: usize = 63;
     let mut added = Vec::new();
     for (list, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
         let keys = term.get(list).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
-        for key in keys {
-            if let Some(value) = labels.get(key) {
+        for key in keys.take(MAX_TERMS) {
+            if let Some(value) = labels.get(key).filter(|value| value.len() <= MAX_LABEL_VALUE_BYTES) {
                 added.push(json!({"key": key, "operator": operator, "values": [value]}));
             }
         }
@@ -278,7 +284,7 @@ impl Strategy for PodTemplateStrategy {
         pod_defaults::drop_disabled(new, Some(old), "template.spec");
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         pod::validate_template(&FieldCursor::top(new, "template"), &mut errors);
         errors
     }

@@ -71,7 +71,7 @@ impl Strategy for AdmissionPolicyStrategy {
 impl AdmissionPolicyStrategy {
     fn check(&self, new: &Document, old: Option<&Document>) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         spec.get("failurePolicy").must_be_one_of(&mut errors, &["Fail", "Ignore"]);
         let kind = spec.get("paramKind");
         if kind.is_set() {
@@ -124,7 +124,7 @@ impl AdmissionPolicyStrategy {
 
 /// Validates a ValidatingAdmissionPolicy's `status`, which its controller writes.
 fn validate_type_checking(new: &Document) -> ErrorList {
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     for warning in FieldCursor::top(new, "status").get("typeChecking").get("expressionWarnings").items() {
         warning.get("warning").require(&mut errors);
         let reference = warning.get("fieldRef");
@@ -299,7 +299,7 @@ impl Strategy for PolicyBindingStrategy {
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let policy = spec.get("policyName");
         if policy.require(&mut errors) {
             policy.report_invalid(&mut errors, names::dns_subdomain(policy.text()));

@@ -29,7 +29,7 @@ impl Strategy for PdbStrategy {
         new.set("status", status);
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let spec = FieldCursor::top(new, "spec");
         let (min_available, max_unavailable) = (spec.get("minAvailable"), spec.get("maxUnavailable"));
         if min_available.is_set() && max_unavailable.is_set() {
@@ -54,7 +54,7 @@ impl Strategy for PdbStrategy {
         errors
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let status = FieldCursor::top(new, "status");
         conditions::validate(&status.get("conditions"), &mut errors);
         for name in ["disruptionsAllowed", "currentHealthy", "desiredHealthy", "expectedPods"] {

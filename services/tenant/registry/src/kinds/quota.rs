@@ -48,7 +48,7 @@ impl Strategy for LimitRangeStrategy {
         }
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let mut seen = HashSet::new();
         for item in FieldCursor::top(new, "spec").get("limits").items() {
             let kind = item.get("type");
@@ -164,7 +164,7 @@ const SCOPES: [&str; 7] = [
 impl Strategy for ResourceQuotaStrategy {
     fn validate(&self, new: &Document) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         validate_amounts(&spec.get("hard"), &mut errors);
         validate_scopes(&spec, &mut errors);
         validate_scope_selector(&spec, &mut errors);
@@ -182,7 +182,7 @@ impl Strategy for ResourceQuotaStrategy {
         errors
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         for list in ["hard", "used"] {
             validate_amounts(&FieldCursor::top(new, "status").get(list), &mut errors);
         }

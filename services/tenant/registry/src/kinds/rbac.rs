@@ -26,7 +26,7 @@ impl Strategy for RoleStrategy {
         true
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let namespaced = !new.namespace().is_empty();
         for rule in FieldCursor::top(new, "rules").items() {
             let (verbs, paths) = (rule.get("verbs"), rule.get("nonResourceURLs"));
@@ -95,7 +95,7 @@ impl Strategy for RoleBindingStrategy {
         }
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let is_cluster_scoped = new.namespace().is_empty();
         let role = FieldCursor::top(new, "roleRef");
         if role.get("apiGroup").text() != GROUP {

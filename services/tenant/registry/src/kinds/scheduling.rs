@@ -30,7 +30,7 @@ impl Strategy for PriorityClassStrategy {
         new.set_default("value", 0);
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let value = FieldCursor::top(new, "value");
         if new.name().starts_with("system-") {
             if let Some(detail) = system_class_error(new) {
@@ -48,7 +48,7 @@ impl Strategy for PriorityClassStrategy {
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         if new.0.get("value") != old.0.get("value") {
             errors.push(FieldPath::new("value").forbidden("may not be changed in an update."));
         }

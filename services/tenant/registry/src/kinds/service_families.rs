@@ -49,7 +49,7 @@ pub(super) fn init_ip_families(
 
 /// Runs one validation step. Its errors are returned together, and the caller skips the later steps.
 fn run_validation_step(check: impl FnOnce(&mut ErrorList)) -> Result<(), ErrorList> {
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     check(&mut errors);
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }

@@ -48,7 +48,7 @@ impl Strategy for PersistentVolumeStrategy {
         }
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let spec = FieldCursor::top(new, "spec");
         validate_volume_spec(&spec, Some(new.name()), &mut errors);
         // Only the annotation is checked, not the `mountOptions` field.
@@ -366,7 +366,7 @@ impl Strategy for PvcStrategy {
         normalize_data_sources(new, Some(old));
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         validate_claim_spec(&FieldCursor::top(new, "spec"), &mut errors);
         errors
     }
@@ -500,7 +500,7 @@ fn validate_claim_status(new: &Document) -> ErrorList {
         "NodeResizePending",
     ];
     let status = FieldCursor::top(new, "status");
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     let check_resource_name = |name: &str, field: &FieldPath, errors: &mut ErrorList| {
         let reasons = names::qualified_name(name);
         if reasons.is_empty() && resources::is_native(name) && name != "storage" {
@@ -571,7 +571,7 @@ impl Strategy for StorageClassStrategy {
         default_string(&mut new.0, "volumeBindingMode", "Immediate");
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         csi::validate_provisioner(&FieldCursor::top(new, "provisioner"), &mut errors);
         csi::validate_parameters(&FieldCursor::top(new, "parameters"), &mut errors);
         FieldCursor::top(new, "reclaimPolicy").check_one_of(&mut errors, &["Delete", "Retain"]);

@@ -80,7 +80,7 @@ impl Strategy for WebhookConfigStrategy {
 
 impl WebhookConfigStrategy {
     fn check(&self, new: &Document, old: Option<&Document>) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let mut seen = HashSet::new();
         // Stored match conditions stay valid, even if the compiler has become stricter.
         let conditions = |document: &Document| -> Vec<Value> {
@@ -114,7 +114,9 @@ impl WebhookConfigStrategy {
                 webhook.get("reinvocationPolicy").check_one_of(&mut errors, &["IfNeeded", "Never"]);
             }
             let client = webhook.get("clientConfig");
-            api_structural::validate_client_config(&client.field, client.value, &mut errors);
+            let mut client_errors = Vec::new();
+            api_structural::validate_client_config(&client.field, client.value, &mut client_errors);
+            errors.extend(client_errors);
             if !unchanged {
                 validate_match_conditions(
                     &webhook.get("matchConditions"),

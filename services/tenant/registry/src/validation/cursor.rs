@@ -4,6 +4,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+pub(crate) use api_machinery::ErrorList;
 use api_machinery::{Document, FieldError, FieldPath, go, truncate_value};
 use serde_json::{Map, Value};
 
@@ -16,8 +17,6 @@ pub(crate) struct FieldCursor<'a> {
     pub(crate) value: &'a Value,
     pub(crate) field: FieldPath,
 }
-
-pub(crate) type ErrorList = Vec<FieldError>;
 
 impl<'a> FieldCursor<'a> {
     /// Returns a cursor at a top-level field of a document, such as `spec`.

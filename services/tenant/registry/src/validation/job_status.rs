@@ -14,7 +14,7 @@ use super::cursor::{ErrorList, FieldCursor};
 use super::job::{count_indexes, parse_intervals};
 
 pub(crate) fn validate(new: &Document, old: &Document) -> ErrorList {
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     let (status, old_status) = (FieldCursor::top(new, "status"), FieldCursor::top(old, "status"));
     for name in ["active", "succeeded", "failed", "ready", "terminating"] {
         status.get(name).check_non_negative(&mut errors);

@@ -4,7 +4,7 @@
 
 use std::collections::HashSet;
 
-use api_machinery::{Document, FieldError, FieldPath, go, truncate_value};
+use api_machinery::{Document, ErrorList, FieldError, FieldPath, go, truncate_value};
 use serde_json::{Map, Value};
 
 use super::names;
@@ -16,10 +16,10 @@ const MAX_ANNOTATION_BYTES: usize = 256 << 10;
 /// Finalizers that need no domain prefix.
 const STANDARD_FINALIZERS: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
 
-pub(crate) fn validate(new: &Document, namespaced: bool, strategy: &dyn Strategy) -> Vec<FieldError> {
+pub(crate) fn validate(new: &Document, namespaced: bool, strategy: &dyn Strategy) -> ErrorList {
     let rule = strategy.name_rule();
     let meta = FieldPath::new("metadata");
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     let generate_name = new.generate_name();
     if !generate_name.is_empty() {
         let reasons = names::check(rule, generate_name, true);
@@ -60,9 +60,9 @@ pub(crate) fn validate(new: &Document, namespaced: bool, strategy: &dyn Strategy
 }
 
 /// Checks that an update does not change the name, namespace or UID.
-pub(crate) fn validate_identity(new: &Document, old: &Document) -> Vec<FieldError> {
+pub(crate) fn validate_identity(new: &Document, old: &Document) -> ErrorList {
     let meta = FieldPath::new("metadata");
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     for (path, name) in
         [("metadata.name", "name"), ("metadata.namespace", "namespace"), ("metadata.uid", "uid")]
     {
@@ -77,11 +77,11 @@ pub(crate) fn validate_identity(new: &Document, old: &Document) -> Vec<FieldErro
 
 /// Rejects an update that sets the deletion timestamp or changes the grace period, which only DELETE may do.
 /// Omitted fields keep their values.
-pub(crate) fn validate_deletion(new: &Document, old: &Document) -> Vec<FieldError> {
+pub(crate) fn validate_deletion(new: &Document, old: &Document) -> ErrorList {
     let submitted = |name: &str| new.metadata()?.get(name).filter(|value| !value.is_null());
     let stored = |name: &str| old.metadata().and_then(|metadata| metadata.get(name));
     let meta = FieldPath::new("metadata");
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     if let Some(time) = submitted("deletionTimestamp").filter(|_| !old.is_deleting()) {
         errors.push(meta.child("deletionTimestamp").invalid(time.clone(), IMMUTABLE));
     }
@@ -96,9 +96,9 @@ pub(crate) fn validate_deletion(new: &Document, old: &Document) -> Vec<FieldErro
 
 /// Runs the checks that apply to updates in addition to [`validate`]. The server-managed fields were already
 /// copied from `old`.
-pub(crate) fn validate_update(new: &Document, old: &Document) -> Vec<FieldError> {
+pub(crate) fn validate_update(new: &Document, old: &Document) -> ErrorList {
     let meta = FieldPath::new("metadata");
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     if new.generation() < old.generation() {
         errors.push(meta.child("generation").invalid(new.generation(), "must not be decremented"));
     }
@@ -123,8 +123,8 @@ pub(crate) fn validate_update(new: &Document, old: &Document) -> Vec<FieldError>
 
 pub(crate) const IMMUTABLE: &str = "field is immutable";
 
-pub(crate) fn validate_labels(value: Option<&Value>, field: &FieldPath) -> Vec<FieldError> {
-    let mut errors = Vec::new();
+pub(crate) fn validate_labels(value: Option<&Value>, field: &FieldPath) -> ErrorList {
+    let mut errors = ErrorList::new();
     for (key, value) in members(value) {
         errors
             .extend(names::qualified_name(key).into_iter().map(|detail| field.invalid(key.as_str(), detail)));
@@ -134,8 +134,8 @@ pub(crate) fn validate_labels(value: Option<&Value>, field: &FieldPath) -> Vec<F
     errors
 }
 
-pub(crate) fn validate_annotations(value: Option<&Value>, field: &FieldPath) -> Vec<FieldError> {
-    let mut errors = Vec::new();
+pub(crate) fn validate_annotations(value: Option<&Value>, field: &FieldPath) -> ErrorList {
+    let mut errors = ErrorList::new();
     let mut bytes = 0;
     for (key, value) in members(value) {
         // Ignore case, because old annotations have capital letters in their domain.
@@ -149,12 +149,15 @@ pub(crate) fn validate_annotations(value: Option<&Value>, field: &FieldPath) -> 
     errors
 }
 
-fn validate_owner_references(new: &Document, field: &FieldPath) -> Vec<FieldError> {
-    let mut errors = Vec::new();
+fn validate_owner_references(new: &Document, field: &FieldPath) -> ErrorList {
+    let mut errors = ErrorList::new();
     let mut controller: Option<String> = None;
     let owners = new.get_array("metadata.ownerReferences");
     // Upstream's errors do not include the index of the owner reference.
     for owner in owners {
+        if errors.is_full() {
+            break;
+        }
         let text = |name: &str| owner.get(name).and_then(Value::as_str).unwrap_or_default();
         let group_version = text("apiVersion");
         let (group, version) = match group_version.split_once('/') {
@@ -213,9 +216,9 @@ fn format_owner(owner: &Value) -> String {
     go::escape_json(&format!("{{{}}}", members.collect::<Vec<_>>().join(",")))
 }
 
-fn validate_finalizers(new: &Document, field: &FieldPath, allow_unqualified: bool) -> Vec<FieldError> {
+fn validate_finalizers(new: &Document, field: &FieldPath, allow_unqualified: bool) -> ErrorList {
     let finalizers = new.finalizers();
-    let mut errors: Vec<FieldError> =
+    let mut errors: ErrorList =
         finalizers.iter().flat_map(|name| validate_qualified_name(name, field)).collect();
     if finalizers.contains(&"orphan") && finalizers.contains(&"foregroundDeletion") {
         let detail = "finalizer orphan and foregroundDeletion cannot be both set";
@@ -232,13 +235,13 @@ fn validate_finalizers(new: &Document, field: &FieldPath, allow_unqualified: boo
     errors
 }
 
-pub(crate) fn validate_finalizer_name(name: &str, field: &FieldPath) -> Vec<FieldError> {
+pub(crate) fn validate_finalizer_name(name: &str, field: &FieldPath) -> ErrorList {
     let mut errors = validate_qualified_name(name, field);
     errors.extend(check_standard_finalizer(name, field));
     errors
 }
 
-fn validate_qualified_name(name: &str, field: &FieldPath) -> Vec<FieldError> {
+fn validate_qualified_name(name: &str, field: &FieldPath) -> ErrorList {
     names::qualified_name(name).into_iter().map(|detail| field.invalid(name, detail)).collect()
 }
 

@@ -15,6 +15,7 @@ const MAX_SEARCHES: usize = 32;
 /// Maximum length of all search domains, joined with spaces.
 const MAX_SEARCH_BYTES: usize = 2048;
 const MAX_HOSTNAME: usize = 64;
+const MAX_POD_NAME: usize = 253;
 /// The error for search domains, which may contain underscores because SRV records do.
 const UNDERSCORES: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '_', '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '_?[a-z0-9]([-_a-z0-9]*[a-z0-9])?(\\._?[a-z0-9]([-_a-z0-9]*[a-z0-9])?)*')";
 
@@ -26,11 +27,12 @@ pub(crate) enum SpecOwner<'a> {
 }
 
 impl<'a> SpecOwner<'a> {
-    /// Returns the pod's name, or an empty string for a template.
+    /// Returns the pod's name, or an empty string for a template. A name that is too long also counts as empty,
+    /// because it is rejected anyway and would be copied for every volume.
     pub(crate) fn pod_name(self) -> &'a str {
         match self {
-            SpecOwner::Pod(pod) => pod.name(),
-            SpecOwner::Template => "",
+            SpecOwner::Pod(pod) if pod.name().len() <= MAX_POD_NAME => pod.name(),
+            SpecOwner::Pod(_) | SpecOwner::Template => "",
         }
     }
 }

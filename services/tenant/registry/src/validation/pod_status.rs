@@ -12,7 +12,7 @@ use super::{addresses, meta, names, pod_update};
 const NOT_NEGATIVE: &str = "must be a non-negative integer";
 
 pub(crate) fn validate(new: &Document, old: &Document) -> ErrorList {
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     pod_update::validate_annotation_update(new, old, &mut errors);
     super::annotations::validate(
         &FieldCursor::top(new, "metadata"),
@@ -126,7 +126,8 @@ fn will_restart(container: &FieldCursor<'_>, spec: &FieldCursor<'_>, code: i64) 
     let container_policy = container.get("restartPolicy");
     let matches = |rule: FieldCursor<'_>| {
         let codes = rule.get("exitCodes");
-        let listed = codes.get("values").items().any(|value| value.number() == code);
+        let listed =
+            codes.value["values"].as_array().is_some_and(|values| values.iter().any(|value| *value == code));
         match codes.get("operator").text() {
             "In" => listed,
             "NotIn" => !listed,

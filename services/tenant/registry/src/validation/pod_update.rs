@@ -48,7 +48,7 @@ pub(crate) fn validate_annotation_update(new: &Document, old: &Document, errors:
 
 /// Validates a PUT or PATCH of the pod itself.
 pub(crate) fn validate(new: &Document, old: &Document) -> ErrorList {
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     pod::validate_pod(new, &mut errors);
     validate_annotation_update(new, old, &mut errors);
     let (spec, previous) = (FieldCursor::top(new, "spec"), FieldCursor::top(old, "spec"));
@@ -188,9 +188,11 @@ fn validate_only_narrowed(spec: &FieldCursor<'_>, old_spec: &FieldCursor<'_>, er
 /// Validates an update through `pods/ephemeralcontainers`, which may only add containers.
 pub(crate) fn validate_ephemeral_update(new: &Document, old: &Document) -> ErrorList {
     if old.annotation(MIRROR).is_some() {
-        return vec![FieldPath::new("[]").forbidden("static pods do not support ephemeral containers")];
+        return ErrorList::from(
+            FieldPath::new("[]").forbidden("static pods do not support ephemeral containers"),
+        );
     }
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     pod::validate_pod(new, &mut errors);
     validate_annotation_update(new, old, &mut errors);
     let containers = FieldCursor::top(new, "spec").get("ephemeralContainers");
@@ -235,8 +237,8 @@ pub(crate) fn resized_spec(submitted: &Document, old: &Document) -> Value {
 
 /// Validates a resize. The spec of `new` comes from [`resized_spec`].
 pub(crate) fn validate_resize(new: &Document, old: &Document) -> ErrorList {
-    let mut errors = Vec::new();
-    let forbidden = |detail: &str| vec![FieldPath::new("[]").forbidden(detail)];
+    let mut errors = ErrorList::new();
+    let forbidden = |detail: &str| ErrorList::from(FieldPath::new("[]").forbidden(detail));
     if old.annotation(MIRROR).is_some() {
         return forbidden("static pods cannot be resized");
     }
@@ -325,7 +327,7 @@ fn validate_same_containers(
     old_spec: &FieldCursor<'_>,
     errors: &mut ErrorList,
 ) -> bool {
-    let initial_error_count = errors.len();
+    let initial_error_count = errors.reported();
     for list in ["containers", "initContainers"] {
         let (new, old) = (spec.get(list), old_spec.get(list));
         if new.len() != old.len() {
@@ -338,7 +340,7 @@ fn validate_same_containers(
             }
         }
     }
-    errors.len() == initial_error_count
+    errors.reported() == initial_error_count
 }
 
 fn without_cpu_and_memory(container: &FieldCursor<'_>) -> Value {

@@ -223,9 +223,19 @@ fn validate_requirements(
     validate_claim_names(&resources.get("claims"), claims, errors);
 }
 
+/// Maximum length of the list of a pod's claims in an error.
+const MAX_CLAIM_LIST_BYTES: usize = 1024;
+
 fn validate_claim_names(claims: &FieldCursor<'_>, pod_claims: &BTreeSet<&str>, errors: &mut ErrorList) {
     let claim_list = || {
-        let claim_list: Vec<&str> = pod_claims.iter().copied().collect();
+        // This runs for each container, so it must not visit all claims.
+        let mut bytes = 0;
+        let shown = pod_claims.iter().take_while(|name| {
+            let has_room = bytes <= MAX_CLAIM_LIST_BYTES;
+            bytes += name.len() + 2;
+            has_room
+        });
+        let claim_list: Vec<_> = shown.map(|name| truncate_text(name, MAX_CLAIM_LIST_BYTES)).collect();
         if claim_list.is_empty() {
             " which is empty".to_owned()
         } else {
@@ -261,8 +271,8 @@ fn validate_claim_names(claims: &FieldCursor<'_>, pod_claims: &BTreeSet<&str>, e
         }
         if !pod_claims.contains(name) {
             let mut error = claim.field.not_found(name);
-            let message_suffix =
-                message_suffix.get_or_insert_with(|| truncate_text(&claim_list(), 1024).into_owned());
+            let message_suffix = message_suffix
+                .get_or_insert_with(|| truncate_text(&claim_list(), MAX_CLAIM_LIST_BYTES).into_owned());
             error.detail = format!("must be one of the names in pod.spec.resourceClaims{message_suffix}");
             errors.push(error);
         }

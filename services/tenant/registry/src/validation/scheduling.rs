@@ -12,7 +12,7 @@ use super::cursor::{ErrorList, FieldCursor, items_up_to};
 use super::{names, selector};
 
 /// Maximum number of terms of one kind, and of label keys in one term.
-const MAX_TERMS: usize = 100;
+pub(crate) const MAX_TERMS: usize = 100;
 /// Maximum number of tolerations on a pod and of taints on a node.
 pub(crate) const MAX_TAINTS: usize = 250;
 

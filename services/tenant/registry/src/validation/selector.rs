@@ -7,13 +7,13 @@
 
 use std::collections::BTreeMap;
 
-use api_machinery::{FieldError, FieldPath};
+use api_machinery::{ErrorList, FieldPath};
 use serde_json::Value;
 
 use super::names;
 
-pub(crate) fn validate(selector: Option<&Value>, field: &FieldPath) -> Vec<FieldError> {
-    let mut errors = Vec::new();
+pub(crate) fn validate(selector: Option<&Value>, field: &FieldPath) -> ErrorList {
+    let mut errors = ErrorList::new();
     let Some(selector) = selector else { return errors };
     errors.extend(super::meta::validate_labels(selector.get("matchLabels"), &field.child("matchLabels")));
     let expressions = selector.get("matchExpressions").and_then(Value::as_array).into_iter().flatten();

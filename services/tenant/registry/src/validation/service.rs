@@ -30,7 +30,7 @@ const LOAD_BALANCER_ONLY: &str = "may only be used when `type` is 'LoadBalancer'
 pub(crate) fn validate(new: &Document, old: Option<&Document>) -> ErrorList {
     let spec = FieldCursor::top(new, "spec");
     let kind = service_type(new);
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     if let (Some(mode), Some(deprecated_hints)) =
         (new.annotation(TOPOLOGY_MODE), new.annotation(DEPRECATED_TOPOLOGY_HINTS))
         && mode != deprecated_hints
@@ -163,7 +163,7 @@ pub(crate) fn validate_cluster_ips(spec: &FieldCursor<'_>, old: Option<&Document
         }
     }
     spec.get("ipFamilyPolicy").check_one_of(errors, &["PreferDualStack", "RequireDualStack", "SingleStack"]);
-    let initial_error_count = errors.len();
+    let initial_error_count = errors.reported();
     let old_ips = old.map(|old| old.get_array("spec.clusterIPs")).unwrap_or_default();
     for (index, ip) in ips.items().enumerate() {
         if index == 0 && ip.text() == "None" {
@@ -174,7 +174,7 @@ pub(crate) fn validate_cluster_ips(spec: &FieldCursor<'_>, old: Option<&Document
             ip.report_invalid(errors, addresses::ip(ip.text()));
         }
     }
-    if errors.len() > initial_error_count {
+    if errors.reported() > initial_error_count {
         return;
     }
     if ips.len() > 2 {
@@ -267,7 +267,7 @@ fn validate_traffic_policies(new: &Document, spec: &FieldCursor<'_>, errors: &mu
 }
 
 pub(crate) fn validate_update(new: &Document, old: &Document) -> ErrorList {
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     let (spec, old_spec) = (FieldCursor::top(new, "spec"), FieldCursor::top(old, "spec"));
     if needs_cluster_ip(old) && needs_cluster_ip(new) {
         if !(is_headless(old) && is_headless(new)) {
@@ -329,10 +329,10 @@ fn validate_primary_unchanged(
 }
 
 pub(crate) fn validate_status_update(new: &Document, old: &Document) -> ErrorList {
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     let ingress = FieldCursor::top(new, "status").get("loadBalancer").get("ingress");
     if service_type(new) != "LoadBalancer" && !ingress.is_empty() {
-        return vec![ingress.forbidden("may only be used when `spec.type` is 'LoadBalancer'")];
+        return ErrorList::from(ingress.forbidden("may only be used when `spec.type` is 'LoadBalancer'"));
     }
     validate_load_balancer_status(&ingress, old, &mut errors);
     errors

@@ -73,7 +73,7 @@ pub(crate) fn validate<'a>(
         .map(|volume| format!("{}-{}", owner.pod_name(), volume.get("name").text()))
         .collect();
     for volume in &volumes {
-        let initial_error_count = errors.len();
+        let initial_error_count = errors.reported();
         let name = volume.get("name");
         validate_volume_source(volume, owner, errors);
         if name.require(errors) {
@@ -82,7 +82,7 @@ pub(crate) fn validate<'a>(
         if valid_volumes.contains_key(name.text()) {
             errors.push(name.duplicate());
         }
-        if errors.len() == initial_error_count {
+        if errors.reported() == initial_error_count {
             valid_volumes.insert(name.text(), volume.clone());
         }
         let claim = volume.get("persistentVolumeClaim").get("claimName");
@@ -337,7 +337,7 @@ pub(crate) fn validate_mounts(
         if paths.contains(path.text()) {
             errors.push(path.invalid("must be unique"));
         }
-        let mut back_step_errors = Vec::new();
+        let mut back_step_errors = ErrorList::new();
         validate_no_back_steps(&path, &mut back_step_errors);
         if back_step_errors.is_empty() {
             paths.insert(path.text());

@@ -57,7 +57,7 @@ pub(super) fn drop_deallocated_device_status(new: &mut Document, old: &Document)
 }
 
 pub(super) fn validate_claim_status(new: &Document, old: &Document) -> ErrorList {
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     let (status, old_status) = (FieldCursor::top(new, "status"), FieldCursor::top(old, "status"));
     let consumers = status.get("reservedFor");
     let uid_of = |consumer: &FieldCursor<'_>| consumer.get("uid").text().to_owned();
@@ -78,7 +78,7 @@ pub(super) fn validate_claim_status(new: &Document, old: &Document) -> ErrorList
         };
         if !allocation.is_set() {
             errors.push(consumers.forbidden("may not be specified when `allocated` is not set"));
-        } else if new.is_deleting() && consumers.items().any(is_new) {
+        } else if new.is_deleting() && consumers.items().take(MAX_CONSUMERS).any(is_new) {
             errors.push(consumers.forbidden(
                 "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set",
             ));
@@ -205,7 +205,7 @@ pub(super) fn validate_binding_conditions(device: &FieldCursor<'_>, errors: &mut
 /// Checks the permissions for a status update. Changing the allocation needs `resourceclaims/binding`, and
 /// changing a device's status needs `resourceclaims/driver`.
 pub(super) fn authorize(write_ctx: &WriteContext<'_>, new: &Document, old: &Document) -> ErrorList {
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     let (status, old_status) = (FieldCursor::top(new, "status"), FieldCursor::top(old, "status"));
     let admin_access_field = |status: &FieldCursor<'_>| {
         let results = status.get("allocation").get("devices").get("results");

@@ -52,7 +52,7 @@ impl Strategy for ResourceClaimStrategy {
         allocation::drop_deallocated_device_status(new, old);
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         check_claim(&FieldCursor::top(new, "spec").get("devices"), &mut errors);
         errors
     }
@@ -74,7 +74,7 @@ impl Strategy for ResourceClaimStrategy {
                 validate_admin_access(write_ctx, new, &FieldCursor::top(new, "spec").get("devices"))
             }
             (WriteScope::Status, Some(old)) => allocation::authorize(write_ctx, new, old),
-            _ => Vec::new(),
+            _ => ErrorList::new(),
         }
     }
 }
@@ -89,7 +89,7 @@ impl Strategy for ResourceClaimTemplateStrategy {
         default_requests(new.get_mut("spec.spec.devices"));
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let metadata = FieldCursor::top(new, "spec").get("metadata");
         let (annotations, labels) = (metadata.get("annotations"), metadata.get("labels"));
         errors.extend(meta::validate_annotations(Some(annotations.value), &annotations.field));
@@ -118,7 +118,7 @@ impl Strategy for ResourceClaimTemplateStrategy {
                 new,
                 &FieldCursor::top(new, "spec").get("spec").get("devices"),
             ),
-            Some(_) => Vec::new(),
+            Some(_) => ErrorList::new(),
         }
     }
 }
@@ -133,7 +133,7 @@ impl Strategy for DeviceClassStrategy {
         GenerationPolicy::OnSpec
     }
     fn validate(&self, new: &Document) -> ErrorList {
-        let mut errors = Vec::new();
+        let mut errors = ErrorList::new();
         let spec = FieldCursor::top(new, "spec");
         check_selectors(&spec.get("selectors"), &mut errors);
         for config in items_up_to(&spec.get("config"), MAX_CONFIGS, &mut errors) {
@@ -452,7 +452,7 @@ fn validate_admin_access(
     let requests_admin_access = |request: &FieldCursor<'_>| request.get("exactly").get("adminAccess").flag();
     let Some(index) = devices.get("requests").items().position(|request| requests_admin_access(&request))
     else {
-        return Vec::new();
+        return ErrorList::new();
     };
     // Upstream uses the claim's field path for templates too.
     let field = FieldPath::new("spec.devices.requests").index(index).child("adminAccess");
@@ -466,10 +466,10 @@ fn validate_admin_namespace(write_ctx: &WriteContext<'_>, new: &Document, field:
         namespace.header.labels.get(ADMIN_ACCESS).is_some_and(|value| value == "true")
     });
     if is_for_admins {
-        return Vec::new();
+        return ErrorList::new();
     }
     let detail = format!(
         "admin access to devices requires the `{ADMIN_ACCESS}: true` label on the containing namespace"
     );
-    vec![field.forbidden(detail)]
+    ErrorList::from(field.forbidden(detail))
 }

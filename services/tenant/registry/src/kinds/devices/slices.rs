@@ -75,7 +75,7 @@ fn default_taint_times(new: &mut Document, write_ctx: &WriteContext<'_>) {
 
 fn validate_slice(new: &Document, old: Option<&Document>) -> ErrorList {
     let spec = FieldCursor::top(new, "spec");
-    let mut errors = Vec::new();
+    let mut errors = ErrorList::new();
     validate_driver_name(&spec.get("driver"), &mut errors);
     let pool = spec.get("pool");
     validate_pool_name(&pool.get("name"), &mut errors);
