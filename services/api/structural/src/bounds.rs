@@ -19,6 +19,8 @@ pub(crate) const MAX_ERRORS: usize = 1000;
 /// Maximum total size of the errors for one object.
 pub(crate) const MAX_ERROR_BYTES: usize = 4 << 20;
 
+/// Maximum length of a path in an error. Every path below a long key repeats that key.
+pub(crate) const MAX_PATH_BYTES: usize = 4096;
 /// Maximum size of a value or list in an error. Larger ones are truncated.
 pub(crate) const MAX_DISPLAY_BYTES: usize = 16 << 10;
 
@@ -34,6 +36,8 @@ const MAX_INLINE_STEPS: u64 = 50_000;
 /// CRDs have a few hundred.
 const MAX_PATTERNS: usize = 5000;
 const MAX_RULES: usize = 5000;
+/// Maximum length of a property's name. It is copied for every default below the property.
+const MAX_PROPERTY_NAME_BYTES: usize = 1024;
 
 /// Maximum total number of automaton states for all patterns of a schema. This is about 100 MB.
 const MAX_PATTERN_STATES: u64 = 1_000_000;
@@ -72,6 +76,10 @@ pub(crate) fn compile_limit_error(schema: &SchemaNode) -> Option<String> {
         Some(format!("must have at most {MAX_RULES} x-kubernetes-validations"))
     } else if states > MAX_PATTERN_STATES {
         Some("must have smaller patterns: repeat counts multiply the size of a pattern".to_owned())
+    } else if schema
+        .any(&mut |schema| schema.properties().any(|(name, _)| name.len() > MAX_PROPERTY_NAME_BYTES))
+    {
+        Some(format!("must have property names of at most {MAX_PROPERTY_NAME_BYTES} bytes"))
     } else {
         None
     }
@@ -182,7 +190,27 @@ pub(crate) fn truncate_value(value: &Value) -> Value {
     }
     match value {
         Value::String(text) => truncate_for_display(text).into(),
-        other => truncate_for_display(&other.to_string()).into(),
+        other => truncate_json(other).into(),
+    }
+}
+
+/// Returns the beginning of a value's JSON text. The cost does not depend on the value's size.
+pub(crate) fn truncate_json(value: &Value) -> String {
+    // The extra bytes make sure that a character at the limit is complete.
+    let mut buffer = [0; MAX_DISPLAY_BYTES + 4];
+    let mut writer = std::io::Cursor::new(&mut buffer[..]);
+    // Writing fails when the buffer is full, which ends the traversal.
+    let _ = serde_json::to_writer(&mut writer, value);
+    let length = writer.position() as usize;
+    truncate_for_display(&String::from_utf8_lossy(&buffer[..length]))
+}
+
+/// Returns the number of values in `value`, including itself.
+pub(crate) fn count_values(value: &Value) -> usize {
+    1 + match value {
+        Value::Array(items) => items.iter().map(count_values).sum::<usize>(),
+        Value::Object(members) => members.values().map(count_values).sum::<usize>(),
+        _ => 0,
     }
 }
 

@@ -13,6 +13,10 @@ type FormatValidator = fn(&str) -> bool;
 
 /// Returns the validator for a format, or `None` for an unknown format, which is not validated.
 pub(crate) fn validator_for(format: &str) -> Option<FormatValidator> {
+    // This runs for every value, and no format has a name that comes close to this length.
+    if format.len() > 64 {
+        return None;
+    }
     Some(match format.replace('-', "").as_str() {
         "bsonobjectid" => |text| text.len() == 24 && text.bytes().all(|b| b.is_ascii_hexdigit()),
         "uri" => is_request_uri,

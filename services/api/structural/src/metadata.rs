@@ -91,7 +91,8 @@ fn coerce_recursively(
                         Ok(CoercedMeta { fields, dropped }) => {
                             if options.report_unknown {
                                 let field_path = field_path.child("metadata");
-                                unknown.extend(dropped.iter().map(|path| format!("{field_path}.{path}")));
+                                let reported = dropped.iter().take(MAX_ERRORS.saturating_sub(unknown.len()));
+                                unknown.extend(reported.map(|path| format!("{field_path}.{path}")));
                             }
                             members.insert("metadata".to_owned(), Value::Object(fields));
                         }

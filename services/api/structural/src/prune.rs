@@ -2,8 +2,10 @@
 //!
 //! Upstream: `apiserver/schema/pruning` and `defaulting/prunenulls.go` in `k8s.io/apiextensions-apiserver`.
 
+use api_machinery::truncate_text;
 use serde_json::Value;
 
+use crate::bounds::{MAX_ERRORS, MAX_PATH_BYTES};
 use crate::schema::SchemaNode;
 
 pub(crate) const META_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
@@ -39,8 +41,8 @@ impl UnknownFields {
     }
     fn record(&mut self, key: &str) {
         self.within(PathStep::Key(key), |unknown| {
-            if unknown.enabled {
-                unknown.paths.push(unknown.current_path.clone());
+            if unknown.enabled && unknown.paths.len() < MAX_ERRORS {
+                unknown.paths.push(truncate_text(&unknown.current_path, MAX_PATH_BYTES).into_owned());
             }
         });
     }

@@ -84,6 +84,16 @@ impl RuleValidator {
         })
     }
 
+    /// Returns the rules for the items of this list.
+    pub fn items(&self) -> Option<&RuleValidator> {
+        self.items.as_deref()
+    }
+
+    /// Returns the rules for a property of this object.
+    pub fn property(&self, key: &str) -> Option<&RuleValidator> {
+        self.properties.get(key)
+    }
+
     /// Evaluates the rules against `new`. If `correlated` is set, violations in unchanged values become
     /// warnings (ratcheting).
     pub fn validate(
@@ -181,7 +191,7 @@ impl RuleValidator {
     ) -> Result<(), StopValidation> {
         let invalid = |reason: String| field_path.invalid(self.type_name.as_str(), reason);
         if budget.remaining == 0 {
-            violations.errors.push(invalid(OUT_OF_BUDGET.to_owned()));
+            violations.add_error(invalid(OUT_OF_BUDGET.to_owned()));
             return Err(StopValidation);
         }
         let Some(decl) = self.decl.as_deref() else { return Ok(()) };
@@ -189,12 +199,15 @@ impl RuleValidator {
         let previous = old.map(|old| Cel::typed(old, decl));
         let unchanged = OnceCell::new();
         for compiled in &self.rules {
+            if violations.is_full() {
+                return Err(StopValidation);
+            }
             let rule = &compiled.rule;
             let program = match &compiled.program {
                 Ok(Some(program)) => program,
                 Ok(None) => continue,
                 Err(reason) => {
-                    violations.errors.push(invalid(format!("rule compile error: {reason}")));
+                    violations.add_error(invalid(format!("rule compile error: {reason}")));
                     continue;
                 }
             };
@@ -205,7 +218,7 @@ impl RuleValidator {
             let variables = match RuleVariables::from_values(&self_value, previous.as_ref(), optional) {
                 Ok(variables) => variables,
                 Err(reason) => {
-                    violations.errors.push(invalid(format!("{reason} evaluating rule: {}", rule.name())));
+                    violations.add_error(invalid(format!("{reason} evaluating rule: {}", rule.name())));
                     continue;
                 }
             };
@@ -213,25 +226,25 @@ impl RuleValidator {
                 Ok(Cel::Bool(true)) => continue,
                 Ok(_) => {}
                 Err(EvalError::BudgetExhausted) => {
-                    violations.errors.push(invalid(OUT_OF_BUDGET.to_owned()));
+                    violations.add_error(invalid(OUT_OF_BUDGET.to_owned()));
                     return Err(StopValidation);
                 }
                 Err(error @ EvalError::CostLimitExceeded) => {
-                    violations.errors.push(invalid(format!(
+                    violations.add_error(invalid(format!(
                         "'{error}': no further validation rules will be run due to call cost exceeds limit for rule: {}",
                         rule.name()
                     )));
                     return Err(StopValidation);
                 }
                 Err(EvalError::Failed(reason)) if reason.starts_with("no such overload") => {
-                    violations.errors.push(invalid(format!(
+                    violations.add_error(invalid(format!(
                         "'{reason}': call arguments did not match a supported operator, function or macro signature for rule: {}",
                         rule.name()
                     )));
                     continue;
                 }
                 Err(EvalError::Failed(reason)) => {
-                    violations.errors.push(invalid(format!("{reason} evaluating rule: {}", rule.name())));
+                    violations.add_error(invalid(format!("{reason} evaluating rule: {}", rule.name())));
                     continue;
                 }
             }
@@ -276,11 +289,6 @@ impl RuleValidator {
                 (_, true) => rule_path.invalid(bounds::truncate_value(new), detail),
                 (_, false) => rule_path.invalid_without_value(detail),
             });
-            if violations.bytes > MAX_ERROR_BYTES
-                || violations.errors.len() + violations.warnings.len() > MAX_ERRORS
-            {
-                return Err(StopValidation);
-            }
         }
         Ok(())
     }
@@ -302,6 +310,17 @@ pub(crate) struct RuleViolations {
     pub errors: Vec<FieldError>,
     pub warnings: Vec<String>,
     bytes: usize,
+}
+
+impl RuleViolations {
+    fn add_error(&mut self, error: FieldError) {
+        self.bytes += bounds::error_size(&error);
+        self.errors.push(error);
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes > MAX_ERROR_BYTES || self.errors.len() + self.warnings.len() > MAX_ERRORS
+    }
 }
 
 /// Evaluates a `messageExpression`. Returns `None` if it fails or its result is not a usable message. An

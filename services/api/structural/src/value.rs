@@ -13,7 +13,7 @@ mod number;
 use api_machinery::{FieldError, FieldErrorKind, FieldPath, truncate_text};
 use serde_json::Value;
 
-use crate::bounds::{self, MAX_ERROR_BYTES, MAX_ERRORS, StepBudget};
+use crate::bounds::{self, MAX_ERROR_BYTES, MAX_ERRORS, MAX_PATH_BYTES, StepBudget};
 use crate::correlate::CorrelatedValue;
 use crate::formats;
 use crate::schema::SchemaNode;
@@ -36,9 +36,6 @@ pub(crate) fn validate(
     }
     outcome.violations.into_iter().map(|violation| violation.into_error(base)).collect()
 }
-
-/// Maximum length of a path. Long keys are truncated, because every error contains its path twice.
-const MAX_PATH_BYTES: usize = 4096;
 
 /// The path to a value. It is formatted only when there is an error.
 enum LazyPath<'a> {
@@ -126,7 +123,7 @@ impl CheckResult {
     /// Adds a violation, unless it is a duplicate or a limit is reached. The first violation is always kept.
     fn add(&mut self, violation: SchemaViolation, step_budget: &StepBudget) {
         let bytes = violation.message.len() + bounds::error_size(&violation.error);
-        step_budget.consume(bytes / 16);
+        step_budget.consume((bytes + self.violations.len()) / 16);
         let full = self.violations.len() >= MAX_ERRORS || self.bytes + bytes > MAX_ERROR_BYTES;
         if self.violations.is_empty()
             || !(full || self.violations.iter().any(|existing| existing.message == violation.message))
@@ -152,7 +149,8 @@ fn validate_node(
     step_budget: &StepBudget,
 ) -> CheckResult {
     // Each of these lists is scanned for every value.
-    let scan_steps = schema.enumeration.len() + schema.required.len() + schema.properties.len();
+    let scan_steps =
+        schema.enumeration.len() + schema.required.len() + schema.properties.len() + schema.rules.len();
     if !step_budget.consume(1 + scan_steps) {
         return CheckResult::default();
     }
@@ -467,17 +465,23 @@ fn check_enum(
     outcome: &mut CheckResult,
     step_budget: &StepBudget,
 ) {
-    if schema.enumeration.is_empty()
-        || schema.enumeration.iter().any(|entry| matches_enum_entry(value, entry))
-    {
+    // Comparing lists or objects can cost as much as the entry's size. `validate` reports an exhausted budget.
+    let ends_search = |entry: &Value| {
+        !step_budget.consume(bounds::count_values(entry) - 1) || matches_enum_entry(value, entry)
+    };
+    if schema.enumeration.is_empty() || schema.enumeration.iter().any(ends_search) {
         return;
     }
+    // Copying the value into the error costs up to this much.
+    step_budget.consume(if value.is_array() || value.is_object() {
+        bounds::MAX_DISPLAY_BYTES / 16
+    } else {
+        0
+    });
     let mut supported: Vec<String> = Vec::new();
     let mut bytes = 0;
     for entry in &schema.enumeration {
-        let entry = entry
-            .as_str()
-            .map_or_else(|| bounds::truncate_for_display(&entry.to_string()), bounds::truncate_for_display);
+        let entry = entry.as_str().map_or_else(|| bounds::truncate_json(entry), bounds::truncate_for_display);
         bytes += entry.len();
         supported.push(entry);
         // Further values would be truncated anyway.
@@ -488,7 +492,8 @@ fn check_enum(
     let path = lazy_path.path();
     let message = format!("{path} in body should be one of {supported:?}");
     let supported: Vec<&str> = supported.iter().map(String::as_str).collect();
-    let mut violation = SchemaViolation::at(&path, FieldErrorKind::NotSupported, value.clone(), message);
+    let mut violation = SchemaViolation::at(&path, FieldErrorKind::NotSupported, Value::Null, message);
+    violation.error.value = bounds::truncate_value(value);
     let detail = FieldPath::default().not_supported(Value::Null, &supported).detail;
     violation.error.detail = bounds::truncate_for_display(&detail);
     outcome.add(violation, step_budget);

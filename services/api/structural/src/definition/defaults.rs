@@ -54,7 +54,7 @@ pub(super) fn validate(
         step_budget: StepBudget::new(),
         errors,
     }
-    .walk(field_path, schema, true, enclosing);
+    .walk(field_path, schema, true, enclosing, None);
 }
 
 /// The resource that encloses a schema node.
@@ -77,12 +77,15 @@ struct DefaultsValidator<'a> {
 }
 
 impl DefaultsValidator<'_> {
+    /// `compiled` is set below a node with a default, and holds this node's rules if it has any. Compiling them again
+    /// for each nested default would multiply the cost by the schema's depth.
     fn walk(
         &mut self,
         field_path: &FieldPath,
         schema: &SchemaNode,
         is_root: bool,
         enclosing: EnclosingResource<'_>,
+        compiled: Option<Option<&RuleValidator>>,
     ) {
         if self.errors.len() >= MAX_ERRORS {
             return;
@@ -92,8 +95,18 @@ impl DefaultsValidator<'_> {
             true => EnclosingResource { schema, path: &DefaultPath::Root, in_metadata: false },
             false => enclosing,
         };
+        let own_rules = (compiled.is_none() && schema.default.is_some())
+            .then(|| RuleValidator::from_schema(schema, embedded));
+        let compiled = compiled.or(own_rules.as_ref().map(Option::as_ref));
         if let Some(default) = &schema.default {
-            self.validate_default(&field_path.child("default"), default, schema, embedded, enclosing);
+            self.validate_default(
+                &field_path.child("default"),
+                default,
+                schema,
+                embedded,
+                enclosing,
+                compiled.flatten(),
+            );
         }
         // `additionalProperties` is skipped. Defaults are not allowed there inside metadata, and elsewhere
         // they never apply to an absent value.
@@ -104,13 +117,15 @@ impl DefaultsValidator<'_> {
                 items,
                 false,
                 EnclosingResource { path: &path, ..enclosing },
+                compiled.map(|rules| rules?.items()),
             );
         }
         for (key, property) in &schema.properties {
             let path = DefaultPath::Key(enclosing.path, key);
             let in_metadata = enclosing.in_metadata || (embedded && META_FIELDS.contains(&key.as_str()));
             let enclosing = EnclosingResource { path: &path, in_metadata, ..enclosing };
-            self.walk(&field_path.child("properties").key(key), property, false, enclosing);
+            let compiled = compiled.map(|rules| rules?.property(key));
+            self.walk(&field_path.child("properties").key(key), property, false, enclosing, compiled);
         }
     }
 
@@ -121,6 +136,7 @@ impl DefaultsValidator<'_> {
         schema: &SchemaNode,
         embedded: bool,
         enclosing: EnclosingResource<'_>,
+        rules: Option<&RuleValidator>,
     ) {
         let mut default_errors = match enclosing.in_metadata {
             true => validate_in_metadata(field_path, default, enclosing),
@@ -130,7 +146,7 @@ impl DefaultsValidator<'_> {
             default_errors = value::validate(field_path, default, schema, None, &self.step_budget);
         }
         if default_errors.is_empty()
-            && let Some(rules) = RuleValidator::from_schema(schema, embedded)
+            && let Some(rules) = rules
         {
             default_errors =
                 rules.validate(field_path, default, Some(default), None, &mut self.budget).errors;

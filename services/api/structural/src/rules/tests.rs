@@ -220,3 +220,11 @@ fn cost_limits_stop_validation() {
         ]
     );
 }
+
+#[test]
+fn evaluation_errors_count_toward_the_limit() {
+    let items = json!({"type": "integer", "x-kubernetes-validations": [{"rule": "1 / self == 1"}]});
+    let schema = json!({"type": "object", "properties": {"x": {"type": "array", "items": items}}});
+    let (errors, _) = errors_and_warnings(&schema, &json!({"x": vec![0; 3 * MAX_ERRORS]}), None);
+    assert_eq!(errors.len(), MAX_ERRORS + 1);
+}

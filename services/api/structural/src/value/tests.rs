@@ -267,3 +267,15 @@ fn matching_is_charged_by_the_size_of_pattern_and_text() {
     let base64 = json!({"type": "string", "pattern": "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==)?$"});
     assert_eq!(errors(base64, json!("QUJD".repeat(1 << 18))), [""; 0]);
 }
+
+#[test]
+fn comparisons_with_enum_entries_count_as_steps() {
+    let schema = json!({"type": "array", "items": {"enum": [vec![0; 1000]]}});
+    let schema = SchemaNode::from_props(&schema).unwrap();
+    for (count, is_exhausted) in [(10, false), (100, true)] {
+        let budget = StepBudget::inline();
+        let errors =
+            validate(&FieldPath::default(), &json!(vec![vec![0; 1000]; count]), &schema, None, &budget);
+        assert_eq!((budget.is_exhausted(), errors.len()), (is_exhausted, usize::from(is_exhausted)));
+    }
+}
