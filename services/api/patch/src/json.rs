@@ -86,14 +86,19 @@ impl JsonPatchWork {
 /// Applies a JSON Merge Patch (RFC 7396) to a copy of `current`. Objects are merged, null removes a member,
 /// and any other value replaces it.
 pub fn merge_patch(current: &Value, patch: &Value) -> Value {
+    merge_into(current.clone(), patch)
+}
+
+fn merge_into(current: Value, patch: &Value) -> Value {
     let Value::Object(patch) = patch else { return patch.clone() };
-    let mut merged = current.as_object().cloned().unwrap_or_default();
+    let mut merged = match current {
+        Value::Object(members) => members,
+        _ => serde_json::Map::new(),
+    };
     for (key, value) in patch {
-        if value.is_null() {
-            merged.remove(key);
-        } else {
-            let before = merged.remove(key).unwrap_or(Value::Null);
-            merged.insert(key.clone(), merge_patch(&before, value));
+        let before = merged.remove(key).unwrap_or(Value::Null);
+        if !value.is_null() {
+            merged.insert(key.clone(), merge_into(before, value));
         }
     }
     Value::Object(merged)

@@ -73,6 +73,10 @@ pub struct ConvertedObject {
 
 /// Maximum number of API versions in which an object can have managers. It limits the conversions per write.
 const MAX_VERSIONS: usize = 8;
+/// A conflict error of this size lists no further managers. An object can have thousands of them.
+const MAX_CONFLICT_BYTES: usize = 1 << 20;
+/// Maximum number of atomic fields that an error lists. Each path can have several KiB.
+const MAX_ATOMIC_PATHS: usize = 100;
 
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
@@ -428,6 +432,9 @@ pub fn merge(
 
 /// Collects the paths of the atomic lists and objects in `value`.
 fn find_atomic(shape: MergeShape<'_>, value: &Value, path: &str, atomic_paths: &mut Vec<String>) {
+    if atomic_paths.len() >= MAX_ATOMIC_PATHS {
+        return;
+    }
     match value {
         Value::Object(members) => {
             if matches!(shape, MergeShape::Atomic) {
@@ -597,8 +604,15 @@ fn conflict_error(conflicts: &[(FieldManager, ManagedEntry)]) -> PatchError {
         }
         text
     };
-    let conflicts: Vec<(String, Vec<String>)> =
-        conflicts.iter().map(|(manager, entry)| (describe(manager, entry), entry.set.paths())).collect();
+    let mut bytes = 0;
+    let described = conflicts.iter().map(|(manager, entry)| (describe(manager, entry), entry.set.paths()));
+    let conflicts: Vec<(String, Vec<String>)> = described
+        .take_while(|(manager, paths)| {
+            let has_room = bytes < MAX_CONFLICT_BYTES;
+            bytes += paths.iter().map(|path| manager.len() + path.len()).sum::<usize>();
+            has_room
+        })
+        .collect();
     let causes: Vec<StatusCause> = conflicts
         .iter()
         .flat_map(|(manager, paths)| {

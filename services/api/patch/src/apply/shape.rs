@@ -10,6 +10,10 @@ use serde_json::Value;
 
 use super::set::{key_element, value_element};
 
+/// Maximum size of the keys that defaults add to a list item's identity. They are copied for every item, however small
+/// it is. Real defaults are like `protocol: TCP`.
+const MAX_KEY_DEFAULT_BYTES: usize = 512;
+
 #[derive(Debug, Clone, Copy)]
 pub(super) enum MergeShape<'a> {
     /// An atomic value, which is owned as a whole.
@@ -163,14 +167,20 @@ impl<'a> MergeShape<'a> {
             Value::Null => return Err("associative list with keys may not have a null element".to_owned()),
             _ => return Err("associative list with keys may not have non-map elements".to_owned()),
         };
-        let mut values = BTreeMap::new();
+        let (mut values, mut default_bytes) = (BTreeMap::new(), 0);
         for &key in &keys {
             // A key without a value or default is skipped. The other keys then identify the item.
-            if let Some(value) =
-                item.get(key).filter(|value| !value.is_null()).cloned().or_else(|| default(key))
-            {
+            if let Some(value) = item.get(key).filter(|value| !value.is_null()) {
+                values.insert(key, value.clone());
+            } else if let Some(value) = default(key) {
+                default_bytes += key.len() + value.to_string().len();
                 values.insert(key, value);
             }
+        }
+        if default_bytes > MAX_KEY_DEFAULT_BYTES {
+            return Err(format!(
+                "associative list has an element whose defaulted key fields exceed {MAX_KEY_DEFAULT_BYTES} bytes"
+            ));
         }
         if values.is_empty() {
             let keys: Vec<String> = keys.iter().map(|key| format!("{key:?}")).collect();

@@ -625,3 +625,19 @@ fn conversions_for_invented_versions_are_limited() {
     assert_eq!(self::owners(&new), ["ann Update .spec.replicas"]);
     assert!(versions.0.into_inner() <= 2 * MAX_VERSIONS);
 }
+
+#[test]
+fn large_defaults_of_list_keys_are_not_copied_for_each_item() {
+    for (bytes, is_accepted) in [(3, true), (1000, false)] {
+        let properties =
+            json!({"id": {"type": "string"}, "zone": {"type": "string", "default": "a".repeat(bytes)}});
+        let list = json!({"type": "array", "x-kubernetes-list-type": "map",
+            "x-kubernetes-list-map-keys": ["id", "zone"], "items": {"type": "object", "properties": properties}});
+        let schema =
+            StructuralSchema::parse(&json!({"type": "object", "properties": {"spec": list}})).unwrap();
+        let context =
+            FieldManagerContext { message: kinds().custom(), schema: Some(&schema), ..context_for("a") };
+        let result = apply(&context, None, &deployment(json!([{"id": "a"}])), false);
+        assert_eq!(result.is_ok(), is_accepted, "{result:?}");
+    }
+}

@@ -196,7 +196,9 @@ pub(super) fn merge(
         (Some(Value::Object(live_object)), Some(applied_value @ Value::Object(applied_object)))
             if shape.is_object(Some(applied_value)) =>
         {
-            let mut merged = live_object.clone();
+            let only_live = live_object.iter().filter(|(key, _)| !applied_object.contains_key(*key));
+            let mut merged: Map<String, Value> =
+                only_live.map(|(key, value)| (key.clone(), value.clone())).collect();
             for (key, value) in applied_object {
                 let inner = merge(shape.member(key).0, live_object.get(key), Some(value))?;
                 merged.insert(key.clone(), inner);
