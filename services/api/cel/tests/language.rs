@@ -396,3 +396,14 @@ fn cost_limits_abort_evaluation() {
     assert_eq!(program.eval(&activation, &mut budget).map(|_| ()), Err(EvalError::BudgetExhausted));
     assert_eq!(budget.remaining, 0);
 }
+
+#[test]
+fn find_all_is_charged_for_searches_that_may_read_ahead() {
+    let object = json!({"short": "a".repeat(1000), "long": "a".repeat(100_000)});
+    let count = |field: &str, pattern: &str| {
+        run(&env(), &format!("object.{field}.findAll('{pattern}').size()"), &object)
+    };
+    assert_eq!(count("short", "a*b|a"), Ok("1000".to_owned()));
+    assert_eq!(count("long", "a"), Ok("100000".to_owned()));
+    assert_eq!(count("long", "a*b|a"), Err(EvalError::CostLimitExceeded.to_string()));
+}

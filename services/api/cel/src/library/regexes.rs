@@ -35,7 +35,7 @@ fn with_regex<'a>(
     call: &PlannedCall,
     text: &str,
     pattern: &str,
-    apply: impl FnOnce(&Regex) -> EvalResult<'a>,
+    apply: impl FnOnce(&mut CostMeter, &CompiledRegex) -> EvalResult<'a>,
 ) -> EvalResult<'a> {
     let dynamic;
     let compiled = match &call.pattern {
@@ -50,13 +50,13 @@ fn with_regex<'a>(
         }
     };
     meter.count_work(go_regex::match_steps(compiled.states, text))?;
-    apply(&compiled.regex)
+    apply(meter, compiled)
 }
 
 fn matches<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
         [Value::String(text), Value::String(pattern)] => {
-            with_regex(meter, call, text, pattern, |regex| bool_value(regex.is_match(text)))
+            with_regex(meter, call, text, pattern, |_, compiled| bool_value(compiled.regex.is_match(text)))
         }
         _ => no_overload(call, args),
     }
@@ -64,9 +64,11 @@ fn matches<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) ->
 
 fn find<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     match args {
-        [Value::String(text), Value::String(pattern)] => with_regex(meter, call, text, pattern, |regex| {
-            text_value(regex.find(text).map_or("", |matched| matched.as_str()))
-        }),
+        [Value::String(text), Value::String(pattern)] => {
+            with_regex(meter, call, text, pattern, |_, compiled| {
+                text_value(compiled.regex.find(text).map_or("", |matched| matched.as_str()))
+            })
+        }
         _ => no_overload(call, args),
     }
 }
@@ -78,24 +80,27 @@ fn find_all<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -
         _ => return no_overload(call, args),
     };
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    let mut steps = 0;
-    let matched = with_regex(meter, call, text, pattern, |regex| {
+    // A search with an unbounded repetition may read the rest of the text before it settles for a short match, as
+    // `a*b|a` does in a run of `a`. Finding all matches is then quadratic.
+    let may_read_ahead = pattern.contains(['*', '+', '{']);
+    with_regex(meter, call, text, pattern, |meter, compiled| {
         let mut parts = Vec::new();
         let mut previous_end = None;
-        for matched in regex.find_iter(text) {
+        for matched in compiled.regex.find_iter(text) {
             if parts.len() >= limit {
                 break;
+            }
+            if may_read_ahead {
+                meter.count_work(go_regex::match_steps(compiled.states, &text[matched.end()..]))?;
             }
             // Go ignores an empty match that directly follows another match.
             if matched.is_empty() && previous_end == Some(matched.start()) {
                 continue;
             }
             previous_end = Some(matched.end());
-            steps += 4 + matched.as_str().len() as u64 / 2;
+            meter.count_work(4 + matched.as_str().len() as u64 / 2)?;
             parts.push(matched.as_str().to_owned());
         }
         Ok(Value::List(ListValue::from_strings(parts)))
-    });
-    meter.count_work(steps)?;
-    matched
+    })
 }
