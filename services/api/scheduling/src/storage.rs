@@ -150,7 +150,7 @@ impl StorageCache {
             is_deleting: meta.deletion_timestamp.is_some(),
             class: annotation(LEGACY_CLASS_ANNOTATION).or(spec.storage_class_name).unwrap_or_default(),
             size: requests.as_ref().map_or(0, |requests| bytes(requests.get("storage"))),
-            modes: spec.access_modes.unwrap_or_default(),
+            modes: distinct(spec.access_modes.unwrap_or_default()),
             volume_mode: spec.volume_mode.unwrap_or_else(|| "Filesystem".to_owned()),
             attributes: spec.volume_attributes_class_name.unwrap_or_default(),
             selector: spec.selector.as_ref().map(compile),
@@ -183,7 +183,7 @@ impl StorageCache {
             }),
             class: old_class.or(spec.storage_class_name).unwrap_or_default(),
             size: spec.capacity.as_ref().map_or(0, |capacity| bytes(capacity.get("storage"))),
-            modes: spec.access_modes.unwrap_or_default(),
+            modes: distinct(spec.access_modes.unwrap_or_default()),
             volume_mode: spec.volume_mode.unwrap_or_else(|| "Filesystem".to_owned()),
             attributes: spec.volume_attributes_class_name.unwrap_or_default(),
             is_available: phase == Some("Available"),
@@ -331,4 +331,11 @@ fn topology_requirements(term: &TopologySelectorTerm) -> Vec<(String, Vec<String
 
 fn bytes(quantity: Option<&Text>) -> i64 {
     quantity.and_then(|Text(text)| Quantity::parse(text).ok()).map_or(0, |quantity| quantity.value())
+}
+
+/// Removes duplicates, which the API allows in any number.
+fn distinct(mut modes: Vec<String>) -> Vec<String> {
+    modes.sort_unstable();
+    modes.dedup();
+    modes
 }

@@ -1,5 +1,6 @@
 //! Converts a search result to a claim's `status.allocation`.
 
+use std::collections::HashSet;
 use std::rc::Rc;
 
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
@@ -113,12 +114,14 @@ fn node_selector_for(picks: &[&DevicePick<'_>], node: &NodeProperties) -> Option
             for (merged, requirements) in
                 [(&mut labels, &term.match_expressions), (&mut fields, &term.match_fields)]
             {
-                let new: Vec<_> = requirements
+                let existing: HashSet<_> = merged
                     .iter()
-                    .flatten()
-                    .filter(|requirement| !merged.contains(*requirement))
-                    .cloned()
+                    .map(|item: &NodeSelectorRequirement| (&item.key, &item.operator, &item.values))
                     .collect();
+                let is_new = |item: &&NodeSelectorRequirement| {
+                    !existing.contains(&(&item.key, &item.operator, &item.values))
+                };
+                let new: Vec<_> = requirements.iter().flatten().filter(is_new).cloned().collect();
                 merged.extend(new);
             }
         }

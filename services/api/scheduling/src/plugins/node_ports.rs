@@ -2,6 +2,8 @@
 //!
 //! Upstream: `pkg/scheduler/framework/plugins/nodeports/node_ports.go`.
 
+use std::collections::{HashMap, HashSet};
+
 use crate::change::ClusterEvent;
 use crate::model::{HostPort, NodeInfo, PodInfo};
 use crate::plugins::{FilterRejection, FilterResult, PluginContext};
@@ -26,18 +28,28 @@ pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
 
 /// Both slices must be sorted by port number. Uses binary search, because a pod can have ten thousand ports.
 fn any_conflict(requested: &[HostPort], used: &[HostPort]) -> bool {
-    used.iter().any(|used| {
-        let candidates = &requested[requested.partition_point(|requested| requested.port < used.port)..];
-        candidates
-            .iter()
-            .take_while(|requested| requested.port == used.port)
-            .any(|requested| conflicts(requested, used))
+    used.chunk_by(|a, b| a.port == b.port).any(|used| {
+        let start = requested.partition_point(|requested| requested.port < used[0].port);
+        let end = requested.partition_point(|requested| requested.port <= used[0].port);
+        start < end && any_shared_address(&requested[start..end], used)
     })
 }
 
-fn conflicts(a: &HostPort, b: &HostPort) -> bool {
-    let is_wildcard = |port: &HostPort| matches!(port.ip.as_str(), "0.0.0.0" | "::");
-    a.port == b.port && a.protocol == b.protocol && (a.ip == b.ip || is_wildcard(a) || is_wildcard(b))
+/// Compares two lists that have the same port number throughout. Both can have thousands of addresses.
+fn any_shared_address(requested: &[HostPort], used: &[HostPort]) -> bool {
+    const WILDCARDS: [&str; 2] = ["0.0.0.0", "::"];
+    let mut addresses: HashMap<&str, HashSet<&str>> = HashMap::new();
+    for port in requested {
+        addresses.entry(port.protocol.as_str()).or_default().insert(port.ip.as_str());
+    }
+    used.iter().any(|port| {
+        let ip = port.ip.as_str();
+        addresses.get(port.protocol.as_str()).is_some_and(|addresses| {
+            WILDCARDS.contains(&ip)
+                || addresses.contains(ip)
+                || WILDCARDS.iter().any(|any| addresses.contains(any))
+        })
+    })
 }
 
 #[cfg(test)]

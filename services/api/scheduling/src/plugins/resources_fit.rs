@@ -155,6 +155,8 @@ fn requests_of(container: &Container) -> Option<&ResourceList> {
 struct ResizeState<'a> {
     pod: &'a Pod,
     infeasible: bool,
+    /// The container statuses by name.
+    statuses: BTreeMap<&'a str, &'a ContainerStatus>,
 }
 
 impl ResizeState<'_> {
@@ -162,7 +164,15 @@ impl ResizeState<'_> {
         let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
         let pending = conditions.find(|condition| condition.type_ == "PodResizePending");
         let infeasible = pending.is_some_and(|pending| pending.reason.as_deref() == Some("Infeasible"));
-        ResizeState { pod, infeasible }
+        let mut statuses = BTreeMap::new();
+        let lists = pod
+            .status
+            .iter()
+            .flat_map(|status| [&status.container_statuses, &status.init_container_statuses]);
+        for status in lists.flatten().flatten() {
+            statuses.entry(status.name.as_str()).or_insert(status);
+        }
+        ResizeState { pod, infeasible, statuses }
     }
     fn requests(
         &self,
@@ -171,7 +181,7 @@ impl ResizeState<'_> {
     ) -> ResourceAmounts {
         let empty = ResourceList::new();
         let requested = requests_of(container).unwrap_or(&empty);
-        let Some(status) = self.status(&container.name) else { return parse_list(requested) };
+        let Some(status) = self.statuses.get(container.name.as_str()) else { return parse_list(requested) };
         let Some(resources) = &status.resources else { return parse_list(requested) };
         // Merge the lists first, so that a resource that is absent from all of them stays absent.
         let lists = [
@@ -191,12 +201,6 @@ impl ResizeState<'_> {
         let lists = [Some(requested).filter(|_| !self.infeasible), actual.requests.as_ref(), allocated];
         let max: api_helpers::ResourceAmounts = parse_amounts(Some(&max_per_resource(lists)));
         requested.keys().map(|name| (name.clone(), max.get(name).copied().unwrap_or_default())).collect()
-    }
-    fn status(&self, container: &str) -> Option<&ContainerStatus> {
-        let status = self.pod.status.as_ref()?;
-        let mut statuses =
-            status.container_statuses.iter().flatten().chain(status.init_container_statuses.iter().flatten());
-        statuses.find(|container_status| container_status.name == container)
     }
 }
 
