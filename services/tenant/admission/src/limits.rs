@@ -17,6 +17,52 @@ pub(crate) struct LimitRanger;
 const RANGES: Gvr = Gvr::core("limitranges");
 const LIMIT_RANGER_ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
+/// Maximum number of steps for one pod. Every limit applies to every container, and each step can add a default or an
+/// error. A real pod takes a few hundred.
+const MAX_STEPS: usize = 50_000;
+/// Maximum number of violations in the message.
+const MAX_VIOLATIONS: usize = 100;
+
+/// Counts the work of applying LimitRanges to one pod.
+struct StepCounter {
+    containers: usize,
+    /// The steps that it takes to read the pod's containers once.
+    pod_steps: usize,
+    steps: usize,
+}
+
+impl StepCounter {
+    fn new(pod: &Document) -> StepCounter {
+        let containers =
+            || pod.get_array("spec.containers").iter().chain(pod.get_array("spec.initContainers"));
+        let steps_to_read = |container: &Value| {
+            1 + container["name"].as_str().map_or(0, str::len) / 64 + count_amounts(&container["resources"])
+        };
+        let pod_steps = containers().map(steps_to_read).sum::<usize>()
+            + pod.get("spec.resources").map_or(0, count_amounts);
+        StepCounter { containers: containers().count(), pod_steps, steps: 0 }
+    }
+
+    /// Counts one item of a LimitRange, before it is applied.
+    fn add(&mut self, attributes: &AdmissionAttributes<'_>, item: &Value) -> Result<(), Status> {
+        self.steps += match item["type"].as_str() {
+            Some("Container") => self.pod_steps + self.containers * count_amounts(item),
+            Some("Pod") => self.pod_steps + count_amounts(item),
+            _ => 0,
+        };
+        if self.steps > MAX_STEPS {
+            return Err(attributes.forbidden(format!("applying the namespace's LimitRanges takes more than {MAX_STEPS} steps: use fewer containers or limits")));
+        }
+        Ok(())
+    }
+}
+
+/// Counts the entries of all resource lists in `parent`, such as `requests` and `limits`.
+fn count_amounts(parent: &Value) -> usize {
+    let lists = parent.as_object().into_iter().flatten().filter_map(|(_, list)| list.as_object());
+    lists.map(serde_json::Map::len).sum()
+}
+
 #[async_trait]
 impl AdmissionPlugin for LimitRanger {
     async fn admit(
@@ -30,10 +76,12 @@ impl AdmissionPlugin for LimitRanger {
         }) else {
             return Ok(());
         };
+        let mut counter = StepCounter::new(pod);
         for range in attributes.lookup.list(&RANGES, Some(attributes.namespace)) {
             let limits = range.field("spec.limits");
             for item in limits.iter().filter_map(Value::as_array).flatten() {
                 if item["type"] == "Container" {
+                    counter.add(attributes, item)?;
                     apply_defaults(pod, item);
                 }
             }
@@ -60,15 +108,17 @@ impl AdmissionPlugin for LimitRanger {
         if is_claim && old.is_some_and(|old| size(old) == size(new)) {
             return Ok(Vec::new());
         }
-        let mut errors = Vec::new();
+        let (mut errors, mut counter) = (Vec::new(), StepCounter::new(new));
         for range in attributes.lookup.list(&RANGES, Some(attributes.namespace)) {
             let limits = range.field("spec.limits");
             for item in limits.iter().filter_map(Value::as_array).flatten() {
                 if is_pod {
+                    counter.add(attributes, item)?;
                     check_pod(item, new, &mut errors);
                 } else if item["type"] == "PersistentVolumeClaim" {
                     check_claim(item, new, &mut errors);
                 }
+                errors.truncate(MAX_VIOLATIONS);
             }
         }
         match &errors[..] {
@@ -209,6 +259,32 @@ fn check_claim(item: &Value, claim: &Document, errors: &mut Vec<String>) {
                 errors.push(format!("maximum {name} usage per {kind} is {max}, but request is {request}"));
             }
             _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeCluster, assert_outcome, request};
+
+    #[tokio::test]
+    async fn product_of_containers_and_limits_is_bounded() {
+        let amounts: serde_json::Map<String, Value> =
+            (0..1000).map(|index| (format!("example.com/r{index}"), json!("1"))).collect();
+        let limits = json!([{"type": "Container", "default": amounts}]);
+        let mut cluster = FakeCluster::default();
+        cluster.put(
+            "v1/limitranges",
+            json!({"metadata": {"name": "a", "namespace": "default"}, "spec": {"limits": limits}}),
+        );
+        let request = request(&cluster, AdmissionOperation::Create, "v1/pods", "", "default", "p");
+        let attributes = request.attributes();
+        for (count, expected) in [(2, ""), (1000, "more than 50000 steps")] {
+            let containers = vec![json!({"name": "c"}); count];
+            let mut pod = Document::from_value(json!({"spec": {"containers": containers}})).unwrap();
+            assert_outcome(LimitRanger.admit(&attributes, Some(&mut pod), None).await, expected, "admit");
+            assert_outcome(LimitRanger.validate(&attributes, Some(&pod), None).await, expected, "validate");
         }
     }
 }

@@ -6,9 +6,9 @@
 //!
 //! Upstream: `plugin/webhook/predicates` and `plugin/policy/matching` in `apiserver/pkg/admission`.
 
-use std::collections::BTreeMap;
+use std::collections::HashSet;
 
-use api_machinery::{Document, Gvk, Gvr, LabelRequirement, LabelSelector, Status};
+use api_machinery::{Document, Gvk, Gvr, LabelRequirement, LabelSelector, LabelSet, Status};
 use serde_json::Value;
 
 use crate::attributes::{AdmissionAttributes, AdmissionOperation};
@@ -97,19 +97,32 @@ impl MatchRule {
 
     /// Returns true if the rule matches the request when its resource is taken to be `gvr`.
     fn matches(&self, attributes: &AdmissionAttributes<'_>, gvr: &Gvr) -> bool {
-        let matches_any = |patterns: &[String], value: &str| {
-            patterns.iter().any(|pattern| pattern == "*" || pattern == value)
-        };
+        matches_any(&self.versions, &gvr.version) && self.matches_except_version(attributes, gvr)
+    }
+
+    fn matches_except_version(&self, attributes: &AdmissionAttributes<'_>, gvr: &Gvr) -> bool {
         let in_namespace = *gvr != NAMESPACES && !attributes.effective_namespace().is_empty();
         (self.scope == RuleScope::All || in_namespace == (self.scope == RuleScope::Namespaced))
             && matches_any(&self.operations, attributes.operation.as_str())
             && matches_any(&self.groups, &gvr.group)
-            && matches_any(&self.versions, &gvr.version)
             && self.resources.iter().any(|(resource, subresource)| {
                 (resource == "*" || *resource == gvr.resource)
                     && (subresource == "*" || subresource == attributes.subresource)
             })
             && (self.names.is_empty() || self.names.iter().any(|name| name == attributes.request_name))
+    }
+}
+
+fn matches_any(patterns: &[String], value: &str) -> bool {
+    patterns.iter().any(|pattern| pattern == "*" || pattern == value)
+}
+
+/// A document's labels. They are not copied, because a thousand webhooks may each look at them.
+struct DocumentLabels<'a>(&'a Document);
+
+impl LabelSet for DocumentLabels<'_> {
+    fn label(&self, key: &str) -> Option<&str> {
+        self.0.label(key)
     }
 }
 
@@ -179,7 +192,7 @@ impl RequestMatcher {
             let has_matching_labels = |document: Option<&Document>| {
                 document
                     .filter(|document| document.0.contains_key("metadata"))
-                    .is_some_and(|document| self.objects.0.matches(&document.labels()))
+                    .is_some_and(|document| self.objects.0.matches(&DocumentLabels(document)))
             };
             if !has_matching_labels(object) && !has_matching_labels(old) {
                 return Ok(false);
@@ -193,16 +206,14 @@ impl RequestMatcher {
         }
         let is_write =
             matches!(attributes.operation, AdmissionOperation::Create | AdmissionOperation::Update);
-        let labels: BTreeMap<String, String> =
-            match object.filter(|_| is_namespace && attributes.subresource.is_empty() && is_write) {
-                // Use the new labels; the store has only the old ones, if any.
-                Some(object) => object.labels(),
-                None => match attributes.lookup.get(&NAMESPACES, None, namespace) {
-                    Some(stored) => stored.header.labels.to_map(),
-                    None => return Err(Status::not_found(&NAMESPACES, namespace)),
-                },
-            };
-        Ok(self.namespaces.0.matches(&labels))
+        match object.filter(|_| is_namespace && attributes.subresource.is_empty() && is_write) {
+            // Use the new labels; the store has only the old ones, if any.
+            Some(object) => Ok(self.namespaces.0.matches(&DocumentLabels(object))),
+            None => match attributes.lookup.get(&NAMESPACES, None, namespace) {
+                Some(stored) => Ok(self.namespaces.0.matches(&stored.header.labels)),
+                None => Err(Status::not_found(&NAMESPACES, namespace)),
+            },
+        }
     }
 
     fn match_rules(
@@ -220,8 +231,17 @@ impl RequestMatcher {
         let own_kind = equivalents.iter().find(|(gvr, _)| gvr == attributes.gvr).map(|(_, gvk)| gvk);
         // A subresource body of another kind (a Binding, a Scale) is the same in all versions.
         let is_versioned_body = own_kind == Some(attributes.gvk);
+        // A CRD can have 100 versions, so rules that cannot match are not compared with each of them.
+        let mut resources: Vec<&Gvr> =
+            equivalents.iter().map(|(gvr, _)| gvr).filter(|gvr| *gvr != attributes.gvr).collect();
+        let versions: HashSet<&str> = resources.iter().copied().map(|gvr| &*gvr.version).collect();
+        resources.dedup_by(|a, b| a.group == b.group && a.resource == b.resource);
+        let may_match = |rule: &&MatchRule| {
+            rule.versions.iter().any(|version| version == "*" || versions.contains(version.as_str()))
+                && resources.iter().any(|gvr| rule.matches_except_version(attributes, gvr))
+        };
         // Earlier rules take precedence.
-        rules.iter().find_map(|rule| {
+        rules.iter().filter(may_match).find_map(|rule| {
             let other = equivalents
                 .iter()
                 .filter(|(gvr, _)| gvr != attributes.gvr)

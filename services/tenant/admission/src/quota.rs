@@ -330,26 +330,35 @@ fn check_required_resources(
 /// Returns true if the object matches all of the quota's scopes. `VolumeAttributesClass` applies to claims;
 /// all other scopes apply to pods.
 fn in_scope(spec: &Value, new: &Document, group_resource: &str) -> bool {
+    // A quota can repeat a scope any number of times, and these scopes look at the whole pod.
+    let mut results = BTreeMap::new();
+    let mut matches = |scope: &str, operator: &str, values: &[&str]| {
+        let evaluate = || scope_matches(scope, operator, values, new, group_resource);
+        match scope {
+            "PriorityClass" | "VolumeAttributesClass" => evaluate(),
+            _ => *results.entry(scope.to_owned()).or_insert_with(evaluate),
+        }
+    };
     let scopes = spec.get("scopes");
     let simple = scopes
         .into_iter()
         .filter_map(Value::as_array)
         .flatten()
         .filter_map(Value::as_str)
-        .map(|scope| scope_matches(scope, "Exists", &[], new, group_resource));
+        .all(|scope| matches(scope, "Exists", &[]));
     let selector = spec.pointer("/scopeSelector/matchExpressions");
-    let selected = selector.into_iter().filter_map(Value::as_array).flatten().map(|expression| {
-        let text = |name: &str| expression.get(name).and_then(Value::as_str).unwrap_or_default();
-        let values: Vec<&str> = expression
-            .get("values")
-            .and_then(Value::as_array)
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_str)
-            .collect();
-        scope_matches(text("scopeName"), text("operator"), &values, new, group_resource)
-    });
-    simple.chain(selected).all(|is_match| is_match)
+    simple
+        && selector.into_iter().filter_map(Value::as_array).flatten().all(|expression| {
+            let text = |name: &str| expression.get(name).and_then(Value::as_str).unwrap_or_default();
+            let values: Vec<&str> = expression
+                .get("values")
+                .and_then(Value::as_array)
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str)
+                .collect();
+            matches(text("scopeName"), text("operator"), &values)
+        })
 }
 
 fn scope_matches(scope: &str, operator: &str, values: &[&str], new: &Document, group_resource: &str) -> bool {
@@ -367,12 +376,12 @@ fn scope_matches(scope: &str, operator: &str, values: &[&str], new: &Document, g
         return false;
     }
     let terminating = new.get_i64("spec.activeDeadlineSeconds").is_some_and(|seconds| seconds >= 0);
-    let best_effort = PodView::from(new).qos_class() == QosClass::BestEffort;
+    let is_best_effort = || PodView::from(new).qos_class() == QosClass::BestEffort;
     match scope {
         "Terminating" => terminating,
         "NotTerminating" => !terminating,
-        "BestEffort" => best_effort,
-        "NotBestEffort" => !best_effort,
+        "BestEffort" => is_best_effort(),
+        "NotBestEffort" => !is_best_effort(),
         "PriorityClass" => compare(new.get_str("spec.priorityClassName").unwrap_or_default()),
         "CrossNamespacePodAffinity" => ["podAffinity", "podAntiAffinity"].iter().any(|kind| {
             let text = new.get(&format!("spec.affinity.{kind}")).map(Value::to_string).unwrap_or_default();

@@ -191,7 +191,8 @@ async fn find_account(attributes: &AdmissionAttributes<'_>, name: &str) -> Resul
 fn mount_token(pod: &mut Document) {
     let existing_volume = pod.get_array("spec.volumes").iter().find_map(|volume| {
         let name = volume.get("name")?.as_str()?;
-        name.starts_with("kube-api-access-").then(|| name.to_owned())
+        // Validation will reject a longer name, and every container would get a copy of it.
+        (name.starts_with("kube-api-access-") && name.len() <= 63).then(|| name.to_owned())
     });
     let name = existing_volume.clone().unwrap_or_else(|| format!("kube-api-access-{}", random_suffix()));
     let mount = json!({"name": name, "readOnly": true, "mountPath": MOUNT_PATH});

@@ -8,7 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde::Deserialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use store_mvcc::KeySpace;
 use tenant_client::UserInfo;
 
@@ -84,12 +84,13 @@ pub(crate) fn authenticate(
         return None;
     }
     let mut groups = vec![DEFAULT_GROUP.to_owned()];
+    let mut unique = BTreeSet::from([DEFAULT_GROUP.to_owned()]);
     for group in field("auth-extra-groups").unwrap_or_default().split(',').filter(|one| !one.is_empty()) {
         // One invalid group invalidates the token. Otherwise a typo would silently remove permissions.
         if !is_bootstrap_group(group) {
             return None;
         }
-        if !groups.iter().any(|one| one == group) {
+        if unique.insert(group.to_owned()) {
             groups.push(group.to_owned());
         }
     }

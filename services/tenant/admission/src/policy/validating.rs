@@ -18,6 +18,9 @@ use crate::matching::is_exempt;
 use crate::versions::both_in_version;
 use crate::yield_timer::YieldTimer;
 
+/// Maximum number of values of one audit annotation. Each parameter object can add one.
+const MAX_ANNOTATION_VALUES: usize = 100;
+
 /// Applies the validating admission policies of one cluster.
 pub struct ValidatingAdmissionPolicy(PolicySource);
 
@@ -141,6 +144,8 @@ impl AdmissionPlugin for ValidatingAdmissionPolicy {
                 }
                 for params in &params {
                     yield_timer.yield_if_due().await;
+                    // Only the first denial is reported, and each parameter can add hundreds.
+                    denials.truncate(1);
                     let Some(input) = &input else { break };
                     let outcome = input.run(|| evaluate(policy, input, params.as_ref())).await;
                     for (index, result) in outcome.results.into_iter().enumerate() {
@@ -149,7 +154,7 @@ impl AdmissionPlugin for ValidatingAdmissionPolicy {
                     }
                     for (key, value) in outcome.annotations {
                         let values = annotations.entry(key).or_default();
-                        if !values.contains(&value) {
+                        if values.len() < MAX_ANNOTATION_VALUES && !values.contains(&value) {
                             values.push(value);
                         }
                     }
